@@ -202,7 +202,7 @@ def test_learn_takes_the_controllers_selector_or_names_the_missing_right(node: N
     assert policy.run_subcommand("learn", "shop") == 0
     learned = {one["metadata"]["name"]: one["spec"] for one in yaml.safe_load_all(node.capsys.readouterr().out)}
     assert learned["learned-db"]["podSelector"] == spec["selector"]
-    assert learned["learned-default-deny"] == {"podSelector": {}, "policyTypes": ["Ingress", "Egress"]}
+    assert learned["learned.default-deny"] == {"podSelector": {}, "policyTypes": ["Ingress", "Egress"]}
     node.api.fail(403, path="/deployments")
     code, output = node.weave("learn", "shop")
     assert code == 3 and "resources: [deployments, statefulsets, daemonsets]" in output and "learned-db" in output

@@ -10,7 +10,7 @@ import sys
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
-from ipaddress import ip_address
+from ipaddress import ip_address, ip_network
 from typing import Any, NamedTuple
 
 from weave_py.console.client import JSON_TYPE, CliError, NoRouterError, NotServedError, build_path, call_router
@@ -183,12 +183,13 @@ def _learn_policies(namespace: str, seconds: float, as_json: bool) -> int:
     ]
     enforced = contents[namespace]["enforced"]
     controllers, unseen = _fetch_selectors(contents)
-    policies = learning.learn_policies(namespace, records, present, enforced, controllers)
+    pod_networks = list(map(ip_network, send_request({"ask": "networks"})))
+    policies = learning.learn_policies(namespace, records, present, enforced, controllers, pod_networks)
     if not records and not contents[namespace]["workloads"]:
         raise CliError(f"the namespace {namespace} has neither pods nor observed flows")
-    policies.append(learning.make_default_deny(namespace, enforced))
+    policies.append(learning.make_default_deny(namespace, enforced, policies, controllers.get(namespace, ())))
     unseen += (f"{_describe_merged(record)}." for record in records if record.is_merged and not record.key.denied)
-    unseen += [*learning.list_doubts(records, controllers), *_list_unenforced()]
+    unseen += [*learning.list_doubts(records, controllers, pod_networks), *_list_unenforced()]
     notes = [f"{_describe_period(reports, seconds)} Rarer flows will be denied.", *_list_gaps(reports), *unseen]
     if as_json:
         items = [policy.document for policy in policies]

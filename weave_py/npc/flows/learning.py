@@ -10,18 +10,20 @@ import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
 from hashlib import blake2b
-from ipaddress import ip_network
+from ipaddress import ip_address, ip_network
 from typing import Any, NamedTuple
 
 from weave_py.npc.flows.records import ALIAS, OTHER_PORTS, EndpointKind, FlowEndpoint, FlowRecord
 from weave_py.npc.flows.selectors import Controllers, choose_selector
 from weave_py.npc.model.annotations import AUDIT, EGRESS_NAMES
 from weave_py.npc.model.objects import NAMESPACE_LABEL
+from weave_py.npc.model.ranges import Network
 from weave_py.npc.model.selector import EVERYTHING, Selector
 from weave_py.npc.model.traffic import PortRange, Protocol
 
 LEARNED = "weave.works/learned"
-_DEFAULT_DENY = "learned-default-deny"
+# kubectl changes objects in the order of their names, so this one is enforced after those that allow the flows.
+_DEFAULT_DENY = "learned.default-deny"
 _WORLD = {4: "0.0.0.0/0", 6: "::/0"}
 _SECTIONS = {"ingress": "from", "egress": "to"}
 _MAX_NAME = 63
@@ -83,6 +85,7 @@ def learn_policies(
     present: Collection[FlowEndpoint],
     enforced: Collection[str] = (),
     controllers: Controllers | None = None,
+    pod_networks: Collection[Network] = (),
 ) -> list[LearnedPolicy]:
     """Denied flows are ignored. `present` are the workloads of this and the peers' namespaces that have pods now.
 
@@ -103,25 +106,49 @@ def learn_policies(
     policies = []
     for name, subject in sorted(zip(names, subjects.values(), strict=True)):
         selector = selectors[subject]
-        if names.count(name) > 1 or name == _DEFAULT_DENY:
+        if names.count(name) > 1:
             labels = tuple((one.key, ",".join(one.values)) for one in selector.requirements)
             name += "-" + blake2b(repr(labels).encode(), digest_size=3).hexdigest()
         sections = {section: flows[selector, section] for section in _SECTIONS}
         rules = {section: _make_rules(section, namespace, its, selectors) for section, its in sections.items() if its}
         warnings = [*dict.fromkeys(_list_warnings(subject, sections, selectors)), *_warn_if_enforced(name, enforced)]
+        peers = (_find_peer(section, record) for section, its in sections.items() for record in its)
+        if unknown := _list_unknown_pods(peers, pod_networks):
+            warnings.append(f"the rules for {_list_briefly(unknown)} allow the next pod with that address: remove them")
         policies.append(LearnedPolicy(_make_policy(namespace, name, selector, rules), warnings))
     return policies
 
 
-def list_doubts(records: Iterable[FlowRecord], controllers: Controllers) -> list[str]:
+def list_doubts(
+    records: Iterable[FlowRecord], controllers: Controllers, pod_networks: Collection[Network] = ()
+) -> list[str]:
     """Name each workload with allowed flows whose next pods the policies may deny."""
-    ends = {end for one in records if not one.key.denied for end in one.key[:2] if end.kind is EndpointKind.WORKLOAD}
-    return sorted({f"{end} {doubt}." for end in ends if (doubt := choose_selector(end, controllers).doubt)})
+    keys = [record.key for record in records if not record.key.denied]
+    ends = {end for key in keys for end in key[:2] if end.kind is EndpointKind.WORKLOAD}
+    doubts = sorted({f"{end} {doubt}." for end in ends if (doubt := choose_selector(end, controllers).doubt)})
+    # An unknown destination is usual: clients keep trying the address of a pod that has ended.
+    if clients := _list_unknown_pods((key.source for key in keys), pod_networks):
+        doubts.append(f"The flows from {_list_briefly(clients)} came from unknown pods, which no policy selects.")
+    return doubts
 
 
-def make_default_deny(namespace: str, enforced: Collection[str] = ()) -> LearnedPolicy:
-    document = _make_policy(namespace, _DEFAULT_DENY, EVERYTHING, {})
-    return LearnedPolicy(document, list(_warn_if_enforced(_DEFAULT_DENY, enforced)))
+def _list_unknown_pods(ends: Iterable[FlowEndpoint], pod_networks: Collection[Network]) -> list[str]:
+    addresses = {ip_address(end.address) for end in ends if end.kind is EndpointKind.ADDRESS}
+    return sorted(str(one) for one in addresses if any(one in network for network in pod_networks))
+
+
+def make_default_deny(
+    namespace: str,
+    enforced: Collection[str] = (),
+    learned: Iterable[LearnedPolicy] = (),
+    controllers: Iterable[tuple[str, Selector]] = (),
+) -> LearnedPolicy:
+    """It has a warning for the `controllers` without a `learned` policy, such as a canary between two rollouts."""
+    warnings = list(_warn_if_enforced(_DEFAULT_DENY, enforced))
+    subjects = [policy.document["spec"]["podSelector"] for policy in learned]
+    if idle := sorted({name for name, selector in controllers if _format_selector(selector) not in subjects}):
+        warnings.append(f"no pod of {_list_briefly(idle)} was seen, so this policy may deny the next ones everything")
+    return LearnedPolicy(_make_policy(namespace, _DEFAULT_DENY, EVERYTHING, {}), warnings)
 
 
 def _name_policy(workload: FlowEndpoint) -> str:

@@ -2,6 +2,7 @@
 
 {"ask": "flows", "seconds": 60, "namespace": "", "after": 0}   a page of this node's history, or `busy`
 {"ask": "nodes"}                                               the cluster's nodes that have pods
+{"ask": "networks"}                                            the pods' networks
 {"ask": "try", "policies": [...], "table": {...}}              [index, rule] of each record whose verdict changes
 {"ask": "undecided", "policies": [...], "table": {...}}        the indexes of records that may break: `merged` ones, and
                                                                those that depend on `unrecorded` labels; the policies
@@ -40,7 +41,7 @@ from weave_py.npc.model.policy import NodePeer, Peer, PodPeer, Policy
 from weave_py.npc.server import Request, RequestError
 from weave_py.npc.slices import iterate_in_slices
 
-FLOW_TOPICS = ("flows", "nodes", "try", "undecided", "selectors", "workloads")
+FLOW_TOPICS = ("flows", "nodes", "networks", "try", "undecided", "selectors", "workloads")
 _CONTROLLERS = (DEPLOYMENTS, STATEFUL_SETS, DAEMON_SETS)
 _MAX_PENDING_PAGES = 16
 _POLICY_PARSERS = {kind.name: kind.parse for kind in (NETWORK_POLICY, CLUSTER_POLICY)}
@@ -74,6 +75,8 @@ class FlowRequests:
             match request["ask"]:
                 case "flows":
                     return await self._await_page(FlowQuery.parse(request))
+                case "networks":
+                    return list(map(str, self._model.pod_networks))
                 case "try":
                     return await self._try_policies(request["policies"], wire.decode_table(request["table"]))
                 case "undecided":
@@ -198,6 +201,8 @@ class FlowRequests:
                 return {"error": str(error)}
             rule = f"{{apiGroups: [apps], resources: [{', '.join(one.plural for one in _CONTROLLERS)}], verbs: [list]}}"
             return {"error": f"add {rule} to the ClusterRole of weave-npc"}
+        # No policy selects a pod on the host network.
+        items = [one for one in items if not one["spec"].get("template", {}).get("spec", {}).get("hostNetwork")]
         return {"controllers": [[item["metadata"]["name"], item["spec"]["selector"]] for item in items]}
 
     def _list_workloads(self, namespaces: list[str]) -> dict[str, object]:

@@ -20,6 +20,12 @@ _NAMING_LABELS = (
 )
 _INSTANCE, _MANAGED_BY = "app.kubernetes.io/instance", "app.kubernetes.io/managed-by"
 _PART_LABELS = (_INSTANCE, "app.kubernetes.io/component", "component", "role", "tier")
+# Argo Rollouts relabels pods with these roles as a rollout proceeds, and database operators with those at a failover.
+_ROLLOUT_ROLES = {("role", value) for value in ("stable", "canary", "active", "preview")}
+_FAILOVER_ROLES = {
+    Requirement("role", "In", (value,))
+    for value in ("primary", "replica", "master", "slave", "standby", "leader", "follower")
+}
 # Every run has these labels, with a value of its own.
 _RUN_LABELS = (f"{_ARGO}workflow", f"{_ARGO}completed", "tekton.dev/taskRun", "tekton.dev/pipelineRun")
 # Knative has a Deployment for each revision, and all have this label.
@@ -56,7 +62,7 @@ def choose_selector(workload: FlowEndpoint, controllers: Controllers) -> Choice:
     requirements = tuple(
         Requirement(key, "Exists", ()) if key in _RUN_LABELS else Requirement(key, "In", (value,))
         for key, value in workload.labels
-        if not is_named or key in _NAMING_LABELS + _PART_LABELS
+        if not is_named or (key in _NAMING_LABELS + _PART_LABELS and (key, value) not in _ROLLOUT_ROLES)
     )
     selector = Selector(requirements)
     if not is_named:
@@ -64,8 +70,8 @@ def choose_selector(workload: FlowEndpoint, controllers: Controllers) -> Choice:
     # An instance is either a release, which lasts, or one run.
     instance = Requirement(_INSTANCE, "In", (labels.get(_INSTANCE, ""),))
     is_release = labels.get(_MANAGED_BY) == "Helm" or any(instance in its.requirements for _, its in neighbours)
-    doubtful = (one for one in requirements if _names_revision(one) or (one == instance and not is_release))
-    return _doubt_requirements(selector, doubtful)
+    transient = _FAILOVER_ROLES if is_release else _FAILOVER_ROLES | {instance}
+    return _doubt_requirements(selector, (one for one in requirements if _names_revision(one) or one in transient))
 
 
 def _names_revision(requirement: Requirement) -> bool:
@@ -76,7 +82,7 @@ def _names_revision(requirement: Requirement) -> bool:
 def _doubt_requirements(selector: Selector, doubtful: Iterable[Requirement]) -> Choice:
     text = ",".join(map(str, doubtful))
     remedy = "if so, replace it in the policies by a label that lasts"
-    return Choice(selector, text and f"is selected by {text}, which may name one run or revision: {remedy}")
+    return Choice(selector, text and f"is selected by {text}, which may name one run, revision or state: {remedy}")
 
 
 def is_later_rollout(present: FlowEndpoint, recorded: FlowEndpoint) -> bool:

@@ -171,10 +171,10 @@ def test_learned_policies_break_nothing_and_try_predicts_what_the_kernel_drops(n
     denied = {identify(flow): flow["rule"] for flow in nodes.list_flows("--denied")}
     assert denied.keys() == unwanted
     assert (
-        denied["ops/cart", "shop/db", 6, "UDP", 53] == "ingress: isolated by shop/learned-db, shop/learned-default-deny"
+        denied["ops/cart", "shop/db", 6, "UDP", 53] == "ingress: isolated by shop/learned-db, shop/learned.default-deny"
     )
     assert (
-        denied["shop/db", "outside", 4, "TCP", 443] == "egress: isolated by shop/learned-db, shop/learned-default-deny"
+        denied["shop/db", "outside", 4, "TCP", 443] == "egress: isolated by shop/learned-db, shop/learned.default-deny"
     )
     lines = [line.split() for line in nodes.weave("flows").stdout.splitlines()]
     assert lines[0] == ["SOURCE", "DESTINATION", "PORT", "VERDICT", "COUNT", "LAST", "RULE"]

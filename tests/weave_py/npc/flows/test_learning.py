@@ -97,7 +97,7 @@ def test_peers_with_equal_ports_share_a_rule() -> None:
 
 def test_each_rule_that_is_wider_than_its_flows_gets_a_warning() -> None:
     web, scan = make_endpoint("shop/web"), make_record("blog/scanner", "shop/web", OTHER_PORTS)
-    canary = web._replace(name="canary", labels=(*web.labels, ("role", "canary")))
+    canary = web._replace(name="canary", labels=(*web.labels, ("tier", "canary")))
     records = [
         replace(scan, lowest_port=100, highest_port=9000),
         make_record("blog/ping", web, 0, protocol=1),
@@ -374,6 +374,8 @@ _INSTANCE = "app.kubernetes.io/instance"
         ({"app": "c"}, {"c": {"app": "c", "version": "v1"}}, "version=v1"),
         ({"app": "c-00001"}, {}, "app=c-00001"),
         ({"team": "a"}, {}, "team=a"),
+        ({"app": "c", "role": "primary"}, {}, "role=primary"),
+        ({"app": "c", "role": "primary"}, {"c": {"app": "c", "role": "primary"}}, ""),
     ],
 )
 def test_selector_that_may_miss_the_next_pods_is_named(
@@ -383,6 +385,32 @@ def test_selector_that_may_miss_the_next_pods_is_named(
     selectors = [(name, selector.parse({"matchLabels": its}, "")) for name, its in controllers.items()]
     notes = list_doubts([make_record(workload, "203.0.113.1")], {"shop": selectors})
     assert [note.split(", ")[0] for note in notes] == ([f"shop/c is selected by {doubt}"] if doubt else [])
+
+
+def test_roles_of_an_argo_rollout_share_a_policy() -> None:
+    api = make_endpoint("shop/api")
+    present = [api._replace(labels=(*api.labels, ("role", role))) for role in ("stable", "preview")]
+    (policy,) = learn_policies("shop", [], present)
+    assert policy.document["spec"]["podSelector"] == {"matchLabels": {"app": "api"}}
+
+
+def test_default_deny_is_enforced_last_and_names_the_controllers_without_a_policy() -> None:
+    controllers = [(name, selector.parse({"matchLabels": {"app": name}}, "")) for name in ("zoo", "zoo-primary")]
+    (policy,) = learn_policies("shop", [], [make_endpoint("shop/zoo-primary")], controllers={"shop": controllers})
+    denial = make_default_deny("shop", (), [policy], controllers)
+    assert policy.document["metadata"]["name"] < denial.document["metadata"]["name"]
+    assert [warning.split(",")[0] for warning in denial.warnings] == ["no pod of zoo was seen"]
+
+
+@pytest.mark.parametrize(("ends", "code"), [(("10.32.0.77", "shop/db"), 3), (("shop/db", "10.32.0.77"), 0)])
+def test_learned_address_of_an_unknown_pod_is_named(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], ends: tuple[str, str], code: int
+) -> None:
+    model = make_model(make_pod("shop/db", "10.32.0.2"))
+    model.set_pod_networks((ip_network("10.32.0.0/12"),))
+    records = [make_record(*ends), make_record("203.0.113.1", "shop/db")]
+    assert run_command(monkeypatch, model, records, "learn", "shop") == code
+    assert "the rules for 10.32.0.77 allow the next pod" in capsys.readouterr().err
 
 
 def test_knative_revision_is_selected_by_its_configuration() -> None:
