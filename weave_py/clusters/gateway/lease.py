@@ -169,9 +169,18 @@ class LeaderLease(Component):
                 await asyncio.sleep(_RETRY_S)
             self._yields = 0
 
-    async def await_successor(self, has_rival: Callable[[], bool]) -> None:
-        """Return when other clusters report a second gateway, while we hear neither the API server nor a standby."""
-        while not has_rival() or self._get_signal() or time.monotonic() - self._served_at < self._timing.duration:
+    async def await_successor(self, has_rival: Callable[[], bool], request_redial: Callable[[], None]) -> None:
+        """Return when other clusters report a second gateway, while we hear neither the API server nor a standby.
+
+        A successor cannot dial the clusters that have no port, so these are made to dial, at doubling intervals.
+        """
+        duration, redials = self._timing.duration, 0
+        while (silence := time.monotonic() - max(self._served_at, self._heard_at)) < duration or not has_rival():
+            if silence < duration:
+                redials = 0
+            elif silence > duration << (redials + 1):
+                request_redial()
+                redials += 1
             await asyncio.sleep(_RETRY_S)
         self._log.warning("This gateway is cut off from its cluster, and makes way for its successor")
 

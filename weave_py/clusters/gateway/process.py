@@ -225,7 +225,8 @@ async def _run_active(replica: GatewayReplica, context: ReplicaContext) -> None:
         isolation = lease.await_isolation(
             members.diagnosis.is_isolated, lambda: any(other.is_reachable for other in members.view.others)
         )
-        ends = [isolation, lease.await_successor(members.has_rival), members.secret_replaced.wait()]
+        successor = lease.await_successor(members.has_rival, daemon.get_component(GatewayTunnel).close_inbound_links)
+        ends = [isolation, successor, members.secret_replaced.wait()]
         await run_until_first_ends(*ends, *([declaration.follow_values(has_identity=True)] if declaration else []))
     await members.refill_secret()
     if declaration:

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 from fastdp.ipsec import EncryptionPlan
 from mesh.base.config import MAX_PROTOCOL_VERSION, MeshConfig
-from mesh.base.errors import PeerTimeoutError
+from mesh.base.errors import MeshError, PeerTimeoutError
 from mesh.base.names import format_peer_name
 from mesh.base.timers import Backoff
 from mesh.base.timing import Timing
@@ -81,6 +81,10 @@ class GatewayTunnel(Component):
 
     def list_tasks(self) -> Tasks:
         return {"mesh-listener": self.service.accept_connections, "link-heartbeats": self._close_silent_links}
+
+    def close_inbound_links(self) -> None:
+        for connection in [one for one in self.service.router.connections.values() if not one.outbound]:
+            connection.close(MeshError("this gateway is cut off from its cluster, and may have a successor"))
 
     async def _close_silent_links(self) -> None:
         """Close the links on which nothing arrives, so that all addresses of their peers are dialled.

@@ -169,16 +169,19 @@ def test_gateway_that_cannot_reach_the_api_server_resigns_when_its_successor_tel
         pair.await_traffic()
 
 
-def test_gateway_that_reaches_only_other_clusters_makes_way_for_its_successor(pair: Pair) -> None:
+@both_sides
+def test_gateway_that_reaches_only_other_clusters_makes_way_for_its_successor(pair: Pair, side: str) -> None:
     def isolate_gateway(gateway: GatewayPod) -> None:
-        stack.enter_context(cut_off_api_server(pair.east, gateway))
+        stack.enter_context(cut_off_api_server(getattr(pair, side), gateway))
         rule = f"type filter hook input priority 0; ip saddr 10.0.0.0/8 udp dport {SIGNAL_PORT} drop;"
         gateway.run("nft", f"table ip outage {{ chain in {{ {rule} }}; }}")
 
     with contextlib.ExitStack() as stack:
-        previous = pair.fail_over(pair.east, isolate_gateway)
-        await_standby(previous)
-        assert "makes way for its successor" in previous.log
+        previous = pair.fail_over(getattr(pair, side), isolate_gateway)
+        if side == "east":
+            await_standby(previous)
+            assert "makes way for its successor" in previous.log
+    await_standby(previous)
 
 
 def test_outage_of_the_api_server_stops_no_traffic(pair: Pair) -> None:
