@@ -54,8 +54,8 @@ from weave_py.runtime.report import build_finding_row, to_json
 from weave_py.runtime.supervisor import Supervisor
 from weave_py.runtime.waiting import run_until_first_ends
 
-# How long the active gateway waits for its Secret.
-_SECRET_TIMEOUT_S = 30.0
+# How long the active gateway waits for its Secret, and for its predecessor to fill an emptied one.
+_SECRET_TIMEOUT_S, _REFILL_TIMEOUT_S, _POLL_S = 30.0, 15.0, 0.25
 # The variable with the chart's values.
 _VALUES = "WEAVE_CLUSTER"
 _MAX_LEASE_S = 300
@@ -117,6 +117,7 @@ class GatewayReplica:
         self.lease = LeaderLease(context, self._port, timing)
         values = os.environ.get(_VALUES)
         self.declaration = Declaration(context, parse_document(_VALUES, values)) if values else None
+        self.members: Members | None = None
         self.daemon = Daemon(None, supervisor)
         self._daemons = [self.daemon]
         self.daemon.add(
@@ -133,7 +134,7 @@ class GatewayReplica:
         context = self._context
         tunnel = GatewayTunnel(read_roster(secret, time.time).settings, context.pod, context.log)
         probes = PathProbes(self._port, self.lease.choose_probe_target)
-        members = Members(context, secret, tunnel.service, probes.is_delivering)
+        members = self.members = Members(context, secret, tunnel.service, probes.is_delivering)
         members.subscribe(self._network.set_members)
         members.subscribe(probes.set_members)
         ourself, scheduler = tunnel.service.router.ourself, LoopScheduler(asyncio.get_running_loop())
@@ -210,11 +211,20 @@ async def _take_over(replica: GatewayReplica, context: ReplicaContext) -> None:
     """Wait for the Lease, and be the active gateway until it is lost or given up."""
     await replica.lease.acquire()
     await run_until_first_ends(replica.lease.hold(), _run_active(replica, context))
+    # Also without the Lease, which a tool may have replaced together with the Secret.
+    if replica.members:
+        await replica.members.refill_secret()
+    if replica.declaration:
+        await replica.declaration.store_identity()
 
 
 async def _run_active(replica: GatewayReplica, context: ReplicaContext) -> None:
     read_secret = partial(context.client.get, SECRETS, OBJECT_NAME, context.namespace)
     secret = await retry_request(read_secret, f"read the Secret {OBJECT_NAME}", _SECRET_TIMEOUT_S, context.log)
+    deadline = time.monotonic() + _REFILL_TIMEOUT_S
+    while replica.lease.was_standby and not has_settings(secret) and time.monotonic() < deadline:
+        await asyncio.sleep(_POLL_S)
+        secret = await read_secret()
     if (declaration := replica.declaration) and not has_settings(secret):
         await declaration.follow_values()
         await declaration.store_identity()
@@ -228,6 +238,3 @@ async def _run_active(replica: GatewayReplica, context: ReplicaContext) -> None:
         successor = lease.await_successor(members.has_rival, daemon.get_component(GatewayTunnel).close_inbound_links)
         ends = [isolation, successor, members.secret_replaced.wait()]
         await run_until_first_ends(*ends, *([declaration.follow_values(has_identity=True)] if declaration else []))
-    await members.refill_secret()
-    if declaration:
-        await declaration.store_identity()

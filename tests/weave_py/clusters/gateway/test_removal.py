@@ -1,12 +1,14 @@
 """A removal and a restored backup, with real gateways."""
 
+import signal
+
 import pytest
 
 from lab.router import wait_until
 from tests.clusterset import TIMEOUT_S, await_reply, create_cluster_set
 from tests.weave_py.clusters.gateway.sockets import connect_pods, run_stream
 from weave_py.clusters.keys import ClusterKey
-from weave_py.clusters.names import NAMESPACE, OBJECT_NAME
+from weave_py.clusters.names import GATEWAY_NAME, NAMESPACE, OBJECT_NAME
 from weave_py.clusters.secret import has_settings, read_settings
 from weave_py.kube.resource import Object
 
@@ -108,7 +110,7 @@ def test_cluster_stays_a_member_when_its_secret_is_emptied_or_made_anew_under_it
         clusters.await_connected()
 
 
-def test_declared_cluster_keeps_its_key_although_its_watch_is_late_to_show_the_emptied_secret() -> None:
+def test_declared_cluster_keeps_its_key_although_its_watch_is_late_or_its_lease_is_emptied_too() -> None:
     with create_cluster_set() as clusters:
         west = clusters.add("west")
         west.gateway_variables = {"WEAVE_CLUSTER": '{"format": 1, "name": "west"}'}
@@ -126,5 +128,17 @@ def test_declared_cluster_keeps_its_key_although_its_watch_is_late_to_show_the_e
         reads = count_reads()
         wait_until("the gateway has read it twice", lambda: count_reads() >= reads + 2, TIMEOUT_S)
         west.api.reset_watches()
+        wait_until("the settings are back", lambda: has_settings(read_secret()), TIMEOUT_S)
+        assert read_settings(read_secret()).private_key == west.settings.private_key
+
+        wait_until("it has started again", lambda: west.gateways[0].log.count("west: waiting") == 2, TIMEOUT_S)
+        holder, standby = west.active, west.start_gateway(1)
+        wait_until("the standby is ready", lambda: standby.request("/ready")[0] == 200, TIMEOUT_S)
+        holder.process.send_signal(signal.SIGSTOP)
+        reads = count_reads()
+        west.api.objects.put("secrets", {"metadata": read_secret()["metadata"]})
+        west.api.objects.put("leases", {"metadata": {"name": GATEWAY_NAME, "namespace": NAMESPACE}})
+        wait_until("the standby has found it empty", lambda: count_reads() >= reads + 3, TIMEOUT_S)
+        holder.process.send_signal(signal.SIGCONT)
         wait_until("the settings are back", lambda: has_settings(read_secret()), TIMEOUT_S)
         assert read_settings(read_secret()).private_key == west.settings.private_key
