@@ -27,6 +27,7 @@ def find_conflict(record: Record, members: Sequence[Record]) -> GatewayProblem |
     for member in members:
         if member.name == name:
             remedy = f"join with another --name, or first run 'kubectl weave cluster remove {name}' in a member"
+            remedy += "; 'revoke' there removes only the refused one"
             return GatewayProblem("duplicate-name", f"the name {name} is taken by another cluster", remedy)
         for alias in record.plan.aliases:
             if conflict := judge_alias(alias, member.plan.describe_networks(member.name)):

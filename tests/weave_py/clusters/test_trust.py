@@ -254,6 +254,17 @@ def test_removal_includes_the_identities_that_wait_for_the_name_or_the_alias() -
         assert_locked_out(cluster, [west])
 
 
+def test_revocation_removes_the_identity_that_waits_for_a_name_but_not_the_member() -> None:
+    world = Clusters()
+    west, east = world.start_star("west", "east")
+    waiting = world.add("east", west.invite())
+    world.run(3)
+    run_command(west, "revoke")
+    world.run(3)
+    assert_locked_out(waiting, [west, east])
+    assert_all_connected([west, east])
+
+
 def test_departure_is_final() -> None:
     world = Clusters()
     west, east = world.start_star("west", "east")

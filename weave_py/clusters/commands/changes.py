@@ -111,6 +111,9 @@ def _change_settings(request: StepRequest, roster: Roster, entropy: Entropy) -> 
         return _add_ranges(request, replace(settings, accepted=()) if "--only" in request.values else settings)
     # Every removal ends all tokens in all members, so a revocation is the removal of a key that nobody has.
     keys = [entropy(KEY_BYTES)] if request.action == "revoke" else _find_keys(roster, request.operand)
+    if roster.is_member:
+        # A cluster that waits for admission would otherwise get in later, by a token that has ended.
+        keys += (record.key for record in roster.list_present() if record not in roster.members)
     return replace(settings, removed=tuple(dict.fromkeys((*settings.removed, *keys))), invitations=())
 
 
@@ -241,7 +244,7 @@ def _plan_join(
 
 
 def _find_keys(roster: Roster, name: str) -> list[bytes]:
-    """The clusters to remove: all of this name, and all that wait for admission."""
+    """The keys of all clusters with this name."""
     if not roster.is_member:
         raise ClusterError("only a member can remove a cluster: see 'kubectl weave cluster status'")
     check_cluster_name(name)
@@ -251,7 +254,7 @@ def _find_keys(roster: Roster, name: str) -> list[bytes]:
     if not named:
         names = ", ".join(sorted({record.name for record in roster.list_present()})) or "none"
         raise ClusterError(f"there is no cluster {name}; the other clusters are: {names}")
-    return [record.key for record in (*named, *(one for one in roster.list_present() if one not in roster.members))]
+    return [record.key for record in named]
 
 
 # --- settings ---
