@@ -74,7 +74,8 @@ class Roster:
         return max(self.settings.revision, self.joined_revision, self._adopted_revision) + 1
 
     def build_stored(self) -> StoredMembers:
-        home, shared = _NO_HOME if self.is_copy else self.uid, (self.shared.secret, self.shared.list_kept_aliases())
+        home = _NO_HOME if self.is_copy else self.uid
+        shared = self.shared.secret, self.shared.list_kept_aliases(self.settings)
         return StoredMembers(self.list_signed(), self.joined_revision, home, self._adopted_revision, *shared)
 
     def list_signed(self, keys: Container[bytes] | None = None) -> tuple[bytes, ...]:
@@ -210,7 +211,7 @@ class Roster:
             own = replace(
                 self._renew_claim(replace(own, name=settings.name)),
                 addresses=settings.addresses,
-                accepted=(*settings.accepted, *self.shared.list_kept_aliases()),
+                accepted=(*settings.accepted, *self.shared.list_kept_aliases(settings)),
                 removed=self._removed,
                 known=frozenset(record.key for record in present),
                 spent=self._list_spent(used),

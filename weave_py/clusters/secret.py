@@ -46,6 +46,8 @@ class ClusterSettings:
     aliases: tuple[Network, ...] = ()
     # The ranges outside of the alias space in which other clusters may have their aliases.
     accepted: tuple[Network, ...] = ()
+    # Whether these also replace the aliases that `shared_secret` keeps.
+    accepts_only: bool = False
     # Where other clusters reach this one. If these are addresses of nodes, `node_port` is their port.
     addresses: tuple[Address, ...] = ()
     node_port: int = 0

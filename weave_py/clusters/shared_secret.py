@@ -44,18 +44,19 @@ class SharedSecret:
         self._records = records
         self._derive_password = cache(partial(derive_pair_password, settings.private_key))
         self.secret = _read_token_secret(settings) if stored is None else stored.secret
-        self._kept = () if stored is None else stored.kept_aliases
-        if stored is not None and not stored.home:
-            # 0.2.0 has written the Secret, and has routed all aliases.
-            self._kept = tuple(self._list_claimed_aliases())
+        # Without a home, 0.2.0 has written the Secret, and has routed all aliases.
+        self._kept = [
+            one for one in self._list_claims() if stored and (not stored.home or one[1] in stored.kept_aliases)
+        ]
 
-    def list_kept_aliases(self) -> tuple[Network, ...]:
-        """The aliases from before the upgrade. Each stays accepted until its cluster is gone."""
-        self._kept = tuple(alias for alias in self._list_claimed_aliases() if alias in self._kept)
-        return self._kept
+    def list_kept_aliases(self, settings: ClusterSettings) -> tuple[Network, ...]:
+        """The aliases from before the upgrade. Each stays accepted until its cluster is gone, or `accept --only`."""
+        self._kept = [claim for claim in self._list_claims() if claim in self._kept and not settings.accepts_only]
+        return tuple(alias for _, alias in self._kept)
 
-    def _list_claimed_aliases(self) -> Iterable[Network]:
-        return (alias for _, one in sorted(self._records.items()) if one.claimed_at for alias in one.plan.aliases)
+    def _list_claims(self) -> Iterable[tuple[bytes, Network]]:
+        claimants = (record for _, record in sorted(self._records.items()) if record.claimed_at)
+        return ((record.key, alias) for record in claimants for alias in record.plan.aliases)
 
     def _list_old_members(self) -> list[Record]:
         return [record for record in self._records.values() if not (record.signs_links or record.has_left)]

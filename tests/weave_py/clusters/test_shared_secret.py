@@ -2,6 +2,8 @@
 
 from dataclasses import replace
 
+import pytest
+
 from tests.weave_py.clusters.simulation import DEFAULT_RANGE, Cluster, Clusters, parse_networks
 from tests.weave_py.clusters.test_members import assert_all_connected
 from tests.weave_py.clusters.test_trust import get_code, list_routed, run_command
@@ -46,20 +48,30 @@ def test_old_token_opens_no_link_in_the_name_of_an_upgraded_member() -> None:
     assert west.links == {"east": "unreachable"}
 
 
-def test_alias_from_before_the_upgrade_is_accepted_until_its_cluster_leaves() -> None:
+@pytest.mark.parametrize("end", ["accept --only", "departure", "missed departure"])
+def test_alias_from_before_the_upgrade_is_accepted_until_it_is_withdrawn_or_its_cluster_leaves(end: str) -> None:
     world = Clusters()
     west, token = start_inviter(world)
     east = world.add("east", token, aliases="172.16.0.0/12")
+    north = world.add("north", token)
     world.run(3)
-    assert west.stored is not None and not list_routed(west)
+    token = north.invite()
+    world.run(3)
+    assert west.stored is not None and list_routed(west) == [north.aliases]
     west.stored = replace(west.stored, home="")
     for _ in range(2):
         west.stop()
         west.start()
         world.run(10)
-        assert list_routed(west) == ["172.16.0.0/12"]
-    east.change(is_leaving=True)
-    world.run(1)
-    world.add("next", token, aliases="172.16.0.0/12")
-    world.run(3)
-    assert get_code(west.find_other("next")) == "alias-not-accepted"
+        assert list_routed(west) == ["172.16.0.0/12", north.aliases]
+    if end == "accept --only":
+        run_command(west, "accept --only 248.0.0.0/6")
+    else:
+        world.partition(*([[west], [east, north]] if end == "missed departure" else []))
+        east.change(is_leaving=True)
+        world.run(1)
+        world.add("east", token, aliases="172.16.0.0/12")
+        world.run(3)
+        world.partition()
+    world.run(15)
+    assert get_code(west.find_other("east")) == "alias-not-accepted"

@@ -108,7 +108,8 @@ def _change_settings(request: StepRequest, roster: Roster, entropy: Entropy) -> 
     if request.action == "adopt":
         return replace(settings, adopted_revision=settings.revision)
     if request.action == "accept":
-        return _add_ranges(request, replace(settings, accepted=()) if "--only" in request.values else settings)
+        is_replacing = "--only" in request.values
+        return _add_ranges(request, replace(settings, accepted=(), accepts_only=True) if is_replacing else settings)
     # Every removal ends all tokens in all members, so a revocation is the removal of a key that nobody has.
     keys = [entropy(KEY_BYTES)] if request.action == "revoke" else _find_keys(roster, request.operand)
     if roster.is_member:
