@@ -353,6 +353,15 @@ def test_declaration_uses_a_token_that_arrived_before_the_news_of_the_removal() 
     assert (successor.links, west.links) == ({"west": "connected"}, {"east": "connected"})
 
 
+def test_refused_declaration_with_a_new_name_and_token_leaves_no_identity_behind() -> None:
+    world = Clusters()
+    west, _ = world.start_star("west", "east")
+    refused = world.add("east", west.invite())
+    world.run(3)
+    settings = declare(f"join --name north {encode_token(west.invite())}", export_secret(refused))
+    assert (settings.name, settings.private_key) == ("north", refused.settings.private_key)
+
+
 def test_declaration_keeps_the_key_of_a_restored_backup_although_the_token_has_changed() -> None:
     world = Clusters()
     west, east = world.start_star("west", "east")

@@ -237,9 +237,11 @@ def _plan_join(
         if roster is not None:
             old = roster.settings
             is_spent = roster.remover is not None or roster.is_copy or old.is_leaving or roster.is_member
-            if is_spent or (old.mesh_id, old.secret) != (token.mesh_id, token.secret):
+            # The gateway stores the secret of a token of 0.2.0, so another one needs a new start.
+            has_other_secret = old.secret != token.secret and not (old.inviter_key and token.inviter_key)
+            if is_spent or has_other_secret or old.mesh_id != token.mesh_id:
                 return None
-            # The token may have spent its only use on this key.
+            # The members may list this key already, and the token may have spent its only use on it.
             settings = replace(settings, private_key=old.private_key, revision=roster.next_revision)
     return join_set(settings, token)
 
