@@ -52,6 +52,7 @@ class Pods(Component):
         log: logging.Logger,
     ) -> None:
         self._path = settings.socket_path
+        self._expects_policy = settings.expect_npc
         self._ipam = ipam
         self._exposure = exposure
         self._log = log
@@ -113,7 +114,8 @@ class Pods(Component):
         calls: dict[str, dict[str, int]] = {}
         for (verb, outcome), count in self._service.calls.items():
             calls.setdefault(verb, {})[outcome] = count
-        return {"CNI": {"Socket": self._path, "Calls": calls, "Guards": self.filters.report()}}
+        guards = self.filters.report()
+        return {"CNI": {"Socket": self._path, "Calls": calls, "Guards": guards, "ExpectsPolicy": self._expects_policy}}
 
     async def _choose_gateway(self, bridge: str, network: IPv4Network) -> IPv4Address:
         """Return this host's address for a pod, preferably one in the pod's network. Raises CniError."""

@@ -21,6 +21,13 @@ NPC_NOT_ANSWERING = ProblemType(
     "restart it; its log shows why it exited",
     event_reason="PolicyNotEnforced",
 )
+NPC_NOT_STARTED = ProblemType(
+    "npc-not-started",
+    "policy",
+    Severity.ERROR,
+    "weave-npc does not run, since {path} is missing: no pod can start, and network policy may not be enforced",
+    "read its log: kubectl weave logs --node NODE",
+)
 NODES_UNPUBLISHED = ProblemType(
     "nodes-unpublished",
     "policy",
@@ -129,4 +136,15 @@ def find_unenforced_policy(host: CheckedHost, path: str = "") -> Iterator[Findin
         yield NODES_UNPUBLISHED.describe(nodes=abbreviate_names(nodes))
 
 
-CHECKS = (Check("policy", find_unenforced_policy),)
+def find_missing_controller(host: CheckedHost) -> Iterator[Finding]:
+    """The router expects weave-npc, which has no socket: it ends before creating one, or has been stopped."""
+    cni, path = host.sections.get("CNI"), npc_client.find_socket()
+    if cni and cni.get("ExpectsPolicy") and not Path(path).exists():
+        yield NPC_NOT_STARTED.describe(path=path)
+
+
+CHECKS = (
+    Check("policy", find_unenforced_policy),
+    # The router would report this at each start, since its container starts first.
+    Check("policy", find_missing_controller, watched=False),
+)

@@ -308,6 +308,7 @@ class CniReport(TypedDict):
     Socket: str
     Calls: dict[str, dict[str, int]]  # by verb, then by outcome
     Guards: AntiSpoofingReport
+    ExpectsPolicy: NotRequired[bool]  # whether a pod's start waits for weave-npc
 
 
 class PluginReport(TypedDict):
