@@ -25,7 +25,7 @@ from weave_py.kubernetes.check.report import (
     format_checks,
 )
 from weave_py.kubernetes.plugin_input import Object, PluginInput, PluginInputError, parse_plugin_input
-from weave_py.npc.problems import CLUSTER_POLICIES_UNREAD
+from weave_py.npc.problems import CLUSTER_POLICIES_UNREAD, NODES_UNPUBLISHED
 from weave_py.runtime.finding import Finding, Severity
 
 NOW = 1_000_000_000.0
@@ -335,10 +335,11 @@ UNENFORCED = Finding(Severity.WARNING, "nobody enforces x", "delete it", check="
         (format_node("a", SLEEVE), 0, "2 of 2 run"),
         (format_node("a", UNENFORCED), 3, "a: nobody enforces x"),
         (format_node("a", CLUSTER_POLICIES_UNREAD.describe(error="EOF")), 3, "ClusterNetworkPolicies are not received"),
+        (format_node("a", NODES_UNPUBLISHED.describe(nodes="untested")), 3, "on untested are not published"),
         (format_node("a").replace('"Version"', '"Other"'), 3, "a: the router runs an older release"),
         ("@node a Ready\nerror: EOF\n", 3, "a: 'weave doctor' did not run"),
     ],
-    ids=["complete", "unenforced", "unread", "older", "silent"],
+    ids=["complete", "unenforced", "unread", "older and untested", "older", "silent"],
 )
 def test_passing_run_names_what_its_probes_cannot_show(doctor: str, code: int, line: str) -> None:
     checks = list(evaluate(format_results(1) + format_results(2) + doctor.replace("@node", "@doctor")).values())

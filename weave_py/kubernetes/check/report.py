@@ -22,6 +22,7 @@ _GAP_CODES = {
     npc_problems.CLUSTER_POLICIES_UNREAD.code,
     npc_problems.FOREIGN_POLICIES_EXIST.code,
     npc_problems.FOREIGN_POLICIES_UNREAD.code,
+    npc_problems.NODES_UNPUBLISHED.code,
     npc_problems.OLDER_NODES.code,
 }
 
