@@ -68,7 +68,7 @@ class LinkGuard:
         self._keys: dict[Connection, bytes] = {}
         # When each notice was last received, or sent about another peer.
         self._noticed_at: dict[tuple[Notice, PeerName], float] = {}
-        self._duplicate_since = inf
+        self._copy_deadline = inf
         router.choose_passwords = self._choose_passwords
         router.sign_session, router.authenticate_peer = self._sign_session, self._authenticate_peer
         self.review_links()
@@ -87,8 +87,11 @@ class LinkGuard:
     def on_notice(self, notice: Notice) -> None:
         now = self._router.now()
         if notice is Notice.DUPLICATE:
-            self._duplicate_since = self._duplicate_since if self.has_notice(notice) else now
-            if now - self._duplicate_since >= _COPY_S:
+            if not self.has_notice(notice):
+                # A member that has just started may have admitted the copy first. Then the older links prevail.
+                age = max((now - link.opened_at for link in self._router.connections.values()), default=0.0)
+                self._copy_deadline = now + _COPY_S + min(age, _COPY_S)
+            if now >= self._copy_deadline:
                 self._roster.is_copy = True
                 self._on_change()
         self._noticed_at[notice, self._router.ourself] = now
@@ -168,8 +171,10 @@ class LinkGuard:
         """Raises RefusalError for a second gateway of one cluster. A silent one loses its route within seconds."""
         assert connection.features is not None
         router, name = self._router, connection.name
-        entry = router.topology.get(name)
-        if not is_copy and (entry is None or entry.uid in (0, connection.features.uid) or not router.unicast(name)):
+        # The topology's entry alternates while two members have admitted different gateways, so our own link counts.
+        link, entry = router.connections.get(name), router.topology.get(name)
+        uid = link.features.uid if link and link.features else entry.uid if entry and router.unicast(name) else 0
+        if not is_copy and uid in (0, connection.features.uid):
             return
         notice = Notice.COPY if is_copy else Notice.RIVAL
         self._noticed_at[notice, name] = router.now()

@@ -338,6 +338,21 @@ def test_copy_is_refused_by_a_member_that_reaches_the_original_through_a_relay()
     assert get_code(copy.status) == "copy" and c.number not in a.router.connections
 
 
+def test_original_prevails_over_a_copy_that_a_starting_member_has_admitted() -> None:
+    world = Clusters(2)
+    west, starting = world.start_full_mesh("west", "starting")
+    east = world.add("east", west.invite())
+    world.run(30)
+    starting.stop()
+    world.run(10)
+    link, copy = west.router.connections[east.number], world.restore(east.settings, east.stored)
+    starting.start()
+    world.run(0.2)
+    assert starting.number in copy.router.connections
+    world.run(45)
+    assert link.active and get_code(copy.status) == "copy" and starting.number in east.router.connections
+
+
 @pytest.mark.parametrize("uid", ["another", "uid"])
 def test_copy_leaves_without_its_original(uid: str) -> None:
     world = Clusters()
