@@ -195,6 +195,14 @@ def test_rule_by_dns_name_is_explained_on_the_sources_node_unless_another_is_giv
     assert (code, output[:4]) == (1, "deny")
 
 
+@pytest.mark.parametrize(
+    ("operands", "message"), [("web db", "<from> <to> <port>"), ("absent db 80", "there is no pod or node 'absent'")]
+)
+def test_error_of_explain_does_not_pass_for_a_denial(plugin: Plugin, operands: str, message: str) -> None:
+    code, output, errors = plugin.run("npc", "explain", *operands.split())
+    assert (code, output) == (2, "") and message in errors
+
+
 @pytest.mark.parametrize(("line", "option"), [("web", []), ("web -n x", ["x"]), ("y/web --namespace=x", ["y"])])
 def test_pod_is_looked_up_in_its_namespace(plugin: Plugin, line: str, option: list[str]) -> None:
     plugin.run("ping", *line.split())
@@ -218,7 +226,6 @@ def test_pod_is_looked_up_in_its_namespace(plugin: Plugin, line: str, option: li
         ("ping absent", "there is no pod or node 'absent'"),
         ("ping pending", "the pod shop/pending is not scheduled"),
         ("ping 10.32.0.9 web", "<from> must be a pod or a node"),
-        ("npc explain web db", "<from> <to> <port>"),
         ("check -n absent", "there is no namespace 'absent'"),
         ("check --timeout 5", "--timeout: expected a duration"),
         ("ui --port http", "--port: expected a port number"),
