@@ -7,7 +7,9 @@ every change the roster derives its own record from the others':
    last record of a cluster counts for that only in the message that brings it, so it keeps no key in reserve.
 2. The set of removed keys is the union of those in all records, and only grows. Records of removed keys are dropped.
    Whenever the set grows, all tokens end. A departure is final, too.
-3. The cluster claims its name and aliases (`admission`).
+3. A key counts only while a chain of admissions leads to it. A removal freezes the admissions of its target at those
+   that the remover knew. Of several removals the intersection counts, so their order does not matter.
+4. The cluster claims its name and aliases (`admission`).
 
 Source: docs/protocol/clusters.md.
 """
@@ -23,7 +25,7 @@ from weave_py.clusters.aliases import AddressPlan, choose_aliases
 from weave_py.clusters.fields import MAX_NUMBER
 from weave_py.clusters.keys import ClusterKey, compute_proof, derive_peer_name
 from weave_py.clusters.names import ClusterError
-from weave_py.clusters.records import Record, sign_record, verify_record
+from weave_py.clusters.records import Kept, Record, sign_record, verify_record
 from weave_py.clusters.secret import ClusterSettings, Invitation, StoredMembers, read_members, read_settings
 from weave_py.clusters.shared_secret import SharedSecret
 
@@ -54,6 +56,9 @@ class Roster:
         self.own = self.records.pop(self.key.public, blank)
         self.shared = SharedSecret(settings, stored, self.records)
         self._removed = self.own.removed
+        # A record of 0.2.0 lists no admissions.
+        self._admitted = set(self.own.admitted or self.records)
+        self._kept: dict[bytes, frozenset[bytes]] = {}
         # The record that lists this cluster as removed; or its own, if it was restored from before its departure.
         self.remover: Record | None = None
         self.members: list[Record] = []
@@ -94,6 +99,7 @@ class Roster:
         self.settings = settings
         if settings.adopted_revision > self._adopted_revision:
             self._adopted_revision, self.is_copy = settings.adopted_revision, False
+        self._admitted.update(filter(None, [settings.inviter_key]))
         self._merge_removals()
         self._update_own_record()
 
@@ -114,14 +120,17 @@ class Roster:
             self._update_record(record, signed)
         self._merge_removals()
         invitation = None if sender in self.records else self.find_invitation(sender, token_proof)
-        invited = {self.settings.inviter_key, sender if invitation else b""}
+        guest = sender if invitation else b""
+        invited = {self.settings.inviter_key, guest}
         # After a restore, our own lost record knows the later members, whatever its version.
         invited.update(*(one.known for one in received.values() if one.key == self.own.key))
         if not sender:
             # Nobody knows a cluster that has left. A restored member must learn of that from the later ones, too.
             invited.update(one.key for one in received.values() if one.has_left)
-        while new := next((item for item in received.items() if self._accepts_key(item[1], invited, departed)), None):
-            self._store_record(received.pop(new[0]), new[0])
+        while new := self._find_new_record(received, guest, invited, departed):
+            self._store_record(record := received.pop(new), new)
+            if record.key == guest or self.shared.vouches_for(record):
+                self._admitted.add(record.key)
             self._merge_removals()
         self._update_own_record(invitation if sender in self.records else None)
         return self.list_signed() != before
@@ -157,11 +166,27 @@ class Roster:
         held = self.own if record.key == self.own.key else self.records.get(record.key)
         if held is None or held.has_left:
             return
-        if held is self.own and (record.has_left or record.version >= held.version):
+        if held is self.own:
             # An earlier gateway published it, and ended before it was stored; or the Secret is from a backup.
-            self.own, self._signed[record.key] = record, signed
-        elif record.has_left or record.version > held.version:
+            self._admitted |= record.admitted
+            if record.has_left or record.version >= held.version:
+                self.own, self._signed[record.key] = record, signed
+        # A restored cluster first has to learn of the admissions that it has lost, since others depend on them.
+        elif (record.has_left or record.version > held.version) and (
+            record.admitted >= held.admitted or not record.signs_links
+        ):
             self._store_record(record, signed)
+
+    def _find_new_record(
+        self, received: Mapping[bytes, Record], guest: bytes, invited: Container[bytes], departed: Container[bytes]
+    ) -> bytes | None:
+        """The next signed record to accept. `guest` has proved one of our tokens."""
+        traced = {guest, *self._trace_admissions()}
+        for signed, record in received.items():
+            is_admitted = record.key in traced or record.has_left or self.shared.vouches_for(record)
+            if is_admitted and self._accepts_key(record, invited, departed):
+                return signed
+        return None
 
     def _accepts_key(self, record: Record, invited: Container[bytes], departed: Container[bytes]) -> bool:
         key, present = record.key, self.list_present()
@@ -175,7 +200,9 @@ class Roster:
         return key in invited or any(key in other.known for other in witnesses) or self.shared.admits_record(record)
 
     def _merge_removals(self) -> None:
+        self._admitted.update(key for key, record in self.records.items() if self.shared.vouches_for(record))
         removed = self._removed | self.own.removed | set(self.settings.removed)
+        self._merge_kept(self.own)
         if self.own.has_left and not self.settings.is_leaving:
             self.remover = self.own
         for key, record in sorted(self.records.items()):
@@ -184,23 +211,34 @@ class Roster:
                     self.remover = record
                     return
                 removed |= record.removed
+                self._merge_kept(record)
+        known = {self.own.key, *self.records, *removed}
         for key in removed & self.records.keys():
-            removed |= self._find_unseen_keys(key, removed)
-        for key in removed & self.records.keys():
+            self._kept.setdefault(key, self.records[key].admitted & known)
             del self.records[key], self._signed[key]
         if removed != self._removed:
             self.shared.on_removal(self.settings, self.own)
         self._removed = removed
 
-    def _find_unseen_keys(self, target: bytes, removed: Container[bytes]) -> set[bytes]:
-        """The clusters of which those that have removed `target` know nothing. It may have admitted them meanwhile."""
-        present = [record for record in self.list_present() if record.key not in removed]
-        seen = {key for record in present if target in record.removed for key in (record.key, *record.known)}
-        return {record.key for record in present} - seen if seen else set()
+    def _merge_kept(self, record: Record) -> None:
+        for key, admitted in record.kept:
+            if key in record.removed:
+                self._kept[key] = self._kept.get(key, admitted) & admitted
+
+    def _trace_admissions(self) -> set[bytes]:
+        """The keys to which a chain of admissions leads from this cluster."""
+        found, pending = {self.own.key}, list(self._admitted)
+        while pending:
+            if (key := pending.pop()) not in found:
+                found.add(key)
+                pending += self.records[key].admitted if key in self.records else self._kept.get(key, ())
+        return found
 
     # --- this cluster's record ---
 
     def _update_own_record(self, used: Invitation | None = None) -> None:
+        for key in {record.key for record in self.list_present()} - self._trace_admissions():
+            del self.records[key], self._signed[key]
         own, present, settings = self.own, self.list_present(), self.settings
         if self.remover is None and settings.is_leaving:
             own = Record(own.key, own.version, settings.name, AddressPlan(own.plan.pods), removed=self._removed)
@@ -218,6 +256,9 @@ class Roster:
                 signs_links=True,
                 proof=self.shared.compute_proof(own.key),
             )
+        if self.remover is None:
+            kept = tuple(Kept(*item) for item in sorted(self._kept.items()))
+            own = replace(own, admitted=frozenset(self._admitted), kept=kept)
         if own != self.own:
             self.own = replace(own, version=own.version + 1)
             self._signed[own.key] = sign_record(self.own, self.key)

@@ -9,7 +9,7 @@ Source: docs/protocol/clusters.md, "Records".
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 from weave_py.clusters.aliases import AddressPlan, check_plan
 from weave_py.clusters.fields import Network, decode_object, encode_document, encode_value, parse_document
@@ -24,6 +24,13 @@ _RECORDS = b"\x01"
 _SIZE_BYTES = 4
 _DOCUMENT_AT = KEY_BYTES + SIGNATURE_BYTES
 _SOURCE = "a cluster's record"
+
+
+class Kept(NamedTuple):
+    """What remains of a removed cluster: those of its admissions that all its removers knew."""
+
+    key: Key
+    admitted: frozenset[Key]
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +50,9 @@ class Record:
     # The keys of all removed clusters, and of the other clusters that it has accepted.
     removed: frozenset[Key] = frozenset()
     known: frozenset[Key] = frozenset()
+    # The keys for which it vouches itself: those of its inviters, and those that have proved its tokens. It only grows.
+    admitted: frozenset[Key] = frozenset()
+    kept: tuple[Kept, ...] = ()
     # For each use of a token with a limit, its own proof of that token.
     spent: tuple[Annotated[bytes, (PROOF_BYTES,)], ...] = ()
     has_left: Annotated[bool, "left"] = False

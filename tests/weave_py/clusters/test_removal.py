@@ -163,3 +163,55 @@ def test_returning_member_reaches_the_mesh_through_a_newcomer_with_a_new_token()
     world.run(5)
     assert_all_connected([a, offline, newcomer])
     assert_locked_out(x, [a, offline, newcomer])
+
+
+@pytest.mark.parametrize("course", ["member hears first", "newcomer hears first", "newcomer removes it too"])
+def test_clusters_that_a_removed_one_admits_behind_a_partition_end_with_it(course: str) -> None:
+    world = Clusters(0)
+    a, b, x = world.start_full_mesh("a", "b", "x")
+    y = world.add("y", x.invite())
+    world.partition([a], [b, x, y])
+    world.run(2)
+    z = world.add("z", y.invite())
+    world.partition([a], [b, x, y, z])
+    world.run(2)
+    assert b.links["y"] == b.links["z"] == "connected"
+    a.remove(x)
+    if course == "newcomer removes it too":
+        y.remove(x)
+        world.run(1)
+    elif course == "newcomer hears first":
+        y.channel.on_gossip(a.channel.gossip())
+        world.run(1)
+    world.partition()
+    world.run(15)
+    assert_all_connected([a, b])
+    assert {*a.router.connections, *b.router.connections} == {a.number, b.number}
+
+
+def test_removal_in_an_offline_cluster_spares_the_newcomers_of_other_members() -> None:
+    world = Clusters()
+    x, a, b = world.start_full_mesh("x", "a", "b")
+    a.stop()
+    newcomer = world.add("newcomer", b.invite())
+    world.run(2)
+    a.remove(x)
+    a.start()
+    world.run(15)
+    assert_all_connected([a, b, newcomer])
+    assert_locked_out(x, [a, b, newcomer])
+
+
+def test_restored_inviter_does_not_cut_off_the_cluster_that_it_has_forgotten() -> None:
+    world = Clusters()
+    a, b = world.start_star("a", "b")
+    backup = a.settings, a.stored
+    later = world.add("later", a.invite())
+    world.run(2)
+    a.stop()
+    a.settings, a.stored = backup
+    a.start()
+    for number in range(10):
+        a.change(addresses=(f"192.0.2.1:{number + 1}",))
+    b.channel.on_gossip(a.channel.gossip())
+    assert later.key in b.roster.records

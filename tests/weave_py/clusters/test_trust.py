@@ -289,20 +289,6 @@ def test_last_record_admits_no_key_after_a_known_departure_or_a_missed_revocatio
     assert not west.roster.list_present()
 
 
-def test_cluster_that_a_removed_one_admits_behind_a_partition_is_removed_with_it() -> None:
-    world = Clusters()
-    a, b, x = world.start_full_mesh("a", "b", "x")
-    second = world.add("second", x.invite())
-    world.partition([a], [b, x, second])
-    a.remove(x)
-    world.run(5)
-    assert b.links["second"] == "connected"
-    world.partition()
-    world.run(20)
-    assert_all_connected([a, b])
-    assert_locked_out(second, [a, b])
-
-
 # --- copies and backups ---
 
 
