@@ -105,7 +105,9 @@ class Diagnosis:
         """One cluster that has received the last record is enough, since it relays that to all others."""
         own, present = self._roster.own, self._roster.list_present()
         is_excluded = self._roster.remover is not None or self._roster.is_copy or self._has_notice(Notice.DUPLICATE)
-        if is_excluded or not present or any(own.key not in other.known for other in present):
+        # A cluster that has never known this one does not list it either.
+        unaware = {other.key for other in present if own.key not in other.known}
+        if is_excluded or len(unaware) == len(present) or unaware & self._roster.known_by:
             return None
         remedy = f"run 'kubectl weave cluster remove {own.name}' in one of them"
         return GatewayProblem("unreachable", "no other cluster could be notified that this one leaves", remedy)

@@ -50,6 +50,8 @@ class Roster:
         self._signed: dict[bytes, bytes] = {}
         # The records of the other clusters, including those that have left.
         self.records: dict[bytes, Record] = {}
+        # The clusters whose record has listed this one in `known` since the start.
+        self.known_by: set[bytes] = set()
         for signed in state.records:
             self._store_record(verify_record(signed), signed)
         blank = Record(self.key.public, 0, "", AddressPlan(settings.pods))
@@ -161,6 +163,8 @@ class Roster:
 
     def _store_record(self, record: Record, signed: bytes) -> None:
         self.records[record.key], self._signed[record.key] = record, signed
+        if self.key.public in record.known:
+            self.known_by.add(record.key)
 
     def _update_record(self, record: Record, signed: bytes) -> None:
         held = self.own if record.key == self.own.key else self.records.get(record.key)

@@ -273,3 +273,18 @@ def test_departure_that_reaches_nobody_names_the_remedy() -> None:
     east.change(is_leaving=True)
     world.run(1)
     assert "run 'kubectl weave cluster remove east'" in str(east.status.problem)
+
+
+def test_member_that_never_knew_a_cluster_does_not_confirm_its_departure() -> None:
+    world = Clusters()
+    west, offline = world.start_star("west", "offline")
+    offline.stop()
+    east = world.add("east", west.invite())
+    world.run(2)
+    west.stop()
+    east.change(is_leaving=True)
+    world.run(1)
+    assert "run 'kubectl weave cluster remove east'" in str(east.status.problem)
+    west.start()
+    world.run(10)
+    assert east.status.problem is None
