@@ -1,10 +1,12 @@
 """Derives the state of each cluster, with the reason and the remedy of each fault, from the roster and the router."""
 
 from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
 
 from weave_py.clusters.admission import find_refusal, find_unaccepted
 from weave_py.clusters.keys import derive_peer_name
 from weave_py.clusters.links import NOT_A_MEMBER, Notice
+from weave_py.clusters.member import MemberView
 from weave_py.clusters.members import MAX_CLUSTERS
 from weave_py.clusters.members_channel import MembersChannel
 from weave_py.clusters.names import SIGNAL_PORT
@@ -52,6 +54,12 @@ class Diagnosis:
             counts = exports.get(record.name, Exports()) if is_member else Exports()
             clusters.append(ClusterStatus(record.name, state, aliases.get(record.key, ()), counts, problem))
         return clusters
+
+    def build_view(self) -> MemberView:
+        """The channel's view, with the results of the probes."""
+        view, records = self._channel.build_view(), self._roster.records
+        failing = (one for one in view.others if one.is_reachable and not self._is_connected(records[one.key]))
+        return replace(view, undelivered=frozenset(one.gateway for one in failing))
 
     def is_isolated(self) -> bool:
         """Whether there are other members or an inviter, and this gateway reaches none."""

@@ -27,3 +27,5 @@ class MemberView:
 
     local: Member | None = None
     others: tuple[Member, ...] = ()
+    # The gateways of those that have a route, but with which the packets of pods do not pass.
+    undelivered: frozenset[PeerName] = frozenset()

@@ -95,7 +95,7 @@ class Members(Component):
         self.diagnosis = Diagnosis(self._channel, is_delivering)
         self._secret = _WrittenKey(context, SECRETS, MEMBERS_KEY, secret)
         self._config_map = _WrittenKey(context, CONFIG_MAPS, STATUS_KEY, {})
-        self.view = self._channel.build_view()
+        self.view = self.diagnosis.build_view()
         self.count_exports: Callable[[], Mapping[str, Exports]] = dict
         self._subscribers: list[Callable[[MemberView], None]] = []
         self._exports: Mapping[str, Exports] = {}
@@ -188,7 +188,7 @@ class Members(Component):
             self._publish_status()
             if channel.list_addresses() != self._dialled:
                 self._dialler.wake()
-            if (view := channel.build_view()) != self.view:
+            if (view := self.diagnosis.build_view()) != self.view:
                 self._update_view(view)
             await wait_for_event(self._changed, CHECK_INTERVAL_S)
 

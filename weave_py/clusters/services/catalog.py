@@ -64,6 +64,8 @@ class Catalog:
         # The origins whose table is of their current incarnation, and those of them whose table was too large.
         self._current = {ourself}
         self._oversized: set[PeerName] = set()
+        # The members without a route, or whose probes fail.
+        self._unreachable: set[PeerName] = set()
         self._deadlines: dict[PeerName, Timer] = {}
         self._withdrawn: set[PeerName] = set()
         scheduler.call_later(_WITHDRAW_AFTER_S, self._finish_start)
@@ -104,6 +106,7 @@ class Catalog:
         before = self._summarise_members()
         self.local_name = view.local.name if view.local else ""
         self._members = {member.gateway: member for member in view.others}
+        self._unreachable = {member.gateway for member in view.others if not member.is_reachable} | view.undelivered
         self._review_members()
         if self._summarise_members() != before:
             self._on_change(None)
@@ -114,7 +117,7 @@ class Catalog:
 
     def _review_members(self) -> None:
         """Start and cancel the deadlines of unreachable members, and forget departed ones."""
-        unreachable = {peer for peer, member in self._members.items() if not member.is_reachable}
+        unreachable = self._unreachable
         for peer in self._deadlines.keys() - unreachable:
             self._deadlines.pop(peer).cancel()
         for peer in unreachable - self._deadlines.keys():

@@ -43,6 +43,7 @@ class Site:
     settings: ClusterSettings
     port: int
     routed: object = None
+    is_delivering: bool = True
 
     def write_settings(self, **changes: object) -> None:
         self.settings = replace(self.settings, revision=self.settings.revision + 1, **changes)  # type: ignore[arg-type]
@@ -72,7 +73,8 @@ class Site:
             self.routed = view.local.aliases if view.local else (), {one.gateway: one.aliases for one in view.others}
 
         async with KubeClient(ApiConfig(self.api.url)) as client, asyncio.TaskGroup() as group:
-            members = Members(ReplicaContext(client, NAMESPACE, LOG, pod), secret, service, lambda key: True)
+            context = ReplicaContext(client, NAMESPACE, LOG, pod)
+            members = Members(context, secret, service, lambda key: self.is_delivering)
             members.subscribe(set_aliases)
             members.count_exports = lambda: {"west": Exports(1, 2)}
             await service.start()
@@ -117,6 +119,10 @@ async def test_gateway_joins_resumes_from_its_secret_and_removes(caplog: pytest.
             status = await east.await_status(lambda status: status.others and status.others[0].state == "connected")
             assert (status.others[0].exports, status.local.problem) == (Exports(1, 2), None)
             await west.await_status(lambda status: status.others and status.others[0].state == "connected")
+            west.is_delivering = False
+            await west.await_status(lambda status: members.view.undelivered)
+            west.is_delivering = True
+            await west.await_status(lambda status: not members.view.undelivered)
             west.write_settings()
             await west.await_status(lambda status: status.revision == west.settings.revision)
             routed = west.routed

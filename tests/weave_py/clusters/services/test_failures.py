@@ -7,6 +7,7 @@ import pytest
 from tests.weave_py.clusters.services.clusterset import Cluster, ClusterSet
 from tests.weave_py.clusters.services.documents import NAMESPACE, NEW, export_service, put_slice
 from tests.weave_py.kube.members import until
+from weave_py.clusters.member import MemberView
 
 LOCAL, REMOTE, ONLY_REMOTE = "http 10.32.0.6:8080", "http 248.16.0.5:8080", "http 248.16.0.7:8080"
 
@@ -119,3 +120,14 @@ async def test_unexpected_error_with_one_service_is_logged_and_stops_no_other(
     await clusters.settle()
     assert REMOTE not in east.list_backends()
     log.exception.assert_called_once()
+
+
+async def test_cluster_has_no_endpoints_while_its_route_delivers_no_packets(
+    clusters: ClusterSet, west: Cluster, east: Cluster
+) -> None:
+    east.controller.catalog.set_members(MemberView(east.member, (west.member,), frozenset({west.member.gateway})))
+    await clusters.pass_time(9.1)
+    assert east.list_backends() == {LOCAL}
+    clusters.announce_members()
+    await clusters.settle()
+    assert east.list_backends() == {LOCAL, REMOTE, ONLY_REMOTE}
