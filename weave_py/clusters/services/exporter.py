@@ -1,5 +1,6 @@
 """Decides what this cluster exports, from its ServiceExports, Services and EndpointSlices. Sans-IO."""
 
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from hashlib import blake2b
@@ -51,14 +52,32 @@ class Exporter:
     def update_exports(self, keys: Iterable[ServiceKey]) -> tuple[Changes, set[ServiceKey]]:
         """Examine these Services again. Returns the changes of the table, and all Services that were examined."""
         changes: dict[ServiceKey, ServiceChange | None] = {}
-        examined, size = set(keys), self.table.size
-        for key in sorted(examined, key=self._rank_export):
+        examined, size, is_takeover = set(keys), self.table.size, not self.verdicts
+        ranked = sorted(examined, key=self._rank_export)
+        for key in ranked:
             self._update_export(key, changes)
+        if is_takeover and self._without_room:
+            changes = self._share_room(ranked)
         if self.table.size < size:
             for key in sorted(self._without_room - examined, key=self._rank_export):
                 examined.add(key)
                 self._update_export(key, changes)
         return changes, examined
+
+    def _share_room(self, ranked: Sequence[ServiceKey]) -> dict[ServiceKey, ServiceChange | None]:
+        """Fill the table anew, the smaller namespaces first. Exports may have grown while no gateway was active."""
+        sizes: Counter[str] = Counter()
+        inherited = [key for key in ranked if not self._rank_export(key)[0]]
+        for key in ranked:
+            self.table.apply_change(key, None)
+        for key in inherited:
+            self._update_export(key, {})
+            sizes[key.namespace] += self.table.size
+            self.table.apply_change(key, None)
+        changes: dict[ServiceKey, ServiceChange | None] = {}
+        for key in (*sorted(inherited, key=lambda key: sizes[key.namespace]), *ranked[len(inherited) :]):
+            self._update_export(key, changes)
+        return changes
 
     def _rank_export(self, key: ServiceKey) -> tuple[bool, int, ServiceKey]:
         """Room goes first to what the previous gateway has exported, and then to the older export."""

@@ -149,6 +149,24 @@ async def test_namespace_that_fills_the_table_displaces_no_other_even_after_a_fa
     assert east.list_backends() == {"http 248.16.0.5:8080", "http 248.16.0.6:8080"}
 
 
+async def test_namespace_that_grows_while_no_gateway_is_active_displaces_no_smaller_one(
+    clusters: ClusterSet, west: Cluster, east: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(table, "MAX_STATE_BYTES", 4000)
+    west.objects.put("namespaces", {"metadata": {"name": "a"}})
+    export_service(west.objects, ["10.32.0.5"], created=NEW)
+    for number in range(15):
+        export_service(west.objects, ["10.32.1.1"], f"s{number}", namespace="a")
+    await clusters.settle()
+    await west.stop_gateway()
+    for number in range(15):
+        spec = {"exportedAnnotations": {"k": "x" * (400 if number < 7 else 10 * (15 - number))}}
+        west.objects.put("serviceexports", west.objects.get("serviceexports", f"s{number}", "a") | {"spec": spec})
+    west.start_gateway()
+    await clusters.settle()
+    assert east.list_backends() == {"http 248.16.0.5:8080"}
+
+
 async def test_export_without_room_to_grow_keeps_its_endpoints_that_are_still_ready(
     clusters: ClusterSet, west: Cluster, east: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
