@@ -169,6 +169,7 @@ class Diagnosis:
         remedy = (
             "open that port for TCP and UDP and check its gateway pods, "
             f"or join with the token of 'kubectl weave cluster invite --address HOST:PORT' in {name}; "
+            "if its Service was recreated with another port, join with any new token; "
             "if it has left or was removed, join with a token of another member"
         )
         return GatewayProblem("closed-port", reason, remedy)

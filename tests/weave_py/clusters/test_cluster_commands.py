@@ -107,6 +107,16 @@ def test_given_addresses_replace_those_of_nodes_and_stay(options: str, service: 
     assert (again.addresses, again.node_port) == (tuple(addresses.split()), 0)
 
 
+def test_invitation_recreates_a_deleted_service_with_its_node_port() -> None:
+    settings = plan_settings("invite --name west", define_service())
+    planned = plan("invite", define_object("Secret", settings=encode_settings(settings)))
+    assert planned is not None
+    (service,) = (
+        one for one in planned.objects if (one["kind"], one["metadata"]["name"]) == ("Service", "weave-gateway")
+    )
+    assert {port["nodePort"] for port in service["spec"]["ports"]} == {31000}
+
+
 def test_token_has_the_last_invitation_and_the_key_of_the_inviter(mesh: dict[str, Cluster]) -> None:
     west = mesh["west"]
     text, explanation = build_token(parse_request(format_input("invite", export_secret(west), define_service())))

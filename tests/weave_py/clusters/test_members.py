@@ -172,6 +172,7 @@ def test_closed_port_is_named_and_the_join_completes_when_it_opens() -> None:
     assert str(east.status.problem).startswith(
         f"west cannot be reached ({west.address} refuses connections, 192.0.2.99:1 refuses connections): open that port"
     )
+    assert "its Service was recreated with another port" in str(east.status.problem)
     west.start()
     world.run(3)
     assert_all_connected(world.all)

@@ -146,7 +146,8 @@ def _plan_invitation(
 ) -> ChangePlan | None:
     service = request.find_object("Service", GATEWAY_NAME)
     current = None if service is None else _read_exposure(service)
-    exposure = _choose_exposure(request, current)
+    # A deleted Service gets its node port back, since clusters without a port of their own learn of no other.
+    exposure = _choose_exposure(request, current or GatewayExposure(port=roster.settings.node_port if roster else 0))
     given = _parse_addresses(request, exposure)
     invitations = _add_invitation(request, roster, entropy)
     if roster is None or roster.settings.is_leaving:
@@ -186,9 +187,8 @@ def _read_exposure(service: Object) -> GatewayExposure:
     return GatewayExposure(spec["type"], port, spec.get("externalTrafficPolicy") == "Local")
 
 
-def _choose_exposure(request: StepRequest, current: GatewayExposure | None) -> GatewayExposure:
+def _choose_exposure(request: StepRequest, exposure: GatewayExposure) -> GatewayExposure:
     """The Service stays as it is, unless an option changes it."""
-    exposure = current or GatewayExposure()
     if "--load-balancer" in request.values and exposure.type != "LoadBalancer":
         exposure = GatewayExposure("LoadBalancer", MESH_PORT)
     return exposure._replace(port=request.get_number("--port", "a port number") or exposure.port)
