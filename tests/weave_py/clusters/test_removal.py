@@ -187,6 +187,10 @@ def test_clusters_that_a_removed_one_admits_behind_a_partition_end_with_it(cours
     world.run(15)
     assert_all_connected([a, b])
     assert {*a.router.connections, *b.router.connections} == {a.number, b.number}
+    y.join_again(a.invite())
+    world.run(10)
+    assert_all_connected([a, b, y, z])
+    assert_locked_out(x, [a, b, y, z])
 
 
 def test_removal_in_an_offline_cluster_spares_the_newcomers_of_other_members() -> None:
