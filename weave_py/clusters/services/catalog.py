@@ -7,6 +7,7 @@ one step, so a failover changes nothing. For the other clusters:
     member whose table is known        its exports and endpoints count
     member whose table is not known    the exports that our ServiceImports store count, and their slices stay
     member, unreachable for 9 s        its exports count, so addresses stay; its endpoints do not
+    the same, but it has a route       its endpoints count where no others replace them
     no member                          nothing counts, except in our first 9 s, as for a table that is not known
 
 Gateways send their pods' own addresses, and the receiver translates them. An endpoint therefore always lies in its
@@ -64,8 +65,9 @@ class Catalog:
         # The origins whose table is of their current incarnation, and those of them whose table was too large.
         self._current = {ourself}
         self._oversized: set[PeerName] = set()
-        # The members without a route, or whose probes fail.
+        # The members without a route or whose probes fail, and the latter alone.
         self._unreachable: set[PeerName] = set()
+        self._undelivered: frozenset[PeerName] = frozenset()
         self._deadlines: dict[PeerName, Timer] = {}
         self._withdrawn: set[PeerName] = set()
         scheduler.call_later(_WITHDRAW_AFTER_S, self._finish_start)
@@ -84,7 +86,7 @@ class Catalog:
 
     def list_sources(self, key: ServiceKey, own: ExportedService | None, stored: Mapping[str, Export]) -> list[Source]:
         """The clusters that export a Service. `stored` are the exports in its ServiceImport."""
-        sources = []
+        sources, reserve = [], set()
         if own is not None and self.local_name:
             slices = {name: _translate_slice(part, None, own.export.spec.headless) for name, part in own.slices.items()}
             sources.append(Source(self.local_name, own.export, slices, is_local=True))
@@ -93,8 +95,14 @@ class Catalog:
             if table is None and member.name in stored:
                 sources.append(Source(member.name, stored[member.name], {} if is_withdrawn else None))
             elif table is not None and (service := table.services.get(key)):
-                slices = {} if is_withdrawn else _translate_service(service, member.aliases)
+                # Probes also fail if only a standby's node is at fault, while the other pods have traffic.
+                is_lost = is_withdrawn and not (peer in self._undelivered and peer in self._current)
+                slices = {} if is_lost else _translate_service(service, member.aliases)
                 sources.append(Source(member.name, service.export, slices))
+                if is_withdrawn and not service.export.spec.headless:
+                    reserve.add(member.name)
+        if any(part.endpoints for one in sources if one.cluster not in reserve for part in (one.slices or {}).values()):
+            sources = [one._replace(slices={}) if one.cluster in reserve else one for one in sources]
         if self.is_starting:
             known = {self.local_name, *(member.name for member in self._members.values())}
             sources += [Source(cluster, export, None) for cluster, export in stored.items() if cluster not in known]
@@ -105,7 +113,7 @@ class Catalog:
     def set_members(self, view: MemberView) -> None:
         before = self._summarise_members()
         self.local_name = view.local.name if view.local else ""
-        self._members = {member.gateway: member for member in view.others}
+        self._members, self._undelivered = {member.gateway: member for member in view.others}, view.undelivered
         self._unreachable = {member.gateway for member in view.others if not member.is_reachable} | view.undelivered
         self._review_members()
         if self._summarise_members() != before:
@@ -113,7 +121,7 @@ class Catalog:
 
     def _summarise_members(self) -> object:
         members = {peer: (member.name, member.aliases) for peer, member in self._members.items()}
-        return self.local_name, members, set(self._withdrawn)
+        return self.local_name, members, set(self._withdrawn), self._withdrawn & self._undelivered
 
     def _review_members(self) -> None:
         """Start and cancel the deadlines of unreachable members, and forget departed ones."""

@@ -1,5 +1,6 @@
 """A failover changes nothing, an unreachable cluster loses only its endpoints, and a departed member everything."""
 
+from dataclasses import replace
 from unittest.mock import Mock
 
 import pytest
@@ -122,12 +123,31 @@ async def test_unexpected_error_with_one_service_is_logged_and_stops_no_other(
     log.exception.assert_called_once()
 
 
-async def test_cluster_has_no_endpoints_while_its_route_delivers_no_packets(
+async def test_failing_probes_withdraw_only_the_endpoints_that_others_replace(
     clusters: ClusterSet, west: Cluster, east: Cluster
 ) -> None:
-    east.controller.catalog.set_members(MemberView(east.member, (west.member,), frozenset({west.member.gateway})))
+    catalog = east.controller.catalog
+    catalog.set_members(MemberView(east.member, (west.member,), frozenset({west.member.gateway})))
     await clusters.pass_time(9.1)
+    assert east.list_backends() == {LOCAL, ONLY_REMOTE}
+    put_slice(east.objects, [])
+    await clusters.settle()
+    assert east.list_backends() == {REMOTE, ONLY_REMOTE}
+    put_slice(east.objects, ["10.32.0.6"])
+    catalog.set_members(MemberView(east.member, (replace(west.member, is_reachable=False),)))
+    await clusters.settle()
     assert east.list_backends() == {LOCAL}
     clusters.announce_members()
     await clusters.settle()
     assert east.list_backends() == {LOCAL, REMOTE, ONLY_REMOTE}
+
+
+async def test_failing_probes_keep_the_named_endpoints_of_a_headless_service(
+    clusters: ClusterSet, west: Cluster, east: Cluster
+) -> None:
+    for cluster in west, east:
+        export_service(cluster.objects, ["10.32.0.9"], "peers", clusterIP="None")
+    await clusters.settle()
+    east.controller.catalog.set_members(MemberView(east.member, (west.member,), frozenset({west.member.gateway})))
+    await clusters.pass_time(9.1)
+    assert "http 248.16.0.9:8080" in east.list_backends()
