@@ -79,10 +79,13 @@ class LeaderLease(Component):
 
     def choose_probe_target(self) -> str:
         """Return the address of the standby, or our own if none is heard."""
-        return self._sender if self._get_signal() is Signal.QUESTION else self._ourself.address
+        # A dead standby must not fail the probes, however long the Lease lasts.
+        signal = self._get_signal(LeaseTiming().duration)
+        return self._sender if signal is Signal.QUESTION else self._ourself.address
 
-    def _get_signal(self) -> Signal | None:
-        return self._signal if time.monotonic() - self._heard_at < _SILENCE * self._timing.duration else None
+    def _get_signal(self, duration: int = 0) -> Signal | None:
+        silence = _SILENCE * (duration or self._timing.duration)
+        return self._signal if time.monotonic() - self._heard_at < silence else None
 
     def _on_signal(self, sender: str, payload: bytes) -> None:
         holder, now = self._ourself if self._is_active else self._predecessor, time.monotonic()

@@ -1,5 +1,7 @@
 """When a standby may take the Lease, and what it writes."""
 
+from unittest.mock import Mock
+
 import pytest
 
 from weave_py.clusters.gateway.election import (
@@ -11,6 +13,7 @@ from weave_py.clusters.gateway.election import (
     read_holder,
     release_lease,
 )
+from weave_py.clusters.gateway.lease import LeaderLease
 from weave_py.kube.resource import Object
 
 ONE, OTHER = Holder("one", "10.32.0.2", "a"), Holder("other", "10.32.0.3", "b")
@@ -60,3 +63,13 @@ def test_holder_that_answers_is_replaced_only_if_it_has_lost_the_api_server(answ
 
 def test_duration_of_the_holder_counts() -> None:
     assert Expiry("other", LeaseTiming()).on_read(claim_lease(FREE, ONE, 0.0, 15, 0), 0.0) == 15
+
+
+def test_silent_standby_is_soon_no_target_of_probes_however_long_the_lease_lasts() -> None:
+    port, pod = Mock(), Mock(addresses=[ONE.address])
+    lease = LeaderLease(Mock(pod=pod), port, LeaseTiming(duration=300))
+    lease._is_active = True
+    port.on_signal(OTHER.address, lease._ourself.encode_signal(Signal.QUESTION))
+    assert lease._sender == OTHER.address
+    lease._heard_at -= 3
+    assert lease.choose_probe_target() == ONE.address
