@@ -1,6 +1,7 @@
 """The gateway's membership (`weave_py.clusters.members`): follows the Secret, dials, and writes the ConfigMap."""
 
 import asyncio
+import contextlib
 import logging
 import time
 from collections.abc import Callable, Mapping
@@ -25,6 +26,7 @@ from weave_py.clusters.secret import (
     read_settings,
 )
 from weave_py.clusters.state import STATUS_KEY, ClusterSetStatus, ClusterStatus, Exports, encode_status
+from weave_py.kube.errors import KubeError
 from weave_py.kube.informer import Applied, Change, Informer
 from weave_py.kube.resource import CONFIG_MAPS, SECRETS, Object, Resource
 from weave_py.runtime.component import Component, Tasks
@@ -35,6 +37,7 @@ from weave_py.runtime.waiting import wait_for_event
 CHECK_INTERVAL_S = 0.2
 _COUNT_INTERVAL_S = 2.0
 _RESOLVE_INTERVAL_S = 5.0
+_LAST_READ_S = 5.0
 
 
 class _WrittenKey:
@@ -163,7 +166,12 @@ class Members(Component):
                 patch = {"metadata": {"resourceVersion": version}, "data": keys}
                 await client.merge(SECRETS, OBJECT_NAME, patch, namespace=namespace)
 
-        if self.secret_replaced.is_set():
+        is_replaced = self.secret_replaced.is_set()
+        # The Lease may be lost before the watch shows the Secret. A gateway that is cut off must not wait here.
+        with contextlib.suppress(KubeError, TimeoutError):
+            async with asyncio.timeout(_LAST_READ_S):
+                is_replaced = is_replaced or not has_settings(await client.get(SECRETS, OBJECT_NAME, namespace))
+        if is_replaced:
             await retry_write(f"writing secrets/{OBJECT_NAME}", write_keys, self._log)
 
     def _set_addresses(self, addresses: tuple[str, ...]) -> None:

@@ -110,7 +110,7 @@ def test_cluster_stays_a_member_when_its_secret_is_emptied_or_made_anew_under_it
         clusters.await_connected()
 
 
-def test_declared_cluster_keeps_its_key_although_its_watch_is_late_or_its_lease_is_emptied_too() -> None:
+def test_declared_cluster_keeps_its_key_although_its_watch_is_late_and_its_lease_is_emptied_too() -> None:
     with create_cluster_set() as clusters:
         west = clusters.add("west")
         west.gateway_variables = {"WEAVE_CLUSTER": '{"format": 1, "name": "west"}'}
@@ -135,6 +135,7 @@ def test_declared_cluster_keeps_its_key_although_its_watch_is_late_or_its_lease_
         holder, standby = west.active, west.start_gateway(1)
         wait_until("the standby is ready", lambda: standby.request("/ready")[0] == 200, TIMEOUT_S)
         holder.process.send_signal(signal.SIGSTOP)
+        west.api.stall_watches()
         reads = count_reads()
         west.api.objects.put("secrets", {"metadata": read_secret()["metadata"]})
         west.api.objects.put("leases", {"metadata": {"name": GATEWAY_NAME, "namespace": NAMESPACE}})
