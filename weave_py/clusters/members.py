@@ -179,6 +179,8 @@ class Roster:
         elif (record.has_left or record.version > held.version) and (
             record.admitted >= held.admitted or not record.signs_links
         ):
+            # After a rollback, the record of 0.2.0 may be the last one, which does not even list whom it knows.
+            self._admitted.update((held.admitted - record.admitted) & self.records.keys())
             self._store_record(record, signed)
 
     def _find_new_record(

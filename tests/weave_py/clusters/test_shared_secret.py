@@ -7,6 +7,7 @@ import pytest
 from tests.weave_py.clusters.simulation import DEFAULT_RANGE, Cluster, Clusters, parse_networks
 from tests.weave_py.clusters.test_members import assert_all_connected
 from tests.weave_py.clusters.test_trust import get_code, list_routed, run_command
+from weave_py.clusters.records import sign_record
 from weave_py.clusters.secret import ClusterSettings
 from weave_py.clusters.token import Token
 
@@ -75,3 +76,11 @@ def test_alias_from_before_the_upgrade_is_accepted_until_it_is_withdrawn_or_its_
         world.partition()
     world.run(15)
     assert get_code(west.find_other("east")) == "alias-not-accepted"
+
+
+def test_members_keep_each_other_when_their_inviter_leaves_after_a_rollback_that_they_have_missed() -> None:
+    world = Clusters()
+    west, east, north = world.start_star("west", "east", "north")
+    last = replace(west.roster.own, admitted=frozenset(), known=frozenset(), signs_links=False, has_left=True)
+    east.roster.merge_records([sign_record(last, west.roster.key)])
+    assert [record.key for record in east.roster.list_present()] == [north.key]
