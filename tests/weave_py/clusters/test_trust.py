@@ -265,6 +265,19 @@ def test_revocation_removes_the_identity_that_waits_for_a_name_but_not_the_membe
     assert_all_connected([west, east])
 
 
+def test_revocation_spares_a_newcomer_whose_claim_is_not_stored_yet() -> None:
+    world = Clusters()
+    west, _ = world.start_star("west", "east")
+    north = world.add("north", west.invite())
+    while north.key not in west.roster.records:
+        world.run(0.001)
+    outdated = export_secret(west)
+    world.run(3)
+    west.change(removed=plan_settings("revoke", outdated).removed)
+    world.run(1)
+    assert north.status.state is State.MEMBER
+
+
 def test_departure_is_final() -> None:
     world = Clusters()
     west, east = world.start_star("west", "east")

@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from weave_py.arguments.fields import ExpectedError
+from weave_py.clusters.admission import find_refusal
 from weave_py.clusters.aliases import AddressPlan, check_plan, judge_alias, parse_aliases
 from weave_py.clusters.commands.manifest import DAEMONSET, GatewayExposure, build_manifest
 from weave_py.clusters.commands.request import NOT_JOINED, StepRequest
@@ -114,7 +115,9 @@ def _change_settings(request: StepRequest, roster: Roster, entropy: Entropy) -> 
     keys = [entropy(KEY_BYTES)] if request.action == "revoke" else _find_keys(roster, request.operand)
     if roster.is_member:
         # A cluster that waits for admission would otherwise get in later, by a token that has ended.
-        keys += (record.key for record in roster.list_present() if record not in roster.members)
+        waiting = (record for record in roster.list_present() if record not in roster.members)
+        # One that is not refused may be a member already, since the Secret lags behind the gateway.
+        keys += (one.key for one in waiting if request.action == "remove" or find_refusal(one, roster.members))
     return replace(settings, removed=tuple(dict.fromkeys((*settings.removed, *keys))), invitations=())
 
 
