@@ -168,11 +168,12 @@ class Roster:
 
     def _update_record(self, record: Record, signed: bytes) -> None:
         held = self.own if record.key == self.own.key else self.records.get(record.key)
+        if held is self.own:
+            self._admitted |= record.admitted
         if held is None or held.has_left:
             return
         if held is self.own:
             # An earlier gateway published it, and ended before it was stored; or the Secret is from a backup.
-            self._admitted |= record.admitted
             if record.has_left or record.version >= held.version:
                 self.own, self._signed[record.key] = record, signed
         # A restored cluster first has to learn of the admissions that it has lost, since others depend on them.

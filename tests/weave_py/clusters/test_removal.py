@@ -219,3 +219,17 @@ def test_restored_inviter_does_not_cut_off_the_cluster_that_it_has_forgotten() -
         a.change(addresses=(f"192.0.2.1:{number + 1}",))
     b.channel.on_gossip(a.channel.gossip())
     assert later.key in b.roster.records
+
+
+def test_restored_inviter_that_leaves_before_it_connects_is_heard() -> None:
+    world = Clusters()
+    a, b = world.start_star("a", "b")
+    backup = a.settings, a.stored
+    world.add("later", a.invite())
+    world.run(2)
+    a.stop()
+    a.settings, a.stored = backup
+    a.change(is_leaving=True)
+    a.start()
+    world.run(15)
+    assert (a.status.problem, list(b.links)) == (None, ["later"])
