@@ -21,6 +21,7 @@ Source: Kubernetes API concepts ("Discovery API").
 import asyncio
 import contextlib
 import logging
+import math
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -36,6 +37,8 @@ from weave_py.kube.resource import Resource
 # A custom resource that is missing or forbidden is looked for at the first interval; other errors use the second.
 _DISCOVERY_INTERVAL_S = 10.0
 _DISCOVERY_RETRY_S = 2.0
+# The changes that an interrupted watch has missed arrive within this time after it is healthy again.
+_CATCH_UP_S = 5.0
 __all__ = ["Applied", "Change", "Deleted", "Discovered", "Informer", "Synced", "Trim"]
 
 _LOG = logging.getLogger("weave.kube")
@@ -82,6 +85,14 @@ class Informer(Reflector):
         self._log = log
         self._notices = Notices(self._log, logging.WARNING, f"Failed to watch {resource.plural}: %s; trying again")
         self._last_message_at = clock()
+        # The first failure of the latest interruption, and the end of its last backoff.
+        self._interrupted_at = self._retried_at = -math.inf
+
+    @property
+    def lag(self) -> float:
+        """The seconds by which changes may be late because of an interruption; 0 once the copy has caught up."""
+        now = self._clock()
+        return now - self._interrupted_at if self.error or now - self._retried_at < _CATCH_UP_S else 0.0
 
     @property
     def age(self) -> float:
@@ -129,7 +140,10 @@ class Informer(Reflector):
             try:
                 match self.next_action():
                     case Pause(seconds):
+                        if self.failures == 1:
+                            self._interrupted_at = self._clock()
                         await self._sleep(seconds)
+                        self._retried_at = self._clock()
                     case ListRequest(limit, token):
                         page = await client.list(
                             self._resource, self._namespace, query=self._query, limit=limit, token=token

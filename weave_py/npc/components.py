@@ -117,12 +117,11 @@ def assemble(
     )
     node = NodeMonitor(controller, options, settings.hook, log)
     names = _create_egress_names(settings, client, controller, files.dns_aliases, log)
-    recorder = None
+    cluster, recorder = ClusterWatch(client, controller, log), None
     if settings.counts_flows:
-        recorder = FlowRecorder(controller, options, files.flow_history, names.find_names, log)
+        recorder = FlowRecorder(controller, options, files.flow_history, names.find_names, log, cluster.measure_pod_lag)
         if not settings.flow_history and not settings.api_server_url:
             Problem(problems.NO_FLOW_VOLUME, log).set()
-    cluster = ClusterWatch(client, controller, log)
     flows = FlowRequests(controller, options, recorder, client)
     unenforced = UnenforcedPolicies(client, controller, log)
     handlers = RequestHandlers(
@@ -252,6 +251,9 @@ class ClusterWatch(Component):
     def metrics(self) -> Iterator[MetricFamily]:
         ages = {kind.resource.plural: informer.age for kind, informer in self._informers.items()}
         yield gauge("weavenpc_watch_age_seconds", "Seconds since the API server's last message.", ages, "resource")
+
+    def measure_pod_lag(self) -> float:
+        return self._informers[POD].lag
 
     def _apply_change(self, kind: Kind[Any, Any], change: Change) -> None:
         """An invalid object is logged and affects nothing else."""

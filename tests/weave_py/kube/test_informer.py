@@ -54,11 +54,11 @@ class Model:
 
 
 @contextlib.asynccontextmanager
-async def followed() -> AsyncIterator[tuple[ApiServer, Model]]:
+async def followed(informer: Informer | None = None) -> AsyncIterator[tuple[ApiServer, Model]]:
     async with ApiServer() as server, KubeClient(ApiConfig(server.url)) as client:
         for name in "abc":
             server.objects.put("nodes", {"metadata": {"name": name}})
-        model = Model()
+        model = Model(informer) if informer else Model()
         listening = asyncio.create_task(model.informer.run(client, model.on_change))
         try:
             await model.until(lambda: model.informer.synced and server.watching == 1)
@@ -81,6 +81,23 @@ async def test_changes_arrive_without_a_relist() -> None:
         put(server, "b", "new")
         await model.until(lambda: set(model.known) == {"b", "c", "d"} and model.known["b"]["labels"] == {"l": "new"})
         assert model.informer.lists == 1
+
+
+async def test_lag_covers_an_interruption_until_its_changes_have_arrived() -> None:
+    clock = [100.0]
+
+    async def pause(seconds: float) -> None:
+        clock[0] += 10
+
+    async with followed(Informer(NODES, trim, clock=lambda: clock[0], sleep=pause)) as (server, model):
+        assert model.informer.lag == 0
+        server.fail(429, path="watch=", times=2)
+        server.reset_watches()
+        put(server, "d")
+        await model.until(lambda: "d" in model.known)
+        assert model.informer.lag == clock[0] - 100 >= 20
+        clock[0] += 10
+        assert model.informer.lag == 0
 
 
 Trouble = tuple[Callable[[ApiServer], None], ...]

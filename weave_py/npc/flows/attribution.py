@@ -18,6 +18,8 @@ from weave_py.npc.model.verdict import Ends, PolicyConnection
 
 # The kernel keeps the time of a packet in ticks of up to 10 ms.
 _CLOCK_TOLERANCE_S = 0.02
+# No pod starts without the API server, and a watch resumes within this time after the server has returned.
+_MAX_LAG_WAIT_S = 60.0
 
 # A conntrack entry renews its record this rarely. It is longer than the entry of a closed connection lasts.
 RENEWAL_S = 300.0
@@ -50,8 +52,11 @@ class AddressOwners:
         self.starting: set[PodKey] = set()
         self.is_complete = False
 
-    def update(self, keys: Iterable[PodKey], now: float) -> bool:
-        """Apply the changes of these pods; the first call has all pods. Returns whether a local pod lost an address."""
+    def update(self, keys: Iterable[PodKey], now: float, lag: float = 0.0) -> bool:
+        """Apply the changes of these pods; the first call has all pods. Returns whether a local pod lost an address.
+
+        The changes may be late by `lag` seconds.
+        """
         changed = [(key, self._model.pods.get(key), self._model.addresses(key)) for key in keys]
         has_local_end = False
         for key, pod, addresses in changed:
@@ -61,7 +66,7 @@ class AddressOwners:
                     tenure.end = now
                     self._previous.setdefault(address, []).append(self._present.pop(address))
                     has_local_end |= tenure.pod.node == self._node
-        start = now if self.is_complete else -math.inf
+        start = now - lag if self.is_complete else -math.inf
         for key, pod, addresses in changed:
             self.starting.discard(key)
             if pod is None:
@@ -113,14 +118,15 @@ class FlowAttribution:
         self._decisions: dict[tuple[object, ...], Decision] = {}
         self._policy_version = -1
 
-    def must_wait(self, sighting: Sighting, now: float) -> bool:
-        """Whether an unknown address may yet turn out to belong to a pod that is starting on another node."""
-        if not self.owners.starting or now - sighting.at > TIMING.status_delay:
+    def must_wait(self, sighting: Sighting, now: float, lag: float = 0.0) -> bool:
+        """Whether an unknown address may yet turn out to be a pod's: one that is starting, or that the watch missed."""
+        if not (self.owners.starting or lag) or now - sighting.at > TIMING.status_delay + min(lag, _MAX_LAG_WAIT_S):
             return False
-        ends = (sighting.source, sighting.destination)
-        find_alias = self._policies.model.find_alias
-        return not all(
-            self.owners.find_pod(end, sighting.at) or self._find_node(end) or find_alias(end) for end in ends
+        model = self._policies.model
+        return any(
+            not (self.owners.find_pod(end, sighting.at) or self._find_node(end) or model.find_alias(end))
+            for end in (sighting.source, sighting.destination)
+            if not lag or model.in_pod_networks(end)
         )
 
     def add_sighting(self, sighting: Sighting) -> None:

@@ -10,7 +10,7 @@ import logging
 import math
 import os
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import TypeVar
 
@@ -54,12 +54,22 @@ class _Pace:
 
 
 class FlowRecorder:
-    """Records the flows of the controller's node. The history is kept in the file at `path`."""
+    """Records the flows of the controller's node. The history is kept in the file at `path`.
+
+    `measure_lag` returns the seconds by which the watch of pods may be behind.
+    """
 
     def __init__(
-        self, controller: Controller, options: Options, path: Path, find_names: FindNames, log: logging.Logger
+        self,
+        controller: Controller,
+        options: Options,
+        path: Path,
+        find_names: FindNames,
+        log: logging.Logger,
+        measure_lag: Callable[[], float] = float,
     ) -> None:
         self._controller = controller
+        self._measure_lag = measure_lag
         self._path = path
         self._log = log
         self._not_stored = Problem(problems.FLOWS_NOT_STORED, log)
@@ -97,7 +107,7 @@ class FlowRecorder:
         return history, CounterReader(baselines)
 
     def _on_model_changed(self, dirty: DirtyKeys) -> None:
-        if self._attribution.owners.update(dirty.pods, time.time()):
+        if self._attribution.owners.update(dirty.pods, time.time(), self._measure_lag()):
             self._pod_ended.set()
 
     def _read_old_table(self) -> None:
@@ -127,8 +137,9 @@ class FlowRecorder:
     async def stop(self) -> None:
         """Read once more and save. A process that has not listed the cluster has nothing new, and leaves the file."""
         if self._controller.synced:
-            # No later reading would take the sightings that wait for a starting pod.
+            # No later reading would take the sightings that wait for their pod.
             self._attribution.owners.starting.clear()
+            self._measure_lag = float
             await self._update_history(_DUMP_PAUSE_FACTOR)
             await self._save_history()
 
@@ -161,7 +172,7 @@ class FlowRecorder:
         attribution.node_addresses = await asyncio.to_thread(bridge.list_node_addresses)
         await asyncio.to_thread(self._reader.read)
         sightings, overflowed = self._reader.take_sightings()
-        now = time.time()
+        now, lag = time.time(), self._measure_lag()
         for verdict in overflowed:
             self.history.coverage.record_loss(now, denied=verdict == DENIED)
         sightings += self._waiting
@@ -172,7 +183,7 @@ class FlowRecorder:
         self._waiting = []
         try:
             async for sighting in iterate_in_slices(_drain_list(sightings), TIMING.time_slice):
-                if sighting.packets and attribution.must_wait(sighting, now):
+                if sighting.packets and attribution.must_wait(sighting, now, lag):
                     self._waiting.append(sighting)
                 else:
                     attribution.add_sighting(sighting)

@@ -1,5 +1,6 @@
 """From the kernel's addresses to workloads, verdicts and rules."""
 
+from ipaddress import ip_network
 from typing import Any
 
 import pytest
@@ -65,6 +66,19 @@ def test_time_of_the_packet_selects_the_owner_of_a_reused_address(node: Recordin
         node.see(WEB, DB, port, at=at)
     node.see(WEB, DB, 4, packets=0, at=NOW + 30)
     assert [source for source, _ in node.list_pairs()] == ["shop/web", WEB, "shop/job"]
+
+
+def test_pod_that_an_interrupted_watch_reports_late_gets_its_flows(node: Recording) -> None:
+    node.model.set_pod_networks((ip_network("10.32.0.0/12"),))
+    sighting = Sighting(pack("10.40.0.2"), pack(DB), TCP, 80, False, 1, NOW)
+    assert node.attribution.must_wait(sighting, NOW + 20, lag=25)
+    assert not node.attribution.must_wait(sighting._replace(source=pack(OUTSIDE)), NOW + 20, lag=25)
+    assert not node.attribution.must_wait(sighting, NOW + 600, lag=605)
+    node.model.put_pod(make_pod("shop/job", "10.40.0.2", "n2"))
+    node.attribution.owners.update(node.model.take_dirty().pods, NOW + 25, lag=30)
+    assert not node.attribution.must_wait(sighting, NOW + 26, lag=31)
+    node.attribution.add_sighting(sighting)
+    assert node.list_pairs() == [("shop/job", "shop/db")]
 
 
 def test_unknown_address_waits_only_while_a_remote_pod_is_starting(node: Recording) -> None:
