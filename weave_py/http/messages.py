@@ -72,7 +72,7 @@ class Client(Protocol):
         """Run a long computation outside of the event loop, and charge the source for it."""
 
 
-@dataclass(slots=True, eq=False, repr=False)
+@dataclass(slots=True)
 class Request:
     """One request. Header names are in lower case."""
 
@@ -82,7 +82,7 @@ class Request:
     body: bytes = b""
     path_variables: Mapping[str, str] = field(default_factory=dict)
     # The server sets it before it calls a handler.
-    client: Client = field(init=False)
+    client: Client = field(init=False, repr=False, compare=False)
 
     @property
     def path(self) -> str:
