@@ -21,8 +21,6 @@ from linux.netlink.links import find_missing_interfaces
 
 # Further neighbours get no device, since each one shows up in every list of interfaces and takes some kilobytes.
 MAX_DEVICES = 64
-# Each device's check is a system call, so a larger pool is checked only at some of the steps.
-_CHECKS_PER_STEP = 16
 
 
 class Tunnel(NamedTuple):
@@ -84,7 +82,6 @@ class TransmitPool:
         self.problem = ""
         # Devices that other programs removed, and that are not replaced yet.
         self._lost: set[Tunnel] = set()
-        self._unspent_checks = 0
         self._thread = ThreadPoolExecutor(1)
         self._adopt_devices()
         self._adopted = set(self._devices)
@@ -100,7 +97,8 @@ class TransmitPool:
 
     def reconcile(self, desired: Collection[Tunnel], in_use: Collection[int]) -> None:
         """Take one step towards the `desired` devices. `in_use` has the ifindexes that routes still refer to."""
-        lost = self._find_lost_devices()
+        removed = find_missing_interfaces(self.list_ifindexes())
+        lost = [tunnel for tunnel, device in self._devices.items() if device.ifindex in removed]
         for tunnel in lost:
             del self._devices[tunnel]
         self._lost = {tunnel for tunnel in (*self._lost, *lost) if tunnel in desired and tunnel not in self._devices}
@@ -113,11 +111,11 @@ class TransmitPool:
         }
         spared = self._adopted if self._loop.time() < self._spare_until and len(self._devices) < MAX_DEVICES else set()
         obsolete = next(iter((unused & self._unused) - spared), None)
-        may_create = len(self._devices) < MAX_DEVICES and self._loop.time() >= self._retry_at
+        missing = next((tunnel for tunnel in desired if tunnel not in self._devices), None)
         self._unused = unused
         if obsolete is not None:
             self._start_job(partial(self._backend.remove_device, self._devices.pop(obsolete).number))
-        elif may_create and (missing := next((tunnel for tunnel in desired if tunnel not in self._devices), None)):
+        elif missing is not None and len(self._devices) < MAX_DEVICES and self._loop.time() >= self._retry_at:
             taken = {device.number for device in self._devices.values()}
             number = next(free for free in range(MAX_DEVICES) if free not in taken)
             self._start_job(partial(self._create_device, missing, number))
@@ -133,14 +131,6 @@ class TransmitPool:
         """Stop the thread. The devices stay."""
         self._on_changed = lambda: None
         self._thread.shutdown()
-
-    def _find_lost_devices(self) -> list[Tunnel]:
-        self._unspent_checks += _CHECKS_PER_STEP
-        if self._unspent_checks < len(self._devices):
-            return []
-        self._unspent_checks = 0
-        removed = find_missing_interfaces(self.list_ifindexes())
-        return [tunnel for tunnel, device in self._devices.items() if device.ifindex in removed]
 
     def _adopt_devices(self) -> None:
         """Adopt the devices of the previous router."""

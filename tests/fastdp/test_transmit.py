@@ -177,22 +177,6 @@ def test_device_removed_by_another_program_is_recreated() -> None:
     play(scenario)
 
 
-def test_large_pool_finds_its_losses_within_the_steps_that_its_checks_take(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def scenario() -> None:
-        made, desired = world(), [tunnel(number) for number in (1, 2, 3)]
-        await made.reconcile(*desired)
-        monkeypatch.setattr(transmit_devices, "_CHECKS_PER_STEP", 1)
-        await asyncio.to_thread(transmit.remove_all)
-        held = []
-        for _ in desired:
-            made.tunnels.reconcile(desired, ())
-            held.append(len(made.tunnels.list_ifindexes()))
-        assert held == [3, 3, 0]
-        made.tunnels.close()
-
-    play(scenario)
-
-
 def test_a_removed_device_is_reported_until_it_is_replaced() -> None:
     async def scenario() -> None:
         made = world()
