@@ -148,6 +148,9 @@ class Replica(Generic[Content]):
     """One router's copy of a channel's state, and the channel's gossiper (`mesh.base.interfaces.Gossiper`).
 
     `open_channel` is `Router.open_channel`. `other_unicast(sender, message)` gets the unicasts that `codec` declines.
+
+    A store need not see every version: a repair skips those in between, and can overtake their broadcasts. For a
+    channel on which each change matters, `on_skipped(changes)` gets the broadcasts that the store does not.
     """
 
     def __init__(
@@ -157,10 +160,12 @@ class Replica(Generic[Content]):
         codec: Codec[Content],
         store: ReplicaStore[Content],
         other_unicast: Callable[[PeerName, bytes], None] = lambda sender, message: None,
+        on_skipped: Callable[[Content], None] = lambda changes: None,
     ) -> None:
         self._codec = codec
         self._store = store
         self._other_unicast = other_unicast
+        self._on_skipped = on_skipped
         self.channel = open_channel(name, self, digest=True)
         self._membership = membership = self.channel.membership
         self._ourself = membership.ourself
@@ -205,18 +210,14 @@ class Replica(Generic[Content]):
         self._set_version(base._replace(number=base.number + 1))
         self.channel.broadcast(self._codec.encode(Updates([Update(self.version, base.number, changes)])))
 
-    def broadcast_state(self) -> None:
-        """Broadcast this router's full state, which also a router that has missed earlier changes can apply."""
-        if (state := self._encode_own_state()) is not None:
-            self.channel.broadcast(state)
-
     # --- receiving ---
 
     def on_broadcast(self, source: PeerName, message: bytes) -> bytes:
         """Merge an origin's update. Messages of later formats are relayed, too."""
         match self._decode_message(source, message):
-            case Updates([update]) if update.version.origin == source:
-                self._merge_update(source, update)
+            case Updates([update]) if update.version.origin == source != self._ourself:
+                if not self._merge_update(source, update):
+                    self._on_skipped(update.content)
         return message
 
     def on_gossip(self, message: bytes) -> None:
@@ -253,15 +254,17 @@ class Replica(Generic[Content]):
         except ProtocolError as error:
             raise GossipError(f"{self.channel.name}: {error}") from error
 
-    def _merge_update(self, sender: PeerName, update: Update[Content]) -> None:
+    def _merge_update(self, sender: PeerName, update: Update[Content]) -> bool:
+        """Return whether the store has got the update."""
         version = update.version
         if not self._is_newer(version):
-            return
-        if update.base in (0, self._held_number(version)):
-            self._store.apply(update)
-            self._set_version(version)
-        else:
+            return False
+        if update.base not in (0, self._held_number(version)):
             self._note_missing(version, sender)
+            return False
+        self._store.apply(update)
+        self._set_version(version)
+        return True
 
     def _answer_request(self, peer: PeerName, versions: list[Version] | None) -> None:
         now = self._membership.scheduler.now()

@@ -30,7 +30,7 @@ from linux.netlink.links import link_exists
 from mesh.base.names import PeerName
 from mesh.gossip.replication import Replica
 from mesh.overlay.bindings import BindingTable
-from mesh.overlay.bindings_wire import BindingCodec
+from mesh.overlay.bindings_wire import WITHDRAWN, BindingCodec, Macs
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import Address
 from weave_py.ipam.ranges import Range
@@ -153,7 +153,7 @@ class Vacancies(Component):
         ipam.on_commit = self._on_commit
 
     def open_channels(self, open_channel: OpenChannel) -> None:
-        self._replica = Replica(CHANNEL, open_channel, BindingCodec(), self._table)
+        self._replica = Replica(CHANNEL, open_channel, BindingCodec(), self._table, on_skipped=self._on_skipped)
         self._replica.channel.membership.subscribe(CHANNEL, self)
 
     def on_peers(self, appeared: Collection[PeerName], ended: Collection[PeerName]) -> None:
@@ -213,8 +213,6 @@ class Vacancies(Component):
         # A floating address has no binding while its host's router is away, but IPAM remembers it.
         unused = {address for address in unused if address == first or not self._ipam.is_bound(address, None)}
         self._known |= unused
-        # A router that has just come back would drop the two changes, and its repair would show neither.
-        self._replica.broadcast_state()
         self._publish_own(momentary=unused)
         self._publish_own()
 
@@ -257,11 +255,20 @@ class Vacancies(Component):
         return bool(self._table.claims(address)) or address in self._begun or address in self._ended
 
     def _on_vacancy_changed(self, address: bytes) -> None:
+        self._queue_deletion(address, [self._table.full_state(host)[address] for host in self._table.claims(address)])
+
+    def _on_skipped(self, changes: Macs) -> None:
+        """A vacancy that begins and ends between two versions of the table needs its deletions too."""
+        for address, serial in changes.items():
+            self._queue_deletion(address, [] if serial == WITHDRAWN else [serial])
+
+    def _queue_deletion(self, address: bytes, serials: Collection[bytes]) -> None:
+        """`serials` are those of the address's vacancies; there are none if the last one has ended."""
         if not self._ipam.universe.contains(ip_address(address)):
             return
-        if hosts := self._table.claims(address):
+        if serials:
             self._begun.add(address)
-            if any(self._table.full_state(host)[address] != _PRECAUTION for host in hosts):
+            if any(serial != _PRECAUTION for serial in serials):
                 self._released.add(address)
         else:
             self._ended.add(address)
