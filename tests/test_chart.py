@@ -378,15 +378,20 @@ def test_new_mesh_gets_the_range_that_reserved_addresses_were_checked_against(re
     assert parse_environment(variables).presumes_default_range == presumes
 
 
-def test_declared_membership_has_gateways_and_no_secret_content() -> None:
+def test_declared_membership_has_gateways_and_leaves_their_secret_to_a_hook() -> None:
     declared = {"name": "east", "tokenSecret": "invitation", "accept": ["10.64.0.0/12"]}
     placed = {"service": {"type": "NodePort", "port": 30783}, "nodeSelector": {"edge": "a"}, "lease": {"duration": 15}}
     objects = render({"clusters": declared | placed})
     for (kind, _), one in objects.items():
         if kind != "CustomResourceDefinition":
             kubernetes_validate.validate(one, "1.30", strict=True)
-        if kind in ("CustomResourceDefinition", "Secret"):
-            assert one["metadata"]["annotations"] == {"helm.sh/resource-policy": "keep"} and "data" not in one
+        else:
+            assert one["metadata"]["annotations"] == {"helm.sh/resource-policy": "keep"}
+    assert "Secret" not in {kind for kind, _ in objects}
+    (hook,) = objects["Job", "weave-net-clusters-secret"]["spec"]["template"]["spec"]["containers"]
+    assert hook["args"] == ["gateway", "create-secret"]
+    rules = objects["Role", "weave-gateway"]["rules"]
+    assert all(rule["resourceNames"] for rule in rules if "secrets" in rule["resources"])
     pod = objects["Deployment", "weave-gateway"]["spec"]["template"]["spec"]
     variables = {one["name"]: one.get("value") for one in pod["containers"][0]["env"]}
     assert json.loads(variables["WEAVE_CLUSTER"]).items() >= declared.items()

@@ -93,7 +93,7 @@ def encode_members(members: StoredMembers) -> str:
 
 
 def has_settings(secret: Mapping[str, Any]) -> bool:
-    """The chart creates the Secret without them."""
+    """The chart's hook creates the Secret without them."""
     return bool((secret.get("data") or {}).get(SETTINGS_KEY))
 
 

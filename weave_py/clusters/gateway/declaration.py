@@ -9,13 +9,15 @@ import base64
 import contextlib
 import os
 from dataclasses import replace
+from http import HTTPStatus
 
 from weave_py.clusters.commands.changes import plan_declaration
 from weave_py.clusters.commands.request import StepRequest
 from weave_py.clusters.gateway.context import ReplicaContext
-from weave_py.clusters.names import GATEWAY_NAME, OBJECT_NAME, ClusterError
+from weave_py.clusters.names import GATEWAY_NAME, LABEL, NAMESPACE, OBJECT_NAME, ClusterError
 from weave_py.clusters.secret import MEMBERS_KEY, SETTINGS_KEY, encode_settings, has_settings, read_settings
 from weave_py.clusters.state import STATUS_KEY, ClusterSetStatus, ClusterStatus, GatewayProblem, State, encode_status
+from weave_py.kube.client import KubeClient
 from weave_py.kube.errors import ApiError, KubeError
 from weave_py.kube.resource import CONFIG_MAPS, NODES, SECRETS, SERVICE_CIDRS, SERVICES, Object
 from weave_py.kubernetes.plugin_input import PluginInput
@@ -23,6 +25,16 @@ from weave_py.kubernetes.subcommand import find_object
 
 _INTERVAL_S = 5.0
 _REMEDY = "see the chart's values under 'clusters', which stand for the options"
+
+
+async def create_secret(client: KubeClient) -> None:
+    """Create the empty Secret for the cluster's key, unless it exists. Raises KubeError."""
+    metadata = {"name": OBJECT_NAME, "labels": LABEL}
+    try:
+        await client.create(SECRETS, {"apiVersion": "v1", "kind": "Secret", "metadata": metadata}, NAMESPACE)
+    except ApiError as error:
+        if error.status != HTTPStatus.CONFLICT:
+            raise
 
 
 class Declaration:
@@ -37,16 +49,11 @@ class Declaration:
         self._pending: Object = {}
         self.problem: GatewayProblem | None = None
 
-    async def follow_values(self, has_identity: bool = False) -> None:
-        """Write each change. Returns if the cluster needs a new identity, which a running mesh cannot take.
-
-        A gateway that `has_identity` fills an emptied Secret with that one.
-        """
+    async def follow_values(self) -> None:
+        """Write each change. Returns if the cluster needs a new identity, which a running mesh cannot take."""
         while not self._pending:
             try:
-                secret = await self._client.get(SECRETS, OBJECT_NAME, self._namespace)
-                if has_settings(secret) or not has_identity:
-                    await self._apply_values(secret)
+                await self._apply_values(await self._client.get(SECRETS, OBJECT_NAME, self._namespace))
                 await self._align_ports()
             except KubeError as error:
                 self._log.warning("[kube] applying the chart's values: %s", error)

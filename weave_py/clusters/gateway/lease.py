@@ -64,7 +64,7 @@ class LeaderLease(Component):
         # The Lease as we last wrote it; None after a failed request.
         self._written: Object | None = None
         self._problem = Problem(GATEWAY_LEASE_FAILED, context.log, GATEWAY_NAME)
-        self._has_read = self._is_active = self.was_standby = False
+        self._has_read = self._is_active = False
         port.on_signal = self._on_signal
 
     def list_failures(self) -> Iterable[str]:
@@ -135,7 +135,6 @@ class LeaderLease(Component):
                     if not (remaining := expiry.on_read(lease, waited, self._get_signal())):
                         await self._write_claim(lease)
                         return
-                self.was_standby = True
                 self._problem.clear()
             except (KubeError, TimeoutError) as error:
                 expiry.on_failure()

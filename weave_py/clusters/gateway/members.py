@@ -1,7 +1,6 @@
 """The gateway's membership (`weave_py.clusters.members`): follows the Secret, dials, and writes the ConfigMap."""
 
 import asyncio
-import contextlib
 import logging
 import time
 from collections.abc import Callable, Mapping
@@ -17,16 +16,8 @@ from weave_py.clusters.member import MemberView
 from weave_py.clusters.members import read_roster
 from weave_py.clusters.members_channel import MembersChannel
 from weave_py.clusters.names import OBJECT_NAME, ClusterError
-from weave_py.clusters.secret import (
-    MEMBERS_KEY,
-    SETTINGS_KEY,
-    encode_members,
-    encode_settings,
-    has_settings,
-    read_settings,
-)
+from weave_py.clusters.secret import MEMBERS_KEY, encode_members, has_settings, read_settings
 from weave_py.clusters.state import STATUS_KEY, ClusterSetStatus, ClusterStatus, Exports, encode_status
-from weave_py.kube.errors import KubeError
 from weave_py.kube.informer import Applied, Change, Informer
 from weave_py.kube.resource import CONFIG_MAPS, SECRETS, Object, Resource
 from weave_py.runtime.component import Component, Tasks
@@ -37,7 +28,6 @@ from weave_py.runtime.waiting import wait_for_event
 CHECK_INTERVAL_S = 0.2
 _COUNT_INTERVAL_S = 2.0
 _RESOLVE_INTERVAL_S = 5.0
-_LAST_READ_S = 5.0
 
 
 class _WrittenKey:
@@ -149,30 +139,6 @@ class Members(Component):
         elif settings != self._settings:
             self._settings = settings
             self._apply_settings()
-
-    async def refill_secret(self) -> None:
-        """Store the state in a replaced Secret, unless that has another key. Call it after the component has stopped.
-
-        This gateway has used the key here, so its cluster is no copy.
-        """
-        client, namespace, roster = self._context.client, self._context.namespace, self._channel.roster
-
-        async def write_keys() -> None:
-            secret = await client.get(SECRETS, OBJECT_NAME, namespace)
-            settings = read_settings(secret) if has_settings(secret) else self._settings
-            if settings.private_key == self._settings.private_key:
-                roster.uid, version = secret["metadata"]["uid"], secret["metadata"]["resourceVersion"]
-                keys = {SETTINGS_KEY: encode_settings(settings), MEMBERS_KEY: encode_members(roster.build_stored())}
-                patch = {"metadata": {"resourceVersion": version}, "data": keys}
-                await client.merge(SECRETS, OBJECT_NAME, patch, namespace=namespace)
-
-        is_replaced = self.secret_replaced.is_set()
-        # The Lease may be lost before the watch shows the Secret. A gateway that is cut off must not wait here.
-        with contextlib.suppress(KubeError, TimeoutError):
-            async with asyncio.timeout(_LAST_READ_S):
-                is_replaced = is_replaced or not has_settings(await client.get(SECRETS, OBJECT_NAME, namespace))
-        if is_replaced:
-            await retry_write(f"writing secrets/{OBJECT_NAME}", write_keys, self._log)
 
     def _set_addresses(self, addresses: tuple[str, ...]) -> None:
         if addresses != self._service_addresses:

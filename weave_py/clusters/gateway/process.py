@@ -23,7 +23,7 @@ from weave_py import __version__
 from weave_py.arguments.parser import Option, UsageError
 from weave_py.clusters.fields import parse_document
 from weave_py.clusters.gateway.context import ReplicaContext
-from weave_py.clusters.gateway.declaration import Declaration
+from weave_py.clusters.gateway.declaration import Declaration, create_secret
 from weave_py.clusters.gateway.election import LeaseTiming
 from weave_py.clusters.gateway.lease import LeaderLease
 from weave_py.clusters.gateway.members import Members
@@ -44,7 +44,7 @@ from weave_py.kube.client import KubeClient
 from weave_py.kube.errors import KubeError
 from weave_py.kube.resource import SECRETS, Object
 from weave_py.kube.retry import retry_request
-from weave_py.kubernetes.subcommand import locate_api_server, parse_subcommand
+from weave_py.kubernetes.subcommand import locate_api_server, parse_subcommand, run_with_retries
 from weave_py.log import configure_logging
 from weave_py.runtime.component import Component, Detail
 from weave_py.runtime.daemon import Daemon
@@ -54,8 +54,8 @@ from weave_py.runtime.report import build_finding_row, to_json
 from weave_py.runtime.supervisor import Supervisor
 from weave_py.runtime.waiting import run_until_first_ends
 
-# How long the active gateway waits for its Secret, and for its predecessor to fill an emptied one.
-_SECRET_TIMEOUT_S, _REFILL_TIMEOUT_S, _POLL_S = 30.0, 15.0, 0.25
+# How long the active gateway waits for its Secret.
+_SECRET_TIMEOUT_S = 30.0
 # The variable with the chart's values.
 _VALUES = "WEAVE_CLUSTER"
 _MAX_LEASE_S = 300
@@ -117,7 +117,6 @@ class GatewayReplica:
         self.lease = LeaderLease(context, self._port, timing)
         values = os.environ.get(_VALUES)
         self.declaration = Declaration(context, parse_document(_VALUES, values)) if values else None
-        self.members: Members | None = None
         self.daemon = Daemon(None, supervisor)
         self._daemons = [self.daemon]
         self.daemon.add(
@@ -134,7 +133,7 @@ class GatewayReplica:
         context = self._context
         tunnel = GatewayTunnel(read_roster(secret, time.time).settings, context.pod, context.log)
         probes = PathProbes(self._port, self.lease.choose_probe_target)
-        members = self.members = Members(context, secret, tunnel.service, probes.is_delivering)
+        members = Members(context, secret, tunnel.service, probes.is_delivering)
         members.subscribe(self._network.set_members)
         members.subscribe(probes.set_members)
         ourself, scheduler = tunnel.service.router.ourself, LoopScheduler(asyncio.get_running_loop())
@@ -152,12 +151,15 @@ class GatewayReplica:
 
 
 def run_gateway(arguments: Sequence[str]) -> int:
-    """Run until SIGTERM. Returns only if the gateway cannot start."""
+    """Run until SIGTERM. Returns only if the gateway cannot start, or after `create-secret`, the chart's hook."""
     purpose = "connect this cluster to others; the chart or 'kubectl weave cluster' deploys it"
-    operands, values = parse_subcommand("gateway", "", purpose, [_DEBUG], arguments)
-    if operands:
-        raise UsageError(f"unexpected argument {operands[0]!r}")
+    operands, values = parse_subcommand("gateway", "[create-secret]", purpose, [_DEBUG], arguments)
+    if operands not in ([], ["create-secret"]):
+        raise UsageError(f"unexpected argument {operands[-1]!r}")
     log = configure_logging("debug" if values[_DEBUG] else "info")
+    if operands:
+        asyncio.run(run_with_retries(create_secret, log))
+        return 0
     name, node = os.environ.get("POD_NAME"), os.environ.get("NODE_NAME")
     if not name or not node:
         raise UsageError("POD_NAME and NODE_NAME are not set: deploy the gateway with 'kubectl weave cluster'")
@@ -211,9 +213,6 @@ async def _take_over(replica: GatewayReplica, context: ReplicaContext) -> None:
     """Wait for the Lease, and be the active gateway until it is lost or given up."""
     await replica.lease.acquire()
     await run_until_first_ends(replica.lease.hold(), _run_active(replica, context))
-    # Also without the Lease, which a tool may have replaced together with the Secret.
-    if replica.members:
-        await replica.members.refill_secret()
     if replica.declaration:
         await replica.declaration.store_identity()
 
@@ -221,10 +220,6 @@ async def _take_over(replica: GatewayReplica, context: ReplicaContext) -> None:
 async def _run_active(replica: GatewayReplica, context: ReplicaContext) -> None:
     read_secret = partial(context.client.get, SECRETS, OBJECT_NAME, context.namespace)
     secret = await retry_request(read_secret, f"read the Secret {OBJECT_NAME}", _SECRET_TIMEOUT_S, context.log)
-    deadline = time.monotonic() + _REFILL_TIMEOUT_S
-    while replica.lease.was_standby and not has_settings(secret) and time.monotonic() < deadline:
-        await asyncio.sleep(_POLL_S)
-        secret = await read_secret()
     if (declaration := replica.declaration) and not has_settings(secret):
         await declaration.follow_values()
         await declaration.store_identity()
@@ -237,4 +232,4 @@ async def _run_active(replica: GatewayReplica, context: ReplicaContext) -> None:
         )
         successor = lease.await_successor(members.has_rival, daemon.get_component(GatewayTunnel).close_inbound_links)
         ends = [isolation, successor, members.secret_replaced.wait()]
-        await run_until_first_ends(*ends, *([declaration.follow_values(has_identity=True)] if declaration else []))
+        await run_until_first_ends(*ends, *([declaration.follow_values()] if declaration else []))

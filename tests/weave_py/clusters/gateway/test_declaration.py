@@ -9,10 +9,11 @@ import pytest
 
 from tests.weave_py.clusters.gateway.test_publication import POD, await_condition
 from tests.weave_py.clusters.test_cluster_commands import PODS, TOKEN
-from tests.weave_py.kube.api_server import ApiServer
+from tests.weave_py.kube.api_server import ApiServer, serving
 from weave_py.clusters.gateway.context import ReplicaContext
 from weave_py.clusters.gateway.declaration import Declaration
-from weave_py.clusters.names import NAMESPACE, OBJECT_NAME
+from weave_py.clusters.gateway.process import run_gateway
+from weave_py.clusters.names import LABEL, NAMESPACE, OBJECT_NAME
 from weave_py.clusters.secret import ClusterSettings, read_settings
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
@@ -61,3 +62,16 @@ async def test_udp_port_follows_a_change_that_reached_only_the_tcp_port() -> Non
         await Declaration(context, {"name": "west"}).follow_values()
         ports = server.objects.get("services", "weave-gateway", NAMESPACE)["spec"]["ports"]
     assert [(port["protocol"], port["nodePort"]) for port in ports] == [("TCP", 30783), ("UDP", 30783)]
+
+
+def test_hook_creates_the_secret_and_never_changes_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("weave_py.clusters.gateway.process.configure_logging", logging.getLogger)
+    with serving() as server:
+        monkeypatch.setenv("WEAVE_KUBE_API", server.url)
+        assert run_gateway(["create-secret"]) == 0
+        created = server.objects.get("secrets", OBJECT_NAME, NAMESPACE)
+        assert created["metadata"]["labels"] == LABEL
+        server.objects.put("secrets", created | {"data": {"settings": "eA=="}})
+        filled = server.objects.get("secrets", OBJECT_NAME, NAMESPACE)
+        assert run_gateway(["create-secret"]) == 0
+        assert server.objects.get("secrets", OBJECT_NAME, NAMESPACE) == filled

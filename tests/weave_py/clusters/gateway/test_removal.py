@@ -1,6 +1,5 @@
 """A removal and a restored backup, with real gateways."""
 
-import signal
 
 import pytest
 
@@ -8,9 +7,7 @@ from lab.router import wait_until
 from tests.clusterset import TIMEOUT_S, await_reply, create_cluster_set
 from tests.weave_py.clusters.gateway.sockets import connect_pods, run_stream
 from weave_py.clusters.keys import ClusterKey
-from weave_py.clusters.names import GATEWAY_NAME, NAMESPACE, OBJECT_NAME
-from weave_py.clusters.secret import has_settings, read_settings
-from weave_py.kube.resource import Object
+from weave_py.clusters.names import NAMESPACE, OBJECT_NAME
 
 pytestmark = pytest.mark.slow
 
@@ -80,66 +77,3 @@ def test_backup_that_is_restored_over_the_secret_of_a_running_gateway_is_a_copy_
         rebuilt.change_settings(adopted_revision=east.settings.revision + 1)
         rebuilt.await_status("it has the alias", lambda status: status.local.aliases)
         await_reply(west.add_pod("pod"), east.translate(rebuilt.add_pod("pod").address))
-
-
-def test_cluster_stays_a_member_when_its_secret_is_emptied_or_made_anew_under_its_gateway() -> None:
-    with create_cluster_set() as clusters:
-        west, east = map(clusters.add, ("west", "east"))
-        west.invite()
-        east.join(west)
-        clusters.await_connected()
-        objects, metadata = east.api.objects, {"name": OBJECT_NAME, "namespace": NAMESPACE}
-
-        def read_keys() -> dict[str, str]:
-            return dict(objects.get("secrets", OBJECT_NAME, NAMESPACE).get("data") or {})
-
-        # As `helm upgrade --force` does.
-        objects.put("secrets", {"metadata": objects.get("secrets", OBJECT_NAME, NAMESPACE)["metadata"]})
-        wait_until("both keys are back", lambda: len(read_keys()) == 2, TIMEOUT_S)
-        east.change_settings()
-        east.await_status("the gateway is active again", lambda status: status.revision == east.settings.revision)
-        # As `kubectl replace --force` does.
-        keys = read_keys()
-        objects.remove("secrets", OBJECT_NAME, NAMESPACE)
-        objects.put("secrets", {"metadata": metadata, "data": keys})
-        wait_until("the gateway has written the new Secret", lambda: read_keys() != keys, TIMEOUT_S)
-
-        previous, successor = east.gateways[0], east.start_gateway(1)
-        east.delete_gateway(previous)
-        east.await_status("the successor is active", lambda status: status.gateway_pod == successor.name)
-        clusters.await_connected()
-
-
-def test_declared_cluster_keeps_its_key_although_its_watch_is_late_and_its_lease_is_emptied_too() -> None:
-    with create_cluster_set() as clusters:
-        west = clusters.add("west")
-        west.gateway_variables = {"WEAVE_CLUSTER": '{"format": 1, "name": "west"}'}
-        west.invite()
-        west.await_status("the values are applied", lambda status: status.revision > west.settings.revision)
-
-        def read_secret() -> Object:
-            return west.api.objects.get("secrets", OBJECT_NAME, NAMESPACE)
-
-        def count_reads() -> int:
-            return sum(one.verb == "get" and "/secrets/" in one.path for one in list(west.api.requests))
-
-        west.api.stall_watches()
-        west.api.objects.put("secrets", {"metadata": read_secret()["metadata"]})
-        reads = count_reads()
-        wait_until("the gateway has read it twice", lambda: count_reads() >= reads + 2, TIMEOUT_S)
-        west.api.reset_watches()
-        wait_until("the settings are back", lambda: has_settings(read_secret()), TIMEOUT_S)
-        assert read_settings(read_secret()).private_key == west.settings.private_key
-
-        wait_until("it has started again", lambda: west.gateways[0].log.count("west: waiting") == 2, TIMEOUT_S)
-        holder, standby = west.active, west.start_gateway(1)
-        wait_until("the standby is ready", lambda: standby.request("/ready")[0] == 200, TIMEOUT_S)
-        holder.process.send_signal(signal.SIGSTOP)
-        west.api.stall_watches()
-        reads = count_reads()
-        west.api.objects.put("secrets", {"metadata": read_secret()["metadata"]})
-        west.api.objects.put("leases", {"metadata": {"name": GATEWAY_NAME, "namespace": NAMESPACE}})
-        wait_until("the standby has found it empty", lambda: count_reads() >= reads + 3, TIMEOUT_S)
-        holder.process.send_signal(signal.SIGCONT)
-        wait_until("the settings are back", lambda: has_settings(read_secret()), TIMEOUT_S)
-        assert read_settings(read_secret()).private_key == west.settings.private_key

@@ -15,7 +15,7 @@ metadata:
   {{- if not (regexMatch "^(Cluster|Custom)" (index . 1)) }}
   namespace: kube-system
   {{- end }}
-  {{- if has (index . 1) (list "CustomResourceDefinition" "Secret") }}
+  {{- if eq (index . 1) "CustomResourceDefinition" }}
   annotations: {helm.sh/resource-policy: keep}  # chart only
   {{- else }}
   # plugin: ownerReferences: [$owner]
