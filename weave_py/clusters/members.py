@@ -8,8 +8,10 @@ every change the roster derives its own record from the others':
 2. The set of removed keys is the union of those in all records, and only grows. Records of removed keys are dropped.
    Whenever the set grows, all tokens end. A departure is final, too.
 3. A key counts only while a chain of admissions leads to it. A removal freezes the admissions of its target at those
-   that the remover knew. Of several removals the intersection counts, so their order does not matter.
-4. The cluster claims its name and aliases (`admission`).
+   that the remover knew. Of several removals the intersection counts, so their order does not matter. A remover
+   also vouches itself for those that it keeps, so a second one that knows less takes none away.
+4. A cluster that hears of a removal late removes the guests that it would have refused had it heard at once.
+5. The cluster claims its name and aliases (`admission`).
 
 Source: docs/protocol/clusters.md.
 """
@@ -25,7 +27,7 @@ from weave_py.clusters.aliases import AddressPlan, choose_aliases
 from weave_py.clusters.fields import MAX_NUMBER
 from weave_py.clusters.keys import ClusterKey, compute_proof, derive_peer_name
 from weave_py.clusters.names import ClusterError
-from weave_py.clusters.records import Kept, Record, sign_record, verify_record
+from weave_py.clusters.records import Guest, Kept, Record, sign_record, verify_record
 from weave_py.clusters.secret import ClusterSettings, Invitation, StoredMembers, read_members, read_settings
 from weave_py.clusters.shared_secret import SharedSecret
 
@@ -61,6 +63,7 @@ class Roster:
         # A record of 0.2.0 lists no admissions.
         self._admitted = set(self.own.admitted or self.records)
         self._kept: dict[bytes, frozenset[bytes]] = {}
+        self._guests, self._removed_at = set(self.own.guests), self.own.removed_at
         # The record that lists this cluster as removed; or its own, if it was restored from before its departure.
         self.remover: Record | None = None
         self.members: list[Record] = []
@@ -102,6 +105,8 @@ class Roster:
         if settings.adopted_revision > self._adopted_revision:
             self._adopted_revision, self.is_copy = settings.adopted_revision, False
         self._admitted.update(filter(None, [settings.inviter_key]))
+        if targets := set(settings.removed) - self._removed:
+            self._begin_removal(targets)
         self._merge_removals()
         self._update_own_record()
 
@@ -117,6 +122,7 @@ class Roster:
         if not received:
             return False
         departed = {key for key, record in self.records.items() if record.has_left}
+        previous = dict(self.records)
         # Removals come before new keys, since they end the tokens with which a removed cluster could return.
         for signed, record in received.items():
             self._update_record(record, signed)
@@ -134,6 +140,9 @@ class Roster:
             if record.key == guest or self.shared.vouches_for(record):
                 self._admitted.add(record.key)
             self._merge_removals()
+        self._remove_late_guests(previous)
+        if invitation and sender in self.records:
+            self._guests.add(Guest(sender, invitation.issued_at, int(self._clock())))
         self._update_own_record(invitation if sender in self.records else None)
         return self.list_signed() != before
 
@@ -170,6 +179,8 @@ class Roster:
         held = self.own if record.key == self.own.key else self.records.get(record.key)
         if held is self.own:
             self._admitted |= record.admitted
+            self._guests.update(record.guests)
+            self._removed_at |= record.removed_at
         if held is None or held.has_left:
             return
         if held is self.own:
@@ -206,9 +217,33 @@ class Roster:
         witnesses = (other for other in current if other.key not in departed)
         return key in invited or any(key in other.known for other in witnesses) or self.shared.admits_record(record)
 
-    def _merge_removals(self) -> None:
+    # --- removals ---
+
+    def _begin_removal(self, targets: set[bytes]) -> None:
+        """Note the time of this cluster's own removal, and take over the admissions of its targets."""
+        now = int(self._clock())
+        self._removed_at |= {now}
+        inherited = {key for target in targets & self.records.keys() for key in self.records[target].admitted}
+        for key in (inherited & self.records.keys()) - targets - self._admitted:
+            self._admitted.add(key)
+            # An earlier removal of the target, of which we have not heard, may precede this admission.
+            self._guests.add(Guest(key, 0, min(self.records[key].claimed_at, now)))
+
+    def _remove_late_guests(self, previous: Mapping[bytes, Record]) -> None:
+        """Clocks decide only about guests that the remover did not know in its `previous` record."""
+        late = set()
+        for remover in self.records.values():
+            held = previous.get(remover.key) or replace(remover, removed_at=frozenset())
+            times = remover.removed_at - held.removed_at
+            unknown = (guest for guest in self._guests if guest.key not in (remover.key, *held.known))
+            late |= {one.key for one in unknown if any(one.invited_at <= at <= one.admitted_at for at in times)}
+        if late := late & self.records.keys():
+            self._kept |= dict.fromkeys(late, frozenset())
+            self._merge_removals(late)
+
+    def _merge_removals(self, further: Iterable[bytes] = ()) -> None:
         self._admitted.update(key for key, record in self.records.items() if self.shared.vouches_for(record))
-        removed = self._removed | self.own.removed | set(self.settings.removed)
+        removed = self._removed | self.own.removed | {*self.settings.removed, *further}
         self._merge_kept(self.own)
         if self.own.has_left and not self.settings.is_leaving:
             self.remover = self.own
@@ -247,11 +282,12 @@ class Roster:
         for key in {record.key for record in self.list_present()} - self._trace_admissions():
             del self.records[key], self._signed[key]
         own, present, settings = self.own, self.list_present(), self.settings
+        unknown = frozenset(key for key in self.records if any(key not in (one.key, *one.known) for one in present))
+        self._guests = {guest for guest in self._guests if guest.key in unknown}
         if self.remover is None and settings.is_leaving:
             own = Record(own.key, own.version, settings.name, AddressPlan(own.plan.pods), removed=self._removed)
             # A member that is offline needs a witness for the clusters that have joined meanwhile.
-            unknown = (one.key for one in present for other in present if one.key not in (other.key, *other.known))
-            own = replace(own, known=frozenset(unknown), has_left=True)
+            own = replace(own, known=unknown & {one.key for one in present}, has_left=True)
         elif self.remover is None:
             own = replace(
                 self._renew_claim(replace(own, name=settings.name)),
@@ -260,12 +296,13 @@ class Roster:
                 removed=self._removed,
                 known=frozenset(record.key for record in present),
                 spent=self._list_spent(used),
+                guests=tuple(sorted(self._guests)),
                 signs_links=True,
                 proof=self.shared.compute_proof(own.key),
             )
         if self.remover is None:
             kept = tuple(Kept(*item) for item in sorted(self._kept.items()))
-            own = replace(own, admitted=frozenset(self._admitted), kept=kept)
+            own = replace(own, admitted=frozenset(self._admitted), kept=kept, removed_at=self._removed_at)
         if own != self.own:
             self.own = replace(own, version=own.version + 1)
             self._signed[own.key] = sign_record(self.own, self.key)

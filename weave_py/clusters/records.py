@@ -33,6 +33,14 @@ class Kept(NamedTuple):
     admitted: frozenset[Key]
 
 
+class Guest(NamedTuple):
+    """An admission that not all clusters know yet. A removal between these Unix times had ended its token."""
+
+    key: Key
+    invited_at: int
+    admitted_at: int
+
+
 @dataclass(frozen=True, slots=True)
 class Record:
     """What a cluster publishes about itself. Of two records with one key, the higher `version` counts."""
@@ -50,9 +58,13 @@ class Record:
     # The keys of all removed clusters, and of the other clusters that it has accepted.
     removed: frozenset[Key] = frozenset()
     known: frozenset[Key] = frozenset()
-    # The keys for which it vouches itself: those of its inviters, and those that have proved its tokens. It only grows.
+    # The keys for which it vouches itself: those of its inviters, those that have proved its tokens, and those that it
+    # has kept when it removed their inviter. It only grows.
     admitted: frozenset[Key] = frozenset()
     kept: tuple[Kept, ...] = ()
+    guests: tuple[Guest, ...] = ()
+    # The Unix times of its own removals and revocations.
+    removed_at: frozenset[int] = frozenset()
     # For each use of a token with a limit, its own proof of that token.
     spent: tuple[Annotated[bytes, (PROOF_BYTES,)], ...] = ()
     has_left: Annotated[bool, "left"] = False

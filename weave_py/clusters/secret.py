@@ -20,13 +20,14 @@ _SOURCE = f"the Secret {OBJECT_NAME}"
 
 @dataclass(frozen=True, slots=True)
 class Invitation:
-    """What the inviter keeps of a token. `expires_at`, in Unix seconds, and `uses` are 0 if there is no limit."""
+    """What the inviter keeps of a token. Times are Unix seconds. `expires_at` and `uses` are 0 without a limit."""
 
     secret: Annotated[bytes, (SECRET_BYTES,)] = field(repr=False)
     # The number of removed keys when it was issued. A further removal ends it.
     removals: int = 0
     expires_at: Annotated[int, "expires"] = 0
     uses: int = 0
+    issued_at: Annotated[int, "issued"] = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -37,6 +37,7 @@ class Cluster:
         self.settings = settings
         self.stored, self.uid = stored, uid
         self.is_storing = True
+        self.epoch = EPOCH
         self.key = ClusterKey(settings.private_key).public
         self.number: PeerName = derive_peer_name(self.key)
         self.address = f"192.0.2.{len(clusters.all) + 1}:6783"
@@ -49,7 +50,7 @@ class Cluster:
         self.node.address = self.address
         network.by_address[self.address] = self.node
         self.router = self.node.router
-        self.roster = Roster(self.settings, self.stored, self.uid, lambda: EPOCH + network.clock.now())
+        self.roster = Roster(self.settings, self.stored, self.uid, lambda: self.epoch + network.clock.now())
         self.channel = MembersChannel(self.roster, self.router, lambda: None)
         self.diagnosis = Diagnosis(self.channel, lambda key: True)
         self._check(self.node)
@@ -78,6 +79,7 @@ class Cluster:
 
     def invite(self, expires_at: int = 0, uses: int = 0) -> Token:
         invitation = Invitation(self._network.rng.randbytes(32), len(self.roster.own.removed), expires_at, uses)
+        invitation = replace(invitation, issued_at=int(self.epoch + self._network.clock.now()))
         self.change(addresses=(self.address,), invitations=(*self.settings.invitations, invitation))
         return issue_token(self.settings, invitation)
 

@@ -206,6 +206,63 @@ def test_removal_in_an_offline_cluster_spares_the_newcomers_of_other_members() -
     assert_locked_out(x, [a, b, newcomer])
 
 
+@pytest.mark.parametrize("name", ["x", "disguised"])
+def test_removed_cluster_that_returns_with_the_token_of_an_unaware_member_is_removed_again(name: str) -> None:
+    world = Clusters()
+    a, b, x = world.start_full_mesh("a", "b", "x")
+    token = b.invite()
+    world.partition([a], [b, x])
+    a.remove(x)
+    x.change(is_leaving=True)
+    world.run(2)
+    a.stop()
+    x.stop()
+    world.partition()
+    returned, invited = world.add(name, token), world.add("invited", b.invite())
+    world.run(3)
+    world.add("accomplice", returned.invite())
+    world.run(3)
+    assert b.links[name] == b.links["accomplice"] == "connected"
+    b.stop()
+    b.start()
+    a.start()
+    world.run(15)
+    assert_all_connected([a, b, invited])
+    assert_locked_out(returned, [a, b, invited])
+
+
+def test_remover_with_a_slow_clock_ends_no_admission_that_it_knew() -> None:
+    world = Clusters()
+    a, b, x = world.start_full_mesh("a", "b", "x")
+    x.stop()
+    token = b.invite()
+    world.run(10)
+    newcomer = world.add("newcomer", token)
+    world.run(3)
+    a.epoch -= 8
+    a.remove(x)
+    world.run(3)
+    assert_all_connected([a, b, newcomer])
+
+
+@pytest.mark.parametrize("is_rightful", [True, False], ids=["joined before the first", "joined after it"])
+def test_second_removal_of_a_cluster_does_not_change_the_fate_of_its_newcomer(is_rightful: bool) -> None:
+    world = Clusters()
+    x, a, b = world.start_full_mesh("x", "a", "b")
+    world.partition([a], [b, x])
+    if not is_rightful:
+        a.remove(x)
+    newcomer = world.add("newcomer", x.invite())
+    world.partition([a], [b, x, newcomer])
+    world.run(3)
+    b.remove(x)
+    world.run(2)
+    a.remove(x)
+    world.partition()
+    world.run(15)
+    assert_all_connected([a, b, newcomer] if is_rightful else [a, b])
+
+
 def test_restored_inviter_does_not_cut_off_the_cluster_that_it_has_forgotten() -> None:
     world = Clusters()
     a, b = world.start_star("a", "b")

@@ -180,7 +180,7 @@ def _add_invitation(request: StepRequest, roster: Roster | None, entropy: Entrop
         raise ClusterError(f"--expires: expected a duration such as 15m, got {quote_value(text or '')}") from None
     valid, removals = (roster.list_invitations(), len(roster.own.removed)) if roster else ([], 0)
     unlimited = (one for one in valid if not (one.expires_at or one.uses or expires_at or uses))
-    new = next(unlimited, Invitation(entropy(SECRET_BYTES), removals, expires_at, uses))
+    new = next(unlimited, Invitation(entropy(SECRET_BYTES), removals, expires_at, uses, int(time.time())))
     return *(one for one in valid if one != new), new
 
 
