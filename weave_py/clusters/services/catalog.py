@@ -65,8 +65,6 @@ class Catalog:
         # The origins whose table is of their current incarnation, and those of them whose table was too large.
         self._current = {ourself}
         self._oversized: set[PeerName] = set()
-        # The members without a route or whose probes fail, and the latter alone.
-        self._unreachable: set[PeerName] = set()
         self._undelivered: frozenset[PeerName] = frozenset()
         self._deadlines: dict[PeerName, Timer] = {}
         self._withdrawn: set[PeerName] = set()
@@ -95,7 +93,7 @@ class Catalog:
             if table is None and member.name in stored:
                 sources.append(Source(member.name, stored[member.name], {} if is_withdrawn else None))
             elif table is not None and (service := table.services.get(key)):
-                # Probes also fail if only a standby's node is at fault, while the other pods have traffic.
+                # Probes also fail if only the probed pods are cut off, while the other pods have traffic.
                 is_lost = is_withdrawn and not (peer in self._undelivered and peer in self._current)
                 slices = {} if is_lost else _translate_service(service, member.aliases)
                 sources.append(Source(member.name, service.export, slices))
@@ -114,7 +112,6 @@ class Catalog:
         before = self._summarise_members()
         self.local_name = view.local.name if view.local else ""
         self._members, self._undelivered = {member.gateway: member for member in view.others}, view.undelivered
-        self._unreachable = {member.gateway for member in view.others if not member.is_reachable} | view.undelivered
         self._review_members()
         if self._summarise_members() != before:
             self._on_change(None)
@@ -125,7 +122,7 @@ class Catalog:
 
     def _review_members(self) -> None:
         """Start and cancel the deadlines of unreachable members, and forget departed ones."""
-        unreachable = self._unreachable
+        unreachable = {peer for peer, member in self._members.items() if not member.is_reachable} | self._undelivered
         for peer in self._deadlines.keys() - unreachable:
             self._deadlines.pop(peer).cancel()
         for peer in unreachable - self._deadlines.keys():

@@ -1,7 +1,6 @@
 """Decides what this cluster exports, from its ServiceExports, Services and EndpointSlices. Sans-IO."""
 
-from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from hashlib import blake2b
 from ipaddress import ip_address
@@ -12,6 +11,7 @@ from weave_py.clusters.fields import Network
 from weave_py.clusters.services import wire
 from weave_py.clusters.services.cache import ObjectCache
 from weave_py.clusters.services.model import (
+    FAMILIES,
     Changes,
     Condition,
     Export,
@@ -32,11 +32,12 @@ _FROZEN = Condition("Ready", False, "Failed", f"Changes and new endpoints are no
 
 
 class ExportVerdict(NamedTuple):
-    """The outcome of a ServiceExport. `service` is for this cluster's own import, and has all ready endpoints."""
+    """The outcome of a ServiceExport. `service` is for this cluster's own import, and `offer` for the others."""
 
     valid: Condition
     ready: Condition
     service: ExportedService | None = None
+    offer: ExportedService | None = None
 
 
 class Exporter:
@@ -53,55 +54,82 @@ class Exporter:
         """Examine these Services again. Returns the changes of the table, and all Services that were examined."""
         changes: dict[ServiceKey, ServiceChange | None] = {}
         examined, size, is_takeover = set(keys), self.table.size, not self.verdicts
-        ranked = sorted(examined, key=self._rank_export)
-        for key in ranked:
-            self._update_export(key, changes)
-        if is_takeover and self._without_room:
-            changes = self._share_room(ranked)
+        verdicts = {key: self._judge_export(key) for key in sorted(examined, key=self._rank_export)}
+        if is_takeover:
+            self._inherit_exports({key: one.offer for key, one in verdicts.items() if one and one.offer})
+        for key, verdict in verdicts.items():
+            self._update_export(key, verdict, changes)
         if self.table.size < size:
             for key in sorted(self._without_room - examined, key=self._rank_export):
                 examined.add(key)
-                self._update_export(key, changes)
-        return changes, examined
+                self._update_export(key, self._judge_export(key), changes)
+        return self.table.list_as_changes() if is_takeover else changes, examined
 
-    def _share_room(self, ranked: Sequence[ServiceKey]) -> dict[ServiceKey, ServiceChange | None]:
-        """Fill the table anew, the smaller namespaces first. Exports may have grown while no gateway was active."""
-        sizes: Counter[str] = Counter()
-        inherited = [key for key in ranked if not self._rank_export(key)[0]]
-        for key in ranked:
-            self.table.apply_change(key, None)
+    def _inherit_exports(self, offers: Mapping[ServiceKey, ExportedService]) -> None:
+        """Put the previous gateway's exports into the empty table. If they have outgrown it, each keeps a part."""
+        table, frozen = self.table, {key for key in offers if self._has_condition(key, "message", _FROZEN.message)}
+        inherited = [key for key in offers if key in frozen or self._has_condition(key, "reason", _EXPORTED.reason)]
         for key in inherited:
-            self._update_export(key, {})
-            sizes[key.namespace] += self.table.size
-            self.table.apply_change(key, None)
-        changes: dict[ServiceKey, ServiceChange | None] = {}
-        for key in (*sorted(inherited, key=lambda key: sizes[key.namespace]), *ranked[len(inherited) :]):
-            self._update_export(key, changes)
-        return changes
+            table.replace_service(key, offers[key])
+        if not (frozen or table.is_too_large):
+            return
+        inherited.sort(key=lambda key: (key in frozen, table.namespace_sizes[key.namespace]))
+        choices = {key: list(_list_reductions(offers[key])) for key in inherited}
+        for key in inherited:
+            table.replace_service(key, choices[key][-1])
+        while table.is_too_large:
+            table.apply_change(inherited.pop(), None)
+        for key in inherited:
+            for choice in choices[key]:
+                table.replace_service(key, choice)
+                had_room = choice == offers[key] and key not in frozen
+                if not (table.is_too_large if had_room else table.exceeds_share(key.namespace)):
+                    break
+
+    def _has_condition(self, key: ServiceKey, field: str, value: str) -> bool:
+        export = self._cache.get_one(ExportObject, key)
+        return export is not None and any(condition.get(field) == value for condition in export.conditions)
 
     def _rank_export(self, key: ServiceKey) -> tuple[bool, int, ServiceKey]:
-        """Room goes first to what the previous gateway has exported, and then to the older export."""
+        """Room goes first to what is exported already, and then to the older export."""
         export = self._cache.get_one(ExportObject, key)
-        return (not _was_exported(export), export.created, key) if export else (False, 0, key)
+        return key not in self.table.services, export.created if export else 0, key
 
-    def _update_export(self, key: ServiceKey, changes: dict[ServiceKey, ServiceChange | None]) -> None:
-        was_exported = key in self.table.services
+    def _update_export(
+        self, key: ServiceKey, verdict: ExportVerdict | None, changes: dict[ServiceKey, ServiceChange | None]
+    ) -> None:
+        """Put the verdict's offer into the table, as far as there is room."""
+        table, held, size = self.table, self.table.services.get(key), self.table.size
         self._without_room.discard(key)
         self.verdicts.pop(key, None)
-        if export := self._cache.get_one(ExportObject, key):
-            try:
-                self.verdicts[key] = self._export_service(export, changes)
-            except ProtocolError as error:
-                self.verdicts[key] = ExportVerdict(
-                    _VALID, Condition("Ready", False, "Failed", f"Not exported: {error}")
-                )
-        if key not in self.verdicts or self.verdicts[key].service is None:
-            self.table.apply_change(key, None)
-            if was_exported:
+        if verdict:
+            self.verdicts[key] = verdict
+        if verdict is None or verdict.offer is None:
+            if held:
+                table.apply_change(key, None)
                 changes[key] = None
+        elif change := table.compute_change(key, verdict.offer):
+            table.apply_change(key, change)
+            if table.size > size and table.exceeds_share(key.namespace):
+                self._without_room.add(key)
+                table.apply_change(key, None)
+                self.verdicts[key] = verdict._replace(ready=_FROZEN) if held else _fail_export(_NO_ROOM)
+                if held is None:
+                    return
+                change = _drop_ended_endpoints(held, verdict.offer.slices.values())
+                table.apply_change(key, change)
+            changes[key] = change
 
-    def _export_service(self, request: ExportObject, changes: dict[ServiceKey, ServiceChange | None]) -> ExportVerdict:
-        """Put a valid Service into the table. Raises ProtocolError if the other gateways would refuse it."""
+    def _judge_export(self, key: ServiceKey) -> ExportVerdict | None:
+        """The verdict if there is room; None without a ServiceExport."""
+        request = self._cache.get_one(ExportObject, key)
+        try:
+            return self._build_verdict(request) if request else None
+        except ProtocolError as error:
+            return _fail_export(str(error))
+
+    def _build_verdict(self, request: ExportObject) -> ExportVerdict:
+        """Raises ProtocolError if the other gateways would refuse the Service."""
         key = request.key
         service = self._cache.get_by_name("services", *key)
         if isinstance(service, DerivedService):
@@ -120,24 +148,24 @@ class Exporter:
             outside += others
             if inside.endpoints:
                 reachable[name] = inside
-        held, size, ready = self.table.services.get(key), self.table.size, _judge_endpoints(bool(reachable), outside)
-        if change := self.table.compute_change(key, ExportedService(export, reachable)):
+        offer = ExportedService(export, reachable)
+        if change := self.table.compute_change(key, offer):
             wire.check_change(key, change)
-            self.table.apply_change(key, change)
-            has_grown = self.table.size > size if held else not _was_exported(request)
-            if self.table.is_too_large or (has_grown and self.table.exceeds_share(key.namespace)):
-                self._without_room.add(key)
-                if held is None:
-                    raise ProtocolError(_NO_ROOM)
-                change, ready = _drop_ended_endpoints(held, reachable.values()), _FROZEN
-                self.table.apply_change(key, None)
-                self.table.apply_change(key, change)
-            changes[key] = change
-        return ExportVerdict(_VALID, ready, ExportedService(export, slices))
+        return ExportVerdict(_VALID, _judge_endpoints(bool(reachable), outside), ExportedService(export, slices), offer)
 
 
-def _was_exported(export: ExportObject) -> bool:
-    return any(condition.get("reason") == _EXPORTED.reason for condition in export.conditions)
+def _list_reductions(service: ExportedService) -> Iterator[ExportedService]:
+    """The Service, then without labels and annotations, and both with ever fewer endpoints, down to one per family."""
+    limit = sum(len(part.endpoints) for part in service.slices.values()) or 1
+    while limit:
+        slices, room = {}, dict.fromkeys(FAMILIES.values(), limit)
+        for name, part in service.slices.items():
+            if endpoints := part.endpoints[: room[part.family]]:
+                slices[name] = part._replace(endpoints=endpoints)
+                room[part.family] -= len(endpoints)
+        yield ExportedService(service.export, slices)
+        yield ExportedService(service.export._replace(labels=(), annotations=()), slices)
+        limit //= 2
 
 
 def _drop_ended_endpoints(held: ExportedService, current: Iterable[Slice]) -> ServiceChange:
@@ -148,6 +176,10 @@ def _drop_ended_endpoints(held: ExportedService, current: Iterable[Slice]) -> Se
         for name, part in held.slices.items()
     }
     return ServiceChange(held.export, slices)
+
+
+def _fail_export(reason: str) -> ExportVerdict:
+    return ExportVerdict(_VALID, Condition("Ready", False, "Failed", f"Not exported: {reason}"))
 
 
 def _refuse_export(reason: str, message: str) -> ExportVerdict:
@@ -180,14 +212,14 @@ def _split_by_range(part: Slice, ranges: tuple[Network, ...]) -> tuple[Slice, tu
     """The slice with the endpoints in these ranges and without their nodes, and the addresses of the others."""
     inside, outside = [], []
     for address, hostname, _ in part.endpoints:
-        if _is_in_ranges(address, ranges):
+        if is_in_ranges(address, ranges):
             inside.append(ServiceEndpoint(address, hostname))
         else:
             outside.append(address)
     return part._replace(endpoints=tuple(inside)), tuple(outside)
 
 
-def _is_in_ranges(text: str, ranges: Iterable[Network]) -> bool:
+def is_in_ranges(text: str, ranges: Iterable[Network]) -> bool:
     try:
         address = ip_address(text)
     except ValueError:

@@ -16,14 +16,14 @@ class ExportTable:
         self.services: dict[ServiceKey, ExportedService] = {}
         self.endpoints = 0
         self.size = 0
-        self._namespace_sizes: Counter[str] = Counter()
+        self.namespace_sizes: Counter[str] = Counter()
 
     @property
     def is_too_large(self) -> bool:
         return self.size > MAX_STATE_BYTES
 
     def exceeds_share(self, namespace: str) -> bool:
-        return self.size + _RESERVE * self._namespace_sizes[namespace] > MAX_STATE_BYTES
+        return self.size + _RESERVE * self.namespace_sizes[namespace] > MAX_STATE_BYTES
 
     def list_as_changes(self) -> Changes:
         """The changes that lead from an empty table to this one."""
@@ -38,6 +38,10 @@ class ExportTable:
         changed = {name: part for name, part in service.slices.items() if old.get(name) != part}
         return ServiceChange(service.export, {**dict.fromkeys(old.keys() - service.slices.keys()), **changed})
 
+    def replace_service(self, key: ServiceKey, service: ExportedService) -> None:
+        if change := self.compute_change(key, service):
+            self.apply_change(key, change)
+
     def apply_change(self, key: ServiceKey, change: ServiceChange | None) -> None:
         """Change one Service, or remove it with None."""
         held, previous_size = self.services.pop(key, None), self.size
@@ -51,9 +55,9 @@ class ExportTable:
         if change is not None:
             self.services[key] = ExportedService(change.export, slices)
             self.size += measure_export(key, change.export)
-        self._namespace_sizes[key.namespace] += self.size - previous_size
-        if not self._namespace_sizes[key.namespace]:
-            del self._namespace_sizes[key.namespace]
+        self.namespace_sizes[key.namespace] += self.size - previous_size
+        if not self.namespace_sizes[key.namespace]:
+            del self.namespace_sizes[key.namespace]
 
     def _count_slice(self, part: Slice | None, sign: int) -> None:
         if part is not None:

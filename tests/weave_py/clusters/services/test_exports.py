@@ -149,7 +149,7 @@ async def test_namespace_that_fills_the_table_displaces_no_other_even_after_a_fa
     assert east.list_backends() == {"http 248.16.0.5:8080", "http 248.16.0.6:8080"}
 
 
-async def test_namespace_that_grows_while_no_gateway_is_active_displaces_no_smaller_one(
+async def test_namespace_that_grows_while_no_gateway_is_active_costs_no_export(
     clusters: ClusterSet, west: Cluster, east: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(table, "MAX_STATE_BYTES", 4000)
@@ -165,6 +165,7 @@ async def test_namespace_that_grows_while_no_gateway_is_active_displaces_no_smal
     west.start_gateway()
     await clusters.settle()
     assert east.list_backends() == {"http 248.16.0.5:8080"}
+    assert east.controller.catalog.count_exports()["west"] == (16, 16)
 
 
 async def test_export_without_room_to_grow_keeps_its_endpoints_that_are_still_ready(
@@ -176,6 +177,11 @@ async def test_export_without_room_to_grow_keeps_its_endpoints_that_are_still_re
     put_slice(west.objects, [f"10.32.0.{host}" for host in range(6, 60)])
     await clusters.settle()
     assert east.list_backends() == {"http 248.16.0.6:8080"}
+    assert "new endpoints are not exported" in west.get_conditions()["Ready"]["message"]
+    await west.stop_gateway()
+    west.start_gateway()
+    await clusters.settle()
+    assert east.list_backends() > {"http 248.16.0.6:8080"}
     assert "new endpoints are not exported" in west.get_conditions()["Ready"]["message"]
 
 
