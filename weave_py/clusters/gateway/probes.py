@@ -4,13 +4,16 @@ Each active gateway offers the others its standby as a target, or itself if it h
 so a probe and its reply pass the tunnel, both translations, and the overlay, routes and filters of that cluster.
 The offer also says whether the sender's own probes are answered, so both ends know both halves of the path.
 
+A silent standby may have a fault of its own node. So the offer also names witnesses: system pods on several nodes,
+whose kernels answer a probe with "port unreachable". They are probed only while replies are overdue.
+
 Time is counted in rounds, so a pause of this process fails no path.
 """
 
 import asyncio
 import contextlib
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from ipaddress import ip_address
 
@@ -24,6 +27,8 @@ _CHANNEL = "cluster-probes"
 _ROUND_S = 0.5
 # A reply counts for longer than it takes to replace a dead standby as the target, or UDP by TCP.
 _VALID_ROUNDS = 12
+_OVERDUE_ROUNDS = 4
+_MAX_WITNESSES, _OFFSET_BYTES = 3, 4
 
 
 @dataclass(slots=True)
@@ -31,7 +36,9 @@ class _Path:
     """A member with a route: its last offer, and by IP version the round of the last reply."""
 
     member: Member
+    first_round: int
     targets: tuple[str, ...] = ()
+    witnesses: tuple[str, ...] = ()
     reaches_us: bool = False
     replied_in: dict[int, float] = field(default_factory=dict)
 
@@ -44,6 +51,7 @@ class PathProbes(Component, Gossiper):
     def __init__(self, port: SignalPort, choose_target: Callable[[], str]) -> None:
         self._port = port
         self._choose_target = choose_target
+        self.list_witnesses: Callable[[], Sequence[str]] = list
         self._paths: dict[PeerName, _Path] = {}
         self._versions: set[int] = set()
         self._round = 0
@@ -56,7 +64,7 @@ class PathProbes(Component, Gossiper):
         self._versions = {alias.version for alias in view.local.aliases} if view.local else set()
         kept = {path.member: path for path in self._paths.values()}
         reachable = (member for member in view.others if member.is_reachable)
-        self._paths = {member.gateway: kept.get(member) or _Path(member) for member in reachable}
+        self._paths = {member.gateway: kept.get(member) or _Path(member, self._round) for member in reachable}
 
     def is_delivering(self, key: bytes) -> bool:
         """Whether both halves of the path to a member work."""
@@ -65,26 +73,39 @@ class PathProbes(Component, Gossiper):
         )
 
     async def run(self) -> None:
+        witnesses: Sequence[str] = ()
         while True:
             self._round += 1
+            for sender in self._port.read_witness_replies():
+                self._record_reply(sender)
+            # A large cluster has many endpoints to search.
+            if self._round % _VALID_ROUNDS == _OVERDUE_ROUNDS:
+                witnesses = self.list_witnesses()[:_MAX_WITNESSES]
+            offered = self._choose_target(), *witnesses
+            offsets = b"".join(ip_address(address).packed[-_OFFSET_BYTES:] for address in offered)
             for peer, path in list(self._paths.items()):
                 with contextlib.suppress(GossipError):
-                    offer = bytes([self._is_answered(path)]) + ip_address(self._choose_target()).packed[-4:]
-                    self._channel.unicast(peer, offer)
+                    self._channel.unicast(peer, bytes([self._is_answered(path)]) + offsets)
                 for target in path.targets:
                     self._port.send_datagram(target, PROBE)
+                for witness in path.witnesses:
+                    replied_in = path.replied_in.get(ip_address(witness).version, path.first_round)
+                    if self._round - replied_in > _OVERDUE_ROUNDS:
+                        self._port.probe_witness(witness)
             await asyncio.sleep(_ROUND_S)
 
     def on_unicast(self, sender: PeerName, message: bytes) -> None:
         if path := self._paths.get(sender):
             # A pod has the same offset in the ranges of both families.
-            offset = int.from_bytes(message[1:5])
-            path.targets = tuple(str(alias[offset & int(alias.hostmask)]) for alias in path.member.aliases)
+            starts, aliases = range(1, len(message), _OFFSET_BYTES)[: 1 + _MAX_WITNESSES], path.member.aliases
+            offsets = (int.from_bytes(message[start : start + _OFFSET_BYTES]) for start in starts)
+            addresses = tuple(str(alias[offset & int(alias.hostmask)]) for offset in offsets for alias in aliases)
+            path.targets, path.witnesses = addresses[: len(aliases)], addresses[len(aliases) :]
             path.reaches_us = message[:1] == b"\x01"
 
     def _record_reply(self, sender: str) -> None:
         for path in self._paths.values():
-            if sender in path.targets:
+            if sender in path.targets + path.witnesses:
                 path.replied_in[ip_address(sender).version] = self._round
 
     def _is_answered(self, path: _Path) -> bool:

@@ -140,6 +140,7 @@ class GatewayReplica:
         services = ServicesController(context.client, ourself, context.pod.ranges, scheduler, context.log)
         services.catalog.set_members(members.view)
         members.subscribe(services.catalog.set_members)
+        probes.list_witnesses = services.list_system_pods
         members.count_exports = services.catalog.count_exports
         members.diagnosis.get_values_problem = lambda: self.declaration.problem if self.declaration else None
         publication = Publication(context, follows_image=self.declaration is None)

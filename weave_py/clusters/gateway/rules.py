@@ -39,6 +39,7 @@ _ICMP_ERRORS = {4: (3, 11, 12), 6: (1, 2, 3, 4)}
 _ICMP_REDIRECT = {4: 5, 6: 137}
 # Type and code.
 _ICMP_TOO_BIG = {4: (3, 4), 6: (2, 0)}
+_ICMP_PORT_UNREACHABLE = {4: (3, 3), 6: (1, 4)}
 _TCP_IP_HEADERS = {4: 40, 6: 60}
 _UDP_HEADER = 8
 # What the tunnel adds to a packet if it runs over IPv6, which is the worse case.
@@ -49,9 +50,7 @@ _LISTENERS = (
     (nf.TransportProtocol.UDP, DNS_PORT),
     (nf.TransportProtocol.UDP, SIGNAL_PORT),
 )
-_PROBE = nf.destination_port(nf.TransportProtocol.UDP, SIGNAL_PORT) + nf.source_port(
-    nf.TransportProtocol.UDP, SIGNAL_PORT
-)
+_TO_PROBE_PORT = nf.destination_port(nf.TransportProtocol.UDP, SIGNAL_PORT)
 _FROM_MESH, _TO_MESH = nf.in_interface(TAP_NAME), nf.out_interface(TAP_NAME)
 
 _Rule = tuple[nf.Expression, ...]
@@ -162,7 +161,9 @@ def _translate_inbound_errors(translations: Sequence[Translation]) -> Iterator[_
 
 def _protect_listeners(pod: OwnPod) -> Iterator[_Rule]:
     """Other clusters reach the standby like any pod, so the source address decides."""
-    yield _PROBE, nf.accept()
+    yield _TO_PROBE_PORT, nf.source_port(nf.TransportProtocol.UDP, SIGNAL_PORT), nf.accept()
+    # A witness answers a probe with this error.
+    yield from ((nf.icmp(version, *kind), nf.accept()) for version, kind in _ICMP_PORT_UNREACHABLE.items())
     yield _FROM_MESH, _drop_packet(DropReason.LISTENER)
     yield nf.in_interface("lo"), nf.accept()
     yield from ((nf.address_in(AddressField.SOURCE, pods), nf.accept()) for pods in pod.ranges)
@@ -191,7 +192,7 @@ def _filter_forwarded(translations: Sequence[Translation], mtu: int) -> Iterator
 
 def _filter_own_packets() -> Iterator[_Rule]:
     """The gateway sends only probes and ICMP errors into the mesh: its links must not run through themselves."""
-    yield _PROBE, nf.accept()
+    yield _TO_PROBE_PORT, nf.accept()
     for version, redirect in _ICMP_REDIRECT.items():
         # The kernel sends a redirect before the forward hook drops the packet.
         yield nf.icmp(version, redirect), nf.drop()

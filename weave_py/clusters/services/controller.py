@@ -16,11 +16,12 @@ from mesh.base.names import PeerName
 from mesh.base.timers import CoalescedCall, Scheduler
 from mesh.gossip.replication import Replica
 from weave_py.clusters.fields import Network
+from weave_py.clusters.names import NAMESPACE
 from weave_py.clusters.services import objects
 from weave_py.clusters.services.cache import ObjectCache
 from weave_py.clusters.services.catalog import Catalog
 from weave_py.clusters.services.conditions import plan_export_status
-from weave_py.clusters.services.exporter import Exporter
+from weave_py.clusters.services.exporter import Exporter, is_in_ranges
 from weave_py.clusters.services.imports import ImportPlan, plan_removal
 from weave_py.clusters.services.merge import merge_sources
 from weave_py.clusters.services.model import FAMILIES, Changes, ServiceKey
@@ -72,6 +73,7 @@ class ServicesController(Component):
     ) -> None:
         self._client = client
         self._log = log
+        self._pod_ranges = pod_ranges
         self._families = {FAMILIES[network.version] for network in pod_ranges}
         self._cache = ObjectCache()
         self._exporter = Exporter(self._cache, pod_ranges)
@@ -106,6 +108,14 @@ class ServicesController(Component):
         yield gauge("weave_gateway_services_queued", "Services that wait to be imported or updated.", len(self.queue))
         yield gauge("weave_gateway_services_failing", "Services whose objects cannot be written.", failing)
         yield counter("weave_gateway_service_writes", "Writes of imports and conditions.", writes, "verb", "result")
+
+    def list_system_pods(self) -> list[str]:
+        """For each node that has one, the address of a ready pod behind a Service of kube-system other than ours."""
+        keys = (key for key in self._cache.list_keys(LocalSlice) if key.namespace == NAMESPACE)
+        foreign = (key for key in keys if not key.name.startswith("weave-"))
+        parts = (part.content for key in foreign for part in self._cache.get_all(LocalSlice, key).values())
+        pods = (one for part in parts for one in part.endpoints if is_in_ranges(one.address, self._pod_ranges))
+        return list({pod.node: pod.address for pod in pods}.values())
 
     # --- changes ---
 

@@ -226,6 +226,19 @@ def test_gateway_whose_node_reaches_no_other_cluster_yields_to_the_standby(pair:
     await_standby(previous)
 
 
+def test_link_is_connected_while_only_the_standby_is_out_of_reach(pair: Pair) -> None:
+    west, east, active = pair.west, pair.east, pair.east.active
+    (standby,) = (one for one in east.gateways if one is not active and one.process.poll() is None)
+    metadata = {"name": "kube-dns", "namespace": NAMESPACE, "labels": {"kubernetes.io/service-name": "kube-dns"}}
+    witness = {"metadata": metadata, "addressType": "IPv4", "endpoints": [{"addresses": [pair.in_east.address]}]}
+    pair.clusters.await_connected()
+    with drop_forwarded(active.namespace, f"ip daddr {standby.address}"):
+        west.await_status("no pod answers", lambda status: status.others[0].state == "unreachable")
+        east.api.objects.put("endpointslices", witness)
+        pair.clusters.await_connected()
+        assert east.active is active
+
+
 def test_both_clusters_report_a_link_that_delivers_no_packets_to_pods(pair: Pair) -> None:
     def is_reported(cluster: KubeCluster) -> bool:
         status = cluster.read_status()

@@ -1,6 +1,5 @@
 """A removal and a restored backup, with real gateways."""
 
-
 import pytest
 
 from lab.router import wait_until
