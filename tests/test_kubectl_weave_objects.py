@@ -174,6 +174,12 @@ def test_join_uses_the_chosen_nodes_and_leaves_a_foreign_crd_alone(plugin: Plugi
     assert [spec["names"]["kind"] for kind, spec in specs if kind == "CustomResourceDefinition"] == ["ServiceImport"]
 
 
+def test_invite_recreates_a_deleted_service_with_the_planned_node_port(plugin: Plugin) -> None:
+    print_on_node(plugin, json.dumps([{"settings": "e30="}, {"nodePort": 31000}]))
+    plugin.run("cluster", "invite", CRD="")
+    assert [port.get("nodePort") for port in list_submitted(plugin)[-1]["spec"]["ports"]] == [31000, 31000]
+
+
 def test_commands_leave_the_objects_of_the_chart_alone(plugin: Plugin) -> None:
     for line in (f"join {TOKEN}", "invite --port 30000", "accept 10.0.0.0/8"):
         assert "change its values" in plugin.run("cluster", *line.split(), DECLARATION="{}")[2]
