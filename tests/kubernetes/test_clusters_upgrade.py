@@ -69,6 +69,23 @@ def test_joined_clusters_are_upgraded_and_taken_over_by_helm(cluster_set: Cluste
     _restore_backup(east)
     await_answer()
 
+    _replace_objects(east)
+    await_answer()
+
+
+def _replace_objects(cluster: Cluster) -> None:
+    """The key outlasts `helm upgrade --force`, even while no gateway runs."""
+    _stop_gateways(cluster)
+    settings = cluster.get_object("secret", "weave-clusters")["data"]["settings"]
+    cluster.helm("upgrade", "weave-net", CHART, "--reuse-values", "--force", *list_adoption_options(cluster))
+    _await_output(cluster, "west     connected", "cluster", "status")
+    assert cluster.get_object("secret", "weave-clusters")["data"]["settings"] == settings
+
+
+def _stop_gateways(cluster: Cluster) -> None:
+    cluster.kubectl("scale", "deployment/weave-gateway", "-n", SYSTEM, "--replicas=0")
+    wait_until("the gateways have stopped", lambda: not cluster.list_objects("pods", gateways.SELECTOR), TIMEOUT_S)
+
 
 def _restore_backup(cluster: Cluster) -> None:
     """Lose the Secret, let the chart's gateways make another identity, and follow docs/reference/clusters.md."""
@@ -79,8 +96,7 @@ def _restore_backup(cluster: Cluster) -> None:
         cluster.kubectl("delete", "secret/weave-clusters", "-n", SYSTEM)
         cluster.kubectl("create", "-f", "-", stdin=json.dumps(backup | {"metadata": metadata, "data": data}))
 
-    cluster.kubectl("scale", "deployment/weave-gateway", "-n", SYSTEM, "--replicas=0")
-    wait_until("the gateways have stopped", lambda: not cluster.list_objects("pods", gateways.SELECTOR), TIMEOUT_S)
+    _stop_gateways(cluster)
     create_secret({})
     cluster.kubectl("scale", "deployment/weave-gateway", "-n", SYSTEM, "--replicas=2")
     _await_output(cluster, "refuses the token", "cluster", "status")

@@ -9,7 +9,6 @@ import base64
 import contextlib
 import os
 from dataclasses import replace
-from http import HTTPStatus
 
 from weave_py.clusters.commands.changes import plan_declaration
 from weave_py.clusters.commands.request import StepRequest
@@ -33,7 +32,7 @@ async def create_secret(client: KubeClient) -> None:
     try:
         await client.create(SECRETS, {"apiVersion": "v1", "kind": "Secret", "metadata": metadata}, NAMESPACE)
     except ApiError as error:
-        if error.status != HTTPStatus.CONFLICT:
+        if not error.conflict:
             raise
 
 
