@@ -146,14 +146,15 @@ class Scene:
             restart.start()
         for marker in markers:
             marker.await_end()
-        wait_until("names are learned", lambda: self.daemons[0].status()["names"]["learning"], _TIMEOUT_S)
+        status = self.daemons[0].status
+        wait_until("the learner follows", lambda: status()["names"]["learning"] == bool(rules.names), _TIMEOUT_S)
 
     def _make_policy(self, rules: Rules) -> Document:
         names = ", ".join(f"{name}:{resolvers.PORT}/{kind}" for name in rules.names for kind in ("TCP", "UDP"))
         egress = [{"ports": _list_ports(*_PORTS), **rule} for rule in rules.egress]
         egress.append({"ports": _list_ports(53, self._marker)})
         spec = {"podSelector": {}, "ingress": list(rules.ingress), "egress": egress}
-        annotations = {"weave.works/egress-names": names}
+        annotations = {"weave.works/egress-names": names} if names else {}
         return {"metadata": {"namespace": "shop", "name": "all", "annotations": annotations}, "spec": spec}
 
     def predict(self, path: Path) -> bool:
@@ -202,12 +203,9 @@ def follow_changes(scene: Scene, steps: Sequence[Rules]) -> None:
     scene.clients.close()
     scene.change(Rules())
     running = {path: scene.connect(path) for path in PATHS}
-    # The names whose addresses the node has known without a break.
-    known = {path.name for path in PATHS}
     for rules in steps:
         scene.change(rules)
-        known = {name for name in known if any(name.endswith(pattern.lstrip("*")) for pattern in rules.names)}
-        expected = {path: scene.predict(path if path.name in known else path._replace(name="")) for path in PATHS}
+        expected = {path: scene.predict(path) for path in PATHS}
         assert dict(zip(PATHS, scene.probe(PATHS, list(expected.values())), strict=True)) == expected
         for path, is_allowed in expected.items():
             if is_allowed and path in running:
@@ -284,3 +282,15 @@ def test_wildcard_is_narrowed_to_the_second_name_of_an_address(scene: Scene, is_
         scene.change(Rules(egress=[]), scene.daemons[0])
     scene.change(Rules(egress=[], names=["second.example.com"]), None if is_running else scene.daemons[0])
     assert connection.passes_reply(_TIMEOUT_S)
+
+
+@pytest.mark.slow
+def test_connection_by_name_resumes_without_a_lookup_when_its_rule_returns(scene: Scene) -> None:
+    scene.change(Rules(egress=[]))
+    address = get_outside(number := next(NUMBERS))
+    connection = scene.connect(path := Path(FRONT, address, address, name=f"n{number}.example.com"))
+    scene.change(Rules(egress=[], names=[]))
+    connection.await_end()
+    scene.change(Rules(egress=[]))
+    wait_until("replies pass", connection.passes_reply, _TIMEOUT_S)
+    scene.connect(path._replace(name=""))

@@ -1,18 +1,20 @@
 """The learned addresses of each set, with their lifetimes and bounds. Sans-IO; times are monotonic seconds.
 
-An element's comment has its lifetime and its first name; further names are saved with the aliases. The next process
+An element's comment has its lifetime and its first name; all names are saved with the aliases. The next process
 counts the lifetime from its own start, since a response with a known address changes nothing in the kernel.
 
 An address that expires or is evicted may have a connection that nobody has seen yet. It is therefore *retired*: it
 leaves its set but keeps its names, until a later conntrack dump either brings it back or shows that it is unused.
+
+The addresses of a deleted set are *saved* for the rest of their lifetime, since its policy may be created again.
 """
 
 import contextlib
 import json
 import math
-from collections import OrderedDict, defaultdict
+from collections import OrderedDict, defaultdict, deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from itertools import islice
+from itertools import chain, islice
 from typing import NamedTuple
 
 from weave_py.npc.names.aliases import AliasTargets, Origin
@@ -52,7 +54,7 @@ class LearnedAddresses:
         self._sets: dict[str, OrderedDict[bytes, _Entry]] = {}
         self._count = 0
         self._spare_names = _SPARE_NAMES
-        # By set and address: the further names from an earlier learner. Their set may be gone by now.
+        # By set and address: the entries of deleted sets, and those of an earlier learner.
         self._saved: dict[tuple[str, bytes], _Entry] = {}
         self.aliases = AliasTargets()
         # By set and address, with the time of the retirement; the oldest comes first.
@@ -80,17 +82,25 @@ class LearnedAddresses:
 
     def inherit_addresses(self, patterns: Collection[str], now: float) -> None:
         """Give the sets of new patterns the known addresses whose names they cover."""
+        self._expire_saved(now)
         for old_set, address, entry in list(self._list_entries()):
             for pattern, names in _group_by_pattern(entry.names, patterns).items():
                 set_name, inherited = make_set_name(pattern, len(address)), entry._replace(names=tuple(names))
-                if address in self._sets.get(old_set, ()):
+                is_valid = (old_set, address) in self._saved and entry.expires > now
+                if is_valid or address in self._sets.get(old_set, ()):
                     self._add_address(set_name, address, inherited)
                 elif address not in self._sets[set_name]:
                     self._retired[set_name, address] = inherited, now
+        self._saved = {key: entry for key, entry in self._saved.items() if key[1] not in self._sets.get(key[0], ())}
 
     def remove_set(self, set_name: str) -> None:
-        self._count -= len(self._sets.pop(set_name))
+        entries = self._sets.pop(set_name)
+        self._count -= len(entries)
         self._changes.pop(set_name, None)
+        self._saved.update((key, entry) for key, (entry, _) in self._retired.items() if key[0] == set_name)
+        self._saved.update(((set_name, address), entry) for address, entry in entries.items())
+        for key in list(islice(self._saved, max(0, len(self._saved) - _MAX_RETIRED_ADDRESSES))):
+            del self._saved[key]
 
     def _list_entries(self) -> Iterator[tuple[str, bytes, _Entry]]:
         for set_name, entries in self._sets.items():
@@ -99,7 +109,7 @@ class LearnedAddresses:
         yield from ((*key, entry) for key, entry in self._saved.items())
 
     def find_names(self, addresses: Collection[bytes]) -> dict[bytes, set[str]]:
-        """Return the names of those addresses that are in a set or retired."""
+        """Return the names of those addresses that are in a set, retired or saved."""
         names: dict[bytes, set[str]] = {}
         for _, address, entry in self._list_entries():
             if address in addresses:
@@ -124,13 +134,26 @@ class LearnedAddresses:
     # --- restarts ---
 
     def encode(self, epoch: float) -> str:
-        """Return what the kernel lacks, as two lines of JSON; `epoch` is the Unix time of monotonic 0."""
-        rows = (
-            (set_name, address.hex(), name, epoch + entry.expires)
-            for set_name, address, entry in self._list_entries()
-            for name in entry.names[1:]
-        )
-        return f"{self.aliases.encode(epoch)}\n{json.dumps(list(islice(rows, _MAX_SAVED_NAMES)))}"
+        """Return the aliases and the names, as two lines of JSON; `epoch` is the Unix time of monotonic 0."""
+        further = ((*row, name) for row in self._list_entries() for name in row[2].names[1:])
+        # The kernel has the first names for as long as their sets exist, so these give way.
+        first = ((*key, entry, entry.names[0]) for key, entry in self._list_recent_entries())
+        kept = islice(chain(further, first), _MAX_SAVED_NAMES)
+        rows = [(set_name, address.hex(), name, epoch + entry.expires) for set_name, address, entry, name in kept]
+        return f"{self.aliases.encode(epoch)}\n{json.dumps(rows[::-1])}"
+
+    def _list_recent_entries(self) -> Iterator[tuple[tuple[str, bytes], _Entry]]:
+        """Yield the latest entry of each set in turn, so that a crowded one displaces no other."""
+
+        def list_set(set_name: str) -> Iterator[tuple[tuple[str, bytes], _Entry]]:
+            return (((set_name, address), entry) for address, entry in reversed(self._sets[set_name].items()))
+
+        sources = deque((*map(list_set, self._sets), reversed(self._saved.items())))
+        while sources:
+            if item := next(source := sources.popleft(), None):
+                sources.append(source)
+                yield item
+        yield from ((key, entry) for key, (entry, _) in reversed(self._retired.items()))
 
     def restore(self, text: str, epoch: float, now: float) -> None:
         """Take the result of `encode`, before any set is added. Raises ValueError if it is damaged."""
@@ -141,15 +164,18 @@ class LearnedAddresses:
                 saved = self._saved.get(key := (set_name, bytes.fromhex(address)))
                 if len(key[1]) not in SET_PREFIXES:
                     raise ValueError(f"{address} is not an address")
-                # An address in use is renewed only after it has expired.
-                if expires - epoch + self._min_ttl > now:
-                    self._saved[key] = _Entry(expires - epoch, 0, (*(saved.names if saved else ()), str(name)))
+                lifetime = math.ceil(self._limit_ttl(expires - epoch - now))
+                its_names = tuple(dict.fromkeys((*(saved.names if saved else ()), str(name))))
+                self._saved[key] = _Entry(
+                    max(expires - epoch, saved.expires if saved else -math.inf), lifetime, its_names
+                )
         except TypeError as error:
             raise ValueError(error) from None
+        self._expire_saved(now)
 
-    def forget_saved_names(self) -> None:
-        """Call this once the sets of all patterns have been added, and have inherited their addresses."""
-        self._saved.clear()
+    def _expire_saved(self, now: float) -> None:
+        # An address in use is renewed only after it has expired.
+        self._saved = {key: entry for key, entry in self._saved.items() if entry.expires + self._min_ttl > now}
 
     # --- learning ---
 
@@ -225,6 +251,7 @@ class LearnedAddresses:
     def list_candidates(self, now: float) -> Iterator[bytes]:
         """Yield the addresses whose use matters: retired and expired ones, and those that a bound may soon evict."""
         yield from (address for _, address in self._retired)
+        yield from (address for (_, address), entry in self._saved.items() if entry.expires <= now)
         for entries in self._sets.values():
             is_crowded = 2 * len(entries) > MAX_SET_ADDRESSES or 2 * self._count > MAX_NODE_ADDRESSES
             yield from (address for address, entry in entries.items() if is_crowded or entry.expires <= now)
@@ -235,6 +262,7 @@ class LearnedAddresses:
         `now` is the time at which the candidates were listed.
         """
         self.aliases.expire(now)
+        self._expire_saved(now)
         used = self._extend_to_covering_sets(used)
         for (set_name, address), (entry, retired_at) in list(self._retired.items()):
             if retired_at <= now:

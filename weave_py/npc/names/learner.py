@@ -8,7 +8,7 @@ and gets one in response:
     pause       serve the waiting responses, and let further ones pass unseen until the next `sync`
     candidates  list the addresses whose use by connections matters
     names       list the names of these `addresses`, also of retired ones
-    save        return the known `aliases`, with the further names of addresses
+    save        return the known `aliases`, with the names of addresses
     restore     add the `aliases` of an earlier learner
     count       only report the counts since the last response, as every response does
     expire      retire the candidates that have expired and are not among the `used` ones of their set

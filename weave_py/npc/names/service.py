@@ -51,7 +51,7 @@ class Enforcement(NamedTuple):
 
 
 class EgressNames:
-    """`counts` has the totals of `EVENTS`. `alias_file` passes aliases to the next learner."""
+    """`counts` has the totals of `EVENTS`. `alias_file` passes aliases and names to the next learner."""
 
     def __init__(
         self, servers: TrustedServers, min_ttl: int, enforcement: Enforcement, alias_file: Path, log: logging.Logger
@@ -192,8 +192,6 @@ class EgressNames:
                         self._settled.set()
                         await self._changed.wait()
         finally:
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._save_aliases(), _LEARNER_WAIT_S)
             await self._stop_learning()
             self._table.close()
 
@@ -253,6 +251,9 @@ class EgressNames:
             learner.close()
 
     async def _stop_learning(self) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_LEARNER_WAIT_S):
+                await self._save_aliases()
         learner, self._learner, self.is_learning = self._learner, None, False
         self._monitors.close()
         self._index = None

@@ -64,7 +64,6 @@ class SetWriter:
             if new_patterns := set(patterns) - self._patterns:
                 self._learned.inherit_addresses(new_patterns, now)
             self._patterns = set(patterns)
-            self._learned.forget_saved_names()
         for set_name in known - selected:
             self._learned.remove_set(set_name)
         self.write_changes()

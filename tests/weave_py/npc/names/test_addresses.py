@@ -201,10 +201,36 @@ def test_names_are_bounded_until_their_addresses_expire(learned: LearnedAddresse
         learned.expire(now + 1060, {})
 
 
-@pytest.mark.parametrize(("now", "expected"), [(100, {pack(1): {"b.example.com"}}), (1000, {})])
+@pytest.mark.parametrize(("now", "expected"), [(100, {pack(1): {"a.example.com", "b.example.com"}}), (1000, {})])
 def test_saved_name_counts_until_it_is_outdated(learned: LearnedAddresses, now: int, expected: object) -> None:
     for name in ("a.example.com", "b.example.com"):
         learned.learn(resolve(name, 1), 0)
     successor = LearnedAddresses(MIN_TTL)
     successor.restore(learned.encode(5000), 5000, now)
     assert successor.find_names({pack(1)}) == expected
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize(
+    ("now", "is_allowed", "is_named"), [(299, True, True), (301, False, True), (601, False, False)]
+)
+def test_recreated_set_has_its_addresses_for_the_rest_of_their_lifetime(
+    learned: LearnedAddresses, restarts: bool, now: int, is_allowed: bool, is_named: bool
+) -> None:
+    learned.learn(resolve("edge.cdn.net", 1), 0)
+    learned.remove_set(EDGE)
+    if restarts:
+        text, learned = learned.encode(5000), LearnedAddresses(MIN_TTL)
+        learned.restore(text, 5000, now)
+    learned.add_set(EDGE, (), now)
+    learned.inherit_addresses({"edge.cdn.net"}, now)
+    assert (bool(learned.list_addresses(EDGE)), bool(learned.find_names({pack(1)}))) == (is_allowed, is_named)
+
+
+def test_crowded_set_saves_its_latest_addresses_and_displaces_no_other(learned: LearnedAddresses) -> None:
+    learned.learn(resolve("edge.cdn.net", 1), 0)
+    fill_set(learned, "www.example.com", 10)
+    learned.learn(resolve("www.example.com", 2), 0)
+    successor = LearnedAddresses(MIN_TTL)
+    successor.restore(learned.encode(0), 0, 0)
+    assert len(successor.find_names({pack(1), pack(2)})) == 2
