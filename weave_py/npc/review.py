@@ -11,10 +11,10 @@ after the loss of all rules. An entry is deleted only where it would hold up all
     its server's packets are an allowed flow of their own    nothing is dropped, and the rules judge both directions
     DNAT has chosen its server                               the client's next packet may get another endpoint
 
-Another endpoint resets a TCP connection, so its entry stays for a while: the denial may only be a step in a change.
+Another endpoint lacks the session, so that entry stays for a while: the denial may only be a step in a change.
 
-A UDP exchange with a client outside the cluster is over when its entry has expired. The pod's next datagram then opens
-a connection of its own, which the egress rules judge.
+A UDP exchange is over when it has no entry, and has been silent for conntrack's timeout. The server's next datagram
+then opens a connection of its own, which the rules judge.
 """
 
 import asyncio
@@ -85,9 +85,9 @@ class ConnectionReview:
         # Whether no connection is ended, and no running review may end one.
         self._is_idle = False
         self._untracked: set[flows.FlowConnection] = set()
-        # The ended ones that are over as soon as their entry is gone.
-        self._expiring: set[flows.FlowConnection] = set()
-        # The ended streams that still have the endpoint that DNAT chose, each with the time at which it loses that.
+        # The ended UDP exchanges, each with the time of its last datagram, or else that of its end.
+        self._active_at: dict[flows.FlowConnection, float] = {}
+        # The ended ones that still have the endpoint that DNAT chose, each with the time at which it loses that.
         self._retained: dict[flows.FlowConnection, float] = {}
         self._sweep_at = 0.0
 
@@ -100,6 +100,21 @@ class ConnectionReview:
 
     async def run(self) -> None:
         """Review connections until cancelled."""
+        try:
+            await self._review_when_due()
+        finally:
+            self._release_udp_endpoints()
+
+    def _release_udp_endpoints(self) -> None:
+        """A client would renew its retained entry for ever if the next process is of 0.2.0, which never deletes it."""
+        if retained := {one for one in self._retained if one.flow.protocol == socket.IPPROTO_UDP}:
+            try:
+                tracked = flows.list_tracked_flows({one.flow.source for one in retained})
+                flows.delete_entries(one for one in tracked if one.connection in retained)
+            except NftError as error:
+                self._log.warning("%s; ended UDP exchanges keep their endpoints", error)
+
+    async def _review_when_due(self) -> None:
         while True:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_RECHECK_INTERVAL_S if self._ended else None):
@@ -145,8 +160,7 @@ class ConnectionReview:
         # IPVS keeps a connection's endpoint in a table of its own.
         uses_ipvs = self._rules.options.hook is Hook.POSTROUTING
         redirected = set() if uses_ipvs else ended & {one.connection for one in tracked if one.is_redirected}
-        streams = {one for one in redirected.union(self._retained) if one.flow.protocol in _STREAM_PROTOCOLS}
-        retained = (streams & ended) - overdue
+        retained = (redirected.union(self._retained) & ended) - overdue
         unwanted = two_way | (redirected - retained)
         obstacles = [one for one in tracked if one.connection in unwanted]
         if self._rules.cleared:
@@ -156,7 +170,9 @@ class ConnectionReview:
         # If a write fails, the next review must know the connections whose entries are gone.
         self._ended = {one: self._ended.get(one) or self._identify_owners(one.flow) for one in ended}
         self._masters = {one: masters[one] for one in ended & masters.keys()}
-        self._expiring = ended & self._expiring.union(one.connection for one in tracked if self._ends_with_entry(one))
+        self._active_at = {
+            one: self._active_at.get(one, now) for one in ended if one.flow.protocol == socket.IPPROTO_UDP
+        }
         if obstacles:
             await asyncio.to_thread(flows.delete_entries, obstacles)
         self._retained = {one: self._retained.get(one, now + _ENDPOINT_RETENTION_S) for one in retained}
@@ -176,7 +192,7 @@ class ConnectionReview:
         """Return the ended connections that may still exist."""
         # The router deletes the entries of a released address, and its next owner inherits nothing.
         inherited = {one for one, owners in self._ended.items() if owners != self._identify_owners(one.flow)}
-        doubtful = inherited | self._expiring
+        doubtful = inherited | await self._list_silent_exchanges()
         ended = (ended - doubtful) | {one.connection for one in await _list_entries(doubtful)}
         if time.monotonic() < self._sweep_at:
             return ended
@@ -185,12 +201,20 @@ class ConnectionReview:
         self._sweep_at = time.monotonic() + _SWEEP_INTERVAL_S
         return ended - gone
 
-    def _ends_with_entry(self, tracked: flows.TrackedFlow) -> bool:
-        """Whether it is UDP from outside the cluster, so that no other node has an entry that accepts replies."""
-        model, client = self._rules.model, tracked.flow.source
-        if tracked.flow.protocol != socket.IPPROTO_UDP or tracked.is_redirected:
-            return False
-        return not (model.owner(client) or model.in_pod_networks(client) or model.node_of(client))
+    async def _list_silent_exchanges(self) -> set[flows.FlowConnection]:
+        """Return the ended UDP exchanges whose entries on other nodes, which would accept replies, have expired."""
+        if not self._active_at:
+            return set()
+        silences = await asyncio.to_thread(flows.measure_silences)
+        model, now = self._rules.model, time.monotonic()
+        async for one, at in iterate_in_slices(self._active_at.items(), _REVIEW_SLICE_S):
+            client = one.flow.source
+            # Only a client within the cluster renews such an entry.
+            is_inside = model.owner(client) or model.in_pod_networks(client) or model.node_of(client)
+            senders = (one, one.reverse()) if is_inside else (one,)
+            self._active_at[one] = max([at, *(now - silences[sender] for sender in senders if sender in silences)])
+        timeout = flows.read_udp_timeout()
+        return {one for one, at in self._active_at.items() if now - at >= timeout}
 
     def _is_two_way(self, flow: flows.Flow, client_port: int) -> bool:
         """Whether the server's packets are a flow of their own: without ports, or allowed UDP between fixed ones."""

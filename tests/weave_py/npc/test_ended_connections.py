@@ -30,6 +30,7 @@ from weave_py.npc.kernel import flows
 pytestmark = pytest.mark.slow
 _TIMEOUT_S = 30
 _IP_FREEBIND = 15
+_NO_RETENTION = "review._ENDPOINT_RETENTION_S = review._RECHECK_INTERVAL_S = 0.1"
 _TO_PODS = [{"to": [{"ipBlock": {"cidr": "10.32.0.0/12"}}], "ports": []}]
 
 
@@ -50,6 +51,12 @@ def connect_tcp(scene: Scene, address: str, service: str = "") -> tuple[socket.s
     client.settimeout(_TIMEOUT_S)
     client.connect((service or address, resolvers.PORT))
     return client, scene.clients.enter_context(listener.accept()[0])
+
+
+def patch_review(monkeypatch: pytest.MonkeyPatch, statement: str) -> None:
+    """It applies to the daemons that start afterwards."""
+    program = f"from weave_py.npc import review; {statement}; from weave_py.programs.npc import main; main()"
+    monkeypatch.setattr(Daemon, "program", ("-c", program))
 
 
 def passes(sender: socket.socket, receiver: socket.socket, timeout: float = 1) -> bool:
@@ -162,7 +169,9 @@ def test_former_server_reaches_only_a_fixed_port_that_allows_it(scene: Scene) ->
 
 
 @pytest.mark.parametrize("version", [4, 6])
-def test_stream_to_an_outside_client_continues_only_to_a_fixed_port(scene: Scene, version: int) -> None:
+def test_stream_to_an_outside_client_continues_only_to_a_fixed_port(
+    scene: Scene, version: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     pod, outside = resolvers.NEIGHBOUR[version == 6], resolvers.get_outside(5, version)
     # By the ports of the pod and of the client.
     expected = {(443, 20_000): False, (444, 50_000): False, (445, 62_000): False, (40_000, 50_001): False}
@@ -190,40 +199,64 @@ def test_stream_to_an_outside_client_continues_only_to_a_fixed_port(scene: Scene
     # Once the entry has expired, the pod's datagram is a new connection, which its egress rules allow.
     tracked = scene.place.on_host("n1", lambda: flows.list_tracked_flows([ip_address(outside).packed]))
     scene.place.on_host("n1", partial(flows.delete_entries, [one for one in tracked if one.flow.port == 443]))
-    scene.change(rules)
+    patch_review(monkeypatch, "review.flows.read_udp_timeout = lambda: 0; review._RECHECK_INTERVAL_S = 0.1")
+    scene.change(rules, scene.daemons[0])
     server, client = streams[443, 20_000]
     assert not passes(client, server, 0.3)
     wait_until("the pod's datagrams pass", partial(passes, server, client), _TIMEOUT_S)
     assert passes(client, server, _TIMEOUT_S) and not passes(*streams[444, 50_000], 0.3)
 
 
-def test_client_of_a_denied_endpoint_reaches_the_next_one_from_the_same_port(scene: Scene) -> None:
+def test_client_of_a_denied_endpoint_reaches_the_next_one_from_the_same_port(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    patch_review(monkeypatch, _NO_RETENTION)
     first = scene.connect(Path(FRONT, SERVICE, CART), 50_000)
-    scene.change(Rules(egress=[{"to": [{"ipBlock": {"cidr": f"{DB}/32"}}]}]))
+    scene.change(Rules(egress=[{"to": [{"ipBlock": {"cidr": f"{DB}/32"}}]}]), scene.daemons[0])
     first.await_end()
     first.client.close()
     nft(scene.place, f"insert rule ip proxy pre ip daddr {SERVICE} dnat to {DB}")
     scene.connect(Path(FRONT, SERVICE, DB), 50_000)
 
 
-def test_tcp_connection_keeps_its_endpoint_through_a_short_denial(
-    scene: Scene, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_tcp_and_udp_keep_their_endpoint_through_a_short_denial(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     client, server = connect_tcp(scene, CART, SERVICE)
+    exchange = scene.connect(Path(FRONT, SERVICE, CART))
     nft(scene.place, f"insert rule ip proxy pre ip daddr {SERVICE} dnat to {DB}")
     scene.change(Rules(egress=[]))
     assert not passes(client, server, 0.3) and not passes(server, client, 0.3)
     scene.change(Rules())
     assert list_entries(scene, "n1") and passes(client, server, _TIMEOUT_S)
-    hasty = "from weave_py.npc import review; review._ENDPOINT_RETENTION_S = review._RECHECK_INTERVAL_S = 0.1"
-    monkeypatch.setattr(Daemon, "program", ("-c", f"{hasty}; from weave_py.programs.npc import main; main()"))
+    assert exchange.passes_reply(_TIMEOUT_S)
+    patch_review(monkeypatch, _NO_RETENTION)
     scene.change(Rules(egress=[]), scene.daemons[0])
     wait_until("a lasting denial frees the port", lambda: not list_entries(scene, "n1"), _TIMEOUT_S)
 
 
+def test_udp_exchange_through_dnat_frees_its_ports_once_it_is_silent(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Each end that has sent anything seems to be still sending, so that no pause of this test counts as silence.
+    stopped_clock = "f = review.flows; m = f.measure_silences; f.measure_silences = lambda: dict.fromkeys(m(), -1e6)"
+    patch_review(monkeypatch, f"{_NO_RETENTION}; {stopped_clock}")
+    _, streaming, retrying = (scene.connect(Path(FRONT, SERVICE, CART), port) for port in (50_000, 50_001, 50_002))
+    scene.change(Rules(egress=[]), scene.daemons[0])
+    wait_until("the entries are deleted", lambda: not list_entries(scene, "n1"), _TIMEOUT_S)
+    scene.change(Rules(egress=[]))
+    retrying.client.send(b"request")
+    assert not streaming.passes_reply(0.1)
+    assert max(scene.place.on_host("n1", flows.measure_silences).values()) < 3600
+    scene.place.on_host("n1", partial(flows._UDP_TIMEOUT.write_text, "0"))
+
+    def list_ports() -> set[int]:
+        return {one.client_port for one in scene.place.on_host("n1", flows.list_ended)}
+
+    wait_until("the silent exchange is over", lambda: 50_000 not in list_ports(), _TIMEOUT_S)
+    assert {50_001, 50_002} <= list_ports()
+
+
 def test_connection_is_forgotten_only_after_its_entry(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    hasty = "from weave_py.npc import review; review._SWEEP_INTERVAL_S = 0"
-    monkeypatch.setattr(Daemon, "program", ("-c", f"{hasty}; from weave_py.programs.npc import main; main()"))
+    patch_review(monkeypatch, "review._SWEEP_INTERVAL_S = 0")
     connect_tcp(scene, CART)
     scene.change(Rules([]), scene.daemons[1])
     scene.change(Rules([]))

@@ -13,14 +13,23 @@ import struct
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from socket import PACKET_HOST
+from pathlib import Path
+from socket import IPPROTO_UDP, PACKET_HOST
 from typing import NamedTuple
 
 from linux.netlink.conntrack import Conntrack, ConntrackEntry, FiveTuple
 from linux.nft import expressions as nf
 from linux.nft.elements import Key, SetMember
 from linux.nft.expressions import ConntrackState, PacketField
-from linux.nft.readback import is_dormant, list_chains, list_elements, list_rules, list_sets, list_tables
+from linux.nft.readback import (
+    is_dormant,
+    list_chains,
+    list_counted_elements,
+    list_elements,
+    list_rules,
+    list_sets,
+    list_tables,
+)
 from linux.nft.ruleset import Hook, Transaction
 from linux.nft.wire import NftError, NftSession, as_nft_error
 from weave_py.npc.compiler import control_ports, plan
@@ -54,6 +63,9 @@ _SETS = {
     "denied4": (4, Key.IPV4, (PacketField.SOURCE4, PacketField.DESTINATION4)),
     "denied6": (16, Key.IPV6, (PacketField.SOURCE6, PacketField.DESTINATION6)),
 }
+# Each has a companion with the addresses and ports of the datagrams that either end still sends.
+_SENDERS = "{}-senders"
+_UDP_TIMEOUT = Path("/proc/sys/net/netfilter/nf_conntrack_udp_timeout_stream")
 # The sets of 0.2.0 and earlier, whose elements have the same format.
 _OLDER_SETS = ("ended4", "ended6")
 # Up to this many addresses, searching each message for their bytes is faster than parsing it.
@@ -80,6 +92,10 @@ class FlowConnection(NamedTuple):
 
     flow: Flow
     client_port: int
+
+    def reverse(self) -> "FlowConnection":
+        flow = self.flow
+        return FlowConnection(Flow(flow.destination, flow.source, flow.protocol, self.client_port), flow.port)
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,14 +190,26 @@ def delete_entries(denied: Iterable[TrackedFlow]) -> None:
 
 def list_ended() -> set[FlowConnection]:
     """Return the connections whose packets are dropped. Raises NftError."""
-    ended = set()
-    for name in (*_SETS, *_OLDER_SETS) if list_rules(TABLE, _CHAIN) else ():
-        for member in list_elements(TABLE, name):
-            size = (len(member.key) - _TRANSPORT.size) // 2
-            server, client = member.key[:size], member.key[size : 2 * size]
-            protocol, port, client_port = _TRANSPORT.unpack_from(member.key, 2 * size)
-            ended.add(FlowConnection(Flow(client, server, protocol, port), client_port))
-    return ended
+    names = (*_SETS, *_OLDER_SETS) if list_rules(TABLE, _CHAIN) else ()
+    return {_decode_key(member.key) for name in names for member in list_elements(TABLE, name)}
+
+
+def measure_silences() -> dict[FlowConnection, float]:
+    """Return the seconds since the last datagram of each ended exchange's server. Raises NftError, OSError.
+
+    A client's are listed under the reversed connection. Only datagrams since `replace_ended` count.
+    """
+    with NftSession() as channel:
+        return {
+            _decode_key(key): _ELEMENT_TIMEOUT_S - lifetime
+            for name in _SETS
+            for key, _, lifetime in list_counted_elements(channel, TABLE, _SENDERS.format(name))
+        }
+
+
+def read_udp_timeout() -> int:
+    """Return the seconds for which conntrack keeps a silent UDP exchange. Raises OSError."""
+    return int(_UDP_TIMEOUT.read_text())
 
 
 def replace_ended(ended: Collection[FlowConnection], *, filters_node: bool = False) -> None:
@@ -220,6 +248,7 @@ def _fill_table(change: Transaction, ended: Collection[FlowConnection], filters_
     for name, (size, address_key, addresses) in _SETS.items():
         key = (address_key, address_key, *_TRANSPORT_KEYS)
         change.add_dynamic_set(name, key, size=max(len(ended), 1), timeout=_ELEMENT_TIMEOUT_S)
+        change.add_dynamic_set(_SENDERS.format(name), key, size=max(2 * len(ended), 1), timeout=_ELEMENT_TIMEOUT_S)
         change.add_members(name, key, [_encode_member(*one) for one in ended if len(one.flow.source) == size])
         for chain, (_, priority) in chains.items():
             for rule in _make_rules(priority, name, addresses):
@@ -235,7 +264,11 @@ def _make_rules(priority: int, set_name: str, addresses: Sequence[PacketField]) 
     if priority == _BEFORE_CONNTRACK:
         yield unicast, from_client, nf.notrack()
     elif priority == _BEFORE_POLICIES:
-        yield nf.in_set((*addresses, PacketField.PROTOCOL, *_PORTS), set_name), nf.counter(), nf.drop()
+        fields = (*addresses, PacketField.PROTOCOL, *_PORTS)
+        from_server = nf.in_set(fields, set_name)
+        for sender in (from_server, from_client):
+            yield nf.protocol(IPPROTO_UDP), sender, nf.update_set(fields, _SENDERS.format(set_name), nf.counter())
+        yield from_server, nf.counter(), nf.drop()
         # Packets that had another destination before NAT or IPVS are still tracked.
         yield nf.ct_state(ConntrackState.ESTABLISHED | ConntrackState.RELATED), from_client, nf.counter(), nf.drop()
     else:
@@ -247,3 +280,9 @@ def _make_rules(priority: int, set_name: str, addresses: Sequence[PacketField]) 
 
 def _encode_member(flow: Flow, client_port: int) -> SetMember:
     return SetMember(flow.destination + flow.source + _TRANSPORT.pack(flow.protocol, flow.port, client_port))
+
+
+def _decode_key(key: bytes) -> FlowConnection:
+    size = (len(key) - _TRANSPORT.size) // 2
+    protocol, port, client_port = _TRANSPORT.unpack_from(key, 2 * size)
+    return FlowConnection(Flow(key[size : 2 * size], key[:size], protocol, port), client_port)
