@@ -66,7 +66,7 @@ class FlowRecorder:
         path: Path,
         find_names: FindNames,
         log: logging.Logger,
-        measure_lag: Callable[[], float] = float,
+        measure_lag: Callable[[], float],
     ) -> None:
         self._controller = controller
         self._measure_lag = measure_lag
@@ -138,12 +138,10 @@ class FlowRecorder:
         """Read once more and save. A process that has not listed the cluster has nothing new, and leaves the file."""
         if self._controller.synced:
             # No later reading would take the sightings that wait for their pod.
-            self._attribution.owners.starting.clear()
-            self._measure_lag = float
-            await self._update_history(_DUMP_PAUSE_FACTOR)
+            await self._update_history(_DUMP_PAUSE_FACTOR, may_wait=False)
             await self._save_history()
 
-    async def _update_history(self, dump_pause_factor: float) -> None:
+    async def _update_history(self, dump_pause_factor: float, *, may_wait: bool = True) -> None:
         if not self._controller.synced:
             return
         async with self._lock:
@@ -151,7 +149,7 @@ class FlowRecorder:
                 # The dump comes first, so that each of its connections that the counters can see has been counted.
                 is_dump_due = not self._dump.remaining_pause(dump_pause_factor, _MAX_DUMP_INTERVAL_S)
                 tracked = await self._dump_connections() if is_dump_due else []
-                await self._read_counters(tracked)
+                await self._read_counters(tracked, may_wait=may_wait)
             except (NftError, OSError) as error:
                 self._missing.set(error=error)
             except Exception:
@@ -167,7 +165,7 @@ class FlowRecorder:
         self._dump.record_run(cpu_started)
         return tracked
 
-    async def _read_counters(self, tracked: list[Sighting]) -> None:
+    async def _read_counters(self, tracked: list[Sighting], *, may_wait: bool) -> None:
         cpu_started, attribution = time.process_time(), self._attribution
         attribution.node_addresses = await asyncio.to_thread(bridge.list_node_addresses)
         await asyncio.to_thread(self._reader.read)
@@ -183,7 +181,7 @@ class FlowRecorder:
         self._waiting = []
         try:
             async for sighting in iterate_in_slices(_drain_list(sightings), TIMING.time_slice):
-                if sighting.packets and attribution.must_wait(sighting, now, lag):
+                if may_wait and sighting.packets and attribution.must_wait(sighting, now, lag):
                     self._waiting.append(sighting)
                 else:
                     attribution.add_sighting(sighting)

@@ -31,7 +31,9 @@ def make_recorder(path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[recorder
     monkeypatch.setattr(recorder, "time", SimpleNamespace(**{**vars(recorder.time), "time": lambda: NOW}))
     model = make_model(make_pod("shop/web", "10.32.0.1"))
     controller: Any = SimpleNamespace(model=model, node="n1", synced=True)
-    made = recorder.FlowRecorder(controller, Options(), path, lambda address: (), logging.getLogger("test"))
+    made = recorder.FlowRecorder(
+        controller, Options(), path, lambda address: (), logging.getLogger("test"), lambda: 0.0
+    )
     controller.on_model_changed(model.take_dirty())
     return made, controller
 
@@ -50,6 +52,16 @@ async def test_end_of_a_local_pod_causes_a_reading_and_the_history_is_saved_peri
         await asyncio.sleep(0.01)
     task.cancel()
     assert [str(key.source) for key in saved[0].records] == ["shop/web"]
+
+
+async def test_last_reading_does_not_wait_for_a_starting_pod(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    made, controller = make_recorder(tmp_path / "flows", monkeypatch)
+    controller.model.put_pod(make_pod("shop/job", "", "n2"))
+    controller.on_model_changed(controller.model.take_dirty())
+    await made.refresh()
+    assert not made.history.records
+    await made.stop()
+    assert [record.count for record in made.history.records.values()] == [2]
 
 
 async def test_damaged_file_is_reported_and_a_new_history_begins(
