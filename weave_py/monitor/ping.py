@@ -96,6 +96,9 @@ async def _find_new_pod(monitor: MeshMonitor, target_name: str, for_root: bool) 
     nodes = [name for name, node in monitor.list_nodes().items() if for_root and node.fields is not None]
     query = partial(monitor.query, kind="pod", arguments={"name": target_name})
     answers, _ = await query_nodes(query, nodes or [monitor.ourself])
+    for _, answer, _ in answers:
+        if isinstance(answer, dict) and "ambiguous" in answer:
+            raise AmbiguousTargetError(wire.read_text(answer["ambiguous"]))
     found = [(name, wire.read_text(address)) for name, address, _ in answers if address]
     if len(found) > 1:
         raise AmbiguousTargetError(f"{len(found)} nodes have a pod called {target_name!r}: use NAMESPACE/NAME")

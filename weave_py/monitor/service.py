@@ -406,16 +406,17 @@ class MeshMonitor:
             del self._replies[number]
         return message.answer, message.clock - (sent_at + received_at) / 2
 
-    async def _find_own_pod(self, arguments: Mapping[str, Any]) -> str:
+    async def _find_own_pod(self, arguments: Mapping[str, Any]) -> str | dict[str, str]:
         """The address of a pod of this node, which may have started since the last tick; empty if there is none."""
         from weave_py.monitor.paths import AmbiguousTargetError, find_pod, find_pod_by_short_name
 
         self.tick()
         name, own = str(arguments["name"]), {self.ourself: self.list_nodes()[self.ourself]}
-        with contextlib.suppress(AmbiguousTargetError):
-            if found := find_pod(own, name) or find_pod_by_short_name(own, name):
-                return found[1]
-        return ""
+        try:
+            found = find_pod(own, name) or find_pod_by_short_name(own, name)
+        except AmbiguousTargetError as error:
+            return {"ambiguous": str(error)}
+        return found[1] if found else ""
 
     async def _answer_probe(self, arguments: Mapping[str, Any]) -> Any:
         if self._reflector is None:

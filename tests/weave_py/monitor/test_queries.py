@@ -17,9 +17,11 @@ import pytest
 from mesh.base.names import PeerName, format_peer_name
 from tests.weave_py.monitor.synthetic import RecordingChannel, SyntheticMesh
 from weave_py.http.messages import ClientClass, ClientSource, HttpError, HttpRoutes, Request, Response
-from weave_py.monitor import ping, probe, readers, routes, service, wire
+from weave_py.monitor import paths, ping, probe, readers, routes, service, wire
 from weave_py.monitor.journal import EventJournal
+from weave_py.monitor.mesh import ReportedPod
 from weave_py.monitor.policy import PolicyPoller
+from weave_py.monitor.service import MeshMonitor
 from weave_py.monitor.timing import TIMING
 from weave_py.runtime.report import to_json
 from weave_py.store.events import StoredEvent
@@ -164,6 +166,21 @@ async def test_ping_refuses_a_name_that_two_nodes_have_not_published_yet() -> No
     made.resolve_dns_name = lambda name: None
     made.query = lambda peer, kind, arguments: asyncio.sleep(0, (f"10.40.0.{made.peers.index(peer)}", 0.0))
     with pytest.raises(HttpError, match="2 nodes have a pod called 'web': use NAMESPACE/NAME"):
+        await call(made, "/ping/web", method="POST")
+
+
+async def test_ping_refuses_a_name_of_two_unpublished_pods_on_one_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    made: Any = SyntheticMesh(2)
+    pods: list[ReportedPod] = []
+    monkeypatch.setattr(paths, "list_reported_pods", lambda node: pods)
+    made.resolve_dns_name = lambda name: None
+    made.tick = lambda: pods.extend(ReportedPod("", f"ns{n}/web", [f"10.40.0.{n}"]) for n in (1, 2))
+
+    async def query(peer: object, kind: str, arguments: dict[str, str]) -> tuple[object, float]:
+        return await MeshMonitor._find_own_pod(made, arguments), 0.0
+
+    made.query = query
+    with pytest.raises(HttpError, match="2 pods are called 'web': use NAMESPACE/NAME: ns1/web, ns2/web"):
         await call(made, "/ping/web", method="POST")
 
 
