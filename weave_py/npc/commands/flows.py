@@ -187,10 +187,12 @@ def _learn_policies(namespace: str, seconds: float, as_json: bool) -> int:
     policies = learning.learn_policies(namespace, records, present, enforced, controllers, pod_networks)
     if not records and not contents[namespace]["workloads"]:
         raise CliError(f"the namespace {namespace} has neither pods nor observed flows")
-    policies.append(learning.make_default_deny(namespace, enforced, policies, controllers.get(namespace, ())))
+    unseen += learning.list_unseen_controllers(policies, controllers.get(namespace, ()))
+    policies.append(learning.make_default_deny(namespace, enforced))
     unseen += (f"{_describe_merged(record)}." for record in records if record.is_merged and not record.key.denied)
     unseen += [*learning.list_doubts(records, controllers, pod_networks), *_list_unenforced()]
-    notes = [f"{_describe_period(reports, seconds)} Rarer flows will be denied.", *_list_gaps(reports), *unseen]
+    scope = "Rarer flows will be denied, and so will those of a new controller with other labels."
+    notes = [f"{_describe_period(reports, seconds)} {scope}", *_list_gaps(reports), *unseen]
     if as_json:
         items = [policy.document for policy in policies]
         print(json.dumps({"apiVersion": "v1", "kind": "List", "items": items}, indent=2))

@@ -137,17 +137,18 @@ def _list_unknown_pods(ends: Iterable[FlowEndpoint], pod_networks: Collection[Ne
     return sorted(str(one) for one in addresses if any(one in network for network in pod_networks))
 
 
-def make_default_deny(
-    namespace: str,
-    enforced: Collection[str] = (),
-    learned: Iterable[LearnedPolicy] = (),
-    controllers: Iterable[tuple[str, Selector]] = (),
-) -> LearnedPolicy:
-    """It has a warning for the `controllers` without a `learned` policy, such as a canary between two rollouts."""
-    warnings = list(_warn_if_enforced(_DEFAULT_DENY, enforced))
+def list_unseen_controllers(learned: Iterable[LearnedPolicy], controllers: Iterable[tuple[str, Selector]]) -> list[str]:
+    """Name the controllers without a `learned` policy, such as a canary or the idle half of a blue-green pair."""
     subjects = [policy.document["spec"]["podSelector"] for policy in learned]
-    if idle := sorted({name for name, selector in controllers if _format_selector(selector) not in subjects}):
-        warnings.append(f"no pod of {_list_briefly(idle)} was seen, so this policy may deny the next ones everything")
+    return [
+        f"No pod of {name} was seen, so its next ones may be denied everything: run it, or write a policy for {pods}."
+        for name, pods in sorted(controllers)
+        if _format_selector(pods) not in subjects
+    ]
+
+
+def make_default_deny(namespace: str, enforced: Collection[str] = ()) -> LearnedPolicy:
+    warnings = list(_warn_if_enforced(_DEFAULT_DENY, enforced))
     return LearnedPolicy(_make_policy(namespace, _DEFAULT_DENY, EVERYTHING, {}), warnings)
 
 

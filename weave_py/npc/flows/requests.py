@@ -32,6 +32,7 @@ from weave_py.npc.flows.gathering import FlowQuery
 from weave_py.npc.flows.merged import list_samples
 from weave_py.npc.flows.recorder import FlowRecorder
 from weave_py.npc.flows.records import FlowRecord
+from weave_py.npc.flows.selectors import read_controller_selector
 from weave_py.npc.flows.timing import TIMING
 from weave_py.npc.kinds import CLUSTER_POLICY, NETWORK_POLICY
 from weave_py.npc.model.cluster import Model
@@ -203,7 +204,7 @@ class FlowRequests:
             return {"error": f"add {rule} to the ClusterRole of weave-npc"}
         # No policy selects a pod on the host network.
         items = [one for one in items if not one["spec"].get("template", {}).get("spec", {}).get("hostNetwork")]
-        return {"controllers": [[item["metadata"]["name"], item["spec"]["selector"]] for item in items]}
+        return {"controllers": [[item["metadata"]["name"], read_controller_selector(item["spec"])] for item in items]}
 
     def _list_workloads(self, namespaces: list[str]) -> dict[str, object]:
         index = WorkloadIndex(self._model)

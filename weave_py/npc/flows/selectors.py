@@ -1,13 +1,13 @@
 """Chooses the selector for a workload, which must also select the pods of its next rollout or run. Sans-IO.
 
-A controller's own selector is immutable, so it does unless each revision has a controller. Other pods, such as those of
-Jobs, are selected by the labels that by convention name an application or a part of it. A label that may not last is
-kept and reported, since dropping it would select other pods.
+A controller's own selector is immutable, so it does, whatever its labels mean: another controller is another workload.
+Other pods, such as those of Jobs, are selected by the labels that by convention name an application or a part of it.
+One of those that may not last is kept and reported, since dropping it would select other pods.
 """
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
-from typing import NamedTuple
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
 
 from weave_py.npc.flows.records import FlowEndpoint
 from weave_py.npc.flows.workloads import is_volatile
@@ -30,7 +30,6 @@ _FAILOVER_ROLES = {
 _RUN_LABELS = (f"{_ARGO}workflow", f"{_ARGO}completed", "tekton.dev/taskRun", "tekton.dev/pipelineRun")
 # Knative has a Deployment for each revision, and all have this label.
 _KNATIVE = "serving.knative.dev/configuration"
-_REVISION_KEY = re.compile(r"(.*[-_./])?(version|revision|rev|commit|build|hash|uid)|.*UID")
 # A serial number, or a UUID.
 _REVISION_VALUE = re.compile(r".*-\d{5,}|[0-9a-f]{8}-[-0-9a-f]{27}")
 # The name of a Deployment's pod has room for so many characters of the Deployment's name, besides the hashes.
@@ -47,6 +46,12 @@ class Choice(NamedTuple):
     doubt: str = ""
 
 
+def read_controller_selector(spec: Mapping[str, Any]) -> object:
+    """Return the selector for the pods of a controller with this `spec`, as the API writes it."""
+    labels = spec.get("template", {}).get("metadata", {}).get("labels") or {}
+    return {"matchLabels": {_KNATIVE: labels[_KNATIVE]}} if _KNATIVE in labels else spec["selector"]
+
+
 def choose_selector(workload: FlowEndpoint, controllers: Controllers) -> Choice:
     labels, neighbours = dict(workload.labels), controllers.get(workload.namespace, ())
     if _KNATIVE in labels:
@@ -55,7 +60,7 @@ def choose_selector(workload: FlowEndpoint, controllers: Controllers) -> Choice:
         # A selector may have a label such as `version`, which records lack.
         recorded = Selector(tuple(one for one in selector.requirements if not is_volatile(one.key)))
         if recorded.matches(labels) if name == workload.name else _is_unnamed_owner(name, selector, labels):
-            return _doubt_requirements(selector, filter(_names_revision, selector.requirements))
+            return Choice(selector)
     if not labels:
         return Choice(None, "has no lasting labels, so no policy allows its flows: give its pods the label app")
     is_named = any(key in labels for key in _NAMING_LABELS)
@@ -71,15 +76,7 @@ def choose_selector(workload: FlowEndpoint, controllers: Controllers) -> Choice:
     instance = Requirement(_INSTANCE, "In", (labels.get(_INSTANCE, ""),))
     is_release = labels.get(_MANAGED_BY) == "Helm" or any(instance in its.requirements for _, its in neighbours)
     transient = _FAILOVER_ROLES if is_release else _FAILOVER_ROLES | {instance}
-    return _doubt_requirements(selector, (one for one in requirements if _names_revision(one) or one in transient))
-
-
-def _names_revision(requirement: Requirement) -> bool:
-    is_numbered = any(map(_REVISION_VALUE.fullmatch, requirement.values))
-    return requirement.operator == "In" and bool(is_numbered or _REVISION_KEY.fullmatch(requirement.key))
-
-
-def _doubt_requirements(selector: Selector, doubtful: Iterable[Requirement]) -> Choice:
+    doubtful = (one for one in requirements if one in transient or any(map(_REVISION_VALUE.fullmatch, one.values)))
     text = ",".join(map(str, doubtful))
     remedy = "if so, replace it in the policies by a label that lasts"
     return Choice(selector, text and f"is selected by {text}, which may name one run, revision or state: {remedy}")

@@ -33,6 +33,7 @@ from weave_py.npc.flows.learning import format_policies, learn_policies, list_do
 from weave_py.npc.flows.policy_file import _parse_documents, read_policy_file
 from weave_py.npc.flows.records import OTHER_PORTS, WORLD, EndpointKind, FlowEndpoint, FlowRecord
 from weave_py.npc.flows.requests import FlowRequests
+from weave_py.npc.flows.selectors import read_controller_selector
 from weave_py.npc.kinds import CLUSTER_POLICY, NETWORK_POLICY, NODE
 from weave_py.npc.model import selector
 from weave_py.npc.model.cluster import Alias, Model
@@ -306,11 +307,13 @@ def test_policy_that_separates_any_two_replicas_breaks_their_flow(replicas: int,
     assert [is_changed(node.model, record, policy) for record in node.records] == [True]
 
 
-def run_command(monkeypatch: pytest.MonkeyPatch, model: Model, records: list[FlowRecord], *operands: str) -> int:
-    """Run `try` or `learn` in a cluster without controllers."""
+def run_command(
+    monkeypatch: pytest.MonkeyPatch, model: Model, records: list[FlowRecord], *operands: str, controllers: Any = ()
+) -> int:
+    """Run `try` or `learn` in a cluster with these names and selectors of controllers."""
     controller: Any = SimpleNamespace(model=model, synced=True)
     requests = FlowRequests(controller, Options(), None, None)
-    fixed = {"unenforced": [], "selectors": {"controllers": []}}
+    fixed = {"unenforced": [], "selectors": {"controllers": controllers}}
 
     def answer(request: dict[str, Any]) -> object:
         return fixed[request["ask"]] if request["ask"] in fixed else asyncio.run(requests.answer(request))
@@ -370,8 +373,8 @@ _INSTANCE = "app.kubernetes.io/instance"
         ({"app": "c", _INSTANCE: "shop", "app.kubernetes.io/managed-by": "Helm"}, {}, ""),
         ({"app": "c", _INSTANCE: "shop"}, {"web": {"app": "web", _INSTANCE: "shop"}}, ""),
         ({"app": "c", _INSTANCE: "c-1"}, {"c": {"app": "c", _INSTANCE: "c-1"}}, ""),
-        ({"uid": "a"}, {"c": {"uid": "a"}}, "uid=a"),
-        ({"app": "c"}, {"c": {"app": "c", "version": "v1"}}, "version=v1"),
+        ({"uid": "a"}, {"c": {"uid": "a"}}, ""),
+        ({"app": "c"}, {"c": {"app": "c", "version": "v1"}}, ""),
         ({"app": "c-00001"}, {}, "app=c-00001"),
         ({"team": "a"}, {}, "team=a"),
         ({"app": "c", "role": "primary"}, {}, "role=primary"),
@@ -394,12 +397,22 @@ def test_roles_of_an_argo_rollout_share_a_policy() -> None:
     assert policy.document["spec"]["podSelector"] == {"matchLabels": {"app": "api"}}
 
 
-def test_default_deny_is_enforced_last_and_names_the_controllers_without_a_policy() -> None:
-    controllers = [(name, selector.parse({"matchLabels": {"app": name}}, "")) for name in ("zoo", "zoo-primary")]
-    (policy,) = learn_policies("shop", [], [make_endpoint("shop/zoo-primary")], controllers={"shop": controllers})
-    denial = make_default_deny("shop", (), [policy], controllers)
-    assert policy.document["metadata"]["name"] < denial.document["metadata"]["name"]
-    assert [warning.split(",")[0] for warning in denial.warnings] == ["no pod of zoo was seen"]
+def test_default_deny_is_enforced_last() -> None:
+    (policy,) = learn_policies("shop", [], [make_endpoint("shop/zoo")])
+    assert policy.document["metadata"]["name"] < make_default_deny("shop").document["metadata"]["name"]
+
+
+@pytest.mark.parametrize("key", ["color", "version"])
+@pytest.mark.parametrize(("names", "code"), [(["blue"], 0), (["blue", "green"], 3)])
+def test_learn_is_incomplete_if_a_controller_was_not_seen_whatever_its_labels(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], key: str, names: list[str], code: int
+) -> None:
+    labels = {"app": "web", key: "blue", "pod-template-hash": "h"}
+    node = Recording(make_model(make_pod("shop/blue-h-x", "10.32.0.1", labels=labels)))
+    node.see("203.0.113.1", "10.32.0.1")
+    controllers = [[name, {"matchLabels": {"app": "web", key: name}}] for name in names]
+    assert run_command(monkeypatch, node.model, node.records, "learn", "shop", controllers=controllers) == code
+    assert ("No pod of green was seen" in capsys.readouterr().err) == bool(code)
 
 
 @pytest.mark.parametrize(("ends", "code"), [(("10.32.0.77", "shop/db"), 3), (("shop/db", "10.32.0.77"), 0)])
@@ -419,3 +432,5 @@ def test_knative_revision_is_selected_by_its_configuration() -> None:
     controllers = {"shop": [("c-00001", selector.parse({"matchLabels": own}, ""))]}
     (policy,) = learn_policies("shop", [], [revision], controllers=controllers)
     assert policy.document["spec"]["podSelector"] == {"matchLabels": lasting}
+    spec = {"selector": {"matchLabels": own}, "template": {"metadata": {"labels": lasting | own}}}
+    assert read_controller_selector(spec) == {"matchLabels": lasting}
