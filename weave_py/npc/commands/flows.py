@@ -191,6 +191,7 @@ def _learn_policies(namespace: str, seconds: float, as_json: bool) -> int:
     policies.append(learning.make_default_deny(namespace, enforced))
     unseen += (f"{_describe_merged(record)}." for record in records if record.is_merged and not record.key.denied)
     unseen += [*learning.list_doubts(records, controllers, pod_networks), *_list_unenforced()]
+    unseen += send_request({"ask": "hidden-clients", "namespace": namespace})
     scope = "Rarer flows will be denied, and so will those of a new controller with other labels."
     notes = [f"{_describe_period(reports, seconds)} {scope}", *_list_gaps(reports), *unseen]
     if as_json:

@@ -20,6 +20,8 @@ ALLOWED, DENIED = "allowed", "denied"
 ELEMENT_TIMEOUT_S = 300.0
 # The base chain that counts the flows from pods to this node. It runs after `to-node`, which may deny them.
 _TO_NODE, _TO_NODE_PRIORITY = "allowed-to-node", 102
+# The one for the flows from this node to pods. It runs after DNAT.
+_FROM_NODE, _FROM_NODE_PRIORITY = "allowed-from-node", 102
 _MAX_PORTLESS_FLOWS = 4096
 _ADDRESS_KEYS = {4: Key.IPV4, 6: Key.IPV6}
 _ADDRESS_FIELDS = {
@@ -83,10 +85,11 @@ def add_flow_counters(transaction: Transaction, bridge: str, *, enabled: bool) -
             _add_counting_rules(transaction, verdict, statement)
         transaction.add_rule(verdict, statement)
     if enabled:
-        _add_node_chain(transaction, bridge)
+        _add_input_chain(transaction, bridge)
+        _add_output_chain(transaction, bridge)
 
 
-def _add_node_chain(transaction: Transaction, bridge: str) -> None:
+def _add_input_chain(transaction: Transaction, bridge: str) -> None:
     """Conntrack would miss short connections, and NodeLocal DNS exempts its packets from it."""
     untracked = nf.ct_state(nf.ConntrackState.UNTRACKED)
     transaction.add_chain(_TO_NODE, Hook.INPUT, _TO_NODE_PRIORITY)
@@ -97,6 +100,16 @@ def _add_node_chain(transaction: Transaction, bridge: str) -> None:
         untracked + nf.tcp_flags(nf.TcpFlag.SYN, nf.TcpFlag.SYN),
     ):
         transaction.add_rule(_TO_NODE, is_first, nf.to_this_host(), nf.jump(ALLOWED))
+
+
+def _add_output_chain(transaction: Transaction, bridge: str) -> None:
+    """No policy applies to a node's flows to its own pods, but one will as soon as such a pod moves."""
+    transaction.add_chain(_FROM_NODE, Hook.OUTPUT, _FROM_NODE_PRIORITY)
+    # After DNAT, this hook still shows the interface of the original destination. IPVS passes it with others' packets.
+    for to_pod in (nf.out_interface(bridge), nf.ct_has_dnat()):
+        transaction.add_rule(
+            _FROM_NODE, nf.ct_state(nf.ConntrackState.NEW), to_pod, nf.from_this_host(), nf.jump(ALLOWED)
+        )
 
 
 def _add_counting_rules(transaction: Transaction, verdict: str, statement: nf.Expression) -> None:

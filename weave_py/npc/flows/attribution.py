@@ -13,7 +13,7 @@ from weave_py.npc.flows.wire import MAX_DNS_NAMES, MAX_TEXT
 from weave_py.npc.flows.workloads import identify_workload
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.objects import Pod, PodKey
-from weave_py.npc.model.traffic import Direction
+from weave_py.npc.model.traffic import Direction, Protocol
 from weave_py.npc.model.verdict import Ends, PolicyConnection
 
 # The kernel keeps the time of a packet in ticks of up to 10 ms.
@@ -104,12 +104,13 @@ class AddressOwners:
 
 
 class FlowAttribution:
-    """Adds the sightings of one node to its history. Set `node_addresses` to all addresses of that node."""
+    """Adds the sightings of one node to its history. Set its `node_addresses`, and those of them on the bridge."""
 
     def __init__(self, node: str, policies: PolicySet, history: FlowHistory, find_names: FindNames) -> None:
         self.owners = AddressOwners(policies.model, node)
         self.history = history
         self.node_addresses: Collection[bytes] = ()
+        self.bridge_addresses: Collection[bytes] = ()
         self._node = node
         self._policies = policies
         self._find_names = find_names
@@ -130,13 +131,17 @@ class FlowAttribution:
         )
 
     def add_sighting(self, sighting: Sighting) -> None:
-        """Record a flow, unless it has no pod of this node at either end. A node's flows to its pods always pass."""
+        """Record a flow, unless it has no pod of this node at either end, or may be the kubelet's."""
         source, destination = (self.owners.find_pod(address, sighting.at) for address in sighting[:2])
         is_outbound, is_inbound = (pod is not None and pod.node == self._node for pod in (source, destination))
-        if not (is_outbound or is_inbound) or sighting.source in self.node_addresses:
+        if not (is_outbound or is_inbound):
             return
+        if from_own_node := sighting.source in self.node_addresses:
+            if destination is None or sighting.denied or self._may_be_probe(sighting, destination):
+                return
+            sighting = sighting._replace(source=self._find_bridge_address(sighting))
         names = tuple(self._find_names(sighting.destination)[:MAX_DNS_NAMES]) if is_outbound else ()
-        to_own_node = sighting.destination in self.node_addresses
+        to_own_node = from_own_node or sighting.destination in self.node_addresses
         key = FlowKey(
             self._identify_endpoint(source, sighting.source),
             self._identify_endpoint(destination, sighting.destination),
@@ -163,6 +168,17 @@ class FlowAttribution:
             self.history.add(record)
         elif decision.allowed:
             self._add_tracked_flow(record)
+
+    def _may_be_probe(self, sighting: Sighting, pod: Pod) -> bool:
+        """The kubelet dials the pod, and so sends from the bridge. The route to a Service gives another source."""
+        is_direct = sighting.source in self.bridge_addresses
+        return is_direct and sighting.protocol == Protocol.TCP and sighting.port in pod.probed_ports
+
+    def _find_bridge_address(self, sighting: Sighting) -> bytes:
+        """Return the source that the pod would see on another node: the bridge's address nearest to its own."""
+        pod = sighting.destination
+        candidates = (address for address in self.bridge_addresses if len(address) == len(pod))
+        return min(candidates, key=lambda one: int.from_bytes(one) ^ int.from_bytes(pod), default=sighting.source)
 
     def _add_tracked_flow(self, record: FlowRecord) -> None:
         """A conntrack entry has no age: it may have been counted already, or belong to an address's previous owner."""

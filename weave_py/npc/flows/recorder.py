@@ -70,6 +70,7 @@ class FlowRecorder:
     ) -> None:
         self._controller = controller
         self._measure_lag = measure_lag
+        self._bridge = options.bridge
         self._path = path
         self._log = log
         self._not_stored = Problem(problems.FLOWS_NOT_STORED, log)
@@ -168,6 +169,7 @@ class FlowRecorder:
     async def _read_counters(self, tracked: list[Sighting], *, may_wait: bool) -> None:
         cpu_started, attribution = time.process_time(), self._attribution
         attribution.node_addresses = await asyncio.to_thread(bridge.list_node_addresses)
+        attribution.bridge_addresses = await asyncio.to_thread(bridge.list_bridge_addresses, self._bridge)
         await asyncio.to_thread(self._reader.read)
         sightings, overflowed = self._reader.take_sightings()
         now, lag = time.time(), self._measure_lag()

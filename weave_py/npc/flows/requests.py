@@ -10,6 +10,7 @@
                                                                select nothing
 {"ask": "selectors", "namespace": "shop"}                      the names and selectors of its `controllers`, or `error`
 {"ask": "workloads", "namespaces": [...]}                      their present workloads and enforced policies
+{"ask": "hidden-clients", "namespace": "shop"}                 a note for each workload whose probes may hide a client
 """
 
 import asyncio
@@ -34,6 +35,7 @@ from weave_py.npc.flows.recorder import FlowRecorder
 from weave_py.npc.flows.records import FlowRecord
 from weave_py.npc.flows.selectors import read_controller_selector
 from weave_py.npc.flows.timing import TIMING
+from weave_py.npc.flows.workloads import list_hidden_clients
 from weave_py.npc.kinds import CLUSTER_POLICY, NETWORK_POLICY
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.cluster_policy import Action, ClusterPolicy
@@ -42,7 +44,7 @@ from weave_py.npc.model.policy import NodePeer, Peer, PodPeer, Policy
 from weave_py.npc.server import Request, RequestError
 from weave_py.npc.slices import iterate_in_slices
 
-FLOW_TOPICS = ("flows", "nodes", "networks", "try", "undecided", "selectors", "workloads")
+FLOW_TOPICS = ("flows", "nodes", "networks", "try", "undecided", "selectors", "workloads", "hidden-clients")
 _CONTROLLERS = (DEPLOYMENTS, STATEFUL_SETS, DAEMON_SETS)
 _MAX_PENDING_PAGES = 16
 _POLICY_PARSERS = {kind.name: kind.parse for kind in (NETWORK_POLICY, CLUSTER_POLICY)}
@@ -84,6 +86,8 @@ class FlowRequests:
                     return await self._find_undecided(request["policies"], wire.decode_table(request["table"]))
                 case "selectors":
                     return await self._fetch_selectors(wire.read_text(request["namespace"]))
+                case "hidden-clients":
+                    return list(list_hidden_clients(self._model.pods.values(), wire.read_text(request["namespace"])))
                 case "workloads":
                     return self._list_workloads(list(map(wire.read_text, request["namespaces"])))
         except wire.FormatError as error:

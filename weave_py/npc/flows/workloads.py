@@ -1,6 +1,8 @@
 """Finds a pod's workload: its namespace, a name, and the labels that its replicas and successors have too. Sans-IO."""
 
 import re
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
 from functools import lru_cache
 
 from weave_py.npc.flows.records import EndpointKind, FlowEndpoint
@@ -42,3 +44,30 @@ def name_controller(pod: Pod) -> str:
     if template := pod.labels.get("pod-template-hash"):
         return pod.name.rpartition(f"-{template}-")[0]
     return pod.name.rpartition("-")[0] if "controller-revision-hash" in pod.labels else ""
+
+
+def list_hidden_clients(pods: Iterable[Pod], namespace: str) -> Iterator[str]:
+    """Name the host-network workloads whose flows to this namespace would all have looked like the kubelet's probes.
+
+    If either end has a pod on a second node, the flow shows there. Static pods are the control plane, which uses
+    Services. In a cluster of one node, no policy can ever apply to such a flow.
+    """
+    nodes: defaultdict[str, set[str]] = defaultdict(set)
+    ports: defaultdict[str, set[int]] = defaultdict(set)
+    clients = set()
+    running = [pod for pod in pods if pod.node and not pod.finished]
+    for pod in running if len({pod.node for pod in running}) > 1 else ():
+        if pod.host_network and not pod.is_static:
+            clients.add(name := str(identify_workload(pod)))
+        elif not pod.host_network and pod.namespace == namespace and pod.probed_ports:
+            ports[name := str(identify_workload(pod))].update(pod.probed_ports)
+        else:
+            continue
+        nodes[name].add(pod.node)
+    for server in sorted(one for one in ports if len(nodes[one]) == 1):
+        if beside := ", ".join(sorted(one for one in clients if nodes[one] == nodes[server])):
+            probed = ", ".join(f"{port}/TCP" for port in sorted(ports[server]))
+            yield (
+                f"Flows from {beside} on the host network to {server} {probed} would look like the kubelet's probes: "
+                f"run a pod of {server} on another node than {min(nodes[server])}, and learn again."
+            )

@@ -46,6 +46,9 @@ class Pod:
     finished: bool
     ports: tuple[tuple[NamedPort, int], ...]
     host_ports: tuple[HostPort, ...] = ()
+    # The TCP ports to which the kubelet connects, for probes and lifecycle hooks.
+    probed_ports: tuple[int, ...] = ()
+    is_static: bool = False
 
     @property
     def namespace(self) -> str:
@@ -149,6 +152,8 @@ def parse_pod(document: Document) -> Pod:
         finished=status.get("phase") in _FINISHED_PHASES,
         ports=tuple(_parse_named_ports(spec)),
         host_ports=tuple(_parse_host_ports(spec)),
+        probed_ports=tuple(sorted(set(_parse_probed_ports(spec)))),
+        is_static=_STATIC_UID_ANNOTATION in (metadata.get("annotations") or {}),
     )
 
 
@@ -197,8 +202,24 @@ def _parse_host_ports(spec: Document) -> Iterator[HostPort]:
             yield HostPort(protocol, port["hostPort"], port["containerPort"], address if any(address) else None)
 
 
+def _parse_probed_ports(spec: Document) -> Iterator[int]:
+    for container in _list_containers(spec):
+        probes = map(container.get, ("startupProbe", "readinessProbe", "livenessProbe"))
+        hooks = map((container.get("lifecycle") or {}).get, ("postStart", "preStop"))
+        for handler in filter(None, (*probes, *hooks)):
+            port = (handler.get("httpGet") or handler.get("tcpSocket") or handler.get("grpc") or {}).get("port")
+            if isinstance(port, int):
+                yield port
+            elif port:
+                yield from (one["containerPort"] for one in container.get("ports") or () if one.get("name") == port)
+
+
+def _list_containers(spec: Document) -> tuple[Document, ...]:
+    return *(spec.get("containers") or ()), *(spec.get("initContainers") or ())
+
+
 def _list_ports(spec: Document) -> Iterator[tuple[Protocol, Document]]:
-    for container in (*(spec.get("containers") or ()), *(spec.get("initContainers") or ())):
+    for container in _list_containers(spec):
         for port in container.get("ports") or ():
             if protocol := _PROTOCOLS.get(port.get("protocol") or "TCP"):
                 yield protocol, port

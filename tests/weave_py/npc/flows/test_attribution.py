@@ -12,6 +12,7 @@ from weave_py.npc.flows.counters import CounterReader, Sighting
 from weave_py.npc.flows.gathering import ClusterFlows
 from weave_py.npc.flows.timing import TIMING
 from weave_py.npc.flows.workloads import identify_workload
+from weave_py.npc.model.objects import parse_pod
 
 WEB, DB, REMOTE, OUTSIDE = "10.32.0.1", "10.32.0.2", "10.40.0.1", "203.0.113.9"
 ISOLATE_ALL = make_policy("closed", {"podSelector": {}})
@@ -52,9 +53,29 @@ def test_only_flows_of_local_pods_are_recorded_and_outside_peers_get_their_names
         node.see(*pair)
     assert node.list_pairs() == [
         ("shop/web", "api.example.com (203.0.113.9)"),
+        ("node:n1 (10.32.0.254)", "shop/web"),
         ("shop/web", "node:n1 (10.32.0.254)"),
         ("shop/cart", "shop/db"),
     ]
+
+
+def test_own_node_is_recorded_by_its_bridge_address_except_for_probes() -> None:
+    container = {
+        "ports": [{"name": "http", "containerPort": 80}],
+        "readinessProbe": {"httpGet": {"port": "http"}},
+        "livenessProbe": {"grpc": {"port": 81}},
+        "startupProbe": {"tcpSocket": {"port": 82}},
+        "lifecycle": {"preStop": {"httpGet": {"port": 83}}, "postStart": {"exec": {}}},
+    }
+    spec = {"nodeName": "n1", "containers": [container]}
+    pod = parse_pod({"metadata": {"namespace": "shop", "name": "web"}, "spec": spec, "status": {"podIP": WEB}})
+    node, bridge, uplink = Recording(make_model(pod)), "10.32.0.254", "192.0.2.1"
+    node.attribution.bridge_addresses = set(map(pack, (bridge, "10.2.0.1", "fe80::1")))
+    node.attribution.node_addresses = {*node.attribution.bridge_addresses, pack(uplink)}
+    for port in range(80, 85):
+        node.see(bridge, WEB, port)
+    node.see(uplink, WEB, 80)
+    assert [(one.key.source.address, one.key.port) for one in node.records] == [(pack(bridge), 84), (pack(bridge), 80)]
 
 
 def test_time_of_the_packet_selects_the_owner_of_a_reused_address(node: Recording) -> None:

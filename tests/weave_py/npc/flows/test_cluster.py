@@ -216,6 +216,16 @@ def send_datagrams(nodes: Nodes, destination: str, ports: Iterable[int], source:
     run_in_namespace(f"/run/netns/{nodes.site.pods[_ADDRESSES[source][0]]}", send)
 
 
+def test_flows_of_a_node_to_its_own_pod_are_counted_also_through_a_service(nodes: Nodes) -> None:
+    pod = _ADDRESSES["ops/front"][0]
+    rule = f"type nat hook output priority -100; udp dport 7500 ip daddr {_OUTSIDE[0]} dnat to {pod}"
+    daemons.nft(nodes.site, f"table ip service {{\n chain out {{ {rule}; }}\n}}")
+    for address in (pod, _OUTSIDE[0]) * 2:
+        with socket_in(nodes.site.hosts["n1"], socket.SOCK_DGRAM) as client:
+            client.sendto(b"x", (address, 7500))
+    assert count_connections(nodes, 7500) == {("node:n1 (10.32.0.1)", "ops/front"): 4}
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
 def test_history_survives_a_restart_and_counts_no_packet_twice(nodes: Nodes, number: int) -> None:

@@ -434,3 +434,36 @@ def test_knative_revision_is_selected_by_its_configuration() -> None:
     assert policy.document["spec"]["podSelector"] == {"matchLabels": lasting}
     spec = {"selector": {"matchLabels": own}, "template": {"metadata": {"labels": lasting | own}}}
     assert read_controller_selector(spec) == {"matchLabels": lasting}
+
+
+def test_client_on_the_own_node_is_still_allowed_when_its_server_has_moved() -> None:
+    node = Recording(make_model(make_pod("shop/db", "10.32.0.1")))
+    node.attribution.node_addresses = node.attribution.bridge_addresses = {pack("10.32.0.254")}
+    node.see("10.32.0.254", "10.32.0.1")
+    (policy,) = learn_policies("shop", node.records, [])
+    moved = enforce(make_model(make_pod("shop/db", "10.40.0.1", "n2")), [policy.document])
+    assert judge(moved, PolicyConnection(pack("10.32.0.254"), pack("10.40.0.1"), TCP, 80)).allowed
+    assert not is_changed(node.model, node.records[0], make_default_deny("shop").document)
+
+
+@pytest.mark.parametrize(
+    ("servers", "clients", "routers", "is_static", "code"),
+    [
+        ("1", "1", "12", False, 3),
+        ("1", "", "12", False, 0),
+        ("1", "2", "12", False, 0),
+        ("12", "1", "12", False, 0),
+        ("1", "1", "12", True, 0),
+        ("1", "1", "1", False, 0),
+    ],
+)
+def test_learn_is_incomplete_only_if_probes_can_hide_a_client(
+    monkeypatch: pytest.MonkeyPatch, servers: str, clients: str, routers: str, is_static: bool, code: int
+) -> None:
+    """Each digit is a node with such a pod."""
+    model = make_model(
+        *(make_pod(f"shop/web-{n}", f"10.32.0.{n}", n, probed_ports=(80,)) for n in servers),
+        *(make_pod(f"ops/ingress-{n}", "", n, host_network=True, is_static=is_static) for n in clients),
+        *(make_pod(f"kube-system/weave-{n}", "", n, host_network=True) for n in routers),
+    )
+    assert run_command(monkeypatch, model, [], "learn", "shop") == code
