@@ -20,7 +20,7 @@ from pathlib import Path
 from statistics import median
 
 from bench import npc_objects
-from bench.npc_daemon import read_rss, read_status, run_api_server
+from bench.npc_daemon import read_rss, read_status, run_api_server, wait_until_ready
 from bench.npc_objects import NODE
 from bench.tables import Table, Value, report_tables
 from lab.net import run
@@ -32,7 +32,7 @@ from weave_py.kube.resource import CLUSTER_NETWORK_POLICIES
 _SENDER, _RECEIVER, _PORT = "10.32.0.1", "10.32.0.2", 7000
 # No rule names either port. The second lies among those that the rules name.
 _FIRST_PORTS = {"a first packet that no rule matches": _PORT + 1, "the same, among the rules' ports": 22_505}
-_CHANGES = 20
+_STARTS, _CHANGES = 5, 20
 _ROUNDS, _ESTABLISHED_PACKETS, _FIRST_PACKETS = 200, 500, 10
 
 
@@ -46,10 +46,13 @@ class _Host:
 
 
 def measure_cluster_policies(options: argparse.Namespace) -> None:
+    starts = [(_time_start(options, options.cluster_policies), _time_start(options, 0)) for _ in range(_STARTS - 1)]
     with _start_host(options, options.cluster_policies) as host, _start_host(options, 0) as reference:
+        starts.append((host.start_s, reference.start_s))
+        start_s, reference_start_s = map(median, zip(*starts, strict=True))
         change_s = run_in_namespace(f"/run/netns/{host.namespace}", lambda: _measure_changes(options, host))
         pairs = {
-            "from the start of `weave-npc` until the rules are in force, s": (host.start_s, reference.start_s),
+            "from the start of `weave-npc` until the rules are in force, s": (start_s, reference_start_s),
             "resident memory, MB": (host.megabytes, reference.megabytes),
         }
         rows: list[Sequence[Value]] = [(name, ours, base, ours / base) for name, (ours, base) in pairs.items()]
@@ -57,6 +60,11 @@ def measure_cluster_policies(options: argparse.Namespace) -> None:
         rows += _measure_packets(host, reference)
     header = (f"{options.pods:,} pods", f"{options.cluster_policies:,} cluster policies", "none", "ratio")
     report_tables(Table("cluster-policies", header, rows))
+
+
+def _time_start(options: argparse.Namespace, policies: int) -> float:
+    with _start_host(options, policies) as host:
+        return host.start_s
 
 
 @contextlib.contextmanager
@@ -80,7 +88,7 @@ def _start_host(options: argparse.Namespace, policies: int) -> Iterator[_Host]:
         command = ["ip", "netns", "exec", name, sys.executable, "-m", "weave_py.programs.npc", *flags]
         daemon = stack.enter_context(subprocess.Popen(command))
         stack.callback(daemon.terminate)
-        wait_until("weave-npc is ready", lambda: bool(read_status(path).get("ready")), 120, 0.02)
+        run_in_namespace(f"/run/netns/{name}", wait_until_ready)
         yield _Host(name, url, path, time.monotonic() - started, read_rss(daemon.pid))
 
 

@@ -75,7 +75,7 @@ def measure(options: argparse.Namespace, directory: Path) -> None:
         started = time.monotonic()
         with subprocess.Popen(command, stdout=log, stderr=log) as daemon:
             try:
-                wait_until("weave-npc is ready", lambda: bool(read_status(path).get("ready")), 120, 0.02)
+                wait_until_ready()
                 took = time.monotonic() - started
                 latency = measure_latency(options, url, path)
                 measure_burst(options, url, path)
@@ -131,6 +131,17 @@ def relabel_pod(options: argparse.Namespace, url: str, number: int, app: str) ->
     request.add_header("Content-Type", "application/merge-patch+json")
     with urllib.request.urlopen(request) as response:
         response.read()
+
+
+def wait_until_ready() -> None:
+    """Poll the readiness probe in this namespace. The status visits every pod, so polling that would slow the start."""
+
+    def is_ready() -> bool:
+        with contextlib.suppress(OSError), urllib.request.urlopen("http://127.0.0.1:6781/readyz"):
+            return True
+        return False
+
+    wait_until("weave-npc is ready", is_ready, 120, 0.02)
 
 
 def read_status(path: str) -> dict[str, Any]:
