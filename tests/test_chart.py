@@ -386,7 +386,11 @@ def test_declared_membership_has_gateways_and_leaves_their_secret_to_a_hook() ->
         if kind != "CustomResourceDefinition":
             kubernetes_validate.validate(one, "1.30", strict=True)
         else:
-            assert one["metadata"]["annotations"] == {"helm.sh/resource-policy": "keep"}
+            assert one["metadata"]["annotations"] == {
+                "helm.sh/resource-policy": "keep",
+                "argocd.argoproj.io/sync-options": "Prune=false",
+                "kustomize.toolkit.fluxcd.io/prune": "disabled",
+            }
     assert "Secret" not in {kind for kind, _ in objects}
     (hook,) = objects["Job", "weave-net-clusters-secret"]["spec"]["template"]["spec"]["containers"]
     assert hook["args"] == ["gateway", "create-secret"]

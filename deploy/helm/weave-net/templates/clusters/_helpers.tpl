@@ -16,7 +16,7 @@ metadata:
   namespace: kube-system
   {{- end }}
   {{- if eq (index . 1) "CustomResourceDefinition" }}
-  annotations: {helm.sh/resource-policy: keep}  # chart only
+  annotations: {helm.sh/resource-policy: keep, argocd.argoproj.io/sync-options: Prune=false, kustomize.toolkit.fluxcd.io/prune: disabled}  # chart only
   {{- else }}
   # plugin: ownerReferences: [$owner]
   {{- end }}
