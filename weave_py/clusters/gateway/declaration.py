@@ -48,11 +48,15 @@ class Declaration:
         self._pending: Object = {}
         self.problem: GatewayProblem | None = None
 
-    async def follow_values(self) -> None:
+    async def follow_values(self, *, until_stored: bool = False) -> None:
         """Write each change. Returns if the cluster needs a new identity, which a running mesh cannot take."""
         while not self._pending:
             try:
-                await self._apply_values(await self._client.get(SECRETS, OBJECT_NAME, self._namespace))
+                secret = await self._client.get(SECRETS, OBJECT_NAME, self._namespace)
+                if until_stored and has_settings(secret):
+                    # A backup or a command has supplied the identity.
+                    return
+                await self._apply_values(secret)
                 await self._align_ports()
             except KubeError as error:
                 self._log.warning("[kube] applying the chart's values: %s", error)

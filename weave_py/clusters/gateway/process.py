@@ -222,7 +222,7 @@ async def _run_active(replica: GatewayReplica, context: ReplicaContext) -> None:
     read_secret = partial(context.client.get, SECRETS, OBJECT_NAME, context.namespace)
     secret = await retry_request(read_secret, f"read the Secret {OBJECT_NAME}", _SECRET_TIMEOUT_S, context.log)
     if (declaration := replica.declaration) and not has_settings(secret):
-        await declaration.follow_values()
+        await declaration.follow_values(until_stored=True)
         await declaration.store_identity()
         secret = await read_secret()
     daemon = replica.assemble_active(secret)

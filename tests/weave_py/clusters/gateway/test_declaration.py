@@ -4,17 +4,19 @@ import asyncio
 import base64
 import logging
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
 from tests.weave_py.clusters.gateway.test_publication import POD, await_condition
 from tests.weave_py.clusters.test_cluster_commands import PODS, TOKEN
+from tests.weave_py.clusters.test_shared_secret import SETTINGS
 from tests.weave_py.kube.api_server import ApiServer, serving
 from weave_py.clusters.gateway.context import ReplicaContext
 from weave_py.clusters.gateway.declaration import Declaration
-from weave_py.clusters.gateway.process import run_gateway
+from weave_py.clusters.gateway.process import _run_active, run_gateway
 from weave_py.clusters.names import LABEL, NAMESPACE, OBJECT_NAME
-from weave_py.clusters.secret import ClusterSettings, read_settings
+from weave_py.clusters.secret import ClusterSettings, encode_settings, read_settings
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
 
@@ -75,3 +77,18 @@ def test_hook_creates_the_secret_and_never_changes_it(monkeypatch: pytest.Monkey
         filled = server.objects.get("secrets", OBJECT_NAME, NAMESPACE)
         assert run_gateway(["create-secret"]) == 0
         assert server.objects.get("secrets", OBJECT_NAME, NAMESPACE) == filled
+
+
+async def test_gateway_that_waits_for_a_token_starts_with_a_restored_secret(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("weave_py.clusters.gateway.declaration._INTERVAL_S", 0.02)
+    async with ApiServer() as server, KubeClient(ApiConfig(server.url)) as client:
+        for plural in ("secrets", "configmaps"):
+            server.objects.put(plural, {"metadata": METADATA})
+        context = ReplicaContext(client, NAMESPACE, logging.getLogger(__name__), POD._replace(ranges=PODS))
+        declaration = Declaration(context, {"name": SETTINGS.name, "tokenSecret": "token"})
+        replica = Mock(declaration=declaration, assemble_active=Mock(side_effect=RuntimeError("started")))
+        running = asyncio.create_task(_run_active(replica, context))
+        await await_condition(lambda: declaration.problem)
+        server.objects.put("secrets", {"metadata": METADATA, "data": {"settings": encode_settings(SETTINGS)}})
+        with pytest.raises(RuntimeError, match="started"):
+            await asyncio.wait_for(running, 10)
