@@ -391,3 +391,17 @@ def test_concurrent_invitations_print_their_own_tokens() -> None:
     )
     secrets = [decode_token(build_token(request)[0]).secret for request in requests]
     assert secrets == [invitation.secret for invitation in west.settings.invitations]
+
+
+def test_reinstalled_cluster_is_dialled_although_its_service_was_deleted_before_its_gateway() -> None:
+    world = Clusters()
+    west, east = world.start_star("west", "east")
+    line = f"invite --name west --address {west.address}"
+    west.settings = declare(line, export_secret(west))
+    west.change()
+    world.run(1)
+    west.stop()
+    west.settings = declare(line, export_secret(west), define_service())
+    west.start()
+    world.run(15)
+    assert east.links == {"west": "connected"}

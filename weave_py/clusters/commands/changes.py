@@ -83,10 +83,9 @@ def plan_declaration(request: StepRequest, fetch_ranges: FetchRanges, entropy: E
         settings = settings or join_set(_create_settings(request, fetch_ranges, entropy), decode_token(request.operand))
     else:
         settings = _confirm_settings(request, roster) if roster else _create_settings(request, fetch_ranges, entropy)
-    given = _parse_addresses(request, _read_exposure(service)) if service else ()
-    follows_service = bool(service and not given)
-    if not (follows_service and settings.follows_service):
-        settings = replace(settings, addresses=given, node_port=0, follows_service=follows_service)
+    # The addresses outlast the Service: a cluster without a port would not learn of their return.
+    if service and ((given := _parse_addresses(request, _read_exposure(service))) or not settings.follows_service):
+        settings = replace(settings, addresses=given, node_port=0, follows_service=not given)
     return _add_ranges(request, replace(settings, accepted=()))
 
 
