@@ -77,11 +77,11 @@ class LeaderLease(Component):
 
     # --- the other replica ---
 
-    def choose_probe_target(self) -> str:
-        """Return the address of the standby, or our own if none is heard."""
+    def find_standby(self) -> str:
+        """Return the address of the standby; empty if none is heard."""
         # A dead standby must not fail the probes, however long the Lease lasts.
         signal = self._get_signal(LeaseTiming().duration)
-        return self._sender if signal is Signal.QUESTION else self._ourself.address
+        return self._sender if signal is Signal.QUESTION else ""
 
     def _get_signal(self, duration: int = 0) -> Signal | None:
         silence = _SILENCE * (duration or self._timing.duration)
@@ -163,9 +163,8 @@ class LeaderLease(Component):
             deadline = time.monotonic() + _YIELD_AFTER.delay(self._yields + 1, Random())
             await asyncio.sleep(self._timing.interval)
             while is_isolated():
-                # Without the API server, the standby could not take over.
-                has_standby = self._get_signal() is Signal.QUESTION and self._written
-                if time.monotonic() > deadline and has_standby and (self._yields < 2 or not has_link()):
+                # Without the API server, the standby could not take over. One that we do not hear may well do so.
+                if time.monotonic() > deadline and self._written and (self._yields < 2 or not has_link()):
                     self._log.warning("This gateway reaches no other cluster, so the standby gets its turn")
                     self._yields += 1
                     return

@@ -1,7 +1,7 @@
 """Finds out whether the packets of pods arrive. Source: docs/protocol/clusters.md, "Probes".
 
-Each active gateway offers the others its standby as a target, or itself if it has none. The standby is an ordinary pod,
-so a probe and its reply pass the tunnel, both translations, and the overlay, routes and filters of that cluster.
+Each active gateway offers the others its standby as a target. The standby is an ordinary pod, so a probe and its
+reply pass the tunnel, both translations, and the overlay, routes and filters of that cluster.
 The offer also says whether the sender's own probes are answered, so both ends know both halves of the path.
 
 A silent standby may have a fault of its own node. So the offer also names witnesses: system pods on several nodes,
@@ -13,12 +13,13 @@ Time is counted in rounds, so a pause of this process fails no path.
 import asyncio
 import contextlib
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from ipaddress import ip_address
 
 from mesh.base.interfaces import Gossiper, GossipError
 from mesh.base.names import PeerName
+from weave_py.clusters.gateway.context import OwnPod
 from weave_py.clusters.gateway.signals import PROBE, SignalPort
 from weave_py.clusters.member import Member, MemberView
 from weave_py.runtime.component import Component, OpenChannel
@@ -43,15 +44,23 @@ class _Path:
     replied_in: dict[int, float] = field(default_factory=dict)
 
 
+def choose_targets(pod: OwnPod, standby: str, witnesses: Mapping[str, str]) -> list[str]:
+    """The target and the witnesses to offer. `witnesses` are by node."""
+    remote = [address for node, address in witnesses.items() if node != pod.node]
+    # Either node may be cut off if the standby is silent. Pods on two other nodes show whether it is ours.
+    if not standby and len(remote) > 1:
+        return [remote[0], *remote[:_MAX_WITNESSES]]
+    return [standby or str(pod.addresses[0]), *list(witnesses.values())[:_MAX_WITNESSES]]
+
+
 class PathProbes(Component, Gossiper):
-    """`choose_target` returns the address of the pod that the other clusters are to probe."""
+    """`find_standby` returns the standby's address, or nothing while it is silent."""
 
     name = "probes"
 
-    def __init__(self, port: SignalPort, choose_target: Callable[[], str]) -> None:
-        self._port = port
-        self._choose_target = choose_target
-        self.list_witnesses: Callable[[], Sequence[str]] = list
+    def __init__(self, port: SignalPort, pod: OwnPod, find_standby: Callable[[], str]) -> None:
+        self._port, self._pod, self._find_standby = port, pod, find_standby
+        self.list_witnesses: Callable[[], Mapping[str, str]] = dict
         self._paths: dict[PeerName, _Path] = {}
         self._versions: set[int] = set()
         self._round = 0
@@ -73,15 +82,15 @@ class PathProbes(Component, Gossiper):
         )
 
     async def run(self) -> None:
-        witnesses: Sequence[str] = ()
+        witnesses: Mapping[str, str] = {}
         while True:
             self._round += 1
             for sender in self._port.read_witness_replies():
                 self._record_reply(sender)
             # A large cluster has many endpoints to search.
             if self._round % _VALID_ROUNDS == _OVERDUE_ROUNDS:
-                witnesses = self.list_witnesses()[:_MAX_WITNESSES]
-            offered = self._choose_target(), *witnesses
+                witnesses = self.list_witnesses()
+            offered = choose_targets(self._pod, self._find_standby(), witnesses)
             offsets = b"".join(ip_address(address).packed[-_OFFSET_BYTES:] for address in offered)
             for peer, path in list(self._paths.items()):
                 with contextlib.suppress(GossipError):

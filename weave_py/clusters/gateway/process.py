@@ -132,7 +132,7 @@ class GatewayReplica:
         """Return the active gateway's further components, unstarted. Raises ClusterError, StartError and HostError."""
         context = self._context
         tunnel = GatewayTunnel(read_roster(secret, time.time).settings, context.pod, context.log)
-        probes = PathProbes(self._port, self.lease.choose_probe_target)
+        probes = PathProbes(self._port, context.pod, self.lease.find_standby)
         members = Members(context, secret, tunnel.service, probes.is_delivering)
         members.subscribe(self._network.set_members)
         members.subscribe(probes.set_members)

@@ -1,5 +1,6 @@
 """When a standby may take the Lease, and what it writes."""
 
+import asyncio
 from unittest.mock import Mock
 
 import pytest
@@ -14,6 +15,7 @@ from weave_py.clusters.gateway.election import (
     release_lease,
 )
 from weave_py.clusters.gateway.lease import LeaderLease
+from weave_py.clusters.gateway.probes import choose_targets
 from weave_py.kube.resource import Object
 
 ONE, OTHER = Holder("one", "10.32.0.2", "a"), Holder("other", "10.32.0.3", "b")
@@ -72,4 +74,19 @@ def test_silent_standby_is_soon_no_target_of_probes_however_long_the_lease_lasts
     port.on_signal(OTHER.address, lease._ourself.encode_signal(Signal.QUESTION))
     assert lease._sender == OTHER.address
     lease._heard_at -= 3
-    assert lease.choose_probe_target() == ONE.address
+    assert not lease.find_standby()
+
+
+async def test_isolated_holder_yields_although_it_hears_no_standby(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("weave_py.clusters.gateway.lease._YIELD_AFTER", Mock(delay=lambda *_: 0))
+    lease = LeaderLease(Mock(pod=Mock(addresses=[ONE.address])), Mock(), LeaseTiming(duration=1))
+    lease._written = HELD
+    await asyncio.wait_for(lease.await_isolation(lambda: True, lambda: False), 10)
+
+
+def test_holder_without_a_standby_offers_no_pod_of_its_node_if_two_other_nodes_have_witnesses() -> None:
+    pod, witnesses = Mock(node="own", addresses=[ONE.address]), {"own": "10.32.0.7", "second": "10.32.0.8"}
+    assert choose_targets(pod, "", witnesses)[0] == ONE.address
+    witnesses["third"] = "10.32.0.9"
+    assert choose_targets(pod, "", witnesses) == ["10.32.0.8", "10.32.0.8", "10.32.0.9"]
+    assert choose_targets(pod, OTHER.address, witnesses) == [OTHER.address, *witnesses.values()]
