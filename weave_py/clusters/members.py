@@ -10,7 +10,7 @@ every change the roster derives its own record from the others':
 3. A key counts only while a chain of admissions leads to it. A removal freezes the admissions of its target at those
    that the remover knew. Of several removals the intersection counts, so their order does not matter. A remover
    also vouches itself for those that it keeps, so a second one that knows less takes none away.
-4. A cluster that hears of a removal late removes the guests that it would have refused had it heard at once.
+4. A cluster that hears of a removal late removes the guests, of any member, whose token that removal had ended.
 5. The cluster claims its name and aliases (`admission`).
 
 Source: docs/protocol/clusters.md.
@@ -230,12 +230,11 @@ class Roster:
             self._guests.add(Guest(key, 0, min(self.records[key].claimed_at, now)))
 
     def _remove_late_guests(self, previous: Mapping[bytes, Record]) -> None:
-        """Clocks decide only about guests that the remover did not know in its `previous` record."""
-        late = set()
-        for remover in self.records.values():
-            held = previous.get(remover.key) or replace(remover, removed_at=frozenset())
-            times = remover.removed_at - held.removed_at
-            unknown = (guest for guest in self._guests if guest.key not in (remover.key, *held.known))
+        """Clocks decide only about guests that a cluster with a new time did not know in its `previous` record."""
+        late, guests = set(), self._guests.union(*(one.guests for one in previous.values() if one.key in self.records))
+        for key, record in self.records.items():
+            times, known = record.removed_at - self._removed_at, previous[key].known if key in previous else ()
+            unknown = (guest for guest in guests if guest.key not in (key, *known))
             late |= {one.key for one in unknown if any(one.invited_at <= at <= one.admitted_at for at in times)}
         if late := late & self.records.keys():
             self._kept |= dict.fromkeys(late, frozenset())
@@ -284,6 +283,7 @@ class Roster:
         own, present, settings = self.own, self.list_present(), self.settings
         unknown = frozenset(key for key in self.records if any(key not in (one.key, *one.known) for one in present))
         self._guests = {guest for guest in self._guests if guest.key in unknown}
+        self._removed_at = self._removed_at.union(*(record.removed_at for record in self.records.values()))
         if self.remover is None and settings.is_leaving:
             own = Record(own.key, own.version, settings.name, AddressPlan(own.plan.pods), removed=self._removed)
             # A member that is offline needs a witness for the clusters that have joined meanwhile.
@@ -296,13 +296,14 @@ class Roster:
                 removed=self._removed,
                 known=frozenset(record.key for record in present),
                 spent=self._list_spent(used),
-                guests=tuple(sorted(self._guests)),
                 signs_links=True,
                 proof=self.shared.compute_proof(own.key),
             )
         if self.remover is None:
-            kept = tuple(Kept(*item) for item in sorted(self._kept.items()))
-            own = replace(own, admitted=frozenset(self._admitted), kept=kept, removed_at=self._removed_at)
+            kept, guests = tuple(Kept(*item) for item in sorted(self._kept.items())), tuple(sorted(self._guests))
+            own = replace(
+                own, admitted=frozenset(self._admitted), kept=kept, guests=guests, removed_at=self._removed_at
+            )
         if own != self.own:
             self.own = replace(own, version=own.version + 1)
             self._signed[own.key] = sign_record(self.own, self.key)

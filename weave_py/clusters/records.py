@@ -63,7 +63,7 @@ class Record:
     admitted: frozenset[Key] = frozenset()
     kept: tuple[Kept, ...] = ()
     guests: tuple[Guest, ...] = ()
-    # The Unix times of its own removals and revocations.
+    # The Unix times of all removals and revocations that it has applied.
     removed_at: frozenset[int] = frozenset()
     # For each use of a token with a limit, its own proof of that token.
     spent: tuple[Annotated[bytes, (PROOF_BYTES,)], ...] = ()

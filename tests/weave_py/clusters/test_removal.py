@@ -261,6 +261,7 @@ def test_second_removal_of_a_cluster_does_not_change_the_fate_of_its_newcomer(is
     world.partition()
     world.run(15)
     assert_all_connected([a, b, newcomer] if is_rightful else [a, b])
+    assert ("newcomer" in a.links) == is_rightful
 
 
 def test_restored_inviter_does_not_cut_off_the_cluster_that_it_has_forgotten() -> None:
@@ -290,3 +291,42 @@ def test_restored_inviter_that_leaves_before_it_connects_is_heard() -> None:
     a.start()
     world.run(15)
     assert (a.status.problem, list(b.links)) == (None, ["later"])
+
+
+@pytest.mark.parametrize("event", ["inviter stops", "inviter leaves", "remover is removed"])
+def test_late_guest_is_removed_without_its_inviter_or_the_remover(event: str) -> None:
+    world = Clusters()
+    remover, aware, inviter, unaware = world.start_full_mesh("remover", "aware", "inviter", "unaware")
+    guest = world.add("guest", inviter.invite())
+    world.partition([remover, aware], [inviter, unaware, guest])
+    remover.change(removed=(bytes(32),))
+    world.run(3)
+    assert "guest" in unaware.links
+    if event == "remover is removed":
+        aware.remove(remover)
+    else:
+        inviter.change(is_leaving=event == "inviter leaves")
+        world.run(1)
+        inviter.stop()
+    world.partition()
+    world.run(15)
+    assert_locked_out(guest, [aware, unaware])
+
+
+def test_restored_member_removes_no_guest_for_a_revocation_that_it_has_already_applied() -> None:
+    world = Clusters()
+    a, b, x, offline = world.start_star("a", "b", "x", "offline")
+    offline.stop()
+    backup = b.settings, b.stored
+    a.change(removed=(bytes(32),))
+    world.run(2)
+    newcomer = world.add("newcomer", x.invite())
+    world.run(3)
+    b.remove(x)
+    world.run(2)
+    b.stop()
+    world.run(2)
+    b.settings, b.stored = backup
+    b.start()
+    world.run(15)
+    assert_all_connected([a, b, newcomer])
