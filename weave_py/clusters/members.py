@@ -139,6 +139,8 @@ class Roster:
             self._store_record(record := received.pop(new), new)
             if record.key == guest or self.shared.vouches_for(record):
                 self._admitted.add(record.key)
+            if self.own.claimed_at and self.shared.admits_record(record) and not record.has_left:
+                self._guests.add(Guest(record.key, 0, min(record.claimed_at or MAX_NUMBER, int(self._clock()))))
             self._merge_removals()
         self._remove_late_guests(previous)
         if invitation and sender in self.records:

@@ -84,3 +84,20 @@ def test_members_keep_each_other_when_their_inviter_leaves_after_a_rollback_that
     last = replace(west.roster.own, admitted=frozenset(), known=frozenset(), signs_links=False, has_left=True)
     east.roster.merge_records([sign_record(last, west.roster.key)])
     assert [record.key for record in east.roster.list_present()] == [north.key]
+
+
+def test_cluster_that_joins_an_unaware_member_with_a_revoked_old_token_is_removed() -> None:
+    world = Clusters()
+    west, token = start_inviter(world)
+    east = world.add("east", token)
+    world.run(3)
+    early = world.add("early", token)
+    world.partition([east], [west, early])
+    world.run(5)
+    run_command(east, "revoke")
+    world.partition([east], [west, early, world.add("late", token)])
+    world.run(3)
+    assert "late" in west.links
+    world.partition()
+    world.run(15)
+    assert (list(west.links), list(east.links)) == (["early", "east"], ["early", "west"])
