@@ -158,6 +158,7 @@ class Roster:
             if one.removals == len(self._removed) and self.remover is None
             if not one.expires_at or self._clock() < one.expires_at
             if not one.uses or self.own.spent.count(compute_proof(one.secret, self.own.key)) < one.uses
+            if compute_proof(one.secret, b"") not in self.own.spent
         ]
 
     def find_invitation(self, key: bytes, proof: bytes) -> Invitation | None:
@@ -168,7 +169,10 @@ class Roster:
         """The uses are in the record, so the other members keep them for a gateway that could not store them."""
         limited = {compute_proof(one.secret, self.own.key) for one in self.settings.invitations if one.uses}
         latest = compute_proof(used.secret, self.own.key) if used else b""
-        return tuple(proof for proof in (*self.own.spent, latest) if proof in limited)
+        ended = [compute_proof(one.secret, b"") for one in self.settings.invitations if one.uses]
+        # A rollback to 0.2.0 loses the count, so these tokens end.
+        spent = self.own.spent if self.own.signs_links else ended
+        return tuple(proof for proof in (*spent, latest) if proof in limited or proof in ended)
 
     # --- records ---
 

@@ -101,3 +101,21 @@ def test_cluster_that_joins_an_unaware_member_with_a_revoked_old_token_is_remove
     world.partition()
     world.run(15)
     assert (list(west.links), list(east.links)) == (["early", "east"], ["early", "west"])
+
+
+def test_used_up_token_admits_nobody_after_a_rollback_and_an_upgrade() -> None:
+    world = Clusters()
+    west = world.restore(SETTINGS, None)
+    token = west.invite(uses=1)
+    east = world.add("east", token)
+    world.run(3)
+    old = replace(west.roster.own, version=100, spent=(), signs_links=False)
+    records = sign_record(old, west.roster.key), *west.roster.list_signed({east.key})
+    west.stored = replace(west.roster.build_stored(), records=records, home="")
+    for _ in range(2):
+        west.stop()
+        west.start()
+    world.add("late", token)
+    world.add("invited", west.invite(uses=1))
+    world.run(10)
+    assert list(west.links) == ["east", "invited"]
