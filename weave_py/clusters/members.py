@@ -29,7 +29,7 @@ from weave_py.clusters.keys import ClusterKey, compute_proof, derive_peer_name
 from weave_py.clusters.names import ClusterError
 from weave_py.clusters.records import Guest, Kept, Record, sign_record, verify_record
 from weave_py.clusters.secret import ClusterSettings, Invitation, StoredMembers, read_members, read_settings
-from weave_py.clusters.shared_secret import SharedSecret
+from weave_py.clusters.shared_secret import SharedSecret, derive_placeholder
 
 # With these limits the Secret stays well below 1 MiB. The second includes the short records of clusters that have left.
 MAX_CLUSTERS, _MAX_RECORDS = 32, 512
@@ -58,7 +58,7 @@ class Roster:
             self._store_record(verify_record(signed), signed)
         blank = Record(self.key.public, 0, "", AddressPlan(settings.pods))
         self.own = self.records.pop(self.key.public, blank)
-        self.shared = SharedSecret(settings, stored, self.records)
+        self.shared = SharedSecret(settings, stored, self.records, self.own)
         self._removed = self.own.removed
         # A record of 0.2.0 lists no admissions.
         self._admitted = set(self.own.admitted or self.records)
@@ -85,7 +85,8 @@ class Roster:
 
     def build_stored(self) -> StoredMembers:
         home = _NO_HOME if self.is_copy else self.uid
-        shared = self.shared.secret, self.shared.list_kept_aliases(self.settings)
+        secret = self.shared.secret or derive_placeholder(self.settings.private_key, self.own)
+        shared = secret, self.shared.list_kept_aliases(self.settings)
         return StoredMembers(self.list_signed(), self.joined_revision, home, self._adopted_revision, *shared)
 
     def list_signed(self, keys: Container[bytes] | None = None) -> tuple[bytes, ...]:

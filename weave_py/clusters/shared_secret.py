@@ -25,6 +25,11 @@ def derive_pair_password(seed: bytes, other: bytes) -> bytes:
     return hashlib.blake2b(key=box.shared_key(), digest_size=32, person=b"weave pair 1").digest()
 
 
+def derive_placeholder(seed: bytes, own: Record) -> bytes:
+    """What is stored in place of an ended secret, since 0.2.0 does not start without one. Each removal changes it."""
+    return hashlib.blake2b(len(own.removed).to_bytes(4), key=seed, digest_size=32, person=b"weave ended 1").digest()
+
+
 def _read_token_secret(settings: ClusterSettings) -> bytes:
     """The shared secret with which the cluster has founded or joined its set; empty if there was none."""
     return b"" if settings.inviter_key else settings.secret
@@ -39,11 +44,13 @@ class SharedSecret:
     """`secret` is empty once it has ended. `records` is the roster's own table of the other clusters."""
 
     def __init__(
-        self, settings: ClusterSettings, stored: StoredMembers | None, records: Mapping[bytes, Record]
+        self, settings: ClusterSettings, stored: StoredMembers | None, records: Mapping[bytes, Record], own: Record
     ) -> None:
         self._records = records
         self._derive_password = cache(partial(derive_pair_password, settings.private_key))
         self.secret = _read_token_secret(settings) if stored is None else stored.secret
+        if self.secret == derive_placeholder(settings.private_key, own) and not self.admits_record(own):
+            self.secret = b""
         # Without a home, 0.2.0 has written the Secret, and has routed all aliases.
         self._kept = [
             one for one in self._list_claims() if stored and (not stored.home or one[1] in stored.kept_aliases)

@@ -119,3 +119,13 @@ def test_used_up_token_admits_nobody_after_a_rollback_and_an_upgrade() -> None:
     world.add("invited", west.invite(uses=1))
     world.run(10)
     assert list(west.links) == ["east", "invited"]
+
+
+def test_secret_stays_readable_for_the_old_release_after_a_revocation() -> None:
+    west, token = start_inviter(world := Clusters())
+    run_command(west, "revoke")
+    world.run(1)
+    west.stop()
+    west.start()
+    stored = west.roster.build_stored().secret
+    assert len(stored) == len(token.secret) and stored != token.secret and not west.roster.shared.secret

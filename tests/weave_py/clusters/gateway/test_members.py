@@ -137,7 +137,7 @@ async def test_gateway_joins_resumes_from_its_secret_and_removes(caplog: pytest.
             west.write_settings(removed=(ClusterKey(east.settings.private_key).public,))
             assert (await west.await_status(lambda status: status.revision == west.settings.revision)).others == ()
             stored = read_members(west.api.objects.get("secrets", OBJECT_NAME, NAMESPACE))
-            assert stored is not None and not stored.secret
+            assert stored is not None and stored.secret != west.settings.secret
             await east.await_status(lambda status: status.local.state == "removed")
             assert east.routed == ((), {})
     assert "east: removed" in caplog.text
