@@ -284,12 +284,14 @@ class ConnectionReview:
         if flow.source in model.orphaned or flow.destination in model.orphaned:
             # Its packets are dropped anyway. The Pod may return, as the mirror of a static pod does.
             return True
-        verdict = self._judge_flow(flow, names).restrict_to(self._rules.node)
+        ends = (flow.source, flow.destination)
+        via_gateway = any(model.is_external_address(end) and end not in node_addresses for end in ends)
+        verdict = self._judge_flow(flow, names, via_gateway=via_gateway).restrict_to(self._rules.node)
         return not verdict.egress.denied_by_tier if flow.destination in node_addresses else verdict.allowed
 
-    def _judge_flow(self, flow: flows.Flow, names: tuple[str, ...]) -> Verdict:
+    def _judge_flow(self, flow: flows.Flow, names: tuple[str, ...], *, via_gateway: bool = False) -> Verdict:
         model, options = self._rules.model, self._rules.options
-        connection = PolicyConnection(flow.source, flow.destination, flow.protocol, flow.port)
+        connection = PolicyConnection(flow.source, flow.destination, flow.protocol, flow.port, via_gateway=via_gateway)
         ends = Ends(model.owner(flow.source), model.owner(flow.destination), names)
         return judge(model, connection, multicast=options.multicast, closed=options.closed, ends=ends)
 

@@ -164,6 +164,28 @@ def test_unlisted_address_of_the_node_is_exempt_only_for_its_own_pods() -> None:
     assert [(explain_query(model, one).allowed, len(one.unseen)) for one in (local, remote)] == [(True, 0), (False, 1)]
 
 
+@pytest.mark.parametrize("is_source", [False, True])
+@pytest.mark.parametrize(
+    ("end", "asked", "configured", "expected"),
+    [
+        ("3.0.0.1", "n1", "192.0.2.11", (False, 0)),
+        ("3.0.0.1", "n1", "3.0.0.1", (True, 0)),
+        ("3.0.0.1", "n2", "192.0.2.12", (True, 1)),
+        ("node:n1", "n1", "192.0.2.11", (True, 0)),
+    ],
+)
+def test_external_address_of_the_own_node_is_exempt_only_if_the_node_has_it(
+    end: str, asked: str, configured: str, expected: tuple[bool, int], is_source: bool
+) -> None:
+    spec = {"podSelector": {}, "policyTypes": ["Ingress", "Egress"]}
+    model = shop({"metadata": {"namespace": "shop", "name": "p"}, "spec": spec})
+    addresses = [{"type": "InternalIP", "address": "192.0.2.11"}, {"type": "ExternalIP", "address": "3.0.0.1"}]
+    apply_object(model, "Node", {"metadata": {"name": "n1"}, "status": {"addresses": addresses}})
+    ends = (end, "shop/front") if is_source else ("shop/front", end)
+    (query,) = parse_queries(model, *ends, "6443", asked, {ip_address(configured).packed})
+    assert (explain_query(model, query).allowed, len(query.unseen)) == expected
+
+
 @pytest.mark.parametrize(
     ("destination", "port", "is_forwarded"),
     [

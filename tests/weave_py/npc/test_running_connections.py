@@ -294,3 +294,14 @@ def test_connection_by_name_resumes_without_a_lookup_when_its_rule_returns(scene
     scene.change(Rules(egress=[]))
     wait_until("replies pass", connection.passes_reply, _TIMEOUT_S)
     scene.connect(path._replace(name=""))
+
+
+def test_denied_connection_ends_although_the_node_lists_its_server_as_external(scene: Scene) -> None:
+    address = get_outside(next(NUMBERS))
+    node = scene.api.objects.get("nodes", "n1")
+    node["status"]["addresses"].append({"type": "ExternalIP", "address": address})
+    scene.api.objects.put("nodes", node)
+    scene.change(Rules())
+    connection = scene.connect(Path(FRONT, address, address))
+    scene.change(Rules(egress=[]))
+    connection.await_end()

@@ -98,6 +98,7 @@ def parse_queries(
         query = ExplainQuery(sources[size], destinations[size], connection, (*source_notes, *destination_notes))
         if destinations[size].address in own_addresses:
             query = _resolve_unlisted_address(query, node)
+        query = _resolve_external_address(model, query, node, own_addresses)
         query = _resolve_node_source(model, query)
         queries.append(replace(query, unseen=(*query.unseen, *_describe_host_ports(model, query))))
     return tuple(queries)
@@ -111,6 +112,21 @@ def _resolve_unlisted_address(query: ExplainQuery, node: str) -> ExplainQuery:
     if sender.node != node:
         return replace(query, unseen=(f"whether {sender.node} has the address {end}, as {node} does: ask there",))
     return replace(query, destination=replace(end, node=node), connection=replace(query.connection, to_own_node=True))
+
+
+def _resolve_external_address(
+    model: Model, query: ExplainQuery, node: str, own_addresses: Container[bytes]
+) -> ExplainQuery:
+    """Handle the ExternalIP of a pod's own node, which is exempt only if it is on one of that node's interfaces."""
+    for pod, end in ((query.source.pod, query.destination), (query.destination.pod, query.source)):
+        if pod is None or pod.node != end.node or not model.is_external_address(end.address):
+            continue
+        if pod.node != node:
+            return replace(query, unseen=(f"whether {end} has that address itself, or is behind NAT: ask there",))
+        if end.address not in own_addresses:
+            note = f"{end} does not have that address itself, so policies apply to it"
+            return replace(query, connection=replace(query.connection, via_gateway=True), notes=(*query.notes, note))
+    return query
 
 
 def _resolve_node_source(model: Model, query: ExplainQuery) -> ExplainQuery:
@@ -159,7 +175,7 @@ def _resolve_addresses(model: Model, argument: str) -> tuple[list[bytes], list[s
         node = argument.removeprefix("node:")
         if not model.nodes.get(node):
             raise QueryError(f"no node {node} with an address is known")
-        return sorted(model.nodes[node]), []
+        return sorted(model.nodes[node], key=lambda one: (model.is_external_address(one), one)), []
     if address := pack_address(argument):
         return [address], []
     namespace, slash, name = argument.partition("/")

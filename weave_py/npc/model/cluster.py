@@ -393,6 +393,10 @@ class Model:
         """The node with this address; empty if there is none."""
         return min(self._nodes_at.get(address, ("",)))
 
+    def is_external_address(self, address: bytes) -> bool:
+        """Whether it is a node's ExternalIP. Only that node knows whether it has the address itself."""
+        return any(address in self._node_objects[name].external_addresses for name in self._nodes_at.get(address, ()))
+
     def find_alias(self, address: bytes) -> Alias | None:
         """The alias of another cluster that contains this address."""
         return next((alias for alias in self.aliases if ip_address(address) in alias.network), None)

@@ -91,6 +91,7 @@ class Node:
     """A node, with the addresses in its status and those on the pods' bridge.
 
     `pod_addresses` are those that it has published since its last boot; None if it has not.
+    `external_addresses` are those that it lists only as an ExternalIP. In most clouds a NAT gateway has them.
     """
 
     name: str
@@ -99,6 +100,7 @@ class Node:
     bridge_addresses: frozenset[bytes]
     boot_id: str = ""
     pod_addresses: Mapping[PodKey, PodAddresses] | None = None
+    external_addresses: frozenset[bytes] = frozenset()
 
 
 def parse_node(document: Document) -> Node:
@@ -108,7 +110,9 @@ def parse_node(document: Document) -> Node:
     on_bridge = frozenset(filter(None, map(pack_address, texts)))
     boot_id = ((document.get("status") or {}).get("nodeInfo") or {}).get("bootID") or ""
     published = _parse_pod_addresses_annotation(annotations.get(POD_ADDRESSES) or "", boot_id)
-    return Node(metadata["name"], parse_labels(document), parse_node_addresses(document), on_bridge, boot_id, published)
+    addresses = parse_node_addresses(document)
+    external = parse_node_addresses(document, "ExternalIP") - parse_node_addresses(document, "InternalIP")
+    return Node(metadata["name"], parse_labels(document), addresses, on_bridge, boot_id, published, external)
 
 
 def format_pod_addresses_annotation(pods: Mapping[PodKey, PodAddresses], boot_id: str) -> str:
@@ -167,9 +171,9 @@ def parse_labels(document: Document) -> Labels:
     return {intern(key): intern(value) for key, value in (document["metadata"].get("labels") or {}).items()}
 
 
-def parse_node_addresses(document: Document) -> frozenset[bytes]:
-    """The IP addresses of a Node object, without its host names."""
-    entries = (document.get("status") or {}).get("addresses") or ()
+def parse_node_addresses(document: Document, kind: str = "") -> frozenset[bytes]:
+    """The IP addresses of a Node object, or those of one type, without its host names."""
+    entries = (one for one in (document.get("status") or {}).get("addresses") or () if kind in ("", one.get("type")))
     return frozenset(filter(None, (pack_address(entry.get("address") or "") for entry in entries)))
 
 

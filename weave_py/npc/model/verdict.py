@@ -40,6 +40,7 @@ class PolicyConnection:
     `port` is the destination port, or 0 for a protocol without ports. `icmp_type` and `hop_limit` apply to ICMPv6.
     A pod reaches itself either through a Service, or by `loopback`, where the packet never leaves the pod.
     `to_own_node`: the source's node has the destination, even if its Node does not list that, as with NodeLocal DNS.
+    `via_gateway`: an end is an ExternalIP that the pod's node does not have itself, so the packets are forwarded.
     """
 
     source: bytes
@@ -50,6 +51,7 @@ class PolicyConnection:
     loopback: bool = False
     hop_limit: int = 64
     to_own_node: bool = False
+    via_gateway: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -273,7 +275,7 @@ def _find_exemption(
     if connection.to_own_node:
         return PolicyExemption.OWN_NODE
     for pod, other in ((source, connection.destination), (destination, connection.source)):
-        if pod is not None and pod.node and model.node_of(other) == pod.node:
+        if pod is not None and pod.node and model.node_of(other) == pod.node and not connection.via_gateway:
             return PolicyExemption.OWN_NODE
     return None
 
