@@ -33,7 +33,13 @@ from weave_py.npc.timing import TIMING
 from weave_py.npc.unenforced import UnenforcedPolicies
 
 # With these, packets do not meet the rules of the plan, although an audit of the table finds no difference.
-_RULE_FAULTS = (problems.CLEARED, problems.COMMIT_REFUSED, problems.BRIDGE_UNFILTERED, problems.UNKNOWN_NODE)
+_RULE_FAULTS = (
+    problems.CLEARED,
+    problems.COMMIT_REFUSED,
+    problems.RULES_REFUSED,
+    problems.BRIDGE_UNFILTERED,
+    problems.UNKNOWN_NODE,
+)
 
 
 class RequestHandlers:

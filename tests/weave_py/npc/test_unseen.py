@@ -18,7 +18,7 @@ from tests.weave_py.kube.resources import CLUSTER_POLICIES, Resource
 from tests.weave_py.kube.test_rights import granted
 from tests.weave_py.npc.cases import FIXTURES, api_pod
 from tests.weave_py.npc.cluster_policies import EVERYWHERE, cluster_policy, egress, ingress, namespace
-from tests.weave_py.npc.daemons import ALLOWED_CLIENT, Daemon, cluster, daemons, nft
+from tests.weave_py.npc.daemons import ALLOWED_CLIENT, Daemon, cluster, daemons, nft, reaches
 from tests.weave_py.npc.flows.samples import make_policy
 from tests.weave_py.npc.site import Probe, Site
 from weave_py.console.client import CliError
@@ -34,6 +34,16 @@ from weave_py.npc import timing
 timing.TIMING = timing.TIMING._replace(api_check_interval=0.1, foreign_discovery_interval=0.2)
 from weave_py.programs.npc import main
 main()
+"""
+_REFUSING = """
+from weave_py.npc.compiler import nft_rules, plan
+from dataclasses import replace
+translate = nft_rules.full_table
+invalid = (plan.Rule((plan.InSet((plan.Field.SOURCE4,), "nowhere"),), (plan.Accept(),)),)
+def break_policies(wanted, *rest):
+    broken = {name: plan.Chain(name, invalid) for name in wanted.chains if name.startswith("pi-")}
+    return translate(replace(wanted, chains=wanted.chains | broken), *rest)
+nft_rules.full_table = break_policies
 """
 _HARMLESS = make_policy("open", {"podSelector": {}, "ingress": [{}]})
 _REMOTE_PODS = [pod for pod in FIXTURES["base"]["pods"] if pod["node"] == "n2"]
@@ -169,6 +179,21 @@ def test_verdict_without_rules_or_objects_is_unconfirmed(node: Node) -> None:
 
     wait_until("the other kinds are listed", lacks_only_pods, 60)
     assert (node.weave(*question)[0], node.weave("check")[0]) == (3, 1)
+
+
+def test_verdict_is_unconfirmed_if_the_kernel_has_refused_a_policy(place: Site, node: Node) -> None:
+    def has_refused() -> bool:
+        with contextlib.suppress(OSError, ValueError):
+            return bool(node.daemon.status()["degraded"]) and not node.daemon.ask({"ask": "unenforced"})["answer"]
+        return False
+
+    node.daemon.stop()
+    node.api.objects.put("networkpolicies", make_policy("web", {"podSelector": {}, "ingress": [{"ports": [{}]}]}))
+    node.daemon.program = ("-c", _REFUSING + _HASTY)
+    node.daemon.start(wait=False)
+    wait_until("the kernel refuses the policy", has_refused, 60)
+    assert not reaches(place, ALLOWED_CLIENT)
+    assert (node.weave("explain", "shop/front", "shop/db", "80")[0], node.weave("check")[0]) == (3, 1)
 
 
 def test_flows_of_an_older_release_are_incomplete(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
