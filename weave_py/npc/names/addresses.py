@@ -27,6 +27,8 @@ _MAX_RESPONSE_ADDRESSES = 1000
 # Each address has room for some names. Those with more, such as a load balancer's, share the node's spare room.
 _ADDRESS_NAMES, _SPARE_NAMES = 16, 10_000
 _MAX_SAVED_NAMES = 10_000
+# An address in use is renewed only after it has expired, at the check of each minute, and is saved at the next one.
+_RENEWAL_DELAY_S = 180
 # The limit that RFC 8767 §4 recommends for caches.
 MAX_LIFETIME_S = 7 * 24 * 3600
 # nft limits a comment to 127 bytes.
@@ -174,8 +176,8 @@ class LearnedAddresses:
         self._expire_saved(now)
 
     def _expire_saved(self, now: float) -> None:
-        # An address in use is renewed only after it has expired.
-        self._saved = {key: entry for key, entry in self._saved.items() if entry.expires + self._min_ttl > now}
+        grace = max(self._min_ttl, _RENEWAL_DELAY_S)
+        self._saved = {key: entry for key, entry in self._saved.items() if entry.expires + grace > now}
 
     # --- learning ---
 

@@ -234,3 +234,18 @@ def test_crowded_set_saves_its_latest_addresses_and_displaces_no_other(learned: 
     successor = LearnedAddresses(MIN_TTL)
     successor.restore(learned.encode(0), 0, 0)
     assert len(successor.find_names({pack(1), pack(2)})) == 2
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_used_address_keeps_its_name_between_two_renewals_with_a_short_least_ttl(restarts: bool) -> None:
+    learned = LearnedAddresses(5)
+    learned.add_set(EDGE, (), 0)
+    learned.learn(resolve("edge.cdn.net", 1), 0)
+    learned.expire(60, {EDGE: {pack(1)}})
+    learned.remove_set(EDGE)
+    if restarts:
+        text, learned = learned.encode(0), LearnedAddresses(5)
+        learned.restore(text, 0, 119)
+    learned.add_set(EDGE, (), 119)
+    learned.inherit_addresses({"edge.cdn.net"}, 119)
+    assert learned.find_names({pack(1)}) == {pack(1): {"edge.cdn.net"}} and not learned.list_addresses(EDGE)
