@@ -170,6 +170,7 @@ def _ask_in_pages(
 
 def _learn_policies(namespace: str, seconds: float, as_json: bool) -> int:
     from weave_py.npc.flows import learning
+    from weave_py.npc.flows.workloads import list_arrivals
 
     records, reports = _fetch_flows(FlowQuery(seconds, namespace))
     namespaces = {namespace, *(end.namespace for record in records for end in record.key[:2])}
@@ -191,7 +192,7 @@ def _learn_policies(namespace: str, seconds: float, as_json: bool) -> int:
     policies.append(learning.make_default_deny(namespace, enforced))
     unseen += (f"{_describe_merged(record)}." for record in records if record.is_merged and not record.key.denied)
     unseen += [*learning.list_doubts(records, controllers, pod_networks), *_list_unenforced()]
-    unseen += send_request({"ask": "hidden-clients", "namespace": namespace})
+    unseen += send_request({"ask": "hidden-clients", "namespace": namespace, "arrivals": list_arrivals(records)})
     scope = "Rarer flows will be denied, and so will those of a new controller with other labels."
     notes = [f"{_describe_period(reports, seconds)} {scope}", *_list_gaps(reports), *unseen]
     if as_json:

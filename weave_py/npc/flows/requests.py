@@ -10,7 +10,8 @@
                                                                select nothing
 {"ask": "selectors", "namespace": "shop"}                      the names and selectors of its `controllers`, or `error`
 {"ask": "workloads", "namespaces": [...]}                      their present workloads and enforced policies
-{"ask": "hidden-clients", "namespace": "shop"}                 a note for each workload whose probes may hide a client
+{"ask": "hidden-clients", "namespace": "shop",                 a note for each port whose clients on its own node may
+ "arrivals": [[server, port, node], ...]}                      be missing
 """
 
 import asyncio
@@ -35,7 +36,7 @@ from weave_py.npc.flows.recorder import FlowRecorder
 from weave_py.npc.flows.records import FlowRecord
 from weave_py.npc.flows.selectors import read_controller_selector
 from weave_py.npc.flows.timing import TIMING
-from weave_py.npc.flows.workloads import list_hidden_clients
+from weave_py.npc.flows.workloads import Arrival, list_hidden_clients
 from weave_py.npc.kinds import CLUSTER_POLICY, NETWORK_POLICY
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.cluster_policy import Action, ClusterPolicy
@@ -87,7 +88,9 @@ class FlowRequests:
                 case "selectors":
                     return await self._fetch_selectors(wire.read_text(request["namespace"]))
                 case "hidden-clients":
-                    return list(list_hidden_clients(self._model.pods.values(), wire.read_text(request["namespace"])))
+                    namespace = wire.read_text(request["namespace"])
+                    arrivals = (Arrival(*map(str, row)) for row in request["arrivals"])
+                    return list(list_hidden_clients(self._model.pods.values(), namespace, arrivals))
                 case "workloads":
                     return self._list_workloads(list(map(wire.read_text, request["namespaces"])))
         except wire.FormatError as error:

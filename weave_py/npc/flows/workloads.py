@@ -4,8 +4,9 @@ import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
+from typing import NamedTuple
 
-from weave_py.npc.flows.records import EndpointKind, FlowEndpoint
+from weave_py.npc.flows.records import EndpointKind, FlowEndpoint, FlowRecord
 from weave_py.npc.flows.wire import MAX_LABELS
 from weave_py.npc.model.objects import Pod
 
@@ -46,28 +47,47 @@ def name_controller(pod: Pod) -> str:
     return pod.name.rpartition("-")[0] if "controller-revision-hash" in pod.labels else ""
 
 
-def list_hidden_clients(pods: Iterable[Pod], namespace: str) -> Iterator[str]:
-    """Name the host-network workloads whose flows to this namespace would all have looked like the kubelet's probes.
+class Arrival(NamedTuple):
+    """An allowed flow to a workload's port, such as `80/TCP`, from a `node`; without one, from outside the cluster."""
 
-    If either end has a pod on a second node, the flow shows there. Static pods are the control plane, which uses
-    Services. In a cluster of one node, no policy can ever apply to such a flow.
+    server: str
+    port: str
+    node: str
+
+
+def list_arrivals(records: Iterable[FlowRecord]) -> list[Arrival]:
+    kinds = (EndpointKind.NODE, EndpointKind.ADDRESS, EndpointKind.WORLD)
+    allowed = (one for one in records if one.key.source.kind in kinds and not one.key.denied)
+    return sorted({Arrival(str(one.key.destination), one.describe_port(), one.key.source.name) for one in allowed})
+
+
+def list_hidden_clients(pods: Iterable[Pod], namespace: str, arrivals: Iterable[Arrival]) -> Iterator[str]:
+    """Name the flows to this namespace that will need a rule for their server's present node once the server moves.
+
+    Each node needs a rule of its own, and a server with a pod on a second node has seen them all. Static pods are the
+    control plane, which uses Services. In a cluster of one node, no policy can ever apply to such a flow.
     """
-    nodes: defaultdict[str, set[str]] = defaultdict(set)
-    ports: defaultdict[str, set[int]] = defaultdict(set)
-    clients = set()
+    clients: defaultdict[str, set[str]] = defaultdict(set)
+    servers: defaultdict[str, list[Pod]] = defaultdict(list)
     running = [pod for pod in pods if pod.node and not pod.finished]
     for pod in running if len({pod.node for pod in running}) > 1 else ():
         if pod.host_network and not pod.is_static:
-            clients.add(name := str(identify_workload(pod)))
-        elif not pod.host_network and pod.namespace == namespace and pod.probed_ports:
-            ports[name := str(identify_workload(pod))].update(pod.probed_ports)
-        else:
+            clients[str(identify_workload(pod))].add(pod.node)
+        elif not pod.host_network and pod.namespace == namespace:
+            servers[str(identify_workload(pod))].append(pod)
+    sources: defaultdict[str, defaultdict[str, set[str]]] = defaultdict(lambda: defaultdict(set))
+    for arrival in arrivals:
+        sources[arrival.server][arrival.port].add(arrival.node)
+    for server, replicas in sorted(servers.items()):
+        node, *others = {pod.node for pod in replicas}
+        if others:
             continue
-        nodes[name].add(pod.node)
-    for server in sorted(one for one in ports if len(nodes[one]) == 1):
-        if beside := ", ".join(sorted(one for one in clients if nodes[one] == nodes[server])):
-            probed = ", ".join(f"{port}/TCP" for port in sorted(ports[server]))
-            yield (
-                f"Flows from {beside} on the host network to {server} {probed} would look like the kubelet's probes: "
-                f"run a pod of {server} on another node than {min(nodes[server])}, and learn again."
-            )
+        seen, remedy = sources[server], f"run a pod of {server} on another node than {node}, and learn again."
+        for port in sorted({f"{number}/TCP" for pod in replicas for number in pod.probed_ports}):
+            # A client's pods on other nodes would have been seen there.
+            if beside := ", ".join(sorted(name for name, nodes in clients.items() if nodes - seen[port] == {node})):
+                flows = f"Flows from {beside} on the host network to {server} {port}"
+                yield f"{flows} would look like the kubelet's probes: {remedy}"
+        # Only the server's own node sees the clients of a node port before they are masqueraded.
+        for port in sorted(port for port, nodes in seen.items() if nodes > {""} and node not in nodes):
+            yield f"Outside clients of {server} {port} may use a node port, and would then appear as {node}: {remedy}"

@@ -467,3 +467,28 @@ def test_learn_is_incomplete_only_if_probes_can_hide_a_client(
         *(make_pod(f"kube-system/weave-{n}", "", n, host_network=True) for n in routers),
     )
     assert run_command(monkeypatch, model, [], "learn", "shop") == code
+
+
+@pytest.mark.parametrize(
+    ("sources", "port", "code"),
+    [
+        (["n2", "n3"], 80, 3),
+        (["n1", "n2", "n3"], 80, 0),
+        (["n2"], 80, 0),
+        (["n2", "n3"], 81, 0),
+        (["n2", "outside"], 81, 3),
+        (["n1", "n2", "outside"], 81, 0),
+        (["outside"], 81, 0),
+    ],
+)
+def test_learn_is_incomplete_if_it_would_allow_a_client_on_all_nodes_but_that_of_its_server(
+    monkeypatch: pytest.MonkeyPatch, sources: list[str], port: int, code: int
+) -> None:
+    """An ingress controller on every node dials the pod's probed port, or a load balancer dials the node ports."""
+    ends = {f"n{n}": FlowEndpoint(EndpointKind.NODE, name=f"n{n}", address=pack(f"10.32.{n}.0")) for n in (1, 2, 3)}
+    model = make_model(
+        make_pod("shop/web", "10.32.0.1", probed_ports=(80,)),
+        *(make_pod(f"ops/ingress-{node}", "", node, host_network=True) for node in ends),
+    )
+    records = [make_record(ends.get(source, "203.0.113.9"), "shop/web", port) for source in sources]
+    assert run_command(monkeypatch, model, records, "learn", "shop") == code
