@@ -4,6 +4,7 @@ from ipaddress import ip_address, ip_network
 
 import pytest
 
+from tests.weave_py.npc.flows.samples import make_pod
 from tests.weave_py.npc.test_explain import app, explain, explain_lines, ingress, shop
 from tests.weave_py.npc.test_planner import Shop
 from weave_py.npc.compiler.base_chains import Options
@@ -42,3 +43,19 @@ def test_closed_network_denies_unknown_addresses_but_not_a_pod_or_a_node() -> No
 def test_startup_and_established_flags_select_their_modes(startup: str, established: str, expected: bool) -> None:
     settings = parse_settings([f"--startup={startup}", f"--established={established}"], {"HOSTNAME": "n1"})
     assert settings.startup_closed == settings.keep_established == expected
+
+
+@pytest.mark.parametrize(
+    ("labels", "peer"),
+    [
+        ({"app": "backup", "job-name": "backup-1"}, {"podSelector": {"matchLabels": {"app": "backup"}}}),
+        ({"app": "kv", "statefulset.kubernetes.io/pod-name": "kv-0"}, {"podSelector": {"matchLabels": {"app": "kv"}}}),
+        ({"job-name": "once"}, {"podSelector": {"matchLabels": {"job-name": "once"}}}),
+        ({}, {"ipBlock": {"cidr": "10.32.9.9/32"}}),
+    ],
+)
+def test_proposed_peer_outlasts_its_pod_and_is_never_the_whole_namespace(labels: dict[str, str], peer: object) -> None:
+    model = shop(ingress("closed", {}))
+    model.put_pod(make_pod("shop/client", "10.32.9.9", labels=labels))
+    (found,) = explain(model, "shop/client", "shop/db", "80", proposals=True)
+    assert found.ingress.proposal.addition["from"] == [peer]

@@ -1,7 +1,7 @@
 """Proposes the smallest change of a policy that would allow a connection, for `weave npc explain --why-not`.
 
 If a rule matches except for the port, the proposal adds the port to that rule. Otherwise it adds a new rule for this
-port and for pods with the peer's labels. It uses an ipBlock if the peer is not a pod or its namespace is unknown.
+port and for pods with the peer's labels. It uses an ipBlock unless the peer is a labelled pod of a known namespace.
 That of another cluster is its whole alias, since the addresses of its pods change.
 """
 
@@ -11,18 +11,11 @@ from typing import Any
 
 from weave_py.npc.explain.reasons import explain_mismatch
 from weave_py.npc.model.cluster import Model
-from weave_py.npc.model.objects import NAMESPACE_LABEL, Pod
+from weave_py.npc.model.objects import NAMESPACE_LABEL, Pod, is_volatile
 from weave_py.npc.model.policy import Policy
 from weave_py.npc.model.traffic import Direction, Protocol
 from weave_py.npc.model.verdict import PolicyConnection, Side
 
-# These labels change with each rollout, or belong to a single pod.
-_VOLATILE_LABELS = (
-    "pod-template-hash",
-    "controller-revision-hash",
-    "pod-template-generation",
-    "apps.kubernetes.io/pod-index",
-)
 _SECTIONS = {Direction.INGRESS: ("ingress", "from"), Direction.EGRESS: ("egress", "to")}
 
 
@@ -82,7 +75,7 @@ def _propose_peer(model: Model, policy: Policy, address: bytes) -> dict[str, Any
     if pod is None and (alias := model.find_alias(address)):
         return {"ipBlock": {"cidr": str(alias.network)}}
     labels = {} if pod is None else model.namespaces.get(pod.namespace, {})
-    if pod is None or (pod.namespace != policy.namespace and not labels):
+    if pod is None or not pod.labels or (pod.namespace != policy.namespace and not labels):
         ip = ip_address(address)
         return {"ipBlock": {"cidr": f"{ip}/{ip.max_prefixlen}"}}
     peer: dict[str, Any] = {"podSelector": {"matchLabels": _stable_labels(pod)}}
@@ -93,4 +86,5 @@ def _propose_peer(model: Model, policy: Policy, address: bytes) -> dict[str, Any
 
 
 def _stable_labels(pod: Pod) -> dict[str, str]:
-    return {key: value for key, value in pod.labels.items() if key not in _VOLATILE_LABELS}
+    """Never empty for a pod with labels, since an empty selector would allow the whole namespace."""
+    return {key: value for key, value in pod.labels.items() if not is_volatile(key)} or dict(pod.labels)

@@ -17,10 +17,10 @@ from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.flows.records import EndpointKind, FlowEndpoint, FlowRecord
 from weave_py.npc.flows.selectors import is_later_rollout
 from weave_py.npc.flows.wire import MAX_LABELS, MAX_TEXT
-from weave_py.npc.flows.workloads import identify_workload, is_volatile, name_controller
+from weave_py.npc.flows.workloads import identify_workload, name_controller
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.cluster_policy import ClusterPolicy
-from weave_py.npc.model.objects import NAMESPACE_LABEL, Pod
+from weave_py.npc.model.objects import NAMESPACE_LABEL, Pod, is_volatile
 from weave_py.npc.model.policy import NamedPort, PodPeer, Policy
 from weave_py.npc.model.selector import Selector
 from weave_py.npc.model.traffic import Direction, Protocol

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from weave_py.npc.flows.records import FlowEndpoint
-from weave_py.npc.flows.workloads import is_volatile
+from weave_py.npc.model.objects import is_volatile
 from weave_py.npc.model.selector import Requirement, Selector
 
 _ARGO = "workflows.argoproj.io/"

@@ -8,13 +8,8 @@ from typing import NamedTuple
 
 from weave_py.npc.flows.records import EndpointKind, FlowEndpoint, FlowRecord
 from weave_py.npc.flows.wire import MAX_LABELS
-from weave_py.npc.model.objects import Pod
+from weave_py.npc.model.objects import Pod, is_volatile
 
-# Labels that belong to one pod, one run, one place or one release.
-_VOLATILE = re.compile(
-    r"(.*/)?(version|chart|controller-uid|job-name|job-completion-index|pod-name|pod-index|pod-template-generation)"
-    r"|.*-hash|topology\.kubernetes\.io/.*"
-)
 _NAME_LABELS = ("app.kubernetes.io/name", "app", "k8s-app", "name", "run")
 # A CronJob's Jobs end in their scheduled time, in minutes since 1970.
 _SCHEDULED_TIME = re.compile(r"-\d{8,}$")
@@ -25,11 +20,6 @@ def identify_workload(pod: Pod) -> FlowEndpoint:
     own_names = (*(pod.labels.get(key) for key in _NAME_LABELS), *(value for _, value in labels))
     name = name_controller(pod) or next(filter(None, own_names), pod.name)
     return _make_workload(pod.namespace, name, labels)
-
-
-@lru_cache(maxsize=1024)
-def is_volatile(label: str) -> bool:
-    return bool(_VOLATILE.fullmatch(label))
 
 
 @lru_cache(maxsize=4096)

@@ -1,8 +1,10 @@
 """Parses Pod, Namespace and Node objects into the parts that policies depend on."""
 
 import json
+import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from functools import lru_cache
 from ipaddress import ip_address
 from sys import intern
 from typing import Any, NamedTuple
@@ -21,6 +23,11 @@ _FINISHED_PHASES = ("Succeeded", "Failed")
 _PROTOCOLS = {protocol.name: protocol for protocol in Protocol}
 # This annotation holds the UID of a static pod. The API server shows a mirror pod, which has another UID.
 _STATIC_UID_ANNOTATION = "kubernetes.io/config.hash"
+# Labels that belong to one pod, one run, one place or one release.
+_VOLATILE = re.compile(
+    r"(.*/)?(version|chart|controller-uid|job-name|job-completion-index|pod-name|pod-index|pod-template-generation)"
+    r"|.*-hash|topology\.kubernetes\.io/.*"
+)
 
 
 class HostPort(NamedTuple):
@@ -169,6 +176,11 @@ def _runtime_uid(metadata: Document) -> str:
 def parse_labels(document: Document) -> Labels:
     """The labels of any object."""
     return {intern(key): intern(value) for key, value in (document["metadata"].get("labels") or {}).items()}
+
+
+@lru_cache(maxsize=1024)
+def is_volatile(label: str) -> bool:
+    return bool(_VOLATILE.fullmatch(label))
 
 
 def parse_node_addresses(document: Document, kind: str = "") -> frozenset[bytes]:
