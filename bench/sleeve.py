@@ -2,6 +2,7 @@
 
     python -m bench.sleeve                  weave_py, encrypted, against raw veth
     python -m bench.sleeve --fallback       also weave_py without the C extension
+    python -m bench.sleeve --flow-cache     on a link that has fallen back from fastdp, and so has the flow cache
     python -m bench.sleeve --many           8 peers and 64 flows at once instead
     WEAVE_NET_ROUTER=... NEBULA=... WIREGUARD_GO=... python -m bench.sleeve      also the programs at these paths
 
@@ -80,7 +81,7 @@ def list_factories(tag: str, directory: Path, options: argparse.Namespace) -> li
     password = None if options.plain else _PASSWORD
     router, neb, wg = (os.environ.get(name) for name in ("WEAVE_NET_ROUTER", "NEBULA", "WIREGUARD_GO"))
     create_ours = partial(create_mesh, directory=directory, password=password)
-    factories: list[Callable[[], Tunnel]] = [lambda: create_ours(f"{tag}a", OURS)]
+    factories: list[Callable[[], Tunnel]] = [lambda: create_ours(f"{tag}a", OURS, cached_sleeve=options.flow_cache)]
     if options.fallback:
         factories.append(lambda: create_ours(f"{tag}d", f"{OURS}, without the C extension", implementation="python"))
     if router:
@@ -100,7 +101,9 @@ def main() -> None:
     parser.add_argument("--seconds", type=int, default=4, help="length of a TCP run; floods and echoes take less")
     parser.add_argument("--plain", action="store_true", help="no password")
     parser.add_argument("--fallback", action="store_true", help="also measure without the C extension")
-    parser.add_argument("--many", action="store_true", help="8 peers and 64 flows")
+    variants = parser.add_mutually_exclusive_group()
+    variants.add_argument("--flow-cache", action="store_true", help="as a fallback from fastdp, with the flow cache")
+    variants.add_argument("--many", action="store_true", help="8 peers and 64 flows")
     options = parser.parse_args()
     require_root()
     tag = f"ws{os.getpid()}"
@@ -116,6 +119,8 @@ def main() -> None:
                     measure(tunnel, options.seconds)
                 load = os.getloadavg()[0]
                 print(f"round {number + 1} of {options.rounds} done, load average {load:.1f}", flush=True)
+            for router in tunnels[0].routers if options.flow_cache else ():
+                print(router.get("/status/flow-cache"))
         except LabError as error:
             raise SystemExit(f"bench sleeve: {error}") from error
         finally:

@@ -69,11 +69,19 @@ def create_mesh(
     implementation: str = "",
     from_host: bool = False,
     fastdp: bool = False,
+    cached_sleeve: bool = False,
 ) -> Tunnel:
-    """Create two hosts with a router and a container each. With `from_host` the hosts themselves are the ends."""
+    """Create two hosts with a router and a container each. With `from_host` the hosts themselves are the ends.
+
+    With `cached_sleeve`, fastdp runs but its packets are dropped, since sleeve has the flow cache only as a fallback.
+    """
     tunnel = Tunnel(name, Underlay(prefix), ("", ""), "10.32.0.2")
-    for number in (1, 2):
-        add_router(tunnel, number, directory, foreign, password, implementation, [1] if number == 2 else [], fastdp)
+    # With a trusted subnet, which has neither host, a kernel without ESP runs fastdp's programs too.
+    flags = ("--flow-cache=on", "--trusted-subnets=192.0.2.0/24") if cached_sleeve else ()
+    for number, peers in ((1, []), (2, [1])):
+        if cached_sleeve:
+            tunnel.underlay.block_fastdp(number)
+        add_router(tunnel, number, directory, foreign, password, implementation, peers, fastdp or cached_sleeve, flags)
     for router in tunnel.routers:
         wait_until("the router answers", router.is_responding, 30)
     wait_until("the connection", lambda: all(router.list_established_peers() for router in tunnel.routers), 30)
@@ -92,6 +100,7 @@ def add_router(
     implementation: str,
     peers: list[int],
     fastdp: bool = False,
+    flags: tuple[str, ...] = (),
 ) -> Router:
     """Add a host, and start its router."""
     host = tunnel.underlay.host(number)
@@ -99,7 +108,7 @@ def add_router(
     router.fastdp = fastdp
     # The router inherits this process's environment.
     os.environ["WEAVE_SLEEVE"] = implementation
-    router.start([tunnel.underlay.host(peer).address for peer in peers])
+    router.start([tunnel.underlay.host(peer).address for peer in peers], *flags)
     del os.environ["WEAVE_SLEEVE"]
     tunnel.routers.append(router)
     return router
