@@ -20,6 +20,7 @@ Source: docs/protocol/extensions.md, "Replication".
 import contextlib
 import math
 import struct
+from collections import deque
 from collections.abc import Callable, Collection, Iterable
 from hashlib import blake2b
 from typing import Generic, NamedTuple, Protocol, TypeVar
@@ -41,6 +42,8 @@ UPDATES_PER_MESSAGE, _SPLIT_BYTES = 32, MAX_MESSAGE_BYTES // 2
 _MAX_DEFERRED = 64
 # If more peers differ at once, they get our digest instead of a request.
 _MAX_REQUESTS = 4
+# While routes change, a broadcast can arrive twice. Its copy is recognised among this many broadcasts.
+_RECENT_BROADCASTS = 1024
 
 
 class Version(NamedTuple):
@@ -150,7 +153,7 @@ class Replica(Generic[Content]):
     `open_channel` is `Router.open_channel`. `other_unicast(sender, message)` gets the unicasts that `codec` declines.
 
     A store need not see every version: a repair skips those in between, and can overtake their broadcasts. For a
-    channel on which each change matters, `on_skipped(changes)` gets the broadcasts that the store does not.
+    channel on which each change matters, `on_skipped(changes)` gets the broadcasts that the store does not, once.
     """
 
     def __init__(
@@ -166,6 +169,7 @@ class Replica(Generic[Content]):
         self._store = store
         self._other_unicast = other_unicast
         self._on_skipped = on_skipped
+        self._recent: deque[Version] = deque(maxlen=_RECENT_BROADCASTS)
         self.channel = open_channel(name, self, digest=True)
         self._membership = membership = self.channel.membership
         self._ourself = membership.ourself
@@ -216,8 +220,9 @@ class Replica(Generic[Content]):
         """Merge an origin's update. Messages of later formats are relayed, too."""
         match self._decode_message(source, message):
             case Updates([update]) if update.version.origin == source != self._ourself:
-                if not self._merge_update(source, update):
+                if not self._merge_update(source, update) and update.version not in self._recent:
                     self._on_skipped(update.content)
+                self._recent.append(update.version)
         return message
 
     def on_gossip(self, message: bytes) -> None:

@@ -54,7 +54,7 @@ async def test_failed_dump_refuses_only_an_address_that_was_released(monkeypatch
     [(2, 7), (4, 7), (1, 7), (2, None)],
     ids=["in order", "overtaken by a repair", "after a gap", "ahead of the topology"],
 )
-async def test_short_vacancy_is_cleared_whichever_version_the_receiver_holds(monkeypatch, repaired_to, known_uid):
+async def test_short_vacancy_is_cleared_once_whichever_version_the_receiver_holds(monkeypatch, repaired_to, known_uid):
     cleared = set()
     monkeypatch.setattr(vacancies, "delete_connections", lambda begun, ended: cleared.update(begun) or 0)
     ourself, origin = PeerName(1), PeerName(2)
@@ -70,7 +70,10 @@ async def test_short_vacancy_is_cleared_whichever_version_the_receiver_holds(mon
         component = vacancies.Vacancies(ourself, ipam, Families, BindingTable(ourself), logging.getLogger("test"))
         component.open_channels(lambda name, gossiper, digest: MagicMock(membership=membership))
         component._replica.on_unicast(origin, encode_update(repaired_to, 0, {}))
-        component._replica.on_broadcast(origin, encode_update(3, 2, {address: (1).to_bytes(6, "big")}))
-        component._replica.on_broadcast(origin, encode_update(4, 3, {address: WITHDRAWN}))
-        await component._delete_pending()
-        assert cleared == {address}
+        # Copies of the broadcasts would hit the connections of the address's new owner.
+        for expected in ({address}, set()):
+            cleared.clear()
+            component._replica.on_broadcast(origin, encode_update(3, 2, {address: (1).to_bytes(6, "big")}))
+            component._replica.on_broadcast(origin, encode_update(4, 3, {address: WITHDRAWN}))
+            await component._delete_pending()
+            assert cleared == expected
