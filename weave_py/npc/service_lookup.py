@@ -1,9 +1,10 @@
-"""Finds the Service behind a destination. Policies apply after its DNAT, so its own address tells nothing.
+"""Finds the Services that change a flow's addresses. Policies apply after their NAT.
 
-Services are read on demand, since only `explain` needs them.
+Services are read on demand, since only `explain` and `learn` need them.
 """
 
 import asyncio
+from collections.abc import AsyncIterator, Mapping
 from http import HTTPStatus
 
 from weave_py.kube.client import KubeClient
@@ -29,16 +30,36 @@ async def describe_service(client: KubeClient, query: ExplainQuery) -> str:
     return name and f"the endpoints of the Service {name}: name one as {BACKEND}NAMESPACE/POD, with its own port"
 
 
+async def list_masquerading_selectors(client: KubeClient, namespace: str) -> list[Mapping[str, str]]:
+    """Return the selectors of the Services whose outside clients kube-proxy masquerades.
+
+    An empty one stands for any pod: of a Service without a selector, or if the Services cannot be listed.
+    """
+    try:
+        async with asyncio.timeout(TIMING.service_list_timeout):
+            specs = [one["spec"] async for one in _list_services(client) if one["metadata"]["namespace"] == namespace]
+    except (KubeError, TimeoutError):
+        return [{}]
+    exposed = (spec for spec in specs if spec.get("type") in ("NodePort", "LoadBalancer") or spec.get("externalIPs"))
+    return [spec.get("selector") or {} for spec in exposed if spec.get("externalTrafficPolicy") != "Local"]
+
+
 async def _find_service(client: KubeClient, query: ExplainQuery) -> str:
+    async for service in _list_services(client):
+        if _is_destination(service, query):
+            return "{namespace}/{name}".format_map(service["metadata"])
+    return ""
+
+
+async def _list_services(client: KubeClient) -> AsyncIterator[Object]:
     """Only one page is in memory at a time."""
     token = ""
     while True:
         page = await client.list(SERVICES, token=token)
         for service in page.get("items") or ():
-            if _is_destination(service, query):
-                return "{namespace}/{name}".format_map(service["metadata"])
+            yield service
         if not (token := page["metadata"].get("continue") or ""):
-            return ""
+            return
 
 
 def _is_destination(service: Object, query: ExplainQuery) -> bool:

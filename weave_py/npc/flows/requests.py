@@ -43,6 +43,7 @@ from weave_py.npc.model.cluster_policy import Action, ClusterPolicy
 from weave_py.npc.model.objects import Pod
 from weave_py.npc.model.policy import NodePeer, Peer, PodPeer, Policy
 from weave_py.npc.server import Request, RequestError
+from weave_py.npc.service_lookup import list_masquerading_selectors
 from weave_py.npc.slices import iterate_in_slices
 
 FLOW_TOPICS = ("flows", "nodes", "networks", "try", "undecided", "selectors", "workloads", "hidden-clients")
@@ -89,8 +90,8 @@ class FlowRequests:
                     return await self._fetch_selectors(wire.read_text(request["namespace"]))
                 case "hidden-clients":
                     namespace = wire.read_text(request["namespace"])
-                    arrivals = (Arrival(*map(str, row)) for row in request["arrivals"])
-                    return list(list_hidden_clients(self._model.pods.values(), namespace, arrivals))
+                    arrivals = [Arrival(*map(str, row)) for row in request["arrivals"]]
+                    return await self._list_hidden_clients(namespace, arrivals)
                 case "workloads":
                     return self._list_workloads(list(map(wire.read_text, request["namespaces"])))
         except wire.FormatError as error:
@@ -99,6 +100,11 @@ class FlowRequests:
         return sorted(
             {pod.node for pod in pods if not pod.host_network and not pod.finished} & self._model.nodes.keys()
         )
+
+    async def _list_hidden_clients(self, namespace: str, arrivals: list[Arrival]) -> list[str]:
+        has_outside_clients = any(not arrival.node for arrival in arrivals)
+        masquerading = await list_masquerading_selectors(self._client, namespace) if has_outside_clients else []
+        return list(list_hidden_clients(self._model.pods.values(), namespace, arrivals, masquerading))
 
     async def _await_page(self, query: FlowQuery) -> dict[str, object]:
         """A reading after a scan, or an audit with many rules, can take longer than the client waits."""

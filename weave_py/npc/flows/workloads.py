@@ -2,7 +2,7 @@
 
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -51,11 +51,14 @@ def list_arrivals(records: Iterable[FlowRecord]) -> list[Arrival]:
     return sorted({Arrival(str(one.key.destination), one.describe_port(), one.key.source.name) for one in allowed})
 
 
-def list_hidden_clients(pods: Iterable[Pod], namespace: str, arrivals: Iterable[Arrival]) -> Iterator[str]:
+def list_hidden_clients(
+    pods: Iterable[Pod], namespace: str, arrivals: Iterable[Arrival], masquerading: Collection[Mapping[str, str]]
+) -> Iterator[str]:
     """Name the flows to this namespace that will need a rule for their server's present node once the server moves.
 
     Each node needs a rule of its own, and a server with a pod on a second node has seen them all. Static pods are the
     control plane, which uses Services. In a cluster of one node, no policy can ever apply to such a flow.
+    `masquerading` has the selectors of the Services that masquerade outside clients.
     """
     clients: defaultdict[str, set[str]] = defaultdict(set)
     servers: defaultdict[str, list[Pod]] = defaultdict(list)
@@ -78,6 +81,8 @@ def list_hidden_clients(pods: Iterable[Pod], namespace: str, arrivals: Iterable[
             if beside := ", ".join(sorted(name for name, nodes in clients.items() if nodes - seen[port] == {node})):
                 flows = f"Flows from {beside} on the host network to {server} {port}"
                 yield f"{flows} would look like the kubelet's probes: {remedy}"
+        if not any(selector.items() <= pod.labels.items() for selector in masquerading for pod in replicas):
+            continue
         # Only the server's own node sees the clients of a node port before they are masqueraded.
-        for port in sorted(port for port, nodes in seen.items() if nodes > {""} and node not in nodes):
+        for port in sorted(port for port, nodes in seen.items() if "" in nodes and node not in nodes):
             yield f"Outside clients of {server} {port} may use a node port, and would then appear as {node}: {remedy}"

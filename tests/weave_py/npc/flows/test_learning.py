@@ -308,11 +308,22 @@ def test_policy_that_separates_any_two_replicas_breaks_their_flow(replicas: int,
 
 
 def run_command(
-    monkeypatch: pytest.MonkeyPatch, model: Model, records: list[FlowRecord], *operands: str, controllers: Any = ()
+    monkeypatch: pytest.MonkeyPatch,
+    model: Model,
+    records: list[FlowRecord],
+    *operands: str,
+    controllers: Any = (),
+    service: Any = None,
 ) -> int:
     """Run `try` or `learn` in a cluster with these names and selectors of controllers."""
     controller: Any = SimpleNamespace(model=model, synced=True)
-    requests = FlowRequests(controller, Options(), None, None)
+
+    async def list_services(resource: object, token: str) -> dict[str, Any]:
+        if isinstance(service, Exception):
+            raise service
+        return {"metadata": {}, "items": [{"metadata": {"namespace": "shop"}, "spec": service or {}}]}
+
+    requests = FlowRequests(controller, Options(), None, SimpleNamespace(list=list_services))
     fixed = {"unenforced": [], "selectors": {"controllers": controllers}}
 
     def answer(request: dict[str, Any]) -> object:
@@ -478,7 +489,7 @@ def test_learn_is_incomplete_only_if_probes_can_hide_a_client(
         (["n2", "n3"], 81, 0),
         (["n2", "outside"], 81, 3),
         (["n1", "n2", "outside"], 81, 0),
-        (["outside"], 81, 0),
+        (["outside"], 81, 3),
     ],
 )
 def test_learn_is_incomplete_if_it_would_allow_a_client_on_all_nodes_but_that_of_its_server(
@@ -491,4 +502,23 @@ def test_learn_is_incomplete_if_it_would_allow_a_client_on_all_nodes_but_that_of
         *(make_pod(f"ops/ingress-{node}", "", node, host_network=True) for node in ends),
     )
     records = [make_record(ends.get(source, "203.0.113.9"), "shop/web", port) for source in sources]
-    assert run_command(monkeypatch, model, records, "learn", "shop") == code
+    assert run_command(monkeypatch, model, records, "learn", "shop", service={"type": "NodePort"}) == code
+
+
+@pytest.mark.parametrize(
+    ("service", "code"),
+    [
+        ({"type": "LoadBalancer", "selector": {"app": "web"}}, 3),
+        ({"externalIPs": ["192.0.2.1"], "selector": {"app": "web"}}, 3),
+        (TimeoutError(), 3),
+        ({"type": "NodePort", "selector": {"app": "web"}, "externalTrafficPolicy": "Local"}, 0),
+        ({"type": "NodePort", "selector": {"app": "db"}}, 0),
+        ({"type": "ClusterIP", "selector": {"app": "web"}}, 0),
+    ],
+)
+def test_learn_doubts_an_outside_client_only_if_a_service_may_masquerade_it(
+    monkeypatch: pytest.MonkeyPatch, service: Any, code: int
+) -> None:
+    model = make_model(make_pod("shop/web", "10.32.0.1"), make_pod("blog/web", "10.32.1.1", "n2"))
+    records = [make_record("203.0.113.9", "shop/web", 80)]
+    assert run_command(monkeypatch, model, records, "learn", "shop", service=service) == code
