@@ -88,6 +88,8 @@ class Diagnosis:
             return State.LEFT, self._explain_departure()
         if roster.remover is not None:
             cause = "was restored from before it left" if roster.own.has_left else "was removed from"
+            if not roster.own.has_left and roster.own.key not in roster.remover.removed:
+                cause = "was unknown to a member that ran 'remove' or 'revoke', and so was dropped from"
             return State.REMOVED, GatewayProblem("removed", f"this cluster {cause} the mesh", _REJOIN)
         if roster.is_copy:
             reason = f"this cluster is refused as a copy of {roster.own.name}, such as a restored backup"
@@ -158,7 +160,7 @@ class Diagnosis:
         if refusing or (faults and self._has_notice(Notice.UNKNOWN_KEY)):
             cause, remedy = "refuses the token, which is wrong, expired, used up or revoked", _REJOIN
             if not self._roster.is_joining:
-                cause = "does not know this cluster: it has removed it, or was restored from an earlier backup"
+                cause = "does not know this cluster: a 'remove' or 'revoke' has dropped it, or a backup was restored"
                 remedy += f"; if {name} has only missed that this cluster has joined, run 'join' there instead"
             return GatewayProblem("wrong-token", f"{name} at {next(iter(refusing or faults))} {cause}", remedy)
         if self._has_notice(Notice.DUPLICATE):

@@ -120,7 +120,7 @@ class LinkGuard:
         # The inviter's record does that even in the inviter, after a restore.
         keys = [roster.own.key, roster.settings.inviter_key]
         if any(roster.own.key not in other.known for other in roster.list_present()):
-            # Departures come first: a removal without them would also remove the clusters that have left.
+            # Departures come first: they may be the only witnesses of the others.
             keys += sorted(roster.records, key=lambda key: not roster.records[key].has_left)
         for signed in (signed for key in dict.fromkeys(keys) for signed in roster.list_signed({key})):
             if len(signed) <= room:
@@ -139,7 +139,7 @@ class LinkGuard:
                 return
             self._keys[connection], invitation = key, roster.find_invitation(key, token)
             if key in roster.records:
-                # Its gossip follows. These records alone may show a removal without the departures before it.
+                # Its gossip follows, with all records.
                 self._refuse_duplicate(connection, is_copy)
             elif not (is_copy or roster.is_copy) and roster.merge_records(records, key, token):
                 self._on_change()
@@ -163,7 +163,8 @@ class LinkGuard:
             return RefusalError("this cluster is a copy")
         former = (key for key in (*roster.records, *roster.own.removed) if not roster.accepts_link(key))
         keys = {key for key in former if derive_peer_name(key) == connection.name}
-        message = encode_message(roster.list_signed({roster.own.key, *keys})) if keys else notice.value
+        is_former = keys or (connection.active and connection in self._keys)
+        message = encode_message(roster.list_signed({roster.own.key, *keys})) if is_former else notice.value
         connection.send(Tag.GOSSIP, encode_gossip(CHANNEL, self._router.ourself, message))
         return RefusalError(NOT_A_MEMBER)
 

@@ -7,11 +7,9 @@ every change the roster derives its own record from the others':
    last record of a cluster counts for that only in the message that brings it, so it keeps no key in reserve.
 2. The set of removed keys is the union of those in all records, and only grows. Records of removed keys are dropped.
    Whenever the set grows, all tokens end. A departure is final, too.
-3. A key counts only while a chain of admissions leads to it. A removal freezes the admissions of its target at those
-   that the remover knew. Of several removals the intersection counts, so their order does not matter. A remover
-   also vouches itself for those that it keeps, so a second one that knows less takes none away.
-4. A cluster that hears of a removal late removes the guests, of any member, whose token that removal had ended.
-5. The cluster claims its name and aliases (`admission`).
+3. A record's `known` lists the keys that stay after all its `removed`. So a roster that learns of a removal drops the
+   keys that this list lacks, and takes no new key from a record that lacks one of its removals.
+4. The cluster claims its name and aliases (`admission`).
 
 Source: docs/protocol/clusters.md.
 """
@@ -27,7 +25,7 @@ from weave_py.clusters.aliases import AddressPlan, choose_aliases
 from weave_py.clusters.fields import MAX_NUMBER
 from weave_py.clusters.keys import ClusterKey, compute_proof, derive_peer_name
 from weave_py.clusters.names import ClusterError
-from weave_py.clusters.records import Guest, Kept, Record, sign_record, verify_record
+from weave_py.clusters.records import Record, sign_record, verify_record
 from weave_py.clusters.secret import ClusterSettings, Invitation, StoredMembers, read_members, read_settings
 from weave_py.clusters.shared_secret import SharedSecret, derive_placeholder
 
@@ -60,11 +58,7 @@ class Roster:
         self.own = self.records.pop(self.key.public, blank)
         self.shared = SharedSecret(settings, stored, self.records, self.own)
         self._removed = self.own.removed
-        # A record of 0.2.0 lists no admissions.
-        self._admitted = set(self.own.admitted or self.records)
-        self._kept: dict[bytes, frozenset[bytes]] = {}
-        self._guests, self._removed_at = set(self.own.guests), self.own.removed_at
-        # The record that lists this cluster as removed; or its own, if it was restored from before its departure.
+        # The record whose removals end this cluster; or its own, if it was restored from before its departure.
         self.remover: Record | None = None
         self.members: list[Record] = []
         self.apply_settings(settings)
@@ -99,15 +93,13 @@ class Roster:
     def accepts_link(self, key: bytes) -> bool:
         if key in self.records:
             return not self.records[key].has_left
-        return key == self.settings.inviter_key and key not in self._removed
+        return self.is_joining and key == self.settings.inviter_key and key not in self._removed
 
     def apply_settings(self, settings: ClusterSettings) -> None:
         self.settings = settings
         if settings.adopted_revision > self._adopted_revision:
             self._adopted_revision, self.is_copy = settings.adopted_revision, False
-        self._admitted.update(filter(None, [settings.inviter_key]))
-        if targets := set(settings.removed) - self._removed:
-            self._begin_removal(targets)
+        self._apply_removals(frozenset(settings.removed), self.records)
         self._merge_removals()
         self._update_own_record()
 
@@ -123,29 +115,24 @@ class Roster:
         if not received:
             return False
         departed = {key for key, record in self.records.items() if record.has_left}
-        previous = dict(self.records)
+        # After a restore, our own lost record knows the later members and removals, whatever its version.
+        lost = [record for record in received.values() if record.key == self.own.key]
         # Removals come before new keys, since they end the tokens with which a removed cluster could return.
         for signed, record in received.items():
             self._update_record(record, signed)
-        self._merge_removals()
+        self._merge_removals(lost)
         invitation = None if sender in self.records else self.find_invitation(sender, token_proof)
-        guest = sender if invitation else b""
-        invited = {self.settings.inviter_key, guest}
-        # After a restore, our own lost record knows the later members, whatever its version.
-        invited.update(*(one.known for one in received.values() if one.key == self.own.key))
-        if not sender:
-            # Nobody knows a cluster that has left. A restored member must learn of that from the later ones, too.
-            invited.update(one.key for one in received.values() if one.has_left)
-        while new := self._find_new_record(received, guest, invited, departed):
-            self._store_record(record := received.pop(new), new)
-            if record.key == guest or self.shared.vouches_for(record):
-                self._admitted.add(record.key)
-            if self.own.claimed_at and self.shared.admits_record(record) and not record.has_left:
-                self._guests.add(Guest(record.key, 0, min(record.claimed_at or MAX_NUMBER, int(self._clock()))))
+        # Nobody knows a cluster that has left. A restored member must learn of that from the later ones, too.
+        left = {one.key for one in received.values() if one.has_left and not sender}
+        while True:
+            witnesses = (one for one in (self.own, *lost, *self.records.values()) if one.key not in departed)
+            vouched = left.union(*(one.known for one in witnesses if one.removed >= self._removed))
+            if invitation in self.list_invitations():
+                vouched.add(sender)
+            if not (new := next((signed for signed, one in received.items() if self._accepts_key(one, vouched)), b"")):
+                break
+            self._store_record(received.pop(new), new)
             self._merge_removals()
-        self._remove_late_guests(previous)
-        if invitation and sender in self.records:
-            self._guests.add(Guest(sender, invitation.issued_at, int(self._clock())))
         self._update_own_record(invitation if sender in self.records else None)
         return self.list_signed() != before
 
@@ -184,132 +171,76 @@ class Roster:
 
     def _update_record(self, record: Record, signed: bytes) -> None:
         held = self.own if record.key == self.own.key else self.records.get(record.key)
-        if held is self.own:
-            self._admitted |= record.admitted
-            self._guests.update(record.guests)
-            self._removed_at |= record.removed_at
         if held is None or held.has_left:
             return
         if held is self.own:
             # An earlier gateway published it, and ended before it was stored; or the Secret is from a backup.
             if record.has_left or record.version >= held.version:
                 self.own, self._signed[record.key] = record, signed
-        # A restored cluster first has to learn of the admissions that it has lost, since others depend on them.
-        elif (record.has_left or record.version > held.version) and (
-            record.admitted >= held.admitted or not record.signs_links
-        ):
-            # After a rollback, the record of 0.2.0 may be the last one, which does not even list whom it knows.
-            self._admitted.update((held.admitted - record.admitted) & self.records.keys())
+        elif record.has_left or record.version > held.version:
             self._store_record(record, signed)
 
-    def _find_new_record(
-        self, received: Mapping[bytes, Record], guest: bytes, invited: Container[bytes], departed: Container[bytes]
-    ) -> bytes | None:
-        """The next signed record to accept. `guest` has proved one of our tokens."""
-        traced = {guest, *self._trace_admissions()}
-        for signed, record in received.items():
-            is_admitted = record.key in traced or record.has_left or self.shared.vouches_for(record)
-            if is_admitted and self._accepts_key(record, invited, departed):
-                return signed
-        return None
-
-    def _accepts_key(self, record: Record, invited: Container[bytes], departed: Container[bytes]) -> bool:
+    def _accepts_key(self, record: Record, vouched: Container[bytes]) -> bool:
         key, present = record.key, self.list_present()
         if key in self._removed or derive_peer_name(key) in map(derive_peer_name, self._signed):
             return False
         if len(self._signed) >= _MAX_RECORDS or (len(present) + 1 >= MAX_CLUSTERS and not record.has_left):
             return False
-        # A cluster that has missed a removal may know a newcomer with a token that has ended.
-        current = (other for other in (self.own, *self.records.values()) if other.removed >= self._removed)
-        witnesses = (other for other in current if other.key not in departed)
-        return key in invited or any(key in other.known for other in witnesses) or self.shared.admits_record(record)
+        is_inviter = self.accepts_link(key) and record.removed >= self._removed
+        return key in vouched or is_inviter or self.shared.admits_record(record)
 
     # --- removals ---
 
-    def _begin_removal(self, targets: set[bytes]) -> None:
-        """Note the time of this cluster's own removal, and take over the admissions of its targets."""
-        now = int(self._clock())
-        self._removed_at |= {now}
-        inherited = {key for target in targets & self.records.keys() for key in self.records[target].admitted}
-        for key in (inherited & self.records.keys()) - targets - self._admitted:
-            self._admitted.add(key)
-            # An earlier removal of the target, of which we have not heard, may precede this admission.
-            self._guests.add(Guest(key, 0, min(self.records[key].claimed_at, now)))
+    def _merge_removals(self, lost: Iterable[Record] = ()) -> None:
+        """Apply the removals after which this cluster stays. It never publishes another, so it vouches for nobody."""
+        own, excluding = self.own, []
+        # A newcomer learns of the removals that preceded its token, and may do so before it is listed.
+        is_new = bool(self.settings.inviter) and not (own.known or own.claimed_at)
+        for record in (*lost, *(record for _, record in sorted(self.records.items()))):
+            if record.removed <= self._removed or record.key not in (own.key, *self.records):
+                continue
+            aware = [one for one in (record, *self.records.values()) if one.removed >= record.removed]
+            staying = {key for one in aware for key in (one.key, *one.known)}
+            if record.has_left and not record.known and own.key not in record.removed:
+                # The others had its removals already, and have the list. 0.2.0 leaves without one in any case.
+                if record.signs_links:
+                    continue
+                staying = {own.key, *self.records}
+            if own.key not in record.removed and (own.key in staying or is_new):
+                self._apply_removals(record.removed, staying)
+            else:
+                excluding.append(record)
+        removers = (one for one in excluding if one.key in self.records and one.removed - self._removed)
+        self.remover = own if own.has_left and not self.settings.is_leaving else next(removers, None)
 
-    def _remove_late_guests(self, previous: Mapping[bytes, Record]) -> None:
-        """Clocks decide only about guests that a cluster with a new time did not know in its `previous` record."""
-        late, guests = set(), self._guests.union(*(one.guests for one in previous.values() if one.key in self.records))
-        for key, record in self.records.items():
-            times, known = record.removed_at - self._removed_at, previous[key].known if key in previous else ()
-            unknown = (guest for guest in guests if guest.key not in (key, *known))
-            late |= {one.key for one in unknown if any(one.invited_at <= at <= one.admitted_at for at in times)}
-        if late := late & self.records.keys():
-            self._kept |= dict.fromkeys(late, frozenset())
-            self._merge_removals(late)
-
-    def _merge_removals(self, further: Iterable[bytes] = ()) -> None:
-        self._admitted.update(key for key, record in self.records.items() if self.shared.vouches_for(record))
-        removed = self._removed | self.own.removed | {*self.settings.removed, *further}
-        self._merge_kept(self.own)
-        if self.own.has_left and not self.settings.is_leaving:
-            self.remover = self.own
-        for key, record in sorted(self.records.items()):
-            if key not in removed:
-                if self.own.key in record.removed:
-                    self.remover = record
-                    return
-                removed |= record.removed
-                self._merge_kept(record)
-        known = {self.own.key, *self.records, *removed}
-        for key in removed & self.records.keys():
-            self._kept.setdefault(key, self.records[key].admitted & known)
-            del self.records[key], self._signed[key]
-        if removed != self._removed:
+    def _apply_removals(self, removed: frozenset[bytes], staying: Container[bytes]) -> None:
+        if removed - self._removed:
             self.shared.on_removal(self.settings, self.own)
-        self._removed = removed
-
-    def _merge_kept(self, record: Record) -> None:
-        for key, admitted in record.kept:
-            if key in record.removed:
-                self._kept[key] = self._kept.get(key, admitted) & admitted
-
-    def _trace_admissions(self) -> set[bytes]:
-        """The keys to which a chain of admissions leads from this cluster."""
-        found, pending = {self.own.key}, list(self._admitted)
-        while pending:
-            if (key := pending.pop()) not in found:
-                found.add(key)
-                pending += self.records[key].admitted if key in self.records else self._kept.get(key, ())
-        return found
+        self._removed |= removed
+        for key, record in list(self.records.items()):
+            if key in removed or not (key in staying or record.has_left):
+                del self.records[key], self._signed[key]
 
     # --- this cluster's record ---
 
     def _update_own_record(self, used: Invitation | None = None) -> None:
-        for key in {record.key for record in self.list_present()} - self._trace_admissions():
-            del self.records[key], self._signed[key]
         own, present, settings = self.own, self.list_present(), self.settings
-        unknown = frozenset(key for key in self.records if any(key not in (one.key, *one.known) for one in present))
-        self._guests = {guest for guest in self._guests if guest.key in unknown}
-        self._removed_at = self._removed_at.union(*(record.removed_at for record in self.records.values()))
+        known = frozenset(record.key for record in present)
         if self.remover is None and settings.is_leaving:
             own = Record(own.key, own.version, settings.name, AddressPlan(own.plan.pods), removed=self._removed)
-            # A member that is offline needs a witness for the clusters that have joined meanwhile.
-            own = replace(own, known=unknown & {one.key for one in present}, has_left=True)
+            # The last record is kept for good, so it has the list only if a member has missed a join or a removal.
+            is_needed = any(known - {one.key, *one.known} or self._removed - one.removed for one in present)
+            own = replace(own, known=known if is_needed else frozenset(), has_left=True)
         elif self.remover is None:
             own = replace(
                 self._renew_claim(replace(own, name=settings.name)),
                 addresses=settings.addresses,
                 accepted=(*settings.accepted, *self.shared.list_kept_aliases(settings)),
                 removed=self._removed,
-                known=frozenset(record.key for record in present),
+                known=known,
                 spent=self._list_spent(used),
                 signs_links=True,
                 proof=self.shared.compute_proof(own.key),
-            )
-        if self.remover is None:
-            kept, guests = tuple(Kept(*item) for item in sorted(self._kept.items())), tuple(sorted(self._guests))
-            own = replace(
-                own, admitted=frozenset(self._admitted), kept=kept, guests=guests, removed_at=self._removed_at
             )
         if own != self.own:
             self.own = replace(own, version=own.version + 1)

@@ -9,7 +9,7 @@ Source: docs/protocol/clusters.md, "Records".
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Annotated, NamedTuple
+from typing import Annotated
 
 from weave_py.clusters.aliases import AddressPlan, check_plan
 from weave_py.clusters.fields import Network, decode_object, encode_document, encode_value, parse_document
@@ -26,21 +26,6 @@ _DOCUMENT_AT = KEY_BYTES + SIGNATURE_BYTES
 _SOURCE = "a cluster's record"
 
 
-class Kept(NamedTuple):
-    """What remains of a removed cluster: those of its admissions that all its removers knew."""
-
-    key: Key
-    admitted: frozenset[Key]
-
-
-class Guest(NamedTuple):
-    """An admission that not all clusters know yet. A removal between these Unix times had ended its token."""
-
-    key: Key
-    invited_at: int
-    admitted_at: int
-
-
 @dataclass(frozen=True, slots=True)
 class Record:
     """What a cluster publishes about itself. Of two records with one key, the higher `version` counts."""
@@ -55,16 +40,9 @@ class Record:
     addresses: Annotated[tuple[Address, ...], lambda addresses: addresses[:MAX_ADDRESSES]] = ()
     # The ranges outside of the alias space in which it routes aliases.
     accepted: tuple[Network, ...] = ()
-    # The keys of all removed clusters, and of the other clusters that it has accepted.
+    # The keys of all removed clusters, and of the other clusters that stay after these removals.
     removed: frozenset[Key] = frozenset()
     known: frozenset[Key] = frozenset()
-    # The keys for which it vouches itself: those of its inviters, those that have proved its tokens, and those that it
-    # has kept when it removed their inviter. It only grows.
-    admitted: frozenset[Key] = frozenset()
-    kept: tuple[Kept, ...] = ()
-    guests: tuple[Guest, ...] = ()
-    # The Unix times of all removals and revocations that it has applied.
-    removed_at: frozenset[int] = frozenset()
     # For each use of a token with a limit, its own proof of that token.
     spent: tuple[Annotated[bytes, (PROOF_BYTES,)], ...] = ()
     has_left: Annotated[bool, "left"] = False

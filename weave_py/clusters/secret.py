@@ -20,14 +20,13 @@ _SOURCE = f"the Secret {OBJECT_NAME}"
 
 @dataclass(frozen=True, slots=True)
 class Invitation:
-    """What the inviter keeps of a token. Times are Unix seconds. `expires_at` and `uses` are 0 without a limit."""
+    """What the inviter keeps of a token. `expires_at`, in Unix seconds, and `uses` are 0 without a limit."""
 
     secret: Annotated[bytes, (SECRET_BYTES,)] = field(repr=False)
     # The number of removed keys when it was issued. A further removal ends it.
     removals: int = 0
     expires_at: Annotated[int, "expires"] = 0
     uses: int = 0
-    issued_at: Annotated[int, "issued"] = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +61,7 @@ class ClusterSettings:
     invitations: tuple[Invitation, ...] = ()
     # The revision of the last `adopt`.
     adopted_revision: int = 0
-    # The public keys of the clusters that were removed here.
+    # The public keys of the clusters that were removed here, and a random one for each removal or revocation.
     removed: tuple[Key, ...] = ()
     is_leaving: Annotated[bool, "leaving"] = False
     revision: int = 1

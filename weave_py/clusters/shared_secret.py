@@ -76,10 +76,6 @@ class SharedSecret:
     def admits_record(self, record: Record) -> bool:
         return bool(self.secret) and record.proof == self.compute_proof(record.key)
 
-    def vouches_for(self, record: Record) -> bool:
-        """A member of 0.2.0 lists no admissions, so we make those of all clusters that it knows our own."""
-        return self.admits_record(record) or any(record.key in member.known for member in self._list_old_members())
-
     def on_removal(self, settings: ClusterSettings, own: Record) -> None:
         """End the secret, unless a newcomer is only learning of the removals that preceded its token."""
         if own.known or own.claimed_at or not settings.inviter:

@@ -79,7 +79,6 @@ class Cluster:
 
     def invite(self, expires_at: int = 0, uses: int = 0) -> Token:
         invitation = Invitation(self._network.rng.randbytes(32), len(self.roster.own.removed), expires_at, uses)
-        invitation = replace(invitation, issued_at=int(self.epoch + self._network.clock.now()))
         self.change(addresses=(self.address,), invitations=(*self.settings.invitations, invitation))
         return issue_token(self.settings, invitation)
 
@@ -87,8 +86,9 @@ class Cluster:
         self.settings = join_set(replace(self.settings, revision=self.settings.revision + 1), token)
         self.change()
 
-    def remove(self, other: "Cluster") -> None:
-        self.change(removed=(*self.settings.removed, other.key))
+    def remove(self, *others: "Cluster") -> None:
+        """Without `others`, revoke."""
+        self.change(removed=(*self.settings.removed, *(one.key for one in others), self._network.rng.randbytes(32)))
 
     @property
     def aliases(self) -> str:

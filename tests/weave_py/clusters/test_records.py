@@ -78,12 +78,13 @@ def test_new_key_with_the_old_secret_is_not_accepted_beside_the_removal() -> Non
     records = {
         key: replace(RECORD, key=key.public, proof=compute_proof(SECRET, key.public)) for key in (newcomer, removed)
     }
+    removal = replace(RECORD, version=2, proof=bytes(16), removed=frozenset({removed.public}))
     roster.merge_records([sign_record(RECORD, EAST), sign_record(records[removed], removed)])
     roster.merge_records(
         [
             sign_record(records[newcomer], newcomer),
             sign_record(replace(records[removed], version=2, known=frozenset({newcomer.public})), removed),
-            sign_record(replace(RECORD, version=2, proof=bytes(16), removed=frozenset({removed.public})), EAST),
+            sign_record(replace(removal, known=frozenset({roster.own.key})), EAST),
         ]
     )
     assert not roster.shared.secret

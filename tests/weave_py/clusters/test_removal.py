@@ -1,5 +1,7 @@
 """`cluster remove`: the key loses its links for good, and the others keep theirs."""
 
+from random import Random
+
 import pytest
 
 from tests.weave_py.clusters.simulation import Cluster, Clusters
@@ -9,7 +11,7 @@ from weave_py.clusters.state import State
 
 def assert_locked_out(removed: Cluster, remaining: list[Cluster]) -> None:
     for cluster in remaining:
-        assert removed.key in cluster.roster.own.removed
+        assert not cluster.roster.accepts_link(removed.key)
         assert removed.number not in cluster.router.connections
         assert removed.key not in cluster.roster.records
 
@@ -187,23 +189,82 @@ def test_clusters_that_a_removed_one_admits_behind_a_partition_end_with_it(cours
     world.run(15)
     assert_all_connected([a, b])
     assert {*a.router.connections, *b.router.connections} == {a.number, b.number}
-    y.join_again(a.invite())
-    world.run(10)
-    assert_all_connected([a, b, y, z])
-    assert_locked_out(x, [a, b, y, z])
+    assert y.status.state is z.status.state is State.REMOVED
 
 
-def test_removal_in_an_offline_cluster_spares_the_newcomers_of_other_members() -> None:
+@pytest.mark.parametrize("skew", [-600, 600])
+@pytest.mark.parametrize("has_gateway", [True, False])
+def test_join_that_is_concurrent_with_a_revocation_is_dropped_and_told_why(skew: int, has_gateway: bool) -> None:
     world = Clusters()
-    x, a, b = world.start_full_mesh("x", "a", "b")
-    a.stop()
-    newcomer = world.add("newcomer", b.invite())
-    world.run(2)
-    a.remove(x)
-    a.start()
+    a, b = world.start_full_mesh("a", "b")
+    a.epoch += skew
+    late = world.add("late", b.invite())
+    world.partition([a], [b, late])
+    if not has_gateway:
+        a.stop()
+    a.remove()
+    world.run(5)
+    assert b.links["late"] == "connected"
+    if not has_gateway:
+        a.start()
+    world.partition()
     world.run(15)
-    assert_all_connected([a, b, newcomer])
-    assert_locked_out(x, [a, b, newcomer])
+    assert_locked_out(late, [a, b])
+    assert "unknown to a member that ran 'remove' or 'revoke'" in str(late.status.problem)
+    again = world.add("late", b.invite())
+    world.run(3)
+    assert_all_connected([a, b, again])
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_exactly_the_keys_stay_that_each_removal_lists_or_precedes(seed: int) -> None:
+    world, rng = Clusters(seed), Random(seed)
+    # These two stay and listen, so that all others can be reached in the end.
+    anchors = world.start_full_mesh("a", "b", "c", "d")[:2]
+    backups = {one: (one.settings, one.stored) for one in world.all}
+    tokens = [(one, one.invite(), one.roster.own.removed) for one in world.all]
+    # The removals that each cluster's token knew, and the keys that each removal lists.
+    preceding: dict[Cluster, frozenset[bytes]] = dict.fromkeys(world.all, frozenset())
+    lists: dict[bytes, set[bytes]] = {}
+    sides = {one: number % 2 for number, one in enumerate(world.all)}
+    actions = [*["join"] * 4, "remove", "remove", "move", "leave", "restore"]
+    for step, action in enumerate(rng.sample(actions, len(actions))):
+        world.partition(*([one for one in sides if sides[one] == side] for side in (0, 1)))
+        one = rng.choice([one for one in world.all if one.roster.is_member])
+        one.epoch += rng.choice((-600, 600))
+        if action == "join":
+            tokens.append((one, one.invite(), one.roster.own.removed))
+            inviter, token, known = rng.choice((tokens[-1], rng.choice(tokens)))
+            new = world.add(f"n{step}", token)
+            sides[new], preceding[new] = sides[inviter], known
+        elif action == "remove":
+            targets = rng.sample([other for other in world.all[2:] if other is not one], rng.randrange(2))
+            listed = {one.key, *one.roster.records} - {target.key for target in targets}
+            one.remove(*targets)
+            lists[one.settings.removed[-1]] = listed
+        elif action == "move":
+            sides[one] ^= 1
+        elif action == "leave" and one not in anchors:
+            one.change(is_leaving=True)
+        elif action == "restore" and one in backups:
+            one.stop()
+            one.settings, one.stored = backups[one]
+            one.start()
+        world.partition(*([one for one in sides if sides[one] == side] for side in (0, 1)))
+        world.run(rng.choice((0.5, 4)))
+    world.partition()
+    world.run(20)
+    # A removal is lost if its cluster is restored or dropped before another has heard of it.
+    applied = lists.keys() & anchors[0].roster.own.removed
+    ended = [one for one in world.all if any(one.key not in lists[key] for key in applied - preceding[one])]
+    staying = [one for one in world.all if one not in ended and one.roster.own.claimed_at]
+    members = [one for one in staying if one.key in (anchors[0].key, *anchors[0].roster.records)]
+    # A newcomer is also lost with the only cluster that knew it.
+    assert not any(one.key in member.roster.own.known for one in {*staying} - {*members} for member in members)
+    assert {*staying} & {*backups} <= {*members}
+    assert_all_connected(members)
+    assert all(applied == lists.keys() & one.roster.own.removed for one in members)
+    assert not any(one.key in member.roster.own.known for one in ended for member in members)
 
 
 @pytest.mark.parametrize("name", ["x", "disguised"])
@@ -218,7 +279,7 @@ def test_removed_cluster_that_returns_with_the_token_of_an_unaware_member_is_rem
     a.stop()
     x.stop()
     world.partition()
-    returned, invited = world.add(name, token), world.add("invited", b.invite())
+    returned = world.add(name, token)
     world.run(3)
     world.add("accomplice", returned.invite())
     world.run(3)
@@ -227,31 +288,14 @@ def test_removed_cluster_that_returns_with_the_token_of_an_unaware_member_is_rem
     b.start()
     a.start()
     world.run(15)
-    assert_all_connected([a, b, invited])
-    assert_locked_out(returned, [a, b, invited])
+    assert (a.links, b.links) == ({"b": "connected"}, {"a": "connected"})
+    assert_locked_out(returned, [a, b])
 
 
-def test_remover_with_a_slow_clock_ends_no_admission_that_it_knew() -> None:
-    world = Clusters()
-    a, b, x = world.start_full_mesh("a", "b", "x")
-    x.stop()
-    token = b.invite()
-    world.run(10)
-    newcomer = world.add("newcomer", token)
-    world.run(3)
-    a.epoch -= 8
-    a.remove(x)
-    world.run(3)
-    assert_all_connected([a, b, newcomer])
-
-
-@pytest.mark.parametrize("is_rightful", [True, False], ids=["joined before the first", "joined after it"])
-def test_second_removal_of_a_cluster_does_not_change_the_fate_of_its_newcomer(is_rightful: bool) -> None:
+def test_two_removals_of_one_cluster_keep_only_the_keys_that_both_list() -> None:
     world = Clusters()
     x, a, b = world.start_full_mesh("x", "a", "b")
     world.partition([a], [b, x])
-    if not is_rightful:
-        a.remove(x)
     newcomer = world.add("newcomer", x.invite())
     world.partition([a], [b, x, newcomer])
     world.run(3)
@@ -260,8 +304,8 @@ def test_second_removal_of_a_cluster_does_not_change_the_fate_of_its_newcomer(is
     a.remove(x)
     world.partition()
     world.run(15)
-    assert_all_connected([a, b, newcomer] if is_rightful else [a, b])
-    assert ("newcomer" in a.links) == is_rightful
+    assert_all_connected([a, b])
+    assert_locked_out(newcomer, [a, b])
 
 
 def test_restored_inviter_does_not_cut_off_the_cluster_that_it_has_forgotten() -> None:

@@ -81,7 +81,7 @@ def test_alias_from_before_the_upgrade_is_accepted_until_it_is_withdrawn_or_its_
 def test_members_keep_each_other_when_their_inviter_leaves_after_a_rollback_that_they_have_missed() -> None:
     world = Clusters()
     west, east, north = world.start_star("west", "east", "north")
-    last = replace(west.roster.own, admitted=frozenset(), known=frozenset(), signs_links=False, has_left=True)
+    last = replace(west.roster.own, known=frozenset(), signs_links=False, has_left=True)
     east.roster.merge_records([sign_record(last, west.roster.key)])
     assert [record.key for record in east.roster.list_present()] == [north.key]
 
@@ -92,10 +92,9 @@ def test_cluster_that_joins_an_unaware_member_with_a_revoked_old_token_is_remove
     east = world.add("east", token)
     world.run(3)
     early = world.add("early", token)
-    world.partition([east], [west, early])
     world.run(5)
-    run_command(east, "revoke")
     world.partition([east], [west, early, world.add("late", token)])
+    run_command(east, "revoke")
     world.run(3)
     assert "late" in west.links
     world.partition()

@@ -12,6 +12,7 @@ from tests.weave_py.clusters.test_members import assert_all_connected
 from tests.weave_py.clusters.test_removal import assert_locked_out
 from weave_py.clusters.keys import ClusterKey
 from weave_py.clusters.members import Roster
+from weave_py.clusters.names import ClusterError
 from weave_py.clusters.records import sign_record
 from weave_py.clusters.shared_secret import derive_pair_password
 from weave_py.clusters.state import ClusterStatus, State
@@ -99,7 +100,7 @@ def test_newcomer_that_brings_the_news_of_a_removal_also_brings_the_departures()
     offline.start()
     world.run(15)
     assert_all_connected([offline, west, newcomer])
-    assert offline.roster.own.removed == {removed.key}
+    assert offline.roster.own.removed == set(west.settings.removed)
 
 
 @pytest.mark.parametrize("revoker", [0, 1], ids=["the inviter", "another member"])
@@ -276,6 +277,12 @@ def test_revocation_spares_a_newcomer_whose_claim_is_not_stored_yet() -> None:
     west.change(removed=plan_settings("revoke", outdated).removed)
     world.run(1)
     assert north.status.state is State.MEMBER
+
+
+def test_cluster_that_has_not_joined_yet_cannot_revoke() -> None:
+    world = Clusters()
+    with pytest.raises(ClusterError, match="has not joined yet"):
+        run_command(world.add("east", world.add("west").invite()), "revoke")
 
 
 def test_departure_is_final() -> None:

@@ -110,8 +110,12 @@ def _change_settings(request: StepRequest, roster: Roster, entropy: Entropy) -> 
     if request.action == "accept":
         is_replacing = "--only" in request.values
         return _add_ranges(request, replace(settings, accepted=(), accepts_only=True) if is_replacing else settings)
-    # Every removal ends all tokens in all members, so a revocation is the removal of a key that nobody has.
-    keys = [entropy(KEY_BYTES)] if request.action == "revoke" else _find_keys(roster, request.operand)
+    keys = _find_keys(roster, request.operand) if request.action == "remove" else []
+    if settings.inviter and not (roster.records or roster.is_member):
+        # Its list of the keys that stay would be empty.
+        raise ClusterError("this cluster has not joined yet: run 'kubectl weave cluster revoke' in a member")
+    # A key that nobody has identifies the command, even if another member removes the same cluster.
+    keys.insert(0, entropy(KEY_BYTES))
     if roster.is_member:
         # A cluster that waits for admission would otherwise get in later, by a token that has ended.
         waiting = (record for record in roster.list_present() if record not in roster.members)
@@ -179,7 +183,7 @@ def _add_invitation(request: StepRequest, roster: Roster | None, entropy: Entrop
         raise ClusterError(f"--expires: expected a duration such as 15m, got {quote_value(text or '')}") from None
     valid, removals = (roster.list_invitations(), len(roster.own.removed)) if roster else ([], 0)
     unlimited = (one for one in valid if not (one.expires_at or one.uses or expires_at or uses))
-    new = next(unlimited, Invitation(entropy(SECRET_BYTES), removals, expires_at, uses, int(time.time())))
+    new = next(unlimited, Invitation(entropy(SECRET_BYTES), removals, expires_at, uses))
     return *(one for one in valid if one != new), new
 
 
