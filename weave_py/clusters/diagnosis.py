@@ -4,6 +4,8 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 
 from weave_py.clusters.admission import find_refusal, find_unaccepted
+from weave_py.clusters.aliases import is_within
+from weave_py.clusters.fields import Network
 from weave_py.clusters.keys import derive_peer_name
 from weave_py.clusters.links import NOT_A_MEMBER, Notice
 from weave_py.clusters.member import MemberView
@@ -34,6 +36,8 @@ class Diagnosis:
         self._roster, self._router, self._has_notice = channel.roster, channel.router, channel.links.has_notice
         self._unreachable_since: dict[bytes, float] = {}
         self._faults: dict[str, str] = {}
+        # The cluster's actual ranges. A kept or restored Secret may have others.
+        self.pod_ranges: tuple[Network, ...] = ()
         self.get_values_problem: Callable[[], GatewayProblem | None] = lambda: None
 
     def list_clusters(self, lookup_errors: Mapping[str, str], exports: Mapping[str, Exports]) -> list[ClusterStatus]:
@@ -50,7 +54,7 @@ class Diagnosis:
                 self._judge_own(is_member) if record is roster.own else self._judge_other(record, is_member)
             )
             if record is roster.own:
-                problem = self.get_values_problem() or problem
+                problem = self.get_values_problem() or problem or self._explain_ranges()
             counts = exports.get(record.name, Exports()) if is_member else Exports()
             clusters.append(ClusterStatus(record.name, state, aliases.get(record.key, ()), counts, problem))
         return clusters
@@ -106,6 +110,15 @@ class Diagnosis:
         reason = f"{inviter} has not admitted this cluster, although the token is right"
         remedy = f"check 'kubectl weave cluster status' there; a mesh has at most {MAX_CLUSTERS} clusters"
         return State.REFUSED, GatewayProblem("not-admitted", reason, remedy)
+
+    def _explain_ranges(self) -> GatewayProblem | None:
+        """The aliases were chosen for the stored ranges, and the others' policies rely on them, so they stay."""
+        settings = self._roster.settings
+        if settings.is_leaving or all(is_within(pods, settings.pods) for pods in self.pod_ranges):
+            return None
+        old, new = (",".join(map(str, ranges)) for ranges in (settings.pods, self.pod_ranges))
+        reason = f"this cluster has the pod range {new}, but its Secret was made for {old}"
+        return GatewayProblem("pod-range", reason, "run 'kubectl weave cluster leave', and then join or invite again")
 
     def _explain_copy(self, record: Record) -> GatewayProblem | None:
         problem = GatewayProblem("copied", f"a copy of {record.name} has its key, and is refused", _END_COPY)

@@ -86,6 +86,7 @@ class Members(Component):
         self._dialler = Reconciler("members-dial", self._dial_members, self._log, interval=_RESOLVE_INTERVAL_S)
         self._channel = MembersChannel(roster, service.router, self._changed.set)
         self.diagnosis = Diagnosis(self._channel, is_delivering)
+        self.diagnosis.pod_ranges = context.pod.ranges
         self._secret = _WrittenKey(context, SECRETS, MEMBERS_KEY, secret)
         self._config_map = _WrittenKey(context, CONFIG_MAPS, STATUS_KEY, {})
         self.view = self.diagnosis.build_view()

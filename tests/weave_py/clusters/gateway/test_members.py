@@ -103,6 +103,14 @@ async def create_site(name: str, **settings: object) -> AsyncIterator[Site]:
             yield site
 
 
+async def test_secret_with_another_pod_range_is_reported_and_does_not_hinder_leaving() -> None:
+    async with create_site("west", pods=parse_networks("10.32.0.0/16")) as west, west.run_gateway():
+        status = await west.await_status(bool)
+        assert "pod range 10.32.0.0/12, but its Secret was made for 10.32.0.0/16" in str(status.local.problem)
+        west.write_settings(is_leaving=True)
+        assert (await west.await_status(lambda status: status.local.state == "left")).local.problem is None
+
+
 async def test_gateway_joins_resumes_from_its_secret_and_removes(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.DEBUG)
     async with (
