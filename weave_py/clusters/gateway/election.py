@@ -14,6 +14,7 @@ from typing import NamedTuple
 from weave_py.kube.resource import Object
 
 _ADDRESS, _RESIGN_TOKEN, _YIELDS = "weave.works/holder-address", "weave.works/resign-token", "weave.works/yields"
+_UNANSWERED = "weave.works/unanswered-standby"
 
 
 class LeaseTiming(NamedTuple):
@@ -65,15 +66,29 @@ def read_yields(lease: Object) -> int:
     return int(text) if text.isdecimal() else 0
 
 
+def read_unanswered(lease: Object) -> str:
+    """Return the address of a standby that has reported since the last renewal that the holder does not answer it."""
+    return str((lease["metadata"].get("annotations") or {}).get(_UNANSWERED, ""))
+
+
+def report_unanswered(lease: Object, address: str) -> Object:
+    """Return the Lease with that report."""
+    return _annotate_lease(lease, {_UNANSWERED: address})
+
+
+def _annotate_lease(lease: Object, annotations: dict[str, str]) -> Object:
+    metadata = lease["metadata"]
+    return lease | {"metadata": metadata | {"annotations": (metadata.get("annotations") or {}) | annotations}}
+
+
 def claim_lease(lease: Object, holder: Holder, unix_time: float, duration: int, yields: int) -> Object:
     """Return the Lease as acquired or renewed by this holder."""
     now, spec = datetime.fromtimestamp(unix_time, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ"), lease.get("spec") or {}
     if read_holder(lease) != holder:
         spec = {"acquireTime": now, "leaseTransitions": spec.get("leaseTransitions", -1) + 1}
     spec = spec | {"holderIdentity": holder.identity, "leaseDurationSeconds": duration, "renewTime": now}
-    annotations = {_ADDRESS: holder.address, _RESIGN_TOKEN: holder.resign_token, _YIELDS: str(yields)}
-    metadata = lease["metadata"] | {"annotations": (lease["metadata"].get("annotations") or {}) | annotations}
-    return lease | {"metadata": metadata, "spec": spec}
+    annotations = {_ADDRESS: holder.address, _RESIGN_TOKEN: holder.resign_token, _YIELDS: str(yields), _UNANSWERED: ""}
+    return _annotate_lease(lease, annotations) | {"spec": spec}
 
 
 def release_lease(lease: Object) -> Object:

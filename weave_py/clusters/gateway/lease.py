@@ -21,8 +21,10 @@ from weave_py.clusters.gateway.election import (
     Signal,
     claim_lease,
     read_holder,
+    read_unanswered,
     read_yields,
     release_lease,
+    report_unanswered,
 )
 from weave_py.clusters.gateway.signals import SignalPort
 from weave_py.clusters.names import GATEWAY_NAME, LABEL
@@ -57,6 +59,8 @@ class LeaderLease(Component):
         # The other replica's last signal, with its address and time.
         self._signal: Signal | None = None
         self._sender, self._heard_at = "", -math.inf
+        # The standby that has last reported in the Lease that it gets no answer, and when we read that.
+        self._unanswered, self._reported_at = "", -math.inf
         # When the API server last responded.
         self._served_at = -math.inf
         self._yields = 0
@@ -77,11 +81,13 @@ class LeaderLease(Component):
 
     # --- the other replica ---
 
-    def find_standby(self) -> str:
-        """Return the address of the standby; empty if none is heard."""
+    def find_standby(self) -> tuple[str, bool]:
+        """Return the address of a live standby, if any, and whether only the API server connects us with it."""
         # A dead standby must not fail the probes, however long the Lease lasts.
-        signal = self._get_signal(LeaseTiming().duration)
-        return self._sender if signal is Signal.QUESTION else ""
+        if self._get_signal(LeaseTiming().duration) is Signal.QUESTION:
+            return self._sender, False
+        is_apart = self._reported_at > max(self._heard_at, time.monotonic() - self._timing.duration)
+        return self._unanswered if is_apart else "", is_apart
 
     def _get_signal(self, duration: int = 0) -> Signal | None:
         silence = _SILENCE * (duration or self._timing.duration)
@@ -121,6 +127,7 @@ class LeaderLease(Component):
 
     async def _await_expiry(self, changed: asyncio.Event) -> None:
         expiry, waited = Expiry(self._ourself.identity, self._timing), 0.0
+        previous: Object | None = None
         while True:
             changed.clear()
             try:
@@ -135,6 +142,11 @@ class LeaderLease(Component):
                     if not (remaining := expiry.on_read(lease, waited, self._get_signal())):
                         await self._write_claim(lease)
                         return
+                    # Only a holder that renews gets a report, so none delays a takeover.
+                    is_renewed = holder and previous and holder == read_holder(previous) and lease != previous
+                    if is_renewed and not (self._get_signal() or read_unanswered(lease)):
+                        await self._client.update(LEASES, report_unanswered(lease, self._ourself.address))
+                    previous = lease
                 self._problem.clear()
             except (KubeError, TimeoutError) as error:
                 expiry.on_failure()
@@ -194,6 +206,8 @@ class LeaderLease(Component):
                     lease = self._written or await self._read_lease()
                     if read_holder(lease) not in (None, self._ourself):
                         return
+                    if address := read_unanswered(lease):
+                        self._unanswered, self._reported_at = address, time.monotonic()
                     await self._write_claim(lease)
             except (KubeError, TimeoutError) as error:
                 self._record_failure(error)

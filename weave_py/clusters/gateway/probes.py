@@ -1,7 +1,7 @@
 """Finds out whether the packets of pods arrive. Source: docs/protocol/clusters.md, "Probes".
 
-Each active gateway offers the others its standby as a target. The standby is an ordinary pod, so a probe and its
-reply pass the tunnel, both translations, and the overlay, routes and filters of that cluster.
+Each active gateway offers the others its standby as a target, or itself if none is alive. The standby is an ordinary
+pod, so a probe and its reply pass the tunnel, both translations, and the cluster's overlay, routes and filters.
 The offer also says whether the sender's own probes are answered, so both ends know both halves of the path.
 
 A silent standby may have a fault of its own node. So the offer also names witnesses: system pods on several nodes,
@@ -44,21 +44,19 @@ class _Path:
     replied_in: dict[int, float] = field(default_factory=dict)
 
 
-def choose_targets(pod: OwnPod, standby: str, witnesses: Mapping[str, str]) -> list[str]:
+def choose_targets(pod: OwnPod, standby: str, is_apart: bool, witnesses: Mapping[str, str]) -> list[str]:
     """The target and the witnesses to offer. `witnesses` are by node."""
-    remote = [address for node, address in witnesses.items() if node != pod.node]
-    # Either node may be cut off if the standby is silent. Pods on two other nodes show whether it is ours.
-    if not standby and len(remote) > 1:
-        return [remote[0], *remote[:_MAX_WITNESSES]]
-    return [standby or str(pod.addresses[0]), *list(witnesses.values())[:_MAX_WITNESSES]]
+    # If the overlay does not connect the replicas, either node may be cut off, so a pod on ours proves nothing.
+    useful = [address for node, address in witnesses.items() if not (is_apart and node == pod.node)]
+    return [standby or str(pod.addresses[0]), *useful[:_MAX_WITNESSES]]
 
 
 class PathProbes(Component, Gossiper):
-    """`find_standby` returns the standby's address, or nothing while it is silent."""
+    """`find_standby` is that of `LeaderLease`."""
 
     name = "probes"
 
-    def __init__(self, port: SignalPort, pod: OwnPod, find_standby: Callable[[], str]) -> None:
+    def __init__(self, port: SignalPort, pod: OwnPod, find_standby: Callable[[], tuple[str, bool]]) -> None:
         self._port, self._pod, self._find_standby = port, pod, find_standby
         self.list_witnesses: Callable[[], Mapping[str, str]] = dict
         self._paths: dict[PeerName, _Path] = {}
@@ -90,7 +88,7 @@ class PathProbes(Component, Gossiper):
             # A large cluster has many endpoints to search.
             if self._round % _VALID_ROUNDS == _OVERDUE_ROUNDS:
                 witnesses = self.list_witnesses()
-            offered = choose_targets(self._pod, self._find_standby(), witnesses)
+            offered = choose_targets(self._pod, *self._find_standby(), witnesses)
             offsets = b"".join(ip_address(address).packed[-_OFFSET_BYTES:] for address in offered)
             for peer, path in list(self._paths.items()):
                 with contextlib.suppress(GossipError):

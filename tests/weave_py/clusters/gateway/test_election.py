@@ -74,7 +74,7 @@ def test_silent_standby_is_soon_no_target_of_probes_however_long_the_lease_lasts
     port.on_signal(OTHER.address, lease._ourself.encode_signal(Signal.QUESTION))
     assert lease._sender == OTHER.address
     lease._heard_at -= 3
-    assert not lease.find_standby()
+    assert lease.find_standby() == ("", False)
 
 
 async def test_isolated_holder_yields_although_it_hears_no_standby(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -84,9 +84,8 @@ async def test_isolated_holder_yields_although_it_hears_no_standby(monkeypatch: 
     await asyncio.wait_for(lease.await_isolation(lambda: True, lambda: False), 10)
 
 
-def test_holder_without_a_standby_offers_no_pod_of_its_node_if_two_other_nodes_have_witnesses() -> None:
-    pod, witnesses = Mock(node="own", addresses=[ONE.address]), {"own": "10.32.0.7", "second": "10.32.0.8"}
-    assert choose_targets(pod, "", witnesses)[0] == ONE.address
-    witnesses["third"] = "10.32.0.9"
-    assert choose_targets(pod, "", witnesses) == ["10.32.0.8", "10.32.0.8", "10.32.0.9"]
-    assert choose_targets(pod, OTHER.address, witnesses) == [OTHER.address, *witnesses.values()]
+def test_holder_offers_itself_only_without_a_live_standby_and_nothing_on_its_node_while_they_are_apart() -> None:
+    pod, witnesses = Mock(node="own", addresses=[ONE.address]), {"own": "a", "second": "b", "third": "c"}
+    assert choose_targets(pod, "", False, witnesses) == [ONE.address, "a", "b", "c"]
+    assert choose_targets(pod, OTHER.address, False, witnesses) == [OTHER.address, "a", "b", "c"]
+    assert choose_targets(pod, OTHER.address, True, witnesses) == [OTHER.address, "b", "c"]

@@ -209,8 +209,8 @@ def test_renewals_that_time_out_cause_no_failover(pair: Pair) -> None:
 
 
 @contextlib.contextmanager
-def drop_forwarded(namespace: str, match: str) -> Iterator[None]:
-    chain = f"chain pass {{ type filter hook forward priority -10; {match} drop; }}"
+def drop_packets(namespace: str, match: str, hook: str = "forward") -> Iterator[None]:
+    chain = f"chain pass {{ type filter hook {hook} priority -10; {match} drop; }}"
     run(*inside(namespace, "nft", f"table ip fault {{ {chain}; }}"))
     try:
         yield
@@ -220,10 +220,19 @@ def drop_forwarded(namespace: str, match: str) -> Iterator[None]:
 
 def test_gateway_whose_node_reaches_no_other_cluster_yields_to_the_standby(pair: Pair) -> None:
     east, previous = pair.east, pair.east.active
-    with drop_forwarded(east.nat_gateway.namespace, f"ip saddr {previous.node.host.address} oifname wan"):
+    with drop_packets(east.nat_gateway.namespace, f"ip saddr {previous.node.host.address} oifname wan"):
         wait_until("the standby takes over", lambda: east.find_active() not in (None, previous), TIMEOUT_S)
         pair.await_traffic()
     await_standby(previous)
+
+
+def test_link_is_unreachable_while_the_gateway_has_the_api_server_but_reaches_no_other_node(pair: Pair) -> None:
+    active = pair.east.active
+    (standby,) = (one for one in pair.east.gateways if one is not active and one.process.poll() is None)
+    pair.clusters.await_connected()
+    with drop_packets(active.namespace, f"ip saddr {standby.address}", "prerouting"):
+        pair.west.await_status("no pod answers", lambda status: status.others[0].state == "unreachable")
+    pair.clusters.await_connected()
 
 
 def test_link_is_connected_while_only_the_standby_is_out_of_reach(pair: Pair) -> None:
@@ -232,7 +241,7 @@ def test_link_is_connected_while_only_the_standby_is_out_of_reach(pair: Pair) ->
     metadata = {"name": "kube-dns", "namespace": NAMESPACE, "labels": {"kubernetes.io/service-name": "kube-dns"}}
     witness = {"metadata": metadata, "addressType": "IPv4", "endpoints": [{"addresses": [pair.in_east.address]}]}
     pair.clusters.await_connected()
-    with drop_forwarded(active.namespace, f"ip daddr {standby.address}"):
+    with drop_packets(active.namespace, f"ip daddr {standby.address}"):
         west.await_status("no pod answers", lambda status: status.others[0].state == "unreachable")
         east.api.objects.put("endpointslices", witness)
         pair.clusters.await_connected()
@@ -247,7 +256,7 @@ def test_both_clusters_report_a_link_that_delivers_no_packets_to_pods(pair: Pair
     pair.clusters.await_connected()
     with contextlib.ExitStack() as stack:
         for gateway in pair.east.gateways:
-            stack.enter_context(drop_forwarded(gateway.namespace, ""))
+            stack.enter_context(drop_packets(gateway.namespace, ""))
         for cluster in (pair.west, pair.east):
             wait_until(f"{cluster.name} reports it", partial(is_reported, cluster), TIMEOUT_S)
     pair.clusters.await_connected()
