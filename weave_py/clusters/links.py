@@ -78,7 +78,7 @@ class LinkGuard:
         self._router.passwords = (self._roster.settings.mesh_id, *self._roster.shared.list_passwords())
         for connection in list(self._router.connections.values()):
             if not self._permits_link(connection):
-                connection.close(self._refuse_key(connection, Notice.UNKNOWN_KEY))
+                connection.close(self._refuse_key(connection))
 
     def has_notice(self, notice: Notice, about: PeerName | None = None) -> bool:
         noticed_at = self._noticed_at.get((notice, about or self._router.ourself), -inf)
@@ -131,20 +131,20 @@ class LinkGuard:
         """Raises MeshError to refuse the link."""
         assert connection.features is not None
         self._keys = {link: key for link, key in self._keys.items() if not link.closed}
-        roster, invitation = self._roster, None
+        roster, token = self._roster, b""
         if (text := connection.features.raw.get(_FEATURE)) is not None:
             key, _, is_copy, records, token = _verify_proof(connection, text)
             if key == roster.own.key:
                 # The router refuses its own name.
                 return
-            self._keys[connection], invitation = key, roster.find_invitation(key, token)
+            self._keys[connection] = key
             if key in roster.records:
                 # Its gossip follows, with all records.
                 self._refuse_duplicate(connection, is_copy)
             elif not (is_copy or roster.is_copy) and roster.merge_records(records, key, token):
                 self._on_change()
         if not self._permits_link(connection):
-            raise self._refuse_key(connection, Notice.UNKNOWN_KEY if invitation is None else Notice.FULL)
+            raise self._refuse_key(connection, token)
         if text is None:
             self._refuse_duplicate(connection, is_copy=False)
 
@@ -156,15 +156,18 @@ class LinkGuard:
         token_secret = roster.settings.secret if roster.is_joining else b""
         return is_accepted or roster.shared.permits_link(connection, token_secret, roster.own.removed)
 
-    def _refuse_key(self, connection: Connection, notice: Notice) -> RefusalError:
-        """A former member gets the records that show its removal or departure. Others learn nothing of the set."""
+    def _refuse_key(self, connection: Connection, token: bytes = b"") -> RefusalError:
+        """A former member gets the records that show why. Others learn nothing of the set without a valid token."""
         roster = self._roster
         if roster.is_copy:
             return RefusalError("this cluster is a copy")
         former = (key for key in (*roster.records, *roster.own.removed) if not roster.accepts_link(key))
         keys = {key for key in former if derive_peer_name(key) == connection.name}
-        is_former = keys or (connection.active and connection in self._keys)
-        message = encode_message(roster.list_signed({roster.own.key, *keys})) if is_former else notice.value
+        message = Notice.UNKNOWN_KEY.value
+        if keys or (connection.active and connection in self._keys):
+            message = encode_message(roster.list_signed({roster.own.key, *keys}))
+        elif token and roster.find_invitation(self._keys[connection], token):
+            message = Notice.FULL.value if roster.is_full else encode_message(roster.list_signed())
         connection.send(Tag.GOSSIP, encode_gossip(CHANNEL, self._router.ourself, message))
         return RefusalError(NOT_A_MEMBER)
 

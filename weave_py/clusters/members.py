@@ -73,6 +73,10 @@ class Roster:
         return bool(self.settings.inviter) and self.joined_revision < self.settings.token_revision
 
     @property
+    def is_full(self) -> bool:
+        return len(self._signed) >= _MAX_RECORDS or len(self.list_present()) + 1 >= MAX_CLUSTERS
+
+    @property
     def next_revision(self) -> int:
         """The revision for a command. Restored settings may be older than what the gateway has applied."""
         return max(self.settings.revision, self.joined_revision, self._adopted_revision) + 1
@@ -127,7 +131,9 @@ class Roster:
         while True:
             witnesses = (one for one in (self.own, *lost, *self.records.values()) if one.key not in departed)
             vouched = left.union(*(one.known for one in witnesses if one.removed >= self._removed))
-            if invitation in self.list_invitations():
+            # A member that a removal has dropped would bring back its claim, which a later one may have taken over.
+            claims = (one for one in received.values() if one.key == sender and one.claimed_at)
+            if invitation in self.list_invitations() and all(one.removed >= self._removed for one in claims):
                 vouched.add(sender)
             if not (new := next((signed for signed, one in received.items() if self._accepts_key(one, vouched)), b"")):
                 break
@@ -181,10 +187,10 @@ class Roster:
             self._store_record(record, signed)
 
     def _accepts_key(self, record: Record, vouched: Container[bytes]) -> bool:
-        key, present = record.key, self.list_present()
+        key = record.key
         if key in self._removed or derive_peer_name(key) in map(derive_peer_name, self._signed):
             return False
-        if len(self._signed) >= _MAX_RECORDS or (len(present) + 1 >= MAX_CLUSTERS and not record.has_left):
+        if len(self._signed) >= _MAX_RECORDS or (self.is_full and not record.has_left):
             return False
         is_inviter = self.accepts_link(key) and record.removed >= self._removed
         return key in vouched or is_inviter or self.shared.admits_record(record)

@@ -374,3 +374,28 @@ def test_restored_member_removes_no_guest_for_a_revocation_that_it_has_already_a
     b.start()
     world.run(15)
     assert_all_connected([a, b, newcomer])
+
+
+@pytest.mark.parametrize("has_revoked", [False, True])
+def test_new_token_does_not_bring_back_a_key_that_was_dropped_while_offline(has_revoked: bool) -> None:
+    world = Clusters()
+    a, b = world.start_full_mesh("a", "b")
+    dropped = world.add("dropped", b.invite())
+    world.partition([a], [b, dropped])
+    world.run(3)
+    dropped.stop()
+    a.remove()
+    world.partition()
+    world.run(15)
+    successor = world.add("successor", a.invite())
+    world.run(3)
+    assert (alias := successor.aliases) == dropped.aliases
+    if has_revoked:
+        dropped.remove()
+    dropped.join_again(token := successor.invite(uses=1))
+    dropped.start()
+    world.run(5)
+    assert (successor.aliases, dropped.status.state) == (alias, State.REMOVED)
+    again = world.add("dropped", token)
+    world.run(3)
+    assert_all_connected([a, b, successor, again])
