@@ -8,7 +8,7 @@ every change the roster derives its own record from the others':
 2. The set of removed keys is the union of those in all records, and only grows. Records of removed keys are dropped.
    Whenever the set grows, all tokens end. A departure is final, too.
 3. A record's `known` lists the keys that stay after all its `removed`. So a roster that learns of a removal drops the
-   keys that this list lacks, and takes no new key from a record that lacks one of its removals.
+   keys that this list lacks, and takes a new key only if it is listed after each of its removals.
 4. The cluster claims its name and aliases (`admission`).
 
 Source: docs/protocol/clusters.md.
@@ -130,7 +130,7 @@ class Roster:
         left = {one.key for one in received.values() if one.has_left and not sender}
         while True:
             witnesses = (one for one in (self.own, *lost, *self.records.values()) if one.key not in departed)
-            vouched = left.union(*(one.known for one in witnesses if one.removed >= self._removed))
+            vouched = left | _list_staying(witnesses, self._removed)
             # A member that a removal has dropped would bring back its claim, which a later one may have taken over.
             claims = (one for one in received.values() if one.key == sender and one.claimed_at)
             if invitation in self.list_invitations() and all(one.removed >= self._removed for one in claims):
@@ -205,8 +205,7 @@ class Roster:
         for record in (*lost, *(record for _, record in sorted(self.records.items()))):
             if record.removed <= self._removed or record.key not in (own.key, *self.records):
                 continue
-            aware = [one for one in (record, *self.records.values()) if one.removed >= record.removed]
-            staying = {key for one in aware for key in (one.key, *one.known)}
+            staying = _list_staying((record, *self.records.values()), record.removed)
             if record.has_left and not record.known and own.key not in record.removed:
                 # The others had its removals already, and have the list. 0.2.0 leaves without one in any case.
                 if record.signs_links:
@@ -273,6 +272,15 @@ class Roster:
             if find_conflict(claim, members) is None:
                 return claim
         return replace(own, plan=plan, claimed_at=0)
+
+
+def _list_staying(records: Iterable[Record], removed: frozenset[bytes]) -> set[bytes]:
+    """The keys that are listed after each of these removals. No single record may have all concurrent ones yet."""
+    lacking: dict[bytes, frozenset[bytes]] = {}
+    for record in records:
+        missed = removed - record.removed
+        lacking |= {key: lacking.get(key, missed) & missed for key in (record.key, *record.known)}
+    return {key for key, missed in lacking.items() if not missed}
 
 
 def read_roster(secret: Mapping[str, Any], clock: Callable[[], float]) -> Roster:

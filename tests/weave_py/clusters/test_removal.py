@@ -399,3 +399,19 @@ def test_new_token_does_not_bring_back_a_key_that_was_dropped_while_offline(has_
     again = world.add("dropped", token)
     world.run(3)
     assert_all_connected([a, b, successor, again])
+
+
+def test_member_that_two_concurrent_revocations_list_is_accepted_by_one_that_was_offline() -> None:
+    world = Clusters()
+    a, b, offline = world.start_full_mesh("a", "b", "offline")
+    offline.stop()
+    later = world.add("later", a.invite())
+    world.run(5)
+    world.partition([a], [b], [later, offline])
+    for revoker in a, b:
+        revoker.remove()
+        later.channel.on_gossip(revoker.channel.gossip())
+    offline.start()
+    world.run(15)
+    a.channel.on_gossip(offline.channel.gossip())
+    assert offline.links.get("later") == "connected" and later.key in a.roster.records
