@@ -281,7 +281,7 @@ def test_revocation_spares_a_newcomer_whose_claim_is_not_stored_yet() -> None:
 
 def test_cluster_that_has_not_joined_yet_cannot_revoke() -> None:
     world = Clusters()
-    with pytest.raises(ClusterError, match="has not joined yet"):
+    with pytest.raises(ClusterError, match="only a member can revoke"):
         run_command(world.add("east", world.add("west").invite()), "revoke")
 
 
@@ -437,3 +437,11 @@ def test_commands_work_after_earlier_settings_were_restored_under_a_running_gate
     assert Roster(joining, east.stored, east.uid, float).is_joining
     adopting = plan_settings("adopt", export_secret(east))
     assert not Roster(adopting, east.stored, "another", float).is_copy
+
+
+def test_restored_cluster_cannot_revoke_before_it_is_adopted() -> None:
+    """Its list would drop all clusters that have joined since the backup."""
+    world = Clusters()
+    for original in world.start_star("west", "east"):
+        with pytest.raises(ClusterError, match="only a member can revoke"):
+            run_command(world.restore(original.settings, original.stored, "restored"), "revoke")

@@ -111,9 +111,9 @@ def _change_settings(request: StepRequest, roster: Roster, entropy: Entropy) -> 
         is_replacing = "--only" in request.values
         return _add_ranges(request, replace(settings, accepted=(), accepts_only=True) if is_replacing else settings)
     keys = _find_keys(roster, request.operand) if request.action == "remove" else []
-    if settings.inviter and not (roster.records or roster.is_member):
-        # Its list of the keys that stay would be empty.
-        raise ClusterError("this cluster has not joined yet: run 'kubectl weave cluster revoke' in a member")
+    if not _is_member_or_founder(roster):
+        # Its list of the keys that stay would be empty or outdated.
+        raise ClusterError("only a member can revoke: see 'kubectl weave cluster status', or run this in a member")
     # A key that nobody has identifies the command, even if another member removes the same cluster.
     keys.insert(0, entropy(KEY_BYTES))
     if roster.is_member:
@@ -122,6 +122,10 @@ def _change_settings(request: StepRequest, roster: Roster, entropy: Entropy) -> 
         # One that is not refused may be a member already, since the Secret lags behind the gateway.
         keys += (one.key for one in waiting if request.action == "remove" or find_refusal(one, roster.members))
     return replace(settings, removed=tuple(dict.fromkeys((*settings.removed, *keys))), invitations=())
+
+
+def _is_member_or_founder(roster: Roster) -> bool:
+    return roster.is_member or not (roster.settings.inviter or roster.remover or roster.is_copy)
 
 
 def build_token(request: StepRequest) -> tuple[str, str]:
@@ -160,7 +164,7 @@ def _plan_invitation(
         settings = _create_settings(request, fetch_ranges, entropy)
         if roster is not None:
             return None
-    elif roster.remover is not None or roster.is_copy or (roster.settings.inviter and not roster.is_member):
+    elif not _is_member_or_founder(roster):
         raise ClusterError(f"only a member can invite: see 'kubectl weave cluster status', or {_LEAVE_FIRST}")
     else:
         settings = _confirm_settings(request, roster)
