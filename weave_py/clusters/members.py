@@ -94,10 +94,12 @@ class Roster:
         """The other clusters that have not left, members or not."""
         return [record for _, record in sorted(self.records.items()) if not record.has_left]
 
+    def has_ended(self, key: bytes) -> bool:
+        return key in self._removed or (key in self.records and self.records[key].has_left)
+
     def accepts_link(self, key: bytes) -> bool:
-        if key in self.records:
-            return not self.records[key].has_left
-        return self.is_joining and key == self.settings.inviter_key and key not in self._removed
+        is_inviter = self.is_joining and key == self.settings.inviter_key
+        return (key in self.records or is_inviter) and not self.has_ended(key)
 
     def apply_settings(self, settings: ClusterSettings) -> None:
         self.settings = settings

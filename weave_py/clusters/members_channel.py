@@ -37,10 +37,11 @@ class MembersChannel(Gossiper):
         self._publish_roster()
 
     def check_connections(self) -> None:
-        """Notice when the inviter is reached."""
+        """Notice when the inviter is reached, or never will be."""
         roster = self.roster
         inviters = (member for member in roster.members if member.name == roster.settings.inviter)
-        if roster.is_joining and roster.is_member and any(map(self.is_reachable, inviters)):
+        is_gone = roster.has_ended(roster.settings.inviter_key)
+        if roster.is_joining and roster.is_member and (is_gone or any(map(self.is_reachable, inviters))):
             roster.joined_revision = roster.settings.token_revision
 
     # --- what the gateway reads ---

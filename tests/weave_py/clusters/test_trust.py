@@ -445,3 +445,17 @@ def test_restored_cluster_cannot_revoke_before_it_is_adopted() -> None:
     for original in world.start_star("west", "east"):
         with pytest.raises(ClusterError, match="only a member can revoke"):
             run_command(world.restore(original.settings, original.stored, "restored"), "revoke")
+
+
+def test_join_of_a_member_ends_with_the_removal_of_its_inviter() -> None:
+    world = Clusters()
+    _, east, gone = world.start_full_mesh("west", "east", "gone")
+    join = f"join {encode_token(gone.invite())}"
+    gone.stop()
+    world.run(5)
+    run_command(east, join)
+    east.remove(gone)
+    world.run(15)
+    assert east.status.problem is None and gone.address not in east.channel.list_addresses()
+    with pytest.raises(ClusterError, match="gone has left or was removed"):
+        run_command(east, join)

@@ -239,6 +239,8 @@ def _plan_join(
     if roster is not None and roster.is_member and len(roster.members) > 1:
         if token.mesh_id != roster.settings.mesh_id:
             raise ClusterError(f"{roster.own.name} is a member of another mesh than the token's: {_LEAVE_FIRST}")
+        if roster.has_ended(token.inviter_key):
+            raise ClusterError(f"{token.inviter} has left or was removed: join with a token of another member")
         settings = _confirm_settings(request, roster)
     else:
         settings = _create_settings(request, fetch_ranges, entropy)
