@@ -169,14 +169,19 @@ class LeaderLease(Component):
         """Return when this holder has reached no other cluster for so long that it is to release the Lease.
 
         Only a takeover shows whether the standby's node does better, since the other clusters may be those that dial.
-        With a link, each replica yields only once: the fault may be at the standby, while other pods have traffic.
+        With a link, the Lease stays once it is back: the fault may be at the standby, while other pods have traffic.
         """
         while True:
-            deadline = time.monotonic() + _YIELD_AFTER.delay(self._yields + 1, Random())
+            since, patience = time.monotonic(), _YIELD_AFTER.delay(self._yields + 1, Random())
             await asyncio.sleep(self._timing.interval)
             while is_isolated():
+                if has_link() and self._yields and self._yields % 2 == 0:
+                    if time.monotonic() - since > _YIELD_AFTER.initial:
+                        # The link was down for longer than in a failover, so the standby has not tried this one.
+                        break
+                    since = time.monotonic()
                 # Without the API server, the standby could not take over. One that we do not hear may well do so.
-                if time.monotonic() > deadline and self._written and (self._yields < 2 or not has_link()):
+                elif time.monotonic() - since > patience and self._written:
                     self._log.warning("This gateway reaches no other cluster, so the standby gets its turn")
                     self._yields += 1
                     return

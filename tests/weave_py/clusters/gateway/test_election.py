@@ -1,6 +1,7 @@
 """When a standby may take the Lease, and what it writes."""
 
 import asyncio
+import contextlib
 from unittest.mock import Mock
 
 import pytest
@@ -89,3 +90,26 @@ def test_holder_offers_itself_only_without_a_live_standby_and_nothing_on_its_nod
     assert choose_targets(pod, "", False, witnesses) == [ONE.address, "a", "b", "c"]
     assert choose_targets(pod, OTHER.address, False, witnesses) == [OTHER.address, "a", "b", "c"]
     assert choose_targets(pod, OTHER.address, True, witnesses) == [OTHER.address, "b", "c"]
+
+
+@pytest.mark.parametrize(
+    ("yields", "outage", "does_yield"),
+    [(2, range(0), False), (2, range(500, 505), False), (2, range(60), True), (3, range(0), True)],
+    ids=["both have tried", "remote failover", "link returns", "the other has held it first"],
+)
+async def test_holder_whose_probes_fail_stays_only_if_both_replicas_have_tried_that_link(
+    monkeypatch: pytest.MonkeyPatch, yields: int, outage: range, does_yield: bool
+) -> None:
+    now = 0
+
+    async def advance(seconds: float) -> None:
+        nonlocal now
+        if (now := now + 1) > 1000:
+            raise TimeoutError
+
+    lease = LeaderLease(Mock(pod=Mock(addresses=[ONE.address])), Mock(), LeaseTiming())
+    lease._written, lease._yields = HELD, yields
+    monkeypatch.setattr("weave_py.clusters.gateway.lease.time", Mock(monotonic=lambda: now))
+    monkeypatch.setattr("weave_py.clusters.gateway.lease.asyncio", Mock(sleep=advance))
+    with contextlib.nullcontext() if does_yield else pytest.raises(TimeoutError):
+        await lease.await_isolation(lambda: True, lambda: now not in outage)
