@@ -202,8 +202,8 @@ class Roster:
     def _merge_removals(self, lost: Iterable[Record] = ()) -> None:
         """Apply the removals after which this cluster stays. It never publishes another, so it vouches for nobody."""
         own, excluding = self.own, []
-        # A newcomer learns of the removals that preceded its token, and may do so before it is listed.
-        is_new = bool(self.settings.inviter) and not (own.known or own.claimed_at)
+        # With a token of 0.2.0, a newcomer may learn of the removals that preceded it before it is listed.
+        is_new = bool(self.settings.inviter) and not (self.settings.inviter_key or own.known or own.claimed_at)
         for record in (*lost, *(record for _, record in sorted(self.records.items()))):
             if record.removed <= self._removed or record.key not in (own.key, *self.records):
                 continue

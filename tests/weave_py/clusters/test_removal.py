@@ -415,3 +415,23 @@ def test_member_that_two_concurrent_revocations_list_is_accepted_by_one_that_was
     world.run(15)
     a.channel.on_gossip(offline.channel.gossip())
     assert offline.links.get("later") == "connected" and later.key in a.roster.records
+
+
+def test_guest_whose_first_records_have_the_removal_of_its_inviter_does_not_list_itself() -> None:
+    world = Clusters()
+    a, unaware, x = world.start_full_mesh("a", "unaware", "x")
+    guest = world.add("guest", x.invite())
+    world.partition([a], [unaware, x, guest])
+    for _ in range(1000):
+        world.run(0 if guest.key in x.roster.records else 0.001)
+    guest.stop()
+    world.run(1)
+    world.partition([a], [unaware], [x, guest])
+    a.remove(x)
+    x.channel.on_gossip(a.channel.gossip())
+    guest.start()
+    world.run(10)
+    unaware.channel.on_gossip(guest.channel.gossip())
+    world.partition()
+    world.run(15)
+    assert_locked_out(guest, [a, unaware])
