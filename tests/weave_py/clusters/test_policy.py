@@ -2,6 +2,8 @@
 
 import asyncio
 import logging
+from dataclasses import replace
+from ipaddress import ip_network
 
 import pytest
 
@@ -46,19 +48,22 @@ def define_cluster_policy(action: str) -> Object:
     ],
 )
 def test_command_names_a_policy_that_includes_the_alias_space(document: Object, is_named: bool) -> None:
-    lines = list_policy_warnings(parse_request(format_input("invite", document)), SETTINGS)
+    lines = list_policy_warnings(parse_request(format_input("invite", document)), SETTINGS, None)
     assert ["/out includes other clusters: add 248.0.0.0/6" in line for line in lines] == [True] * is_named
 
 
-def test_join_succeeds_and_names_the_policy_for_the_internet(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+@pytest.mark.parametrize("block", [INTERNET, {"cidr": "10.0.0.0/8"}])
+def test_join_succeeds_and_names_the_policy_for_the_internet_or_the_accepted_range(
+    block: Object, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    settings = replace(SETTINGS, accepted=(ip_network("10.0.0.0/8"),))
+    status = replace(STATUS, others=(replace(STATUS.others[0], aliases=(ip_network("10.60.0.0/16"),)),))
     with serving() as server:
         monkeypatch.setenv("WEAVE_KUBE_API", server.url)
         metadata = {"name": "weave-clusters", "namespace": "kube-system"}
-        server.objects.put("configmaps", {"metadata": metadata, "data": {"status": encode_status(STATUS)}})
-        secret = define_object("Secret", settings=encode_settings(SETTINGS))
-        assert run_step("await", format_input(f"join {TOKEN}", secret, define_policy(INTERNET)), monkeypatch) == 0
+        server.objects.put("configmaps", {"metadata": metadata, "data": {"status": encode_status(status)}})
+        secret = define_object("Secret", settings=encode_settings(settings))
+        assert run_step("await", format_input(f"join {TOKEN}", secret, define_policy(block)), monkeypatch) == 0
     assert "An ipBlock of ci/out includes other clusters" in capsys.readouterr().err
 
 

@@ -4,9 +4,10 @@ import asyncio
 import time
 from typing import NamedTuple
 
-from weave_py.clusters.aliases import ALIAS_SPACE, UNIQUE_LOCAL
+from weave_py.clusters.aliases import ALIAS_SPACE, UNIQUE_LOCAL, is_within
 from weave_py.clusters.commands.request import StepRequest
 from weave_py.clusters.commands.status import SEE_PODS, format_status
+from weave_py.clusters.fields import Network
 from weave_py.clusters.names import NAMESPACE, OBJECT_NAME, ClusterError
 from weave_py.clusters.policy import find_open_policies
 from weave_py.clusters.problems import OPEN_POLICIES
@@ -46,7 +47,7 @@ async def await_outcome(request: StepRequest) -> Outcome:
         raise ClusterError(f"the Secret {OBJECT_NAME} was deleted meanwhile: repeat the command")
     settings = read_settings(secret)
     deadline = time.monotonic() + float(request.get_value("--timeout") or _DEFAULT_TIMEOUT_S)
-    previous, since = None, 0.0
+    status, previous, since = None, None, 0.0
     async with KubeClient(locate_api_server()) as client:
         while True:
             try:
@@ -62,7 +63,7 @@ async def await_outcome(request: StepRequest) -> Outcome:
             if outcome._replace(output="") != previous:
                 previous, since = outcome._replace(output=""), now
             if now >= min(since + outcome.patience, deadline):
-                return outcome._replace(errors=(*list_policy_warnings(request, settings), *outcome.errors))
+                return outcome._replace(errors=(*list_policy_warnings(request, settings, status), *outcome.errors))
             await asyncio.sleep(_POLL_S)
 
 
@@ -102,15 +103,18 @@ def _judge_removal(name: str, status: ClusterSetStatus) -> Outcome:
     return Outcome(output=output, errors=tuple(warnings), patience=_ROUTES_S)
 
 
-def list_policy_warnings(request: StepRequest, settings: ClusterSettings) -> list[str]:
+def list_policy_warnings(request: StepRequest, settings: ClusterSettings, status: ClusterSetStatus | None) -> list[str]:
     """Name the policies that allow ranges in which other clusters have, or may get, their aliases."""
     policies: list[policy.Policy | cluster_policy.ClusterPolicy] = [
         *map(policy.parse, request.given.select_objects("NetworkPolicy")),
         *map(cluster_policy.parse, request.given.select_objects("ClusterNetworkPolicy")),
     ]
-    spaces = (ALIAS_SPACE if pods.version == 4 else UNIQUE_LOCAL for pods in settings.pods)
+    spaces: list[Network] = [ALIAS_SPACE if pods.version == 4 else UNIQUE_LOCAL for pods in settings.pods]
+    aliases = (
+        one for other in (status.others if status else ()) for one in other.aliases if not is_within(one, spaces)
+    )
     return [
         f"An ipBlock of {', '.join(names)} includes other clusters: {OPEN_POLICIES.remedy.format(aliases=network)}."
-        for network in dict.fromkeys((*spaces, *settings.accepted))
+        for network in dict.fromkeys((*spaces, *settings.accepted, *aliases))
         if (names := find_open_policies(policies, network))
     ]
