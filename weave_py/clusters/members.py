@@ -202,8 +202,6 @@ class Roster:
     def _merge_removals(self, lost: Iterable[Record] = ()) -> None:
         """Apply the removals after which this cluster stays. It never publishes another, so it vouches for nobody."""
         own, excluding = self.own, []
-        # With a token of 0.2.0, a newcomer may learn of the removals that preceded it before it is listed.
-        is_new = bool(self.settings.inviter) and not (self.settings.inviter_key or own.known or own.claimed_at)
         for record in (*lost, *(record for _, record in sorted(self.records.items()))):
             if record.removed <= self._removed or record.key not in (own.key, *self.records):
                 continue
@@ -213,6 +211,8 @@ class Roster:
                 if record.signs_links:
                     continue
                 staying = {own.key, *self.records}
+            # 0.2.0 sends its records before it lists a newcomer. Their proof shows that the token is the later one.
+            is_new = not (own.known or own.claimed_at) and self.shared.admits_record(record)
             if own.key not in record.removed and (own.key in staying or is_new):
                 self._apply_removals(record.removed, staying)
             else:

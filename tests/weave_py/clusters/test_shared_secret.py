@@ -128,3 +128,14 @@ def test_secret_stays_readable_for_the_old_release_after_a_revocation() -> None:
     west.start()
     stored = west.roster.build_stored().secret
     assert len(stored) == len(token.secret) and stored != token.secret and not west.roster.shared.secret
+
+
+def test_newcomer_does_not_list_itself_after_the_revocation_of_its_old_token() -> None:
+    world = Clusters()
+    west, token = start_inviter(world)
+    east = world.add("east", token)
+    world.run(3)
+    run_command(east, "revoke")
+    late = world.add("late", token)
+    late.roster.merge_records([*west.roster.list_signed({west.key}), *east.roster.list_signed({east.key})])
+    assert late.roster.remover is not None and not late.roster.own.removed
