@@ -61,7 +61,7 @@ def read_holder(lease: Object) -> Holder | None:
 
 
 def read_yields(lease: Object) -> int:
-    """Return how many holders in a row have given the Lease up because they reached no other cluster."""
+    """Return how many holders in a row have reached no other cluster and yielded, plus 2 if the last had no link."""
     text = (lease["metadata"].get("annotations") or {}).get(_YIELDS, "")
     return int(text) if text.isdecimal() else 0
 

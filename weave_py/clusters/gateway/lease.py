@@ -46,6 +46,8 @@ _SILENCE = 2 / 3
 _RESIGN_NOTICES_S = 60.0
 # For how long a holder may reach nobody. The jitter keeps two clusters from changing their gateways in step.
 _YIELD_AFTER = Backoff(20.0, 300.0, jitter=(1.0, 1.3))
+# With a link, each replica yields once. Yields without one are counted above this number.
+_LINKED_YIELDS = 2
 
 
 class LeaderLease(Component):
@@ -172,21 +174,24 @@ class LeaderLease(Component):
         With a link, the Lease stays once it is back: the fault may be at the standby, while other pods have traffic.
         """
         while True:
-            since, patience = time.monotonic(), _YIELD_AFTER.delay(self._yields + 1, Random())
+            turns = self._yields - _LINKED_YIELDS if self._yields > _LINKED_YIELDS else self._yields
+            since, patience = time.monotonic(), _YIELD_AFTER.delay(turns + 1, Random())
             await asyncio.sleep(self._timing.interval)
             while is_isolated():
-                if has_link() and self._yields and self._yields % 2 == 0:
-                    if time.monotonic() - since > _YIELD_AFTER.initial:
+                if has_link() and self._yields >= _LINKED_YIELDS:
+                    if self._yields > _LINKED_YIELDS or time.monotonic() - since > _YIELD_AFTER.initial:
                         # The link was down for longer than in a failover, so the standby has not tried this one.
+                        self._yields %= 2
                         break
                     since = time.monotonic()
                 # Without the API server, the standby could not take over. One that we do not hear may well do so.
                 elif time.monotonic() - since > patience and self._written:
                     self._log.warning("This gateway reaches no other cluster, so the standby gets its turn")
-                    self._yields += 1
+                    self._yields = turns + 1 + (0 if has_link() else _LINKED_YIELDS)
                     return
                 await asyncio.sleep(_RETRY_S)
-            self._yields = 0
+            else:
+                self._yields = 0
 
     async def await_successor(self, has_rival: Callable[[], bool], request_redial: Callable[[], None]) -> None:
         """Return when other clusters report a second gateway, while we hear neither the API server nor a standby.

@@ -113,3 +113,28 @@ async def test_holder_whose_probes_fail_stays_only_if_both_replicas_have_tried_t
     monkeypatch.setattr("weave_py.clusters.gateway.lease.asyncio", Mock(sleep=advance))
     with contextlib.nullcontext() if does_yield else pytest.raises(TimeoutError):
         await lease.await_isolation(lambda: True, lambda: now not in outage)
+
+
+@pytest.mark.parametrize("turns_without_link", [2, 4])
+async def test_link_that_returns_early_in_a_turn_is_tried_by_both_replicas(
+    monkeypatch: pytest.MonkeyPatch, turns_without_link: int
+) -> None:
+    now = 0
+
+    async def advance(seconds: float) -> None:
+        nonlocal now
+        if (now := now + 1) > 2000:
+            raise TimeoutError
+
+    # The replicas share only the count, so one object takes all turns.
+    lease = LeaderLease(Mock(pod=Mock(addresses=[ONE.address])), Mock(), LeaseTiming())
+    lease._written = HELD
+    monkeypatch.setattr("weave_py.clusters.gateway.lease.time", Mock(monotonic=lambda: now))
+    monkeypatch.setattr("weave_py.clusters.gateway.lease.asyncio", Mock(sleep=advance))
+    for _ in range(turns_without_link):
+        await lease.await_isolation(lambda: True, lambda: False)
+    returns_at = now + 10
+    for _ in range(2):
+        await lease.await_isolation(lambda: True, lambda: now > returns_at)
+    with pytest.raises(TimeoutError):
+        await lease.await_isolation(lambda: True, lambda: True)
