@@ -9,10 +9,10 @@ from weave_py.clusters.fields import Network
 from weave_py.clusters.keys import derive_peer_name
 from weave_py.clusters.links import NOT_A_MEMBER, Notice
 from weave_py.clusters.member import MemberView
-from weave_py.clusters.members import MAX_CLUSTERS
 from weave_py.clusters.members_channel import MembersChannel
 from weave_py.clusters.names import SIGNAL_PORT
 from weave_py.clusters.records import Record
+from weave_py.clusters.removals import MAX_CLUSTERS
 from weave_py.clusters.state import ClusterStatus, Exports, GatewayProblem, State
 from weave_py.links.problems.failures import classify_failure
 

@@ -7,8 +7,8 @@ every change the roster derives its own record from the others':
    last record of a cluster counts for that only in the message that brings it, so it keeps no key in reserve.
 2. The set of removed keys is the union of those in all records, and only grows. Records of removed keys are dropped.
    Whenever the set grows, all tokens end. A departure is final, too.
-3. A record's `known` lists the keys that stay after all its `removed`. So a roster that learns of a removal drops the
-   keys that this list lacks, and takes a new key only if it is listed after each of its removals.
+3. Each removal has the remover's list of the keys that stay (`removals`). A roster takes its identifier only as it
+   drops the other keys, and from then on takes a new key only from a cluster that has done the same.
 4. The cluster claims its name and aliases (`admission`).
 
 Source: docs/protocol/clusters.md.
@@ -16,7 +16,7 @@ Source: docs/protocol/clusters.md.
 
 import contextlib
 import hmac
-from collections.abc import Callable, Container, Iterable, Mapping
+from collections.abc import Callable, Collection, Container, Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -26,11 +26,12 @@ from weave_py.clusters.fields import MAX_NUMBER
 from weave_py.clusters.keys import ClusterKey, compute_proof, derive_peer_name
 from weave_py.clusters.names import ClusterError
 from weave_py.clusters.records import Record, sign_record, verify_record
+from weave_py.clusters.removals import MAX_CLUSTERS, MAX_LISTS, decode_list, encode_list, index_lists, is_list_id
 from weave_py.clusters.secret import ClusterSettings, Invitation, StoredMembers, read_members, read_settings
 from weave_py.clusters.shared_secret import SharedSecret, derive_placeholder
 
-# With these limits the Secret stays well below 1 MiB. The second includes the short records of clusters that have left.
-MAX_CLUSTERS, _MAX_RECORDS = 32, 512
+# This includes the short records of clusters that have left. A Secret holds at most 1 MiB.
+_MAX_RECORDS = 512
 # The stored `home` of a copy, which no Secret has as its UID.
 _NO_HOME = "none"
 
@@ -57,7 +58,9 @@ class Roster:
         blank = Record(self.key.public, 0, "", AddressPlan(settings.pods))
         self.own = self.records.pop(self.key.public, blank)
         self.shared = SharedSecret(settings, stored, self.records, self.own)
-        self._removed = self.own.removed
+        self._removed, self._lists = self.own.removed, index_lists(state.lists)
+        # During a merge, the departed clusters whose last record vouches for nobody.
+        self._departed: set[bytes] = set()
         # The record whose removals end this cluster; or its own, if it was restored from before its departure.
         self.remover: Record | None = None
         self.members: list[Record] = []
@@ -84,8 +87,8 @@ class Roster:
     def build_stored(self) -> StoredMembers:
         home = _NO_HOME if self.is_copy else self.uid
         secret = self.shared.secret or derive_placeholder(self.settings.private_key, self.own)
-        shared = secret, self.shared.list_kept_aliases(self.settings)
-        return StoredMembers(self.list_signed(), self.joined_revision, home, self._adopted_revision, *shared)
+        kept = secret, self.shared.list_kept_aliases(self.settings), tuple(self._lists.values())
+        return StoredMembers(self.list_signed(), self.joined_revision, home, self._adopted_revision, *kept)
 
     def list_signed(self, keys: Container[bytes] | None = None) -> tuple[bytes, ...]:
         return tuple(signed for key, signed in sorted(self._signed.items()) if keys is None or key in keys)
@@ -105,7 +108,11 @@ class Roster:
         self.settings = settings
         if settings.adopted_revision > self._adopted_revision:
             self._adopted_revision, self.is_copy = settings.adopted_revision, False
-        self._apply_removals(frozenset(settings.removed), self.records)
+        if removed := set(settings.removed) - self._removed:
+            staying = {one.key for one in self.list_present()} - removed
+            lists = index_lists([encode_list(removed, {self.own.key, *staying})])
+            self._lists |= lists
+            self._apply_removals({*removed, *lists}, staying)
         self._merge_removals()
         self._update_own_record()
 
@@ -120,38 +127,45 @@ class Roster:
                     received[signed] = verify_record(signed)
         if not received:
             return False
-        departed = {key for key, record in self.records.items() if record.has_left}
+        self._departed = {key for key, record in self.records.items() if record.has_left}
         # After a restore, our own lost record knows the later members and removals, whatever its version.
         lost = [record for record in received.values() if record.key == self.own.key]
         # Removals come before new keys, since they end the tokens with which a removed cluster could return.
         for signed, record in received.items():
             self._update_record(record, signed)
-        self._merge_removals(lost)
+        self._merge_removals(received.values())
         invitation = None if sender in self.records else self.find_invitation(sender, token_proof)
-        # Nobody knows a cluster that has left. A restored member must learn of that from the later ones, too.
-        left = {one.key for one in received.values() if one.has_left and not sender}
         while True:
-            witnesses = (one for one in (self.own, *lost, *self.records.values()) if one.key not in departed)
-            vouched = left | _list_staying(witnesses, self._removed)
+            witnesses = (one for one in (self.own, *lost, *self.records.values()) if one.key not in self._departed)
+            vouched = _list_vouched(witnesses, self._removed)
             # A member that a removal has dropped would bring back its claim, which a later one may have taken over.
             claims = (one for one in received.values() if one.key == sender and one.claimed_at)
             if invitation in self.list_invitations() and all(one.removed >= self._removed for one in claims):
                 vouched.add(sender)
             if not (new := next((signed for signed, one in received.items() if self._accepts_key(one, vouched)), b"")):
                 break
-            self._store_record(received.pop(new), new)
-            self._merge_removals()
+            self._store_record(received[new], new)
+            self._merge_removals(received.values())
+        # Nobody knows a cluster that has left. A restored member must learn of that from the later ones, too.
+        for signed, record in received.items():
+            if record.has_left and not sender and self._accepts_key(record, {record.key}):
+                self._store_record(record, signed)
+        self._merge_removals(received.values())
         self._update_own_record(invitation if sender in self.records else None)
         return self.list_signed() != before
 
     # --- tokens ---
+
+    def count_removed(self) -> int:
+        """Lists do not count, since a gateway makes only one for the commands that it reads together."""
+        return sum(not is_list_id(key) for key in self._removed)
 
     def list_invitations(self) -> list[Invitation]:
         """The invitations that have not been revoked, have not expired, and have a use left."""
         return [
             one
             for one in self.settings.invitations
-            if one.removals == len(self._removed) and self.remover is None
+            if one.removals == self.count_removed() and self.remover is None
             if not one.expires_at or self._clock() < one.expires_at
             if not one.uses or self.own.spent.count(compute_proof(one.secret, self.own.key)) < one.uses
             if compute_proof(one.secret, b"") not in self.own.spent
@@ -199,31 +213,58 @@ class Roster:
 
     # --- removals ---
 
-    def _merge_removals(self, lost: Iterable[Record] = ()) -> None:
+    def _merge_removals(self, received: Collection[Record] = ()) -> None:
         """Apply the removals after which this cluster stays. It never publishes another, so it vouches for nobody."""
         own, excluding = self.own, []
-        for record in (*lost, *(record for _, record in sorted(self.records.items()))):
+        lost = (record for record in received if record.key == own.key)
+        records = [*lost, *(record for _, record in sorted(self.records.items()))]
+        # A list proves itself, so it may come in the record of an unknown key.
+        lists = self._lists | index_lists(one for record in (*records, *received) for one in sorted(record.lists))
+        for record in records:
             if record.removed <= self._removed or record.key not in (own.key, *self.records):
                 continue
-            staying = _list_staying((record, *self.records.values()), record.removed)
-            if record.has_left and not record.known and own.key not in record.removed:
-                # The others had its removals already, and have the list. 0.2.0 leaves without one in any case.
-                if record.signs_links:
-                    continue
-                staying = {own.key, *self.records}
-            # 0.2.0 sends its records before it lists a newcomer. Their proof shows that the token is the later one.
-            is_new = not (own.known or own.claimed_at) and self.shared.admits_record(record)
-            if own.key not in record.removed and (own.key in staying or is_new):
-                self._apply_removals(record.removed, staying)
-            else:
+            removed, staying = set(record.removed - self._removed), {own.key, *self.records}
+            for list_id in sorted(filter(is_list_id, removed)):
+                aware = [one for one in records if list_id in one.removed]
+                if listed := self._list_staying(decode_list(lists.get(list_id, b"")), aware):
+                    staying &= listed
+                elif own.key in record.known or record.has_left:
+                    # The list follows when the others see that our record lacks it.
+                    removed.remove(list_id)
+                else:
+                    staying.clear()
+            if own.key not in staying - removed:
                 excluding.append(record)
+            elif removed:
+                self._apply_removals(removed, staying)
+        self._lists = dict([item for item in lists.items() if item[0] in self._removed][-MAX_LISTS:])
         removers = (one for one in excluding if one.key in self.records and one.removed - self._removed)
         self.remover = own if own.has_left and not self.settings.is_leaving else next(removers, None)
 
-    def _apply_removals(self, removed: frozenset[bytes], staying: Container[bytes]) -> None:
-        if removed - self._removed:
-            self.shared.on_removal(self.settings, self.own)
+    def _list_staying(self, listed: set[bytes], aware: list[Record]) -> set[bytes]:
+        """The keys of a list, and those that their clusters have accepted since. `aware` claim to have applied it."""
+        own = self.own
+        if own.key not in listed:
+            # A newcomer relies on its inviter for the earlier removals, and a restored cluster on its lost record.
+            trusted = own.key, self.settings.inviter_key if self.is_joining else b""
+            listed = listed | {one.key for one in aware if one.key in trusted}
+            # A token of 0.2.0 names no key. A record that proves its secret has only removals that precede it.
+            if not (own.known or own.claimed_at) and any(map(self.shared.admits_record, aware)):
+                return {own.key, *self.records}
+        while later := {key for one in aware if one.key in listed for key in one.known} - listed:
+            listed = listed | later
+        return listed
+
+    def _select_lists(self, present: list[Record]) -> frozenset[bytes]:
+        """The lists that one of their clusters lacks. One record with each is enough, so the lowest key has it."""
+        lacking = ((one.key, self._lists[list_id]) for one in present for list_id in self._lists.keys() - one.removed)
+        needed = frozenset(key_list for key, key_list in lacking if key in decode_list(key_list))
+        return needed.difference(*(one.lists for one in present if one.key < self.own.key))
+
+    def _apply_removals(self, removed: set[bytes], staying: set[bytes]) -> None:
+        self.shared.on_removal(self.settings, self.own)
         self._removed |= removed
+        self._departed |= {key for key, record in self.records.items() if record.has_left} - staying
         for key, record in list(self.records.items()):
             if key in removed or not (key in staying or record.has_left):
                 del self.records[key], self._signed[key]
@@ -235,9 +276,11 @@ class Roster:
         known = frozenset(record.key for record in present)
         if self.remover is None and settings.is_leaving:
             own = Record(own.key, own.version, settings.name, AddressPlan(own.plan.pods), removed=self._removed)
-            # The last record is kept for good, so it has the list only if a member has missed a join or a removal.
+            # The last record is kept for good, so it has `known` only if a member has missed a join or a removal.
             is_needed = any(known - {one.key, *one.known} or self._removed - one.removed for one in present)
-            own = replace(own, known=known if is_needed else frozenset(), has_left=True)
+            own = replace(
+                own, known=known if is_needed else frozenset(), lists=self._select_lists(present), has_left=True
+            )
         elif self.remover is None:
             own = replace(
                 self._renew_claim(replace(own, name=settings.name)),
@@ -245,6 +288,7 @@ class Roster:
                 accepted=(*settings.accepted, *self.shared.list_kept_aliases(settings)),
                 removed=self._removed,
                 known=known,
+                lists=self._select_lists(present),
                 spent=self._list_spent(used),
                 signs_links=True,
                 proof=self.shared.compute_proof(own.key),
@@ -276,8 +320,8 @@ class Roster:
         return replace(own, plan=plan, claimed_at=0)
 
 
-def _list_staying(records: Iterable[Record], removed: frozenset[bytes]) -> set[bytes]:
-    """The keys that are listed after each of these removals. No single record may have all concurrent ones yet."""
+def _list_vouched(records: Iterable[Record], removed: frozenset[bytes]) -> set[bytes]:
+    """The keys that are known after each of these removals. No single record may have all concurrent ones yet."""
     lacking: dict[bytes, frozenset[bytes]] = {}
     for record in records:
         missed = removed - record.removed

@@ -15,6 +15,7 @@ from weave_py.clusters.aliases import AddressPlan, check_plan
 from weave_py.clusters.fields import Network, decode_object, encode_document, encode_value, parse_document
 from weave_py.clusters.keys import PROOF_BYTES, SIGNATURE_BYTES, ClusterKey, verify_signature
 from weave_py.clusters.names import ClusterError, check_cluster_name
+from weave_py.clusters.removals import KeyList
 from weave_py.clusters.token import KEY_BYTES, MAX_ADDRESSES, Address, Key
 
 # The limit on a cluster's networks of Services and nodes.
@@ -40,9 +41,11 @@ class Record:
     addresses: Annotated[tuple[Address, ...], lambda addresses: addresses[:MAX_ADDRESSES]] = ()
     # The ranges outside of the alias space in which it routes aliases.
     accepted: tuple[Network, ...] = ()
-    # The keys of all removed clusters, and of the other clusters that stay after these removals.
+    # The keys of all removed clusters with the identifiers of the removals' lists, and the keys that it has accepted.
     removed: frozenset[Key] = frozenset()
     known: frozenset[Key] = frozenset()
+    # The lists that another cluster has yet to apply.
+    lists: frozenset[KeyList] = frozenset()
     # For each use of a token with a limit, its own proof of that token.
     spent: tuple[Annotated[bytes, (PROOF_BYTES,)], ...] = ()
     has_left: Annotated[bool, "left"] = False

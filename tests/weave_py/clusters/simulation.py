@@ -78,7 +78,7 @@ class Cluster:
             self.channel.apply_settings(self.settings)
 
     def invite(self, expires_at: int = 0, uses: int = 0) -> Token:
-        invitation = Invitation(self._network.rng.randbytes(32), len(self.roster.own.removed), expires_at, uses)
+        invitation = Invitation(self._network.rng.randbytes(32), self.roster.count_removed(), expires_at, uses)
         self.change(addresses=(self.address,), invitations=(*self.settings.invitations, invitation))
         return issue_token(self.settings, invitation)
 

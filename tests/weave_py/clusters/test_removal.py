@@ -1,12 +1,18 @@
 """`cluster remove`: the key loses its links for good, and the others keep theirs."""
 
+from dataclasses import replace
 from random import Random
 
 import pytest
 
 from tests.weave_py.clusters.simulation import Cluster, Clusters
 from tests.weave_py.clusters.test_members import assert_all_connected
+from weave_py.clusters.keys import ClusterKey
+from weave_py.clusters.records import encode_message, sign_record
+from weave_py.clusters.removals import MAX_LISTS, index_lists
 from weave_py.clusters.state import State
+
+FORGERIES = ["no list", "true list", "altered list", "as 0.2.0", "last record"]
 
 
 def assert_locked_out(removed: Cluster, remaining: list[Cluster]) -> None:
@@ -14,6 +20,19 @@ def assert_locked_out(removed: Cluster, remaining: list[Cluster]) -> None:
         assert not cluster.roster.accepts_link(removed.key)
         assert removed.number not in cluster.router.connections
         assert removed.key not in cluster.roster.records
+
+
+def forge_removal(forger: Cluster, remover: Cluster, forgery: str) -> bytes:
+    """A message in which the forger passes the removals on as if it stayed after them."""
+    own, lists = forger.roster.own, remover.roster.build_stored().lists
+    lists = {"true list": lists, "altered list": tuple(one + own.key for one in lists)}.get(forgery, ())
+    removed = remover.roster.own.removed.union(index_lists(lists))
+    own = replace(own, version=own.version + 100, removed=removed, lists=frozenset(lists))
+    records = [sign_record(replace(own, signs_links=forgery != "as 0.2.0"), forger.roster.key)]
+    if forgery == "last record":
+        key = ClusterKey(own.key)
+        records.append(sign_record(replace(own, key=key.public, known=own.known | {own.key}, has_left=True), key))
+    return encode_message(records)
 
 
 def test_removal_keeps_the_links_of_the_others_and_notifies_the_removed_cluster() -> None:
@@ -216,7 +235,7 @@ def test_join_that_is_concurrent_with_a_revocation_is_dropped_and_told_why(skew:
     assert_all_connected([a, b, again])
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", range(10))
 def test_exactly_the_keys_stay_that_each_removal_lists_or_precedes(seed: int) -> None:
     world, rng = Clusters(seed), Random(seed)
     # These two stay and listen, so that all others can be reached in the end.
@@ -242,6 +261,13 @@ def test_exactly_the_keys_stay_that_each_removal_lists_or_precedes(seed: int) ->
             listed = {one.key, *one.roster.records} - {target.key for target in targets}
             one.remove(*targets)
             lists[one.settings.removed[-1]] = listed
+            # Each unlisted member passes the removal on at once, and claims to stay.
+            for forger in (
+                other for other in world.all if seed % 2 and other.key not in listed and other not in targets
+            ):
+                message = forge_removal(forger, one, rng.choice(FORGERIES))
+                for other in anchors:
+                    other.channel.on_gossip(message)
         elif action == "move":
             sides[one] ^= 1
         elif action == "leave" and one not in anchors:
@@ -435,3 +461,52 @@ def test_guest_whose_first_records_have_the_removal_of_its_inviter_does_not_list
     world.partition()
     world.run(15)
     assert_locked_out(guest, [a, unaware])
+
+
+@pytest.mark.parametrize("forgery", FORGERIES)
+def test_second_key_of_a_removed_cluster_cannot_stay_by_passing_the_removal_on(forgery: str) -> None:
+    world = Clusters()
+    a, unaware, x = world.start_full_mesh("a", "unaware", "x")
+    second = world.add("second", x.invite())
+    world.partition([a], [unaware, x, second])
+    world.run(3)
+    second.stop()
+    a.remove(x)
+    unaware.channel.on_gossip(forge_removal(second, a, forgery))
+    a.channel.on_gossip(unaware.channel.gossip())
+    world.partition()
+    world.run(15)
+    assert_locked_out(second, [a, unaware])
+    assert_all_connected([a, unaware])
+    assert not a.roster.own.lists and not unaware.roster.own.lists
+
+
+def test_member_that_has_missed_more_lists_than_are_kept_catches_up_with_a_token() -> None:
+    world = Clusters()
+    a, offline = world.start_star("a", "offline")
+    offline.stop()
+    world.run(5)
+    for _ in range(MAX_LISTS + 1):
+        a.remove()
+    assert len(a.roster.build_stored().lists) == MAX_LISTS
+    offline.start()
+    world.run(5)
+    assert_all_connected([a, offline])
+    assert len(a.roster.own.removed - offline.roster.own.removed) == 1
+    offline.join_again(a.invite())
+    assert offline.roster.own.removed == a.roster.own.removed
+
+
+def test_concurrent_lists_arrive_although_only_records_of_unlisted_newcomers_have_them() -> None:
+    # With this seed, each guest has a lower key than its inviter.
+    world = Clusters(3)
+    a, b = world.start_full_mesh("a", "b")
+    world.partition([a], [b])
+    a.remove()
+    b.remove()
+    world.partition(*([one, world.add(f"guest-{one.settings.name}", one.invite())] for one in (a, b)))
+    world.run(3)
+    assert not a.roster.own.lists and not b.roster.own.lists
+    world.partition()
+    world.run(15)
+    assert_all_connected([a, b])

@@ -100,7 +100,7 @@ def test_newcomer_that_brings_the_news_of_a_removal_also_brings_the_departures()
     offline.start()
     world.run(15)
     assert_all_connected([offline, west, newcomer])
-    assert offline.roster.own.removed == set(west.settings.removed)
+    assert offline.roster.own.removed == west.roster.own.removed
 
 
 @pytest.mark.parametrize("revoker", [0, 1], ids=["the inviter", "another member"])

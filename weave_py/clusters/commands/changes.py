@@ -185,7 +185,7 @@ def _add_invitation(request: StepRequest, roster: Roster | None, entropy: Entrop
         expires_at = 0 if text is None else math.ceil(time.time() + min(parse_duration(text), _MAX_LIFETIME_S))
     except ExpectedError:
         raise ClusterError(f"--expires: expected a duration such as 15m, got {quote_value(text or '')}") from None
-    valid, removals = (roster.list_invitations(), len(roster.own.removed)) if roster else ([], 0)
+    valid, removals = (roster.list_invitations(), roster.count_removed()) if roster else ([], 0)
     unlimited = (one for one in valid if not (one.expires_at or one.uses or expires_at or uses))
     new = next(unlimited, Invitation(entropy(SECRET_BYTES), removals, expires_at, uses))
     return *(one for one in valid if one != new), new

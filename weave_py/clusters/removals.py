@@ -1,0 +1,35 @@
+"""The list of the keys that stay after a removal. Its identifier is its hash, so no relay can alter it.
+
+Source: docs/protocol/clusters.md, "Removal".
+"""
+
+import hashlib
+from collections.abc import Iterable
+from typing import Annotated
+
+from weave_py.clusters.token import KEY_BYTES
+
+# A gateway keeps the latest lists, which take 180 KiB at these limits.
+MAX_CLUSTERS, MAX_LISTS = 32, 128
+# Identifiers are stored among the removed keys, where 0.2.0 preserves them. Nobody can find a key with this prefix.
+_PREFIX = b"weave list 1"
+
+# A hash that identifies the command, and then the keys.
+KeyList = Annotated[bytes, tuple(KEY_BYTES * (2 + others) for others in range(MAX_CLUSTERS))]
+
+
+def encode_list(removed: Iterable[bytes], staying: Iterable[bytes]) -> bytes:
+    return hashlib.blake2b(b"".join(sorted(removed)), digest_size=KEY_BYTES).digest() + b"".join(sorted(staying))
+
+
+def decode_list(key_list: bytes) -> set[bytes]:
+    return {key_list[start : start + KEY_BYTES] for start in range(KEY_BYTES, len(key_list), KEY_BYTES)}
+
+
+def index_lists(lists: Iterable[bytes]) -> dict[bytes, bytes]:
+    """The lists by their identifiers."""
+    return {_PREFIX + hashlib.blake2b(one, digest_size=KEY_BYTES - len(_PREFIX)).digest(): one for one in lists}
+
+
+def is_list_id(key: bytes) -> bool:
+    return key.startswith(_PREFIX)
