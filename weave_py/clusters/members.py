@@ -152,6 +152,10 @@ class Roster:
                 self._store_record(record, signed)
         self._merge_removals(received.values())
         self._update_own_record(invitation if sender in self.records else None)
+        # Not in a handshake: only over an open link does the inviter learn that it was dropped.
+        if not sender and self.is_joining and self.is_member and any(map(self._is_dropped_inviter, received.values())):
+            self.joined_revision = self.settings.token_revision
+            return True
         return self.list_signed() != before
 
     # --- tokens ---
@@ -254,6 +258,12 @@ class Roster:
         while later := {key for one in aware if one.key in listed for key in one.known} - listed:
             listed = listed | later
         return listed
+
+    def _is_dropped_inviter(self, record: Record) -> bool:
+        """A cluster that has joined after a removal has that list's identifier before it claims."""
+        missed = (decode_list(one) for list_id, one in self._lists.items() if list_id not in record.removed)
+        is_inviter = record.key == self.settings.inviter_key and record.key not in self.records
+        return is_inviter and bool(record.claimed_at) and any(record.key not in listed for listed in missed)
 
     def _select_lists(self, present: list[Record]) -> frozenset[bytes]:
         """The lists that one of their clusters lacks. One record with each is enough, so the lowest key has it."""

@@ -510,3 +510,21 @@ def test_concurrent_lists_arrive_although_only_records_of_unlisted_newcomers_hav
     world.partition()
     world.run(15)
     assert_all_connected([a, b])
+
+
+def test_member_that_joins_with_the_token_of_a_dropped_cluster_keeps_no_link_to_it() -> None:
+    world = Clusters()
+    a, b = world.start_full_mesh("a", "b")
+    dropped = world.add("dropped", b.invite())
+    world.partition([a], [b, dropped])
+    world.run(3)
+    token = dropped.invite()
+    dropped.stop()
+    a.remove()
+    world.partition()
+    world.run(15)
+    b.join_again(token)
+    dropped.start()
+    world.run(10)
+    assert_locked_out(dropped, [a, b])
+    assert dropped.status.state is State.REMOVED
