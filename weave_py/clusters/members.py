@@ -114,6 +114,7 @@ class Roster:
             self._lists |= lists
             self._apply_removals({*removed, *lists}, staying)
         self._merge_removals()
+        self._forget_departed()
         self._update_own_record()
 
     def merge_records(self, signed_records: Iterable[bytes], sender: bytes = b"", token_proof: bytes = b"") -> bool:
@@ -150,6 +151,7 @@ class Roster:
         for signed, record in received.items():
             if record.has_left and not sender and self._accepts_key(record, {record.key}):
                 self._store_record(record, signed)
+        self._forget_departed()
         self._merge_removals(received.values())
         self._update_own_record(invitation if sender in self.records else None)
         # Not in a handshake: only over an open link does the inviter learn that it was dropped.
@@ -255,15 +257,25 @@ class Roster:
             # A token of 0.2.0 names no key. A record that proves its secret has only removals that precede it.
             if not (own.known or own.claimed_at) and any(map(self.shared.admits_record, aware)):
                 return {own.key, *self.records}
-        while later := {key for one in aware if one.key in listed for key in one.known} - listed:
-            listed = listed | later
-        return listed
+        return _add_known_keys(listed, aware)
+
+    def _is_unlisted(self, record: Record) -> bool:
+        """Whether it has missed a removal that we cannot show to list it. A newcomer gets no earlier lists."""
+        missed = filter(is_list_id, self._removed - record.removed)
+        return any(record.key not in decode_list(self._lists.get(list_id, b"")) for list_id in missed)
+
+    def _forget_departed(self) -> None:
+        """A removal has ended the unlisted keys, so their last records serve only those who still expect them."""
+        inviter = self.settings.inviter_key if self.is_joining else b""
+        expected = _add_known_keys({inviter, *(one.key for one in self.list_present())}, self.records.values())
+        for key in self.records.keys() - expected:
+            if self._is_unlisted(self.records[key]):
+                del self.records[key], self._signed[key]
 
     def _is_dropped_inviter(self, record: Record) -> bool:
         """A cluster that has joined after a removal has that list's identifier before it claims."""
-        missed = (decode_list(one) for list_id, one in self._lists.items() if list_id not in record.removed)
         is_inviter = record.key == self.settings.inviter_key and record.key not in self.records
-        return is_inviter and bool(record.claimed_at) and any(record.key not in listed for listed in missed)
+        return is_inviter and bool(record.claimed_at) and self._is_unlisted(record)
 
     def _select_lists(self, present: list[Record]) -> frozenset[bytes]:
         """The lists that one of their clusters lacks. One record with each is enough, so the lowest key has it."""
@@ -286,7 +298,7 @@ class Roster:
         known = frozenset(record.key for record in present)
         if self.remover is None and settings.is_leaving:
             own = Record(own.key, own.version, settings.name, AddressPlan(own.plan.pods), removed=self._removed)
-            # The last record is kept for good, so it has `known` only if a member has missed a join or a removal.
+            # The last record may stay for good, so it has `known` only if a member has missed a join or a removal.
             is_needed = any(known - {one.key, *one.known} or self._removed - one.removed for one in present)
             own = replace(
                 own, known=known if is_needed else frozenset(), lists=self._select_lists(present), has_left=True
@@ -328,6 +340,13 @@ class Roster:
             if find_conflict(claim, members) is None:
                 return claim
         return replace(own, plan=plan, claimed_at=0)
+
+
+def _add_known_keys(keys: set[bytes], records: Collection[Record]) -> set[bytes]:
+    """These keys, and all that their records know, directly or through others."""
+    while later := {key for one in records if one.key in keys for key in one.known} - keys:
+        keys = keys | later
+    return keys
 
 
 def _list_vouched(records: Iterable[Record], removed: frozenset[bytes]) -> set[bytes]:

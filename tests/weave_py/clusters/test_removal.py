@@ -9,7 +9,7 @@ from tests.weave_py.clusters.simulation import Cluster, Clusters
 from tests.weave_py.clusters.test_members import assert_all_connected
 from weave_py.clusters.keys import ClusterKey
 from weave_py.clusters.records import encode_message, sign_record
-from weave_py.clusters.removals import MAX_LISTS, index_lists
+from weave_py.clusters.removals import MAX_LISTS, encode_list, index_lists
 from weave_py.clusters.state import State
 
 FORGERIES = ["no list", "true list", "altered list", "as 0.2.0", "last record"]
@@ -528,3 +528,85 @@ def test_member_that_joins_with_the_token_of_a_dropped_cluster_keeps_no_link_to_
     world.run(10)
     assert_locked_out(dropped, [a, b])
     assert dropped.status.state is State.REMOVED
+
+
+def test_member_that_never_had_the_list_keeps_no_link_to_a_dropped_inviter() -> None:
+    world = Clusters()
+    a, b = world.start_full_mesh("a", "b")
+    dropped = world.add("dropped", b.invite())
+    world.partition([a], [b, dropped])
+    world.run(3)
+    token = dropped.invite()
+    dropped.stop()
+    a.remove()
+    world.partition()
+    world.run(15)
+    later = world.add("later", a.invite())
+    world.run(3)
+    later.join_again(token)
+    dropped.start()
+    world.run(10)
+    assert_locked_out(dropped, [a, b, later])
+    assert dropped.status.state is State.REMOVED
+
+
+def test_removed_cluster_cannot_complete_a_removal_that_it_has_left_in_a_last_record() -> None:
+    world = Clusters()
+    a, b, x = world.start_full_mesh("a", "b", "x")
+    key, lists = ClusterKey(bytes(32)), index_lists([encode_list([], [a.key])])
+    last = replace(x.roster.own, key=key.public, removed=frozenset(lists), has_left=True)
+    a.channel.on_gossip(encode_message([sign_record(last, key)]))
+    world.run(1)
+    a.remove(x)
+    world.run(3)
+    with_list = replace(x.roster.own, lists=frozenset(lists.values()))
+    a.roster.merge_records([sign_record(with_list, x.roster.key)], sender=x.key)
+    world.run(3)
+    assert_all_connected([a, b])
+
+
+def test_revocation_frees_the_room_of_departed_clusters(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("weave_py.clusters.members._MAX_RECORDS", 4)
+    world = Clusters()
+    a, b, *guests = world.start_star("a", "b", "x", "y")
+    for guest in guests:
+        guest.change(is_leaving=True)
+    world.run(3)
+    assert a.roster.is_full
+    outdated = b.channel.gossip()
+    a.remove()
+    a.channel.on_gossip(outdated)
+    later = world.add("later", a.invite())
+    world.run(3)
+    assert_all_connected([a, b, later])
+
+
+def test_revocation_keeps_the_last_records_that_an_offline_member_needs() -> None:
+    world = Clusters()
+    offline, inviter = world.start_full_mesh("offline", "first")
+    offline.stop()
+    for name in "second", "third", "fourth":
+        successor = world.add(name, inviter.invite())
+        world.run(3)
+        inviter.change(is_leaving=True)
+        world.run(2)
+        inviter.stop()
+        inviter = successor
+        inviter.remove()
+    offline.start()
+    world.run(15)
+    assert_all_connected([offline, inviter])
+
+
+def test_join_of_a_member_ends_if_its_inviter_has_left_before_a_revocation() -> None:
+    world = Clusters()
+    a, b, inviter = world.start_star("a", "b", "inviter")
+    b.stop()
+    b.join_again(inviter.invite())
+    inviter.change(is_leaving=True)
+    world.run(2)
+    inviter.stop()
+    a.remove()
+    b.start()
+    world.run(15)
+    assert not b.roster.is_joining
