@@ -131,10 +131,12 @@ class Roster:
         self._departed = {key for key, record in self.records.items() if record.has_left}
         # After a restore, our own lost record knows the later members and removals, whatever its version.
         lost = [record for record in received.values() if record.key == self.own.key]
+        # Anybody can begin a handshake, and could supply a list that it has withheld as a member.
+        offered = lost if sender else received.values()
         # Removals come before new keys, since they end the tokens with which a removed cluster could return.
         for signed, record in received.items():
             self._update_record(record, signed)
-        self._merge_removals(received.values())
+        self._merge_removals(offered)
         invitation = None if sender in self.records else self.find_invitation(sender, token_proof)
         while True:
             witnesses = (one for one in (self.own, *lost, *self.records.values()) if one.key not in self._departed)
@@ -146,13 +148,13 @@ class Roster:
             if not (new := next((signed for signed, one in received.items() if self._accepts_key(one, vouched)), b"")):
                 break
             self._store_record(received[new], new)
-            self._merge_removals(received.values())
+            self._merge_removals(offered)
         # Nobody knows a cluster that has left. A restored member must learn of that from the later ones, too.
         for signed, record in received.items():
             if record.has_left and not sender and self._accepts_key(record, {record.key}):
                 self._store_record(record, signed)
         self._forget_departed()
-        self._merge_removals(received.values())
+        self._merge_removals(offered)
         self._update_own_record(invitation if sender in self.records else None)
         # Not in a handshake: only over an open link does the inviter learn that it was dropped.
         if not sender and self.is_joining and self.is_member and any(map(self._is_dropped_inviter, received.values())):

@@ -550,17 +550,21 @@ def test_member_that_never_had_the_list_keeps_no_link_to_a_dropped_inviter() -> 
     assert dropped.status.state is State.REMOVED
 
 
-def test_removed_cluster_cannot_complete_a_removal_that_it_has_left_in_a_last_record() -> None:
+@pytest.mark.parametrize("is_removed", [True, False])
+def test_former_member_cannot_complete_a_removal_that_it_has_left_in_a_last_record(is_removed: bool) -> None:
     world = Clusters()
     a, b, x = world.start_full_mesh("a", "b", "x")
     key, lists = ClusterKey(bytes(32)), index_lists([encode_list([], [a.key])])
     last = replace(x.roster.own, key=key.public, removed=frozenset(lists), has_left=True)
     a.channel.on_gossip(encode_message([sign_record(last, key)]))
     world.run(1)
-    a.remove(x)
+    if is_removed:
+        a.remove(x)
+    else:
+        x.change(is_leaving=True)
     world.run(3)
     with_list = replace(x.roster.own, lists=frozenset(lists.values()))
-    a.roster.merge_records([sign_record(with_list, x.roster.key)], sender=x.key)
+    a.roster.merge_records([sign_record(with_list, x.roster.key)], sender=bytes(32))
     world.run(3)
     assert_all_connected([a, b])
 
