@@ -163,7 +163,7 @@ class Replica(Generic[Content]):
         codec: Codec[Content],
         store: ReplicaStore[Content],
         other_unicast: Callable[[PeerName, bytes], None] = lambda sender, message: None,
-        on_skipped: Callable[[Content], None] = lambda changes: None,
+        on_skipped: Callable[[Content], None] | None = None,
     ) -> None:
         self._codec = codec
         self._store = store
@@ -220,9 +220,11 @@ class Replica(Generic[Content]):
         """Merge an origin's update. Messages of later formats are relayed, too."""
         match self._decode_message(source, message):
             case Updates([update]) if update.version.origin == source != self._ourself:
-                if not self._merge_update(source, update) and update.version not in self._recent:
-                    self._on_skipped(update.content)
-                self._recent.append(update.version)
+                is_merged = self._merge_update(source, update)
+                if self._on_skipped is not None:
+                    if not is_merged and update.version not in self._recent:
+                        self._on_skipped(update.content)
+                    self._recent.append(update.version)
         return message
 
     def on_gossip(self, message: bytes) -> None:
