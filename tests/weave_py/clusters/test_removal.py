@@ -512,9 +512,8 @@ def test_concurrent_lists_arrive_although_only_records_of_unlisted_newcomers_hav
     assert_all_connected([a, b])
 
 
-def test_member_that_joins_with_the_token_of_a_dropped_cluster_keeps_no_link_to_it() -> None:
-    world = Clusters()
-    a, b = world.start_full_mesh("a", "b")
+def drop_offline_inviter(world, a, b):
+    """Return a stopped guest of b that a revocation in a has dropped, and its token."""
     dropped = world.add("dropped", b.invite())
     world.partition([a], [b, dropped])
     world.run(3)
@@ -523,6 +522,13 @@ def test_member_that_joins_with_the_token_of_a_dropped_cluster_keeps_no_link_to_
     a.remove()
     world.partition()
     world.run(15)
+    return dropped, token
+
+
+def test_member_that_joins_with_the_token_of_a_dropped_cluster_keeps_no_link_to_it() -> None:
+    world = Clusters()
+    a, b = world.start_full_mesh("a", "b")
+    dropped, token = drop_offline_inviter(world, a, b)
     b.join_again(token)
     dropped.start()
     world.run(10)
@@ -533,14 +539,7 @@ def test_member_that_joins_with_the_token_of_a_dropped_cluster_keeps_no_link_to_
 def test_member_that_never_had_the_list_keeps_no_link_to_a_dropped_inviter() -> None:
     world = Clusters()
     a, b = world.start_full_mesh("a", "b")
-    dropped = world.add("dropped", b.invite())
-    world.partition([a], [b, dropped])
-    world.run(3)
-    token = dropped.invite()
-    dropped.stop()
-    a.remove()
-    world.partition()
-    world.run(15)
+    dropped, token = drop_offline_inviter(world, a, b)
     later = world.add("later", a.invite())
     world.run(3)
     later.join_again(token)

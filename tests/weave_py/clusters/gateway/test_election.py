@@ -92,6 +92,20 @@ def test_holder_offers_itself_only_without_a_live_standby_and_nothing_on_its_nod
     assert choose_targets(pod, OTHER.address, True, witnesses) == [OTHER.address, "b", "c"]
 
 
+def install_clock(monkeypatch, limit):
+    """Let each of the Lease's sleeps take a second, and raise TimeoutError beyond the limit. Return the clock."""
+    now = 0
+
+    async def advance(seconds: float) -> None:
+        nonlocal now
+        if (now := now + 1) > limit:
+            raise TimeoutError
+
+    monkeypatch.setattr("weave_py.clusters.gateway.lease.time", Mock(monotonic=lambda: now))
+    monkeypatch.setattr("weave_py.clusters.gateway.lease.asyncio", Mock(sleep=advance))
+    return lambda: now
+
+
 @pytest.mark.parametrize(
     ("yields", "outage", "does_yield"),
     [(2, range(0), False), (2, range(500, 505), False), (2, range(60), True), (3, range(0), True)],
@@ -100,41 +114,25 @@ def test_holder_offers_itself_only_without_a_live_standby_and_nothing_on_its_nod
 async def test_holder_whose_probes_fail_stays_only_if_both_replicas_have_tried_that_link(
     monkeypatch: pytest.MonkeyPatch, yields: int, outage: range, does_yield: bool
 ) -> None:
-    now = 0
-
-    async def advance(seconds: float) -> None:
-        nonlocal now
-        if (now := now + 1) > 1000:
-            raise TimeoutError
-
+    clock = install_clock(monkeypatch, limit=1000)
     lease = LeaderLease(Mock(pod=Mock(addresses=[ONE.address])), Mock(), LeaseTiming())
     lease._written, lease._yields = HELD, yields
-    monkeypatch.setattr("weave_py.clusters.gateway.lease.time", Mock(monotonic=lambda: now))
-    monkeypatch.setattr("weave_py.clusters.gateway.lease.asyncio", Mock(sleep=advance))
     with contextlib.nullcontext() if does_yield else pytest.raises(TimeoutError):
-        await lease.await_isolation(lambda: True, lambda: now not in outage)
+        await lease.await_isolation(lambda: True, lambda: clock() not in outage)
 
 
 @pytest.mark.parametrize("turns_without_link", [2, 4])
 async def test_link_that_returns_early_in_a_turn_is_tried_by_both_replicas(
     monkeypatch: pytest.MonkeyPatch, turns_without_link: int
 ) -> None:
-    now = 0
-
-    async def advance(seconds: float) -> None:
-        nonlocal now
-        if (now := now + 1) > 2000:
-            raise TimeoutError
-
+    clock = install_clock(monkeypatch, limit=2000)
     # The replicas share only the count, so one object takes all turns.
     lease = LeaderLease(Mock(pod=Mock(addresses=[ONE.address])), Mock(), LeaseTiming())
     lease._written = HELD
-    monkeypatch.setattr("weave_py.clusters.gateway.lease.time", Mock(monotonic=lambda: now))
-    monkeypatch.setattr("weave_py.clusters.gateway.lease.asyncio", Mock(sleep=advance))
     for _ in range(turns_without_link):
         await lease.await_isolation(lambda: True, lambda: False)
-    returns_at = now + 10
+    returns_at = clock() + 10
     for _ in range(2):
-        await lease.await_isolation(lambda: True, lambda: now > returns_at)
+        await lease.await_isolation(lambda: True, lambda: clock() > returns_at)
     with pytest.raises(TimeoutError):
         await lease.await_isolation(lambda: True, lambda: True)
