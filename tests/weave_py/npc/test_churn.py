@@ -197,6 +197,8 @@ def test_revoked_stream_ends_whichever_side_sends(place: Site) -> None:
     # The one who called is not isolated, so that nothing else stops what is sent to it.
     cluster.delete("NetworkPolicy", "shop", "deny-in")
     try:
+        # A client of an earlier test may have had the port that ours gets.
+        place.on_host("n1", lambda: flows.delete_entries(flows.list_tracked_flows({ip_address(SERVER).packed})))
         server = run_in_namespace(f"/run/netns/{place.pods[SERVER]}", lambda: socket.create_server((SERVER, PORT)))
         client = run_in_namespace(
             f"/run/netns/{place.pods[ALLOWED]}", lambda: socket.create_connection((SERVER, PORT), timeout=5)
