@@ -113,7 +113,8 @@ def main() -> None:
             if options.many:
                 many.measure(tag, Path(name), options.rounds, options.seconds)
                 return
-            tunnels += [make() for make in list_factories(tag, Path(name), options)]
+            # A generator, so that the earlier tunnels are closed if one fails.
+            tunnels.extend(make() for make in list_factories(tag, Path(name), options))
             for number in range(options.rounds):
                 for tunnel in tunnels:
                     measure(tunnel, options.seconds)
