@@ -325,8 +325,9 @@ class Router:
         if entry is None and connection.outbound and not self.connection_maker.book.is_direct(connection.address):
             raise MeshError(f"Found unknown remote name: {connection.label} at {connection.address}")
         restarted = entry is not None and entry.uid not in (0, features.uid)
-        reachable = name in self.routes.unicast_all
-        replaces = name in self.connections and self.connections[name].established
+        # The routes may still have a peer that was removed a moment ago.
+        reachable = entry is not None and name in self.routes.unicast_all
+        replaces = name in self.connections
         self.topology.add_neighbour(name, features.nickname, features.uid, features.short_id)
         if self.topology.lacks_short_id:
             self._choose_short_id()

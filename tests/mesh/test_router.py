@@ -542,6 +542,26 @@ def test_restarted_peer_gets_full_state_while_its_previous_incarnation_is_still_
     assert receiver.gossiped == {b"full state"}
 
 
+@pytest.mark.parametrize("is_replaced", [True, False], ids=["replaced before UDP works", "closed"])
+def test_full_state_makes_up_for_gossip_that_was_lost_with_the_previous_connection(is_replaced: bool) -> None:
+    network, sender, receiver = Network(latency=0.0001), Listener(), Listener()
+    one, two = network.add(1), network.add(2)
+    network.udp_drops |= {(1, 2), (2, 1)}
+    one.router.open_channel("test", sender)
+    two.router.open_channel("test", receiver)
+    two.connect([one])
+    network.clock.run(8)
+    sender.gossip = lambda: b"full state"
+    previous = two.router.connections[PeerName(1)]
+    if is_replaced:
+        previous.wire.open = False  # Its reset is lost.
+    previous.on_stream_lost("timed out")
+    two.router.connection_maker.evaluate_targets()
+    network.clock.run(2)
+    assert two.router.connections[PeerName(1)] is not previous
+    assert receiver.gossiped == {b"full state"}
+
+
 @pytest.mark.parametrize(("versions_ahead", "requested"), [(-1, False), (0, False), (1, True)])
 def test_removed_peer_is_requested_again_only_for_notice_of_newer_entry(
     versions_ahead: int, requested: bool, monkeypatch: pytest.MonkeyPatch
