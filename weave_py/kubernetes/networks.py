@@ -18,6 +18,7 @@ from weave_py.kubernetes.kube_proxy import ProxySettings, may_have_proxy_rules, 
 from weave_py.kubernetes.peers import name_of, trim_node
 from weave_py.kubernetes.problems import POD_RANGE_OVERLAP, PODS_MASQUERADED, PROXY_UNSEEN, SERVICE_RANGES_UNSEEN
 from weave_py.runtime.problems import Problem
+from weave_py.runtime.reconciler import Reconciler
 
 # kube-proxy is asked more often than the API server, which all nodes share.
 _PROXY_INTERVAL_S, _API_INTERVAL_S = 10.0, 60.0
@@ -105,27 +106,34 @@ class RangeMonitor:
         self, api: KubeClient, list_ranges: Callable[[], PodSubnets], list_nodes: Callable[[], Collection[Object]]
     ) -> None:
         """Run until cancelled. While the API server fails, which `Membership` reports, the problems stay."""
+
+        async def check_networks() -> None:
+            nodes = list(list_nodes())
+            # The aligned ticks of an `interval` would make all nodes ask the API server at the same moment.
+            checks.wake(_PROXY_INTERVAL_S if nodes else _NODES_POLL_S)
+            if nodes:
+                await self._check_networks(api, proxies, nodes, list_ranges())
+
+        checks = Reconciler("kube-ranges", check_networks, self._log)
         async with open_proxy_clients(self._environment.proxy_urls) as proxies:
-            while True:
-                if nodes := list(list_nodes()):
-                    await self._check_networks(api, proxies, nodes, list_ranges())
-                # A `Reconciler`'s aligned ticks would make all nodes ask the API server at the same moment.
-                await asyncio.sleep(_PROXY_INTERVAL_S if nodes else _NODES_POLL_S)
+            await checks.run()
 
     async def _check_networks(
         self, api: KubeClient, proxies: Sequence[KubeClient], nodes: Collection[Object], pod_ranges: PodSubnets
     ) -> None:
         if time.monotonic() < self._next_read and await read_proxy_settings(proxies) == self._proxy:
             return
-        self._next_read = time.monotonic() + _API_INTERVAL_S
+        # After an error of the host, a step that skipped the reading would count as a recovery.
+        self._next_read = 0.0
         try:
             networks = await read_networks(api, proxies, self._environment, nodes)
         except KubeError as error:
             self._log.debug("[kube] reading the cluster's networks: %s", error)
             self._proxy = await read_proxy_settings(proxies)
-            return
-        self.service_ranges, self.used, self._proxy = networks.service_ranges, networks.used, networks.proxy
-        self.update_problems(networks, pod_ranges)
+        else:
+            self.service_ranges, self.used, self._proxy = networks.service_ranges, networks.used, networks.proxy
+            self.update_problems(networks, pod_ranges)
+        self._next_read = time.monotonic() + _API_INTERVAL_S
 
     def update_problems(self, networks: ClusterNetworks, pod_ranges: PodSubnets) -> None:
         overlap, proxy = networks.describe_overlap(pod_ranges), networks.proxy

@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator
 from dataclasses import replace
 from ipaddress import IPv4Network
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from aiohttp import test_utils, web
@@ -253,3 +254,24 @@ async def test_monitor_follows_kube_proxy_on_one_connection_and_spares_the_api_s
             running.cancel()
             await asyncio.wait([running])
     assert len(set(cluster.proxy_requests)) == 1
+
+
+async def test_monitor_reports_a_host_error_until_it_recovers(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    read_rules, cluster.proxy = Mock(side_effect=OSError("no buffer space"), return_value=False), None
+    monkeypatch.setattr("weave_py.kubernetes.networks._PROXY_INTERVAL_S", 0.01)
+    monkeypatch.setattr("weave_py.kubernetes.networks.may_have_proxy_rules", read_rules)
+    cluster.add_services("10.96.0.0/12")
+    monitor = RangeMonitor(cluster.build_environment(), LOG)
+    async with KubeClient(cluster.config) as api:
+        running = asyncio.create_task(monitor.run(api, tuple, lambda: [{"metadata": {"name": "n1"}}]))
+        try:
+            await until(lambda: running.done() or read_rules.call_count > 3)
+            assert [record.type.code for record in problems.list_problems()] == ["step-failing"]
+            read_rules.side_effect = None
+            await until(lambda: not problems.list_problems())
+            assert monitor.service_ranges == ["10.96.0.0/12"]
+        finally:
+            running.cancel()
+            await asyncio.wait([running])
