@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from weave_py.npc.flows.records import FlowEndpoint
+from weave_py.npc.flows.workloads import MAX_NAME_PREFIX
 from weave_py.npc.model.objects import is_volatile
 from weave_py.npc.model.selector import Requirement, Selector
 
@@ -56,10 +57,12 @@ def choose_selector(workload: FlowEndpoint, controllers: Controllers) -> Choice:
     labels, neighbours = dict(workload.labels), controllers.get(workload.namespace, ())
     if _KNATIVE in labels:
         return Choice(Selector((Requirement(_KNATIVE, "In", (labels[_KNATIVE],)),)))
-    for name, selector in sorted(neighbours, key=lambda one: one[0] != workload.name):
+    for name, selector in sorted(
+        neighbours, key=lambda one: (one[0] != workload.name, not _is_named_after(workload, one[0]))
+    ):
         # A selector may have a label such as `version`, which records lack.
         recorded = Selector(tuple(one for one in selector.requirements if not is_volatile(one.key)))
-        if recorded.matches(labels) if name == workload.name else _is_unnamed_owner(name, selector, labels):
+        if recorded.matches(labels) if _is_named_after(workload, name) else _is_unnamed_owner(name, selector, labels):
             return Choice(selector)
     if not labels:
         return Choice(None, "has no lasting labels, so no policy allows its flows: give its pods the label app")
@@ -92,5 +95,11 @@ def is_later_rollout(present: FlowEndpoint, recorded: FlowEndpoint) -> bool:
     return old.keys() <= new.keys() and all(old.get(key) == new.get(key) for key in _PART_LABELS) and not is_renamed
 
 
+def _is_named_after(workload: FlowEndpoint, controller: str) -> bool:
+    is_cut = len(controller) >= MAX_NAME_PREFIX and len(workload.name) > _MAX_INTACT_NAME
+    return controller.startswith(workload.name) if is_cut else controller == workload.name
+
+
 def _is_unnamed_owner(name: str, selector: Selector, labels: Mapping[str, str]) -> bool:
+    """The records of release 0.2.0 name such a controller's workload after a label."""
     return len(name) > _MAX_INTACT_NAME and selector.matches(labels)

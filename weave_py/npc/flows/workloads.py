@@ -13,6 +13,8 @@ from weave_py.npc.model.objects import Pod, is_volatile
 _NAME_LABELS = ("app.kubernetes.io/name", "app", "k8s-app", "name", "run")
 # A CronJob's Jobs end in their scheduled time, in minutes since 1970.
 _SCHEDULED_TIME = re.compile(r"-\d{8,}$")
+# The API server cuts the prefix of a generated name, to make room for the random characters.
+MAX_NAME_PREFIX, _RANDOM_CHARACTERS = 58, 5
 
 
 def identify_workload(pod: Pod) -> FlowEndpoint:
@@ -33,8 +35,19 @@ def name_controller(pod: Pod) -> str:
     if job := pod.labels.get("batch.kubernetes.io/job-name") or pod.labels.get("job-name"):
         return _SCHEDULED_TIME.sub("", job)
     if template := pod.labels.get("pod-template-hash"):
-        return pod.name.rpartition(f"-{template}-")[0]
+        return pod.name.rpartition(f"-{template}-")[0] or _recover_cut_name(pod.name, f"-{template}")
+    if "pod-template-generation" in pod.labels and (name := _recover_cut_name(pod.name, "-")):
+        return name
     return pod.name.rpartition("-")[0] if "controller-revision-hash" in pod.labels else ""
+
+
+def _recover_cut_name(pod_name: str, suffix: str) -> str:
+    """Return the prefix of a generated name of full length, without what is left of its `suffix`; else nothing."""
+    if len(pod_name) != MAX_NAME_PREFIX + _RANDOM_CHARACTERS:
+        return ""
+    prefix = pod_name[:MAX_NAME_PREFIX]
+    name, dash, rest = prefix.rpartition("-")
+    return name if dash and suffix.startswith(dash + rest) else prefix
 
 
 class Arrival(NamedTuple):

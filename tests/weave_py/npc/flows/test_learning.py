@@ -426,6 +426,23 @@ def test_learn_is_incomplete_if_a_controller_was_not_seen_whatever_its_labels(
     assert ("No pod of green was seen" in capsys.readouterr().err) == bool(code)
 
 
+@pytest.mark.parametrize("length", [46, 47, 52, 57, 58, 70])
+@pytest.mark.parametrize(
+    ("suffix", "marks"),
+    [
+        ("-5d8f7c9b64-", {"pod-template-hash": "5d8f7c9b64"}),
+        ("-", {"controller-revision-hash": "h", "pod-template-generation": "1"}),
+    ],
+)
+def test_controllers_with_long_names_keep_their_selectors(
+    monkeypatch: pytest.MonkeyPatch, length: int, suffix: str, marks: dict[str, str]
+) -> None:
+    selectors = {f"web-{one}".ljust(length, "a"): {"app": "web", "version": one} for one in ("v1", "v2")}
+    pods = (make_pod(f"shop/{(name + suffix)[:58]}x7k2p", "", labels=its | marks) for name, its in selectors.items())
+    controllers = [[name, {"matchLabels": its}] for name, its in selectors.items()]
+    assert run_command(monkeypatch, make_model(*pods), [], "learn", "shop", controllers=controllers) == 0
+
+
 @pytest.mark.parametrize(("ends", "code"), [(("10.32.0.77", "shop/db"), 3), (("shop/db", "10.32.0.77"), 0)])
 def test_learned_address_of_an_unknown_pod_is_named(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], ends: tuple[str, str], code: int
