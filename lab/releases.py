@@ -4,6 +4,7 @@ import os
 import shutil
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 
 from lab.net import run
@@ -53,3 +54,16 @@ def list_build_variables(build: Path | None) -> list[str]:
     """Return the assignments with which `python -m weave_py.cli` runs a build; None stands for this checkout."""
     # Without the second variable, the packages in the working directory would take precedence.
     return [f"PYTHONPATH={build}", "PYTHONSAFEPATH=1"] if build else []
+
+
+def choose_tested_build() -> Path:
+    """Return the tree that black-box tests examine: the one that WEAVE_TEST_BUILD names, by default this checkout."""
+    return Path(os.environ.get("WEAVE_TEST_BUILD") or _CHECKOUT).resolve()
+
+
+def make_program_command(build: Path, program: str) -> list[str]:
+    """Return the command for one of a build's programs, such as `weave-kube`, whose module depends on the release."""
+    entry_point = tomllib.loads((build / "pyproject.toml").read_text())["project"]["scripts"][program]
+    module, function = entry_point.split(":")
+    code = f"import sys, {module}; sys.exit({module}.{function}())"
+    return ["env", *list_build_variables(build), sys.executable, "-c", code]

@@ -6,7 +6,7 @@ import os
 import socket
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -21,6 +21,7 @@ from tests.weave_py.kube.api_server import ApiServer, serving
 
 MANIFEST = Path(__file__).parents[1] / "deploy/weave-daemonset.yaml"
 PORT = 6443
+_PROGRAM = (sys.executable, "-m", "weave_py.programs.kube")
 _PEERS = "kube-peers.weave.works/peers"
 
 
@@ -29,7 +30,9 @@ def node(number: int) -> str:
     return f"node-{number}"
 
 
-def start_node(testbed: Cluster, number: int, *, wait: bool = True, **environment: str) -> Router:
+def start_node(
+    testbed: Cluster, number: int, *, wait: bool = True, program: Sequence[str] = _PROGRAM, **environment: str
+) -> Router:
     """Start `weave-kube` on host `number`, configured by environment variables."""
     router = Router(testbed.underlay.host(number), testbed.directory / f"h{number}", ipam=testbed.ipam)
     router.directory.mkdir(parents=True, exist_ok=True)
@@ -48,7 +51,7 @@ def start_node(testbed: Cluster, number: int, *, wait: bool = True, **environmen
     inherited = {name: os.environ[name] for name in ("PATH", "PYTHONPATH", "HOME", "LANG") if name in os.environ}
     with (router.directory / "weaver.log").open("ab") as log:
         router.process = subprocess.Popen(
-            [*inside(router.host.namespace), sys.executable, "-m", "weave_py.programs.kube"],
+            [*inside(router.host.namespace), *program],
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,
@@ -97,10 +100,10 @@ class Kube:
         status = {"addresses": addresses, "conditions": [{"type": "Ready", "status": "True"}]}
         self.api.objects.put("nodes", {"metadata": {"name": node(number)}, "status": status})
 
-    def start(self, number: int, *, wait: bool = True, **environment: str) -> Router:
+    def start(self, number: int, *, wait: bool = True, program: Sequence[str] = _PROGRAM, **environment: str) -> Router:
         """Start the node's pod."""
         variables = {"WEAVE_KUBE_API": f"http://10.99.0.254:{PORT}", "WEAVE_KUBE_TOKEN_FILE": str(self.token)}
-        return start_node(self.testbed, number, wait=wait, **variables, **environment)
+        return start_node(self.testbed, number, wait=wait, program=program, **variables, **environment)
 
     def listed(self) -> set[str]:
         """Return the peer names in the ConfigMap's peer list."""
