@@ -1,6 +1,6 @@
 """Finds the Services that change a flow's addresses. Policies apply after their NAT.
 
-Services are read on demand, since only `explain` and `learn` need them.
+Services are read on demand, since only `explain`, `try` and `learn` need them.
 """
 
 import asyncio
@@ -30,18 +30,22 @@ async def describe_service(client: KubeClient, query: ExplainQuery) -> str:
     return name and f"the endpoints of the Service {name}: name one as {BACKEND}NAMESPACE/POD, with its own port"
 
 
-async def list_masquerading_selectors(client: KubeClient, namespace: str) -> list[Mapping[str, str]]:
-    """Return the selectors of the Services whose outside clients kube-proxy masquerades.
+async def list_masquerading_selectors(client: KubeClient) -> dict[str, list[Mapping[str, str]]] | None:
+    """Return, by namespace, the selectors of the Services whose outside clients kube-proxy masquerades.
 
-    An empty one stands for any pod: of a Service without a selector, or if the Services cannot be listed.
+    That of a Service without a selector is empty, and stands for any pod. None: the Services cannot be listed.
     """
+    selectors: dict[str, list[Mapping[str, str]]] = {}
     try:
         async with asyncio.timeout(TIMING.service_list_timeout):
-            specs = [one["spec"] async for one in _list_services(client) if one["metadata"]["namespace"] == namespace]
+            async for service in _list_services(client):
+                spec = service["spec"]
+                is_exposed = spec.get("type") in ("NodePort", "LoadBalancer") or spec.get("externalIPs")
+                if is_exposed and spec.get("externalTrafficPolicy") != "Local":
+                    selectors.setdefault(service["metadata"]["namespace"], []).append(spec.get("selector") or {})
     except (KubeError, TimeoutError):
-        return [{}]
-    exposed = (spec for spec in specs if spec.get("type") in ("NodePort", "LoadBalancer") or spec.get("externalIPs"))
-    return [spec.get("selector") or {} for spec in exposed if spec.get("externalTrafficPolicy") != "Local"]
+        return None
+    return selectors
 
 
 async def _find_service(client: KubeClient, query: ExplainQuery) -> str:

@@ -19,6 +19,7 @@ from weave_py.console.timing import TIMING as CLI_TIMING
 from weave_py.npc.commands.client import EXIT_FAILED, send_request
 from weave_py.npc.flows import wire
 from weave_py.npc.flows.gathering import ClusterFlows, FlowQuery, NodePages, NodeReport, decode_cluster_flows
+from weave_py.npc.flows.node_clients import Evidence, HiddenClient, list_arrivals
 from weave_py.npc.flows.records import EndpointKind, FlowEndpoint, FlowRecord
 from weave_py.npc.flows.timing import TIMING
 from weave_py.npc.model import selector
@@ -104,10 +105,12 @@ def _try_policies(path: str, seconds: float, options: FlowOptions) -> int:
     broken = [record for record in changed if not record.key.denied]
     unseen = [*_list_undecided(policy_file.policies, records, broken), *_list_unenforced()]
     unseen += (f"The file's {kind} was not tried: nobody enforces that kind." for kind in sorted(policy_file.foreign))
+    at_risk = _find_clients_at_risk(policy_file.policies, records)
+    unseen += _list_notes(at_risk, Evidence.INFERRED, Evidence.SUSPECTED)
     _print_flows(changed, reports, options.as_json, is_trial=True, unseen=unseen)
     if not options.as_json:
         print(f"Of {len(records)} observed flows, {len(broken)} {_BREAKS} and {len(changed) - len(broken)} {_OPENS}.")
-    notes = [_describe_period(reports, seconds), *_list_gaps(reports), *unseen]
+    notes = [_describe_period(reports, seconds), *_list_gaps(reports), *unseen, *_list_notes(at_risk, Evidence.NONE)]
     if policy_file.skipped:
         notes.append(f"Objects of other kinds were ignored: {', '.join(sorted(policy_file.skipped))}.")
     if policy_file.has_names and any(_is_unnamed_address(record) for record in broken):
@@ -144,6 +147,29 @@ def _list_undecided(
         yield f"The {text}, but there are none: check its selectors."
 
 
+def _find_clients_at_risk(policies: list[dict[str, Any]], records: list[FlowRecord]) -> list[HiddenClient]:
+    """Return the clients on a server's own node, recorded or not, that the policies deny once the server moves."""
+    clients = [
+        HiddenClient(one, Evidence.INFERRED, f"The line {_describe_line(one)} will break once its server moves.")
+        for one in records
+        if one.to_own_node and one.key.source.kind is EndpointKind.NODE
+    ]
+    clients += _fetch_hidden_clients(_list_affected_namespaces(policies), records)
+    pages = _ask_in_pages("try-moved", policies, [one.record for one in clients]) if clients else ()
+    denied = {page[index].key for page, indexes in pages for index in indexes}
+    return [one for one in clients if one.record.key in denied]
+
+
+def _list_notes(clients: Iterable[HiddenClient], *kinds: Evidence) -> list[str]:
+    return [one.note for one in clients if one.evidence in kinds]
+
+
+def _list_affected_namespaces(policies: list[dict[str, Any]]) -> set[str]:
+    """The set is empty if a cluster policy may affect all."""
+    is_namespaced = all(policy["kind"] == "NetworkPolicy" for policy in policies)
+    return {policy["metadata"]["namespace"] for policy in policies} if is_namespaced else set()
+
+
 def _describe_line(record: FlowRecord) -> str:
     return f"{record.key.source} -> {record.key.destination} {record.describe_port()}"
 
@@ -159,9 +185,8 @@ def _list_unenforced() -> list[str]:
 def _ask_in_pages(
     topic: str, policies: list[dict[str, Any]], records: list[FlowRecord]
 ) -> Iterator[tuple[list[FlowRecord], Any]]:
-    if all(policy["kind"] == "NetworkPolicy" for policy in policies):
+    if namespaces := _list_affected_namespaces(policies):
         # Each page carries all policies, so the flows of other namespaces are left out.
-        namespaces = {policy["metadata"]["namespace"] for policy in policies}
         records = [record for record in records if any(end.namespace in namespaces for end in record.key[:2])]
     # Even without flows there is one request, which fails if weave-npc is not ready.
     for page in list(wire.split_pages(records)) or [[]]:
@@ -170,7 +195,6 @@ def _ask_in_pages(
 
 def _learn_policies(namespace: str, seconds: float, as_json: bool) -> int:
     from weave_py.npc.flows import learning
-    from weave_py.npc.flows.workloads import list_arrivals
 
     records, reports = _fetch_flows(FlowQuery(seconds, namespace))
     namespaces = {namespace, *(end.namespace for record in records for end in record.key[:2])}
@@ -185,16 +209,20 @@ def _learn_policies(namespace: str, seconds: float, as_json: bool) -> int:
     enforced = contents[namespace]["enforced"]
     controllers, unseen = _fetch_selectors(contents)
     pod_networks = list(map(ip_network, send_request({"ask": "networks"})))
-    policies = learning.learn_policies(namespace, records, present, enforced, controllers, pod_networks)
+    hidden = _fetch_hidden_clients({namespace}, records)
+    inferred = [one.record for one in hidden if one.evidence is Evidence.INFERRED]
+    policies = learning.learn_policies(namespace, records + inferred, present, enforced, controllers, pod_networks)
     if not records and not contents[namespace]["workloads"]:
         raise CliError(f"the namespace {namespace} has neither pods nor observed flows")
     unseen += learning.list_unseen_controllers(policies, controllers.get(namespace, ()))
     policies.append(learning.make_default_deny(namespace, enforced))
     unseen += (f"{_describe_merged(record)}." for record in records if record.is_merged and not record.key.denied)
     unseen += [*learning.list_doubts(records, controllers, pod_networks), *_list_unenforced()]
-    unseen += send_request({"ask": "hidden-clients", "namespace": namespace, "arrivals": list_arrivals(records)})
+    unseen += _list_notes(hidden, Evidence.SUSPECTED)
     scope = "Rarer flows will be denied, and so will those of a new controller with other labels."
     notes = [f"{_describe_period(reports, seconds)} {scope}", *_list_gaps(reports), *unseen]
+    notes += (f"{note} That rule is included." for note in _list_notes(hidden, Evidence.INFERRED))
+    notes += _list_notes(hidden, Evidence.NONE)
     if as_json:
         items = [policy.document for policy in policies]
         print(json.dumps({"apiVersion": "v1", "kind": "List", "items": items}, indent=2))
@@ -217,6 +245,13 @@ def _fetch_selectors(namespaces: Iterable[str]) -> tuple[dict[str, list[tuple[st
             return controllers, [f"The selectors of controllers are unknown, so labels were guessed: {error}."]
         controllers[namespace] = [(name, selector.parse(document, name)) for name, document in answer["controllers"]]
     return controllers, []
+
+
+def _fetch_hidden_clients(namespaces: set[str], records: list[FlowRecord]) -> list[HiddenClient]:
+    arrivals = list_arrivals(one for one in records if not namespaces or one.key.destination.namespace in namespaces)
+    answer = send_request({"ask": "hidden-clients", "namespaces": sorted(namespaces), "arrivals": arrivals})
+    rows = zip(wire.decode_table(answer, len(answer["reasons"])), answer["reasons"], strict=True)
+    return [HiddenClient(record, Evidence(evidence), wire.read_text(note)) for record, (evidence, note) in rows]
 
 
 def _fetch_flows(query: FlowQuery) -> tuple[list[FlowRecord], list[NodeReport]]:

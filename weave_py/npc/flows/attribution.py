@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from weave_py.npc.flows.counters import Sighting
 from weave_py.npc.flows.evaluation import Decision, PolicySet
 from weave_py.npc.flows.history import FlowHistory
+from weave_py.npc.flows.probe_filter import ProbeFilter
 from weave_py.npc.flows.records import ALIAS, MAX_RECORDS, EndpointKind, FlowEndpoint, FlowKey, FlowRecord
 from weave_py.npc.flows.timing import TIMING
 from weave_py.npc.flows.wire import MAX_DNS_NAMES, MAX_TEXT
@@ -114,6 +115,7 @@ class FlowAttribution:
         self._node = node
         self._policies = policies
         self._find_names = find_names
+        self._probes = ProbeFilter()
         self._workloads: dict[str, tuple[Pod, FlowEndpoint]] = {}
         # A flow is evaluated once for each version of the policies.
         self._decisions: dict[tuple[object, ...], Decision] = {}
@@ -137,9 +139,9 @@ class FlowAttribution:
         if not (is_outbound or is_inbound):
             return
         if from_own_node := sighting.source in self.node_addresses:
-            if destination is None or sighting.denied or self._may_be_probe(sighting, destination):
+            if destination is None or sighting.denied or not (rest := self._subtract_probes(sighting, destination)):
                 return
-            sighting = sighting._replace(source=self._find_bridge_address(sighting))
+            sighting = rest._replace(source=self._find_bridge_address(rest))
         names = tuple(self._find_names(sighting.destination)[:MAX_DNS_NAMES]) if is_outbound else ()
         to_own_node = from_own_node or sighting.destination in self.node_addresses
         key = FlowKey(
@@ -169,10 +171,13 @@ class FlowAttribution:
         elif decision.allowed:
             self._add_tracked_flow(record)
 
-    def _may_be_probe(self, sighting: Sighting, pod: Pod) -> bool:
+    def _subtract_probes(self, sighting: Sighting, pod: Pod) -> Sighting | None:
         """The kubelet dials the pod, and so sends from the bridge. The route to a Service gives another source."""
         is_direct = sighting.source in self.bridge_addresses
-        return is_direct and sighting.protocol == Protocol.TCP and sighting.port in pod.probed_ports
+        may_be_probe = is_direct and sighting.protocol == Protocol.TCP and sighting.port in pod.probed_ports
+        # The kubelet dials only the pod's first address.
+        may_be_probe &= sighting.destination not in pod.addresses[1:]
+        return self._probes.subtract_probes(sighting, pod) if may_be_probe else sighting
 
     def _find_bridge_address(self, sighting: Sighting) -> bytes:
         """Return the source that the pod would see on another node: the bridge's address nearest to its own."""
@@ -220,6 +225,7 @@ class FlowAttribution:
 
     def expire(self, now: float) -> None:
         self._workloads.clear()
+        self._probes.expire(now)
         self.owners.expire(now)
         self.history.expire(now)
 

@@ -4,6 +4,7 @@ The counters are never reset and the elements never deleted, since every transac
 Instead, each reading is compared with the previous one. The methods block, and may be called from any thread.
 """
 
+import struct
 import sys
 import threading
 import time
@@ -30,12 +31,17 @@ _TUPLE_FIELDS = {
 }
 # The type of the nested attribute CTA_TUPLE_MASTER, which is as long as the first attribute.
 _MASTER_TYPE = (0x8000 | 14).to_bytes(2, sys.byteorder)
+# The attribute CTA_PROTOINFO_TCP_STATE with the value TCP_CONNTRACK_ESTABLISHED.
+_TCP_ESTABLISHED = struct.pack("=HHB3x", 5, 1, 3)
 
 Baselines = dict[str, dict[bytes, int]]
 
 
 class Sighting(NamedTuple):
-    """A flow's first packets since the last reading, and the Unix time of the latest. A tracked connection has 0."""
+    """A flow's first packets since the last reading, and the Unix time of the latest. A tracked connection has 0.
+
+    `open_for` is the time in seconds for which one of its tracked connections is known to have been established.
+    """
 
     source: bytes
     destination: bytes
@@ -44,6 +50,27 @@ class Sighting(NamedTuple):
     denied: bool
     packets: int
     at: float
+    open_for: float = 0.0
+
+
+class ConnectionAges:
+    """Times the established TCP connections of some `clients` across dumps, since a conntrack entry has no age."""
+
+    def __init__(self) -> None:
+        self._clients: Collection[bytes] = ()
+        self._now = 0.0
+        # When each original tuple was first seen, for the previous dump and for this one.
+        self._previous: dict[bytes, float] = {}
+        self._present: dict[bytes, float] = {}
+
+    def begin_dump(self, clients: Collection[bytes], now: float) -> None:
+        self._clients, self._now, self._previous, self._present = clients, now, self._present, {}
+
+    def measure_age(self, client: bytes, message: bytes) -> float:
+        if client not in self._clients or _TCP_ESTABLISHED not in message or len(self._present) >= _MAX_TRACKED_FLOWS:
+            return 0.0
+        original = message[: _TUPLE_LENGTH.start + int.from_bytes(message[_TUPLE_LENGTH], sys.byteorder)]
+        return self._now - self._present.setdefault(original, self._previous.get(original, self._now))
 
 
 class CounterReader:
@@ -103,20 +130,22 @@ class CounterReader:
         self._baselines[chain] = {b"": packets}
 
 
-def list_tracked_flows(addresses: Collection[bytes]) -> list[Sighting]:
+def list_tracked_flows(addresses: Collection[bytes], ages: ConnectionAges | None = None) -> list[Sighting]:
     """Return one sighting for each flow in the conntrack table that has one of these addresses. Raises NftError.
 
     What a conntrack helper has admitted needs no rule, and is left out.
     """
-    flows: set[tuple[bytes, bytes, int, int]] = set()
+    flows: dict[tuple[bytes, bytes, int, int], float] = {}
     per_source: Counter[bytes] = Counter()
 
-    def add_flow(source: bytes, destination: bytes, protocol: int, port: int) -> None:
+    def add_flow(source: bytes, destination: bytes, protocol: int, port: int, message: bytes = b"") -> None:
         flow = source, destination, protocol, port
         is_new = (source in addresses or destination in addresses) and flow not in flows
         if is_new and per_source[source] < _MAX_TRACKED_PER_SOURCE and len(flows) < _MAX_TRACKED_FLOWS:
             per_source[source] += 1
-            flows.add(flow)
+            flows[flow] = 0.0
+        if ages and destination in addresses and flow in flows:
+            flows[flow] = max(flows[flow], ages.measure_age(source, message))
 
     def needs_parsing(message: bytes) -> bool:
         """Most messages are read by offset and not kept, since a busy node has hundreds of thousands."""
@@ -124,7 +153,9 @@ def list_tracked_flows(addresses: Collection[bytes]) -> list[Sighting]:
         if fields is None or message[_TUPLE_LENGTH] + _MASTER_TYPE in message:
             return True
         source, destination, protocol, port = fields
-        add_flow(message[source], message[destination], message[protocol], int.from_bytes(message[port], "big"))
+        add_flow(
+            message[source], message[destination], message[protocol], int.from_bytes(message[port], "big"), message
+        )
         return False
 
     with as_nft_error("unable to read the tracked connections"), Conntrack() as conntrack:
@@ -132,4 +163,4 @@ def list_tracked_flows(addresses: Collection[bytes]) -> list[Sighting]:
             if entry.master is None:
                 add_flow(entry.original.source, entry.reply.source, entry.reply.protocol, entry.reply.source_port)
     now = time.time()
-    return [Sighting(*flow, False, 0, now) for flow in flows]
+    return [Sighting(*flow, False, 0, now, age) for flow, age in flows.items()]

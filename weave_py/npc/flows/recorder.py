@@ -21,7 +21,7 @@ from weave_py.npc.compiler.flow_counters import DENIED
 from weave_py.npc.controller import Controller
 from weave_py.npc.flows import storage
 from weave_py.npc.flows.attribution import FindNames, FlowAttribution
-from weave_py.npc.flows.counters import CounterReader, Sighting, list_tracked_flows
+from weave_py.npc.flows.counters import ConnectionAges, CounterReader, Sighting, list_tracked_flows
 from weave_py.npc.flows.evaluation import PolicySet
 from weave_py.npc.flows.history import Coverage, FlowHistory
 from weave_py.npc.flows.timing import TIMING
@@ -80,6 +80,7 @@ class FlowRecorder:
         policies = PolicySet(controller.model, options)
         self._attribution = FlowAttribution(controller.node, policies, self.history, find_names)
         self._waiting: list[Sighting] = []
+        self._ages = ConnectionAges()
         self._reading, self._dump = _Pace(), _Pace()
         self._lock = asyncio.Lock()
         self._pod_ended = asyncio.Event()
@@ -147,6 +148,7 @@ class FlowRecorder:
             return
         async with self._lock:
             try:
+                self._attribution.bridge_addresses = await asyncio.to_thread(bridge.list_bridge_addresses, self._bridge)
                 # The dump comes first, so that each of its connections that the counters can see has been counted.
                 is_dump_due = not self._dump.remaining_pause(dump_pause_factor, _MAX_DUMP_INTERVAL_S)
                 tracked = await self._dump_connections() if is_dump_due else []
@@ -162,14 +164,16 @@ class FlowRecorder:
     async def _dump_connections(self) -> list[Sighting]:
         """Find what the counters miss: connections that are older than the sets, and multicast."""
         cpu_started = time.process_time()
-        tracked = await asyncio.to_thread(list_tracked_flows, self._attribution.owners.list_local_addresses())
+        self._ages.begin_dump(self._attribution.bridge_addresses, time.monotonic())
+        tracked = await asyncio.to_thread(
+            list_tracked_flows, self._attribution.owners.list_local_addresses(), self._ages
+        )
         self._dump.record_run(cpu_started)
         return tracked
 
     async def _read_counters(self, tracked: list[Sighting], *, may_wait: bool) -> None:
         cpu_started, attribution = time.process_time(), self._attribution
         attribution.node_addresses = await asyncio.to_thread(bridge.list_node_addresses)
-        attribution.bridge_addresses = await asyncio.to_thread(bridge.list_bridge_addresses, self._bridge)
         await asyncio.to_thread(self._reader.read)
         sightings, overflowed = self._reader.take_sightings()
         now, lag = time.time(), self._measure_lag()
@@ -177,7 +181,7 @@ class FlowRecorder:
             self.history.coverage.record_loss(now, denied=verdict == DENIED)
         sightings += self._waiting
         counted = {sighting[:4] for sighting in sightings} if tracked else ()
-        sightings += (sighting for sighting in tracked if sighting[:4] not in counted)
+        sightings += (sighting for sighting in tracked if sighting.open_for or sighting[:4] not in counted)
         # Repeated and earlier flows are taken first, so that they get records of their own before those of a scan.
         sightings.sort(key=lambda sighting: (sighting.packets, -sighting.at))
         self._waiting = []

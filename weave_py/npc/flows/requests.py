@@ -10,8 +10,9 @@
                                                                select nothing
 {"ask": "selectors", "namespace": "shop"}                      the names and selectors of its `controllers`, or `error`
 {"ask": "workloads", "namespaces": [...]}                      their present workloads and enforced policies
-{"ask": "hidden-clients", "namespace": "shop",                 a note for each port whose clients on its own node may
- "arrivals": [[server, port, node], ...]}                      be missing
+{"ask": "hidden-clients", "namespaces": [...],                 a table of the flows from a server's own node that may be
+ "arrivals": [[server, version, protocol, port, node], ...]}   missing, and [evidence, note] of each in `reasons`
+{"ask": "try-moved", "policies": [...], "table": {...}}        the indexes of such flows that break if the server moves
 """
 
 import asyncio
@@ -32,11 +33,11 @@ from weave_py.npc.flows import wire
 from weave_py.npc.flows.evaluation import Decision, PolicySet, WorkloadIndex
 from weave_py.npc.flows.gathering import FlowQuery
 from weave_py.npc.flows.merged import list_samples
+from weave_py.npc.flows.node_clients import Arrival, has_several_nodes, is_movable, list_hidden_clients
 from weave_py.npc.flows.recorder import FlowRecorder
 from weave_py.npc.flows.records import FlowRecord
 from weave_py.npc.flows.selectors import read_controller_selector
 from weave_py.npc.flows.timing import TIMING
-from weave_py.npc.flows.workloads import Arrival, list_hidden_clients
 from weave_py.npc.kinds import CLUSTER_POLICY, NETWORK_POLICY
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.cluster_policy import Action, ClusterPolicy
@@ -46,7 +47,17 @@ from weave_py.npc.server import Request, RequestError
 from weave_py.npc.service_lookup import list_masquerading_selectors
 from weave_py.npc.slices import iterate_in_slices
 
-FLOW_TOPICS = ("flows", "nodes", "networks", "try", "undecided", "selectors", "workloads", "hidden-clients")
+FLOW_TOPICS = (
+    "flows",
+    "nodes",
+    "networks",
+    "try",
+    "try-moved",
+    "undecided",
+    "selectors",
+    "workloads",
+    "hidden-clients",
+)
 _CONTROLLERS = (DEPLOYMENTS, STATEFUL_SETS, DAEMON_SETS)
 _MAX_PENDING_PAGES = 16
 _POLICY_PARSERS = {kind.name: kind.parse for kind in (NETWORK_POLICY, CLUSTER_POLICY)}
@@ -84,14 +95,16 @@ class FlowRequests:
                     return list(map(str, self._model.pod_networks))
                 case "try":
                     return await self._try_policies(request["policies"], wire.decode_table(request["table"]))
+                case "try-moved":
+                    return await self._try_after_move(request["policies"], wire.decode_table(request["table"]))
                 case "undecided":
                     return await self._find_undecided(request["policies"], wire.decode_table(request["table"]))
                 case "selectors":
                     return await self._fetch_selectors(wire.read_text(request["namespace"]))
                 case "hidden-clients":
-                    namespace = wire.read_text(request["namespace"])
-                    arrivals = [Arrival(*map(str, row)) for row in request["arrivals"]]
-                    return await self._list_hidden_clients(namespace, arrivals)
+                    namespaces = set(map(wire.read_text, request["namespaces"]))
+                    arrivals = [_read_arrival(*row) for row in request["arrivals"]]
+                    return await self._list_hidden_clients(namespaces, arrivals)
                 case "workloads":
                     return self._list_workloads(list(map(wire.read_text, request["namespaces"])))
         except wire.FormatError as error:
@@ -101,10 +114,18 @@ class FlowRequests:
             {pod.node for pod in pods if not pod.host_network and not pod.finished} & self._model.nodes.keys()
         )
 
-    async def _list_hidden_clients(self, namespace: str, arrivals: list[Arrival]) -> list[str]:
-        has_outside_clients = any(not arrival.node for arrival in arrivals)
-        masquerading = await list_masquerading_selectors(self._client, namespace) if has_outside_clients else []
-        return list(list_hidden_clients(self._model.pods.values(), namespace, arrivals, masquerading))
+    async def _list_hidden_clients(self, namespaces: set[str], arrivals: list[Arrival]) -> dict[str, object]:
+        """Without `namespaces`, those of the whole cluster."""
+        masquerading = await list_masquerading_selectors(self._client) if arrivals else {}
+        clients = list(list_hidden_clients(self._model, namespaces or self._model.namespaces, arrivals, masquerading))
+        return {"reasons": [one[1:] for one in clients], **wire.encode_table(one.record for one in clients)}
+
+    async def _try_after_move(self, documents: Any, records: list[FlowRecord]) -> list[int]:
+        if not has_several_nodes(self._model):
+            return []
+        changes = await self._try_policies(documents, [replace(record, to_own_node=False) for record in records])
+        list_pods = WorkloadIndex(self._model).list_pods
+        return [index for index, _ in changes if any(map(is_movable, list_pods(records[index].key.destination)))]
 
     async def _await_page(self, query: FlowQuery) -> dict[str, object]:
         """A reading after a scan, or an audit with many rules, can take longer than the client waits."""
@@ -231,6 +252,11 @@ class FlowRequests:
             for namespace in namespaces
             if namespace in self._model.namespaces
         }
+
+
+def _read_arrival(server: Any, version: Any, protocol: Any, port: Any, node: Any) -> Arrival:
+    numbers = wire.read_number(version, 7), wire.read_number(protocol, 256), wire.read_number(port, 65536)
+    return Arrival(wire.read_text(server), *numbers, wire.read_text(node))
 
 
 async def _parse_policies(documents: Any) -> list[AnyPolicy]:

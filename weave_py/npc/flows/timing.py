@@ -15,6 +15,8 @@ class Timing(NamedTuple):
     status_delay: float = 5.0
     # The previous owners of an address are remembered for longer than the kernel keeps their flows.
     owner_retention: float = 360.0
+    # The count of connections to a probed port is kept for so long after the last one.
+    probe_retention: float = 86400.0
     save_interval: float = 600.0
     retention: float = 7 * 86400.0
     # Long computations yield to the event loop this often.

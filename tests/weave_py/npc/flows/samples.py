@@ -1,15 +1,22 @@
 """Records, pods and a node's recording, for the tests of flows."""
 
+import asyncio
 from ipaddress import ip_address
+from types import SimpleNamespace
 from typing import Any
 
+import pytest
+
+from weave_py.npc.commands import flows as commands
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.flows import wire
 from weave_py.npc.flows.attribution import FlowAttribution
 from weave_py.npc.flows.counters import Sighting
 from weave_py.npc.flows.evaluation import PolicySet
+from weave_py.npc.flows.gathering import NodeReport
 from weave_py.npc.flows.history import Coverage, FlowHistory
 from weave_py.npc.flows.records import EndpointKind, FlowEndpoint, FlowKey, FlowRecord
+from weave_py.npc.flows.requests import FlowRequests
 from weave_py.npc.kinds import NETWORK_POLICY
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.objects import Pod
@@ -111,3 +118,30 @@ class Recording:
 
     def list_pairs(self) -> list[tuple[str, str]]:
         return [(str(record.key.source), record.describe_destination()) for record in self.records]
+
+
+def run_command(
+    monkeypatch: pytest.MonkeyPatch,
+    model: Model,
+    records: list[FlowRecord],
+    *operands: str,
+    controllers: Any = (),
+    service: Any = None,
+) -> int:
+    """Run `try` or `learn` in a cluster with these names and selectors of controllers."""
+    controller: Any = SimpleNamespace(model=model, synced=True)
+
+    async def list_services(resource: object, token: str) -> dict[str, Any]:
+        if isinstance(service, Exception):
+            raise service
+        return {"metadata": {}, "items": [{"metadata": {"namespace": "shop"}, "spec": service or {}}]}
+
+    requests = FlowRequests(controller, Options(), None, SimpleNamespace(list=list_services))
+    fixed = {"unenforced": [], "selectors": {"controllers": controllers}}
+
+    def answer(request: dict[str, Any]) -> object:
+        return fixed[request["ask"]] if request["ask"] in fixed else asyncio.run(requests.answer(request))
+
+    monkeypatch.setattr(commands, "send_request", answer)
+    monkeypatch.setattr(commands, "_fetch_flows", lambda _: (records, [NodeReport("n1", since=NOW)]))
+    return commands.run_subcommand(operands, commands.FlowOptions(False, False, "", "", False, ""))

@@ -226,6 +226,20 @@ def test_flows_of_a_node_to_its_own_pod_are_counted_also_through_a_service(nodes
     assert count_connections(nodes, 7500) == {("node:n1 (10.32.0.1)", "ops/front"): 4}
 
 
+def test_host_process_that_dials_a_probed_port_is_recorded(nodes: Nodes) -> None:
+    pod = nodes.api.objects.get("pods", "front", "ops")
+    pod["spec"]["containers"][0]["readinessProbe"] = {"tcpSocket": {"port": 7600}, "periodSeconds": 3600}
+    nodes.api.objects.put("pods", pod)
+    question = {"ask": "hidden-clients", "namespaces": ["ops"], "arrivals": []}
+    wait_until("n1 knows the probe", lambda: "7600/TCP" in str(nodes.daemons[0].ask(question)), 60)
+    for connections, expected in ((2, []), (10, [("node:n1 (10.32.0.1)", "ops/front")])):
+        for _ in range(connections):
+            with socket_in(nodes.site.hosts["n1"]) as client:
+                client.setblocking(False)
+                client.connect_ex((_ADDRESSES["ops/front"][0], 7600))
+        assert list(count_connections(nodes, 7600)) == expected
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
 def test_history_survives_a_restart_and_counts_no_packet_twice(nodes: Nodes, number: int) -> None:

@@ -1,6 +1,5 @@
 """Policies that are learned from flows, and policies that are tried on them."""
 
-import asyncio
 import itertools
 import json
 from dataclasses import replace
@@ -14,7 +13,6 @@ import pytest
 
 from tests.weave_py.npc.cluster_policies import cluster_policy, ingress, namespace
 from tests.weave_py.npc.flows.samples import (
-    NOW,
     TCP,
     Recording,
     make_endpoint,
@@ -23,12 +21,11 @@ from tests.weave_py.npc.flows.samples import (
     make_policy,
     make_record,
     pack,
+    run_command,
 )
-from weave_py.npc.commands import flows as commands
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.flows import wire
 from weave_py.npc.flows.evaluation import PolicySet, WorkloadIndex
-from weave_py.npc.flows.gathering import NodeReport
 from weave_py.npc.flows.learning import format_policies, learn_policies, list_doubts, make_default_deny
 from weave_py.npc.flows.policy_file import _parse_documents, read_policy_file
 from weave_py.npc.flows.records import OTHER_PORTS, WORLD, EndpointKind, FlowEndpoint, FlowRecord
@@ -307,33 +304,6 @@ def test_policy_that_separates_any_two_replicas_breaks_their_flow(replicas: int,
     assert [is_changed(node.model, record, policy) for record in node.records] == [True]
 
 
-def run_command(
-    monkeypatch: pytest.MonkeyPatch,
-    model: Model,
-    records: list[FlowRecord],
-    *operands: str,
-    controllers: Any = (),
-    service: Any = None,
-) -> int:
-    """Run `try` or `learn` in a cluster with these names and selectors of controllers."""
-    controller: Any = SimpleNamespace(model=model, synced=True)
-
-    async def list_services(resource: object, token: str) -> dict[str, Any]:
-        if isinstance(service, Exception):
-            raise service
-        return {"metadata": {}, "items": [{"metadata": {"namespace": "shop"}, "spec": service or {}}]}
-
-    requests = FlowRequests(controller, Options(), None, SimpleNamespace(list=list_services))
-    fixed = {"unenforced": [], "selectors": {"controllers": controllers}}
-
-    def answer(request: dict[str, Any]) -> object:
-        return fixed[request["ask"]] if request["ask"] in fixed else asyncio.run(requests.answer(request))
-
-    monkeypatch.setattr(commands, "send_request", answer)
-    monkeypatch.setattr(commands, "_fetch_flows", lambda _: (records, [NodeReport("n1", since=NOW)]))
-    return commands.run_subcommand(operands, commands.FlowOptions(False, False, "", "", False, ""))
-
-
 def allow_pods(*selectors: dict[str, Any]) -> dict[str, Any]:
     return allow_ingress(**{"from": [{"podSelector": one} for one in selectors]})
 
@@ -472,70 +442,3 @@ def test_client_on_the_own_node_is_still_allowed_when_its_server_has_moved() -> 
     moved = enforce(make_model(make_pod("shop/db", "10.40.0.1", "n2")), [policy.document])
     assert judge(moved, PolicyConnection(pack("10.32.0.254"), pack("10.40.0.1"), TCP, 80)).allowed
     assert not is_changed(node.model, node.records[0], make_default_deny("shop").document)
-
-
-@pytest.mark.parametrize(
-    ("servers", "clients", "routers", "is_static", "code"),
-    [
-        ("1", "1", "12", False, 3),
-        ("1", "", "12", False, 0),
-        ("1", "2", "12", False, 0),
-        ("12", "1", "12", False, 0),
-        ("1", "1", "12", True, 0),
-        ("1", "1", "1", False, 0),
-    ],
-)
-def test_learn_is_incomplete_only_if_probes_can_hide_a_client(
-    monkeypatch: pytest.MonkeyPatch, servers: str, clients: str, routers: str, is_static: bool, code: int
-) -> None:
-    """Each digit is a node with such a pod."""
-    model = make_model(
-        *(make_pod(f"shop/web-{n}", f"10.32.0.{n}", n, probed_ports=(80,)) for n in servers),
-        *(make_pod(f"ops/ingress-{n}", "", n, host_network=True, is_static=is_static) for n in clients),
-        *(make_pod(f"kube-system/weave-{n}", "", n, host_network=True) for n in routers),
-    )
-    assert run_command(monkeypatch, model, [], "learn", "shop") == code
-
-
-@pytest.mark.parametrize(
-    ("sources", "port", "code"),
-    [
-        (["n2", "n3"], 80, 3),
-        (["n1", "n2", "n3"], 80, 0),
-        (["n2"], 80, 0),
-        (["n2", "n3"], 81, 0),
-        (["n2", "outside"], 81, 3),
-        (["n1", "n2", "outside"], 81, 0),
-        (["outside"], 81, 3),
-    ],
-)
-def test_learn_is_incomplete_if_it_would_allow_a_client_on_all_nodes_but_that_of_its_server(
-    monkeypatch: pytest.MonkeyPatch, sources: list[str], port: int, code: int
-) -> None:
-    """An ingress controller on every node dials the pod's probed port, or a load balancer dials the node ports."""
-    ends = {f"n{n}": FlowEndpoint(EndpointKind.NODE, name=f"n{n}", address=pack(f"10.32.{n}.0")) for n in (1, 2, 3)}
-    model = make_model(
-        make_pod("shop/web", "10.32.0.1", probed_ports=(80,)),
-        *(make_pod(f"ops/ingress-{node}", "", node, host_network=True) for node in ends),
-    )
-    records = [make_record(ends.get(source, "203.0.113.9"), "shop/web", port) for source in sources]
-    assert run_command(monkeypatch, model, records, "learn", "shop", service={"type": "NodePort"}) == code
-
-
-@pytest.mark.parametrize(
-    ("service", "code"),
-    [
-        ({"type": "LoadBalancer", "selector": {"app": "web"}}, 3),
-        ({"externalIPs": ["192.0.2.1"], "selector": {"app": "web"}}, 3),
-        (TimeoutError(), 3),
-        ({"type": "NodePort", "selector": {"app": "web"}, "externalTrafficPolicy": "Local"}, 0),
-        ({"type": "NodePort", "selector": {"app": "db"}}, 0),
-        ({"type": "ClusterIP", "selector": {"app": "web"}}, 0),
-    ],
-)
-def test_learn_doubts_an_outside_client_only_if_a_service_may_masquerade_it(
-    monkeypatch: pytest.MonkeyPatch, service: Any, code: int
-) -> None:
-    model = make_model(make_pod("shop/web", "10.32.0.1"), make_pod("blog/web", "10.32.1.1", "n2"))
-    records = [make_record("203.0.113.9", "shop/web", 80)]
-    assert run_command(monkeypatch, model, records, "learn", "shop", service=service) == code

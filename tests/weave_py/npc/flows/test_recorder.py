@@ -27,7 +27,7 @@ def make_recorder(path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[recorder
     sighting = Sighting(pack("10.32.0.1"), pack("203.0.113.1"), TCP, 443, False, 1, NOW)
     monkeypatch.setattr(CounterReader, "read", lambda reader: None)
     monkeypatch.setattr(CounterReader, "take_sightings", lambda reader: ([sighting], set()))
-    monkeypatch.setattr(recorder, "list_tracked_flows", lambda addresses: [])
+    monkeypatch.setattr(recorder, "list_tracked_flows", lambda addresses, ages: [])
     monkeypatch.setattr(recorder, "time", SimpleNamespace(**{**vars(recorder.time), "time": lambda: NOW}))
     model = make_model(make_pod("shop/web", "10.32.0.1"))
     controller: Any = SimpleNamespace(model=model, node="n1", synced=True)
