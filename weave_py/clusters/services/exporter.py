@@ -1,6 +1,7 @@
 """Decides what this cluster exports, from its ServiceExports, Services and EndpointSlices. Sans-IO."""
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+import re
+from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 from hashlib import blake2b
 from ipaddress import ip_address
@@ -11,7 +12,6 @@ from weave_py.clusters.fields import Network
 from weave_py.clusters.services import wire
 from weave_py.clusters.services.cache import ObjectCache
 from weave_py.clusters.services.model import (
-    FAMILIES,
     Changes,
     Condition,
     Export,
@@ -23,12 +23,15 @@ from weave_py.clusters.services.model import (
     Slice,
 )
 from weave_py.clusters.services.objects import DerivedService, ExportObject, LocalService, LocalSlice
+from weave_py.clusters.services.rooms import Rooms, reduce_service
 from weave_py.clusters.services.table import ExportTable
 
 _VALID = Condition("Valid", True, "Valid", "The Service can be exported")
 _EXPORTED = Condition("Ready", True, "Exported", "The Service is exported to the other clusters")
 _NO_ROOM = f"this namespace has used up its share of the cluster's {wire.MAX_STATE_BYTES >> 20} MiB; export less"
-_FROZEN = Condition("Ready", False, "Failed", f"Changes and new endpoints are not exported: {_NO_ROOM}")
+# The next gateway reads the room from this message.
+_REDUCED = "Only {} bytes of its endpoints, labels and annotations are exported: "
+_REDUCED_PATTERN = re.compile(_REDUCED.format("([0-9]{1,9})"))
 
 
 class ExportVerdict(NamedTuple):
@@ -48,47 +51,35 @@ class Exporter:
         self.verdicts: dict[ServiceKey, ExportVerdict] = {}
         self._cache = cache
         self._pod_ranges = tuple(pod_ranges)
+        self._rooms = Rooms()
         self._without_room: set[ServiceKey] = set()
 
     def update_exports(self, keys: Iterable[ServiceKey]) -> tuple[Changes, set[ServiceKey]]:
         """Examine these Services again. Returns the changes of the table, and all Services that were examined."""
         changes: dict[ServiceKey, ServiceChange | None] = {}
-        examined, size, is_takeover = set(keys), self.table.size, not self.verdicts
+        examined, size, is_takeover = set(keys), self._rooms.total, not self.verdicts
         verdicts = {key: self._judge_export(key) for key in sorted(examined, key=self._rank_export)}
         if is_takeover:
             self._inherit_exports({key: one.offer for key, one in verdicts.items() if one and one.offer})
         for key, verdict in verdicts.items():
             self._update_export(key, verdict, changes)
-        if self.table.size < size:
+        if self._rooms.total < size:
             for key in sorted(self._without_room - examined, key=self._rank_export):
                 examined.add(key)
                 self._update_export(key, self._judge_export(key), changes)
-        return self.table.list_as_changes() if is_takeover else changes, examined
+        return changes, examined
 
     def _inherit_exports(self, offers: Mapping[ServiceKey, ExportedService]) -> None:
-        """Put the previous gateway's exports into the empty table. If they have outgrown it, each keeps a part."""
-        table, frozen = self.table, {key for key in offers if self._has_condition(key, "message", _FROZEN.message)}
-        inherited = [key for key in offers if key in frozen or self._has_condition(key, "reason", _EXPORTED.reason)]
-        for key in inherited:
-            table.replace_service(key, offers[key])
-        if not (frozen or table.is_too_large):
-            return
-        inherited.sort(key=lambda key: (key in frozen, table.namespace_sizes[key.namespace]))
-        choices = {key: list(_list_reductions(offers[key])) for key in inherited}
-        for key in inherited:
-            table.replace_service(key, choices[key][-1])
-        while table.is_too_large:
-            table.apply_change(inherited.pop(), None)
-        for key in inherited:
-            for choice in choices[key]:
-                table.replace_service(key, choice)
-                had_room = choice == offers[key] and key not in frozen
-                if not (table.is_too_large if had_room else table.exceeds_share(key.namespace)):
-                    break
-
-    def _has_condition(self, key: ServiceKey, field: str, value: str) -> bool:
-        export = self._cache.get_one(ExportObject, key)
-        return export is not None and any(condition.get(field) == value for condition in export.conditions)
+        """The conditions tell what the previous gateway has exported."""
+        inherited, limits = {}, {}
+        for key, offer in offers.items():
+            export = self._cache.get_one(ExportObject, key)
+            for condition in export.conditions if export else ():
+                if reduced := _REDUCED_PATTERN.match(str(condition.get("message"))):
+                    limits[key] = int(reduced[1])
+                if reduced or condition.get("reason") == _EXPORTED.reason:
+                    inherited[key] = offer
+        self._rooms.inherit_rooms(inherited, limits)
 
     def _rank_export(self, key: ServiceKey) -> tuple[bool, int, ServiceKey]:
         """Room goes first to what is exported already, and then to the older export."""
@@ -98,27 +89,36 @@ class Exporter:
     def _update_export(
         self, key: ServiceKey, verdict: ExportVerdict | None, changes: dict[ServiceKey, ServiceChange | None]
     ) -> None:
-        """Put the verdict's offer into the table, as far as there is room."""
-        table, held, size = self.table, self.table.services.get(key), self.table.size
         self._without_room.discard(key)
         self.verdicts.pop(key, None)
+        was_exported = key in self.table.services
+        if verdict and verdict.offer and (change := self.table.compute_change(key, verdict.offer)):
+            try:
+                wire.check_change(key, change)
+                changes[key] = self._store_offer(key, verdict.offer, change)
+            except ProtocolError as error:
+                verdict = _fail_export(str(error))
+            if verdict.offer and key in self._without_room:
+                message = _REDUCED.format(self._rooms.sizes[key]) + _NO_ROOM
+                verdict = verdict._replace(ready=Condition("Ready", False, "Failed", message))
         if verdict:
             self.verdicts[key] = verdict
         if verdict is None or verdict.offer is None:
-            if held:
-                table.apply_change(key, None)
+            self.table.apply_change(key, None)
+            self._rooms.release_room(key)
+            if was_exported:
                 changes[key] = None
-        elif change := table.compute_change(key, verdict.offer):
-            table.apply_change(key, change)
-            if table.size > size and table.exceeds_share(key.namespace):
-                self._without_room.add(key)
-                table.apply_change(key, None)
-                self.verdicts[key] = verdict._replace(ready=_FROZEN) if held else _fail_export(_NO_ROOM)
-                if held is None:
-                    return
-                change = _drop_ended_endpoints(held, verdict.offer.slices.values())
-                table.apply_change(key, change)
-            changes[key] = change
+
+    def _store_offer(self, key: ServiceKey, offer: ExportedService, change: ServiceChange) -> ServiceChange:
+        """Apply the change as far as there is room, and return that part. Raises ProtocolError if there is none."""
+        self.table.apply_change(key, change)
+        if not self._rooms.reserve_room(key, self.table.sizes[key]):
+            self._without_room.add(key)
+            if (reduced := reduce_service(key, offer, self._rooms.sizes.get(key, 0))) is None:
+                raise ProtocolError(_NO_ROOM)
+            change = ServiceChange(reduced.export, {**dict.fromkeys((*change.slices, *offer.slices)), **reduced.slices})
+            self.table.apply_change(key, change)
+        return change
 
     def _judge_export(self, key: ServiceKey) -> ExportVerdict | None:
         """The verdict if there is room; None without a ServiceExport."""
@@ -129,7 +129,7 @@ class Exporter:
             return _fail_export(str(error))
 
     def _build_verdict(self, request: ExportObject) -> ExportVerdict:
-        """Raises ProtocolError if the other gateways would refuse the Service."""
+        """Raises ProtocolError if the ServiceExport is malformed."""
         key = request.key
         service = self._cache.get_by_name("services", *key)
         if isinstance(service, DerivedService):
@@ -149,33 +149,7 @@ class Exporter:
             if inside.endpoints:
                 reachable[name] = inside
         offer = ExportedService(export, reachable)
-        if change := self.table.compute_change(key, offer):
-            wire.check_change(key, change)
         return ExportVerdict(_VALID, _judge_endpoints(bool(reachable), outside), ExportedService(export, slices), offer)
-
-
-def _list_reductions(service: ExportedService) -> Iterator[ExportedService]:
-    """The Service, then without labels and annotations, and both with ever fewer endpoints, down to one per family."""
-    limit = sum(len(part.endpoints) for part in service.slices.values()) or 1
-    while limit:
-        slices, room = {}, dict.fromkeys(FAMILIES.values(), limit)
-        for name, part in service.slices.items():
-            if endpoints := part.endpoints[: room[part.family]]:
-                slices[name] = part._replace(endpoints=endpoints)
-                room[part.family] -= len(endpoints)
-        yield ExportedService(service.export, slices)
-        yield ExportedService(service.export._replace(labels=(), annotations=()), slices)
-        limit //= 2
-
-
-def _drop_ended_endpoints(held: ExportedService, current: Iterable[Slice]) -> ServiceChange:
-    """The change for a Service that has no room to grow."""
-    ready = {endpoint for part in current for endpoint in part.endpoints}
-    slices = {
-        name: part._replace(endpoints=tuple(endpoint for endpoint in part.endpoints if endpoint in ready))
-        for name, part in held.slices.items()
-    }
-    return ServiceChange(held.export, slices)
 
 
 def _fail_export(reason: str) -> ExportVerdict:

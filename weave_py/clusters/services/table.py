@@ -1,12 +1,7 @@
 """The exports of one cluster. Counts and size are kept current, so a change costs only what it touches."""
 
-from collections import Counter
-
 from weave_py.clusters.services.model import Changes, ExportedService, ServiceChange, ServiceKey, Slice
 from weave_py.clusters.services.wire import MAX_STATE_BYTES, measure_export, measure_slice
-
-# A namespace must leave this much room for the others, as a fraction of its own size.
-_RESERVE = 0.25
 
 
 class ExportTable:
@@ -16,14 +11,11 @@ class ExportTable:
         self.services: dict[ServiceKey, ExportedService] = {}
         self.endpoints = 0
         self.size = 0
-        self.namespace_sizes: Counter[str] = Counter()
+        self.sizes: dict[ServiceKey, int] = {}
 
     @property
     def is_too_large(self) -> bool:
         return self.size > MAX_STATE_BYTES
-
-    def exceeds_share(self, namespace: str) -> bool:
-        return self.size + _RESERVE * self.namespace_sizes[namespace] > MAX_STATE_BYTES
 
     def list_as_changes(self) -> Changes:
         """The changes that lead from an empty table to this one."""
@@ -38,13 +30,9 @@ class ExportTable:
         changed = {name: part for name, part in service.slices.items() if old.get(name) != part}
         return ServiceChange(service.export, {**dict.fromkeys(old.keys() - service.slices.keys()), **changed})
 
-    def replace_service(self, key: ServiceKey, service: ExportedService) -> None:
-        if change := self.compute_change(key, service):
-            self.apply_change(key, change)
-
     def apply_change(self, key: ServiceKey, change: ServiceChange | None) -> None:
         """Change one Service, or remove it with None."""
-        held, previous_size = self.services.pop(key, None), self.size
+        held, others_size = self.services.pop(key, None), self.size - self.sizes.pop(key, 0)
         slices = dict(held.slices) if held else {}
         self.size -= measure_export(key, held.export) if held else 0
         for name, part in (dict.fromkeys(slices) if change is None else change.slices).items():
@@ -55,9 +43,7 @@ class ExportTable:
         if change is not None:
             self.services[key] = ExportedService(change.export, slices)
             self.size += measure_export(key, change.export)
-        self.namespace_sizes[key.namespace] += self.size - previous_size
-        if not self.namespace_sizes[key.namespace]:
-            del self.namespace_sizes[key.namespace]
+            self.sizes[key] = self.size - others_size
 
     def _count_slice(self, part: Slice | None, sign: int) -> None:
         if part is not None:

@@ -16,7 +16,7 @@ from tests.weave_py.clusters.services.documents import (
     put_slice,
 )
 from tests.weave_py.kube.resources import MULTICLUSTER
-from weave_py.clusters.services import table
+from weave_py.clusters.services import rooms
 from weave_py.clusters.services.objects import name_derived_service
 
 EXPORTED = ["Valid=True Valid", "Ready=True Exported", "Conflict=False NoConflicts"]
@@ -119,7 +119,7 @@ async def test_export_that_other_gateways_would_refuse_fails_alone(
 async def test_export_beyond_the_size_limit_fails_until_there_is_room(
     clusters: ClusterSet, west: Cluster, east: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(table, "MAX_STATE_BYTES", 300)
+    monkeypatch.setattr(rooms, "MAX_STATE_BYTES", 300)
     export_service(west.objects, ["10.32.0.6"], "db")
     await clusters.settle()
     export_service(west.objects, ["10.32.0.5"])
@@ -134,7 +134,7 @@ async def test_export_beyond_the_size_limit_fails_until_there_is_room(
 async def test_namespace_that_fills_the_table_displaces_no_other_even_after_a_failover(
     clusters: ClusterSet, west: Cluster, east: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(table, "MAX_STATE_BYTES", 4000)
+    monkeypatch.setattr(rooms, "MAX_STATE_BYTES", 4000)
     west.objects.put("namespaces", {"metadata": {"name": "a"}})
     export_service(west.objects, ["10.32.0.5"], created=NEW)
     await clusters.settle()
@@ -152,7 +152,7 @@ async def test_namespace_that_fills_the_table_displaces_no_other_even_after_a_fa
 async def test_namespace_that_grows_while_no_gateway_is_active_costs_no_export(
     clusters: ClusterSet, west: Cluster, east: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(table, "MAX_STATE_BYTES", 4000)
+    monkeypatch.setattr(rooms, "MAX_STATE_BYTES", 4000)
     west.objects.put("namespaces", {"metadata": {"name": "a"}})
     export_service(west.objects, ["10.32.0.5"], created=NEW)
     for number in range(15):
@@ -168,21 +168,41 @@ async def test_namespace_that_grows_while_no_gateway_is_active_costs_no_export(
     assert east.controller.catalog.count_exports()["west"] == (16, 16)
 
 
-async def test_export_without_room_to_grow_keeps_its_endpoints_that_are_still_ready(
+async def test_export_without_room_to_grow_keeps_as_many_endpoints_as_it_had(
     clusters: ClusterSet, west: Cluster, east: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(table, "MAX_STATE_BYTES", 400)
+    monkeypatch.setattr(rooms, "MAX_STATE_BYTES", 400)
     export_service(west.objects, ["10.32.0.5", "10.32.0.6"])
     await clusters.settle()
     put_slice(west.objects, [f"10.32.0.{host}" for host in range(6, 60)])
     await clusters.settle()
-    assert east.list_backends() == {"http 248.16.0.6:8080"}
-    assert "new endpoints are not exported" in west.get_conditions()["Ready"]["message"]
+    assert east.list_backends() == {"http 248.16.0.6:8080", "http 248.16.0.7:8080"}
+    assert "bytes of its endpoints" in west.get_conditions()["Ready"]["message"]
     await west.stop_gateway()
     west.start_gateway()
     await clusters.settle()
-    assert east.list_backends() > {"http 248.16.0.6:8080"}
-    assert "new endpoints are not exported" in west.get_conditions()["Ready"]["message"]
+    assert east.list_backends() == {"http 248.16.0.6:8080", "http 248.16.0.7:8080"}
+    assert "bytes of its endpoints" in west.get_conditions()["Ready"]["message"]
+
+
+async def test_large_namespace_loses_no_endpoint_to_another_in_a_rollout_or_a_failover(
+    clusters: ClusterSet, west: Cluster, east: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rooms, "MAX_STATE_BYTES", 4000)
+    west.objects.put("namespaces", {"metadata": {"name": "a"}})
+    old, new = ([f"10.32.{net}.{host}" for host in range(100, 220)] for net in (2, 3))
+    export_service(west.objects, old)
+    await clusters.settle()
+    for number in range(20):
+        export_service(west.objects, ["10.32.1.1"], f"s{number}", namespace="a")
+    for addresses in old, old[:10], new, new + old:
+        put_slice(west.objects, addresses)
+        await clusters.settle()
+        assert len(east.list_backends()) == min(len(addresses), len(old))
+    await west.stop_gateway()
+    west.start_gateway()
+    await clusters.settle()
+    assert len(east.list_backends()) == len(old)
 
 
 async def test_conflict_is_reported_in_both_clusters_and_the_oldest_export_wins(

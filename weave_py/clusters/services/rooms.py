@@ -1,0 +1,93 @@
+"""Divides a cluster's table among its exported Services. Sans-IO.
+
+A Service keeps the room that it has once used until its export ends, so no other can take that during a rollout.
+Source: docs/protocol/exports.md.
+"""
+
+from bisect import bisect_right
+from collections import Counter
+from collections.abc import Mapping
+
+from weave_py.clusters.services.model import FAMILIES, ExportedService, ServiceKey
+from weave_py.clusters.services.wire import MAX_STATE_BYTES, measure_export, measure_slice
+
+# A namespace must leave this much room for the others, as a fraction of its own.
+_RESERVE = 0.25
+# A room grows by this much more than is needed, since the successor of a single pod may have a longer address.
+_SLACK_BYTES = 8
+
+
+class Rooms:
+    """The bytes of each Service. Their `total` never exceeds the table's limit."""
+
+    def __init__(self) -> None:
+        self.sizes: dict[ServiceKey, int] = {}
+        self.total = 0
+        self._namespaces: Counter[str] = Counter()
+
+    def reserve_room(self, key: ServiceKey, size: int) -> bool:
+        """Grow the room to this size if necessary. False if the namespace has used up its share."""
+        if (growth := size - self.sizes.get(key, 0)) > 0:
+            if growth + _SLACK_BYTES > self._measure_spare(key.namespace):
+                return False
+            self._add_bytes(key, growth + _SLACK_BYTES)
+        return True
+
+    def release_room(self, key: ServiceKey) -> None:
+        self._add_bytes(key, -self.sizes.get(key, 0))
+        del self.sizes[key]
+        if not self._namespaces[key.namespace]:
+            del self._namespaces[key.namespace]
+
+    def inherit_rooms(self, offers: Mapping[ServiceKey, ExportedService], limits: Mapping[ServiceKey, int]) -> None:
+        """Restore the previous gateway's rooms. `limits` are those of the Services that had outgrown theirs."""
+        wanted = {key: min(size := _measure_service(key, one), limits.get(key, size)) for key, one in offers.items()}
+        demand: Counter[str] = Counter()
+        for key, size in wanted.items():
+            demand[key.namespace] += size
+        # The exports may have outgrown the table since, so each first gets its minimum.
+        for key in sorted(offers, key=lambda key: demand[key.namespace]):
+            least = min(wanted[key], _measure_service(key, _limit_endpoints(_strip_metadata(offers[key]), 1)))
+            if self.total + least <= MAX_STATE_BYTES:
+                self._add_bytes(key, least)
+        for key, least in self.sizes.items():
+            fits = self.total + wanted[key] - least <= MAX_STATE_BYTES
+            self._add_bytes(key, wanted[key] - least if fits else self._measure_spare(key.namespace))
+        for key in self.sizes.keys() - limits.keys():
+            self._add_bytes(key, min(_SLACK_BYTES, MAX_STATE_BYTES - self.total))
+
+    def _measure_spare(self, namespace: str) -> int:
+        free = MAX_STATE_BYTES - self.total - _RESERVE * self._namespaces[namespace]
+        return max(0, int(free / (1 + _RESERVE)))
+
+    def _add_bytes(self, key: ServiceKey, size: int) -> None:
+        self.sizes[key] = self.sizes.get(key, 0) + size
+        self._namespaces[key.namespace] += size
+        self.total += size
+
+
+def reduce_service(key: ServiceKey, service: ExportedService, room: int) -> ExportedService | None:
+    """As many endpoints as fit. Labels and annotations go if they leave room for none. None if the ports do not fit."""
+    if _measure_service(key, _limit_endpoints(service, 1)) > room:
+        service = _strip_metadata(service)
+    limits = range(sum(len(part.endpoints) for part in service.slices.values()) + 1)
+    fitting = bisect_right(limits, room, key=lambda limit: _measure_service(key, _limit_endpoints(service, limit)))
+    return _limit_endpoints(service, fitting - 1) if fitting else None
+
+
+def _measure_service(key: ServiceKey, service: ExportedService) -> int:
+    return measure_export(key, service.export) + sum(map(measure_slice, service.slices.values()))
+
+
+def _strip_metadata(service: ExportedService) -> ExportedService:
+    return ExportedService(service.export._replace(labels=(), annotations=()), service.slices)
+
+
+def _limit_endpoints(service: ExportedService, limit: int) -> ExportedService:
+    """The Service with at most this many endpoints of each family."""
+    slices, left = {}, dict.fromkeys(FAMILIES.values(), limit)
+    for name, part in service.slices.items():
+        if endpoints := part.endpoints[: left[part.family]]:
+            slices[name] = part._replace(endpoints=endpoints)
+            left[part.family] -= len(endpoints)
+    return ExportedService(service.export, slices)
