@@ -14,7 +14,7 @@ from typing import NamedTuple
 from weave_py.kube.resource import Object
 
 _ADDRESS, _RESIGN_TOKEN, _YIELDS = "weave.works/holder-address", "weave.works/resign-token", "weave.works/yields"
-_UNANSWERED = "weave.works/unanswered-standby"
+_UNANSWERED, _WAS_UNLINKED = "weave.works/unanswered-standby", "weave.works/yielded-without-link"
 
 
 class LeaseTiming(NamedTuple):
@@ -54,16 +54,23 @@ class Holder(NamedTuple):
         return hmac.digest(self.resign_token.encode(), signal.value, "sha256")
 
 
+class Yields(NamedTuple):
+    """How many holders in a row have reached no other cluster and yielded, and whether the last had no link."""
+
+    turns: int = 0
+    was_unlinked: bool = False
+
+
 def read_holder(lease: Object) -> Holder | None:
     """Return the holder of a Lease; None if it is free."""
     identity, annotations = (lease.get("spec") or {}).get("holderIdentity"), lease["metadata"].get("annotations") or {}
     return Holder(identity, annotations.get(_ADDRESS, ""), annotations.get(_RESIGN_TOKEN, "")) if identity else None
 
 
-def read_yields(lease: Object) -> int:
-    """Return how many holders in a row have reached no other cluster and yielded, plus 2 if the last had no link."""
-    text = (lease["metadata"].get("annotations") or {}).get(_YIELDS, "")
-    return int(text) if text.isdecimal() else 0
+def read_yields(lease: Object) -> Yields:
+    annotations = lease["metadata"].get("annotations") or {}
+    text = annotations.get(_YIELDS, "")
+    return Yields(int(text) if text.isdecimal() else 0, bool(annotations.get(_WAS_UNLINKED)))
 
 
 def read_unanswered(lease: Object) -> str:
@@ -81,13 +88,14 @@ def _annotate_lease(lease: Object, annotations: dict[str, str]) -> Object:
     return lease | {"metadata": metadata | {"annotations": (metadata.get("annotations") or {}) | annotations}}
 
 
-def claim_lease(lease: Object, holder: Holder, unix_time: float, duration: int, yields: int) -> Object:
+def claim_lease(lease: Object, holder: Holder, unix_time: float, duration: int, yields: Yields) -> Object:
     """Return the Lease as acquired or renewed by this holder."""
     now, spec = datetime.fromtimestamp(unix_time, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ"), lease.get("spec") or {}
     if read_holder(lease) != holder:
         spec = {"acquireTime": now, "leaseTransitions": spec.get("leaseTransitions", -1) + 1}
     spec = spec | {"holderIdentity": holder.identity, "leaseDurationSeconds": duration, "renewTime": now}
-    annotations = {_ADDRESS: holder.address, _RESIGN_TOKEN: holder.resign_token, _YIELDS: str(yields), _UNANSWERED: ""}
+    annotations = {_ADDRESS: holder.address, _RESIGN_TOKEN: holder.resign_token, _UNANSWERED: ""}
+    annotations |= {_YIELDS: str(yields.turns), _WAS_UNLINKED: "true" if yields.was_unlinked else ""}
     return _annotate_lease(lease, annotations) | {"spec": spec}
 
 

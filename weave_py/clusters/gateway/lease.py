@@ -19,6 +19,7 @@ from weave_py.clusters.gateway.election import (
     Holder,
     LeaseTiming,
     Signal,
+    Yields,
     claim_lease,
     read_holder,
     read_unanswered,
@@ -46,8 +47,10 @@ _SILENCE = 2 / 3
 _RESIGN_NOTICES_S = 60.0
 # For how long a holder may reach nobody. The jitter keeps two clusters from changing their gateways in step.
 _YIELD_AFTER = Backoff(20.0, 300.0, jitter=(1.0, 1.3))
-# With a link, each replica yields once. Yields without one are counted above this number.
+# With a link, each replica yields once.
 _LINKED_YIELDS = 2
+# The other replica may have died with its node, whose pods Kubernetes then lists as ready for up to this long.
+_NODE_GRACE_S = 60.0
 
 
 class LeaderLease(Component):
@@ -65,7 +68,7 @@ class LeaderLease(Component):
         self._unanswered, self._reported_at = "", -math.inf
         # When the API server last responded.
         self._served_at = -math.inf
-        self._yields = 0
+        self._yields = Yields()
         self._resigned = asyncio.Event()
         # The Lease as we last wrote it; None after a failed request.
         self._written: Object | None = None
@@ -84,12 +87,12 @@ class LeaderLease(Component):
     # --- the other replica ---
 
     def find_standby(self) -> tuple[str, bool]:
-        """Return the address of a live standby, if any, and whether only the API server connects us with it."""
+        """Return the address of a live standby, if any, and whether our own node may have lost the overlay."""
         # A dead standby must not fail the probes, however long the Lease lasts.
         if self._get_signal(LeaseTiming().duration) is Signal.QUESTION:
             return self._sender, False
         is_apart = self._reported_at > max(self._heard_at, time.monotonic() - self._timing.duration)
-        return self._unanswered if is_apart else "", is_apart
+        return self._unanswered if is_apart else "", is_apart or time.monotonic() - self._heard_at > _NODE_GRACE_S
 
     def _get_signal(self, duration: int = 0) -> Signal | None:
         silence = _SILENCE * (duration or self._timing.duration)
@@ -174,24 +177,24 @@ class LeaderLease(Component):
         With a link, the Lease stays once it is back: the fault may be at the standby, while other pods have traffic.
         """
         while True:
-            turns = self._yields - _LINKED_YIELDS if self._yields > _LINKED_YIELDS else self._yields
+            turns, was_unlinked = self._yields
             since, patience = time.monotonic(), _YIELD_AFTER.delay(turns + 1, Random())
             await asyncio.sleep(self._timing.interval)
             while is_isolated():
-                if has_link() and self._yields >= _LINKED_YIELDS:
-                    if self._yields > _LINKED_YIELDS or time.monotonic() - since > _YIELD_AFTER.initial:
+                if has_link() and (was_unlinked or turns >= _LINKED_YIELDS):
+                    if was_unlinked or time.monotonic() - since > _YIELD_AFTER.initial:
                         # The link was down for longer than in a failover, so the standby has not tried this one.
-                        self._yields %= 2
+                        self._yields = Yields(turns % _LINKED_YIELDS)
                         break
                     since = time.monotonic()
                 # Without the API server, the standby could not take over. One that we do not hear may well do so.
                 elif time.monotonic() - since > patience and self._written:
                     self._log.warning("This gateway reaches no other cluster, so the standby gets its turn")
-                    self._yields = turns + 1 + (0 if has_link() else _LINKED_YIELDS)
+                    self._yields = Yields(turns + 1, was_unlinked=not has_link())
                     return
                 await asyncio.sleep(_RETRY_S)
             else:
-                self._yields = 0
+                self._yields = Yields()
 
     async def await_successor(self, has_rival: Callable[[], bool], request_redial: Callable[[], None]) -> None:
         """Return when other clusters report a second gateway, while we hear neither the API server nor a standby.

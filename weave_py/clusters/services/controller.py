@@ -109,8 +109,10 @@ class ServicesController(Component):
         yield gauge("weave_gateway_services_failing", "Services whose objects cannot be written.", failing)
         yield counter("weave_gateway_service_writes", "Writes of imports and conditions.", writes, "verb", "result")
 
-    def list_system_pods(self) -> dict[str, str]:
+    def list_system_pods(self) -> dict[str, str] | None:
         """For each node that has one, the address of a ready pod behind a Service of kube-system other than ours."""
+        if not self._is_synced.is_set():
+            return None
         keys = (key for key in self._cache.list_keys(LocalSlice) if key.namespace == NAMESPACE)
         foreign = (key for key in keys if not key.name.startswith("weave-"))
         parts = (part.content for key in foreign for part in self._cache.get_all(LocalSlice, key).values())

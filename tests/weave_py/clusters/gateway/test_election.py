@@ -11,8 +11,10 @@ from weave_py.clusters.gateway.election import (
     Holder,
     LeaseTiming,
     Signal,
+    Yields,
     claim_lease,
     read_holder,
+    read_yields,
     release_lease,
 )
 from weave_py.clusters.gateway.lease import LeaderLease
@@ -21,12 +23,12 @@ from weave_py.kube.resource import Object
 
 ONE, OTHER = Holder("one", "10.32.0.2", "a"), Holder("other", "10.32.0.3", "b")
 FREE: Object = {"metadata": {"resourceVersion": "1", "annotations": {"note": "kept"}}}
-HELD = claim_lease(FREE, ONE, 0.0, 3, 0)
+HELD = claim_lease(FREE, ONE, 0.0, 3, Yields())
 
 
 @pytest.mark.parametrize(
     "lease",
-    [FREE, release_lease(HELD), claim_lease(FREE, OTHER._replace(resign_token="old"), 0.0, 3, 0)],
+    [FREE, release_lease(HELD), claim_lease(FREE, OTHER._replace(resign_token="old"), 0.0, 3, Yields())],
     ids=["new", "released", "held by the pod's previous process"],
 )
 def test_lease_without_a_live_holder_is_taken_at_once(lease: Object) -> None:
@@ -41,7 +43,7 @@ def test_lease_expires_after_its_duration(lease: Object) -> None:
 
 def test_renewed_lease_never_expires_whatever_the_holders_clock_says() -> None:
     expiry = Expiry("other", LeaseTiming())
-    assert {expiry.on_read(claim_lease(HELD, ONE, 100.0 - second, 3, 0), 1.0) for second in range(10)} == {3}
+    assert {expiry.on_read(claim_lease(HELD, ONE, 100.0 - second, 3, Yields()), 1.0) for second in range(10)} == {3}
 
 
 def test_outage_of_the_api_server_does_not_count_towards_the_expiry() -> None:
@@ -52,8 +54,10 @@ def test_outage_of_the_api_server_does_not_count_towards_the_expiry() -> None:
 
 
 def test_renewal_changes_only_the_time_and_a_takeover_counts_as_a_transition() -> None:
-    assert claim_lease(HELD, ONE, 1.5, 3, 0)["spec"] == HELD["spec"] | {"renewTime": "1970-01-01T00:00:01.500000Z"}
-    taken = claim_lease(HELD, OTHER, 5.0, 3, 0)
+    assert claim_lease(HELD, ONE, 1.5, 3, Yields())["spec"] == HELD["spec"] | {
+        "renewTime": "1970-01-01T00:00:01.500000Z"
+    }
+    taken = claim_lease(HELD, OTHER, 5.0, 3, Yields())
     assert (read_holder(taken), taken["spec"]["leaseTransitions"]) == (OTHER, 1)
     assert taken["metadata"]["annotations"]["note"] == "kept"
 
@@ -65,7 +69,7 @@ def test_holder_that_answers_is_replaced_only_if_it_has_lost_the_api_server(answ
 
 
 def test_duration_of_the_holder_counts() -> None:
-    assert Expiry("other", LeaseTiming()).on_read(claim_lease(FREE, ONE, 0.0, 15, 0), 0.0) == 15
+    assert Expiry("other", LeaseTiming()).on_read(claim_lease(FREE, ONE, 0.0, 15, Yields()), 0.0) == 15
 
 
 def test_silent_standby_is_soon_no_target_of_probes_however_long_the_lease_lasts() -> None:
@@ -92,6 +96,16 @@ def test_holder_offers_itself_only_without_a_live_standby_and_nothing_on_its_nod
     assert choose_targets(pod, OTHER.address, True, witnesses) == [OTHER.address, "b", "c"]
 
 
+@pytest.mark.parametrize(
+    ("witnesses", "offered"),
+    [({"own": "a", "second": "b"}, ["b", "b"]), ({"own": "a"}, [ONE.address]), (None, [])],
+    ids=["two nodes", "one node", "not read yet"],
+)
+def test_holder_without_a_standby_has_its_overlay_probed(witnesses: dict[str, str] | None, offered: list[str]) -> None:
+    pod = Mock(node="own", addresses=[ONE.address])
+    assert choose_targets(pod, *LeaderLease(Mock(pod=pod), Mock(), LeaseTiming()).find_standby(), witnesses) == offered
+
+
 def install_clock(monkeypatch, limit):
     """Let each of the Lease's sleeps take a second, and raise TimeoutError beyond the limit. Return the clock."""
     now = 0
@@ -108,15 +122,20 @@ def install_clock(monkeypatch, limit):
 
 @pytest.mark.parametrize(
     ("yields", "outage", "does_yield"),
-    [(2, range(0), False), (2, range(500, 505), False), (2, range(60), True), (3, range(0), True)],
+    [
+        (Yields(2), range(0), False),
+        (Yields(2), range(500, 505), False),
+        (Yields(2), range(60), True),
+        (Yields(1, True), range(0), True),
+    ],
     ids=["both have tried", "remote failover", "link returns", "the other has held it first"],
 )
 async def test_holder_whose_probes_fail_stays_only_if_both_replicas_have_tried_that_link(
-    monkeypatch: pytest.MonkeyPatch, yields: int, outage: range, does_yield: bool
+    monkeypatch: pytest.MonkeyPatch, yields: Yields, outage: range, does_yield: bool
 ) -> None:
     clock = install_clock(monkeypatch, limit=1000)
     lease = LeaderLease(Mock(pod=Mock(addresses=[ONE.address])), Mock(), LeaseTiming())
-    lease._written, lease._yields = HELD, yields
+    lease._written, lease._yields = HELD, read_yields(claim_lease(HELD, ONE, 0.0, 3, yields))
     with contextlib.nullcontext() if does_yield else pytest.raises(TimeoutError):
         await lease.await_isolation(lambda: True, lambda: clock() not in outage)
 
