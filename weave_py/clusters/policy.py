@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from weave_py.clusters.aliases import ALIAS_SPACE, is_within
 from weave_py.clusters.fields import Network
@@ -13,7 +13,7 @@ from weave_py.kube.client import KubeClient
 from weave_py.kube.resource import CONFIG_MAPS
 from weave_py.npc.model.cluster import Alias, Model
 from weave_py.npc.model.cluster_policy import Action, ClusterPolicy, ClusterRule
-from weave_py.npc.model.policy import IpBlockPeer, Policy, PolicyRule
+from weave_py.npc.model.policy import IpBlockPeer, Policy
 from weave_py.runtime.finding import abbreviate_names
 from weave_py.runtime.problems import Problem
 
@@ -60,13 +60,26 @@ def _review_policies(model: Model, problem: Problem) -> None:
 
 def find_open_policies(policies: Iterable[Policy | ClusterPolicy], alias: Network) -> list[str]:
     """The names of the policies with a rule that allows the alias only as part of a larger block."""
-    rules = ((policy, rule) for policy in policies for listed in policy.rules.values() for rule in listed)
-    return sorted({str(policy) for policy, rule in rules if _includes_alias(rule, alias)})
+    return sorted({name for name, blocks in _list_blocks(policies, alias) if _includes_alias(blocks, alias)})
 
 
-def _includes_alias(rule: PolicyRule | ClusterRule, alias: Network) -> bool:
-    if isinstance(rule, ClusterRule):
-        return rule.action is not Action.DENY and rule.traffic is not None and _includes_alias(rule.traffic, alias)
-    blocks = (peer for peer in rule.peers if isinstance(peer, IpBlockPeer) and not is_within(alias, peer.exceptions))
-    including = [block.network for block in blocks if is_within(alias, [block.network])]
+def find_exposed_policies(
+    policies: Iterable[Policy | ClusterPolicy], accepted: Network, aliases: Sequence[Network]
+) -> list[str]:
+    """The names of the policies that allow a part of an accepted range which is no cluster's alias yet."""
+    blocks = ((name, block) for name, blocks in _list_blocks(policies, accepted) for block in blocks)
+    return sorted({name for name, one in blocks if is_within(one, [accepted]) and not is_within(one, aliases)})
+
+
+def _list_blocks(policies: Iterable[Policy | ClusterPolicy], network: Network) -> Iterator[tuple[str, list[Network]]]:
+    """For each rule that allows traffic, its policy's name and the blocks that do not except this network."""
+    for policy in policies:
+        for rule in (rule for listed in policy.rules.values() for rule in listed):
+            allowed = (None if rule.action is Action.DENY else rule.traffic) if isinstance(rule, ClusterRule) else rule
+            blocks = (peer for peer in (allowed.peers if allowed else ()) if isinstance(peer, IpBlockPeer))
+            yield str(policy), [block.network for block in blocks if not is_within(network, block.exceptions)]
+
+
+def _includes_alias(blocks: Iterable[Network], alias: Network) -> bool:
+    including = [block for block in blocks if is_within(alias, [block])]
     return bool(including) and not any(is_within(network, (alias, ALIAS_SPACE)) for network in including)

@@ -52,6 +52,15 @@ def test_command_names_a_policy_that_includes_the_alias_space(document: Object, 
     assert ["/out includes other clusters: add 248.0.0.0/6" in line for line in lines] == [True] * is_named
 
 
+@pytest.mark.parametrize(
+    ("cidr", "count"), [("172.0.0.0/8", 1), ("172.16.0.0/12", 1), ("172.16.0.3/32", 1), ("172.32.0.0/12", 0)]
+)
+def test_first_invitation_names_a_policy_that_overlaps_an_accepted_range(cidr: str, count: int) -> None:
+    request = parse_request(format_input("invite", define_policy({"cidr": cidr})))
+    lines = list_policy_warnings(request, replace(SETTINGS, accepted=(ip_network("172.16.0.0/12"),)), None)
+    assert ["ci/out" in line and "172.16.0.0/12" in line for line in lines] == [True] * count
+
+
 @pytest.mark.parametrize("block", [INTERNET, {"cidr": "10.0.0.0/8"}])
 def test_join_succeeds_and_names_the_policy_for_the_internet_or_the_accepted_range(
     block: Object, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

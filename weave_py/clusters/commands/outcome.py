@@ -9,7 +9,7 @@ from weave_py.clusters.commands.request import StepRequest
 from weave_py.clusters.commands.status import SEE_PODS, format_status
 from weave_py.clusters.fields import Network
 from weave_py.clusters.names import NAMESPACE, OBJECT_NAME, ClusterError
-from weave_py.clusters.policy import find_open_policies
+from weave_py.clusters.policy import find_exposed_policies, find_open_policies
 from weave_py.clusters.problems import OPEN_POLICIES
 from weave_py.clusters.routing import add_refusals
 from weave_py.clusters.secret import ClusterSettings, read_settings
@@ -88,6 +88,9 @@ def judge_status(request: StepRequest, settings: ClusterSettings, status: Cluste
         return Outcome()
     if any((other.name, other.state) == (settings.inviter, State.CONNECTED) for other in status.others):
         return Outcome(output=format_status(status))
+    if status.local.state is State.MEMBER and all(other.name != settings.inviter for other in status.others):
+        remedy = "join with a token of another member, or run 'kubectl weave cluster leave' first"
+        return _build_failure(f"no cluster that this one knows has vouched for {settings.inviter}: {remedy}")
     return _build_failure(f"the link to {settings.inviter} is not up yet: see 'kubectl weave cluster status'")
 
 
@@ -110,10 +113,15 @@ def list_policy_warnings(request: StepRequest, settings: ClusterSettings, status
         *map(cluster_policy.parse, request.given.select_objects("ClusterNetworkPolicy")),
     ]
     spaces: list[Network] = [ALIAS_SPACE if pods.version == 4 else UNIQUE_LOCAL for pods in settings.pods]
-    aliases = (
-        one for other in (status.others if status else ()) for one in other.aliases if not is_within(one, spaces)
-    )
-    return [
+    routed = [alias for other in (status.others if status else ()) for alias in other.aliases]
+    aliases = (alias for alias in routed if not is_within(alias, spaces))
+    remedy = "if it is meant for other hosts, accept a range without them"
+    exposed = [
+        f"An ipBlock of {', '.join(names)} is in the accepted range {network}, which other clusters may use: {remedy}."
+        for network in settings.accepted
+        if (names := find_exposed_policies(policies, network, routed))
+    ]
+    return exposed + [
         f"An ipBlock of {', '.join(names)} includes other clusters: {OPEN_POLICIES.remedy.format(aliases=network)}."
         for network in dict.fromkeys((*spaces, *settings.accepted, *aliases))
         if (names := find_open_policies(policies, network))
