@@ -9,10 +9,11 @@ from weave_py.clusters.fields import Network
 from weave_py.clusters.keys import derive_peer_name
 from weave_py.clusters.links import NOT_A_MEMBER, Notice
 from weave_py.clusters.member import MemberView
+from weave_py.clusters.members import Roster
 from weave_py.clusters.members_channel import MembersChannel
 from weave_py.clusters.names import SIGNAL_PORT
 from weave_py.clusters.records import Record
-from weave_py.clusters.removals import MAX_CLUSTERS
+from weave_py.clusters.removals import CLOSED, MAX_CLUSTERS
 from weave_py.clusters.state import ClusterStatus, Exports, GatewayProblem, State
 from weave_py.links.problems.failures import classify_failure
 
@@ -54,7 +55,10 @@ class Diagnosis:
                 self._judge_own(is_member) if record is roster.own else self._judge_other(record, is_member)
             )
             if record is roster.own:
-                problem = self.get_values_problem() or problem or self._explain_ranges()
+                problem = self.get_values_problem() or problem or self._explain_ranges() or _explain_limit(roster)
+            elif record.key in roster.oversized:
+                remedy = f"run 'kubectl weave cluster remove {record.name}'"
+                problem = GatewayProblem("limit", f"the record of {record.name} is too large, and is ignored", remedy)
             counts = exports.get(record.name, Exports()) if is_member else Exports()
             clusters.append(ClusterStatus(record.name, state, aliases.get(record.key, ()), counts, problem))
         return clusters
@@ -188,6 +192,13 @@ class Diagnosis:
             "if it has left or was removed, join with a token of another member"
         )
         return GatewayProblem("closed-port", reason, remedy)
+
+
+def _explain_limit(roster: Roster) -> GatewayProblem | None:
+    if not roster.is_member or not (roster.is_closed or roster.is_out_of_room):
+        return None
+    reason = "the records of departed clusters leave no room for a new one"
+    return CLOSED if roster.is_closed else GatewayProblem("limit", reason, "run 'kubectl weave cluster revoke'")
 
 
 def _describe_fault(error: str) -> str:

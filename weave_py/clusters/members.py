@@ -11,6 +11,8 @@ every change the roster derives its own record from the others':
    drops the other keys, and from then on takes a new key only from a cluster that has done the same.
 4. The cluster claims its name and aliases (`admission`).
 
+Whatever peers send, the state is bounded. At a limit the roster accepts no new key, but a held key can always end.
+
 Source: docs/protocol/clusters.md.
 """
 
@@ -20,18 +22,26 @@ from collections.abc import Callable, Collection, Container, Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
-from weave_py.clusters.admission import admit_members, find_conflict
+from weave_py.clusters.admission import admit_members, find_conflict, has_lost_claim, identify_claim, list_arbiters
 from weave_py.clusters.aliases import AddressPlan, choose_aliases
 from weave_py.clusters.fields import MAX_NUMBER
 from weave_py.clusters.keys import ClusterKey, compute_proof, derive_peer_name
 from weave_py.clusters.names import ClusterError
-from weave_py.clusters.records import Record, sign_record, verify_record
-from weave_py.clusters.removals import MAX_CLUSTERS, MAX_LISTS, decode_list, encode_list, index_lists, is_list_id
+from weave_py.clusters.records import MAX_RECORD_BYTES, Record, abridge_record, is_oversized, sign_record, verify_record
+from weave_py.clusters.removals import (
+    MAX_CLUSTERS,
+    MAX_LISTS,
+    MAX_REMOVED,
+    decode_list,
+    encode_list,
+    index_lists,
+    is_list_id,
+)
 from weave_py.clusters.secret import ClusterSettings, Invitation, StoredMembers, read_members, read_settings
 from weave_py.clusters.shared_secret import SharedSecret, derive_placeholder
 
-# This includes the short records of clusters that have left. A Secret holds at most 1 MiB.
-_MAX_RECORDS = 512
+# The number includes the clusters that have left. With these limits, all records fit into one message.
+_MAX_RECORDS, _MAX_DEPARTED_BYTES = 512, 1 << 20
 # The stored `home` of a copy, which no Secret has as its UID.
 _NO_HOME = "none"
 
@@ -50,9 +60,11 @@ class Roster:
         self.is_copy = state.home not in ("", uid)
         self._signed: dict[bytes, bytes] = {}
         # The records of the other clusters, including those that have left.
-        self.records: dict[bytes, Record] = {}
+        self.records: dict[bytes, Record] = {record.key: record for record in state.abridged}
         # The clusters whose record has listed this one in `known` since the start.
         self.known_by: set[bytes] = set()
+        # The clusters whose latest record was refused for its size.
+        self.oversized: set[bytes] = set()
         for signed in state.records:
             self._store_record(verify_record(signed), signed)
         blank = Record(self.key.public, 0, "", AddressPlan(settings.pods))
@@ -76,8 +88,19 @@ class Roster:
         return bool(self.settings.inviter) and self.joined_revision < self.settings.token_revision
 
     @property
+    def is_closed(self) -> bool:
+        """Whether further revocations cannot be stored, so that no new key can be accepted any more."""
+        return len(self._removed) >= MAX_REMOVED
+
+    @property
+    def is_out_of_room(self) -> bool:
+        """Whether the records of departed clusters leave room for no other. A removal frees it."""
+        departed = sum(len(self._signed.get(key, b"")) for key, record in self.records.items() if record.has_left)
+        return len(self.records) + 1 >= _MAX_RECORDS or departed >= _MAX_DEPARTED_BYTES
+
+    @property
     def is_full(self) -> bool:
-        return len(self._signed) >= _MAX_RECORDS or len(self.list_present()) + 1 >= MAX_CLUSTERS
+        return self.is_closed or self.is_out_of_room or len(self.list_present()) + 1 >= MAX_CLUSTERS
 
     @property
     def next_revision(self) -> int:
@@ -85,10 +108,18 @@ class Roster:
         return max(self.settings.revision, self.joined_revision, self._adopted_revision) + 1
 
     def build_stored(self) -> StoredMembers:
+        """At most 900 KiB when encoded, of the 1 MiB that a Secret holds."""
+        whole, abridged, room = {self.own.key}, [], MAX_RECORD_BYTES - len(self._signed[self.own.key])
+        for key, record in sorted(self.records.items(), key=lambda item: (item[1].has_left, item[0])):
+            if 0 < (size := len(self._signed.get(key, b""))) <= room:
+                whole.add(key)
+                room -= size
+            else:
+                abridged.append(abridge_record(record, self.own.key, record is self.remover))
         home = _NO_HOME if self.is_copy else self.uid
         secret = self.shared.secret or derive_placeholder(self.settings.private_key, self.own)
-        kept = secret, self.shared.list_kept_aliases(self.settings), tuple(self._lists.values())
-        return StoredMembers(self.list_signed(), self.joined_revision, home, self._adopted_revision, *kept)
+        kept = secret, self.shared.list_kept_aliases(self.settings), tuple(self._lists.values()), tuple(abridged)
+        return StoredMembers(self.list_signed(whole), self.joined_revision, home, self._adopted_revision, *kept)
 
     def list_signed(self, keys: Container[bytes] | None = None) -> tuple[bytes, ...]:
         return tuple(signed for key, signed in sorted(self._signed.items()) if keys is None or key in keys)
@@ -108,35 +139,31 @@ class Roster:
         self.settings = settings
         if settings.adopted_revision > self._adopted_revision:
             self._adopted_revision, self.is_copy = settings.adopted_revision, False
-        if removed := set(settings.removed) - self._removed:
-            staying = {one.key for one in self.list_present()} - removed
+        removed, present = set(settings.removed) - self._removed, {one.key for one in self.list_present()}
+        if removed & present or (removed and not self.is_closed):
+            staying = present - removed
             lists = index_lists([encode_list(removed, {self.own.key, *staying})])
             self._lists |= lists
-            self._apply_removals({*removed, *lists}, staying)
-        self._merge_removals()
+            self._apply_removals({*removed, *lists}, staying, lists)
+        self._merge_removals((), self._index_held_lists())
         self._forget_departed()
         self._update_own_record()
 
     def merge_records(self, signed_records: Iterable[bytes], sender: bytes = b"", token_proof: bytes = b"") -> bool:
         """Merge another gateway's records, and return whether ours changed. Invalid and unknown ones are skipped."""
-        before, held = self.list_signed(), set(self._signed.values())
-        received: dict[bytes, Record] = {}
-        for signed in list(signed_records)[:_MAX_RECORDS]:
-            if signed not in held:
-                # A later release may have another format.
-                with contextlib.suppress(ClusterError):
-                    received[signed] = verify_record(signed)
+        before, received = self.list_signed(), self._verify_records(signed_records)
         if not received:
             return False
         self._departed = {key for key, record in self.records.items() if record.has_left}
         # After a restore, our own lost record knows the later members and removals, whatever its version.
         lost = [record for record in received.values() if record.key == self.own.key]
         # Anybody can begin a handshake, and could supply a list that it has withheld as a member.
-        offered = lost if sender else received.values()
+        offered = index_lists(one for record in (lost if sender else received.values()) for one in sorted(record.lists))
         # Removals come before new keys, since they end the tokens with which a removed cluster could return.
         for signed, record in received.items():
             self._update_record(record, signed)
-        self._merge_removals(offered)
+        offered |= self._index_held_lists()
+        self._merge_removals(lost, offered)
         invitation = None if sender in self.records else self.find_invitation(sender, token_proof)
         while True:
             witnesses = (one for one in (self.own, *lost, *self.records.values()) if one.key not in self._departed)
@@ -148,13 +175,20 @@ class Roster:
             if not (new := next((signed for signed, one in received.items() if self._accepts_key(one, vouched)), b"")):
                 break
             self._store_record(received[new], new)
-            self._merge_removals(offered)
+            offered |= index_lists(sorted(received[new].lists))
+            self._merge_removals(lost, offered)
         # Nobody knows a cluster that has left. A restored member must learn of that from the later ones, too.
         for signed, record in received.items():
-            if record.has_left and not sender and self._accepts_key(record, {record.key}):
+            # Nobody vouches for such a record, so it must bring no removal.
+            if (
+                record.has_left
+                and not sender
+                and record.removed <= self._removed
+                and self._accepts_key(record, {record.key})
+            ):
                 self._store_record(record, signed)
         self._forget_departed()
-        self._merge_removals(offered)
+        self._merge_removals(lost, offered)
         self._update_own_record(invitation if sender in self.records else None)
         # Not in a handshake: only over an open link does the inviter learn that it was dropped.
         if not sender and self.is_joining and self.is_member and any(map(self._is_dropped_inviter, received.values())):
@@ -176,6 +210,7 @@ class Roster:
             if one.removals == self.count_removed() and self.remover is None
             if not one.expires_at or self._clock() < one.expires_at
             if not one.uses or self.own.spent.count(compute_proof(one.secret, self.own.key)) < one.uses
+            if not one.uses or len(self.own.spent) < _MAX_RECORDS
             if compute_proof(one.secret, b"") not in self.own.spent
         ]
 
@@ -194,8 +229,25 @@ class Roster:
 
     # --- records ---
 
+    def _verify_records(self, signed_records: Iterable[bytes]) -> dict[bytes, Record]:
+        """The valid records that we do not hold, by their signed form."""
+        held, received = set(self._signed.values()), {}
+        for signed in (one for one in list(signed_records)[:_MAX_RECORDS] if one not in held):
+            # A later release may have another format.
+            with contextlib.suppress(ClusterError):
+                if not is_oversized(record := verify_record(signed), signed):
+                    received[signed] = record
+                elif record.key in self.records and record.version > self.records[record.key].version:
+                    self.oversized = {record.key, *self.oversized} & self.records.keys()
+        return received
+
+    def _drop_record(self, key: bytes) -> None:
+        del self.records[key]
+        self._signed.pop(key, None)
+
     def _store_record(self, record: Record, signed: bytes) -> None:
         self.records[record.key], self._signed[record.key] = record, signed
+        self.oversized.discard(record.key)
         if self.key.public in record.known:
             self.known_by.add(record.key)
 
@@ -207,34 +259,43 @@ class Roster:
             # An earlier gateway published it, and ended before it was stored; or the Secret is from a backup.
             if record.has_left or record.version >= held.version:
                 self.own, self._signed[record.key] = record, signed
-        elif record.has_left or record.version > held.version:
+        elif record.has_left or record.version >= held.version + (record.key in self._signed):
+            # An abridged record also gives way to its own version.
             self._store_record(record, signed)
 
     def _accepts_key(self, record: Record, vouched: Container[bytes]) -> bool:
         key = record.key
-        if key in self._removed or derive_peer_name(key) in map(derive_peer_name, self._signed):
+        if key in self._removed or key in self.records:
             return False
-        if len(self._signed) >= _MAX_RECORDS or (self.is_full and not record.has_left):
+        # A dropped inviter can copy our `removed`, so after a removal it needs a witness like any other key.
+        is_inviter = self.accepts_link(key) and record.removed >= self._removed and self._is_listed(key, self._removed)
+        if not (key in vouched or is_inviter or self.shared.admits_record(record)):
             return False
-        is_inviter = self.accepts_link(key) and record.removed >= self._removed
-        return key in vouched or is_inviter or self.shared.admits_record(record)
+        has_room = not (self.is_out_of_room if record.has_left else self.is_full)
+        return has_room and derive_peer_name(key) not in map(derive_peer_name, (self.own.key, *self.records))
 
     # --- removals ---
 
-    def _merge_removals(self, received: Collection[Record] = ()) -> None:
-        """Apply the removals after which this cluster stays. It never publishes another, so it vouches for nobody."""
-        own, excluding = self.own, []
-        lost = (record for record in received if record.key == own.key)
+    def _index_held_lists(self) -> dict[bytes, bytes]:
+        return index_lists(one for record in self.records.values() for one in sorted(record.lists))
+
+    def _merge_removals(self, lost: Collection[Record], offered: dict[bytes, bytes]) -> None:
+        """Apply the removals after which this cluster stays. It never publishes another, so it vouches for nobody.
+
+        All held records count, so two clusters that have removed each other both end. A list proves itself, so it may
+        be `offered` in the record of an unknown key.
+        """
+        own, excluding, lists = self.own, [], self._lists | offered
         records = [*lost, *(record for _, record in sorted(self.records.items()))]
-        # A list proves itself, so it may come in the record of an unknown key.
-        lists = self._lists | index_lists(one for record in (*records, *received) for one in sorted(record.lists))
         for record in records:
-            if record.removed <= self._removed or record.key not in (own.key, *self.records):
+            if record.removed <= self._removed:
                 continue
             removed, staying = set(record.removed - self._removed), {own.key, *self.records}
+            present, decisive = {one.key for one in self.list_present()}, []
             for list_id in sorted(filter(is_list_id, removed)):
                 aware = [one for one in records if list_id in one.removed]
                 if listed := self._list_staying(decode_list(lists.get(list_id, b"")), aware):
+                    decisive += [list_id] if (staying & present) - listed else []
                     staying &= listed
                 elif own.key in record.known or record.has_left:
                     # The list follows when the others see that our record lacks it.
@@ -244,7 +305,7 @@ class Roster:
             if own.key not in staying - removed:
                 excluding.append(record)
             elif removed:
-                self._apply_removals(removed, staying)
+                self._apply_removals(removed, staying, decisive)
         self._lists = dict([item for item in lists.items() if item[0] in self._removed][-MAX_LISTS:])
         removers = (one for one in excluding if one.key in self.records and one.removed - self._removed)
         self.remover = own if own.has_left and not self.settings.is_leaving else next(removers, None)
@@ -263,8 +324,10 @@ class Roster:
 
     def _is_unlisted(self, record: Record) -> bool:
         """Whether it has missed a removal that we cannot show to list it. A newcomer gets no earlier lists."""
-        missed = filter(is_list_id, self._removed - record.removed)
-        return any(record.key not in decode_list(self._lists.get(list_id, b"")) for list_id in missed)
+        return not self._is_listed(record.key, self._removed - record.removed)
+
+    def _is_listed(self, key: bytes, removed: Iterable[bytes]) -> bool:
+        return all(key in decode_list(self._lists.get(list_id, b"")) for list_id in filter(is_list_id, removed))
 
     def _forget_departed(self) -> None:
         """A removal has ended the unlisted keys, so their last records serve only those who still expect them."""
@@ -272,7 +335,7 @@ class Roster:
         expected = _add_known_keys({inviter, *(one.key for one in self.list_present())}, self.records.values())
         for key in self.records.keys() - expected:
             if self._is_unlisted(self.records[key]):
-                del self.records[key], self._signed[key]
+                self._drop_record(key)
 
     def _is_dropped_inviter(self, record: Record) -> bool:
         """A cluster that has joined after a removal has that list's identifier before it claims."""
@@ -285,13 +348,15 @@ class Roster:
         needed = frozenset(key_list for key, key_list in lacking if key in decode_list(key_list))
         return needed.difference(*(one.lists for one in present if one.key < self.own.key))
 
-    def _apply_removals(self, removed: set[bytes], staying: set[bytes]) -> None:
+    def _apply_removals(self, removed: set[bytes], staying: set[bytes], decisive: Iterable[bytes]) -> None:
+        """The keys that end and the `decisive` lists are always taken, and other entries as far as there is room."""
         self.shared.on_removal(self.settings, self.own)
-        self._removed |= removed
+        self._removed |= {*decisive, *(one.key for one in self.list_present() if one.key in removed)}
+        self._removed |= set(sorted(removed - self._removed)[: max(0, MAX_REMOVED - len(self._removed))])
         self._departed |= {key for key, record in self.records.items() if record.has_left} - staying
         for key, record in list(self.records.items()):
             if key in removed or not (key in staying or record.has_left):
-                del self.records[key], self._signed[key]
+                self._drop_record(key)
 
     # --- this cluster's record ---
 
@@ -300,11 +365,10 @@ class Roster:
         known = frozenset(record.key for record in present)
         if self.remover is None and settings.is_leaving:
             own = Record(own.key, own.version, settings.name, AddressPlan(own.plan.pods), removed=self._removed)
-            # The last record may stay for good, so it has `known` only if a member has missed a join or a removal.
+            # The last record may stay for good, so it names others only if a member has missed a join or a removal.
             is_needed = any(known - {one.key, *one.known} or self._removed - one.removed for one in present)
-            own = replace(
-                own, known=known if is_needed else frozenset(), lists=self._select_lists(present), has_left=True
-            )
+            own = replace(own, known=known, admitted=self.own.admitted) if is_needed else own
+            own = replace(own, lists=self._select_lists(present), has_left=True)
         elif self.remover is None:
             own = replace(
                 self._renew_claim(replace(own, name=settings.name)),
@@ -317,17 +381,20 @@ class Roster:
                 signs_links=True,
                 proof=self.shared.compute_proof(own.key),
             )
+            own = replace(own, admitted=tuple(map(identify_claim, self._admit_members([own, *present]))))
         if own != self.own:
             self.own = replace(own, version=own.version + 1)
             self._signed[own.key] = sign_record(self.own, self.key)
-        self.members = admit_members([self.own, *present])
+        self.members = self._admit_members([self.own, *present])
+
+    def _admit_members(self, records: Iterable[Record]) -> list[Record]:
+        return admit_members(records, self.own.admitted, self.settings.inviter_key)
 
     def _renew_claim(self, own: Record) -> Record:
         """Keep a claim that holds. Otherwise make one if that is possible, or withdraw it."""
         present = self.list_present()
-        admitted = admit_members([own, *present])
-        members = [member for member in admitted if member.key != own.key]
-        if len(members) < len(admitted):
+        members, own = self._admit_members(present), replace(own, arbiters=list_arbiters(own, present))
+        if own in self._admit_members([own, *present]) and not has_lost_claim(own, members, self.records.values()):
             return own
         plan = AddressPlan(self.settings.pods, self.settings.networks, self.settings.aliases)
         # A newcomer waits until it has the members' records. The founder waits for the first newcomer's networks.
@@ -339,7 +406,8 @@ class Roster:
             latest = max((record.claimed_at for record in present), default=0)
             claimed_at = min(max(int(self._clock()), latest + 1), MAX_NUMBER)
             claim = replace(own, plan=plan._replace(aliases=aliases), claimed_at=claimed_at)
-            if find_conflict(claim, members) is None:
+            claim = replace(claim, arbiters=tuple(member.key for member in members))
+            if find_conflict(claim, members) is None and not has_lost_claim(claim, members, self.records.values()):
                 return claim
         return replace(own, plan=plan, claimed_at=0)
 

@@ -4,6 +4,7 @@ It does no I/O: its owner resolves and dials `list_addresses`, and calls `check_
 """
 
 from collections.abc import Callable
+from math import inf
 
 from mesh.base.errors import ProtocolError
 from mesh.base.interfaces import Gossiper, GossipError
@@ -18,6 +19,9 @@ from weave_py.clusters.names import ClusterError
 from weave_py.clusters.records import Record, decode_message, encode_message
 from weave_py.clusters.secret import ClusterSettings
 
+# For how long an inviter may have a link without showing that it has outlasted the removals that we know.
+_UNVOUCHED_S = 5.0
+
 
 class MembersChannel(Gossiper):
     """The gossiper of the channel. `on_change` is called when the roster changed."""
@@ -26,11 +30,13 @@ class MembersChannel(Gossiper):
         self.roster = roster
         self.router = router
         self._on_change = on_change
+        self._vouch_deadline = inf
         self._channel = router.open_channel(CHANNEL, self)
         self.links = LinkGuard(roster, router, self._channel, self._publish_roster)
 
     def apply_settings(self, settings: ClusterSettings) -> None:
         if settings.revision != self.roster.settings.revision:
+            self._vouch_deadline = inf
             self.links.forget_notices()
             self.router.connection_maker.retry_refused()
         self.roster.apply_settings(settings)
@@ -43,6 +49,13 @@ class MembersChannel(Gossiper):
         is_gone = roster.has_ended(roster.settings.inviter_key)
         if roster.is_joining and roster.is_member and (is_gone or any(map(self.is_reachable, inviters))):
             roster.joined_revision = roster.settings.token_revision
+        key, now = roster.settings.inviter_key, self.router.now()
+        if roster.is_joining and roster.own.removed and key not in roster.records:
+            if now >= self._vouch_deadline:
+                roster.joined_revision = roster.settings.token_revision
+                self._publish_roster()
+            elif derive_peer_name(key) in self.router.connections:
+                self._vouch_deadline = min(self._vouch_deadline, now + _UNVOUCHED_S)
 
     # --- what the gateway reads ---
 

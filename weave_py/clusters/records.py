@@ -8,18 +8,20 @@ Source: docs/protocol/clusters.md, "Records".
 """
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Annotated
 
 from weave_py.clusters.aliases import AddressPlan, check_plan
 from weave_py.clusters.fields import Network, decode_object, encode_document, encode_value, parse_document
 from weave_py.clusters.keys import PROOF_BYTES, SIGNATURE_BYTES, ClusterKey, verify_signature
 from weave_py.clusters.names import ClusterError, check_cluster_name
-from weave_py.clusters.removals import KeyList
+from weave_py.clusters.removals import MAX_CLUSTERS, MAX_REMOVED, KeyList
 from weave_py.clusters.token import KEY_BYTES, MAX_ADDRESSES, Address, Key
 
 # The limit on a cluster's networks of Services and nodes.
 MAX_NETWORKS = 64
+# A record with all fields at their limits fits.
+MAX_RECORD_BYTES = 224 << 10
 
 _RECORDS = b"\x01"
 _SIZE_BYTES = 4
@@ -36,7 +38,7 @@ class Record:
     name: Annotated[str, check_cluster_name]
     # Without a claim, the plan has only the aliases that the operator gave.
     plan: AddressPlan
-    # The time of its claim to the name and the aliases, in Unix seconds; 0 if it has none. The earlier claim wins.
+    # The time of its claim to the name and the aliases, in Unix seconds; 0 if it has none.
     claimed_at: int = 0
     addresses: Annotated[tuple[Address, ...], lambda addresses: addresses[:MAX_ADDRESSES]] = ()
     # The ranges outside of the alias space in which it routes aliases.
@@ -48,6 +50,9 @@ class Record:
     lists: frozenset[KeyList] = frozenset()
     # For each use of a token with a limit, its own proof of that token.
     spent: tuple[Annotated[bytes, (PROOF_BYTES,)], ...] = ()
+    # For `admission`: the members' claims, the oldest first, and the keys that may still decide against its own.
+    admitted: tuple[Annotated[bytes, (PROOF_BYTES,)], ...] = ()
+    arbiters: tuple[Key, ...] = ()
     has_left: Annotated[bool, "left"] = False
     # For `shared_secret`: False in a record of 0.2.0, and the proof of that secret.
     signs_links: bool = True
@@ -77,6 +82,20 @@ def verify_record(signed: bytes) -> Record:
     if record.claimed_at and [net.version for net in record.plan.aliases] != [net.version for net in record.plan.pods]:
         raise ClusterError(f"{_SOURCE} lacks an alias")
     return record
+
+
+def is_oversized(record: Record, signed: bytes) -> bool:
+    return len(signed) > MAX_RECORD_BYTES or len(record.removed) > MAX_REMOVED + 2 * MAX_CLUSTERS
+
+
+def abridge_record(record: Record, own_key: bytes, is_remover: bool) -> Record:
+    """What links and routes need of another's record, in at most 10 KiB. The signed one replaces it."""
+    own = frozenset({own_key})
+    removed = own if is_remover else frozenset()
+    if record.has_left:
+        return Record(record.key, 0, record.name, AddressPlan(()), removed=removed, has_left=True)
+    short = replace(record, removed=removed, known=record.known & own, lists=frozenset(), spent=(), arbiters=())
+    return replace(short, accepted=record.accepted[:MAX_NETWORKS], admitted=record.admitted[:MAX_CLUSTERS])
 
 
 def encode_message(signed_records: Iterable[bytes]) -> bytes:

@@ -7,10 +7,18 @@ import hashlib
 from collections.abc import Iterable
 from typing import Annotated
 
+from weave_py.clusters.state import GatewayProblem
 from weave_py.clusters.token import KEY_BYTES
 
-# A gateway keeps the latest lists, which take 180 KiB at these limits.
-MAX_CLUSTERS, MAX_LISTS = 32, 128
+# A gateway keeps the latest lists, which take 90 KiB at these limits.
+MAX_CLUSTERS, MAX_LISTS = 32, 64
+# With this many entries in `removed`, a roster accepts no new key. It then takes at most two for each key that ends.
+MAX_REMOVED = 2048
+CLOSED = GatewayProblem(
+    "limit",
+    f"the history of removals has reached {MAX_REMOVED} entries, so this cluster accepts no new member",
+    "'remove' still works; to add a cluster, run 'kubectl weave cluster leave' in all, and join them again",
+)
 # Identifiers are stored among the removed keys, where 0.2.0 preserves them. Nobody can find a key with this prefix.
 _PREFIX = b"weave list 1"
 

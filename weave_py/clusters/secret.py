@@ -12,6 +12,7 @@ from typing import Annotated, Any
 
 from weave_py.clusters.fields import Network, Value, decode_object, encode_document, encode_value, parse_document
 from weave_py.clusters.names import OBJECT_NAME, ClusterError, check_cluster_name
+from weave_py.clusters.records import Record
 from weave_py.clusters.removals import KeyList
 from weave_py.clusters.token import KEY_BYTES, MESH_ID_BYTES, SECRET_BYTES, Address, Key
 
@@ -83,6 +84,8 @@ class StoredMembers:
     kept_aliases: tuple[Network, ...] = ()
     # The lists of the latest removals, the oldest first.
     lists: tuple[KeyList, ...] = ()
+    # In place of the signed records for which there is no room.
+    abridged: tuple[Record, ...] = ()
 
 
 def encode_settings(settings: ClusterSettings) -> str:

@@ -7,9 +7,11 @@ import pytest
 
 from tests.weave_py.clusters.simulation import Cluster, Clusters
 from tests.weave_py.clusters.test_members import assert_all_connected
+from weave_py.clusters.commands.changes import join_set
 from weave_py.clusters.keys import ClusterKey
 from weave_py.clusters.records import encode_message, sign_record
 from weave_py.clusters.removals import MAX_LISTS, encode_list, index_lists
+from weave_py.clusters.secret import ClusterSettings
 from weave_py.clusters.state import State
 
 FORGERIES = ["no list", "true list", "altered list", "as 0.2.0", "last record"]
@@ -498,13 +500,18 @@ def test_member_that_has_missed_more_lists_than_are_kept_catches_up_with_a_token
 
 
 def test_concurrent_lists_arrive_although_only_records_of_unlisted_newcomers_have_them() -> None:
-    # With this seed, each guest has a lower key than its inviter.
     world = Clusters(3)
     a, b = world.start_full_mesh("a", "b")
     world.partition([a], [b])
     a.remove()
     b.remove()
-    world.partition(*([one, world.add(f"guest-{one.settings.name}", one.invite())] for one in (a, b)))
+    # Each guest has a lower key than its inviter.
+    seeds = sorted((number.to_bytes(32) for number in range(200)), key=lambda seed: ClusterKey(seed).public)
+    sides = []
+    for one, seed in zip((a, b), seeds, strict=False):
+        settings = ClusterSettings(f"guest-{one.settings.name}", seed, b"", b"", one.settings.pods)
+        sides.append([one, world.restore(join_set(settings, one.invite()), None)])
+    world.partition(*sides)
     world.run(3)
     assert not a.roster.own.lists and not b.roster.own.lists
     world.partition()

@@ -25,6 +25,7 @@ from weave_py.clusters.names import (
     quote_value,
 )
 from weave_py.clusters.networks import choose_addresses, list_other_networks, list_serving_nodes
+from weave_py.clusters.removals import CLOSED
 from weave_py.clusters.secret import (
     SETTINGS_KEY,
     ClusterSettings,
@@ -65,6 +66,8 @@ class ChangePlan(NamedTuple):
 def plan_change(request: StepRequest, fetch_ranges: FetchRanges, entropy: Entropy) -> ChangePlan | None:
     """None if the Secret and the gateways are to be deleted first. Raises ClusterError and PluginInputError."""
     roster = _read_roster(request)
+    if roster and roster.is_member and roster.is_closed and request.action in ("invite", "revoke"):
+        raise ClusterError(str(CLOSED))
     if request.action == "invite":
         return _plan_invitation(request, roster, fetch_ranges, entropy)
     if request.action == "join":
@@ -269,7 +272,8 @@ def _find_keys(roster: Roster, name: str) -> list[bytes]:
     if not named:
         names = ", ".join(sorted({record.name for record in roster.list_present()})) or "none"
         raise ClusterError(f"there is no cluster {name}; the other clusters are: {names}")
-    return [record.key for record in named]
+    # A member can make up hundreds of departed ones, which the list ends anyway.
+    return [record.key for record in named if not record.has_left] or [named[0].key]
 
 
 # --- settings ---
