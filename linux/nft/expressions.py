@@ -417,6 +417,13 @@ def port_range(first: int, last: int) -> Expression:
     return _load_payload(_TRANSPORT_HEADER, 2, 2) + b"".join(comparisons)
 
 
+def port_outside(first: int, last: int) -> Expression:
+    """The opposite of `port_range`."""
+    limits = nested(3, be16(1, first)), nested(4, be16(1, last))
+    comparison = _encode_expression("range", be32(1, _REGISTER), be32(2, _NOT_EQUAL), *limits)
+    return _load_payload(_TRANSPORT_HEADER, 2, 2) + comparison
+
+
 def udp_payload_starts_with(prefix: bytes) -> Expression:
     """Datagrams whose payload begins with these bytes. The rule must already have matched UDP."""
     return _load_payload(_TRANSPORT_HEADER, _UDP_HEADER_BYTES, len(prefix)) + _compare_register(prefix)

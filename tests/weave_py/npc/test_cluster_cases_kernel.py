@@ -21,6 +21,7 @@ from tests.weave_py.npc.site import Probe, Site, site
 from weave_py.npc.compiler import port_index, tiers
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import TABLE, Hook
+from weave_py.npc.compiler.planner import Planner
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.names.patterns import make_set_name
 
@@ -96,12 +97,45 @@ def test_rules_for_one_port_are_skipped_by_subject_at_the_bottom_of_the_deepest_
     Cluster({"fixture": "base", "policies": []}, model := Model())
     peers = [namespace(name) for name in ("a", "b", "c")]
     for number in range(9):
-        rules = [ingress("Deny", *peers, protocols=[tcp(1), tcp(max(2, 4**number - 1))])] * 20
+        rules = [ingress("Deny", *peers, protocols=[tcp(port)]) for port in (1, max(2, 4**number - 1))] * 10
         apply_object(model, "ClusterNetworkPolicy", cluster_policy(f"p{number}", *rules))
     with contextlib.closing(Node(place, "n1", model)) as node:
         node.start(model.take_dirty())
         node.check()
         assert len(node.plan.chains["admin-ingress-tcp-1-1"].rules) == 2
+
+
+def test_list_of_ports_matches_exactly_its_members_without_an_anonymous_set(place: Site) -> None:
+    """The kernel's time to add anonymous sets grows with the square of their number."""
+    span = {"tcp": {"destinationPort": {"range": {"start": 90, "end": 92}}}}
+    protocols = [tcp(80), tcp(82), span, tcp(93), tcp(8080), {"udp": {"destinationPort": {"number": 81}}}]
+    policy = cluster_policy("p", ingress("Deny", namespace("ops"), protocols=protocols))
+    cluster = Cluster({"fixture": _FIXTURE, "policies": [policy]}, Model())
+    ports = (79, 80, 81, 82, 83, 89, 90, 93, 94, 8079, 8080, 8081)
+    wanted = [port not in (80, 82, 90, 93, 8080) for port in ports]
+    ends = {"src": "ops/front", "dst": "shop/cart", "family": 4, "protocol": "TCP"}
+    with _start_nodes(place, cluster.model, Hook.FORWARD) as nodes:
+        assert place.reached([_make_probe(place, cluster, ends | {"port": port}) for port in ports], wanted) == wanted
+        nodes[0].check()
+        listed = run("ip", "netns", "exec", place.hosts["n1"], "nft", "list", "chain", "inet", TABLE, "admin-ingress")
+        assert listed.count("{") == 2, "only those of the table and the chain"
+
+
+def test_policy_that_is_inserted_before_others_leaves_their_chains_unchanged() -> None:
+    Cluster({"fixture": _FIXTURE, "policies": []}, model := Model())
+    planner = Planner(model, "n1")
+
+    def add_policy(priority: int) -> set[str]:
+        rules = [ingress("Deny", namespace(f"n{priority}"), protocols=[tcp(443)]), ingress("Deny", namespace("ops"))]
+        subject = namespace("shop") if priority % 2 else {"namespaces": {}}
+        policy = cluster_policy(f"p{priority}", *rules * 3, priority=priority, subject=subject)
+        apply_object(model, "ClusterNetworkPolicy", policy)
+        change = planner.update(model.take_dirty())
+        return change.rules.keys() - change.new_chains.keys()
+
+    for priority in range(1, 30):
+        add_policy(priority)
+    assert add_policy(0) == {"admin-ingress", "admin-ingress-tcp-0-65535", "admin-ingress-tcp-443-443"}
 
 
 def test_learned_addresses_survive_the_replacement_of_the_table(place: Site) -> None:

@@ -45,7 +45,7 @@ def test_tree_has_the_matching_rules_of_the_list_in_their_order(count, wide_shar
     rng = Random(count)
     rules = draw_rules(rng, count, wide_share)
     chains = {chain.name: chain.rules for chain in build_index("tier", rules)}
-    assert sum(map(len, chains.values())) < 8 * count
+    assert sum(map(len, chains.values())) < 4 * count + len(chains)
     ranges = [one for rule in rules if rule.matches for one in get_ports(rule).ranges]
     edges = [(one.protocol, port) for one in ranges for port in (one.first - 1, one.first, one.last, one.last + 1)]
     for packet in [(ICMP, 0), *rng.choices(edges, k=100)]:
@@ -53,3 +53,11 @@ def test_tree_has_the_matching_rules_of_the_list_in_their_order(count, wide_shar
         assert [step for step in steps if step and step != "goto"] == [*filter(None, trace_packet({}, rules, *packet))]
         assert steps.count("goto") <= 9
         assert wide_share or steps.count(None) < 150
+
+
+def test_port_that_no_rule_names_skips_the_rules_with_several_common_ports():
+    rng = Random(1)
+    common = [PortRange(Protocol.TCP, port, port) for port in (22, 53, 80, 443, 3306, 5432, 6379, 8080, 9090, 27017)]
+    rules = [Rule((PortsIn(merge_ports(rng.sample(common, 3))),), (Accept(),)) for _ in range(1000)]
+    chains = {chain.name: chain.rules for chain in build_index("tier", rules)}
+    assert len(list(trace_packet(chains, chains["tier"], Protocol.TCP, 7777))) < 20

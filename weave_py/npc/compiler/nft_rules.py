@@ -6,6 +6,7 @@ still drops the packets, and rules that use a refused set are omitted.
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import lru_cache
+from itertools import pairwise
 
 from linux.nft import expressions as nf
 from linux.nft.elements import Key, KeyType, SetMember
@@ -206,7 +207,7 @@ def _translate_match(transaction: Transaction, match: plan.Match) -> nf.Expressi
         anonymous_set = transaction.add_anonymous_set(Key.ICMPV6_TYPE, types, interval=True)
         has_type = nf.protocol(ICMP6) + nf.in_set((nf.PacketField.ICMPV6_TYPE,), anonymous_set)
         return nf.hop_limit(match.hop_limit) + has_type
-    if isinstance(match, plan.PortsIn) and len(match.ranges) > 1:
+    if isinstance(match, plan.PortsIn) and len(match.ranges) > 1 and not match.inline:
         return _translate_port_set(transaction, match.ranges)
     return _translate_plain_match(match)
 
@@ -241,12 +242,20 @@ def _translate_plain_match(match: plan.Match) -> nf.Expression:
             return nf.protocol(number)
         case plan.InSet(fields, name, negate):
             return nf.in_set([_FIELDS[field] for field in fields], name, negate=negate)
-        case plan.PortsIn((ports,)):
-            if (ports.first, ports.last) == ALL_PORTS:
-                return nf.protocol(ports.protocol)
-            port = nf.port(ports.first) if ports.first == ports.last else nf.port_range(ports.first, ports.last)
-            return nf.protocol(ports.protocol) + port
+        case plan.PortsIn(ranges):
+            return b"".join(_compare_ports(ranges))
     raise AssertionError(f"{match} needs an anonymous set")
+
+
+def _compare_ports(ranges: tuple[PortRange, ...]) -> Iterator[nf.Expression]:
+    """A rule has no "or", so the port must lie between the ends of the list, and in none of its gaps."""
+    yield nf.protocol(ranges[0].protocol)
+    first, last = ranges[0].first, ranges[-1].last
+    if (first, last) != ALL_PORTS:
+        yield nf.port(first) if first == last else nf.port_range(first, last)
+    for lower, upper in pairwise(ranges):
+        start, end = lower.last + 1, upper.first - 1
+        yield nf.port(start, negate=True) if start == end else nf.port_outside(start, end)
 
 
 def _translate_port_set(transaction: Transaction, ranges: tuple[PortRange, ...]) -> nf.Expression:

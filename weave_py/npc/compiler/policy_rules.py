@@ -6,6 +6,7 @@ destination ports. A rule without peers and ports accepts both address families 
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from itertools import groupby, islice
 
 from weave_py.npc.compiler.base_chains import make_accept
 from weave_py.npc.compiler.plan import Field, FromNetwork, InSet, Match, PortsIn, Rule, ToNetwork
@@ -22,7 +23,8 @@ _PEER = {
 }
 _DESTINATION = {4: Field.DESTINATION4, 16: Field.DESTINATION6}
 _VERSIONS = {4: 4, 16: 6}
-_MAX_SEPARATE_PORTS = 2
+# A range takes two of the 128 expressions that a rule may have.
+_MAX_INLINE_RANGES = 32
 _KNOWN_PEERS = (PodPeer(None, EVERYTHING, EVERYTHING), NodePeer(EVERYTHING))
 
 # Returns the name of the set with this content, for addresses of this size in bytes.
@@ -52,16 +54,11 @@ def _combine_conditions(rule: PolicyRule, direction: Direction, set_name: SetNam
 def combine_cluster_conditions(rule: PolicyRule, direction: Direction, set_name: SetName) -> Iterator[_Condition]:
     """Combine the peers and ports of a cluster policy's rule.
 
-    The port comes first, since the rules are indexed by it. A few ports, or a single network of a family, are
-    compared without a set: the kernel searches a list of all sets for each rule that it adds.
+    The port comes first, since the rules are indexed by it. Ports, and a single network of a family, are compared
+    without a set: the kernel searches a list of all sets for each rule that it adds.
     """
-    ports = list(_port_conditions(replace(rule, ports=()), direction, set_name)) if rule.named or rule.portless else []
-    if len(rule.ports) > _MAX_SEPARATE_PORTS:
-        ports.append(((PortsIn(rule.ports),), None))
-    else:
-        ports += [((PortsIn((single,)),), None) for single in rule.ports]
     peers = list(_cluster_peer_conditions(rule, direction, set_name))
-    for port, port_size in ports:
+    for port, port_size in _cluster_port_conditions(rule, direction, set_name):
         for peer, peer_size in peers:
             if peer_size is None or port_size is None or peer_size == port_size:
                 yield (*port, *peer), peer_size or port_size
@@ -75,9 +72,17 @@ def combine_unknown_conditions(
         size = network.max_prefixlen // 8
         in_network = (FromNetwork if direction is Direction.INGRESS else ToNetwork)(str(network))
         unknown = [InSet((_PEER[direction][size],), set_name(known, size), negate=True) for known in _KNOWN_PEERS]
-        for port, port_size in _port_conditions(traffic, direction, set_name):
+        for port, port_size in _cluster_port_conditions(traffic, direction, set_name):
             if port_size in (None, size):
                 yield (*port, in_network, *unknown), size
+
+
+def _cluster_port_conditions(rule: PolicyRule, direction: Direction, set_name: SetName) -> Iterator[_Condition]:
+    if rule.named or rule.portless:
+        yield from _port_conditions(replace(rule, ports=()), direction, set_name)
+    for _, group in groupby(rule.ports, lambda ports: ports.protocol):
+        while ranges := tuple(islice(group, _MAX_INLINE_RANGES)):
+            yield (PortsIn(ranges, inline=True),), None
 
 
 def _cluster_peer_conditions(rule: PolicyRule, direction: Direction, set_name: SetName) -> Iterator[_Condition]:

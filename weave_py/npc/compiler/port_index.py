@@ -9,7 +9,6 @@ all rules change at once.
 """
 
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
 
 from weave_py.npc.compiler.plan import Chain, Goto, PortsIn, Rule
 from weave_py.npc.model.traffic import ALL_PORTS, PortRange, Protocol
@@ -17,8 +16,8 @@ from weave_py.npc.model.traffic import ALL_PORTS, PortRange, Protocol
 # With four parts, the tree has at most ten levels. With the chains around it, that is the kernel's limit of 16.
 _PART_BITS = 2
 _MAX_LEAF_RULES = 48
-# A split repeats the wide rules in each part, and is not made if that multiplies the rules by more than this.
-_MAX_GROWTH = 2
+# A split repeats a rule in each part that it can match. The whole tree has at most this many copies for each rule.
+_MAX_GROWTH = 4
 
 
 def get_ports(rule: Rule) -> PortsIn | None:
@@ -26,20 +25,26 @@ def get_ports(rule: Rule) -> PortsIn | None:
     return rule.matches[0] if rule.matches and isinstance(rule.matches[0], PortsIn) else None
 
 
-def build_index(name: str, rules: Sequence[Rule], ports: PortRange | None = None) -> Iterator[Chain]:
-    """Yield the chain `name` and those below it; with `ports`, the subtree for that range."""
+def build_index(name: str, rules: Sequence[Rule]) -> Iterator[Chain]:
+    """Yield the chain `name` and those below it."""
+    return _build_subtree(name, rules, None, _MAX_GROWTH)
+
+
+def _build_subtree(name: str, rules: Sequence[Rule], ports: PortRange | None, growth: float) -> Iterator[Chain]:
+    """Yield the chains for a range, or for all packets. Together they may repeat the rules `growth` times."""
     parts: dict[PortRange, list[Rule]] = {}
     if len(rules) > _MAX_LEAF_RULES:
         wide = [rule for rule in rules if _covers_range(rule, ports)]
         selected = ((part, list(_select_rules(rules, part))) for part in _split_range(rules, ports))
         parts = {part: subset for part, subset in selected if len(subset) > len(wide)}
-        if len(wide) + sum(map(len, parts.values())) > _MAX_GROWTH * len(rules):
+        growth = (growth * len(rules) - len(wide)) / max(1, sum(map(len, parts.values())))
+        if growth < 1:
             parts = {}
         else:
             rules = [*(Rule((PortsIn((part,)),), (Goto(_name_chain(name, part)),)) for part in parts), *wide]
     yield Chain(_name_chain(name, ports), tuple(rules))
     for part, subset in parts.items():
-        yield from build_index(name, subset, part)
+        yield from _build_subtree(name, subset, part, growth)
 
 
 def _name_chain(name: str, ports: PortRange | None) -> str:
@@ -78,4 +83,4 @@ def _select_rules(rules: Sequence[Rule], ports: PortRange) -> Iterator[Rule]:
         elif kept := [
             one for one in match.ranges if one.first <= last and first <= one.last and one.protocol is protocol
         ]:
-            yield replace(rule, matches=(PortsIn(tuple(kept)), *rule.matches[1:]))
+            yield Rule((PortsIn(tuple(kept), match.inline), *rule.matches[1:]), rule.actions, rule.comment)

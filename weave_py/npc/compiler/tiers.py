@@ -7,7 +7,7 @@ the pods that it applies to, so a pod that starts only joins sets.
 
 A subject set holds local pods only. For the Baseline tier it lacks the pods that a NetworkPolicy isolates in that
 direction. Policies with equal subjects share it, since the kernel searches all sets for each rule that it adds.
-A policy without local subjects has no objects.
+A policy without local subjects has no objects, so its first subject costs as much as creating the policy.
 """
 
 from collections.abc import Collection, Container, Iterator
@@ -302,11 +302,13 @@ def _fold_subjects(chain: Chain, direction: Direction) -> Iterator[Chain]:
         yield chain
         return
     rules: list[Rule] = []
-    for number, (stem, group) in enumerate(groupby(chain.rules, _get_subject_stem)):
+    names = NameAllocator()
+    for stem, group in groupby(chain.rules, _get_subject_stem):
         run = list(group)
         passes = [rule for rule in run if rule.actions == _PASS]
         if stem and len(run) - len(passes) > _MAX_INLINE_RULES:
-            name = f"{chain.name}-run{number}"
+            # Named after its first rule, so that a policy which is inserted before it leaves it as it is.
+            name = f"{chain.name}-run-{names.allocate(run[0].comment)}"
             # Without their subjects, the two families' copies of a rule are equal.
             yield Chain(name, tuple(rule for rule, _ in groupby(map(_remove_subject, run))))
             for size, prefix in _SUBJECT_PREFIXES.items():
