@@ -22,7 +22,7 @@ from collections.abc import Callable, Collection, Container, Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
-from weave_py.clusters.admission import admit_members, find_conflict, has_lost_claim, identify_claim, list_arbiters
+from weave_py.clusters.admission import admit_members, find_conflict
 from weave_py.clusters.aliases import AddressPlan, choose_aliases
 from weave_py.clusters.fields import MAX_NUMBER
 from weave_py.clusters.keys import ClusterKey, compute_proof, derive_peer_name
@@ -367,7 +367,7 @@ class Roster:
             own = Record(own.key, own.version, settings.name, AddressPlan(own.plan.pods), removed=self._removed)
             # The last record may stay for good, so it names others only if a member has missed a join or a removal.
             is_needed = any(known - {one.key, *one.known} or self._removed - one.removed for one in present)
-            own = replace(own, known=known, admitted=self.own.admitted) if is_needed else own
+            own = replace(own, known=known) if is_needed else own
             own = replace(own, lists=self._select_lists(present), has_left=True)
         elif self.remover is None:
             own = replace(
@@ -381,20 +381,16 @@ class Roster:
                 signs_links=True,
                 proof=self.shared.compute_proof(own.key),
             )
-            own = replace(own, admitted=tuple(map(identify_claim, self._admit_members([own, *present]))))
         if own != self.own:
             self.own = replace(own, version=own.version + 1)
             self._signed[own.key] = sign_record(self.own, self.key)
-        self.members = self._admit_members([self.own, *present])
-
-    def _admit_members(self, records: Iterable[Record]) -> list[Record]:
-        return admit_members(records, self.own.admitted, self.settings.inviter_key)
+        self.members = admit_members([self.own, *present])
 
     def _renew_claim(self, own: Record) -> Record:
         """Keep a claim that holds. Otherwise make one if that is possible, or withdraw it."""
         present = self.list_present()
-        members, own = self._admit_members(present), replace(own, arbiters=list_arbiters(own, present))
-        if own in self._admit_members([own, *present]) and not has_lost_claim(own, members, self.records.values()):
+        members = admit_members(present)
+        if own in admit_members([own, *present]):
             return own
         plan = AddressPlan(self.settings.pods, self.settings.networks, self.settings.aliases)
         # A newcomer waits until it has the members' records. The founder waits for the first newcomer's networks.
@@ -406,8 +402,7 @@ class Roster:
             latest = max((record.claimed_at for record in present), default=0)
             claimed_at = min(max(int(self._clock()), latest + 1), MAX_NUMBER)
             claim = replace(own, plan=plan._replace(aliases=aliases), claimed_at=claimed_at)
-            claim = replace(claim, arbiters=tuple(member.key for member in members))
-            if find_conflict(claim, members) is None and not has_lost_claim(claim, members, self.records.values()):
+            if find_conflict(claim, members) is None:
                 return claim
         return replace(own, plan=plan, claimed_at=0)
 

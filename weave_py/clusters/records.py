@@ -38,7 +38,7 @@ class Record:
     name: Annotated[str, check_cluster_name]
     # Without a claim, the plan has only the aliases that the operator gave.
     plan: AddressPlan
-    # The time of its claim to the name and the aliases, in Unix seconds; 0 if it has none.
+    # The time of its claim to the name and the aliases, in Unix seconds; 0 if it has none. The earlier claim wins.
     claimed_at: int = 0
     addresses: Annotated[tuple[Address, ...], lambda addresses: addresses[:MAX_ADDRESSES]] = ()
     # The ranges outside of the alias space in which it routes aliases.
@@ -50,9 +50,6 @@ class Record:
     lists: frozenset[KeyList] = frozenset()
     # For each use of a token with a limit, its own proof of that token.
     spent: tuple[Annotated[bytes, (PROOF_BYTES,)], ...] = ()
-    # For `admission`: the members' claims, the oldest first, and the keys that may still decide against its own.
-    admitted: tuple[Annotated[bytes, (PROOF_BYTES,)], ...] = ()
-    arbiters: tuple[Key, ...] = ()
     has_left: Annotated[bool, "left"] = False
     # For `shared_secret`: False in a record of 0.2.0, and the proof of that secret.
     signs_links: bool = True
@@ -94,8 +91,8 @@ def abridge_record(record: Record, own_key: bytes, is_remover: bool) -> Record:
     removed = own if is_remover else frozenset()
     if record.has_left:
         return Record(record.key, 0, record.name, AddressPlan(()), removed=removed, has_left=True)
-    short = replace(record, removed=removed, known=record.known & own, lists=frozenset(), spent=(), arbiters=())
-    return replace(short, accepted=record.accepted[:MAX_NETWORKS], admitted=record.admitted[:MAX_CLUSTERS])
+    short = replace(record, removed=removed, known=record.known & own, lists=frozenset(), spent=())
+    return replace(short, accepted=record.accepted[:MAX_NETWORKS])
 
 
 def encode_message(signed_records: Iterable[bytes]) -> bytes:

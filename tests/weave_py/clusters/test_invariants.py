@@ -14,11 +14,9 @@ from tests.weave_py.clusters.simulation import Cluster, Clusters
 from tests.weave_py.clusters.test_members import assert_all_connected
 from tests.weave_py.clusters.test_removal import assert_locked_out, drop_offline_inviter
 from tests.weave_py.clusters.test_trust import get_code, run_command
-from weave_py.clusters.admission import identify_claim
 from weave_py.clusters.keys import ClusterKey, compute_proof
-from weave_py.clusters.members import Roster
 from weave_py.clusters.names import ClusterError
-from weave_py.clusters.records import MAX_RECORD_BYTES, encode_message, sign_record, verify_record
+from weave_py.clusters.records import MAX_RECORD_BYTES, encode_message, sign_record
 from weave_py.clusters.removals import MAX_CLUSTERS, MAX_LISTS, MAX_REMOVED, encode_list, index_lists
 from weave_py.clusters.secret import encode_members, read_members
 
@@ -91,7 +89,7 @@ def test_secret_holds_a_roster_with_every_part_at_its_limit() -> None:
     known = frozenset({a.key, x.key, *(key.public for key in present)})
     networks = tuple(ip_network(f"{'ffff:' * 7}{number + 4096:x}") for number in range(100))
     large = {"plan": x.roster.own.plan._replace(networks=networks[:64]), "accepted": networks, "name": "n" * 63}
-    large |= {"addresses": (".".join(["h" * 59] * 4) + ":65535",) * 8, "admitted": (bytes(16),) * 100}
+    large |= {"addresses": (".".join(["h" * 59] * 4) + ":65535",) * 8}
     lists = index_lists(encode_list([key], known) for key in create_keys(MAX_LISTS))
     removed = frozenset(lists)
     deliver(a, forge_record(x, known=known), *(forge_record(x, key, **large) for key in present))
@@ -113,40 +111,18 @@ def test_secret_holds_a_roster_with_every_part_at_its_limit() -> None:
 # --- claims ---
 
 
-@pytest.mark.parametrize("theft", ["name", "alias", "network"])
-@pytest.mark.parametrize("has_second_key", [False, True])
-def test_backdated_claim_displaces_nobody_even_if_the_founder_backs_it(theft: str, has_second_key: bool) -> None:
-    world = Clusters()
-    x, a, victim = world.start_full_mesh("x", "a", "victim")
-    x.stop()
-    aliases, plan = victim.status.aliases, x.roster.own.plan._replace(aliases=(ip_network("249.0.0.0/12"),))
-    plan = {"alias": plan._replace(aliases=aliases), "network": plan._replace(networks=aliases)}.get(theft, plan)
-    signer = ClusterKey(bytes(32)) if has_second_key else x.roster.key
-    records = [forge_record(x, signer, claimed_at=1, name="victim" if theft == "name" else "other", plan=plan)]
-    if has_second_key:
-        backed = (identify_claim(verify_record(records[0])),)
-        records.append(forge_record(x, known=x.roster.own.known | {signer.public}, admitted=backed))
-    deliver(a, *records)
-    world.run(1)
-    restart_from_secret(a)
-    later = world.add("later", a.invite())
-    world.run(5)
-    for one in a, later:
-        routed = {member.key: member.aliases for member in one.channel.build_view().others}
-        assert routed[victim.key] == aliases and signer.public in one.roster.records.keys() - routed.keys()
+@pytest.mark.parametrize("order", [1, -1])
+def test_earlier_claim_wins_in_either_order_of_arrival_as_in_0_2_0(order: int) -> None:
+    a, x, y = Clusters().start_star("a", "x", "y")
+    for record in [forge_record(x, name="same", claimed_at=1), forge_record(y, name="same", claimed_at=2)][::order]:
+        deliver(a, record)
+    assert {one.key for one in a.roster.members} == {a.key, x.key}
 
 
 @pytest.mark.parametrize("seed", [0, 1, 32, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 20))])
-def test_concurrent_claims_converge_in_any_order_and_only_their_owners_end_them(seed: int) -> None:
+def test_concurrent_claims_converge_in_any_order(seed: int) -> None:
     world, rng = Clusters(seed), Random(seed)
     world.start_star("a", "b")
-
-    def merge(receiver: Roster, records: tuple[bytes, ...]) -> bool:
-        before = {identify_claim(one) for one in receiver.members}
-        has_changed = receiver.merge_records(records)
-        held = {identify_claim(one) for one in (receiver.own, *receiver.list_present())}
-        assert before & held <= {identify_claim(one) for one in receiver.members}
-        return has_changed
 
     # The clock stands still, so only these deliveries happen.
     messages = []
@@ -155,13 +131,15 @@ def test_concurrent_claims_converge_in_any_order_and_only_their_owners_end_them(
         new = world.add(name, token := inviter.invite())
         new.epoch += rng.randrange(-600, 600)
         inviter.roster.merge_records(new.roster.list_signed(), new.key, compute_proof(token.secret, new.key))
-        merge(new.roster, inviter.roster.list_signed())
+        new.roster.merge_records(inviter.roster.list_signed())
         for _ in range(rng.randrange(8)):
             messages.append(rng.choice(world.all).roster.list_signed())
-            merge(rng.choice(world.all).roster, rng.choice(messages))
+            rng.choice(world.all).roster.merge_records(rng.choice(messages))
         restart_from_secret(rng.choice(world.all))
     pairs = list(itertools.permutations([one.roster for one in world.all], 2))
-    rounds = ([merge(one, other.list_signed()) for one, other in rng.sample(pairs, len(pairs))] for _ in range(20))
+    rounds = (
+        [one.merge_records(other.list_signed()) for one, other in rng.sample(pairs, len(pairs))] for _ in range(20)
+    )
     assert not all(map(any, rounds))
     (members,) = {frozenset(one.roster.members) for one in world.all}
     assert {one.name for one in members} == {one.settings.name for one in world.all}
