@@ -11,7 +11,7 @@ from weave_py.clusters.links import NOT_A_MEMBER, Notice
 from weave_py.clusters.member import MemberView
 from weave_py.clusters.members import Roster
 from weave_py.clusters.members_channel import MembersChannel
-from weave_py.clusters.names import SIGNAL_PORT
+from weave_py.clusters.names import JOIN_IN_REVERSE, SIGNAL_PORT
 from weave_py.clusters.records import Record
 from weave_py.clusters.removals import CLOSED, MAX_CLUSTERS
 from weave_py.clusters.state import ClusterStatus, Exports, GatewayProblem, State
@@ -23,6 +23,12 @@ _WRONG_SECRET = "refuses the secret"
 _FAULTS_BY_CODE = {"password-mismatch": _WRONG_SECRET, "connection-refused": "refuses connections"}
 _REJOIN = "get a new token with 'kubectl weave cluster invite' in a member, and join again"
 _END_COPY = "run 'kubectl weave cluster leave' in the copy, or 'kubectl weave cluster adopt' if the original is gone"
+
+_CUT_OFF = GatewayProblem(
+    "no-delivery",
+    "the DNS pods on other nodes no longer answer this cluster's gateway, so the link may serve only its node",
+    "run 'kubectl weave doctor'; policies must allow UDP 53 from the gateways' pods to the DNS pods",
+)
 
 
 class Diagnosis:
@@ -40,6 +46,7 @@ class Diagnosis:
         # The cluster's actual ranges. A kept or restored Secret may have others.
         self.pod_ranges: tuple[Network, ...] = ()
         self.get_values_problem: Callable[[], GatewayProblem | None] = lambda: None
+        self.is_cut_off: Callable[[], bool] = lambda: False
 
     def list_clusters(self, lookup_errors: Mapping[str, str], exports: Mapping[str, Exports]) -> list[ClusterStatus]:
         """This cluster, then the others by name. `lookup_errors` are by address, and `exports` by name."""
@@ -149,7 +156,7 @@ class Diagnosis:
             return State.UNREACHABLE if record.key in self._unreachable_since else State.CONNECTED, problem
         if (since := self._unreachable_since.get(record.key)) is None:
             if {pods.version for pods in record.plan.pods} & {pods.version for pods in self._roster.own.plan.pods}:
-                return State.CONNECTED, None
+                return State.CONNECTED, _CUT_OFF if self.is_cut_off() else None
             reason = f"the pods of {name} have no address family in common with those of this cluster"
             return State.CONNECTED, GatewayProblem(
                 "no-common-family", reason, "make one of them dual-stack, and join it again"
@@ -191,6 +198,8 @@ class Diagnosis:
             "if its Service was recreated with another port, join with any new token; "
             "if it has left or was removed, join with a token of another member"
         )
+        if self._roster.own.removed:
+            remedy += f" that is listed here; if none remains, {JOIN_IN_REVERSE}"
         return GatewayProblem("closed-port", reason, remedy)
 
 

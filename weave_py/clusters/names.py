@@ -21,6 +21,9 @@ LABEL = {"app.kubernetes.io/part-of": "weave-clusters"}
 
 DNS_LABEL = "[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
 
+# After a removal, a member takes no unknown inviter's word, but it admits a cluster that has its own token.
+JOIN_IN_REVERSE = "run 'kubectl weave cluster invite' here, and 'join' with that token in a current member"
+
 
 class ClusterError(Exception):
     """Bad input, or a document that cannot be read. The text is one line, and contains no secret."""

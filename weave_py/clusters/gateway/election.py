@@ -18,7 +18,7 @@ _UNANSWERED, _WAS_UNLINKED = "weave.works/unanswered-standby", "weave.works/yiel
 
 
 class LeaseTiming(NamedTuple):
-    """In seconds: the silence after which a standby takes over, and the limit for one request."""
+    """In seconds: the silence after which a standby takes over, and the least limit for one request."""
 
     duration: int = 3
     timeout: int = 2
@@ -32,6 +32,15 @@ class LeaseTiming(NamedTuple):
     def patience(self) -> float:
         """For how long a holder that answers may be without the API server."""
         return 3 * (self.duration + self.timeout)
+
+    @property
+    def longest_timeout(self) -> float:
+        """It is less than the patience, so one lost request causes no failover."""
+        return 2 * (self.duration + self.timeout)
+
+    def choose_timeout(self, latency: float) -> float:
+        """The limit after a request that took this long: a dead connection ends soon, and a slow server gets time."""
+        return min(max(self.timeout, 2 * latency), self.longest_timeout)
 
 
 class Signal(Enum):

@@ -9,8 +9,9 @@ import hmac
 import math
 import secrets
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from random import Random
+from typing import Literal, TypeVar
 
 from mesh.base.timers import Backoff
 from weave_py.clusters.gateway.context import ReplicaContext
@@ -39,6 +40,8 @@ from weave_py.runtime.metrics import MetricFamily, gauge
 from weave_py.runtime.problems import Problem
 from weave_py.runtime.waiting import run_until_first_ends, wait_for_event
 
+_Response = TypeVar("_Response")
+
 # The pause after a failed request, and between the datagrams to the other replica.
 _RETRY_S = 0.25
 # The other replica counts as gone after this part of the Lease's duration without a datagram.
@@ -49,8 +52,6 @@ _RESIGN_NOTICES_S = 60.0
 _YIELD_AFTER = Backoff(20.0, 300.0, jitter=(1.0, 1.3))
 # With a link, each replica yields once.
 _LINKED_YIELDS = 2
-# The other replica may have died with its node, whose pods Kubernetes then lists as ready for up to this long.
-_NODE_GRACE_S = 60.0
 
 
 class LeaderLease(Component):
@@ -68,6 +69,8 @@ class LeaderLease(Component):
         self._unanswered, self._reported_at = "", -math.inf
         # When the API server last responded.
         self._served_at = -math.inf
+        # How long the last request of each kind has taken, with or without a response.
+        self._latencies = {"read": 0.0, "write": 0.0}
         self._yields = Yields()
         self._resigned = asyncio.Event()
         # The Lease as we last wrote it; None after a failed request.
@@ -87,12 +90,12 @@ class LeaderLease(Component):
     # --- the other replica ---
 
     def find_standby(self) -> tuple[str, bool]:
-        """Return the address of a live standby, if any, and whether our own node may have lost the overlay."""
+        """Return the address of a live standby, if any, and whether only the API server connects us with it."""
         # A dead standby must not fail the probes, however long the Lease lasts.
         if self._get_signal(LeaseTiming().duration) is Signal.QUESTION:
             return self._sender, False
         is_apart = self._reported_at > max(self._heard_at, time.monotonic() - self._timing.duration)
-        return self._unanswered if is_apart else "", is_apart or time.monotonic() - self._heard_at > _NODE_GRACE_S
+        return self._unanswered if is_apart else "", is_apart
 
     def _get_signal(self, duration: int = 0) -> Signal | None:
         silence = _SILENCE * (duration or self._timing.duration)
@@ -136,22 +139,23 @@ class LeaderLease(Component):
         while True:
             changed.clear()
             try:
-                async with asyncio.timeout(self._timing.timeout):
-                    lease = await self._read_lease()
-                    holder, self._yields = read_holder(lease), read_yields(lease)
-                    if holder == self._ourself:
-                        # Our claim has timed out, and was stored nevertheless.
-                        return
-                    if holder is None or holder.identity != self._ourself.identity:
-                        self._predecessor = holder
-                    if not (remaining := expiry.on_read(lease, waited, self._get_signal())):
-                        await self._write_claim(lease)
-                        return
-                    # Only a holder that renews gets a report, so none delays a takeover.
-                    is_renewed = holder and previous and holder == read_holder(previous) and lease != previous
-                    if is_renewed and not (self._get_signal() or read_unanswered(lease)):
-                        await self._client.update(LEASES, report_unanswered(lease, self._ourself.address))
-                    previous = lease
+                lease = await self._read_lease()
+                holder, self._yields = read_holder(lease), read_yields(lease)
+                if holder == self._ourself:
+                    # Our claim has timed out, and was stored nevertheless.
+                    return
+                if holder is None or holder.identity != self._ourself.identity:
+                    self._predecessor = holder
+                if not (remaining := expiry.on_read(lease, waited, self._get_signal())):
+                    await self._write_claim(lease)
+                    return
+                # Only a holder that renews gets a report, so none delays a takeover.
+                is_renewed = holder and previous and holder == read_holder(previous) and lease != previous
+                if is_renewed and not (self._get_signal() or read_unanswered(lease)):
+                    await self._await_response(
+                        "write", self._client.update(LEASES, report_unanswered(lease, self._ourself.address))
+                    )
+                previous = lease
                 self._problem.clear()
             except (KubeError, TimeoutError) as error:
                 expiry.on_failure()
@@ -215,13 +219,12 @@ class LeaderLease(Component):
         while True:
             await asyncio.sleep(_RETRY_S if self._written is None else self._timing.interval)
             try:
-                async with asyncio.timeout(self._timing.timeout):
-                    lease = self._written or await self._read_lease()
-                    if read_holder(lease) not in (None, self._ourself):
-                        return
-                    if address := read_unanswered(lease):
-                        self._unanswered, self._reported_at = address, time.monotonic()
-                    await self._write_claim(lease)
+                lease = self._written or await self._read_lease()
+                if read_holder(lease) not in (None, self._ourself):
+                    return
+                if address := read_unanswered(lease):
+                    self._unanswered, self._reported_at = address, time.monotonic()
+                await self._write_claim(lease)
             except (KubeError, TimeoutError) as error:
                 self._record_failure(error)
 
@@ -236,10 +239,12 @@ class LeaderLease(Component):
     async def release(self) -> None:
         """Let the standby take over at once, if this replica holds the Lease."""
         try:
-            async with asyncio.timeout(self._timing.timeout):
+            async with asyncio.timeout(self._timing.longest_timeout):
                 while read_holder(lease := await self._read_lease()) == self._ourself:
                     try:
-                        await self._client.update(LEASES, release_lease(self._build_claim(lease)))
+                        await self._await_response(
+                            "write", self._client.update(LEASES, release_lease(self._build_claim(lease)))
+                        )
                         return
                     except ApiError as error:
                         # A renewal that was cancelled may still arrive.
@@ -250,9 +255,18 @@ class LeaderLease(Component):
 
     # --- requests ---
 
+    async def _await_response(self, kind: Literal["read", "write"], request: Awaitable[_Response]) -> _Response:
+        # A write takes at least as long as a read.
+        started, latency = time.monotonic(), max(self._latencies["read"], self._latencies[kind])
+        try:
+            async with asyncio.timeout(self._timing.choose_timeout(latency)):
+                return await request
+        finally:
+            self._latencies[kind] = time.monotonic() - started
+
     async def _read_lease(self) -> Object:
         """Return the Lease, or a new one without a resourceVersion if it does not exist."""
-        lease = await find_object(self._client, LEASES, GATEWAY_NAME, self._namespace)
+        lease = await self._await_response("read", find_object(self._client, LEASES, GATEWAY_NAME, self._namespace))
         self._has_read, self._served_at = True, time.monotonic()
         return lease or {"metadata": {"name": GATEWAY_NAME, "namespace": self._namespace, "labels": LABEL}}
 
@@ -262,9 +276,9 @@ class LeaderLease(Component):
     async def _write_claim(self, lease: Object) -> None:
         self._written, claimed = None, self._build_claim(lease)
         if "resourceVersion" in lease["metadata"]:
-            self._written = await self._client.update(LEASES, claimed)
+            self._written = await self._await_response("write", self._client.update(LEASES, claimed))
         else:
-            self._written = await self._client.create(LEASES, claimed, self._namespace)
+            self._written = await self._await_response("write", self._client.create(LEASES, claimed, self._namespace))
         self._served_at = time.monotonic()
         self._problem.clear()
 

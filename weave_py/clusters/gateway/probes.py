@@ -1,6 +1,6 @@
 """Finds out whether the packets of pods arrive. Source: docs/protocol/clusters.md, "Probes".
 
-Each active gateway offers the others its standby as a target, or else a witness. The standby is an ordinary
+Each active gateway offers the others its standby as a target, or itself if none is alive. The standby is an ordinary
 pod, so a probe and its reply pass the tunnel, both translations, and the cluster's overlay, routes and filters.
 The offer also says whether the sender's own probes are answered, so both ends know both halves of the path.
 
@@ -44,12 +44,10 @@ class _Path:
     replied_in: dict[int, float] = field(default_factory=dict)
 
 
-def choose_targets(pod: OwnPod, standby: str, is_apart: bool, witnesses: Mapping[str, str] | None) -> list[str]:
-    """The target and the witnesses to offer. `witnesses` are by node, and None until they have been read."""
-    # Unless the overlay connects two replicas, our node may be cut off, so a pod on it proves nothing.
-    useful = [address for node, address in (witnesses or {}).items() if not (is_apart and node == pod.node)]
-    if is_apart and not standby and (useful or witnesses is None):
-        return useful[:1] + useful[:_MAX_WITNESSES]
+def choose_targets(pod: OwnPod, standby: str, is_apart: bool, witnesses: Mapping[str, str]) -> list[str]:
+    """The target and the witnesses to offer. `witnesses` are by node."""
+    # If the overlay does not connect the replicas, either node may be cut off, so a pod on ours proves nothing.
+    useful = [address for node, address in witnesses.items() if not (is_apart and node == pod.node)]
     return [standby or str(pod.addresses[0]), *useful[:_MAX_WITNESSES]]
 
 
@@ -60,7 +58,7 @@ class PathProbes(Component, Gossiper):
 
     def __init__(self, port: SignalPort, pod: OwnPod, find_standby: Callable[[], tuple[str, bool]]) -> None:
         self._port, self._pod, self._find_standby = port, pod, find_standby
-        self.list_witnesses: Callable[[], Mapping[str, str] | None] = dict
+        self.list_witnesses: Callable[[], Mapping[str, str]] = dict
         self._paths: dict[PeerName, _Path] = {}
         self._versions: set[int] = set()
         self._round = 0
@@ -82,13 +80,13 @@ class PathProbes(Component, Gossiper):
         )
 
     async def run(self) -> None:
-        witnesses = None
+        witnesses: Mapping[str, str] = {}
         while True:
             self._round += 1
             for sender in self._port.read_witness_replies():
                 self._record_reply(sender)
             # A large cluster has many endpoints to search.
-            if witnesses is None or not self._round % _VALID_ROUNDS:
+            if self._round % _VALID_ROUNDS == _OVERDUE_ROUNDS:
                 witnesses = self.list_witnesses()
             offered = choose_targets(self._pod, *self._find_standby(), witnesses)
             offsets = b"".join(ip_address(address).packed[-_OFFSET_BYTES:] for address in offered)
@@ -99,7 +97,7 @@ class PathProbes(Component, Gossiper):
                     self._port.send_datagram(target, PROBE)
                 for witness in path.witnesses:
                     replied_in = path.replied_in.get(ip_address(witness).version, path.first_round)
-                    if witness in path.targets or self._round - replied_in > _OVERDUE_ROUNDS:
+                    if self._round - replied_in > _OVERDUE_ROUNDS:
                         self._port.probe_witness(witness)
             await asyncio.sleep(_ROUND_S)
 

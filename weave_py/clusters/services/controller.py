@@ -109,14 +109,13 @@ class ServicesController(Component):
         yield gauge("weave_gateway_services_failing", "Services whose objects cannot be written.", failing)
         yield counter("weave_gateway_service_writes", "Writes of imports and conditions.", writes, "verb", "result")
 
-    def list_system_pods(self) -> dict[str, str] | None:
+    def list_system_pods(self, port: int = 0) -> dict[str, str]:
         """For each node that has one, the address of a ready pod behind a Service of kube-system other than ours."""
-        if not self._is_synced.is_set():
-            return None
         keys = (key for key in self._cache.list_keys(LocalSlice) if key.namespace == NAMESPACE)
         foreign = (key for key in keys if not key.name.startswith("weave-"))
         parts = (part.content for key in foreign for part in self._cache.get_all(LocalSlice, key).values())
-        pods = (one for part in parts for one in part.endpoints if is_in_ranges(one.address, self._pod_ranges))
+        serving = (part for part in parts if not port or any(one.number == port for one in part.ports))
+        pods = (one for part in serving for one in part.endpoints if is_in_ranges(one.address, self._pod_ranges))
         return {pod.node: pod.address for pod in pods}
 
     # --- changes ---
@@ -200,7 +199,8 @@ class ServicesController(Component):
         if merged is None:
             writes = plan_removal(key, self._cache)
         else:
-            plan = ImportPlan(key, merged, self._cache, self._families, self.writer.get_refusal(key))
+            room = verdict.room if verdict else 0
+            plan = ImportPlan(key, merged, self._cache, self._families, self.writer.get_refusal(key), room)
             writes = plan.list_writes(self._versions.get(SERVICE_IMPORTS.plural, ""), now)
         if verdict and (export := self._cache.get_one(ExportObject, key)):
             writes += plan_export_status(export, verdict, merged, now)

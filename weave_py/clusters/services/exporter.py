@@ -1,6 +1,6 @@
 """Decides what this cluster exports, from its ServiceExports, Services and EndpointSlices. Sans-IO."""
 
-import re
+import contextlib
 from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 from hashlib import blake2b
@@ -22,16 +22,21 @@ from weave_py.clusters.services.model import (
     ServiceKey,
     Slice,
 )
-from weave_py.clusters.services.objects import DerivedService, ExportObject, LocalService, LocalSlice
+from weave_py.clusters.services.objects import (
+    ROOM,
+    DerivedService,
+    ExportObject,
+    ImportObject,
+    LocalService,
+    LocalSlice,
+)
 from weave_py.clusters.services.rooms import Rooms, reduce_service
 from weave_py.clusters.services.table import ExportTable
 
 _VALID = Condition("Valid", True, "Valid", "The Service can be exported")
 _EXPORTED = Condition("Ready", True, "Exported", "The Service is exported to the other clusters")
 _NO_ROOM = f"this namespace has used up its share of the cluster's {wire.MAX_STATE_BYTES >> 20} MiB; export less"
-# The next gateway reads the room from this message.
-_REDUCED = "Only {} bytes of its endpoints, labels and annotations are exported: "
-_REDUCED_PATTERN = re.compile(_REDUCED.format("([0-9]{1,9})"))
+_REDUCED = Condition("Ready", False, "Failed", f"Only a part of its endpoints and metadata is exported: {_NO_ROOM}")
 
 
 class ExportVerdict(NamedTuple):
@@ -41,6 +46,7 @@ class ExportVerdict(NamedTuple):
     ready: Condition
     service: ExportedService | None = None
     offer: ExportedService | None = None
+    room: int = 0
 
 
 class Exporter:
@@ -70,16 +76,16 @@ class Exporter:
         return changes, examined
 
     def _inherit_exports(self, offers: Mapping[ServiceKey, ExportedService]) -> None:
-        """The conditions tell what the previous gateway has exported."""
-        inherited, limits = {}, {}
+        """The imports have the previous gateway's rooms. One of 0.2.0 has left only the exports' conditions."""
+        inherited, rooms = {}, {}
         for key, offer in offers.items():
-            export = self._cache.get_one(ExportObject, key)
-            for condition in export.conditions if export else ():
-                if reduced := _REDUCED_PATTERN.match(str(condition.get("message"))):
-                    limits[key] = int(reduced[1])
-                if reduced or condition.get("reason") == _EXPORTED.reason:
-                    inherited[key] = offer
-        self._rooms.inherit_rooms(inherited, limits)
+            export, imported = self._cache.get_one(ExportObject, key), self._cache.get_one(ImportObject, key)
+            with contextlib.suppress(ValueError):
+                if imported and (room := int(imported.annotations.get(ROOM, ""))) > 0:
+                    rooms[key] = room
+            if key in rooms or (export and any(one.get("reason") == _EXPORTED.reason for one in export.conditions)):
+                inherited[key] = offer
+        self._rooms.inherit_rooms(inherited, rooms)
 
     def _rank_export(self, key: ServiceKey) -> tuple[bool, int, ServiceKey]:
         """Room goes first to what is exported already, and then to the older export."""
@@ -99,10 +105,9 @@ class Exporter:
             except ProtocolError as error:
                 verdict = _fail_export(str(error))
             if verdict.offer and key in self._without_room:
-                message = _REDUCED.format(self._rooms.sizes[key]) + _NO_ROOM
-                verdict = verdict._replace(ready=Condition("Ready", False, "Failed", message))
+                verdict = verdict._replace(ready=_REDUCED)
         if verdict:
-            self.verdicts[key] = verdict
+            self.verdicts[key] = verdict._replace(room=self._rooms.sizes.get(key, 0) if verdict.offer else 0)
         if verdict is None or verdict.offer is None:
             self.table.apply_change(key, None)
             self._rooms.release_room(key)

@@ -49,11 +49,18 @@ class ImportPlan:
     """`families` are those of this cluster's pods. `refusal` is why the derived Service cannot be created."""
 
     def __init__(
-        self, key: ServiceKey, merged: MergedService, cache: ObjectCache, families: Collection[str], refusal: str = ""
+        self,
+        key: ServiceKey,
+        merged: MergedService,
+        cache: ObjectCache,
+        families: Collection[str],
+        refusal: str = "",
+        room: int = 0,
     ) -> None:
         self._key = key
         self._merged = merged
         self._refusal = refusal
+        self._room = room
         spec = merged.export.spec
         self._spec = spec._replace(families=tuple(family for family in spec.families if family in families))
         self._needs_address = not spec.headless and bool(self._spec.families)
@@ -193,6 +200,7 @@ class ImportPlan:
         annotations: dict[str, str | None] = {name: None for old in previous for name, _ in old.annotations}
         annotations |= dict(export.annotations)
         annotations[objects.EXPORTS] = encode_exports({source.cluster: source.export for source in sources})
+        annotations[objects.ROOM] = str(self._room) if self._room else None
         body = {"metadata": {"labels": labels, "annotations": annotations}, "spec": spec}
         if held is None:
             yield plan_create(SERVICE_IMPORTS, "ServiceImport", self._key, self._key.name, body)

@@ -27,6 +27,8 @@ from weave_py.kube.resource import Object
 IMPORTED = "weave.works/imported"
 # This annotation of a ServiceImport has each cluster's export, for a new gateway that lacks some clusters' tables.
 EXPORTS = "weave.works/exports"
+# This one has the bytes that this cluster's own export has reserved (`rooms`), for the next gateway.
+ROOM = "weave.works/export-room"
 # The endpoints of a slice with this label are serving but not ready, which hides them from CoreDNS.
 ONLY_SERVING = "weave.works/only-serving"
 IMPORT_NAME, SOURCE_CLUSTER = "multicluster.kubernetes.io/service-name", "multicluster.kubernetes.io/source-cluster"

@@ -39,9 +39,9 @@ class Rooms:
         if not self._namespaces[key.namespace]:
             del self._namespaces[key.namespace]
 
-    def inherit_rooms(self, offers: Mapping[ServiceKey, ExportedService], limits: Mapping[ServiceKey, int]) -> None:
-        """Restore the previous gateway's rooms. `limits` are those of the Services that had outgrown theirs."""
-        wanted = {key: min(size := _measure_service(key, one), limits.get(key, size)) for key, one in offers.items()}
+    def inherit_rooms(self, offers: Mapping[ServiceKey, ExportedService], stored: Mapping[ServiceKey, int]) -> None:
+        """Restore the previous gateway's rooms. `stored` has their sizes, as far as they are known."""
+        wanted = {key: min(size := _measure_service(key, one), stored.get(key, size)) for key, one in offers.items()}
         demand: Counter[str] = Counter()
         for key, size in wanted.items():
             demand[key.namespace] += size
@@ -53,8 +53,11 @@ class Rooms:
         for key, least in self.sizes.items():
             fits = self.total + wanted[key] - least <= MAX_STATE_BYTES
             self._add_bytes(key, wanted[key] - least if fits else self._measure_spare(key.namespace))
-        for key in self.sizes.keys() - limits.keys():
-            self._add_bytes(key, min(_SLACK_BYTES, MAX_STATE_BYTES - self.total))
+        # Unused room comes last, so a wrong number takes no endpoint from another Service.
+        for key, size in self.sizes.items():
+            unused = max(0, stored.get(key, size + _SLACK_BYTES) - size)
+            if self.total + unused <= MAX_STATE_BYTES:
+                self._add_bytes(key, unused)
 
     def _measure_spare(self, namespace: str) -> int:
         free = MAX_STATE_BYTES - self.total - _RESERVE * self._namespaces[namespace]

@@ -96,14 +96,24 @@ def test_holder_offers_itself_only_without_a_live_standby_and_nothing_on_its_nod
     assert choose_targets(pod, OTHER.address, True, witnesses) == [OTHER.address, "b", "c"]
 
 
-@pytest.mark.parametrize(
-    ("witnesses", "offered"),
-    [({"own": "a", "second": "b"}, ["b", "b"]), ({"own": "a"}, [ONE.address]), (None, [])],
-    ids=["two nodes", "one node", "not read yet"],
-)
-def test_holder_without_a_standby_has_its_overlay_probed(witnesses: dict[str, str] | None, offered: list[str]) -> None:
+def test_holder_that_has_never_had_a_standby_depends_on_no_witness() -> None:
     pod = Mock(node="own", addresses=[ONE.address])
-    assert choose_targets(pod, *LeaderLease(Mock(pod=pod), Mock(), LeaseTiming()).find_standby(), witnesses) == offered
+    standby = LeaderLease(Mock(pod=pod), Mock(), LeaseTiming()).find_standby()
+    assert choose_targets(pod, *standby, {"second": "b"}) == [ONE.address, "b"]
+
+
+async def test_standby_takes_over_although_each_request_exceeds_the_timeout() -> None:
+    async def respond(*args: object, **options: object) -> Object:
+        await asyncio.sleep(0.025)
+        return FREE
+
+    context = Mock(pod=Mock(addresses=[ONE.address]), client=Mock(get=respond, update=respond))
+    lease = LeaderLease(context, Mock(), LeaseTiming(duration=1, timeout=0.02))
+    await asyncio.wait_for(lease._await_expiry(asyncio.Event()), 30)
+
+
+def test_timeout_follows_the_latency_within_its_limits() -> None:
+    assert [LeaseTiming().choose_timeout(latency) for latency in (0.1, 2.5, 60)] == [2, 5, 10]
 
 
 def install_clock(monkeypatch, limit):

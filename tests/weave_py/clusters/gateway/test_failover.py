@@ -195,7 +195,7 @@ def test_outage_of_the_api_server_stops_no_traffic(pair: Pair) -> None:
 
 
 def test_renewals_that_time_out_cause_no_failover(pair: Pair) -> None:
-    west, delayed = pair.west, 4
+    west, delayed = pair.west, 3
 
     def count_writes() -> int:
         return sum((asked.method, asked.resource) == ("PUT", "leases") for asked in list(west.api.requests))

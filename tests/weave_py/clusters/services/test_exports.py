@@ -177,12 +177,12 @@ async def test_export_without_room_to_grow_keeps_as_many_endpoints_as_it_had(
     put_slice(west.objects, [f"10.32.0.{host}" for host in range(6, 60)])
     await clusters.settle()
     assert east.list_backends() == {"http 248.16.0.6:8080", "http 248.16.0.7:8080"}
-    assert "bytes of its endpoints" in west.get_conditions()["Ready"]["message"]
+    assert "a part of its endpoints" in west.get_conditions()["Ready"]["message"]
     await west.stop_gateway()
     west.start_gateway()
     await clusters.settle()
     assert east.list_backends() == {"http 248.16.0.6:8080", "http 248.16.0.7:8080"}
-    assert "bytes of its endpoints" in west.get_conditions()["Ready"]["message"]
+    assert "a part of its endpoints" in west.get_conditions()["Ready"]["message"]
 
 
 async def test_large_namespace_loses_no_endpoint_to_another_in_a_rollout_or_a_failover(
@@ -203,6 +203,26 @@ async def test_large_namespace_loses_no_endpoint_to_another_in_a_rollout_or_a_fa
     west.start_gateway()
     await clusters.settle()
     assert len(east.list_backends()) == len(old)
+
+
+async def test_service_keeps_its_room_through_a_failover_during_its_rollout(
+    clusters: ClusterSet, west: Cluster, east: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rooms, "MAX_STATE_BYTES", 4000)
+    west.objects.put("namespaces", {"metadata": {"name": "a"}})
+    addresses = [f"10.32.2.{host}" for host in range(100, 220)]
+    export_service(west.objects, addresses)
+    await clusters.settle()
+    for number in range(20):
+        export_service(west.objects, ["10.32.1.1"], f"s{number}", namespace="a")
+    put_slice(west.objects, addresses[:60])
+    await clusters.settle()
+    await west.stop_gateway()
+    west.start_gateway()
+    await clusters.settle()
+    put_slice(west.objects, addresses)
+    await clusters.settle()
+    assert len(east.list_backends()) == len(addresses)
 
 
 async def test_conflict_is_reported_in_both_clusters_and_the_oldest_export_wins(
