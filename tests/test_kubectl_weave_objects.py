@@ -158,6 +158,12 @@ def test_invalid_plan_changes_nothing(plugin: Plugin, printed) -> None:
     assert "printed an invalid" in errors
 
 
+def test_accept_reads_the_policies_to_warn_about(plugin: Plugin) -> None:
+    print_tampered_objects(plugin, [define_object("Secret", settings="e30=")])
+    assert plugin.run("cluster", "accept", "10.0.0.0/8", GATEWAY="secret")[0] == 0
+    assert any("networkpolicies,clusternetworkpolicies" in call for call in plugin.calls)
+
+
 def test_node_cannot_turn_a_removal_into_the_deletion_of_the_gateways(plugin: Plugin) -> None:
     (plugin.directory / "plan").write_text("3")
     assert plugin.run("cluster", "remove", "east")[0] == 1

@@ -122,6 +122,8 @@ class LinkGuard:
         if any(roster.own.key not in other.known for other in roster.list_present()):
             # Departures come first: they may be the only witnesses of the others.
             keys += sorted(roster.records, key=lambda key: not roster.records[key].has_left)
+        # Any cluster that we dial may have been restored from before our join. Its own lost record then knows us.
+        keys += (other.key for other in roster.list_present() if other.addresses)
         for signed in (signed for key in dict.fromkeys(keys) for signed in roster.list_signed({key})):
             if len(signed) <= room:
                 room -= len(signed)

@@ -2,12 +2,13 @@
 
 import asyncio
 import logging
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from ipaddress import ip_network
 
-from weave_py.clusters.aliases import ALIAS_SPACE, is_within
+from weave_py.clusters.aliases import ALIAS_SPACE, UNIQUE_LOCAL, is_within
 from weave_py.clusters.fields import Network
 from weave_py.clusters.names import NAMESPACE, OBJECT_NAME
-from weave_py.clusters.problems import OPEN_POLICIES
+from weave_py.clusters.problems import CAPTURED_POLICIES, OPEN_POLICIES
 from weave_py.clusters.watch import GatewayWatch
 from weave_py.kube.client import KubeClient
 from weave_py.kube.resource import CONFIG_MAPS
@@ -35,7 +36,7 @@ async def update_model(model: Model, client: KubeClient, log: logging.Logger) ->
         others = gateway.status.others if gateway.status else ()
         model.aliases = tuple(Alias(one.name, alias) for one in others for alias in one.aliases)
 
-    problem, reviewed = Problem(OPEN_POLICIES, log), None
+    too_open, captured, reviewed = Problem(OPEN_POLICIES, log), Problem(CAPTURED_POLICIES, log), None
     gateway = GatewayWatch(update_aliases, log)
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(gateway.run(client))
@@ -43,12 +44,15 @@ async def update_model(model: Model, client: KubeClient, log: logging.Logger) ->
             await asyncio.sleep(_REVIEW_INTERVAL_S)
             if reviewed != (model.policy_version, model.aliases):
                 reviewed = model.policy_version, model.aliases
-                _review_policies(model, problem)
+                _review_policies(model, too_open, find_open_policies)
+                _review_policies(model, captured, find_captured_policies)
 
 
-def _review_policies(model: Model, problem: Problem) -> None:
+def _review_policies(
+    model: Model, problem: Problem, find_policies: Callable[[list[Policy | ClusterPolicy], Network], list[str]]
+) -> None:
     policies: list[Policy | ClusterPolicy] = [*model.policies.values(), *model.cluster_policies.values()]
-    if found := {alias: names for alias in model.aliases if (names := find_open_policies(policies, alias.network))}:
+    if found := {alias: names for alias in model.aliases if (names := find_policies(policies, alias.network))}:
         problem.set(
             policies=abbreviate_names(sorted({name for names in found.values() for name in names})),
             clusters=abbreviate_names(sorted({alias.cluster for alias in found})),
@@ -63,12 +67,20 @@ def find_open_policies(policies: Iterable[Policy | ClusterPolicy], alias: Networ
     return sorted({name for name, blocks in _list_blocks(policies, alias) if _includes_alias(blocks, alias)})
 
 
-def find_exposed_policies(
-    policies: Iterable[Policy | ClusterPolicy], accepted: Network, aliases: Sequence[Network]
-) -> list[str]:
-    """The names of the policies that allow a part of an accepted range which is no cluster's alias yet."""
+def find_exposed_policies(policies: Iterable[Policy | ClusterPolicy], accepted: Network) -> list[str]:
+    """The names of the policies with a block in an accepted range."""
     blocks = ((name, block) for name, blocks in _list_blocks(policies, accepted) for block in blocks)
-    return sorted({name for name, one in blocks if is_within(one, [accepted]) and not is_within(one, aliases)})
+    return sorted({name for name, block in blocks if is_within(block, [accepted])})
+
+
+def find_captured_policies(policies: Iterable[Policy | ClusterPolicy], alias: Network) -> list[str]:
+    """The names of the policies with a block that may be meant for hosts whose addresses the alias has taken."""
+    if is_within(alias, (ALIAS_SPACE, UNIQUE_LOCAL)):
+        return []
+    # No pod has the first address, so that block states the intent without allowing more.
+    intended = {alias, ip_network(alias.network_address)}
+    rules = ((name, blocks) for name, blocks in _list_blocks(policies, alias) if intended.isdisjoint(blocks))
+    return sorted({name for name, blocks in rules if any(is_within(block, [alias]) for block in blocks)})
 
 
 def _list_blocks(policies: Iterable[Policy | ClusterPolicy], network: Network) -> Iterator[tuple[str, list[Network]]]:

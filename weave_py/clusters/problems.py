@@ -46,6 +46,14 @@ OPEN_POLICIES = ProblemType(
     "an ipBlock of {policies} includes the pods of {clusters}",
     "add {aliases} to its 'except', or to the same rule as a block of its own if that is intended",
 )
+CAPTURED_POLICIES = ProblemType(
+    "policies-inside-aliases",
+    "policy",
+    Severity.WARNING,
+    "an ipBlock of {policies} lies inside the alias of {clusters}",
+    "if it is meant for other hosts, delete it or give that cluster another alias; "
+    "if it is intended, add the first address of {aliases}, which no pod has, to the same rule as a /32 or /128",
+)
 CLUSTERSET_UNRESOLVED = ProblemType(
     "clusterset-unresolved",
     "cluster",

@@ -95,3 +95,26 @@ async def test_policy_is_a_finding_until_it_is_corrected(monkeypatch: pytest.Mon
             model.put_policy(parse(define_policy(INTERNET | {"except": ["248.0.0.0/6"]})))
             await await_finding(None)
         task.cancel()
+
+
+@pytest.mark.parametrize("cidr", ["172.16.0.3/32", "172.16.0.0/12"])
+def test_join_names_a_policy_inside_an_accepted_range_that_is_routed_already(cidr: str) -> None:
+    settings = replace(SETTINGS, accepted=(ip_network("172.16.0.0/12"),))
+    status = replace(STATUS, others=(replace(STATUS.others[0], aliases=settings.accepted),))
+    request = parse_request(format_input(f"join {TOKEN}", define_policy({"cidr": cidr})))
+    assert ["ci/out" in line for line in list_policy_warnings(request, settings, status)] == [True]
+
+
+@pytest.mark.parametrize(
+    ("alias", "cidrs", "names"),
+    [
+        ("172.16.0.0/12", ["172.16.0.3/32"], ["ci/out"]),
+        ("172.16.0.0/12", ["172.16.0.0/24"], ["ci/out"]),
+        ("172.16.0.0/12", ["172.16.0.3/32", "172.16.0.0/32"], []),
+        ("172.16.0.0/12", ["172.16.0.0/12"], []),
+        ("248.16.0.0/12", ["248.16.0.3/32"], []),
+    ],
+)
+def test_block_inside_an_alias_is_a_finding_unless_it_is_intended(alias: str, cidrs: list, names: list) -> None:
+    document = define_policy(*({"cidr": cidr} for cidr in cidrs))
+    assert policy.find_captured_policies([parse(document)], ip_network(alias)) == names

@@ -239,7 +239,7 @@ def _plan_join(
     own = roster.settings if roster and (roster.is_member or not roster.settings.inviter) else None
     if own and (token.mesh_id, token.inviter) == (own.mesh_id, own.name):
         raise ClusterError(f"the token is of this cluster, {token.inviter}: run join in the other one, with --context")
-    if roster is not None and roster.is_member and len(roster.members) > 1:
+    if roster is not None and roster.is_member and (len(roster.members) > 1 or _can_return(request, roster, token)):
         if token.mesh_id != roster.settings.mesh_id:
             raise ClusterError(f"{roster.own.name} is a member of another mesh than the token's: {_LEAVE_FIRST}")
         if roster.has_ended(token.inviter_key):
@@ -259,6 +259,17 @@ def _plan_join(
             # The members may list this key already, and the token may have spent its only use on it.
             settings = replace(settings, private_key=old.private_key, revision=roster.next_revision)
     return join_set(settings, token)
+
+
+def _can_return(request: StepRequest, roster: Roster, token: Token) -> bool:
+    """Whether a lone member keeps its key, under which members that it has missed still hold its name."""
+    old, aliases = roster.settings, parse_aliases(request.values.get("--alias", ()))
+    if token.mesh_id != old.mesh_id or not token.inviter_key or roster.has_ended(token.inviter_key):
+        return False
+    # A removal that only this cluster has applied would drop those members.
+    if old.removed and not any(one.removed >= roster.own.removed for one in roster.records.values()):
+        return False
+    return request.get_value("--name") in (None, old.name) and set(aliases) <= set(roster.own.plan.aliases)
 
 
 def _find_keys(roster: Roster, name: str) -> list[bytes]:

@@ -8,7 +8,7 @@ from weave_py.clusters.aliases import ALIAS_SPACE, UNIQUE_LOCAL, is_within
 from weave_py.clusters.commands.request import StepRequest
 from weave_py.clusters.commands.status import SEE_PODS, format_status
 from weave_py.clusters.fields import Network
-from weave_py.clusters.names import NAMESPACE, OBJECT_NAME, ClusterError
+from weave_py.clusters.names import JOIN_IN_REVERSE, NAMESPACE, OBJECT_NAME, ClusterError
 from weave_py.clusters.policy import find_exposed_policies, find_open_policies
 from weave_py.clusters.problems import OPEN_POLICIES
 from weave_py.clusters.routing import add_refusals
@@ -89,8 +89,7 @@ def judge_status(request: StepRequest, settings: ClusterSettings, status: Cluste
     if any((other.name, other.state) == (settings.inviter, State.CONNECTED) for other in status.others):
         return Outcome(output=format_status(status))
     if status.local.state is State.MEMBER and all(other.name != settings.inviter for other in status.others):
-        remedy = "join with a token of another member, or run 'kubectl weave cluster leave' first"
-        return _build_failure(f"no cluster that this one knows has vouched for {settings.inviter}: {remedy}")
+        return _build_failure(f"no cluster that this one knows has vouched for {settings.inviter}: {JOIN_IN_REVERSE}")
     return _build_failure(f"the link to {settings.inviter} is not up yet: see 'kubectl weave cluster status'")
 
 
@@ -119,7 +118,7 @@ def list_policy_warnings(request: StepRequest, settings: ClusterSettings, status
     exposed = [
         f"An ipBlock of {', '.join(names)} is in the accepted range {network}, which other clusters may use: {remedy}."
         for network in settings.accepted
-        if (names := find_exposed_policies(policies, network, routed))
+        if (names := find_exposed_policies(policies, network))
     ]
     return exposed + [
         f"An ipBlock of {', '.join(names)} includes other clusters: {OPEN_POLICIES.remedy.format(aliases=network)}."
