@@ -57,7 +57,7 @@ def test_tree_has_the_matching_rules_of_the_list_in_their_order(count, wide_shar
 
 def test_port_that_no_rule_names_skips_the_rules_with_several_common_ports():
     rng = Random(1)
-    common = [PortRange(Protocol.TCP, port, port) for port in (22, 53, 80, 443, 3306, 5432, 6379, 8080, 9090, 27017)]
+    common = [PortRange(Protocol.TCP, port, port) for port in (22, 53, 80, 443, 5432, 6379, 8080, 8443, 9090, 9200)]
     rules = [Rule((PortsIn(merge_ports(rng.sample(common, 3))),), (Accept(),)) for _ in range(1000)]
     chains = {chain.name: chain.rules for chain in build_index("tier", rules)}
     assert len(list(trace_packet(chains, chains["tier"], Protocol.TCP, 7777))) < 20
