@@ -13,9 +13,8 @@ from weave_py.kube.resource import CLUSTER_NETWORK_POLICIES, NAMESPACES, NETWORK
 from weave_py.npc.model import cluster_policy, policy
 from weave_py.npc.model.annotations import ANNOTATION_PREFIX
 from weave_py.npc.model.cluster import Model
-from weave_py.npc.model.objects import Document, Node, Pod, parse_labels, parse_node
+from weave_py.npc.model.objects import Document, Node, Pod, parse_labels, parse_node, parse_pod
 from weave_py.npc.model.selector import Labels
-from weave_py.npc.probe_schedules import parse_pod_with_schedules
 
 Trimmed = TypeVar("Trimmed")
 Parsed = TypeVar("Parsed")
@@ -63,7 +62,7 @@ NAMESPACE: Kind[Document, tuple[str, Labels]] = Kind(
 POD: Kind[Pod, Pod] = Kind(
     "Pod",
     PODS,
-    trim=parse_pod_with_schedules,
+    trim=parse_pod,
     parse=lambda pod: pod,
     put=Model.put_pod,
     delete=lambda model, pod: model.delete_pod(pod.key, pod.uid),

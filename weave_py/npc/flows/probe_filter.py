@@ -11,9 +11,8 @@ from datetime import datetime
 from weave_py.npc.flows.counters import Sighting
 from weave_py.npc.flows.timing import TIMING
 from weave_py.npc.model.objects import Pod
-from weave_py.npc.probe_schedules import list_schedules
 
-# For lifecycle hooks, and the extra readiness probes of a pod that is not ready.
+# For the extra readiness probes of a pod that is not ready.
 _SPARE_CONNECTIONS = 4
 # Beyond the timeout, for a busy kubelet to close its connection.
 _CLOSE_DELAY_S = 10.0
@@ -34,20 +33,20 @@ class ProbeFilter:
 
     def subtract_probes(self, sighting: Sighting, pod: Pod) -> Sighting | None:
         """Return the part of a sighting from the pod's node that its probes do not explain."""
-        schedules = list_schedules(pod, sighting.port)
+        probes = [probe for probe in pod.probes if probe.port == sighting.port]
         if not sighting.packets:
-            timeout = max((one.timeout for one in schedules), default=0)
+            timeout = max((one.timeout for one in probes), default=0)
             return sighting if sighting.open_for > timeout + _CLOSE_DELAY_S else None
         if (key := (pod.uid, sighting.port)) not in self._buckets:
             created = datetime.fromisoformat(pod.created).timestamp() if pod.created else 0.0
             self._buckets[key] = _Bucket(sighting.at, created)
         bucket = self._buckets[key]
-        running = (one for one in schedules if not one.startup_time or bucket.last < bucket.first + one.startup_time)
+        running = (one for one in probes if not one.startup_time or bucket.last < bucket.first + one.startup_time)
         expected = sum(max(0.0, sighting.at - bucket.last) / one.period for one in running)
         bucket.level = max(0.0, bucket.level + sighting.packets - expected)
         bucket.last = max(bucket.last, sighting.at)
         # Each probe may be one connection ahead of its rate.
-        surplus = int(bucket.level) - len(schedules) - _SPARE_CONNECTIONS
+        surplus = int(bucket.level) - len(probes) - _SPARE_CONNECTIONS
         if surplus <= 0:
             return None
         bucket.level -= surplus

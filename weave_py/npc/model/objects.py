@@ -1,6 +1,7 @@
 """Parses Pod, Namespace and Node objects into the parts that policies depend on."""
 
 import json
+import math
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
@@ -39,6 +40,18 @@ class HostPort(NamedTuple):
     address: bytes | None
 
 
+class Probe(NamedTuple):
+    """The kubelet's TCP connections for a probe, or for a lifecycle hook, whose period is infinite.
+
+    Times are in seconds. A startup probe ends after its `startup_time`, which is 0 for the others.
+    """
+
+    port: int
+    period: float
+    timeout: int
+    startup_time: int = 0
+
+
 @dataclass(frozen=True, slots=True)
 class Pod:
     """A pod. `addresses` come from its status, in network byte order. `created` is a timestamp that sorts as text."""
@@ -53,8 +66,7 @@ class Pod:
     finished: bool
     ports: tuple[tuple[NamedPort, int], ...]
     host_ports: tuple[HostPort, ...] = ()
-    # The TCP ports to which the kubelet connects, for probes and lifecycle hooks.
-    probed_ports: tuple[int, ...] = ()
+    probes: tuple[Probe, ...] = ()
     is_static: bool = False
 
     @property
@@ -65,6 +77,10 @@ class Pod:
     def name(self) -> str:
         """The pod's name within its namespace."""
         return self.key[1]
+
+    @property
+    def probed_ports(self) -> set[int]:
+        return {probe.port for probe in self.probes}
 
     def runs_on(self, node: str) -> bool:
         """Whether the pod may have a sandbox with addresses of its own on this node."""
@@ -163,7 +179,7 @@ def parse_pod(document: Document) -> Pod:
         finished=status.get("phase") in _FINISHED_PHASES,
         ports=tuple(_parse_named_ports(spec)),
         host_ports=tuple(_parse_host_ports(spec)),
-        probed_ports=tuple(sorted(set(_parse_probed_ports(spec)))),
+        probes=tuple(_parse_probes(spec)),
         is_static=_STATIC_UID_ANNOTATION in (metadata.get("annotations") or {}),
     )
 
@@ -218,16 +234,23 @@ def _parse_host_ports(spec: Document) -> Iterator[HostPort]:
             yield HostPort(protocol, port["hostPort"], port["containerPort"], address if any(address) else None)
 
 
-def _parse_probed_ports(spec: Document) -> Iterator[int]:
+def _parse_probes(spec: Document) -> Iterator[Probe]:
     for container in _list_containers(spec):
-        probes = map(container.get, ("startupProbe", "readinessProbe", "livenessProbe"))
-        hooks = map((container.get("lifecycle") or {}).get, ("postStart", "preStop"))
-        for handler in filter(None, (*probes, *hooks)):
-            port = (handler.get("httpGet") or handler.get("tcpSocket") or handler.get("grpc") or {}).get("port")
-            if isinstance(port, int):
-                yield port
-            elif port:
-                yield from (one["containerPort"] for one in container.get("ports") or () if one.get("name") == port)
+        for kind in ("startupProbe", "readinessProbe", "livenessProbe"):
+            if (probe := container.get(kind)) and (port := _find_handler_port(probe, container)):
+                period = probe.get("periodSeconds") or 10
+                startup_time = (probe.get("failureThreshold") or 3) * period if kind == "startupProbe" else 0
+                yield Probe(port, period, probe.get("timeoutSeconds") or 1, startup_time)
+        for hook in map((container.get("lifecycle") or {}).get, ("postStart", "preStop")):
+            if hook and (port := _find_handler_port(hook, container)):
+                yield Probe(port, math.inf, spec.get("terminationGracePeriodSeconds") or 30)
+
+
+def _find_handler_port(handler: Document, container: Document) -> int | None:
+    port = (handler.get("httpGet") or handler.get("tcpSocket") or handler.get("grpc") or {}).get("port")
+    if port is None or isinstance(port, int):
+        return port
+    return next((one["containerPort"] for one in container.get("ports") or () if one.get("name") == port), None)
 
 
 def _list_containers(spec: Document) -> tuple[Document, ...]:

@@ -24,11 +24,11 @@ from weave_py.npc.flows.counters import ConnectionAges, Sighting, list_tracked_f
 from weave_py.npc.flows.records import EndpointKind, FlowEndpoint
 from weave_py.npc.kinds import POD
 from weave_py.npc.model.cluster import Model
-from weave_py.npc.model.objects import Node, Pod
+from weave_py.npc.model.objects import Node, Pod, Probe
 
 WEB, BRIDGE = "10.32.0.1", "10.32.1.0"
 NODES = {n: FlowEndpoint(EndpointKind.NODE, name=f"n{n}", address=pack(f"10.32.{n}.0")) for n in "123"}
-PROBED = make_pod("shop/web", WEB, probed_ports=(80,))
+PROBED = make_pod("shop/web", WEB, probes=(Probe(80, 10, 1),))
 
 
 def make_cluster(*pods: Pod, nodes: str = "123") -> Model:
@@ -118,7 +118,7 @@ def test_only_a_connection_that_stays_established_ages(address: str, family: soc
 def test_result_is_incomplete_only_if_probes_can_hide_a_known_pod(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, servers: str, client: Pod, nodes: str, code: int
 ) -> None:
-    pods = (make_pod(f"shop/web-{n}", f"10.32.0.{n}", f"n{n}", probed_ports=(80,)) for n in servers)
+    pods = (make_pod(f"shop/web-{n}", f"10.32.0.{n}", f"n{n}", probes=(Probe(80, 10, 1),)) for n in servers)
     model = make_cluster(*pods, client, nodes=nodes)
     (file := tmp_path / "file").write_text(json.dumps(make_policy("closed", {"podSelector": {}})))
     assert run_command(monkeypatch, model, [], "learn", "shop") == code
