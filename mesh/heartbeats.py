@@ -50,8 +50,9 @@ class HeartbeatRounds:
         # After a reboot, a hub may know no peer, so we must notice and dial. Where all peers are given, it dials too.
         hubs = self._book.direct_addresses if len(self._book.direct_peers) < many else ()
         for name, connection in list(connections.items()):
-            # Heartbeats keep a NAT's mappings, and find the end of a silence.
-            may_slow = len(connections) >= many and not (self._nat.crosses_nat(name) or self._failover.is_silent(name))
+            # Heartbeats keep a NAT's mappings and a firewall's state, and find the end of a silence.
+            may_slow = len(connections) >= many and not self._nat.crosses_nat(name)
+            may_slow = may_slow and self._failover.tolerates_slow_heartbeats(name)
             is_hub = self._book.find_listening_address(connection) in hubs
             connection.offer_slow_heartbeats(may_slow, needs_keepalive=is_hub)
             connection.send_heartbeat()

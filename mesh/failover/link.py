@@ -62,6 +62,7 @@ class MonitoredLink:
         self.detector = LinkDetector(probers, self, self._timing, peer_detects=self.peer_detects)
         self.state = LinkState.UP
         self.has_tcp_carrier = False
+        self._missed_while_slow_at = -inf
         self._was_dormant = self._skips_probe = False
         # The connection's `bytes_out` after the last direct echo, and when that returned.
         self._echo_end = 0
@@ -84,6 +85,12 @@ class MonitoredLink:
         idle_s = self._scheduler.now() - max(self.detector.used_at, self.connection.opened_at)
         return self.state is LinkState.UP and idle_s >= self._timing.dormancy
 
+    @property
+    def tolerates_slow_heartbeats(self) -> bool:
+        """Whether the link works, and has long shown no sign of a stateful firewall that closes between them."""
+        is_held = self._scheduler.now() - self._missed_while_slow_at < self._timing.slow_heartbeat_hold
+        return not (is_held or self.detector.is_silent)
+
     def read_status(self) -> ProbeStatus:
         history = self.detector.history
         reason = "" if self.state is LinkState.UP else self.explain_silence()
@@ -100,6 +107,7 @@ class MonitoredLink:
         self._owner.activate(self)
 
     def on_heartbeat_missed(self) -> None:
+        self._record_miss()
         if self.peer_detects:
             self._owner.check_link(self.connection.name)
 
@@ -108,11 +116,16 @@ class MonitoredLink:
 
     def on_suspected(self, *, is_new: bool) -> None:
         if is_new:
+            self._record_miss()
             # An earlier echo does not show that our uplink passes packets now.
             self._relay_confirmed_at = -inf
             self._owner.on_suspected(self.connection.name)
         self._send_direct_echo()
         self._send_relayed_echoes()
+
+    def _record_miss(self) -> None:
+        if self.connection.has_slow_heartbeats:
+            self._missed_while_slow_at = self._scheduler.now()
 
     def read_echo(self) -> EchoState:
         # A router that answers the echo after a pause has the probes before it in its socket, too.

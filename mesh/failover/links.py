@@ -84,6 +84,10 @@ class Failover:
         link = self._links.get(name)
         return link is None or link.detector.is_silent
 
+    def tolerates_slow_heartbeats(self, name: PeerName) -> bool:
+        """Whether the link to a neighbour works, and has not recently failed with slow heartbeats."""
+        return name in self._links and self._links[name].tolerates_slow_heartbeats
+
     def is_stalled(self, connection: Connection) -> bool:
         """Whether nothing is answered on a connection's link, not even over TCP."""
         link = self._links.get(connection.name)

@@ -3,6 +3,7 @@
 import pytest
 
 from mesh.base.config import LIMITS
+from mesh.base.timing import Timing
 from mesh.failover.status import LinkState
 from tests.mesh.failover.probed import ProbedMesh
 from tests.mesh.failover.test_failover import Notes
@@ -62,6 +63,24 @@ def test_slow_link_is_left_in_two_seconds_once_it_carries_frames_and_then_is_no_
     assert mesh.read_status(2, 3).state is LinkState.WITHDRAWN
     mesh.clock.run(31)
     assert mesh.list_slow_peers(2) == mesh.list_slow_peers(3) == {1, 4}
+
+
+@pytest.mark.parametrize("missed", ["probes", "heartbeat"])
+def test_link_that_recovers_within_a_round_stays_fast_for_the_hold_time(missed, monkeypatch):
+    mesh = start_mesh(4)
+    if missed == "probes":
+        mesh.udp_drops.add((2, 3))
+        mesh.stream(2, 3)
+        mesh.clock.run(1)
+        mesh.udp_drops.clear()
+    else:
+        mesh.nodes[2].router.failover._links[3].on_heartbeat_missed()
+    mesh.clock.run(125)
+    assert mesh.read_status(2, 3).state is LinkState.UP
+    assert mesh.list_slow_peers(2) == mesh.list_slow_peers(3) == {1, 4}
+    monkeypatch.setattr(Timing, "slow_heartbeat_hold", 120.0)
+    mesh.clock.run(31)
+    assert mesh.list_slow_peers(2) == {1, 3, 4}
 
 
 def test_periodic_gossip_goes_to_few_slow_neighbours_and_still_reaches_all():
