@@ -76,8 +76,7 @@ def create_mesh(
     With `cached_sleeve`, fastdp runs but its packets are dropped, since sleeve has the flow cache only as a fallback.
     """
     tunnel = Tunnel(name, Underlay(prefix), ("", ""), "10.32.0.2")
-    # With a trusted subnet, which has neither host, a kernel without ESP runs fastdp's programs too.
-    flags = ("--flow-cache=on", "--trusted-subnets=192.0.2.0/24") if cached_sleeve else ()
+    flags = ("--flow-cache=on",) if cached_sleeve else ()
     for number, peers in ((1, []), (2, [1])):
         if cached_sleeve:
             tunnel.underlay.block_fastdp(number)

@@ -50,8 +50,7 @@ def _set_up_fallback(testbed: Testbed) -> None:
     """The flow cache needs fastdp's programs, so sleeve has it only as a fallback."""
     for node in testbed.nodes:
         testbed.cable.block_fastdp(node.number)
-    # With a trusted subnet, which has neither node, a kernel without ESP runs the programs too.
-    _configure_encrypted(EXTRA_ARGS="--trusted-subnets=192.0.2.0/24")(testbed)
+    _configure_encrypted()(testbed)
 
 
 ROWS = {

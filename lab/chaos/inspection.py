@@ -88,7 +88,8 @@ class Inspector:
 
     def _compare_kernel_objects(self, node: Node, snapshot: Snapshot) -> Iterator[str]:
         host, interfaces = node.host.number, node.list_interfaces()
-        fast = snapshot.has_fastdp(host)
+        # With a password and without ESP, the programs run for the flow cache alone.
+        fast = snapshot.has_fastdp(host) or "Ports" in snapshot.reports[host].get("FlowCache", {})
         ports = {name for name in interfaces if name.startswith("vethwepl")}
         transmit = {name for name in interfaces if name.startswith("vethwe-w")}
         # If tunnel modules are loaded, every namespace has their fallback devices, which are down.

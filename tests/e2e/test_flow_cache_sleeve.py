@@ -19,8 +19,7 @@ _ALL_PROTOCOLS = 3
 
 @pytest.fixture(scope="module", params=["off", "on"])
 def site(request: pytest.FixtureRequest) -> Iterator[Site]:
-    # With a trusted subnet, which has neither host, a kernel without ESP runs the programs too.
-    with cached_mesh(request.param, "--trusted-subnets=192.0.2.0/24", over_sleeve=True, password="secret") as mesh:
+    with cached_mesh(request.param, over_sleeve=True, password="secret") as mesh:
         yield Site(mesh, mesh.add_container(1), add_pod(mesh), mesh.add_container(2))
 
 

@@ -59,3 +59,30 @@ def test_container_cannot_inject_vxlan_with_its_hosts_address(password: str | No
             return arrives(testbed, attached[1], attached[2], identifier)
 
         wait_until("the frame arrives without the rule", without_the_rule, BACK)
+
+
+@pytest.mark.skipif(not NO_ESP, reason="this kernel has ESP: a kernel without CONFIG_INET_ESP")
+def test_programs_that_run_only_for_the_cache_exchange_no_vxlan_with_a_former_peer() -> None:
+    with cluster(fastdp=True) as testbed:
+        attached = started(testbed, 2, within=BACK)
+
+        def arrives_from(host: int) -> bool:
+            with (
+                socket_in(attached[host], socket.SOCK_DGRAM) as sender,
+                socket_in(attached[3 - host], socket.SOCK_DGRAM) as receiver,
+                contextlib.suppress(TimeoutError),
+            ):
+                receiver.bind(("", 9))
+                receiver.settimeout(0.5)
+                sender.sendto(b"cleartext", (f"10.32.0.{3 - host}", 9))
+                return bool(receiver.recv(99))
+            return False
+
+        wait_until("datagrams pass", lambda: arrives_from(1) and arrives_from(2), BACK)
+        # The kernel of host 1 goes on to send and accept VXLAN.
+        for router in testbed.routers.values():
+            router.stop(kill=True)
+        testbed.start(2, [], "--flow-cache=on", password="secret")
+        wait_until("the cache is set up", lambda: testbed.routers[2].report()["FlowCache"]["Protocols"], BACK)
+        assert not arrives_from(1) and not arrives_from(2)
+        assert testbed.routers[2].get("/status/fastdp").startswith("off: encrypted without ESP")

@@ -77,7 +77,7 @@ def find_uncached_flows(host: CheckedHost) -> Iterator[Finding]:
         return
     is_required = cache["Mode"] == "on"
     # If there is no fastdp at all, that was chosen or is another check's finding.
-    if cache["Problem"] and fastdp and (is_required or "Ports" in cache):
+    if cache["Problem"] and ("Ports" in cache or (fastdp and is_required)):
         yield FLOW_CACHE_UNAVAILABLE.describe(error=cache["Problem"])
     if is_required and cache.get("Suspended"):
         yield FLOW_CACHE_SUSPENDED.describe(suspended=cache["Suspended"])

@@ -118,8 +118,10 @@ class DataPaths:
         self._sleeve = next(path for path in paths if isinstance(path, SleeveDataPath))
         self._sleeve.on_address_learned = lambda name: self.on_sleeve_moved(name)
         self.find_sleeve_address = self._sleeve.find_link_address
+        # Programs that serve only the flow cache are not offered to peers, so they admit and send no VXLAN.
+        self._offered = [path for path in paths if not (context.host.fastdp_problem and path in self._vxlan)]
         self._selection = DataPathSelection(
-            paths,
+            self._offered,
             log=context.log,
             peer_gone=self._forget_peer,
             unavailable_reason=f"no fastdp: {problem}" if (problem := context.host.fastdp_problem) else "",
@@ -249,7 +251,7 @@ class DataPaths:
         """Return the data paths' sections of the report's `Router`."""
         sections: dict[str, object] = {"Fastdp": None, "FastdpProblem": self._context.host.fastdp_problem}
         sections["ESPProblem"] = self._context.host.encryption.problem
-        for path in self._paths:
+        for path in self._offered:
             sections.update(path.report())
         sections.update(build_sections(self._service.router))
         return sections

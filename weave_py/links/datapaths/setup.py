@@ -2,6 +2,7 @@
 
 The kernel carries frames unless `--no-fastdp` forbids it, or encryption is needed and the kernel cannot do it. It uses
 eBPF programs or, if it accepts none, per-peer VXLAN. Otherwise all frames use sleeve, and the log gives the reason.
+A kernel that only lacks ESP still runs the programs for the flow cache, but has no links.
 
 For the choice of `--mtu auto`, see docs/internals/data-paths.md, "MTU".
 """
@@ -68,7 +69,7 @@ class HostDatapath(NamedTuple):
     mtu: int  # the bridge's
     encryption: EncryptionPlan
     devices: "PerPeerDevices | None" = None
-    problem: str = ""  # why there are no eBPF programs; empty with --no-fastdp
+    problem: str = ""  # why eBPF programs carry no links; empty with --no-fastdp
     inherited: InheritedPrograms | None = None  # the previous router's, which run until sleeve has taken over
     previous_mtu: int | None = None  # the bridge's before this start, if it existed
 
@@ -151,6 +152,14 @@ def _set_up_best_path(
     if settings.fastdp:
         log.warning("frames are carried over sleeve only: %s", refusal)
     mtu = settings.mtu or MAX_TAP_MTU
+    if encryption.problem and not settings.trusted_subnets and settings.flow_cache != "off":
+        # No host is trusted, so that the previous router's cleartext entries are not inherited.
+        plan = EncryptionPlan(True, encryption.problem)
+        try:
+            _set_up_bridge(settings, name, mtu, fast=True)
+            return _set_up_programs(settings, tap, mtu, plan, preloaded, log)._replace(problem=refusal)
+        except (KernelError, HostError) as error:
+            refusal += f"; {error}"
     _set_up_bridge(settings, name, mtu, fast=False)
     inherited = None if encrypted else find_inherited(f"{PREFIX}{settings.port + 1}")
     if inherited is None:

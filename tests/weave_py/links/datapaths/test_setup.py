@@ -130,7 +130,8 @@ def test_programs_load_under_a_small_memlock_limit() -> None:
 )
 def test_flags_and_password_decide_on_fastdp_and_the_mtu(flags: tuple[str, ...], password: str, fast: bool) -> None:
     result, links = set_up(*flags, password=password)
-    assert (result.kernel is not None) == fast == ("vxlan-6784" in links)
+    assert (result.kernel is not None) == ("--no-fastdp" not in flags) == ("vxlan-6784" in links)
+    assert (result.kernel is not None and not result.fastdp_problem) == fast
     assert result.mtu == (8950 if "8950" in flags else 1376 if fast else 65521)
 
 
@@ -192,3 +193,12 @@ def test_encrypted_mesh_without_esp_logs_why_it_uses_sleeve(caplog: pytest.LogCa
         result, _ = set_up(password="secret")
     assert "frames are carried over sleeve only: encrypted without ESP: " in caplog.text
     assert result.problem == f"encrypted without ESP: {find_esp_problem()}", "each probe gives the same text"
+
+
+@pytest.mark.parametrize("mode", ["on", "auto", "off"])
+def test_kernel_without_esp_runs_programs_only_for_the_flow_cache(mode: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("fastdp.ipsec.find_esp_problem", lambda: "no module")
+    result, _ = set_up(f"--flow-cache={mode}", "--password-optional", password="secret")
+    assert (result.mtu, result.fastdp_problem) == (65521, "encrypted without ESP: no module")
+    assert (result.kernel is None) == (mode == "off")
+    assert result.kernel is None or not result.encryption.is_trusted("10.0.0.2")
