@@ -277,7 +277,7 @@ spec:
           resources:
             requests:
               cpu: 50m
-              memory: 100Mi
+              memory: 128Mi
           securityContext:
             readOnlyRootFilesystem: true
             capabilities:

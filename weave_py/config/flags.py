@@ -48,7 +48,7 @@ class MeshFlags(FlagSet):
         "firewall mark of control connections and sleeve, so that routing rules can exempt them", "mark",
         example="0x57", default_text="no mark")
     conn_limit = Flag("--conn-limit", parse_count, "maximum number of connections; 0: no limit", "number",
-        default=DEFAULT_CONNECTION_LIMIT, example="400")
+        default=DEFAULT_CONNECTION_LIMIT, example="2000")
     mesh_degree = Flag("--mesh-degree", lambda text: parse_count(text) or None,
         "connect to about this many peers and reach the others through them; 0: connect to all", "number",
         default=0, example="16")

@@ -135,7 +135,7 @@ monitoring:
 router:
   # Flags (docs/reference/configuration.md). For example: [--mesh-degree=16]
   extraArgs: []
-  # Variables (docs/kubernetes/reference.md), as in a pod. For example: [{name: CONN_LIMIT, value: "400"}]
+  # Variables (docs/kubernetes/reference.md), as in a pod. For example: [{name: CONN_LIMIT, value: "2000"}]
   extraEnv: []
   # Enough for a full mesh of 500 nodes. In a small one, a router takes about 60 MB.
   resources:
@@ -160,7 +160,7 @@ networkPolicy:
   extraArgs: []
   extraEnv: []
   resources:
-    requests: {cpu: 50m, memory: 100Mi}
+    requests: {cpu: 50m, memory: 128Mi}
 
 # The container `weave-init`. Its resources are also those of the chart's Jobs.
 init:
