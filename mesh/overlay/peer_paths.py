@@ -85,8 +85,7 @@ class _PathDescriber:
         target = self._find_target(peer)
         # Without discovery, only the given peers are expected to have links.
         nat_reason = router.nat.explain_missing_link(peer) if target or router.config.discovery else ""
-        failed = target is not None and target.state in _FAILED
-        reason = nat_reason or ("no TCP connection can be made" if failed else "")
+        reason = nat_reason or _explain_failure(target)
         return path._replace(reason=reason, address=target.address if target else "", across_nat=bool(nat_reason))
 
     def _explain_unused_link(self, connection: Connection) -> str:
@@ -118,6 +117,12 @@ class _PathDescriber:
             for link in links_to(entry.links, unconnected):
                 hosts.setdefault(link.remote, []).append(host_of(link.address))
         return hosts
+
+
+def _explain_failure(target: ConnectionRow | None) -> str:
+    if target is None or target.state not in _FAILED:
+        return ""
+    return "no TCP connection can be made" if "dial tcp" in target.info else "the connection was refused or has ended"
 
 
 def _classify_link(connection: Connection) -> tuple[PathKind, str]:

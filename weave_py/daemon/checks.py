@@ -16,7 +16,7 @@ as "not checked". `weave doctor` runs it, and the router repeats it for its log,
 
 from weave_py.addresses import problems as addresses
 from weave_py.agreement import problems as agreement
-from weave_py.bridge.problems import devices, exposure, firewall, inet6, leftovers, node_rules, routing
+from weave_py.bridge.problems import devices, exposure, firewall, inet6, leftovers, neighbours, node_rules, routing
 from weave_py.cni import problems as cni
 from weave_py.containers import problems as containers
 from weave_py.daemon.problems import http, kernel, ports, state, tasks
@@ -30,6 +30,7 @@ CHECKS: tuple[Check, ...] = (
     Check("kernel", kernel.find_missing_features, root=True, watched=False),
     Check("kernel", kernel.find_disabled_fastdp, router=True),
     Check("kernel", kernel.find_read_only_sysctls, root=True, router=True),
+    Check("kernel", neighbours.find_full_tables, router=True),
     Check("ports", ports.find_used_ports, root=True, watched=False),
     Check("forwarding", firewall.find_dropping_forward_chains, root=True, kernel=True),
     Check("firewall", firewall.find_unzoned_bridge, root=True, kernel=True),

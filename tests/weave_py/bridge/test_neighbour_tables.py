@@ -6,6 +6,8 @@ import pytest
 
 from linux import sysctl
 from weave_py.bridge.neighbour_tables import enlarge_neighbour_tables
+from weave_py.bridge.problems.neighbours import find_full_tables
+from weave_py.runtime.check import CheckedHost
 
 
 @pytest.mark.parametrize(
@@ -22,3 +24,18 @@ def test_only_a_large_mesh_enlarges_a_table_of_the_default_size(tmp_path, monkey
         file.write_text(f"{value}\n")
     enlarge_neighbour_tables(peers, logging.getLogger())
     assert [file.read_text().strip() for file in files] == after.split()
+
+
+@pytest.mark.parametrize(
+    ("limit", "entries", "overflows", "is_reported"),
+    [(2048, 2000, 11, True), (256, 20, 11, True), (256, 200, 0, False), (65536, 2000, 11, False)],
+    ids=["full", "too small for the peers", "peers behind a gateway", "enlarged since"],
+)
+@pytest.mark.parametrize(("family", "table"), [("ipv4", "arp_cache"), ("ipv6", "ndisc_cache")])
+def test_doctor_reports_a_table_that_has_overflowed_until_it_is_enlarged(
+    tmp_path, monkeypatch, family, table, limit, entries, overflows, is_reported
+):
+    monkeypatch.setattr(sysctl, "read", {f"{family}/neigh/default/gc_thresh3": str(limit)}.get)
+    (tmp_path / table).write_text(f"entries allocs table_fulls\n{entries:x} ff 0\n{entries:x} ff {overflows:x}\n")
+    findings = find_full_tables(CheckedHost({"Router": {"Paths": [{}] * 500}}), tmp_path)
+    assert [f"net.{family}.neigh" in found.remedy for found in findings] == [True] * is_reported

@@ -45,6 +45,22 @@ def test_each_kind_of_detour_has_one_finding(row, path, findings):
     assert [f"{found['Severity']} {found['What']}" for found in examine(make_report(row, path))["Findings"]] == findings
 
 
+@pytest.mark.parametrize("is_full", [False, True])
+@pytest.mark.parametrize("is_connected", [False, True])
+def test_limit_is_named_by_a_router_that_does_not_dial(is_full, is_connected):
+    report = make_report(ESTABLISHED, make_path("relayed", Address="", Connected=is_connected))
+    report["Router"]["AtConnectionLimit"] = is_full
+    codes = [found.code for found in find_failed_connections(CheckedHost(report))]
+    assert codes == ["relayed-at-limit"] * (is_full and not is_connected)
+
+
+@pytest.mark.parametrize("error", ["EOF", "read tcp 10.0.0.1:4->10.0.0.2:6783: read: connection reset by peer"])
+@pytest.mark.parametrize(("kind", "code"), [("relayed", "closed-by-peer"), ("none", "connection-failed")])
+def test_refused_end_suspects_the_limit_of_a_relayed_peer(error, kind, code):
+    report = make_report(FAILED._replace(info=f"{error}, retry: x"), BEHIND_NAT | {"AcrossNAT": False, "Kind": kind})
+    assert [found.code for found in find_failed_connections(CheckedHost(report))] == [code]
+
+
 @pytest.mark.parametrize(("containers", "remedy"), [("10.0.0.0/12", "underlay"), ("10.32.0.0/12", "open the port")])
 def test_peer_that_is_dialled_through_the_overlay_has_its_own_remedy(containers, remedy):
     host = CheckedHost(make_report(FAILED, BEHIND_NAT | {"AcrossNAT": False}) | {"IPAM": {"Range": containers}})

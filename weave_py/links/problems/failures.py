@@ -41,6 +41,11 @@ PEER_IN_OVERLAY = _declare_failure(
     "this address is in the containers' range, and the overlay cannot carry its own connections: 'weave forget' "
     "it, and use the peer's address in the underlay",
 )
+CLOSED_BY_PEER = _declare_failure(
+    "closed-by-peer",
+    "frames to that peer are relayed; it may have reached its --conn-limit or --mesh-degree: run 'weave doctor' there, "
+    "and see its log",
+)
 CONNECTION_FAILED = _declare_failure("connection-failed", "see the log of the router at the other end")
 # By a part of the error. The first match counts.
 _FAILURES = {

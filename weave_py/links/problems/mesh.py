@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from mesh.base.names import host_of
 from weave_py.links.problems.failures import (
+    CLOSED_BY_PEER,
     CONNECTION_FAILED,
     CONNECTION_LIMIT,
     CUT_OFF,
@@ -24,10 +25,12 @@ from weave_py.runtime.finding import Finding, Severity, abbreviate_names, plural
 from weave_py.runtime.problems import ProblemType
 
 if TYPE_CHECKING:
-    from weave_py.runtime.report_types import ConnectionReport
+    from weave_py.runtime.report_types import ConnectionReport, PathReport
 
 
 _FAILED = ("failed", "retrying")
+# A peer that refuses a connection gives no reason, so its error ends in one of these.
+_CLOSED = ("EOF", "connection reset by peer", "broken pipe")
 # The mesh's refusal counters that call for action.
 _REFUSALS = {
     "versions-lowered": ProblemType(
@@ -138,9 +141,11 @@ def find_failed_connections(host: CheckedHost) -> Iterator[Finding]:
     # Peers behind one gateway share its address.
     absent = {path["Address"] for path in paths} - {path["Address"] for path in paths if path["Peer"] not in silent}
     if relayed := _find_relayed_at_limit(host):
-        yield RELAYED_AT_LIMIT.describe(names=abbreviate_names(sorted(relayed.values())))
+        yield RELAYED_AT_LIMIT.describe(names=abbreviate_names(sorted(p["NickName"] or p["Peer"] for p in relayed)))
+    explained = absent | {path["Address"] for path in relayed}
+    detoured = {path["Address"] for path in paths if path["Kind"] == "relayed"}
     for row in _list_connections(host):
-        if row["Address"] in absent or row["Address"] in relayed:
+        if row["Address"] in explained:
             continue
         info = str(row["Info"])
         if row["State"] in _FAILED:
@@ -150,17 +155,20 @@ def find_failed_connections(host: CheckedHost) -> Iterator[Finding]:
                 continue
             if _is_in_overlay(host, row["Address"]):
                 problem = PEER_IN_OVERLAY
+            elif problem is CONNECTION_FAILED and row["Address"] in detoured and error.endswith(_CLOSED):
+                problem = CLOSED_BY_PEER
             yield problem.describe(row["Address"], error=error)
         elif row["State"] == "pending":
             yield CONNECTION_PENDING.describe(row["Address"], peer=info.split()[-1])
 
 
-def _find_relayed_at_limit(host: CheckedHost) -> dict[str, str]:
-    """Return the peers that a relay reaches and that are not dialled for want of room, by address."""
+def _find_relayed_at_limit(host: CheckedHost) -> "list[PathReport]":
+    """Return the paths to the relayed peers for whose connections there is no room, whichever end would dial."""
+    is_full = host.sections["Router"].get("AtConnectionLimit")
     failed = (row for row in _list_connections(host) if row["State"] in _FAILED)
     refused = {row["Address"] for row in failed if classify_failure(str(row["Info"])).type is CONNECTION_LIMIT}
     paths = (path for path in host.sections["Router"].get("Paths") or () if path["Kind"] == "relayed")
-    return {path["Address"]: path["NickName"] or path["Peer"] for path in paths if path["Address"] in refused}
+    return [path for path in paths if path["Address"] in refused or (is_full and not path["Connected"])]
 
 
 def _is_in_overlay(host: CheckedHost, address: str) -> bool:
