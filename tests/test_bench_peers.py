@@ -30,7 +30,7 @@ def test_ratio_is_unaffected_by_rounds_that_slow_both_rows() -> None:
     assert estimate_ratio([time / 2 for time in reference], reference) == (0.5, 0)
 
 
-@pytest.mark.parametrize(("packets", "seconds", "is_fault"), [(28, 7, False), (28, 1, True), (120, 1000, True)])
+@pytest.mark.parametrize(("packets", "seconds", "is_fault"), [(64, 7, False), (64, 1, True), (120, 1000, True)])
 def test_renewals_of_a_slow_cached_flow_are_no_fault(packets: int, seconds: float, is_fault: bool) -> None:
     cell = Cell.__new__(Cell)
     cell.row, cell.column, cell.faults, cell._operations = ROWS["esp"], COLUMNS["stream"], [], 120

@@ -107,10 +107,11 @@ class Cell:
         # An uncached flow has at least one packet for each operation, so renewals never excuse it.
         renewals = min(_RENEWALS_PER_S * seconds, self._operations / 2) if self.row.bypasses_stack else 0
         per_operation = (packets - renewals) / self._operations
-        if not self.row.bypasses_stack and per_operation < 1 - _TOLERANCE:
+        share = per_operation / self.column.min_packets
+        if not self.row.bypasses_stack and share < 1 - _TOLERANCE:
             self.faults.append(f"packets bypassed the stack of node {node}")
         # The flow cache leaves the handshake of a connection to netfilter.
-        if self.row.bypasses_stack and per_operation > _TOLERANCE and not self.column.opens_connections:
+        if self.row.bypasses_stack and share > _TOLERANCE and not self.column.opens_connections:
             self.faults.append(f"packets passed the stack of node {node} (counted {per_operation:.2f} per operation)")
 
 

@@ -25,6 +25,8 @@ class Column:
     kind: socket.SocketKind = socket.SOCK_STREAM
     through_service: bool = False
     same_node: bool = False
+    # The fewest packets of an operation. With segmentation offload, one has at most 64 KiB.
+    min_packets: int = 1
 
     @property
     def opens_connections(self) -> bool:
@@ -35,7 +37,7 @@ COLUMNS = {
     "udp": Column("UDP 64 B", "time_datagrams", 40, socket.SOCK_DGRAM),
     "rr": Column("request/response", "time_exchanges", 20),
     "service": Column("through a Service", "time_exchanges", 20, through_service=True),
-    "stream": Column("stream", "time_blocks", 4),
+    "stream": Column("stream", "time_blocks", 4, min_packets=4),
     "connect": Column("new connections", "time_connections", 4),
     "local": Column("same node", "time_exchanges", 20, same_node=True),
 }
