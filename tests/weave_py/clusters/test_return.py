@@ -6,7 +6,7 @@ from tests.weave_py.clusters.simulation import Cluster, Clusters
 from tests.weave_py.clusters.test_cluster_commands import export_secret, plan
 from tests.weave_py.clusters.test_members import assert_all_connected
 from tests.weave_py.clusters.test_trust import run_command
-from weave_py.clusters.names import JOIN_IN_REVERSE
+from weave_py.clusters.names import JOIN_IN_REVERSE, ClusterError
 from weave_py.clusters.records import encode_message
 from weave_py.clusters.token import encode_token
 
@@ -87,6 +87,10 @@ def test_lone_member_keeps_its_key_for_a_token_of_its_set(has_revoked: bool, nam
     world.run(1)
     assert not b.others
     line = f"join {encode_token(c.invite())} --name={name}"
+    if has_revoked:
+        with pytest.raises(ClusterError, match="would forget which clusters were removed"):
+            plan(line, export_secret(b))
+        return
     assert (plan(line, export_secret(b)) is not None) is keeps_key
     if keeps_key:
         run_command(b, line)

@@ -245,6 +245,9 @@ def _plan_join(
         if roster.has_ended(token.inviter_key):
             raise ClusterError(f"{token.inviter} has left or was removed: join with a token of another member")
         settings = _confirm_settings(request, roster)
+    elif roster is not None and roster.is_member and roster.own.removed and token.mesh_id == roster.settings.mesh_id:
+        loss = f"{roster.own.name} needs a new key for this token, and would forget which clusters were removed"
+        raise ClusterError(f"{loss}: {_LEAVE_FIRST}, and repeat the removals after the join")
     else:
         settings = _create_settings(request, fetch_ranges, entropy)
         if settings.name == token.inviter:
