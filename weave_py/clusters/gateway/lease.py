@@ -40,6 +40,8 @@ from weave_py.runtime.metrics import MetricFamily, gauge
 from weave_py.runtime.problems import Problem
 from weave_py.runtime.waiting import run_until_first_ends, wait_for_event
 
+# One fast response does not show that the server has recovered.
+_LATENCY_DECAY = 0.9
 _Response = TypeVar("_Response")
 
 # The pause after a failed request, and between the datagrams to the other replica.
@@ -262,7 +264,7 @@ class LeaderLease(Component):
             async with asyncio.timeout(self._timing.choose_timeout(latency)):
                 return await request
         finally:
-            self._latencies[kind] = time.monotonic() - started
+            self._latencies[kind] = max(time.monotonic() - started, _LATENCY_DECAY * self._latencies[kind])
 
     async def _read_lease(self) -> Object:
         """Return the Lease, or a new one without a resourceVersion if it does not exist."""

@@ -112,6 +112,14 @@ async def test_standby_takes_over_although_each_request_exceeds_the_timeout() ->
     await asyncio.wait_for(lease._await_expiry(asyncio.Event()), 30)
 
 
+async def test_one_fast_response_does_not_restore_the_short_timeout() -> None:
+    timing = Mock(choose_timeout=Mock(return_value=60))
+    lease = LeaderLease(Mock(pod=Mock(addresses=[ONE.address])), Mock(), timing)
+    for latency in (0.1, 0, 0):
+        await lease._await_response("read", asyncio.sleep(latency))
+    assert timing.choose_timeout.call_args.args[0] > 0.08
+
+
 def test_timeout_follows_the_latency_within_its_limits() -> None:
     assert [LeaseTiming().choose_timeout(latency) for latency in (0.1, 2.5, 60)] == [2, 5, 10]
 
