@@ -26,12 +26,12 @@ class Rooms:
         self._namespaces: Counter[str] = Counter()
 
     def reserve_room(self, key: ServiceKey, size: int) -> bool:
-        """Grow the room to this size if necessary. False if the namespace has used up its share."""
+        """Grow the room towards this size. False if the namespace's share ends before that."""
         if (growth := size - self.sizes.get(key, 0)) > 0:
-            if growth + _SLACK_BYTES > self._measure_spare(key.namespace):
-                return False
-            self._add_bytes(key, growth + _SLACK_BYTES)
-        return True
+            spare = self._measure_spare(key.namespace)
+            if key in self.sizes or growth + _SLACK_BYTES <= spare:
+                self._add_bytes(key, min(growth + _SLACK_BYTES, spare))
+        return size <= self.sizes.get(key, 0)
 
     def release_room(self, key: ServiceKey) -> None:
         self._add_bytes(key, -self.sizes.get(key, 0))

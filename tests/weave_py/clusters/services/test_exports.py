@@ -168,7 +168,7 @@ async def test_namespace_that_grows_while_no_gateway_is_active_costs_no_export(
     assert east.controller.catalog.count_exports()["west"] == (16, 16)
 
 
-async def test_export_without_room_to_grow_keeps_as_many_endpoints_as_it_had(
+async def test_export_that_outgrows_its_share_has_as_many_endpoints_as_fit(
     clusters: ClusterSet, west: Cluster, east: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rooms, "MAX_STATE_BYTES", 400)
@@ -176,12 +176,12 @@ async def test_export_without_room_to_grow_keeps_as_many_endpoints_as_it_had(
     await clusters.settle()
     put_slice(west.objects, [f"10.32.0.{host}" for host in range(6, 60)])
     await clusters.settle()
-    assert east.list_backends() == {"http 248.16.0.6:8080", "http 248.16.0.7:8080"}
+    assert east.list_backends() == {f"http 248.16.0.{host}:8080" for host in range(6, 14)}
     assert "a part of its endpoints" in west.get_conditions()["Ready"]["message"]
     await west.stop_gateway()
     west.start_gateway()
     await clusters.settle()
-    assert east.list_backends() == {"http 248.16.0.6:8080", "http 248.16.0.7:8080"}
+    assert east.list_backends() == {f"http 248.16.0.{host}:8080" for host in range(6, 14)}
     assert "a part of its endpoints" in west.get_conditions()["Ready"]["message"]
 
 
