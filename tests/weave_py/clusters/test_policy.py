@@ -118,3 +118,10 @@ def test_join_names_a_policy_inside_an_accepted_range_that_is_routed_already(cid
 def test_block_inside_an_alias_is_a_finding_unless_it_is_intended(alias: str, cidrs: list, names: list) -> None:
     document = define_policy(*({"cidr": cidr} for cidr in cidrs))
     assert policy.find_captured_policies([parse(document)], ip_network(alias)) == names
+
+
+def test_join_names_a_policy_that_allows_all_unique_local_addresses() -> None:
+    settings = replace(SETTINGS, pods=(ip_network("fd00:1::/108"),))
+    status = replace(STATUS, others=(replace(STATUS.others[0], aliases=(ip_network("fd77:1:2::/108"),)),))
+    request = parse_request(format_input(f"join {TOKEN}", define_policy({"cidr": "fd00::/8"})))
+    assert ["ci/out" in line for line in list_policy_warnings(request, settings, status)] == [True]

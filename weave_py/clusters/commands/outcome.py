@@ -113,7 +113,7 @@ def list_policy_warnings(request: StepRequest, settings: ClusterSettings, status
     ]
     spaces: list[Network] = [ALIAS_SPACE if pods.version == 4 else UNIQUE_LOCAL for pods in settings.pods]
     routed = [alias for other in (status.others if status else ()) for alias in other.aliases]
-    aliases = (alias for alias in routed if not is_within(alias, spaces))
+    aliases = (alias for alias in routed if not is_within(alias, [ALIAS_SPACE]))
     remedy = "if it is meant for other hosts, accept a range without them"
     exposed = [
         f"An ipBlock of {', '.join(names)} is in the accepted range {network}, which other clusters may use: {remedy}."
