@@ -48,8 +48,9 @@ class Timing(NamedTuple):
     # The interval of heartbeats and digests, and the silence after which a connection is closed.
     heartbeat: float = 30.0
     read_timeout: float = 60.0
-    # How long a link gets no offer of slow heartbeats after it has missed heartbeats or probes with them.
-    slow_heartbeat_hold: float = 6 * 3600.0
+    # How long a link gets no offer of slow heartbeats after it has missed heartbeats or probes with them. A firewall
+    # repeats that each time, while a passing outage should not cost for hours.
+    slow_heartbeat_hold: Backoff = Backoff(600.0, 6 * 3600.0, 6.0)
     # The age at which a session key is replaced (rekeying). It is checked at each heartbeat.
     key_lifetime: float = 3600.0
 

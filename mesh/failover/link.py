@@ -62,7 +62,8 @@ class MonitoredLink:
         self.detector = LinkDetector(probers, self, self._timing, peer_detects=self.peer_detects)
         self.state = LinkState.UP
         self.has_tcp_carrier = False
-        self._missed_while_slow_at = -inf
+        # How often slow heartbeats were put on hold, and until when.
+        self._slow_holds, self._slow_held_until = 0, -inf
         self._was_dormant = self._skips_probe = False
         # The connection's `bytes_out` after the last direct echo, and when that returned.
         self._echo_end = 0
@@ -88,8 +89,7 @@ class MonitoredLink:
     @property
     def tolerates_slow_heartbeats(self) -> bool:
         """Whether the link works, and has long shown no sign of a stateful firewall that closes between them."""
-        is_held = self._scheduler.now() - self._missed_while_slow_at < self._timing.slow_heartbeat_hold
-        return not (is_held or self.detector.is_silent)
+        return self._scheduler.now() >= self._slow_held_until and not self.detector.is_silent
 
     def read_status(self) -> ProbeStatus:
         history = self.detector.history
@@ -124,8 +124,9 @@ class MonitoredLink:
         self._send_relayed_echoes()
 
     def _record_miss(self) -> None:
-        if self.connection.has_slow_heartbeats:
-            self._missed_while_slow_at = self._scheduler.now()
+        if self.connection.has_slow_heartbeats and (now := self._scheduler.now()) >= self._slow_held_until:
+            self._slow_holds += 1
+            self._slow_held_until = now + self._timing.slow_heartbeat_hold.delay(self._slow_holds)
 
     def read_echo(self) -> EchoState:
         # A router that answers the echo after a pause has the probes before it in its socket, too.

@@ -3,7 +3,6 @@
 import pytest
 
 from mesh.base.config import LIMITS
-from mesh.base.timing import Timing
 from mesh.failover.status import LinkState
 from tests.mesh.failover.probed import ProbedMesh
 from tests.mesh.failover.test_failover import Notes
@@ -66,7 +65,7 @@ def test_slow_link_is_left_in_two_seconds_once_it_carries_frames_and_then_is_no_
 
 
 @pytest.mark.parametrize("missed", ["probes", "heartbeat"])
-def test_link_that_recovers_within_a_round_stays_fast_for_the_hold_time(missed, monkeypatch):
+def test_link_that_recovers_within_a_round_stays_fast_for_the_hold_time(missed):
     mesh = start_mesh(4)
     if missed == "probes":
         mesh.udp_drops.add((2, 3))
@@ -78,9 +77,11 @@ def test_link_that_recovers_within_a_round_stays_fast_for_the_hold_time(missed, 
     mesh.clock.run(125)
     assert mesh.read_status(2, 3).state is LinkState.UP
     assert mesh.list_slow_peers(2) == mesh.list_slow_peers(3) == {1, 4}
-    monkeypatch.setattr(Timing, "slow_heartbeat_hold", 120.0)
-    mesh.clock.run(31)
+    mesh.clock.run(540)
     assert mesh.list_slow_peers(2) == {1, 3, 4}
+    mesh.nodes[2].router.failover._links[3].on_heartbeat_missed()
+    mesh.clock.run(700)
+    assert mesh.list_slow_peers(2) == {1, 4}, "the second hold is longer"
 
 
 def test_periodic_gossip_goes_to_few_slow_neighbours_and_still_reaches_all():
