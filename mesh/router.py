@@ -109,6 +109,7 @@ class Router:
         self.name_collisions = NameCollisions(config, self.refusals, context)
         self._overlay: Overlay | None = None
         self.termination_count = 0
+        self._refused_last_peer = False
         # Called with the peer and the reason when an established link ends.
         self.on_link_ended: Callable[[PeerName, Exception], None] = lambda name, error: None
         # Called before a peer can accept unencrypted frames from our address, and again when any peer is admitted.
@@ -190,6 +191,15 @@ class Router:
         """
         connection = self.connections.get(name)
         return name if connection and connection.established and not connection.supports_early_entries else None
+
+    @property
+    def _is_full(self) -> bool:
+        return 0 < self.config.conn_limit <= len(self.connections)
+
+    @property
+    def lacks_room(self) -> bool:
+        """Whether the connection limit prevents links. Without discovery, nobody may want another."""
+        return self._is_full and (self.config.discovery or self._refused_last_peer)
 
     def all_connections(self) -> Iterable[Connection]:
         """Connections in every state, the handshake included."""
@@ -369,6 +379,7 @@ class Router:
         # The route to a returning peer may be stale: its other links may have failed too, and not yet timed out.
         returning = restarted or self.connection_maker.book.was_neighbour(connection)
         relayed = not returning and connection.name in self.routes.unicast_all
+        self._refused_last_peer = self._is_full
         admission.check_room(connection, len(self.connections), self.config, self._limits, relayed=relayed)
 
     def on_message(self, connection: Connection, tag: int, payload: bytes) -> None:

@@ -578,3 +578,12 @@ def test_removed_peer_is_requested_again_only_for_notice_of_newer_entry(
     notice = struct.pack(">?6sQQ", False, peer_name_to_bytes(last.name), last.uid, last.version + versions_ahead)
     router.on_message(router.connections[PeerName(2)], ExtensionTag.SUMMARY, notice)
     assert tags == ([ExtensionTag.WANT] if requested else [])
+
+
+def test_full_router_without_discovery_lacks_room_only_once_it_has_refused_a_peer() -> None:
+    network = mesh(2, discovery=False, conn_limit=1)
+    network.clock.run(5)
+    assert not network.nodes[1].router.lacks_room
+    network.add(3).connect([network.nodes[1]])
+    network.clock.run(5)
+    assert network.nodes[1].router.lacks_room

@@ -39,7 +39,7 @@ def build_fields(service: MeshService, datapaths: DataPaths) -> "ForwardingRepor
             for name, hosts in sorted(service.router.name_collisions.current_collisions().items())
         ]
         or None,
-        "AtConnectionLimit": 0 < service.router.config.conn_limit <= len(service.router.connections),
+        "AtConnectionLimit": service.router.lacks_room,
         "Guards": {str(refusal): count for refusal, count in service.router.refusals.items()},
     }
     # Each data path checks its own section against the section's type.

@@ -147,7 +147,8 @@ class ForwardingReport(TypedDict, total=False):
     Namesakes: list[NameCollision] | None
     Guards: dict[str, int]  # the mesh's refusal counters
     Fastdp: FastdpReport | None
-    AtConnectionLimit: bool  # whether the router has as many connections as `--conn-limit` allows
+    # Whether `--conn-limit` prevents further connections that discovery or a peer would make.
+    AtConnectionLimit: bool
     FastdpProblem: str
     ESPProblem: str  # why the kernel cannot encrypt frames although the router has a password
     Sleeve: SleeveReport
