@@ -4,14 +4,15 @@ Services are read on demand, since only `explain`, `try` and `learn` need them.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator
 from http import HTTPStatus
 
 from weave_py.kube.client import KubeClient
 from weave_py.kube.errors import KubeError
 from weave_py.kube.resource import SERVICES, Object
 from weave_py.npc.explain.query import BACKEND, ExplainQuery
-from weave_py.npc.model.objects import pack_address
+from weave_py.npc.model.objects import ExposedPort, pack_address
+from weave_py.npc.model.traffic import Protocol
 from weave_py.npc.timing import TIMING
 
 
@@ -30,22 +31,27 @@ async def describe_service(client: KubeClient, query: ExplainQuery) -> str:
     return name and f"the endpoints of the Service {name}: name one as {BACKEND}NAMESPACE/POD, with its own port"
 
 
-async def list_masquerading_selectors(client: KubeClient) -> dict[str, list[Mapping[str, str]]] | None:
-    """Return, by namespace, the selectors of the Services whose outside clients kube-proxy masquerades.
-
-    That of a Service without a selector is empty, and stands for any pod. None: the Services cannot be listed.
-    """
-    selectors: dict[str, list[Mapping[str, str]]] = {}
+async def list_exposed_ports(client: KubeClient) -> dict[str, list[ExposedPort]] | None:
+    """Return, by namespace, the ports whose outside clients kube-proxy masquerades; None if they cannot be listed."""
+    ports: dict[str, list[ExposedPort]] = {}
     try:
         async with asyncio.timeout(TIMING.service_list_timeout):
             async for service in _list_services(client):
                 spec = service["spec"]
                 is_exposed = spec.get("type") in ("NodePort", "LoadBalancer") or spec.get("externalIPs")
                 if is_exposed and spec.get("externalTrafficPolicy") != "Local":
-                    selectors.setdefault(service["metadata"]["namespace"], []).append(spec.get("selector") or {})
+                    ports.setdefault(service["metadata"]["namespace"], []).extend(_read_target_ports(spec))
     except (KubeError, TimeoutError):
         return None
-    return selectors
+    return ports
+
+
+def _read_target_ports(spec: Object) -> list[ExposedPort]:
+    selector = spec.get("selector") or {}
+    return [
+        ExposedPort(selector, Protocol[one.get("protocol", "TCP")], one.get("targetPort") or one["port"])
+        for one in spec.get("ports") or ()
+    ]
 
 
 async def _find_service(client: KubeClient, query: ExplainQuery) -> str:

@@ -19,8 +19,8 @@ from weave_py.console.timing import TIMING as CLI_TIMING
 from weave_py.npc.commands.client import EXIT_FAILED, send_request
 from weave_py.npc.flows import wire
 from weave_py.npc.flows.gathering import ClusterFlows, FlowQuery, NodePages, NodeReport, decode_cluster_flows
-from weave_py.npc.flows.node_clients import Evidence, HiddenClient, list_arrivals
-from weave_py.npc.flows.records import EndpointKind, FlowEndpoint, FlowRecord
+from weave_py.npc.flows.node_clients import Evidence, HiddenClient, add_surpluses, list_arrivals
+from weave_py.npc.flows.records import WORLD, EndpointKind, FlowEndpoint, FlowRecord
 from weave_py.npc.flows.timing import TIMING
 from weave_py.npc.model import selector
 from weave_py.runtime.finding import EXIT_UNSEEN
@@ -152,16 +152,23 @@ def _find_clients_at_risk(policies: list[dict[str, Any]], records: list[FlowReco
     clients = [
         HiddenClient(one, Evidence.INFERRED, f"The line {_describe_line(one)} will break once its server moves.")
         for one in records
-        if one.to_own_node and one.key.source.kind is EndpointKind.NODE
+        if one.to_own_node and one.key.source.kind is EndpointKind.NODE and not one.may_be_probes
     ]
     clients += _fetch_hidden_clients(_list_affected_namespaces(policies), records)
-    pages = _ask_in_pages("try-moved", policies, [one.record for one in clients]) if clients else ()
+    exposed = {(key.destination, key.port) for one in clients if (key := one.record.key).source == WORLD}
+    keys = (one.key for one in records if one.key.source.address and not one.key.denied)
+    outside = [
+        (str(key.destination), key.port, key.source.address.hex())
+        for key in keys
+        if (key.destination, key.port) in exposed
+    ]
+    pages = _ask_in_pages("try-moved", policies, [one.record for one in clients], outside=outside) if clients else ()
     denied = {page[index].key for page, indexes in pages for index in indexes}
     return [one for one in clients if one.record.key in denied]
 
 
 def _list_notes(clients: Iterable[HiddenClient], *kinds: Evidence) -> list[str]:
-    return [one.note for one in clients if one.evidence in kinds]
+    return list(dict.fromkeys(one.note for one in clients if one.evidence in kinds))
 
 
 def _list_affected_namespaces(policies: list[dict[str, Any]]) -> set[str]:
@@ -183,14 +190,14 @@ def _list_unenforced() -> list[str]:
 
 
 def _ask_in_pages(
-    topic: str, policies: list[dict[str, Any]], records: list[FlowRecord]
+    topic: str, policies: list[dict[str, Any]], records: list[FlowRecord], **fields: object
 ) -> Iterator[tuple[list[FlowRecord], Any]]:
     if namespaces := _list_affected_namespaces(policies):
         # Each page carries all policies, so the flows of other namespaces are left out.
         records = [record for record in records if any(end.namespace in namespaces for end in record.key[:2])]
     # Even without flows there is one request, which fails if weave-npc is not ready.
     for page in list(wire.split_pages(records)) or [[]]:
-        yield page, send_request({"ask": topic, "policies": policies, "table": wire.encode_table(page)})
+        yield page, send_request({"ask": topic, "policies": policies, "table": wire.encode_table(page), **fields})
 
 
 def _learn_policies(namespace: str, seconds: float, as_json: bool) -> int:
@@ -210,6 +217,7 @@ def _learn_policies(namespace: str, seconds: float, as_json: bool) -> int:
     controllers, unseen = _fetch_selectors(contents)
     pod_networks = list(map(ip_network, send_request({"ask": "networks"})))
     hidden = _fetch_hidden_clients({namespace}, records)
+    records = [one for one in records if not one.may_be_probes]
     inferred = [one.record for one in hidden if one.evidence is Evidence.INFERRED]
     policies = learning.learn_policies(namespace, records + inferred, present, enforced, controllers, pod_networks)
     if not records and not contents[namespace]["workloads"]:
@@ -251,7 +259,8 @@ def _fetch_hidden_clients(namespaces: set[str], records: list[FlowRecord]) -> li
     arrivals = list_arrivals(one for one in records if not namespaces or one.key.destination.namespace in namespaces)
     answer = send_request({"ask": "hidden-clients", "namespaces": sorted(namespaces), "arrivals": arrivals})
     rows = zip(wire.decode_table(answer, len(answer["reasons"])), answer["reasons"], strict=True)
-    return [HiddenClient(record, Evidence(evidence), wire.read_text(note)) for record, (evidence, note) in rows]
+    clients = [HiddenClient(record, Evidence(evidence), wire.read_text(note)) for record, (evidence, note) in rows]
+    return add_surpluses(clients, records)
 
 
 def _fetch_flows(query: FlowQuery) -> tuple[list[FlowRecord], list[NodeReport]]:
@@ -314,6 +323,7 @@ def _format_row(record: FlowRecord, is_trial: bool = False) -> tuple[str, ...]:
     port = record.describe_port() + (" (IPv6)" if key.version == 6 and shows_no_address else "")
     age = f"{_format_duration(time.time() - record.last)} ago"
     rule = record.audit_rule or record.rule or _UNKNOWN_RULE
+    rule += " (may be the kubelet's probes)" * record.may_be_probes
     return str(key.source), record.describe_destination(), port, verdict, str(record.count), age, rule
 
 

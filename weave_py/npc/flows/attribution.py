@@ -7,7 +7,8 @@ from dataclasses import dataclass
 from weave_py.npc.flows.counters import Sighting
 from weave_py.npc.flows.evaluation import Decision, PolicySet
 from weave_py.npc.flows.history import FlowHistory
-from weave_py.npc.flows.probe_filter import ProbeFilter
+from weave_py.npc.flows.node_clients import is_movable
+from weave_py.npc.flows.probe_filter import ProbeFilter, Surplus
 from weave_py.npc.flows.records import ALIAS, MAX_RECORDS, EndpointKind, FlowEndpoint, FlowKey, FlowRecord
 from weave_py.npc.flows.timing import TIMING
 from weave_py.npc.flows.wire import MAX_DNS_NAMES, MAX_TEXT
@@ -133,15 +134,19 @@ class FlowAttribution:
         )
 
     def add_sighting(self, sighting: Sighting) -> None:
-        """Record a flow, unless it has no pod of this node at either end, or may be the kubelet's."""
+        """Record a flow, unless it has no pod of this node at either end, or fits the kubelet's schedule."""
         source, destination = (self.owners.find_pod(address, sighting.at) for address in sighting[:2])
         is_outbound, is_inbound = (pod is not None and pod.node == self._node for pod in (source, destination))
         if not (is_outbound or is_inbound):
             return
+        may_be_probes = False
         if from_own_node := sighting.source in self.node_addresses:
             if destination is None or sighting.denied or not (rest := self._subtract_probes(sighting, destination)):
                 return
-            sighting = rest._replace(source=self._find_bridge_address(rest))
+            sighting = sighting._replace(source=self._find_bridge_address(sighting), packets=rest.packets)
+            may_be_probes = rest.may_be_probes
+            if may_be_probes and not is_movable(destination):
+                return
         names = tuple(self._find_names(sighting.destination)[:MAX_DNS_NAMES]) if is_outbound else ()
         to_own_node = from_own_node or sighting.destination in self.node_addresses
         key = FlowKey(
@@ -162,7 +167,7 @@ class FlowAttribution:
             is_refused = not decision.allowed and decision.direction is Direction.INGRESS
             key = FlowKey(*key[:5], denied=is_refused, provisional=True)
         record = FlowRecord(key, key.port, key.port, sighting.packets, sighting.at, sighting.at, *sighting[:2])
-        record.to_own_node, record.dns_names = to_own_node, names
+        record.to_own_node, record.may_be_probes, record.dns_names = to_own_node, may_be_probes, names
         record.port_name = _find_port_name(destination, sighting)
         # The policies may have changed since the packet.
         record.rule = decision.rule if decision.allowed != key.denied else ""
@@ -171,13 +176,15 @@ class FlowAttribution:
         elif decision.allowed:
             self._add_tracked_flow(record)
 
-    def _subtract_probes(self, sighting: Sighting, pod: Pod) -> Sighting | None:
+    def _subtract_probes(self, sighting: Sighting, pod: Pod) -> Surplus | None:
         """The kubelet dials the pod, and so sends from the bridge. The route to a Service gives another source."""
+        # Only the model follows the phases of probes.
+        pod = self._policies.model.find_pod(pod.key, pod.uid) or pod
         is_direct = sighting.source in self.bridge_addresses
         may_be_probe = is_direct and sighting.protocol == Protocol.TCP and sighting.port in pod.probed_ports
         # The kubelet dials only the pod's first address.
         may_be_probe &= sighting.destination not in pod.addresses[1:]
-        return self._probes.subtract_probes(sighting, pod) if may_be_probe else sighting
+        return self._probes.subtract_probes(sighting, pod) if may_be_probe else Surplus(sighting.packets)
 
     def _find_bridge_address(self, sighting: Sighting) -> bytes:
         """Return the source that the pod would see on another node: the bridge's address nearest to its own."""
@@ -192,7 +199,7 @@ class FlowAttribution:
         known = self.history.find(record.key)
         if known is None:
             record.count = 1
-        if known is None or record.last - known.last > RENEWAL_S:
+        if known is None or known.may_be_probes or record.last - known.last > RENEWAL_S:
             self.history.add(record)
 
     def _identify_endpoint(self, pod: Pod | None, address: bytes) -> FlowEndpoint:

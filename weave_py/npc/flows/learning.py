@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 from weave_py.npc.flows.records import ALIAS, OTHER_PORTS, EndpointKind, FlowEndpoint, FlowRecord
 from weave_py.npc.flows.selectors import Controllers, choose_selector
+from weave_py.npc.flows.workloads import MAX_NAME_PREFIX
 from weave_py.npc.model.annotations import AUDIT, EGRESS_NAMES
 from weave_py.npc.model.objects import NAMESPACE_LABEL
 from weave_py.npc.model.ranges import Network
@@ -137,11 +138,18 @@ def _list_unknown_pods(ends: Iterable[FlowEndpoint], pod_networks: Collection[Ne
     return sorted(str(one) for one in addresses if any(one in network for network in pod_networks))
 
 
-def list_unseen_controllers(learned: Iterable[LearnedPolicy], controllers: Iterable[tuple[str, Selector]]) -> list[str]:
+def list_unseen_controllers(
+    learned: Iterable[LearnedPolicy], controllers: Collection[tuple[str, Selector]]
+) -> list[str]:
     """Name the controllers without a `learned` policy, such as a canary or the idle half of a blue-green pair."""
     subjects = [policy.document["spec"]["podSelector"] for policy in learned]
+    seen = {name[:MAX_NAME_PREFIX]: name for name, pods in controllers if _format_selector(pods) in subjects}
     return [
-        f"No pod of {name} was seen, so its next ones may be denied everything: run it, or write a policy for {pods}."
+        f"The pods of {name} may have been taken for those of {twin}, since pod names keep only {MAX_NAME_PREFIX} "
+        f"characters of either: shorten a name, or write a policy for {pods}."
+        if (twin := seen.get(name[:MAX_NAME_PREFIX], name)) != name
+        else f"No pod of {name} was seen, so its next ones may be denied everything: run it, "
+        f"or write a policy for {pods}."
         for name, pods in sorted(controllers)
         if _format_selector(pods) not in subjects
     ]

@@ -8,17 +8,16 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 from enum import StrEnum
-from ipaddress import ip_address, ip_network
+from ipaddress import ip_network
 from typing import NamedTuple
 
 from weave_py.npc.flows.records import WORLD, EndpointKind, FlowEndpoint, FlowKey, FlowRecord
 from weave_py.npc.flows.workloads import identify_workload
 from weave_py.npc.model.cluster import Model
-from weave_py.npc.model.objects import Pod
+from weave_py.npc.model.objects import ExposedPort, Pod
 from weave_py.npc.model.traffic import Protocol
 
-# Addresses for documentation stand for an unknown outside client.
-_ANY_OUTSIDE = {4: ip_address("192.0.2.0").packed, 6: ip_address("2001:db8::").packed}
+_LIKE_PROBES = "would look like the kubelet's probes"
 # An IP version, a protocol and a port.
 _Port = tuple[int, int, int]
 
@@ -47,12 +46,17 @@ class Arrival(NamedTuple):
     protocol: int
     port: int
     node: str
+    is_from_own_node: bool
 
 
 def list_arrivals(records: Iterable[FlowRecord]) -> list[Arrival]:
     kinds = (EndpointKind.NODE, EndpointKind.ADDRESS, EndpointKind.WORLD)
-    keys = (one.key for one in records if one.key.source.kind in kinds and one.key.port > 0 and not one.key.denied)
-    return sorted({Arrival(str(key.destination), key.version, key.protocol, key.port, key.source.name) for key in keys})
+    arrivals = {
+        Arrival(str(key.destination), key.version, key.protocol, key.port, key.source.name, one.to_own_node)
+        for one in records
+        if (key := one.key).source.kind in kinds and key.port > 0 and not (key.denied or one.may_be_probes)
+    }
+    return sorted(arrivals)
 
 
 def has_several_nodes(model: Model) -> bool:
@@ -68,9 +72,9 @@ def list_hidden_clients(
     model: Model,
     namespaces: Collection[str],
     arrivals: Iterable[Arrival],
-    masquerading: Mapping[str, Collection[Mapping[str, str]]] | None,
+    exposed: Mapping[str, Collection[ExposedPort]] | None,
 ) -> Iterator[HiddenClient]:
-    """`masquerading` has, by namespace, the selectors of the Services that masquerade outside clients, if known."""
+    """`exposed` has the ports of each namespace, if they are known."""
     clients: defaultdict[str, set[str]] = defaultdict(set)
     servers: defaultdict[str, list[Pod]] = defaultdict(list)
     for pod in model.pods.values() if has_several_nodes(model) else ():
@@ -81,74 +85,90 @@ def list_hidden_clients(
             clients[str(identify_workload(pod))].add(pod.node)
         elif pod.namespace in namespaces and pod.addresses and is_movable(pod):
             servers[str(identify_workload(pod))].append(pod)
-    sources: defaultdict[str, defaultdict[_Port, set[str]]] = defaultdict(lambda: defaultdict(set))
+    by_server: defaultdict[str, defaultdict[_Port, list[Arrival]]] = defaultdict(lambda: defaultdict(list))
     for arrival in arrivals:
-        sources[arrival.server][arrival[1:4]].add(arrival.node)
+        by_server[arrival.server][arrival[1:4]].append(arrival)
     for server, pods in sorted(servers.items()):
-        selectors = (masquerading or {}).get(pods[0].namespace, ())
-        is_exposed = any(one.items() <= pod.labels.items() for one in selectors for pod in pods)
-        yield from _list_clients_of(model, pods, sources[server], clients, None if masquerading is None else is_exposed)
+        targets = (exposed or {}).get(pods[0].namespace, ())
+        for port, its in by_server[server].items():
+            if exposed is None or any(one.leads_to(pod, *port[1:]) for one in targets for pod in pods):
+                yield from _list_node_port_clients(model, pods, port, its, is_known=exposed is not None)
+        yield from _list_probed_port_clients(model, pods, by_server[server], clients)
 
 
-def _list_clients_of(
-    model: Model,
-    pods: list[Pod],
-    sources: Mapping[_Port, set[str]],
-    clients: Mapping[str, set[str]],
-    is_exposed: bool | None,
+def add_surpluses(clients: list[HiddenClient], records: Iterable[FlowRecord]) -> list[HiddenClient]:
+    """Add the records that may be probes, and keep the strongest evidence for each flow."""
+    reason = "there were more connections than probes, from a client, or from probes that were redirected or repeated"
+    surpluses = [_describe_client(one, Evidence.SUSPECTED, reason) for one in records if one.may_be_probes]
+    strongest: dict[FlowKey, HiddenClient] = {}
+    for client in sorted(surpluses + clients, key=lambda one: list(Evidence).index(one.evidence)):
+        strongest.setdefault(client.record.key, client)
+    return list(strongest.values())
+
+
+def _list_node_port_clients(
+    model: Model, pods: list[Pod], port: _Port, arrivals: list[Arrival], *, is_known: bool
 ) -> Iterator[HiddenClient]:
-    """`sources` has the nodes of one server's arrivals. `is_exposed`: whether it has a node port, if that is known."""
-    pod, nodes = pods[0], {one.node for one in pods}
-    addresses = {4 if len(one) == 4 else 6: one for one in pod.addresses}
-    # The kubelet dials the first address.
-    probed = {(next(iter(addresses)), Protocol.TCP.value, port) for one in pods for port in one.probed_ports}
-    for port in sorted(one for one in {*sources, *probed} if one[0] in addresses):
-        record, seen = _make_record(model, pod, addresses[port[0]], port), sources.get(port, set())
-        if is_exposed is not False and "" not in seen and seen - nodes:
-            yield _describe_masqueraded(record, min(seen - nodes))
-        # A server with a pod on a second node has seen the clients of every node.
-        if len(nodes) > 1 or pod.node in seen:
-            continue
-        if is_exposed and "" in seen:
-            yield _describe_client(record, Evidence.INFERRED, "outside clients may use its node port")
-        elif is_exposed is None and "" in seen:
-            yield _describe_client(record, Evidence.SUSPECTED, "the Services cannot be listed to find node ports")
-        elif port in probed:
-            yield _describe_client(record, *_weigh_host_clients(clients, pod.node, seen))
+    """No record says which node an outside client has dialled, or which clients a node has masqueraded."""
+    pod, hosts, seen = pods[0], {one.node for one in pods}, {one.node for one in arrivals}
+    if relays := [one.node for one in arrivals if one.node and not one.is_from_own_node]:
+        yield _describe_masqueraded(_make_record(model, pod, pod.node, port), min(relays))
+    for node in sorted({*model.nodes, *hosts} - seen) if "" in seen else ():
+        record, reason = _make_record(model, pod, node, port), "outside clients may use its node port"
+        if is_known and any(record.source_address):
+            rule = f"an ingress rule for each node's address on the bridge on {record.describe_port()}"
+            yield HiddenClient(
+                record, Evidence.INFERRED, f"Once it moves, {record.key.destination} needs {rule}: {reason}."
+            )
+        elif node in hosts or any(record.source_address):
+            reason = reason if is_known else "the Services cannot be listed to find node ports"
+            yield _describe_client(record, Evidence.SUSPECTED, reason)
 
 
-def _weigh_host_clients(clients: Mapping[str, set[str]], node: str, seen: set[str]) -> tuple[Evidence, str]:
-    """`clients` are the nodes of each host-network workload. A client's other nodes would have been `seen`."""
-    beside = sorted(name for name, nodes in clients.items() if nodes - seen == {node})
-    if spread := [name for name in beside if len(clients[name]) > 1]:
-        return Evidence.INFERRED, f"all other nodes of {', '.join(spread)} use that port"
-    if beside:
-        return Evidence.SUSPECTED, f"a few connections of {', '.join(beside)} would look like the kubelet's probes"
-    return Evidence.NONE, "a few connections of a host process would look like the kubelet's probes"
+def _list_probed_port_clients(
+    model: Model, pods: list[Pod], arrivals: Mapping[_Port, list[Arrival]], clients: Mapping[str, set[str]]
+) -> Iterator[HiddenClient]:
+    """A client may use only the replica beside it, so each replica's node counts."""
+    probed: defaultdict[_Port, dict[str, Pod]] = defaultdict(dict)
+    for pod in pods:
+        for number in pod.probed_ports:
+            # The kubelet dials the first address.
+            probed[4 if len(pod.addresses[0]) == 4 else 6, Protocol.TCP.value, number][pod.node] = pod
+    for port, hosts in sorted(probed.items()):
+        seen = {one.node for one in arrivals.get(port, ()) if one.node}
+        possible = {*seen, *hosts}
+        # A workload on every node, such as the router, is beside any server, which is no sign of a client.
+        suspects = [name for name, nodes in clients.items() if nodes <= possible and not nodes >= model.nodes.keys()]
+        for node in sorted(hosts.keys() - seen):
+            record = _make_record(model, hosts[node], node, port)
+            if beside := ", ".join(sorted(name for name in suspects if node in clients[name])):
+                yield _describe_client(record, Evidence.SUSPECTED, f"a few connections of {beside} {_LIKE_PROBES}")
+            elif seen and possible >= model.nodes.keys():
+                yield _describe_client(record, Evidence.SUSPECTED, "the other nodes use that port, which is probed")
+            elif node == min(hosts.keys() - seen):
+                yield _describe_client(record, Evidence.NONE, f"a few connections of a host process {_LIKE_PROBES}")
 
 
-def _make_record(model: Model, pod: Pod, address: bytes, port: _Port) -> FlowRecord:
-    """The source is the unspecified address if the node has published none."""
-    published = model.find_bridge_address(pod.node, address) if pod.node in model.nodes else None
-    source = published or bytes(len(address))
-    key = FlowKey(FlowEndpoint(EndpointKind.NODE, name=pod.node, address=source), identify_workload(pod), *port)
+def _make_record(model: Model, pod: Pod, node: str, port: _Port) -> FlowRecord:
+    """An address that is not known is the unspecified one."""
+    unspecified = bytes(4 if port[0] == 4 else 16)
+    address = next((one for one in pod.addresses if len(one) == len(unspecified)), unspecified)
+    source = (model.find_bridge_address(node, address) if node in model.nodes else None) or unspecified
+    key = FlowKey(FlowEndpoint(EndpointKind.NODE, name=node, address=source), identify_workload(pod), *port)
     return FlowRecord(key, key.port, key.port, 0, 0.0, 0.0, source, address, to_own_node=True)
 
 
 def _describe_client(record: FlowRecord, evidence: Evidence, reason: str) -> HiddenClient:
     node, server = record.key[:2]
     source = ip_network(node.address) if any(node.address) else "its address on the bridge"
-    if evidence is Evidence.INFERRED and not any(node.address):
-        evidence = Evidence.SUSPECTED
-    need = "needs" if evidence is Evidence.INFERRED else "may need"
     rule = f"an ingress rule for {node.name} ({source}) on {record.describe_port()}"
-    return HiddenClient(record, evidence, f"Once it moves, {server} {need} {rule}: {reason}.")
+    return HiddenClient(record, evidence, f"Once it moves, {server} may need {rule}: {reason}.")
 
 
 def _describe_masqueraded(record: FlowRecord, node: str) -> HiddenClient:
     key = record.key._replace(source=WORLD)
     note = (
-        f"Once it moves to {node}, {key.destination} may need an ingress rule for outside clients on "
+        f"On {node}, {key.destination} may need an ipBlock for the network of its outside clients on "
         f"{record.describe_port()}: that node masquerades those of a node port, so their addresses are unknown."
     )
-    return HiddenClient(replace(record, key=key, source_address=_ANY_OUTSIDE[key.version]), Evidence.SUSPECTED, note)
+    return HiddenClient(replace(record, key=key), Evidence.SUSPECTED, note)

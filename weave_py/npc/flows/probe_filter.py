@@ -1,29 +1,37 @@
 """Tells a node's other clients of a probed port from its kubelet, which has the same address. Sans-IO.
 
 The kubelet opens one connection in each period of a probe, and closes it within the timeout. So a connection that
-lasts is a client's, and so are those that overflow a leaky bucket which drains at the probes' rate. The kubelet uses up
-that rate, so even a rare client fills the bucket in the end.
+lasts is a client's. A leaky bucket that drains at the rate of the running probes finds any surplus of short ones. That
+is only a suspicion, unless it is more than redirects and repeated SYNs can explain.
 """
 
 from dataclasses import dataclass
 from datetime import datetime
+from typing import NamedTuple
 
 from weave_py.npc.flows.counters import Sighting
 from weave_py.npc.flows.timing import TIMING
-from weave_py.npc.model.objects import Pod
+from weave_py.npc.model.objects import Pod, Probe
 
 # For the extra readiness probes of a pod that is not ready.
 _SPARE_CONNECTIONS = 4
 # Beyond the timeout, for a busy kubelet to close its connection.
 _CLOSE_DELAY_S = 10.0
+# The kubelet follows redirects, each on a new connection.
+_MAX_HTTP_REQUESTS = 10
+
+
+class Surplus(NamedTuple):
+    packets: int
+    may_be_probes: bool = False
 
 
 @dataclass(slots=True)
 class _Bucket:
-    """`first` and `last` are the Unix times of sightings."""
+    """`last` is the Unix time of the last sighting, and `probes` are as they were then."""
 
-    first: float
     last: float
+    probes: list[Probe]
     level: float = 0.0
 
 
@@ -31,26 +39,41 @@ class ProbeFilter:
     def __init__(self) -> None:
         self._buckets: dict[tuple[str, int], _Bucket] = {}
 
-    def subtract_probes(self, sighting: Sighting, pod: Pod) -> Sighting | None:
-        """Return the part of a sighting from the pod's node that its probes do not explain."""
+    def subtract_probes(self, sighting: Sighting, pod: Pod) -> Surplus | None:
+        """Return the part of a sighting from the pod's node that exceeds its probes' schedule."""
         probes = [probe for probe in pod.probes if probe.port == sighting.port]
         if not sighting.packets:
             timeout = max((one.timeout for one in probes), default=0)
-            return sighting if sighting.open_for > timeout + _CLOSE_DELAY_S else None
+            return Surplus(0) if sighting.open_for > timeout + _CLOSE_DELAY_S else None
         if (key := (pod.uid, sighting.port)) not in self._buckets:
             created = datetime.fromisoformat(pod.created).timestamp() if pod.created else 0.0
-            self._buckets[key] = _Bucket(sighting.at, created)
+            self._buckets[key] = _Bucket(created, [])
         bucket = self._buckets[key]
-        running = (one for one in probes if not one.startup_time or bucket.last < bucket.first + one.startup_time)
-        expected = sum(max(0.0, sighting.at - bucket.last) / one.period for one in running)
+        elapsed = max(0.0, sighting.at - bucket.last)
+        expected = sum(_measure_running_time(one, bucket, sighting.at) / one.period for one in probes)
         bucket.level = max(0.0, bucket.level + sighting.packets - expected)
-        bucket.last = max(bucket.last, sighting.at)
+        bucket.last, bucket.probes = bucket.last + elapsed, probes
         # Each probe may be one connection ahead of its rate.
         surplus = int(bucket.level) - len(probes) - _SPARE_CONNECTIONS
         if surplus <= 0:
             return None
         bucket.level -= surplus
-        return sighting._replace(packets=surplus)
+        return Surplus(surplus, sighting.packets <= sum(_count_most_packets(one, elapsed) for one in probes))
 
     def expire(self, now: float) -> None:
         self._buckets = {key: one for key, one in self._buckets.items() if one.last > now - TIMING.probe_retention}
+
+
+def _measure_running_time(probe: Probe, bucket: _Bucket, now: float) -> float:
+    """Return for how long the probe may have run since the last sighting."""
+    if probe in bucket.probes:
+        return max(0.0, now - max(bucket.last, probe.begins)) if probe.is_active else 0.0
+    # The status does not say when the phase changed.
+    elapsed = max(0.0, now - bucket.last)
+    return min(elapsed, probe.startup_time) if probe.startup_time and not probe.is_active else elapsed
+
+
+def _count_most_packets(probe: Probe, seconds: float) -> float:
+    """This bound ignores the phase, since the status may be late. A SYN is repeated at most once a second."""
+    attempts = seconds / probe.period + 1 + _SPARE_CONNECTIONS
+    return attempts * ((_MAX_HTTP_REQUESTS if probe.is_http else 1) + probe.timeout)

@@ -72,6 +72,7 @@ class FlowRecord:
     """What is known of a flow: its number of first packets, and the Unix times of the first and the last.
 
     The addresses are those of one connection. `to_own_node` is set if all were between a pod and its own node.
+    `may_be_probes` is set if the kubelet may have opened them all.
     `port_name` is the destination pod's name for the port; `dns_names` are those that the source's node has learned.
     `rule` gave the last verdict, and is empty if unknown. `audit_rule` is set if audited policies would reverse it.
     """
@@ -89,6 +90,7 @@ class FlowRecord:
     dns_names: tuple[str, ...] = ()
     rule: str = ""
     audit_rule: str = ""
+    may_be_probes: bool = False
     # Neither is stored or sent: the position in its history, and the policies' version that `audit_rule` is for.
     serial: int = 0
     audit_version: int = -1
@@ -99,6 +101,7 @@ class FlowRecord:
         self.highest_port = max(self.highest_port, other.highest_port)
         self.count += other.count
         self.to_own_node &= other.to_own_node
+        self.may_be_probes &= other.may_be_probes
         # A pod always reaches itself, so such a connection says nothing about those between replicas.
         own_is_hairpin, is_hairpin = (one.source_address == one.destination_address for one in (self, other))
         if not is_hairpin:

@@ -11,8 +11,10 @@
 {"ask": "selectors", "namespace": "shop"}                      the names and selectors of its `controllers`, or `error`
 {"ask": "workloads", "namespaces": [...]}                      their present workloads and enforced policies
 {"ask": "hidden-clients", "namespaces": [...],                 a table of the flows from a server's own node that may be
- "arrivals": [[server, version, protocol, port, node], ...]}   missing, and [evidence, note] of each in `reasons`
-{"ask": "try-moved", "policies": [...], "table": {...}}        the indexes of such flows that break if the server moves
+ "arrivals": [[server, version, protocol, port, node,          missing, and [evidence, note] of each in `reasons`
+               is_from_own_node], ...]}
+{"ask": "try-moved", "policies": [...], "table": {...},        the indexes of such flows that break if the server moves;
+ "outside": [[server, port, address], ...]}                    `outside` are the recorded clients of node ports
 """
 
 import asyncio
@@ -35,7 +37,7 @@ from weave_py.npc.flows.gathering import FlowQuery
 from weave_py.npc.flows.merged import list_samples
 from weave_py.npc.flows.node_clients import Arrival, has_several_nodes, is_movable, list_hidden_clients
 from weave_py.npc.flows.recorder import FlowRecorder
-from weave_py.npc.flows.records import FlowRecord
+from weave_py.npc.flows.records import WORLD, FlowRecord
 from weave_py.npc.flows.selectors import read_controller_selector
 from weave_py.npc.flows.timing import TIMING
 from weave_py.npc.kinds import CLUSTER_POLICY, NETWORK_POLICY
@@ -44,7 +46,7 @@ from weave_py.npc.model.cluster_policy import Action, ClusterPolicy
 from weave_py.npc.model.objects import Pod
 from weave_py.npc.model.policy import NodePeer, Peer, PodPeer, Policy
 from weave_py.npc.server import Request, RequestError
-from weave_py.npc.service_lookup import list_masquerading_selectors
+from weave_py.npc.service_lookup import list_exposed_ports
 from weave_py.npc.slices import iterate_in_slices
 
 FLOW_TOPICS = (
@@ -96,7 +98,8 @@ class FlowRequests:
                 case "try":
                     return await self._try_policies(request["policies"], wire.decode_table(request["table"]))
                 case "try-moved":
-                    return await self._try_after_move(request["policies"], wire.decode_table(request["table"]))
+                    outside = set(map(tuple, request["outside"]))
+                    return await self._try_after_move(request["policies"], wire.decode_table(request["table"]), outside)
                 case "undecided":
                     return await self._find_undecided(request["policies"], wire.decode_table(request["table"]))
                 case "selectors":
@@ -116,16 +119,32 @@ class FlowRequests:
 
     async def _list_hidden_clients(self, namespaces: set[str], arrivals: list[Arrival]) -> dict[str, object]:
         """Without `namespaces`, those of the whole cluster."""
-        masquerading = await list_masquerading_selectors(self._client) if arrivals else {}
-        clients = list(list_hidden_clients(self._model, namespaces or self._model.namespaces, arrivals, masquerading))
+        exposed = await list_exposed_ports(self._client) if arrivals else {}
+        clients = list(list_hidden_clients(self._model, namespaces or self._model.namespaces, arrivals, exposed))
         return {"reasons": [one[1:] for one in clients], **wire.encode_table(one.record for one in clients)}
 
-    async def _try_after_move(self, documents: Any, records: list[FlowRecord]) -> list[int]:
+    async def _try_after_move(
+        self, documents: Any, records: list[FlowRecord], outside: set[tuple[Any, ...]]
+    ) -> list[int]:
         if not has_several_nodes(self._model):
             return []
-        changes = await self._try_policies(documents, [replace(record, to_own_node=False) for record in records])
-        list_pods = WorkloadIndex(self._model).list_pods
-        return [index for index, _ in changes if any(map(is_movable, list_pods(records[index].key.destination)))]
+        after = self._enforced.adapt_to(records, await _parse_policies(documents))
+        workloads, denied = WorkloadIndex(self._model), []
+        async for index, record in iterate_in_slices(enumerate(records), TIMING.time_slice):
+            key, samples = record.key, [record]
+            if not any(map(is_movable, workloads.list_pods(key.destination))):
+                continue
+            if key.source == WORLD:
+                # Only the user knows the masqueraded clients, so any rule beyond the recorded ones is taken for theirs.
+                samples = [
+                    one
+                    for one in list_samples(record, workloads, after.model, after.model) or ()
+                    if (str(key.destination), key.port, one.source_address.hex()) not in outside
+                    and not self._model.node_of(one.source_address)
+                ]
+            if all([workloads.may_deny(one, after) async for one in iterate_in_slices(samples, TIMING.time_slice)]):
+                denied.append(index)
+        return denied
 
     async def _await_page(self, query: FlowQuery) -> dict[str, object]:
         """A reading after a scan, or an audit with many rules, can take longer than the client waits."""
@@ -254,9 +273,9 @@ class FlowRequests:
         }
 
 
-def _read_arrival(server: Any, version: Any, protocol: Any, port: Any, node: Any) -> Arrival:
+def _read_arrival(server: Any, version: Any, protocol: Any, port: Any, node: Any, is_from_own_node: Any) -> Arrival:
     numbers = wire.read_number(version, 7), wire.read_number(protocol, 256), wire.read_number(port, 65536)
-    return Arrival(wire.read_text(server), *numbers, wire.read_text(node))
+    return Arrival(wire.read_text(server), *numbers, wire.read_text(node), bool(is_from_own_node))
 
 
 async def _parse_policies(documents: Any) -> list[AnyPolicy]:

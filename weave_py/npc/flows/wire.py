@@ -18,7 +18,7 @@ MAX_LABELS, MAX_DNS_NAMES, MAX_TEXT = 32, 4, 400
 _PAGE_BYTES = 800_000
 # A record's numbers and addresses, and its `audit_rule`, which may be added after the division into pages.
 _RECORD_BYTES = 160 + MAX_TEXT
-_DENIED, _PROVISIONAL, _TO_OWN_NODE = 1, 2, 4
+_DENIED, _PROVISIONAL, _TO_OWN_NODE, _MAY_BE_PROBES = 1, 2, 4, 8
 _MAX_COUNT, _MAX_SECONDS = 2**63, 1e11
 _KINDS_WITH_ADDRESS = (EndpointKind.NODE, EndpointKind.ADDRESS)
 
@@ -43,7 +43,10 @@ def _encode_record(record: FlowRecord, indexes: dict[FlowEndpoint, int]) -> list
         indexes.setdefault(key.destination, len(indexes)),
         key.protocol,
         [record.lowest_port, record.highest_port] if key.port == OTHER_PORTS else key.port,
-        _DENIED * key.denied | _PROVISIONAL * key.provisional | _TO_OWN_NODE * record.to_own_node,
+        _DENIED * key.denied
+        | _PROVISIONAL * key.provisional
+        | _TO_OWN_NODE * record.to_own_node
+        | _MAY_BE_PROBES * record.may_be_probes,
         record.count,
         round(record.first, 2),
         round(record.last, 2),
@@ -121,6 +124,7 @@ def _decode_record(endpoints: Sequence[FlowEndpoint], row: Sequence[Any]) -> Flo
         read_seconds(last),
         *addresses,
         to_own_node=bool(flags & _TO_OWN_NODE),
+        may_be_probes=bool(flags & _MAY_BE_PROBES),
         port_name=read_text(port_name),
         dns_names=tuple(map(read_text, _read_list(dns_names, MAX_DNS_NAMES))),
         rule=read_text(rule),

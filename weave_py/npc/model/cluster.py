@@ -241,7 +241,9 @@ class Model:
 
     def put_pod(self, new: Pod) -> None:
         previous = self.pods.get(new.key)
-        if previous == new:
+        if previous is not None and replace(previous, probes=new.probes) == new:
+            # No rule depends on the probes, which change with the containers' status.
+            self.pods[new.key] = new
             return
         before = self._claimed_addresses(previous)
         if previous is not None and previous.uid != new.uid:

@@ -5,6 +5,7 @@ import math
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from datetime import datetime
 from functools import lru_cache
 from ipaddress import ip_address
 from sys import intern
@@ -43,13 +44,17 @@ class HostPort(NamedTuple):
 class Probe(NamedTuple):
     """The kubelet's TCP connections for a probe, or for a lifecycle hook, whose period is infinite.
 
-    Times are in seconds. A startup probe ends after its `startup_time`, which is 0 for the others.
+    Times are in seconds. A startup probe lasts at most its `startup_time`, which is 0 for the others.
+    `is_active`: the container is in the probe's phase. `begins` is the Unix time at which its initial delay ends.
     """
 
     port: int
     period: float
     timeout: int
     startup_time: int = 0
+    is_http: bool = False
+    is_active: bool = True
+    begins: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,6 +97,19 @@ class Pod:
 
     def __str__(self) -> str:
         return f"{self.namespace}/{self.name}"
+
+
+class ExposedPort(NamedTuple):
+    """A Service's target port, whose outside clients are masqueraded. Without a `selector`, any pod may serve it."""
+
+    selector: Mapping[str, str]
+    protocol: Protocol
+    target: int | str
+
+    def leads_to(self, pod: Pod, protocol: int, port: int) -> bool:
+        target = self.target
+        number = pod.port_number(NamedPort(target, self.protocol)) if isinstance(target, str) else target
+        return (self.protocol, number) == (protocol, port) and self.selector.items() <= pod.labels.items()
 
 
 class PodAddresses(NamedTuple):
@@ -179,7 +197,7 @@ def parse_pod(document: Document) -> Pod:
         finished=status.get("phase") in _FINISHED_PHASES,
         ports=tuple(_parse_named_ports(spec)),
         host_ports=tuple(_parse_host_ports(spec)),
-        probes=tuple(_parse_probes(spec)),
+        probes=tuple(_parse_probes(spec, status)),
         is_static=_STATIC_UID_ANNOTATION in (metadata.get("annotations") or {}),
     )
 
@@ -234,16 +252,34 @@ def _parse_host_ports(spec: Document) -> Iterator[HostPort]:
             yield HostPort(protocol, port["hostPort"], port["containerPort"], address if any(address) else None)
 
 
-def _parse_probes(spec: Document) -> Iterator[Probe]:
+def _parse_probes(spec: Document, status: Document) -> Iterator[Probe]:
     for container in _list_containers(spec):
         for kind in ("startupProbe", "readinessProbe", "livenessProbe"):
             if (probe := container.get(kind)) and (port := _find_handler_port(probe, container)):
-                period = probe.get("periodSeconds") or 10
-                startup_time = (probe.get("failureThreshold") or 3) * period if kind == "startupProbe" else 0
-                yield Probe(port, period, probe.get("timeoutSeconds") or 1, startup_time)
+                yield _parse_probe(probe, port, _find_container_status(container, status), kind == "startupProbe")
         for hook in map((container.get("lifecycle") or {}).get, ("postStart", "preStop")):
             if hook and (port := _find_handler_port(hook, container)):
-                yield Probe(port, math.inf, spec.get("terminationGracePeriodSeconds") or 30)
+                yield Probe(port, math.inf, spec.get("terminationGracePeriodSeconds") or 30, is_http=True)
+
+
+def _parse_probe(probe: Document, port: int, status: Document, is_startup: bool) -> Probe:
+    """`status` is the container's. Without one, any probe may be running."""
+    period, delay = probe.get("periodSeconds") or 10, probe.get("initialDelaySeconds") or 0
+    started_at = ((status.get("state") or {}).get("running") or {}).get("startedAt")
+    return Probe(
+        port,
+        period,
+        timeout=probe.get("timeoutSeconds") or 1,
+        startup_time=(probe.get("failureThreshold") or 3) * period if is_startup else 0,
+        is_http="httpGet" in probe,
+        is_active=status.get("started") != is_startup,
+        begins=datetime.fromisoformat(started_at).timestamp() + delay if started_at else 0.0,
+    )
+
+
+def _find_container_status(container: Document, status: Document) -> Document:
+    statuses = (*(status.get("containerStatuses") or ()), *(status.get("initContainerStatuses") or ()))
+    return next((one for one in statuses if one.get("name") == container.get("name")), {})
 
 
 def _find_handler_port(handler: Document, container: Document) -> int | None:

@@ -1,9 +1,14 @@
 """Clients on a server's own node: told from the kubelet, learned, or named."""
 
 import json
+import re
 import socket
+from collections import Counter
+from dataclasses import replace
 from datetime import UTC, datetime
+from itertools import product
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import pytest
@@ -20,9 +25,10 @@ from tests.weave_py.npc.flows.samples import (
     pack,
     run_command,
 )
+from weave_py.npc.flows import wire
 from weave_py.npc.flows.counters import ConnectionAges, Sighting, list_tracked_flows
 from weave_py.npc.flows.records import EndpointKind, FlowEndpoint
-from weave_py.npc.kinds import POD
+from weave_py.npc.kinds import NETWORK_POLICY, POD
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.objects import Node, Pod, Probe
 
@@ -38,36 +44,62 @@ def make_cluster(*pods: Pod, nodes: str = "123") -> Model:
     return model
 
 
+def make_service(target: int | str = 80, protocol: str = "TCP", **fields: Any) -> dict[str, Any]:
+    return {"type": "NodePort", "ports": [{"port": 1, "targetPort": target, "protocol": protocol}], **fields}
+
+
+def make_probed_pod(began: int = 0, *, started: bool = False) -> Pod:
+    container = {
+        "name": "web",
+        "ports": [{"name": "http", "containerPort": 80}],
+        "startupProbe": {"tcpSocket": {"port": 80}, "periodSeconds": 1, "failureThreshold": 9000},
+        "readinessProbe": {"httpGet": {"port": "http"}, "periodSeconds": 7, "timeoutSeconds": 5},
+        "livenessProbe": {"grpc": {"port": 80}, "initialDelaySeconds": 3000},
+    }
+    created, started_at = (datetime.fromtimestamp(NOW + at, UTC).isoformat() for at in (0, began))
+    metadata = {"namespace": "shop", "name": "web", "labels": {"app": "web"}, "creationTimestamp": created}
+    state = {"name": "web", "started": started, "state": {"running": {"startedAt": started_at}}}
+    spec = {"nodeName": "n1", "containers": [container]}
+    return POD.trim({"metadata": metadata, "spec": spec, "status": {"podIP": WEB, "containerStatuses": [state]}})
+
+
 @pytest.fixture
 def node() -> Recording:
-    container = {
-        "ports": [{"name": "http", "containerPort": 80}],
-        "startupProbe": {"tcpSocket": {"port": 80}, "periodSeconds": 1, "failureThreshold": 60},
-        "readinessProbe": {"httpGet": {"port": "http"}, "periodSeconds": 7, "timeoutSeconds": 5},
-        "livenessProbe": {"grpc": {"port": 80}},
-    }
-    created = datetime.fromtimestamp(NOW, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-    metadata = {"namespace": "shop", "name": "web", "labels": {"app": "web"}, "creationTimestamp": created}
-    spec = {"nodeName": "n1", "containers": [container]}
-    node = Recording(make_cluster(POD.trim({"metadata": metadata, "spec": spec, "status": {"podIP": WEB}})))
+    node = Recording(make_cluster(make_probed_pod()))
     node.attribution.node_addresses = node.attribution.bridge_addresses = {pack(BRIDGE)}
     return node
 
 
 @pytest.mark.parametrize("interval", [2, 30, 290])
-@pytest.mark.parametrize("client", [[], [1000] * 8, range(0, 7200, 600)], ids=["none", "burst", "rare"])
-def test_connections_beyond_the_probes_are_learned(
-    node: Recording, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], client: Any, interval: int
+@pytest.mark.parametrize(
+    ("extra", "code", "is_learned"),
+    [([], 0, False), (range(0, 2900, 200), 3, False), ([*range(55, 3600, 7)] * 14, 3, False), ([1000] * 2000, 0, True)],
+    ids=["none", "rare client", "redirects and repeated SYNs", "busy client"],
+)
+def test_surplus_is_learned_only_if_the_kubelet_cannot_explain_it(
+    node: Recording,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    extra: Any,
+    code: int,
+    is_learned: bool,
+    interval: int,
 ) -> None:
+    """The container takes 55 s to start, and restarts after an hour."""
+    probes = [began + at for began in (0, 3600) for at in (*range(55), *range(55, 3600, 7), *range(3000, 3600, 10))]
     readings: dict[int, list[int]] = {}
-    for at in sorted((*range(55), *range(55, 7200, 7), *range(58, 7200, 10), *client)):
+    for at in sorted((*probes, *extra)):
         readings.setdefault(at // interval, []).append(at)
     for times in readings.values():
+        age = times[-1] % 3600
+        node.model.put_pod(make_probed_pod(times[-1] - age, started=age >= 55))
         node.see(BRIDGE, WEB, packets=len(times), at=NOW + times[-1])
-    assert run_command(monkeypatch, node.model, node.records, "learn", "shop") == 0
+    assert not node.model.take_dirty().pods
+    records = wire.decode_table(wire.encode_table(node.records))
+    assert run_command(monkeypatch, node.model, records, "learn", "shop") == code
     policies, notes = capsys.readouterr()
-    assert (f"cidr: {BRIDGE}/32" in policies) == bool(client)
-    assert (f"may need an ingress rule for n1 ({BRIDGE}/32) on 80/TCP" in notes) != bool(client)
+    assert (f"cidr: {BRIDGE}/32" in policies) == is_learned
+    assert (f"may need an ingress rule for n1 ({BRIDGE}/32) on 80/TCP" in notes) != is_learned
 
 
 @pytest.mark.parametrize(("open_for", "count"), [(0, 0), (12, 0), (30, 1)])
@@ -109,7 +141,7 @@ def test_only_a_connection_that_stays_established_ages(address: str, family: soc
     [
         ("1", make_pod("ops/ingress", "", host_network=True), "12", 3),
         ("1", make_pod("ops/ingress", "", "n2", host_network=True), "12", 0),
-        ("12", make_pod("ops/ingress", "", host_network=True), "12", 0),
+        ("12", make_pod("ops/ingress", "", host_network=True), "12", 3),
         ("1", make_pod("ops/ingress", "", host_network=True), "1", 0),
         ("1", make_pod("ops/ingress", "", host_network=True, is_static=True), "12", 3),
         ("1", make_pod("kube-system/etcd", "", host_network=True, is_static=True), "12", 0),
@@ -128,15 +160,15 @@ def test_result_is_incomplete_only_if_probes_can_hide_a_known_pod(
 @pytest.mark.parametrize(
     ("sources", "port", "service", "is_learned"),
     [
-        ("23", 80, None, True),
         ("2", 80, None, False),
         ("23", 81, None, False),
-        ("2x", 81, {"type": "NodePort"}, True),
-        ("x", 81, {"type": "LoadBalancer", "selector": {"app": "web"}}, True),
-        ("x", 81, {"externalIPs": ["192.0.2.1"], "selector": {"app": "web"}}, True),
-        ("x", 81, {"type": "NodePort", "externalTrafficPolicy": "Local"}, False),
-        ("x", 81, {"type": "NodePort", "selector": {"app": "db"}}, False),
-        ("x", 81, {"type": "ClusterIP"}, False),
+        ("x", 81, make_service(81, type="LoadBalancer", selector={"app": "web"}), True),
+        ("x", 81, make_service(81, type="ClusterIP", externalIPs=["192.0.2.1"]), True),
+        ("2x", 81, make_service(81, externalTrafficPolicy="Local"), False),
+        ("2x", 81, make_service(81, selector={"app": "db"}), False),
+        ("2x", 81, make_service(81, type="ClusterIP"), False),
+        ("2x", 81, make_service(81, "UDP"), False),
+        ("2x", 81, make_service(82), False),
     ],
 )
 def test_own_node_is_learned_if_other_flows_imply_it(
@@ -162,7 +194,7 @@ def test_learn_is_incomplete_without_the_services_or_the_bridge_address(monkeypa
     model, records = make_cluster(PROBED), [make_record("203.0.113.9", "shop/web")]
     assert run_command(monkeypatch, model, records, "learn", "shop", service=TimeoutError()) == 3
     model.delete_node("n1")
-    assert run_command(monkeypatch, model, records, "learn", "shop", service={"type": "NodePort"}) == 3
+    assert run_command(monkeypatch, model, records, "learn", "shop", service=make_service()) == 3
 
 
 @pytest.mark.parametrize(
@@ -175,11 +207,69 @@ def test_try_names_a_recorded_client_that_breaks_once_its_server_moves(
     (file := tmp_path / "file").write_text(json.dumps(make_policy("closed", {"podSelector": {}})))
     records = [make_record(NODES["1"], "shop/web", to_own_node=True)]
     assert run_command(monkeypatch, model, records, "try", str(file)) == code
+    NETWORK_POLICY.apply(model, json.loads(file.read_text()))
+    assert run_command(monkeypatch, model, records, "try", str(file)) == code
 
 
-@pytest.mark.parametrize(("kind", "code"), [("NodePort", 3), ("ClusterIP", 0)])
-def test_outside_clients_that_were_only_seen_masqueraded_are_named(
-    monkeypatch: pytest.MonkeyPatch, kind: str, code: int
+@pytest.mark.parametrize(("block", "code"), [("203.0.113.9/32", 3), ("203.0.113.0/24", 0)])
+def test_masqueraded_clients_are_named_until_a_rule_goes_beyond_the_recorded_ones(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path, block: str, code: int
 ) -> None:
+    model, service = make_cluster(make_probed_pod()), make_service("http")
+    records = [make_record(source, "shop/web") for source in ("203.0.113.9", NODES["2"])]
+    assert run_command(monkeypatch, model, records, "learn", "shop", service=service) == 3
+    (file := tmp_path / "file").write_text(capsys.readouterr().out.replace("203.0.113.9/32", block))
+    assert run_command(monkeypatch, model, records, "try", str(file), service=service) == code
+
+
+def test_router_is_not_taken_for_a_client(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     records = [make_record(NODES["2"], "shop/web")]
-    assert run_command(monkeypatch, make_cluster(PROBED), records, "learn", "shop", service={"type": kind}) == code
+    assert run_command(monkeypatch, make_cluster(PROBED, nodes="12"), records, "learn", "shop") == 3
+    policies, notes = capsys.readouterr()
+    assert f"cidr: {BRIDGE}" not in policies and "kube-system" not in notes
+
+
+def test_controllers_whose_pods_look_alike_are_named(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    prefix, labels = "a" * 58, {n: {"app": "web", "version": n} for n in "12"}
+    pods = [
+        make_pod(f"shop/{prefix}abcd{n}", f"10.32.0.{n}", labels=labels[n] | {"pod-template-hash": "5d"})
+        for n in labels
+    ]
+    controllers = [[prefix + n, {"matchLabels": labels[n]}] for n in labels]
+    assert run_command(monkeypatch, make_cluster(*pods), [], "learn", "shop", controllers=controllers) == 3
+    assert f"{prefix}2 may have been taken for those of {prefix}1" in capsys.readouterr().err
+
+
+def test_complete_result_allows_every_client_wherever_the_server_moves(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """A client is a process on a node, or an outside address that dials that node. Each keeps to one replica."""
+    bridges, complete = {n: f"10.32.{n}.0" for n in NODES}, 0
+    for seed in range(200):
+        rng = Random(seed)
+        nodes, kind = rng.choice(["12", "123"]), rng.choice(["NodePort", "LoadBalancer", "ClusterIP"])
+        hosts, probes = rng.sample(nodes, rng.randint(1, 2)), rng.choice([(), (Probe(80, 10, 1, is_http=True),)])
+        pods = [make_pod(f"shop/web-{n}", f"10.32.0.{n}", f"n{n}", probes=probes) for n in hosts]
+        model, records, needed = make_cluster(*pods, nodes=nodes), [], set()
+        packets = {host: Counter({bridges[host]: 3 * len(probes) * rng.choice([1, 1, 2, 11])}) for host in hosts}
+        for number in range(rng.randint(0, 3)):
+            entry, host = rng.choice(nodes), rng.choice(hosts)
+            own = f"203.0.113.{number}" if kind != "ClusterIP" and rng.random() < 0.7 else bridges[entry]
+            packets[host][own if entry == host else bridges[entry]] += rng.choice([1, 200])
+            needed |= {own, bridges[entry]}
+        for host in hosts:
+            node = Recording(model, f"n{host}")
+            node.attribution.node_addresses = node.attribution.bridge_addresses = {pack(bridges[host])}
+            for at, (source, count) in product(range(0, 300, 30), (+packets[host]).items()):
+                node.see(source, f"10.32.0.{host}", packets=count, at=NOW + at)
+            records += node.records
+        if rng.random() < 0.3:
+            model.put_pod(replace(pods[0], node=f"n{rng.choice(nodes)}"))
+        code = run_command(monkeypatch, model, records, "learn", "shop", service=make_service(type=kind))
+        allowed = set(re.findall("cidr: (.*)/32", capsys.readouterr().out))
+        assert code == 3 or needed <= allowed, seed
+        assert needed or not allowed, seed
+        complete += bool(needed) and code == 0
+    assert complete > 30
