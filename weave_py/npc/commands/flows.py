@@ -106,7 +106,7 @@ def _try_policies(path: str, seconds: float, options: FlowOptions) -> int:
     unseen = [*_list_undecided(policy_file.policies, records, broken), *_list_unenforced()]
     unseen += (f"The file's {kind} was not tried: nobody enforces that kind." for kind in sorted(policy_file.foreign))
     at_risk = _find_clients_at_risk(policy_file.policies, records)
-    unseen += _list_notes(at_risk, Evidence.INFERRED, Evidence.SUSPECTED)
+    unseen += _list_notes(at_risk, Evidence.SUSPECTED)
     _print_flows(changed, reports, options.as_json, is_trial=True, unseen=unseen)
     if not options.as_json:
         print(f"Of {len(records)} observed flows, {len(broken)} {_BREAKS} and {len(changed) - len(broken)} {_OPENS}.")
@@ -148,11 +148,14 @@ def _list_undecided(
 
 
 def _find_clients_at_risk(policies: list[dict[str, Any]], records: list[FlowRecord]) -> list[HiddenClient]:
-    """Return the clients on a server's own node, recorded or not, that the policies deny once the server moves."""
+    """Return the flows, recorded or not, that the policies deny once a pod runs on another node."""
     clients = [
-        HiddenClient(one, Evidence.INFERRED, f"The line {_describe_line(one)} will break once its server moves.")
+        HiddenClient(
+            one, Evidence.SUSPECTED, f"The line {_describe_line(one)} may break once its pod leaves that node."
+        )
         for one in records
-        if one.to_own_node and one.key.source.kind is EndpointKind.NODE and not one.may_be_probes
+        if one.to_own_node and not (one.may_be_probes or one.key.denied)
+        if EndpointKind.NODE in (one.key.source.kind, one.key.destination.kind)
     ]
     clients += _fetch_hidden_clients(_list_affected_namespaces(policies), records)
     exposed = {(key.destination, key.port) for one in clients if (key := one.record.key).source == WORLD}
@@ -167,8 +170,8 @@ def _find_clients_at_risk(policies: list[dict[str, Any]], records: list[FlowReco
     return [one for one in clients if one.record.key in denied]
 
 
-def _list_notes(clients: Iterable[HiddenClient], *kinds: Evidence) -> list[str]:
-    return list(dict.fromkeys(one.note for one in clients if one.evidence in kinds))
+def _list_notes(clients: Iterable[HiddenClient], evidence: Evidence) -> list[str]:
+    return list(dict.fromkeys(one.note for one in clients if one.evidence is evidence))
 
 
 def _list_affected_namespaces(policies: list[dict[str, Any]]) -> set[str]:
@@ -218,8 +221,7 @@ def _learn_policies(namespace: str, seconds: float, as_json: bool) -> int:
     pod_networks = list(map(ip_network, send_request({"ask": "networks"})))
     hidden = _fetch_hidden_clients({namespace}, records)
     records = [one for one in records if not one.may_be_probes]
-    inferred = [one.record for one in hidden if one.evidence is Evidence.INFERRED]
-    policies = learning.learn_policies(namespace, records + inferred, present, enforced, controllers, pod_networks)
+    policies = learning.learn_policies(namespace, records, present, enforced, controllers, pod_networks)
     if not records and not contents[namespace]["workloads"]:
         raise CliError(f"the namespace {namespace} has neither pods nor observed flows")
     unseen += learning.list_unseen_controllers(policies, controllers.get(namespace, ()))
@@ -229,7 +231,6 @@ def _learn_policies(namespace: str, seconds: float, as_json: bool) -> int:
     unseen += _list_notes(hidden, Evidence.SUSPECTED)
     scope = "Rarer flows will be denied, and so will those of a new controller with other labels."
     notes = [f"{_describe_period(reports, seconds)} {scope}", *_list_gaps(reports), *unseen]
-    notes += (f"{note} That rule is included." for note in _list_notes(hidden, Evidence.INFERRED))
     notes += _list_notes(hidden, Evidence.NONE)
     if as_json:
         items = [policy.document for policy in policies]
@@ -256,10 +257,18 @@ def _fetch_selectors(namespaces: Iterable[str]) -> tuple[dict[str, list[tuple[st
 
 
 def _fetch_hidden_clients(namespaces: set[str], records: list[FlowRecord]) -> list[HiddenClient]:
-    arrivals = list_arrivals(one for one in records if not namespaces or one.key.destination.namespace in namespaces)
-    answer = send_request({"ask": "hidden-clients", "namespaces": sorted(namespaces), "arrivals": arrivals})
-    rows = zip(wire.decode_table(answer, len(answer["reasons"])), answer["reasons"], strict=True)
-    clients = [HiddenClient(record, Evidence(evidence), wire.read_text(note)) for record, (evidence, note) in rows]
+    allowed = (one for one in records if one.key.port > 0 and not (one.key.denied or one.may_be_probes))
+    arrived = [one for one in allowed if not namespaces or one.key.destination.namespace in namespaces]
+    # One outside address stands for all.
+    distinct = {(one.key.source._replace(address=b""), *one.key[1:], one.to_own_node): one for one in arrived}
+    requests: list[dict[str, Any]] = [
+        {"ask": "hidden-clients", "namespaces": sorted(namespaces), "arrivals": list_arrivals(arrived)},
+        *({"ask": "node-ports", "table": wire.encode_table(page)} for page in wire.split_pages(distinct.values())),
+    ]
+    clients = []
+    for answer in map(send_request, requests):
+        rows = zip(wire.decode_table(answer, len(answer["reasons"])), answer["reasons"], strict=True)
+        clients += [HiddenClient(record, Evidence(evidence), wire.read_text(note)) for record, (evidence, note) in rows]
     return add_surpluses(clients, records)
 
 
@@ -389,7 +398,7 @@ def _list_gaps(reports: Iterable[NodeReport]) -> Iterator[str]:
         if report.problem:
             yield f"Flows of {report.node} are missing: {report.problem}."
         if not report.counts_untracked:
-            yield f"{report.node} runs an older release, which misses untracked flows such as those to NodeLocal DNS."
+            yield f"{report.node} runs an older release or did in this period, so untracked flows are missing."
         lost = ["allowed"] * report.allowed_lost + ["denied"] * report.denied_lost
         if lost:
             yield f"{report.node} overflowed in that time, and lost some {' and '.join(lost)} flows."

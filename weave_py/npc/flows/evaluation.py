@@ -118,11 +118,12 @@ class WorkloadIndex:
         return change
 
     def may_deny(self, record: FlowRecord, policies: PolicySet) -> bool:
-        """Whether the policies may deny a flow from an address to a workload on another node."""
+        """Whether the policies may deny a flow between an address and a workload on another node."""
         model, ports = policies.model, tuple(_list_named_ports(record))
         servers = [pod for pods in self.list_variants(record.key.destination, model, model, ports) for pod in pods]
-        cases = _list_cases(record, [None], servers)
-        return not servers or not all(policies.decide(*case, to_own_node=False).allowed for case in cases)
+        clients = [pod for pods in self.list_variants(record.key.source, model, model) for pod in pods]
+        cases = _list_cases(record, clients, servers)
+        return not (clients and servers) or not all(policies.decide(*case, to_own_node=False).allowed for case in cases)
 
     def list_pods(self, endpoint: FlowEndpoint) -> list[Pod]:
         """The pods that represent an endpoint; none unless it is a workload."""

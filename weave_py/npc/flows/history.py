@@ -30,6 +30,8 @@ class Coverage:
     since: float
     allowed_lost: float = 0.0
     denied_lost: float = 0.0
+    # Release 0.2.0, which misses some flows, wrote the history until then.
+    older_release_until: float = 0.0
 
     def record_loss(self, now: float, *, denied: bool) -> None:
         if denied:

@@ -1,20 +1,19 @@
 """The clients on a server's own node, to which policies apply only once a rollout has moved the server. Sans-IO.
 
 Most are recorded. This module lists those that the records may lack: a rare client of a probed port looks like the
-kubelet, and a client of a node port has the node's address only if the server is on another node.
+kubelet.
 """
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from dataclasses import replace
 from enum import StrEnum
 from ipaddress import ip_network
 from typing import NamedTuple
 
-from weave_py.npc.flows.records import WORLD, EndpointKind, FlowEndpoint, FlowKey, FlowRecord
+from weave_py.npc.flows.records import EndpointKind, FlowEndpoint, FlowKey, FlowRecord
 from weave_py.npc.flows.workloads import identify_workload
 from weave_py.npc.model.cluster import Model
-from weave_py.npc.model.objects import ExposedPort, Pod
+from weave_py.npc.model.objects import Pod
 from weave_py.npc.model.traffic import Protocol
 
 _LIKE_PROBES = "would look like the kubelet's probes"
@@ -23,9 +22,8 @@ _Port = tuple[int, int, int]
 
 
 class Evidence(StrEnum):
-    """A client that is `inferred` from other flows is learned. A `suspected` one makes the result incomplete."""
+    """A `suspected` client makes the result incomplete."""
 
-    INFERRED = "inferred"
     SUSPECTED = "suspected"
     NONE = "none"
 
@@ -39,22 +37,20 @@ class HiddenClient(NamedTuple):
 
 
 class Arrival(NamedTuple):
-    """An allowed flow to a workload's port from a `node`; without one, from outside the cluster."""
+    """An allowed flow to a workload's port from a `node`."""
 
     server: str
     version: int
     protocol: int
     port: int
     node: str
-    is_from_own_node: bool
 
 
 def list_arrivals(records: Iterable[FlowRecord]) -> list[Arrival]:
-    kinds = (EndpointKind.NODE, EndpointKind.ADDRESS, EndpointKind.WORLD)
     arrivals = {
-        Arrival(str(key.destination), key.version, key.protocol, key.port, key.source.name, one.to_own_node)
+        Arrival(str(key.destination), key.version, key.protocol, key.port, key.source.name)
         for one in records
-        if (key := one.key).source.kind in kinds and key.port > 0 and not (key.denied or one.may_be_probes)
+        if (key := one.key).source.kind is EndpointKind.NODE
     }
     return sorted(arrivals)
 
@@ -69,14 +65,10 @@ def is_movable(pod: Pod) -> bool:
 
 
 def list_hidden_clients(
-    model: Model,
-    namespaces: Collection[str],
-    arrivals: Iterable[Arrival],
-    exposed: Mapping[str, Collection[ExposedPort]] | None,
+    model: Model, namespaces: Collection[str], arrivals: Iterable[Arrival]
 ) -> Iterator[HiddenClient]:
-    """`exposed` has the ports of each namespace, if they are known."""
     clients: defaultdict[str, set[str]] = defaultdict(set)
-    servers: defaultdict[str, list[Pod]] = defaultdict(list)
+    servers: defaultdict[FlowEndpoint, list[Pod]] = defaultdict(list)
     for pod in model.pods.values() if has_several_nodes(model) else ():
         # The control plane uses Services.
         if not pod.node or pod.finished or (pod.is_static and pod.namespace == "kube-system"):
@@ -84,16 +76,12 @@ def list_hidden_clients(
         if pod.host_network:
             clients[str(identify_workload(pod))].add(pod.node)
         elif pod.namespace in namespaces and pod.addresses and is_movable(pod):
-            servers[str(identify_workload(pod))].append(pod)
+            servers[identify_workload(pod)].append(pod)
     by_server: defaultdict[str, defaultdict[_Port, list[Arrival]]] = defaultdict(lambda: defaultdict(list))
     for arrival in arrivals:
         by_server[arrival.server][arrival[1:4]].append(arrival)
     for server, pods in sorted(servers.items()):
-        targets = (exposed or {}).get(pods[0].namespace, ())
-        for port, its in by_server[server].items():
-            if exposed is None or any(one.leads_to(pod, *port[1:]) for one in targets for pod in pods):
-                yield from _list_node_port_clients(model, pods, port, its, is_known=exposed is not None)
-        yield from _list_probed_port_clients(model, pods, by_server[server], clients)
+        yield from _list_probed_port_clients(model, pods, by_server[str(server)], clients)
 
 
 def add_surpluses(clients: list[HiddenClient], records: Iterable[FlowRecord]) -> list[HiddenClient]:
@@ -106,25 +94,6 @@ def add_surpluses(clients: list[HiddenClient], records: Iterable[FlowRecord]) ->
     return list(strongest.values())
 
 
-def _list_node_port_clients(
-    model: Model, pods: list[Pod], port: _Port, arrivals: list[Arrival], *, is_known: bool
-) -> Iterator[HiddenClient]:
-    """No record says which node an outside client has dialled, or which clients a node has masqueraded."""
-    pod, hosts, seen = pods[0], {one.node for one in pods}, {one.node for one in arrivals}
-    if relays := [one.node for one in arrivals if one.node and not one.is_from_own_node]:
-        yield _describe_masqueraded(_make_record(model, pod, pod.node, port), min(relays))
-    for node in sorted({*model.nodes, *hosts} - seen) if "" in seen else ():
-        record, reason = _make_record(model, pod, node, port), "outside clients may use its node port"
-        if is_known and any(record.source_address):
-            rule = f"an ingress rule for each node's address on the bridge on {record.describe_port()}"
-            yield HiddenClient(
-                record, Evidence.INFERRED, f"Once it moves, {record.key.destination} needs {rule}: {reason}."
-            )
-        elif node in hosts or any(record.source_address):
-            reason = reason if is_known else "the Services cannot be listed to find node ports"
-            yield _describe_client(record, Evidence.SUSPECTED, reason)
-
-
 def _list_probed_port_clients(
     model: Model, pods: list[Pod], arrivals: Mapping[_Port, list[Arrival]], clients: Mapping[str, set[str]]
 ) -> Iterator[HiddenClient]:
@@ -135,7 +104,7 @@ def _list_probed_port_clients(
             # The kubelet dials the first address.
             probed[4 if len(pod.addresses[0]) == 4 else 6, Protocol.TCP.value, number][pod.node] = pod
     for port, hosts in sorted(probed.items()):
-        seen = {one.node for one in arrivals.get(port, ()) if one.node}
+        seen = {one.node for one in arrivals.get(port, ())}
         possible = {*seen, *hosts}
         # A workload on every node, such as the router, is beside any server, which is no sign of a client.
         suspects = [name for name, nodes in clients.items() if nodes <= possible and not nodes >= model.nodes.keys()]
@@ -163,12 +132,3 @@ def _describe_client(record: FlowRecord, evidence: Evidence, reason: str) -> Hid
     source = ip_network(node.address) if any(node.address) else "its address on the bridge"
     rule = f"an ingress rule for {node.name} ({source}) on {record.describe_port()}"
     return HiddenClient(record, evidence, f"Once it moves, {server} may need {rule}: {reason}.")
-
-
-def _describe_masqueraded(record: FlowRecord, node: str) -> HiddenClient:
-    key = record.key._replace(source=WORLD)
-    note = (
-        f"On {node}, {key.destination} may need an ipBlock for the network of its outside clients on "
-        f"{record.describe_port()}: that node masquerades those of a node port, so their addresses are unknown."
-    )
-    return HiddenClient(replace(record, key=key), Evidence.SUSPECTED, note)

@@ -11,16 +11,17 @@
 {"ask": "selectors", "namespace": "shop"}                      the names and selectors of its `controllers`, or `error`
 {"ask": "workloads", "namespaces": [...]}                      their present workloads and enforced policies
 {"ask": "hidden-clients", "namespaces": [...],                 a table of the flows from a server's own node that may be
- "arrivals": [[server, version, protocol, port, node,          missing, and [evidence, note] of each in `reasons`
-               is_from_own_node], ...]}
-{"ask": "try-moved", "policies": [...], "table": {...},        the indexes of such flows that break if the server moves;
+ "arrivals": [[server, version, protocol, port, node], ...]}   missing, and [evidence, note] of each in `reasons`
+{"ask": "node-ports", "table": {...}}                          the same for the forms that these flows may take if they
+                                                               came through a node port
+{"ask": "try-moved", "policies": [...], "table": {...},        the indexes of such flows that break if their pod moves;
  "outside": [[server, port, address], ...]}                    `outside` are the recorded clients of node ports
 """
 
 import asyncio
 import secrets
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from functools import partial
 from http import HTTPStatus
@@ -35,7 +36,8 @@ from weave_py.npc.flows import wire
 from weave_py.npc.flows.evaluation import Decision, PolicySet, WorkloadIndex
 from weave_py.npc.flows.gathering import FlowQuery
 from weave_py.npc.flows.merged import list_samples
-from weave_py.npc.flows.node_clients import Arrival, has_several_nodes, is_movable, list_hidden_clients
+from weave_py.npc.flows.node_clients import Arrival, HiddenClient, has_several_nodes, is_movable, list_hidden_clients
+from weave_py.npc.flows.node_ports import list_node_port_clients, select_candidates
 from weave_py.npc.flows.recorder import FlowRecorder
 from weave_py.npc.flows.records import WORLD, FlowRecord
 from weave_py.npc.flows.selectors import read_controller_selector
@@ -59,6 +61,7 @@ FLOW_TOPICS = (
     "selectors",
     "workloads",
     "hidden-clients",
+    "node-ports",
 )
 _CONTROLLERS = (DEPLOYMENTS, STATEFUL_SETS, DAEMON_SETS)
 _MAX_PENDING_PAGES = 16
@@ -105,9 +108,11 @@ class FlowRequests:
                 case "selectors":
                     return await self._fetch_selectors(wire.read_text(request["namespace"]))
                 case "hidden-clients":
-                    namespaces = set(map(wire.read_text, request["namespaces"]))
+                    namespaces = set(map(wire.read_text, request["namespaces"])) or self._model.namespaces
                     arrivals = [_read_arrival(*row) for row in request["arrivals"]]
-                    return await self._list_hidden_clients(namespaces, arrivals)
+                    return _encode_clients(list_hidden_clients(self._model, namespaces, arrivals))
+                case "node-ports":
+                    return _encode_clients(await self._list_node_port_clients(wire.decode_table(request["table"])))
                 case "workloads":
                     return self._list_workloads(list(map(wire.read_text, request["namespaces"])))
         except wire.FormatError as error:
@@ -117,22 +122,29 @@ class FlowRequests:
             {pod.node for pod in pods if not pod.host_network and not pod.finished} & self._model.nodes.keys()
         )
 
-    async def _list_hidden_clients(self, namespaces: set[str], arrivals: list[Arrival]) -> dict[str, object]:
-        """Without `namespaces`, those of the whole cluster."""
-        exposed = await list_exposed_ports(self._client) if arrivals else {}
-        clients = list(list_hidden_clients(self._model, namespaces or self._model.namespaces, arrivals, exposed))
-        return {"reasons": [one[1:] for one in clients], **wire.encode_table(one.record for one in clients)}
+    async def _list_node_port_clients(self, records: list[FlowRecord]) -> Iterable[HiddenClient]:
+        if not (candidates := list(select_candidates(self._model, records))):
+            return ()
+        return list_node_port_clients(self._model, candidates, await list_exposed_ports(self._client))
 
     async def _try_after_move(
         self, documents: Any, records: list[FlowRecord], outside: set[tuple[Any, ...]]
     ) -> list[int]:
         if not has_several_nodes(self._model):
             return []
-        after = self._enforced.adapt_to(records, await _parse_policies(documents))
+        policies = await _parse_policies(documents)
+        before, after = self._enforced.adapt_to(records), self._enforced.adapt_to(records, policies)
+        tried = set(map(str, policies))
         workloads, denied = WorkloadIndex(self._model), []
         async for index, record in iterate_in_slices(enumerate(records), TIMING.time_slice):
             key, samples = record.key, [record]
-            if not any(map(is_movable, workloads.list_pods(key.destination))):
+            pods = workloads.list_pods(key.destination) or workloads.list_pods(key.source)
+            if record.to_own_node and not any(map(is_movable, pods)):
+                continue
+            # A pod finds its gateway anew on each node.
+            if key.destination.address and self._model.in_pod_networks(key.destination.address):
+                continue
+            if all(tried.isdisjoint(_name_policies(one.model, pod)) for one in (before, after) for pod in pods):
                 continue
             if key.source == WORLD:
                 # Only the user knows the masqueraded clients, so any rule beyond the recorded ones is taken for theirs.
@@ -180,7 +192,7 @@ class FlowRequests:
             "since": history.coverage.since,
             "allowed_lost": history.coverage.allowed_lost > since,
             "denied_lost": history.coverage.denied_lost > since,
-            "counts_untracked": True,
+            "counts_untracked": history.coverage.older_release_until <= since,
             **wire.encode_table(page),
         }
 
@@ -236,9 +248,7 @@ class FlowRequests:
         idle = set(map(str, policies))
         async for pod in iterate_in_slices(pods, TIMING.time_slice):
             if idle:
-                idle -= {
-                    *map(str, (*after.model.policies_selecting(pod), *after.model.cluster_policies_selecting(pod)))
-                }
+                idle -= _name_policies(after.model, pod)
         idle_peers = [
             name
             async for name, peer in iterate_in_slices(_list_denied_peers(policies), TIMING.time_slice)
@@ -273,9 +283,19 @@ class FlowRequests:
         }
 
 
-def _read_arrival(server: Any, version: Any, protocol: Any, port: Any, node: Any, is_from_own_node: Any) -> Arrival:
+def _encode_clients(clients: Iterable[HiddenClient]) -> dict[str, object]:
+    listed = list(clients)
+    return {"reasons": [one[1:] for one in listed], **wire.encode_table(one.record for one in listed)}
+
+
+def _read_arrival(server: Any, version: Any, protocol: Any, port: Any, node: Any) -> Arrival:
     numbers = wire.read_number(version, 7), wire.read_number(protocol, 256), wire.read_number(port, 65536)
-    return Arrival(wire.read_text(server), *numbers, wire.read_text(node), bool(is_from_own_node))
+    return Arrival(wire.read_text(server), *numbers, wire.read_text(node))
+
+
+def _name_policies(model: Model, pod: Pod) -> set[str]:
+    """The policies of both kinds that select a pod."""
+    return set(map(str, (*model.policies_selecting(pod), *model.cluster_policies_selecting(pod))))
 
 
 async def _parse_policies(documents: Any) -> list[AnyPolicy]:

@@ -92,7 +92,11 @@ def test_file_of_version_1_loads_and_is_written_alike(tmp_path: Path) -> None:
         ("node:n2 (10.32.0.2)", "shop/db", "1024-65535/UDP", True, 900),
     ]
     storage.save_history(tmp_path / "flows", history.coverage, history.records.values(), baselines)
-    assert gzip.decompress((tmp_path / "flows").read_bytes()) == text
+    until = history.coverage.older_release_until
+    assert until > 0, "0.2.0 has missed some flows"
+    added = f',"older_release_until":{until}}}'.encode()
+    assert gzip.decompress((tmp_path / "flows").read_bytes()) == text.replace(b"}", added, 1)
+    assert storage.load_history(tmp_path / "flows")[0].coverage == history.coverage
 
 
 @pytest.mark.parametrize("damage", ["empty", "truncated", "flipped", "plain", "later version", "bad record"])

@@ -158,7 +158,7 @@ def test_result_is_incomplete_only_if_probes_can_hide_a_known_pod(
 
 
 @pytest.mark.parametrize(
-    ("sources", "port", "service", "is_learned"),
+    ("sources", "port", "service", "is_named"),
     [
         ("2", 80, None, False),
         ("23", 81, None, False),
@@ -171,30 +171,59 @@ def test_result_is_incomplete_only_if_probes_can_hide_a_known_pod(
         ("2x", 81, make_service(82), False),
     ],
 )
-def test_own_node_is_learned_if_other_flows_imply_it(
+def test_node_port_is_named_and_opened_to_no_node(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
     tmp_path: Path,
     sources: str,
     port: int,
     service: Any,
-    is_learned: bool,
+    is_named: bool,
 ) -> None:
     """Each digit is a node, and x an outside client."""
     model, records = make_cluster(PROBED), [make_record(NODES.get(n, "203.0.113.9"), "shop/web", port) for n in sources]
-    assert run_command(monkeypatch, model, records, "learn", "shop", service=service) == 0
-    learned = capsys.readouterr().out
-    assert (f"cidr: {BRIDGE}/32" in learned) == is_learned
-    for text, code in ((learned, 0), (learned.replace(BRIDGE, "192.0.2.7"), 3 * is_learned)):
+    assert run_command(monkeypatch, model, records, "learn", "shop", service=service) == 3 * is_named
+    learned, notes = capsys.readouterr()
+    assert f"cidr: {BRIDGE}/32" not in learned and notes.count("admits every pod and outside client.") == is_named
+    for text, code in ((learned, 3 * is_named), (learned.replace("203.0.113.9/32", "0.0.0.0/0"), 0)):
         (file := tmp_path / "file").write_text(text)
         assert run_command(monkeypatch, model, records, "try", str(file), service=service) == code
 
 
-def test_learn_is_incomplete_without_the_services_or_the_bridge_address(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    ("pods", "source", "code"),
+    [
+        ([make_pod("shop/db", WEB)], "203.0.113.9", 3),
+        ([make_pod("shop/web", WEB, labels={"app": "web", "pod-template-generation": "1"})], "203.0.113.9", 3),
+        ([PROBED, make_pod("shop/front", "10.32.0.2")], "shop/front", 3),
+        ([PROBED, make_pod("shop/front", "10.32.0.2", "n2")], "shop/front", 0),
+    ],
+    ids=["no pod", "DaemonSet", "client beside the server", "client elsewhere"],
+)
+def test_node_port_is_named_for_any_server_and_client(monkeypatch, capsys, tmp_path, pods, source, code) -> None:
+    model, records, service = make_cluster(*pods), [make_record(source, "shop/web", 80)], make_service()
+    assert run_command(monkeypatch, model, records, "learn", "shop", service=service) == code
+    (file := tmp_path / "file").write_text(capsys.readouterr().out)
+    assert run_command(monkeypatch, model, records, "try", str(file), service=service) == code
+    assert ("externalTrafficPolicy" in capsys.readouterr().err) == bool(code)
+
+
+def test_learn_is_incomplete_without_the_services(monkeypatch: pytest.MonkeyPatch) -> None:
     model, records = make_cluster(PROBED), [make_record("203.0.113.9", "shop/web")]
     assert run_command(monkeypatch, model, records, "learn", "shop", service=TimeoutError()) == 3
-    model.delete_node("n1")
-    assert run_command(monkeypatch, model, records, "learn", "shop", service=make_service()) == 3
+
+
+def test_try_names_egress_to_the_own_node_only_for_pods_of_the_file(monkeypatch, capsys, tmp_path) -> None:
+    model, file = make_cluster(PROBED, make_pod("shop/db", "10.32.0.2")), tmp_path / "file"
+    records = [make_record("shop/web", NODES["1"]._replace(address=pack("192.0.2.1")), 6443, to_own_node=True)]
+    run_command(monkeypatch, model, records, "learn", "shop")
+    file.write_text(capsys.readouterr().out)
+    assert run_command(monkeypatch, model, records, "try", str(file)) == 0
+    for app, code in (("web", 3), ("db", 0)):
+        policy = make_policy(app, {"podSelector": {"matchLabels": {"app": app}}, "policyTypes": ["Egress"]})
+        file.write_text(json.dumps(policy))
+        assert run_command(monkeypatch, model, records, "try", str(file)) == code
+        NETWORK_POLICY.apply(model, policy)
 
 
 @pytest.mark.parametrize(
@@ -216,7 +245,7 @@ def test_masqueraded_clients_are_named_until_a_rule_goes_beyond_the_recorded_one
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path, block: str, code: int
 ) -> None:
     model, service = make_cluster(make_probed_pod()), make_service("http")
-    records = [make_record(source, "shop/web") for source in ("203.0.113.9", NODES["2"])]
+    records = [make_record(source, "shop/web") for source in ("203.0.113.9", *NODES.values())]
     assert run_command(monkeypatch, model, records, "learn", "shop", service=service) == 3
     (file := tmp_path / "file").write_text(capsys.readouterr().out.replace("203.0.113.9/32", block))
     assert run_command(monkeypatch, model, records, "try", str(file), service=service) == code
