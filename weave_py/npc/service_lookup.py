@@ -49,7 +49,9 @@ async def list_exposed_ports(client: KubeClient) -> dict[str, list[ExposedPort]]
 def _read_target_ports(spec: Object) -> list[ExposedPort]:
     selector = spec.get("selector") or {}
     return [
-        ExposedPort(selector, Protocol[one.get("protocol", "TCP")], one.get("targetPort") or one["port"])
+        ExposedPort(
+            selector, Protocol[one.get("protocol", "TCP")], one.get("targetPort") or one["port"], one.get("nodePort", 0)
+        )
         for one in spec.get("ports") or ()
     ]
 

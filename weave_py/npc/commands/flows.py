@@ -158,13 +158,9 @@ def _find_clients_at_risk(policies: list[dict[str, Any]], records: list[FlowReco
         if EndpointKind.NODE in (one.key.source.kind, one.key.destination.kind)
     ]
     clients += _fetch_hidden_clients(_list_affected_namespaces(policies), records)
-    exposed = {(key.destination, key.port) for one in clients if (key := one.record.key).source == WORLD}
+    exposed = {key.destination for one in clients if (key := one.record.key).source == WORLD}
     keys = (one.key for one in records if one.key.source.address and not one.key.denied)
-    outside = [
-        (str(key.destination), key.port, key.source.address.hex())
-        for key in keys
-        if (key.destination, key.port) in exposed
-    ]
+    outside = [(str(key.destination), key.source.address.hex()) for key in keys if key.destination in exposed]
     pages = _ask_in_pages("try-moved", policies, [one.record for one in clients], outside=outside) if clients else ()
     denied = {page[index].key for page, indexes in pages for index in indexes}
     return [one for one in clients if one.record.key in denied]
@@ -258,7 +254,7 @@ def _fetch_selectors(namespaces: Iterable[str]) -> tuple[dict[str, list[tuple[st
 
 def _fetch_hidden_clients(namespaces: set[str], records: list[FlowRecord]) -> list[HiddenClient]:
     allowed = (one for one in records if one.key.port > 0 and not (one.key.denied or one.may_be_probes))
-    arrived = [one for one in allowed if not namespaces or one.key.destination.namespace in namespaces]
+    arrived = [one for one in allowed if not namespaces or any(map(one.key.involves, namespaces))]
     # One outside address stands for all.
     distinct = {(one.key.source._replace(address=b""), *one.key[1:], one.to_own_node): one for one in arrived}
     requests: list[dict[str, Any]] = [
@@ -398,7 +394,7 @@ def _list_gaps(reports: Iterable[NodeReport]) -> Iterator[str]:
         if report.problem:
             yield f"Flows of {report.node} are missing: {report.problem}."
         if not report.counts_untracked:
-            yield f"{report.node} runs an older release or did in this period, so untracked flows are missing."
+            yield f"{report.node} runs an older release or did in this period (see --since), and lacks untracked flows."
         lost = ["allowed"] * report.allowed_lost + ["denied"] * report.denied_lost
         if lost:
             yield f"{report.node} overflowed in that time, and lost some {' and '.join(lost)} flows."

@@ -2,7 +2,7 @@
 
 A client keeps its address on the node that it dials, and has that node's address on any other. No record says which
 node that was, or whom a node has masqueraded. A rule for the nodes admits everybody who reaches the Service, so it is
-named and never learned.
+learned only for those that were recorded.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -14,6 +14,7 @@ from weave_py.npc.flows.records import WORLD, EndpointKind, FlowEndpoint, FlowRe
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.objects import ExposedPort, is_volatile
 
+ANY_NODE = FlowEndpoint(EndpointKind.NODE, address=bytes(4))
 _UNKNOWN = "The Services cannot be listed to find node ports: check that weave-npc's ClusterRole allows it."
 
 
@@ -22,7 +23,9 @@ def select_candidates(model: Model, records: Iterable[FlowRecord]) -> Iterator[F
     workloads = WorkloadIndex(model)
     for record in records if has_several_nodes(model) else ():
         clients, servers = ({pod.node for pod in workloads.list_pods(end)} for end in record.key[:2])
-        if servers and (clients <= {"", *servers} or "" in servers):
+        # A workload without pods has no node, and may have run on any.
+        is_beside = bool(clients & servers) or "" in clients | servers
+        if (servers and (is_beside or not clients)) or record.key.destination.kind is EndpointKind.NODE:
             yield record
 
 
@@ -31,8 +34,13 @@ def list_node_port_clients(
 ) -> Iterator[HiddenClient]:
     """`exposed` has the ports of each namespace, if they are known."""
     workloads, named = WorkloadIndex(model), set()
+    node_ports = {(one.protocol.value, one.node_port) for ports in (exposed or {}).values() for one in ports}
     for record in candidates:
         key = record.key
+        if key.destination.kind is EndpointKind.NODE:
+            if (key.protocol, key.port) in node_ports:
+                yield HiddenClient(record, Evidence.SUSPECTED, _name_dialler(record))
+            continue
         if exposed is not None and not _is_exposed(record, workloads, exposed.get(key.destination.namespace, ())):
             continue
         if exposed is not None and key.source.kind is EndpointKind.NODE and not record.to_own_node:
@@ -40,7 +48,8 @@ def list_node_port_clients(
         if (port := (key.destination, key.version, key.protocol, key.port)) not in named:
             named.add(port)
             note = _UNKNOWN if exposed is None else _name_nodes(record)
-            yield from (HiddenClient(one, Evidence.SUSPECTED, note) for one in _list_masqueraded(model, record))
+            relayed = replace(record, key=key._replace(source=ANY_NODE), to_own_node=False)
+            yield HiddenClient(relayed, Evidence.SUSPECTED, note)
 
 
 def _is_exposed(record: FlowRecord, workloads: WorkloadIndex, ports: Collection[ExposedPort]) -> bool:
@@ -60,19 +69,25 @@ def _is_exposed(record: FlowRecord, workloads: WorkloadIndex, ports: Collection[
     )
 
 
-def _list_masqueraded(model: Model, record: FlowRecord) -> Iterator[FlowRecord]:
-    """Yield the flow as each node would relay it. An address that is not known is the unspecified one."""
-    for node in sorted(model.nodes):
-        address = model.find_bridge_address(node, record.destination_address) or bytes(len(record.destination_address))
-        key = record.key._replace(source=FlowEndpoint(EndpointKind.NODE, name=node, address=address))
-        yield replace(record, key=key, source_address=address, to_own_node=False)
+def list_masqueraded(model: Model, record: FlowRecord) -> list[FlowRecord]:
+    """Return a flow from `ANY_NODE` as each node on the pods' network would relay it."""
+    addresses = (model.find_bridge_address(node, record.destination_address) for node in model.nodes)
+    unspecified = bytes(len(record.destination_address))
+    return [replace(record, source_address=one) for one in list(filter(None, addresses)) or [unspecified]]
 
 
 def _name_nodes(record: FlowRecord) -> str:
     return (
-        f"A node port or load balancer leads to {record.key.destination} on {record.describe_port()}, and other nodes "
-        "masquerade its clients: set externalTrafficPolicy: Local, or allow each node's address on the bridge, which "
-        "admits every pod and outside client."
+        f"Nodes masquerade the clients of a node port or load balancer of {record.key.destination} on "
+        f"{record.describe_port()}, so a rule for a node admits every pod and outside client. Allow each node's bridge "
+        "address, or set externalTrafficPolicy: Local, observe anew, and use --since. Pods should use the cluster IP."
+    )
+
+
+def _name_dialler(record: FlowRecord) -> str:
+    return (
+        f"{record.key.source} dials the node port {record.describe_port()}, which needs another egress rule once it "
+        f"runs on {record.key.destination.name}: let it use the Service's cluster IP."
     )
 
 

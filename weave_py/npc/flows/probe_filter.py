@@ -49,6 +49,9 @@ class ProbeFilter:
             created = datetime.fromisoformat(pod.created).timestamp() if pod.created else 0.0
             self._buckets[key] = _Bucket(created, [])
         bucket = self._buckets[key]
+        if sighting.at < bucket.last and bucket.probes:
+            # The clock was set back, or a new table's counters were read first, so the interval is unknown.
+            return None
         elapsed = max(0.0, sighting.at - bucket.last)
         expected = sum(_measure_running_time(one, bucket, sighting.at) / one.period for one in probes)
         bucket.level = max(0.0, bucket.level + sighting.packets - expected)

@@ -15,7 +15,7 @@
 {"ask": "node-ports", "table": {...}}                          the same for the forms that these flows may take if they
                                                                came through a node port
 {"ask": "try-moved", "policies": [...], "table": {...},        the indexes of such flows that break if their pod moves;
- "outside": [[server, port, address], ...]}                    `outside` are the recorded clients of node ports
+ "outside": [[server, address], ...]}                          `outside` are the recorded clients of node ports
 """
 
 import asyncio
@@ -37,7 +37,7 @@ from weave_py.npc.flows.evaluation import Decision, PolicySet, WorkloadIndex
 from weave_py.npc.flows.gathering import FlowQuery
 from weave_py.npc.flows.merged import list_samples
 from weave_py.npc.flows.node_clients import Arrival, HiddenClient, has_several_nodes, is_movable, list_hidden_clients
-from weave_py.npc.flows.node_ports import list_node_port_clients, select_candidates
+from weave_py.npc.flows.node_ports import ANY_NODE, list_masqueraded, list_node_port_clients, select_candidates
 from weave_py.npc.flows.recorder import FlowRecorder
 from weave_py.npc.flows.records import WORLD, FlowRecord
 from weave_py.npc.flows.selectors import read_controller_selector
@@ -137,24 +137,26 @@ class FlowRequests:
         tried = set(map(str, policies))
         workloads, denied = WorkloadIndex(self._model), []
         async for index, record in iterate_in_slices(enumerate(records), TIMING.time_slice):
-            key, samples = record.key, [record]
+            key = record.key
             pods = workloads.list_pods(key.destination) or workloads.list_pods(key.source)
             if record.to_own_node and not any(map(is_movable, pods)):
                 continue
-            # A pod finds its gateway anew on each node.
-            if key.destination.address and self._model.in_pod_networks(key.destination.address):
+            # Each node has its own gateway, and the unlisted address of NodeLocal DNS.
+            if (to := key.destination.address) and (self._model.in_pod_networks(to) or not self._model.node_of(to)):
                 continue
             if all(tried.isdisjoint(_name_policies(one.model, pod)) for one in (before, after) for pod in pods):
                 continue
+            samples = list_masqueraded(self._model, record) if key.source == ANY_NODE else [record]
             if key.source == WORLD:
                 # Only the user knows the masqueraded clients, so any rule beyond the recorded ones is taken for theirs.
                 samples = [
                     one
                     for one in list_samples(record, workloads, after.model, after.model) or ()
-                    if (str(key.destination), key.port, one.source_address.hex()) not in outside
-                    and not self._model.node_of(one.source_address)
+                    if (str(key.destination), one.source_address.hex()) not in outside
+                    and not (self._model.node_of(one.source_address) or self._model.find_alias(one.source_address))
                 ]
-            if all([workloads.may_deny(one, after) async for one in iterate_in_slices(samples, TIMING.time_slice)]):
+            denials = [workloads.may_deny(one, after) async for one in iterate_in_slices(samples, TIMING.time_slice)]
+            if all(denials) if key.source == WORLD else any(denials):
                 denied.append(index)
         return denied
 

@@ -105,6 +105,7 @@ class ExposedPort(NamedTuple):
     selector: Mapping[str, str]
     protocol: Protocol
     target: int | str
+    node_port: int = 0
 
     def leads_to(self, pod: Pod, protocol: int, port: int) -> bool:
         target = self.target

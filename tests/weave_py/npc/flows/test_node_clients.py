@@ -6,6 +6,7 @@ import socket
 from collections import Counter
 from dataclasses import replace
 from datetime import UTC, datetime
+from ipaddress import ip_network
 from itertools import product
 from pathlib import Path
 from random import Random
@@ -34,6 +35,7 @@ from weave_py.npc.model.objects import Node, Pod, Probe
 
 WEB, BRIDGE = "10.32.0.1", "10.32.1.0"
 NODES = {n: FlowEndpoint(EndpointKind.NODE, name=f"n{n}", address=pack(f"10.32.{n}.0")) for n in "123"}
+FROM_BRIDGES = {"from": [{"ipBlock": {"cidr": "10.32.0.0/12"}}]}
 PROBED = make_pod("shop/web", WEB, probes=(Probe(80, 10, 1),))
 
 
@@ -185,7 +187,9 @@ def test_node_port_is_named_and_opened_to_no_node(
     assert run_command(monkeypatch, model, records, "learn", "shop", service=service) == 3 * is_named
     learned, notes = capsys.readouterr()
     assert f"cidr: {BRIDGE}/32" not in learned and notes.count("admits every pod and outside client.") == is_named
-    for text, code in ((learned, 3 * is_named), (learned.replace("203.0.113.9/32", "0.0.0.0/0"), 0)):
+    model.put_node(Node("without a router", {}, frozenset(), frozenset()))
+    opened = learned + "---\n" + json.dumps(make_policy("nodes", {"podSelector": {}, "ingress": [FROM_BRIDGES]}))
+    for text, code in ((learned, 3 * is_named), (opened, 0)):
         (file := tmp_path / "file").write_text(text)
         assert run_command(monkeypatch, model, records, "try", str(file), service=service) == code
 
@@ -215,7 +219,10 @@ def test_learn_is_incomplete_without_the_services(monkeypatch: pytest.MonkeyPatc
 
 def test_try_names_egress_to_the_own_node_only_for_pods_of_the_file(monkeypatch, capsys, tmp_path) -> None:
     model, file = make_cluster(PROBED, make_pod("shop/db", "10.32.0.2")), tmp_path / "file"
-    records = [make_record("shop/web", NODES["1"]._replace(address=pack("192.0.2.1")), 6443, to_own_node=True)]
+    model.put_node(Node("n1", {}, frozenset({pack("192.0.2.1")}), frozenset({pack(BRIDGE)})))
+    model.set_pod_networks((ip_network("10.32.0.0/12"),))
+    ends = (NODES["1"]._replace(address=pack(address)) for address in ("192.0.2.1", "169.254.20.10", BRIDGE))
+    records = [make_record("shop/web", end, 6443, to_own_node=True) for end in ends]
     run_command(monkeypatch, model, records, "learn", "shop")
     file.write_text(capsys.readouterr().out)
     assert run_command(monkeypatch, model, records, "try", str(file)) == 0
@@ -223,7 +230,23 @@ def test_try_names_egress_to_the_own_node_only_for_pods_of_the_file(monkeypatch,
         policy = make_policy(app, {"podSelector": {"matchLabels": {"app": app}}, "policyTypes": ["Egress"]})
         file.write_text(json.dumps(policy))
         assert run_command(monkeypatch, model, records, "try", str(file)) == code
+        assert capsys.readouterr().err.count("leaves that node") == bool(code)
         NETWORK_POLICY.apply(model, policy)
+
+
+@pytest.mark.parametrize(("destination", "port"), [("shop/web", 80), (NODES["2"], 30080)])
+def test_pod_that_dials_a_node_port_is_named_in_its_own_namespace(monkeypatch, capsys, destination, port) -> None:
+    model = make_cluster(PROBED, make_pod("app/front-1", "10.32.0.2"), make_pod("app/front-2", "10.32.0.3", "n3"))
+    records, service = [make_record("app/front", destination, port)], make_service()
+    service["ports"][0]["nodePort"] = 30080
+    assert run_command(monkeypatch, model, records, "learn", "app", service=service) == 3
+    assert "cluster IP" in capsys.readouterr().err
+
+
+def test_probes_that_are_read_out_of_order_are_no_client(node: Recording) -> None:
+    node.see(BRIDGE, WEB, packets=200, at=NOW + 390)
+    node.see(BRIDGE, WEB, packets=190, at=NOW + 190)
+    assert not node.records
 
 
 @pytest.mark.parametrize(
@@ -246,6 +269,7 @@ def test_masqueraded_clients_are_named_until_a_rule_goes_beyond_the_recorded_one
 ) -> None:
     model, service = make_cluster(make_probed_pod()), make_service("http")
     records = [make_record(source, "shop/web") for source in ("203.0.113.9", *NODES.values())]
+    records.append(make_record("198.51.100.1", "shop/web", 81))
     assert run_command(monkeypatch, model, records, "learn", "shop", service=service) == 3
     (file := tmp_path / "file").write_text(capsys.readouterr().out.replace("203.0.113.9/32", block))
     assert run_command(monkeypatch, model, records, "try", str(file), service=service) == code
