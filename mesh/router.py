@@ -337,7 +337,9 @@ class Router:
         restarted = entry is not None and entry.uid not in (0, features.uid)
         # The routes may still have a peer that was removed a moment ago.
         reachable = entry is not None and name in self.routes.unicast_all
-        replaces = name in self.connections
+        # When both ends dial at once, as in a forming mesh, the loser has carried nothing that is worth repeating.
+        existing = self.connections.get(name)
+        replaces = existing is not None and (existing.established or existing.was_sent_full_state)
         self.topology.add_neighbour(name, features.nickname, features.uid, features.short_id)
         if self.topology.lacks_short_id:
             self._choose_short_id()
@@ -360,6 +362,7 @@ class Router:
         # A restarted peer has lost its state, even if its previous incarnation still seems reachable. The gossip
         # that waited in a replaced connection is lost as well.
         if restarted or replaces or not reachable:
+            connection.was_sent_full_state = True
             self._channels.send_full_state(connection)
         self._recalculation.request()
         self._topology_gossip.announce(name)

@@ -100,7 +100,7 @@ class Connection:
         "encrypted_overlay", "ended_by_peer", "error", "established", "features", "has_slow_heartbeats",
         "last_received_at", "local", "opened_at", "outbound", "outbox", "overlay", "password", "paused", "punched",
         "rekeying", "remote", "session_key", "state", "supports_deltas", "supports_digests", "supports_early_entries",
-        "uid", "version", "wire", "withdrawn",
+        "uid", "version", "was_sent_full_state", "wire", "withdrawn",
     )  # fmt: skip
 
     def __init__(
@@ -147,6 +147,7 @@ class Connection:
         self.supports_digests = self.supports_early_entries = self.supports_deltas = False
         # The version of our entry that this connection has last carried, which is the base of the next delta.
         self.announced_version: int | None = None
+        self.was_sent_full_state = False
         self.overlay: OverlayConnection | None = None
         self.outbox = Outbox(self._limits)
         self.paused = False
