@@ -9,6 +9,7 @@ from lab.net import inside, run
 from linux.netlink.conntrack import delete_udp_entries
 from linux.netns import run_in_namespace
 from tests.weave_py.kube.objects import Objects
+from tests.weave_py.kube.resources import StatusError
 from weave_py.clusters.names import GATEWAY_NAME, MESH_PORT, NAMESPACE
 
 NODE_PORT = 30783
@@ -18,8 +19,10 @@ _SYNC_DELAY_S = 1.0
 
 
 def _read_endpoint(objects: Objects) -> str:
-    slices = {item["metadata"]["name"]: item for item in objects.all("endpointslices")}
-    endpoints = slices.get(f"{GATEWAY_NAME}-ipv4", {}).get("endpoints")
+    try:
+        endpoints = objects.get("endpointslices", f"{GATEWAY_NAME}-ipv4", NAMESPACE).get("endpoints")
+    except StatusError:
+        return ""
     return str(endpoints[0]["addresses"][0]) if endpoints else ""
 
 
