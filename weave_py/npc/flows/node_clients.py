@@ -109,7 +109,7 @@ def _list_probed_port_clients(
         # A workload on every node, such as the router, is beside any server, which is no sign of a client.
         suspects = [name for name, nodes in clients.items() if nodes <= possible and not nodes >= model.nodes.keys()]
         for node in sorted(hosts.keys() - seen):
-            record = _make_record(model, hosts[node], node, port)
+            record = _make_record(model, hosts[node], port)
             if beside := ", ".join(sorted(name for name in suspects if node in clients[name])):
                 yield _describe_client(record, Evidence.SUSPECTED, f"a few connections of {beside} {_LIKE_PROBES}")
             elif seen and possible >= model.nodes.keys():
@@ -118,11 +118,10 @@ def _list_probed_port_clients(
                 yield _describe_client(record, Evidence.NONE, f"a few connections of a host process {_LIKE_PROBES}")
 
 
-def _make_record(model: Model, pod: Pod, node: str, port: _Port) -> FlowRecord:
-    """An address that is not known is the unspecified one."""
-    unspecified = bytes(4 if port[0] == 4 else 16)
-    address = next((one for one in pod.addresses if len(one) == len(unspecified)), unspecified)
-    source = (model.find_bridge_address(node, address) if node in model.nodes else None) or unspecified
+def _make_record(model: Model, pod: Pod, port: _Port) -> FlowRecord:
+    """The flow of a probe. Its source is the unspecified address if the node has published none."""
+    node, address = pod.node, pod.addresses[0]
+    source = (model.find_bridge_address(node, address) if node in model.nodes else None) or bytes(len(address))
     key = FlowKey(FlowEndpoint(EndpointKind.NODE, name=node, address=source), identify_workload(pod), *port)
     return FlowRecord(key, key.port, key.port, 0, 0.0, 0.0, source, address, to_own_node=True)
 
