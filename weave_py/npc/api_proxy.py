@@ -40,6 +40,7 @@ _ALLOWED_REQUESTS = (
     "GET /api/v1/namespaces/kube-system/(services/kube-dns|services/weave-dns|configmaps/(kubeadm-config|weave-net))",
     *(f"GET /apis/{re.escape(kind.group)}(/{_NAME}(/{kind.plural})?)?" for kind in FOREIGN_POLICIES.values()),
     f"GET /apis/apps/v1/namespaces/{_NAME}/(deployments|statefulsets|daemonsets)",
+    rf"GET /apis/discovery\.k8s\.io/v1/namespaces/{_NAME}/endpointslices",
     f"POST /api/v1/namespaces/{_NAME}/events",
     f"PATCH /api/v1/namespaces/{_NAME}/events/{_NAME}",
 )

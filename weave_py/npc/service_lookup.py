@@ -11,8 +11,7 @@ from weave_py.kube.client import KubeClient
 from weave_py.kube.errors import KubeError
 from weave_py.kube.resource import SERVICES, Object
 from weave_py.npc.explain.query import BACKEND, ExplainQuery
-from weave_py.npc.model.objects import ExposedPort, pack_address
-from weave_py.npc.model.traffic import Protocol
+from weave_py.npc.model.objects import pack_address
 from weave_py.npc.timing import TIMING
 
 
@@ -31,39 +30,14 @@ async def describe_service(client: KubeClient, query: ExplainQuery) -> str:
     return name and f"the endpoints of the Service {name}: name one as {BACKEND}NAMESPACE/POD, with its own port"
 
 
-async def list_exposed_ports(client: KubeClient) -> dict[str, list[ExposedPort]] | None:
-    """Return, by namespace, the ports whose outside clients kube-proxy masquerades; None if they cannot be listed."""
-    ports: dict[str, list[ExposedPort]] = {}
-    try:
-        async with asyncio.timeout(TIMING.service_list_timeout):
-            async for service in _list_services(client):
-                spec = service["spec"]
-                is_exposed = spec.get("type") in ("NodePort", "LoadBalancer") or spec.get("externalIPs")
-                if is_exposed and spec.get("externalTrafficPolicy") != "Local":
-                    ports.setdefault(service["metadata"]["namespace"], []).extend(_read_target_ports(spec))
-    except (KubeError, TimeoutError):
-        return None
-    return ports
-
-
-def _read_target_ports(spec: Object) -> list[ExposedPort]:
-    selector = spec.get("selector") or {}
-    return [
-        ExposedPort(
-            selector, Protocol[one.get("protocol", "TCP")], one.get("targetPort") or one["port"], one.get("nodePort", 0)
-        )
-        for one in spec.get("ports") or ()
-    ]
-
-
 async def _find_service(client: KubeClient, query: ExplainQuery) -> str:
-    async for service in _list_services(client):
+    async for service in list_services(client):
         if _is_destination(service, query):
             return "{namespace}/{name}".format_map(service["metadata"])
     return ""
 
 
-async def _list_services(client: KubeClient) -> AsyncIterator[Object]:
+async def list_services(client: KubeClient) -> AsyncIterator[Object]:
     """Only one page is in memory at a time."""
     token = ""
     while True:

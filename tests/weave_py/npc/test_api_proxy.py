@@ -35,6 +35,7 @@ SYSTEM = "/api/v1/namespaces/kube-system"
         ("GET", "/apis/crd.projectcalico.org", True),
         ("GET", "/api/v1/services", True),
         ("GET", "/apis/apps/v1/namespaces/shop/statefulsets", True),
+        ("GET", "/apis/discovery.k8s.io/v1/namespaces/shop/endpointslices", True),
         ("GET", "/apis/crd.projectcalico.org/v1/bgppeers", False),
         ("PATCH", "/api/v1/nodes/n2/status", False),
         ("GET", f"{SYSTEM}/secrets", False),

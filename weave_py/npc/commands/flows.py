@@ -6,6 +6,7 @@ their completeness to standard error.
 
 import json
 import os
+import secrets
 import sys
 import time
 from collections.abc import Iterable, Iterator, Sequence
@@ -20,7 +21,7 @@ from weave_py.npc.commands.client import EXIT_FAILED, send_request
 from weave_py.npc.flows import wire
 from weave_py.npc.flows.gathering import ClusterFlows, FlowQuery, NodePages, NodeReport, decode_cluster_flows
 from weave_py.npc.flows.node_clients import Evidence, HiddenClient, add_surpluses, list_arrivals
-from weave_py.npc.flows.records import WORLD, EndpointKind, FlowEndpoint, FlowRecord
+from weave_py.npc.flows.records import ALIAS, WORLD, EndpointKind, FlowEndpoint, FlowRecord
 from weave_py.npc.flows.timing import TIMING
 from weave_py.npc.model import selector
 from weave_py.runtime.finding import EXIT_UNSEEN
@@ -105,7 +106,7 @@ def _try_policies(path: str, seconds: float, options: FlowOptions) -> int:
     broken = [record for record in changed if not record.key.denied]
     unseen = [*_list_undecided(policy_file.policies, records, broken), *_list_unenforced()]
     unseen += (f"The file's {kind} was not tried: nobody enforces that kind." for kind in sorted(policy_file.foreign))
-    at_risk = _find_clients_at_risk(policy_file.policies, records)
+    at_risk = _find_clients_at_risk(policy_file.policies, records, seconds)
     unseen += _list_notes(at_risk, Evidence.SUSPECTED)
     _print_flows(changed, reports, options.as_json, is_trial=True, unseen=unseen)
     if not options.as_json:
@@ -147,7 +148,9 @@ def _list_undecided(
         yield f"The {text}, but there are none: check its selectors."
 
 
-def _find_clients_at_risk(policies: list[dict[str, Any]], records: list[FlowRecord]) -> list[HiddenClient]:
+def _find_clients_at_risk(
+    policies: list[dict[str, Any]], records: list[FlowRecord], seconds: float
+) -> list[HiddenClient]:
     """Return the flows, recorded or not, that the policies deny once a pod runs on another node."""
     clients = [
         HiddenClient(
@@ -157,11 +160,15 @@ def _find_clients_at_risk(policies: list[dict[str, Any]], records: list[FlowReco
         if one.to_own_node and not (one.may_be_probes or one.key.denied)
         if EndpointKind.NODE in (one.key.source.kind, one.key.destination.kind)
     ]
-    clients += _fetch_hidden_clients(_list_affected_namespaces(policies), records)
+    clients += _fetch_hidden_clients(_list_affected_namespaces(policies), records, seconds)
     exposed = {key.destination for one in clients if (key := one.record.key).source == WORLD}
-    keys = (one.key for one in records if one.key.source.address and not one.key.denied)
-    outside = [(str(key.destination), key.source.address.hex()) for key in keys if key.destination in exposed]
-    pages = _ask_in_pages("try-moved", policies, [one.record for one in clients], outside=outside) if clients else ()
+    outside: dict[str, list[str]] = {}
+    for key in (one.key for one in records if one.key.source.address and not one.key.denied):
+        if key.destination in exposed:
+            outside.setdefault(str(key.destination), []).append(key.source.address.hex())
+    aliases = {dict(end.labels)[ALIAS] for one in records if (end := one.key.source).kind is EndpointKind.CLUSTER}
+    flows = [one.record for one in clients]
+    pages = _ask_in_pages("try-moved", policies, flows, outside=outside, aliases=sorted(aliases)) if flows else ()
     denied = {page[index].key for page, indexes in pages for index in indexes}
     return [one for one in clients if one.record.key in denied]
 
@@ -215,7 +222,7 @@ def _learn_policies(namespace: str, seconds: float, as_json: bool) -> int:
     enforced = contents[namespace]["enforced"]
     controllers, unseen = _fetch_selectors(contents)
     pod_networks = list(map(ip_network, send_request({"ask": "networks"})))
-    hidden = _fetch_hidden_clients({namespace}, records)
+    hidden = _fetch_hidden_clients({namespace}, records, seconds)
     records = [one for one in records if not one.may_be_probes]
     policies = learning.learn_policies(namespace, records, present, enforced, controllers, pod_networks)
     if not records and not contents[namespace]["workloads"]:
@@ -252,14 +259,17 @@ def _fetch_selectors(namespaces: Iterable[str]) -> tuple[dict[str, list[tuple[st
     return controllers, []
 
 
-def _fetch_hidden_clients(namespaces: set[str], records: list[FlowRecord]) -> list[HiddenClient]:
+def _fetch_hidden_clients(namespaces: set[str], records: list[FlowRecord], seconds: float) -> list[HiddenClient]:
     allowed = (one for one in records if one.key.port > 0 and not (one.key.denied or one.may_be_probes))
     arrived = [one for one in allowed if not namespaces or any(map(one.key.involves, namespaces))]
-    # One outside address stands for all.
+    # One outside address stands for all, and the oldest record remains.
+    arrived.sort(key=lambda one: -one.first)
     distinct = {(one.key.source._replace(address=b""), *one.key[1:], one.to_own_node): one for one in arrived}
+    start, nonce = time.time() - seconds, secrets.randbits(48)
+    pages = wire.split_pages(replace(one, first=max(one.first, start)) for one in distinct.values())
     requests: list[dict[str, Any]] = [
         {"ask": "hidden-clients", "namespaces": sorted(namespaces), "arrivals": list_arrivals(arrived)},
-        *({"ask": "node-ports", "table": wire.encode_table(page)} for page in wire.split_pages(distinct.values())),
+        *({"ask": "node-ports", "table": wire.encode_table(page), "nonce": nonce} for page in pages),
     ]
     clients = []
     for answer in map(send_request, requests):
@@ -360,6 +370,7 @@ def _describe_flow(record: FlowRecord, is_trial: bool = False) -> dict[str, obje
             else {"audit": _describe_audit(record), "auditRule": record.audit_rule}
         ),
         "count": record.count,
+        "mayBeProbes": record.may_be_probes,
         "first": record.first,
         "last": record.last,
     }

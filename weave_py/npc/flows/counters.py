@@ -41,6 +41,7 @@ class Sighting(NamedTuple):
     """A flow's first packets since the last reading, and the Unix time of the latest. A tracked connection has 0.
 
     `open_for` is the time in seconds for which one of its tracked connections is known to have been established.
+    The packets came after the Unix time `since`, which is 0 if unknown.
     """
 
     source: bytes
@@ -51,6 +52,7 @@ class Sighting(NamedTuple):
     packets: int
     at: float
     open_for: float = 0.0
+    since: float = 0.0
 
 
 class ConnectionAges:
@@ -78,6 +80,7 @@ class CounterReader:
 
     def __init__(self, baselines: Baselines) -> None:
         self._baselines = baselines
+        self._table_created = 0.0
         self._sightings: list[Sighting] = []
         self._overflowed: set[str] = set()
         self._lock = threading.Lock()
@@ -93,7 +96,7 @@ class CounterReader:
                     self._read_overflow(verdict)
             finally:
                 if is_last:
-                    self._baselines = {}
+                    self._baselines, self._table_created = {}, time.time()
 
     def take_sightings(self) -> tuple[list[Sighting], set[str]]:
         """Return the sightings since the last call, and the verdicts whose sets had no room for a flow."""
@@ -117,7 +120,8 @@ class CounterReader:
             baselines[key] = packets << _EXPIRY_BITS | expiry
             if growth:
                 at = min(now, now + lifetime - ELEMENT_TIMEOUT_S)
-                yield Sighting(*flow_set.split_key(key), flow_set.verdict == DENIED, growth, at)
+                since = previous_expiry - 1 - ELEMENT_TIMEOUT_S if previous_expiry else self._table_created
+                yield Sighting(*flow_set.split_key(key), flow_set.verdict == DENIED, growth, at, since=since)
         # A dump can skip elements, so only their expiry shows that they are gone.
         for key in [key for key, reading in baselines.items() if reading % (1 << _EXPIRY_BITS) < now]:
             del baselines[key]

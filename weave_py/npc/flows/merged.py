@@ -7,12 +7,14 @@ the boundary of a rule's ports or networks, so one sample from each interval bet
 import itertools
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import replace
+from ipaddress import ip_address
 
 from weave_py.npc.flows.evaluation import WorkloadIndex
 from weave_py.npc.flows.records import WORLD, FlowRecord
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.objects import Pod
 from weave_py.npc.model.policy import IpBlockPeer, PolicyRule, collect_name_patterns
+from weave_py.npc.model.ranges import Network
 from weave_py.npc.model.traffic import Direction
 
 _MAX_SAMPLES = 2048
@@ -41,6 +43,25 @@ def list_samples(record: FlowRecord, workloads: WorkloadIndex, before: Model, af
         replace(record, source_address=one, destination_address=other, dns_names=its, lowest_port=at, highest_port=at)
         for one, other, its, at in itertools.product(sources, destinations, names, ports)
     ]
+
+
+def sample_unknown_clients(
+    record: FlowRecord, workloads: WorkloadIndex, model: Model, recorded: Collection[bytes], aliases: Iterable[Network]
+) -> Iterator[FlowRecord]:
+    """Yield the flow from each kind of outside address that is no `recorded` client, node or joined cluster."""
+    size, aliases = len(record.source_address), [*aliases, *(one.network for one in model.aliases)]
+    rules = set(_list_rules(model, workloads.list_pods(record.key.destination), Direction.INGRESS))
+    blocks = {peer.network for rule in rules for peer in rule.peers if isinstance(peer, IpBlockPeer)}
+    for start in _sample_addresses(rules, size, model):
+        following = (number.to_bytes(size) for number in range(int.from_bytes(start), 256**size))
+        packed = next((one for one in following if one not in recorded and not model.node_of(one)), None)
+        if packed is None or model.in_pod_networks(packed):
+            continue
+        address = ip_address(packed)
+        around = (one for one in blocks if one.prefixlen and address in one)
+        narrowest = max(around, key=lambda one: one.prefixlen, default=None)
+        if narrowest is None or not any(map(narrowest.overlaps, aliases)):
+            yield replace(record, source_address=packed)
 
 
 def _list_rules(model: Model, pods: Iterable[Pod], direction: Direction) -> Iterator[PolicyRule]:

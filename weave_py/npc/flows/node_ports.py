@@ -7,15 +7,43 @@ learned only for those that were recorded.
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
+from typing import NamedTuple
 
 from weave_py.npc.flows.evaluation import WorkloadIndex
 from weave_py.npc.flows.node_clients import Evidence, HiddenClient, has_several_nodes
 from weave_py.npc.flows.records import WORLD, EndpointKind, FlowEndpoint, FlowRecord
 from weave_py.npc.model.cluster import Model
-from weave_py.npc.model.objects import ExposedPort, is_volatile
+from weave_py.npc.model.objects import Pod, is_volatile
+from weave_py.npc.model.policy import NamedPort
+from weave_py.npc.model.traffic import Protocol
 
 ANY_NODE = FlowEndpoint(EndpointKind.NODE, address=bytes(4))
-_UNKNOWN = "The Services cannot be listed to find node ports: check that weave-npc's ClusterRole allows it."
+_UNKNOWN = "Node ports are unknown: check that weave-npc's ClusterRole allows it to list services and endpointslices."
+
+
+class ExposedPort(NamedTuple):
+    """A port of the selected pods, whose outside clients are masqueraded. Without a `target`, it may be any."""
+
+    namespace: str
+    selector: Mapping[str, str]
+    protocol: Protocol
+    target: int | str | None
+
+    def leads_to(self, pod: Pod, protocol: int, port: int) -> bool:
+        target = self.target or port
+        number = pod.port_number(NamedPort(target, self.protocol)) if isinstance(target, str) else target
+        return (self.protocol, number) == (protocol, port) and self.selector.items() <= pod.labels.items()
+
+
+class Exposure(NamedTuple):
+    """The Services that outside clients can reach. `node_ports` are pairs of a protocol and a port.
+
+    The rest is by namespace. `changed` is the Unix time before which its Services may have been different.
+    """
+
+    ports: dict[str, list[ExposedPort]]
+    node_ports: set[tuple[int, int]]
+    changed: dict[str, float]
 
 
 def select_candidates(model: Model, records: Iterable[FlowRecord]) -> Iterator[FlowRecord]:
@@ -30,26 +58,37 @@ def select_candidates(model: Model, records: Iterable[FlowRecord]) -> Iterator[F
 
 
 def list_node_port_clients(
-    model: Model, candidates: Iterable[FlowRecord], exposed: Mapping[str, Collection[ExposedPort]] | None
+    model: Model, candidates: Iterable[FlowRecord], exposure: Exposure | None
 ) -> Iterator[HiddenClient]:
-    """`exposed` has the ports of each namespace, if they are known."""
-    workloads, named = WorkloadIndex(model), set()
-    node_ports = {(one.protocol.value, one.node_port) for ports in (exposed or {}).values() for one in ports}
+    """A flow has `WORLD` in place of an end that is unknown."""
+    workloads = WorkloadIndex(model)
     for record in candidates:
         key = record.key
-        if key.destination.kind is EndpointKind.NODE:
-            if (key.protocol, key.port) in node_ports:
-                yield HiddenClient(record, Evidence.SUSPECTED, _name_dialler(record))
-            continue
-        if exposed is not None and not _is_exposed(record, workloads, exposed.get(key.destination.namespace, ())):
-            continue
-        if exposed is not None and key.source.kind is EndpointKind.NODE and not record.to_own_node:
-            yield HiddenClient(replace(record, key=key._replace(source=WORLD)), Evidence.SUSPECTED, _name_block(record))
-        if (port := (key.destination, key.version, key.protocol, key.port)) not in named:
-            named.add(port)
-            note = _UNKNOWN if exposed is None else _name_nodes(record)
-            relayed = replace(record, key=key._replace(source=ANY_NODE), to_own_node=False)
-            yield HiddenClient(relayed, Evidence.SUSPECTED, note)
+        is_relayed = key.source.kind is EndpointKind.NODE and not record.to_own_node
+        is_from_pod = key.source.kind is EndpointKind.WORKLOAD
+        if exposure is None:
+            if is_from_pod:
+                yield _suspect_flow(record, key.source, WORLD, _UNKNOWN)
+            if key.destination.kind is not EndpointKind.NODE:
+                yield _suspect_flow(record, ANY_NODE, key.destination, _UNKNOWN)
+            if is_relayed:
+                yield _suspect_flow(record, WORLD, key.destination, _UNKNOWN)
+        elif key.destination.kind is EndpointKind.NODE:
+            if (key.protocol, key.port) in exposure.node_ports:
+                yield _suspect_flow(record, key.source, WORLD, _name_dialler(record))
+        elif _is_exposed(record, workloads, exposure.ports.get(key.destination.namespace, ())):
+            if is_from_pod:
+                yield _suspect_flow(record, key.source, WORLD, _name_possible_dialler(record))
+            if is_relayed:
+                yield _suspect_flow(record, WORLD, key.destination, _name_block(record))
+            yield _suspect_flow(record, ANY_NODE, key.destination, _name_nodes(record))
+        elif is_relayed and record.first < exposure.changed.get(key.destination.namespace, 0.0):
+            yield _suspect_flow(record, WORLD, key.destination, _name_change(record))
+
+
+def _suspect_flow(record: FlowRecord, source: FlowEndpoint, destination: FlowEndpoint, note: str) -> HiddenClient:
+    key = record.key._replace(source=source, destination=destination)
+    return HiddenClient(replace(record, key=key, to_own_node=False), Evidence.SUSPECTED, note)
 
 
 def _is_exposed(record: FlowRecord, workloads: WorkloadIndex, ports: Collection[ExposedPort]) -> bool:
@@ -58,6 +97,7 @@ def _is_exposed(record: FlowRecord, workloads: WorkloadIndex, ports: Collection[
         # Only the record knows the port's name, and it lacks the volatile labels.
         ports = [
             ExposedPort(
+                one.namespace,
                 {label: value for label, value in one.selector.items() if not is_volatile(label)},
                 one.protocol,
                 key.port if one.target == record.port_name else one.target,
@@ -88,6 +128,20 @@ def _name_dialler(record: FlowRecord) -> str:
     return (
         f"{record.key.source} dials the node port {record.describe_port()}, which needs another egress rule once it "
         f"runs on {record.key.destination.name}: let it use the Service's cluster IP."
+    )
+
+
+def _name_possible_dialler(record: FlowRecord) -> str:
+    return (
+        f"If {record.key.source} reaches {record.key.destination} through its own node's node port, it needs another "
+        "egress rule once it moves: check that it uses the Service's cluster IP."
+    )
+
+
+def _name_change(record: FlowRecord) -> str:
+    return (
+        f"Nodes may have masqueraded outside clients of {record.key.destination} on {record.describe_port()} before a "
+        "node port or load balancer of that namespace was last changed: observe anew, and use --since."
     )
 
 

@@ -47,11 +47,13 @@ class ProbeFilter:
             return Surplus(0) if sighting.open_for > timeout + _CLOSE_DELAY_S else None
         if (key := (pod.uid, sighting.port)) not in self._buckets:
             created = datetime.fromisoformat(pod.created).timestamp() if pod.created else 0.0
-            self._buckets[key] = _Bucket(created, [])
+            self._buckets[key] = _Bucket(max(created, sighting.since), [])
         bucket = self._buckets[key]
         if sighting.at < bucket.last and bucket.probes:
-            # The clock was set back, or a new table's counters were read first, so the interval is unknown.
-            return None
+            # The clock was set back, or a new table's counters were read first, so only its own interval counts.
+            if not 0 < sighting.since <= sighting.at:
+                return None
+            bucket = _Bucket(sighting.since, [])
         elapsed = max(0.0, sighting.at - bucket.last)
         expected = sum(_measure_running_time(one, bucket, sighting.at) / one.period for one in probes)
         bucket.level = max(0.0, bucket.level + sighting.packets - expected)

@@ -12,10 +12,11 @@
 {"ask": "workloads", "namespaces": [...]}                      their present workloads and enforced policies
 {"ask": "hidden-clients", "namespaces": [...],                 a table of the flows from a server's own node that may be
  "arrivals": [[server, version, protocol, port, node], ...]}   missing, and [evidence, note] of each in `reasons`
-{"ask": "node-ports", "table": {...}}                          the same for the forms that these flows may take if they
-                                                               came through a node port
+{"ask": "node-ports", "table": {...}, "nonce": 1}              the same for the forms that these flows may take if they
+                                                               came through a node port; pages with one `nonce` share a
+                                                               list of the Services
 {"ask": "try-moved", "policies": [...], "table": {...},        the indexes of such flows that break if their pod moves;
- "outside": [[server, address], ...]}                          `outside` are the recorded clients of node ports
+ "outside": {server: [address, ...]}, "aliases": [...]}        the recorded clients of node ports, and joined clusters
 """
 
 import asyncio
@@ -25,6 +26,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from functools import partial
 from http import HTTPStatus
+from ipaddress import ip_network
 from typing import Any
 
 from weave_py.kube.client import KubeClient
@@ -34,10 +36,17 @@ from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.controller import Controller
 from weave_py.npc.flows import wire
 from weave_py.npc.flows.evaluation import Decision, PolicySet, WorkloadIndex
+from weave_py.npc.flows.exposure import fetch_exposure
 from weave_py.npc.flows.gathering import FlowQuery
-from weave_py.npc.flows.merged import list_samples
+from weave_py.npc.flows.merged import list_samples, sample_unknown_clients
 from weave_py.npc.flows.node_clients import Arrival, HiddenClient, has_several_nodes, is_movable, list_hidden_clients
-from weave_py.npc.flows.node_ports import ANY_NODE, list_masqueraded, list_node_port_clients, select_candidates
+from weave_py.npc.flows.node_ports import (
+    ANY_NODE,
+    Exposure,
+    list_masqueraded,
+    list_node_port_clients,
+    select_candidates,
+)
 from weave_py.npc.flows.recorder import FlowRecorder
 from weave_py.npc.flows.records import WORLD, FlowRecord
 from weave_py.npc.flows.selectors import read_controller_selector
@@ -47,8 +56,8 @@ from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.cluster_policy import Action, ClusterPolicy
 from weave_py.npc.model.objects import Pod
 from weave_py.npc.model.policy import NodePeer, Peer, PodPeer, Policy
+from weave_py.npc.model.traffic import Direction
 from weave_py.npc.server import Request, RequestError
-from weave_py.npc.service_lookup import list_exposed_ports
 from weave_py.npc.slices import iterate_in_slices
 
 FLOW_TOPICS = (
@@ -84,6 +93,8 @@ class FlowRequests:
         # Serial numbers are valid within one process.
         self._run = secrets.randbits(48)
         self._pending: dict[FlowQuery, asyncio.Task[dict[str, object]]] = {}
+        # For the latest nonce.
+        self._exposure: dict[int, Exposure | None] = {}
 
     def describe_state(self) -> dict[str, object] | None:
         return None if self._recorder is None else self._recorder.describe_state()
@@ -101,8 +112,7 @@ class FlowRequests:
                 case "try":
                     return await self._try_policies(request["policies"], wire.decode_table(request["table"]))
                 case "try-moved":
-                    outside = set(map(tuple, request["outside"]))
-                    return await self._try_after_move(request["policies"], wire.decode_table(request["table"]), outside)
+                    return await self._try_after_move(request)
                 case "undecided":
                     return await self._find_undecided(request["policies"], wire.decode_table(request["table"]))
                 case "selectors":
@@ -112,7 +122,7 @@ class FlowRequests:
                     arrivals = [_read_arrival(*row) for row in request["arrivals"]]
                     return _encode_clients(list_hidden_clients(self._model, namespaces, arrivals))
                 case "node-ports":
-                    return _encode_clients(await self._list_node_port_clients(wire.decode_table(request["table"])))
+                    return _encode_clients(await self._list_node_port_clients(request))
                 case "workloads":
                     return self._list_workloads(list(map(wire.read_text, request["namespaces"])))
         except wire.FormatError as error:
@@ -122,17 +132,19 @@ class FlowRequests:
             {pod.node for pod in pods if not pod.host_network and not pod.finished} & self._model.nodes.keys()
         )
 
-    async def _list_node_port_clients(self, records: list[FlowRecord]) -> Iterable[HiddenClient]:
-        if not (candidates := list(select_candidates(self._model, records))):
+    async def _list_node_port_clients(self, request: Request) -> Iterable[HiddenClient]:
+        if not (candidates := list(select_candidates(self._model, wire.decode_table(request["table"])))):
             return ()
-        return list_node_port_clients(self._model, candidates, await list_exposed_ports(self._client))
+        if (nonce := wire.read_number(request["nonce"], 2**63)) not in self._exposure:
+            self._exposure = {nonce: await fetch_exposure(self._client, self._model)}
+        clients = list_node_port_clients(self._model, candidates, self._exposure[nonce])
+        return {one.record.key: one for one in clients}.values()
 
-    async def _try_after_move(
-        self, documents: Any, records: list[FlowRecord], outside: set[tuple[Any, ...]]
-    ) -> list[int]:
+    async def _try_after_move(self, request: Request) -> list[int]:
         if not has_several_nodes(self._model):
             return []
-        policies = await _parse_policies(documents)
+        records, policies = wire.decode_table(request["table"]), await _parse_policies(request["policies"])
+        aliases = list(map(ip_network, request["aliases"]))
         before, after = self._enforced.adapt_to(records), self._enforced.adapt_to(records, policies)
         tried = set(map(str, policies))
         workloads, denied = WorkloadIndex(self._model), []
@@ -144,17 +156,20 @@ class FlowRequests:
             # Each node has its own gateway, and the unlisted address of NodeLocal DNS.
             if (to := key.destination.address) and (self._model.in_pod_networks(to) or not self._model.node_of(to)):
                 continue
-            if all(tried.isdisjoint(_name_policies(one.model, pod)) for one in (before, after) for pod in pods):
+            direction = Direction.EGRESS if key.destination == WORLD else None
+            if all(
+                tried.isdisjoint(_name_policies(one.model, pod, direction)) for one in (before, after) for pod in pods
+            ):
+                continue
+            if key.destination == WORLD:
+                # The destination after the move is unknown, so any egress policy may deny it.
+                denied.append(index)
                 continue
             samples = list_masqueraded(self._model, record) if key.source == ANY_NODE else [record]
             if key.source == WORLD:
                 # Only the user knows the masqueraded clients, so any rule beyond the recorded ones is taken for theirs.
-                samples = [
-                    one
-                    for one in list_samples(record, workloads, after.model, after.model) or ()
-                    if (str(key.destination), one.source_address.hex()) not in outside
-                    and not (self._model.node_of(one.source_address) or self._model.find_alias(one.source_address))
-                ]
+                recorded = set(map(bytes.fromhex, request["outside"].get(str(key.destination), ())))
+                samples = list(sample_unknown_clients(record, workloads, after.model, recorded, aliases))
             denials = [workloads.may_deny(one, after) async for one in iterate_in_slices(samples, TIMING.time_slice)]
             if all(denials) if key.source == WORLD else any(denials):
                 denied.append(index)
@@ -295,9 +310,11 @@ def _read_arrival(server: Any, version: Any, protocol: Any, port: Any, node: Any
     return Arrival(wire.read_text(server), *numbers, wire.read_text(node))
 
 
-def _name_policies(model: Model, pod: Pod) -> set[str]:
-    """The policies of both kinds that select a pod."""
-    return set(map(str, (*model.policies_selecting(pod), *model.cluster_policies_selecting(pod))))
+def _name_policies(model: Model, pod: Pod, direction: Direction | None = None) -> set[str]:
+    """The policies of both kinds that select a pod, in one direction if that is given."""
+    own = (one for one in model.policies_selecting(pod) if direction is None or direction in one.rules)
+    tiered = (one for one in model.cluster_policies_selecting(pod) if direction is None or one.rules.get(direction))
+    return set(map(str, (*own, *tiered)))
 
 
 async def _parse_policies(documents: Any) -> list[AnyPolicy]:

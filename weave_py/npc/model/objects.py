@@ -99,20 +99,6 @@ class Pod:
         return f"{self.namespace}/{self.name}"
 
 
-class ExposedPort(NamedTuple):
-    """A Service's target port, whose outside clients are masqueraded. Without a `selector`, any pod may serve it."""
-
-    selector: Mapping[str, str]
-    protocol: Protocol
-    target: int | str
-    node_port: int = 0
-
-    def leads_to(self, pod: Pod, protocol: int, port: int) -> bool:
-        target = self.target
-        number = pod.port_number(NamedPort(target, self.protocol)) if isinstance(target, str) else target
-        return (self.protocol, number) == (protocol, port) and self.selector.items() <= pod.labels.items()
-
-
 class PodAddresses(NamedTuple):
     """The addresses that a pod has according to its node: none after CNI DEL.
 

@@ -43,6 +43,10 @@ rules:
   - apiGroups: [""]
     resources: [services]
     verbs: [list]
+  # `weave npc try` and `learn` find the pods behind a node port that has no selector.
+  - apiGroups: [discovery.k8s.io]
+    resources: [endpointslices]
+    verbs: [list]
   # To set the condition NetworkUnavailable of this node.
   - apiGroups: [""]
     resources: [nodes/status]

@@ -127,14 +127,23 @@ def run_command(
     *operands: str,
     controllers: Any = (),
     service: Any = None,
+    slices: Any = (),
+    changed: str = "2020-01-01T00:00:00Z",
+    since: str = "",
 ) -> int:
     """Run `try` or `learn` in a cluster with these names and selectors of controllers."""
     controller: Any = SimpleNamespace(model=model, synced=True)
 
-    async def list_services(resource: object, token: str) -> dict[str, Any]:
+    listed = []
+
+    async def list_services(resource: Any, *_: object, **options: object) -> dict[str, Any]:
+        assert resource not in listed, "one command lists a resource once"
+        listed.append(resource)
         if isinstance(service, Exception):
             raise service
-        return {"metadata": {}, "items": [{"metadata": {"namespace": "shop"}, "spec": service or {}}]}
+        writes = [{"time": changed, "fieldsV1": {"f:spec": {}}}, {"time": "2100-01-01T00:00:00Z", "fieldsV1": {}}]
+        services = [{"metadata": {"namespace": "shop", "name": "web", "managedFields": writes}, "spec": service or {}}]
+        return {"metadata": {}, "items": services if resource.plural == "services" else slices}
 
     requests = FlowRequests(controller, Options(), None, SimpleNamespace(list=list_services))
     fixed = {"unenforced": [], "selectors": {"controllers": controllers}}
@@ -144,4 +153,4 @@ def run_command(
 
     monkeypatch.setattr(commands, "send_request", answer)
     monkeypatch.setattr(commands, "_fetch_flows", lambda _: (records, [NodeReport("n1", since=NOW)]))
-    return commands.run_subcommand(operands, commands.FlowOptions(False, False, "", "", False, ""))
+    return commands.run_subcommand(operands, commands.FlowOptions(False, False, "", since, False, ""))

@@ -3,6 +3,7 @@
 import json
 import re
 import socket
+import time
 from collections import Counter
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -11,6 +12,7 @@ from itertools import product
 from pathlib import Path
 from random import Random
 from typing import Any
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
@@ -26,9 +28,11 @@ from tests.weave_py.npc.flows.samples import (
     pack,
     run_command,
 )
-from weave_py.npc.flows import wire
+from weave_py.npc.commands import flows as commands
+from weave_py.npc.compiler.flow_counters import ALLOWED, ELEMENT_TIMEOUT_S
+from weave_py.npc.flows import counters, wire
 from weave_py.npc.flows.counters import ConnectionAges, Sighting, list_tracked_flows
-from weave_py.npc.flows.records import EndpointKind, FlowEndpoint
+from weave_py.npc.flows.records import ALIAS, EndpointKind, FlowEndpoint
 from weave_py.npc.kinds import NETWORK_POLICY, POD
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.objects import Node, Pod, Probe
@@ -47,7 +51,12 @@ def make_cluster(*pods: Pod, nodes: str = "123") -> Model:
 
 
 def make_service(target: int | str = 80, protocol: str = "TCP", **fields: Any) -> dict[str, Any]:
-    return {"type": "NodePort", "ports": [{"port": 1, "targetPort": target, "protocol": protocol}], **fields}
+    return {
+        "type": "NodePort",
+        "ports": [{"port": 1, "targetPort": target, "protocol": protocol}],
+        "selector": {"app": "web"},
+        **fields,
+    }
 
 
 def make_probed_pod(began: int = 0, *, started: bool = False) -> Pod:
@@ -235,12 +244,69 @@ def test_try_names_egress_to_the_own_node_only_for_pods_of_the_file(monkeypatch,
 
 
 @pytest.mark.parametrize(("destination", "port"), [("shop/web", 80), (NODES["2"], 30080)])
-def test_pod_that_dials_a_node_port_is_named_in_its_own_namespace(monkeypatch, capsys, destination, port) -> None:
+def test_pod_that_dials_a_node_port_is_named_in_its_own_namespace(
+    monkeypatch, capsys, tmp_path, destination, port
+) -> None:
     model = make_cluster(PROBED, make_pod("app/front-1", "10.32.0.2"), make_pod("app/front-2", "10.32.0.3", "n3"))
     records, service = [make_record("app/front", destination, port)], make_service()
     service["ports"][0]["nodePort"] = 30080
     assert run_command(monkeypatch, model, records, "learn", "app", service=service) == 3
-    assert "cluster IP" in capsys.readouterr().err
+    learned, notes = capsys.readouterr()
+    assert "cluster IP" in notes
+    for text, code in ((learned, 3), (json.dumps(make_policy("ingress", {"podSelector": {}}, namespace="app")), 0)):
+        (file := tmp_path / "file").write_text(text)
+        for answer in (service, TimeoutError()):
+            assert run_command(monkeypatch, model, records, "try", str(file), service=answer) == code
+
+
+@pytest.mark.parametrize(
+    ("address", "port", "code"), [(WEB, 80, 3), (WEB, 81, 0), ("10.32.0.2", 80, 0), ("192.0.2.7", 80, 0)]
+)
+@pytest.mark.parametrize("space", ["shop", "other"])
+def test_service_without_a_selector_exposes_its_endpoints(monkeypatch, space, address, port, code) -> None:
+    model = make_cluster(make_pod(f"{space}/web", WEB), make_pod("shop/db", "10.32.0.2"))
+    records, service = [make_record("203.0.113.9", f"{space}/web")], make_service(1, selector=None)
+    slices = [{"endpoints": [{"addresses": [address]}], "ports": [{"port": port}]}]
+    assert run_command(monkeypatch, model, records, "learn", space, service=service, slices=slices) == code
+    assert run_command(monkeypatch, model, records, "learn", space, service=service) == 3 * (space == "shop")
+
+
+@pytest.mark.parametrize("change", [{"externalTrafficPolicy": "Local"}, {"selector": {"app": "green"}}])
+@pytest.mark.parametrize(("age", "since", "code"), [(7200, "", 3), (7200, "10m", 0), (60, "", 0)])
+def test_records_from_before_a_service_changed_are_named(
+    monkeypatch, capsys, tmp_path, change, age, since, code
+) -> None:
+    monkeypatch.setattr(wire, "PAGE_RECORDS", 1)
+    model, now = make_cluster(make_pod("shop/web", WEB)), time.time()
+    records = [replace(make_record(NODES[n], "shop/web", at=now), first=now - age) for n in "23"]
+    changed = datetime.fromtimestamp(now - 3600, UTC).isoformat()
+    options = {"service": make_service(**change), "changed": changed, "since": since}
+    assert run_command(monkeypatch, model, records, "learn", "shop", **options) == code
+    (file := tmp_path / "file").write_text(capsys.readouterr().out)
+    assert run_command(monkeypatch, model, records, "try", str(file), **options) == code
+
+
+@pytest.mark.parametrize("is_new_table", [False, True])
+@pytest.mark.parametrize(("packets", "marks"), [(3, []), (20, [True]), (2000, [False])])
+def test_first_reading_of_a_process_is_compared_with_the_probes_of_its_own_interval(
+    monkeypatch: pytest.MonkeyPatch, is_new_table: bool, packets: int, marks: list[bool]
+) -> None:
+    flow_set = Mock(verdict=ALLOWED, split_key=lambda key: (pack(BRIDGE), pack(WEB), TCP, 80))
+    for name, value in {"FLOW_SETS": [flow_set], "NftSession": MagicMock(), "list_rules": lambda *_: ()}.items():
+        monkeypatch.setattr(counters, name, value)
+
+    def read_counter(reader: counters.CounterReader, at: float, count: int, *, is_last: bool = False) -> Sighting:
+        monkeypatch.setattr(counters, "time", Mock(time=lambda: at))
+        monkeypatch.setattr(counters, "list_counted_elements", lambda *_: [(b"", count, ELEMENT_TIMEOUT_S)])
+        reader.read(is_last=is_last)
+        return reader.take_sightings()[0][0]
+
+    read_counter(first := counters.CounterReader({}), NOW, 9000, is_last=is_new_table)
+    reader, base = (first, 0) if is_new_table else (counters.CounterReader(first.copy_baselines()), 9000)
+    node = Recording(make_cluster(replace(PROBED, probes=(Probe(80, 10, 1, is_http=True),))))
+    node.attribution.node_addresses = node.attribution.bridge_addresses = {pack(BRIDGE)}
+    node.attribution.add_sighting(read_counter(reader, NOW + 30, base + packets))
+    assert [commands._describe_flow(one)["mayBeProbes"] for one in node.records] == marks
 
 
 def test_probes_that_are_read_out_of_order_are_no_client(node: Recording) -> None:
@@ -263,15 +329,20 @@ def test_try_names_a_recorded_client_that_breaks_once_its_server_moves(
     assert run_command(monkeypatch, model, records, "try", str(file)) == code
 
 
-@pytest.mark.parametrize(("block", "code"), [("203.0.113.9/32", 3), ("203.0.113.0/24", 0)])
+@pytest.mark.parametrize(
+    ("block", "code"), [("203.0.113.8/32", 3), ("203.0.113.8/29", 0), ("203.0.113.0/24", 0), ("0.0.0.0/0", 0)]
+)
 def test_masqueraded_clients_are_named_until_a_rule_goes_beyond_the_recorded_ones(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path, block: str, code: int
 ) -> None:
     model, service = make_cluster(make_probed_pod()), make_service("http")
-    records = [make_record(source, "shop/web") for source in ("203.0.113.9", *NODES.values())]
+    records = [make_record(source, "shop/web") for source in ("203.0.113.8", *NODES.values())]
+    east = FlowEndpoint(EndpointKind.CLUSTER, name="east", labels=((ALIAS, "248.16.0.0/12"),))
+    records.append(replace(make_record(east, "shop/web"), source_address=pack("248.16.0.5")))
     records.append(make_record("198.51.100.1", "shop/web", 81))
     assert run_command(monkeypatch, model, records, "learn", "shop", service=service) == 3
-    (file := tmp_path / "file").write_text(capsys.readouterr().out.replace("203.0.113.9/32", block))
+    learned = capsys.readouterr().out.replace("248.16.0.0/12", "248.0.0.0/6")
+    (file := tmp_path / "file").write_text(learned.replace("203.0.113.8/32", block))
     assert run_command(monkeypatch, model, records, "try", str(file), service=service) == code
 
 

@@ -1,0 +1,71 @@
+"""Reads from the API server which pods are behind node ports, load balancers and external IPs."""
+
+import asyncio
+import math
+from collections.abc import Iterable, Iterator
+from datetime import datetime
+
+from weave_py.kube.client import KubeClient
+from weave_py.kube.errors import KubeError
+from weave_py.kube.resource import ENDPOINT_SLICES, Object
+from weave_py.npc.flows.node_ports import ExposedPort, Exposure
+from weave_py.npc.model.cluster import Model
+from weave_py.npc.model.objects import is_volatile, pack_address
+from weave_py.npc.model.traffic import Protocol
+from weave_py.npc.service_lookup import list_services
+from weave_py.npc.timing import TIMING
+
+
+async def fetch_exposure(client: KubeClient, model: Model) -> Exposure | None:
+    """Read the Services that outside clients can reach; None if they or their endpoints cannot be listed."""
+    exposure = Exposure({}, set(), {})
+    try:
+        async with asyncio.timeout(TIMING.service_list_timeout):
+            async for service in list_services(client):
+                spec, namespace = service["spec"], service["metadata"]["namespace"]
+                if spec.get("type") not in ("NodePort", "LoadBalancer") and not spec.get("externalIPs"):
+                    continue
+                exposure.changed[namespace] = max(exposure.changed.get(namespace, 0.0), _read_change_time(service))
+                exposure.node_ports.update(
+                    (_read_protocol(one), one.get("nodePort", 0)) for one in spec.get("ports", ())
+                )
+                if spec.get("externalTrafficPolicy") != "Local":
+                    for port in await _fetch_target_ports(client, model, service):
+                        exposure.ports.setdefault(port.namespace, []).append(port)
+    except (KubeError, TimeoutError):
+        return None
+    return exposure
+
+
+def _read_change_time(service: Object) -> float:
+    """A Service has no generation, so only its field managers tell when its spec may last have changed."""
+    writes = (one for one in service["metadata"].get("managedFields") or () if "f:spec" in one.get("fieldsV1", ()))
+    return max((datetime.fromisoformat(one["time"]).timestamp() for one in writes if "time" in one), default=math.inf)
+
+
+def _read_protocol(port: Object) -> Protocol:
+    return Protocol[port.get("protocol", "TCP")]
+
+
+async def _fetch_target_ports(client: KubeClient, model: Model, service: Object) -> Iterable[ExposedPort]:
+    namespace, ports = service["metadata"]["namespace"], service["spec"].get("ports", ())
+    if selector := service["spec"].get("selector"):
+        return [
+            ExposedPort(namespace, selector, _read_protocol(one), one.get("targetPort") or one["port"]) for one in ports
+        ]
+    query = {"labelSelector": f"kubernetes.io/service-name={service['metadata']['name']}"}
+    slices = (await client.list(ENDPOINT_SLICES, namespace, query=query, limit=0)).get("items") or ()
+    if not any(part.get("endpoints") for part in slices):
+        # Nothing says where it led while it had endpoints.
+        return [ExposedPort(namespace, {}, _read_protocol(one), None) for one in ports]
+    return [port for part in slices for port in _read_slice_ports(part, model)]
+
+
+def _read_slice_ports(part: Object, model: Model) -> Iterator[ExposedPort]:
+    """An endpoint may be a pod of any namespace, and stands for its workload."""
+    addresses = {pack_address(text) for one in part.get("endpoints") or () for text in one["addresses"]}
+    for pod in model.pods.values():
+        if not (addresses.isdisjoint(pod.addresses) or pod.host_network or pod.finished):
+            labels = {key: value for key, value in pod.labels.items() if not is_volatile(key)}
+            for port in part.get("ports") or ():
+                yield ExposedPort(pod.namespace, labels, _read_protocol(port), port.get("port"))
