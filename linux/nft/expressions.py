@@ -183,10 +183,10 @@ def out_interface_in(name: str) -> Expression:
     return _load_meta(_META_OIFNAME) + _match_set(name, negate=False)
 
 
-def out_interface_and_destination_in(name: str) -> Expression:
+def out_interface_and_destination_in(name: str, *, negate: bool = False) -> Expression:
     """Packets whose output interface and IPv4 destination are in a set. The IP version is not checked."""
     destination = _load_payload(_NETWORK_HEADER, *_DESTINATION[4], _REGISTER + 1)
-    return _load_meta(_META_OIFNAME) + destination + _match_set(name, negate=False)
+    return _load_meta(_META_OIFNAME) + destination + _match_set(name, negate)
 
 
 def has_socket() -> Expression:
@@ -275,13 +275,13 @@ def network_protocol(number: int) -> Expression:
     return _load_meta(_META_PROTOCOL) + _compare_register(number.to_bytes(2, "big"))
 
 
-def network_bytes(offset: int, value: bytes, mask: bytes = b"") -> Expression:
+def network_bytes(offset: int, value: bytes, mask: bytes = b"", *, negate: bool = False) -> Expression:
     """Packets that have `value`, under a mask, at this offset of the network header.
 
     In a frame with several VLAN tags, that header begins with the second tag's priority and VLAN ID.
     """
     masked = _mask_register(mask) if mask.strip(b"\xff") else b""
-    return _load_payload(_NETWORK_HEADER, offset, len(value)) + masked + _compare_register(value)
+    return _load_payload(_NETWORK_HEADER, offset, len(value)) + masked + _compare_register(value, negate)
 
 
 def network_bytes_in(offset: int, size: int, name: str) -> Expression:

@@ -63,6 +63,7 @@ _KEYS: dict[str, KeyType] = {
     **dict.fromkeys((_PORTS, _ORPHANS, _KNOWN_PORTS), Key.INTERFACE),
 }
 _UNSPECIFIED, _BROADCAST = ip_network("0.0.0.0/32"), ip_network("255.255.255.255/32")
+_ABOVE_UNICAST = ip_network("224.0.0.0/3")
 _ANY_GROUP = (*map(ip_network, MULTICAST), _BROADCAST, _UNSPECIFIED)
 # The group bit of a MAC address, and its mask.
 _GROUP_MACS = ("010000000000", "010000000000")
@@ -159,6 +160,8 @@ def _build_table(plan: FramePlan) -> Transaction:
 
 def _fill_table(change: Transaction, plan: FramePlan) -> None:
     rules = [*_list_tag_rules(plan.closed), *_list_flood_rules(plan.pod_networks)]
+    if plan.filtered and not plan.unknown_ports:
+        rules += _list_unicast_rules()
     if plan.filtered:
         rules += _list_container_rules(knows_ports=plan.has_ports_of(plan.filtered))
         rules += _list_group_rules()
@@ -235,6 +238,15 @@ def _list_tag_rules(closed: Collection[Network]) -> Iterator[tuple[str, nf.Expre
         logged = nf.limit(log.rate, log.burst) + nf.log(log.prefix, log.group, log.snaplen)
         yield TAG_DROPS, _match_type(ethertype, 1) + logged
     yield TAG_DROPS, nf.counter() + nf.drop()
+
+
+def _list_unicast_rules() -> Iterator[tuple[str, nf.Expression]]:
+    """Spare most packets the rest of `forward`, which concerns only IPv6, groups and the source 0.0.0.0."""
+    is_unicast = _match_type(_ETHERTYPES[4], 1)
+    for offset, network in ((_SOURCE, _UNSPECIFIED), (_DESTINATION, _UNSPECIFIED), (_DESTINATION, _ABOVE_UNICAST)):
+        is_unicast += nf.network_bytes(offset[4], network.network_address.packed, network.netmask.packed, negate=True)
+    yield "forward", nf.protocol(socket.IPPROTO_TCP) + is_unicast + nf.accept()
+    yield "forward", is_unicast + nf.out_interface_and_destination_in(_BROADCASTS, negate=True) + nf.accept()
 
 
 def _list_container_rules(*, knows_ports: bool) -> Iterator[tuple[str, nf.Expression]]:
