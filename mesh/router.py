@@ -193,13 +193,9 @@ class Router:
         return name if connection and connection.established and not connection.supports_early_entries else None
 
     @property
-    def _is_full(self) -> bool:
-        return 0 < self.config.conn_limit <= len(self.connections)
-
-    @property
     def lacks_room(self) -> bool:
         """Whether the connection limit prevents links. Without discovery, nobody may want another."""
-        return self._is_full and (self.config.discovery or self._refused_last_peer)
+        return self.config.is_at_limit(len(self.connections)) and (self.config.discovery or self._refused_last_peer)
 
     def all_connections(self) -> Iterable[Connection]:
         """Connections in every state, the handshake included."""
@@ -382,7 +378,7 @@ class Router:
         # The route to a returning peer may be stale: its other links may have failed too, and not yet timed out.
         returning = restarted or self.connection_maker.book.was_neighbour(connection)
         relayed = not returning and connection.name in self.routes.unicast_all
-        self._refused_last_peer = self._is_full
+        self._refused_last_peer = self.config.is_at_limit(len(self.connections))
         admission.check_room(connection, len(self.connections), self.config, self._limits, relayed=relayed)
 
     def on_message(self, connection: Connection, tag: int, payload: bytes) -> None:

@@ -49,6 +49,9 @@ class MeshConfig(NamedTuple):
     def __repr__(self) -> str:
         return f"MeshConfig(name={self.name!r}, nickname={self.nickname!r}, ...)"
 
+    def is_at_limit(self, connections: int) -> bool:
+        return 0 < self.conn_limit <= connections
+
     def trusts(self, host: str) -> bool:
         """Whether a host is in one of the trusted subnets."""
         try:

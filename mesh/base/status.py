@@ -44,6 +44,7 @@ class ConnectionRow(NamedTuple):
 
     `state`: established, pending, connecting, retrying, failed, waiting. `attrs` and `peer` are None for targets.
     `bytes_in` and `bytes_out` are those of the TCP connection; `key_renewals` counts its rekeyings.
+    `dial_failed` if the error in `info` is that no TCP connection could be made.
     """
 
     address: str
@@ -55,6 +56,7 @@ class ConnectionRow(NamedTuple):
     bytes_in: int = 0
     bytes_out: int = 0
     key_renewals: int = 0
+    dial_failed: bool = False
 
 
 class MeshStatus(NamedTuple):

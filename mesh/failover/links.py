@@ -65,6 +65,8 @@ class Failover:
         self.revision = 0
         # Called with the peer's name when a link's probes begin to be overdue.
         self.on_suspected: Callable[[PeerName], None] = lambda name: None
+        # Called with the peer's name when a connection that is not established has answered `request_echo`.
+        self.on_pending_echo: Callable[[PeerName], None] = lambda name: None
 
     def stop(self) -> None:
         """Cancel all timers."""
@@ -151,6 +153,12 @@ class Failover:
             self.check_link(origin)
         elif origin in (peer, self.ourself) and (link := self._links.get(peer)) is not None:
             link.on_echo_returned(direct=connection is link.connection)
+        elif origin == peer == connection.name:
+            self.on_pending_echo(peer)
+
+    def request_echo(self, connection: Connection) -> None:
+        request = encode_echo(ProbeKind.REQUEST, connection.name)
+        connection.send(Tag.GOSSIP_UNICAST, encode_gossip_unicast(ECHO_CHANNEL, self.ourself, connection.name, request))
 
     def on_gossip_sent(self, connection: Connection) -> None:
         """Probe the link if TCP does not acknowledge this message soon; it may carry no frames that show a fault."""

@@ -122,7 +122,7 @@ class _PathDescriber:
 def _explain_failure(target: ConnectionRow | None) -> str:
     if target is None or target.state not in _FAILED:
         return ""
-    return "no TCP connection can be made" if "dial tcp" in target.info else "the connection was refused or has ended"
+    return "no TCP connection can be made" if target.dial_failed else "the connection was refused or has ended"
 
 
 def _classify_link(connection: Connection) -> tuple[PathKind, str]:

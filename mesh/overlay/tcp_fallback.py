@@ -4,7 +4,8 @@ Theory of operation. Routes count hops, so a link over TCP would beat any relay 
 where nothing else leads to the peer. The links that pass UDP divide the mesh into *components*:
 
 - A link whose UDP has failed for some seconds is requested if its ends are in different components, and no link over
-  TCP joins these two yet.
+  TCP joins these two yet. A router that is short of CPU time answers no heartbeats either, so a new link has failed
+  only if the peer has meanwhile answered several echoes over TCP.
 - The request is withdrawn when UDP works again, when the components have merged, or when a link with lower names joins
   them too. All routers order links alike, so of several that were requested at once exactly one stays.
 
@@ -18,6 +19,7 @@ Source: docs/protocol/tcp-frames.md.
 """
 
 from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass
 from math import inf
 from typing import NamedTuple
 
@@ -43,8 +45,10 @@ _TICK_S = 0.25
 # The same while relays serve all links without UDP.
 _IDLE_TICK_S = 1.0
 # How long a new link waits for UDP; and a link that fell silent, which took another second to notice.
-_PENDING_WAIT_S = 2.5
+_PENDING_WAIT_S = 1.7
 _SILENT_WAIT_S = 1.5
+# A new link then waits for this many echoes in turn, at most one in each tick. Sleeve needs two round trips.
+_PENDING_ECHOES = 3
 # Between two announcements. One is valid for three intervals.
 _ANNOUNCE_INTERVAL = ScaledWait(2.0, 0.02)
 _DORMANT_ANNOUNCE_S = 60.0
@@ -83,6 +87,12 @@ class _Announcement(NamedTuple):
     is_dormant: bool
 
 
+@dataclass(slots=True)
+class _Echoes:
+    sent: int = 0
+    answered: int = 0
+
+
 class TcpFallback:
     """The decisions of one router, and the gossiper of the channel (`mesh.base.interfaces.Gossiper`)."""
 
@@ -92,6 +102,8 @@ class TcpFallback:
         self._scheduler = scheduler
         # The links without UDP, with the time from which each may be requested.
         self._due_at: dict[PeerName, float] = {}
+        # The echoes on those of them that are not established.
+        self._echoes: dict[PeerName, _Echoes] = {}
         # The active links that another way makes needless, and since when.
         self._needless_since: dict[PeerName, float] = {}
         # The neighbours in other components, as of the last decision.
@@ -106,13 +118,19 @@ class TcpFallback:
         path.on_added, path.on_changed = self._on_added, self._on_active_changed
         router.failover.listeners.append(self._watch_link)
         router.failover.on_suspected = self._alert_neighbours
+        router.failover.on_pending_echo = self._count_echo
 
     # --- events ---
 
     def _on_added(self, peer: PeerName) -> None:
         self._due_at[peer] = self._scheduler.now() + _PENDING_WAIT_S
         self._needless_since.pop(peer, None)
+        self._echoes.pop(peer, None)
         self._tick.request()
+
+    def _count_echo(self, peer: PeerName) -> None:
+        if (echoes := self._echoes.get(peer)) is not None:
+            echoes.answered = echoes.sent
 
     def _watch_link(self, peer: PeerName) -> None:
         if peer in self._path.forwarders and self._lacks_udp(peer):
@@ -136,8 +154,11 @@ class TcpFallback:
         self._due_at = {peer: at for peer, at in self._due_at.items() if peer in forwarders and self._lacks_udp(peer)}
         # Links of an overloaded mesh take long to be established, although UDP works.
         horizon = now - self._router.congestion_delay()
-        due = [peer for peer, at in self._due_at.items() if at <= horizon and self._may_pass_tcp(peer)]
+        overdue = [peer for peer, at in self._due_at.items() if at <= horizon and self._may_pass_tcp(peer)]
+        unproven = self._find_unproven_peers(overdue)
+        due = [peer for peer in overdue if peer not in unproven]
         needed = self._find_needed_links(due, now)
+        self._send_echoes(unproven)
         # Sending may close a connection, which changes `forwarders`.
         for forwarder in list(forwarders.values()):
             if forwarder.active:
@@ -151,10 +172,23 @@ class TcpFallback:
         self._announce_links(links, now)
         self._update_spares(self._separated.intersection(due), now)
         self._expire_former_spares(now)
-        if links or any(at > horizon for at in self._due_at.values()):
+        if links or unproven or any(at > horizon for at in self._due_at.values()):
             self._tick.request()
         elif self._due_at:
             self._tick.request(_IDLE_TICK_S)
+
+    def _find_unproven_peers(self, overdue: Iterable[PeerName]) -> set[PeerName]:
+        """Return the peers of pending links that have not yet shown that their routers run."""
+        self._echoes = {peer: echoes for peer, echoes in self._echoes.items() if peer in self._due_at}
+        pending = (peer for peer in overdue if not self._router.connections[peer].established)
+        return {peer for peer in pending if self._echoes.setdefault(peer, _Echoes()).answered < _PENDING_ECHOES}
+
+    def _send_echoes(self, peers: Iterable[PeerName]) -> None:
+        for peer in peers:
+            echoes, connection = self._echoes[peer], self._router.connections.get(peer)
+            if connection is not None and echoes.sent == echoes.answered:
+                echoes.sent += 1
+                self._router.failover.request_echo(connection)
 
     def _update_spares(self, separated: Collection[PeerName], now: float) -> None:
         """Keep the connections to other components open, and relax them unless an end has frames for TCP."""

@@ -69,7 +69,7 @@ def check_duplicate(connection: Connection, existing: Connection, ours: PeerEntr
 
 def check_room(connection: Connection, neighbours: int, config: MeshConfig, limits: Limits, *, relayed: bool) -> None:
     """Raises MeshError beyond the connection limit, or beyond `--mesh-degree` if the peer is `relayed` already."""
-    if config.conn_limit and neighbours >= config.conn_limit:
+    if config.is_at_limit(neighbours):
         raise MeshError(f"Connection limit reached ({config.conn_limit})")
     degree = config.mesh_degree
     if degree is None or connection.outbound or not connection.supports_digests:

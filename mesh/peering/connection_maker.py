@@ -202,7 +202,7 @@ class ConnectionMaker:
         level = logging.INFO if target is None else self._choose_log_level(target)
         self._log.log(level, "->[%s] error during connection attempt: %s", address, error)
         if target is not None:
-            target.last_error = str(error)
+            target.record_error(str(error), dial_failed=True)
             if address in self.book.unreported:
                 target.back_off(self._scheduler.now(), self._timing, self._rng)
             else:
@@ -217,7 +217,8 @@ class ConnectionMaker:
     def on_closed(self, connection: Connection, error: Exception, *, permanent: bool) -> None:
         """A connection ended, in whatever state. After a `permanent` error its address is not dialled again."""
         if (target := self._target_of(connection)) is not None and not self._is_connected(target.address):
-            target.state, target.last_error = TargetState.WAITING, str(error)
+            target.state = TargetState.WAITING
+            target.record_error(str(error))
             if permanent:
                 target.try_after = None
             else:
@@ -378,11 +379,13 @@ class ConnectionMaker:
         limit, now = self._config.conn_limit, self._scheduler.now()
         # A connection that replaces a punched link takes its place within the limit.
         if limit and sum(1 for _ in self._router.all_connections()) - (target.address in self.book.unreported) >= limit:
-            target.last_error, target.quiet = f"Connection limit reached ({limit})", False
+            target.record_error(f"Connection limit reached ({limit})")
+            target.quiet = False
             target.back_off(now, self._timing, self._rng)
             return
         if objection := self._find_objection(target.address):
-            target.last_error, target.quiet = f"{NOT_DIALLED}: {objection}", False
+            target.record_error(f"{NOT_DIALLED}: {objection}")
+            target.quiet = False
             target.back_off(now, self._timing, self._rng)
             return
         target.state, target.dialled_at = TargetState.ATTEMPTING, now

@@ -34,6 +34,8 @@ class Target:
     awaits_inbound: bool = False
     state: TargetState = TargetState.WAITING
     last_error: str | None = None
+    # Whether that error is that no TCP connection could be made.
+    dial_failed: bool = False
     attempts: int = 0
     dialled_at: float = -inf
     # Attempts before `backoff_until` are quiet: they are not logged, and do not count as `failures`.
@@ -66,18 +68,25 @@ class Target:
         if self.is_spare:
             return None
         if self.state is TargetState.ATTEMPTING:
-            return ConnectionRow(self.address, True, "connecting" if error is None else "retrying", error or "", None)
+            if error is None:
+                return ConnectionRow(self.address, True, "connecting", "", None)
+            return ConnectionRow(self.address, True, "retrying", error, None, dial_failed=self.dial_failed)
         if self.state is not TargetState.WAITING:
             return None
         until = "never" if self.try_after is None else format_time(self.try_after)
         if error is None:
             return ConnectionRow(self.address, True, "waiting", f"until: {until}", None)
-        return ConnectionRow(self.address, True, "failed", f"{error}, retry: {until}", None)
+        return ConnectionRow(
+            self.address, True, "failed", f"{error}, retry: {until}", None, dial_failed=self.dial_failed
+        )
 
     def retry_now(self, now: float) -> None:
         """Reset the backoff, and make the target due."""
         self.failures, self.awaits_inbound = 0, False
         self.try_after = self.backoff_until = now
+
+    def record_error(self, text: str, *, dial_failed: bool = False) -> None:
+        self.last_error, self.dial_failed = text, dial_failed
 
     def back_off(self, now: float, timing: Timing, rng: Random) -> None:
         """Schedule the next attempt after a failure."""

@@ -33,7 +33,7 @@ def mac_of(number: int) -> bytes:
 class _SuspendableClock:
     """The network's clock for one host: timers that expire while its router is suspended fire when it resumes."""
 
-    def __init__(self, host: "Host") -> None:
+    def __init__(self, host: Node) -> None:
         self._host = host
         self._clock = host.network.clock
         self.now = self._clock.now
@@ -60,7 +60,23 @@ class _Link:
         self._host.mesh.in_flight.append((self._host.router.ourself, self._hop, source, destination, frame))
 
 
-class Host(Node):
+class SuspendableNode(Node):
+    def scheduler(self) -> Scheduler:
+        return _SuspendableClock(self)
+
+    def suspend(self) -> None:
+        """Stop the router as SIGSTOP does."""
+        self.backlog = []
+        self.network.review()
+
+    def resume(self) -> None:
+        backlog, self.backlog = self.backlog or [], None
+        self.network.review()
+        for call in backlog:
+            self.run(call)
+
+
+class Host(SuspendableNode):
     """A router with a bridge and one container. While the router is suspended, its tables stay in force."""
 
     def __init__(self, network: Network, number: int, uid: int, **changes: object) -> None:
@@ -81,20 +97,6 @@ class Host(Node):
         addresses = [prefix + bytes((last,)) for last in self.network.rng.sample(range(8), 2)]
         if changes := self.bindings.set_own(dict.fromkeys(addresses, mac_of(self.number))):
             self._replica.publish(changes)
-
-    def scheduler(self) -> Scheduler:
-        return _SuspendableClock(self)
-
-    def suspend(self) -> None:
-        """Stop the router as SIGSTOP does."""
-        self.backlog = []
-        self.network.review()
-
-    def resume(self) -> None:
-        backlog, self.backlog = self.backlog or [], None
-        self.network.review()
-        for call in backlog:
-            self.run(call)
 
     def inject(self, frame: bytes) -> None:
         """Put a frame on the bridge (`mesh.overlay.interfaces.BridgePort`)."""

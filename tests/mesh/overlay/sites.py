@@ -10,8 +10,8 @@ from mesh.overlay.forwarding import FrameRouter
 from mesh.overlay.interfaces import PathTraits
 from mesh.overlay.tcp_fallback import TcpFallback
 from mesh.overlay.tcp_path import TcpDataPath, has_room
-from tests.mesh.hosts import BROADCAST, mac_of
-from tests.mesh.sim import Network, Node
+from tests.mesh.hosts import BROADCAST, SuspendableNode, mac_of
+from tests.mesh.sim import Network
 
 _HEARTBEAT_S, _HOLD_S = 0.5, 60.0
 
@@ -46,7 +46,8 @@ class UdpLink:
         if self._held != (clock.now() - self._received_at > _HOLD_S):
             self._held = not self._held
             self._events.on_health_changed(not self._held)
-        if self._passes_both_ways() and not self._established:
+        ends = self._host.number, self.peer
+        if not self._established and all(self._network.carries_heartbeats(*way) for way in (ends, ends[::-1])):
             self._established = True
             self._events.on_established()
 
@@ -102,7 +103,7 @@ class UdpLink:
         pass
 
 
-class SiteHost(Node):
+class SiteHost(SuspendableNode):
     """A router with one container. It is also its own model of sleeve, its streams and its bridge."""
 
     name = "sleeve"

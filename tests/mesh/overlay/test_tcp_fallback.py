@@ -18,6 +18,18 @@ def test_mesh_with_udp_never_uses_tcp():
     assert not any(host.tcp.counts for host in sites.nodes.values())
 
 
+@pytest.mark.parametrize("stall_s", [2.6, 3.1, 4.3, 20.1])
+@pytest.mark.parametrize("stalled", [1, 2], ids=["acceptor", "dialer"])
+def test_router_that_stalls_after_the_handshake_is_not_taken_for_blocked_udp(stalled, stall_s):
+    sites = Sites(2)
+    assert sites.clock.run(5, lambda: all(host.udp_links for host in sites.nodes.values()), 0.001)
+    sites.nodes[stalled].suspend()
+    sites.clock.run(stall_s)
+    sites.nodes[stalled].resume()
+    assert sites.await_frames(2) and sites.keep_frames(3)
+    assert not any(host.router.failover.counts.total() or host.tcp.counts for host in sites.nodes.values())
+
+
 @pytest.mark.parametrize("blocked_later", [False, True], ids=["from the start", "while in use"])
 def test_host_without_udp_gets_frames_within_five_seconds_and_returns_to_udp(blocked_later):
     sites = Sites(4)
@@ -157,13 +169,15 @@ def test_spare_connection_ends_after_a_relay_with_udp_has_appeared():
     assert sites.clock.run(70, lambda: not connection.active) and sites.keep_frames(1)
 
 
-def test_connection_whose_request_is_unanswered_keeps_its_frequent_keepalives():
+@pytest.mark.parametrize(("cut_s", "requested"), [(1, False), (2.45, True)], ids=["for an echo", "for the data path"])
+def test_connection_whose_request_is_unanswered_keeps_its_frequent_keepalives(cut_s, requested):
     sites = Sites(2)
     sites.block_udp([1], [2])
-    sites.clock.run(1)
+    sites.clock.run(cut_s)
     sites.tcp_drops |= sites.udp_drops
     sites.clock.run(3)
-    assert sites.nodes[2].tcp.forwarders[1].requested and not sites.nodes[2].router.connections[1].overlay.is_relaxed
+    assert sites.nodes[2].tcp.forwarders[1].requested == requested
+    assert not sites.nodes[2].router.connections[1].overlay.is_relaxed
 
 
 def test_dormant_links_are_not_mistaken_for_links_with_udp():
@@ -271,3 +285,12 @@ def test_announcement_has_the_documented_bytes(vector):
 def test_announcement_of_a_wrong_size_is_refused(size):
     with pytest.raises(ProtocolError):
         decode_announcement(b"\1" + bytes(size))
+
+
+def test_failed_dial_explains_a_relayed_path_whatever_its_wording():
+    sites = Sites(3, nat_traversal=False)
+    sites.tcp_drops |= {(2, 3), (3, 2)}
+    sites.clock.run(20)
+    router = sites.nodes[2].router
+    router.connection_maker.on_dial_failed(sites.nodes[3].address, OSError("unreachable"))
+    assert [path.reason for path in list_peer_paths(router)] == ["", "no TCP connection can be made"]
