@@ -9,9 +9,10 @@ import logging
 from linux import sysctl
 
 _MIN_PEERS = 32
+ENLARGED_SIZE = 65536
 # The kernel's defaults, and our values. The hard limit comes first, since it must not be below the soft one.
 _DEFAULTS = {"gc_thresh3": "1024", "gc_thresh2": "512"}
-_ENLARGED = {"gc_thresh3": "65536", "gc_thresh2": "32768"}
+_ENLARGED = {"gc_thresh3": str(ENLARGED_SIZE), "gc_thresh2": str(ENLARGED_SIZE // 2)}
 
 
 def enlarge_neighbour_tables(peers: int, log: logging.Logger) -> None:

@@ -8,7 +8,7 @@ from weave_py.runtime.problems import ProblemType
 
 # With `auto`, uncached TCP is expected on most hosts, and worth a finding only once it has cost some CPU seconds.
 _MIN_FRAMES = 1_000_000
-_FRAME_COUNTERS = ("out-unicast", "in-unicast")
+_FASTDP_COUNTERS, _SLEEVE_COUNTERS = ("out-unicast", "in-unicast"), ("frames-out", "frames-in")
 _LEASE_DIFFERENCE = "cached flows notice a changed rule, route, next hop or conntrack entry up to 1.5 s late"
 _PROTOCOL_DIFFERENCES = {
     "tcp": "TCP may retransmit after segments with IP options",
@@ -83,9 +83,19 @@ def find_uncached_flows(host: CheckedHost) -> Iterator[Finding]:
         yield FLOW_CACHE_SUSPENDED.describe(suspended=cache["Suspended"])
     if count := cache.get("Counts", {}).get("table-full"):
         yield FLOW_CACHE_FULL.describe(count=count)
-    frames = sum(fastdp["Counts"].get(name, 0) for name in _FRAME_COUNTERS) if fastdp else 0
-    if cache.get("TCPProblem") and (is_required or frames >= _MIN_FRAMES):
+    if cache.get("TCPProblem") and (is_required or _count_frames(host) >= _MIN_FRAMES):
         yield TCP_NOT_CACHED.describe(problem=cache["TCPProblem"], remedy=cache["TCPRemedy"])
+
+
+def _count_frames(host: CheckedHost) -> int:
+    """Count the frames to and from peers, on both data paths that the cache serves."""
+    router, frames = host.sections.get("Router", {}), 0
+    if fastdp := router.get("Fastdp"):
+        frames += sum(fastdp["Counts"].get(name, 0) for name in _FASTDP_COUNTERS)
+    if sleeve := router.get("Sleeve"):
+        for counts in (sleeve.get("Ended", {}), *(link["Counts"] for link in sleeve["Links"] or ())):
+            frames += sum(counts.get(name, 0) for name in _SLEEVE_COUNTERS)
+    return frames
 
 
 def find_bypassed_rules(host: CheckedHost) -> Iterator[Finding]:

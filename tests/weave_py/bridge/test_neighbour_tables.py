@@ -38,4 +38,4 @@ def test_doctor_reports_a_table_that_has_overflowed_until_it_is_enlarged(
     monkeypatch.setattr(sysctl, "read", {f"{family}/neigh/default/gc_thresh3": str(limit)}.get)
     (tmp_path / table).write_text(f"entries allocs table_fulls\n{entries:x} ff 0\n{entries:x} ff {overflows:x}\n")
     findings = find_full_tables(CheckedHost({"Router": {"Paths": [{}] * 500}}), tmp_path)
-    assert [f"net.{family}.neigh" in found.remedy for found in findings] == [True] * is_reported
+    assert [f"{family}.neigh.default.gc_thresh3 to 65536" in found.remedy for found in findings] == [True] * is_reported

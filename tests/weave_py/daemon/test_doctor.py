@@ -614,7 +614,7 @@ def test_unavailable_fastdp_is_reported_with_its_remedy() -> None:
     document["Router"]["ESPProblem"] = "no xfrm"
     assert status_text.format_fastdp(document) == "off: encrypted without ESP: no xfrm\n"
     (finding,) = kernel.find_disabled_fastdp(CheckedHost(document))
-    assert "modprobe -a esp4" in finding.remedy
+    assert "modprobe -a esp4" in finding.remedy and "--no-fastdp" not in finding.remedy
     document["Router"]["FastdpProblem"] = document["Router"]["ESPProblem"] = ""
     assert status_text.format_fastdp(document) == "" and not list(kernel.find_disabled_fastdp(CheckedHost(document)))
 

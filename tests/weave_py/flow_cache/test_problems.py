@@ -71,3 +71,10 @@ def test_status_names_the_suspension_and_the_rules() -> None:
         "Packet rule: rule 1",
         "Packet rule: rule 2",
     ]
+
+
+@pytest.mark.parametrize(("frames", "expected"), [(499_999, []), (500_000, [TCP_FINDING])])
+def test_frames_over_sleeve_count_towards_uncached_tcp(frames: int, expected: list[str]) -> None:
+    sleeve = {"Ended": {"frames-in": frames}, "Links": [{"Counts": {"frames-out": frames}}]}
+    report: Any = {"Router": {"Sleeve": sleeve}, "FlowCache": {"Mode": "auto", "Problem": "", **UNCACHED_TCP}}
+    assert [finding.what for finding in find_uncached_flows(CheckedHost(report))] == expected

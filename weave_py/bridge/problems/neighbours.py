@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from linux import sysctl
+from weave_py.bridge.neighbour_tables import ENLARGED_SIZE
 from weave_py.runtime.check import CheckedHost
 from weave_py.runtime.finding import Finding, Severity, pluralize
 from weave_py.runtime.problems import ProblemType
@@ -34,7 +35,7 @@ def find_full_tables(host: CheckedHost, statistics: Path = _STATISTICS) -> Itera
         # Overflows count from boot, so the size shows whether the table has been enlarged since.
         if overflows and int(limit) <= 2 * (needed := max(entries, peers)):
             yield NEIGHBOUR_TABLE_FULL.describe(
-                family, limit=limit, times=pluralize(overflows, "time"), size=8 * needed
+                family, limit=limit, times=pluralize(overflows, "time"), size=max(8 * needed, ENLARGED_SIZE)
             )
 
 

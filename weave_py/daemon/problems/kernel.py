@@ -39,7 +39,7 @@ FASTDP_UNAVAILABLE = ProblemType(
     "kernel",
     Severity.WARNING,
     "frames use sleeve, which costs CPU time: {problem}",
-    "{remedy}; or start it with --no-fastdp",
+    "{remedy}",
 )
 SYSCTLS_READ_ONLY = ProblemType(
     "sysctls-read-only",
@@ -70,10 +70,13 @@ def find_disabled_fastdp(host: CheckedHost) -> Iterator[Finding]:
     is_encrypting = any((row["Attrs"] or {}).get("encrypted") for row in router.get("Connections") or ())
     # Links within trusted subnets need no ESP.
     if (problem := router.get("ESPProblem")) and (is_encrypting or not router.get("TrustedSubnets")):
+        # --no-fastdp is no remedy here, since it would also turn the flow cache off.
         remedy = "load the modules for encryption: modprobe -a esp4 gcm seqiv xfrm_user; then restart the router"
         yield FASTDP_UNAVAILABLE.describe(problem=f"encrypted without ESP: {problem}", remedy=remedy)
     elif problem := router.get("FastdpProblem"):
-        yield FASTDP_UNAVAILABLE.describe(problem=problem, remedy="fix this and restart the router")
+        yield FASTDP_UNAVAILABLE.describe(
+            problem=problem, remedy="fix this and restart the router; or start it with --no-fastdp"
+        )
 
 
 def find_read_only_sysctls(host: CheckedHost, setting: Path = _SAMPLE_SYSCTL) -> Iterator[Finding]:
