@@ -121,6 +121,20 @@ def test_list_of_ports_matches_exactly_its_members_without_an_anonymous_set(plac
         assert listed.count("{") == 2, "only those of the table and the chain"
 
 
+def test_ports_of_a_network_policy_need_no_anonymous_set(place: Site) -> None:
+    listed = [{"port": port} for port in range(80, 160, 2)] + [{"protocol": "UDP", "port": 81}]
+    spec = {"podSelector": {}, "ingress": [{"ports": listed}]}
+    policy = {"kind": "NetworkPolicy", "metadata": {"namespace": "shop", "name": "p"}, "spec": spec}
+    cluster = Cluster({"fixture": _FIXTURE, "policies": [policy]}, Model())
+    ports = (79, 80, 81, 142, 143, 144, 158, 159)
+    wanted = [port % 2 == 0 for port in ports]
+    ends = {"src": "ops/front", "dst": "shop/cart", "family": 4, "protocol": "TCP"}
+    with _start_nodes(place, cluster.model, Hook.FORWARD) as nodes:
+        assert place.reached([_make_probe(place, cluster, ends | {"port": port}) for port in ports], wanted) == wanted
+        nodes[0].check()
+        assert "dport {" not in run("ip", "netns", "exec", place.hosts["n1"], "nft", "list", "table", "inet", TABLE)
+
+
 def test_policy_that_is_inserted_before_others_leaves_their_chains_unchanged() -> None:
     Cluster({"fixture": _FIXTURE, "policies": []}, model := Model())
     planner = Planner(model, "n1")

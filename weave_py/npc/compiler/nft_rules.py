@@ -38,10 +38,8 @@ _HOOKS = {
     plan.Hook.FORWARD: Hook.FORWARD,
     plan.Hook.POSTROUTING: Hook.POSTROUTING,
 }
-_PORTS: KeyType = (Key.PROTOCOL, Key.PORT)
 # Thousands of rules are made of far fewer matches and actions, and encoding one takes longer than its look-up.
 _CACHED_EXPRESSIONS = 8192
-_PORT_FIELDS = (nf.PacketField.PROTOCOL, nf.PacketField.DESTINATION_PORT)
 
 CounterValues = Mapping[str, tuple[int, int]]
 
@@ -207,8 +205,6 @@ def _translate_match(transaction: Transaction, match: plan.Match) -> nf.Expressi
         anonymous_set = transaction.add_anonymous_set(Key.ICMPV6_TYPE, types, interval=True)
         has_type = nf.protocol(ICMP6) + nf.in_set((nf.PacketField.ICMPV6_TYPE,), anonymous_set)
         return nf.hop_limit(match.hop_limit) + has_type
-    if isinstance(match, plan.PortsIn) and len(match.ranges) > 1 and not match.inline:
-        return _translate_port_set(transaction, match.ranges)
     return _translate_plain_match(match)
 
 
@@ -249,6 +245,7 @@ def _translate_plain_match(match: plan.Match) -> nf.Expression:
 
 def _compare_ports(ranges: tuple[PortRange, ...]) -> Iterator[nf.Expression]:
     """A rule has no "or", so the port must lie between the ends of the list, and in none of its gaps."""
+    assert ranges[0].protocol is ranges[-1].protocol
     yield nf.protocol(ranges[0].protocol)
     first, last = ranges[0].first, ranges[-1].last
     if (first, last) != ALL_PORTS:
@@ -256,17 +253,6 @@ def _compare_ports(ranges: tuple[PortRange, ...]) -> Iterator[nf.Expression]:
     for lower, upper in pairwise(ranges):
         start, end = lower.last + 1, upper.first - 1
         yield nf.port(start, negate=True) if start == end else nf.port_outside(start, end)
-
-
-def _translate_port_set(transaction: Transaction, ranges: tuple[PortRange, ...]) -> nf.Expression:
-    """Single ports use a hash set, and ranges an interval set."""
-    interval = any(ports.first != ports.last for ports in ranges)
-    members = [SetMember(_port_key(ports, ports.first), _port_key(ports, ports.last)) for ports in ranges]
-    return nf.in_set(_PORT_FIELDS, transaction.add_anonymous_set(_PORTS, members, interval=interval))
-
-
-def _port_key(ports: PortRange, port: int) -> bytes:
-    return plan.element(bytes((ports.protocol,)), port.to_bytes(2, "big"))
 
 
 @lru_cache(_CACHED_EXPRESSIONS)

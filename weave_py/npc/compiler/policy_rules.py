@@ -58,7 +58,7 @@ def combine_cluster_conditions(rule: PolicyRule, direction: Direction, set_name:
     without a set: the kernel searches a list of all sets for each rule that it adds.
     """
     peers = list(_cluster_peer_conditions(rule, direction, set_name))
-    for port, port_size in _cluster_port_conditions(rule, direction, set_name):
+    for port, port_size in _port_conditions(rule, direction, set_name):
         for peer, peer_size in peers:
             if peer_size is None or port_size is None or peer_size == port_size:
                 yield (*port, *peer), peer_size or port_size
@@ -72,17 +72,9 @@ def combine_unknown_conditions(
         size = network.max_prefixlen // 8
         in_network = (FromNetwork if direction is Direction.INGRESS else ToNetwork)(str(network))
         unknown = [InSet((_PEER[direction][size],), set_name(known, size), negate=True) for known in _KNOWN_PEERS]
-        for port, port_size in _cluster_port_conditions(traffic, direction, set_name):
+        for port, port_size in _port_conditions(traffic, direction, set_name):
             if port_size in (None, size):
                 yield (*port, in_network, *unknown), size
-
-
-def _cluster_port_conditions(rule: PolicyRule, direction: Direction, set_name: SetName) -> Iterator[_Condition]:
-    if rule.named or rule.portless:
-        yield from _port_conditions(replace(rule, ports=()), direction, set_name)
-    for _, group in groupby(rule.ports, lambda ports: ports.protocol):
-        while ranges := tuple(islice(group, _MAX_INLINE_RANGES)):
-            yield (PortsIn(ranges, inline=True),), None
 
 
 def _cluster_peer_conditions(rule: PolicyRule, direction: Direction, set_name: SetName) -> Iterator[_Condition]:
@@ -120,8 +112,9 @@ def _merge_blocks(rule: PolicyRule, size: int) -> Iterator[IpBlocks]:
 def _port_conditions(rule: PolicyRule, direction: Direction, set_name: SetName) -> Iterator[_Condition]:
     if rule.portless:
         yield (), None
-    if rule.ports:
-        yield (PortsIn(rule.ports),), None
+    for _, group in groupby(rule.ports, lambda ports: ports.protocol):
+        while ranges := tuple(islice(group, _MAX_INLINE_RANGES)):
+            yield (PortsIn(ranges),), None
     if rule.named:
         identity = NamedPorts(direction is Direction.INGRESS, rule.named)
         for size, address in _DESTINATION.items():

@@ -83,4 +83,4 @@ def _select_rules(rules: Sequence[Rule], ports: PortRange) -> Iterator[Rule]:
         elif kept := [
             one for one in match.ranges if one.first <= last and first <= one.last and one.protocol is protocol
         ]:
-            yield Rule((PortsIn(tuple(kept), match.inline), *rule.matches[1:]), rule.actions, rule.comment)
+            yield Rule((PortsIn(tuple(kept)), *rule.matches[1:]), rule.actions, rule.comment)
