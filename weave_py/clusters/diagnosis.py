@@ -24,12 +24,6 @@ _FAULTS_BY_CODE = {"password-mismatch": _WRONG_SECRET, "connection-refused": "re
 _REJOIN = "get a new token with 'kubectl weave cluster invite' in a member, and join again"
 _END_COPY = "run 'kubectl weave cluster leave' in the copy, or 'kubectl weave cluster adopt' if the original is gone"
 
-_CUT_OFF = GatewayProblem(
-    "no-delivery",
-    "the DNS pods on other nodes no longer answer this cluster's gateway, so the link may serve only its node",
-    "run 'kubectl weave doctor'; policies must allow UDP 53 from the gateways' pods to the DNS pods",
-)
-
 
 class Diagnosis:
     """Keeps since when clusters are unreachable, and the last fault of each address.
@@ -46,7 +40,7 @@ class Diagnosis:
         # The cluster's actual ranges. A kept or restored Secret may have others.
         self.pod_ranges: tuple[Network, ...] = ()
         self.get_values_problem: Callable[[], GatewayProblem | None] = lambda: None
-        self.is_cut_off: Callable[[], bool] = lambda: False
+        self.find_cut_off: Callable[[bytes], str] = lambda key: ""
 
     def list_clusters(self, lookup_errors: Mapping[str, str], exports: Mapping[str, Exports]) -> list[ClusterStatus]:
         """This cluster, then the others by name. `lookup_errors` are by address, and `exports` by name."""
@@ -73,8 +67,8 @@ class Diagnosis:
     def build_view(self) -> MemberView:
         """The channel's view, with the results of the probes."""
         view, records = self._channel.build_view(), self._roster.records
-        failing = (one for one in view.others if one.is_reachable and not self._is_connected(records[one.key]))
-        return replace(view, undelivered=frozenset(one.gateway for one in failing))
+        failing = (one for one in view.others if self.find_cut_off(one.key) or not self._is_connected(records[one.key]))
+        return replace(view, undelivered=frozenset(one.gateway for one in failing if one.is_reachable))
 
     def is_isolated(self) -> bool:
         """Whether there are other members or an inviter, and this gateway reaches none."""
@@ -152,15 +146,18 @@ class Diagnosis:
             own, members = self._roster.own, self._roster.members
             refusal = find_unaccepted(own, record) if record in members else find_refusal(record, members)
             return State.JOINING if refusal is None else State.REFUSED, refusal
+        if record.key not in self._unreachable_since and (end := self.find_cut_off(record.key)):
+            reason = f"no DNS pods on other nodes answer the gateway of {end}, so the link may serve only its node"
+            remedy = f"run 'kubectl weave doctor' in {end}; policies must allow UDP 53 from its gateways to those pods"
+            return State.UNREACHABLE, GatewayProblem("no-delivery", reason, remedy)
         if problem := self._explain_copy(record):
             return State.UNREACHABLE if record.key in self._unreachable_since else State.CONNECTED, problem
         if (since := self._unreachable_since.get(record.key)) is None:
             if {pods.version for pods in record.plan.pods} & {pods.version for pods in self._roster.own.plan.pods}:
-                return State.CONNECTED, _CUT_OFF if self.is_cut_off() else None
+                return State.CONNECTED, None
             reason = f"the pods of {name} have no address family in common with those of this cluster"
-            return State.CONNECTED, GatewayProblem(
-                "no-common-family", reason, "make one of them dual-stack, and join it again"
-            )
+            remedy = "make one of them dual-stack, and join it again"
+            return State.CONNECTED, GatewayProblem("no-common-family", reason, remedy)
         if self._router.now() - since < _UNREACHABLE_GRACE_S:
             return State.UNREACHABLE, None
         if self._channel.is_reachable(record):

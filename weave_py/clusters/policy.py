@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
 from ipaddress import ip_network
 
 from weave_py.clusters.aliases import ALIAS_SPACE, UNIQUE_LOCAL, is_within
@@ -42,10 +43,11 @@ async def update_model(model: Model, client: KubeClient, log: logging.Logger) ->
         tasks.create_task(gateway.run(client))
         while True:
             await asyncio.sleep(_REVIEW_INTERVAL_S)
-            if reviewed != (model.policy_version, model.aliases):
-                reviewed = model.policy_version, model.aliases
+            accepted = gateway.status.accepted if gateway.status else ()
+            if reviewed != (model.policy_version, model.aliases, accepted):
+                reviewed = model.policy_version, model.aliases, accepted
                 _review_policies(model, too_open, find_open_policies)
-                _review_policies(model, captured, find_captured_policies)
+                _review_policies(model, captured, partial(find_captured_policies, accepted=accepted))
 
 
 def _review_policies(
@@ -73,9 +75,11 @@ def find_exposed_policies(policies: Iterable[Policy | ClusterPolicy], accepted: 
     return sorted({name for name, block in blocks if is_within(block, [accepted])})
 
 
-def find_captured_policies(policies: Iterable[Policy | ClusterPolicy], alias: Network) -> list[str]:
+def find_captured_policies(
+    policies: Iterable[Policy | ClusterPolicy], alias: Network, accepted: Iterable[Network]
+) -> list[str]:
     """The names of the policies with a block that may be meant for hosts whose addresses the alias has taken."""
-    if is_within(alias, (ALIAS_SPACE, UNIQUE_LOCAL)):
+    if is_within(alias, [ALIAS_SPACE]) or (is_within(alias, [UNIQUE_LOCAL]) and not is_within(alias, accepted)):
         return []
     # No pod has the first address, so that block states the intent without allowing more.
     intended = {alias, ip_network(alias.network_address)}

@@ -83,6 +83,7 @@ class ClusterSetStatus:
     gateway_addresses: tuple[IPv4Address | IPv6Address, ...] = ()
     revision: int = 0
     note: str = ""
+    accepted: tuple[Network, ...] = ()
 
     def list_problems(self) -> list[tuple[str, GatewayProblem]]:
         """Each problem with the name of its cluster, this one first."""

@@ -113,11 +113,13 @@ def test_join_names_a_policy_inside_an_accepted_range_that_is_routed_already(cid
         ("172.16.0.0/12", ["172.16.0.3/32", "172.16.0.0/32"], []),
         ("172.16.0.0/12", ["172.16.0.0/12"], []),
         ("248.16.0.0/12", ["248.16.0.3/32"], []),
+        ("fd00:5::/108", ["fd00:5::3/128"], ["ci/out"]),
+        ("fd77:1:2::/108", ["fd77:1:2::3/128"], []),
     ],
 )
 def test_block_inside_an_alias_is_a_finding_unless_it_is_intended(alias: str, cidrs: list, names: list) -> None:
     document = define_policy(*({"cidr": cidr} for cidr in cidrs))
-    assert policy.find_captured_policies([parse(document)], ip_network(alias)) == names
+    assert policy.find_captured_policies([parse(document)], ip_network(alias), [ip_network("fd00:5::/48")]) == names
 
 
 def test_join_names_a_policy_that_allows_all_unique_local_addresses() -> None:

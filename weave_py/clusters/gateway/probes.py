@@ -30,6 +30,7 @@ _ROUND_S = 0.5
 _VALID_ROUNDS = 12
 _OVERDUE_ROUNDS = 4
 _MAX_WITNESSES, _OFFSET_BYTES = 3, 4
+_ANSWERED, _CUT_OFF = 1, 2
 
 
 @dataclass(slots=True)
@@ -40,7 +41,7 @@ class _Path:
     first_round: int
     targets: tuple[str, ...] = ()
     witnesses: tuple[str, ...] = ()
-    reaches_us: bool = False
+    flags: int = 0
     replied_in: dict[int, float] = field(default_factory=dict)
 
 
@@ -59,6 +60,7 @@ class PathProbes(Component, Gossiper):
     def __init__(self, port: SignalPort, pod: OwnPod, find_standby: Callable[[], tuple[str, bool]]) -> None:
         self._port, self._pod, self._find_standby = port, pod, find_standby
         self.list_witnesses: Callable[[], Mapping[str, str]] = dict
+        self.is_cut_off: Callable[[], bool] = lambda: False
         self._paths: dict[PeerName, _Path] = {}
         self._versions: set[int] = set()
         self._round = 0
@@ -75,9 +77,13 @@ class PathProbes(Component, Gossiper):
 
     def is_delivering(self, key: bytes) -> bool:
         """Whether both halves of the path to a member work."""
-        return any(
-            path.reaches_us and self._is_answered(path) for path in self._paths.values() if path.member.key == key
-        )
+        paths = (path for path in self._paths.values() if path.member.key == key)
+        return any(path.flags & _ANSWERED and self._is_answered(path) for path in paths)
+
+    def find_cut_off(self, key: bytes) -> str:
+        """Name the end of the path to a member whose gateway reaches no other node; empty if there is none."""
+        names = (path.member.name for path in self._paths.values() if path.member.key == key and path.flags & _CUT_OFF)
+        return "this cluster" if self.is_cut_off() else next(names, "")
 
     async def run(self) -> None:
         witnesses: Mapping[str, str] = {}
@@ -91,8 +97,9 @@ class PathProbes(Component, Gossiper):
             offered = choose_targets(self._pod, *self._find_standby(), witnesses)
             offsets = b"".join(ip_address(address).packed[-_OFFSET_BYTES:] for address in offered)
             for peer, path in list(self._paths.items()):
+                flags = _ANSWERED * self._is_answered(path) | _CUT_OFF * self.is_cut_off()
                 with contextlib.suppress(GossipError):
-                    self._channel.unicast(peer, bytes([self._is_answered(path)]) + offsets)
+                    self._channel.unicast(peer, bytes([flags]) + offsets)
                 for target in path.targets:
                     self._port.send_datagram(target, PROBE)
                 for witness in path.witnesses:
@@ -108,7 +115,7 @@ class PathProbes(Component, Gossiper):
             offsets = (int.from_bytes(message[start : start + _OFFSET_BYTES]) for start in starts)
             addresses = tuple(str(alias[offset & int(alias.hostmask)]) for offset in offsets for alias in aliases)
             path.targets, path.witnesses = addresses[: len(aliases)], addresses[len(aliases) :]
-            path.reaches_us = message[:1] == b"\x01"
+            path.flags = int.from_bytes(message[:1])
 
     def _record_reply(self, sender: str) -> None:
         for path in self._paths.values():

@@ -110,10 +110,10 @@ class ServicesController(Component):
         yield counter("weave_gateway_service_writes", "Writes of imports and conditions.", writes, "verb", "result")
 
     def list_system_pods(self, port: int = 0) -> dict[str, str]:
-        """For each node that has one, the address of a ready pod behind a Service of kube-system other than ours."""
+        """By node, the address of a ready pod behind a Service of kube-system: with this port, or else not ours."""
         keys = (key for key in self._cache.list_keys(LocalSlice) if key.namespace == NAMESPACE)
-        foreign = (key for key in keys if not key.name.startswith("weave-"))
-        parts = (part.content for key in foreign for part in self._cache.get_all(LocalSlice, key).values())
+        chosen = (key for key in keys if port or not key.name.startswith("weave-"))
+        parts = (part.content for key in chosen for part in self._cache.get_all(LocalSlice, key).values())
         serving = (part for part in parts if not port or any(one.number == port for one in part.ports))
         pods = (one for part in serving for one in part.endpoints if is_in_ranges(one.address, self._pod_ranges))
         return {pod.node: pod.address for pod in pods}

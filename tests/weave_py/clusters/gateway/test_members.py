@@ -131,8 +131,13 @@ async def test_gateway_joins_resumes_from_its_secret_and_removes(caplog: pytest.
             await west.await_status(lambda status: members.view.undelivered)
             west.is_delivering = True
             await west.await_status(lambda status: not members.view.undelivered)
-            west.write_settings()
-            await west.await_status(lambda status: status.revision == west.settings.revision)
+            members.diagnosis.find_cut_off = lambda key: "east"
+            await west.await_status(lambda status: status.others[0].state == "unreachable" and status.others[0].problem)
+            assert members.view.undelivered and not members.diagnosis.is_isolated()
+            members.diagnosis.find_cut_off = lambda key: ""
+            west.write_settings(accepted=parse_networks("fd00:5::/48"))
+            applied = await west.await_status(lambda status: status.revision == west.settings.revision)
+            assert applied.accepted == west.settings.accepted
             routed = west.routed
             assert routed == (parse_networks("248.0.0.0/12"), {members.view.others[0].gateway: status.local.aliases})
 

@@ -1,39 +1,45 @@
-"""A gateway without a standby on another node reports the loss of its overlay, and no system pod fails its link."""
+"""A gateway without a standby on another node is not connected once it has lost its overlay."""
 
 import socket
-from unittest.mock import Mock
+from unittest.mock import AsyncMock
 
 import pytest
 
 from tests.clusterset import create_cluster_set
 from tests.weave_py.clusters.gateway.sockets import open_socket
 from tests.weave_py.clusters.gateway.test_failover import drop_packets
+from weave_py.clusters.gateway import overlay
 from weave_py.clusters.gateway.overlay import SERVER_PORT, OverlayCheck
-from weave_py.clusters.names import NAMESPACE
+from weave_py.clusters.names import DNS_PORT, NAMESPACE
 
 
 @pytest.mark.parametrize(
-    ("first", "later", "is_cut_off"),
+    ("servers", "replicas", "standby", "is_cut_off"),
     [
-        ({"a": True, "b": False}, {"a": False, "b": False}, True),
-        ({"a": True, "b": True}, {"a": False, "b": True}, False),
-        ({"a": False}, {"a": False}, False),
-        ({"a": True}, {"b": False}, False),
+        pytest.param({"1": "up", "2": "down"}, "1", "", True, id="other nodes are silent"),
+        pytest.param({"2": "down", "3": "up"}, "1", "", False, id="one answers"),
+        pytest.param({"1": "down"}, "1", "", False, id="single node"),
+        pytest.param({"2": "down"}, "1", "10.32.0.2", True, id="standby on the same node"),
+        pytest.param({"2": "down"}, "13", "10.32.0.2", False, id="standby on another node"),
+        pytest.param({"2": "down"}, "13", "", True, id="dead standby"),
     ],
-    ids=["all silent", "one answers", "never answered", "no longer ready"],
 )
-def test_only_ready_servers_that_have_answered_count(first: dict, later: dict, is_cut_off: bool) -> None:
-    check = OverlayCheck(Mock(), dict)
-    for answers in first, later, later, later:
+async def test_silent_servers_count_unless_probes_cross_the_overlay(
+    monkeypatch: pytest.MonkeyPatch, servers: dict, replicas: str, standby: str, is_cut_off: bool
+) -> None:
+    monkeypatch.setattr(overlay, "_query_server", AsyncMock(side_effect=lambda address: address == "up"))
+    pods = {SERVER_PORT: servers, DNS_PORT: dict.fromkeys(replicas, "")}
+    check = OverlayCheck("1", pods.__getitem__, lambda: (standby, False))
+    for _ in range(3):
         assert not check.is_cut_off()
-        check.record_round(answers)
+        await check.query_servers()
     assert check.is_cut_off() is is_cut_off
 
 
 @pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.parametrize("gateways", [(1,), (1, 1)], ids=["no standby", "standby on the same node"])
-def test_silent_dns_pod_is_reported_and_fails_no_link(gateways: tuple[int, ...]) -> None:
+def test_lost_overlay_is_unreachable_on_both_sides_and_moves_no_lease(gateways: tuple[int, ...]) -> None:
     with create_cluster_set() as clusters:
         west, east = clusters.add("west"), clusters.add("east", nodes=2)
         pod = east.add_pod("dns", 2)
@@ -52,6 +58,7 @@ def test_silent_dns_pod_is_reported_and_fails_no_link(gateways: tuple[int, ...])
             server.sendto(*server.recvfrom(512))
             with drop_packets(pod.node.host.namespace, f"ip saddr {east.nodes[0].host.address}", "prerouting"):
                 east.await_status("it is reported", lambda status: "DNS pods" in str(status.others[0].problem))
-                assert [one.read_status().others[0].state for one in (west, east)] == ["connected"] * 2
-        east.await_status("it has ended", lambda status: not status.others[0].problem)
+                west.await_status("it is told", lambda status: "gateway of east, so" in str(status.others[0].problem))
+                assert [one.read_status().others[0].state for one in (west, east)] == ["unreachable"] * 2
+        clusters.await_connected()
         assert not any("gets its turn" in gateway.log for gateway in (*west.gateways, *east.gateways))
