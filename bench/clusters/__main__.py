@@ -52,7 +52,8 @@ def measure_clusters(parts: Collection[str]) -> Iterator[Table]:
                 yield times
             if "traffic" in parts:
                 with Cluster.start(f"{name}-encrypted", artifacts, _SETTINGS) as third:
-                    (encrypted,) = prepare_sites({"third": third}, encrypted=("third",))
+                    # The target was set against sleeve without the flow cache, which is what gateways run.
+                    (encrypted,) = prepare_sites({"third": third}, encrypted=("third",), values=("flowCache=off",))
                     yield traffic.measure_traffic(west, east, encrypted)
             if "endpoints" in parts:
                 yield endpoints.measure_endpoints(cluster_set, west, east)

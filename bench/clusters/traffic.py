@@ -35,7 +35,12 @@ def measure_traffic(west: Site, east: Site, encrypted: Site) -> Table:
     data_path = re.findall(r"established +encrypted +(\w+)", connections)[0]
     paths = [
         Path("inside a cluster", west.near, west.far, west.far.addresses[0]),
-        Path(f"inside a cluster, encrypted ({data_path})", encrypted.near, encrypted.far, encrypted.far.addresses[0]),
+        Path(
+            f"inside a cluster, encrypted ({data_path}), no flow cache",
+            encrypted.near,
+            encrypted.far,
+            encrypted.far.addresses[0],
+        ),
         Path(
             "between clusters, on the gateways' nodes",
             beside_east,

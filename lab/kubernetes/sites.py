@@ -31,12 +31,14 @@ class Site:
         return [translate_address(self.cluster, address) for address in pod.addresses]
 
 
-def prepare_sites(clusters: Mapping[str, Cluster], encrypted: Collection[str] = ()) -> list[Site]:
-    """Prepare empty clusters at the same time. Those whose name is in `encrypted` get a password."""
+def prepare_sites(
+    clusters: Mapping[str, Cluster], encrypted: Collection[str] = (), values: Collection[str] = ()
+) -> list[Site]:
+    """Prepare empty clusters at once, with these `values` of the chart. Those in `encrypted` get a password."""
 
     def prepare_site(name: str, cluster: Cluster) -> Site:
         ipv6 = ["ipam.range6=auto"] if cluster.settings.dual_stack else []
-        install_chart(cluster, f"encryption.enabled={json.dumps(name in encrypted)}", *ipv6)
+        install_chart(cluster, f"encryption.enabled={json.dumps(name in encrypted)}", *ipv6, *values)
         create_namespace(cluster, NAMESPACE)
         near, far = (
             define_pod(NAMESPACE, f"{name}-{place}", node, labels={"app": place})
