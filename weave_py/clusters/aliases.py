@@ -66,7 +66,7 @@ def judge_alias(alias: Network, used: Mapping[Network, str]) -> str:
 def is_accepted(alias: Network, key: bytes, accepted: Iterable[Network]) -> bool:
     """Whether an alias of the cluster with this key is in the alias space, or in one of the `accepted` ranges."""
     derived = _list_ipv6_candidates(IPv6Network((0, _ULA_PREFIX_BITS)), key)
-    return is_within(alias, (ALIAS_SPACE, *derived, *accepted))
+    return is_within(alias, (ALIAS_SPACE, *accepted)) or is_within(alias, derived)
 
 
 def parse_aliases(texts: Iterable[str], noun: str = "alias") -> tuple[Network, ...]:

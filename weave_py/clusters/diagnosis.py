@@ -67,8 +67,9 @@ class Diagnosis:
     def build_view(self) -> MemberView:
         """The channel's view, with the results of the probes."""
         view, records = self._channel.build_view(), self._roster.records
-        failing = (one for one in view.others if self.find_cut_off(one.key) or not self._is_connected(records[one.key]))
-        return replace(view, undelivered=frozenset(one.gateway for one in failing if one.is_reachable))
+        keys = {one.gateway: one.key for one in view.others if one.is_reachable}
+        failing = (peer for peer, key in keys.items() if self.find_cut_off(key) or not self._is_connected(records[key]))
+        return replace(view, undelivered=frozenset(failing))
 
     def is_isolated(self) -> bool:
         """Whether there are other members or an inviter, and this gateway reaches none."""
@@ -170,9 +171,8 @@ class Diagnosis:
             "check 'kubectl weave cluster status' there; if it reaches no member, join it with a new token; "
             f"if it is gone, run 'kubectl weave cluster remove {name}'"
         )
-        return State.UNREACHABLE, GatewayProblem(
-            "unreachable", f"no gateway of {name} is connected to the mesh", remedy
-        )
+        reason = f"no gateway of {name} is connected to the mesh"
+        return State.UNREACHABLE, GatewayProblem("unreachable", reason, remedy)
 
     def _explain_faults(self, name: str, addresses: Iterable[str]) -> GatewayProblem | None:
         """Why none of a cluster's addresses works; None while one may still do."""

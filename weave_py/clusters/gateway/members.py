@@ -5,6 +5,7 @@ import logging
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from functools import lru_cache
 
 from mesh.base.notices import Notices
 from mesh.tcp import MeshService
@@ -89,6 +90,8 @@ class Members(Component):
         self.diagnosis.pod_ranges = context.pod.ranges
         self._secret = _WrittenKey(context, SECRETS, MEMBERS_KEY, secret)
         self._config_map = _WrittenKey(context, CONFIG_MAPS, STATUS_KEY, {})
+        # Most checks find no change.
+        self._encode_members, self._encode_status = lru_cache(1)(encode_members), lru_cache(1)(encode_status)
         self.view = self.diagnosis.build_view()
         self.count_exports: Callable[[], Mapping[str, Exports]] = dict
         self._subscribers: list[Callable[[MemberView], None]] = []
@@ -157,7 +160,7 @@ class Members(Component):
         while True:
             self._changed.clear()
             channel.check_connections()
-            self._secret.set_value(encode_members(channel.roster.build_stored()))
+            self._secret.set_value(self._encode_members(channel.roster.build_stored()))
             if self._secret.is_current:
                 self._revision = self._settings.revision
             self._publish_status()
@@ -178,7 +181,7 @@ class Members(Component):
         pod, note = self._context.pod, self._channel.roster.shared.describe_upgrade(self._settings)
         accepted = self._channel.roster.own.accepted
         status = ClusterSetStatus(local, tuple(others), pod.name, pod.addresses, self._revision, note, accepted)
-        self._config_map.set_value(encode_status(status))
+        self._config_map.set_value(self._encode_status(status))
         self._states.replace(*(_describe_cluster(one) for one in clusters if not one.problem))
         self._problems.replace(*(_describe_cluster(one) for one in clusters if one.problem))
 

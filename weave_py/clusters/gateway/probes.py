@@ -7,12 +7,16 @@ The offer also says whether the sender's own probes are answered, so both ends k
 A silent standby may have a fault of its own node. So the offer also names witnesses: system pods on several nodes,
 whose kernels answer a probe with "port unreachable". They are probed only while replies are overdue.
 
+Without a standby on another node, probes do not cross the overlay, so the gateway queries its own DNS pods there.
+Their silence moves no Lease: it may be their own fault, and no replica could do better.
+
 Time is counted in rounds, so a pause of this process fails no path.
 """
 
 import asyncio
 import contextlib
 import math
+import socket
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from ipaddress import ip_address
@@ -22,7 +26,8 @@ from mesh.base.names import PeerName
 from weave_py.clusters.gateway.context import OwnPod
 from weave_py.clusters.gateway.signals import PROBE, SignalPort
 from weave_py.clusters.member import Member, MemberView
-from weave_py.runtime.component import Component, OpenChannel
+from weave_py.clusters.names import DNS_PORT
+from weave_py.runtime.component import Component, OpenChannel, Tasks
 
 _CHANNEL = "cluster-probes"
 _ROUND_S = 0.5
@@ -31,6 +36,8 @@ _VALID_ROUNDS = 12
 _OVERDUE_ROUNDS = 4
 _MAX_WITNESSES, _OFFSET_BYTES = 3, 4
 _ANSWERED, _CUT_OFF = 1, 2
+SERVER_PORT = 53
+_QUERY_ROUND_S, _SILENT_ROUNDS = 3.0, 3
 
 
 @dataclass(slots=True)
@@ -53,17 +60,14 @@ def choose_targets(pod: OwnPod, standby: str, is_apart: bool, witnesses: Mapping
 
 
 class PathProbes(Component, Gossiper):
-    """`find_standby` is that of `LeaderLease`."""
-
-    name = "probes"
+    """`find_standby` is that of `LeaderLease`, and `list_system_pods` that of `ServicesController`."""
 
     def __init__(self, port: SignalPort, pod: OwnPod, find_standby: Callable[[], tuple[str, bool]]) -> None:
         self._port, self._pod, self._find_standby = port, pod, find_standby
-        self.list_witnesses: Callable[[], Mapping[str, str]] = dict
-        self.is_cut_off: Callable[[], bool] = lambda: False
+        self.list_system_pods: Callable[[int], Mapping[str, str]] = lambda port: {}
         self._paths: dict[PeerName, _Path] = {}
         self._versions: set[int] = set()
-        self._round = 0
+        self._round = self._silent_rounds = 0
         port.on_probe_reply = self._record_reply
 
     def open_channels(self, open_channel: OpenChannel) -> None:
@@ -83,9 +87,21 @@ class PathProbes(Component, Gossiper):
     def find_cut_off(self, key: bytes) -> str:
         """Name the end of the path to a member whose gateway reaches no other node; empty if there is none."""
         names = (path.member.name for path in self._paths.values() if path.member.key == key and path.flags & _CUT_OFF)
-        return "this cluster" if self.is_cut_off() else next(names, "")
+        return "this cluster" if self._silent_rounds >= _SILENT_ROUNDS else next(names, "")
 
-    async def run(self) -> None:
+    def list_tasks(self) -> Tasks:
+        return {"probes": self._send_probes, "overlay-check": self._check_overlay}
+
+    async def _check_overlay(self) -> None:
+        while True:
+            await asyncio.sleep(_QUERY_ROUND_S)
+            is_probed = self._find_standby()[0] and self.list_system_pods(DNS_PORT).keys() - {self._pod.node}
+            pods = {} if is_probed else self.list_system_pods(SERVER_PORT)
+            servers = [address for node, address in pods.items() if node != self._pod.node]
+            answers = await asyncio.gather(*map(_query_server, servers[:_MAX_WITNESSES]))
+            self._silent_rounds = self._silent_rounds + 1 if answers and not any(answers) else 0
+
+    async def _send_probes(self) -> None:
         witnesses: Mapping[str, str] = {}
         while True:
             self._round += 1
@@ -93,11 +109,11 @@ class PathProbes(Component, Gossiper):
                 self._record_reply(sender)
             # A large cluster has many endpoints to search.
             if self._round % _VALID_ROUNDS == _OVERDUE_ROUNDS:
-                witnesses = self.list_witnesses()
+                witnesses = self.list_system_pods(0)
             offered = choose_targets(self._pod, *self._find_standby(), witnesses)
             offsets = b"".join(ip_address(address).packed[-_OFFSET_BYTES:] for address in offered)
             for peer, path in list(self._paths.items()):
-                flags = _ANSWERED * self._is_answered(path) | _CUT_OFF * self.is_cut_off()
+                flags = _ANSWERED * self._is_answered(path) | _CUT_OFF * (self._silent_rounds >= _SILENT_ROUNDS)
                 with contextlib.suppress(GossipError):
                     self._channel.unicast(peer, bytes([flags]) + offsets)
                 for target in path.targets:
@@ -125,3 +141,18 @@ class PathProbes(Component, Gossiper):
     def _is_answered(self, path: _Path) -> bool:
         common = self._versions.intersection(alias.version for alias in path.member.aliases)
         return all(self._round - path.replied_in.get(version, -math.inf) <= _VALID_ROUNDS for version in common)
+
+
+async def _query_server(address: str) -> bool:
+    # Imported late, since most gateways have a standby on another node.
+    from dnslib import DNSRecord
+
+    family = socket.AF_INET if ip_address(address).version == 4 else socket.AF_INET6
+    with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as udp:
+        udp.connect((address, SERVER_PORT))
+        udp.send(DNSRecord.question("dns-version.clusterset.local", "TXT").pack())
+        # The refusal of a server that restarts has crossed the overlay, too.
+        with contextlib.suppress(ConnectionRefusedError):
+            await asyncio.wait_for(asyncio.get_running_loop().sock_recv(udp, 1), _QUERY_ROUND_S)
+        return True
+    return False

@@ -28,7 +28,6 @@ from weave_py.clusters.gateway.election import LeaseTiming
 from weave_py.clusters.gateway.lease import LeaderLease
 from weave_py.clusters.gateway.members import Members
 from weave_py.clusters.gateway.network import PodNetwork, read_pod, require_forwarding
-from weave_py.clusters.gateway.overlay import OverlayCheck
 from weave_py.clusters.gateway.probes import PathProbes
 from weave_py.clusters.gateway.publication import Publication
 from weave_py.clusters.gateway.signals import SignalPort
@@ -141,15 +140,14 @@ class GatewayReplica:
         services = ServicesController(context.client, ourself, context.pod.ranges, scheduler, context.log)
         services.catalog.set_members(members.view)
         members.subscribe(services.catalog.set_members)
-        probes.list_witnesses = services.list_system_pods
-        overlay = OverlayCheck(context.pod.node, services.list_system_pods, self.lease.find_standby)
-        probes.is_cut_off, members.diagnosis.find_cut_off = overlay.is_cut_off, probes.find_cut_off
+        probes.list_system_pods = services.list_system_pods
+        members.diagnosis.find_cut_off = probes.find_cut_off
         members.count_exports = services.catalog.count_exports
         members.diagnosis.get_values_problem = lambda: self.declaration.problem if self.declaration else None
         publication = Publication(context, follows_image=self.declaration is None)
         daemon = Daemon(tunnel.service.router.open_channel, self._supervisor)
         # They stop in reverse order, so the last gossip still finds the mesh.
-        daemon.add(tunnel, publication, members, probes, services, overlay)
+        daemon.add(tunnel, publication, members, probes, services)
         self._daemons.append(daemon)
         return daemon
 

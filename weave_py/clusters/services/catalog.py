@@ -15,6 +15,7 @@ cluster's alias. Source: docs/protocol/exports.md.
 """
 
 import logging
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from functools import lru_cache, partial
 from ipaddress import IPv4Address, IPv6Address, ip_address
@@ -109,16 +110,19 @@ class Catalog:
     # --- members ---
 
     def set_members(self, view: MemberView) -> None:
-        before = self._summarise_members()
+        before, withdrawn = self._summarise_members(), set(self._withdrawn)
         self.local_name = view.local.name if view.local else ""
         self._members, self._undelivered = {member.gateway: member for member in view.others}, view.undelivered
         self._review_members()
         if self._summarise_members() != before:
             self._on_change(None)
+        elif self._withdrawn != withdrawn:
+            # Endpoints in reserve were in use already, unless another cluster exports their Service.
+            self._on_change([key for key, exporters in Counter(self.list_keys()).items() if exporters > 1])
 
     def _summarise_members(self) -> object:
         members = {peer: (member.name, member.aliases) for peer, member in self._members.items()}
-        return self.local_name, members, set(self._withdrawn), self._withdrawn & self._undelivered
+        return self.local_name, members, self._withdrawn - (self._undelivered & self._current)
 
     def _review_members(self) -> None:
         """Start and cancel the deadlines of unreachable members, and forget departed ones."""
@@ -171,6 +175,8 @@ class Catalog:
         self._current.discard(origin)
         self._oversized.discard(origin)
         self._review_members()
+        if origin in self._withdrawn & self._undelivered:
+            self._on_change(None)
 
 
 def _translate_service(service: ExportedService, aliases: Iterable[Network]) -> dict[str, Slice]:

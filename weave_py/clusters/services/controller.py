@@ -109,8 +109,8 @@ class ServicesController(Component):
         yield gauge("weave_gateway_services_failing", "Services whose objects cannot be written.", failing)
         yield counter("weave_gateway_service_writes", "Writes of imports and conditions.", writes, "verb", "result")
 
-    def list_system_pods(self, port: int = 0) -> dict[str, str]:
-        """By node, the address of a ready pod behind a Service of kube-system: with this port, or else not ours."""
+    def list_system_pods(self, port: int) -> dict[str, str]:
+        """By node, the address of a ready pod behind a Service of kube-system: with this port, or for 0 not ours."""
         keys = (key for key in self._cache.list_keys(LocalSlice) if key.namespace == NAMESPACE)
         chosen = (key for key in keys if port or not key.name.startswith("weave-"))
         parts = (part.content for key in chosen for part in self._cache.get_all(LocalSlice, key).values())

@@ -1,15 +1,15 @@
 """A gateway without a standby on another node is not connected once it has lost its overlay."""
 
 import socket
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from tests.clusterset import create_cluster_set
 from tests.weave_py.clusters.gateway.sockets import open_socket
 from tests.weave_py.clusters.gateway.test_failover import drop_packets
-from weave_py.clusters.gateway import overlay
-from weave_py.clusters.gateway.overlay import SERVER_PORT, OverlayCheck
+from weave_py.clusters.gateway import probes
+from weave_py.clusters.gateway.probes import SERVER_PORT, PathProbes
 from weave_py.clusters.names import DNS_PORT, NAMESPACE
 
 
@@ -27,13 +27,17 @@ from weave_py.clusters.names import DNS_PORT, NAMESPACE
 async def test_silent_servers_count_unless_probes_cross_the_overlay(
     monkeypatch: pytest.MonkeyPatch, servers: dict, replicas: str, standby: str, is_cut_off: bool
 ) -> None:
-    monkeypatch.setattr(overlay, "_query_server", AsyncMock(side_effect=lambda address: address == "up"))
+    monkeypatch.setattr(probes, "_query_server", AsyncMock(side_effect=lambda address: address == "up"))
     pods = {SERVER_PORT: servers, DNS_PORT: dict.fromkeys(replicas, "")}
-    check = OverlayCheck("1", pods.__getitem__, lambda: (standby, False))
+    check = PathProbes(Mock(), Mock(node="1"), lambda: (standby, False))
+    check.list_system_pods = pods.__getitem__
     for _ in range(3):
-        assert not check.is_cut_off()
-        await check.query_servers()
-    assert check.is_cut_off() is is_cut_off
+        assert not check.find_cut_off(b"")
+        with monkeypatch.context() as patch:
+            patch.setattr(probes.asyncio, "sleep", AsyncMock(side_effect=[None]))
+            with pytest.raises(StopAsyncIteration):
+                await check.list_tasks()["overlay-check"]()
+    assert bool(check.find_cut_off(b"")) is is_cut_off
 
 
 @pytest.mark.slow
