@@ -45,7 +45,8 @@ def test_tree_has_the_matching_rules_of_the_list_in_their_order(count, wide_shar
     rng = Random(count)
     rules = draw_rules(rng, count, wide_share)
     chains = {chain.name: chain.rules for chain in build_index("tier", rules)}
-    assert sum(map(len, chains.values())) < 4 * count + len(chains)
+    further = sum(len(get_ports(rule).ranges) - 1 for rule in rules if rule.matches)
+    assert sum(map(len, chains.values())) < 4 * count + further + len(chains)
     ranges = [one for rule in rules if rule.matches for one in get_ports(rule).ranges]
     edges = [(one.protocol, port) for one in ranges for port in (one.first - 1, one.first, one.last, one.last + 1)]
     for packet in [(ICMP, 0), *rng.choices(edges, k=100)]:
@@ -61,3 +62,19 @@ def test_port_that_no_rule_names_skips_the_rules_with_several_common_ports():
     rules = [Rule((PortsIn(merge_ports(rng.sample(common, 3))),), (Accept(),)) for _ in range(1000)]
     chains = {chain.name: chain.rules for chain in build_index("tier", rules)}
     assert len(list(trace_packet(chains, chains["tier"], Protocol.TCP, 7777))) < 20
+
+
+def index_scattered_ports(count, ports):
+    rng = Random(1)
+    lists = ([PortRange(Protocol.TCP, port, port) for port in rng.sample(range(65536), ports)] for _ in range(count))
+    return list(build_index("tier", [Rule((PortsIn(merge_ports(ranges)),), (Accept(),)) for ranges in lists]))
+
+
+@pytest.mark.parametrize("ports", [5, 10, 25])
+def test_rules_with_many_scattered_ports_leave_no_long_chain(ports):
+    assert max(len(chain.rules) for chain in index_scattered_ports(500, ports)) <= 48
+
+
+def test_huge_list_of_ports_gets_no_further_copies():
+    chains = index_scattered_ports(1200, 25)
+    assert sum(len(chain.rules) for chain in chains) < 4 * 1200 + len(chains)

@@ -8,7 +8,7 @@ A verdict map would save a few comparisons. But a packet in flight sees a map's 
 all rules change at once.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 from weave_py.npc.compiler.plan import Chain, Goto, PortsIn, Rule
 from weave_py.npc.model.traffic import ALL_PORTS, PortRange, Protocol
@@ -16,8 +16,10 @@ from weave_py.npc.model.traffic import ALL_PORTS, PortRange, Protocol
 # With four parts, the tree has at most ten levels. With the chains around it, that is the kernel's limit of 16.
 _PART_BITS = 2
 _MAX_LEAF_RULES = 48
-# A split repeats a rule in each part that it can match. The whole tree has at most this many copies for each rule.
+# A split repeats a rule in each part that it can match. The whole tree has at most this many copies for each rule,
+# and one more for each of its further ranges. Those are granted only up to a total, since each takes 0.1 ms to load.
 _MAX_GROWTH = 4
+_MAX_FURTHER_RANGES = 24_000
 
 
 def get_ports(rule: Rule) -> PortsIn | None:
@@ -27,24 +29,33 @@ def get_ports(rule: Rule) -> PortsIn | None:
 
 def build_index(name: str, rules: Sequence[Rule]) -> Iterator[Chain]:
     """Yield the chain `name` and those below it."""
-    return _build_subtree(name, rules, None, _MAX_GROWTH)
+    ranges = _count_ranges(rules)
+    if 0 < (further := ranges - len(rules)) <= _MAX_FURTHER_RANGES:
+        return _build_subtree(name, rules, None, (_MAX_GROWTH * len(rules) + further) / ranges, _count_ranges)
+    return _build_subtree(name, rules, None, _MAX_GROWTH, len)
 
 
-def _build_subtree(name: str, rules: Sequence[Rule], ports: PortRange | None, growth: float) -> Iterator[Chain]:
-    """Yield the chains for a range, or for all packets. Together they may repeat the rules `growth` times."""
+def _count_ranges(rules: Sequence[Rule]) -> int:
+    return sum(len(match.ranges) if match else 1 for match in map(get_ports, rules))
+
+
+def _build_subtree(
+    name: str, rules: Sequence[Rule], ports: PortRange | None, growth: float, weigh: Callable[[Sequence[Rule]], int]
+) -> Iterator[Chain]:
+    """Yield the chains for a range, or for all packets. Together they may weigh `growth` times the rules."""
     parts: dict[PortRange, list[Rule]] = {}
     if len(rules) > _MAX_LEAF_RULES:
         wide = [rule for rule in rules if _covers_range(rule, ports)]
         selected = ((part, list(_select_rules(rules, part))) for part in _split_range(rules, ports))
         parts = {part: subset for part, subset in selected if len(subset) > len(wide)}
-        growth = (growth * len(rules) - len(wide)) / max(1, sum(map(len, parts.values())))
+        growth = (growth * weigh(rules) - len(wide)) / max(1, sum(map(weigh, parts.values())))
         if growth < 1:
             parts = {}
         else:
             rules = [*(Rule((PortsIn((part,)),), (Goto(_name_chain(name, part)),)) for part in parts), *wide]
     yield Chain(_name_chain(name, ports), tuple(rules))
     for part, subset in parts.items():
-        yield from _build_subtree(name, subset, part, growth)
+        yield from _build_subtree(name, subset, part, growth, weigh)
 
 
 def _name_chain(name: str, ports: PortRange | None) -> str:
