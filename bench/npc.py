@@ -30,6 +30,7 @@ def main() -> None:
     parser.add_argument("--namespaces", type=int, default=100)
     parser.add_argument("--changes", type=int, default=1_000)
     parser.add_argument("--cluster-policies", type=int, default=100)
+    parser.add_argument("--ports", choices=npc_objects.PORT_SHAPES, default="", help="the ports of each cluster rule")
     parser.add_argument("--only", choices=("planner", "cluster"))
     options = parser.parse_args()
     if options.only != "cluster":

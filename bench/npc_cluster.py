@@ -31,7 +31,10 @@ from weave_py.kube.resource import CLUSTER_NETWORK_POLICIES
 # The addresses of the second and third local pod.
 _SENDER, _RECEIVER, _PORT = "10.32.0.1", "10.32.0.2", 7000
 # No rule names either port. The second lies among those that the rules name.
-_FIRST_PORTS = {"a first packet that no rule matches": _PORT + 1, "the same, among the rules' ports": 22_505}
+_FIRST_PORTS = {
+    "a first packet that no rule matches": _PORT + 1,
+    "the same, among the rules' ports": npc_objects.PROBED_PORT,
+}
 _STARTS, _CHANGES = 5, 20
 _ROUNDS, _ESTABLISHED_PACKETS, _FIRST_PACKETS = 200, 500, 10
 
@@ -74,7 +77,9 @@ def _start_host(options: argparse.Namespace, policies: int) -> Iterator[_Host]:
         "nodes": list(npc_objects.nodes(100)),
         "namespaces": list(npc_objects.namespaces(options.namespaces)),
         "pods": list(npc_objects.pods(options.pods, options.namespaces, options.local)),
-        "clusternetworkpolicies": [npc_objects.cluster_policy(each, options.namespaces) for each in range(policies)],
+        "clusternetworkpolicies": [
+            npc_objects.cluster_policy(each, options.namespaces, 0, options.ports) for each in range(policies)
+        ],
     }
     with contextlib.ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-npc-")))
@@ -110,7 +115,9 @@ def _measure_changes(options: argparse.Namespace, host: _Host) -> float:
     """Replace all rules and the priority of one policy at a time. Returns the median seconds until it is in force."""
     for number in range(_CHANGES):
         commits = read_status(host.socket_path)["commits"]
-        policy = npc_objects.cluster_policy(number % options.cluster_policies, options.namespaces, revision=1 + number)
+        policy = npc_objects.cluster_policy(
+            number % options.cluster_policies, options.namespaces, 1 + number, options.ports
+        )
         url = host.url + CLUSTER_NETWORK_POLICIES.path(name=policy["metadata"]["name"])
         headers = {"Content-Type": "application/merge-patch+json"}
         with urllib.request.urlopen(urllib.request.Request(url, json.dumps(policy).encode(), headers, method="PATCH")):

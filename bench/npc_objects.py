@@ -1,10 +1,13 @@
 """A synthetic cluster for the network policy benchmarks: Kubernetes API objects, with policies of every kind."""
 
 from collections.abc import Iterator
+from random import Random
 from typing import Any
 
 Document = dict[str, Any]
 
+# The ports of each cluster rule: none, `PROBED_PORT`, or this many others.
+PORT_SHAPES, PROBED_PORT = ("none", "same", "3", "5", "10", "25"), 22_505
 NODE = "node-0"
 _APPS = 10
 _TIERS = ("ui", "logic", "data")
@@ -99,13 +102,15 @@ def nodes(count: int) -> Iterator[Document]:
         yield {"metadata": {"name": f"node-{number}", "labels": labels}, "status": {"addresses": addresses}}
 
 
-def cluster_policy(number: int, namespaces: int, revision: int = 0) -> Document:
+def cluster_policy(number: int, namespaces: int, revision: int = 0, ports: str = "") -> Document:
     """Return a ClusterNetworkPolicy of 25 rules, all of which differ between revisions.
 
     Half of the policies select every pod, and the others a fifth. Every fifth is in the Baseline tier.
     """
     subject = {"matchLabels": {"team": f"team-{number // 2 % 5}"}} if number % 2 else {}
     rules = [_build_cluster_rule(number * 25 + index + revision, namespaces, index >= 13) for index in range(25)]
+    for index, rule in enumerate(rules if ports else ()):
+        _replace_ports(rule, number * 25 + index + revision, namespaces, ports)
     spec = {
         "tier": "Admin" if number % 5 else "Baseline",
         "priority": (number + revision) % 1000,
@@ -114,6 +119,19 @@ def cluster_policy(number: int, namespaces: int, revision: int = 0) -> Document:
         "egress": rules[13:],
     }
     return {"metadata": {"name": f"cluster-{number}"}, "spec": spec}
+
+
+def _replace_ports(rule: Document, number: int, namespaces: int, ports: str) -> None:
+    """Give a rule one of the `PORT_SHAPES`. It still does not match the measured packets."""
+    numbers = [PROBED_PORT]
+    if ports.isdigit():
+        numbers = Random(number).sample(range(10_000, 35_000, 2), int(ports))
+    else:
+        label = {"kubernetes.io/metadata.name": f"ns-{namespaces // 2 + number % 50:03}"}
+        rule["to" if "to" in rule else "from"] = [{"namespaces": {"matchLabels": label}}]
+    rule["protocols"] = [{"udp": {"destinationPort": {"number": port}}} for port in numbers]
+    if ports == "none":
+        del rule["protocols"]
 
 
 def _build_cluster_rule(number: int, namespaces: int, is_egress: bool) -> Document:

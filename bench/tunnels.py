@@ -73,7 +73,7 @@ def create_mesh(
 ) -> Tunnel:
     """Create two hosts with a router and a container each. With `from_host` the hosts themselves are the ends.
 
-    With `cached_sleeve`, fastdp runs but its packets are dropped, since sleeve has the flow cache only as a fallback.
+    With `cached_sleeve`, fastdp runs but its packets are dropped, since --no-fastdp turns the flow cache off.
     """
     tunnel = Tunnel(name, Underlay(prefix), ("", ""), "10.32.0.2")
     flags = ("--flow-cache=on",) if cached_sleeve else ()

@@ -47,7 +47,7 @@ _configure_encrypted = partial(_configure_weave, WEAVE_PASSWORD="password of the
 
 
 def _set_up_fallback(testbed: Testbed) -> None:
-    """The flow cache needs fastdp's programs, so sleeve has it only as a fallback."""
+    """The flow cache needs fastdp's programs, so fastdp is blocked instead of turned off."""
     for node in testbed.nodes:
         testbed.cable.block_fastdp(node.number)
     _configure_encrypted()(testbed)
