@@ -33,8 +33,8 @@ _SOURCE = {4: (12, 4), 6: (8, 16)}
 _DESTINATION = {4: (16, 4), 6: (24, 16)}
 _EQUAL, _NOT_EQUAL, _AT_MOST, _AT_LEAST = 0, 1, 3, 5
 _ESTABLISHED_OR_RELATED = 0x2 | 0x4
-_FIB_INTERFACE_NAME, _FIB_ADDRESS_TYPE = 2, 3
-_FIB_OF_SOURCE, _FIB_OF_DESTINATION = 1, 2
+_FIB_INTERFACE, _FIB_INTERFACE_NAME, _FIB_ADDRESS_TYPE = 1, 2, 3
+_FIB_OF_SOURCE, _FIB_OF_DESTINATION, _FIB_THROUGH_INPUT = 1, 2, 8
 _UNICAST, _LOCAL_ADDRESS, _UNREACHABLE = 1, 2, 7
 _TCP_RESET = 1
 # struct xt_conntrack_mtinfo3: the fields to compare, which are inverted, and the states; the rest means "any".
@@ -154,13 +154,17 @@ def encode_ifname(name: str) -> bytes:
 
 
 def in_interface(name: str, *, negate: bool = False) -> Expression:
-    """Packets that arrived on this interface."""
-    return _load_meta(_META_IIFNAME) + _compare_register(encode_ifname(name), negate)
+    """Packets that arrived on this interface. As in nft, a final `*` stands for any characters."""
+    return _load_meta(_META_IIFNAME) + _compare_register(_encode_ifname_pattern(name), negate)
 
 
 def out_interface(name: str, *, negate: bool = False) -> Expression:
-    """Packets that leave by this interface."""
-    return _load_meta(_META_OIFNAME) + _compare_register(encode_ifname(name), negate)
+    """Packets that leave by this interface. As in nft, a final `*` stands for any characters."""
+    return _load_meta(_META_OIFNAME) + _compare_register(_encode_ifname_pattern(name), negate)
+
+
+def _encode_ifname_pattern(name: str) -> bytes:
+    return name[:-1].encode() if name.endswith("*") else encode_ifname(name)
 
 
 def in_interface_prefix(prefix: str) -> Expression:
@@ -313,6 +317,12 @@ def source_behind(interface: str) -> Expression:
     """Packets whose source this host reaches through that interface. Only at PREROUTING."""
     route = _encode_expression("fib", be32(1, _REGISTER), be32(2, _FIB_INTERFACE_NAME), be32(3, _FIB_OF_SOURCE))
     return route + _compare_register(encode_ifname(interface))
+
+
+def lacks_reverse_path() -> Expression:
+    """Packets whose source this host does not reach through their input interface (RFC 3704). Only at PREROUTING."""
+    flags = be32(3, _FIB_OF_SOURCE | _FIB_THROUGH_INPUT)
+    return _encode_expression("fib", be32(1, _REGISTER), be32(2, _FIB_INTERFACE), flags) + _compare_register(bytes(4))
 
 
 def no_route() -> Expression:

@@ -57,7 +57,7 @@ def list_problem_types() -> list[ProblemType]:
     """Return all declarations, sorted by code. Each is a module's constant, or a value of a constant dictionary."""
     types: set[ProblemType] = set()
     for path in sorted(_PACKAGE.rglob("*.py")):
-        if b"ProblemType(" in path.read_bytes():
+        if path.name == "problems.py" or b"ProblemType(" in path.read_bytes():
             name = ".".join(path.relative_to(_PACKAGE.parent).with_suffix("").parts).removesuffix(".__init__")
             for constant in vars(import_module(name)).values():
                 values = constant.values() if isinstance(constant, dict) else [constant]

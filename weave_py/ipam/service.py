@@ -120,7 +120,7 @@ class Ipam:
         self._allocator.ledger.is_bound = self.is_bound
         self._update_owners()
         self._tick_timer = self._loop.call_later(_TICK_S, self._on_tick)
-        self._schedule_commit()
+        self.schedule_commit()
 
     async def stop(self) -> None:
         """Commit the last changes, fail all pending operations, and stop."""
@@ -279,7 +279,7 @@ class Ipam:
         self._futures[operation] = future
         try:
             submit(operation)
-            self._schedule_commit()
+            self.schedule_commit()
             async with asyncio.timeout(timeout):
                 return await asyncio.shield(future)
         except TimeoutError:
@@ -307,12 +307,12 @@ class Ipam:
             self._allocator.claim(operations.Claim(ident, cidr, is_container, lenient=True, in_use=True, evicts=evicts))
         for address, ident in evicted.items():
             self._allocator.ledger.release(ident, address)
-        self._schedule_commit()
+        self.schedule_commit()
 
     def withdraw_claim(self, ident: str, address: Address) -> None:
         """Undo `claim_addresses_in_use` for one address."""
         self._allocator.withdraw_claim(ident, address)
-        self._schedule_commit()
+        self.schedule_commit()
 
     def is_claimed(self, ident: str, address: Address) -> bool:
         """Whether an identifier holds an address, or waits for it."""
@@ -330,24 +330,24 @@ class Ipam:
     def retry_pending(self) -> None:
         """Try the pending operations again, since a free address is no longer bound."""
         self._allocator.retry_pending()
-        self._schedule_commit()
+        self.schedule_commit()
 
     def keep_until_deleted(self, ident: str) -> None:
         """Make an identifier's lease outlast its container."""
         self._allocator.containers.mark_alive(ident)
         self._allocator.ledger.leases.unmark_container(ident)
-        self._schedule_commit()
+        self.schedule_commit()
 
     def container_died(self, ident: str) -> None:
         self._allocator.container_died(ident, self._loop.time())
-        self._schedule_commit()
+        self.schedule_commit()
 
     def container_started(self, ident: str) -> None:
         self._allocator.containers.mark_alive(ident)
 
     def container_destroyed(self, ident: str) -> None:
         self._allocator.container_destroyed(ident)
-        self._schedule_commit()
+        self.schedule_commit()
 
     def reconcile(self, live: Mapping[str, Iterable[Address]]) -> list[str]:
         """Compare the leases with the identifiers and addresses on this host; returns the holders that do not exist.
@@ -391,11 +391,11 @@ class Ipam:
 
     def on_unicast(self, sender: PeerName, message: bytes) -> None:
         receive_unicast(self._allocator, sender, message)
-        self._schedule_commit()
+        self.schedule_commit()
 
     def on_broadcast(self, source: PeerName, message: bytes) -> bytes | None:
         relay = receive_state(self._allocator, source, message)
-        self._schedule_commit()
+        self.schedule_commit()
         return message if relay else None
 
     def on_gossip(self, message: bytes) -> bytes | None:
@@ -417,9 +417,9 @@ class Ipam:
     def _on_tick(self) -> None:
         self._tick_timer = self._loop.call_later(until_aligned_tick(_TICK_S, time.time()), self._on_tick)
         self._allocator.tick(self._loop.time())
-        self._schedule_commit()
+        self.schedule_commit()
 
-    def _schedule_commit(self) -> None:
+    def schedule_commit(self) -> None:
         """Commit at the end of this turn of the event loop, or after the commit in progress."""
         if self._commit_handle is None and self._committing is None:
             self._commit_handle = self._loop.call_soon(self._start_commit)
@@ -454,7 +454,7 @@ class Ipam:
                 self._released(transaction.change.released)
             self.on_commit(transaction.change.released - self._allocator.list_adopted_addresses())
             # After a failure this is left to the next operation or tick.
-            self._schedule_commit()
+            self.schedule_commit()
         self._apply_effects(effects)
 
     def _update_owners(self) -> None:
@@ -502,7 +502,7 @@ class Ipam:
             else:
                 self._allocator.on_undeliverable(send, str(error))
                 if self._allocator.effects:
-                    self._schedule_commit()
+                    self.schedule_commit()
 
     def _resolve_future(self, answer: Completion) -> None:
         future = self._futures.get(answer.operation)

@@ -18,7 +18,7 @@ from weave_py.runtime.finding import RESTART_ROUTERS, Finding, Severity, abbrevi
 from weave_py.runtime.problems import ProblemType
 
 _USAGE = """\
-Usage: weave-kube plugin summarise-doctor [--json] | redact | cluster <step>
+Usage: weave-kube plugin summarise-doctor [--json] [--standalone] | redact | cluster <step>
 These are steps of 'kubectl weave'."""
 _REDACTED = "<redacted>"
 _SECRET_NAME = re.compile(r"PASS|TOKEN|SECRET|KEY|CREDENTIAL|PROXY", re.IGNORECASE)
@@ -35,12 +35,24 @@ _ROUTER_REMEDIES = {
 _DEFAULT_ROUTER_REMEDY = (
     "read the pod's log and events: kubectl weave logs --node NODE; kubectl -n kube-system get events"
 )
-_NO_ROUTER = ProblemType("router-not-running", "pod", Severity.ERROR, "no router runs: {state}", "{remedy}")
+_NO_ROUTER = ProblemType(
+    "router-not-running",
+    "pod",
+    Severity.ERROR,
+    "no {program} runs: {state}",
+    "{remedy}",
+    summary="no router runs, or no weave-npc where that runs alone",
+)
 NO_DIAGNOSIS = ProblemType(
     "node-unseen", "pod", Severity.ERROR, "'weave doctor' did not run: {error}", _DEFAULT_ROUTER_REMEDY
 )
 _UNREADY = ProblemType(
-    "router-not-ready", "pod", Severity.ERROR, "the router runs but is not ready", _DEFAULT_ROUTER_REMEDY
+    "router-not-ready",
+    "pod",
+    Severity.ERROR,
+    "the {program} runs but is not ready",
+    _DEFAULT_ROUTER_REMEDY,
+    summary="the router, or weave-npc where that runs alone, is not ready",
 )
 
 
@@ -71,11 +83,12 @@ def run_plugin_step(arguments: Sequence[str]) -> int:
     """Run a step and return its exit code."""
     try:
         match list(arguments):
-            case ["summarise-doctor", *options] if options in ([], ["--json"]):
-                diagnosis = merge_diagnoses(parse_plugin_input(sys.stdin.read()).select_sections("node"))
+            case ["summarise-doctor", *options] if set(options) <= {"--json", "--standalone"}:
+                program = "policy controller" if "--standalone" in options else "router"
+                diagnosis = merge_diagnoses(parse_plugin_input(sys.stdin.read()).select_sections("node"), program)
                 if not diagnosis["Nodes"]:
                     raise PluginInputError("the nodes' results did not arrive: repeat 'kubectl weave doctor'")
-                print(json.dumps(diagnosis, indent=2) if options else format_diagnosis(diagnosis))
+                print(json.dumps(diagnosis, indent=2) if "--json" in options else format_diagnosis(diagnosis))
                 codes = (finding["Code"] for finding in diagnosis["Findings"])
                 return choose_exit_code(codes, has_gaps=bool(diagnosis["NotChecked"]))
             case ["redact"]:
@@ -94,7 +107,7 @@ def run_plugin_step(arguments: Sequence[str]) -> int:
     return 2
 
 
-def merge_diagnoses(nodes: Sequence[Section]) -> ClusterDiagnosis:
+def merge_diagnoses(nodes: Sequence[Section], program: str = "router") -> ClusterDiagnosis:
     """Merge the nodes' results of `weave doctor --json`. A node without a result is a finding, too."""
     diagnosis = ClusterDiagnosis(Findings=[], Checked=[], Nodes=[], NotChecked={}, Repaired={})
     findings: dict[tuple[str, ...], ClusterFinding] = {}
@@ -105,13 +118,13 @@ def merge_diagnoses(nodes: Sequence[Section]) -> ClusterDiagnosis:
             for subject, reason in document["NotChecked"].items():
                 diagnosis["NotChecked"].setdefault(f"{subject} ({reason})", []).append(node.name)
             if (version := document.get("Version", "an older release")) != __version__:
-                gap = f"what only this release checks (the router runs {version}: finish the upgrade)"
+                gap = f"what only this release checks (the {program} runs {version}: finish the upgrade)"
                 diagnosis["NotChecked"].setdefault(gap, []).append(node.name)
             if "Clusters" in document:
                 diagnosis.setdefault("Clusters", document["Clusters"])
             for outcome in document["Repaired"]:
                 diagnosis["Repaired"].setdefault(outcome, []).append(node.name)
-        for finding in _list_findings(node):
+        for finding in _list_findings(node, program):
             key = finding["Severity"], finding["Check"], finding["What"], finding["Remedy"]
             findings.setdefault(key, finding)["Nodes"].append(node.name)
     for finding in findings.values():
@@ -149,7 +162,7 @@ def _is_text_list(value: object) -> bool:
     return isinstance(value, list) and all(isinstance(item, str) for item in value)
 
 
-def _list_findings(node: Section) -> Iterator[ClusterFinding]:
+def _list_findings(node: Section, program: str) -> Iterator[ClusterFinding]:
     def build_error(found: Finding) -> ClusterFinding:
         return ClusterFinding(
             Code=found.code,
@@ -163,12 +176,12 @@ def _list_findings(node: Section) -> Iterator[ClusterFinding]:
 
     if node.detail not in RUNNING_STATES:
         remedy = _ROUTER_REMEDIES.get(node.detail, _DEFAULT_ROUTER_REMEDY)
-        yield build_error(_NO_ROUTER.describe(state=node.detail, remedy=remedy))
+        yield build_error(_NO_ROUTER.describe(program=program, state=node.detail, remedy=remedy))
     elif (document := _read_diagnosis(node)) is None:
         yield build_error(NO_DIAGNOSIS.describe(error=node.error))
     else:
         if node.detail != "Ready":
-            yield build_error(_UNREADY.describe())
+            yield build_error(_UNREADY.describe(program=program))
         for row in document["Findings"]:
             yield ClusterFinding(
                 # The doctor of an older router has no codes.

@@ -17,7 +17,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 from linux.nft.wire import NftError
 from weave_py.npc import problems
@@ -44,6 +44,20 @@ _AUDIT_INTERVAL_S = 600.0
 _PORT_CHECK_INTERVAL_S = 10.0
 # A change of up to this many elements is written on the event loop, since starting a thread would cost more.
 _INLINE_COMMIT_MAX = 500
+
+
+class ForeignNetwork(Protocol):
+    """The source of what the router would report, on another plugin's network (`weave_py.npc.standalone`)."""
+
+    def complete_node(self, node: Node) -> Node:
+        """Return the node with its addresses on the pods' network."""
+
+    def locate_pods(self) -> dict[PodKey, PodAddresses]:
+        """Give the model the addresses and ports of this node's pods, before a commit. Returns the addresses."""
+
+    def describe_state(self) -> dict[str, object]: ...
+
+    def remove_rules(self) -> None: ...
 
 
 class Controller:
@@ -84,6 +98,7 @@ class Controller:
         self.on_model_changed: Callable[[DirtyKeys], None] = lambda dirty: None
         self.before_table_replaced: Callable[[], None] = lambda: None
         self.after_commit: list[Callable[[], Awaitable[None]]] = []
+        self.network: ForeignNetwork | None = None
         self._log = log
         self._unknown_node = Problem(problems.UNKNOWN_NODE, log)
         self.review = ConnectionReview(self, log, keep_established=keep_established)
@@ -123,13 +138,15 @@ class Controller:
         if isinstance(parsed, Node) and parsed.name == self.node:
             # What this node has published is never newer than what it knows.
             self.own_node, parsed = parsed, replace(parsed, pod_addresses=None if parsed.pod_addresses is None else {})
+        if isinstance(parsed, Node) and self.network:
+            parsed = self.network.complete_node(parsed)
         kind.put(self.model, parsed)
-        self._schedule_commit()
+        self.schedule_commit()
         self._check_own_node()
 
     def delete(self, kind: Kind[Any, Any], trimmed: object) -> None:
         kind.delete(self.model, trimmed)
-        self._schedule_commit()
+        self.schedule_commit()
         self._check_own_node()
 
     def expect_kind(self, kind: Kind[Any, Any]) -> None:
@@ -142,7 +159,7 @@ class Controller:
         self._listed[kind.name].set()
         if not self._unlisted:
             self._all_listed.set()
-        self._schedule_commit()
+        self.schedule_commit()
         self._check_own_node()
 
     async def wait_until_listed(self, kind: Kind[Any, Any]) -> None:
@@ -159,7 +176,7 @@ class Controller:
         """The kinds whose initial list is not complete yet."""
         return sorted(self._unlisted)
 
-    def _schedule_commit(self) -> None:
+    def schedule_commit(self) -> None:
         if self._first_event_at is None:
             self._first_event_at = time.monotonic()
         self._changed.set()
@@ -167,7 +184,7 @@ class Controller:
     def rebuild(self) -> None:
         """Write the whole table with the next commit."""
         self._needs_rebuild = True
-        self._schedule_commit()
+        self.schedule_commit()
 
     def change_options(self, options: Options) -> None:
         """Rebuild the table with other options, such as another hook."""
@@ -218,7 +235,7 @@ class Controller:
             POD.apply(self.model, document)
         while self.model.find_pod(key, uid) is not None and namespace not in self.model.namespaces:
             await asyncio.sleep(_BATCH_WINDOW_S)
-        self._schedule_commit()
+        self.schedule_commit()
         if (pod := self.model.find_pod(key, uid)) is None:
             return False
         # From now on the sandbox is closed if its Pod goes, even before the commit.
@@ -239,19 +256,19 @@ class Controller:
     async def release(self, namespace: str, name: str, uid: str, interface: str = "") -> None:
         """Handle the removal of a local pod's interface. An unknown one is ignored: a running pod keeps its rules."""
         if self._admitted.remove_interface((namespace, name), uid, interface):
-            self._schedule_commit()
+            self.schedule_commit()
             # A commit of an incomplete model would replace the previous process's table and stop filtering.
             if self._all_listed.is_set():
                 await self.commit()
 
     async def _run_port_checks(self) -> None:
         await self._all_listed.wait()
-        while True:
+        while self.network is None:
             await asyncio.sleep(_PORT_CHECK_INTERVAL_S)
             await self._reconcile_ports()
             await self._read_pod_networks()
             if self._admitted.changed:
-                self._schedule_commit()
+                self.schedule_commit()
 
     async def _read_pod_networks(self) -> None:
         try:
@@ -262,7 +279,7 @@ class Controller:
         # A bridge that is being restored has no address for a moment.
         if networks and networks != self.model.pod_networks:
             self.model.set_pod_networks(networks)
-            self._schedule_commit()
+            self.schedule_commit()
 
     async def _reconcile_ports(self) -> None:
         """Catch up with the ADDs and DELs that happened without weave-npc."""
@@ -301,7 +318,7 @@ class Controller:
             if not await self.commit():
                 self._failed_commits += 1
                 await asyncio.sleep(TIMING.commit_retry.delay(self._failed_commits))
-                self._schedule_commit()
+                self.schedule_commit()
 
     async def commit(self) -> bool:
         """Commit all changes now; False if the kernel refused them. Cancelling the caller does not stop the commit."""
@@ -312,10 +329,12 @@ class Controller:
         async with self._table_lock:
             if self.cleared:
                 return True
-            if not self.synced:
+            if not self.synced and self.network is None:
                 await self._reconcile_ports()
                 await self._read_pod_networks()
-            self.pod_addresses = self._admitted.apply_to(self.model, self.node)
+            self.pod_addresses = (
+                self.network.locate_pods() if self.network else self._admitted.apply_to(self.model, self.node)
+            )
             first_event_at, self._first_event_at = self._first_event_at, None
             self._changed.clear()
             started = time.monotonic()
@@ -392,6 +411,8 @@ class Controller:
         async with self._table_lock:
             self.cleared = True
             Problem(problems.CLEARED, self._log).set()
+            if self.network:
+                self.network.remove_rules()
             return await asyncio.to_thread(self.table.remove)
 
     # --- changes by other programs ---
@@ -413,7 +434,7 @@ class Controller:
             except TimeoutError:
                 # The kernel may accept now what it refused before.
                 self._needs_rebuild = self._needs_rebuild or bool(self.table.refused)
-                self._schedule_commit()
+                self.schedule_commit()
             self._audit_due.clear()
             await self.audit()
 

@@ -64,7 +64,7 @@ class NodeMonitor:
 
     async def ensure_bridge_filtering(self) -> str:
         """Make bridged packets traverse the rules. Returns the reason if they do not, or an empty string."""
-        if bridge.is_br_netfilter_enabled(self.options.bridge):
+        if bridge.is_pattern(self.options.bridge) or bridge.is_br_netfilter_enabled(self.options.bridge):
             self._unfiltered.clear()
             return ""
         repaired, problem = await asyncio.to_thread(bridge.ensure_br_netfilter, self.options.bridge)
@@ -72,6 +72,11 @@ class NodeMonitor:
             self._log.info("packets between ports of bridge %s are now filtered", self.options.bridge)
         self._unfiltered.set_error(problem)
         return problem
+
+    def change_bridge(self, name: str) -> None:
+        if name != self.options.bridge:
+            self.options = replace(self.options, bridge=name)
+            self._controller.change_options(self.options)
 
     async def _choose_hook(self) -> None:
         if self._hook:

@@ -39,32 +39,32 @@ NODES_UNPUBLISHED = ProblemType(
 )
 
 
-def _declare_failure(key: str, text: str = "{error}", remedy: str = "", summary: str = "") -> ProblemType:
+def declare_failure(key: str, text: str = "{error}", remedy: str = "", summary: str = "") -> ProblemType:
     """Declare a problem that makes weave-npc unready. `key` names it in the status and the metrics."""
     what, line = f"network policy is not enforced: {text}", f"{text}: {remedy}" if remedy else text
     problem = ProblemType(f"npc-{key}", "policy", Severity.ERROR, what, remedy or _SEE_LOG, "PolicyNotEnforced")
     return problem._replace(fails_ready=True, summary=summary, group=key, line=line)
 
 
-def _declare_warning(key: str, text: str = "{error}", remedy: str = "", summary: str = "") -> ProblemType:
+def declare_warning(key: str, text: str = "{error}", remedy: str = "", summary: str = "") -> ProblemType:
     code, line = f"npc-{key.replace(' ', '-')}", f"{text}: {remedy}" if remedy else text
     problem = ProblemType(code, "policy", Severity.WARNING, text, remedy or _SEE_LOG)
     return problem._replace(summary=summary, group=key, line=line)
 
 
-UNKNOWN_NODE = _declare_failure(
+UNKNOWN_NODE = declare_failure(
     "node", "the cluster has no node {node}", "HOSTNAME or --node-name must be its name there (spec.nodeName)"
 )
-API_UNREACHABLE = _declare_failure("api", "changes of {kinds} are not received: {error}")
-BRIDGE_UNFILTERED = _declare_failure("bridge", summary="packets between the pods of this node pass no rule")
-COMMIT_REFUSED = _declare_failure("kernel", summary="the kernel refuses the new rules, so the old ones stay")
-RULES_REFUSED = _declare_failure("refused", summary="the kernel refuses some rules, whose pods stay isolated")
+API_UNREACHABLE = declare_failure("api", "changes of {kinds} are not received: {error}")
+BRIDGE_UNFILTERED = declare_failure("bridge", summary="packets between the pods of this node pass no rule")
+COMMIT_REFUSED = declare_failure("kernel", summary="the kernel refuses the new rules, so the old ones stay")
+RULES_REFUSED = declare_failure("refused", summary="the kernel refuses some rules, whose pods stay isolated")
 _UNTIL_RESTART = "nothing is filtered until weave-npc starts again"
-CLEARED = _declare_failure("cleared", "rules were removed by hand", _UNTIL_RESTART)._replace(
+CLEARED = declare_failure("cleared", "rules were removed by hand", _UNTIL_RESTART)._replace(
     remedy=f"{_UNTIL_RESTART}: {RESTART_ROUTERS}"
 )
-DEGRADED = _declare_failure("degraded", summary="the weave-npc of an earlier release is not ready")
-CLUSTER_POLICIES_FORBIDDEN = _declare_failure(
+DEGRADED = declare_failure("degraded", summary="the weave-npc of an earlier release is not ready")
+CLUSTER_POLICIES_FORBIDDEN = declare_failure(
     "cluster-policies", _ONLY_NETWORK_POLICIES, "add {rule} to the ClusterRole of weave-npc"
 )._replace(text=_ONLY_NETWORK_POLICIES, fails_ready=False)
 CLUSTER_POLICIES_UNREAD = CLUSTER_POLICIES_FORBIDDEN._replace(
@@ -73,33 +73,33 @@ CLUSTER_POLICIES_UNREAD = CLUSTER_POLICIES_FORBIDDEN._replace(
     remedy=_SEE_LOG,
     line="",
 )
-FOREIGN_POLICIES_EXIST = _declare_warning(
+FOREIGN_POLICIES_EXIST = declare_warning(
     "foreign-policies",
     "nobody enforces {objects}",
     _TRANSLATE,
 )._replace(event_reason="PolicyNotEnforced", remedy=f"{_TRANSLATE} afterwards: kubectl delete {{kinds}} --all -A")
-FOREIGN_POLICIES_UNREAD = _declare_warning(
+FOREIGN_POLICIES_UNREAD = declare_warning(
     "foreign-policies-unread",
     "the cluster may have policies that nobody enforces, since {resources} cannot be read",
     "apply the current manifest, whose ClusterRole may list and watch them",
 )._replace(code="npc-foreign-policies-unseen")
-OLDER_NODES = _declare_warning(
+OLDER_NODES = declare_warning(
     "older-nodes",
     "weave-npc on {nodes} is of an older release or does not run, and may ignore cluster policies, names and audit",
     "upgrade weave-net on these nodes",
 )._replace(event_reason="PolicyNotEnforced")
-OWN_PODS_UNPUBLISHED = _declare_warning(
+OWN_PODS_UNPUBLISHED = declare_warning(
     "pod-addresses", "other nodes learn late of this node's pods", "check the right to patch nodes/status ({error})"
 )._replace(event_reason="PolicyNotEnforced")
-ADMISSIONS_NOT_STORED = _declare_warning(
+ADMISSIONS_NOT_STORED = declare_warning(
     "admitted", "{error}: a pod that has just started loses its rules for a while if weave-npc ends now"
 )
-DROPS_NOT_LOGGED = _declare_warning("log", "{error}: drops are counted, but not logged (is ulogd running?)")
-NAMES_NOT_LEARNED = _declare_warning("names", "{error}; DNS works, but new addresses of names are not allowed")
-DNS_SERVERS_UNKNOWN = _declare_warning("dns-servers", summary="the cluster's DNS servers are unknown")
-FLOWS_MISSING = _declare_warning("flows", "{error}; flows may be missing")
-FLOWS_NOT_STORED = _declare_warning("flow history", summary="the history of flows cannot be read or saved")
-NO_FLOW_VOLUME = _declare_warning(
+DROPS_NOT_LOGGED = declare_warning("log", "{error}: drops are counted, but not logged (is ulogd running?)")
+NAMES_NOT_LEARNED = declare_warning("names", "{error}; DNS works, but new addresses of names are not allowed")
+DNS_SERVERS_UNKNOWN = declare_warning("dns-servers", summary="the cluster's DNS servers are unknown")
+FLOWS_MISSING = declare_warning("flows", "{error}; flows may be missing")
+FLOWS_NOT_STORED = declare_warning("flow history", summary="the history of flows cannot be read or saved")
+NO_FLOW_VOLUME = declare_warning(
     "flow volume",
     "the history of flows ends when the node reboots, since the pod lacks the volume /var/lib/weave/npc and "
     "WEAVE_FLOW_HISTORY",

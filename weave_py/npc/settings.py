@@ -48,7 +48,9 @@ class NpcSettings(FlagSet):
     log_level = Flag("--log-level", lambda text: one_of(*_LOG_LEVELS)(text.lower()),
         f"least severe messages to log: {', '.join(_LOG_LEVELS)}", "level", default="info")
     allow_multicast = Flag("--allow-mcast", _parse_switch, "allow multicast; =false drops it", default="true")
-    bridge = Flag("--bridge", str, "bridge of the pods", "name", default="weave")
+    standalone = Flag("--standalone", _parse_switch, "run without the router, over Flannel or the plugin bridge or ptp")
+    bridge = Flag("--bridge", str, "bridge of the pods; with --standalone, the one to expect, or none", "name",
+        default="weave")
     hook = Flag("--hook", one_of("", "forward", "postrouting"), "netfilter hook of the rules: forward or postrouting",
         "hook", default_text="chosen by kube-proxy's mode")
     startup_closed = Flag("--startup", lambda text: one_of("closed", "open")(text) == "closed",
@@ -126,6 +128,8 @@ def parse_settings(arguments: Sequence[str], environment: Mapping[str, str]) -> 
         except ValueError as error:
             raise UsageError(f"--ipalloc-range: {error}") from error
     settings.enforce = environment.get("EXPECT_NPC") not in NPC_OFF_VALUES
+    if settings.standalone and (settings.drop_unknown or not settings.enforce):
+        raise UsageError("--standalone excludes --unknown=drop and EXPECT_NPC=0: remove them")
     settings.ignored = (*ignored, "IPTABLES_BACKEND") if environment.get("IPTABLES_BACKEND") else tuple(ignored)
     return settings
 

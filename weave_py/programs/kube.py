@@ -42,6 +42,7 @@ _SUBCOMMANDS = {
     "plugin": _Subcommand(
         "kubernetes.plugin", "run_plugin_step", "other steps of 'kubectl weave' that run in the image"
     ),
+    "standalone": _Subcommand("npc.standalone.commands", "run_step", "the steps for weave-npc without the router"),
     "gateway": _Subcommand("clusters.gateway.process", "run_gateway", "connect this cluster to others"),
     "secret": _Subcommand("kubernetes.secret", "run_secret", "create the Secret weave-passwd with a random password"),
 }

@@ -133,6 +133,9 @@ monitoring:
 
 # The container `weave`.
 router:
+  # false: install only weave-npc, over Flannel or the CNI plugin bridge or ptp.
+  # It cannot be changed in an existing release.
+  enabled: true
   # Flags (docs/reference/configuration.md). For example: [--mesh-degree=16]
   extraArgs: []
   # Variables (docs/kubernetes/reference.md), as in a pod. For example: [{name: CONN_LIMIT, value: "2000"}]
@@ -149,6 +152,8 @@ router:
 networkPolicy:
   # false: policies have no effect. The container removes its rules and stays idle.
   enabled: true
+  # With router.enabled=false: the pods' bridge, or `none` for ptp. A node with another is not ready. Empty: detect it.
+  bridge: ""
   # Count who talks to whom, for `weave npc flows`, `try` and `learn` (docs/policy/tutorial.md).
   flows: true
   # The addresses of the DNS servers that rules with domain names trust (docs/policy/egress-by-name.md).

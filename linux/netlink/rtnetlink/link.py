@@ -50,6 +50,7 @@ class Link(NamedTuple):
     external_port: int | None = None
     has_native_xdp: bool = False
     is_promiscuous: bool = False
+    vxlan_port: int | None = None
 
 
 class LinkRequests(Session):
@@ -197,6 +198,8 @@ def _parse_link(payload: bytes) -> Link:
     attributes = codec.parse_attributes(payload, IFINFOMSG.size)
     linkinfo = codec.parse_attributes(attributes.get(IFLA_LINKINFO, b""))
     kind = codec.decode_string(linkinfo.get(IFLA_INFO_KIND, b""))
+    vxlan = codec.parse_attributes(linkinfo.get(IFLA_INFO_DATA, b"")) if kind == "vxlan" else {}
+    vxlan_port = int.from_bytes(vxlan[_VXLAN_PORT], "big") if _VXLAN_PORT in vxlan else None
     return Link(
         index=index,
         name=codec.decode_string(attributes[IFLA_IFNAME]),
@@ -211,16 +214,11 @@ def _parse_link(payload: bytes) -> Link:
         answers_arp=not flags & _IFF_NOARP,
         altnames=_parse_altnames(attributes[_IFLA_PROP_LIST]) if _IFLA_PROP_LIST in attributes else (),
         is_ethernet=device_type == _ARPHRD_ETHER,
-        external_port=_parse_external_port(linkinfo.get(IFLA_INFO_DATA, b"")) if kind == "vxlan" else None,
+        external_port=vxlan_port if any(vxlan.get(_VXLAN_COLLECT_METADATA, b"")) else None,
         has_native_xdp=_IFLA_XDP_DRV_PROG_ID in codec.parse_attributes(attributes.get(_IFLA_XDP, b"")),
         is_promiscuous=any(attributes.get(_IFLA_PROMISCUITY, b"")),
+        vxlan_port=vxlan_port,
     )
-
-
-def _parse_external_port(vxlan_options: bytes) -> int | None:
-    options = codec.parse_attributes(vxlan_options)
-    is_external = any(options.get(_VXLAN_COLLECT_METADATA, b""))
-    return int.from_bytes(options[_VXLAN_PORT], "big") if is_external else None
 
 
 def _parse_altnames(properties: bytes) -> tuple[str, ...]:

@@ -11,10 +11,10 @@ Document = dict[str, Any]
 
 
 @contextlib.contextmanager
-def populated() -> Iterator[Site]:
-    """With bridges that a cable joins."""
+def populated(wiring: str = "weave") -> Iterator[Site]:
+    """By default with bridges that a cable joins."""
     nodes = {name: node["ips"] for fixture in FIXTURES.values() for name, node in fixture["nodes"].items()}
-    with site(nodes, foreign()) as made:
+    with site(nodes, foreign(), wiring) as made:
         made.make_bridges()
         populate(made)
         yield made

@@ -71,6 +71,14 @@ class Site:
     outside: str = ""
     mtu: int = 1400
     ports: dict[str, str] = field(default_factory=dict)
+    placement: dict[str, str] = field(default_factory=dict)
+    # `weave`; or as another CNI plugin: `bridge`, with routes between the nodes, or `ptp`, with routed ports.
+    wiring: str = "weave"
+
+    @property
+    def bridge(self) -> str:
+        """The bridge's name in the rules."""
+        return "veth*" if self.wiring == "ptp" else BRIDGE
 
     def namespace_of(self, address: str) -> str:
         """The namespace with an address; outside for unknown ones."""
@@ -113,9 +121,10 @@ class Site:
             mac = f"0a:00:00:00:00:0{number}"
             run_in_namespace(f"/run/netns/{namespace}", partial(ensure_bridge, BRIDGE, mac, 1400))
         one, other = self.hosts.values()
-        run("ip", "-n", one, "link", "add", "mesh", "type", "veth", "peer", "name", "mesh", "netns", other)
-        for namespace in (one, other):
-            run("ip", "-n", namespace, "link", "set", "mesh", "master", BRIDGE, "up")
+        if self.wiring == "weave":
+            run("ip", "-n", one, "link", "add", "mesh", "type", "veth", "peer", "name", "mesh", "netns", other)
+            for namespace in (one, other):
+                run("ip", "-n", namespace, "link", "set", "mesh", "master", BRIDGE, "up")
         self.give_addresses()
 
     def give_addresses(self) -> None:
@@ -150,9 +159,21 @@ class Site:
             "netns",
             name,
         )
-        run("ip", "-n", host, "link", "set", port, "master", BRIDGE, "up")
+        gateways = [one for one in self.nodes[node] if one in _GATEWAYS]
+        if self.wiring == "ptp":
+            _run_ip_batch(host, [f"link set {port} up", *(f"addr add {one} dev {port} nodad" for one in gateways)])
+        else:
+            run("ip", "-n", host, "link", "set", port, "master", BRIDGE, "up")
         row = ["link set lo up", f"link set eth0 mtu {self.mtu} up"]
-        row += [f"addr add {one}/{16 if ':' not in one else 32} dev eth0 nodad" for one in addresses]
+        if self.wiring == "weave":
+            row += [f"addr add {one}/{16 if ':' not in one else 32} dev eth0 nodad" for one in addresses]
+        else:
+            row += [f"addr add {one} dev eth0 nodad" for one in addresses]
+            # The table's pods have no subnet for each node, so each neighbour on the link gets a route.
+            neighbours = [one for one, at in self.placement.items() if at == node and self.wiring == "bridge"]
+            row += [f"route add {one} dev eth0" for one in (*gateways, *neighbours)]
+            for neighbour in {self.pods[one] for one in neighbours}:
+                _run_ip_batch(neighbour, [f"route replace {one} dev eth0" for one in addresses])
         row += [
             f"route add {'::' if ':' in one else '0.0.0.0'}/0 via {one}" for one in self.nodes[node] if one in _GATEWAYS
         ]
@@ -161,8 +182,9 @@ class Site:
         for one in addresses:
             self.pods[one] = name
             self.ports[one] = port
+            self.placement[one] = node
             via = here.address6 if ":" in one else here.address
-            _run_ip_batch(host, [f"route replace {one} dev {BRIDGE}"])
+            _run_ip_batch(host, [f"route replace {one} dev {port if self.wiring == 'ptp' else BRIDGE}"])
             for namespace in (self.outside, *(other for other in self.hosts.values() if other != host)):
                 _run_ip_batch(namespace, [f"route replace {one} via {via}"])
 
@@ -313,12 +335,12 @@ _guard = threading.Lock()
 
 
 @contextlib.contextmanager
-def site(nodes: dict[str, list[str]], foreign: Sequence[str]) -> Iterator[Site]:
+def site(nodes: dict[str, list[str]], foreign: Sequence[str], wiring: str = "weave") -> Iterator[Site]:
     """Hosts without bridges and pods; removed at the end."""
     global _number
     with _guard:
         _number += 1
-    made = Site(Underlay(f"np{os.getpid()}-{_number}"), nodes)
+    made = Site(Underlay(f"np{os.getpid()}-{_number}"), nodes, wiring=wiring)
     try:
         made.make([one for one in foreign if ip_address(one)])
         yield made

@@ -37,16 +37,23 @@ def _name_service(backend: str) -> str:
 
 @pytest.fixture(scope="module")
 def place() -> Iterator[Site]:
+    with build_site("weave") as made:
+        yield made
+
+
+@contextlib.contextmanager
+def build_site(wiring: str) -> Iterator[Site]:
     """Each pod is also the only backend of a Service, to which kube-proxy's rules would translate."""
     nodes = {name: node["ips"] for name, node in _FIXTURE["nodes"].items()}
     named = {*re.findall(r'"ext:([^"]+)"', json.dumps(CLUSTER_CASES)), OUTSIDE6.removeprefix("ext:")}
-    with site(nodes, sorted(named - {address for own in nodes.values() for address in own})) as made:
+    with site(nodes, sorted(named - {address for own in nodes.values() for address in own}), wiring) as made:
         made.make_bridges()
         translate, masquerade = [], []
         for pod in _FIXTURE["pods"]:
             made.add_pod(pod["node"], pod["ips"])
             port = made.ports[pod["ips"][0]]
-            run("ip", "-n", made.hosts[pod["node"]], "link", "set", port, "type", "bridge_slave", "hairpin", "on")
+            if wiring != "ptp":
+                run("ip", "-n", made.hosts[pod["node"]], "link", "set", port, "type", "bridge_slave", "hairpin", "on")
             for family, address in zip(("ip", "ip6"), pod["ips"], strict=True):
                 translate.append(f"{family} daddr {_name_service(address)} dnat {family} to {address};")
                 masquerade.append(f"{family} saddr {address} {family} daddr {address} masquerade;")
@@ -168,7 +175,7 @@ def test_learned_addresses_survive_the_replacement_of_the_table(place: Site) -> 
 @contextlib.contextmanager
 def _start_nodes(place: Site, model: Model, hook: Hook) -> Iterator[list[Node]]:
     with contextlib.ExitStack() as stack:
-        nodes = [Node(place, name, model, Options(hook=hook)) for name in place.hosts]
+        nodes = [Node(place, name, model, Options(hook, bridge=place.bridge)) for name in place.hosts]
         dirty = model.take_dirty()
         for node in nodes:
             stack.callback(node.close)

@@ -44,8 +44,8 @@ def run_check(arguments: Sequence[str]) -> int:
 
                 print(json.dumps({"Results": run_flow_probes(_read_input(), pod)}))
                 return 0
-            case ["report"]:
-                return _print_report()
+            case ["report", *options] if options in ([], ["--standalone"]):
+                return _print_report(is_standalone=bool(options))
             case ["--help" | "-h"]:
                 print(_USAGE)
                 return 0
@@ -78,15 +78,17 @@ def _print_manifest(run: str, namespace: str, *, all_nodes: bool) -> int:
     return 0
 
 
-def _print_report() -> int:
+def _print_report(*, is_standalone: bool) -> int:
     from weave_py.console.client import JSON_TYPE, CliError, call_router
-    from weave_py.kubernetes.check.report import compute_exit_code, evaluate_checks, format_checks
+    from weave_py.kubernetes.check.report import compute_exit_code, evaluate_checks, format_checks, omit_routers
 
     given = _read_input()
     try:
-        mesh = json.loads(call_router("GET", "/status/mesh", accept=JSON_TYPE))
+        mesh = None if is_standalone else json.loads(call_router("GET", "/status/mesh", accept=JSON_TYPE))
     except CliError:
         mesh = None
     checks = evaluate_checks(given, mesh)
+    if is_standalone:
+        checks = omit_routers(checks)
     print(format_checks(checks))
     return compute_exit_code(checks)

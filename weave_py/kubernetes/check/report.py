@@ -75,6 +75,20 @@ def evaluate_checks(given: PluginInput, mesh: Object | None) -> list[ClusterChec
     return [_evaluate_routers(given), links, _evaluate_pods(given, findings), *rows.values()]
 
 
+def omit_routers(checks: Sequence[ClusterCheck]) -> list[ClusterCheck]:
+    """Adapt the table to weave-npc on another plugin's network."""
+    daemons, _links, *others = checks
+    remedies = {
+        PROBE_KINDS["pod"].title: "see 'kubectl weave npc drops', and the routes and logs of the network plugin",
+        PROBE_KINDS["mtu"].title: f"{RAISE_MTU}, or lower that of the network plugin",
+    }
+    rows = (row for row in others if row.title != PROBE_KINDS["weavedns"].title)
+    return [
+        replace(daemons, title="weave-npc"),
+        *(replace(row, remedy=remedies.get(row.title, row.remedy)) for row in rows),
+    ]
+
+
 def compute_exit_code(checks: Sequence[ClusterCheck]) -> int:
     verdicts = {check.verdict for check in checks}
     if CheckVerdict.FAILED in verdicts:

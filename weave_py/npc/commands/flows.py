@@ -4,12 +4,13 @@ The router gathers the flows, and this node's weave-npc evaluates policies. Resu
 their completeness to standard error.
 """
 
+import contextlib
 import json
 import os
 import secrets
 import sys
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from ipaddress import ip_address, ip_network
 from typing import Any, NamedTuple
@@ -36,7 +37,7 @@ _BREAKS, _OPENS = "would break", "would open"
 
 
 class FlowOptions(NamedTuple):
-    """`file_name` is what messages call standard input."""
+    """`file_name` is what messages call standard input. `gather` replaces the router as the source of flows."""
 
     as_json: bool
     follow: bool
@@ -44,18 +45,24 @@ class FlowOptions(NamedTuple):
     since: str
     denied: bool
     file_name: str
+    gather: Callable[[FlowQuery], dict[str, Any]] | None = None
+
+
+def parse_period(since: str) -> float:
+    """Return the seconds that --since selects. Raises CliError."""
+    return min(parse_duration(since), TIMING.retention) if since else TIMING.retention
 
 
 def run_subcommand(operands: Sequence[str], options: FlowOptions) -> int:
     try:
-        seconds = min(parse_duration(options.since), TIMING.retention) if options.since else TIMING.retention
+        seconds = parse_period(options.since)
         match operands:
             case ["flows"]:
                 return _show_flows(seconds, options)
             case ["try", path]:
                 return _try_policies(path, seconds, options)
             case ["learn", namespace]:
-                return _learn_policies(namespace, seconds, options.as_json)
+                return _learn_policies(namespace, seconds, options)
     except CliError as error:
         # Exit code 1 means that a flow would break.
         raise CliError(str(error), EXIT_FAILED) from error
@@ -69,7 +76,7 @@ def _show_flows(seconds: float, options: FlowOptions) -> int:
     try:
         while True:
             polled_at = time.time()
-            records, reports = _fetch_flows(FlowQuery(seconds, options.namespace))
+            records, reports = _fetch_flows(FlowQuery(seconds, options.namespace), options)
             records = [record for record in records if not options.denied or record.key.denied or record.audit_rule]
             if not options.follow:
                 _print_flows(records, reports, options.as_json)
@@ -95,13 +102,13 @@ def _try_policies(path: str, seconds: float, options: FlowOptions) -> int:
 
     name = options.file_name or ("standard input" if path == "-" else path)
     try:
-        with open(sys.stdin.fileno() if path == "-" else path, "rb", closefd=path != "-") as file:
+        with contextlib.nullcontext(sys.stdin.buffer) if path == "-" else open(path, "rb") as file:
             policy_file = read_policy_file(file.read(MAX_FILE_BYTES + 1), name, options.namespace or "default")
     except OSError as error:
         raise CliError(f"{name}: {error.strerror}") from error
     except PolicyFileError as error:
         raise CliError(str(error)) from error
-    records, reports = _fetch_flows(FlowQuery(seconds))
+    records, reports = _fetch_flows(FlowQuery(seconds), options)
     changed = list(_find_changes(policy_file.policies, records))
     broken = [record for record in changed if not record.key.denied]
     unseen = [*_list_undecided(policy_file.policies, records, broken), *_list_unenforced()]
@@ -206,10 +213,10 @@ def _ask_in_pages(
         yield page, send_request({"ask": topic, "policies": policies, "table": wire.encode_table(page), **fields})
 
 
-def _learn_policies(namespace: str, seconds: float, as_json: bool) -> int:
+def _learn_policies(namespace: str, seconds: float, options: FlowOptions) -> int:
     from weave_py.npc.flows import learning
 
-    records, reports = _fetch_flows(FlowQuery(seconds, namespace))
+    records, reports = _fetch_flows(FlowQuery(seconds, namespace), options)
     namespaces = {namespace, *(end.namespace for record in records for end in record.key[:2])}
     contents = send_request({"ask": "workloads", "namespaces": sorted(namespaces)})
     if namespace not in contents:
@@ -235,7 +242,7 @@ def _learn_policies(namespace: str, seconds: float, as_json: bool) -> int:
     scope = "Rarer flows will be denied, and so will those of a new controller with other labels."
     notes = [f"{_describe_period(reports, seconds)} {scope}", *_list_gaps(reports), *unseen]
     notes += _list_notes(hidden, Evidence.NONE)
-    if as_json:
+    if options.as_json:
         items = [policy.document for policy in policies]
         print(json.dumps({"apiVersion": "v1", "kind": "List", "items": items}, indent=2))
     else:
@@ -278,13 +285,16 @@ def _fetch_hidden_clients(namespaces: set[str], records: list[FlowRecord], secon
     return add_surpluses(clients, records)
 
 
-def _fetch_flows(query: FlowQuery) -> tuple[list[FlowRecord], list[NodeReport]]:
+def _ask_router(query: FlowQuery) -> Any:
     path = build_path("flows", seconds=f"{query.seconds:.1f}", namespace=query.namespace)
     try:
-        document = json.loads(call_router("GET", path, accept=JSON_TYPE, timeout=CLI_TIMING.operation_timeout))
+        return json.loads(call_router("GET", path, accept=JSON_TYPE, timeout=CLI_TIMING.operation_timeout))
     except (NoRouterError, NotServedError):
-        document = _fetch_own_flows(query)
-    records, reports = decode_cluster_flows(document)
+        return _fetch_own_flows(query)
+
+
+def _fetch_flows(query: FlowQuery, options: FlowOptions) -> tuple[list[FlowRecord], list[NodeReport]]:
+    records, reports = decode_cluster_flows((options.gather or _ask_router)(query))
     if not any(report.since for report in reports):
         reasons = [f"{report.node}: {report.problem}" for report in reports[:3]] or ["none runs weave-npc"]
         raise CliError(f"no node has flows to show: {'; '.join(reasons)}")

@@ -53,6 +53,9 @@ def _show_status(as_json: bool) -> int:
     else:
         objects, lines = status["objects"], [f"{status['state']} on {status['node']}, hook {status['hook']}"]
         lines += [f"  {reason}: {text}" for reason, text in {**status["degraded"], **status["warnings"]}.items()]
+        if network := status.get("network"):
+            lines.append(f"without the router, over {network['wiring']}")
+            lines += [f"  limit: {text}" for text in network["limits"].values()]
         if status["awaited"]:
             lines.append(f"  not all known yet: {', '.join(status['awaited'])}")
         lines.append(f"{objects['pods']} pods, {objects['policies']} policies, {objects['namespaces']} namespaces")
@@ -152,11 +155,10 @@ def _clear_rules(as_json: bool) -> int:
 
 def _delete_table() -> bool:
     from linux.nft.wire import NftError
-    from weave_py.npc.kernel.table import PolicyTable
+    from weave_py.npc.kernel.cleanup import remove_tables
 
     try:
-        with contextlib.closing(PolicyTable()) as table:
-            return table.remove()
+        return remove_tables()
     except (NftError, OSError) as error:
         raise CliError(f"unable to remove the rules: {error}") from error
 

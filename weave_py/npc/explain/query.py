@@ -137,7 +137,8 @@ def _resolve_node_source(model: Model, query: ExplainQuery) -> ExplainQuery:
     address = model.find_bridge_address(end.node, query.destination.address)
     if address is None or address == end.address:
         return query
-    note = f"pods see node {end.node} as {ip_address(address)}, its address on their bridge"
+    place = "on the way to them" if model.get_source_addresses(end.node) else "on their bridge"
+    note = f"pods see node {end.node} as {ip_address(address)}, its address {place}"
     if pack_address(end.argument) is None:
         query = replace(
             query, source=replace(end, address=address), connection=replace(query.connection, source=address)

@@ -189,7 +189,8 @@ class FlowAttribution:
     def _find_bridge_address(self, sighting: Sighting) -> bytes:
         """Return the source that the pod would see on another node: the bridge's address nearest to its own."""
         pod = sighting.destination
-        candidates = (address for address in self.bridge_addresses if len(address) == len(pod))
+        sources = self._policies.model.get_source_addresses(self._node) or self.bridge_addresses
+        candidates = (address for address in sources if len(address) == len(pod))
         return min(candidates, key=lambda one: int.from_bytes(one) ^ int.from_bytes(pod), default=sighting.source)
 
     def _add_tracked_flow(self, record: FlowRecord) -> None:

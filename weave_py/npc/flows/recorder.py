@@ -70,7 +70,6 @@ class FlowRecorder:
     ) -> None:
         self._controller = controller
         self._measure_lag = measure_lag
-        self._bridge = options.bridge
         self._path = path
         self._log = log
         self._not_stored = Problem(problems.FLOWS_NOT_STORED, log)
@@ -148,7 +147,9 @@ class FlowRecorder:
             return
         async with self._lock:
             try:
-                self._attribution.bridge_addresses = await asyncio.to_thread(bridge.list_bridge_addresses, self._bridge)
+                self._attribution.bridge_addresses = await asyncio.to_thread(
+                    bridge.list_bridge_addresses, self._controller.options.bridge
+                )
                 # The dump comes first, so that each of its connections that the counters can see has been counted.
                 is_dump_due = not self._dump.remaining_pause(dump_pause_factor, _MAX_DUMP_INTERVAL_S)
                 tracked = await self._dump_connections() if is_dump_due else []

@@ -14,6 +14,11 @@ IPVS_DEVICE = "kube-ipvs0"
 _BR_NETFILTER = Path("/proc/sys/net/bridge")
 
 
+def is_pattern(name: str) -> bool:
+    """Return whether a bridge's name, such as `veth*`, stands for the routed ports of pods that have no bridge."""
+    return name.endswith("*")
+
+
 def ensure_br_netfilter(name: str) -> tuple[bool, str]:
     """Enable br_netfilter. Return whether that was needed, and why packets still bypass the rules (empty if none do).
 
@@ -63,5 +68,8 @@ def list_node_addresses() -> frozenset[bytes]:
 def list_bridge_addresses(name: str) -> frozenset[bytes]:
     """Return the addresses of the bridge, packed and including the link-local one; none if it does not exist."""
     with Rtnetlink() as host:
+        if is_pattern(name):
+            ports = {link.index for link in host.list_links() if link.name.startswith(name[:-1])}
+            return frozenset(entry.packed for entry in host.dump_addresses(0, None) if entry.ifindex in ports)
         link = host.get_link(name)
         return frozenset(() if link is None else (entry.packed for entry in host.dump_addresses(link.index, None)))

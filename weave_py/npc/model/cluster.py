@@ -85,6 +85,10 @@ class Model:
         dirty, self._dirty = self._dirty, DirtyKeys()
         return dirty
 
+    def peek_dirty(self) -> DirtyKeys:
+        """Return what `take_dirty` will. Later changes are added to it."""
+        return self._dirty
+
     def all_keys(self) -> DirtyKeys:
         """The keys of all objects, for the first update of a new planner."""
         return DirtyKeys(
@@ -144,9 +148,13 @@ class Model:
         node = self._node_objects.get(name)
         return frozenset() if node is None else node.addresses | node.bridge_addresses
 
+    def get_source_addresses(self, name: str) -> frozenset[bytes]:
+        return self._node_objects[name].source_addresses if name in self.nodes else frozenset()
+
     def find_bridge_address(self, name: str, destination: bytes) -> bytes | None:
         """The source of a node's packets to a pod: the closest of its addresses on the pods' bridge."""
-        candidates = (one for one in self._node_objects[name].bridge_addresses if len(one) == len(destination))
+        addresses = self.get_source_addresses(name) or self._node_objects[name].bridge_addresses
+        candidates = (one for one in addresses if len(one) == len(destination))
         return min(candidates, key=lambda one: int.from_bytes(one) ^ int.from_bytes(destination), default=None)
 
     def select_node_addresses(self, nodes: Selector) -> set[bytes]:

@@ -1,5 +1,6 @@
 """Parses Pod, Namespace and Node objects into the parts that policies depend on."""
 
+import contextlib
 import json
 import math
 import re
@@ -7,12 +8,13 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from functools import lru_cache
-from ipaddress import ip_address
+from ipaddress import ip_address, ip_network
 from sys import intern
 from typing import Any, NamedTuple
 
 from weave_py.kube.resource import BRIDGE_ADDRESSES, POD_ADDRESSES
 from weave_py.npc.model.policy import NamedPort
+from weave_py.npc.model.ranges import Network
 from weave_py.npc.model.selector import Labels
 from weave_py.npc.model.traffic import Protocol
 
@@ -120,6 +122,7 @@ class Node:
 
     `pod_addresses` are those that it has published since its last boot; None if it has not.
     `external_addresses` are those that it lists only as an ExternalIP. In most clouds a NAT gateway has them.
+    `source_addresses` are those by which the pods of other nodes see it, if these are not the `bridge_addresses`.
     """
 
     name: str
@@ -129,6 +132,8 @@ class Node:
     boot_id: str = ""
     pod_addresses: Mapping[PodKey, PodAddresses] | None = None
     external_addresses: frozenset[bytes] = frozenset()
+    pod_cidrs: tuple[Network, ...] = ()
+    source_addresses: frozenset[bytes] = frozenset()
 
 
 def parse_node(document: Document) -> Node:
@@ -140,7 +145,16 @@ def parse_node(document: Document) -> Node:
     published = _parse_pod_addresses_annotation(annotations.get(POD_ADDRESSES) or "", boot_id)
     addresses = parse_node_addresses(document)
     external = parse_node_addresses(document, "ExternalIP") - parse_node_addresses(document, "InternalIP")
-    return Node(metadata["name"], parse_labels(document), addresses, on_bridge, boot_id, published, external)
+    cidrs = tuple(_parse_pod_cidrs(document.get("spec") or {}))
+    return Node(metadata["name"], parse_labels(document), addresses, on_bridge, boot_id, published, external, cidrs)
+
+
+def _parse_pod_cidrs(spec: Document) -> Iterator[Network]:
+    """Those that have room for a gateway and a pod. The API server accepts forms that Python does not."""
+    for text in spec.get("podCIDRs") or ():
+        with contextlib.suppress(ValueError):
+            if (network := ip_network(text, strict=False)).num_addresses > 2:
+                yield network
 
 
 def format_pod_addresses_annotation(pods: Mapping[PodKey, PodAddresses], boot_id: str) -> str:

@@ -70,6 +70,23 @@ A variable at its default is left out, so that applying the manifest again keeps
 {{- end }}
 {{- end }}
 
+{{/* The flags of weave-npc that the values under networkPolicy give, as JSON. */}}
+{{- define "weave-net.policyFlags" -}}
+{{- $policy := . }}
+{{- $flags := list }}
+{{- if not (dig "flows" true $policy) }}
+{{- $flags = append $flags "--flows=false" }}
+{{- end }}
+{{- with $policy.dnsServers }}
+{{- $flags = append $flags (print "--dns-servers=" (join "," .)) }}
+{{- end }}
+{{- $minTtl := int64 (dig "dnsMinTtl" 300 $policy) }}
+{{- if ne $minTtl 300 }}
+{{- $flags = append $flags (print "--dns-min-ttl=" $minTtl) }}
+{{- end }}
+{{- toJson $flags }}
+{{- end }}
+
 {{/* The cluster's DaemonSet as JSON. It is empty before the installation, and without a cluster (`helm template`). */}}
 {{- define "weave-net.running" -}}
 {{ lookup "apps/v1" "DaemonSet" "kube-system" "weave-net" | toJson }}

@@ -1,3 +1,4 @@
+{{- if not (include "weave-net.standalone" .) }}
 {{- include "weave-net.validateValues" . }}
 {{- include "weave-net.validateChange" . }}
 {{- $overlap := .Values.updates.overlap }}
@@ -160,17 +161,7 @@ spec:
         - name: weave-npc
           {{- include "weave-net.image" . | nindent 10 }}
           command: [weave-npc]
-          {{- $flags := list }}
-          {{- if not (dig "flows" true $policy) }}
-          {{- $flags = append $flags "--flows=false" }}
-          {{- end }}
-          {{- with $policy.dnsServers }}
-          {{- $flags = append $flags (print "--dns-servers=" (join "," .)) }}
-          {{- end }}
-          {{- $minTtl := int64 (dig "dnsMinTtl" 300 $policy) }}
-          {{- if ne $minTtl 300 }}
-          {{- $flags = append $flags (print "--dns-min-ttl=" $minTtl) }}
-          {{- end }}
+          {{- $flags := include "weave-net.policyFlags" $policy | fromJsonArray }}
           {{- with concat $flags ($policy.extraArgs | default list) }}
           args: {{ toJson . }}
           {{- end }}
@@ -268,3 +259,4 @@ spec:
         - {name: lib-modules, hostPath: {path: /lib/modules}}
         - {name: tun, hostPath: {path: /dev/net/tun, type: CharDevice}}
         - {name: xtables-lock, hostPath: {path: /run/xtables.lock, type: FileOrCreate}}
+{{- end }}

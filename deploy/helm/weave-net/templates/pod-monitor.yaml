@@ -12,7 +12,7 @@ spec:
   # Targets are selected by container, because pods whose updates overlap cannot declare ports.
   podMetricsEndpoints:
     {{- range $container, $port := dict "weave" 6782 "weave-npc" 6781 }}
-    {{- if or (eq $container "weave") $.Values.networkPolicy.enabled }}
+    {{- if ternary (not (include "weave-net.standalone" $)) $.Values.networkPolicy.enabled (eq $container "weave") }}
     - relabelings:
         - {action: keep, sourceLabels: [__meta_kubernetes_pod_container_name], regex: {{ $container }}}
         - {sourceLabels: [__meta_kubernetes_pod_node_name], targetLabel: instance}

@@ -1,3 +1,4 @@
+{{- $router := not (include "weave-net.standalone" .) -}}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -21,10 +22,12 @@ rules:
   - apiGroups: [policy.networking.k8s.io]
     resources: [clusternetworkpolicies]
     verbs: [get, list, watch]
+  {{- if $router }}
   # The pod range must not overlap a Service range.
   - apiGroups: [networking.k8s.io]
     resources: [servicecidrs]
     verbs: [list]
+  {{- end }}
   # To warn of policies that nobody enforces.
   - apiGroups: [policy.networking.k8s.io]
     resources: [adminnetworkpolicies, baselineadminnetworkpolicies]
@@ -77,6 +80,7 @@ kind: Role
 metadata:
   {{- include "weave-net.metadata" . | nindent 2 }}
 rules:
+  {{- if $router }}
   # The ConfigMap lists the peers, and records which peer reclaims the addresses of a deleted node.
   - apiGroups: [""]
     resources: [configmaps]
@@ -90,16 +94,19 @@ rules:
     resources: [configmaps]
     resourceNames: [kubeadm-config]
     verbs: [get]
+  {{- end }}
   # Egress rules with domain names trust the responses of these Services.
   - apiGroups: [""]
     resources: [services]
     resourceNames: [kube-dns, weave-dns]
     verbs: [get]
+  {{- if $router }}
   # A changed Secret rotates the password.
   - apiGroups: [""]
     resources: [secrets]
     resourceNames: [weave-passwd]
     verbs: [get, list, watch]
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

@@ -152,5 +152,5 @@ def run_command(
         return fixed[request["ask"]] if request["ask"] in fixed else asyncio.run(requests.answer(request))
 
     monkeypatch.setattr(commands, "send_request", answer)
-    monkeypatch.setattr(commands, "_fetch_flows", lambda _: (records, [NodeReport("n1", since=NOW)]))
+    monkeypatch.setattr(commands, "_fetch_flows", lambda *_: (records, [NodeReport("n1", since=NOW)]))
     return commands.run_subcommand(operands, commands.FlowOptions(False, False, "", since, False, ""))

@@ -30,7 +30,7 @@ def make_recorder(path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[recorder
     monkeypatch.setattr(recorder, "list_tracked_flows", lambda addresses, ages: [])
     monkeypatch.setattr(recorder, "time", SimpleNamespace(**{**vars(recorder.time), "time": lambda: NOW}))
     model = make_model(make_pod("shop/web", "10.32.0.1"))
-    controller: Any = SimpleNamespace(model=model, node="n1", synced=True)
+    controller: Any = SimpleNamespace(model=model, node="n1", synced=True, options=Options())
     made = recorder.FlowRecorder(
         controller, Options(), path, lambda address: (), logging.getLogger("test"), lambda: 0.0
     )

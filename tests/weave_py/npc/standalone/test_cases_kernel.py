@@ -1,0 +1,43 @@
+"""Both tables of cases over a bridge on each node with routes between them, and over routed ports."""
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import pytest
+
+from tests.weave_py.npc import test_cluster_cases_kernel as cluster_cases
+from tests.weave_py.npc.cases import CASES, CLUSTER_CASES
+from tests.weave_py.npc.populated import populated
+from tests.weave_py.npc.probing import run_case
+from tests.weave_py.npc.site import Site
+from weave_py.npc.compiler.base_chains import Options
+from weave_py.npc.compiler.plan import Hook
+
+pytestmark = pytest.mark.long
+_WIRINGS = ("bridge", "ptp")
+
+
+def _list_runs(cases: Sequence[dict[str, Any]]) -> list[Any]:
+    return [pytest.param(case, id=case["name"]) for case in cases]
+
+
+@pytest.fixture(scope="module", params=_WIRINGS)
+def place(request: pytest.FixtureRequest) -> Iterator[Site]:
+    with populated(request.param) as made:
+        yield made
+
+
+@pytest.fixture(scope="module", params=_WIRINGS)
+def with_services(request: pytest.FixtureRequest) -> Iterator[Site]:
+    with cluster_cases.build_site(request.param) as made:
+        yield made
+
+
+@pytest.mark.parametrize("case", _list_runs(CASES))
+def test_network_policies_give_the_expected_verdicts(place: Site, case: dict[str, Any]) -> None:
+    run_case(place, case, Options(bridge=place.bridge))
+
+
+@pytest.mark.parametrize("case", _list_runs(CLUSTER_CASES))
+def test_cluster_policies_give_the_expected_verdicts(with_services: Site, case: dict[str, Any]) -> None:
+    cluster_cases.test_cluster_policies_give_the_expected_verdicts(with_services, case, Hook.FORWARD)

@@ -1,0 +1,310 @@
+"""weave-npc --standalone over the real CNI plugins, on one of two nodes. The test plays the kubelet."""
+
+import contextlib
+import json
+import select
+import signal
+import socket
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from lab.kubernetes.other_networks import VXLAN_PORT, define_plugin, list_pod_cidrs
+from lab.net import inside, run
+from lab.router import socket_in, wait_until
+from tests.namespaces import within
+from tests.weave_py.kube.api_server import ApiServer, serving
+from tests.weave_py.kube.resources import CLUSTER_POLICIES
+from tests.weave_py.npc import frames
+from tests.weave_py.npc.cluster_policies import ALL_NODES, cluster_policy, egress, ingress, namespace
+from tests.weave_py.npc.daemons import Daemon, nft
+from tests.weave_py.npc.site import Probe, Site, resolve_address, site
+from weave_py.npc.kernel.cleanup import remove_tables
+from weave_py.npc.kernel.flows import list_tracked_flows
+
+_PLUGINS = Path("/usr/lib/cni")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(not _PLUGINS.exists(), reason="needs containernetworking-plugins")]
+each_plugin = pytest.mark.parametrize("bed", ["bridge", "ptp"], indirect=True)
+mainly_bridge = pytest.mark.parametrize("bed", ["bridge", pytest.param("ptp", marks=pytest.mark.long)], indirect=True)
+GATEWAY, FREE, NEW, THIRD, REMOTE = "10.244.1.1", "10.244.1.2", "10.244.1.3", "10.244.1.4", "10.244.2.2"
+_WAIT_S = 30
+
+
+def in_ipv6(address: str) -> str:
+    return "fd00:244:{2}::{3}".format(*address.split("."))
+
+
+class Bed:
+    """The namespace `jail` has a default deny. Pods are named by their IPv4 addresses."""
+
+    def __init__(self, place: Site, api: ApiServer, plugin: str, directory: Path) -> None:
+        self.place, self.objects, self.plugin = place, api.objects, plugin
+        self._url, self._directory, self._count = api.url, directory, 0
+        self.daemon = Daemon(place, "n1", api.url, directory)
+        self.objects.install(CLUSTER_POLICIES)
+        for number in (1, 2):
+            status = {"addresses": [{"type": "InternalIP", "address": place.underlay.host(number).address}]}
+            spec = {"podCIDRs": list(list_pod_cidrs(number))}
+            self.objects.put("nodes", {"metadata": {"name": f"n{number}"}, "spec": spec, "status": status})
+            other = place.underlay.host(3 - number)
+            for cidr, via in zip(list_pod_cidrs(3 - number), (other.address, other.address6), strict=True):
+                self.run(f"ip route add {cidr} via {via}", f"n{number}")
+        self.run("sysctl -w net.bridge.bridge-nf-call-iptables=0 net.bridge.bridge-nf-call-ip6tables=0")
+        for name in ("shop", "jail"):
+            self.objects.put(
+                "namespaces", {"metadata": {"name": name, "labels": {"kubernetes.io/metadata.name": name}}}
+            )
+        deny = {"podSelector": {}, "policyTypes": ["Ingress", "Egress"]}
+        self.objects.put("networkpolicies", {"metadata": {"name": "deny", "namespace": "jail"}, "spec": deny})
+
+    def run(self, command: str, node: str = "n1") -> str:
+        return run(*inside(self.place.hosts[node], *command.split()))
+
+    def start(self, *flags: str, wait: bool = True) -> None:
+        self.daemon.stop()
+        self.daemon = Daemon(self.place, "n1", self._url, self._directory, ("--standalone", *flags))
+        self.daemon.start(wait=wait)
+
+    def add_sandbox(self, address: str, **options: Any) -> None:
+        self._count += 1
+        number = int(address.split(".")[2])
+        name = self.place.pods[address] = self.place.pods[in_ipv6(address)] = (
+            f"{self.place.underlay.prefix}-c{self._count}"
+        )
+        run("ip", "netns", "add", name)
+        run(*inside(name, "sysctl", "-w", "net.ipv6.conf.default.accept_dad=0"))
+        config = {
+            "cniVersion": "1.0.0",
+            "name": "cbr0",
+            **define_plugin(self.plugin, list_pod_cidrs(number)),
+            **options,
+        }
+        config["ipam"]["dataDir"] = str(self._directory / name)
+        config["runtimeConfig"] = {"ips": [address, in_ipv6(address)]}
+        variables = f"CNI_CONTAINERID={name} CNI_NETNS=/run/netns/{name} CNI_IFNAME=eth0 CNI_COMMAND=ADD"
+        command = ("env", *variables.split(), f"CNI_PATH={_PLUGINS}", str(_PLUGINS / config["type"]))
+        run(*inside(self.place.hosts[f"n{number}"], *command), stdin=json.dumps(config))
+
+    def remove_sandbox(self, address: str) -> None:
+        run("ip", "-n", self.place.pods[address], "link", "delete", "eth0")
+
+    def put_pod(self, pod: str, address: str = "") -> None:
+        space, name = pod.split("/")
+        status = {"podIPs": [{"ip": address}, {"ip": in_ipv6(address)}]} if address else {}
+        spec = {"nodeName": "n2" if address == REMOTE else "n1"}
+        self.objects.put(
+            "pods", {"metadata": {"namespace": space, "name": name, "uid": name}, "spec": spec, "status": status}
+        )
+
+    def add_pod(self, pod: str, address: str, **options: Any) -> None:
+        self.add_sandbox(address, **options)
+        self.put_pod(pod, address)
+
+    def await_pod(self, pod: str) -> None:
+        def is_listed() -> bool:
+            return any(one["pod"] == pod and one["addresses"] for one in self.daemon.ask({"ask": "pods"})["answer"])
+
+        wait_until(f"{pod} has an address", is_listed, _WAIT_S)
+        assert self.daemon.ask({"ask": "check"})["answer"] == []
+
+    def await_problem(self, key: str, kind: str = "degraded") -> str:
+        def is_reported() -> bool:
+            with contextlib.suppress(OSError):
+                return key in self.daemon.status()[kind]
+            return False
+
+        wait_until(f"the status has {key}", is_reported, _WAIT_S)
+        return str(self.daemon.status()[kind][key])
+
+    def expect_open(self, *pairs: tuple[str, str]) -> None:
+        probes = [Probe(self._locate_address(pair[0]), *pair, "TCP", 80) for pair in _add_ipv6(pairs)]
+        assert all(self.place.reached(probes, [True] * len(probes))), self.daemon.log
+
+    def expect_closed(self, *pairs: tuple[str, str]) -> None:
+        assert self.list_arrivals(*_add_ipv6(pairs)) == [], self.daemon.log
+
+    def list_arrivals(self, *pairs: tuple[str, str], sender: str = "") -> list[tuple[str, str]]:
+        """Send one datagram for each source and destination, optionally from another pod. It needs no way back."""
+        with contextlib.ExitStack() as stack:
+            receivers = {}
+            for source, target in pairs:
+                family, origin = (
+                    socket.AF_INET6 if ":" in target else socket.AF_INET,
+                    self._locate_address(sender or source),
+                )
+                output, receiver = (
+                    stack.enter_context(socket_in(name, socket.SOCK_DGRAM, family))
+                    for name in (origin, self._locate_address(target))
+                )
+                receiver.bind(("", 0))
+                output.setsockopt(socket.IPPROTO_IP, socket.IP_TRANSPARENT, 1)
+                output.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)
+                output.bind((source, 0))
+                output.sendto(b"x", within(origin, partial(resolve_address, target, receiver.getsockname()[1])))
+                receivers[receiver] = source, target
+            return [receivers[one] for one in select.select(list(receivers), [], [], 0.3)[0]]
+
+    def _locate_address(self, address: str) -> str:
+        return self.place.pods.get(address, self.place.hosts["n1"])
+
+
+def _add_ipv6(pairs: tuple[tuple[str, str], ...]) -> list[tuple[str, str]]:
+    return [*pairs, *((in_ipv6(source), in_ipv6(target)) for source, target in pairs)]
+
+
+@pytest.fixture
+def bed(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Bed]:
+    with site({"n1": [], "n2": []}, ()) as place, contextlib.ExitStack() as stack:
+        api = within(place.outside, lambda: stack.enter_context(serving(bind=(place.underlay.host(9).address, 0))))
+        made = Bed(place, api, getattr(request, "param", "bridge"), tmp_path_factory.mktemp("npc"))
+        stack.callback(lambda: made.daemon.stop(signal.SIGKILL))
+        made.add_pod("shop/remote", REMOTE)
+        yield made
+
+
+_ALL_WAYS = (NEW, FREE), (FREE, NEW), (NEW, REMOTE), (REMOTE, NEW), (NEW, GATEWAY)
+
+
+@each_plugin
+def test_sandbox_is_open_only_while_a_pod_owns_it(bed: Bed) -> None:
+    bed.start()
+    wait_until("the gate exists", lambda: "gate" in nft(bed.place, "list tables"), _WAIT_S)
+    # The node's first sandboxes, and their bridge, appear while no weave-npc runs.
+    bed.daemon.stop(signal.SIGKILL)
+    bed.add_pod("shop/free", FREE)
+    bed.add_sandbox(NEW)
+    bed.expect_closed(*_ALL_WAYS)
+    bed.start()
+    bed.expect_open((FREE, REMOTE), (GATEWAY, NEW))
+    bed.expect_closed(*_ALL_WAYS)
+    bed.put_pod("shop/new", NEW)
+    bed.await_pod("shop/new")
+    bed.expect_open(*_ALL_WAYS)
+    bed.objects.remove("pods", "new", "shop")
+    wait_until("the rules follow", lambda: "orphaned" in nft(bed.place, "list table inet weave_npc"), _WAIT_S)
+    bed.expect_closed(*_ALL_WAYS)
+    bed.start()
+    bed.expect_closed(*_ALL_WAYS)
+    run(
+        *inside(bed.place.hosts["n1"], "nft", "--check", "-f", "-"),
+        stdin=nft(bed.place, "list table inet weave_npc_gate"),
+    )
+    bed.daemon.stop()
+    bed.place.on_host("n1", remove_tables)
+    assert "weave" not in nft(bed.place, "list tables")
+    bed.expect_open(*_ALL_WAYS)
+
+
+@mainly_bridge
+def test_new_sandbox_inherits_nothing_with_an_address(bed: Bed) -> None:
+    def is_tracked(address: str) -> bool:
+        return bool(bed.place.on_host("n1", lambda: list_tracked_flows([socket.inet_aton(address)])))
+
+    bed.add_pod("shop/free", FREE)
+    bed.add_pod("shop/old", NEW)
+    bed.start()
+    for source in (NEW, REMOTE):
+        wait_until("a datagram arrives", lambda: bool(bed.list_arrivals((source, FREE))), _WAIT_S)  # noqa: B023
+        assert is_tracked(source)
+    wait_until("the pod is published", lambda: "shop/old" in str(bed.objects.get("nodes", "n1")), _WAIT_S)
+    bed.put_pod("jail/new")
+    bed.remove_sandbox(NEW)
+    bed.add_sandbox(NEW)
+    bed.expect_closed(*_ALL_WAYS)
+    bed.objects.remove("pods", "remote", "shop")
+    wait_until("the entries are gone", lambda: not is_tracked(NEW) and not is_tracked(REMOTE), 10)
+    # The old pod's status still has the address.
+    bed.start()
+    bed.expect_closed(*_ALL_WAYS)
+    bed.put_pod("jail/new", NEW)
+    bed.await_pod("jail/new")
+
+
+@each_plugin
+def test_deny_rules_match_gateways_and_unknown_pods(bed: Bed) -> None:
+    unknown = "10.244.2.9"
+    bed.add_pod("shop/free", FREE)
+    bed.add_sandbox(unknown)
+    bed.objects.put(
+        "clusternetworkpolicies", cluster_policy("p", egress("Deny", ALL_NODES), ingress("Deny", namespace("jail")))
+    )
+    bed.start()
+    bed.expect_open((REMOTE, FREE))
+    bed.expect_closed((FREE, GATEWAY), (unknown, FREE))
+    assert ("spoofing" in bed.daemon.status()["network"]["limits"]) == (bed.plugin == "bridge")
+    if bed.plugin == "ptp":
+        bed.add_pod("jail/new", NEW)
+        bed.await_pod("jail/new")
+        assert bed.list_arrivals(*_add_ipv6(((REMOTE, FREE), (FREE, REMOTE))), sender=NEW) == []
+
+
+def test_recreated_bridge_passes_no_frame_around_the_rules(bed: Bed) -> None:
+    bed.add_pod("shop/first", THIRD)
+    bed.start()
+    bed.remove_sandbox(THIRD)
+    bed.run("ip link delete cni0")
+    bed.add_pod("shop/free", FREE)
+    bed.add_pod("jail/new", NEW)
+    bed.await_pod("jail/new")
+    bed.expect_open((FREE, REMOTE), (NEW, GATEWAY))
+    for source, target in ((FREE, NEW), (NEW, FREE)):
+        tagged = frames.tag_datagrams(source, target, {"none": b"", **frames.PRIORITY_TAGS, **frames.DEEP_TAGS})
+        for name, ends in (("link-local", ("fe80::1", "fe80::2")), ("broadcast", (source, "10.244.1.255"))):
+            tagged[name] = frames.make_datagram(*ends, frames.make_label(name))
+        assert frames.find_arrivals(bed.place, source, target, tagged) == set()
+
+
+@mainly_bridge
+def test_pod_does_not_reach_the_tunnel_of_a_node(bed: Bed) -> None:
+    bed.run(f"ip link add flannel.1 type vxlan id 1 dstport {VXLAN_PORT}")
+    bed.run("ip address add 10.244.1.0 dev flannel.1")
+    bed.add_pod("shop/free", FREE)
+    bed.start()
+    wait_until("the gate exists", lambda: "gate" in nft(bed.place, "list tables"), _WAIT_S)
+    targets = GATEWAY, bed.place.underlay.host(2).address, "10.244.2.1", REMOTE
+    probes = [Probe(bed.place.pods[FREE], FREE, to, "UDP", port) for port in (VXLAN_PORT, 9) for to in targets]
+    wanted = [False] * 3 + [True] * 5
+    assert bed.place.reached(probes, wanted) == wanted
+    assert "tunnel" in bed.daemon.status()["network"]["limits"]
+
+
+@pytest.mark.parametrize("has_policy", [True, False], ids=["startup-open", "no-policy"])
+def test_new_sandbox_is_open_on_request_or_without_policies(bed: Bed, has_policy: bool) -> None:
+    if not has_policy:
+        bed.objects.remove("networkpolicies", "deny", "jail")
+    bed.put_pod("shop/new")
+    bed.add_sandbox(NEW)
+    bed.start(*["--startup=open"] * has_policy)
+    bed.expect_open((NEW, REMOTE), (REMOTE, NEW))
+    assert ("startup" in bed.daemon.status()["network"]["limits"]) == has_policy
+
+
+def test_unknown_network_is_reported_and_keeps_working(bed: Bed) -> None:
+    bed.add_pod("shop/free", FREE, isGateway=False)
+    bed.start(wait=False)
+    assert "leads to shop/free" in bed.await_problem("network")
+    assert bed.daemon.fetch("/readyz")[0] == 503
+    bed.add_sandbox(NEW, isGateway=False)
+    bed.expect_open((NEW, FREE), (FREE, NEW))
+    assert bed.daemon.ask({"ask": "check"})["answer"]
+    bed.objects.put("nodes", {"metadata": {"name": "n1"}})
+    wait_until("the reason changes", lambda: "no spec.podCIDRs" in bed.await_problem("network"), _WAIT_S)
+
+
+def test_status_names_what_interferes(bed: Bed) -> None:
+    bed.add_pod("shop/free", FREE, ipMasq=True)
+    nft(bed.place, "add table inet kube-network-policies; add table ip filter; add chain ip filter KUBE-ROUTER-FORWARD")
+    bed.start("--bridge=weave", wait=False)
+    assert "is cni0, not weave" in bed.await_problem("wrong-bridge")
+    assert "kube-network-policies, chain KUBE-ROUTER" in bed.await_problem("second-controller", "warnings")
+    bed.run("ip link add cilium_host master cni0 type veth peer name cilium_net")
+    wait_until("both are named", lambda: bed.await_problem("network").count("cilium_host") == 2, _WAIT_S)
+    nft(bed.place, "delete table bridge weave_npc_gate")
+    wait_until("the gate is back", lambda: nft(bed.place, "list tables").count("gate") == 2, _WAIT_S)
+    bed.expect_open((FREE, REMOTE))
+    bed.await_problem("masquerade")
+    bed.daemon.ask({"ask": "clear"})
+    assert "weave" not in nft(bed.place, "list tables")

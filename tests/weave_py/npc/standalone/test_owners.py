@@ -1,0 +1,60 @@
+"""Which pod owns a sandbox, when statuses are late or stale."""
+
+from weave_py.npc.model.objects import Pod, PodAddresses
+from weave_py.npc.standalone.owners import RECLAIM_AFTER_S, Sandbox, SandboxOwners
+
+A, B, A6 = bytes((10, 0, 0, 2)), bytes((10, 0, 0, 3)), bytes(15) + b"\2"
+FIRST, SECOND = Sandbox(1, "veth1", (A,)), Sandbox(2, "veth2", (A,))
+
+
+def pod(uid: str, *addresses: bytes) -> Pod:
+    return Pod(("shop", uid), uid, "", {}, addresses, "n1", False, False, ())
+
+
+def follow(*steps: tuple[list[Pod], list[Sandbox]], is_current: bool = True) -> SandboxOwners:
+    owners = SandboxOwners()
+    for number, step in enumerate(steps):
+        owners.update(*step, number * RECLAIM_AFTER_S, is_current=is_current)
+    return owners
+
+
+def test_stale_status_gets_no_sandbox_while_another_pod_may_own_it() -> None:
+    steps = ([pod("old", A)], [FIRST]), *[([pod("old", A), pod("new")], [SECOND])] * 3
+    assert (follow(*steps).owned, follow(*steps).missing) == ({}, {})
+    assert follow(*steps, ([pod("old", A), pod("new", A)], [SECOND])).owned == {"new": SECOND}
+
+
+def test_pod_that_gets_its_address_again_reclaims_it_unless_pods_are_missed() -> None:
+    steps = ([pod("a", A)], [FIRST]), *[([pod("a", A)], [SECOND])] * 2
+    assert follow(*steps[:2]).owned == follow(*steps, is_current=False).owned == {}
+    assert follow(*steps).owned == {"a": SECOND}
+
+
+def test_pods_that_swap_addresses_follow_their_statuses() -> None:
+    both = [FIRST, other := Sandbox(2, "veth2", (B,))]
+    assert follow(([pod("a", A), pod("b", B)], both), ([pod("a", B), pod("b", A)], both)).owned == {
+        "a": other,
+        "b": FIRST,
+    }
+
+
+def test_sandbox_is_an_orphan_from_the_end_of_its_pod_to_its_own() -> None:
+    steps = ([pod("a", A)], [FIRST]), ([pod("b")], [FIRST])
+    assert follow(*steps).orphans == {FIRST}
+    assert follow(*steps, ([], [])).orphans == set()
+
+
+def test_status_without_a_sandbox_is_missing_since_it_was_first_seen() -> None:
+    assert follow(*[([pod("a", A), pod("pending")], [])] * 3).missing == {"a": 0.0}
+
+
+def test_pod_gets_a_family_that_its_status_lacks_but_no_further_address() -> None:
+    owners = follow(([pod("a", A)], [Sandbox(1, "veth1", (A, B, A6))]))
+    assert owners.list_addresses(pod("a", A)) == (A, A6)
+
+
+def test_address_that_was_reused_between_two_processes_has_no_owner() -> None:
+    owners = SandboxOwners()
+    owners.restore({("shop", "old"): PodAddresses("old", (A,))}, [SECOND])
+    owners.update([pod("old", A), pod("new")], [SECOND], 0.0, is_current=True)
+    assert owners.owned == {}

@@ -1,0 +1,279 @@
+"""Gives the controller what the router would tell it: the pods' addresses and ports, and the nodes' gateways.
+
+Before each commit, the sandboxes are matched with the pods. After it, the gate opens the ports whose rules are now in
+force. All of that applies only to recognised ports, and the gate exists only while the cluster enforces a policy.
+"""
+
+import asyncio
+import logging
+import math
+import time
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+from ipaddress import IPv4Network, IPv6Network, collapse_addresses, ip_address
+from itertools import chain
+
+from linux.netlink.rtnetlink.events import watch_interfaces
+from linux.nft.wire import NftError
+from weave_py.npc.compiler.plan import Hook
+from weave_py.npc.controller import Controller
+from weave_py.npc.model.objects import Node, Pod, PodAddresses, PodKey
+from weave_py.npc.model.ranges import Network
+from weave_py.npc.node import NodeMonitor
+from weave_py.npc.problems import API_UNREACHABLE
+from weave_py.npc.settings import NpcSettings
+from weave_py.npc.standalone import problems
+from weave_py.npc.standalone.gate import Gate, GatePlan, GateRules
+from weave_py.npc.standalone.owners import SandboxOwners
+from weave_py.npc.standalone.releases import ReleasedAddresses
+from weave_py.npc.standalone.wiring import ROUTED, Wiring, is_pod_address, list_other_controllers, read_wiring
+from weave_py.runtime.component import Component, Tasks
+from weave_py.runtime.finding import abbreviate_names
+from weave_py.runtime.problems import Problem
+
+_CHECK_INTERVAL_S = 5.0
+# The kernel does not announce a sandbox's addresses to the node, so they are polled while a plugin sets up its port.
+_SETUP_S, _SETUP_POLL_S = 5.0, 0.05
+# The status of a short-lived pod may arrive after the end of its sandbox.
+_MISSING_AFTER_S = 30.0
+_WAITING_AFTER_S = 60.0
+_MASQUERADE_MEMORY_S = 600.0
+_NO_BRIDGE = "none"
+
+
+class StandaloneNetwork(Component):
+    """Implements `weave_py.npc.controller.ForeignNetwork`."""
+
+    def __init__(self, settings: NpcSettings, controller: Controller, node: NodeMonitor, log: logging.Logger) -> None:
+        self._controller = controller
+        self._model = controller.model
+        self._node = node
+        self._log = log
+        self._expected_bridge = settings.texts.get(NpcSettings.bridge, "")
+        self._closes_new_pods = settings.startup_closed
+        self._gate = Gate()
+        self._plan: GatePlan | None = None
+        self._owners = SandboxOwners()
+        self._released = ReleasedAddresses(self._schedule_survey, log)
+        self._events = watch_interfaces()
+        self._nodes: dict[str, Node] = {}
+        self._pods: dict[PodKey, Pod] = {}
+        self._addresses: dict[PodKey, PodAddresses] = {}
+        self._wiring = Wiring()
+        self._is_survey_due = self._has_new_nodes = True
+        self._has_policies = False
+        # Whether a tested plugin has connected a pod since the start; and whether pods run here although none has.
+        self._is_recognised = self._is_unrecognised = False
+        # When each port was first seen; None before the first survey.
+        self._ports_since: dict[str, float] | None = None
+        self._remote_networks: tuple[Network, ...] = ()
+        self._node_addresses: frozenset[bytes] = frozenset()
+        self._masqueraded: tuple[int | None, float] = None, -math.inf
+        controller.network = self
+        node.change_bridge(ROUTED)
+
+    async def start(self) -> None:
+        # This comes last, so that DNS responses are already held when a port opens.
+        self._controller.after_commit.append(self._write_gate)
+        asyncio.get_running_loop().add_reader(self._events.fileno(), self._read_events)
+
+    async def stop(self) -> None:
+        asyncio.get_running_loop().remove_reader(self._events.fileno())
+        self._events.close()
+        self._gate.close()
+
+    def list_tasks(self) -> Tasks:
+        return {"network": self._run_checks, "released-addresses": self._released.run}
+
+    def remove_rules(self) -> None:
+        self._gate.remove()
+
+    def describe_state(self) -> dict[str, object]:
+        bridge = self._node.options.bridge
+        if self._is_recognised:
+            wiring = "routed veth pairs" if bridge == ROUTED else f"the bridge {bridge}"
+        else:
+            wiring = "an unknown network" if self._is_unrecognised else "a network without pods on this node"
+        limits = problems.describe_limits(self._wiring, bridge, self._networks, closes_new_pods=self._closes_new_pods)
+        return {"wiring": wiring, "limits": limits}
+
+    # --- nodes ---
+
+    @property
+    def _networks(self) -> tuple[Network, ...]:
+        return self._controller.own_node.pod_cidrs if self._controller.own_node else ()
+
+    def complete_node(self, node: Node) -> Node:
+        """Add the addresses of tunnel and gateway. All nodes are taken to be connected as this one is."""
+        self._nodes[node.name] = node
+        if self._is_unrecognised:
+            return node
+        reserved = frozenset(network[offset].packed for network in node.pod_cidrs for offset in (0, 1))
+        tunnelled = self._wiring.tunnel_versions
+        sources = {network[0].packed for network in node.pod_cidrs if network.version in tunnelled}
+        sources |= {one for one in node.addresses - node.external_addresses if ip_address(one).version not in tunnelled}
+        return replace(node, bridge_addresses=reserved, source_addresses=frozenset(sources))
+
+    def _update_nodes(self) -> None:
+        self._nodes = {name: node for name, node in self._nodes.items() if name in self._model.nodes}
+        for node in self._nodes.values():
+            self._model.put_node(self.complete_node(node))
+        others = (node for name, node in self._nodes.items() if name != self._controller.node)
+        self._remote_networks = _collapse_networks([network for node in others for network in node.pod_cidrs])
+        self._node_addresses = frozenset().union(*map(self._model.node_addresses, self._nodes))
+        self._model.set_pod_networks(() if self._is_unrecognised else self._networks + self._remote_networks)
+
+    # --- around a commit ---
+
+    def locate_pods(self) -> dict[PodKey, PodAddresses]:
+        model, dirty = self._model, self._model.peek_dirty()
+        for key in dirty.pods:
+            self._is_survey_due |= self._pods.pop(key, None) is not None
+            if (pod := model.pods.get(key)) and pod.runs_on(self._controller.node):
+                self._pods[key], self._is_survey_due = pod, True
+        if dirty.policies or dirty.cluster_policies:
+            kinds = model.policies, model.cluster_policies
+            has_policies = any(not policy.audit for policies in kinds for policy in policies.values())
+            self._is_survey_due |= has_policies != self._has_policies
+            self._has_policies = has_policies
+        if is_due := self._is_survey_due or bool(dirty.nodes or dirty.namespaces):
+            self._is_survey_due = True
+            self._has_new_nodes |= bool(dirty.nodes)
+            with Problem(problems.PORTS_UNREAD, self._log).catch_errors(NftError, OSError):
+                self._survey_node(time.monotonic())
+                self._is_survey_due = self._has_new_nodes = False
+        self._released.update(model, dirty.pods)
+        if is_due:
+            self._plan = self._plan_gate(time.monotonic())
+        return self._addresses
+
+    def _survey_node(self, now: float) -> None:
+        """This runs on the event loop, so that no status is newer than the sandboxes."""
+        owners, earlier = self._owners, (self._wiring.tunnel_versions, self._is_unrecognised)
+        wiring = self._wiring = read_wiring(self._networks, [*owners.owned.values(), *owners.orphans])
+        if self._ports_since is None and (node := self._controller.own_node) and node.pod_addresses:
+            owners.restore(node.pod_addresses, self._gate.select_unopened(wiring.sandboxes))
+        # Without its namespace, no selector of a cluster policy would match a pod.
+        pods = [pod for pod in self._pods.values() if pod.namespace in self._model.namespaces]
+        owners.update(pods, wiring.sandboxes, now, is_current=API_UNREACHABLE.group not in self._controller.degraded)
+        self._is_recognised |= bool(wiring.sandboxes)
+        self._is_unrecognised = not self._is_recognised and bool(owners.missing)
+        if self._has_new_nodes or earlier != (wiring.tunnel_versions, self._is_unrecognised):
+            self._update_nodes()
+        self._admit_pods()
+        self._track_ports(now)
+        if wiring.bridge:
+            self._node.change_bridge(wiring.bridge)
+        self._report_wiring(now)
+
+    def _is_outside(self, pod: Pod) -> bool:
+        """Whether a pod's status shows that no tested plugin has connected it."""
+        return not all(self._is_recognised and is_pod_address(address, self._networks) for address in pod.addresses)
+
+    def _admit_pods(self) -> None:
+        """A pod on an unknown network keeps the addresses of its status, for those packets that meet the rules."""
+        owners, model, self._addresses = self._owners, self._model, {}
+        closed = owners.orphans.union(owners.waiting if self._closes_new_pods and self._has_policies else ())
+        ports = {}
+        for pod in self._pods.values():
+            addresses = owners.list_addresses(pod)
+            if addresses:
+                ports[owners.owned[pod.uid].port] = addresses
+            elif self._is_outside(pod):
+                addresses = pod.addresses
+            model.admit(*pod.key, pod.uid, addresses)
+            if addresses or pod.addresses:
+                self._addresses[pod.key] = PodAddresses(pod.uid, addresses, () if addresses else pod.addresses)
+        taken = set(chain(*ports.values()))
+        orphans = {one.port: tuple(address for address in one.addresses if address not in taken) for one in closed}
+        model.ports, model.orphaned = ports | orphans, frozenset(chain(*orphans.values()))
+
+    def _track_ports(self, now: float) -> None:
+        wiring, first_seen = self._wiring, -math.inf if self._ports_since is None else now
+        names = wiring.other_ports.union(sandbox.port for sandbox in wiring.sandboxes)
+        since = self._ports_since = {name: (self._ports_since or {}).get(name, first_seen) for name in names}
+        if any(
+            len(one.addresses) < len(self._networks) and now - since[one.port] < _SETUP_S for one in wiring.sandboxes
+        ):
+            asyncio.get_running_loop().call_later(_SETUP_POLL_S, self._schedule_survey)
+
+    def _plan_gate(self, now: float) -> GatePlan | None:
+        """A node without pods needs the gate for its first one, and so does one whose pods ended with a reboot."""
+        others = frozenset(one for one in self._wiring.other_ports if now - (self._ports_since or {})[one] >= _SETUP_S)
+        if not (self._has_policies and self._networks) or (self._is_unrecognised and others):
+            return None
+        options = self._node.options
+        # Conntrack does not show IPVS's DNAT, so the clients of node ports would count as masqueraded pods.
+        remote = self._remote_networks if options.hook is Hook.FORWARD else ()
+        rules = GateRules(self._networks, remote, options.bridge, self._wiring.vxlan_ports, self._closes_new_pods)
+        ready = (one.port for one in self._owners.owned.values() if self._released.pending.isdisjoint(one.addresses))
+        return GatePlan(rules, frozenset(ready), others, self._node_addresses if rules.vxlan_ports else frozenset())
+
+    async def _write_gate(self) -> None:
+        if self._ports_since is None:
+            # No port is known yet, so this would close them all.
+            return
+        # The plugin may have created its bridge just now.
+        await self._node.ensure_bridge_filtering()
+        with Problem(problems.GATE_REFUSED, self._log).catch_errors(NftError, OSError):
+            self._gate.write(self._plan)
+
+    # --- checks ---
+
+    def _read_events(self) -> None:
+        if list(self._events.read_notifications()):
+            self._schedule_survey()
+
+    def _schedule_survey(self) -> None:
+        self._is_survey_due = True
+        self._controller.schedule_commit()
+
+    async def _run_checks(self) -> None:
+        while True:
+            try:
+                others = await asyncio.to_thread(list_other_controllers)
+                Problem(problems.SECOND_CONTROLLER, self._log).set_error(", ".join(others))
+                self._check_masquerading(time.monotonic())
+                self._gate.audit()
+            except (NftError, OSError) as error:
+                self._log.error("unable to check the node's rules: %s", error)
+            self._schedule_survey()
+            await asyncio.sleep(_CHECK_INTERVAL_S)
+
+    def _check_masquerading(self, now: float) -> None:
+        (earlier, seen_at), count = self._masqueraded, self._gate.count_masqueraded()
+        if earlier is not None and count > earlier:
+            seen_at = now
+        self._masqueraded = count, seen_at
+        problem = Problem(problems.PODS_MASQUERADED, self._log)
+        problem.set() if now - seen_at < _MASQUERADE_MEMORY_S else problem.clear()
+
+    def _report_wiring(self, now: float) -> None:
+        Problem(problems.UNTESTED_NETWORK, self._log).set_error("; ".join(self._list_faults(now)))
+        found, expected = self._wiring.bridge.replace(ROUTED, _NO_BRIDGE), self._expected_bridge
+        wrong = Problem(problems.WRONG_BRIDGE, self._log)
+        wrong.set(found=found, expected=expected) if found and expected not in ("", found) else wrong.clear()
+        overdue = (one.addresses for one, since in self._owners.waiting.items() if now - since >= _WAITING_AFTER_S)
+        closed = self._model.orphaned.intersection(chain(*overdue))
+        Problem(problems.SANDBOXES_WAITING, self._log).set_error(_abbreviate_values(map(ip_address, closed)))
+
+    def _list_faults(self, now: float) -> Iterator[str]:
+        yield from self._wiring.faults
+        if not self._networks:
+            yield f"the Node {self._controller.node} has no spec.podCIDRs"
+            return
+        overdue = {uid for uid, since in self._owners.missing.items() if now - since >= _MISSING_AFTER_S}
+        if pods := [pod for pod in self._pods.values() if pod.uid in overdue or self._is_outside(pod)]:
+            networks = _abbreviate_values(self._networks)
+            yield f"no port of a tested plugin in {networks} leads to {_abbreviate_values(pods)}"
+
+
+def _abbreviate_values(values: Iterable[object]) -> str:
+    return abbreviate_names(sorted(map(str, values)))
+
+
+def _collapse_networks(networks: list[Network]) -> tuple[Network, ...]:
+    return (
+        *collapse_addresses(one for one in networks if isinstance(one, IPv4Network)),
+        *collapse_addresses(one for one in networks if isinstance(one, IPv6Network)),
+    )

@@ -1,0 +1,212 @@
+"""The tables `inet weave_npc_gate` and `bridge weave_npc_gate`, which stand in for our CNI plugin and its filters.
+
+- A port that is not in the set `open` passes no packet of the node's podCIDRs. So a new sandbox is closed before
+  weave-npc has seen it, even if it has the address of a known pod. Routed ports show in `inet`, and others in `bridge`.
+- A routed port passes only the sources that the node routes to it.
+- No pod sends to a node's VXLAN port, behind which it could have any source address.
+- A counter shows whether the node masquerades connections between pods.
+"""
+
+import socket
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+from linux.nft import audit
+from linux.nft import expressions as nf
+from linux.nft.elements import Key, SetMember
+from linux.nft.readback import list_elements, list_tables, read_counters
+from linux.nft.ruleset import Family, Hook, Transaction
+from linux.nft.wire import NftSession
+from weave_py.npc.kernel.cleanup import GATE_FAMILIES, GATE_TABLE, remove_gate
+from weave_py.npc.model.ranges import Network
+from weave_py.npc.model.verdict import ND_HOP_LIMIT, ND_TYPES
+from weave_py.npc.standalone.owners import Sandbox
+from weave_py.npc.standalone.wiring import PORT_PREFIX
+
+_COMMENT = "closes new pods until their policies are in force; rewritten by weave-npc"
+_ARRIVING, _LEAVING, _FROM_PORT, _TO_PORT = "arriving", "leaving", "from-port", "to-port"
+_TO_NODE, _FORWARDED, _TRANSLATED, _MASQUERADED = "to-node", "forwarded", "translated", "masqueraded"
+_BEFORE_CONNTRACK, _AFTER_SOURCE_NAT = -300, 110
+_PORT_HOOKS = {_ARRIVING: (Hook.PREROUTING, _BEFORE_CONNTRACK), _LEAVING: (Hook.POSTROUTING, 0)}
+_BASE_CHAINS = {
+    Family.BRIDGE: _PORT_HOOKS,
+    Family.INET: {
+        **_PORT_HOOKS,
+        _TO_NODE: (Hook.INPUT, 0),
+        _FORWARDED: (Hook.FORWARD, 0),
+        _TRANSLATED: (Hook.POSTROUTING, _AFTER_SOURCE_NAT),
+    },
+}
+_OPEN, _OTHERS, _NODES = "open", "others", {4: "nodes4", 6: "nodes6"}
+_KEYS = {_OPEN: Key.INTERFACE, _OTHERS: Key.INTERFACE, _NODES[4]: Key.IPV4, _NODES[6]: Key.IPV6}
+# By IP version.
+_ETHERTYPES, _SOURCE, _DESTINATION = {4: 0x0800, 6: 0x86DD}, {4: 12, 6: 8}, {4: 16, 6: 24}
+_HOP_LIMIT = 7
+
+_Rules = Iterator[tuple[str, nf.Expression]]
+
+
+class GateRules(NamedTuple):
+    """`networks` are this node's podCIDRs. Masquerading is counted from `bridge` to the `remote_networks`."""
+
+    networks: tuple[Network, ...]
+    remote_networks: tuple[Network, ...]
+    bridge: str
+    vxlan_ports: frozenset[int]
+    closes_new_ports: bool
+
+
+class GatePlan(NamedTuple):
+    """No rule applies to the `other_ports`."""
+
+    rules: GateRules
+    open_ports: frozenset[str]
+    other_ports: frozenset[str]
+    node_addresses: frozenset[bytes]
+
+
+class Gate:
+    """The methods block for milliseconds, and raise NftError."""
+
+    def __init__(self) -> None:
+        self._channel = NftSession()
+        self._written: GatePlan | None = None
+        self._is_known = False
+
+    def close(self) -> None:
+        self._channel.close()
+
+    def write(self, plan: GatePlan | None) -> None:
+        """Make the tables follow a plan, or remove them. A pod that starts or ends costs one element."""
+        before = self._written if self._is_known else None
+        if self._is_known and plan == before:
+            return
+        self._is_known = False
+        if plan is None:
+            self.remove()
+        elif before is not None:
+            self._commit_changes([_build_change(family, before, plan) for family in GATE_FAMILIES])
+        elif not self._is_in_kernel(plan):
+            self._commit_changes([_build_table(family, plan) for family in GATE_FAMILIES])
+        self._written, self._is_known = plan, True
+
+    def audit(self) -> None:
+        """Make the next `write` replace the tables if another program has changed them."""
+        self._is_known &= self._written is None or self._is_in_kernel(self._written)
+
+    def remove(self) -> None:
+        self._written = None
+        remove_gate()
+
+    def select_unopened(self, sandboxes: Iterable[Sandbox]) -> list[Sandbox]:
+        """Return those whose ports the kernel's table does not list as open; none without a table."""
+        if GATE_TABLE not in list_tables(channel=self._channel):
+            return []
+        opened = {
+            member.key for name in (_OPEN, _OTHERS) for member in list_elements(GATE_TABLE, name, channel=self._channel)
+        }
+        return [sandbox for sandbox in sandboxes if nf.encode_ifname(sandbox.port) not in opened]
+
+    def count_masqueraded(self) -> int:
+        return read_counters(self._channel, GATE_TABLE).get(_MASQUERADED, (0, 0))[0]
+
+    def _commit_changes(self, changes: list[Transaction]) -> None:
+        self._channel.commit([message for change in changes for message in change.messages])
+
+    def _is_in_kernel(self, plan: GatePlan) -> bool:
+        intended = {family: audit.replay_messages(_build_table(family, plan).messages) for family in GATE_FAMILIES}
+        return not any(
+            audit.list_differences(table, audit.read_table(self._channel, GATE_TABLE, family))
+            for family, table in intended.items()
+        )
+
+
+def _build_table(family: Family, plan: GatePlan) -> Transaction:
+    change = Transaction(GATE_TABLE, family)
+    change.replace_table(_COMMENT)
+    for name, keys in _list_set_keys(family, plan).items():
+        change.add_set(name, _KEYS[name])
+        change.add_members(name, _KEYS[name], map(SetMember, keys))
+    for chain, (hook, priority) in _BASE_CHAINS[family].items():
+        change.add_chain(chain, hook, priority)
+    change.add_chain(_FROM_PORT)
+    change.add_chain(_TO_PORT)
+    if family is Family.INET:
+        change.add_chain(_MASQUERADED)
+        change.add_counter(_MASQUERADED)
+    for chain, rule in _list_rules(family, plan.rules):
+        change.add_rule(chain, rule)
+    return change
+
+
+def _build_change(family: Family, before: GatePlan, after: GatePlan) -> Transaction:
+    """The chains stay, since the kernel drops queued DNS responses when a base chain is deleted."""
+    change, earlier = Transaction(GATE_TABLE, family), _list_set_keys(family, before)
+    for name, keys in _list_set_keys(family, after).items():
+        change.delete_members(name, _KEYS[name], map(SetMember, earlier[name] - keys))
+        change.add_members(name, _KEYS[name], map(SetMember, keys - earlier[name]))
+    if before.rules != after.rules:
+        change.flush_table()
+        for chain, rule in _list_rules(family, after.rules):
+            change.add_rule(chain, rule)
+    return change
+
+
+def _list_set_keys(family: Family, plan: GatePlan) -> dict[str, set[bytes]]:
+    keys = {_OPEN: set(map(nf.encode_ifname, plan.open_ports)), _OTHERS: set(map(nf.encode_ifname, plan.other_ports))}
+    if family is Family.INET:
+        for version, size in ((4, 4), (6, 16)):
+            keys[_NODES[version]] = {address for address in plan.node_addresses if len(address) == size}
+    return keys
+
+
+def _list_rules(family: Family, rules: GateRules) -> _Rules:
+    yield _ARRIVING, nf.in_interface_prefix(PORT_PREFIX) + nf.jump(_FROM_PORT)
+    yield _FROM_PORT, nf.in_interface_in(_OTHERS) + nf.accept()
+    if family is Family.INET:
+        # The check of the reverse path exempts a broadcast from this source.
+        for is_forged in (nf.lacks_reverse_path(), nf.ip_source("0.0.0.0/8")):
+            yield _FROM_PORT, is_forged + nf.counter() + nf.drop()
+        yield from _list_tunnel_rules(rules)
+        yield from _list_masquerade_rules(rules)
+    if rules.closes_new_ports:
+        yield from _list_closing_rules(rules.networks)
+
+
+def _list_closing_rules(networks: tuple[Network, ...]) -> _Rules:
+    yield _LEAVING, nf.out_interface_prefix(PORT_PREFIX) + nf.jump(_TO_PORT)
+    yield _FROM_PORT, nf.in_interface_in(_OPEN) + nf.accept()
+    for name in (_OPEN, _OTHERS):
+        yield _TO_PORT, nf.out_interface_in(name) + nf.accept()
+    on_link = nf.network_protocol(_ETHERTYPES[6]) + nf.network_bytes(_HOP_LIMIT, bytes((ND_HOP_LIMIT,)))
+    # The kubelet calls an HTTP hook before it publishes the pod's address.
+    for chain, own_end, other_end, of_kubelet in (
+        (_FROM_PORT, _SOURCE, _DESTINATION, nf.tcp_flags(nf.TcpFlag.ACK, nf.TcpFlag.ACK)),
+        (_TO_PORT, _DESTINATION, _SOURCE, nf.protocol(socket.IPPROTO_TCP)),
+    ):
+        for kind in (kind for first, last in ND_TYPES for kind in range(first, last + 1)):
+            yield chain, on_link + nf.icmp(6, kind) + nf.accept()
+        for network in networks:
+            has_version = nf.network_protocol(_ETHERTYPES[network.version])
+            with_gateway = nf.network_bytes(other_end[network.version], network[1].packed)
+            of_pod = nf.network_bytes(own_end[network.version], network[0].packed, network.netmask.packed)
+            yield chain, has_version + with_gateway + of_kubelet + nf.accept()
+            yield chain, has_version + of_pod + nf.counter() + nf.drop()
+
+
+def _list_tunnel_rules(rules: GateRules) -> _Rules:
+    """Both hooks follow DNAT, so a Service is no way round."""
+    for port in sorted(rules.vxlan_ports):
+        from_pod = nf.destination_port(nf.TransportProtocol.UDP, port) + nf.in_interface(rules.bridge)
+        yield _TO_NODE, from_pod + nf.counter() + nf.drop()
+        for version, name in _NODES.items():
+            yield _FORWARDED, from_pod + nf.destination_in(name, version) + nf.counter() + nf.drop()
+
+
+def _list_masquerade_rules(rules: GateRules) -> _Rules:
+    is_new = nf.ct_state(nf.ConntrackState.NEW)
+    yield _TRANSLATED, is_new + nf.in_interface(rules.bridge) + nf.from_this_host() + nf.jump(_MASQUERADED)
+    # kube-proxy masquerades the clients of a node port on every network.
+    yield _MASQUERADED, nf.ct_has_dnat() + nf.accept()
+    for network in rules.remote_networks:
+        yield _MASQUERADED, nf.ip_destination(str(network)) + nf.named_counter(_MASQUERADED)

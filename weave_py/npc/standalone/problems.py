@@ -1,0 +1,54 @@
+"""What weave-npc reports about another plugin's network. A *limit* always holds there, so it is no finding."""
+
+from collections.abc import Iterable
+
+from weave_py.npc.model.ranges import Network
+from weave_py.npc.problems import declare_failure, declare_warning
+from weave_py.npc.standalone.wiring import ROUTED, Wiring
+
+UNTESTED_NETWORK = declare_failure(
+    "network",
+    remedy="use Flannel, or the CNI plugin bridge or ptp with addresses from each Node's podCIDRs",
+    summary="without the router: the pods' network is not one of those tested, and may bypass the rules",
+)
+WRONG_BRIDGE = declare_failure(
+    "wrong-bridge", "the pods' bridge is {found}, not {expected}", "remove networkPolicy.bridge, or set it to {found}"
+)
+PORTS_UNREAD = declare_failure("ports", "the pods' ports cannot be read: {error}")
+GATE_REFUSED = declare_failure("gate", "new pods are not closed and opened: {error}")
+PODS_MASQUERADED = declare_failure(
+    "masquerade",
+    "this node masquerades connections between pods, so the policies of other nodes cannot recognise the client",
+    "turn off ipMasq in the CNI configuration and recreate the pods, or exempt the pod range from masquerading",
+)
+SECOND_CONTROLLER = declare_warning(
+    "second-controller",
+    "another policy controller has rules ({error}); both must allow a connection, and it enforces audited policies",
+    "turn it off and remove its rules; k3s has --disable-network-policy, and Flannel's chart netpol.enabled",
+)
+SANDBOXES_WAITING = declare_warning(
+    "waiting-pods",
+    "the sandboxes at {error} are still closed, since no pod's status has these addresses",
+    "wait for their images; if a postStart hook needs the network, use an init container or --startup=open",
+)
+CONNECTIONS_KEPT = declare_warning("conntrack", "{error}: a new pod may inherit the connections of its address")
+
+
+def describe_limits(
+    wiring: Wiring, bridge: str, networks: Iterable[Network], *, closes_new_pods: bool
+) -> dict[str, str]:
+    """Return the ways past a policy that are open on this node, by key."""
+    limits = {"boot": "after a boot, pods that start before weave-npc are unfiltered until it is ready"}
+    if bridge != ROUTED:
+        limits["spoofing"] = (
+            f"on {bridge}, a pod with CAP_NET_RAW or CAP_NET_ADMIN can use another's address: drop both"
+        )
+        if any(network.version == 6 for network in networks):
+            # IP_FREEBIND needs no capability, and only IPv4 checks the source when a packet is sent.
+            limits["spoofing6"] = f"on {bridge}, any pod can send, though not receive, with another's IPv6 address"
+    if wiring.vxlan_ports:
+        ports = ", ".join(map(str, sorted(wiring.vxlan_ports)))
+        limits["tunnel"] = f"any process on a host that reaches UDP port {ports} of this node can use a pod's address"
+    if not closes_new_pods:
+        limits["startup"] = "with --startup=open, a pod is unfiltered until weave-npc sees its address in its status"
+    return limits

@@ -1,0 +1,52 @@
+"""Deletes the conntrack entries of the addresses that pods of any node have lost, so that no new pod inherits them."""
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable
+
+from linux.nft.wire import NftError
+from weave_py.npc.kernel import flows
+from weave_py.npc.model.cluster import Model
+from weave_py.npc.model.objects import PodKey
+from weave_py.npc.standalone import problems
+from weave_py.runtime.problems import Problem
+
+# Each round reads the whole conntrack table.
+_MIN_INTERVAL_S = 1.0
+
+
+class ReleasedAddresses:
+    """`pending` are those whose entries still exist. `on_deleted` is called after each round."""
+
+    def __init__(self, on_deleted: Callable[[], None], log: logging.Logger) -> None:
+        self.pending: set[bytes] = set()
+        self._on_deleted = on_deleted
+        self._problem = Problem(problems.CONNECTIONS_KEPT, log)
+        self._holdings: dict[PodKey, tuple[str, tuple[bytes, ...]]] = {}
+        self._due = asyncio.Event()
+
+    def update(self, model: Model, changed: Iterable[PodKey]) -> None:
+        for key in changed:
+            uid, before = self._holdings.pop(key, ("", ()))
+            if after := model.addresses(key):
+                self._holdings[key] = model.pods[key].uid, after
+            lost = set(before).difference(after if model.find_pod(key, uid) else ())
+            self.pending.update(filter(model.in_pod_networks, lost))
+        if self.pending:
+            self._due.set()
+
+    async def run(self) -> None:
+        while True:
+            await self._due.wait()
+            self._due.clear()
+            addresses = set(self.pending)
+            with self._problem.catch_errors(NftError):
+                await asyncio.to_thread(_delete_entries, addresses)
+            self.pending -= addresses
+            self._on_deleted()
+            await asyncio.sleep(_MIN_INTERVAL_S)
+
+
+def _delete_entries(addresses: set[bytes]) -> None:
+    if addresses:
+        flows.delete_entries(flows.list_tracked_flows(addresses))
