@@ -29,7 +29,7 @@ _weave() {
         ping) words="--json" ;;
         doctor) words="--fix --db-prefix --port --json" ;;
         report) words="-f --bundle --output" ;;
-        npc) words="status list drops explain flows try learn check clear --json -f -n --since --denied --why-not" ;;
+        npc) words="status list drops explain flows try learn check clear --json -f -n --since --denied --why-not --request --header" ;;
         completion) words="bash zsh fish" ;;
         help) words="$(printf '%s\n' launch stop reset hand-back setup setup-systemd setup-cni setup-podman setup-swarm version connect forget rmpeer password prime rejoin attach detach ps expose hide bgp-config attach-bridge bridge-type docker-bridge-ip dns-add dns-remove dns-lookup dns-args status events ping ui doctor report npc completion help)" ;;
     esac

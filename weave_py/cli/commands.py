@@ -367,11 +367,15 @@ _DIAGNOSIS = (
             # Unlisted: `kubectl weave` sends a file on standard input, and gives its name for messages.
             CommandOption("--file-name", value="name"),
             CommandOption("--why-not", "propose the smallest change that would allow it", only_with="explain"),
+            CommandOption("--request", "also judge this HTTP request, such as 'GET /a'", "request",
+                          only_with="explain"),
+            CommandOption("--header", "a field of that request, as 'NAME: VALUE'; repeatable", "field",
+                          keyword="headers", repeated=True, only_with="explain"),
         ),
         subcommands={
             "status": "whether the rules are in force",
             "list": "pods | policies: list them, with what isolates each pod",
-            "drops": "recently dropped packets, with reasons",
+            "drops": "recently dropped packets and refused requests, with reasons",
             "explain": "<from> <to> <port>[/<protocol>]: whether this traffic is allowed, and why",
             "flows": "the observed flows of the cluster by workload, with verdict and rule",
             "try": "<file>: the observed flows that the file's policies would break or open; - reads standard input",

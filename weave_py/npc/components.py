@@ -23,6 +23,7 @@ from weave_py.npc.cluster_policy_watch import ClusterPolicyWatch
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import Hook
 from weave_py.npc.controller import Controller
+from weave_py.npc.extension import NpcParts
 from weave_py.npc.flows.recorder import FlowRecorder
 from weave_py.npc.flows.requests import FlowRequests
 from weave_py.npc.handlers import RequestHandlers
@@ -127,9 +128,12 @@ def assemble(
     handlers = RequestHandlers(
         controller, node, names, flows, cluster.publisher, unenforced, client, log, closed=settings.startup_closed
     )
+    parts = NpcParts(settings, controller, node, client, cluster.events, log)
+    handlers.extensions += filter(None, (create(parts) for create in load_hooks("policy", "create_extension")))
     server = ControlServer(files.control_socket, handlers.answer, handlers.follow, log)
     daemon.add(
         PolicyRules(controller, node, names, log),
+        *handlers.extensions,
         cluster,
         unenforced,
         _create_standalone_network(settings, controller, node, log) if settings.standalone else None,
@@ -237,8 +241,8 @@ class ClusterWatch(Component):
         self._controller = controller
         self._log = log
         self._informers = {kind: Informer(kind.resource, kind.trim, log=log) for kind in KINDS}
-        self._events = EventRecorder(controller.node, log, "weave-npc")
-        report_forbidden = partial(self._events.record_node_event, "PolicyForbidden")
+        self.events = EventRecorder(controller.node, log, "weave-npc")
+        report_forbidden = partial(self.events.record_node_event, "PolicyForbidden")
         self._cluster_policies = ClusterPolicyWatch(client, self._controller, log, report_forbidden)
         self.publisher = AddressPublisher(client, controller, log)
 
@@ -253,7 +257,7 @@ class ClusterWatch(Component):
             "refusals": self._record_refusals,
             "cluster-policies": self._cluster_policies.feed_controller,
             "aliases": self._watch_aliases,
-            "events": partial(self._events.run, self._client),
+            "events": partial(self.events.run, self._client),
             **watches,
         }
 
@@ -298,7 +302,7 @@ class ClusterWatch(Component):
             await asyncio.sleep(TIMING.api_check_interval)
 
     async def _record_refusals(self) -> None:
-        refusals = PolicyEvents(self._controller.model, self._controller.node, self._events)
+        refusals = PolicyEvents(self._controller.model, self._controller.node, self.events)
         while True:
             await asyncio.sleep(_REFUSAL_CHECK_INTERVAL_S)
             refusals.record_new_refusals()

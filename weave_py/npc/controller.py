@@ -64,7 +64,7 @@ class Controller:
     """Enforces network policy on one node.
 
     `observe` is called after each commit with its duration in seconds, and whether it wrote the whole table.
-    `on_model_changed` gets the changes that a commit is about to write. `before_table_replaced` runs in a thread.
+    Each of `before_commit` gets the changes that a commit is about to write. `before_table_replaced` runs in a thread.
     Each of `after_commit` is awaited after every successful commit, and before a starting pod is released.
     """
 
@@ -95,7 +95,7 @@ class Controller:
         # This node's object as the API server has it, and the addresses of its pods as of the last commit.
         self.own_node: Node | None = None
         self.pod_addresses: dict[PodKey, PodAddresses] = {}
-        self.on_model_changed: Callable[[DirtyKeys], None] = lambda dirty: None
+        self.before_commit: list[Callable[[DirtyKeys], None]] = []
         self.before_table_replaced: Callable[[], None] = lambda: None
         self.after_commit: list[Callable[[], Awaitable[None]]] = []
         self.network: ForeignNetwork | None = None
@@ -339,7 +339,8 @@ class Controller:
             self._changed.clear()
             started = time.monotonic()
             dirty = self.model.take_dirty()
-            self.on_model_changed(dirty)
+            for prepare in self.before_commit:
+                prepare(dirty)
             link_local = self.planner.link_local
             change = self.planner.update(dirty)
             full = self._needs_rebuild

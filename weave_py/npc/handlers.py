@@ -17,6 +17,7 @@ from weave_py.npc.explain.explanation import explain_query, format_lines
 from weave_py.npc.explain.listing import list_cluster_policies, name_cluster_policies
 from weave_py.npc.explain.query import ExplainQuery, QueryError, parse_queries
 from weave_py.npc.explain.simulate import plan_accepts
+from weave_py.npc.extension import Extension
 from weave_py.npc.flows.requests import FLOW_TOPICS, FlowRequests
 from weave_py.npc.kernel import bridge, flows
 from weave_py.npc.kernel.drops import DroppedConnection
@@ -70,6 +71,7 @@ class RequestHandlers:
         self._log = log
         self._fail_closed = closed
         self._started = time.time()
+        self.extensions: list[Extension] = []
 
     async def answer(self, request: Request) -> Answer:
         if "expect" in request:
@@ -84,11 +86,14 @@ class RequestHandlers:
         topic = request.get("ask")
         if topic == "status":
             await self._names.collect_counts()
-            return {"answer": self.status()}
+            status = self.status()
+            for extension in self.extensions:
+                extension.extend_status(status)
+            return {"answer": status}
         if topic == "pods":
             return {"answer": self.pods()}
         if topic == "policies":
-            return {"answer": self.policies()}
+            return {"answer": self.policies() + [entry for one in self.extensions for entry in one.list_policies()]}
         if topic == "drops":
             return {"answer": [drop.document() for drop in self._node.drops.last]}
         if topic == "explain":
@@ -101,6 +106,9 @@ class RequestHandlers:
             return {"answer": await self._controller.clear()}
         if topic in FLOW_TOPICS:
             return {"answer": await self._flows.answer(request)}
+        for extension in self.extensions:
+            if handle := extension.list_topics().get(str(topic)):
+                return {"answer": await handle(request)}
         raise RequestError(f"unknown request {topic!r}")
 
     async def follow(self, request: Request) -> AsyncIterator[Answer]:
@@ -232,6 +240,8 @@ class RequestHandlers:
             drops = self._node.drops.between(connection.source, connection.destination)
             document["drops"] = [str(drop) for drop in drops[-3:]]
             document["flows"] = await asyncio.to_thread(_describe_flows, connection)
+            for extension in self.extensions:
+                extension.extend_explanation(request, query, document)
             document["text"] = format_lines(document)
             documents.append(document)
         return documents

@@ -34,7 +34,8 @@ class NodeMonitor:
 
     def __init__(self, controller: Controller, options: Options, hook: str, log: logging.Logger) -> None:
         self.options = options
-        self.drops = DropLog(partial(_describe_address, controller.model))
+        self.describe_address = partial(_describe_address, controller.model)
+        self.drops = DropLog(self.describe_address)
         self.drops_per_minute = 0.0
         self.subscribers: set[asyncio.Queue[DroppedConnection]] = set()
         self._controller = controller
@@ -99,13 +100,14 @@ class NodeMonitor:
     def _read_drops(self) -> None:
         assert self._packet_log is not None
         for logged in self._packet_log.read_packets():
-            drop = self.drops.record(logged.prefix, logged.packet, time.time())
-            if drop is None:
-                continue
-            self._log.warning("%s", drop)
-            for subscriber in self.subscribers:
-                with suppress(asyncio.QueueFull):
-                    subscriber.put_nowait(drop)
+            if drop := self.drops.record(logged.prefix, logged.packet, time.time()):
+                self.announce_drop(drop)
+
+    def announce_drop(self, drop: DroppedConnection) -> None:
+        self._log.warning("%s", drop)
+        for subscriber in self.subscribers:
+            with suppress(asyncio.QueueFull):
+                subscriber.put_nowait(drop)
 
     def _update_drop_rate(self) -> None:
         try:

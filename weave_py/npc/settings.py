@@ -71,6 +71,7 @@ class NpcSettings(FlagSet):
         default="true")
     flow_history = Flag("--flow-history", str, "file that keeps the observed flows", "file",
         default_text="$WEAVE_FLOW_HISTORY, or beside the socket")
+    http_policy = Flag("--http-policy", _parse_switch, "enforce HTTPPolicies, together with weave-http")
     socket_path = Flag("--socket", str, "unix socket for the router and 'weave npc'", "path", default=SOCKET)
     user = Flag("--user", _parse_uid, "run as this user, with only CAP_NET_ADMIN and without the token; 0: do not",
         "uid", default="0", default_text="$WEAVE_NPC_USER, or 0")

@@ -24,12 +24,14 @@ def stream_responses(path: str, request: Mapping[str, object], timeout: float | 
         yield from map(_parse_response, lines)
 
 
-async def send_request(path: str, request: Mapping[str, object], timeout: float) -> dict[str, Any]:
-    """Return the response to one request. Raises OSError, ValueError."""
+async def send_request(
+    path: str, request: Mapping[str, object], timeout: float, limit: int = _MAX_LINE_BYTES
+) -> dict[str, Any]:
+    """Return the response to one request, of at most `limit` bytes. Raises OSError, ValueError."""
     import asyncio  # late, since the command line does not need it
 
     async with asyncio.timeout(timeout):
-        reader, writer = await asyncio.open_unix_connection(path, limit=_MAX_LINE_BYTES)
+        reader, writer = await asyncio.open_unix_connection(path, limit=limit)
         try:
             writer.write(json.dumps(request).encode() + b"\n")
             return _parse_response(await reader.readline())

@@ -78,6 +78,7 @@ def _show_flows(seconds: float, options: FlowOptions) -> int:
             polled_at = time.time()
             records, reports = _fetch_flows(FlowQuery(seconds, options.namespace), options)
             records = [record for record in records if not options.denied or record.key.denied or record.audit_rule]
+            _mark_guarded_ports(records)
             if not options.follow:
                 _print_flows(records, reports, options.as_json)
                 _print_notes([_describe_period(reports, seconds), *_list_gaps(reports)])
@@ -91,6 +92,14 @@ def _show_flows(seconds: float, options: FlowOptions) -> int:
             seconds = time.time() - polled_at + _FOLLOW_OVERLAP_S
     except KeyboardInterrupt:
         return 0
+
+
+def _mark_guarded_ports(records: list[FlowRecord]) -> None:
+    # The request is unknown without HTTPPolicy, and a host that only shows the flows of others has no weave-npc.
+    with contextlib.suppress(CliError):
+        for page in wire.split_pages(records):
+            for index in send_request({"ask": "guarded-flows", "table": wire.encode_table(page)}):
+                page[index].has_http_policy = True
 
 
 def _identify_line(record: FlowRecord) -> object:
@@ -113,6 +122,8 @@ def _try_policies(path: str, seconds: float, options: FlowOptions) -> int:
     broken = [record for record in changed if not record.key.denied]
     unseen = [*_list_undecided(policy_file.policies, records, broken), *_list_unenforced()]
     unseen += (f"The file's {kind} was not tried: nobody enforces that kind." for kind in sorted(policy_file.foreign))
+    if "HTTPPolicy" in policy_file.skipped:
+        unseen.append("The file's HTTPPolicy was not tried, since no requests are recorded: apply it for audit.")
     at_risk = _find_clients_at_risk(policy_file.policies, records, seconds)
     unseen += _list_notes(at_risk, Evidence.SUSPECTED)
     _print_flows(changed, reports, options.as_json, is_trial=True, unseen=unseen)
@@ -348,7 +359,7 @@ def _format_row(record: FlowRecord, is_trial: bool = False) -> tuple[str, ...]:
     port = record.describe_port() + (" (IPv6)" if key.version == 6 and shows_no_address else "")
     age = f"{_format_duration(time.time() - record.last)} ago"
     rule = record.audit_rule or record.rule or _UNKNOWN_RULE
-    rule += " (may be the kubelet's probes)" * record.may_be_probes
+    rule += " (may be the kubelet's probes)" * record.may_be_probes + " (HTTPPolicy applies)" * record.has_http_policy
     return str(key.source), record.describe_destination(), port, verdict, str(record.count), age, rule
 
 
@@ -377,7 +388,11 @@ def _describe_flow(record: FlowRecord, is_trial: bool = False) -> dict[str, obje
         **(
             {"effect": _describe_effect(record)}
             if is_trial
-            else {"audit": _describe_audit(record), "auditRule": record.audit_rule}
+            else {
+                "audit": _describe_audit(record),
+                "auditRule": record.audit_rule,
+                "httpPolicy": record.has_http_policy,
+            }
         ),
         "count": record.count,
         "mayBeProbes": record.may_be_probes,

@@ -3,6 +3,7 @@
 import contextlib
 import json
 import sys
+from collections.abc import Sequence
 
 from weave_py.console.client import CliError, SynopsisError
 from weave_py.npc.commands.client import EXIT_FAILED, NotRunningError, send_request, stream_responses
@@ -20,10 +21,14 @@ def run_subcommand(
     since: str = "",
     denied: bool = False,
     file_name: str = "",
+    request: str | None = None,
+    headers: Sequence[str] = (),
 ) -> int:
     """`weave npc`."""
     if file_name and operands != ("try", "-"):
         raise SynopsisError("--file-name is an option of 'weave npc try -' only")
+    if headers and request is None:
+        raise CliError("--header needs a request: add --request 'GET /'", EXIT_FAILED)
     match operands:
         case ["flows" | "try" | "learn", *_]:
             from weave_py.npc.commands import flows
@@ -38,7 +43,8 @@ def run_subcommand(
         case ["drops"]:
             return _show_drops(follow, as_json)
         case ["explain", source, destination, port]:
-            return _explain_verdict(source, destination, port, why_not, as_json)
+            connection = {"source": source, "destination": destination, "port": port}
+            return _explain_verdict({**connection, "whyNot": why_not, "request": request, "headers": headers}, as_json)
         case ["check"]:
             return _check_rules(as_json)
         case ["clear"]:
@@ -63,6 +69,9 @@ def _show_status(as_json: bool) -> int:
             lines.append(f"{objects['clusterPolicies']} cluster policies ({version})")
         lines.append(f"{objects['isolatedAddresses']} addresses isolated here by {objects['chains']} chains, "
                      f"{objects['sets']} sets")  # fmt: skip
+        if http := status.get("httpPolicy"):
+            lines.append(f"{http['policies']} HTTP policies, which apply to {http['pods']} pods here")
+            lines += [f"  {pod}: {text}" for pod, text in http["faults"].items()]
         if flows := status.get("flows"):
             lines.append(f"{flows['records']} flows recorded, saved in {flows['file']}")
         if (names := status.get("names")) and names["patterns"]:
@@ -163,13 +172,14 @@ def _delete_table() -> bool:
         raise CliError(f"unable to remove the rules: {error}") from error
 
 
-def _explain_verdict(source: str, destination: str, port: str, why_not: bool, as_json: bool) -> int:
-    request = {"ask": "explain", "source": source, "destination": destination, "port": port, "whyNot": why_not}
+def _explain_verdict(query: dict[str, object], as_json: bool) -> int:
     try:
-        explanations = send_request(request)
+        explanations = send_request({"ask": "explain", **query})
     except CliError as error:
         # Exit code 1 means a denial.
         raise CliError(str(error), EXIT_FAILED) from error
+    if query["request"] is not None and not all("request" in one for one in explanations):
+        raise CliError("--request: this node enforces no HTTPPolicy; set the value httpPolicy.enabled", EXIT_FAILED)
     if as_json:
         _print_json(explanations)
     else:

@@ -134,11 +134,10 @@ class InSet:
 class PortsIn:
     """The protocol and destination port are in one of these sorted, disjoint ranges.
 
-    Several ranges are an anonymous set. With `inline`, they have one protocol, and are compared one after another.
+    They have one protocol, and are compared one after another.
     """
 
     ranges: tuple[PortRange, ...]
-    inline: bool = False
 
 
 @dataclass(frozen=True, slots=True)

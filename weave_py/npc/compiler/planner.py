@@ -27,6 +27,7 @@ from dataclasses import dataclass, field
 from weave_py.npc.compiler import base_chains as base
 from weave_py.npc.compiler import groups, plan
 from weave_py.npc.compiler.base_chains import KNOWN
+from weave_py.npc.compiler.closed_ports import update_closed_ports
 from weave_py.npc.compiler.naming import NameAllocator
 from weave_py.npc.compiler.orphans import update_orphans
 from weave_py.npc.compiler.plan import Change, ElementSet, FramePlan, Plan, Rule
@@ -223,6 +224,7 @@ class Planner:
         self._remove_unused()
         self._sets.remove_unused()
         update_orphans(self._editor, self._options, self._model.orphaned)
+        update_closed_ports(self._editor, self._model.closed_ports)
         earlier_frames = self.plan.frames
         self._update_ports()
         self._update_base_chains()
@@ -237,7 +239,7 @@ class Planner:
     def _update_ports(self) -> None:
         """Plan what depends on the ports of filtered pods: the bridge's table, and the chain for group traffic."""
         model, options = self._model, self._options
-        filtered = model.orphaned.union(self.list_filtered_addresses())
+        filtered = model.orphaned.union(self.list_filtered_addresses(), (one.address for one in model.closed_ports))
         isolated = {key for name in base.ISOLATED[Direction.INGRESS].values() for key in self.plan.maps[name].chains}
         deniable = self._tiers.list_deniable_receivers()
         pods = (local.addresses for local in self._locals.values())
@@ -266,7 +268,7 @@ class Planner:
         has_orphans = bool(self._model.orphaned) and not self.plan.frames.has_ports_of(self._model.orphaned)
         has_receivers = groups.RECEIVERS in self.plan.chains
         link_local = self.link_local = LinkLocalFilter(
-            unicast=has_orphans or filters_ingress or filters_egress,
+            unicast=has_orphans or filters_ingress or filters_egress or bool(self._model.closed_ports),
             multicast=has_orphans or (bool(egress_tiers) if self._options.multicast else filters_egress),
             to_node=has_orphans or self._tiers.can_deny_node(),
         )

@@ -18,7 +18,7 @@ from weave_py.npc.model.selector import Selector, SelectorIndex
 from weave_py.npc.model.traffic import Direction
 
 ADDRESS_KEYS = {4: Key.ADDRESS4, 16: Key.ADDRESS6}
-_PORT_KEYS = {4: Key.ADDRESS4_PROTOCOL_PORT, 16: Key.ADDRESS6_PROTOCOL_PORT}
+PORT_KEYS = {4: Key.ADDRESS4_PROTOCOL_PORT, 16: Key.ADDRESS6_PROTOCOL_PORT}
 _FAMILY = {4: "4", 16: "6"}
 # The index scope of selectors that span namespaces. No namespace has this name.
 _CLUSTER = ""
@@ -148,7 +148,7 @@ class PodSets:
         if isinstance(identity, IpBlocks):
             self._editor.add_set(_range_set(shared.names[identity.size], identity))
             return shared
-        keys = _PORT_KEYS if isinstance(identity, NamedPorts) else ADDRESS_KEYS
+        keys = PORT_KEYS if isinstance(identity, NamedPorts) else ADDRESS_KEYS
         for size, name in shared.names.items():
             shared.sets[size] = ElementSet(name, keys[size], comment=_describe_set(identity))
             self._editor.add_set(shared.sets[size])

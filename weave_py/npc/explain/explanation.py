@@ -221,6 +221,8 @@ def format_lines(document: Mapping[str, Any]) -> list[str]:
         lines.append(f"  closed: {ORPHANED_REASON}")
     for direction in (Direction.EGRESS, Direction.INGRESS):
         lines += _format_side(document[direction.name.lower()], direction)
+    if "request" in document:
+        lines.append(f"  {document['request']['text']}")
     lines += [f"  note: {note}" for note in document["notes"]]
     lines += [f"  not considered: {text}" for text in document.get("unseen", ())]
     if "programmed" in document:

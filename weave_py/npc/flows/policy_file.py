@@ -97,6 +97,8 @@ def read_policy_file(content: bytes, name: str, namespace: str) -> PolicyFile:
                 _add_object(result, item, namespace, validator)
     except (PolicyError, yaml.YAMLError, ValueError, OverflowError, RecursionError) as error:
         raise PolicyFileError(sanitise_text(f"{place}: {_describe_error(error)}", _MAX_MESSAGE)) from None
+    if not result.policies and "HTTPPolicy" in result.skipped:
+        raise PolicyFileError(sanitise_text(f"{name}: an HTTPPolicy cannot be tried; apply it for audit", _MAX_MESSAGE))
     if not result.policies:
         raise PolicyFileError(sanitise_text(f"{name}: there is no NetworkPolicy or ClusterNetworkPolicy", _MAX_MESSAGE))
     return result

@@ -22,8 +22,8 @@ _LABEL_KEY = re.compile(f"([a-z0-9]([-a-z0-9.]{{0,251}}[a-z0-9])?/)?{_LABEL_NAME
 _LABEL_VALUE = re.compile(f"({_LABEL_NAME})?")
 
 _LABELS = {_ANY_FIELD: _TEXT}
-_SELECTOR = {"matchLabels": _LABELS, "matchExpressions": [{"key": _TEXT, "operator": _TEXT, "values": [_TEXT]}]}
-_PODS = {"podSelector": _SELECTOR, "namespaceSelector": _SELECTOR}
+SELECTOR = {"matchLabels": _LABELS, "matchExpressions": [{"key": _TEXT, "operator": _TEXT, "values": [_TEXT]}]}
+_PODS = {"podSelector": SELECTOR, "namespaceSelector": SELECTOR}
 _METADATA = {
     "name": _TEXT,
     "namespace": _TEXT,
@@ -35,19 +35,19 @@ _METADATA = {
 }
 _OBJECT = {"apiVersion": _TEXT, "kind": _TEXT, "metadata": _METADATA, "status": _ANYTHING}
 
-_PEERS = [{**_PODS, "ipBlock": {"cidr": _TEXT, "except": [_TEXT]}}]
+PEERS = [{**_PODS, "ipBlock": {"cidr": _TEXT, "except": [_TEXT]}}]
 _PORTS = [{"protocol": _TEXT, "port": (int, str), "endPort": _NUMBER}]
 NETWORK_POLICY = {
     **_OBJECT,
     "spec": {
-        "podSelector": _SELECTOR,
+        "podSelector": SELECTOR,
         "policyTypes": [_TEXT],
-        "ingress": [{"from": _PEERS, "ports": _PORTS}],
-        "egress": [{"to": _PEERS, "ports": _PORTS}],
+        "ingress": [{"from": PEERS, "ports": _PORTS}],
+        "egress": [{"to": PEERS, "ports": _PORTS}],
     },
 }
 
-_SUBJECT = {"namespaces": _SELECTOR, "pods": _PODS}
+_SUBJECT = {"namespaces": SELECTOR, "pods": _PODS}
 _TRANSPORT = {"destinationPort": {"number": _NUMBER, "range": {"start": _NUMBER, "end": _NUMBER}}}
 _PROTOCOLS = [{"tcp": _TRANSPORT, "udp": _TRANSPORT, "sctp": _TRANSPORT, "destinationNamedPort": _TEXT}]
 _RULE = {"name": _TEXT, "action": _TEXT, "protocols": _PROTOCOLS}
@@ -58,7 +58,7 @@ CLUSTER_POLICY = {
         "priority": _NUMBER,
         "subject": _SUBJECT,
         "ingress": [{**_RULE, "from": [_SUBJECT]}],
-        "egress": [{**_RULE, "to": [{**_SUBJECT, "nodes": _SELECTOR, "networks": [_TEXT], "domainNames": [_TEXT]}]}],
+        "egress": [{**_RULE, "to": [{**_SUBJECT, "nodes": SELECTOR, "networks": [_TEXT], "domainNames": [_TEXT]}]}],
     },
 }
 

@@ -83,7 +83,7 @@ class FlowRecorder:
         self._reading, self._dump = _Pace(), _Pace()
         self._lock = asyncio.Lock()
         self._pod_ended = asyncio.Event()
-        controller.on_model_changed = self._on_model_changed
+        controller.before_commit.append(self._on_model_changed)
         controller.before_table_replaced = self._read_old_table
 
     def describe_state(self) -> dict[str, object]:

@@ -94,6 +94,8 @@ class FlowRecord:
     # Neither is stored or sent: the position in its history, and the policies' version that `audit_rule` is for.
     serial: int = 0
     audit_version: int = -1
+    # Set only for display.
+    has_http_policy: bool = False
 
     def absorb(self, other: "FlowRecord") -> None:
         """Add another record of the same flow. The later one supplies the details."""

@@ -43,6 +43,14 @@ class Alias(NamedTuple):
     network: Network
 
 
+class ClosedPort(NamedTuple):
+    """A local pod's TCP port that nobody may reach, whatever the policies allow; or only the node, if it is spared."""
+
+    address: bytes
+    port: int
+    spares_node: bool = False
+
+
 class Model:
     """Namespaces, pods, policies and nodes, with the indexes that selectors need.
 
@@ -60,6 +68,7 @@ class Model:
         self.nodes: dict[str, frozenset[bytes]] = {}
         self.cluster_policies: dict[str, ClusterPolicy] = {}
         self.learned: Mapping[str, frozenset[bytes]] = {}
+        self.closed_ports: frozenset[ClosedPort] = frozenset()
         self.aliases: tuple[Alias, ...] = ()
         self.orphaned: frozenset[bytes] = frozenset()
         self.pod_networks: tuple[Network, ...] = ()

@@ -48,6 +48,7 @@ class Probe(NamedTuple):
 
     Times are in seconds. A startup probe lasts at most its `startup_time`, which is 0 for the others.
     `is_active`: the container is in the probe's phase. `begins` is the Unix time at which its initial delay ends.
+    `request` has the method and the target of an HTTP or gRPC request.
     """
 
     port: int
@@ -57,6 +58,7 @@ class Probe(NamedTuple):
     is_http: bool = False
     is_active: bool = True
     begins: float = 0.0
+    request: tuple[str, str] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -260,7 +262,8 @@ def _parse_probes(spec: Document, status: Document) -> Iterator[Probe]:
                 yield _parse_probe(probe, port, _find_container_status(container, status), kind == "startupProbe")
         for hook in map((container.get("lifecycle") or {}).get, ("postStart", "preStop")):
             if hook and (port := _find_handler_port(hook, container)):
-                yield Probe(port, math.inf, spec.get("terminationGracePeriodSeconds") or 30, is_http=True)
+                timeout = spec.get("terminationGracePeriodSeconds") or 30
+                yield Probe(port, math.inf, timeout, is_http=True, request=_parse_handler_request(hook))
 
 
 def _parse_probe(probe: Document, port: int, status: Document, is_startup: bool) -> Probe:
@@ -275,7 +278,14 @@ def _parse_probe(probe: Document, port: int, status: Document, is_startup: bool)
         is_http="httpGet" in probe,
         is_active=status.get("started") != is_startup,
         begins=datetime.fromisoformat(started_at).timestamp() + delay if started_at else 0.0,
+        request=_parse_handler_request(probe),
     )
+
+
+def _parse_handler_request(handler: Document) -> tuple[str, str] | None:
+    if request := handler.get("httpGet"):
+        return "GET", intern(request.get("path") or "/")
+    return ("POST", "/grpc.health.v1.Health/Check") if handler.get("grpc") else None
 
 
 def _find_container_status(container: Document, status: Document) -> Document:

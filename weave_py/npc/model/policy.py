@@ -216,7 +216,7 @@ def _parse_rules(spec: Mapping[str, Any], direction: Direction, namespace: str) 
 
 def _parse_rule(document: Mapping[str, Any], peers_field: str, namespace: str, path: str) -> PolicyRule:
     peers = tuple(
-        _parse_peer(peer, namespace, f"{path}.{peers_field}[{number}]")
+        parse_peer(peer, namespace, f"{path}.{peers_field}[{number}]")
         for number, peer in enumerate(document.get(peers_field) or ())
     )
     ports = [_parse_port(port, f"{path}.ports[{number}]") for number, port in enumerate(document.get("ports") or ())]
@@ -227,7 +227,7 @@ def _parse_rule(document: Mapping[str, Any], peers_field: str, namespace: str, p
     )
 
 
-def _parse_peer(document: Mapping[str, Any], namespace: str, path: str) -> Peer:
+def parse_peer(document: Mapping[str, Any], namespace: str, path: str) -> PodPeer | IpBlockPeer:
     """Parse a NetworkPolicyPeer. A peer with only unknown fields is rejected, since it may be of a newer kind."""
     block, pods, namespaces = (document.get(name) for name in ("ipBlock", "podSelector", "namespaceSelector"))
     if block is not None:

@@ -30,11 +30,11 @@ def make_recorder(path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[recorder
     monkeypatch.setattr(recorder, "list_tracked_flows", lambda addresses, ages: [])
     monkeypatch.setattr(recorder, "time", SimpleNamespace(**{**vars(recorder.time), "time": lambda: NOW}))
     model = make_model(make_pod("shop/web", "10.32.0.1"))
-    controller: Any = SimpleNamespace(model=model, node="n1", synced=True, options=Options())
+    controller: Any = SimpleNamespace(model=model, node="n1", synced=True, options=Options(), before_commit=[])
     made = recorder.FlowRecorder(
         controller, Options(), path, lambda address: (), logging.getLogger("test"), lambda: 0.0
     )
-    controller.on_model_changed(model.take_dirty())
+    controller.before_commit[0](model.take_dirty())
     return made, controller
 
 
@@ -46,7 +46,7 @@ async def test_end_of_a_local_pod_causes_a_reading_and_the_history_is_saved_peri
     made, controller = make_recorder(tmp_path / "flows", monkeypatch)
     task = asyncio.create_task(made.run())
     controller.model.delete_pod(("shop", "web"))
-    controller.on_model_changed(controller.model.take_dirty())
+    controller.before_commit[0](controller.model.take_dirty())
     while (saved := storage.load_history(tmp_path / "flows")) is None:
         assert not task.done()
         await asyncio.sleep(0.01)
@@ -57,7 +57,7 @@ async def test_end_of_a_local_pod_causes_a_reading_and_the_history_is_saved_peri
 async def test_last_reading_does_not_wait_for_a_starting_pod(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     made, controller = make_recorder(tmp_path / "flows", monkeypatch)
     controller.model.put_pod(make_pod("shop/job", "", "n2"))
-    controller.on_model_changed(controller.model.take_dirty())
+    controller.before_commit[0](controller.model.take_dirty())
     await made.refresh()
     assert not made.history.records
     await made.stop()

@@ -1,0 +1,43 @@
+"""How an optional feature takes part in weave-npc: through the hook `create_extension` of `weave_py.features`."""
+
+import logging
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from typing import Any, NamedTuple
+
+from weave_py.kube.client import KubeClient
+from weave_py.kube.events import EventRecorder
+from weave_py.npc.controller import Controller
+from weave_py.npc.explain.query import ExplainQuery
+from weave_py.npc.node import NodeMonitor
+from weave_py.npc.server import Request
+from weave_py.npc.settings import NpcSettings
+from weave_py.runtime.component import Component
+
+TopicHandler = Callable[[Request], Awaitable[object]]
+
+
+class NpcParts(NamedTuple):
+    settings: NpcSettings
+    controller: Controller
+    node: NodeMonitor
+    client: KubeClient
+    events: EventRecorder
+    log: logging.Logger
+
+
+class Extension(Component):
+    """A component that also adds to the answers on the control socket."""
+
+    def list_topics(self) -> Mapping[str, TopicHandler]:
+        """Return the handlers of further values of `ask`."""
+        return {}
+
+    def extend_status(self, status: dict[str, Any]) -> None:
+        """Add to the answer of `weave npc status`."""
+
+    def list_policies(self) -> Iterable[dict[str, object]]:
+        """Return further entries of `weave npc list policies`."""
+        return ()
+
+    def extend_explanation(self, request: Request, query: ExplainQuery, document: dict[str, Any]) -> None:
+        """Add to one address family's answer of `weave npc explain`. Raises RequestError."""
