@@ -26,11 +26,11 @@ LABEL org.opencontainers.image.title="weave_py" \
       org.opencontainers.image.version="${VERSION}" \
       org.opencontainers.image.revision="${REVISION}"
 # iptables and ipset only to remove what Weave Net left, and where another program's FORWARD chain is a legacy one; kmod
-# to load what a kernel has as modules; nftables for bug reports; iproute2 for people; bird2 for the chart's optional
-# container. The base image has no compiled standard library: each command would compile what it imports, which takes
+# to load what a kernel has as modules; nftables for bug reports; iproute2 for people; bird2 and haproxy for the chart's
+# options. The base image has no compiled standard library: each command would compile what it imports, which takes
 # several times as long as its work.
 RUN apt-get update \
-    && apt-get install -y --no-install-recommends bird2 iproute2 ipset iptables kmod libsodium23 nftables \
+    && apt-get install -y --no-install-recommends bird2 haproxy iproute2 ipset iptables kmod libsodium23 nftables \
     && rm -rf /var/lib/apt/lists/* /var/cache/debconf/* /var/log/* /usr/share/man/* \
     && find /usr/share/doc -type f ! -name copyright -delete \
     && rm -rf /usr/local/lib/python3.*/ensurepip /usr/local/lib/python3.*/idlelib /usr/local/lib/python3.*/tkinter \

@@ -48,6 +48,7 @@ nav:
       - Your first mesh: docs/hosts/tutorial.md
       - One network across sites: docs/hosts/sites.md
       - Policies from real traffic: docs/policy/tutorial.md
+      - Policy for HTTP requests: docs/policy/http.md
       - Join clusters: docs/clusters/tutorial.md
       - examples/README.md
   - How-to guides:
@@ -109,6 +110,7 @@ nav:
       - Policy:
           - docs/policy/network-policy.md
           - docs/policy/cluster-policy.md
+          - docs/reference/http-policy.md
           - docs/reference/npc-flags.md
           - docs/reference/egress-by-name.md
           - docs/reference/flows.md

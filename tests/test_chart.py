@@ -163,6 +163,18 @@ def test_plain_manifests_are_those_of_the_chart(helm: str, tmp_path: Path) -> No
     assert (tmp_path / "kubectl-weave").read_text() == (DEPLOY / "kubectl-weave").read_text()
 
 
+def test_http_policy_adds_nothing_until_it_is_enabled() -> None:
+    off, on = render({}), render({"httpPolicy": {"enabled": True, "drainSeconds": 90}})
+    assert not re.search("weave-http|http-?polic", json.dumps(list(off.values())), re.IGNORECASE)
+    for key in on.keys() - off.keys() - {("CustomResourceDefinition", "httppolicies.weave.works")}:
+        kubernetes_validate.validate(on[key], "1.34", strict=True)
+    assert parse_settings(get_container(on, "weave-npc")["args"], get_variables(on, "weave-npc")).http_policy
+    pod = on["DaemonSet", "weave-http"]["spec"]["template"]["spec"]
+    assert (pod["terminationGracePeriodSeconds"], pod["automountServiceAccountToken"]) == (90, False)
+    refused = run_helm("template", {"httpPolicy": {"enabled": True}, "networkPolicy": {"enabled": False}})
+    assert "httpPolicy.enabled: it needs" in refused.stderr
+
+
 def test_chart_has_the_version_of_the_project() -> None:
     chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
     assert chart["version"] == chart["appVersion"] == __version__

@@ -17,7 +17,8 @@ A feature takes part through *hooks*: names in files that are imported when they
     launch     check_flags(flags)                   raises HostError before `weave launch` stops a running router
     commands   run_cluster_step(step)               a step of `kubectl weave cluster`
     policy     update_model(model, client, log)     a task of weave-npc
-               allows_request(method, path, query)  whether that task may send a request to the API server
+               create_extension(parts)              returns its `weave_py.npc.extension.Extension`, or None if it is off
+               allows_request(method, path, query)  whether one of these may send a request to the API server
 
 Flags, the synopses of commands and the report's fields are in one file each, which is also their reference.
 """
@@ -44,6 +45,7 @@ FEATURES = (
     Feature("flow_cache", ("component", "report", "problems", "cleanup")),
     Feature("monitor", ("component",)),
     Feature("npc", ("problems",)),
+    Feature("http_policy", ("policy",)),
     Feature("kubernetes", ("problems",)),
     Feature("clusters", ("node", "report", "problems", "cleanup", "commands", "policy")),
     Feature("docker", ("component", "problems", "cleanup"), runs=lambda settings: settings.docker is not None),

@@ -41,20 +41,20 @@ def start_weave(testbed: Testbed, variables: Mapping[str, str], *, block_esp: bo
     """Start both nodes with these variables of the router's container, and connect the pods. Raises LabError."""
     if block_esp:
         testbed.cable.block(1, 2, "esp")
-    api = _start_api_server(testbed)
+    api = start_api_server(testbed)
     for node in testbed.nodes:
         write_sysctl(node.namespace, "bridge/bridge-nf-call-iptables", 1)
-        testbed.routers.append(_start_router(testbed, node, api, variables))
+        testbed.routers.append(start_router(testbed, node, api, variables))
         _start_npc(testbed, node, api)
     for router in testbed.routers:
-        _await_ready(router)
+        await_ready(router)
     for pod in testbed.pods:
         _add_pod(testbed, pod, api)
     add_kube_proxy(testbed)
     wait_until("the policy and the anti-spoofing filter are in force", lambda: is_protected(testbed), 60)
 
 
-def _start_api_server(testbed: Testbed) -> ApiServer:
+def start_api_server(testbed: Testbed) -> ApiServer:
     first = testbed.nodes[0]
     api = testbed.cleanup.enter_context(serving(sock=socket_in(first.namespace), bind=(first.address, 6443)))
     for node in testbed.nodes:
@@ -69,7 +69,7 @@ def _get_directory(testbed: Testbed, node: Host) -> Path:
     return testbed.directory / f"h{node.number}"
 
 
-def _start_router(testbed: Testbed, node: Host, api: ApiServer, variables: Mapping[str, str]) -> Router:
+def start_router(testbed: Testbed, node: Host, api: ApiServer, variables: Mapping[str, str]) -> Router:
     directory = _get_directory(testbed, node)
     environment = {
         "WEAVE_KUBE_API": api.url,
@@ -96,7 +96,7 @@ def _start_npc(testbed: Testbed, node: Host, api: ApiServer) -> None:
     testbed.cleanup.callback(process.kill)
 
 
-def _await_ready(router: Router) -> None:
+def await_ready(router: Router) -> None:
     def is_ready() -> bool:
         if router.has_exited():
             raise LabError(f"router {router.host.number} ended; its log ends: {router.log[-600:]}")

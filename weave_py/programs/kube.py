@@ -43,6 +43,8 @@ _SUBCOMMANDS = {
         "kubernetes.plugin", "run_plugin_step", "other steps of 'kubectl weave' that run in the image"
     ),
     "standalone": _Subcommand("npc.standalone.commands", "run_step", "the steps for weave-npc without the router"),
+    "http": _Subcommand("http_policy.agent.process", "run_agent", "run the proxies of HTTPPolicy on this node"),
+    "http-off": _Subcommand("http_policy.turn_off", "run_turn_off", "remove those proxies from all nodes"),
     "gateway": _Subcommand("clusters.gateway.process", "run_gateway", "connect this cluster to others"),
     "secret": _Subcommand("kubernetes.secret", "run_secret", "create the Secret weave-passwd with a random password"),
 }

@@ -167,6 +167,16 @@ networkPolicy:
   resources:
     requests: {cpu: 50m, memory: 128Mi}
 
+# Policy by HTTP method, path and header (docs/policy/http.md).
+httpPolicy:
+  # Adds the CRD of HTTPPolicy and the DaemonSet weave-http. false removes the proxies, and keeps the CRD and policies.
+  enabled: false
+  # The seconds for which connections that are open at an upgrade of weave-http may go on.
+  drainSeconds: 600
+  # Those of weave-http, which include the proxies of its node.
+  resources:
+    requests: {cpu: 100m, memory: 128Mi}
+
 # The container `weave-init`. Its resources are also those of the chart's Jobs.
 init:
   extraEnv: []

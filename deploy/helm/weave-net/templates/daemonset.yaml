@@ -162,6 +162,9 @@ spec:
           {{- include "weave-net.image" . | nindent 10 }}
           command: [weave-npc]
           {{- $flags := include "weave-net.policyFlags" $policy | fromJsonArray }}
+          {{- if (.Values.httpPolicy).enabled }}
+          {{- $flags = append $flags "--http-policy" }}
+          {{- end }}
           {{- with concat $flags ($policy.extraArgs | default list) }}
           args: {{ toJson . }}
           {{- end }}

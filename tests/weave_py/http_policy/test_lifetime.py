@@ -1,0 +1,242 @@
+"""Guards while policies, pods and processes come and go."""
+
+import contextlib
+import os
+import signal
+import socket
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from bench.namespaces import enter_namespace
+from bench.peers.testbed import run_in
+from lab.router import wait_until
+from tests.weave_py.http_policy import clients, servers
+from tests.weave_py.http_policy.clients import WEBSOCKET, is_echoing
+from tests.weave_py.http_policy.conftest import PORTS, RULES, enforce_policy
+from tests.weave_py.http_policy.testbed import send_request
+
+pytestmark = pytest.mark.slow
+
+
+def list_traces(pod):
+    commands = "nft list tables; for v in -4 -6; do ip $v rule; ip $v route show table all; done"
+    lines = run_in(pod.namespace, "sh", "-c", commands).splitlines()
+    return [line for line in lines if any(sign in line for sign in ("weave_http", "lookup 86", "table 86"))]
+
+
+def await_fault(shop, pod, words):
+    wait_until(words, lambda: words in shop.ask("status")["httpPolicy"]["faults"].get(f"shop/{pod.name}", ""), 60)
+
+
+def restart_npc(shop, *flags):
+    shop.npc.kill()
+    shop.npc.wait()
+    shop.npc = shop.start_npc(shop.node, *flags)
+
+    def is_ready():
+        with contextlib.suppress(OSError):
+            return shop.ask("status")["ready"]
+
+    wait_until("weave-npc is ready", is_ready, 60)
+
+
+@contextlib.contextmanager
+def repeat_calls(call):
+    """Yield the set of the results."""
+    results, stop = set(), threading.Event()
+
+    def collect_results():
+        for _ in range(50_000):
+            results.add(call())
+            if stop.wait(0.01):
+                return
+
+    with ThreadPoolExecutor() as threads:
+        loop = threads.submit(collect_results)
+        try:
+            yield results
+        finally:
+            stop.set()
+        loop.result()
+
+
+def test_changes_of_rules_and_peers_apply_to_open_connections(shop):
+    with shop.connect(shop.client) as first, shop.connect(shop.other) as second:
+        shop.publish_pod(shop.other, "front")
+        shop.await_status(200, "GET /public", shop.other)
+        assert send_request(first, "GET /public")[0] == send_request(second, "GET /public")[0] == 200
+        shop.publish_pod(shop.other, "other")
+        wait_until("the relabelled pod is denied", lambda: send_request(second, "GET /public")[0] == 403, 60)
+        enforce_policy(shop, RULES[1:])
+        assert send_request(first, "GET /public")[0] == 403
+
+
+def test_client_that_both_versions_allow_is_never_denied(shop):
+    with repeat_calls(lambda: shop.fetch(shop.client, "GET /public")[0]) as statuses:
+        for number in range(5):
+            selector = {"matchExpressions": [{"key": "app", "operator": "In", "values": ["front", f"v{number}"]}]}
+            enforce_policy(shop, [{**RULES[0], "from": [{"podSelector": selector}]}])
+    assert statuses == {200}
+
+
+def test_new_client_is_allowed_before_its_status_has_an_address(shop):
+    shop.attach_pod(new := shop.make_pod("new", shop.client.node), "front")
+    shop.await_status(200, "GET /public", new)
+
+
+def test_change_of_ports_resets_only_their_connections(shop):
+    with shop.connect(shop.client, servers.UNGUARDED) as added, shop.connect(shop.client, servers.SECOND) as removed:
+        assert send_request(added, "GET /public")[0] == send_request(removed, "GET /public")[0] == 200
+        with shop.connect(shop.client) as stream, shop.connect(shop.client) as idle:
+            send_request(stream, "GET /public/socket", *WEBSOCKET)
+            send_request(idle, "GET /public")
+            enforce_policy(shop, ports=["http", servers.UNGUARDED])
+            shop.await_status(403, "GET /admin", port=servers.UNGUARDED)
+            assert shop.fetch(shop.client, "GET /", port=servers.SECOND)[0] == 200
+            # The second change shows that the first has also reached the draining proxy.
+            for _ in range(2):
+                enforce_policy(shop, [], ["http", servers.UNGUARDED])
+            assert is_echoing(stream) and send_request(idle, "GET /public")[0] == 403
+        for sock in (added, removed):
+            with pytest.raises(ConnectionError):
+                send_request(sock, "GET /admin")
+    wait_until("the old proxy has ended", lambda: len(shop.list_proxies()) == 1, 60)
+    assert "admin" not in shop.served.read_text()
+
+
+def test_last_policy_takes_proxy_and_rules_with_it(shop):
+    with shop.connect(shop.client) as sock:
+        assert send_request(sock, "GET /public")[0] == 200 and len(list_traces(shop.server)) == 5
+        shop.api.objects.remove("httppolicies", "api", "shop")
+        assert sock.recv(1) == b""
+    wait_until("nothing is left", lambda: not list_traces(shop.server) and not shop.list_proxies(), 60)
+    with shop.connect(shop.client) as sock:
+        # Enough for the flow cache to take the connection.
+        assert {send_request(sock, "GET /admin")[0] for _ in range(100)} == {200}
+        enforce_policy(shop)
+        with pytest.raises(ConnectionError):
+            send_request(sock, "GET /admin")
+
+
+@pytest.mark.parametrize("upgrades", [2, pytest.param(20, marks=pytest.mark.long)])
+def test_no_request_fails_during_upgrades_and_restarts(shop, upgrades):
+    stop, log, old = shop.directory / f"stop{upgrades}", shop.directory / f"grpc{upgrades}.log", []
+    target = f"{shop.server.address}:{servers.GRPC}"
+    grpc = shop.spawn(shop.client, log.stem, sys.executable, clients.__file__, target, str(stop))
+    wait_until("gRPC calls run", lambda: "call:" in log.read_text(), 60)
+    with (
+        shop.connect(shop.client) as stream,
+        shop.connect(shop.client) as idle,
+        repeat_calls(lambda: shop.fetch(shop.client, "POST /orders", body=b"x")[0]) as allowed,
+        repeat_calls(lambda: shop.fetch(shop.client, "GET /admin")[0]) as denied,
+    ):
+        send_request(stream, "GET /public/socket", *WEBSOCKET)
+        send_request(idle, "GET /public")
+        for _ in range(upgrades):
+            old.append(shop.agent)
+            shop.agent = shop.start_agent()
+            old[-1].terminate()
+        restart_npc(shop)
+        shop.restart_router()
+        assert is_echoing(stream) and send_request(idle, "GET /public")[0] == 200
+    stop.touch()
+    assert [process.wait(120) for process in (grpc, *old)] == [0] * (upgrades + 1)
+    assert (allowed, denied) == ({200}, {403})
+    assert {line for line in log.read_text().splitlines() if "call:" in line} == {f"call: ipv4:{shop.client.address}"}
+
+
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM, signal.SIGSTOP])
+def test_ports_are_closed_without_weave_http(shop, number):
+    with repeat_calls(lambda: tuple(shop.fetch(one, "GET /admin", timeout=0.2) for one in (shop.local, shop.node))):
+        shop.agent.send_signal(number)
+        await_fault(shop, shop.server, "weave-http does not run")
+        shop.await_status(TimeoutError, "GET /public")
+        assert shop.fetch(shop.client, "GET /", port=servers.UNGUARDED)[0] == 200
+        explained = shop.ask("explain", source="shop/client", destination="shop/server", port="80")
+        assert explained[0]["verdict"] == "deny" and "the port is closed" in explained[0]["request"]["text"]
+        assert bool(list_traces(shop.server)) == (number != signal.SIGTERM)
+        shop.agent.kill()
+        shop.agent = shop.start_agent()
+        shop.await_status(200, "GET /public")
+    assert "admin" not in shop.served.read_text()
+
+
+def test_killed_proxy_and_deleted_table_are_restored(shop):
+    os.kill(shop.list_proxies()[-1], signal.SIGKILL)
+    shop.await_status(200, "GET /public")
+    run_in(shop.server.namespace, "nft", "delete table inet weave_http")
+    shop.await_status(403, "GET /admin")
+
+
+def test_redirection_to_a_sidecar_lifts_neither_policy(shop):
+    chain = f"type nat hook prerouting priority -100; tcp dport 80 redirect to :{servers.UNGUARDED};"
+    run_in(shop.server.namespace, "nft", f"table inet sidecar {{ chain inbound {{ {chain} }}; }}")
+    status = shop.fetch(shop.client, "GET /public")[0]
+    run_in(shop.server.namespace, "nft", "delete table inet sidecar")
+    assert status is ConnectionRefusedError
+    await_fault(shop, shop.server, "sidecar")
+
+
+@contextlib.contextmanager
+def start_guarded_pod(shop, name):
+    """Yield a pod without a status, and its server's socket, which listens before the pod has an interface."""
+    pod = shop.make_pod(name, shop.node)
+    with enter_namespace(pod.namespace):
+        listener = socket.create_server(("", 80))
+    listener.setblocking(False)
+    with listener:
+        shop.attach_pod(pod, "api")
+        yield pod, listener
+    shop.call_plugin("DEL", pod)
+    shop.api.objects.remove("pods", name, "shop")
+
+
+@pytest.mark.parametrize("count", [3, pytest.param(200, marks=pytest.mark.long)])
+def test_starting_pods_get_no_denied_request(shop, count):
+    with contextlib.ExitStack() as running:
+        for number in range(count):
+            pod, listener = running.enter_context(start_guarded_pod(shop, f"api-{count}-{number}"))
+            shop.publish_pod(pod, "api")
+
+            def is_refused(address=pod.address):
+                return shop.fetch(shop.local, "GET /admin", address=address, timeout=0.2)[0] == 403
+
+            wait_until("its proxy answers", is_refused, 60)
+            with pytest.raises(BlockingIOError):
+                listener.accept()
+    wait_until("their proxies have ended", lambda: len(shop.list_proxies()) == 1, 60)
+
+
+def test_sandbox_that_takes_its_packets_after_the_cni_call_stays_closed(shop):
+    with start_guarded_pod(shop, "kata") as (pod, _):
+        shop.await_status(403, "GET /admin", shop.node, address=pod.address)
+        assert shop.fetch(shop.local, "GET /admin", address=pod.address, timeout=0.5)[0] is TimeoutError
+        chain = "type filter hook prerouting priority -400; meta l4proto { tcp, udp } drop;"
+        run_in(pod.namespace, "nft", f"table inet guest {{ chain taken {{ {chain} }}; }}")
+        shop.publish_pod(pod, "api")
+        await_fault(shop, pod, "Kata Containers")
+        wait_until("the Event", lambda: "Kata Containers" in str(shop.api.objects.all("events")), 60)
+
+
+def test_pod_over_a_limit_is_closed(shop):
+    shop.put_policy({"ports": PORTS, "rules": [{"matches": [{"method": "GET"}] * 250}] * 5})
+    await_fault(shop, shop.server, "1250 matches, but at most 1024")
+    shop.await_status(TimeoutError, "GET /public")
+
+
+@pytest.mark.parametrize("has_hook", [True, False])
+def test_turning_the_feature_off_leaves_nothing(shop, has_hook):
+    if has_hook:
+        shop.agent.kill()
+        shop.agent = shop.start_agent("--off")
+    else:
+        restart_npc(shop, "--http-policy=false")
+    shop.agent.terminate()
+    assert shop.agent.wait(120) == 0
+    assert list_traces(shop.server) == [] and shop.fetch(shop.client, "GET /admin")[0] == 200
+    if not has_hook:
+        restart_npc(shop)
+    shop.agent = shop.start_agent()

@@ -1,0 +1,184 @@
+"""Parsing, the expressions, the plan and the sessions, without a proxy."""
+
+import json
+import re
+import subprocess
+import sys
+from ipaddress import ip_address, ip_network
+from types import SimpleNamespace
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from weave_py.http_policy.model import parse_policy
+from weave_py.http_policy.planner import GuardPlanner
+from weave_py.http_policy.rules import compile_pod, format_subject
+from weave_py.http_policy.sessions import AgentSessions
+from weave_py.http_policy.wire import LEASE_S, GuardReport, encode_address
+from weave_py.npc.api_proxy import is_request_allowed
+from weave_py.npc.flows.policy_file import PolicyFileError, read_policy_file
+from weave_py.npc.model.cluster import Model
+from weave_py.npc.model.objects import parse_pod
+
+MATCH = {"method": "GET", "path": {"type": "Exact", "value": "/a"}, "headers": [{"name": "A", "value": "b"}]}
+PEERS = [
+    {"ipBlock": {"cidr": "10.0.0.0/8", "except": ["10.1.0.0/16"]}},
+    {"podSelector": {"matchLabels": {}}, "namespaceSelector": {"matchExpressions": []}},
+]
+
+
+def make_policy(*rules, name="p", audit="false", **spec):
+    metadata = {"namespace": "shop", "name": name, "annotations": {"weave.works/audit": audit}}
+    return {"metadata": metadata, "spec": {"podSelector": {}, "ports": [80], "rules": list(rules), **spec}}
+
+
+def make_pod(name="server", address="10.32.0.1", node="n1", **labels):
+    metadata = {"namespace": "shop", "name": name, "labels": labels}
+    return parse_pod({"metadata": metadata, "spec": {"nodeName": node}, "status": {"podIP": address}})
+
+
+def judge(*policies, client="10.0.0.1", target="/a", port=80):
+    rules = compile_pod(make_pod(), list(map(parse_policy, policies)), ())
+    return rules.judge_request(format_subject(port, ip_address(client).packed, (), "GET", target, [("A", "b")])).action
+
+
+def test_each_misspelt_field_is_reported_and_allows_nothing():
+    policy = make_policy({"from": PEERS, "matches": [MATCH]})
+    assert judge(policy) == "allow" and not parse_policy(policy).faults
+    text = json.dumps(policy["spec"])
+    for key in re.finditer(r'(?<!ports)":', text):
+        misspelt = {**policy, "spec": json.loads(f"{text[: key.start()]}x{text[key.start() :]}")}
+        assert judge(misspelt) == "deny" and parse_policy(misspelt).faults, misspelt
+
+
+@pytest.mark.parametrize(
+    ("rule", "fault"),
+    [
+        ({"matches": [{"method": "GET|PUT"}]}, "one method"),
+        ({"matches": [{"method": ""}]}, "one method"),
+        ({"matches": [{"path": "/a"}]}, "expected an object"),
+        ({"matches": [{"path": {"type": "PathPrefix"}}]}, "path.value"),
+        ({"matches": [{"path": {"value": "/a/*"}}]}, "wildcard"),
+        ({"matches": [{"path": {"type": "RegularExpression", "value": "/a"}}]}, "Exact or PathPrefix"),
+        ({"matches": [{"headers": [{"name": "A", "value": "b\n"}]}]}, "ASCII"),
+        ({"matches": [{"headers": [{"name": "a", "value": "c"}, {"name": "A", "value": "b"}]}]}, "twice"),
+        ({"matches": [{"queryParams": []}]}, "unknown field"),
+        ({"matches": [{}] * 257}, "at most 256"),
+        ({"from": PEERS[:1] * 33}, "at most 64"),
+        ({"from": [{}]}, "neither"),
+        (None, "expected an object"),
+    ],
+)
+def test_invalid_rule_allows_nothing_and_leaves_the_others(rule, fault):
+    policy = make_policy(rule, {"matches": [{"path": {"value": "/other"}}]})
+    assert (judge(policy), judge(policy, target="/other")) == ("deny", "allow")
+    assert fault in parse_policy(policy).faults[0]
+
+
+_KEYS = st.sampled_from(re.findall(r'"(\w+)":', json.dumps(make_policy({"from": PEERS, "matches": [MATCH]})["spec"])))
+_VALUES = st.recursive(
+    st.none() | st.booleans() | st.integers() | st.text(max_size=3),
+    lambda values: st.lists(values, max_size=2) | st.dictionaries(_KEYS, values, max_size=2),
+)
+
+
+@given(_VALUES)
+def test_no_value_makes_the_parser_raise(value):
+    for policy in (make_policy(value, {"from": [value]}, {"matches": [value]}), make_policy(podSelector=value)):
+        assert parse_policy(policy).ports == (80,)
+
+
+@pytest.mark.parametrize("port", [80, "80", 80.0])
+def test_port_is_guarded_in_each_spelling(port):
+    assert judge(make_policy(ports=[port])) == "deny"
+
+
+@given(st.ip_addresses(), st.data())
+def test_ip_block_matches_exactly_its_addresses(base, draw):
+    length, bit = (draw.draw(st.integers(0, base.max_prefixlen - end)) for end in (0, 1))
+    network, client = ip_network((base.packed, length), strict=False), type(base)(int(base) ^ 1 << bit)
+    inside = make_policy({"from": [{"ipBlock": {"cidr": str(network)}}]})
+    assert (judge(inside, client=client) == "allow") == (client in network)
+    assert judge(inside, client="::" if base.version == 4 else "0.0.0.0") == "deny"
+    if length:
+        outside = {"cidr": str(network.supernet(new_prefix=0)), "except": [str(network)]}
+        assert (judge(make_policy({"from": [{"ipBlock": outside}]}), client=client) == "deny") == (client in network)
+
+
+def test_audited_policy_opens_nothing_that_an_enforced_one_guards():
+    policies = make_policy({"matches": [MATCH]}, name="a", audit="true", ports=[80, 81]), make_policy()
+    assert [judge(*policies, port=port) for port in (80, 81)] == ["deny", "allow"]
+    assert [judge(*policies, port=port, target="/a/../b") for port in (80, 81)] == ["ambiguous", "audit"]
+
+
+@pytest.mark.parametrize("other", [4580, 61080])
+def test_ports_with_one_listener_are_refused(other):
+    assert "both need port 61080" in compile_pod(make_pod(), [parse_policy(make_policy(ports=[80, other]))], ()).error
+
+
+@given(st.lists(st.lists(st.tuples(st.sampled_from("abc"), st.integers(2, 4), st.sampled_from(["", "front", "x"])))))
+def test_peers_follow_pods_that_exchange_addresses(batches):
+    model = Model()
+    model.put_pod(make_pod())
+    planner = GuardPlanner(model, "n1")
+    planner.put_policy(parse_policy(make_policy({"from": [{"podSelector": {"matchLabels": {"app": "front"}}}]})))
+    for batch in batches:
+        for name, host, app in batch:
+            model.put_pod(make_pod(name, f"10.32.0.{host}", "n2", app=app)) if app else model.delete_pod(("shop", name))
+        planner.update(model.take_dirty())
+        keys = [key for key, pod in model.pods.items() if pod.labels.get("app") == "front"]
+        assert list(planner.peers.values()) == [{encode_address(one) for key in keys for one in model.addresses(key)}]
+
+
+def test_port_name_that_no_pod_declares_is_a_fault():
+    model, policy = Model(), parse_policy(make_policy(ports=["htp"]))
+    assert not list(GuardPlanner(model, "n1").list_faults(policy))
+    model.put_pod(make_pod())
+    assert "'htp'" in next(GuardPlanner(model, "n1").list_faults(policy))
+
+
+def test_port_is_open_only_while_all_running_proxies_enforce_it():
+    sessions, guard = AgentSessions(), SimpleNamespace(error="", addresses=[b"a"], spec=SimpleNamespace(enforced=[80]))
+
+    def is_open(**reports):
+        for agent, report in reports.items():
+            sessions.record_request(agent, 0, {"g": report}, False, 0.0)
+        return not list(sessions.list_closed_ports("g", guard))
+
+    working = GuardReport([80], True)
+    assert not is_open() and not is_open(old=GuardReport([80], False)) and is_open(old=working)
+    assert not is_open(new=GuardReport([], True)) and is_open(new=GuardReport([], error="no proxy"))
+    for end, argument in (
+        (sessions.limit_reports, {}),
+        (sessions.forget_reports, ["g"]),
+        (sessions.expire_sessions, LEASE_S),
+    ):
+        assert is_open(old=working)
+        end(argument)
+        assert not is_open()
+
+
+def test_answers_have_only_changes_unless_one_was_lost():
+    sessions = AgentSessions()
+
+    def ask(serial, *addresses):
+        return sessions.record_request("a", serial, {}, False, 0).encode_changes({}, {"p": frozenset(addresses)})
+
+    assert ask(0, "A", "B")["whole"] and ask(1, "B", "C")["peers"] == {"p": [["C"], ["A"]]}
+    assert ask(1, "C") == {"serial": 1, "whole": True, "guards": {}, "peers": {"p": [["C"], []]}}
+
+
+def test_try_says_that_it_cannot_judge_requests():
+    with pytest.raises(PolicyFileError, match="apply it for audit"):
+        read_policy_file(b"{apiVersion: weave.works/v1alpha1, kind: HTTPPolicy}", "file", "shop")
+
+
+def test_weave_npc_may_only_read_the_policies():
+    path = "/apis/weave.works/v1alpha1/httppolicies"
+    assert [is_request_allowed(method, path, {}, "n1") for method in ("GET", "DELETE")] == [True, False]
+
+
+def test_weave_npc_imports_only_the_hook():
+    code = "import sys, weave_py.programs.npc; print(*(name for name in sys.modules if 'http_policy.' in name))"
+    assert subprocess.check_output([sys.executable, "-c", code], text=True).split() == ["weave_py.http_policy.policy"]

@@ -1,0 +1,246 @@
+"""Keeps one pod's proxy and rules in step with its spec.
+
+The guard's directory exists for as long as the pod may have rules, so that a later process can remove them. After any
+error the proxies end and the rules stay, which closes the ports until the next attempt succeeds.
+"""
+
+import asyncio
+import contextlib
+import logging
+import shutil
+import time
+from collections import Counter
+from collections.abc import Callable
+from pathlib import Path
+from typing import NamedTuple
+
+from linux.errors import HostError
+from linux.nft.wire import NftError
+from mesh.base.timers import Backoff
+from weave_py.http_policy.agent.listeners import GuardListeners, ListenerKey
+from weave_py.http_policy.agent.proxy import Proxy
+from weave_py.http_policy.agent.sandbox import TABLE, PodSandbox, SandboxGoneError, find_family
+from weave_py.http_policy.wire import LEASE_S, Denial, GuardReport, GuardSpec, PeerAddresses, RequestAction
+from weave_py.runtime.waiting import wait_for_event
+
+_RETRY = Backoff(0.1, 5.0)
+_CHECK_INTERVAL_S, _DRAIN_POLL_S = 15.0, 0.5
+# Two releases that write different rules would otherwise overwrite each other without a pause.
+_REPAIR_PAUSE_S = 0.5
+# Each change of the ports leaves a proxy behind, until its last connection ends.
+_MAX_DRAINING = 4
+# Between two requests to weave-npc. Further denials are only counted.
+_MAX_DESCRIBED = 20
+_DIVERTED = "other rules in the pod redirect them, as for a sidecar; exclude these ports there"
+_DIVERTED_WARNING_S = 120.0
+_REFUSALS = set(RequestAction) - {RequestAction.ALLOW}
+
+
+class GuardContext(NamedTuple):
+    """What all guards of a process share. `starts` limits the proxies that start at once."""
+
+    agent: str
+    bridge: str
+    directory: Path
+    starts: asyncio.Semaphore
+    on_report: Callable[[], None]
+    log: logging.Logger
+
+
+class Guard:
+    def __init__(self, name: str, context: GuardContext) -> None:
+        self._name, self._context = name, context
+        self._directory = context.directory / name
+        self._listeners = GuardListeners(self._directory / f"{context.agent}.sock")
+        self._sandbox: PodSandbox | None = None
+        self._proxy: Proxy | None = None
+        self._draining: list[Proxy] = []
+        self._spec: GuardSpec | None = None
+        self._peers: PeerAddresses = {}
+        self._report: GuardReport | None = None
+        self._denials: Counter[Denial] = Counter()
+        self._woken = asyncio.Event()
+        # When the oldest change came that is not in force yet.
+        self._pending_since: float | None = None
+        self._next_check = self._warn_until = 0.0
+        self._is_leaving = False
+
+    def set_spec(self, spec: GuardSpec | None, peers: PeerAddresses) -> None:
+        """None removes the guard."""
+        used = {name: peers[name] for name in spec.peers} if spec else {}
+        if (spec, used) != (self._spec, self._peers):
+            self._spec, self._peers = spec, used
+            self._pending_since = self._pending_since or time.monotonic()
+            self._limit_report()
+            self._woken.set()
+
+    def get_report(self) -> GuardReport | None:
+        """None before the first attempt has ended, and once the guard has been left."""
+        if self._is_leaving and not self.is_serving:
+            return None
+        is_late = self._pending_since is not None and time.monotonic() - self._pending_since > LEASE_S
+        return self._report._replace(enforced=[]) if self._report and is_late else self._report
+
+    def take_denials(self) -> list[Denial]:
+        denials, self._denials = self._denials, Counter()
+        return [denial._replace(requests=count) for denial, count in denials.items()]
+
+    @property
+    def is_busy(self) -> bool:
+        return self._pending_since is not None
+
+    @property
+    def is_serving(self) -> bool:
+        return bool(self._proxy or self._draining)
+
+    def has_successor(self) -> bool:
+        return self._listeners.has_successor()
+
+    def leave_pod(self) -> None:
+        """Accept no more connections, and leave the rules in the pod as they are."""
+        self._is_leaving = True
+        self._woken.set()
+
+    def kill_proxies(self) -> None:
+        for proxy in filter(None, (self._proxy, *self._draining)):
+            proxy.kill()
+        self._proxy, self._draining = None, []
+
+    async def run(self) -> None:
+        """Return when the guard has been removed."""
+        failures = 0
+        while True:
+            self._woken.clear()
+            spec, peers, begun = self._spec, self._peers, time.monotonic()
+            try:
+                report = await (self._apply_spec(spec, peers) if spec else self._remove_guard())
+                failures, pause = 0, _DRAIN_POLL_S if self._draining else _CHECK_INTERVAL_S
+            except (HostError, NftError, OSError) as error:
+                self._release_sandbox()
+                report, failures = GuardReport([], error=str(error) or repr(error)), failures + 1
+                pause = _RETRY.delay(failures)
+            if report is None and self._spec is None:
+                return
+            self._pending_since = None if (spec, peers) == (self._spec, self._peers) else begun
+            self._replace_report(report)
+            await (asyncio.sleep(pause) if failures else wait_for_event(self._woken, pause))
+
+    def _replace_report(self, report: GuardReport | None) -> None:
+        if report and report.error and report != self._report:
+            self._context.log.warning("%s: %s", self._spec.pod if self._spec else self._name, report.error)
+        self._report = report
+        self._limit_report()
+        self._context.on_report()
+
+    def _limit_report(self) -> None:
+        """A port whose guard may be under removal is not reported, even if a later spec has it again."""
+        if self._report:
+            kept = [port for port in self._report.enforced if self._spec and port in self._spec.enforced]
+            self._report = self._report._replace(enforced=kept)
+
+    async def _apply_spec(self, spec: GuardSpec, peers: PeerAddresses) -> GuardReport:
+        if self._is_leaving:
+            self._retire_proxy()
+            self._listeners.close()
+        await self._update_proxies(spec, peers)
+        if not self._is_leaving:
+            sandbox = await self._open_sandbox()
+            if not self._report or self._report.error or self._report.has_started != spec.has_started:
+                await asyncio.to_thread(sandbox.check_delivery, spec.addresses[0])
+            keys = {ListenerKey(find_family(address), port) for address in spec.addresses for port in spec.ports}
+            if self._proxy is None or keys != self._listeners.sockets.keys():
+                async with self._context.starts:
+                    await self._start_proxy(sandbox, keys, spec, peers)
+            elif time.monotonic() >= self._next_check:
+                await self._check_guard(sandbox, self._proxy, spec)
+        warning = _DIVERTED if time.monotonic() < self._warn_until else ""
+        return GuardReport(spec.enforced, spec.has_started, warning=warning)
+
+    async def _update_proxies(self, spec: GuardSpec, peers: PeerAddresses) -> None:
+        if self._proxy and self._proxy.has_ended:
+            self._context.log.warning("%s: HAProxy has ended, and is started again", spec.pod)
+            self._proxy.kill()
+            self._proxy = None
+        if self._proxy:
+            await self._proxy.update_maps(spec.rules, peers)
+        for proxy in list(self._draining):
+            # One that fails takes only its own connections with it.
+            with contextlib.suppress(HostError):
+                if not proxy.has_ended and len(self._draining) <= _MAX_DRAINING and not await proxy.is_drained():
+                    await proxy.update_maps(spec.rules, peers)
+                    continue
+            proxy.kill()
+            self._draining = [other for other in self._draining if other is not proxy]
+
+    async def _start_proxy(
+        self, sandbox: PodSandbox, keys: set[ListenerKey], spec: GuardSpec, peers: PeerAddresses
+    ) -> None:
+        self._directory.mkdir(mode=0o700, exist_ok=True)
+        await self._listeners.bind_sockets(sandbox, keys)
+        # The rules come first, since they keep clients from dialling a listener directly.
+        await asyncio.to_thread(sandbox.write_rules, spec.ports, {key.family for key in keys})
+        self._listeners.start_listening()
+        self._retire_proxy()
+        self._proxy = Proxy(spec.rules, peers, self._record_line, self._woken.set)
+        await self._proxy.start(sandbox, self._listeners.sockets, self._directory / self._context.agent)
+        self._listeners.offer_sockets()
+
+    def _retire_proxy(self) -> None:
+        if self._proxy:
+            self._proxy.begin_draining()
+            self._draining.append(self._proxy)
+            self._proxy = None
+
+    async def _check_guard(self, sandbox: PodSandbox, proxy: Proxy, spec: GuardSpec) -> None:
+        self._next_check = time.monotonic() + _CHECK_INTERVAL_S
+        families = set(map(find_family, spec.addresses))
+        sandbox.check_attachment()
+        if not self._directory.exists():
+            raise HostError("another weave-http has removed its guard")
+        if not sandbox.has_intact_rules(families):
+            self._context.log.warning("%s: another program has changed the rules in the pod; restored", spec.pod)
+            await asyncio.to_thread(sandbox.write_rules, spec.ports, families)
+            await asyncio.sleep(_REPAIR_PAUSE_S)
+        if sandbox.has_diverted_connections():
+            self._warn_until = time.monotonic() + _DIVERTED_WARNING_S
+        if await proxy.is_drained():
+            raise HostError("another program has stopped HAProxy")
+
+    async def _open_sandbox(self) -> PodSandbox:
+        if self._sandbox is None:
+            self._sandbox = await asyncio.to_thread(PodSandbox, self._context.bridge, self._name.rpartition(".")[0])
+            asyncio.get_running_loop().add_reader(self._sandbox.monitor.fileno(), self._on_rule_event, self._sandbox)
+        return self._sandbox
+
+    def _on_rule_event(self, sandbox: PodSandbox) -> None:
+        if {"", TABLE} & set(sandbox.monitor.read_changes()):
+            self._next_check = 0.0
+            self._woken.set()
+
+    async def _remove_guard(self) -> None:
+        # The proxy's last packets need the rules to reach its clients.
+        self.kill_proxies()
+        with contextlib.suppress(SandboxGoneError):
+            await asyncio.to_thread((await self._open_sandbox()).remove_rules)
+        self._release_sandbox()
+        shutil.rmtree(self._directory, ignore_errors=True)
+
+    def _release_sandbox(self) -> None:
+        self.kill_proxies()
+        self._listeners.close()
+        if self._sandbox is not None:
+            asyncio.get_running_loop().remove_reader(self._sandbox.monitor.fileno())
+            self._sandbox.close()
+            self._sandbox = None
+
+    def _record_line(self, line: str) -> None:
+        """Count a line in the `log-format` of haproxy.cfg. Others are about malformed requests, or the process."""
+        action, *fields = line.split(" ", 5)
+        with contextlib.suppress(ValueError):
+            if action in _REFUSALS:
+                # A long line is truncated.
+                port, source, destination, method, path, *_ = *fields, ""
+                denial = Denial(self._name, int(port), action, source, destination, method, path)
+                if denial not in self._denials and len(self._denials) >= _MAX_DESCRIBED:
+                    denial = Denial(self._name, denial.port, action)
+                self._denials[denial] += 1

@@ -1,0 +1,187 @@
+"""`weave-kube http`: follows weave-npc, and runs a guard for each pod that it names.
+
+While weave-npc does not answer, the guards go on with their last rules. At SIGTERM, each guard ends in one of two ways:
+
+    a successor serves the pod    the proxy drains until its connections end, or the kubelet kills it
+    nobody does                   it drains briefly; the rules leave the pod once weave-npc has closed the ports
+"""
+
+import asyncio
+import contextlib
+import logging
+import secrets
+import signal
+import time
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from linux.errors import as_host_error
+from weave_py.arguments.parser import Option, UsageError
+from weave_py.http_policy import wire
+from weave_py.http_policy.agent.guard import Guard, GuardContext
+from weave_py.http_policy.wire import GuardSpec
+from weave_py.kubernetes.subcommand import parse_subcommand
+from weave_py.log import configure_logging
+from weave_py.runtime import npc_client
+from weave_py.runtime.limits import raise_descriptor_limit
+from weave_py.runtime.waiting import run_until_first_ends, wait_for_event
+
+_READY_FILE = Option("--ready-file", "create this file once the previous process may end", "path")
+_OFF = Option("--off", "remove all proxies, and have weave-npc open their ports", "")
+_CONCURRENT_STARTS = 4
+_RETRY_S = 0.2
+_MAX_ANSWER_BYTES = 256 << 20
+# Without a successor, the pod that replaces this one waits for both: requests in progress, and weave-npc's answer.
+_SHORT_DRAIN_S, _LAST_REPORT_TIMEOUT_S = 3.0, 20.0
+
+
+def run_agent(arguments: Sequence[str]) -> int:
+    """Run the sub-command. Raises UsageError, HostError."""
+    purpose = "run the proxies of HTTPPolicy on this node"
+    operands, values = parse_subcommand("http", "", purpose, [_READY_FILE, _OFF], arguments)
+    if operands:
+        raise UsageError(f"unexpected argument {operands[0]!r}")
+    raise_descriptor_limit()
+    ready_file = Path(values[_READY_FILE]) if values[_READY_FILE] else None
+    agent = Agent(Path(npc_client.find_socket()), ready_file, bool(values[_OFF]), configure_logging("info"))
+    asyncio.run(agent.run())
+    return 0
+
+
+class Agent:
+    def __init__(self, socket_path: Path, ready_file: Path | None, is_off: bool, log: logging.Logger) -> None:
+        self._socket_path, self._ready_file, self._is_off, self._log = socket_path, ready_file, is_off, log
+        self._reported = asyncio.Event()
+        starts, directory = asyncio.Semaphore(_CONCURRENT_STARTS), socket_path.parent / "http"
+        self._context = GuardContext(secrets.token_hex(4), "", directory, starts, self._reported.set, log)
+        self._tasks = asyncio.TaskGroup()
+        self._guards: dict[str, Guard] = {}
+        self._running: dict[str, asyncio.Task[None]] = {}
+        self._specs: dict[str, GuardSpec] = {}
+        self._peers: dict[str, frozenset[str]] = {}
+        self._serial = 0
+        self._failure = ""
+        self._is_leaving = False
+
+    async def run(self) -> None:
+        """Run until SIGTERM. An unexpected error ends the process, and the proxies with it."""
+        stop = asyncio.Event()
+        for number in (signal.SIGTERM, signal.SIGINT):
+            asyncio.get_running_loop().add_signal_handler(number, stop.set)
+        with as_host_error(f"unable to create {self._context.directory}"):
+            self._context.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        async with self._tasks:
+            await run_until_first_ends(self._follow_controller(), self._serve_pods(stop))
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._remove_abandoned_guards(), _LAST_REPORT_TIMEOUT_S)
+            for task in self._running.values():
+                task.cancel()
+
+    async def _serve_pods(self, stop: asyncio.Event) -> None:
+        await run_until_first_ends(self._announce_readiness(), stop.wait())
+        await stop.wait()
+        self._is_leaving = True
+        for guard in self._guards.values():
+            guard.leave_pod()
+        deadline = time.monotonic() + _SHORT_DRAIN_S
+        await _poll_until(
+            lambda: (
+                not any(
+                    guard.is_serving and (time.monotonic() < deadline or guard.has_successor())
+                    for guard in self._guards.values()
+                )
+            )
+        )
+        for guard in self._guards.values():
+            guard.kill_proxies()
+
+    async def _announce_readiness(self) -> None:
+        if self._ready_file:
+            self._ready_file.unlink(missing_ok=True)
+            await _poll_until(self._is_ready)
+            self._ready_file.touch()
+
+    def _is_ready(self) -> bool:
+        """A pod that no process can guard must not hold up an upgrade. One that only the predecessor guards must."""
+        if self._is_off:
+            return bool(self._serial) and not any(self._context.directory.iterdir())
+        reports = ((guard, guard.get_report()) for guard in self._guards.values())
+        return bool(self._serial) and all(one and not (one.error and guard.has_successor()) for guard, one in reports)
+
+    async def _remove_abandoned_guards(self) -> None:
+        """The feature may be going without the chart's hook, as in a rollback. Nobody would remove the rules then."""
+        while True:
+            abandoned = [name for name, guard in self._guards.items() if not guard.has_successor()]
+            if await self._synchronise(abandoned=abandoned) or not abandoned or await self._is_feature_off():
+                break
+            await asyncio.sleep(_RETRY_S)
+        for name in self._guards.keys() & abandoned:
+            self._guards[name].set_spec(None, {})
+        await _poll_until(lambda: self._guards.keys().isdisjoint(abandoned))
+
+    # --- weave-npc ---
+
+    async def _follow_controller(self) -> None:
+        while True:
+            self._reported.clear()
+            # A report must not wait for a request that weave-npc holds back.
+            if not await self._synchronise(hold=not self._is_busy()):
+                await asyncio.sleep(_RETRY_S)
+            elif self._is_busy():
+                await wait_for_event(self._reported, _RETRY_S)
+
+    def _is_busy(self) -> bool:
+        return any(guard.is_busy for guard in self._guards.values())
+
+    async def _synchronise(self, *, hold: bool = False, abandoned: Sequence[str] = ()) -> bool:
+        """Send the reports, and apply the answer. Returns whether there was one."""
+        request = {"ask": wire.TOPIC, "agent": self._context.agent, "serial": self._serial, "off": self._is_off}
+        reports = {name: report._asdict() for name, guard in self._guards.items() if (report := guard.get_report())}
+        denials = [denial._asdict() for guard in self._guards.values() for denial in guard.take_denials()]
+        request |= {"hold": hold, "reports": reports, "denials": denials, "abandoned": abandoned}
+        response = await self._send_request(request)
+        if (failure := response.get("error", "")) and failure != self._failure:
+            self._log.warning("Waiting for a weave-npc with --http-policy at %s: %s", self._socket_path, failure)
+        self._failure = failure
+        if answer := response.get("answer"):
+            self._apply_answer(answer)
+        return bool(answer)
+
+    async def _is_feature_off(self) -> bool:
+        status = (await self._send_request({"ask": "status"})).get("answer")
+        return status is not None and "httpPolicy" not in status
+
+    async def _send_request(self, request: Mapping[str, object]) -> dict[str, Any]:
+        try:
+            return await npc_client.send_request(str(self._socket_path), request, wire.LEASE_S, _MAX_ANSWER_BYTES)
+        except (OSError, ValueError) as error:
+            return {"error": str(error) or "no answer"}
+
+    def _apply_answer(self, answer: Mapping[str, Any]) -> None:
+        self._serial, self._context = answer["serial"], self._context._replace(bridge=answer["bridge"])
+        leftovers = {path.name for path in self._context.directory.iterdir()} if answer["whole"] else set()
+        if answer["whole"]:
+            self._specs, self._peers = {}, {}
+        for name, change in answer["peers"].items():
+            before = self._peers.pop(name, frozenset())
+            if change is not None:
+                self._peers[name] = before.union(change[0]).difference(change[1])
+        for name, fields in answer["guards"].items():
+            self._specs.pop(name, None)
+            if fields is not None:
+                self._specs[name] = GuardSpec(**wire.select_fields(GuardSpec._fields, fields))
+        for name in () if self._is_leaving else leftovers.union(self._specs) - self._guards.keys():
+            self._guards[name] = Guard(name, self._context)
+            self._running[name] = self._tasks.create_task(self._run_guard(name))
+        for name, guard in self._guards.items():
+            guard.set_spec(self._specs.get(name), self._peers)
+
+    async def _run_guard(self, name: str) -> None:
+        await self._guards[name].run()
+        del self._guards[name], self._running[name]
+
+
+async def _poll_until(condition: Callable[[], bool]) -> None:
+    while not condition():
+        await asyncio.sleep(_RETRY_S)

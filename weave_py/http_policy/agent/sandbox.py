@@ -1,0 +1,165 @@
+"""A pod's network namespace, and the rules in it that lead connections through the proxy.
+
+    client:40000 -> pod:80       DNAT to pod:61080, where the proxy listens
+    client:50000 -> pod:80       the proxy's own connection, over loopback, from the client's address and untracked
+    pod:80 -> client:50000       the server's packets get a mark, which routes them back to loopback
+
+With tproxy instead of DNAT, both connections would have the same addresses and ports whenever the proxy chose the
+client's source port. The rules outlive weave-http: without a proxy, the ports refuse connections.
+"""
+
+import contextlib
+import os
+import secrets
+import socket
+import subprocess
+from collections.abc import Collection, Iterator
+from functools import partial
+
+from linux.errors import HostError
+from linux.netlink.rtnetlink import Rtnetlink
+from linux.netns import run_in_namespace
+from linux.nft.audit import TableContents, read_table
+from linux.nft.events import RulesetMonitor
+from linux.nft.readback import read_counters
+from linux.nft.ruleset import Transaction
+from linux.nft.wire import NftSession
+from weave_py.bridge.ports.discovery import list_containers
+from weave_py.http_policy.wire import choose_listener
+
+TABLE = "weave_http"
+# The number of the routing table, and the priority of its rule.
+_ROUTING = 86
+_MARK = "0x4000000"
+_FAMILY_FLAGS = {socket.AF_INET: "-4", socket.AF_INET6: "-6"}
+_PROBE_ATTEMPTS, _PROBE_TIMEOUT_S = 3, 1.0
+_PROGRAM_TIMEOUT_S = 30.0
+_RESET = "reject with tcp reset"
+_CHAINS = {
+    # After a sidecar's redirection, whose own checks an HTTPPolicy must not lift.
+    "to-proxy": "nat hook prerouting priority -90",
+    "to-sockets": "filter hook input priority 0",
+    "from-sockets": "route hook output priority -300",
+}
+_PORT_RULES = (
+    # Only while the server listens, so that a TCP probe still tests the server.
+    "to-proxy tcp dport {port} fib daddr type local socket transparent 0 dnat to :{listener}",
+    "to-sockets tcp dport {listener} ct original proto-dst {port} accept",
+    # A late segment is not translated, and a reset would end its connection.
+    "to-sockets tcp dport {port} iif != lo ct state invalid drop",
+    "to-sockets tcp dport {listener} ct state invalid drop",
+    # An older connection than the guard, or no server.
+    f"to-sockets tcp dport {{port}} iif != lo {_RESET}",
+    # NetworkPolicy has judged another port.
+    f"to-sockets tcp dport {{listener}} {_RESET}",
+    # A sidecar would pass the requests on over loopback, unchecked.
+    f"to-sockets meta l4proto tcp ct original proto-dst {{port}} iif != lo counter name diverted {_RESET}",
+    "from-sockets tcp dport {port} oif lo notrack",
+    # The proxy's answers still have the listener's port here.
+    f"from-sockets tcp sport {{port}} notrack meta mark set meta mark | {_MARK}",
+)
+
+
+class SandboxGoneError(HostError):
+    """No visible network namespace has the other end of the port."""
+
+
+class PodSandbox:
+    """Keeps the namespace behind a port of the bridge open. Methods block, and raise HostError, NftError or OSError."""
+
+    def __init__(self, bridge: str, port: str) -> None:
+        found = list_containers(bridge, port_filter=lambda link: link.name == port)
+        if not found:
+            raise SandboxGoneError("its network namespace is not in /run/netns, where containerd and CRI-O keep it")
+        self._port, self._index = port, socket.if_nametoindex(port)
+        self._written = TableContents(missing=True)
+        with contextlib.ExitStack() as cleanup:
+            self.descriptor = os.open(found[0].namespace, os.O_RDONLY)
+            cleanup.callback(os.close, self.descriptor)
+            self.inode = os.fstat(self.descriptor).st_ino
+            self._nft = run_in_namespace(self.descriptor, NftSession)
+            cleanup.callback(self._nft.close)
+            self._routes = cleanup.enter_context(run_in_namespace(self.descriptor, Rtnetlink))
+            self.monitor = run_in_namespace(self.descriptor, partial(RulesetMonitor, self._nft.port))
+            cleanup.callback(self.monitor.close)
+            self._diverted = self._count_diverted()
+            self.close = cleanup.pop_all().close
+
+    def open_socket(self, family: socket.AddressFamily, kind: socket.SocketKind) -> socket.socket:
+        return run_in_namespace(self.descriptor, partial(socket.socket, family, kind))
+
+    def check_attachment(self) -> None:
+        with contextlib.suppress(OSError):
+            if socket.if_nametoindex(self._port) == self._index:
+                return
+        raise SandboxGoneError("its port on the bridge is gone")
+
+    def check_delivery(self, address: str) -> None:
+        """Check that this kernel serves the pod's address. Otherwise no rule in the namespace has any effect."""
+        family, nonce = find_family(address), secrets.token_bytes()
+        with self.open_socket(family, socket.SOCK_DGRAM) as inside, socket.socket(family, socket.SOCK_DGRAM) as node:
+            inside.bind(("", 0))
+            inside.settimeout(_PROBE_TIMEOUT_S)
+            for _ in range(_PROBE_ATTEMPTS):
+                node.sendto(nonce, (address, inside.getsockname()[1]))
+                with contextlib.suppress(TimeoutError):
+                    if inside.recv(len(nonce)) == nonce:
+                        return
+        raise HostError("UDP from the node does not reach its network namespace, as under Kata Containers or gVisor")
+
+    def write_rules(self, ports: Collection[int], families: Collection[socket.AddressFamily]) -> None:
+        for family in families:
+            commands = [f"route replace local default dev lo table {_ROUTING}"]
+            if not self._has_routing_rule(family):
+                commands.append(f"rule add priority {_ROUTING} fwmark {_MARK}/{_MARK} lookup {_ROUTING}")
+            self._run_program(["ip", _FAMILY_FLAGS[family], "-batch", "-"], commands)
+        self._run_program(["nft", "-f", "-"], list(_list_table_commands(ports)))
+        self._written = read_table(self._nft, TABLE)
+
+    def has_intact_rules(self, families: Collection[socket.AddressFamily]) -> bool:
+        has_table = bool(self._written.rules) and read_table(self._nft, TABLE) == self._written
+        return has_table and all(map(self._has_routing_rule, families))
+
+    def has_diverted_connections(self) -> bool:
+        """Whether other rules in the pod have redirected a guarded port since the last call."""
+        before, self._diverted = self._diverted, self._count_diverted()
+        return self._diverted > before
+
+    def remove_rules(self) -> None:
+        removal = Transaction(TABLE)
+        removal.delete_table()
+        self._nft.commit(removal.messages)
+        for family in filter(self._has_routing_rule, _FAMILY_FLAGS):
+            commands = [f"route flush table {_ROUTING} type local", f"rule del priority {_ROUTING} lookup {_ROUTING}"]
+            self._run_program(["ip", _FAMILY_FLAGS[family], "-batch", "-"], commands)
+
+    def _count_diverted(self) -> int:
+        return sum(packets for packets, _ in read_counters(self._nft, TABLE).values())
+
+    def _has_routing_rule(self, family: socket.AddressFamily) -> bool:
+        return (_ROUTING, _ROUTING) in self._routes.list_policy_rules(family)
+
+    def _run_program(self, command: list[str], lines: list[str]) -> None:
+        text = "".join(f"{line}\n" for line in lines)
+        run = partial(subprocess.run, command, input=text, capture_output=True, text=True, timeout=_PROGRAM_TIMEOUT_S)
+        try:
+            result = run_in_namespace(self.descriptor, run)
+        except subprocess.TimeoutExpired:
+            raise HostError(f"{command[0]} did not finish in the pod's namespace") from None
+        if result.returncode:
+            raise HostError(f"{command[0]} failed in the pod's namespace: {' '.join(result.stderr.split()):.200}")
+
+
+def find_family(address: str) -> socket.AddressFamily:
+    return socket.AF_INET6 if ":" in address else socket.AF_INET
+
+
+def _list_table_commands(ports: Collection[int]) -> Iterator[str]:
+    """The chains stay and have no sets, so that a packet meets either a chain's old rules or its new ones."""
+    table = f"inet {TABLE}"
+    yield from (f"add table {table}", f"flush table {table}", f"add counter {table} diverted")
+    yield from (f"add chain {table} {name} {{ type {hook}; policy accept; }}" for name, hook in _CHAINS.items())
+    # The answers to the pod's own connections, and the resets of these rules.
+    yield from (f"add rule {table} {chain} ct direction reply accept" for chain in ("to-sockets", "from-sockets"))
+    for rule in _PORT_RULES:
+        yield from (f"add rule {table} {rule.format(port=port, listener=choose_listener(port))}" for port in ports)

@@ -1,0 +1,262 @@
+"""The part of HTTPPolicy in weave-npc: watches the policies, serves weave-http, and closes unguarded ports."""
+
+import asyncio
+import time
+from collections.abc import Iterator, Mapping
+from functools import partial
+from typing import Any
+
+from weave_py.http_policy import problems, wire
+from weave_py.http_policy.denials import DenialLog
+from weave_py.http_policy.explain import explain_request, parse_request
+from weave_py.http_policy.model import HttpPolicy, parse_policy
+from weave_py.http_policy.planner import GuardPlanner, PlannedGuard
+from weave_py.http_policy.sessions import AgentSessions
+from weave_py.http_policy.wire import Denial, GuardReport, GuardSpec, PeerAddresses, RequestAction, select_fields
+from weave_py.kube.informer import Applied, Change, Deleted, Discovered, Informer, Synced
+from weave_py.kube.resource import Resource
+from weave_py.npc.explain.query import ExplainQuery, QueryError
+from weave_py.npc.extension import Extension, NpcParts, TopicHandler
+from weave_py.npc.flows.evaluation import WorkloadIndex
+from weave_py.npc.flows.wire import decode_table
+from weave_py.npc.kinds import Kind
+from weave_py.npc.model.cluster import ClosedPort, DirtyKeys
+from weave_py.npc.model.objects import Pod
+from weave_py.npc.model.traffic import Protocol
+from weave_py.npc.server import Request, RequestError
+from weave_py.runtime.component import Tasks
+from weave_py.runtime.finding import abbreviate_names
+from weave_py.runtime.metrics import MetricFamily, counter, gauge
+from weave_py.runtime.problems import Problem
+from weave_py.runtime.waiting import wait_for_event
+
+HTTP_POLICIES = Resource("weave.works", "v1alpha1", "httppolicies")
+_CHECK_INTERVAL_S = 2.0
+# The first commit waits this long for weave-http, so that a restart does not close ports whose guards run.
+_FIRST_REPORT_TIMEOUT_S = 3.0
+# Every guard is missing for a moment while its pod starts.
+_FAULT_DELAY_S = 5.0
+
+
+class HttpPolicyExtension(Extension):
+    def __init__(self, parts: NpcParts) -> None:
+        self._parts = parts
+        self._controller = controller = parts.controller
+        self._planner = planner = GuardPlanner(controller.model, controller.node)
+        self._sessions = AgentSessions()
+        self._denials = DenialLog(parts.node.describe_address)
+        self._kind: Kind[HttpPolicy, HttpPolicy] = Kind(
+            "HTTPPolicy",
+            HTTP_POLICIES,
+            trim=parse_policy,
+            parse=lambda policy: policy,
+            put=lambda model, policy: planner.put_policy(policy),
+            delete=lambda model, policy: planner.delete_policy(policy.key),
+        )
+        self._informer = Informer(HTTP_POLICIES, parse_policy, optional=True, log=parts.log)
+        self._is_installed = True
+        # As of the last commit: what weave-http is told, and what the kernel closes. Each commit sets the event.
+        self._published: tuple[Mapping[str, GuardSpec], PeerAddresses] | None = None
+        self._closed: frozenset[ClosedPort] = frozenset()
+        self._committed = asyncio.Event()
+        self._has_report = asyncio.Event()
+        self._faulty_since: dict[str, float] = {}
+        self._recorded_events: set[tuple[str, str]] = set()
+        # If the policies cannot be read, the previous rules stay: an empty list would remove all guards.
+        controller.expect_kind(self._kind)
+        controller.before_commit.append(self._plan_guards)
+        controller.after_commit.append(self._publish_guards)
+
+    def list_tasks(self) -> Tasks:
+        watch = partial(self._informer.run, self._parts.client, self._apply_change)
+        return {"http-policies": watch, "http-guards": self._monitor_guards}
+
+    def list_topics(self) -> Mapping[str, TopicHandler]:
+        return {wire.TOPIC: self._synchronise_agent, "guarded-flows": self._find_guarded_flows}
+
+    async def _apply_change(self, change: Change) -> None:
+        match change:
+            case Applied(policy):
+                self._controller.apply(self._kind, policy)
+            case Deleted(policy):
+                self._controller.delete(self._kind, policy)
+            case Discovered(version):
+                self._is_installed = bool(version)
+            case Synced() if self._kind.name in self._controller.unlisted_kinds():
+                await wait_for_event(self._has_report, _FIRST_REPORT_TIMEOUT_S if self._planner.policies else 0)
+                self._controller.mark_listed(self._kind)
+
+    # --- guards ---
+
+    @property
+    def _guards(self) -> Mapping[str, PlannedGuard]:
+        return {} if self._sessions.is_off or self._controller.cleared else self._planner.guards
+
+    def _list_closed_ports(self) -> frozenset[ClosedPort]:
+        return frozenset(port for item in self._guards.items() for port in self._sessions.list_closed_ports(*item))
+
+    def _plan_guards(self, dirty: DirtyKeys) -> None:
+        self._planner.update(dirty)
+        self._controller.model.closed_ports = self._list_closed_ports()
+
+    async def _publish_guards(self) -> None:
+        specs = {name: guard.spec for name, guard in self._guards.items() if not guard.error}
+        self._published = specs, {name: self._planner.peers[name] for spec in specs.values() for name in spec.peers}
+        self._closed = self._controller.model.closed_ports
+        self._committed.set()
+        self._committed = asyncio.Event()
+
+    async def _commit_ports(self, *, force: bool = False) -> bool:
+        """Return whether the kernel closes all ports that lack a guard."""
+        if self._controller.cleared:
+            self._published = {}, {}
+        elif self._published is not None:
+            closed = self._list_closed_ports()
+            if force or not closed == self._closed == self._controller.model.closed_ports:
+                return await self._controller.commit()
+        return self._published is not None
+
+    async def _synchronise_agent(self, request: Request) -> object:
+        """The answer is None unless the request's reports have taken effect. `wire` describes the others."""
+        reports = {
+            name: GuardReport(**select_fields(GuardReport._fields, fields))
+            for name, fields in request["reports"].items()
+        }
+        was_off, now = self._sessions.is_off, time.monotonic()
+        session = self._sessions.record_request(request["agent"], request["serial"], reports, request["off"], now)
+        self._sessions.forget_reports(set(request["abandoned"]))
+        self._has_report.set()
+        for fields in request["denials"]:
+            self._record_denial(Denial(**select_fields(Denial._fields, fields)))
+        if not await self._commit_ports(force=was_off != self._sessions.is_off) or self._published is None:
+            await wait_for_event(self._committed, wire.POLL_S)
+            return None
+        deadline = now + wire.POLL_S * request["hold"]
+        while session.is_current(*self._published) and time.monotonic() < deadline:
+            await wait_for_event(self._committed, deadline - time.monotonic())
+        self._sessions.limit_reports(self._published[0])
+        return {**session.encode_changes(*self._published), "bridge": self._controller.options.bridge}
+
+    def _record_denial(self, denial: Denial) -> None:
+        guard = self._planner.guards.get(denial.guard)
+        if guard and (refused := self._denials.record_denial(denial, guard, time.time())):
+            self._parts.node.drops.last.append(refused)
+            self._parts.node.announce_drop(refused)
+
+    # --- problems ---
+
+    async def _monitor_guards(self) -> None:
+        unread = Problem(problems.POLICIES_UNREAD, self._parts.log, threshold=3)
+        off, faulty = (Problem(kind, self._parts.log) for kind in (problems.TURNED_OFF, problems.POLICIES_FAULTY))
+        while True:
+            await asyncio.sleep(_CHECK_INTERVAL_S)
+            self._sessions.expire_sessions(time.monotonic())
+            await self._commit_ports()
+            unread.set_error(self._describe_watch_error())
+            off.set() if self._sessions.is_off else off.clear()
+            faults = self._list_policy_faults()
+            faulty.set(policy=min(faults), error=faults[min(faults)]) if faults else faulty.clear()
+            self._report_missing_guards(time.monotonic())
+
+    def _describe_watch_error(self) -> str:
+        return str(self._informer.error or "") if self._is_installed else "their CRD is not installed"
+
+    def _list_policy_faults(self) -> dict[str, str]:
+        faults = {str(one): "; ".join(self._planner.list_faults(one)) for one in self._planner.policies.values()}
+        return {name: text for name, text in faults.items() if text}
+
+    def _list_guard_faults(self) -> dict[str, str]:
+        faults = {name: self._sessions.describe_fault(name, guard) for name, guard in self._guards.items()}
+        return {name: text for name, text in faults.items() if text}
+
+    def _report_missing_guards(self, now: float) -> None:
+        faults, problem = self._list_guard_faults(), Problem(problems.GUARDS_MISSING, self._parts.log)
+        self._faulty_since = {name: self._faulty_since.get(name, now) for name in faults}
+        lasting = {(name, text) for name, text in faults.items() if now - self._faulty_since[name] > _FAULT_DELAY_S}
+        for name, text in lasting - self._recorded_events:
+            pod, message = self._guards[name].pod, f"its ports under HTTPPolicy may be closed: {text}"
+            self._parts.events.record_pod_event(pod.namespace, pod.name, pod.uid, "HTTPPortsClosed", message)
+        self._recorded_events = lasting
+        error = min((text for _, text in lasting), default="")
+        pods = sorted(self._guards[name].spec.pod for name, text in lasting if text == error)
+        problem.set(pods=abbreviate_names(pods), error=error) if error else problem.clear()
+
+    # --- queries ---
+
+    def metrics(self) -> Iterator[MetricFamily]:
+        missing = len(self._list_guard_faults())
+        states = {"running": len(self._guards) - missing, "missing": missing}
+        yield gauge("weavenpc_http_guards", "Pods of this node with ports under HTTPPolicy.", states, "state")
+        text = "Requests that an HTTPPolicy has refused, or would have."
+        yield counter("weavenpc_http_denials", text, self._denials.counts, "policy", "action")
+
+    def extend_status(self, status: dict[str, Any]) -> None:
+        faults = {self._guards[name].spec.pod: text for name, text in self._list_guard_faults().items()}
+        status["httpPolicy"] = {"policies": len(self._planner.policies), "pods": len(self._guards), "faults": faults}
+        status["policyErrors"] |= {f"HTTPPolicy/{name}": text for name, text in self._list_policy_faults().items()}
+
+    def list_policies(self) -> Iterator[dict[str, object]]:
+        pods: dict[str, set[str]] = {}
+        for guard in self._guards.values():
+            for policy in self._planner.select_policies(guard.pod):
+                pods.setdefault(str(policy), set()).add(guard.spec.pod)
+        counts, faults = self._denials.counts, self._list_policy_faults()
+        for name, audit in sorted((str(policy), policy.audit) for policy in self._planner.policies.values()):
+            yield {
+                "policy": f"HTTPPolicy/{name}",
+                "directions": ["ingress"],
+                "pods": sorted(pods.get(name, ())),
+                "dropped": counts[name, RequestAction.DENY] + counts[name, RequestAction.AMBIGUOUS],
+                "error": faults.get(name, ""),
+                "audit": audit,
+            }
+
+    async def _find_guarded_flows(self, request: Request) -> list[int]:
+        """Return the indexes of the records whose port has an HTTPPolicy now."""
+        workloads = WorkloadIndex(self._controller.model)
+        return [
+            index
+            for index, key in enumerate(record.key for record in decode_table(request["table"]))
+            if any(self._is_guarded(pod, key.protocol, key.port) for pod in workloads.list_pods(key.destination)[:1])
+        ]
+
+    def _is_guarded(self, pod: Pod, protocol: int, port: int) -> bool:
+        policies = self._planner.select_policies(pod) if protocol == Protocol.TCP else ()
+        return any(port in policy.resolve_ports(pod) for policy in policies)
+
+    def extend_explanation(self, request: Request, query: ExplainQuery, document: dict[str, Any]) -> None:
+        try:
+            asked = parse_request(request)
+        except QueryError as error:
+            raise RequestError(str(error)) from error
+        pod, connection, unseen = query.destination.pod, query.connection, []
+        if error_text := self._describe_watch_error():
+            unseen.append(problems.POLICIES_UNREAD.text.format(error=error_text))
+        if pod and not connection.loopback and self._is_guarded(pod, connection.protocol, connection.port):
+            rules = self._planner.compile_rules(pod)
+            closed, doubt = self._examine_guard(pod, query)
+            closed = closed or (rules.error if connection.port in rules.enforced else "")
+            unseen += [doubt] if doubt else []
+            document["request"] = explain_request(self._controller.model, query, rules, asked, closed)
+            if not document["request"]["allowed"] and document["verdict"] == "allow":
+                document |= {"verdict": "deny", "unconfirmed": bool(unseen)}
+            if closed:
+                del document["programmed"]
+        elif asked:
+            document["request"] = {"allowed": True, "policies": [], "text": "no HTTPPolicy applies to this request"}
+        if unseen:
+            document["unseen"] = [*document.get("unseen", ()), *unseen]
+
+    def _examine_guard(self, pod: Pod, query: ExplainQuery) -> tuple[str, str]:
+        """Return why the query's port is closed, and why its rules may not be in force. Either may be empty."""
+        if pod.node != self._controller.node:
+            return "", f"whether the proxy of {pod} runs: ask on {pod.node}"
+        name = next((name for name, guard in self._guards.items() if guard.pod.key == pod.key), "")
+        if not name:
+            return "", f"{pod.node} does not enforce HTTPPolicies at present"
+        fault, target = self._sessions.describe_fault(name, self._guards[name]), query.connection
+        for port in self._closed:
+            is_spared = port.spares_node and query.source.node == pod.node
+            if (port.address, port.port) == (target.destination, target.port) and not is_spared:
+                return fault or "the pod's status shows no address yet", ""
+        return "", fault

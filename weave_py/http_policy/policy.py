@@ -1,0 +1,18 @@
+"""The hooks by which HTTPPolicy joins weave-npc. Without --http-policy, no other file of this package is imported."""
+
+import re
+from collections.abc import Mapping
+
+from weave_py.npc.extension import Extension, NpcParts
+
+
+def create_extension(parts: NpcParts) -> Extension | None:
+    if not parts.settings.http_policy:
+        return None
+    from weave_py.http_policy.extension import HttpPolicyExtension
+
+    return HttpPolicyExtension(parts)
+
+
+def allows_request(method: str, path: str, query: Mapping[str, str]) -> bool:
+    return method == "GET" and bool(re.fullmatch(r"/apis/weave\.works(/[a-z0-9]+(/httppolicies)?)?", path))

@@ -1,0 +1,35 @@
+"""The problems of HTTPPolicy. weave-npc sets them, and stays ready: its own rules are in force."""
+
+from weave_py.runtime.finding import Severity
+from weave_py.runtime.problems import ProblemType
+
+GUARDS_MISSING = ProblemType(
+    "http-guards-missing",
+    "policy",
+    Severity.ERROR,
+    "the ports under HTTPPolicy may be closed on {pods}: {error}",
+    "correct that, or read the log: kubectl -n kube-system logs -l name=weave-http",
+)
+POLICIES_FAULTY = ProblemType(
+    "http-policies-faulty",
+    "policy",
+    Severity.WARNING,
+    "the HTTPPolicy {policy} has a fault: {error}",
+    "correct it; 'weave npc status' lists all faults",
+)
+POLICIES_UNREAD = ProblemType(
+    "http-policies-unread",
+    "policy",
+    Severity.ERROR,
+    "changes of HTTPPolicies are not received: {error}",
+    "upgrade the chart with httpPolicy.enabled=true, which lets weave-npc read them",
+    event_reason="PolicyNotEnforced",
+)
+TURNED_OFF = ProblemType(
+    "http-policies-off",
+    "policy",
+    Severity.ERROR,
+    "HTTPPolicies are not enforced, since the feature is being turned off",
+    "finish the chart's upgrade, or repeat it with httpPolicy.enabled=true",
+    event_reason="PolicyNotEnforced",
+)

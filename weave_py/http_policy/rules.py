@@ -1,0 +1,195 @@
+"""Compiles a pod's policies to the regular expressions by which both HAProxy and `explain` judge a request. Sans-IO.
+
+They apply to one text, the *subject*, and the first that matches decides:
+
+    PORT CLIENT ,PEER,PEER, METHOD TARGET name: value\\r\\n...\\r\\n
+
+CLIENT is the address in hexadecimal, and each PEER names a pod selector that includes it. So a pod that comes or goes
+changes no expression. Users' text enters only through `_escape_text`.
+
+Nothing is normalised, since servers disagree on how. Rules only allow, so a path is harmful only if some server might
+resolve it to one outside its prefix. That takes a dot segment, which is refused in any spelling.
+"""
+
+import hashlib
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from ipaddress import ip_network
+from typing import NamedTuple
+from urllib.parse import quote
+
+from weave_py.http_policy.model import HttpPeer, HttpPolicy, HttpRule, RequestMatch
+from weave_py.http_policy.wire import RequestAction, choose_listener, encode_address
+from weave_py.npc.model.errors import PolicyError
+from weave_py.npc.model.objects import Pod
+from weave_py.npc.model.policy import IpBlockPeer, PodPeer
+from weave_py.npc.model.ranges import Network
+
+# For all policies of one pod. A request may be compared with every match.
+MAX_POD_PORTS, MAX_POD_MATCHES, MAX_POD_SELECTORS = 32, 1024, 128
+_MAX_PROBE_PATH = 4096
+
+# A space would end the expression in HAProxy's map.
+_SPACE = r"\x20"
+_WORD = rf"\S+{_SPACE}"
+# HTTP/2 requests have the absolute form too.
+_ORIGIN = r"(?:https?://[-\w.~%:\[\]]+)?"
+_ANY_LINES = r"(?:.*\n)*?"
+
+
+def _match_encoded(characters: str) -> str:
+    """Match one of the characters as it is, or percent-encoded once or twice."""
+
+    def match_digit(digit: str) -> str:
+        return f"(?:{digit}|%{ord(digit):x}|%{ord(digit.upper()):x})"
+
+    codes = (f"{ord(character):x}" for character in characters)
+    return "(?:{})".format("|".join(rf"\x{code}|%{code}|%25{''.join(map(match_digit, code))}" for code in codes))
+
+
+_SEPARATOR, _DOT = _match_encoded("/\\"), _match_encoded(".")
+_AMBIGUITIES = {
+    "its target is not a path": rf"(?!{_ORIGIN}/)",
+    "its path has a dot segment, a control character, a fragment or an invalid escape": (
+        rf"(?i:[^?{_SPACE}]*?(?:{_SEPARATOR}{_DOT}{_DOT}|[\x00-\x1f\x23]|%(?![0-9a-f]{{2}})|%[01]|%c[01]))"
+    ),
+    "a header field overrides its method": (
+        rf"{_WORD}{_ANY_LINES}x[-_](?:http[-_]method(?:[-_]override)?|method[-_]override):"
+    ),
+}
+
+
+class Expression(NamedTuple):
+    pattern: str
+    action: RequestAction
+    reason: str
+
+
+class PodRules(NamedTuple):
+    """`policies` decide on each guarded port. After an `error` there are no expressions, and the ports stay closed."""
+
+    policies: dict[int, list[HttpPolicy]]
+    expressions: tuple[Expression, ...] = ()
+    peers: frozenset[PodPeer] = frozenset()
+    error: str = ""
+
+    @property
+    def enforced(self) -> list[int]:
+        return [port for port, policies in self.policies.items() if not policies[0].audit]
+
+    def judge_request(self, subject: bytes) -> Expression:
+        """The subject's port must be guarded."""
+        return next(one for one in self.expressions if re.match(one.pattern.encode(), subject))
+
+
+def format_subject(
+    port: int, client: bytes, peers: Iterable[PodPeer], method: str, target: str, headers: Iterable[tuple[str, str]]
+) -> bytes:
+    """Compose the text as haproxy.cfg does."""
+    names = ",".join(map(name_peer, peers))
+    fields = "".join(f"{name.lower()}: {value}\r\n" for name, value in headers)
+    return f"{port} {encode_address(client)} ,{names}, {method} {target} {fields}\r\n".encode(errors="replace")
+
+
+def name_peer(peer: PodPeer) -> str:
+    """A name follows from the content, so that old rules with new peers allow nothing that neither version allows."""
+    return hashlib.sha256(repr(peer).encode()).hexdigest()[:24]
+
+
+def compile_pod(pod: Pod, selecting: Sequence[HttpPolicy], kubelet: Iterable[bytes]) -> PodRules:
+    """`kubelet` are the source addresses of the pod's probes. Audited policies count only where no other applies."""
+    ports_of = {policy.key: policy.resolve_ports(pod) for policy in selecting}
+    enforced = {port for policy in selecting if not policy.audit for port in ports_of[policy.key]}
+    policies: dict[int, list[HttpPolicy]] = {}
+    rules: list[tuple[set[int], HttpRule]] = []
+    for policy in selecting:
+        ports = ports_of[policy.key] - enforced if policy.audit else ports_of[policy.key]
+        rules += ((ports, rule) for rule in policy.rules if ports)
+        for port in sorted(ports):
+            policies.setdefault(port, []).append(policy)
+    peers = frozenset(peer for _, rule in rules for peer in rule.peers if isinstance(peer, PodPeer))
+    try:
+        _check_limits(sorted(policies), sum(len(rule.matches) for _, rule in rules), len(peers))
+    except PolicyError as error:
+        return PodRules(policies, error=str(error))
+    rules += (({port}, rule) for port, rule in _make_probe_rules(pod, kubelet) if port in policies)
+    return PodRules(policies, tuple(_compile_rules(rules, enforced, policies.keys() - enforced)), peers)
+
+
+def _check_limits(ports: list[int], matches: int, selectors: int) -> None:
+    counts = {"ports": len(ports), "matches": matches, "pod selectors": selectors}
+    for (noun, count), limit in zip(counts.items(), (MAX_POD_PORTS, MAX_POD_MATCHES, MAX_POD_SELECTORS), strict=True):
+        if count > limit:
+            raise PolicyError(f"its HTTPPolicies have {count} {noun}, but at most {limit} are allowed")
+    users = {port: port for port in ports}
+    for port in ports:
+        if (listener := choose_listener(port)) in users:
+            raise PolicyError(f"the ports {users[listener]} and {port} both need port {listener}; change one of them")
+        users[listener] = port
+
+
+def _make_probe_rules(pod: Pod, kubelet: Iterable[bytes]) -> Iterator[tuple[int, HttpRule]]:
+    """Masqueraded clients have the kubelet's address too, so it gets only the requests that the pod declares."""
+    peers = tuple(IpBlockPeer(ip_network(address), ()) for address in kubelet)
+    for port, method, target in sorted({(probe.port, *probe.request) for probe in pod.probes if probe.request}):
+        # As Go's net/url sends it.
+        path = quote(re.split("[?#]", target)[0].removeprefix("/"), safe="/%!$&'()*+,;=:@[]")[:_MAX_PROBE_PATH]
+        if peers:
+            yield port, HttpRule("the pod's own probe or hook", peers, (RequestMatch(method, f"/{path}", True),))
+
+
+def _compile_rules(
+    rules: Iterable[tuple[set[int], HttpRule]], enforced: set[int], audited: set[int]
+) -> Iterator[Expression]:
+    def compile_refusal(pattern: str, action: RequestAction, reason: str) -> Iterator[Expression]:
+        for ports, outcome in ((enforced, action), (audited, RequestAction.AUDIT)):
+            if ports:
+                yield Expression(_match_ports(ports) + pattern, outcome, reason)
+
+    for reason, pattern in _AMBIGUITIES.items():
+        yield from compile_refusal(3 * _WORD + pattern, RequestAction.AMBIGUOUS, reason)
+    for ports, rule in rules:
+        start = _match_ports(ports) + _match_clients(rule.peers)
+        yield from (Expression(start + _match_request(match), RequestAction.ALLOW, rule.name) for match in rule.matches)
+    yield from compile_refusal("", RequestAction.DENY, "no rule matches")
+
+
+def _escape_text(text: str) -> str:
+    """The result has no character with a meaning in an expression, in a map or in a command of HAProxy."""
+    return "".join(chr(byte) if bytes((byte,)).isalnum() else rf"\x{byte:02x}" for byte in text.encode())
+
+
+def _match_ports(ports: set[int]) -> str:
+    return f"^(?:{'|'.join(map(str, sorted(ports)))}){_SPACE}"
+
+
+def _match_clients(peers: Sequence[HttpPeer]) -> str:
+    choices = [
+        "".join(f"(?!{_match_network(excepted)})" for excepted in peer.exceptions) + _match_network(peer.network)
+        for peer in peers
+        if isinstance(peer, IpBlockPeer)
+    ]
+    if names := [name_peer(peer) for peer in peers if isinstance(peer, PodPeer)]:
+        choices.append(rf"{_WORD}\S*?,(?:{'|'.join(names)}),")
+    return (f"(?={'|'.join(choices)})" if choices else "") + 2 * _WORD
+
+
+def _match_network(network: Network) -> str:
+    """Match the hexadecimal digits of its addresses. HAProxy's own comparison would find IPv4 addresses in ::/0."""
+    first, last = (encode_address(end.packed) for end in (network.network_address, network.broadcast_address))
+    fixed = min(network.prefixlen // 4, len(first) - 1)
+    digits = "".join(f"{digit:X}" for digit in range(int(first[fixed], 16), int(last[fixed], 16) + 1))
+    return rf"{first[:fixed]}[{digits}]\w{{{len(first) - fixed - 1}}}{_SPACE}"
+
+
+def _match_request(match: RequestMatch) -> str:
+    method = _escape_text(match.method) + _SPACE if match.method else _WORD
+    path, rest = (match.path, "[?]") if match.is_exact else (match.path.rstrip("/"), "[/?]")
+    headers = "".join(_match_header(*header) for header in match.headers)
+    return rf"{method}{_ORIGIN}{_escape_text(path)}(?:{rest}\S*)?{_SPACE}{headers}"
+
+
+def _match_header(name: str, value: str) -> str:
+    """The field must occur once. CGI and WSGI do not tell `-` from `_`."""
+    similar = _ANY_LINES + "[-_]".join(map(_escape_text, re.split("[-_]", name))) + ":"
+    return rf"(?={_ANY_LINES}{_escape_text(f'{name}: {value}')}\r)(?!{similar}.*\n{similar})"

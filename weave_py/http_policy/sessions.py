@@ -1,0 +1,102 @@
+"""What each weave-http has been told and has reported, and which ports must therefore be closed. Sans-IO.
+
+A report is a lease: a process that hangs cannot apply changes, so its guards stop counting. During an upgrade two
+processes serve each pod, and a port is open if all whose proxies run enforce it.
+"""
+
+from collections.abc import Container, Iterator, Mapping
+from dataclasses import dataclass, field
+
+from weave_py.http_policy.planner import PlannedGuard
+from weave_py.http_policy.wire import LEASE_S, GuardReport, GuardSpec, PeerAddresses
+from weave_py.npc.model.cluster import ClosedPort
+
+
+@dataclass(slots=True)
+class AgentSession:
+    """`guards` and `peers` are the state after the answer with this `serial`."""
+
+    serial: int = 0
+    guards: Mapping[str, GuardSpec] = field(default_factory=dict)
+    peers: PeerAddresses = field(default_factory=dict)
+    reports: dict[str, GuardReport] = field(default_factory=dict)
+    expires: float = 0.0
+
+    def is_current(self, guards: Mapping[str, GuardSpec], peers: PeerAddresses) -> bool:
+        return bool(self.serial) and (self.guards, self.peers) == (guards, peers)
+
+    def encode_changes(self, guards: Mapping[str, GuardSpec], peers: PeerAddresses) -> dict[str, object]:
+        """Return the next answer, and count it as sent."""
+        specs: dict[str, object] = dict.fromkeys(self.guards.keys() - guards.keys())
+        specs |= {name: spec._asdict() for name, spec in guards.items() if spec != self.guards.get(name)}
+        members: dict[str, object] = dict.fromkeys(self.peers.keys() - peers.keys())
+        for name, addresses in peers.items():
+            if addresses is not self.peers.get(name):
+                before = self.peers.get(name, frozenset())
+                members[name] = [list(addresses - before), list(before - addresses)]
+        self.serial, self.guards, self.peers = self.serial + 1, guards, peers
+        return {"serial": self.serial, "whole": self.serial == 1, "guards": specs, "peers": members}
+
+
+class AgentSessions:
+    """`is_off` holds from a request with `off` until an ordinary weave-http starts."""
+
+    def __init__(self) -> None:
+        self.is_off = False
+        self._sessions: dict[str, AgentSession] = {}
+
+    def record_request(
+        self, agent: str, serial: int, reports: dict[str, GuardReport], off: bool, now: float
+    ) -> AgentSession:
+        session = self._sessions.get(agent)
+        if off or session is None:
+            self.is_off = off
+        if session is None or session.serial != serial:
+            session = self._sessions[agent] = AgentSession()
+        session.reports, session.expires = reports, now + LEASE_S
+        return session
+
+    def expire_sessions(self, now: float) -> None:
+        self._sessions = {agent: session for agent, session in self._sessions.items() if session.expires > now}
+
+    def limit_reports(self, guards: Mapping[str, GuardSpec]) -> None:
+        """Forget all other guards and ports. They are being removed, and must be reported anew if they return."""
+        for session in self._sessions.values():
+            session.reports = {
+                name: report._replace(enforced=[port for port in report.enforced if port in guards[name].enforced])
+                for name, report in session.reports.items()
+                if name in guards
+            }
+
+    def forget_reports(self, names: Container[str]) -> None:
+        """The lease of a process that was killed must not vouch for a guard that another one removes."""
+        for session in self._sessions.values():
+            session.reports = {name: report for name, report in session.reports.items() if name not in names}
+
+    def list_closed_ports(self, name: str, guard: PlannedGuard) -> Iterator[ClosedPort]:
+        """Until the sandbox is finished, a runtime such as Kata Containers may still take its packets past the guard.
+
+        The kubelet's postStart hook precedes the status that shows this, so the node itself need not wait.
+        """
+        working = [report for report in self._list_reports(name) if not (report.error or guard.error)]
+        has_started = any(report.has_started for report in working)
+        for port in guard.spec.enforced:
+            is_guarded = bool(working) and all(port in report.enforced for report in working)
+            if not (is_guarded and has_started):
+                yield from (ClosedPort(address, port, spares_node=is_guarded) for address in guard.addresses)
+
+    def describe_fault(self, name: str, guard: PlannedGuard) -> str:
+        """Why a guard is not in force; empty if it is."""
+        reports = self._list_reports(name)
+        if guard.error:
+            return guard.error
+        if not self._sessions:
+            return "weave-http does not run on this node, or does not respond"
+        if reports and all(report.error for report in reports):
+            return reports[0].error
+        if not reports or any(not port.spares_node for port in self.list_closed_ports(name, guard)):
+            return "weave-http has not applied its rules yet"
+        return next((report.warning for report in reports if report.warning), "")
+
+    def _list_reports(self, name: str) -> list[GuardReport]:
+        return [session.reports[name] for session in self._sessions.values() if name in session.reports]

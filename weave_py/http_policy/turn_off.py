@@ -1,0 +1,53 @@
+"""`weave-kube http-off`, the chart's hook: has every node remove its guards before the DaemonSet weave-http goes.
+
+A signal cannot tell weave-http whether it is replaced or removed, and a guard must outlive a replaced one. So this
+hook rolls the DaemonSet out once more, with `--off`. Those pods are ready when their node has no guard left.
+"""
+
+import asyncio
+import logging
+import time
+from collections.abc import Sequence
+from functools import partial
+
+from weave_py.arguments.parser import UsageError
+from weave_py.kube.client import KubeClient
+from weave_py.kube.resource import DAEMON_SETS, Object
+from weave_py.kubernetes.subcommand import find_object, parse_subcommand, run_with_retries
+from weave_py.log import configure_logging
+
+_NAME, _NAMESPACE = "weave-http", "kube-system"
+# Within Helm's five minutes. A node that is down must not keep the feature on.
+_TIMEOUT_S, _POLL_INTERVAL_S = 120.0, 1.0
+
+
+def run_turn_off(arguments: Sequence[str]) -> int:
+    """Run the sub-command. Raises UsageError, KubeError."""
+    operands, _ = parse_subcommand("http-off", "", "remove the proxies of HTTPPolicy from all pods", [], arguments)
+    if operands:
+        raise UsageError(f"unexpected argument {operands[0]!r}")
+    log = configure_logging("info")
+    asyncio.run(run_with_retries(partial(_remove_guards, log=log), log))
+    return 0
+
+
+async def _remove_guards(client: KubeClient, log: logging.Logger) -> None:
+    if (daemon_set := await find_object(client, DAEMON_SETS, _NAME, _NAMESPACE)) is None:
+        return
+    arguments = [*daemon_set["spec"]["template"]["spec"]["containers"][0]["args"], "--off"]
+    template = {"spec": {"containers": [{"name": _NAME, "args": arguments}]}}
+    patch = {"spec": {"updateStrategy": {"rollingUpdate": {"maxSurge": "100%"}}, "template": template}}
+    await client.patch(DAEMON_SETS, _NAME, patch, namespace=_NAMESPACE)
+    deadline = time.monotonic() + _TIMEOUT_S
+    while not _is_rolled_out(await client.get(DAEMON_SETS, _NAME, _NAMESPACE)):
+        if time.monotonic() > deadline:
+            log.warning("Not all nodes have answered: recreate the pods whose ports still refuse connections")
+            return
+        await asyncio.sleep(_POLL_INTERVAL_S)
+    log.info("No pod has a proxy any more")
+
+
+def _is_rolled_out(daemon_set: Object) -> bool:
+    status = daemon_set["status"]
+    counts = {status.get(field, 0) for field in ("desiredNumberScheduled", "updatedNumberScheduled", "numberReady")}
+    return status.get("observedGeneration") == daemon_set["metadata"]["generation"] and len(counts) == 1

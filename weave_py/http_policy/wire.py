@@ -1,0 +1,85 @@
+"""What weave-http and weave-npc exchange on the control socket of the latter.
+
+    {"ask": "http-sync", "agent": ID, "serial": 7, "reports": {GUARD: GuardReport}, "denials": [Denial],
+     "abandoned": [GUARD], "hold": true, "off": false}
+ -> {"serial": 8, "whole": false, "bridge": "weave", "guards": {GUARD: GuardSpec or null},
+     "peers": {NAME: [added, removed] or null}}
+
+The answer has the changes since the one with the request's `serial`, or else the `whole` state. With `hold` it may be
+held back until there are any. The sender is about to remove the `abandoned` guards. With `off`, the feature is being
+turned off. A guard's ID is the name of the pod's port on the bridge, a dot, and a hash of its UID. Unknown fields are
+ignored, since the two programs are upgraded separately.
+"""
+
+from collections.abc import Mapping
+from enum import StrEnum
+from typing import Any, NamedTuple
+
+TOPIC = "http-sync"
+# weave-npc answers within the first time. It closes the guarded ports if no request comes within the second.
+POLL_S, LEASE_S = 2.0, 10.0
+# Above Linux's ephemeral ports.
+_FIRST_LISTENER, _LISTENERS = 61000, 4500
+
+# For each pod selector's name, its addresses as `encode_address` gives them.
+PeerAddresses = Mapping[str, frozenset[str]]
+
+
+class RequestAction(StrEnum):
+    """What haproxy.cfg does with a request."""
+
+    ALLOW = "allow"
+    DENY = "deny"
+    AMBIGUOUS = "ambiguous"
+    AUDIT = "audit"
+
+
+class GuardSpec(NamedTuple):
+    """A pod's guard. The `ports` that are not `enforced` are audited. `rules` are the lines of HAProxy's map.
+
+    `has_started`: the pod's status shows an address, so the runtime has finished its sandbox.
+    """
+
+    pod: str
+    addresses: list[str]
+    has_started: bool
+    ports: list[int]
+    enforced: list[int]
+    rules: list[str]
+    peers: list[str]
+
+
+class GuardReport(NamedTuple):
+    """The part of a spec that is in force. `warning` describes a fault that closes no port."""
+
+    enforced: list[int]
+    has_started: bool = False
+    error: str = ""
+    warning: str = ""
+
+
+class Denial(NamedTuple):
+    """Equal requests that a proxy has refused, or would have. Without a `source`, they are only counted."""
+
+    guard: str
+    port: int
+    action: str
+    source: str = ""
+    destination: str = ""
+    method: str = ""
+    path: str = ""
+    requests: int = 1
+
+
+def select_fields(names: tuple[str, ...], document: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: document[name] for name in names if name in document}
+
+
+def encode_address(address: bytes) -> str:
+    """As HAProxy's converter `hex` does."""
+    return address.hex().upper()
+
+
+def choose_listener(port: int) -> int:
+    """The proxy's port for a guarded port. It is the same in every process, so that one can take over from another."""
+    return _FIRST_LISTENER + port % _LISTENERS
