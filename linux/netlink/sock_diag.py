@@ -1,4 +1,4 @@
-"""Finds the UID at the other end of a local connection. Source: sock_diag(7), linux/inet_diag.h, unix(7)."""
+"""Finds listeners, and the UID at the other end of a local connection. Source: sock_diag(7), unix(7)."""
 
 import socket
 import struct
@@ -20,15 +20,33 @@ _TCP_CLOSE, _TCP_LISTEN = 7, 10
 _UCRED = struct.Struct("=iII")
 
 
+class SocketDiagnostics(Session):
+    """A session in the namespace of the thread that creates it."""
+
+    def __init__(self) -> None:
+        super().__init__(_NETLINK_SOCK_DIAG, _SOCK_DIAG_TIMEOUT_S)
+
+    def has_listener(self, address: str, port: int) -> bool:
+        """Whether a TCP socket accepts connections there. It is one look-up, not a dump. Raises OSError."""
+        try:
+            return bool(self.query(_SOCK_DIAG_BY_FAMILY, _encode_lookup((address, port), (address, 0))))
+        except FileNotFoundError:
+            return False
+
+
+def _encode_lookup(local: tuple[str, int], remote: tuple[str, int]) -> bytes:
+    addresses = [ip_address(end[0].partition("%")[0]).packed for end in (local, remote)]
+    family = socket.AF_INET if len(addresses[0]) == 4 else socket.AF_INET6
+    request = _REQUEST_HEAD.pack(family, socket.IPPROTO_TCP, 0, _ANY_STATE) + _PORTS.pack(local[1], remote[1])
+    request += b"".join(address.ljust(16, b"\0") for address in addresses)
+    return request + _REQUEST_TAIL.pack(_LOOPBACK_INDEX, _NO_COOKIE, _NO_COOKIE)
+
+
 def find_tcp_client_uid(client: tuple[str, int], server: tuple[str, int]) -> int | None:
     """Return the UID that owns the client's socket of a loopback connection; None if no process has that socket."""
-    addresses = [ip_address(end[0].partition("%")[0]).packed for end in (client, server)]
-    family = socket.AF_INET if len(addresses[0]) == 4 else socket.AF_INET6
-    request = _REQUEST_HEAD.pack(family, socket.IPPROTO_TCP, 0, _ANY_STATE) + _PORTS.pack(client[1], server[1])
-    request += b"".join(address.ljust(16, b"\0") for address in addresses)
-    request += _REQUEST_TAIL.pack(_LOOPBACK_INDEX, _NO_COOKIE, _NO_COOKIE)
+    request = _encode_lookup(client, server)
     try:
-        with Session(_NETLINK_SOCK_DIAG, _SOCK_DIAG_TIMEOUT_S) as session:
+        with SocketDiagnostics() as session:
             state, uid, inode = _INET_DIAG_MSG.unpack_from(session.query(_SOCK_DIAG_BY_FAMILY, request))
     except OSError:
         return None

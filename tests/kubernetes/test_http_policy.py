@@ -72,7 +72,8 @@ _WHOLE = f"200 {1 << 20}"
 @pytest.mark.timeout(1800)
 def test_http_policy_from_installation_to_removal(start_cluster, tmp_path):
     cluster = start_cluster(nodes=2)
-    install_chart(cluster)
+    # The kubelet keeps the connection of a hook open, so a proxy drains for the whole time.
+    install_chart(cluster, "httpPolicy.drainSeconds=30")
     (tmp_path / "deploy").symlink_to(CHECKOUT / "deploy")
     reader = TutorialReader("policy/http.md", cluster.run, tmp_path, r"\S+T\S+\+00:00")
     reader.follow_sections(until="Find out why")
@@ -159,4 +160,4 @@ def _check_upgrade(cluster, fetch):
 def _list_traces(pod):
     commands = "nft list tables; ip rule; ip route show table all; ss -ltn"
     said = run("nsenter", f"--target={pod.pid}", "--net", "sh", "-c", commands)
-    return [sign for sign in ("weave_http", "lookup 86", "table 86", ":64580") if sign in said]
+    return [sign for sign in ("weave_http", "lookup 86", "table 86", ":64587") if sign in said]

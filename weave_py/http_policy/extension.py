@@ -147,12 +147,14 @@ class HttpPolicyExtension(Extension):
 
     async def _monitor_guards(self) -> None:
         unread = Problem(problems.POLICIES_UNREAD, self._parts.log, threshold=3)
+        absent = Problem(problems.AGENT_ABSENT, self._parts.log, threshold=5)
         off, faulty = (Problem(kind, self._parts.log) for kind in (problems.TURNED_OFF, problems.POLICIES_FAULTY))
         while True:
             await asyncio.sleep(_CHECK_INTERVAL_S)
             self._sessions.expire_sessions(time.monotonic())
             await self._commit_ports()
             unread.set_error(self._describe_watch_error())
+            absent.clear() if self._sessions.has_agent else absent.set()
             off.set() if self._sessions.is_off else off.clear()
             faults = self._list_policy_faults()
             faulty.set(policy=min(faults), error=faults[min(faults)]) if faults else faulty.clear()

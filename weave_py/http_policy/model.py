@@ -115,6 +115,14 @@ def _validate_object(value: object, schema: Schema, path: str) -> Any:
     return fields
 
 
+def _refuse_nulls(value: object, path: str) -> None:
+    """An empty variable in a template gives one. Taken for an absent field, it would allow more."""
+    if value is None:
+        raise PolicyError(f"{path}: it has no value; give one, or leave it out")
+    for key, item in value.items() if isinstance(value, dict) else enumerate(value) if isinstance(value, list) else ():
+        _refuse_nulls(item, f"{path}[{key}]" if isinstance(key, int) else f"{path}.{key}")
+
+
 def _check_count(items: Sized, limit: int, path: str) -> None:
     if len(items) > limit:
         raise PolicyError(f"{path}: {len(items)} entries, but at most {limit} are allowed")
@@ -137,6 +145,7 @@ def _parse_port(port: object) -> int | str | None:
 def _parse_rule(document: object, policy: PolicyKey, number: int) -> HttpRule:
     path = f"spec.rules[{number}]"
     fields = _validate_object(document, _RULE, path)
+    _refuse_nulls(document, path)
     peers = [parse_peer(peer, policy[0], f"{path}.from[{index}]") for index, peer in enumerate(fields.get("from", ()))]
     exceptions = [network for peer in peers if isinstance(peer, IpBlockPeer) for network in peer.exceptions]
     _check_count([*peers, *exceptions], MAX_PEERS, f"{path}.from, with its exceptions")

@@ -7,8 +7,15 @@ GUARDS_MISSING = ProblemType(
     "http-guards-missing",
     "policy",
     Severity.ERROR,
-    "the ports under HTTPPolicy may be closed on {pods}: {error}",
+    "HTTPPolicy is not fully in force, and may close ports of {pods}: {error}",
     "correct that, or read the log: kubectl -n kube-system logs -l name=weave-http",
+)
+AGENT_ABSENT = ProblemType(
+    "http-agent-absent",
+    "policy",
+    Severity.WARNING,
+    "weave-http does not run: ports that are under HTTPPolicy, or were when it ended, are closed",
+    "see why: kubectl -n kube-system describe pods -l name=weave-http",
 )
 POLICIES_FAULTY = ProblemType(
     "http-policies-faulty",

@@ -33,7 +33,7 @@ _MAX_PROBE_PATH = 4096
 _SPACE = r"\x20"
 _WORD = rf"\S+{_SPACE}"
 # HTTP/2 requests have the absolute form too.
-_ORIGIN = r"(?:https?://[-\w.~%:\[\]]+)?"
+_ORIGIN = r"(?:https?://[-\w.~%:,\[\]]+)?"
 _ANY_LINES = r"(?:.*\n)*?"
 
 
@@ -66,12 +66,16 @@ class Expression(NamedTuple):
 
 
 class PodRules(NamedTuple):
-    """`policies` decide on each guarded port. After an `error` there are no expressions, and the ports stay closed."""
+    """`policies` decide on each guarded port. After an `error` there are no expressions, and the ports stay closed.
+
+    A `warning` says why the audited policies were left out.
+    """
 
     policies: dict[int, list[HttpPolicy]]
     expressions: tuple[Expression, ...] = ()
     peers: frozenset[PodPeer] = frozenset()
     error: str = ""
+    warning: str = ""
 
     @property
     def enforced(self) -> list[int]:
@@ -111,6 +115,9 @@ def compile_pod(pod: Pod, selecting: Sequence[HttpPolicy], kubelet: Iterable[byt
     try:
         _check_limits(sorted(policies), sum(len(rule.matches) for _, rule in rules), len(peers))
     except PolicyError as error:
+        if enforced and enforced != policies.keys():
+            without_audit = compile_pod(pod, [policy for policy in selecting if not policy.audit], kubelet)
+            return without_audit._replace(warning=f"nothing is audited, since {error}")
         return PodRules(policies, error=str(error))
     rules += (({port}, rule) for port, rule in _make_probe_rules(pod, kubelet) if port in policies)
     return PodRules(policies, tuple(_compile_rules(rules, enforced, policies.keys() - enforced)), peers)

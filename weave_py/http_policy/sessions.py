@@ -45,6 +45,10 @@ class AgentSessions:
         self.is_off = False
         self._sessions: dict[str, AgentSession] = {}
 
+    @property
+    def has_agent(self) -> bool:
+        return bool(self._sessions)
+
     def record_request(
         self, agent: str, serial: int, reports: dict[str, GuardReport], off: bool, now: float
     ) -> AgentSession:
@@ -90,13 +94,13 @@ class AgentSessions:
         reports = self._list_reports(name)
         if guard.error:
             return guard.error
-        if not self._sessions:
-            return "weave-http does not run on this node, or does not respond"
-        if reports and all(report.error for report in reports):
+        if not reports:
+            return "weave-http does not run on this node, or has not reported on it"
+        if all(report.error for report in reports):
             return reports[0].error
-        if not reports or any(not port.spares_node for port in self.list_closed_ports(name, guard)):
+        if any(not port.spares_node for port in self.list_closed_ports(name, guard)):
             return "weave-http has not applied its rules yet"
-        return next((report.warning for report in reports if report.warning), "")
+        return next((report.warning for report in reports if report.warning), guard.rules.warning)
 
     def _list_reports(self, name: str) -> list[GuardReport]:
         return [session.reports[name] for session in self._sessions.values() if name in session.reports]

@@ -18,8 +18,8 @@ from typing import Any, NamedTuple
 TOPIC = "http-sync"
 # weave-npc answers within the first time. It closes the guarded ports if no request comes within the second.
 POLL_S, LEASE_S = 2.0, 10.0
-# Above Linux's ephemeral ports.
-_FIRST_LISTENER, _LISTENERS = 61000, 4500
+# Above Linux's ephemeral ports. The count is a prime, so that pairs such as 80 and 9080 do not collide.
+_FIRST_LISTENER, _LISTENERS = 61000, 4493
 
 # For each pod selector's name, its addresses as `encode_address` gives them.
 PeerAddresses = Mapping[str, frozenset[str]]
@@ -47,6 +47,7 @@ class GuardSpec(NamedTuple):
     enforced: list[int]
     rules: list[str]
     peers: list[str]
+    is_terminating: bool
 
 
 class GuardReport(NamedTuple):

@@ -14,7 +14,7 @@ from bench.namespaces import enter_namespace
 from bench.peers.testbed import run_in
 from lab.router import wait_until
 from tests.weave_py.http_policy import clients, servers
-from tests.weave_py.http_policy.clients import WEBSOCKET, is_echoing
+from tests.weave_py.http_policy.clients import WEBSOCKET, Http2Client, is_echoing
 from tests.weave_py.http_policy.conftest import PORTS, RULES, enforce_policy
 from tests.weave_py.http_policy.testbed import send_request
 
@@ -219,6 +219,70 @@ def test_sandbox_that_takes_its_packets_after_the_cni_call_stays_closed(shop):
         shop.publish_pod(pod, "api")
         await_fault(shop, pod, "Kata Containers")
         wait_until("the Event", lambda: "Kata Containers" in str(shop.api.objects.all("events")), 60)
+
+
+@pytest.mark.parametrize("cause", ["deletion", "crash"])
+def test_clients_learn_of_a_server_that_ends(shop, cause):
+    with start_guarded_pod(shop, cause) as (pod, listener):
+        listener.close()
+        server = shop.spawn(pod, "servers", sys.executable, servers.__file__, str(shop.served))
+        shop.publish_pod(pod, "api")
+        shop.await_status(200, "GET /public", address=pod.address)
+        with shop.connect(shop.client, 80, pod.address) as one, shop.connect(shop.client, 83, pod.address) as two:
+            assert send_request(one, "GET /public")[0] == Http2Client(two).send_request("GET", "/public") == 200
+            # By then weave-http has seen the server listen.
+            enforce_policy(shop)
+            if cause == "deletion":
+                proxies = set(shop.list_proxies())
+                shop.api.objects.delete(shop.api.objects.resource("pods"), "shop", pod.name, grace=30)
+                wait_until("its proxy is replaced", lambda: set(shop.list_proxies()) - proxies, 60)
+                wait_until("the client is asked to go", lambda: b"connection: close" in _read_head(one), 60)
+            server.kill()
+            await_end(one)
+            await_end(two)
+
+
+def _read_head(sock):
+    sock.sendall(b"HEAD /host HTTP/1.1\r\nHost: api\r\n\r\n")
+    return sock.recv(65536)
+
+
+def await_end(sock):
+    """Raises TimeoutError."""
+    with contextlib.suppress(ConnectionResetError):
+        while sock.recv(65536):
+            pass
+
+
+def test_client_that_only_reads_learns_that_its_port_has_changed(shop):
+    for ports in (["http", servers.UNGUARDED], ["http"]):
+        with shop.connect(shop.client, servers.UNGUARDED) as sock:
+            sock.sendall(b"GET /public/events HTTP/1.1\r\nHost: api\r\n\r\n")
+            assert sock.recv(12) == b"HTTP/1.1 200"
+            enforce_policy(shop, ports=ports)
+            await_end(sock)
+        shop.await_status(403 if len(ports) > 1 else 200, "GET /unlisted", port=servers.UNGUARDED)
+
+
+def test_draining_process_opens_no_port(shop):
+    with enter_namespace(shop.server.namespace):
+        obstacle = socket.create_server(("", 61000 + servers.UNGUARDED))
+    with obstacle, shop.connect(shop.client) as idle:
+        send_request(idle, "GET /public")
+        old, shop.agent = shop.agent, shop.start_agent()
+        old.terminate()
+        shop.put_policy({"ports": [*PORTS, servers.UNGUARDED], "rules": RULES})
+        await_fault(shop, shop.server, "needs the pod's port 61090")
+        assert shop.fetch(shop.client, "GET /admin", port=servers.UNGUARDED, timeout=1)[0] is TimeoutError
+    assert old.wait(120) == 0
+
+
+def test_guard_stays_while_a_sandbox_outlives_its_pod(shop):
+    shop.api.objects.remove("pods", "server", "shop")
+    shop.await_status(TimeoutError, "GET /public")
+    status = shop.fetch(shop.node, "GET /admin")[0]
+    shop.publish_pod(shop.server, "api")
+    assert status == 403
 
 
 def test_pod_over_a_limit_is_closed(shop):

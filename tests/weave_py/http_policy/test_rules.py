@@ -67,6 +67,8 @@ def test_each_misspelt_field_is_reported_and_allows_nothing():
         ({"matches": [{}] * 257}, "at most 256"),
         ({"from": PEERS[:1] * 33}, "at most 64"),
         ({"from": [{}]}, "neither"),
+        ({"matches": [{"method": None}]}, "no value"),
+        ({"from": None}, "no value"),
         (None, "expected an object"),
     ],
 )
@@ -112,9 +114,20 @@ def test_audited_policy_opens_nothing_that_an_enforced_one_guards():
     assert [judge(*policies, port=port, target="/a/../b") for port in (80, 81)] == ["ambiguous", "audit"]
 
 
-@pytest.mark.parametrize("other", [4580, 61080])
+@pytest.mark.parametrize("other", [4573, 61080])
 def test_ports_with_one_listener_are_refused(other):
     assert "both need port 61080" in compile_pod(make_pod(), [parse_policy(make_policy(ports=[80, other]))], ()).error
+
+
+def test_audited_policy_closes_no_enforced_port():
+    policies = make_policy({}), make_policy(name="a", audit="true", ports=[61080])
+    assert (
+        judge(*policies) == "allow" and "61080" in compile_pod(make_pod(), [*map(parse_policy, policies)], ()).warning
+    )
+
+
+def test_grpc_target_may_list_several_addresses():
+    assert judge(make_policy({}), target="http://10.0.0.1:80,10.0.0.2:80/a") == "allow"
 
 
 @given(st.lists(st.lists(st.tuples(st.sampled_from("abc"), st.integers(2, 4), st.sampled_from(["", "front", "x"])))))

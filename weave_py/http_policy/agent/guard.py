@@ -2,11 +2,15 @@
 
 The guard's directory exists for as long as the pod may have rules, so that a later process can remove them. After any
 error the proxies end and the rules stay, which closes the ports until the next attempt succeeds.
+
+HAProxy does not tell a client that its server has gone, and it is too late for that once the pod's interface has. So
+the proxy is replaced when the pod is being deleted, and when a server stops listening: its clients then dial again.
 """
 
 import asyncio
 import contextlib
 import logging
+import math
 import shutil
 import time
 from collections import Counter
@@ -18,21 +22,34 @@ from linux.errors import HostError
 from linux.nft.wire import NftError
 from mesh.base.timers import Backoff
 from weave_py.http_policy.agent.listeners import GuardListeners, ListenerKey
-from weave_py.http_policy.agent.proxy import Proxy
+from weave_py.http_policy.agent.proxy import MAX_CONNECTIONS, Proxy
 from weave_py.http_policy.agent.sandbox import TABLE, PodSandbox, SandboxGoneError, find_family
-from weave_py.http_policy.wire import LEASE_S, Denial, GuardReport, GuardSpec, PeerAddresses, RequestAction
+from weave_py.http_policy.wire import (
+    LEASE_S,
+    Denial,
+    GuardReport,
+    GuardSpec,
+    PeerAddresses,
+    RequestAction,
+    choose_listener,
+)
 from weave_py.runtime.waiting import wait_for_event
 
 _RETRY = Backoff(0.1, 5.0)
-_CHECK_INTERVAL_S, _DRAIN_POLL_S = 15.0, 0.5
+_CHECK_INTERVAL_S = 15.0
+# Between two looks at the servers and the draining proxies. A terminating pod's interface goes soon after its server.
+_POLL_S, _TERMINATING_POLL_S = 0.5, 0.02
+# After this time, kube-proxy leads no new connection to a terminating pod.
+_ENDPOINT_REMOVAL_S = 2.0
 # Two releases that write different rules would otherwise overwrite each other without a pause.
 _REPAIR_PAUSE_S = 0.5
-# Each change of the ports leaves a proxy behind, until its last connection ends.
+# A replaced proxy stays until its last connection ends.
 _MAX_DRAINING = 4
 # Between two requests to weave-npc. Further denials are only counted.
 _MAX_DESCRIBED = 20
 _DIVERTED = "other rules in the pod redirect them, as for a sidecar; exclude these ports there"
-_DIVERTED_WARNING_S = 120.0
+_FULL = f"its proxy has reached the limit of {MAX_CONNECTIONS} connections; add replicas"
+_WARNING_S = 120.0
 _REFUSALS = set(RequestAction) - {RequestAction.ALLOW}
 
 
@@ -62,7 +79,10 @@ class Guard:
         self._woken = asyncio.Event()
         # When the oldest change came that is not in force yet.
         self._pending_since: float | None = None
-        self._next_check = self._warn_until = 0.0
+        self._next_check = self._warn_until = self._report_until = 0.0
+        self._warning = ""
+        self._served: set[int] = set()
+        self._redial_at: float | None = None
         self._is_leaving = False
 
     def set_spec(self, spec: GuardSpec | None, peers: PeerAddresses) -> None:
@@ -76,7 +96,7 @@ class Guard:
 
     def get_report(self) -> GuardReport | None:
         """None before the first attempt has ended, and once the guard has been left."""
-        if self._is_leaving and not self.is_serving:
+        if self._is_leaving and not (self.is_serving and time.monotonic() < self._report_until):
             return None
         is_late = self._pending_since is not None and time.monotonic() - self._pending_since > LEASE_S
         return self._report._replace(enforced=[]) if self._report and is_late else self._report
@@ -96,8 +116,9 @@ class Guard:
     def has_successor(self) -> bool:
         return self._listeners.has_successor()
 
-    def leave_pod(self) -> None:
-        """Accept no more connections, and leave the rules in the pod as they are."""
+    def leave_pod(self, deadline: float) -> None:
+        """Accept no more connections. From now on a successor keeps the ports open, or this guard until `deadline`."""
+        self._report_until = 0.0 if self.has_successor() else deadline
         self._is_leaving = True
         self._woken.set()
 
@@ -114,13 +135,15 @@ class Guard:
             spec, peers, begun = self._spec, self._peers, time.monotonic()
             try:
                 report = await (self._apply_spec(spec, peers) if spec else self._remove_guard())
-                failures, pause = 0, _DRAIN_POLL_S if self._draining else _CHECK_INTERVAL_S
+                failures, pause = 0, _TERMINATING_POLL_S if spec and spec.is_terminating else _POLL_S
             except (HostError, NftError, OSError) as error:
                 self._release_sandbox()
                 report, failures = GuardReport([], error=str(error) or repr(error)), failures + 1
                 pause = _RETRY.delay(failures)
             if report is None and self._spec is None:
                 return
+            if self.is_busy:
+                self._context.on_report()
             self._pending_since = None if (spec, peers) == (self._spec, self._peers) else begun
             self._replace_report(report)
             await (asyncio.sleep(pause) if failures else wait_for_event(self._woken, pause))
@@ -130,7 +153,6 @@ class Guard:
             self._context.log.warning("%s: %s", self._spec.pod if self._spec else self._name, report.error)
         self._report = report
         self._limit_report()
-        self._context.on_report()
 
     def _limit_report(self) -> None:
         """A port whose guard may be under removal is not reported, even if a later spec has it again."""
@@ -139,22 +161,37 @@ class Guard:
             self._report = self._report._replace(enforced=kept)
 
     async def _apply_spec(self, spec: GuardSpec, peers: PeerAddresses) -> GuardReport:
+        sandbox = await self._open_sandbox()
+        self._follow_servers(sandbox, spec)
         if self._is_leaving:
             self._retire_proxy()
             self._listeners.close()
         await self._update_proxies(spec, peers)
-        if not self._is_leaving:
-            sandbox = await self._open_sandbox()
-            if not self._report or self._report.error or self._report.has_started != spec.has_started:
-                await asyncio.to_thread(sandbox.check_delivery, spec.addresses[0])
-            keys = {ListenerKey(find_family(address), port) for address in spec.addresses for port in spec.ports}
-            if self._proxy is None or keys != self._listeners.sockets.keys():
-                async with self._context.starts:
-                    await self._start_proxy(sandbox, keys, spec, peers)
-            elif time.monotonic() >= self._next_check:
-                await self._check_guard(sandbox, self._proxy, spec)
-        warning = _DIVERTED if time.monotonic() < self._warn_until else ""
+        if self._is_leaving:
+            # It redirects no further port.
+            return self._report or GuardReport([])
+        if not self._report or self._report.error or self._report.has_started != spec.has_started:
+            await asyncio.to_thread(sandbox.check_delivery, spec.addresses[0])
+        keys = {ListenerKey(find_family(address), port) for address in spec.addresses for port in spec.ports}
+        if self._proxy is None or keys != self._listeners.sockets.keys():
+            async with self._context.starts:
+                await self._start_proxy(sandbox, keys, spec, peers)
+        elif time.monotonic() >= self._next_check:
+            await self._check_guard(sandbox, self._proxy, spec)
+        warning = self._warning if time.monotonic() < self._warn_until else ""
         return GuardReport(spec.enforced, spec.has_started, warning=warning)
+
+    def _follow_servers(self, sandbox: PodSandbox, spec: GuardSpec) -> None:
+        before, self._served = self._served, sandbox.select_served_ports(spec.addresses, spec.ports)
+        if before.intersection(spec.ports) - self._served:
+            self._retire_proxy()
+            for proxy in self._draining:
+                proxy.keeps_idle = False
+        if spec.is_terminating:
+            self._redial_at = self._redial_at or time.monotonic() + _ENDPOINT_REMOVAL_S
+            if time.monotonic() >= self._redial_at:
+                self._redial_at = math.inf
+                self._retire_proxy()
 
     async def _update_proxies(self, spec: GuardSpec, peers: PeerAddresses) -> None:
         if self._proxy and self._proxy.has_ended:
@@ -176,10 +213,13 @@ class Guard:
         self, sandbox: PodSandbox, keys: set[ListenerKey], spec: GuardSpec, peers: PeerAddresses
     ) -> None:
         self._directory.mkdir(mode=0o700, exist_ok=True)
-        await self._listeners.bind_sockets(sandbox, keys)
-        # The rules come first, since they keep clients from dialling a listener directly.
-        await asyncio.to_thread(sandbox.write_rules, spec.ports, {key.family for key in keys})
-        self._listeners.start_listening()
+        if keys != self._listeners.sockets.keys():
+            removed = {choose_listener(key.port) for key in self._listeners.sockets if key.port not in spec.ports}
+            added = await self._listeners.bind_sockets(sandbox, keys)
+            await asyncio.to_thread(sandbox.reset_connections, added | removed)
+            # The rules come first, since they keep clients from dialling a listener directly.
+            await asyncio.to_thread(sandbox.write_rules, spec.ports, {key.family for key in keys})
+            self._listeners.start_listening()
         self._retire_proxy()
         self._proxy = Proxy(spec.rules, peers, self._record_line, self._woken.set)
         await self._proxy.start(sandbox, self._listeners.sockets, self._directory / self._context.agent)
@@ -202,9 +242,9 @@ class Guard:
             await asyncio.to_thread(sandbox.write_rules, spec.ports, families)
             await asyncio.sleep(_REPAIR_PAUSE_S)
         if sandbox.has_diverted_connections():
-            self._warn_until = time.monotonic() + _DIVERTED_WARNING_S
-        if await proxy.is_drained():
-            raise HostError("another program has stopped HAProxy")
+            self._warning, self._warn_until = _DIVERTED, time.monotonic() + _WARNING_S
+        if await proxy.is_full():
+            self._warning, self._warn_until = _FULL, time.monotonic() + _WARNING_S
 
     async def _open_sandbox(self) -> PodSandbox:
         if self._sandbox is None:

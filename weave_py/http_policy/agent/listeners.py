@@ -35,8 +35,8 @@ class GuardListeners:
         self._path = path
         self._offer: socket.socket | None = None
 
-    async def bind_sockets(self, sandbox: PodSandbox, keys: Collection[ListenerKey]) -> None:
-        """Have exactly these sockets. New ones do not listen yet."""
+    async def bind_sockets(self, sandbox: PodSandbox, keys: Collection[ListenerKey]) -> set[int]:
+        """Have exactly these sockets. Returns the guarded ports that had none; theirs do not listen yet."""
         for key in self.sockets.keys() - keys:
             self.sockets.pop(key).close()
         missing = {(key.family, choose_listener(key.port)): key for key in keys if key not in self.sockets}
@@ -52,6 +52,7 @@ class GuardListeners:
                 listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
             with as_host_error(f"the proxy for port {key.port} needs the pod's port {port}"):
                 listener.bind(("", port))
+        return {key.port for key in keys} - {key.port for key in keys if key not in missing.values()}
 
     def start_listening(self) -> None:
         for listener in self.sockets.values():

@@ -82,9 +82,9 @@ class Agent:
         await run_until_first_ends(self._announce_readiness(), stop.wait())
         await stop.wait()
         self._is_leaving = True
-        for guard in self._guards.values():
-            guard.leave_pod()
         deadline = time.monotonic() + _SHORT_DRAIN_S
+        for guard in self._guards.values():
+            guard.leave_pod(deadline)
         await _poll_until(
             lambda: (
                 not any(

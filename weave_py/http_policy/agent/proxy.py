@@ -7,6 +7,7 @@ long as the process, so that even a draining proxy gets every change. Source: HA
 
 import asyncio
 import contextlib
+import csv
 import os
 import signal
 import socket
@@ -23,6 +24,7 @@ from weave_py.http_policy.wire import PeerAddresses
 
 # Far above the users of hosts and of user namespaces. The namespace's inode makes the ID unique on the node.
 _FIRST_USER, _USERS = 1_900_000_000, 1 << 24
+MAX_CONNECTIONS = 4000
 _COMMAND_TIMEOUT_S = 30.0
 _PROMPT = b"\n> "
 # A command with its payload must fit into HAProxy's buffer.
@@ -44,6 +46,8 @@ class Proxy:
         self._cleanup = contextlib.ExitStack()
         self._alert = ""
         self.has_ended = False
+        # Whether an idle connection is a reason to keep it while it drains.
+        self.keeps_idle = True
 
     async def start(self, sandbox: PodSandbox, listeners: Mapping[ListenerKey, socket.socket], scratch: Path) -> None:
         """Return when it serves the listeners. `scratch` is a free name in a private directory."""
@@ -65,8 +69,8 @@ class Proxy:
             self._rule_map, self._peer_map = pass_file(self._rules), pass_file(_format_peer_map(self._peers))
             binds = "\n".join(f"bind fd@{one.fileno()} name {key.port:d}" for key, one in listeners.items())
             template = Template(resources.files(__package__).joinpath("haproxy.cfg").read_text())
-            maps = {"rules": self._rule_map, "peers": self._peer_map}
-            configuration = pass_file([template.substitute(maps, control=control.fileno(), binds=binds)])
+            values = {"rules": self._rule_map, "peers": self._peer_map, "connections": MAX_CONNECTIONS}
+            configuration = pass_file([template.substitute(values, control=control.fileno(), binds=binds)])
             self._spawn_process(sandbox, configuration, inherited)
         await self._send_command("prompt")
 
@@ -109,7 +113,13 @@ class Proxy:
         self._process.send_signal(signal.SIGUSR1)
 
     async def is_drained(self) -> bool:
-        return {"Stopping: 1", "CurrConns: 0"} <= set((await self._send_command("show info")).splitlines())
+        if self.keeps_idle:
+            return {"Stopping: 1", "CurrConns: 0"} <= set((await self._send_command("show info")).splitlines())
+        backends = csv.DictReader((await self._send_command("show stat -1 2 -1")).splitlines())
+        return all(backend["scur"] == "0" for backend in backends)
+
+    async def is_full(self) -> bool:
+        return f"CurrConns: {MAX_CONNECTIONS}" in (await self._send_command("show info")).splitlines()
 
     async def update_maps(self, rules: Sequence[str], peers: PeerAddresses) -> None:
         """At every step, a request that both the old and the new rules allow passes."""

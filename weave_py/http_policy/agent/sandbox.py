@@ -18,6 +18,7 @@ from functools import partial
 
 from linux.errors import HostError
 from linux.netlink.rtnetlink import Rtnetlink
+from linux.netlink.sock_diag import SocketDiagnostics
 from linux.netns import run_in_namespace
 from linux.nft.audit import TableContents, read_table
 from linux.nft.events import RulesetMonitor
@@ -30,6 +31,7 @@ from weave_py.http_policy.wire import choose_listener
 TABLE = "weave_http"
 # The number of the routing table, and the priority of its rule.
 _ROUTING = 86
+_RTN_LOCAL = 2
 _MARK = "0x4000000"
 _FAMILY_FLAGS = {socket.AF_INET: "-4", socket.AF_INET6: "-6"}
 _PROBE_ATTEMPTS, _PROBE_TIMEOUT_S = 3, 1.0
@@ -50,10 +52,14 @@ _PORT_RULES = (
     "to-sockets tcp dport {listener} ct state invalid drop",
     # An older connection than the guard, or no server.
     f"to-sockets tcp dport {{port}} iif != lo {_RESET}",
+    # The pod's own connections. This follows the reset, since conntrack can take an older server for the client.
+    "to-sockets ct direction reply accept",
     # NetworkPolicy has judged another port.
     f"to-sockets tcp dport {{listener}} {_RESET}",
     # A sidecar would pass the requests on over loopback, unchecked.
     f"to-sockets meta l4proto tcp ct original proto-dst {{port}} iif != lo counter name diverted {_RESET}",
+    # Only the resets of the rules above have a conntrack entry this early.
+    "from-sockets ct state established,related accept",
     "from-sockets tcp dport {port} oif lo notrack",
     # The proxy's answers still have the listener's port here.
     f"from-sockets tcp sport {{port}} notrack meta mark set meta mark | {_MARK}",
@@ -80,6 +86,7 @@ class PodSandbox:
             self._nft = run_in_namespace(self.descriptor, NftSession)
             cleanup.callback(self._nft.close)
             self._routes = cleanup.enter_context(run_in_namespace(self.descriptor, Rtnetlink))
+            self._sockets = cleanup.enter_context(run_in_namespace(self.descriptor, SocketDiagnostics))
             self.monitor = run_in_namespace(self.descriptor, partial(RulesetMonitor, self._nft.port))
             cleanup.callback(self.monitor.close)
             self._diverted = self._count_diverted()
@@ -107,6 +114,16 @@ class PodSandbox:
                         return
         raise HostError("UDP from the node does not reach its network namespace, as under Kata Containers or gVisor")
 
+    def select_served_ports(self, addresses: Collection[str], ports: Collection[int]) -> set[int]:
+        return {port for port in ports if any(self._sockets.has_listener(address, port) for address in addresses)}
+
+    def reset_connections(self, ports: Collection[int]) -> None:
+        """End those that the next rules would cut silently, if the kernel has CONFIG_INET_DIAG_DESTROY."""
+        if ports:
+            local = " or ".join(f"sport = :{port:d}" for port in ports)
+            selection = f"( {local} ) and not dst 127.0.0.0/8 and not dst [::1]"
+            self._run_program(["ss", "--kill", "--tcp", "--numeric", "state", "established", selection], [])
+
     def write_rules(self, ports: Collection[int], families: Collection[socket.AddressFamily]) -> None:
         for family in families:
             commands = [f"route replace local default dev lo table {_ROUTING}"]
@@ -118,7 +135,7 @@ class PodSandbox:
 
     def has_intact_rules(self, families: Collection[socket.AddressFamily]) -> bool:
         has_table = bool(self._written.rules) and read_table(self._nft, TABLE) == self._written
-        return has_table and all(map(self._has_routing_rule, families))
+        return has_table and all(self._has_routing_rule(family) and self._has_route(family) for family in families)
 
     def has_diverted_connections(self) -> bool:
         """Whether other rules in the pod have redirected a guarded port since the last call."""
@@ -135,6 +152,10 @@ class PodSandbox:
 
     def _count_diverted(self) -> int:
         return sum(packets for packets, _ in read_counters(self._nft, TABLE).values())
+
+    def _has_route(self, family: socket.AddressFamily) -> bool:
+        routes = self._routes.list_routes(family, all_tables=True)
+        return any(entry.kind == _RTN_LOCAL and not entry.route.destination.prefixlen for entry in routes)
 
     def _has_routing_rule(self, family: socket.AddressFamily) -> bool:
         return (_ROUTING, _ROUTING) in self._routes.list_policy_rules(family)
@@ -159,7 +180,5 @@ def _list_table_commands(ports: Collection[int]) -> Iterator[str]:
     table = f"inet {TABLE}"
     yield from (f"add table {table}", f"flush table {table}", f"add counter {table} diverted")
     yield from (f"add chain {table} {name} {{ type {hook}; policy accept; }}" for name, hook in _CHAINS.items())
-    # The answers to the pod's own connections, and the resets of these rules.
-    yield from (f"add rule {table} {chain} ct direction reply accept" for chain in ("to-sockets", "from-sockets"))
-    for rule in _PORT_RULES:
-        yield from (f"add rule {table} {rule.format(port=port, listener=choose_listener(port))}" for port in ports)
+    rules = (rule.format(port=port, listener=choose_listener(port)) for rule in _PORT_RULES for port in ports)
+    yield from (f"add rule {table} {rule}" for rule in dict.fromkeys(rules))

@@ -77,6 +77,7 @@ class Pod:
     host_ports: tuple[HostPort, ...] = ()
     probes: tuple[Probe, ...] = ()
     is_static: bool = False
+    is_terminating: bool = False
 
     @property
     def namespace(self) -> str:
@@ -201,6 +202,7 @@ def parse_pod(document: Document) -> Pod:
         ports=tuple(_parse_named_ports(spec)),
         host_ports=tuple(_parse_host_ports(spec)),
         probes=tuple(_parse_probes(spec, status)),
+        is_terminating=bool(metadata.get("deletionTimestamp")),
         is_static=_STATIC_UID_ANNOTATION in (metadata.get("annotations") or {}),
     )
 

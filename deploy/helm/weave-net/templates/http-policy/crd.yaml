@@ -35,7 +35,21 @@ spec:
                   type: object
                   description: A label selector for pods of this namespace.
                   x-kubernetes-preserve-unknown-fields: true
-                  # A misspelt field is refused here, since it would close the ports of the whole namespace.
+                  # Mistakes are refused here, since they would close the ports of the whole namespace.
+                  properties:
+                    matchLabels: {type: object, additionalProperties: {type: string}}
+                    matchExpressions:
+                      type: array
+                      items:
+                        type: object
+                        required: [key, operator]
+                        properties:
+                          key: {type: string, minLength: 1}
+                          operator: {type: string}
+                          values: {type: array, items: {type: string}}
+                        anyOf:
+                          - {required: [values], properties: {operator: {enum: [In, NotIn]}, values: {minItems: 1}}}
+                          - {properties: {operator: {enum: [Exists, DoesNotExist]}, values: {maxItems: 0}}}
                   anyOf:
                     - {required: [matchLabels], maxProperties: 1}
                     - {required: [matchExpressions], maxProperties: 1}
@@ -57,11 +71,13 @@ spec:
                     properties:
                       from:
                         type: array
+                        nullable: true
                         description: Peers as in a NetworkPolicy. Without them, all clients.
                         maxItems: 64
                         items: {type: object, x-kubernetes-preserve-unknown-fields: true}
                       matches:
                         type: array
+                        nullable: true
                         description: Each has method, path and headers as in an HTTPRoute. Without them, all requests.
                         maxItems: 256
                         items: {type: object, x-kubernetes-preserve-unknown-fields: true}
