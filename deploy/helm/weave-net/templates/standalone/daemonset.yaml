@@ -10,8 +10,9 @@ metadata:
 spec:
   minReadySeconds: 5
   # A selector is immutable, so the API server refuses to turn routers into these pods, or these into routers.
+  # It lacks their label, since `kubectl apply` would merge their selector into this one without a change.
   selector:
-    matchLabels: {name: weave-net, weave.works/standalone: "true"}
+    matchLabels: {weave.works/standalone: "true"}
   updateStrategy:
     type: {{ .Values.updates.strategy }}
     {{- if eq .Values.updates.strategy "RollingUpdate" }}
