@@ -60,6 +60,8 @@ def test_lost_overlay_is_unreachable_on_both_sides_and_moves_no_lease(gateways: 
             clusters.await_connected()
             server.bind((pod.address, SERVER_PORT))
             server.sendto(*server.recvfrom(512))
+            # From now on the kernel answers, so only the lost overlay can cause silence.
+            server.close()
             with drop_packets(pod.node.host.namespace, f"ip saddr {east.nodes[0].host.address}", "prerouting"):
                 east.await_status("it is reported", lambda status: "DNS pods" in str(status.others[0].problem))
                 west.await_status("it is told", lambda status: "gateway of east, so" in str(status.others[0].problem))
