@@ -18,7 +18,7 @@ from weave_py.npc.timing import TIMING
 
 async def fetch_exposure(client: KubeClient, model: Model) -> Exposure | None:
     """Read the Services that outside clients can reach; None if they or their endpoints cannot be listed."""
-    exposure = Exposure({}, set(), {})
+    exposure = Exposure({}, set(), {}, {})
     try:
         async with asyncio.timeout(TIMING.service_list_timeout):
             async for service in list_services(client):
@@ -29,17 +29,17 @@ async def fetch_exposure(client: KubeClient, model: Model) -> Exposure | None:
                 exposure.node_ports.update(
                     (_read_protocol(one), one.get("nodePort", 0)) for one in spec.get("ports", ())
                 )
-                if spec.get("externalTrafficPolicy") != "Local":
-                    for port in await _fetch_target_ports(client, model, service):
-                        exposure.ports.setdefault(port.namespace, []).append(port)
+                ports = exposure.local_ports if spec.get("externalTrafficPolicy") == "Local" else exposure.ports
+                for port in await _fetch_target_ports(client, model, service, exposure.changed):
+                    ports.setdefault(port.namespace, []).append(port)
     except (KubeError, TimeoutError):
         return None
     return exposure
 
 
-def _read_change_time(service: Object) -> float:
+def _read_change_time(found: Object, field: str = "f:spec") -> float:
     """A Service has no generation, so only its field managers tell when its spec may last have changed."""
-    writes = (one for one in service["metadata"].get("managedFields") or () if "f:spec" in one.get("fieldsV1", ()))
+    writes = (one for one in found.get("metadata", {}).get("managedFields") or () if field in one.get("fieldsV1", ()))
     return max((datetime.fromisoformat(one["time"]).timestamp() for one in writes if "time" in one), default=math.inf)
 
 
@@ -47,7 +47,9 @@ def _read_protocol(port: Object) -> Protocol:
     return Protocol[port.get("protocol", "TCP")]
 
 
-async def _fetch_target_ports(client: KubeClient, model: Model, service: Object) -> Iterable[ExposedPort]:
+async def _fetch_target_ports(
+    client: KubeClient, model: Model, service: Object, changed: dict[str, float]
+) -> Iterable[ExposedPort]:
     namespace, ports = service["metadata"]["namespace"], service["spec"].get("ports", ())
     if selector := service["spec"].get("selector"):
         return [
@@ -55,6 +57,8 @@ async def _fetch_target_ports(client: KubeClient, model: Model, service: Object)
         ]
     query = {"labelSelector": f"kubernetes.io/service-name={service['metadata']['name']}"}
     slices = (await client.list(ENDPOINT_SLICES, namespace, query=query, limit=0)).get("items") or ()
+    for part in slices:
+        changed[namespace] = max(changed[namespace], _read_change_time(part, "f:endpoints"))
     if not any(part.get("endpoints") for part in slices):
         # Nothing says where it led while it had endpoints.
         return [ExposedPort(namespace, {}, _read_protocol(one), None) for one in ports]

@@ -44,6 +44,8 @@ class Exposure(NamedTuple):
     ports: dict[str, list[ExposedPort]]
     node_ports: set[tuple[int, int]]
     changed: dict[str, float]
+    # Those of Services with `externalTrafficPolicy: Local`, which masquerade no outside client.
+    local_ports: dict[str, list[ExposedPort]]
 
 
 def select_candidates(model: Model, records: Iterable[FlowRecord]) -> Iterator[FlowRecord]:
@@ -82,6 +84,8 @@ def list_node_port_clients(
             if is_relayed:
                 yield _suspect_flow(record, WORLD, key.destination, _name_block(record))
             yield _suspect_flow(record, ANY_NODE, key.destination, _name_nodes(record))
+        elif is_from_pod and _is_exposed(record, workloads, exposure.local_ports.get(key.destination.namespace, ())):
+            yield _suspect_flow(record, key.source, WORLD, _name_possible_dialler(record))
         elif is_relayed and record.first < exposure.changed.get(key.destination.namespace, 0.0):
             yield _suspect_flow(record, WORLD, key.destination, _name_change(record))
 

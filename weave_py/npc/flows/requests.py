@@ -162,8 +162,9 @@ class FlowRequests:
             ):
                 continue
             if key.destination == WORLD:
-                # The destination after the move is unknown, so any egress policy may deny it.
-                denied.append(index)
+                # The destination after the move is unknown, so any limit on egress may deny it.
+                if not all(_has_open_egress(after.model, pod) for pod in pods):
+                    denied.append(index)
                 continue
             samples = list_masqueraded(self._model, record) if key.source == ANY_NODE else [record]
             if key.source == WORLD:
@@ -315,6 +316,13 @@ def _name_policies(model: Model, pod: Pod, direction: Direction | None = None) -
     own = (one for one in model.policies_selecting(pod) if direction is None or direction in one.rules)
     tiered = (one for one in model.cluster_policies_selecting(pod) if direction is None or one.rules.get(direction))
     return set(map(str, (*own, *tiered)))
+
+
+def _has_open_egress(model: Model, pod: Pod) -> bool:
+    if any(one.rules.get(Direction.EGRESS) for one in model.cluster_policies_selecting(pod)):
+        return False
+    own = [one.rules[Direction.EGRESS] for one in model.policies_selecting(pod) if Direction.EGRESS in one.rules]
+    return not own or any(rule.portless and not rule.peers for rules in own for rule in rules)
 
 
 async def _parse_policies(documents: Any) -> list[AnyPolicy]:

@@ -397,3 +397,25 @@ def test_complete_result_allows_every_client_wherever_the_server_moves(
         assert needed or not allowed, seed
         complete += bool(needed) and code == 0
     assert complete > 30
+
+
+def test_open_egress_needs_no_rule_for_a_node_port(monkeypatch, tmp_path) -> None:
+    model, records = make_cluster(PROBED, make_pod("app/front", "10.32.0.2")), [make_record("app/front", "shop/web")]
+    spec = {"podSelector": {}, "policyTypes": ["Egress"], "egress": [{}]}
+    (file := tmp_path / "file").write_text(json.dumps(make_policy("open", spec, namespace="app")))
+    assert run_command(monkeypatch, model, records, "try", str(file), service=make_service()) == 0
+
+
+def test_pod_beside_the_server_of_a_local_node_port_is_named(monkeypatch) -> None:
+    model, records = make_cluster(PROBED, make_pod("app/front", "10.32.0.2")), [make_record("app/front", "shop/web")]
+    service = make_service(externalTrafficPolicy="Local")
+    assert run_command(monkeypatch, model, records, "learn", "app", service=service) == 3
+
+
+@pytest.mark.parametrize(("year", "code"), [(2020, 0), (2100, 3)])
+def test_records_from_before_a_slice_changed_are_named(monkeypatch, year, code) -> None:
+    model = make_cluster(make_pod("shop/web", WEB), make_pod("shop/green", "10.32.0.2"))
+    writes = [{"time": f"{year}-01-01T00:00:00Z", "fieldsV1": {"f:endpoints": {}}}]
+    part = {"metadata": {"managedFields": writes}, "endpoints": [{"addresses": ["10.32.0.2"]}], "ports": [{"port": 80}]}
+    records, service = [make_record(NODES["2"], "shop/web", at=time.time())], make_service(selector=None)
+    assert run_command(monkeypatch, model, records, "learn", "shop", service=service, slices=[part]) == code
