@@ -49,6 +49,7 @@ nav:
       - One network across sites: docs/hosts/sites.md
       - Policies from real traffic: docs/policy/tutorial.md
       - Policy for HTTP requests: docs/policy/http.md
+      - Policies over Flannel: docs/policy/other-networks.md
       - Join clusters: docs/clusters/tutorial.md
       - examples/README.md
   - How-to guides:
@@ -113,6 +114,7 @@ nav:
           - docs/reference/http-policy.md
           - docs/reference/npc-flags.md
           - docs/reference/egress-by-name.md
+          - docs/reference/standalone.md
           - docs/reference/flows.md
       - Clusters:
           - docs/reference/clusters.md

@@ -133,7 +133,7 @@ monitoring:
 
 # The container `weave`.
 router:
-  # false: install only weave-npc, over Flannel or the CNI plugin bridge or ptp.
+  # false: install only weave-npc, over Flannel or the CNI plugin bridge or ptp (docs/policy/other-networks.md).
   # It cannot be changed in an existing release.
   enabled: true
   # Flags (docs/reference/configuration.md). For example: [--mesh-degree=16]
