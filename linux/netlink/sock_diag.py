@@ -16,7 +16,10 @@ _ANY_STATE = _NO_COOKIE = 0xFFFFFFFF
 _LOOPBACK_INDEX = 1
 # State, UID and inode in `inet_diag_msg`.
 _INET_DIAG_MSG = struct.Struct("=xB62xII")
-_TCP_CLOSE, _TCP_LISTEN = 7, 10
+# Its local port, and its send queue.
+_LOCAL_PORT, _SEND_QUEUE = struct.Struct("!4xH"), struct.Struct("=60xI")
+_SOCKET_ID_BYTES = 48
+_TCP_ESTABLISHED, _TCP_CLOSE, _TCP_CLOSE_WAIT, _TCP_LISTEN = 1, 7, 8, 10
 _UCRED = struct.Struct("=iII")
 
 
@@ -32,6 +35,12 @@ class SocketDiagnostics(Session):
             return bool(self.query(_SOCK_DIAG_BY_FAMILY, _encode_lookup((address, port), (address, 0))))
         except FileNotFoundError:
             return False
+
+    def list_sending_ports(self, family: int) -> set[int]:
+        """Return the local ports of the open TCP connections that have unacknowledged data. Raises OSError."""
+        request = _REQUEST_HEAD.pack(family, socket.IPPROTO_TCP, 0, 1 << _TCP_ESTABLISHED | 1 << _TCP_CLOSE_WAIT)
+        replies = self.dump(_SOCK_DIAG_BY_FAMILY, request + bytes(_SOCKET_ID_BYTES))
+        return {_LOCAL_PORT.unpack_from(reply)[0] for reply in replies if _SEND_QUEUE.unpack_from(reply)[0]}
 
 
 def _encode_lookup(local: tuple[str, int], remote: tuple[str, int]) -> bytes:

@@ -132,7 +132,7 @@ def _define_servers(cluster):
             wait = ["curl", "--retry", "60", "--retry-delay", "1", "--retry-connrefused", "http://127.0.0.1:8080/"]
             main["lifecycle"] = {"postStart": {"exec": {"command": wait}}}
             hook = {"postStart": {"httpGet": {"port": 8080, "path": "/started"}}}
-            containers.append({"name": "hook", "image": main["image"], "command": ["sleep", "1d"], "lifecycle": hook})
+            containers.append({"name": "next", "image": main["image"], "command": ["sleep", "1d"], "lifecycle": hook})
         yield pod
 
 

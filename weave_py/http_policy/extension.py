@@ -58,6 +58,7 @@ class HttpPolicyExtension(Extension):
         # As of the last commit: what weave-http is told, and what the kernel closes. Each commit sets the event.
         self._published: tuple[Mapping[str, GuardSpec], PeerAddresses] | None = None
         self._closed: frozenset[ClosedPort] = frozenset()
+        self._orphans: list[str] = []
         self._committed = asyncio.Event()
         self._has_report = asyncio.Event()
         self._faulty_since: dict[str, float] = {}
@@ -102,7 +103,9 @@ class HttpPolicyExtension(Extension):
     async def _publish_guards(self) -> None:
         specs = {name: guard.spec for name, guard in self._guards.items() if not guard.error}
         self._published = specs, {name: self._planner.peers[name] for spec in specs.values() for name in spec.peers}
-        self._closed = self._controller.model.closed_ports
+        model = self._controller.model
+        self._closed, ports = model.closed_ports, {} if self._sessions.is_off else model.ports
+        self._orphans = [port for port, addresses in ports.items() if not model.orphaned.isdisjoint(addresses)]
         self._committed.set()
         self._committed = asyncio.Event()
 
@@ -135,7 +138,11 @@ class HttpPolicyExtension(Extension):
         while session.is_current(*self._published) and time.monotonic() < deadline:
             await wait_for_event(self._committed, deadline - time.monotonic())
         self._sessions.limit_reports(self._published[0])
-        return {**session.encode_changes(*self._published), "bridge": self._controller.options.bridge}
+        return {
+            **session.encode_changes(*self._published),
+            "bridge": self._controller.options.bridge,
+            "orphans": self._orphans,
+        }
 
     def _record_denial(self, denial: Denial) -> None:
         guard = self._planner.guards.get(denial.guard)

@@ -98,10 +98,9 @@ class GuardPlanner:
         changed = dirty.pods.union(self._list_pods(namespaces), self._by_pod if self._node in dirty.nodes else ())
         for key in changed:
             self._plan_pod(key)
-        # The node can still reach a sandbox whose Pod is gone.
-        self.guards = {name: one for name, one in self.guards.items() if one.addresses[0] in self._model.orphaned}
         self._update_peers(dirty.pods.union(self._list_pods(dirty.namespaces)))
         ports = {address: name for name, addresses in self._model.ports.items() for address in addresses}
+        self.guards = {}
         for guard in self._by_pod.values():
             port, count = ports.get(guard.addresses[0], ""), sum(len(self.peers[name]) for name in guard.spec.peers)
             error = guard.error if port else "it has no port on the bridge"
@@ -132,7 +131,7 @@ class GuardPlanner:
             self._by_pod[key] = PlannedGuard(pod, addresses, rules, spec, rules.error)
 
     def _update_peers(self, changed: set[PodKey]) -> None:
-        used = frozenset().union(*(guard.rules.peers for guard in (*self._by_pod.values(), *self.guards.values())))
+        used = frozenset().union(*(guard.rules.peers for guard in self._by_pod.values()))
         self._selected = {peer: pods for peer, pods in self._selected.items() if peer in used}
         for pods in self._selected.values():
             pods.update_pods(changed)

@@ -54,7 +54,7 @@ _AMBIGUITIES = {
         rf"(?i:[^?{_SPACE}]*?(?:{_SEPARATOR}{_DOT}{_DOT}|[\x00-\x1f\x23]|%(?![0-9a-f]{{2}})|%[01]|%c[01]))"
     ),
     "a header field overrides its method": (
-        rf"{_WORD}{_ANY_LINES}x[-_](?:http[-_]method(?:[-_]override)?|method[-_]override):"
+        rf"{_WORD}{_ANY_LINES}x[-_.](?:http[-_.]method(?:[-_.]override)?|method[-_.]override):"
     ),
 }
 
@@ -197,6 +197,10 @@ def _match_request(match: RequestMatch) -> str:
 
 
 def _match_header(name: str, value: str) -> str:
-    """The field must occur once. CGI and WSGI do not tell `-` from `_`."""
-    similar = _ANY_LINES + "[-_]".join(map(_escape_text, re.split("[-_]", name))) + ":"
-    return rf"(?={_ANY_LINES}{_escape_text(f'{name}: {value}')}\r)(?!{similar}.*\n{similar})"
+    """The field must occur once. CGI, WSGI and PHP do not tell `-` from `_` or `.`."""
+    similar = _ANY_LINES + "[-_.]".join(map(_escape_text, re.split("[-_.]", name))) + ":"
+    line = _escape_text(f"{name}: {value}")
+    if name == "host":
+        # HAProxy removes the default port from an absolute target (RFC 3986, section 6.2.3).
+        line = _escape_text(f"host: {value.removesuffix(':80')}") + "(?::80)?"
+    return rf"(?={_ANY_LINES}{line}\r)(?!{similar}.*\n{similar})"

@@ -3,12 +3,14 @@
     {"ask": "http-sync", "agent": ID, "serial": 7, "reports": {GUARD: GuardReport}, "denials": [Denial],
      "abandoned": [GUARD], "hold": true, "off": false}
  -> {"serial": 8, "whole": false, "bridge": "weave", "guards": {GUARD: GuardSpec or null},
-     "peers": {NAME: [added, removed] or null}}
+     "peers": {NAME: [added, removed] or null}, "orphans": [PORT]}
 
 The answer has the changes since the one with the request's `serial`, or else the `whole` state. With `hold` it may be
 held back until there are any. The sender is about to remove the `abandoned` guards. With `off`, the feature is being
 turned off. A guard's ID is the name of the pod's port on the bridge, a dot, and a hash of its UID. Unknown fields are
 ignored, since the two programs are upgraded separately.
+
+`orphans` are the ports of sandboxes whose Pod is gone. Their node still reaches them, so their guards stay as they are.
 """
 
 from collections.abc import Mapping
@@ -79,6 +81,11 @@ def select_fields(names: tuple[str, ...], document: Mapping[str, Any]) -> dict[s
 def encode_address(address: bytes) -> str:
     """As HAProxy's converter `hex` does."""
     return address.hex().upper()
+
+
+def extract_port(guard: str) -> str:
+    """The name of the pod's port on the bridge."""
+    return guard.rpartition(".")[0]
 
 
 def choose_listener(port: int) -> int:

@@ -16,7 +16,7 @@ RULES = [
             {"method": "POST", "path": {"type": "Exact", "value": "/orders"}},
             {"path": {"value": "/team"}, "headers": [{"name": "X-Team", "value": "a b"}]},
             {"path": {"value": "/odd/(a+);$'"}, "headers": [{"name": "x-$|*", "value": ODD_TEXT}]},
-            {"path": {"value": "/host"}, "headers": [{"name": "Host", "value": "api"}]},
+            {"path": {"value": "/host"}, "headers": [{"name": "Host", "value": "api:80"}]},
             *({"path": {"type": "Exact", "value": f"/shop.Cart/{name}"}} for name in ("Get", "Fail", "Chat")),
         ],
     },

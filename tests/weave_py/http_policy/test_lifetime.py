@@ -12,7 +12,7 @@ import pytest
 
 from bench.namespaces import enter_namespace
 from bench.peers.testbed import run_in
-from lab.router import wait_until
+from lab.router import socket_in, wait_until
 from tests.weave_py.http_policy import clients, servers
 from tests.weave_py.http_policy.clients import WEBSOCKET, Http2Client, is_echoing
 from tests.weave_py.http_policy.conftest import PORTS, RULES, enforce_policy
@@ -155,6 +155,10 @@ def test_ports_are_closed_without_weave_http(shop, number):
         await_fault(shop, shop.server, "weave-http does not run")
         shop.await_status(TimeoutError, "GET /public")
         assert shop.fetch(shop.client, "GET /", port=servers.UNGUARDED)[0] == 200
+        link_local = run_in(shop.server.namespace, "ip", "-br", "-6", "addr", "show", "scope", "link").split()[-1][:-3]
+        for place, address in ((shop.node, f"{link_local}%weave"), (shop.local, f"{link_local}%eth0")):
+            shop.await_status(200, "GET /", place, address=address, port=servers.UNGUARDED)
+            assert shop.fetch(place, "GET /admin", address=address, timeout=0.5)[0] is TimeoutError
         explained = shop.ask("explain", source="shop/client", destination="shop/server", port="80")
         assert explained[0]["verdict"] == "deny" and "the port is closed" in explained[0]["request"]["text"]
         assert bool(list_traces(shop.server)) == (number != signal.SIGTERM)
@@ -242,6 +246,25 @@ def test_clients_learn_of_a_server_that_ends(shop, cause):
             await_end(two)
 
 
+def test_slow_client_gets_the_last_response_of_a_server(shop):
+    with start_guarded_pod(shop, "last") as (pod, listener):
+        shop.publish_pod(pod, "api")
+        shop.await_status(403, "GET /admin", address=pod.address)
+        # So the end of the response waits in the proxy, and not in a socket.
+        run_in(pod.namespace, "sysctl", "net.ipv4.tcp_wmem=4096 4096 4096")
+        with socket_in(shop.client.namespace) as sock, sock.makefile("rb") as received:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+            sock.connect((pod.address, 80))
+            sock.sendall(b"GET /public HTTP/1.1\r\nHost: api\r\n\r\n")
+            listener.setblocking(True)
+            proxies = set(shop.list_proxies())
+            with listener, listener.accept()[0] as server:
+                server.recv(4096)
+                server.sendall(b"HTTP/1.1 200 OK\r\nContent-Length: 50000\r\n\r\n" + bytes(50_000))
+            wait_until("its proxy is replaced", lambda: set(shop.list_proxies()) - proxies, 60)
+            assert received.read().count(0) == 50_000
+
+
 def _read_head(sock):
     sock.sendall(b"HEAD /host HTTP/1.1\r\nHost: api\r\n\r\n")
     return sock.recv(65536)
@@ -280,6 +303,7 @@ def test_draining_process_opens_no_port(shop):
 def test_guard_stays_while_a_sandbox_outlives_its_pod(shop):
     shop.api.objects.remove("pods", "server", "shop")
     shop.await_status(TimeoutError, "GET /public")
+    restart_npc(shop)
     status = shop.fetch(shop.node, "GET /admin")[0]
     shop.publish_pod(shop.server, "api")
     assert status == 403

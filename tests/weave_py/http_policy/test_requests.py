@@ -49,6 +49,7 @@ CASES = [
     (403, "GET /team", "X-Team: a b", "X-Team: c"),
     (403, "GET /team", "X_Team: c", "X-Team: a b"),
     (403, "GET /team", "X-Team: a b", f"Cookie: {'c' * 60000}", "X-Team: c"),
+    (403, "GET /team", "X.Team: c", "X-Team: a b"),
     (400, "GET /public/../admin"),
     (400, "POST /orders", "X-HTTP-Method-Override: DELETE"),
 ]

@@ -32,6 +32,7 @@ from weave_py.http_policy.wire import (
     PeerAddresses,
     RequestAction,
     choose_listener,
+    extract_port,
 )
 from weave_py.runtime.waiting import wait_for_event
 
@@ -166,7 +167,7 @@ class Guard:
         if self._is_leaving:
             self._retire_proxy()
             self._listeners.close()
-        await self._update_proxies(spec, peers)
+        await self._update_proxies(sandbox, spec, peers)
         if self._is_leaving:
             # It redirects no further port.
             return self._report or GuardReport([])
@@ -185,15 +186,13 @@ class Guard:
         before, self._served = self._served, sandbox.select_served_ports(spec.addresses, spec.ports)
         if before.intersection(spec.ports) - self._served:
             self._retire_proxy()
-            for proxy in self._draining:
-                proxy.keeps_idle = False
         if spec.is_terminating:
             self._redial_at = self._redial_at or time.monotonic() + _ENDPOINT_REMOVAL_S
             if time.monotonic() >= self._redial_at:
                 self._redial_at = math.inf
                 self._retire_proxy()
 
-    async def _update_proxies(self, spec: GuardSpec, peers: PeerAddresses) -> None:
+    async def _update_proxies(self, sandbox: PodSandbox, spec: GuardSpec, peers: PeerAddresses) -> None:
         if self._proxy and self._proxy.has_ended:
             self._context.log.warning("%s: HAProxy has ended, and is started again", spec.pod)
             self._proxy.kill()
@@ -203,11 +202,21 @@ class Guard:
         for proxy in list(self._draining):
             # One that fails takes only its own connections with it.
             with contextlib.suppress(HostError):
-                if not proxy.has_ended and len(self._draining) <= _MAX_DRAINING and not await proxy.is_drained():
+                if len(self._draining) <= _MAX_DRAINING and await self._is_needed(proxy, sandbox, spec):
                     await proxy.update_maps(spec.rules, peers)
                     continue
             proxy.kill()
             self._draining = [other for other in self._draining if other is not proxy]
+
+    async def _is_needed(self, proxy: Proxy, sandbox: PodSandbox, spec: GuardSpec) -> bool:
+        """Idle connections keep a draining proxy only while the pod has a server."""
+        if proxy.has_ended or await proxy.is_drained():
+            return False
+        # The second command lets the proxy refill a socket from its own buffer.
+        for _ in range(2):
+            if self._served or await proxy.has_requests() or sandbox.has_unsent_responses(spec.ports):
+                return True
+        return False
 
     async def _start_proxy(
         self, sandbox: PodSandbox, keys: set[ListenerKey], spec: GuardSpec, peers: PeerAddresses
@@ -248,7 +257,7 @@ class Guard:
 
     async def _open_sandbox(self) -> PodSandbox:
         if self._sandbox is None:
-            self._sandbox = await asyncio.to_thread(PodSandbox, self._context.bridge, self._name.rpartition(".")[0])
+            self._sandbox = await asyncio.to_thread(PodSandbox, self._context.bridge, extract_port(self._name))
             asyncio.get_running_loop().add_reader(self._sandbox.monitor.fileno(), self._on_rule_event, self._sandbox)
         return self._sandbox
 

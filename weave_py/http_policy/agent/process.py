@@ -12,7 +12,7 @@ import logging
 import secrets
 import signal
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -60,6 +60,9 @@ class Agent:
         self._running: dict[str, asyncio.Task[None]] = {}
         self._specs: dict[str, GuardSpec] = {}
         self._peers: dict[str, frozenset[str]] = {}
+        self._orphans: set[str] = set()
+        # The guards of earlier processes.
+        self._leftovers: set[str] = set()
         self._serial = 0
         self._failure = ""
         self._is_leaving = False
@@ -112,7 +115,7 @@ class Agent:
     async def _remove_abandoned_guards(self) -> None:
         """The feature may be going without the chart's hook, as in a rollback. Nobody would remove the rules then."""
         while True:
-            abandoned = [name for name, guard in self._guards.items() if not guard.has_successor()]
+            abandoned = [name for name in self._omit_orphans(self._guards) if not self._guards[name].has_successor()]
             if await self._synchronise(abandoned=abandoned) or not abandoned or await self._is_feature_off():
                 break
             await asyncio.sleep(_RETRY_S)
@@ -160,8 +163,9 @@ class Agent:
 
     def _apply_answer(self, answer: Mapping[str, Any]) -> None:
         self._serial, self._context = answer["serial"], self._context._replace(bridge=answer["bridge"])
-        leftovers = {path.name for path in self._context.directory.iterdir()} if answer["whole"] else set()
+        self._orphans = set(answer["orphans"])
         if answer["whole"]:
+            self._leftovers = {path.name for path in self._context.directory.iterdir()}
             self._specs, self._peers = {}, {}
         for name, change in answer["peers"].items():
             before = self._peers.pop(name, frozenset())
@@ -171,11 +175,19 @@ class Agent:
             self._specs.pop(name, None)
             if fields is not None:
                 self._specs[name] = GuardSpec(**wire.select_fields(GuardSpec._fields, fields))
-        for name in () if self._is_leaving else leftovers.union(self._specs) - self._guards.keys():
+        self._update_guards()
+
+    def _update_guards(self) -> None:
+        named = self._omit_orphans(self._leftovers.union(self._specs))
+        self._leftovers -= named
+        for name in () if self._is_leaving else named - self._guards.keys():
             self._guards[name] = Guard(name, self._context)
             self._running[name] = self._tasks.create_task(self._run_guard(name))
-        for name, guard in self._guards.items():
-            guard.set_spec(self._specs.get(name), self._peers)
+        for name in self._omit_orphans(self._guards):
+            self._guards[name].set_spec(self._specs.get(name), self._peers)
+
+    def _omit_orphans(self, names: Iterable[str]) -> set[str]:
+        return {name for name in names if wire.extract_port(name) not in self._orphans}
 
     async def _run_guard(self, name: str) -> None:
         await self._guards[name].run()

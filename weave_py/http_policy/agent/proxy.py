@@ -46,8 +46,6 @@ class Proxy:
         self._cleanup = contextlib.ExitStack()
         self._alert = ""
         self.has_ended = False
-        # Whether an idle connection is a reason to keep it while it drains.
-        self.keeps_idle = True
 
     async def start(self, sandbox: PodSandbox, listeners: Mapping[ListenerKey, socket.socket], scratch: Path) -> None:
         """Return when it serves the listeners. `scratch` is a free name in a private directory."""
@@ -113,10 +111,11 @@ class Proxy:
         self._process.send_signal(signal.SIGUSR1)
 
     async def is_drained(self) -> bool:
-        if self.keeps_idle:
-            return {"Stopping: 1", "CurrConns: 0"} <= set((await self._send_command("show info")).splitlines())
+        return {"Stopping: 1", "CurrConns: 0"} <= set((await self._send_command("show info")).splitlines())
+
+    async def has_requests(self) -> bool:
         backends = csv.DictReader((await self._send_command("show stat -1 2 -1")).splitlines())
-        return all(backend["scur"] == "0" for backend in backends)
+        return any(backend["scur"] != "0" for backend in backends)
 
     async def is_full(self) -> bool:
         return f"CurrConns: {MAX_CONNECTIONS}" in (await self._send_command("show info")).splitlines()

@@ -117,6 +117,10 @@ class PodSandbox:
     def select_served_ports(self, addresses: Collection[str], ports: Collection[int]) -> set[int]:
         return {port for port in ports if any(self._sockets.has_listener(address, port) for address in addresses)}
 
+    def has_unsent_responses(self, ports: Collection[int]) -> bool:
+        listeners = set(map(choose_listener, ports))
+        return any(listeners & self._sockets.list_sending_ports(family) for family in _FAMILY_FLAGS)
+
     def reset_connections(self, ports: Collection[int]) -> None:
         """End those that the next rules would cut silently, if the kernel has CONFIG_INET_DIAG_DESTROY."""
         if ports:

@@ -10,7 +10,9 @@ from weave_py.npc.compiler.plan import Base, Chain, ElementSet, Field, Hook, InS
 from weave_py.npc.compiler.plan_edit import PlanEditor
 from weave_py.npc.compiler.pod_sets import PORT_KEYS
 from weave_py.npc.model.cluster import ClosedPort
-from weave_py.npc.model.traffic import Direction, Protocol
+from weave_py.npc.model.link_local import LINK_LOCAL
+from weave_py.npc.model.ranges import merge_ports
+from weave_py.npc.model.traffic import Direction, PortRange, Protocol
 
 # The name of the chain, and of the policy in the log of drops.
 CLOSED_PORTS = "no-http-proxy"
@@ -22,8 +24,11 @@ _PRIORITY = 98
 
 def update_closed_ports(editor: PlanEditor, closed: frozenset[ClosedPort]) -> None:
     if bool(closed) != (CLOSED_PORTS in editor.plan.chains):
-        _add_objects(editor) if closed else _drop_objects(editor)
-    for kind, name in _SETS.items() if closed else ():
+        _add_sets(editor) if closed else _drop_objects(editor)
+    if not closed:
+        return
+    editor.put_chain(_make_chain(closed, editor.plan.bridge))
+    for kind, name in _SETS.items():
         members = editor.plan.sets[name]
         assert isinstance(members, ElementSet)
         ports = (one for one in closed if (len(one.address), one.spares_node) == kind)
@@ -34,15 +39,22 @@ def _encode_port(closed: ClosedPort) -> bytes:
     return plan.element(closed.address, bytes((Protocol.TCP,)), closed.port.to_bytes(2, "big"))
 
 
-def _add_objects(editor: PlanEditor) -> None:
+def _add_sets(editor: PlanEditor) -> None:
+    for (size, _), name in _SETS.items():
+        editor.add_set(ElementSet(name, PORT_KEYS[size], comment="ports that wait for their proxy"))
+
+
+def _make_chain(closed: frozenset[ClosedPort], bridge: str) -> Chain:
     drops: dict[bool, list[Rule]] = {False: [], True: []}
     for (size, spares_node), name in _SETS.items():
-        editor.add_set(ElementSet(name, PORT_KEYS[size], comment="ports that wait for their proxy"))
         is_closed = InSet((OWN_ADDRESS[Direction.INGRESS][size], Field.PROTOCOL, Field.PORT), name)
         log = plan.Log(f"wnpc:{Direction.INGRESS.value}:{CLOSED_PORTS}")
         drops[spares_node] += (Rule((is_closed,), (log,)), Rule((is_closed,), (plan.Drop(),)))
-    rules = (*drops[False], ACCEPT_OWN_NODE, *drops[True])
-    editor.put_chain(Chain(CLOSED_PORTS, rules, Base(Hook.POSTROUTING, _PRIORITY)))
+    # A pod also has a link-local address, which the model does not know.
+    link_local = plan.ToNetwork(LINK_LOCAL), plan.OutInterface(bridge)
+    for ports in merge_ports(PortRange(Protocol.TCP, one.port, one.port) for one in closed):
+        drops[False].append(Rule((*link_local, plan.PortsIn((ports,))), (plan.Drop(),)))
+    return Chain(CLOSED_PORTS, (*drops[False], ACCEPT_OWN_NODE, *drops[True]), Base(Hook.POSTROUTING, _PRIORITY))
 
 
 def _drop_objects(editor: PlanEditor) -> None:

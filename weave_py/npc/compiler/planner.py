@@ -268,7 +268,7 @@ class Planner:
         has_orphans = bool(self._model.orphaned) and not self.plan.frames.has_ports_of(self._model.orphaned)
         has_receivers = groups.RECEIVERS in self.plan.chains
         link_local = self.link_local = LinkLocalFilter(
-            unicast=has_orphans or filters_ingress or filters_egress or bool(self._model.closed_ports),
+            unicast=has_orphans or filters_ingress or filters_egress,
             multicast=has_orphans or (bool(egress_tiers) if self._options.multicast else filters_egress),
             to_node=has_orphans or self._tiers.can_deny_node(),
         )
