@@ -1,5 +1,10 @@
 """The chart with router.enabled=false."""
 
+import json
+import re
+import shutil
+from pathlib import Path
+
 import kubernetes_validate
 import pytest
 
@@ -54,3 +59,14 @@ def test_value_of_the_router_is_refused(section: str, key: str | None) -> None:
 )
 def test_contradictory_value_is_named(values: str) -> None:
     assert f"{values.split(',')[-1].partition('=')[0]}: " in run_helm("template", {}, f"--set={values}").stderr
+
+
+def test_upgrade_may_widen_tolerations_but_not_narrow_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    running = json.dumps(render(_OFF)["DaemonSet", "weave-net"])
+    monkeypatch.setattr(test_chart, "CHART", shutil.copytree(test_chart.CHART, tmp_path / "chart"))
+    for file in tmp_path.rglob("*.tpl"):
+        file.write_text(re.sub(r'{{ lookup "apps/v1" "DaemonSet".*', lambda _: running, file.read_text()))
+    render(_OFF)
+    render({**_OFF, "tolerations": [{"operator": "Exists"}]})
+    for narrower in ([], [{"operator": "Exists", "key": "a"}], [{"operator": "Exists", "effect": "NoSchedule"}]):
+        assert "tolerations: dropping" in run_helm("template", {**_OFF, "tolerations": narrower}).stderr

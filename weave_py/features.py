@@ -46,6 +46,7 @@ FEATURES = (
     Feature("monitor", ("component",)),
     Feature("npc", ("problems",)),
     Feature("http_policy", ("policy",)),
+    Feature("npc.standalone", ("policy",)),
     Feature("kubernetes", ("problems",)),
     Feature("clusters", ("node", "report", "problems", "cleanup", "commands", "policy")),
     Feature("docker", ("component", "problems", "cleanup"), runs=lambda settings: settings.docker is not None),

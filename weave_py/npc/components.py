@@ -136,19 +136,10 @@ def assemble(
         *handlers.extensions,
         cluster,
         unenforced,
-        _create_standalone_network(settings, controller, node, log) if settings.standalone else None,
         FlowRecording(recorder) if recorder else None,
         NpcListeners(server, settings.metrics_address, controller, names, metrics, log),
     )
     return daemon
-
-
-def _create_standalone_network(
-    settings: NpcSettings, controller: Controller, node: NodeMonitor, log: logging.Logger
-) -> Component:
-    from weave_py.npc.standalone.component import StandaloneNetwork
-
-    return StandaloneNetwork(settings, controller, node, log)
 
 
 async def _fetch_pod(client: KubeClient, log: logging.Logger, namespace: str, name: str) -> Document | None:

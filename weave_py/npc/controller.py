@@ -55,8 +55,6 @@ class ForeignNetwork(Protocol):
     def locate_pods(self) -> dict[PodKey, PodAddresses]:
         """Give the model the addresses and ports of this node's pods, before a commit. Returns the addresses."""
 
-    def describe_state(self) -> dict[str, object]: ...
-
     def remove_rules(self) -> None: ...
 
 

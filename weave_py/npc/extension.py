@@ -35,6 +35,10 @@ class Extension(Component):
     def extend_status(self, status: dict[str, Any]) -> None:
         """Add to the answer of `weave npc status`."""
 
+    def list_rule_faults(self) -> Iterable[str]:
+        """Return further reasons why the rules may not do what the policies say."""
+        return ()
+
     def list_policies(self) -> Iterable[dict[str, object]]:
         """Return further entries of `weave npc list policies`."""
         return ()

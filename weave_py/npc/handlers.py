@@ -41,8 +41,6 @@ _RULE_FAULTS = (
     problems.BRIDGE_UNFILTERED,
     problems.UNKNOWN_NODE,
 )
-# The same of `weave_py.npc.standalone.problems`, by their keys.
-_NETWORK_FAULTS = ("network", "ports", "gate", "masquerade")
 
 
 class RequestHandlers:
@@ -179,7 +177,6 @@ class RequestHandlers:
             "unpublishedNodes": controller.model.list_unpublished_nodes(),
             "hook": self._node.options.hook.value,
             "bridge": self._node.options.bridge,
-            **({"network": controller.network.describe_state()} if controller.network else {}),
             "objects": {
                 "pods": len(controller.model.pods),
                 "namespaces": len(controller.model.namespaces),
@@ -282,7 +279,7 @@ class RequestHandlers:
     def _describe_rule_faults(self) -> list[str]:
         lines = self._controller.degraded
         faults = [lines[one.group] for one in _RULE_FAULTS if one.group in lines]
-        faults += (lines[group] for group in _NETWORK_FAULTS if group in lines)
+        faults += (fault for one in self.extensions for fault in one.list_rule_faults())
         return faults if faults or self._controller.synced else ["the rules are not written yet"]
 
     async def _list_differences(self) -> list[str]:

@@ -65,6 +65,9 @@ class NodeMonitor:
 
     async def ensure_bridge_filtering(self) -> str:
         """Make bridged packets traverse the rules. Returns the reason if they do not, or an empty string."""
+        if self._controller.cleared and self._controller.network:
+            # The bridge has been handed back to its plugin.
+            return ""
         if bridge.is_pattern(self.options.bridge) or bridge.is_br_netfilter_enabled(self.options.bridge):
             self._unfiltered.clear()
             return ""

@@ -33,6 +33,10 @@ class BridgeRequests(link.LinkRequests):
         """Make the IPv4 and IPv6 packets between a bridge's ports pass netfilter (needs br_netfilter)."""
         self._configure_bridge(index, *(u8(option, 1) for option in _BR_NF_CALL))
 
+    def disable_netfilter(self, index: int) -> None:
+        """Leave it to the host's sysctls whether the packets between a bridge's ports pass netfilter."""
+        self._configure_bridge(index, *(u8(option, 0) for option in _BR_NF_CALL))
+
     def is_netfilter_enabled(self, index: int) -> bool:
         return all(self.get_netfilter_options(index))
 

@@ -4,6 +4,7 @@ import contextlib
 
 from linux.nft.readback import list_tables
 from linux.nft.ruleset import Family, Transaction
+from weave_py.npc.kernel.borrowed_bridges import restore_bridges
 from weave_py.npc.kernel.table import PolicyTable
 from weave_py.npc.names.queue_table import QueueTable
 
@@ -22,6 +23,7 @@ def remove_gate() -> None:
 def remove_tables() -> bool:
     """Remove all tables, and return whether there were policy rules. Raises NftError, OSError."""
     remove_gate()
+    restore_bridges()
     with contextlib.closing(PolicyTable()) as policies, contextlib.closing(QueueTable()) as names:
         names.remove()
         return policies.remove()

@@ -258,8 +258,10 @@ class Model:
 
     def put_pod(self, new: Pod) -> None:
         previous = self.pods.get(new.key)
-        if previous is not None and replace(previous, probes=new.probes) == new:
-            # No rule depends on the probes, which change with the containers' status.
+        if previous is not None and new == replace(
+            previous, probes=new.probes, started=new.started, lacks_sandbox=new.lacks_sandbox
+        ):
+            # No rule depends on these fields, which change with the containers' status.
             self.pods[new.key] = new
             return
         before = self._claimed_addresses(previous)

@@ -78,6 +78,9 @@ class Pod:
     probes: tuple[Probe, ...] = ()
     is_static: bool = False
     is_terminating: bool = False
+    # The latest start of the pod or a container, in Unix time by its node's clock; 0 if the status has none.
+    started: float = 0.0
+    lacks_sandbox: bool = False
 
     @property
     def namespace(self) -> str:
@@ -204,7 +207,23 @@ def parse_pod(document: Document) -> Pod:
         probes=tuple(_parse_probes(spec, status)),
         is_terminating=bool(metadata.get("deletionTimestamp")),
         is_static=_STATIC_UID_ANNOTATION in (metadata.get("annotations") or {}),
+        started=_parse_latest_start(status),
+        lacks_sandbox=any(
+            one.get("type") == "PodReadyToStartContainers" and one.get("status") == "False"
+            for one in status.get("conditions") or ()
+        ),
     )
+
+
+def _parse_latest_start(status: Document) -> float:
+    times = [status.get("startTime") or ""]
+    for container in (*(status.get("initContainerStatuses") or ()), *(status.get("containerStatuses") or ())):
+        for field in ("state", "lastState"):
+            times += ((state or {}).get("startedAt") or "" for state in (container.get(field) or {}).values())
+    try:
+        return datetime.fromisoformat(max(times)).timestamp()
+    except ValueError:
+        return 0.0
 
 
 def _runtime_uid(metadata: Document) -> str:

@@ -5,29 +5,36 @@ force. All of that applies only to recognised ports, and the gate exists only wh
 """
 
 import asyncio
-import logging
 import math
 import time
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from ipaddress import IPv4Network, IPv6Network, collapse_addresses, ip_address
 from itertools import chain
+from typing import Any
 
 from linux.netlink.rtnetlink.events import watch_interfaces
 from linux.nft.wire import NftError
 from weave_py.npc.compiler.plan import Hook
-from weave_py.npc.controller import Controller
+from weave_py.npc.extension import Extension, NpcParts
+from weave_py.npc.kernel import borrowed_bridges
 from weave_py.npc.model.objects import Node, Pod, PodAddresses, PodKey
 from weave_py.npc.model.ranges import Network
-from weave_py.npc.node import NodeMonitor
 from weave_py.npc.problems import API_UNREACHABLE
 from weave_py.npc.settings import NpcSettings
 from weave_py.npc.standalone import problems
 from weave_py.npc.standalone.gate import Gate, GatePlan, GateRules
 from weave_py.npc.standalone.owners import SandboxOwners
 from weave_py.npc.standalone.releases import ReleasedAddresses
-from weave_py.npc.standalone.wiring import ROUTED, Wiring, is_pod_address, list_other_controllers, read_wiring
-from weave_py.runtime.component import Component, Tasks
+from weave_py.npc.standalone.wiring import (
+    ROUTED,
+    Wiring,
+    is_pod_address,
+    is_pod_port_name,
+    list_other_controllers,
+    read_wiring,
+)
+from weave_py.runtime.component import Tasks
 from weave_py.runtime.finding import abbreviate_names
 from weave_py.runtime.problems import Problem
 
@@ -35,16 +42,18 @@ _CHECK_INTERVAL_S = 5.0
 # The kernel does not announce a sandbox's addresses to the node, so they are polled while a plugin sets up its port.
 _SETUP_S, _SETUP_POLL_S = 5.0, 0.05
 # The status of a short-lived pod may arrive after the end of its sandbox.
-_MISSING_AFTER_S = 30.0
+_MISSING_AFTER_S = 3.0
 _WAITING_AFTER_S = 60.0
 _MASQUERADE_MEMORY_S = 600.0
 _NO_BRIDGE = "none"
+_LIMITED_BROADCAST = b"\xff" * 4
 
 
-class StandaloneNetwork(Component):
+class StandaloneNetwork(Extension):
     """Implements `weave_py.npc.controller.ForeignNetwork`."""
 
-    def __init__(self, settings: NpcSettings, controller: Controller, node: NodeMonitor, log: logging.Logger) -> None:
+    def __init__(self, parts: NpcParts) -> None:
+        settings, controller, node, log = parts.settings, parts.controller, parts.node, parts.log
         self._controller = controller
         self._model = controller.model
         self._node = node
@@ -67,7 +76,7 @@ class StandaloneNetwork(Component):
         # When each port was first seen; None before the first survey.
         self._ports_since: dict[str, float] | None = None
         self._remote_networks: tuple[Network, ...] = ()
-        self._node_addresses: frozenset[bytes] = frozenset()
+        self._poll: asyncio.TimerHandle | None = None
         self._masqueraded: tuple[int | None, float] = None, -math.inf
         controller.network = self
         node.change_bridge(ROUTED)
@@ -79,6 +88,8 @@ class StandaloneNetwork(Component):
 
     async def stop(self) -> None:
         asyncio.get_running_loop().remove_reader(self._events.fileno())
+        if self._poll:
+            self._poll.cancel()
         self._events.close()
         self._gate.close()
 
@@ -87,15 +98,20 @@ class StandaloneNetwork(Component):
 
     def remove_rules(self) -> None:
         self._gate.remove()
+        borrowed_bridges.restore_bridges()
 
-    def describe_state(self) -> dict[str, object]:
+    def list_rule_faults(self) -> Iterable[str]:
+        lines = self._controller.degraded
+        return (lines[one.group] for one in problems.RULE_FAULTS if one.group in lines)
+
+    def extend_status(self, status: dict[str, Any]) -> None:
         bridge = self._node.options.bridge
         if self._is_recognised:
             wiring = "routed veth pairs" if bridge == ROUTED else f"the bridge {bridge}"
         else:
             wiring = "an unknown network" if self._is_unrecognised else "a network without pods on this node"
         limits = problems.describe_limits(self._wiring, bridge, self._networks, closes_new_pods=self._closes_new_pods)
-        return {"wiring": wiring, "limits": limits}
+        status["network"] = {"wiring": wiring, "limits": limits}
 
     # --- nodes ---
 
@@ -109,6 +125,10 @@ class StandaloneNetwork(Component):
         if self._is_unrecognised:
             return node
         reserved = frozenset(network[offset].packed for network in node.pod_cidrs for offset in (0, 1))
+        # A node's sockets also receive broadcast.
+        reserved |= {network[-1].packed for network in node.pod_cidrs if network.version == 4}
+        if node.name == self._controller.node:
+            reserved |= {_LIMITED_BROADCAST}
         tunnelled = self._wiring.tunnel_versions
         sources = {network[0].packed for network in node.pod_cidrs if network.version in tunnelled}
         sources |= {one for one in node.addresses - node.external_addresses if ip_address(one).version not in tunnelled}
@@ -120,14 +140,14 @@ class StandaloneNetwork(Component):
             self._model.put_node(self.complete_node(node))
         others = (node for name, node in self._nodes.items() if name != self._controller.node)
         self._remote_networks = _collapse_networks([network for node in others for network in node.pod_cidrs])
-        self._node_addresses = frozenset().union(*map(self._model.node_addresses, self._nodes))
         self._model.set_pod_networks(() if self._is_unrecognised else self._networks + self._remote_networks)
 
     # --- around a commit ---
 
     def locate_pods(self) -> dict[PodKey, PodAddresses]:
         model, dirty = self._model, self._model.peek_dirty()
-        for key in dirty.pods:
+        # A container's start changes no rule, so the model does not mark its pod.
+        for key in {*dirty.pods, *(key for key, pod in self._pods.items() if model.pods.get(key) is not pod)}:
             self._is_survey_due |= self._pods.pop(key, None) is not None
             if (pod := model.pods.get(key)) and pod.runs_on(self._controller.node):
                 self._pods[key], self._is_survey_due = pod, True
@@ -150,11 +170,13 @@ class StandaloneNetwork(Component):
     def _survey_node(self, now: float) -> None:
         """This runs on the event loop, so that no status is newer than the sandboxes."""
         owners, earlier = self._owners, (self._wiring.tunnel_versions, self._is_unrecognised)
-        wiring = self._wiring = read_wiring(self._networks, [*owners.owned.values(), *owners.orphans])
+        expected = chain(*(pod.addresses for pod in self._pods.values()))
+        wiring = self._wiring = read_wiring(self._networks, [*owners.owned.values(), *owners.orphans], expected)
         if self._ports_since is None and (node := self._controller.own_node) and node.pod_addresses:
             owners.restore(node.pod_addresses, self._gate.select_unopened(wiring.sandboxes))
         # Without its namespace, no selector of a cluster policy would match a pod.
         pods = [pod for pod in self._pods.values() if pod.namespace in self._model.namespaces]
+        owners.booted = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
         owners.update(pods, wiring.sandboxes, now, is_current=API_UNREACHABLE.group not in self._controller.degraded)
         self._is_recognised |= bool(wiring.sandboxes)
         self._is_unrecognised = not self._is_recognised and bool(owners.missing)
@@ -163,23 +185,26 @@ class StandaloneNetwork(Component):
         self._admit_pods()
         self._track_ports(now)
         if wiring.bridge:
+            borrowed_bridges.record_bridge(wiring.bridge)
             self._node.change_bridge(wiring.bridge)
         self._report_wiring(now)
 
     def _is_outside(self, pod: Pod) -> bool:
         """Whether a pod's status shows that no tested plugin has connected it."""
-        return not all(self._is_recognised and is_pod_address(address, self._networks) for address in pod.addresses)
+        if self._is_unrecognised and pod.uid in self._owners.missing:
+            return True
+        return not (pod.lacks_sandbox or all(is_pod_address(address, self._networks) for address in pod.addresses))
 
     def _admit_pods(self) -> None:
-        """A pod on an unknown network keeps the addresses of its status, for those packets that meet the rules."""
+        """A pod whose port is unknown keeps the addresses of its status, for those packets that meet the rules."""
         owners, model, self._addresses = self._owners, self._model, {}
         closed = owners.orphans.union(owners.waiting if self._closes_new_pods and self._has_policies else ())
-        ports = {}
+        ports, held = {}, set(chain(*(one.addresses for one in self._wiring.sandboxes)))
         for pod in self._pods.values():
             addresses = owners.list_addresses(pod)
             if addresses:
                 ports[owners.owned[pod.uid].port] = addresses
-            elif self._is_outside(pod):
+            elif self._is_outside(pod) or (pod.uid in owners.missing and held.isdisjoint(pod.addresses)):
                 addresses = pod.addresses
             model.admit(*pod.key, pod.uid, addresses)
             if addresses or pod.addresses:
@@ -192,22 +217,26 @@ class StandaloneNetwork(Component):
         wiring, first_seen = self._wiring, -math.inf if self._ports_since is None else now
         names = wiring.other_ports.union(sandbox.port for sandbox in wiring.sandboxes)
         since = self._ports_since = {name: (self._ports_since or {}).get(name, first_seen) for name in names}
-        if any(
-            len(one.addresses) < len(self._networks) and now - since[one.port] < _SETUP_S for one in wiring.sandboxes
-        ):
-            asyncio.get_running_loop().call_later(_SETUP_POLL_S, self._schedule_survey)
+        incomplete = (since[one.port] for one in wiring.sandboxes if len(one.addresses) < len(self._networks))
+        if self._poll:
+            self._poll.cancel()
+        if any(now - began < _SETUP_S for began in chain(incomplete, self._owners.missing.values())):
+            self._poll = asyncio.get_running_loop().call_later(_SETUP_POLL_S, self._schedule_survey)
 
     def _plan_gate(self, now: float) -> GatePlan | None:
         """A node without pods needs the gate for its first one, and so does one whose pods ended with a reboot."""
-        others = frozenset(one for one in self._wiring.other_ports if now - (self._ports_since or {})[one] >= _SETUP_S)
-        if not (self._has_policies and self._networks) or (self._is_unrecognised and others):
+        since, ports = self._ports_since or {}, self._wiring.other_ports
+        others = frozenset(one for one in ports if not is_pod_port_name(one) or now - since[one] >= _SETUP_S)
+        if not (self._has_policies and self._networks) or (
+            self._is_unrecognised and any(map(is_pod_port_name, others))
+        ):
             return None
         options = self._node.options
         # Conntrack does not show IPVS's DNAT, so the clients of node ports would count as masqueraded pods.
         remote = self._remote_networks if options.hook is Hook.FORWARD else ()
         rules = GateRules(self._networks, remote, options.bridge, self._wiring.vxlan_ports, self._closes_new_pods)
         ready = (one.port for one in self._owners.owned.values() if self._released.pending.isdisjoint(one.addresses))
-        return GatePlan(rules, frozenset(ready), others, self._node_addresses if rules.vxlan_ports else frozenset())
+        return GatePlan(rules, frozenset(ready), others, frozenset(one.port for one in self._owners.orphans))
 
     async def _write_gate(self) -> None:
         if self._ports_since is None:
@@ -233,6 +262,8 @@ class StandaloneNetwork(Component):
             try:
                 others = await asyncio.to_thread(list_other_controllers)
                 Problem(problems.SECOND_CONTROLLER, self._log).set_error(", ".join(others))
+                dropping = await asyncio.to_thread(borrowed_bridges.list_dropping_chains)
+                Problem(problems.BRIDGE_FIREWALLED, self._log).set_error(", ".join(dropping))
                 self._check_masquerading(time.monotonic())
                 self._gate.audit()
             except (NftError, OSError) as error:
@@ -262,7 +293,9 @@ class StandaloneNetwork(Component):
         if not self._networks:
             yield f"the Node {self._controller.node} has no spec.podCIDRs"
             return
-        overdue = {uid for uid, since in self._owners.missing.items() if now - since >= _MISSING_AFTER_S}
+        # A virtual machine behind a port without addresses answers only when it has booted.
+        patience = _MISSING_AFTER_S if all(one.addresses for one in self._wiring.sandboxes) else _WAITING_AFTER_S
+        overdue = {uid for uid, since in self._owners.missing.items() if now - since >= patience}
         if pods := [pod for pod in self._pods.values() if pod.uid in overdue or self._is_outside(pod)]:
             networks = _abbreviate_values(self._networks)
             yield f"no port of a tested plugin in {networks} leads to {_abbreviate_values(pods)}"

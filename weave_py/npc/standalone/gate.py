@@ -1,14 +1,16 @@
 """The tables `inet weave_npc_gate` and `bridge weave_npc_gate`, which stand in for our CNI plugin and its filters.
 
-- A port that is not in the set `open` passes no packet of the node's podCIDRs. So a new sandbox is closed before
-  weave-npc has seen it, even if it has the address of a known pod. Routed ports show in `inet`, and others in `bridge`.
+- A port that is not in the set `open` is closed, except for other networks' unicast. So a new sandbox is closed
+  before weave-npc has seen it, even if it has the address of a known pod. Routed ports show in `inet`, and
+  others in `bridge`.
 - A routed port passes only the sources that the node routes to it.
-- No pod sends to a node's VXLAN port, behind which it could have any source address.
+- No pod sends to the VXLAN port of any address, behind which it could have any source address.
 - A counter shows whether the node masquerades connections between pods.
 """
 
 import socket
 from collections.abc import Iterable, Iterator
+from ipaddress import ip_network
 from typing import NamedTuple
 
 from linux.nft import audit
@@ -19,29 +21,30 @@ from linux.nft.ruleset import Family, Hook, Transaction
 from linux.nft.wire import NftSession
 from weave_py.npc.kernel.cleanup import GATE_FAMILIES, GATE_TABLE, remove_gate
 from weave_py.npc.model.ranges import Network
-from weave_py.npc.model.verdict import ND_HOP_LIMIT, ND_TYPES
+from weave_py.npc.model.verdict import MLD_HOP_LIMIT, MLD_TYPES, ND_HOP_LIMIT, ND_TYPES
 from weave_py.npc.standalone.owners import Sandbox
 from weave_py.npc.standalone.wiring import PORT_PREFIX
 
 _COMMENT = "closes new pods until their policies are in force; rewritten by weave-npc"
 _ARRIVING, _LEAVING, _FROM_PORT, _TO_PORT = "arriving", "leaving", "from-port", "to-port"
 _TO_NODE, _FORWARDED, _TRANSLATED, _MASQUERADED = "to-node", "forwarded", "translated", "masqueraded"
-_BEFORE_CONNTRACK, _AFTER_SOURCE_NAT = -300, 110
+_BEFORE_CONNTRACK, _AFTER_IPVS, _AFTER_SOURCE_NAT = -300, 110, 110
 _PORT_HOOKS = {_ARRIVING: (Hook.PREROUTING, _BEFORE_CONNTRACK), _LEAVING: (Hook.POSTROUTING, 0)}
 _BASE_CHAINS = {
     Family.BRIDGE: _PORT_HOOKS,
     Family.INET: {
         **_PORT_HOOKS,
-        _TO_NODE: (Hook.INPUT, 0),
+        _TO_NODE: (Hook.INPUT, _AFTER_IPVS),
         _FORWARDED: (Hook.FORWARD, 0),
         _TRANSLATED: (Hook.POSTROUTING, _AFTER_SOURCE_NAT),
     },
 }
-_OPEN, _OTHERS, _NODES = "open", "others", {4: "nodes4", 6: "nodes6"}
-_KEYS = {_OPEN: Key.INTERFACE, _OTHERS: Key.INTERFACE, _NODES[4]: Key.IPV4, _NODES[6]: Key.IPV6}
+_OPEN, _OTHERS, _ORPHANS = "open", "others", "orphans"
 # By IP version.
 _ETHERTYPES, _SOURCE, _DESTINATION = {4: 0x0800, 6: 0x86DD}, {4: 12, 6: 8}, {4: 16, 6: 24}
-_HOP_LIMIT = 7
+_HOP_LIMIT, _ARP = 7, 0x0806
+# Unspecified, link-local, multicast and broadcast addresses work on every link.
+_ON_ANY_LINK = tuple(map(ip_network, ("0.0.0.0/8", "169.254.0.0/16", "224.0.0.0/3", "::/128", "fe80::/10", "ff00::/8")))
 
 _Rules = Iterator[tuple[str, nf.Expression]]
 
@@ -62,7 +65,7 @@ class GatePlan(NamedTuple):
     rules: GateRules
     open_ports: frozenset[str]
     other_ports: frozenset[str]
-    node_addresses: frozenset[bytes]
+    orphaned_ports: frozenset[str]
 
 
 class Gate:
@@ -124,9 +127,9 @@ class Gate:
 def _build_table(family: Family, plan: GatePlan) -> Transaction:
     change = Transaction(GATE_TABLE, family)
     change.replace_table(_COMMENT)
-    for name, keys in _list_set_keys(family, plan).items():
-        change.add_set(name, _KEYS[name])
-        change.add_members(name, _KEYS[name], map(SetMember, keys))
+    for name, keys in _list_set_keys(plan).items():
+        change.add_set(name, Key.INTERFACE)
+        change.add_members(name, Key.INTERFACE, map(SetMember, keys))
     for chain, (hook, priority) in _BASE_CHAINS[family].items():
         change.add_chain(chain, hook, priority)
     change.add_chain(_FROM_PORT)
@@ -141,10 +144,10 @@ def _build_table(family: Family, plan: GatePlan) -> Transaction:
 
 def _build_change(family: Family, before: GatePlan, after: GatePlan) -> Transaction:
     """The chains stay, since the kernel drops queued DNS responses when a base chain is deleted."""
-    change, earlier = Transaction(GATE_TABLE, family), _list_set_keys(family, before)
-    for name, keys in _list_set_keys(family, after).items():
-        change.delete_members(name, _KEYS[name], map(SetMember, earlier[name] - keys))
-        change.add_members(name, _KEYS[name], map(SetMember, keys - earlier[name]))
+    change, earlier = Transaction(GATE_TABLE, family), _list_set_keys(before)
+    for name, keys in _list_set_keys(after).items():
+        change.delete_members(name, Key.INTERFACE, map(SetMember, earlier[name] - keys))
+        change.add_members(name, Key.INTERFACE, map(SetMember, keys - earlier[name]))
     if before.rules != after.rules:
         change.flush_table()
         for chain, rule in _list_rules(family, after.rules):
@@ -152,15 +155,14 @@ def _build_change(family: Family, before: GatePlan, after: GatePlan) -> Transact
     return change
 
 
-def _list_set_keys(family: Family, plan: GatePlan) -> dict[str, set[bytes]]:
-    keys = {_OPEN: set(map(nf.encode_ifname, plan.open_ports)), _OTHERS: set(map(nf.encode_ifname, plan.other_ports))}
-    if family is Family.INET:
-        for version, size in ((4, 4), (6, 16)):
-            keys[_NODES[version]] = {address for address in plan.node_addresses if len(address) == size}
-    return keys
+def _list_set_keys(plan: GatePlan) -> dict[str, set[bytes]]:
+    ports = {_OPEN: plan.open_ports, _OTHERS: plan.other_ports, _ORPHANS: plan.orphaned_ports}
+    return {name: set(map(nf.encode_ifname, members)) for name, members in ports.items()}
 
 
 def _list_rules(family: Family, rules: GateRules) -> _Rules:
+    yield _ARRIVING, nf.in_interface_in(_ORPHANS) + nf.counter() + nf.drop()
+    yield _LEAVING, nf.out_interface_in(_ORPHANS) + nf.counter() + nf.drop()
     yield _ARRIVING, nf.in_interface_prefix(PORT_PREFIX) + nf.jump(_FROM_PORT)
     yield _FROM_PORT, nf.in_interface_in(_OTHERS) + nf.accept()
     if family is Family.INET:
@@ -178,29 +180,46 @@ def _list_closing_rules(networks: tuple[Network, ...]) -> _Rules:
     yield _FROM_PORT, nf.in_interface_in(_OPEN) + nf.accept()
     for name in (_OPEN, _OTHERS):
         yield _TO_PORT, nf.out_interface_in(name) + nf.accept()
-    on_link = nf.network_protocol(_ETHERTYPES[6]) + nf.network_bytes(_HOP_LIMIT, bytes((ND_HOP_LIMIT,)))
-    # The kubelet calls an HTTP hook before it publishes the pod's address.
-    for chain, own_end, other_end, of_kubelet in (
-        (_FROM_PORT, _SOURCE, _DESTINATION, nf.tcp_flags(nf.TcpFlag.ACK, nf.TcpFlag.ACK)),
-        (_TO_PORT, _DESTINATION, _SOURCE, nf.protocol(socket.IPPROTO_TCP)),
+    # The kubelet calls an HTTP hook before it publishes the pod's address. A masqueraded client has no socket here.
+    for chain, other_end, of_kubelet in (
+        (_FROM_PORT, _DESTINATION, nf.tcp_flags(nf.TcpFlag.ACK, nf.TcpFlag.ACK)),
+        (_TO_PORT, _SOURCE, nf.protocol(socket.IPPROTO_TCP) + nf.has_socket()),
     ):
-        for kind in (kind for first, last in ND_TYPES for kind in range(first, last + 1)):
-            yield chain, on_link + nf.icmp(6, kind) + nf.accept()
+        for match in _match_discovery():
+            yield chain, match + nf.accept()
         for network in networks:
-            has_version = nf.network_protocol(_ETHERTYPES[network.version])
-            with_gateway = nf.network_bytes(other_end[network.version], network[1].packed)
-            of_pod = nf.network_bytes(own_end[network.version], network[0].packed, network.netmask.packed)
-            yield chain, has_version + with_gateway + of_kubelet + nf.accept()
-            yield chain, has_version + of_pod + nf.counter() + nf.drop()
+            yield chain, _match_network(other_end, ip_network(network[1])) + of_kubelet + nf.accept()
+        for network in (*networks, *_ON_ANY_LINK):
+            for end in (_SOURCE, _DESTINATION):
+                yield chain, _match_network(end, network) + nf.counter() + nf.drop()
+        # Docker's ports have the same prefix, and not every kernel can match a port's bridge (nft_meta_bridge).
+        for ethertype in _ETHERTYPES.values():
+            yield chain, nf.network_protocol(ethertype) + nf.accept()
+        yield chain, nf.counter() + nf.drop()
+
+
+def _match_discovery() -> Iterator[nf.Expression]:
+    yield nf.network_protocol(_ARP)
+    for kinds, hops in ((ND_TYPES, ND_HOP_LIMIT), (MLD_TYPES, MLD_HOP_LIMIT)):
+        on_link = nf.network_protocol(_ETHERTYPES[6]) + nf.network_bytes(_HOP_LIMIT, bytes((hops,)))
+        yield from (on_link + nf.icmp(6, kind) for first, last in kinds for kind in range(first, last + 1))
+
+
+def _match_network(end: dict[int, int], network: Network) -> nf.Expression:
+    has_version = nf.network_protocol(_ETHERTYPES[network.version])
+    mask = network.netmask.packed if network.num_addresses > 1 else b""
+    return has_version + nf.network_bytes(end[network.version], network[0].packed, mask)
 
 
 def _list_tunnel_rules(rules: GateRules) -> _Rules:
-    """Both hooks follow DNAT, so a Service is no way round."""
+    """All three chains follow DNAT, so a Service is no way round."""
     for port in sorted(rules.vxlan_ports):
-        from_pod = nf.destination_port(nf.TransportProtocol.UDP, port) + nf.in_interface(rules.bridge)
-        yield _TO_NODE, from_pod + nf.counter() + nf.drop()
-        for version, name in _NODES.items():
-            yield _FORWARDED, from_pod + nf.destination_in(name, version) + nf.counter() + nf.drop()
+        to_tunnel, drop = nf.destination_port(nf.TransportProtocol.UDP, port), nf.counter() + nf.drop()
+        for chain in (_TO_NODE, _FORWARDED):
+            yield chain, to_tunnel + nf.in_interface(rules.bridge) + drop
+        # What IPVS forwards passes neither of those.
+        for network in rules.networks:
+            yield _LEAVING, to_tunnel + nf.ip_source(str(network)) + drop
 
 
 def _list_masquerade_rules(rules: GateRules) -> _Rules:

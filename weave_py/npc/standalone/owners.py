@@ -1,17 +1,18 @@
 """Decides which pod owns each sandbox of this node. Sans-IO.
 
-The only evidence is the address in a pod's status, which appears after the sandbox and outlasts it. A status is *stale*
-once it has been seen without a sandbox of its own. It then gives no claim to the next sandbox with that address, unless
-no other pod can be the owner: a pod may get its address again, and its status does not show that.
+The evidence is the address in a pod's status, which appears after the sandbox and outlasts it. So a status can claim
+only a port that existed when it arrived, and of two claims the later one wins. A status is new if it has other
+addresses or a later start of a container.
 """
 
 from collections.abc import Collection, Mapping
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from weave_py.npc.model.objects import Pod, PodAddresses, PodKey
 
-# The time that the Pod of a new sandbox gets to arrive, before a stale status counts again.
-RECLAIM_AFTER_S = 10.0
+# The time that the kubelet gets to name the owner of a sandbox, before a status that seems too old counts again.
+RECLAIM_AFTER_S = 30.0
 
 
 class Sandbox(NamedTuple):
@@ -22,65 +23,96 @@ class Sandbox(NamedTuple):
     addresses: tuple[bytes, ...]
 
 
+@dataclass(slots=True)
+class _Claim:
+    """A status, with the indexes of the `ports` it may describe. `expects_port` until one is found or ruled out."""
+
+    addresses: tuple[bytes, ...]
+    started: float
+    arrived: float
+    ports: set[int]
+    expects_port: bool = True
+
+
 class SandboxOwners:
     """`owned` has the sandbox of each pod, by UID. `orphans` are the sandboxes whose Pod has ended or was deleted.
 
-    `waiting` has all other sandboxes, and `missing` the pods whose status never had a sandbox, each since when.
+    `waiting` has all other sandboxes, and `missing` the pods whose current status never had one, each since when.
+    `booted` is the Unix time of the node's boot.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, booted: float = 0.0) -> None:
         self.owned: dict[str, Sandbox] = {}
         self.orphans: set[Sandbox] = set()
         self.waiting: dict[Sandbox, float] = {}
         self.missing: dict[str, float] = {}
-        self._stale: set[tuple[str, tuple[bytes, ...]]] = set()
+        self.booted = booted
+        self._claims: dict[str, _Claim] = {}
+        self._published: dict[str, PodAddresses] = {}
+        self._unopened: set[int] = set()
 
     def restore(self, published: Mapping[PodKey, PodAddresses], unopened: Collection[Sandbox]) -> None:
-        """Find the stale statuses in what the previous process has published. It never opened `unopened`."""
-        reused = {address for sandbox in unopened for address in sandbox.addresses}
-        for uid, addresses, outdated in published.values():
-            if not reused.isdisjoint(addresses + outdated):
-                self._stale.add((uid, outdated or addresses))
+        """Take over what the previous process of this boot has published. It never opened `unopened`."""
+        self._published = {one.uid: one for one in published.values()}
+        self._unopened = {one.ifindex for one in unopened}
 
     def update(self, pods: Collection[Pod], sandboxes: Collection[Sandbox], now: float, *, is_current: bool) -> None:
         """The `sandboxes` must have been read after the `pods`. `is_current`: new Pods are being received."""
-        by_uid, free = {pod.uid: pod for pod in pods}, set(sandboxes)
-        for uid, sandbox in list(self.owned.items()):
-            pod = by_uid.get(uid)
-            if pod is None:
-                self.orphans.add(self.owned.pop(uid))
-            elif pod.addresses and not _has_address(pod, sandbox):
-                del self.owned[uid]
-            elif sandbox not in free:
-                del self.owned[uid]
-                self._stale.add((uid, pod.addresses))
-        free.difference_update(self.owned.values())
-        seekers = sorted((pod for pod in pods if pod.uid not in self.owned), key=lambda pod: pod.created, reverse=True)
-        for pod in seekers:
-            if (pod.uid, pod.addresses) not in self._stale:
-                self._assign_sandbox(pod, free)
-        seekers = [pod for pod in seekers if pod.uid not in self.owned]
-        if is_current:
-            self._reclaim_sandboxes(
-                seekers, {one for one in free if now - self.waiting.get(one, now) >= RECLAIM_AFTER_S}
-            )
-        free.difference_update(self.owned.values())
+        claims = self._claims = {pod.uid: self._update_claim(pod, sandboxes, now) for pod in pods}
+        self.orphans.update(sandbox for uid, sandbox in self.owned.items() if uid not in claims)
+        claimants = [pod for pod in pods if claims[pod.uid].addresses and not pod.lacks_sandbox]
+        claimants.sort(key=lambda pod: (claims[pod.uid].started, claims[pod.uid].arrived, pod.created), reverse=True)
+        self._assign_sandboxes(claimants, sandboxes)
+        if is_current and len(claimants) == len(pods) and self._renew_claims(now):
+            self._assign_sandboxes(claimants, sandboxes)
+        free = set(sandboxes).difference(self.owned.values())
         self.orphans &= free
         self.waiting = {sandbox: self.waiting.get(sandbox, now) for sandbox in free - self.orphans}
-        stale = {(pod.uid, pod.addresses) for pod in seekers if pod.addresses and pod.uid not in self.owned}
-        missing = (uid for uid, addresses in stale if uid in self.missing or (uid, addresses) not in self._stale)
-        self.missing, self._stale = {uid: self.missing.get(uid, now) for uid in missing}, stale
+        self.missing = {pod.uid: self.missing.get(pod.uid, now) for pod in claimants if claims[pod.uid].expects_port}
 
-    def _assign_sandbox(self, pod: Pod, free: set[Sandbox]) -> None:
-        """Of two sandboxes with the address, one has configured it beside its own."""
-        if matching := [sandbox for sandbox in free if _has_address(pod, sandbox)]:
-            self.owned[pod.uid] = min(matching, key=lambda sandbox: (len(sandbox.addresses), sandbox))
-            free.remove(self.owned[pod.uid])
+    def _update_claim(self, pod: Pod, sandboxes: Collection[Sandbox], now: float) -> _Claim:
+        earlier = self._claims.get(pod.uid)
+        if earlier and (not pod.addresses or (pod.addresses == earlier.addresses and pod.started <= earlier.started)):
+            return earlier
+        claim = _Claim(pod.addresses, pod.started, now, {one.ifindex for one in sandboxes})
+        was_current = False
+        if (published := self._published.pop(pod.uid, None)) and published.accounts_for(pod.addresses):
+            claim.ports -= self._unopened
+            claim.expects_port = was_current = bool(published.addresses)
+        if 0 < pod.started < self.booted and not was_current:
+            claim.ports, claim.expects_port = set(), False
+        return claim
 
-    def _reclaim_sandboxes(self, seekers: Collection[Pod], overdue: set[Sandbox]) -> None:
-        if all(any(_has_address(pod, sandbox) for sandbox in overdue) for pod in seekers):
-            for pod in seekers:
-                self._assign_sandbox(pod, overdue)
+    def _assign_sandboxes(self, claimants: Collection[Pod], sandboxes: Collection[Sandbox]) -> None:
+        holders: dict[bytes, list[Sandbox]] = {}
+        for sandbox in sandboxes:
+            for address in sandbox.addresses:
+                holders.setdefault(address, []).append(sandbox)
+        owners: dict[Sandbox, str] = {}
+        for pod in claimants:
+            claim = self._claims[pod.uid]
+            found = [one for held in claim.addresses for one in holders.get(held, ()) if one.ifindex in claim.ports]
+            if found:
+                # Of two sandboxes with the address, one has configured it beside its own.
+                sandbox = min(found, key=lambda one: (len(one.addresses), one))
+                has_won = owners.setdefault(sandbox, pod.uid) == pod.uid
+                claim.ports, claim.expects_port = {sandbox.ifindex} if has_won else set(), False
+        self.owned = {uid: sandbox for sandbox, uid in owners.items()}
+
+    def _renew_claims(self, now: float) -> bool:
+        """Let old statuses claim the overdue sandboxes, if no other pod can own these.
+
+        A current status seems old if the clock was set after the boot, or if it arrived while no weave-npc ran.
+        """
+        taken = set(self.owned.values())
+        overdue = [one for one, since in self.waiting.items() if now - since >= RECLAIM_AFTER_S and one not in taken]
+        addresses = {address for one in overdue for address in one.addresses}
+        seekers = [claim for uid, claim in self._claims.items() if uid not in self.owned]
+        if any(addresses.isdisjoint(claim.addresses) for claim in seekers):
+            return False
+        for claim in seekers:
+            claim.ports = {one.ifindex for one in overdue}
+        return bool(seekers)
 
     def list_addresses(self, pod: Pod) -> tuple[bytes, ...]:
         """Return those of the pod's status, and of its sandbox in other families; none if it has no sandbox."""
@@ -88,7 +120,3 @@ class SandboxOwners:
             return ()
         sizes = set(map(len, pod.addresses))
         return (*pod.addresses, *(address for address in sandbox.addresses if len(address) not in sizes))
-
-
-def _has_address(pod: Pod, sandbox: Sandbox) -> bool:
-    return not set(pod.addresses).isdisjoint(sandbox.addresses)

@@ -21,6 +21,13 @@ PODS_MASQUERADED = declare_failure(
     "this node masquerades connections between pods, so the policies of other nodes cannot recognise the client",
     "turn off ipMasq in the CNI configuration and recreate the pods, or exempt the pod range from masquerading",
 )
+# With these, the rules may not do what the policies say.
+RULE_FAULTS = UNTESTED_NETWORK, PORTS_UNREAD, GATE_REFUSED, PODS_MASQUERADED
+BRIDGE_FIREWALLED = declare_warning(
+    "forward-policy",
+    "weave-npc has turned on br_netfilter, so packets between local pods now meet the drop policy of {error}",
+    "accept the packets of the pods' bridge there, and then set the sysctl net.bridge.bridge-nf-call-iptables to 1",
+)
 SECOND_CONTROLLER = declare_warning(
     "second-controller",
     "another policy controller has rules ({error}); both must allow a connection, and it enforces audited policies",
@@ -49,6 +56,7 @@ def describe_limits(
     if wiring.vxlan_ports:
         ports = ", ".join(map(str, sorted(wiring.vxlan_ports)))
         limits["tunnel"] = f"any process on a host that reaches UDP port {ports} of this node can use a pod's address"
+        limits["tunnel"] += "; while a policy is enforced, pods cannot send to that port of any address"
     if not closes_new_pods:
         limits["startup"] = "with --startup=open, a pod is unfiltered until weave-npc sees its address in its status"
     return limits

@@ -24,6 +24,7 @@ PORT_PREFIX = "veth"
 # Stands for the bridge's name in the rules if there is no bridge.
 ROUTED = f"{PORT_PREFIX}*"
 _PORT_NAME = re.compile(f"{PORT_PREFIX}[0-9a-f]{{8}}")
+_DISCARD_PORT = 9
 _CILIUM_DEVICE = "cilium_host"
 _OTHER_TABLES = ("kube-network-policies", "kindnet-network-policies")
 _OTHER_CHAINS = ("KUBE-ROUTER-FORWARD", "cali-FORWARD")
@@ -44,10 +45,11 @@ class Wiring(NamedTuple):
     faults: tuple[str, ...] = ()
 
 
-def read_wiring(networks: Sequence[Network], owned: Collection[Sandbox]) -> Wiring:
+def read_wiring(networks: Sequence[Network], owned: Collection[Sandbox], expected: Iterable[bytes]) -> Wiring:
     """`networks` are the node's podCIDRs. Takes milliseconds. Raises OSError.
 
     The `owned` sandboxes keep their addresses, whatever a pod with CAP_NET_ADMIN has configured since.
+    `expected` are the addresses in the pods' statuses.
     """
     with Rtnetlink() as host:
         links = {link.index: link for link in host.list_links()}
@@ -60,6 +62,9 @@ def read_wiring(networks: Sequence[Network], owned: Collection[Sandbox]) -> Wiri
         kept = [one for one in owned if one.ifindex in links and links[one.ifindex].name == one.port]
         kept_ports = {one.port for one in kept}
         sandboxes = (*kept, *_read_sandboxes(host, [link for link in ports if link.name not in kept_ports], networks))
+        unseen = set(expected).difference(*(one.addresses for one in sandboxes))
+        sought = sorted(one for one in unseen if is_pod_address(one, networks))
+        sandboxes = tuple(_find_nested_addresses(host, sandboxes, links, sought))
     bridges = {links[link.master].name if link.master else ROUTED for link in ports}
     faults = list(_list_faults(links, ports, entries, networks))
     if len(bridges) > 1:
@@ -76,7 +81,7 @@ def read_wiring(networks: Sequence[Network], owned: Collection[Sandbox]) -> Wiri
 
 
 def _is_pod_port(link: Link, links: dict[int, Link], gateways: Collection[int]) -> bool:
-    if link.kind != "veth" or link.peer_nsid is None or not _PORT_NAME.fullmatch(link.name):
+    if link.kind != "veth" or link.peer_nsid is None or not is_pod_port_name(link.name):
         return False
     return link.master in gateways and links[link.master].kind == "bridge" if link.master else link.index in gateways
 
@@ -96,6 +101,31 @@ def _read_sandboxes(host: Rtnetlink, ports: Sequence[Link], networks: Sequence[N
         yield Sandbox(link.index, link.name, tuple(one for one in found[link.index] if is_pod_address(one, networks)))
 
 
+def _find_nested_addresses(
+    host: Rtnetlink, sandboxes: Sequence[Sandbox], links: dict[int, Link], sought: Sequence[bytes]
+) -> Iterator[Sandbox]:
+    """gVisor and KubeVirt take the addresses off the pod's interface, so only the replies to ARP and ND show them."""
+    found: dict[int | None, list[bytes]] = {}
+    for bridge in filter(None, {links[one.ifindex].master for one in sandboxes if not one.addresses}):
+        for address in sought:
+            with contextlib.suppress(OSError):
+                if (mac := host.find_neighbour_mac(bridge, address)) and (port := host.find_fdb_port(bridge, mac)):
+                    found.setdefault(port, []).append(address)
+                else:
+                    _solicit_neighbour(address)
+    return (one._replace(addresses=one.addresses or tuple(found.get(one.ifindex, ()))) for one in sandboxes)
+
+
+def _solicit_neighbour(address: bytes) -> None:
+    """An empty datagram makes the kernel resolve the address, for a later survey."""
+    with socket.socket(socket.AF_INET if len(address) == 4 else socket.AF_INET6, socket.SOCK_DGRAM) as sender:
+        sender.sendto(b"", socket.MSG_DONTWAIT, (str(ip_address(address)), _DISCARD_PORT))
+
+
+def is_pod_port_name(name: str) -> bool:
+    return bool(_PORT_NAME.fullmatch(name))
+
+
 def is_pod_address(address: bytes, networks: Iterable[Network]) -> bool:
     ip = ip_address(address)
     return any(ip in network and ip not in (network[0], network[1]) for network in networks)
@@ -111,8 +141,8 @@ def _list_faults(
         if link.master and link.master in gateways and link.index not in pod_ports:
             yield f"the bridge {links[link.master].name} has the port {link.name}, which is not that of a pod"
     for cidr in sorted({one.cidr for one in entries if one.ifindex in gateways}, key=str):
-        if not any(cidr.version == network.version for network in networks):
-            yield f"the pods' gateway has the address {cidr}, but the Node has no podCIDR of that family"
+        if not any(cidr.ip in network for network in networks):
+            yield f"the pods' gateway has the address {cidr}, which is outside the Node's podCIDRs"
 
 
 def list_other_controllers() -> list[str]:

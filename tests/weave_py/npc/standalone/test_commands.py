@@ -33,6 +33,7 @@ def test_bad_arguments_get_one_line(words: list[str], capsys: pytest.CaptureFixt
     assert capsys.readouterr().err.count("\n") == 1
 
 
-def test_programs_do_not_import_the_feature() -> None:
+def test_programs_import_only_the_hook_of_the_feature() -> None:
     script = "import sys, weave_py.programs.npc, weave_py.programs.kube; print(*sys.modules)"
-    assert "standalone" not in subprocess.check_output([sys.executable, "-c", script], text=True)
+    loaded = subprocess.check_output([sys.executable, "-c", script], text=True).split()
+    assert [name for name in loaded if "standalone." in name] == ["weave_py.npc.standalone.policy"]

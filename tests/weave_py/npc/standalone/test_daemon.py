@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import re
 import select
 import signal
 import socket
@@ -91,9 +92,9 @@ class Bed:
     def remove_sandbox(self, address: str) -> None:
         run("ip", "-n", self.place.pods[address], "link", "delete", "eth0")
 
-    def put_pod(self, pod: str, address: str = "") -> None:
+    def put_pod(self, pod: str, address: str = "", **status: object) -> None:
         space, name = pod.split("/")
-        status = {"podIPs": [{"ip": address}, {"ip": in_ipv6(address)}]} if address else {}
+        status |= {"podIPs": [{"ip": address}, {"ip": in_ipv6(address)}]} if address else {}
         spec = {"nodeName": "n2" if address == REMOTE else "n1"}
         self.objects.put(
             "pods", {"metadata": {"namespace": space, "name": name, "uid": name}, "spec": spec, "status": status}
@@ -234,6 +235,7 @@ def test_deny_rules_match_gateways_and_unknown_pods(bed: Bed) -> None:
     bed.start()
     bed.expect_open((REMOTE, FREE))
     bed.expect_closed((FREE, GATEWAY), (unknown, FREE))
+    assert bed.list_arrivals((FREE, "10.244.1.255"), (FREE, "255.255.255.255")) == []
     assert ("spoofing" in bed.daemon.status()["network"]["limits"]) == (bed.plugin == "bridge")
     if bed.plugin == "ptp":
         bed.add_pod("jail/new", NEW)
@@ -266,7 +268,7 @@ def test_pod_does_not_reach_the_tunnel_of_a_node(bed: Bed) -> None:
     wait_until("the gate exists", lambda: "gate" in nft(bed.place, "list tables"), _WAIT_S)
     targets = GATEWAY, bed.place.underlay.host(2).address, "10.244.2.1", REMOTE
     probes = [Probe(bed.place.pods[FREE], FREE, to, "UDP", port) for port in (VXLAN_PORT, 9) for to in targets]
-    wanted = [False] * 3 + [True] * 5
+    wanted = [False] * 4 + [True] * 4
     assert bed.place.reached(probes, wanted) == wanted
     assert "tunnel" in bed.daemon.status()["network"]["limits"]
 
@@ -308,3 +310,63 @@ def test_status_names_what_interferes(bed: Bed) -> None:
     bed.await_problem("masquerade")
     bed.daemon.ask({"ask": "clear"})
     assert "weave" not in nft(bed.place, "list tables")
+
+
+def test_pod_is_found_behind_its_interface_and_in_its_next_sandbox(bed: Bed) -> None:
+    bed.add_pod("shop/vm", NEW)
+    bed.put_pod("shop/pending")
+    moves = "address flush dev eth0", "link add inner up type bridge", "link set eth0 master inner"
+    for command in (*moves, f"address add {NEW}/24 dev inner", f"route add default via {GATEWAY}"):
+        run("ip", "-n", bed.place.pods[NEW], *command.split())
+    bed.start()
+    wait_until("the port opens", lambda: bool(bed.list_arrivals((NEW, REMOTE))), _WAIT_S)
+    bed.remove_sandbox(NEW)
+    bed.add_sandbox(NEW)
+    bed.expect_closed((NEW, REMOTE))
+    bed.put_pod("shop/vm", NEW, containerStatuses=[{"state": {"running": {"startedAt": "2999-01-01T00:00:00Z"}}}])
+    wait_until("the next port opens", lambda: bool(bed.list_arrivals((NEW, REMOTE))), _WAIT_S)
+
+
+@each_plugin
+def test_closed_port_passes_no_link_local_broadcast_or_masqueraded_packet(bed: Bed) -> None:
+    def list_ways() -> list[bool]:
+        shown = bed.run(f"ip address show dev {bed.run(f'ip route get {NEW}').split()[2]}")
+        link_local = re.findall("fe80[^/]+", shown)[0]
+        with socket_in(pods[NEW], socket.SOCK_STREAM) as server, socket_in(pods[REMOTE], socket.SOCK_STREAM) as client:
+            server.bind(("", 0))
+            server.listen()
+            client.settimeout(0.3)
+            connects = client.connect_ex((NEW, server.getsockname()[1])) == 0
+        return [connects, *(bool(bed.list_arrivals(("", to), sender=NEW)) for to in (link_local, "224.0.0.1"))]
+
+    pods = bed.place.pods
+    bed.start()
+    wait_until("the gate exists", lambda: "gate" in nft(bed.place, "list tables"), _WAIT_S)
+    bed.daemon.stop()
+    gate = nft(bed.place, "list table inet weave_npc_gate") + nft(bed.place, "list table bridge weave_npc_gate")
+    bed.place.on_host("n1", remove_tables)
+    bed.add_sandbox(NEW)
+    nft(bed.place, "add table ip t; add chain ip t c { type nat hook postrouting priority 100; masquerade; }")
+    wait_until("all ways are open", lambda: all(list_ways()), _WAIT_S)
+    run(*inside(bed.place.hosts["n1"], "nft", "-f", "-"), stdin=gate)
+    assert not any(list_ways())
+
+
+@pytest.mark.parametrize("bed", ["ptp"], indirect=True)
+def test_second_range_is_reported(bed: Bed) -> None:
+    bed.add_pod(
+        "shop/free", FREE, ipam=define_plugin("ptp", (*list_pod_cidrs(1), "10.99.1.0/24"))["ipam"] | {"routes": []}
+    )
+    bed.start(wait=False)
+    assert "10.99.1.1" in bed.await_problem("network")
+
+
+def test_drop_policy_is_named_and_removal_restores_the_bridge(bed: Bed) -> None:
+    bed.add_pod("shop/free", FREE)
+    bed.add_pod("shop/new", NEW)
+    nft(bed.place, "add table inet t; add chain inet t c { type filter hook forward priority 0; policy drop; }")
+    bed.start()
+    assert "chain inet t c" in bed.await_problem("forward-policy", "warnings")
+    bed.daemon.stop()
+    bed.place.on_host("n1", remove_tables)
+    bed.expect_open((FREE, NEW))

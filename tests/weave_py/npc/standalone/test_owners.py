@@ -1,6 +1,8 @@
 """Which pod owns a sandbox, when statuses are late or stale."""
 
-from weave_py.npc.model.objects import Pod, PodAddresses
+from dataclasses import replace
+
+from weave_py.npc.model.objects import Pod, PodAddresses, parse_pod
 from weave_py.npc.standalone.owners import RECLAIM_AFTER_S, Sandbox, SandboxOwners
 
 A, B, A6 = bytes((10, 0, 0, 2)), bytes((10, 0, 0, 3)), bytes(15) + b"\2"
@@ -58,3 +60,25 @@ def test_address_that_was_reused_between_two_processes_has_no_owner() -> None:
     owners.restore({("shop", "old"): PodAddresses("old", (A,))}, [SECOND])
     owners.update([pod("old", A), pod("new")], [SECOND], 0.0, is_current=True)
     assert owners.owned == {}
+
+
+def test_later_status_takes_a_sandbox_for_good() -> None:
+    steps = ([pod("old", A), pod("new", B)], [FIRST]), ([pod("old", A), pod("new", A)], [FIRST])
+    assert follow(*steps).owned == {"new": FIRST}
+    assert follow(*steps, *[([pod("old", A)], [FIRST])] * 3).orphans == {FIRST}
+
+
+def test_late_status_with_an_earlier_start_takes_no_sandbox() -> None:
+    old, new = replace(pod("old", A), started=1), replace(pod("new", A), started=2)
+    assert follow(([new], [FIRST]), ([old, new], [FIRST])).owned == {"new": FIRST}
+
+
+def test_status_of_an_earlier_boot_or_without_a_sandbox_neither_claims_nor_misses_one() -> None:
+    for status in (
+        {"containerStatuses": [{"state": {"running": {"startedAt": "1970-01-01T00:01:00Z"}}}]},
+        {"conditions": [{"type": "PodReadyToStartContainers", "status": "False"}]},
+    ):
+        old = parse_pod({"metadata": {"namespace": "shop", "name": "a"}, "status": {"podIP": "10.0.0.2", **status}})
+        owners = SandboxOwners(booted=100)
+        owners.update([old], [FIRST], 0.0, is_current=True)
+        assert (owners.owned, owners.missing) == ({}, {})

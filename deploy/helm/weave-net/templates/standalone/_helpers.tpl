@@ -63,6 +63,19 @@ init: {extraEnv: []}
 {{- /* A node that loses its pod keeps its rules, and these keep new pods closed. */}}
 {{- with (include "weave-net.running" . | fromJson).spec }}
 {{- $earlier := .template.spec }}
+{{- range $old := $earlier.tolerations }}
+{{- $isKept := false }}
+{{- range $new := $.Values.tolerations }}
+{{- $hasEffect := has (get $new "effect") (list "" (get $old "effect")) }}
+{{- $hasKey := has (get $new "key") (list "" (get $old "key")) }}
+{{- $hasValue := or (eq (get $new "operator") "Exists") (and (ne (get $old "operator") "Exists") (eq (get $new "value") (get $old "value"))) }}
+{{- $lasts := or (not (hasKey $new "tolerationSeconds")) (hasKey $old "tolerationSeconds") }}
+{{- $isKept = or $isKept (and $hasEffect $hasKey $hasValue $lasts) }}
+{{- end }}
+{{- if not $isKept }}
+{{- fail (printf "tolerations: dropping %s could leave nodes with rules but without weave-npc; first run 'helm uninstall'" (toJson $old)) }}
+{{- end }}
+{{- end }}
 {{- range $label, $value := $.Values.nodeSelector }}
 {{- if ne (toString $value) (dig "nodeSelector" $label "" $earlier) }}
 {{- fail (printf "nodeSelector: %s could leave nodes with rules but without weave-npc; first run 'helm uninstall'" $label) }}
