@@ -126,6 +126,7 @@ HEADS = [
     f"{_POST}Content-Length: 0\r\n{_LENGTH}",
     f"{_POST}Content-Length:\r\n{_LENGTH}",
     f"{_POST}Transfer-Encoding: xchunked\r\n",
+    *(f"{_GET}Content-Length: {1 << bits}\r\n" for bits in (31, 32, 62, 64)),
     _POST + _LENGTH.replace(":", " :"),
     f"{_GET}A: b\r\r{HIDDEN}",
     f"POST /orders HTTP/1.0\r\nConnection: keep-alive\r\n{_CHUNKED}\r\n{len(HIDDEN):x}",
@@ -142,8 +143,11 @@ def _send_hidden_requests(shop, place, heads):
     passed = []
     for head in heads:
         shop.served.write_text("")
-        with shop.connect(place, servers.CARELESS) as sock, contextlib.suppress(ConnectionError):
+        with shop.connect(place, servers.CARELESS) as sock, contextlib.suppress(ConnectionError, TimeoutError):
             sock.sendall(f"{head}\r\n{HIDDEN}{_GET}Connection: close\r\n\r\n".encode())
+            sock.recv(65536)
+            # The proxy may be waiting for the rest of a body.
+            sock.settimeout(1 if place is shop.client else None)
             while sock.recv(65536):
                 pass
         passed += [head] if re.search("admin|h2c", shop.served.read_text()) else []

@@ -22,7 +22,7 @@ from linux.errors import HostError
 from linux.nft.wire import NftError
 from mesh.base.timers import Backoff
 from weave_py.http_policy.agent.listeners import GuardListeners, ListenerKey
-from weave_py.http_policy.agent.proxy import MAX_CONNECTIONS, Proxy
+from weave_py.http_policy.agent.proxy import MAX_CONNECTIONS, MAX_STREAMS, Proxy
 from weave_py.http_policy.agent.sandbox import TABLE, PodSandbox, SandboxGoneError, find_family
 from weave_py.http_policy.wire import (
     LEASE_S,
@@ -49,7 +49,7 @@ _MAX_DRAINING = 4
 # Between two requests to weave-npc. Further denials are only counted.
 _MAX_DESCRIBED = 20
 _DIVERTED = "other rules in the pod redirect them, as for a sidecar; exclude these ports there"
-_FULL = f"its proxy has reached the limit of {MAX_CONNECTIONS} connections; add replicas"
+_FULL = f"its proxy has reached the limit of {MAX_CONNECTIONS} connections or {MAX_STREAMS} streams; add replicas"
 _WARNING_S = 120.0
 _REFUSALS = set(RequestAction) - {RequestAction.ALLOW}
 
@@ -184,7 +184,8 @@ class Guard:
 
     def _follow_servers(self, sandbox: PodSandbox, spec: GuardSpec) -> None:
         before, self._served = self._served, sandbox.select_served_ports(spec.addresses, spec.ports)
-        if before.intersection(spec.ports) - self._served:
+        # One server's crash loop must not displace the proxies that carry the streams of another.
+        if before.intersection(spec.ports) - self._served and (not self._served or len(self._draining) < 2):
             self._retire_proxy()
         if spec.is_terminating:
             self._redial_at = self._redial_at or time.monotonic() + _ENDPOINT_REMOVAL_S
@@ -214,7 +215,7 @@ class Guard:
             return False
         # The second command lets the proxy refill a socket from its own buffer.
         for _ in range(2):
-            if self._served or await proxy.has_requests() or sandbox.has_unsent_responses(spec.ports):
+            if self._served or await proxy.count_requests() or sandbox.has_unsent_responses(spec.ports):
                 return True
         return False
 

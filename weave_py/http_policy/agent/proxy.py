@@ -24,7 +24,7 @@ from weave_py.http_policy.wire import PeerAddresses
 
 # Far above the users of hosts and of user namespaces. The namespace's inode makes the ID unique on the node.
 _FIRST_USER, _USERS = 1_900_000_000, 1 << 24
-MAX_CONNECTIONS = 4000
+MAX_CONNECTIONS, MAX_STREAMS = 4000, 8000
 _COMMAND_TIMEOUT_S = 30.0
 _PROMPT = b"\n> "
 # A command with its payload must fit into HAProxy's buffer.
@@ -67,7 +67,8 @@ class Proxy:
             self._rule_map, self._peer_map = pass_file(self._rules), pass_file(_format_peer_map(self._peers))
             binds = "\n".join(f"bind fd@{one.fileno()} name {key.port:d}" for key, one in listeners.items())
             template = Template(resources.files(__package__).joinpath("haproxy.cfg").read_text())
-            values = {"rules": self._rule_map, "peers": self._peer_map, "connections": MAX_CONNECTIONS}
+            limits = {"connections": MAX_CONNECTIONS, "streams": MAX_STREAMS}
+            values = {"rules": self._rule_map, "peers": self._peer_map, **limits}
             configuration = pass_file([template.substitute(values, control=control.fileno(), binds=binds)])
             self._spawn_process(sandbox, configuration, inherited)
         await self._send_command("prompt")
@@ -113,12 +114,13 @@ class Proxy:
     async def is_drained(self) -> bool:
         return {"Stopping: 1", "CurrConns: 0"} <= set((await self._send_command("show info")).splitlines())
 
-    async def has_requests(self) -> bool:
+    async def count_requests(self) -> int:
         backends = csv.DictReader((await self._send_command("show stat -1 2 -1")).splitlines())
-        return any(backend["scur"] != "0" for backend in backends)
+        return sum(int(backend["scur"]) for backend in backends)
 
     async def is_full(self) -> bool:
-        return f"CurrConns: {MAX_CONNECTIONS}" in (await self._send_command("show info")).splitlines()
+        lines = (await self._send_command("show info")).splitlines()
+        return f"CurrConns: {MAX_CONNECTIONS}" in lines or await self.count_requests() >= MAX_STREAMS
 
     async def update_maps(self, rules: Sequence[str], peers: PeerAddresses) -> None:
         """At every step, a request that both the old and the new rules allow passes."""
