@@ -300,6 +300,34 @@ def test_draining_process_opens_no_port(shop):
     assert old.wait(120) == 0
 
 
+def test_audited_port_without_a_listener_leaves_the_enforced_ones_open(shop):
+    with start_guarded_pod(shop, "audited") as (pod, _), socket_in(pod.namespace) as obstacle:
+        obstacle.bind(("", 61070))
+        shop.publish_pod(pod, "api")
+        metadata = {"name": "audit", "namespace": "shop", "annotations": {"weave.works/audit": "true"}}
+        spec = {"podSelector": {"matchLabels": {"app": "api"}}, "ports": [70]}
+        shop.api.objects.put("httppolicies", {"metadata": metadata, "spec": spec})
+        await_fault(shop, pod, "a port is not audited")
+        shop.await_status(403, "GET /admin", address=pod.address)
+        shop.api.objects.remove("httppolicies", "audit", "shop")
+
+
+def test_server_gets_a_small_body_with_its_head_and_a_large_one_from_a_client_that_has_gone(shop):
+    with start_guarded_pod(shop, "webhook") as (pod, listener):
+        shop.publish_pod(pod, "api")
+        shop.await_status(403, "GET /admin", address=pod.address)
+        for size in (100, 100_000):
+            with shop.connect(shop.client, 80, pod.address) as sock:
+                sock.sendall(b"POST /orders HTTP/1.1\r\nHost: api\r\nContent-Length: %d\r\n\r\n" % size)
+                listener.settimeout(0.2)
+                with pytest.raises(TimeoutError):
+                    listener.accept()
+                sock.sendall(bytes(size))
+            listener.setblocking(True)
+            with listener.accept()[0] as server, server.makefile("rb") as received:
+                assert b"\r\n" in received and received.read(size) == bytes(size)
+
+
 def test_guard_stays_while_a_sandbox_outlives_its_pod(shop):
     shop.api.objects.remove("pods", "server", "shop")
     shop.await_status(TimeoutError, "GET /public")

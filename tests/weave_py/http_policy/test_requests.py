@@ -126,7 +126,7 @@ HEADS = [
     f"{_POST}Content-Length: 0\r\n{_LENGTH}",
     f"{_POST}Content-Length:\r\n{_LENGTH}",
     f"{_POST}Transfer-Encoding: xchunked\r\n",
-    *(f"{_GET}Content-Length: {1 << bits}\r\n" for bits in (31, 32, 62, 64)),
+    *(f"{_GET}Expect: 100-continue\r\nContent-Length: {1 << bits}\r\n" for bits in (31, 32, 62, 64)),
     _POST + _LENGTH.replace(":", " :"),
     f"{_GET}A: b\r\r{HIDDEN}",
     f"POST /orders HTTP/1.0\r\nConnection: keep-alive\r\n{_CHUNKED}\r\n{len(HIDDEN):x}",

@@ -21,7 +21,7 @@ from typing import NamedTuple
 from linux.errors import HostError
 from linux.nft.wire import NftError
 from mesh.base.timers import Backoff
-from weave_py.http_policy.agent.listeners import GuardListeners, ListenerKey
+from weave_py.http_policy.agent.listeners import GuardListeners, ListenerKey, PortInUseError
 from weave_py.http_policy.agent.proxy import MAX_CONNECTIONS, MAX_STREAMS, Proxy
 from weave_py.http_policy.agent.sandbox import TABLE, PodSandbox, SandboxGoneError, find_family
 from weave_py.http_policy.wire import (
@@ -82,6 +82,8 @@ class Guard:
         self._pending_since: float | None = None
         self._next_check = self._warn_until = self._report_until = 0.0
         self._warning = ""
+        # The audited ports that are left out, so that the enforced ones stay open; each with the reason.
+        self._unaudited: dict[int, str] = {}
         self._served: set[int] = set()
         self._redial_at: float | None = None
         self._is_leaving = False
@@ -90,6 +92,7 @@ class Guard:
         """None removes the guard."""
         used = {name: peers[name] for name in spec.peers} if spec else {}
         if (spec, used) != (self._spec, self._peers):
+            self._unaudited = self._unaudited if spec == self._spec else {}
             self._spec, self._peers = spec, used
             self._pending_since = self._pending_since or time.monotonic()
             self._limit_report()
@@ -162,6 +165,9 @@ class Guard:
             self._report = self._report._replace(enforced=kept)
 
     async def _apply_spec(self, spec: GuardSpec, peers: PeerAddresses) -> GuardReport:
+        spec = spec._replace(
+            ports=[port for port in spec.ports if port in spec.enforced or port not in self._unaudited]
+        )
         sandbox = await self._open_sandbox()
         self._follow_servers(sandbox, spec)
         if self._is_leaving:
@@ -175,11 +181,17 @@ class Guard:
             await asyncio.to_thread(sandbox.check_delivery, spec.addresses[0])
         keys = {ListenerKey(find_family(address), port) for address in spec.addresses for port in spec.ports}
         if self._proxy is None or keys != self._listeners.sockets.keys():
-            async with self._context.starts:
-                await self._start_proxy(sandbox, keys, spec, peers)
+            try:
+                async with self._context.starts, self._listeners.lock_directory():
+                    await self._start_proxy(sandbox, keys, spec, peers)
+            except PortInUseError as error:
+                if error.port in spec.enforced or not spec.enforced:
+                    raise
+                self._unaudited[error.port] = f"a port is not audited, since {error}"
+                return await self._apply_spec(spec, peers)
         elif time.monotonic() >= self._next_check:
             await self._check_guard(sandbox, self._proxy, spec)
-        warning = self._warning if time.monotonic() < self._warn_until else ""
+        warning = self._warning if time.monotonic() < self._warn_until else min(self._unaudited.values(), default="")
         return GuardReport(spec.enforced, spec.has_started, warning=warning)
 
     def _follow_servers(self, sandbox: PodSandbox, spec: GuardSpec) -> None:
@@ -222,7 +234,6 @@ class Guard:
     async def _start_proxy(
         self, sandbox: PodSandbox, keys: set[ListenerKey], spec: GuardSpec, peers: PeerAddresses
     ) -> None:
-        self._directory.mkdir(mode=0o700, exist_ok=True)
         if keys != self._listeners.sockets.keys():
             removed = {choose_listener(key.port) for key in self._listeners.sockets if key.port not in spec.ports}
             added = await self._listeners.bind_sockets(sandbox, keys)

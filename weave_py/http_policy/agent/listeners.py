@@ -6,17 +6,19 @@ both accept from the same queues until the first one drains. Source: unix(7), SC
 
 import asyncio
 import contextlib
+import fcntl
+import os
 import socket
-from collections.abc import Collection, Iterator
+from collections.abc import AsyncIterator, Collection, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from linux.errors import as_host_error
+from linux.errors import HostError, as_host_error
 from weave_py.http_policy.agent.sandbox import PodSandbox
 from weave_py.http_policy.wire import choose_listener
 
 _BACKLOG = 4096
-_HANDOVER_TIMEOUT_S = 10.0
+_HANDOVER_TIMEOUT_S, _LOCK_POLL_S = 10.0, 0.05
 _SCM_MAX_FD = 253
 
 
@@ -27,6 +29,12 @@ class ListenerKey(NamedTuple):
     port: int
 
 
+class PortInUseError(HostError):
+    def __init__(self, port: int, error: OSError) -> None:
+        super().__init__(f"the proxy for port {port} needs the pod's port {choose_listener(port)}: {error.strerror}")
+        self.port = port
+
+
 class GuardListeners:
     """`path` is where this process offers its `sockets`. Methods raise HostError and OSError."""
 
@@ -34,6 +42,21 @@ class GuardListeners:
         self.sockets: dict[ListenerKey, socket.socket] = {}
         self._path = path
         self._offer: socket.socket | None = None
+
+    @contextlib.asynccontextmanager
+    async def lock_directory(self) -> AsyncIterator[None]:
+        """Keep two processes from binding a new port at once. One that hangs is not waited for."""
+        self._path.parent.mkdir(mode=0o700, exist_ok=True)
+        directory = os.open(self._path.parent, os.O_RDONLY)
+        try:
+            for _ in range(round(_HANDOVER_TIMEOUT_S / _LOCK_POLL_S)):
+                with contextlib.suppress(BlockingIOError):
+                    fcntl.flock(directory, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    break
+                await asyncio.sleep(_LOCK_POLL_S)
+            yield
+        finally:
+            os.close(directory)
 
     async def bind_sockets(self, sandbox: PodSandbox, keys: Collection[ListenerKey]) -> set[int]:
         """Have exactly these sockets. Returns the guarded ports that had none; theirs do not listen yet."""
@@ -50,8 +73,10 @@ class GuardListeners:
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             if family == socket.AF_INET6:
                 listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-            with as_host_error(f"the proxy for port {key.port} needs the pod's port {port}"):
+            try:
                 listener.bind(("", port))
+            except OSError as error:
+                raise PortInUseError(key.port, error) from error
         return {key.port for key in keys} - {key.port for key in keys if key not in missing.values()}
 
     def start_listening(self) -> None:
