@@ -281,6 +281,8 @@ class StandaloneNetwork(Extension):
 
     def _report_wiring(self, now: float) -> None:
         Problem(problems.UNTESTED_NETWORK, self._log).set_error("; ".join(self._list_faults(now)))
+        undecided = filter(self._owners.is_undecided, self._pods.values())
+        Problem(problems.STATUSES_OLD, self._log).set_error(_abbreviate_values(undecided))
         found, expected = self._wiring.bridge.replace(ROUTED, _NO_BRIDGE), self._expected_bridge
         wrong = Problem(problems.WRONG_BRIDGE, self._log)
         wrong.set(found=found, expected=expected) if found and expected not in ("", found) else wrong.clear()

@@ -169,6 +169,9 @@ def _list_rules(family: Family, rules: GateRules) -> _Rules:
         # The check of the reverse path exempts a broadcast from this source.
         for is_forged in (nf.lacks_reverse_path(), nf.ip_source("0.0.0.0/8")):
             yield _FROM_PORT, is_forged + nf.counter() + nf.drop()
+        # After br_netfilter's DNAT the kernel forwards these sources, which no rule can attribute to a pod.
+        for source in map(nf.ip_source, ("fe80::/10", "::/128")):
+            yield _FORWARDED, source + nf.in_interface(rules.bridge) + nf.ct_has_dnat() + nf.counter() + nf.drop()
         yield from _list_tunnel_rules(rules)
         yield from _list_masquerade_rules(rules)
     if rules.closes_new_ports:

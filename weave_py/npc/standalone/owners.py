@@ -32,6 +32,8 @@ class _Claim:
     arrived: float
     ports: set[int]
     expects_port: bool = True
+    # The ports of a status that seems to precede the boot, until the kubelet has had time to correct it.
+    withheld: set[int] | None = None
 
 
 class SandboxOwners:
@@ -60,6 +62,8 @@ class SandboxOwners:
         """The `sandboxes` must have been read after the `pods`. `is_current`: new Pods are being received."""
         claims = self._claims = {pod.uid: self._update_claim(pod, sandboxes, now) for pod in pods}
         self.orphans.update(sandbox for uid, sandbox in self.owned.items() if uid not in claims)
+        if is_current:
+            self._confirm_claims(pods, now)
         claimants = [pod for pod in pods if claims[pod.uid].addresses and not pod.lacks_sandbox]
         claimants.sort(key=lambda pod: (claims[pod.uid].started, claims[pod.uid].arrived, pod.created), reverse=True)
         self._assign_sandboxes(claimants, sandboxes)
@@ -80,8 +84,18 @@ class SandboxOwners:
             claim.ports -= self._unopened
             claim.expects_port = was_current = bool(published.addresses)
         if 0 < pod.started < self.booted and not was_current:
-            claim.ports, claim.expects_port = set(), False
+            claim.withheld, claim.ports, claim.expects_port = claim.ports, set(), False
         return claim
+
+    def _confirm_claims(self, pods: Collection[Pod], now: float) -> None:
+        """A status that the kubelet leaves as it is belongs to this boot: the clock was set forward."""
+        for pod in pods:
+            claim = self._claims[pod.uid]
+            if pod.lacks_sandbox or not pod.addresses or pod.uid in self.owned:
+                claim.withheld = None
+            elif claim.withheld is not None and now - claim.arrived >= RECLAIM_AFTER_S:
+                claim.ports = claim.withheld - {one.ifindex for one in self.orphans}
+                claim.withheld, claim.expects_port = None, True
 
     def _assign_sandboxes(self, claimants: Collection[Pod], sandboxes: Collection[Sandbox]) -> None:
         holders: dict[bytes, list[Sandbox]] = {}
@@ -102,7 +116,7 @@ class SandboxOwners:
     def _renew_claims(self, now: float) -> bool:
         """Let old statuses claim the overdue sandboxes, if no other pod can own these.
 
-        A current status seems old if the clock was set after the boot, or if it arrived while no weave-npc ran.
+        A current status seems old if it arrived while no weave-npc ran.
         """
         taken = set(self.owned.values())
         overdue = [one for one, since in self.waiting.items() if now - since >= RECLAIM_AFTER_S and one not in taken]
@@ -113,6 +127,10 @@ class SandboxOwners:
         for claim in seekers:
             claim.ports = {one.ifindex for one in overdue}
         return bool(seekers)
+
+    def is_undecided(self, pod: Pod) -> bool:
+        """Whether its status may still turn out to be of this boot."""
+        return pod.uid in self._claims and self._claims[pod.uid].withheld is not None
 
     def list_addresses(self, pod: Pod) -> tuple[bytes, ...]:
         """Return those of the pod's status, and of its sandbox in other families; none if it has no sandbox."""

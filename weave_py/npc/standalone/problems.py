@@ -14,6 +14,9 @@ UNTESTED_NETWORK = declare_failure(
 WRONG_BRIDGE = declare_failure(
     "wrong-bridge", "the pods' bridge is {found}, not {expected}", "remove networkPolicy.bridge, or set it to {found}"
 )
+STATUSES_OLD = declare_failure(
+    "old-statuses", "the statuses of {error} seem older than the node's boot", "wait half a minute for the kubelet"
+)
 PORTS_UNREAD = declare_failure("ports", "the pods' ports cannot be read: {error}")
 GATE_REFUSED = declare_failure("gate", "new pods are not closed and opened: {error}")
 PODS_MASQUERADED = declare_failure(
@@ -22,7 +25,7 @@ PODS_MASQUERADED = declare_failure(
     "turn off ipMasq in the CNI configuration and recreate the pods, or exempt the pod range from masquerading",
 )
 # With these, the rules may not do what the policies say.
-RULE_FAULTS = UNTESTED_NETWORK, PORTS_UNREAD, GATE_REFUSED, PODS_MASQUERADED
+RULE_FAULTS = UNTESTED_NETWORK, STATUSES_OLD, PORTS_UNREAD, GATE_REFUSED, PODS_MASQUERADED
 BRIDGE_FIREWALLED = declare_warning(
     "forward-policy",
     "weave-npc has turned on br_netfilter, so packets between local pods now meet the drop policy of {error}",
@@ -46,6 +49,7 @@ def describe_limits(
 ) -> dict[str, str]:
     """Return the ways past a policy that are open on this node, by key."""
     limits = {"boot": "after a boot, pods that start before weave-npc are unfiltered until it is ready"}
+    limits["checksum"] = "a pod with CAP_NET_RAW can reach other ports of a peer that its egress rules allow: drop it"
     if bridge != ROUTED:
         limits["spoofing"] = (
             f"on {bridge}, a pod with CAP_NET_RAW or CAP_NET_ADMIN can use another's address: drop both"

@@ -67,6 +67,8 @@ def read_wiring(networks: Sequence[Network], owned: Collection[Sandbox], expecte
         sandboxes = tuple(_find_nested_addresses(host, sandboxes, links, sought))
     bridges = {links[link.master].name if link.master else ROUTED for link in ports}
     faults = list(_list_faults(links, ports, entries, networks))
+    untested = {link.name for link in (links[one.ifindex] for one in tunnels) if link.kind != "vxlan"}
+    faults += (f"the tunnel {name} is not VXLAN, and only vxlan and host-gw are tested" for name in sorted(untested))
     if len(bridges) > 1:
         faults.append(f"pods are connected in several ways ({', '.join(sorted(bridges))})")
     named_alike = frozenset(link.name for link in links.values() if link.name.startswith(PORT_PREFIX))

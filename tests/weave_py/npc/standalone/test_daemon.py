@@ -202,7 +202,9 @@ def test_sandbox_is_open_only_while_a_pod_owns_it(bed: Bed) -> None:
 @mainly_bridge
 def test_new_sandbox_inherits_nothing_with_an_address(bed: Bed) -> None:
     def is_tracked(address: str) -> bool:
-        return bool(bed.place.on_host("n1", lambda: list_tracked_flows([socket.inet_aton(address)])))
+        tracked = bed.place.on_host("n1", lambda: list_tracked_flows([socket.inet_aton(address)]))
+        # weave-npc itself sends to the discard port, to find an address that no interface shows.
+        return any(entry.flow.port != 9 for entry in tracked)
 
     bed.add_pod("shop/free", FREE)
     bed.add_pod("shop/old", NEW)
@@ -237,6 +239,7 @@ def test_deny_rules_match_gateways_and_unknown_pods(bed: Bed) -> None:
     bed.expect_closed((FREE, GATEWAY), (unknown, FREE))
     assert bed.list_arrivals((FREE, "10.244.1.255"), (FREE, "255.255.255.255")) == []
     assert ("spoofing" in bed.daemon.status()["network"]["limits"]) == (bed.plugin == "bridge")
+    assert "checksum" in bed.daemon.status()["network"]["limits"]
     if bed.plugin == "ptp":
         bed.add_pod("jail/new", NEW)
         bed.await_pod("jail/new")
@@ -271,6 +274,10 @@ def test_pod_does_not_reach_the_tunnel_of_a_node(bed: Bed) -> None:
     wanted = [False] * 4 + [True] * 4
     assert bed.place.reached(probes, wanted) == wanted
     assert "tunnel" in bed.daemon.status()["network"]["limits"]
+    bed.run("ip link del flannel.1")
+    bed.run("ip tuntap add flannel0 mode tun")
+    bed.run("ip address add 10.244.1.0 dev flannel0")
+    wait_until("it is reported", lambda: "flannel0 is not VXLAN" in str(bed.daemon.status()["degraded"]), _WAIT_S)
 
 
 @pytest.mark.parametrize("has_policy", [True, False], ids=["startup-open", "no-policy"])
@@ -370,3 +377,25 @@ def test_drop_policy_is_named_and_removal_restores_the_bridge(bed: Bed) -> None:
     bed.daemon.stop()
     bed.place.on_host("n1", remove_tables)
     bed.expect_open((FREE, NEW))
+
+
+def test_link_local_source_reaches_no_service(bed: Bed) -> None:
+    def arrives() -> bool:
+        client.sendto(b"x", ("fd00:96::1", 999))
+        return bool(select.select([server], [], [], 0.5)[0] and server.recv(1))
+
+    bed.add_pod("jail/new", NEW)
+    rule = f"type nat hook prerouting priority -100; ip6 daddr fd00:96::1 dnat to {in_ipv6(REMOTE)};"
+    nft(bed.place, f"add table ip6 t; add chain ip6 t p {{ {rule} }}")
+    nft(bed.place, "add chain ip6 t c { type nat hook postrouting priority 100; ct status dnat masquerade; }")
+    bed.add_pod("shop/free", FREE)
+    bed.start()
+    bed.expect_open((FREE, REMOTE), (NEW, GATEWAY))
+    shown = run("ip", "-n", bed.place.pods[NEW], "address", "show", "eth0")
+    with (
+        socket_in(bed.place.pods[NEW], socket.SOCK_DGRAM, socket.AF_INET6) as client,
+        socket_in(bed.place.pods[REMOTE], socket.SOCK_DGRAM, socket.AF_INET6) as server,
+    ):
+        server.bind(("", 999))
+        client.bind((re.findall("fe80[^/]+", shown)[0], 0, 0, int(shown.split(":")[0])))
+        assert not arrives()

@@ -82,3 +82,12 @@ def test_status_of_an_earlier_boot_or_without_a_sandbox_neither_claims_nor_misse
         owners = SandboxOwners(booted=100)
         owners.update([old], [FIRST], 0.0, is_current=True)
         assert (owners.owned, owners.missing) == ({}, {})
+
+
+def test_status_that_outlasts_a_step_of_the_clock_counts_beside_a_pending_pod() -> None:
+    pods = [replace(pod("a", A), started=1), replace(pod("portless", B), started=1), pod("pending")]
+    owners = SandboxOwners(booted=100)
+    for now in (0.0, RECLAIM_AFTER_S):
+        owners.update(pods, [FIRST], now, is_current=True)
+        assert owners.is_undecided(pods[0]) == (now == 0)
+    assert (owners.owned, set(owners.missing)) == ({"a": FIRST}, {"portless"})
