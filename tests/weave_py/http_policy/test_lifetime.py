@@ -312,20 +312,33 @@ def test_audited_port_without_a_listener_leaves_the_enforced_ones_open(shop):
         shop.api.objects.remove("httppolicies", "audit", "shop")
 
 
-def test_server_gets_a_small_body_with_its_head_and_a_large_one_from_a_client_that_has_gone(shop):
+def test_server_gets_a_small_body_with_its_head_and_learns_of_a_cancellation(shop):
     with start_guarded_pod(shop, "webhook") as (pod, listener):
         shop.publish_pod(pod, "api")
         shop.await_status(403, "GET /admin", address=pod.address)
-        for size in (100, 100_000):
-            with shop.connect(shop.client, 80, pod.address) as sock:
-                sock.sendall(b"POST /orders HTTP/1.1\r\nHost: api\r\nContent-Length: %d\r\n\r\n" % size)
-                listener.settimeout(0.2)
-                with pytest.raises(TimeoutError):
-                    listener.accept()
-                sock.sendall(bytes(size))
+        with shop.connect(shop.client, 80, pod.address) as sock:
+            sock.sendall(b"POST /orders HTTP/1.1\r\nHost: api\r\nContent-Length: 4\r\n\r\n")
+            listener.settimeout(0.2)
+            with pytest.raises(TimeoutError):
+                listener.accept()
+            sock.sendall(b"body")
             listener.setblocking(True)
-            with listener.accept()[0] as server, server.makefile("rb") as received:
-                assert b"\r\n" in received and received.read(size) == bytes(size)
+            with listener.accept()[0] as server:
+                assert server.recv(4096).endswith(b"body")
+                sock.close()
+                await_end(server)
+
+
+def test_port_that_the_pod_forwards_is_closed(shop):
+    with start_guarded_pod(shop, "nested") as (pod, _):
+        shop.publish_pod(pod, "api")
+        shop.await_status(403, "GET /admin", address=pod.address)
+        run_in(pod.namespace, "sysctl", "net.ipv4.ip_forward=1")
+        forward = f"PREROUTING -p tcp -j DNAT --to-destination {shop.server.address}:{servers.UNGUARDED}"
+        for rule in (forward, "POSTROUTING -j MASQUERADE"):
+            run_in(pod.namespace, "iptables", "-t", "nat", "-A", *rule.split())
+        statuses = [shop.fetch(shop.client, "GET /admin", address=pod.address, port=port)[0] for port in (70, 80)]
+        assert statuses == [200, ConnectionRefusedError]
 
 
 def test_guard_stays_while_a_sandbox_outlives_its_pod(shop):

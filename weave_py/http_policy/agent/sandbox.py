@@ -41,6 +41,7 @@ _CHAINS = {
     # After a sidecar's redirection, whose own checks an HTTPPolicy must not lift.
     "to-proxy": "nat hook prerouting priority -90",
     "to-sockets": "filter hook input priority 0",
+    "past-sockets": "filter hook forward priority 0",
     "from-sockets": "route hook output priority -300",
 }
 _PORT_RULES = (
@@ -58,6 +59,8 @@ _PORT_RULES = (
     f"to-sockets tcp dport {{listener}} {_RESET}",
     # A sidecar would pass the requests on over loopback, unchecked.
     f"to-sockets meta l4proto tcp ct original proto-dst {{port}} iif != lo counter name diverted {_RESET}",
+    # So would a port that the pod forwards to a nested container or a virtual machine.
+    f"past-sockets ct status dnat meta l4proto tcp ct original proto-dst {{port}} counter name diverted {_RESET}",
     # Only the resets of the rules above have a conntrack entry this early.
     "from-sockets ct state established,related accept",
     "from-sockets tcp dport {port} oif lo notrack",
