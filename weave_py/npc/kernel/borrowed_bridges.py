@@ -13,12 +13,16 @@ _TABLE = "weave_npc_borrowed"
 _SYSCTL = Path("/proc/sys/net/bridge/bridge-nf-call-iptables")
 
 
-def record_bridge(name: str) -> None:
-    """Call this before br_netfilter is turned on. Raises NftError, OSError."""
+def record_bridge(name: str, borrowed: set[str]) -> None:
+    """Call this before br_netfilter is turned on. Raises NftError, OSError.
+
+    `borrowed` is the caller's copy of the record, which restores it after `nft flush ruleset`.
+    """
+    borrowed.update(recorded := list_chains(_TABLE, Family.BRIDGE))
     with Rtnetlink() as host:
-        if (link := host.get_link(name)) is None or any(host.get_netfilter_options(link.index)):
-            return
-    if name not in list_chains(_TABLE, Family.BRIDGE):
+        if (link := host.get_link(name)) and not any(host.get_netfilter_options(link.index)):
+            borrowed.add(name)
+    if name in borrowed and name not in recorded:
         with Transaction(_TABLE, Family.BRIDGE) as change:
             change.ensure_table("bridges whose nf_call_iptables was 0 before weave-npc")
             change.add_chain(name)

@@ -69,6 +69,7 @@ class StandaloneNetwork(Extension):
         self._pods: dict[PodKey, Pod] = {}
         self._addresses: dict[PodKey, PodAddresses] = {}
         self._wiring = Wiring()
+        self._borrowed: set[str] = set()
         self._is_survey_due = self._has_new_nodes = True
         self._has_policies = False
         # Whether a tested plugin has connected a pod since the start; and whether pods run here although none has.
@@ -173,10 +174,11 @@ class StandaloneNetwork(Extension):
         expected = chain(*(pod.addresses for pod in self._pods.values()))
         wiring = self._wiring = read_wiring(self._networks, [*owners.owned.values(), *owners.orphans], expected)
         if self._ports_since is None and (node := self._controller.own_node) and node.pod_addresses:
-            owners.restore(node.pod_addresses, self._gate.select_unopened(wiring.sandboxes))
+            owners.restore(node.pod_addresses, self._gate.select_unopened(wiring.candidates))
         # Without its namespace, no selector of a cluster policy would match a pod.
         pods = [pod for pod in self._pods.values() if pod.namespace in self._model.namespaces]
         owners.booted = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
+        owners.candidates = wiring.candidates
         owners.update(pods, wiring.sandboxes, now, is_current=API_UNREACHABLE.group not in self._controller.degraded)
         self._is_recognised |= bool(wiring.sandboxes)
         self._is_unrecognised = not self._is_recognised and bool(owners.missing)
@@ -185,7 +187,7 @@ class StandaloneNetwork(Extension):
         self._admit_pods()
         self._track_ports(now)
         if wiring.bridge:
-            borrowed_bridges.record_bridge(wiring.bridge)
+            borrowed_bridges.record_bridge(wiring.bridge, self._borrowed)
             self._node.change_bridge(wiring.bridge)
         self._report_wiring(now)
 

@@ -28,7 +28,10 @@ from weave_py.npc.standalone.wiring import PORT_PREFIX
 _COMMENT = "closes new pods until their policies are in force; rewritten by weave-npc"
 _ARRIVING, _LEAVING, _FROM_PORT, _TO_PORT = "arriving", "leaving", "from-port", "to-port"
 _TO_NODE, _FORWARDED, _TRANSLATED, _MASQUERADED = "to-node", "forwarded", "translated", "masqueraded"
-_BEFORE_CONNTRACK, _AFTER_IPVS, _AFTER_SOURCE_NAT = -300, 110, 110
+# Of the connections through a Service: those that are masqueraded, and those that kube-proxy has marked for that.
+_UNTRANSLATED, _VIA_SERVICE, _MARKED = "untranslated", "masqueraded-via-service", "marked"
+_COUNTERS = _MASQUERADED, _VIA_SERVICE, _MARKED
+_BEFORE_CONNTRACK, _AFTER_IPVS, _BEFORE_SOURCE_NAT, _AFTER_SOURCE_NAT = -300, 110, 99, 110
 _PORT_HOOKS = {_ARRIVING: (Hook.PREROUTING, _BEFORE_CONNTRACK), _LEAVING: (Hook.POSTROUTING, 0)}
 _BASE_CHAINS = {
     Family.BRIDGE: _PORT_HOOKS,
@@ -36,6 +39,7 @@ _BASE_CHAINS = {
         **_PORT_HOOKS,
         _TO_NODE: (Hook.INPUT, _AFTER_IPVS),
         _FORWARDED: (Hook.FORWARD, 0),
+        _UNTRANSLATED: (Hook.POSTROUTING, _BEFORE_SOURCE_NAT),
         _TRANSLATED: (Hook.POSTROUTING, _AFTER_SOURCE_NAT),
     },
 }
@@ -111,7 +115,9 @@ class Gate:
         return [sandbox for sandbox in sandboxes if nf.encode_ifname(sandbox.port) not in opened]
 
     def count_masqueraded(self) -> int:
-        return read_counters(self._channel, GATE_TABLE).get(_MASQUERADED, (0, 0))[0]
+        # `marked` counts first and is read last, so a packet in between causes no excess.
+        direct, via_service, marked = (read_counters(self._channel, GATE_TABLE).get(one, (0,))[0] for one in _COUNTERS)
+        return direct + max(0, via_service - marked)
 
     def _commit_changes(self, changes: list[Transaction]) -> None:
         self._channel.commit([message for change in changes for message in change.messages])
@@ -135,8 +141,9 @@ def _build_table(family: Family, plan: GatePlan) -> Transaction:
     change.add_chain(_FROM_PORT)
     change.add_chain(_TO_PORT)
     if family is Family.INET:
-        change.add_chain(_MASQUERADED)
-        change.add_counter(_MASQUERADED)
+        for name in _COUNTERS:
+            change.add_chain(name)
+            change.add_counter(name)
     for chain, rule in _list_rules(family, plan.rules):
         change.add_rule(chain, rule)
     return change
@@ -229,6 +236,10 @@ def _list_masquerade_rules(rules: GateRules) -> _Rules:
     is_new = nf.ct_state(nf.ConntrackState.NEW)
     yield _TRANSLATED, is_new + nf.in_interface(rules.bridge) + nf.from_this_host() + nf.jump(_MASQUERADED)
     # kube-proxy masquerades the clients of a node port on every network.
+    is_marked = nf.ct_has_dnat() + nf.mark(0, negate=True)
+    yield _UNTRANSLATED, is_new + nf.in_interface(rules.bridge) + is_marked + nf.jump(_MARKED)
+    yield _MASQUERADED, nf.ct_has_dnat() + nf.jump(_VIA_SERVICE)
     yield _MASQUERADED, nf.ct_has_dnat() + nf.accept()
     for network in rules.remote_networks:
-        yield _MASQUERADED, nf.ip_destination(str(network)) + nf.named_counter(_MASQUERADED)
+        for name in _COUNTERS:
+            yield name, nf.ip_destination(str(network)) + nf.named_counter(name)

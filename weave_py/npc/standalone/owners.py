@@ -40,7 +40,7 @@ class SandboxOwners:
     """`owned` has the sandbox of each pod, by UID. `orphans` are the sandboxes whose Pod has ended or was deleted.
 
     `waiting` has all other sandboxes, and `missing` the pods whose current status never had one, each since when.
-    `booted` is the Unix time of the node's boot.
+    `booted` is the Unix time of the node's boot. `candidates` are the ports that exist, recognised or not.
     """
 
     def __init__(self, booted: float = 0.0) -> None:
@@ -49,6 +49,7 @@ class SandboxOwners:
         self.waiting: dict[Sandbox, float] = {}
         self.missing: dict[str, float] = {}
         self.booted = booted
+        self.candidates: Collection[Sandbox] = ()
         self._claims: dict[str, _Claim] = {}
         self._published: dict[str, PodAddresses] = {}
         self._unopened: set[int] = set()
@@ -78,7 +79,7 @@ class SandboxOwners:
         earlier = self._claims.get(pod.uid)
         if earlier and (not pod.addresses or (pod.addresses == earlier.addresses and pod.started <= earlier.started)):
             return earlier
-        claim = _Claim(pod.addresses, pod.started, now, {one.ifindex for one in sandboxes})
+        claim = _Claim(pod.addresses, pod.started, now, {one.ifindex for one in (*sandboxes, *self.candidates)})
         was_current = False
         if (published := self._published.pop(pod.uid, None)) and published.accounts_for(pod.addresses):
             claim.ports -= self._unopened
@@ -108,7 +109,9 @@ class SandboxOwners:
             found = [one for held in claim.addresses for one in holders.get(held, ()) if one.ifindex in claim.ports]
             if found:
                 # Of two sandboxes with the address, one has configured it beside its own.
-                sandbox = min(found, key=lambda one: (len(one.addresses), one))
+                # Or it has outlasted the release of its address.
+                own = self.owned.get(pod.uid)
+                sandbox = min(found, key=lambda one: (one != own, one in self.orphans, len(one.addresses), one))
                 has_won = owners.setdefault(sandbox, pod.uid) == pod.uid
                 claim.ports, claim.expects_port = {sandbox.ifindex} if has_won else set(), False
         self.owned = {uid: sandbox for sandbox, uid in owners.items()}

@@ -43,6 +43,8 @@ class Wiring(NamedTuple):
     tunnel_versions: frozenset[int] = frozenset()
     vxlan_ports: frozenset[int] = frozenset()
     faults: tuple[str, ...] = ()
+    # All ports that are named like those of pods, without addresses. They may be recognised later.
+    candidates: tuple[Sandbox, ...] = ()
 
 
 def read_wiring(networks: Sequence[Network], owned: Collection[Sandbox], expected: Iterable[bytes]) -> Wiring:
@@ -79,6 +81,7 @@ def read_wiring(networks: Sequence[Network], owned: Collection[Sandbox], expecte
         frozenset(one.cidr.version for one in tunnels),
         frozenset(filter(None, (links[one.ifindex].vxlan_port for one in tunnels))),
         tuple(faults),
+        tuple(Sandbox(link.index, link.name, ()) for link in links.values() if is_pod_port_name(link.name)),
     )
 
 

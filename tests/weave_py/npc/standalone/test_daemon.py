@@ -6,6 +6,7 @@ import re
 import select
 import signal
 import socket
+import time
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -303,6 +304,19 @@ def test_unknown_network_is_reported_and_keeps_working(bed: Bed) -> None:
     wait_until("the reason changes", lambda: "no spec.podCIDRs" in bed.await_problem("network"), _WAIT_S)
 
 
+@mainly_bridge
+def test_running_pod_stays_open_when_its_port_is_recognised_late(bed: Bed) -> None:
+    node = bed.objects.get("nodes", "n1")
+    bed.objects.put("nodes", node | {"spec": {}})
+    bed.add_pod("shop/free", FREE)
+    bed.put_pod("shop/pending")
+    bed.start(wait=False)
+    bed.await_problem("network")
+    bed.objects.put("nodes", node)
+    wait_until("the gate exists", lambda: "gate" in nft(bed.place, "list tables"), _WAIT_S)
+    bed.expect_open((FREE, REMOTE))
+
+
 def test_status_names_what_interferes(bed: Bed) -> None:
     bed.add_pod("shop/free", FREE, ipMasq=True)
     nft(bed.place, "add table inet kube-network-policies; add table ip filter; add chain ip filter KUBE-ROUTER-FORWARD")
@@ -377,6 +391,23 @@ def test_drop_policy_is_named_and_removal_restores_the_bridge(bed: Bed) -> None:
     bed.daemon.stop()
     bed.place.on_host("n1", remove_tables)
     bed.expect_open((FREE, NEW))
+
+
+@mainly_bridge
+def test_masquerading_behind_a_service_is_reported_unless_kube_proxy_asks_for_it(bed: Bed) -> None:
+    def connect(port: int) -> None:
+        assert bed.place.reached([Probe(bed.place.pods[FREE], FREE, "10.96.0.9", "TCP", port)], [True]) == [True]
+
+    bed.add_pod("shop/free", FREE, ipMasq=True)
+    rules = f"tcp dport 30000 meta mark set 0x4000; ip daddr 10.96.0.9 dnat to {REMOTE};"
+    nft(bed.place, f"add table ip t; add chain ip t p {{ type nat hook prerouting priority -100; {rules} }}")
+    bed.start()
+    wait_until("the gate exists", lambda: "gate" in nft(bed.place, "list tables"), _WAIT_S)
+    connect(30000)
+    time.sleep(6)
+    assert bed.daemon.ready()
+    connect(80)
+    bed.await_problem("masquerade")
 
 
 def test_link_local_source_reaches_no_service(bed: Bed) -> None:

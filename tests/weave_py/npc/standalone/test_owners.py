@@ -46,6 +46,11 @@ def test_sandbox_is_an_orphan_from_the_end_of_its_pod_to_its_own() -> None:
     assert follow(*steps, ([], [])).orphans == set()
 
 
+def test_new_pod_does_not_take_the_orphan_that_still_has_its_address() -> None:
+    owners = follow(([pod("old", A)], [FIRST]), ([], [FIRST]), ([pod("new", A)], [FIRST, SECOND]))
+    assert (owners.owned, owners.orphans) == ({"new": SECOND}, {FIRST})
+
+
 def test_status_without_a_sandbox_is_missing_since_it_was_first_seen() -> None:
     assert follow(*[([pod("a", A), pod("pending")], [])] * 3).missing == {"a": 0.0}
 
