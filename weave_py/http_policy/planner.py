@@ -117,6 +117,8 @@ class GuardPlanner:
         pod = self._model.pods.get(key)
         if pod is None or pod.node != self._node or not (addresses := self._model.addresses(key)):
             return
+        # The first address decides on the sandbox.
+        addresses = tuple(sorted(addresses, key=lambda address: address not in pod.addresses))
         if (rules := self.compile_rules(pod)).policies:
             spec = GuardSpec(
                 pod=str(pod),

@@ -6,6 +6,7 @@ processes serve each pod, and a port is open if all whose proxies run enforce it
 
 from collections.abc import Container, Iterator, Mapping
 from dataclasses import dataclass, field
+from itertools import product
 
 from weave_py.http_policy.planner import PlannedGuard
 from weave_py.http_policy.wire import LEASE_S, GuardReport, GuardSpec, PeerAddresses
@@ -84,10 +85,12 @@ class AgentSessions:
         """
         working = [report for report in self._list_reports(name) if not (report.error or guard.error)]
         has_started = any(report.has_started for report in working)
-        for port in guard.spec.enforced:
-            is_guarded = bool(working) and all(port in report.enforced for report in working)
+        for port, (address, text) in product(
+            guard.spec.enforced, zip(guard.addresses, guard.spec.addresses, strict=True)
+        ):
+            is_guarded = bool(working) and all(port in one.enforced and text in one.addresses for one in working)
             if not (is_guarded and has_started):
-                yield from (ClosedPort(address, port, spares_node=is_guarded) for address in guard.addresses)
+                yield ClosedPort(address, port, spares_node=is_guarded)
 
     def describe_fault(self, name: str, guard: PlannedGuard) -> str:
         """Why a guard is not in force; empty if it is."""
@@ -98,6 +101,8 @@ class AgentSessions:
             return "weave-http does not run on this node, or has not reported on it"
         if all(report.error for report in reports):
             return reports[0].error
+        if absent := set(guard.spec.addresses).difference(*(report.addresses for report in reports)):
+            return f"its address {min(absent)} is not in the sandbox that has the proxy"
         if any(not port.spares_node for port in self.list_closed_ports(name, guard)):
             return "weave-http has not applied its rules yet"
         return next((report.warning for report in reports if report.warning), guard.rules.warning)

@@ -13,7 +13,7 @@ ignored, since the two programs are upgraded separately.
 `orphans` are the ports of sandboxes whose Pod is gone. Their node still reaches them, so their guards stay as they are.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from enum import StrEnum
 from typing import Any, NamedTuple
 
@@ -53,10 +53,14 @@ class GuardSpec(NamedTuple):
 
 
 class GuardReport(NamedTuple):
-    """The part of a spec that is in force. `warning` describes a fault that closes no port."""
+    """The part of a spec that is in force. `warning` describes a fault that closes no port.
+
+    `addresses` are those that the guard's namespace has. A pod may have a second sandbox, whose CNI DEL is late.
+    """
 
     enforced: list[int]
     has_started: bool = False
+    addresses: Sequence[str] = ()
     error: str = ""
     warning: str = ""
 

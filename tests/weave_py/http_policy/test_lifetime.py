@@ -329,6 +329,25 @@ def test_server_gets_a_small_body_with_its_head_and_learns_of_a_cancellation(sho
                 await_end(server)
 
 
+def test_of_two_sandboxes_only_that_in_the_status_is_open(shop):
+    with start_guarded_pod(shop, "twice") as (first, _):
+        shop.publish_pod(first, "api")
+        shop.await_status(403, "GET /admin", address=first.address)
+        second = shop.make_pod(first.name, shop.node)
+        with socket_in(second.namespace) as listener:
+            listener.bind(("", 80))
+            listener.listen()
+            shop.attach_pod(second, "api")
+            await_fault(shop, second, f"{second.address} is not in the sandbox")
+            with pytest.raises(TimeoutError):
+                shop.connect(shop.local, 80, second.address, timeout=0.5)
+            shop.publish_pod(second, "api")
+            shop.await_status(403, "GET /admin", address=second.address)
+            with pytest.raises(TimeoutError):
+                shop.connect(shop.local, 80, first.address, timeout=0.5)
+        shop.call_plugin("DEL", second)
+
+
 def test_port_that_the_pod_forwards_is_closed(shop):
     with start_guarded_pod(shop, "nested") as (pod, _):
         shop.publish_pod(pod, "api")

@@ -152,16 +152,19 @@ def test_port_name_that_no_pod_declares_is_a_fault():
 
 
 def test_port_is_open_only_while_all_running_proxies_enforce_it():
-    sessions, guard = AgentSessions(), SimpleNamespace(error="", addresses=[b"a"], spec=SimpleNamespace(enforced=[80]))
+    sessions, guard = (
+        AgentSessions(),
+        SimpleNamespace(error="", addresses=[b"a"], spec=SimpleNamespace(enforced=[80], addresses=["a"])),
+    )
 
     def is_open(**reports):
         for agent, report in reports.items():
             sessions.record_request(agent, 0, {"g": report}, False, 0.0)
         return not list(sessions.list_closed_ports("g", guard))
 
-    working = GuardReport([80], True)
-    assert not is_open() and not is_open(old=GuardReport([80], False)) and is_open(old=working)
-    assert not is_open(new=GuardReport([], True)) and is_open(new=GuardReport([], error="no proxy"))
+    working = GuardReport([80], True, ["a"])
+    assert not is_open() and not is_open(old=GuardReport([80], False, ["a"])) and is_open(old=working)
+    assert not is_open(new=GuardReport([], True, ["a"])) and is_open(new=GuardReport([], error="no proxy"))
     for end, argument in (
         (sessions.limit_reports, {}),
         (sessions.forget_reports, ["g"]),

@@ -1,6 +1,7 @@
 """Two dual-stack nodes with routers, weave-npc and kube-proxy's chains. The second also runs weave-http."""
 
 import contextlib
+import hashlib
 import http.client
 import itertools
 import os
@@ -118,7 +119,9 @@ class Shop:
         plugin = Plugin(directory, directory / "weaver.sock", directory / "cni")
         arguments = f"K8S_POD_NAMESPACE=shop;K8S_POD_NAME={pod.name};K8S_POD_UID={pod.name}"
         with enter_namespace(pod.node.namespace):
-            return plugin.call(verb, pod.name[::-1].encode().hex().ljust(64, "0"), pod.namespace, arguments=arguments)
+            return plugin.call(
+                verb, hashlib.sha256(pod.namespace.encode()).hexdigest(), pod.namespace, arguments=arguments
+            )
 
     def put_policy(self, spec: dict[str, Any], *, audit: bool = False) -> None:
         metadata = {"name": "api", "namespace": "shop", "annotations": {"weave.works/audit": str(audit).lower()}}

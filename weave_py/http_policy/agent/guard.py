@@ -192,7 +192,9 @@ class Guard:
         elif time.monotonic() >= self._next_check:
             await self._check_guard(sandbox, self._proxy, spec)
         warning = self._warning if time.monotonic() < self._warn_until else min(self._unaudited.values(), default="")
-        return GuardReport(spec.enforced, spec.has_started, warning=warning)
+        is_confirmed = self._report and self._report.addresses == spec.addresses
+        addresses = spec.addresses if is_confirmed else sandbox.select_own_addresses(spec.addresses)
+        return GuardReport(spec.enforced, spec.has_started, addresses, warning=warning)
 
     def _follow_servers(self, sandbox: PodSandbox, spec: GuardSpec) -> None:
         before, self._served = self._served, sandbox.select_served_ports(spec.addresses, spec.ports)

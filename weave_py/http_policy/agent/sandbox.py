@@ -117,6 +117,10 @@ class PodSandbox:
                         return
         raise HostError("UDP from the node does not reach its network namespace, as under Kata Containers or gVisor")
 
+    def select_own_addresses(self, addresses: Collection[str]) -> list[str]:
+        own = {str(entry.cidr.ip) for entry in self._routes.dump_addresses(0, None)}
+        return [address for address in addresses if address in own]
+
     def select_served_ports(self, addresses: Collection[str], ports: Collection[int]) -> set[int]:
         return {port for port in ports if any(self._sockets.has_listener(address, port) for address in addresses)}
 

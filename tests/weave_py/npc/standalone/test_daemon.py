@@ -388,6 +388,8 @@ def test_drop_policy_is_named_and_removal_restores_the_bridge(bed: Bed) -> None:
     nft(bed.place, "add table inet t; add chain inet t c { type filter hook forward priority 0; policy drop; }")
     bed.start()
     assert "chain inet t c" in bed.await_problem("forward-policy", "warnings")
+    nft(bed.place, "delete table bridge weave_npc_borrowed")
+    wait_until("the record is restored", lambda: "borrowed" in nft(bed.place, "list tables"), _WAIT_S)
     bed.daemon.stop()
     bed.place.on_host("n1", remove_tables)
     bed.expect_open((FREE, NEW))
