@@ -24,7 +24,7 @@ from weave_py.npc.problems import API_UNREACHABLE
 from weave_py.npc.settings import NpcSettings
 from weave_py.npc.standalone import problems
 from weave_py.npc.standalone.gate import Gate, GatePlan, GateRules
-from weave_py.npc.standalone.owners import SandboxOwners
+from weave_py.npc.standalone.owners import Sandbox, SandboxOwners
 from weave_py.npc.standalone.releases import ReleasedAddresses
 from weave_py.npc.standalone.wiring import (
     ROUTED,
@@ -64,6 +64,7 @@ class StandaloneNetwork(Extension):
         self._plan: GatePlan | None = None
         self._owners = SandboxOwners()
         self._released = ReleasedAddresses(self._schedule_survey, log)
+        self._purged: set[Sandbox] = set()
         self._events = watch_interfaces()
         self._nodes: dict[str, Node] = {}
         self._pods: dict[PodKey, Pod] = {}
@@ -247,7 +248,17 @@ class StandaloneNetwork(Extension):
         # The plugin may have created its bridge just now.
         await self._node.ensure_bridge_filtering()
         with Problem(problems.GATE_REFUSED, self._log).catch_errors(NftError, OSError):
+            self._purge_new_sandboxes()
             self._gate.write(self._plan)
+
+    def _purge_new_sandboxes(self) -> None:
+        """Packets to a vacant address leave conntrack entries, by which its next pod's packets would be replies."""
+        owned = set(self._owners.owned.values())
+        new = owned - self._purged if self._plan and self._closes_new_pods else ()
+        if new and (closed := self._gate.select_unopened(new)):
+            self._released.add(chain(*(one.addresses for one in closed)))
+            self._plan = self._plan_gate(time.monotonic())
+        self._purged = owned
 
     # --- checks ---
 

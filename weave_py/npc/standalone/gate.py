@@ -233,7 +233,8 @@ def _list_tunnel_rules(rules: GateRules) -> _Rules:
 
 
 def _list_masquerade_rules(rules: GateRules) -> _Rules:
-    is_new = nf.ct_state(nf.ConntrackState.NEW)
+    # Every packet before the first reply is NEW, but kube-proxy marks only the one that creates the entry.
+    is_new = nf.ct_is_unconfirmed()
     yield _TRANSLATED, is_new + nf.in_interface(rules.bridge) + nf.from_this_host() + nf.jump(_MASQUERADED)
     # kube-proxy masquerades the clients of a node port on every network.
     is_marked = nf.ct_has_dnat() + nf.mark(0, negate=True)

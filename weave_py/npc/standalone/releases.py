@@ -35,6 +35,10 @@ class ReleasedAddresses:
         if self.pending:
             self._due.set()
 
+    def add(self, addresses: Iterable[bytes]) -> None:
+        self.pending.update(addresses)
+        self._due.set()
+
     async def run(self) -> None:
         while True:
             await self._due.wait()

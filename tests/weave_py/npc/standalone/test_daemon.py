@@ -401,11 +401,14 @@ def test_masquerading_behind_a_service_is_reported_unless_kube_proxy_asks_for_it
         assert bed.place.reached([Probe(bed.place.pods[FREE], FREE, "10.96.0.9", "TCP", port)], [True]) == [True]
 
     bed.add_pod("shop/free", FREE, ipMasq=True)
-    rules = f"tcp dport 30000 meta mark set 0x4000; ip daddr 10.96.0.9 dnat to {REMOTE};"
+    rules = f"th dport 30000 meta mark set 0x4000; ip daddr 10.96.0.9 dnat to {REMOTE};"
     nft(bed.place, f"add table ip t; add chain ip t p {{ type nat hook prerouting priority -100; {rules} }}")
     bed.start()
     wait_until("the gate exists", lambda: "gate" in nft(bed.place, "list tables"), _WAIT_S)
     connect(30000)
+    with socket_in(bed.place.pods[FREE], socket.SOCK_DGRAM) as client:
+        for _ in range(2):
+            client.sendto(b"x", ("10.96.0.9", 30000))
     time.sleep(6)
     assert bed.daemon.ready()
     connect(80)
@@ -432,3 +435,22 @@ def test_link_local_source_reaches_no_service(bed: Bed) -> None:
         server.bind(("", 999))
         client.bind((re.findall("fe80[^/]+", shown)[0], 0, 0, int(shown.split(":")[0])))
         assert not arrives()
+
+
+@pytest.mark.parametrize("was_called", [True, False])
+def test_new_pod_does_not_answer_what_was_sent_to_its_vacant_address(bed: Bed, was_called: bool) -> None:
+    bed.add_pod("shop/free", FREE)
+    bed.start("--established=keep")
+    wait_until("the gate exists", lambda: "gate" in nft(bed.place, "list tables"), _WAIT_S)
+    with socket_in(bed.place.pods[REMOTE], socket.SOCK_DGRAM) as peer:
+        peer.bind(("", 7946))
+        if was_called:
+            peer.sendto(b"x", (NEW, 7946))
+        bed.add_pod("jail/new", NEW)
+        bed.await_pod("jail/new")
+        time.sleep(2)
+        bed.expect_open((NEW, GATEWAY))
+        with socket_in(bed.place.pods[NEW], socket.SOCK_DGRAM) as member:
+            member.bind(("", 7946))
+            member.sendto(b"x", (REMOTE, 7946))
+            assert not select.select([peer], [], [], 0.5)[0]
