@@ -19,12 +19,13 @@ from weave_py.npc.model.objects import Document, Pod
 from weave_py.npc.model.policy import IpBlockPeer, NamedPort, PodPeer, PolicyKey, parse_peer
 from weave_py.npc.model.traffic import ALL_PORTS, Protocol
 
-# With these limits, the expression of any match fits into one of HAProxy's buffers.
+# With these limits, the expression of any match fits into a line of HAProxy's map.
 MAX_RULES, MAX_MATCHES, MAX_PEERS, MAX_HEADERS = 64, 256, 64, 8
+MAX_MATCH_CHARACTERS = 1280
 _MAX_VALUES = 20_000
 _METHOD = "[A-Z][A-Z-]{0,31}"
 _PATH = r"(?=.{1,1024}$)/([-A-Za-z0-9/._~!$&'()+,;=:@]|%[0-9a-fA-F]{2})*"
-HEADER_NAME = r"[-A-Za-z0-9!#$%&'*+.^_`|~]{1,128}"
+HEADER_NAME = r"[-A-Za-z0-9!#$%&'*+.^_`|~]{1,64}"
 _HEADER_VALUE = "[!-~]([ -~]{0,510}[!-~])?"
 
 _TEXT = (str,)
@@ -165,11 +166,15 @@ def _parse_match(fields: Document, path: str) -> RequestMatch:
     parsed = dict(_parse_header(header, f"{path}.headers[{index}]") for index, header in enumerate(headers))
     if len(parsed) < len(headers):
         raise PolicyError(f"{path}.headers: a name occurs twice; write one match for each value")
+    if (size := len(value) + sum(len(name + text) for name, text in parsed.items())) > MAX_MATCH_CHARACTERS:
+        raise PolicyError(
+            f"{path}: path and headers have {size} characters, but at most {MAX_MATCH_CHARACTERS} are allowed"
+        )
     return RequestMatch(fields.get("method", ""), value, kind == "Exact", tuple(parsed.items()))
 
 
 def _parse_header(fields: Document, path: str) -> tuple[str, str]:
     _check_text(fields.get("type", "Exact"), "Exact", f"{path}.type", "Exact")
-    name = _check_text(fields.get("name", ""), HEADER_NAME, f"{path}.name", "a field name of up to 128 characters")
+    name = _check_text(fields.get("name", ""), HEADER_NAME, f"{path}.name", "a field name of up to 64 characters")
     expected = "1 to 512 ASCII characters, without spaces at the ends"
     return name.lower(), _check_text(fields.get("value", ""), _HEADER_VALUE, f"{path}.value", expected)

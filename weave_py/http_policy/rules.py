@@ -27,7 +27,7 @@ from weave_py.npc.model.ranges import Network
 
 # For all policies of one pod. A request may be compared with every match.
 MAX_POD_PORTS, MAX_POD_MATCHES, MAX_POD_SELECTORS = 32, 1024, 128
-_MAX_PROBE_PATH = 4096
+_MAX_PROBE_PATH = 1024
 
 # A space would end the expression in HAProxy's map.
 _SPACE = r"\x20"

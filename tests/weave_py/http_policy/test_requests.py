@@ -3,9 +3,11 @@
 import contextlib
 import itertools
 import json
+import os
 import posixpath
 import random
 import re
+import signal
 import sys
 from pathlib import Path
 from urllib.parse import unquote
@@ -127,6 +129,7 @@ HEADS = [
     f"{_POST}Content-Length:\r\n{_LENGTH}",
     f"{_POST}Transfer-Encoding: xchunked\r\n",
     *(f"{_GET}Expect: 100-continue\r\nContent-Length: {1 << bits}\r\n" for bits in (31, 32, 62, 64)),
+    f"GET /public HTTP/1.0\r\nConnection: keep-alive\r\n{_LENGTH}",
     _POST + _LENGTH.replace(":", " :"),
     f"{_GET}A: b\r\r{HIDDEN}",
     f"POST /orders HTTP/1.0\r\nConnection: keep-alive\r\n{_CHUNKED}\r\n{len(HIDDEN):x}",
@@ -219,17 +222,21 @@ def test_client_and_proxy_may_choose_the_same_source_ports(shop):
 
 
 def test_largest_match_and_many_peers_reach_the_proxy(shop):
-    headers = [{"name": f"{number}{'!' * 127}", "value": "!" * 512} for number in range(MAX_HEADERS)]
+    headers = [{"name": f"{number}{'-' * 63}", "value": "!" * 32} for number in range(MAX_HEADERS)]
     blocks = [{"ipBlock": {"cidr": f"fd01::{number}/128"}} for number in range(MAX_PEERS - 1)]
     for number in range(150):
         pod = {"metadata": {"name": f"p{number}", "namespace": "shop"}, "status": {"podIP": f"10.33.0.{number}"}}
         shop.api.objects.put("pods", pod)
-    matches = [{"path": {"value": f"/{number}{'!' * 1022}"}, "headers": headers} for number in range(3)]
+    matches = [{"path": {"value": f"/{number}{'!' * 510}"}, "headers": headers} for number in range(5)]
     proxies = shop.list_proxies()
     enforce_policy(shop, [{"from": [*blocks, {"podSelector": {}}], "matches": matches}])
     fields = [f"{header['name']}: {header['value']}" for header in headers]
-    assert shop.fetch(shop.other, f"GET /2{'!' * 1022}", *fields)[0] == 200
+    assert shop.fetch(shop.other, f"GET /2{'!' * 510}", *fields)[0] == 200
     assert shop.list_proxies() == proxies
+    # The next proxy reads the rules from a file.
+    os.kill(proxies[-1], signal.SIGKILL)
+    wait_until("it is replaced", lambda: set(shop.list_proxies()) - set(proxies), 60)
+    assert [shop.fetch(shop.other, f"GET /{number}{'!' * 510}", *fields)[0] for number in (4, 5)] == [200, 403]
 
 
 def test_proxy_has_a_user_of_its_own_and_one_capability(shop):

@@ -69,6 +69,7 @@ def test_each_misspelt_field_is_reported_and_allows_nothing():
         ({"from": [{}]}, "neither"),
         ({"matches": [{"method": None}]}, "no value"),
         ({"from": None}, "no value"),
+        ({"matches": [{"headers": [{"name": name, "value": "v" * 500} for name in "abc"]}]}, "at most 1280"),
         (None, "expected an object"),
     ],
 )

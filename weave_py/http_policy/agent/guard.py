@@ -185,7 +185,9 @@ class Guard:
                 async with self._context.starts, self._listeners.lock_directory():
                     await self._start_proxy(sandbox, keys, spec, peers)
             except PortInUseError as error:
-                if error.port in spec.enforced or not spec.enforced:
+                if error.port in spec.enforced or len(spec.ports) == 1:
+                    # The proxies end now, so only enforced ports may stay redirected.
+                    await asyncio.to_thread(sandbox.write_rules, spec.enforced, ())
                     raise
                 self._unaudited[error.port] = f"a port is not audited, since {error}"
                 return await self._apply_spec(spec, peers)

@@ -29,6 +29,8 @@ _COMMAND_TIMEOUT_S = 30.0
 _PROMPT = b"\n> "
 # A command with its payload must fit into HAProxy's buffer.
 _MAX_PAYLOAD_BYTES = 48_000
+# HAProxy splits a longer line of a map file, and takes its end for a rule.
+_MAX_LINE_BYTES = 16_000
 # Beyond this many changed addresses, replacing the map is faster.
 _MAX_SINGLE_EDITS = 100
 # Limits the CPU time that a flood of denials takes. HAProxy drops the lines that do not fit into the pipe.
@@ -49,6 +51,8 @@ class Proxy:
 
     async def start(self, sandbox: PodSandbox, listeners: Mapping[ListenerKey, socket.socket], scratch: Path) -> None:
         """Return when it serves the listeners. `scratch` is a free name in a private directory."""
+        if any(len(line) > _MAX_LINE_BYTES for line in self._rules):
+            raise HostError("a match is too long for HAProxy; shorten its path, headers or peers")
         with contextlib.ExitStack() as files, socket.socket(socket.AF_UNIX) as control:
             control.bind(str(scratch))
             files.callback(scratch.unlink, missing_ok=True)
