@@ -175,7 +175,7 @@ class StandaloneNetwork(Extension):
         expected = chain(*(pod.addresses for pod in self._pods.values()))
         wiring = self._wiring = read_wiring(self._networks, [*owners.owned.values(), *owners.orphans], expected)
         if self._ports_since is None and (node := self._controller.own_node) and node.pod_addresses:
-            owners.restore(node.pod_addresses, self._gate.select_unopened(wiring.candidates))
+            owners.restore(node.pod_addresses, self._gate.select_unowned(wiring.candidates))
         # Without its namespace, no selector of a cluster policy would match a pod.
         pods = [pod for pod in self._pods.values() if pod.namespace in self._model.namespaces]
         owners.booted = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
@@ -238,8 +238,10 @@ class StandaloneNetwork(Extension):
         # Conntrack does not show IPVS's DNAT, so the clients of node ports would count as masqueraded pods.
         remote = self._remote_networks if options.hook is Hook.FORWARD else ()
         rules = GateRules(self._networks, remote, options.bridge, self._wiring.vxlan_ports, self._closes_new_pods)
-        ready = (one.port for one in self._owners.owned.values() if self._released.pending.isdisjoint(one.addresses))
-        return GatePlan(rules, frozenset(ready), others, frozenset(one.port for one in self._owners.orphans))
+        owned = self._owners.owned.values()
+        ready = frozenset(one.port for one in owned if self._released.pending.isdisjoint(one.addresses))
+        purging = frozenset(one.port for one in owned) - ready
+        return GatePlan(rules, ready, others, frozenset(one.port for one in self._owners.orphans), purging)
 
     async def _write_gate(self) -> None:
         if self._ports_since is None:

@@ -5,9 +5,10 @@ import logging
 from collections.abc import Callable, Iterable
 
 from linux.nft.wire import NftError
-from weave_py.npc.kernel import flows
+from weave_py.npc.kernel import bridge, flows
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.objects import PodKey
+from weave_py.npc.model.traffic import Protocol
 from weave_py.npc.standalone import problems
 from weave_py.runtime.problems import Problem
 
@@ -44,7 +45,7 @@ class ReleasedAddresses:
             await self._due.wait()
             self._due.clear()
             addresses = set(self.pending)
-            with self._problem.catch_errors(NftError):
+            with self._problem.catch_errors(NftError, OSError):
                 await asyncio.to_thread(_delete_entries, addresses)
             self.pending -= addresses
             self._on_deleted()
@@ -53,4 +54,10 @@ class ReleasedAddresses:
 
 def _delete_entries(addresses: set[bytes]) -> None:
     if addresses:
-        flows.delete_entries(flows.list_tracked_flows(addresses))
+        own = bridge.list_node_addresses()
+
+        def is_probe(tracked: flows.TrackedFlow) -> bool:
+            """The gate admits the kubelet's connections before a port opens."""
+            return tracked.flow.protocol == Protocol.TCP and tracked.flow.source in own and not tracked.is_redirected
+
+        flows.delete_entries([tracked for tracked in flows.list_tracked_flows(addresses) if not is_probe(tracked)])

@@ -454,3 +454,17 @@ def test_new_pod_does_not_answer_what_was_sent_to_its_vacant_address(bed: Bed, w
             member.bind(("", 7946))
             member.sendto(b"x", (REMOTE, 7946))
             assert not select.select([peer], [], [], 0.5)[0]
+
+
+def test_published_pod_opens_after_a_restart_before_its_purge(bed: Bed) -> None:
+    bed.put_pod("shop/pending")
+    bed.add_sandbox(FREE)
+    bed.add_sandbox(NEW)
+    bed.start()
+    wait_until("the gate exists", lambda: "gate" in nft(bed.place, "list tables"), _WAIT_S)
+    # The second pod's purge waits for the next round.
+    for pod, address in (("shop/free", FREE), ("shop/new", NEW)):
+        bed.put_pod(pod, address)
+        wait_until("the pod is published", lambda: pod in str(bed.objects.get("nodes", "n1")), _WAIT_S)  # noqa: B023
+    bed.start()
+    wait_until("the port opens", lambda: bool(bed.list_arrivals((NEW, REMOTE))), _WAIT_S)
