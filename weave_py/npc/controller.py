@@ -326,6 +326,7 @@ class Controller:
     async def _commit_changes(self) -> bool:
         async with self._table_lock:
             if self.cleared:
+                self._changed.clear()
                 return True
             if not self.synced and self.network is None:
                 await self._reconcile_ports()

@@ -234,6 +234,8 @@ def _list_tunnel_rules(rules: GateRules) -> _Rules:
         to_tunnel, drop = nf.destination_port(nf.TransportProtocol.UDP, port), nf.counter() + nf.drop()
         for chain in (_TO_NODE, _FORWARDED):
             yield chain, to_tunnel + nf.in_interface(rules.bridge) + drop
+            # A pod of another node reaches a node port from outside, and may be masqueraded.
+            yield chain, to_tunnel + nf.ct_has_dnat() + drop
         # What IPVS forwards passes neither of those.
         for network in rules.networks:
             yield _LEAVING, to_tunnel + nf.ip_source(str(network)) + drop

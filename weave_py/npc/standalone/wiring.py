@@ -79,7 +79,7 @@ def read_wiring(networks: Sequence[Network], owned: Collection[Sandbox], expecte
         sandboxes,
         named_alike.difference(one.port for one in sandboxes),
         frozenset(one.cidr.version for one in tunnels),
-        frozenset(filter(None, (links[one.ifindex].vxlan_port for one in tunnels))),
+        frozenset(filter(None, (link.vxlan_port for link in links.values()))),
         tuple(faults),
         tuple(Sandbox(link.index, link.name, ()) for link in links.values() if is_pod_port_name(link.name)),
     )

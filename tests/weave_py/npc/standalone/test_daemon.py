@@ -468,3 +468,20 @@ def test_published_pod_opens_after_a_restart_before_its_purge(bed: Bed) -> None:
         wait_until("the pod is published", lambda: pod in str(bed.objects.get("nodes", "n1")), _WAIT_S)  # noqa: B023
     bed.start()
     wait_until("the port opens", lambda: bool(bed.list_arrivals((NEW, REMOTE))), _WAIT_S)
+
+
+@pytest.mark.parametrize("way", ["remote-node-port", "other-address"])
+def test_tunnel_is_closed_behind_a_node_port_and_with_any_address(bed: Bed, way: str) -> None:
+    node, is_remote = bed.place.underlay.host(1).address, way == "remote-node-port"
+    bed.run(f"ip link add tunnel type vxlan id 1 dstport {VXLAN_PORT}")
+    bed.run(f"ip address add {'10.244.1.0' if is_remote else '172.30.0.1'} dev tunnel")
+    rules = f"udp dport 30000 dnat to {node}:{VXLAN_PORT}; udp dport 30001 dnat to {node}:9;"
+    nft(bed.place, f"add table ip t; add chain ip t p {{ type nat hook prerouting priority -100; {rules} }}")
+    bed.add_pod("shop/free", FREE)
+    bed.start()
+    wait_until("the gate exists", lambda: "gate" in nft(bed.place, "list tables"), _WAIT_S)
+    client, ports = (REMOTE, (30000, 30001)) if is_remote else (FREE, (VXLAN_PORT, 9))
+    probes = [Probe(bed.place.pods[client], client, node, "UDP", port) for port in ports]
+    probes.append(Probe(bed.place.hosts["n2"], bed.place.underlay.host(2).address, node, "UDP", VXLAN_PORT))
+    assert bed.place.reached(probes, [False, True, True]) == [False, True, True]
+    assert "tunnel" in bed.daemon.status()["network"]["limits"]
