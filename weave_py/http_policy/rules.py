@@ -191,7 +191,7 @@ def _match_network(network: Network) -> str:
 
 def _match_request(match: RequestMatch) -> str:
     method = _escape_text(match.method) + _SPACE if match.method else _WORD
-    path, rest = (match.path, "[?]") if match.is_exact else (match.path.rstrip("/"), "[/?]")
+    path, rest = (match.path, "[?]") if match.is_exact else (match.path.removesuffix("/"), "[/?]")
     headers = "".join(_match_header(*header) for header in match.headers)
     return rf"{method}{_ORIGIN}{_escape_text(path)}(?:{rest}\S*)?{_SPACE}{headers}"
 

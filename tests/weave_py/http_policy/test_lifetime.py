@@ -348,6 +348,20 @@ def test_of_two_sandboxes_only_that_in_the_status_is_open(shop):
         shop.call_plugin("DEL", second)
 
 
+def test_pod_may_add_routing_rules_and_turn_ipv6_off(shop):
+    with start_guarded_pod(shop, "vpn") as (pod, listener):
+        shop.publish_pod(pod, "api")
+        shop.await_status(403, "GET /admin", address=pod.address)
+        run_in(pod.namespace, "sysctl", "net.ipv6.conf.all.disable_ipv6=1")
+        run_in(pod.namespace, "ip", "rule", "add", "table", "main")
+        wait_until("our rule is first again", lambda: "84:" in run_in(pod.namespace, "ip", "rule"), 60)
+        with shop.connect(shop.client, 80, pod.address) as sock:
+            sock.sendall(b"GET /public HTTP/1.1\r\nHost: api\r\n\r\n")
+            listener.settimeout(sock.gettimeout())
+            with listener.accept()[0] as server:
+                assert server.recv(11) == b"GET /public"
+
+
 def test_port_that_the_pod_forwards_is_closed(shop):
     with start_guarded_pod(shop, "nested") as (pod, _):
         shop.publish_pod(pod, "api")

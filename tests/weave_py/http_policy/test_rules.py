@@ -127,6 +127,10 @@ def test_audited_policy_closes_no_enforced_port():
     )
 
 
+def test_prefix_of_two_slashes_is_not_the_root():
+    assert [judge(make_policy({"matches": [{"path": {"value": path}}]})) for path in ("/", "//")] == ["allow", "deny"]
+
+
 def test_grpc_target_may_list_several_addresses():
     assert judge(make_policy({}), target="http://10.0.0.1:80,10.0.0.2:80/a") == "allow"
 

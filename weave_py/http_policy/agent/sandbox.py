@@ -29,7 +29,7 @@ from weave_py.bridge.ports.discovery import list_containers
 from weave_py.http_policy.wire import choose_listener
 
 TABLE = "weave_http"
-# The number of the routing table, and the priority of its rule.
+# The number of the routing table, and the usual priority of its rule.
 _ROUTING = 86
 _RTN_LOCAL = 2
 _MARK = "0x4000000"
@@ -136,17 +136,18 @@ class PodSandbox:
             self._run_program(["ss", "--kill", "--tcp", "--numeric", "state", "established", selection], [])
 
     def write_rules(self, ports: Collection[int], families: Collection[socket.AddressFamily]) -> None:
-        for family in families:
+        for family in self._select_families(families):
             commands = [f"route replace local default dev lo table {_ROUTING}"]
-            if not self._has_routing_rule(family):
-                commands.append(f"rule add priority {_ROUTING} fwmark {_MARK}/{_MARK} lookup {_ROUTING}")
+            commands += self._plan_routing_rule(family)
             self._run_program(["ip", _FAMILY_FLAGS[family], "-batch", "-"], commands)
         self._run_program(["nft", "-f", "-"], list(_list_table_commands(ports)))
         self._written = read_table(self._nft, TABLE)
 
     def has_intact_rules(self, families: Collection[socket.AddressFamily]) -> bool:
         has_table = bool(self._written.rules) and read_table(self._nft, TABLE) == self._written
-        return has_table and all(self._has_routing_rule(family) and self._has_route(family) for family in families)
+        return has_table and all(
+            self._has_route(one) and not self._plan_routing_rule(one) for one in self._select_families(families)
+        )
 
     def has_diverted_connections(self) -> bool:
         """Whether other rules in the pod have redirected a guarded port since the last call."""
@@ -158,7 +159,7 @@ class PodSandbox:
         removal.delete_table()
         self._nft.commit(removal.messages)
         for family in filter(self._has_routing_rule, _FAMILY_FLAGS):
-            commands = [f"route flush table {_ROUTING} type local", f"rule del priority {_ROUTING} lookup {_ROUTING}"]
+            commands = [f"route flush table {_ROUTING} type local", f"rule del lookup {_ROUTING}"]
             self._run_program(["ip", _FAMILY_FLAGS[family], "-batch", "-"], commands)
 
     def _count_diverted(self) -> int:
@@ -169,7 +170,19 @@ class PodSandbox:
         return any(entry.kind == _RTN_LOCAL and not entry.route.destination.prefixlen for entry in routes)
 
     def _has_routing_rule(self, family: socket.AddressFamily) -> bool:
-        return (_ROUTING, _ROUTING) in self._routes.list_policy_rules(family)
+        return any(table == _ROUTING for _, table in self._routes.list_policy_rules(family))
+
+    def _plan_routing_rule(self, family: socket.AddressFamily) -> list[str]:
+        """The kernel puts a rule without a priority, such as wg-quick's, before ours."""
+        rules = list(self._routes.list_policy_rules(family))
+        wanted = min([_ROUTING, *(priority - 1 for priority, table in rules if priority and table != _ROUTING)])
+        own = {priority for priority, table in rules if table == _ROUTING}
+        changes = [*(("add", one) for one in {wanted} - own), *(("del", one) for one in own - {wanted})]
+        return [f"rule {verb} priority {one} fwmark {_MARK}/{_MARK} lookup {_ROUTING}" for verb, one in changes]
+
+    def _select_families(self, families: Collection[socket.AddressFamily]) -> set[socket.AddressFamily]:
+        """The pod may have turned IPv6 off."""
+        return {find_family(str(one.cidr.ip)) for one in self._routes.dump_addresses(0, None)}.intersection(families)
 
     def _run_program(self, command: list[str], lines: list[str]) -> None:
         text = "".join(f"{line}\n" for line in lines)
