@@ -323,7 +323,12 @@ class PerPeerDataPath(VxlanDataPath):
                 return
             try:
                 frame = device.heartbeat_socket.recv(MAX_FRAME_BYTES)
+            except BlockingIOError:
+                return
             except OSError:
+                # The device was set down, and libuv stops watching a socket that has had an error.
+                self.loop.remove_reader(device.heartbeat_socket)
+                self.loop.add_reader(device.heartbeat_socket, self._read_heartbeats, device)
                 return
             link = None if device.peer is None else self._links.get(device.peer)
             if not frame.startswith(_ZERO_MACS):

@@ -22,6 +22,13 @@ def describe_device(host, name):
     return link["mtu"], link["flags"], [entry for entry in fdb if " dst " in entry]
 
 
+def count_unread_bytes(host, name):
+    """In the packet sockets of a device."""
+    rows = [line.split() for line in run(*inside(host, "cat", "/proc/net/packet")).splitlines()]
+    index = str(links(host)[name]["ifindex"])
+    return sum(int(row[6]) for row in rows if row[4] == index)
+
+
 @pytest.mark.parametrize(("prefix", "without"), [("vethwe-w", ()), ("vxlan-p", NO_BPF)], ids=["transmit", "per-peer"])
 def test_changed_device_is_restored(prefix, without):
     with cluster(fastdp=True) as testbed:
@@ -39,3 +46,4 @@ def test_changed_device_is_restored(prefix, without):
         send_tcp_stream(attached[1], attached[2], "10.32.0.2", 100_000)
         repairs = [repair["What"] for repair in testbed.routers[1].report()["Bridge"]["Repairs"]]
         assert {f"{name} had no default FDB entry", f"{name} had MTU 600"} <= set(repairs)
+        wait_until("heartbeats are read again", lambda: not count_unread_bytes(host, name), 10)
