@@ -13,7 +13,7 @@ from weave_py.features import load_hooks
 from weave_py.links.problems.paths import describe_nat
 from weave_py.log import escape_unprintable
 from weave_py.runtime.check import Check, CheckedHost
-from weave_py.runtime.finding import Finding, Severity, pluralize
+from weave_py.runtime.finding import Finding, FindingRow, Severity, pluralize
 
 NO_ROUTER = "no router answers"
 
@@ -29,15 +29,6 @@ class CheckResult:
     clusters: Sequence[str] = ()
     # The same for how the flow cache differs from the plain bridge on this host.
     flow_cache: Sequence[str] = ()
-
-
-class FindingRow(TypedDict):
-    Code: str
-    Check: str
-    Severity: str
-    What: str
-    Remedy: str
-    Fixable: bool
 
 
 class DoctorDocument(TypedDict):
@@ -106,17 +97,7 @@ def apply_fixes(findings: Sequence[Finding]) -> list[str]:
 def build_document(result: CheckResult, repaired: Sequence[str] = ()) -> DoctorDocument:
     """Build the JSON document. `repaired` has the outcomes of earlier fixes."""
     document: DoctorDocument = {
-        "Findings": [
-            {
-                "Code": finding.code,
-                "Check": finding.check,
-                "Severity": finding.severity.value,
-                "What": finding.what,
-                "Remedy": finding.remedy,
-                "Fixable": finding.fix is not None,
-            }
-            for finding in result.findings
-        ],
+        "Findings": [finding.build_row() for finding in result.findings],
         "Checked": [subject for subject in SUBJECTS if subject not in result.not_checked],
         "NotChecked": dict(result.not_checked),
         "Repaired": list(repaired),

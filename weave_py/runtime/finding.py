@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypedDict
 
 if TYPE_CHECKING:
     from weave_py.ipam.report_types import IpamReport
@@ -31,6 +31,15 @@ class Severity(StrEnum):
     WARNING = "warning"
 
 
+class FindingRow(TypedDict):
+    Code: str
+    Check: str
+    Severity: str
+    What: str
+    Remedy: str
+    Fixable: bool
+
+
 @dataclass(frozen=True, slots=True)
 class Finding:
     """`what` states the problem in one line, with its values. `remedy` is a single command where possible.
@@ -47,6 +56,17 @@ class Finding:
     check: str = ""
     code: str = ""
     event_reason: str = DEFAULT_EVENT_REASON
+
+    def build_row(self) -> FindingRow:
+        """Return the finding as `doctor --json` prints it."""
+        return {
+            "Code": self.code,
+            "Check": self.check,
+            "Severity": self.severity.value,
+            "What": self.what,
+            "Remedy": self.remedy,
+            "Fixable": self.fix is not None,
+        }
 
     def encode_fields(self) -> dict[str, str]:
         """Return all but `fix`, for the doctor in another process."""

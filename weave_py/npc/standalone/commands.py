@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from weave_py import __version__
-from weave_py.arguments.parser import UsageError
+from weave_py.arguments.parser import Option, Other, Syntax, UsageError, scan_arguments
 from weave_py.console.client import CliError
 from weave_py.log import configure_logging
 from weave_py.npc.commands import flows as flow_commands
@@ -20,7 +20,11 @@ from weave_py.runtime.npc_client import find_socket
 _USAGE = """\
 Usage: weave-kube standalone doctor | export <npc arguments> | npc <npc arguments> | clean | uninstall
 These are steps of 'kubectl weave' and of the chart, for weave-npc without the router."""
-_FLOW_OPTIONS = ("--json", "-f", "--follow", "--denied", "--namespace=", "--since=", "--file-name=")
+_FLOW_OPTIONS = (
+    Option("--follow", "", "", aliases=["-f"]),
+    *(Option(name, "", "") for name in ("--json", "--denied")),
+    *(Option(name, "", "value") for name in ("--namespace", "--since", "--file-name")),
+)
 
 
 def run_step(arguments: Sequence[str]) -> int:
@@ -51,11 +55,7 @@ def _diagnose_node() -> dict[str, object]:
     findings = list(problems.find_unenforced_policy(CheckedHost()))
     if not os.path.exists(find_socket()):
         findings.append(problems.NPC_NOT_ANSWERING.describe(path=find_socket(), failure="there is no socket"))
-    rows = [
-        {"Code": one.code, "Check": one.check, "Severity": one.severity.value, "What": one.what, "Remedy": one.remedy}
-        | {"Fixable": False}
-        for one in findings
-    ]
+    rows = [finding.build_row() for finding in findings]
     return {"Version": __version__, "Findings": rows, "NotChecked": {}, "Repaired": []}
 
 
@@ -79,22 +79,20 @@ def _run_flow_step(step: str, words: Sequence[str]) -> int:
 
 
 def _parse_flow_arguments(words: Sequence[str]) -> tuple[list[str], flow_commands.FlowOptions]:
-    """The plugin has joined each option with its value. Raises CliError."""
+    """Raises CliError, UsageError."""
     operands, given = [], {}
-    for word in words:
-        name, equals, value = word.partition("=")
-        if word == "-" or not word.startswith("-"):
+    for option, word in scan_arguments(words, _FLOW_OPTIONS, Syntax.COMMAND):
+        if isinstance(option, Option):
+            given[option.name] = word
+        elif option is Other.OPERAND or word == "-":
             operands.append(word)
-        elif name + equals in _FLOW_OPTIONS:
-            given[name] = value
         else:
             raise CliError(f"unknown option {word!r}; see 'kubectl weave --help'")
     if not operands or operands[0] not in ("flows", "try", "learn"):
         raise CliError("expected flows, try or learn")
     namespace, since, file_name = (given.get(name, "") for name in ("--namespace", "--since", "--file-name"))
-    follow = "-f" in given or "--follow" in given
     return operands, flow_commands.FlowOptions(
-        "--json" in given, follow, namespace, since, "--denied" in given, file_name
+        "--json" in given, "--follow" in given, namespace, since, "--denied" in given, file_name
     )
 
 
