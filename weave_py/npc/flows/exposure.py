@@ -68,8 +68,7 @@ async def _fetch_target_ports(
 def _read_slice_ports(part: Object, model: Model) -> Iterator[ExposedPort]:
     """An endpoint may be a pod of any namespace, and stands for its workload."""
     addresses = {pack_address(text) for one in part.get("endpoints") or () for text in one["addresses"]}
-    for pod in model.pods.values():
-        if not (addresses.isdisjoint(pod.addresses) or pod.host_network or pod.finished):
-            labels = {key: value for key, value in pod.labels.items() if not is_volatile(key)}
-            for port in part.get("ports") or ():
-                yield ExposedPort(pod.namespace, labels, _read_protocol(port), port.get("port"))
+    for pod in filter(None, map(model.owner, sorted(filter(None, addresses)))):
+        labels = {key: value for key, value in pod.labels.items() if not is_volatile(key)}
+        for port in part.get("ports") or ():
+            yield ExposedPort(pod.namespace, labels, _read_protocol(port), port.get("port"))
