@@ -55,6 +55,9 @@ class ForeignNetwork(Protocol):
     def locate_pods(self) -> dict[PodKey, PodAddresses]:
         """Give the model the addresses and ports of this node's pods, before a commit. Returns the addresses."""
 
+    def notice_table_changes(self, tables: set[str]) -> None:
+        """Take the names of changed nftables tables. An empty name stands for any."""
+
     def remove_rules(self) -> None: ...
 
 
@@ -421,6 +424,8 @@ class Controller:
         tables = set(self.table.events.read_changes())
         if tables & {"", self.table.name}:
             self._audit_due.set()
+        if self.network:
+            self.network.notice_table_changes(tables)
         if flows.TABLE in tables and self.synced:
             self.review.schedule(())
 

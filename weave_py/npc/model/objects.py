@@ -110,12 +110,14 @@ class Pod:
 class PodAddresses(NamedTuple):
     """The addresses that a pod has according to its node: none after CNI DEL.
 
-    `outdated` are those of its status, if the node has seen other ones there.
+    `outdated` are those of its status, if the node has seen other ones there. `started` is the latest start of a
+    container that it has seen; only a node without the router records that, for its own next process.
     """
 
     uid: str
     addresses: tuple[bytes, ...]
     outdated: tuple[bytes, ...] = ()
+    started: float = 0.0
 
     def accounts_for(self, status: tuple[bytes, ...]) -> bool:
         """Whether the node knew of these addresses in the status. If not, it has stopped publishing."""
@@ -167,7 +169,10 @@ def format_pod_addresses_annotation(pods: Mapping[PodKey, PodAddresses], boot_id
     """Encode a node's pods: `{"boot": ID, "pods": {"NAMESPACE/NAME": [UID, ADDRESS, ...]}, "outdated": {...}}`."""
     rows = {"/".join(key): [pod.uid, *_format_addresses(pod.addresses)] for key, pod in pods.items()}
     outdated = {"/".join(key): _format_addresses(pod.outdated) for key, pod in pods.items() if pod.outdated}
-    return json.dumps({"boot": boot_id, "pods": rows, "outdated": outdated}, separators=(",", ":"), sort_keys=True)
+    document: dict[str, object] = {"boot": boot_id, "pods": rows, "outdated": outdated}
+    if started := {"/".join(key): pod.started for key, pod in pods.items() if pod.started}:
+        document["started"] = started
+    return json.dumps(document, separators=(",", ":"), sort_keys=True)
 
 
 def _format_addresses(addresses: tuple[bytes, ...]) -> list[str]:
@@ -185,9 +190,10 @@ def _parse_pod_addresses_annotation(text: str, boot_id: str) -> dict[PodKey, Pod
         for pod, (uid, *texts) in document["pods"].items():
             namespace, name = pod.split("/")
             outdated = _parse_addresses(document.get("outdated", {}).get(pod, []))
-            pods[intern(namespace), name] = PodAddresses(str(uid), _parse_addresses(texts), outdated)
+            started = float(document.get("started", {}).get(pod, 0))
+            pods[intern(namespace), name] = PodAddresses(str(uid), _parse_addresses(texts), outdated, started)
         return pods if document["boot"] == boot_id else None
-    except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
+    except (ValueError, TypeError, KeyError, AttributeError, OverflowError, RecursionError):
         return None
 
 

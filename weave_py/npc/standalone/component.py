@@ -7,7 +7,7 @@ force. All of that applies only to recognised ports, and the gate exists only wh
 import asyncio
 import math
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Set
 from dataclasses import replace
 from ipaddress import IPv4Network, IPv6Network, collapse_addresses, ip_address
 from itertools import chain
@@ -18,6 +18,7 @@ from linux.nft.wire import NftError
 from weave_py.npc.compiler.plan import Hook
 from weave_py.npc.extension import Extension, NpcParts
 from weave_py.npc.kernel import borrowed_bridges
+from weave_py.npc.kernel.cleanup import GATE_TABLE
 from weave_py.npc.model.objects import Node, Pod, PodAddresses, PodKey
 from weave_py.npc.model.ranges import Network
 from weave_py.npc.problems import API_UNREACHABLE
@@ -37,8 +38,10 @@ from weave_py.npc.standalone.wiring import (
 from weave_py.runtime.component import Tasks
 from weave_py.runtime.finding import abbreviate_names
 from weave_py.runtime.problems import Problem
+from weave_py.runtime.waiting import wait_for_event
 
-_CHECK_INTERVAL_S = 5.0
+# The pause bounds the work if another program keeps changing the gate.
+_CHECK_PAUSE_S, _CHECK_INTERVAL_S = 0.2, 4.8
 # The kernel does not announce a sandbox's addresses to the node, so they are polled while a plugin sets up its port.
 _SETUP_S, _SETUP_POLL_S = 5.0, 0.05
 # The status of a short-lived pod may arrive after the end of its sandbox.
@@ -78,6 +81,7 @@ class StandaloneNetwork(Extension):
         # When each port was first seen; None before the first survey.
         self._ports_since: dict[str, float] | None = None
         self._remote_networks: tuple[Network, ...] = ()
+        self._check_due = asyncio.Event()
         self._poll: asyncio.TimerHandle | None = None
         self._masqueraded: tuple[int | None, float] = None, -math.inf
         controller.network = self
@@ -101,6 +105,10 @@ class StandaloneNetwork(Extension):
     def remove_rules(self) -> None:
         self._gate.remove()
         borrowed_bridges.restore_bridges()
+
+    def notice_table_changes(self, tables: Set[str]) -> None:
+        if tables & {"", GATE_TABLE}:
+            self._check_due.set()
 
     def list_rule_faults(self) -> Iterable[str]:
         lines = self._controller.degraded
@@ -211,7 +219,8 @@ class StandaloneNetwork(Extension):
                 addresses = pod.addresses
             model.admit(*pod.key, pod.uid, addresses)
             if addresses or pod.addresses:
-                self._addresses[pod.key] = PodAddresses(pod.uid, addresses, () if addresses else pod.addresses)
+                outdated = () if addresses else pod.addresses
+                self._addresses[pod.key] = PodAddresses(pod.uid, addresses, outdated, pod.started)
         taken = set(chain(*ports.values()))
         orphans = {one.port: tuple(address for address in one.addresses if address not in taken) for one in closed}
         model.ports, model.orphaned = ports | orphans, frozenset(chain(*orphans.values()))
@@ -274,6 +283,7 @@ class StandaloneNetwork(Extension):
 
     async def _run_checks(self) -> None:
         while True:
+            self._check_due.clear()
             try:
                 others = await asyncio.to_thread(list_other_controllers)
                 Problem(problems.SECOND_CONTROLLER, self._log).set_error(", ".join(others))
@@ -284,7 +294,8 @@ class StandaloneNetwork(Extension):
             except (NftError, OSError) as error:
                 self._log.error("unable to check the node's rules: %s", error)
             self._schedule_survey()
-            await asyncio.sleep(_CHECK_INTERVAL_S)
+            await asyncio.sleep(_CHECK_PAUSE_S)
+            await wait_for_event(self._check_due, _CHECK_INTERVAL_S)
 
     def _check_masquerading(self, now: float) -> None:
         (earlier, seen_at), count = self._masqueraded, self._gate.count_masqueraded()

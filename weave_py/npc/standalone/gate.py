@@ -77,7 +77,8 @@ class Gate:
     """The methods block for milliseconds, and raise NftError."""
 
     def __init__(self) -> None:
-        self._channel = NftSession()
+        # Its own writes need no audit, and no flow cache runs here that would have to follow them.
+        self._channel = NftSession(unwatched=True)
         self._written: GatePlan | None = None
         self._is_known = False
 

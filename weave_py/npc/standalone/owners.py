@@ -82,7 +82,8 @@ class SandboxOwners:
         claim = _Claim(pod.addresses, pod.started, now, {one.ifindex for one in (*sandboxes, *self.candidates)})
         was_current = False
         if (published := self._published.pop(pod.uid, None)) and published.accounts_for(pod.addresses):
-            claim.ports -= self._unopened
+            if pod.started <= published.started:
+                claim.ports -= self._unopened
             claim.expects_port = was_current = bool(published.addresses)
         if 0 < pod.started < self.booted and not was_current:
             claim.withheld, claim.ports, claim.expects_port = claim.ports, set(), False
@@ -119,7 +120,7 @@ class SandboxOwners:
     def _renew_claims(self, now: float) -> bool:
         """Let old statuses claim the overdue sandboxes, if no other pod can own these.
 
-        A current status seems old if it arrived while no weave-npc ran.
+        A current status seems old if the clock was set back, or if no container has started in the new sandbox.
         """
         taken = set(self.owned.values())
         overdue = [one for one, since in self.waiting.items() if now - since >= RECLAIM_AFTER_S and one not in taken]

@@ -2,7 +2,8 @@
 
 from dataclasses import replace
 
-from weave_py.npc.model.objects import Pod, PodAddresses, parse_pod
+from weave_py.kube.resource import POD_ADDRESSES
+from weave_py.npc.model.objects import Pod, PodAddresses, format_pod_addresses_annotation, parse_node, parse_pod
 from weave_py.npc.standalone.owners import RECLAIM_AFTER_S, Sandbox, SandboxOwners
 
 A, B, A6 = bytes((10, 0, 0, 2)), bytes((10, 0, 0, 3)), bytes(15) + b"\2"
@@ -65,6 +66,16 @@ def test_address_that_was_reused_between_two_processes_has_no_owner() -> None:
     owners.restore({("shop", "old"): PodAddresses("old", (A,))}, [SECOND])
     owners.update([pod("old", A), pod("new")], [SECOND], 0.0, is_current=True)
     assert owners.owned == {}
+
+
+def test_container_start_between_two_processes_claims_the_new_sandbox_beside_a_pending_pod() -> None:
+    text = format_pod_addresses_annotation({("shop", "a"): PodAddresses("a", (A,), started=5)}, "")
+    node = parse_node({"metadata": {"name": "n1", "annotations": {POD_ADDRESSES: text}}})
+    for started, owned in ((5, {}), (6, {"a": SECOND})):
+        owners = SandboxOwners()
+        owners.restore(node.pod_addresses, [SECOND])
+        owners.update([replace(pod("a", A), started=started), pod("pending")], [SECOND], 0.0, is_current=True)
+        assert owners.owned == owned
 
 
 def test_later_status_takes_a_sandbox_for_good() -> None:
