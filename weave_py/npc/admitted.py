@@ -147,8 +147,8 @@ class AdmittedPods:
                 self.changed = True
             elif admitted.is_bound:
                 orphaned.update(admitted.all_addresses())
-        for key, (uid, addresses, _) in owners.items():
-            model.admit(*key, uid, addresses)
+        for key, owner in owners.items():
+            model.admit(*key, owner.uid, owner.addresses)
         model.orphaned = frozenset(orphaned)
         model.ports = {
             name: addresses
