@@ -9,6 +9,7 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from ipaddress import ip_address
 from math import inf
 from typing import TYPE_CHECKING
 
@@ -320,7 +321,8 @@ class SleeveForwarder:
             cached = path_mtu(remote, local)
             if cached is not None:
                 return interface_mtu(remote, local) or cached, cached
-        return None
+        # The kernel tells nothing about a link-local address without its scope.
+        return (IPV6_MIN_MTU, IPV6_MIN_MTU) if ip_address(remote[0]).is_link_local and ":" in remote[0] else None
 
     def on_mtu_verified(self, mtu: int) -> None:
         self._log_event("Effective MTU verified at %d", mtu)

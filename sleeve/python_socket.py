@@ -187,20 +187,17 @@ class UdpSocket:
 
     def _send_datagram(self, datagram: bytes, to: Address, source: SourceAddress | None) -> SendFailure | None:
         try:
-            if source is None or not source.ancillary:
+            if source is None:
                 self._sock.sendto(datagram, to)
             else:
                 self._sock.sendmsg((datagram,), source.ancillary, 0, to)
         except OSError as error:
             if error.errno == errno.EMSGSIZE:
-                local = source.address if source is not None and source.ancillary else None
+                local = source.address if source is not None else None
                 return SendFailure("over-path-mtu", path_mtu(to, local))
-            if error.errno in _BAD_SOURCE and source is not None and source.ancillary:
+            if error.errno in _BAD_SOURCE and source is not None:
                 # The source address may no longer be ours: let the kernel choose one.
-                failure = self._send_datagram(datagram, to, None)
-                if failure is None:
-                    source.ancillary.clear()
-                return failure
+                return self._send_datagram(datagram, to, None)
             reason = _REASONS.get(error.errno or 0, "send-error")
             return SendFailure(reason, persistent=error.errno not in _QUEUE_FULL)
         return None

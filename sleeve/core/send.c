@@ -84,7 +84,8 @@ static int counter_for_errno(int error)
 }
 
 /* Send with one system call; `segment` is the GSO size (of all datagrams but the last), or 0. Returns 0 or errno. */
-static int send_message(outbox *out, const send_batch *batch, uint8_t *from, size_t size, uint16_t segment)
+static int send_message(
+    outbox *out, const send_batch *batch, uint8_t *from, size_t size, uint16_t segment, bool set_source)
 {
     session *s = batch->to;
     int fd = out->core->udp[s->v6][batch->df].fd;
@@ -96,7 +97,6 @@ static int send_message(outbox *out, const send_batch *batch, uint8_t *from, siz
     struct msghdr message = {
         .msg_name = &s->remote, .msg_namelen = s->remote_size, .msg_iov = &iov, .msg_iovlen = 1,
     };
-    bool set_source = __atomic_load_n(&s->has_source, __ATOMIC_RELAXED);
     if (fd < 0)
         return ENETUNREACH;
     if (set_source || segment) {
@@ -139,18 +139,13 @@ static int send_message(outbox *out, const send_batch *batch, uint8_t *from, siz
     }
 }
 
-/* Send one datagram. If its source address is no longer ours, the kernel chooses another. */
+/* Send one datagram. While its source address is not ours, the kernel chooses another. */
 static int send_datagram(outbox *out, const send_batch *batch, uint8_t *from, size_t size)
 {
     session *s = batch->to;
-    int error = send_message(out, batch, from, size, 0);
-    if ((error == EINVAL || error == ENETUNREACH || error == EADDRNOTAVAIL) && s->has_source) {
-        __atomic_store_n(&s->has_source, false, __ATOMIC_RELAXED);
-        int retry_error = send_message(out, batch, from, size, 0);
-        if (retry_error)
-            __atomic_store_n(&s->has_source, true, __ATOMIC_RELAXED);
-        return retry_error;
-    }
+    int error = send_message(out, batch, from, size, 0, s->has_source);
+    if ((error == EINVAL || error == ENETUNREACH || error == EADDRNOTAVAIL) && s->has_source)
+        return send_message(out, batch, from, size, 0, false);
     return error;
 }
 
@@ -193,7 +188,7 @@ static bool batch_send(outbox *out, send_batch *batch)
         number = count_gso_segments(batch, at, &bytes);
         int error = EIO;
         if (number > 1 && out->core->udp_gso) {
-            error = send_message(out, batch, from, bytes, (uint16_t)batch->sizes[at]);
+            error = send_message(out, batch, from, bytes, (uint16_t)batch->sizes[at], s->has_source);
             if (error == EIO || error == ENOPROTOOPT || error == EOPNOTSUPP) {
                 /* The device cannot compute checksums, or the kernel does not know UDP_SEGMENT. */
                 out->core->udp_gso = false;

@@ -492,6 +492,10 @@ def test_multihomed_host_answers_from_the_dialled_address(packets: tuple[str, st
         link.channel.set_remote(link.link.remote)
         send(two, frame(100, source=2, destination=1))
         await until(lambda: one.frames)
+        # It is used again once it is back, since a NAT passes no other.
+        run("ip", "addr", "add", "192.0.2.1/32", "dev", "lo")
+        link.send_special(link.link.heartbeat, df=True)
+        await until(lambda: one.forwarder.link.remote == ("192.0.2.1", 7001))
         for node in (one, two):
             node.forwarder.stop()
             node.path.close()
@@ -532,3 +536,11 @@ def test_an_address_of_a_family_that_is_not_bound_is_refused(packets: tuple[str,
             one.path.prepare(params, one)
 
     play(scenario, packets, wait=False)
+
+
+def test_link_local_peer_has_the_minimum_mtu_of_ipv6() -> None:
+    async def scenario(one: Node, _two: Node) -> None:
+        one.forwarder.link.remote = ("fe80::2", PORT)
+        assert one.forwarder.query_kernel_mtus() == (1280, 1280)
+
+    play(scenario, ("python", "python"), family=6, wait=False)
