@@ -216,7 +216,9 @@ class MeshService:
         host, port = split
         dial_port = port if port is not None else self._config.port
         if is_address(host):
-            return DirectPeer(peer, (address_text((str(ip_address(host)), dial_port)),), port is not None)
+            address = ip_address(host)
+            unmapped = address.ipv4_mapped if address.version == 6 else None
+            return DirectPeer(peer, (address_text((str(unmapped or address), dial_port)),), port is not None)
         try:
             async with asyncio.timeout(self.timing.resolve_timeout):
                 results = await self._loop.getaddrinfo(host, None, type=socket.SOCK_STREAM)
@@ -404,13 +406,17 @@ def is_address(host: str) -> bool:
 
 
 def is_local_address(address: str) -> bool:
-    """Whether a socket can be bound to an address. True if unknown (an IPv6 address without its scope)."""
+    """Whether this host has an address. True if unknown (an IPv6 address without its scope)."""
     with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM) as probe:
         try:
             probe.bind((address, 0))
         except OSError as error:
             return error.errno != errno.EADDRNOTAVAIL
-    return True
+        # With `ip_nonlocal_bind`, any address can be bound. IPv4 finds no route from it, and IPv6 never chooses it.
+        if ":" in address and is_address(address) and not ip_address(address).is_unspecified:
+            source = _find_source_address(address)
+            return source is not None and ip_address(source) == ip_address(address)
+        return probe.connect_ex((address, 0)) not in (errno.ENETUNREACH, errno.EINVAL)
 
 
 def _find_source_address(host: str) -> str | None:

@@ -130,3 +130,8 @@ def test_stop_at_any_step_of_a_new_connection_raises_nothing():
         for order in (1, -1):
             uvloop.run(connect_and_stop(turns, order))
     assert not errors
+
+
+async def test_ipv4_mapped_peer_is_dialled_at_the_address_that_its_connection_will_have():
+    service = MeshService(MeshConfig(name=1, nickname="one"), uid=1, rng=Random(1), log=logging.getLogger("test"))
+    assert (await service._resolve_peer("[::ffff:127.0.0.2]:7000")).addresses == ("127.0.0.2:7000",)

@@ -2,11 +2,13 @@
 
 import pytest
 
+from lab import net
 from mesh.base.errors import AddressGoneError
 from mesh.base.names import PeerName
 from mesh.tcp import is_local_address
 from tests.mesh.session.handshakes import run, side
 from tests.mesh.sim import Network, Node
+from tests.namespaces import namespace, within
 
 
 def move(network: Network, node: Node, address: str) -> None:
@@ -108,3 +110,15 @@ def test_dial_from_a_lost_address_is_repeated_without_a_pause() -> None:
     maker.on_dial_failed(two.address, AddressGoneError("the address is gone"))
     network.clock.run(0.3)
     assert dials == [two.address] * 2
+
+
+@pytest.mark.parametrize("nonlocal_bind", [0, 1])
+@pytest.mark.parametrize(("family", "prefix", "suffix"), [(4, "10.1.0.", "/24"), (6, "fd00::", "/64 nodad")])
+def test_lost_address_is_recognised_even_if_it_can_be_bound(
+    family: int, prefix: str, suffix: str, nonlocal_bind: int
+) -> None:
+    with namespace() as name:
+        net.run(*net.inside(name, "sysctl", f"net.ipv{family}.ip_nonlocal_bind={nonlocal_bind}"))
+        addresses = (f"addr add {prefix}{number}{suffix} dev a0" for number in (1, 2))
+        net.run_ip(name, "link add a0 up type veth peer name b0", "link set b0 up", *addresses)
+        assert within(name, lambda: [is_local_address(prefix + last) for last in "123"]) == [True, True, False]
