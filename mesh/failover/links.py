@@ -238,8 +238,10 @@ class Failover:
         if connection.punched or not (connection.outbound or (config.discovery and not link.peer_detects)):
             return
         address = connection.address if connection.outbound else with_port(connection.address, config.port)
-        self._maker.book.on_disconnected(connection)
-        for alternative in self._maker.book.list_alternatives(address):
+        # The link may have moved from the given address to a network that has now failed.
+        book, given = self._maker.book, self._maker.find_direct_address(connection.name) or address
+        for alternative in dict.fromkeys((*book.list_alternatives(address), *book.list_alternatives(given))):
+            book.on_disconnected(connection, alternative)
             self._redials[alternative] = link, self._scheduler.now() + self._timing.dial_timeout
             self._maker.dial_again(alternative)
 

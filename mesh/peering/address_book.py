@@ -111,14 +111,18 @@ class AddressBook:
         """Whether a connection to this peer's address has recently left the mesh."""
         return self.lost_connection(self.find_listening_address(connection)).expires_at > self._scheduler.now()
 
-    def on_disconnected(self, connection: Connection) -> None:
-        """Remember a connection that left the mesh. The peer may not learn of that, since a reset can be lost."""
+    def on_disconnected(self, connection: Connection, address: str = "") -> None:
+        """Remember a connection that left the mesh. The peer may not learn of that, since a reset can be lost.
+
+        `address` is where the peer will be dialled, by default that of the connection.
+        """
         if connection.punched:
             return
         expires_at = self._scheduler.now() + self._timing.lost_connection_memory
         # Choosing a lower uid delays the handshake, which is needless if the peer closed the connection itself.
         bound = 0 if connection.ended_by_peer or connection.uid < _MIN_UID_BOUND else connection.uid
-        self._lost[self.find_listening_address(connection)] = LostConnection(connection.uid, bound, expires_at)
+        address = address or self.find_listening_address(connection)
+        self._lost[address] = LostConnection(connection.uid, bound, expires_at)
 
     def on_local_address_lost(self, connection: Connection) -> None:
         """Plan to redial the peer of this connection, which does not know this host's new address."""

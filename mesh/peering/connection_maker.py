@@ -68,6 +68,14 @@ class ConnectionMaker:
         self._next_search = 0.0
         self.request_search()
 
+    def recheck_direct_peers(self, peers: Iterable[str]) -> None:
+        """Forget who has last answered at these peers' unconnected addresses, which other hosts may have by now."""
+        for peer in filter(None, map(self.book.direct_peers.get, peers)):
+            for target in filter(None, map(self._targets.get, peer.addresses)):
+                if target.state is TargetState.SUSPENDED:
+                    target.name = None
+        self._evaluate_soon()
+
     def remove_direct_peers(self, peers: Iterable[str]) -> None:
         """Stop dialling these peers; existing connections stay."""
         for peer in peers:

@@ -39,6 +39,9 @@ class ApiBackend(NamedTuple):
         return render_metrics(self.report(lists=False), self.list_metrics())
 
     async def connect(self, peers: list[str], replace: bool) -> list[str]:
+        # Scripts repeat their whole list with `replace`, which must not disturb the links.
+        if not replace:
+            self.peers.recheck(peers)
         return await self.peers.connect(peers, replace)
 
     def forget(self, peers: list[str]) -> None:

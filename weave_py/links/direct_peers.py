@@ -106,6 +106,10 @@ class DirectPeers(Component):
         self._store_peers()
         return errors
 
+    def recheck(self, peers: Sequence[str]) -> None:
+        """Dial these peers even if the hosts that last answered there are connected at other addresses."""
+        self._service.router.connection_maker.recheck_direct_peers(peers)
+
     def forget(self, peers: Sequence[str]) -> None:
         """Stop dialling these peers."""
         for peer in peers:

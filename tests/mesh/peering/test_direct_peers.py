@@ -113,3 +113,35 @@ def test_dial_that_reports_no_outcome_fails_by_its_deadline():
     maker._dial = one._dial
     assert network.clock.run(TIMING.attempt_timeout, lambda: "timeout" in maker.list_errors().get(hub.address, ""))
     assert network.clock.run(3, lambda: list_addresses(one) == [hub.address])
+
+
+def move_link_to_second_address(network, one, hub):
+    """As a shortcut does. The given address of the hub is not dialled afterwards."""
+    dialled = give_name(one, hub.address)
+    network.by_address[address_of(9)] = hub
+    network.clock.run(10)
+    one.router.connection_maker.replace_connection(one.router.connections[hub.number], address_of(9))
+    network.clock.run(10)
+    assert list_addresses(one) == [address_of(9)]
+    dialled.clear()
+    return dialled
+
+
+def test_given_address_is_dialled_when_the_link_at_another_one_stalls():
+    mesh = ProbedMesh(size=2)
+    one, hub = sorted(mesh.nodes.values(), key=lambda node: not next(iter(node.router.connections.values())).outbound)
+    dialled = move_link_to_second_address(mesh, one, hub)
+    mesh.stream(one.number, hub.number)
+    mesh.cut(one.number, hub.number)
+    assert mesh.clock.run(5, lambda: hub.address in dialled)
+    book = one.router.connection_maker.book
+    assert book.lost_connection(hub.address).uid == one.router.connections[hub.number].uid
+
+
+def test_new_host_at_the_previous_address_of_a_neighbour_is_dialled_on_request():
+    network = Network()
+    one, hub = network.add(1), network.add(2)
+    move_link_to_second_address(network, one, hub)
+    network.by_address[hub.address] = network.add(3)
+    one.router.connection_maker.recheck_direct_peers(["hub"])
+    assert network.clock.run(5, lambda: one.router.connections.keys() == {2, 3})
