@@ -159,7 +159,7 @@ def _build_table(plan: FramePlan) -> Transaction:
 
 
 def _fill_table(change: Transaction, plan: FramePlan) -> None:
-    rules = [*_list_tag_rules(plan.closed), *_list_flood_rules(plan.pod_networks)]
+    rules = [*_list_tag_rules(plan.closed), *_list_flood_rules(plan)]
     if plan.filtered and not plan.unknown_ports:
         rules += _list_unicast_rules()
     if plan.filtered:
@@ -305,13 +305,17 @@ def _list_node_groups(pod_networks: Collection[Network]) -> list[Network]:
     return [*_ANY_GROUP, *ends]
 
 
-def _list_flood_rules(pod_networks: Collection[Network]) -> Iterator[tuple[str, nf.Expression]]:
+def _list_flood_rules(plan: FramePlan) -> Iterator[tuple[str, nf.Expression]]:
     """The node's copy of a frame to a group confirms its conntrack entry, even if a policy drops all other copies."""
     for ethertype in _ETHERTYPES.values():
         yield "input", nf.to_macs(*_GROUP_MACS) + nf.ethertype(ethertype) + nf.jump(_FLOODED)
-    for group in _list_node_groups(pod_networks):
+    for group in _list_node_groups(plan.pod_networks):
         yield _FLOODED, _match_network(group, _DESTINATION, 1) + nf.return_to_caller()
-    yield _FLOODED, nf.counter() + nf.drop()
+    # All bridges of the host meet these rules, and other IPv4 packets may be the broadcasts of their subnets.
+    matches = [_match_type(_ETHERTYPES[16], 1), _match_filtered_destination()]
+    matches.append(_match_type(_ETHERTYPES[4], 1) + nf.network_bytes_in(_SOURCE[4], 4, _SETS[4]))
+    matches += (_match_network(one, _DESTINATION, 1) for one in (*plan.pod_networks, *plan.closed) if one.version == 4)
+    yield from ((_FLOODED, match + nf.counter() + nf.drop()) for match in matches)
 
 
 def _list_unknown_port_rules(

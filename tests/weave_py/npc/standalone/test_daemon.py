@@ -485,3 +485,14 @@ def test_tunnel_is_closed_behind_a_node_port_and_with_any_address(bed: Bed, way:
     probes.append(Probe(bed.place.hosts["n2"], bed.place.underlay.host(2).address, node, "UDP", VXLAN_PORT))
     assert bed.place.reached(probes, [False, True, True]) == [False, True, True]
     assert "tunnel" in bed.daemon.status()["network"]["limits"]
+
+
+def test_node_receives_the_broadcasts_of_its_other_bridges(bed: Bed) -> None:
+    guest = bed.place.pods["172.30.0.2"] = bed.place.pods[REMOTE]
+    bed.run("ip link add br0 up type bridge")
+    bed.run("ip address add 172.30.0.1/24 dev br0")
+    bed.run(f"ip link add lan0 up master br0 type veth peer name lan0 netns {guest}")
+    run("ip", "-n", guest, "-batch", "-", stdin="link set lan0 up\naddress add 172.30.0.2/24 dev lan0\n")
+    bed.add_pod("jail/new", NEW)
+    bed.start()
+    wait_until("a broadcast arrives", lambda: bool(bed.list_arrivals(("172.30.0.2", "172.30.0.255"))), _WAIT_S)
