@@ -249,8 +249,8 @@ class StandaloneNetwork(Extension):
         rules = GateRules(self._networks, remote, options.bridge, self._wiring.vxlan_ports, self._closes_new_pods)
         owned = self._owners.owned.values()
         ready = frozenset(one.port for one in owned if self._released.pending.isdisjoint(one.addresses))
-        purging = frozenset(one.port for one in owned) - ready
-        return GatePlan(rules, ready, others, frozenset(one.port for one in self._owners.orphans), purging)
+        claimed = frozenset(one.port for one in self._owners.list_claimed()) - ready
+        return GatePlan(rules, ready, others, frozenset(one.port for one in self._owners.orphans), claimed)
 
     async def _write_gate(self) -> None:
         if self._ports_since is None:

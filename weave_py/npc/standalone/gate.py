@@ -43,7 +43,7 @@ _BASE_CHAINS = {
         _TRANSLATED: (Hook.POSTROUTING, _AFTER_SOURCE_NAT),
     },
 }
-_OPEN, _OTHERS, _ORPHANS, _PURGING = "open", "others", "orphans", "purging"
+_OPEN, _OTHERS, _ORPHANS, _CLAIMED = "open", "others", "orphans", "claimed"
 # By IP version.
 _ETHERTYPES, _SOURCE, _DESTINATION = {4: 0x0800, 6: 0x86DD}, {4: 12, 6: 8}, {4: 16, 6: 24}
 _HOP_LIMIT, _ARP = 7, 0x0806
@@ -64,13 +64,13 @@ class GateRules(NamedTuple):
 
 
 class GatePlan(NamedTuple):
-    """No rule applies to the `other_ports`. The `purging_ports` are closed, but tell the next process of an owner."""
+    """No rule applies to the `other_ports`. The `claimed_ports` are closed, but tell the next process of a claim."""
 
     rules: GateRules
     open_ports: frozenset[str]
     other_ports: frozenset[str]
     orphaned_ports: frozenset[str]
-    purging_ports: frozenset[str]
+    claimed_ports: frozenset[str]
 
 
 class Gate:
@@ -117,9 +117,9 @@ class Gate:
         return [sandbox for sandbox in sandboxes if nf.encode_ifname(sandbox.port) not in opened]
 
     def select_unowned(self, sandboxes: Iterable[Sandbox]) -> list[Sandbox]:
-        """Return the unopened ones, except those that only wait for the deletion of their conntrack entries."""
-        purging = {member.key for member in list_elements(GATE_TABLE, _PURGING, channel=self._channel)}
-        return [one for one in self.select_unopened(sandboxes) if nf.encode_ifname(one.port) not in purging]
+        """Return the unopened ones, except those that a status had already claimed."""
+        claimed = {member.key for member in list_elements(GATE_TABLE, _CLAIMED, channel=self._channel)}
+        return [one for one in self.select_unopened(sandboxes) if nf.encode_ifname(one.port) not in claimed]
 
     def count_masqueraded(self) -> int:
         # `marked` counts first and is read last, so a packet in between causes no excess.
@@ -171,7 +171,7 @@ def _build_change(family: Family, before: GatePlan, after: GatePlan) -> Transact
 
 def _list_set_keys(plan: GatePlan) -> dict[str, set[bytes]]:
     ports = {_OPEN: plan.open_ports, _OTHERS: plan.other_ports, _ORPHANS: plan.orphaned_ports}
-    ports[_PURGING] = plan.purging_ports
+    ports[_CLAIMED] = plan.claimed_ports
     return {name: set(map(nf.encode_ifname, members)) for name, members in ports.items()}
 
 

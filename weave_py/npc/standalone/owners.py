@@ -136,6 +136,16 @@ class SandboxOwners:
         """Whether its status may still turn out to be of this boot."""
         return pod.uid in self._claims and self._claims[pod.uid].withheld is not None
 
+    def list_claimed(self) -> list[Sandbox]:
+        """Return the owned sandboxes, and the waiting ones that a status may still turn out to describe."""
+        return [*self.owned.values()] + [
+            one
+            for uid, claim in self._claims.items()
+            for one in self.waiting
+            if one.ifindex in (claim.ports if uid in self.missing else claim.withheld or ())
+            and (not one.addresses or not set(one.addresses).isdisjoint(claim.addresses))
+        ]
+
     def list_addresses(self, pod: Pod) -> tuple[bytes, ...]:
         """Return those of the pod's status, and of its sandbox in other families; none if it has no sandbox."""
         if (sandbox := self.owned.get(pod.uid)) is None:

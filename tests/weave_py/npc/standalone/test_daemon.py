@@ -496,3 +496,15 @@ def test_node_receives_the_broadcasts_of_its_other_bridges(bed: Bed) -> None:
     bed.add_pod("jail/new", NEW)
     bed.start()
     wait_until("a broadcast arrives", lambda: bool(bed.list_arrivals(("172.30.0.2", "172.30.0.255"))), _WAIT_S)
+
+
+def test_virtual_machine_that_boots_during_a_restart_opens(bed: Bed) -> None:
+    bed.add_pod("shop/vm", NEW)
+    bed.put_pod("shop/pending")
+    configure = partial(run, "ip", "-n", bed.place.pods[NEW], "-batch", "-")
+    configure(stdin="address flush dev eth0\nlink add inner up type bridge\nlink set eth0 master inner\n")
+    bed.start()
+    wait_until("the pod is published", lambda: "shop/vm" in str(bed.objects.get("nodes", "n1")), _WAIT_S)
+    bed.start()
+    configure(stdin=f"address add {NEW}/24 dev inner\nroute add default via {GATEWAY}\n")
+    wait_until("the port opens", lambda: bool(bed.list_arrivals((NEW, REMOTE))), _WAIT_S)

@@ -107,3 +107,10 @@ def test_status_that_outlasts_a_step_of_the_clock_counts_beside_a_pending_pod() 
         owners.update(pods, [FIRST], now, is_current=True)
         assert owners.is_undecided(pods[0]) == (now == 0)
     assert (owners.owned, set(owners.missing)) == ({"a": FIRST}, {"portless"})
+
+
+def test_undecided_status_claims_only_an_earlier_sandbox_with_its_address() -> None:
+    owners, other = SandboxOwners(booted=100), Sandbox(3, "veth3", (B,))
+    for sandbox, claimed in ((FIRST, [FIRST]), (SECOND, [])):
+        owners.update([replace(pod("a", A), started=1)], [sandbox, other], 0.0, is_current=True)
+        assert (owners.owned, owners.list_claimed()) == ({}, claimed)
