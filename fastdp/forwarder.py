@@ -320,11 +320,13 @@ class FastForwarder:
         if not healthy and self.esp_link is not None:
             self.esp_link.on_hold()
 
-    def on_mtu_recovered(self) -> None:
+    def flush_path_mtu(self) -> None:
         """Flush the kernel's cached path MTU, which it would otherwise use for ten minutes."""
-        if self._read_path_mtu() < self.link.required_mtu:
+        if (path_mtu := self.read_path_mtu()) is not None and path_mtu < self.link.required_mtu:
             with contextlib.suppress(OSError):
                 udp.ROUTE_FLUSH[self._v6].write_text("1")
+                # The socket would keep its old route until the next packet.
+                self._socket.connect(self._socket.getpeername())
 
     def rekey(self) -> None:
         if self.esp is None:
@@ -343,7 +345,7 @@ class FastForwarder:
                 self._socket.sendmsg([packet], [udp.FLOOD_MARK[self._v6]] if flooded_unicast else [])
             except OSError as error:
                 if error.errno == errno.EMSGSIZE:
-                    return self._read_path_mtu()
+                    return self.read_path_mtu()
                 # The first error may belong to an earlier packet.
                 if attempt:
                     self.counts[errno.errorcode.get(error.errno or 0, "send-error")] += 1
@@ -351,10 +353,13 @@ class FastForwarder:
                 break
         return None
 
-    def _read_path_mtu(self) -> int:
+    def read_path_mtu(self) -> int | None:
         """Return the path MTU in bytes of the outer IP packet. The kernel's value excludes what ESP adds."""
         in_udp = self.esp is not None and self.esp.sends_in_udp
-        return udp.read_path_mtu(self._socket) + (self._esp_overhead or 0) + (UDP_HEADER_BYTES if in_udp else 0)
+        # This fails while there is no route.
+        with contextlib.suppress(OSError):
+            return udp.read_path_mtu(self._socket) + (self._esp_overhead or 0) + (UDP_HEADER_BYTES if in_udp else 0)
+        return None
 
     def log_event(self, text: str) -> None:
         self._path.log.info("fastdp ->[%s|%s]: %s", self._endpoint, self._label, text)

@@ -12,7 +12,8 @@ Faults are independent of each other, and can also put a link on hold while it i
     fault            begins when                                      ends when
     not receiving    no heartbeat arrives within the hold time        two arrive in a row (from Weave Net: one)
     one-way path     the peer reports that it receives none           the peer reports that it does
-    path MTU         the kernel refuses a heartbeat as too long       the kernel takes two in a row
+    path MTU         the kernel refuses a heartbeat as too long,      the kernel takes two in a row, and the route
+                     or its route has a smaller MTU                   fits them
     unanswered       either end's probes are lost, unlike sleeve's    they are answered again (`mesh.failover`)
     must relay       either end would have to relay without eBPF      it no longer has to
 
@@ -56,7 +57,10 @@ class FastLinkEffects(Protocol):
 
     def on_health_changed(self, healthy: bool) -> None: ...
 
-    def on_mtu_recovered(self) -> None: ...
+    def read_path_mtu(self) -> int | None:
+        """Return the MTU of the route that the last heartbeat took, or None if there was none."""
+
+    def flush_path_mtu(self) -> None: ...
 
     def rekey(self) -> None:
         """Replace the keys of a silent encrypted link, since another program may have removed them from the kernel."""
@@ -301,17 +305,26 @@ class FastLink:
     def _send_heartbeat(self, now: float) -> None:
         self._last_sent_at = now
         path_mtu = self._effects.send_heartbeat(self._receiving if self._weave_py else None)
-        if not self.on_too_long(path_mtu) and self.path_mtu is not None:
-            self._fitting_heartbeats += 1
-            if self._fitting_heartbeats >= _HEARTBEATS_TO_END_MTU_FAULT:
-                self.path_mtu = None
-                self._effects.on_mtu_recovered()
+        if not self.on_too_long(path_mtu):
+            self._check_route_mtu()
         self._update_health()
         self._next_heartbeat_at = now + self._heartbeat_interval
         silent = not (self._receiving and self._peer_receiving)
         if self._encrypted and self._weave_py and silent and now - self._rekeyed_at >= TIMING.hold_time:
             self._rekeyed_at = now
             self._effects.rekey()
+
+    def _check_route_mtu(self) -> None:
+        """Heartbeats ignore the MTU of their route, whether it is configured or cached, but VXLAN devices obey it."""
+        if self.path_mtu is None:
+            self.on_too_long(self._effects.read_path_mtu())
+            return
+        self._fitting_heartbeats += 1
+        if self._fitting_heartbeats == _HEARTBEATS_TO_END_MTU_FAULT:
+            self._effects.flush_path_mtu()
+        if self._fitting_heartbeats >= _HEARTBEATS_TO_END_MTU_FAULT:
+            route_mtu = self._effects.read_path_mtu()
+            self.path_mtu = route_mtu if route_mtu is not None and route_mtu < self.required_mtu else None
 
     def _set_receiving(self, receiving: bool, now: float) -> None:
         self._receiving = receiving

@@ -68,6 +68,19 @@ def test_icmp_from_an_ip_router_sets_the_path_mtu() -> None:
             assert ping(attached[number], address, size=1348, df=True)
 
 
+@pytest.mark.slow
+def test_link_uses_sleeve_while_its_route_has_a_small_mtu() -> None:
+    """The path itself carries the heartbeats, but the kernel drops the VXLAN device's packets of that size."""
+    with cluster(fastdp=True) as testbed:
+        attached = start_pair(testbed)
+        route = ("ip", "-n", testbed.underlay.host(1).namespace, "route", "replace", testbed.address(2), "dev", "eth0")
+        run(*route, "mtu", "1400")
+        wait_until("the route's MTU is reported", lambda: "path MTU 1400 < 1426" in reason(testbed, 1), BACK)
+        send_tcp_stream(attached[1], attached[2], "10.32.0.2", 1_000_000)
+        run(*route)
+        wait_until("the link returns to fastdp", lambda: all_fast(testbed), BACK)
+
+
 def test_flow_survives_a_shrinking_path_mtu() -> None:
     """A stream of full segments gets through while its path becomes smaller, and recovers."""
     with cluster(fastdp=True) as testbed:

@@ -236,6 +236,17 @@ def pair(monkeypatch: pytest.MonkeyPatch) -> Pair:
     return Pair(monkeypatch)
 
 
+def test_mtu_fault_ends_while_the_socket_has_no_route(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(sock: Socket) -> int:
+        raise OSError("not connected")
+
+    pair.start(3)
+    assert pair.one.forwarder.link.on_too_long(1400)
+    monkeypatch.setattr(udp, "read_path_mtu", fail)
+    pair.clock.advance(10)
+    assert pair.one.forwarder.reason == ""
+
+
 def test_working_link_runs_no_trial(pair: Pair) -> None:
     pair.start(300)
     assert pair.list_encapsulations() == [PLAIN, PLAIN] and not pair.one.sent_tags[ControlTag.TRIAL_KEY]

@@ -23,6 +23,7 @@ class Side:
         self.heartbeats = 0
         self.now = 0.0
         self.limit: int | None = None
+        self.route_mtu = 1500
         self.reported: bool | None = None
 
     def send_heartbeat(self, receiving: bool | None) -> int | None:
@@ -39,7 +40,10 @@ class Side:
     def on_health_changed(self, health: bool) -> None:
         self.events.append(health)
 
-    def on_mtu_recovered(self) -> None:
+    def read_path_mtu(self) -> int | None:
+        return self.route_mtu
+
+    def flush_path_mtu(self) -> None:
         self.events.append("fits again")
 
     def rekey(self) -> None:
@@ -320,6 +324,17 @@ def send_next_heartbeat(side: Side, path_mtu: int | None) -> None:
     while side.heartbeats == before:
         side.until(side.link.next_timer())
         side.receive()
+
+
+def test_small_route_mtu_holds_the_link_although_heartbeats_pass_and_is_flushed_once(side: Side) -> None:
+    side.establish()
+    side.route_mtu = 1425
+    for _ in range(6):
+        send_next_heartbeat(side, None)
+        assert side.link.reason == "path MTU 1425 < 1426"
+    side.route_mtu = 1426
+    send_next_heartbeat(side, None)
+    assert side.link.path_mtu is None and side.events.count("fits again") == 1
 
 
 def test_mtu_fault_ends_only_after_two_consecutive_heartbeats_fit(side: Side) -> None:

@@ -12,7 +12,7 @@ UID, MTU = 7, 1376
 
 @pytest.mark.parametrize(("acknowledged", "heartbeats"), [(False, 2), (True, 1)])
 def test_first_heartbeat_is_answered_unless_ours_was_acknowledged(acknowledged: bool, heartbeats: int) -> None:
-    effects = Mock(**{"send_heartbeat.return_value": None})
+    effects = Mock(**{"send_heartbeat.return_value": None, "read_path_mtu.return_value": None})
     link = FastLink(effects, UID, MTU, weave_py=False, port=6784, esp_overhead=None)
     link.confirm(0.0)
     link.tick(0.0)
@@ -25,7 +25,7 @@ def test_first_heartbeat_is_answered_unless_ours_was_acknowledged(acknowledged: 
 
 def test_only_the_first_heartbeat_is_answered_at_once() -> None:
     """Otherwise two links whose acknowledgements are delayed would answer each other without a pause."""
-    effects = Mock(**{"send_heartbeat.return_value": None})
+    effects = Mock(**{"send_heartbeat.return_value": None, "read_path_mtu.return_value": None})
     link = FastLink(effects, UID, MTU, weave_py=False, port=6784, esp_overhead=None)
     link.confirm(0.0)
     for now in (0.001, 0.002, 0.003):

@@ -17,7 +17,8 @@ PEER, SHORT_ID, UID, MTU, ADDRESS = PeerName(2), 7, 99, 1376, pack_host("10.99.0
 
 
 def build_link(state):
-    link = FastLink(Mock(send_heartbeat=lambda receiving: None), UID, MTU, weave_py=True, port=6784)
+    effects = Mock(send_heartbeat=lambda receiving: None, read_path_mtu=lambda: None)
+    link = FastLink(effects, UID, MTU, weave_py=True, port=6784)
     link.confirm(0.0)
     if state == "established":
         link.on_heartbeat(encode_heartbeat(UID, MTU), 0.0)
