@@ -138,6 +138,8 @@ class FastForwarder:
             self, self.connection_uid, path.mtu, weave_py=is_weave_py(params), port=port, v6=self._v6,
             esp_overhead=self._esp_overhead,
         )  # fmt: skip
+        if esp is not None:
+            esp.link_works = lambda: self.link.works
         self.prober = FastProber(
             self, self.link, self.connection_uid, path.mtu, peer_detects=has_failover(params.features),
             kernel_answers=params.features.get(PER_PEER_FEATURE) != "1",

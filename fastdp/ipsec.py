@@ -81,6 +81,7 @@ class EspSession:
     outbound: XfrmState | None = None
     trial: XfrmState | None = None
     ended: bool = False
+    link_works: Callable[[], bool] = lambda: False
 
     def open(self) -> bytes:
         """Block cleartext, and hold back packets until the peer's key is known. Return the message for the peer."""
@@ -135,7 +136,7 @@ class EspSession:
         previous = self.outbound
         with _translate_errors():
             self.outbound = self._add_outbound(payload)
-            self.ipsec.set_outbound_spi(self.selector, self.outbound.spi)
+            self.ipsec.set_outbound_spi(self, self.outbound.spi)
             if previous is not None:
                 self.ipsec.xfrm.delete_sa(previous)
 
@@ -365,10 +366,16 @@ class Ipsec:
             self._write_rules()
             self.xfrm.set_policy(selector.outbound(0))
 
-    def set_outbound_spi(self, selector: TrafficSelector, spi: int) -> None:
-        """Send a selector's packets through this association. Raises XfrmError, OSError."""
-        entry = self._selectors[selector]
-        self.xfrm.set_policy(selector.outbound(spi))
+    def set_outbound_spi(self, session: EspSession, spi: int) -> None:
+        """Send the packets of a session's selector through this association. Raises XfrmError, OSError.
+
+        Peers behind one NAT address share a selector. Its policy stays with the one whose link works.
+        """
+        entry = self._selectors[session.selector]
+        for other in entry.sessions:
+            if other.peer != session.peer and other.outbound and other.outbound.spi == entry.spi and other.link_works():
+                return
+        self.xfrm.set_policy(session.selector.outbound(spi))
         entry.spi = spi
 
     def end_session(self, session: EspSession) -> None:

@@ -158,7 +158,7 @@ class Host:
         if self.receiver_problem:
             raise IpsecError(self.receiver_problem)
 
-    def set_outbound_spi(self, selector: TrafficSelector, spi: int) -> None:
+    def set_outbound_spi(self, session: EspSession, spi: int) -> None:
         self.outbound_spi = spi
 
     def after_linger(self, remove: Callable[[], None]) -> None:
@@ -245,6 +245,13 @@ def test_mtu_fault_ends_while_the_socket_has_no_route(pair: Pair, monkeypatch: p
     monkeypatch.setattr(udp, "read_path_mtu", fail)
     pair.clock.advance(10)
     assert pair.one.forwarder.reason == ""
+
+
+def test_session_knows_whether_its_link_works(pair: Pair) -> None:
+    pair.start(3)
+    assert pair.one.session.link_works()
+    pair.one.forwarder.stop()
+    assert not pair.one.session.link_works()
 
 
 def test_working_link_runs_no_trial(pair: Pair) -> None:

@@ -82,7 +82,7 @@ def test_policies_are_installed_before_keys(host: Callable[[Callable[[], None]],
         connection = EspSession(ipsec, PAIR, bytes(32), bytes(32), US, PEER)
         connection.open()
         assert policies() == {PAIR.inbound(), PAIR.outbound(0)}
-        assert [rule.verdict for rule in readback.list_rules(TABLE, "output")] == ["accept", "drop", "drop"]
+        assert [rule.verdict for rule in readback.list_rules(TABLE, "clear_out")] == ["accept", "drop", "drop"]
         connection.install_outbound_key(esp.pack_key_message(bytes(32), 0x1111))
         assert leaves_by() == 0x1111 and ipsec.protects(THERE) and not ipsec.protects(HERE)
 
@@ -107,6 +107,23 @@ def test_policy_follows_the_surviving_one_of_two_connections(
         assert leaves_by() == (0x1111, 0x2222)[survivor], "the kernel serves it for a while"
         world.until(80)
         assert spis() == set() and policies() == set() and not ipsec.protects(THERE)
+
+    host(work)
+
+
+def test_second_peer_at_one_address_leaves_the_policy_to_a_working_link(
+    host: Callable[[Callable[[], None]], None],
+) -> None:
+    def work() -> None:
+        first = session(World().start(), 0x1111)
+        first.link_works = lambda: True
+        second = EspSession(first.ipsec, PAIR, bytes(32), bytes(32), US, PeerName(3))
+        second.open()
+        second.install_outbound_key(esp.pack_key_message(bytes(32), 0x2222))
+        assert leaves_by() == 0x1111
+        first.link_works = lambda: False
+        second.install_outbound_key(esp.pack_key_message(bytes(32), 0x3333))
+        assert leaves_by() == 0x3333
 
     host(work)
 
