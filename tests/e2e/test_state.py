@@ -1,8 +1,10 @@
 """The routers' state through crashes and restarts, and its comparison between peers."""
 
 import json
+import shutil
 import subprocess
 import sys
+from contextlib import closing
 
 import pytest
 
@@ -10,6 +12,7 @@ from lab.net import inside
 from lab.router import RANGE, wait_until, weave
 from tests.clusters import chain_links, cluster, mesh_links
 from tests.rings import assert_unique_addresses, await_one_ring
+from weave_py.store.store import Store
 
 
 @pytest.mark.slow
@@ -27,6 +30,17 @@ def test_only_a_killed_router_resumes_its_stored_peers() -> None:
         assert testbed.routers[1].stop() == 0
         testbed.start(1, [])
         assert weave(testbed.underlay.host(1), "status", "targets") == ""
+
+
+@pytest.mark.slow
+def test_state_file_of_a_stopped_router_is_complete_without_its_log() -> None:
+    with cluster(ipam=RANGE) as testbed:
+        router = testbed.start(1, [])
+        router.allocate("job")
+        router.stop()
+        shutil.copy(router.directory / "weavedata.sqlite", testbed.directory)
+        with closing(Store(f"{testbed.directory}/weave")) as copy:
+            assert "job" in copy.owned()
 
 
 def test_peers_agree_across_a_relay_and_forget_a_dead_peer() -> None:

@@ -126,6 +126,10 @@ async def _run_daemon(settings: Settings, prepared: Prepared, log: logging.Logge
         await stopping.wait()
         if not supervisor.fatal_failures:
             log.info("=== received SIGINT/SIGTERM ===\n*** exiting")
+    try:
+        prepared.store.file.merge_log()
+    except StoreError as error:
+        log.warning("%s; a copy of the state needs its -wal file, too", error)
     # Everything is closed. A normal exit would wait for name look-ups in threads, as long as the resolver is silent.
     logging.shutdown()
     sys.stderr.flush()

@@ -105,6 +105,11 @@ class StateFile:
                 raise StoreError(f"unable to write {name}: {_describe_error(error)}") from error
             return name
 
+    def merge_log(self) -> None:
+        """Move the log's content into the file, which can then be copied or replaced by itself."""
+        if self.rows("PRAGMA wal_checkpoint(TRUNCATE)")[0][0]:
+            raise StoreError(f"another program is reading {self.path}")
+
     def close(self) -> None:
         """Close the file and release the lock."""
         with self._mutex:
