@@ -19,6 +19,7 @@ QUERIES_PER_S = 10_000
 COST_FAST_PATH, COST_SLOW_PATH = 1, 10
 _RESPONSE_BYTES_PER_TOKEN = 128
 _MAX_REPORTED = 8
+_IPV4_MAPPED = bytes(10) + b"\xff\xff"
 _LOOPBACK4, _LOOPBACK6 = 127, (1).to_bytes(16, "big")
 
 Network = IPv4Network | IPv6Network
@@ -43,8 +44,8 @@ def parse_networks(texts: Iterable[str]) -> tuple[Network, ...]:
 
 
 def pack_address(host: str) -> bytes:
-    """The packed form of an address, without its scope."""
-    return ip_address(host.partition("%")[0]).packed
+    """The packed form of an address, without its scope. IPv4 clients of a dual-stack socket are unmapped."""
+    return ip_address(host.partition("%")[0]).packed.removeprefix(_IPV4_MAPPED)
 
 
 class ClientPolicy:

@@ -9,7 +9,7 @@ from random import Random
 import pytest
 from dnslib import DNSRecord
 
-from dns.clients import COST_SLOW_PATH, QUERIES_PER_S
+from dns.clients import COST_SLOW_PATH, QUERIES_PER_S, pack_address
 from dns.settings import NameSettings
 from mesh.base.names import PeerName
 from mesh.topology.peers import Topology
@@ -151,3 +151,9 @@ def test_hosts_of_the_mesh_are_served() -> None:
     for number, text in enumerate(("", "no address:1", "10.0.0.0/8:6783", "::/0:1", "0.0.0.0/0"), 4):
         topology.add_link(PeerName(number), text, outbound=True)
     assert list_mesh_hosts(topology) == {ip_network("10.99.0.2"), ip_network("fd99::3")}
+
+
+def test_ipv4_clients_of_a_dual_stack_socket_are_judged_by_their_ipv4_address() -> None:
+    clients = FakeHost().clients
+    assert clients.admit(pack_address("::ffff:172.17.0.2"))
+    assert not clients.admit(pack_address("::ffff:172.18.0.2"))
