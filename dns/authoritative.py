@@ -49,19 +49,18 @@ class _CachedResponse:
 
 
 class Zone:
-    """The zone's authoritative server. `on_probe(name)` is called for each query that may be a loop probe."""
+    """The zone's authoritative server."""
 
     _v4: NameTable
     _v6: NameTable
 
-    def __init__(self, domain: str, ttl: int, rng: Random, on_probe: Callable[[bytes], None]) -> None:
+    def __init__(self, domain: str, ttl: int, rng: Random) -> None:
         wire = encode_name(qualify_name(domain))
         assert wire is not None, "the domain was not checked"
         self.domain = qualify_name(domain)
         self.wire = wire.lower()
         self._ttl = ttl
         self._shuffle = rng.shuffle
-        self._on_probe = on_probe
         # The cache, by lower-cased question. Most responses have one record, stored as plain bytes to save memory.
         self._single: dict[bytes, bytes] = {}
         self._multiple: dict[bytes, _CachedResponse] = {}
@@ -219,8 +218,6 @@ class Zone:
         if not v4 and not v6 and not apex:
             if short:
                 return NotAuthoritative(message.NXDOMAIN)
-            if query.rtype == message.TXT:
-                self._on_probe(name)
             rcode = message.NOERROR if name in self._ancestors else message.NXDOMAIN
             return build_response(
                 query, tcp, rcode=rcode, authoritative=True, authority=[self._build_soa_record(query.name)]

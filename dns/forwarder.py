@@ -26,6 +26,7 @@ from dns.message import (
     CHECKING_DISABLED,
     FORMERR,
     NOTIMP,
+    NXDOMAIN,
     RCODE,
     RECURSION_DESIRED,
     REFUSED,
@@ -51,6 +52,8 @@ _NO_EDNS_S = 60.0
 # The interval of loop probes. A detected loop is remembered for two of them, since a probe may be lost.
 _LOOP_PROBE_S = 60.0
 _LOOP_MEMORY_S = 130.0
+# Probes must take the way of forwarded queries, so they are outside our zone: a server may send us just that zone.
+_PROBE_DOMAIN = b"\x10weave-loop-probe\0"
 
 MAX_WAITING = 1000
 MAX_TCP, MAX_TCP_PER_CLIENT = 256, 64
@@ -102,7 +105,7 @@ _Waiter = tuple[DnsClient, Query, _Resolution]
 
 
 class QueryForwarder:
-    """A caching forwarder. `entropy(n)` returns n unpredictable bytes; `domain` is our zone, in wire format.
+    """A caching forwarder. `entropy(n)` returns n unpredictable bytes.
 
     `charge(client, size)` is called for each response that came over TCP, with its size in bytes.
     """
@@ -113,7 +116,6 @@ class QueryForwarder:
         scheduler: Scheduler,
         *,
         timeout: float,
-        domain: bytes,
         entropy: Callable[[int], bytes],
         counts: Counter[str],
         log: logging.Logger,
@@ -124,7 +126,6 @@ class QueryForwarder:
         self._scheduler = scheduler
         self._now = scheduler.now
         self._timeout = timeout
-        self._domain = domain
         self._entropy = entropy
         self._counts = counts
         self._log = log
@@ -171,7 +172,7 @@ class QueryForwarder:
         """The number of resolutions in progress."""
         return len(self._resolutions)
 
-    def on_probe(self, name: bytes) -> None:
+    def _on_probe(self, name: bytes) -> None:
         """Handle a query that may be our own loop probe. If it is, the server that got the probe forwards to us."""
         server = self._probes.get(name)
         if server is None:
@@ -187,8 +188,8 @@ class QueryForwarder:
         self._probe_at = now + _LOOP_PROBE_S
         self._probes.clear()
         for server in self.servers:
-            label = b"weave-loop-" + self._entropy(8).hex().encode()
-            name = bytes((len(label),)) + label + self._domain
+            label = self._entropy(8).hex().encode()
+            name = bytes((len(label),)) + label + _PROBE_DOMAIN
             self._probes[name] = server
             question = name + TXT.to_bytes(2, "big") + b"\0\1"
             query_id = self._choose_id()
@@ -211,6 +212,10 @@ class QueryForwarder:
 
     def resolve(self, query: Query, client: DnsClient, rcode: int) -> None:
         """Answer a client's valid query, at once or later; with `rcode` if there is no upstream server."""
+        if query.name.endswith(_PROBE_DOMAIN):
+            self._on_probe(query.name)
+            client.send(build_response(query, client.tcp, rcode=NXDOMAIN))
+            return
         # Only the name is lower-cased: the bytes of a type, such as HTTPS (65), may be letters.
         dnssec_ok = query.edns is not None and query.edns.dnssec_ok
         key = query.name + query.question[-4:] + _ID_AND_FLAGS.pack(dnssec_ok, query.flags & _FORWARDED_FLAGS)

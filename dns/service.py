@@ -20,7 +20,7 @@ from dns.listener import Listener, open_listener
 from dns.message import MessageError, Query, build_response, error_response, parse_query
 from dns.reachability import Scope
 from dns.registry import NameRegistry
-from dns.resolv_conf import UpstreamServer, parse_servers
+from dns.resolv_conf import PORT, UpstreamServer, parse_servers
 from dns.settings import LISTEN_REMEDY, NameSettings
 from dns.tcp import TcpServer
 from dns.udp import UdpServer
@@ -78,7 +78,7 @@ class NameService(NameRegistry):
         scan_networks: Callable[[], HostNetworks] = HostNetworks,
         networks: ClientNetworks | None = None,
     ) -> None:
-        self.zone = Zone(settings.domain, settings.ttl, rng, lambda name: self._forwarder.on_probe(name))
+        self.zone = Zone(settings.domain, settings.ttl, rng)
         super().__init__(ourself, settings.domain, known, clock, journal, log, self.zone.invalidate)
         self.zone.set_tables(self._v4, self._v6)
         self._settings = settings
@@ -92,7 +92,6 @@ class NameService(NameRegistry):
             self._sockets,
             LoopScheduler(self._loop),
             timeout=settings.timeout,
-            domain=self.zone.wire,
             entropy=os.urandom,
             counts=self.counts,
             log=log,
@@ -130,7 +129,8 @@ class NameService(NameRegistry):
                 errors[address] = error
         first = next((self._endpoints[address].address for address in addresses if address not in errors), None)
         if first is not None and first != self.address:
-            self._choose_upstream(first[0])
+            # On another port, the server that resolv.conf names at our address is not this one.
+            self._choose_upstream(first[0] if first[1] == PORT else "")
         self.address, self.listen_error = first, ""
         for address, failure in errors.items():
             self.listen_error = format_listen_error(address, failure)

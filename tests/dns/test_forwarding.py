@@ -233,9 +233,7 @@ def test_server_that_returns_the_loop_probe_is_not_queried() -> None:
     # Both messages to the first server come back: the query waits for itself, and the probe reveals the loop.
     looped = net.ask()
     assert net.asked() == [ONE]
-    probe = parse_query(net.probes[0][1])
-    assert probe is not None
-    net.forwarder.on_probe(probe.name)
+    net.ask_raw(net.probes[0][1])
     assert net.forwarder.loops == [ONE]
     assert net.asked() == [ONE, TWO]
     net.sent.pop(0)

@@ -128,6 +128,27 @@ async def test_queries_are_forwarded_to_a_server_on_loopback() -> None:
     upstream.stop()
 
 
+async def test_server_that_forwards_only_our_domain_to_us_is_no_loop() -> None:
+    class SplitServer(LoopbackServer):
+        def datagram_received(self, data: bytes, addr: Any) -> None:
+            if not DNSRecord.parse(data).q.qname.matchSuffix("weave.local"):
+                super().datagram_received(data, addr)
+            elif addr != node.service.address:
+                self.transport.sendto(data, node.service.address)
+
+    upstream = SplitServer()
+    async with serving(NameSettings(upstream=(await upstream.start(),))) as node:
+        for name in ("a.example.com", "b.example.com"):
+            assert texts(DNSRecord.parse(await send_query(node, make_query(name)))) == ["10.9.0.0"]
+    upstream.stop()
+
+
+async def test_server_at_our_address_is_used_if_we_listen_on_another_port(tmp_path: Path) -> None:
+    (path := tmp_path / "resolv.conf").write_text("nameserver 127.0.0.1\n")
+    async with serving(NameSettings(resolv_conf=str(path))) as node:
+        assert node.service.upstream() == ["127.0.0.1"]
+
+
 async def test_forwarding_to_ourselves_is_detected_as_a_loop() -> None:
     async with serving() as node:
         assert node.service.address is not None

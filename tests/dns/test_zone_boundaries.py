@@ -22,7 +22,7 @@ class Site:
     """A zone in which NAME has these addresses."""
 
     def __init__(self, *addresses: str) -> None:
-        self.zone = Zone("weave.local.", 1, Random(1), lambda name: None)
+        self.zone = Zone("weave.local.", 1, Random(1))
         self.tables = {
             version: NameTable(PeerName(1), "weave.local.", bool, partial(self.zone.invalidate, size=size))
             for version, size in ((4, 4), (6, 16))

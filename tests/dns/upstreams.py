@@ -52,7 +52,6 @@ class ForwarderHarness:
             self,
             self.clock,
             timeout=timeout,
-            domain=b"\x05weave\x05local\0",
             entropy=os.urandom,
             counts=self.counts,
             log=logging.getLogger("dns"),

@@ -12,7 +12,7 @@ NO_DNS_UPSTREAM = ProblemType(
     "names",
     Severity.WARNING,
     "there is no upstream name server: containers resolve only names of the overlay",
-    "launch with --dns-upstream, or with a --resolv-conf FILE that lists a server other than this router",
+    "launch with --dns-upstream, or with a --resolv-conf FILE that lists a server that does not ask this router",
 )
 DNS_NOT_STARTED = ProblemType(
     "dns-not-started",
@@ -51,8 +51,9 @@ def find_missing_upstream(host: CheckedHost) -> Iterator[Finding]:
     if dns is None or dns.get("Error"):
         # A DNS service that did not start has not read its upstream servers.
         return
+    usable = set(dns["Upstream"] or ()).difference(dns.get("UpstreamLoops") or ())
     # On any other port, the client is a DNS server rather than containers, and it resolves other names itself.
-    if not dns["Upstream"] and str(dns.get("Address") or ":53").endswith(":53"):
+    if not usable and str(dns.get("Address") or ":53").endswith(":53"):
         yield NO_DNS_UPSTREAM.describe()
 
 

@@ -31,7 +31,7 @@ _LOG = logging.getLogger("dns")
 
 
 def _make_zone() -> tuple[Zone, NameTable, NameTable]:
-    answers = Zone("weave.local.", 1, Random(1), lambda name: None)
+    answers = Zone("weave.local.", 1, Random(1))
     v4, v6 = (
         NameTable(PeerName(1), "weave.local.", lambda name: name < 99, partial(answers.invalidate, size=size))
         for size in (4, 16)
@@ -111,7 +111,7 @@ def _forward_query(data: bytes) -> None:
     """Two servers send this reply by UDP and TCP. Each query gets one valid answer, and no port stays open."""
     upstream, client, clock, query = _Upstream(), _Client(), Clock(), _parse_valid(b"\1a\0\0\1\0\1")
     forwarder = QueryForwarder(
-        upstream, clock, timeout=2, domain=b"\0", entropy=Random(1).randbytes, counts=Counter(), log=_LOG,
+        upstream, clock, timeout=2, entropy=Random(1).randbytes, counts=Counter(), log=_LOG,
         charge=lambda client, size: None,
     )  # fmt: skip
     forwarder.set_servers([UpstreamServer("192.0.2.1"), UpstreamServer("192.0.2.2")])

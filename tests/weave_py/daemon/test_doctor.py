@@ -197,6 +197,8 @@ def test_name_collisions_duplicate_nicknames_and_missing_upstream_are_reported()
         assert (finding.check, finding.what) == ("names", what)
         assert "give one of them a --name" in finding.remedy
     lonely = report("dns-entries")
+    lonely["DNS"] |= {"Upstream": ["127.0.0.53"], "UpstreamLoops": ["127.0.0.53"]}
+    assert any("no upstream name server" in what for _, _, what in found(lonely))
     lonely["DNS"]["Upstream"] = None
     assert any("no upstream name server" in what for _, _, what in found(lonely))
     lonely["DNS"]["Address"] = "10.0.0.1:6785"
