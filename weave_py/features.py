@@ -18,6 +18,7 @@ A feature takes part through *hooks*: names in files that are imported when they
     commands   run_cluster_step(step)               a step of `kubectl weave cluster`
     policy     update_model(model, client, log)     a task of weave-npc
                create_extension(parts)              returns its `weave_py.npc.extension.Extension`, or None if it is off
+               prepare_extension(settings)          runs while it is still root, and returns such a function or None
                allows_request(method, path, query)  whether one of these may send a request to the API server
 
 Flags, the synopses of commands and the report's fields are in one file each, which is also their reference.

@@ -60,6 +60,8 @@ def test_policies_work_over_another_network(
     reader.follow_sections(until="Learn and enforce")
     _check_commands(cluster, near, far)
     _check_isolated_server(cluster, near, far)
+    hook = {"postStart": {"exec": {"command": ["curl", "-s", f"http://{far.addresses[0]}:{HTTP_PORT}"]}}}
+    start_pods(cluster, define_pod(_OPEN, "with-hook", one, lifecycle=hook))
     _check_names_and_nodes(cluster, near)
     _check_forced_deletion(cluster, near, far)
     _check_untested_node(cluster, near)

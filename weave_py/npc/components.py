@@ -23,7 +23,7 @@ from weave_py.npc.cluster_policy_watch import ClusterPolicyWatch
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import Hook
 from weave_py.npc.controller import Controller
-from weave_py.npc.extension import NpcParts
+from weave_py.npc.extension import ExtensionFactory, NpcParts
 from weave_py.npc.flows.recorder import FlowRecorder
 from weave_py.npc.flows.requests import FlowRequests
 from weave_py.npc.handlers import RequestHandlers
@@ -92,15 +92,23 @@ class PolicyEvents:
         self._recorded = set(current)
 
 
-class NodeFiles(NamedTuple):
+class NodeResources(NamedTuple):
+    """What the process prepares while it is root."""
+
     control_socket: socket.socket
     admitted: Path
     flow_history: Path
     dns_aliases: Path
+    extensions: list[ExtensionFactory]
 
 
 def assemble(
-    settings: NpcSettings, hook: Hook, files: NodeFiles, client: KubeClient, supervisor: Supervisor, log: logging.Logger
+    settings: NpcSettings,
+    hook: Hook,
+    resources: NodeResources,
+    client: KubeClient,
+    supervisor: Supervisor,
+    log: logging.Logger,
 ) -> Daemon:
     daemon = Daemon(None, supervisor)
     metrics = NpcMetrics(daemon.metrics)
@@ -112,15 +120,17 @@ def assemble(
         PolicyTable(),
         log,
         keep_established=settings.keep_established,
-        admitted=AdmittedPods(files.admitted),
+        admitted=AdmittedPods(resources.admitted),
         fetch=partial(_fetch_pod, client, log),
         observe=metrics.observe,
     )
     node = NodeMonitor(controller, options, settings.hook, log)
-    names = _create_egress_names(settings, client, controller, files.dns_aliases, log)
+    names = _create_egress_names(settings, client, controller, resources.dns_aliases, log)
     cluster, recorder = ClusterWatch(client, controller, log), None
     if settings.counts_flows:
-        recorder = FlowRecorder(controller, options, files.flow_history, names.find_names, log, cluster.measure_pod_lag)
+        recorder = FlowRecorder(
+            controller, options, resources.flow_history, names.find_names, log, cluster.measure_pod_lag
+        )
         if not settings.flow_history and not settings.api_server_url:
             Problem(problems.NO_FLOW_VOLUME, log).set()
     flows = FlowRequests(controller, options, recorder, client)
@@ -129,8 +139,8 @@ def assemble(
         controller, node, names, flows, cluster.publisher, unenforced, client, log, closed=settings.startup_closed
     )
     parts = NpcParts(settings, controller, node, client, cluster.events, log)
-    handlers.extensions += filter(None, (create(parts) for create in load_hooks("policy", "create_extension")))
-    server = ControlServer(files.control_socket, handlers.answer, handlers.follow, log)
+    handlers.extensions += filter(None, (create(parts) for create in resources.extensions))
+    server = ControlServer(resources.control_socket, handlers.answer, handlers.follow, log)
     daemon.add(
         PolicyRules(controller, node, names, log),
         *handlers.extensions,

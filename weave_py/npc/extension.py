@@ -45,3 +45,6 @@ class Extension(Component):
 
     def extend_explanation(self, request: Request, query: ExplainQuery, document: dict[str, Any]) -> None:
         """Add to one address family's answer of `weave npc explain`. Raises RequestError."""
+
+
+ExtensionFactory = Callable[[NpcParts], Extension | None]

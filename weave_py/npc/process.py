@@ -23,6 +23,7 @@ from linux.files import open_private
 from linux.nft.wire import NftError
 from linux.privileges import CAP_NET_ADMIN, become_user
 from weave_py import __version__
+from weave_py.features import load_hooks
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
 from weave_py.kube.errors import KubeError
@@ -30,7 +31,7 @@ from weave_py.kube.pod_subnet import read_mesh_range, read_pod_subnets
 from weave_py.kube.retry import retry_request
 from weave_py.npc.api_proxy import ApiProxy
 from weave_py.npc.compiler.plan import Hook
-from weave_py.npc.components import NodeFiles, assemble
+from weave_py.npc.components import NodeResources, assemble
 from weave_py.npc.kernel.table import PolicyTable
 from weave_py.npc.names.queue_table import QueueTable
 from weave_py.npc.node import choose_hook
@@ -75,7 +76,7 @@ async def _run_daemon(
     if stop.is_set():
         # The predecessor may still run, and must keep its control socket.
         return 0
-    files = _prepare_files(settings)
+    resources = _prepare_resources(settings)
     _change_user(settings.user)
     async with KubeClient(config, agent=_AGENT) as client:
         await run_until_first_ends(_read_closed_networks(settings, client, log), stop.wait())
@@ -85,7 +86,7 @@ async def _run_daemon(
         supervisor = Supervisor(stop.set, log, fails_fast=True)
         if proxy:
             supervisor.start_tasks({"api-proxy": proxy.supervise})
-        async with assemble(settings, hook, files, client, supervisor, log).running():
+        async with assemble(settings, hook, resources, client, supervisor, log).running():
             await stop.wait()
     if supervisor.fatal_failures:
         log.critical("a task failed; the rules stay as they are")
@@ -106,14 +107,17 @@ async def _read_closed_networks(settings: NpcSettings, client: KubeClient, log: 
         settings.closed_networks = tuple(dict.fromkeys((pods, *settings.closed_networks)))
 
 
-def _prepare_files(settings: NpcSettings) -> NodeFiles:
+def _prepare_resources(settings: NpcSettings) -> NodeResources:
     """Do what needs root, once the previous process has ended. Raises OSError."""
     path = Path(settings.socket_path)
     state = [path.with_suffix(".admitted.json"), Path(settings.flow_history or path.with_suffix(".flows.jsonl.gz"))]
     state.append(path.with_suffix(".aliases.json"))
     if settings.user:
         state = [share_state_file(file, path.parent) for file in state]
-    return NodeFiles(bind_control_socket(path), *state)
+    extensions = load_hooks("policy", "create_extension")
+    extensions += filter(None, (prepare(settings) for prepare in load_hooks("policy", "prepare_extension")))
+    admitted, flow_history, dns_aliases = state
+    return NodeResources(bind_control_socket(path), admitted, flow_history, dns_aliases, extensions)
 
 
 def _change_user(uid: int) -> None:

@@ -49,6 +49,8 @@ class NpcSettings(FlagSet):
         f"least severe messages to log: {', '.join(_LOG_LEVELS)}", "level", default="info")
     allow_multicast = Flag("--allow-mcast", _parse_switch, "allow multicast; =false drops it", default="true")
     standalone = Flag("--standalone", _parse_switch, "run without the router, over Flannel or the plugin bridge or ptp")
+    cni_results = Flag("--cni-results", str, "with --standalone, where the container runtime keeps the results of CNI",
+        "directory", default="/var/lib/cni/results")
     bridge = Flag("--bridge", str, "bridge of the pods; with --standalone, the one to expect, or none", "name",
         default="weave")
     hook = Flag("--hook", one_of("", "forward", "postrouting"), "netfilter hook of the rules: forward or postrouting",
@@ -131,6 +133,8 @@ def parse_settings(arguments: Sequence[str], environment: Mapping[str, str]) -> 
     settings.enforce = environment.get("EXPECT_NPC") not in NPC_OFF_VALUES
     if settings.standalone and (settings.drop_unknown or not settings.enforce):
         raise UsageError("--standalone excludes --unknown=drop and EXPECT_NPC=0: remove them")
+    if NpcSettings.cni_results in settings.texts and not settings.standalone:
+        raise UsageError("--cni-results needs --standalone: remove it")
     settings.ignored = (*ignored, "IPTABLES_BACKEND") if environment.get("IPTABLES_BACKEND") else tuple(ignored)
     return settings
 

@@ -55,15 +55,6 @@ class NeighbourRequests(Session):
         payload = _NDMSG.pack(family, index, _NUD_PERMANENT, 0, 0) + attribute(_NDA_DST, address.packed)
         self.execute(_RTM_NEWNEIGH, payload + attribute(_NDA_LLADDR, mac), NLM_F_CREATE | NLM_F_REPLACE)
 
-    def find_neighbour_mac(self, index: int, address: bytes) -> bytes | None:
-        """Look up a packed address in an interface's ARP or ND cache."""
-        family = socket.AF_INET if len(address) == 4 else socket.AF_INET6
-        try:
-            reply = self.query(_RTM_GETNEIGH, _NDMSG.pack(family, index, 0, 0, 0) + attribute(_NDA_DST, address))
-        except FileNotFoundError:
-            return None
-        return parse_attributes(reply, _NDMSG.size).get(_NDA_LLADDR)
-
     def delete_fdb_entry(self, port: int, mac: bytes) -> bool:
         """Delete a bridge's FDB entry for a MAC address on one port; return whether there was one."""
         payload = _NDMSG.pack(socket.AF_BRIDGE, port, 0, _NTF_MASTER, 0) + attribute(_NDA_LLADDR, mac)

@@ -258,9 +258,7 @@ class Model:
 
     def put_pod(self, new: Pod) -> None:
         previous = self.pods.get(new.key)
-        if previous is not None and new == replace(
-            previous, probes=new.probes, started=new.started, lacks_sandbox=new.lacks_sandbox
-        ):
+        if previous is not None and new == replace(previous, probes=new.probes, lacks_sandbox=new.lacks_sandbox):
             # No rule depends on these fields, which change with the containers' status.
             self.pods[new.key] = new
             return

@@ -78,8 +78,6 @@ class Pod:
     probes: tuple[Probe, ...] = ()
     is_static: bool = False
     is_terminating: bool = False
-    # The latest start of the pod or a container, in Unix time by its node's clock; 0 if the status has none.
-    started: float = 0.0
     lacks_sandbox: bool = False
 
     @property
@@ -110,14 +108,12 @@ class Pod:
 class PodAddresses(NamedTuple):
     """The addresses that a pod has according to its node: none after CNI DEL.
 
-    `outdated` are those of its status, if the node has seen other ones there. `started` is the latest start of a
-    container that it has seen; only a node without the router records that, for its own next process.
+    `outdated` are those of its status, if the node has seen other ones there.
     """
 
     uid: str
     addresses: tuple[bytes, ...]
     outdated: tuple[bytes, ...] = ()
-    started: float = 0.0
 
     def accounts_for(self, status: tuple[bytes, ...]) -> bool:
         """Whether the node knew of these addresses in the status. If not, it has stopped publishing."""
@@ -169,10 +165,7 @@ def format_pod_addresses_annotation(pods: Mapping[PodKey, PodAddresses], boot_id
     """Encode a node's pods: `{"boot": ID, "pods": {"NAMESPACE/NAME": [UID, ADDRESS, ...]}, "outdated": {...}}`."""
     rows = {"/".join(key): [pod.uid, *_format_addresses(pod.addresses)] for key, pod in pods.items()}
     outdated = {"/".join(key): _format_addresses(pod.outdated) for key, pod in pods.items() if pod.outdated}
-    document: dict[str, object] = {"boot": boot_id, "pods": rows, "outdated": outdated}
-    if started := {"/".join(key): pod.started for key, pod in pods.items() if pod.started}:
-        document["started"] = started
-    return json.dumps(document, separators=(",", ":"), sort_keys=True)
+    return json.dumps({"boot": boot_id, "pods": rows, "outdated": outdated}, separators=(",", ":"), sort_keys=True)
 
 
 def _format_addresses(addresses: tuple[bytes, ...]) -> list[str]:
@@ -190,10 +183,9 @@ def _parse_pod_addresses_annotation(text: str, boot_id: str) -> dict[PodKey, Pod
         for pod, (uid, *texts) in document["pods"].items():
             namespace, name = pod.split("/")
             outdated = _parse_addresses(document.get("outdated", {}).get(pod, []))
-            started = float(document.get("started", {}).get(pod, 0))
-            pods[intern(namespace), name] = PodAddresses(str(uid), _parse_addresses(texts), outdated, started)
+            pods[intern(namespace), name] = PodAddresses(str(uid), _parse_addresses(texts), outdated)
         return pods if document["boot"] == boot_id else None
-    except (ValueError, TypeError, KeyError, AttributeError, OverflowError, RecursionError):
+    except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
         return None
 
 
@@ -213,23 +205,11 @@ def parse_pod(document: Document) -> Pod:
         probes=tuple(_parse_probes(spec, status)),
         is_terminating=bool(metadata.get("deletionTimestamp")),
         is_static=_STATIC_UID_ANNOTATION in (metadata.get("annotations") or {}),
-        started=_parse_latest_start(status),
         lacks_sandbox=any(
             one.get("type") == "PodReadyToStartContainers" and one.get("status") == "False"
             for one in status.get("conditions") or ()
         ),
     )
-
-
-def _parse_latest_start(status: Document) -> float:
-    times = [status.get("startTime") or ""]
-    for container in (*(status.get("initContainerStatuses") or ()), *(status.get("containerStatuses") or ())):
-        for field in ("state", "lastState"):
-            times += ((state or {}).get("startedAt") or "" for state in (container.get(field) or {}).values())
-    try:
-        return datetime.fromisoformat(max(times)).timestamp()
-    except ValueError:
-        return 0.0
 
 
 def _runtime_uid(metadata: Document) -> str:

@@ -1,6 +1,7 @@
 """`weave-npc --standalone`: network policy over the network of Flannel, or of the CNI plugins `bridge` and `ptp`.
 
-No router reports CNI ADD and DEL. Instead, `wiring` finds the sandboxes in the kernel, `owners` matches them with the
-pods' statuses, and `gate` keeps each new port closed until its rules are in force. `component` runs these around every
-commit. `commands` has the steps of `kubectl weave`, and `removal` those of `helm uninstall`.
+No router reports CNI ADD and DEL. Instead, `results` reads the container runtime's record of them, `wiring` finds their
+ports in the kernel, `owners` matches them with the pods, and `gate` keeps each new port closed until its rules are in
+force. `component` runs these around every commit. `commands` has the steps of `kubectl weave`, and `removal` those of
+`helm uninstall`.
 """

@@ -7,8 +7,9 @@ force. All of that applies only to recognised ports, and the gate exists only wh
 import asyncio
 import math
 import time
-from collections.abc import Iterable, Iterator, Set
+from collections.abc import Iterable, Iterator, Mapping, Set
 from dataclasses import replace
+from functools import partial
 from ipaddress import IPv4Network, IPv6Network, collapse_addresses, ip_address
 from itertools import chain
 from typing import Any
@@ -21,16 +22,15 @@ from weave_py.npc.kernel import borrowed_bridges
 from weave_py.npc.kernel.cleanup import GATE_TABLE
 from weave_py.npc.model.objects import Node, Pod, PodAddresses, PodKey
 from weave_py.npc.model.ranges import Network
-from weave_py.npc.problems import API_UNREACHABLE
 from weave_py.npc.settings import NpcSettings
 from weave_py.npc.standalone import problems
+from weave_py.npc.standalone.attachments import AttachmentWatch
 from weave_py.npc.standalone.gate import Gate, GatePlan, GateRules
 from weave_py.npc.standalone.owners import Sandbox, SandboxOwners
 from weave_py.npc.standalone.releases import ReleasedAddresses
 from weave_py.npc.standalone.wiring import (
     ROUTED,
     Wiring,
-    is_pod_address,
     is_pod_port_name,
     list_other_controllers,
     read_wiring,
@@ -42,10 +42,8 @@ from weave_py.runtime.waiting import wait_for_event
 
 # The pause bounds the work if another program keeps changing the gate.
 _CHECK_PAUSE_S, _CHECK_INTERVAL_S = 0.2, 4.8
-# The kernel does not announce a sandbox's addresses to the node, so they are polled while a plugin sets up its port.
-_SETUP_S, _SETUP_POLL_S = 5.0, 0.05
-# The status of a short-lived pod may arrive after the end of its sandbox.
-_MISSING_AFTER_S = 3.0
+# The time that a plugin gets to wire a new port, and that the runtime gets to finish CNI ADD. The port is closed.
+_WIRING_S, _RECORDING_S = 5.0, 60.0
 _WAITING_AFTER_S = 60.0
 _MASQUERADE_MEMORY_S = 600.0
 _NO_BRIDGE = "none"
@@ -55,8 +53,9 @@ _LIMITED_BROADCAST = b"\xff" * 4
 class StandaloneNetwork(Extension):
     """Implements `weave_py.npc.controller.ForeignNetwork`."""
 
-    def __init__(self, parts: NpcParts) -> None:
+    def __init__(self, watch: AttachmentWatch, parts: NpcParts) -> None:
         settings, controller, node, log = parts.settings, parts.controller, parts.node, parts.log
+        self._watch = watch
         self._controller = controller
         self._model = controller.model
         self._node = node
@@ -78,29 +77,36 @@ class StandaloneNetwork(Extension):
         self._has_policies = False
         # Whether a tested plugin has connected a pod since the start; and whether pods run here although none has.
         self._is_recognised = self._is_unrecognised = False
-        # When each port was first seen; None before the first survey.
+        # The pods that seem to run without a known sandbox, by UID.
+        self._missing: set[str] = set()
+        self._published: Mapping[PodKey, PodAddresses] = {}
+        # The other ports that are past the time in which they may become those of pods.
+        self._settled_ports: frozenset[str] = frozenset()
+        # When each other port was first seen; None before the first survey.
         self._ports_since: dict[str, float] | None = None
         self._remote_networks: tuple[Network, ...] = ()
         self._check_due = asyncio.Event()
-        self._poll: asyncio.TimerHandle | None = None
         self._masqueraded: tuple[int | None, float] = None, -math.inf
         controller.network = self
         node.change_bridge(ROUTED)
 
     async def start(self) -> None:
+        await self._watch.start()
         # This comes last, so that DNS responses are already held when a port opens.
         self._controller.after_commit.append(self._write_gate)
         asyncio.get_running_loop().add_reader(self._events.fileno(), self._read_events)
 
     async def stop(self) -> None:
         asyncio.get_running_loop().remove_reader(self._events.fileno())
-        if self._poll:
-            self._poll.cancel()
         self._events.close()
         self._gate.close()
 
     def list_tasks(self) -> Tasks:
-        return {"network": self._run_checks, "released-addresses": self._released.run}
+        return {
+            "network": self._run_checks,
+            "released-addresses": self._released.run,
+            "attachments": partial(self._watch.run, self._schedule_survey),
+        }
 
     def remove_rules(self) -> None:
         self._gate.remove()
@@ -156,7 +162,7 @@ class StandaloneNetwork(Extension):
 
     def locate_pods(self) -> dict[PodKey, PodAddresses]:
         model, dirty = self._model, self._model.peek_dirty()
-        # A container's start changes no rule, so the model does not mark its pod.
+        # A sandbox's condition changes no rule, so the model does not mark its pod.
         for key in {*dirty.pods, *(key for key, pod in self._pods.items() if model.pods.get(key) is not pod)}:
             self._is_survey_due |= self._pods.pop(key, None) is not None
             if (pod := model.pods.get(key)) and pod.runs_on(self._controller.node):
@@ -166,6 +172,9 @@ class StandaloneNetwork(Extension):
             has_policies = any(not policy.audit for policies in kinds for policy in policies.values())
             self._is_survey_due |= has_policies != self._has_policies
             self._has_policies = has_policies
+        published = (self._controller.own_node and self._controller.own_node.pod_addresses) or {}
+        self._is_survey_due |= published != self._published
+        self._published = published
         if is_due := self._is_survey_due or bool(dirty.nodes or dirty.namespaces):
             self._is_survey_due = True
             self._has_new_nodes |= bool(dirty.nodes)
@@ -174,37 +183,34 @@ class StandaloneNetwork(Extension):
                 self._is_survey_due = self._has_new_nodes = False
         self._released.update(model, dirty.pods)
         if is_due:
-            self._plan = self._plan_gate(time.monotonic())
+            self._plan = self._plan_gate()
         return self._addresses
 
     def _survey_node(self, now: float) -> None:
-        """This runs on the event loop, so that no status is newer than the sandboxes."""
-        owners, earlier = self._owners, (self._wiring.tunnel_versions, self._is_unrecognised)
-        expected = chain(*(pod.addresses for pod in self._pods.values()))
-        wiring = self._wiring = read_wiring(self._networks, [*owners.owned.values(), *owners.orphans], expected)
-        if self._ports_since is None and (node := self._controller.own_node) and node.pod_addresses:
-            owners.restore(node.pod_addresses, self._gate.select_unowned(wiring.candidates))
+        earlier = self._wiring.tunnel_versions, self._is_unrecognised
+        wiring = self._wiring = read_wiring(self._networks, self._watch.attachments, self._wiring.sandboxes)
         # Without its namespace, no selector of a cluster policy would match a pod.
-        pods = [pod for pod in self._pods.values() if pod.namespace in self._model.namespaces]
-        owners.booted = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
-        owners.candidates = wiring.candidates
-        owners.update(pods, wiring.sandboxes, now, is_current=API_UNREACHABLE.group not in self._controller.degraded)
+        uids = {pod.uid for pod in self._pods.values() if pod.namespace in self._model.namespaces}
+        self._owners.update(uids, wiring.sandboxes, now)
         self._is_recognised |= bool(wiring.sandboxes)
-        self._is_unrecognised = not self._is_recognised and bool(owners.missing)
+        self._track_ports(now)
+        self._missing = self._list_missing_pods()
+        self._is_unrecognised = not self._is_recognised and bool(self._missing)
         if self._has_new_nodes or earlier != (wiring.tunnel_versions, self._is_unrecognised):
             self._update_nodes()
         self._admit_pods()
-        self._track_ports(now)
         if wiring.bridge:
             borrowed_bridges.record_bridge(wiring.bridge, self._borrowed)
             self._node.change_bridge(wiring.bridge)
         self._report_wiring(now)
 
-    def _is_outside(self, pod: Pod) -> bool:
-        """Whether a pod's status shows that no tested plugin has connected it."""
-        if self._is_unrecognised and pod.uid in self._owners.missing:
-            return True
-        return not (pod.lacks_sandbox or all(is_pod_address(address, self._networks) for address in pod.addresses))
+    def _list_missing_pods(self) -> set[str]:
+        """While the runtime records every sandbox, a status without an attachment is merely stale."""
+        wiring = self._wiring
+        uids = {pod.uid for pod in self._pods.values() if pod.addresses and not pod.lacks_sandbox}
+        if self._is_recognised and self._settled_ports.isdisjoint(wiring.unrecorded_ports):
+            uids &= wiring.foreign_pods
+        return uids.difference(one.uid for one in wiring.sandboxes)
 
     def _admit_pods(self) -> None:
         """A pod whose port is unknown keeps the addresses of its status, for those packets that meet the rules."""
@@ -212,33 +218,42 @@ class StandaloneNetwork(Extension):
         closed = owners.orphans.union(owners.waiting if self._closes_new_pods and self._has_policies else ())
         ports, held = {}, set(chain(*(one.addresses for one in self._wiring.sandboxes)))
         for pod in self._pods.values():
-            addresses = owners.list_addresses(pod)
-            if addresses:
-                ports[owners.owned[pod.uid].port] = addresses
-            elif self._is_outside(pod) or (pod.uid in owners.missing and held.isdisjoint(pod.addresses)):
-                addresses = pod.addresses
+            addresses = pod.addresses if pod.uid in self._missing and held.isdisjoint(pod.addresses) else ()
+            if sandbox := owners.owned.get(pod.uid):
+                addresses = ports[sandbox.port] = sandbox.addresses
             model.admit(*pod.key, pod.uid, addresses)
             if addresses or pod.addresses:
-                outdated = () if addresses else pod.addresses
-                self._addresses[pod.key] = PodAddresses(pod.uid, addresses, outdated, pod.started)
+                outdated = tuple(one for one in pod.addresses if one not in addresses)
+                self._addresses[pod.key] = PodAddresses(pod.uid, addresses, outdated)
         taken = set(chain(*ports.values()))
         orphans = {one.port: tuple(address for address in one.addresses if address not in taken) for one in closed}
         model.ports, model.orphaned = ports | orphans, frozenset(chain(*orphans.values()))
 
     def _track_ports(self, now: float) -> None:
-        wiring, first_seen = self._wiring, -math.inf if self._ports_since is None else now
-        names = wiring.other_ports.union(sandbox.port for sandbox in wiring.sandboxes)
-        since = self._ports_since = {name: (self._ports_since or {}).get(name, first_seen) for name in names}
-        incomplete = (since[one.port] for one in wiring.sandboxes if len(one.addresses) < len(self._networks))
-        if self._poll:
-            self._poll.cancel()
-        if any(now - began < _SETUP_S for began in chain(incomplete, self._owners.missing.values())):
-            self._poll = asyncio.get_running_loop().call_later(_SETUP_POLL_S, self._schedule_survey)
+        wiring, ports = self._wiring, self._wiring.other_ports
+        if self._ports_since is None:
+            # A start neither closes a port that works, nor opens one that is being set up.
+            self._ports_since = dict.fromkeys(ports - self._gate.select_unopened(ports), -math.inf)
+        since = self._ports_since = {port: self._ports_since.get(port, now) for port in ports}
+        expected = wiring.unrecorded_ports if self._is_recognised else ()
+        self._settled_ports = frozenset(
+            port
+            for port in since
+            if not is_pod_port_name(port) or now - since[port] >= (_RECORDING_S if port in expected else _WIRING_S)
+        )
 
-    def _plan_gate(self, now: float) -> GatePlan | None:
+    def _list_ready_ports(self) -> Iterator[str]:
+        """Other nodes must be able to know a pod, or they could take it for the previous owner of its address."""
+        for pod in self._pods.values():
+            entry = self._published.get(pod.key)
+            announced = {*pod.addresses, *(entry.addresses if entry and entry.uid == pod.uid else ())}
+            own = self._owners.owned.get(pod.uid)
+            if own and announced.intersection(own.addresses) and self._released.pending.isdisjoint(own.addresses):
+                yield own.port
+
+    def _plan_gate(self) -> GatePlan | None:
         """A node without pods needs the gate for its first one, and so does one whose pods ended with a reboot."""
-        since, ports = self._ports_since or {}, self._wiring.other_ports
-        others = frozenset(one for one in ports if not is_pod_port_name(one) or now - since[one] >= _SETUP_S)
+        others = self._settled_ports
         if not (self._has_policies and self._networks) or (
             self._is_unrecognised and any(map(is_pod_port_name, others))
         ):
@@ -247,10 +262,8 @@ class StandaloneNetwork(Extension):
         # Conntrack does not show IPVS's DNAT, so the clients of node ports would count as masqueraded pods.
         remote = self._remote_networks if options.hook is Hook.FORWARD else ()
         rules = GateRules(self._networks, remote, options.bridge, self._wiring.vxlan_ports, self._closes_new_pods)
-        owned = self._owners.owned.values()
-        ready = frozenset(one.port for one in owned if self._released.pending.isdisjoint(one.addresses))
-        claimed = frozenset(one.port for one in self._owners.list_claimed()) - ready
-        return GatePlan(rules, ready, others, frozenset(one.port for one in self._owners.orphans), claimed)
+        orphans = frozenset(one.port for one in self._owners.orphans)
+        return GatePlan(rules, frozenset(self._list_ready_ports()), others, orphans)
 
     async def _write_gate(self) -> None:
         if self._ports_since is None:
@@ -266,9 +279,9 @@ class StandaloneNetwork(Extension):
         """Packets to a vacant address leave conntrack entries, by which its next pod's packets would be replies."""
         owned = set(self._owners.owned.values())
         new = owned - self._purged if self._plan and self._closes_new_pods else ()
-        if new and (closed := self._gate.select_unopened(new)):
-            self._released.add(chain(*(one.addresses for one in closed)))
-            self._plan = self._plan_gate(time.monotonic())
+        if new and (closed := self._gate.select_unopened(one.port for one in new)):
+            self._released.add(chain(*(one.addresses for one in new if one.port in closed)))
+            self._plan = self._plan_gate()
         self._purged = owned
 
     # --- checks ---
@@ -306,9 +319,9 @@ class StandaloneNetwork(Extension):
         problem.set() if now - seen_at < _MASQUERADE_MEMORY_S else problem.clear()
 
     def _report_wiring(self, now: float) -> None:
-        Problem(problems.UNTESTED_NETWORK, self._log).set_error("; ".join(self._list_faults(now)))
-        undecided = filter(self._owners.is_undecided, self._pods.values())
-        Problem(problems.STATUSES_OLD, self._log).set_error(_abbreviate_values(undecided))
+        Problem(problems.UNTESTED_NETWORK, self._log).set_error("; ".join(self._list_faults()))
+        unrecorded = self._settled_ports & self._wiring.unrecorded_ports
+        Problem(problems.RESULTS_MISSING, self._log).set_error(_abbreviate_values(unrecorded))
         found, expected = self._wiring.bridge.replace(ROUTED, _NO_BRIDGE), self._expected_bridge
         wrong = Problem(problems.WRONG_BRIDGE, self._log)
         wrong.set(found=found, expected=expected) if found and expected not in ("", found) else wrong.clear()
@@ -316,15 +329,15 @@ class StandaloneNetwork(Extension):
         closed = self._model.orphaned.intersection(chain(*overdue))
         Problem(problems.SANDBOXES_WAITING, self._log).set_error(_abbreviate_values(map(ip_address, closed)))
 
-    def _list_faults(self, now: float) -> Iterator[str]:
+    def _list_faults(self) -> Iterator[str]:
         yield from self._wiring.faults
         if not self._networks:
             yield f"the Node {self._controller.node} has no spec.podCIDRs"
             return
-        # A virtual machine behind a port without addresses answers only when it has booted.
-        patience = _MISSING_AFTER_S if all(one.addresses for one in self._wiring.sandboxes) else _WAITING_AFTER_S
-        overdue = {uid for uid, since in self._owners.missing.items() if now - since >= patience}
-        if pods := [pod for pod in self._pods.values() if pod.uid in overdue or self._is_outside(pod)]:
+        if self._settled_ports & self._wiring.unrecorded_ports:
+            # That is reported, and explains the missing pods.
+            return
+        if pods := [pod for pod in self._pods.values() if pod.uid in self._missing]:
             networks = _abbreviate_values(self._networks)
             yield f"no port of a tested plugin in {networks} leads to {_abbreviate_values(pods)}"
 

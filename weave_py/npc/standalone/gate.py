@@ -22,7 +22,6 @@ from linux.nft.wire import NftSession
 from weave_py.npc.kernel.cleanup import GATE_FAMILIES, GATE_TABLE, remove_gate
 from weave_py.npc.model.ranges import Network
 from weave_py.npc.model.verdict import MLD_HOP_LIMIT, MLD_TYPES, ND_HOP_LIMIT, ND_TYPES
-from weave_py.npc.standalone.owners import Sandbox
 from weave_py.npc.standalone.wiring import PORT_PREFIX
 
 _COMMENT = "closes new pods until their policies are in force; rewritten by weave-npc"
@@ -43,7 +42,7 @@ _BASE_CHAINS = {
         _TRANSLATED: (Hook.POSTROUTING, _AFTER_SOURCE_NAT),
     },
 }
-_OPEN, _OTHERS, _ORPHANS, _CLAIMED = "open", "others", "orphans", "claimed"
+_OPEN, _OTHERS, _ORPHANS = "open", "others", "orphans"
 # By IP version.
 _ETHERTYPES, _SOURCE, _DESTINATION = {4: 0x0800, 6: 0x86DD}, {4: 12, 6: 8}, {4: 16, 6: 24}
 _HOP_LIMIT, _ARP = 7, 0x0806
@@ -64,13 +63,12 @@ class GateRules(NamedTuple):
 
 
 class GatePlan(NamedTuple):
-    """No rule applies to the `other_ports`. The `claimed_ports` are closed, but tell the next process of a claim."""
+    """No rule applies to the `other_ports`."""
 
     rules: GateRules
     open_ports: frozenset[str]
     other_ports: frozenset[str]
     orphaned_ports: frozenset[str]
-    claimed_ports: frozenset[str]
 
 
 class Gate:
@@ -107,19 +105,14 @@ class Gate:
         self._written = None
         remove_gate()
 
-    def select_unopened(self, sandboxes: Iterable[Sandbox]) -> list[Sandbox]:
-        """Return those whose ports the kernel's table does not list as open; none without a table."""
+    def select_unopened(self, ports: Iterable[str]) -> set[str]:
+        """Return those that the kernel's table does not list as open; none without a table."""
         if GATE_TABLE not in list_tables(channel=self._channel):
-            return []
+            return set()
         opened = {
             member.key for name in (_OPEN, _OTHERS) for member in list_elements(GATE_TABLE, name, channel=self._channel)
         }
-        return [sandbox for sandbox in sandboxes if nf.encode_ifname(sandbox.port) not in opened]
-
-    def select_unowned(self, sandboxes: Iterable[Sandbox]) -> list[Sandbox]:
-        """Return the unopened ones, except those that a status had already claimed."""
-        claimed = {member.key for member in list_elements(GATE_TABLE, _CLAIMED, channel=self._channel)}
-        return [one for one in self.select_unopened(sandboxes) if nf.encode_ifname(one.port) not in claimed]
+        return {port for port in ports if nf.encode_ifname(port) not in opened}
 
     def count_masqueraded(self) -> int:
         # `marked` counts first and is read last, so a packet in between causes no excess.
@@ -171,7 +164,6 @@ def _build_change(family: Family, before: GatePlan, after: GatePlan) -> Transact
 
 def _list_set_keys(plan: GatePlan) -> dict[str, set[bytes]]:
     ports = {_OPEN: plan.open_ports, _OTHERS: plan.other_ports, _ORPHANS: plan.orphaned_ports}
-    ports[_CLAIMED] = plan.claimed_ports
     return {name: set(map(nf.encode_ifname, members)) for name, members in ports.items()}
 
 
@@ -198,7 +190,7 @@ def _list_closing_rules(networks: tuple[Network, ...]) -> _Rules:
     yield _FROM_PORT, nf.in_interface_in(_OPEN) + nf.accept()
     for name in (_OPEN, _OTHERS):
         yield _TO_PORT, nf.out_interface_in(name) + nf.accept()
-    # The kubelet calls an HTTP hook before it publishes the pod's address. A masqueraded client has no socket here.
+    # The kubelet may call a hook or a probe before the port opens. A masqueraded client has no socket here.
     for chain, other_end, of_kubelet in (
         (_FROM_PORT, _DESTINATION, nf.tcp_flags(nf.TcpFlag.ACK, nf.TcpFlag.ACK)),
         (_TO_PORT, _SOURCE, nf.protocol(socket.IPPROTO_TCP) + nf.has_socket()),

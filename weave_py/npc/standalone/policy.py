@@ -1,11 +1,15 @@
 """The hook by which weave-npc runs without the router; see `weave_py.features`."""
 
-from weave_py.npc.extension import Extension, NpcParts
+from functools import partial
+
+from weave_py.npc.extension import ExtensionFactory
+from weave_py.npc.settings import NpcSettings
 
 
-def create_extension(parts: NpcParts) -> Extension | None:
-    if not parts.settings.standalone:
+def prepare_extension(settings: NpcSettings) -> ExtensionFactory | None:
+    if not settings.standalone:
         return None
+    from weave_py.npc.standalone.attachments import AttachmentWatch
     from weave_py.npc.standalone.component import StandaloneNetwork
 
-    return StandaloneNetwork(parts)
+    return partial(StandaloneNetwork, AttachmentWatch(settings.cni_results))

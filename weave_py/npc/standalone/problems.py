@@ -14,8 +14,10 @@ UNTESTED_NETWORK = declare_failure(
 WRONG_BRIDGE = declare_failure(
     "wrong-bridge", "the pods' bridge is {found}, not {expected}", "remove networkPolicy.bridge, or set it to {found}"
 )
-STATUSES_OLD = declare_failure(
-    "old-statuses", "the statuses of {error} seem older than the node's boot", "wait half a minute for the kubelet"
+RESULTS_MISSING = declare_failure(
+    "cni-results",
+    "the container runtime has recorded no pod for the ports {error}",
+    "use containerd or CRI-O, and cniVersion 0.3.0 or later; if /var/lib/cni was deleted, recreate the node's pods",
 )
 PORTS_UNREAD = declare_failure("ports", "the pods' ports cannot be read: {error}")
 GATE_REFUSED = declare_failure("gate", "new pods are not closed and opened: {error}")
@@ -25,7 +27,7 @@ PODS_MASQUERADED = declare_failure(
     "turn off ipMasq in the CNI configuration and recreate the pods, or exempt the pod range from masquerading",
 )
 # With these, the rules may not do what the policies say.
-RULE_FAULTS = UNTESTED_NETWORK, STATUSES_OLD, PORTS_UNREAD, GATE_REFUSED, PODS_MASQUERADED
+RULE_FAULTS = UNTESTED_NETWORK, RESULTS_MISSING, PORTS_UNREAD, GATE_REFUSED, PODS_MASQUERADED
 BRIDGE_FIREWALLED = declare_warning(
     "forward-policy",
     "weave-npc has turned on br_netfilter, so packets between local pods now meet the drop policy of {error}",
@@ -38,8 +40,8 @@ SECOND_CONTROLLER = declare_warning(
 )
 SANDBOXES_WAITING = declare_warning(
     "waiting-pods",
-    "the sandboxes at {error} are still closed, since no pod's status has these addresses",
-    "wait for their images; if a postStart hook needs the network, use an init container or --startup=open",
+    "the sandboxes at {error} are closed, since the API server does not list their pods",
+    "wait for deleted pods to end; for a static pod, look in the kubelet's log why it has no mirror pod",
 )
 CONNECTIONS_KEPT = declare_warning("conntrack", "{error}: a new pod may inherit the connections of its address")
 
@@ -62,5 +64,5 @@ def describe_limits(
         limits["tunnel"] = f"any process on a host that reaches UDP port {ports} of this node can use a pod's address"
         limits["tunnel"] += "; while a policy is enforced, pods cannot send to that port of any address"
     if not closes_new_pods:
-        limits["startup"] = "with --startup=open, a pod is unfiltered until weave-npc sees its address in its status"
+        limits["startup"] = "with --startup=open, a pod is unfiltered until weave-npc has written its rules"
     return limits

@@ -4,27 +4,23 @@ Both tested plugins name a pod's port `veth` and eight hexadecimal digits. `brid
 host address of the node's podCIDR on the bridge. `ptp` puts it on each port, and adds a host route to the pod.
 """
 
-import contextlib
 import re
-import socket
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from ipaddress import ip_address
-from itertools import islice
 from typing import NamedTuple
 
-from linux.netlink.peer_addresses import MAX_ADDRESSES
 from linux.netlink.rtnetlink import Link, Rtnetlink
 from linux.netlink.rtnetlink.address import RT_SCOPE_LINK, AddressEntry
 from linux.nft.readback import list_chains, list_tables
 from linux.nft.ruleset import Family
 from weave_py.npc.model.ranges import Network
 from weave_py.npc.standalone.owners import Sandbox
+from weave_py.npc.standalone.results import Attachment
 
 PORT_PREFIX = "veth"
 # Stands for the bridge's name in the rules if there is no bridge.
 ROUTED = f"{PORT_PREFIX}*"
 _PORT_NAME = re.compile(f"{PORT_PREFIX}[0-9a-f]{{8}}")
-_DISCARD_PORT = 9
 _CILIUM_DEVICE = "cilium_host"
 _OTHER_TABLES = ("kube-network-policies", "kindnet-network-policies")
 _OTHER_CHAINS = ("KUBE-ROUTER-FORWARD", "cali-FORWARD")
@@ -33,7 +29,7 @@ _OTHER_CHAINS = ("KUBE-ROUTER-FORWARD", "cali-FORWARD")
 class Wiring(NamedTuple):
     """`bridge` is the name of the pods' bridge, or ROUTED; empty while nothing shows the plugin.
 
-    `other_ports` have the prefix of pods' ports, but are not wired like them. `faults` are the untested features.
+    `other_ports` have the prefix of pods' ports, but lead to no known sandbox. `faults` are the untested features.
     `tunnel_versions` are the IP versions in which a tunnel has the podCIDR's lowest address, as those of Flannel do.
     """
 
@@ -43,45 +39,43 @@ class Wiring(NamedTuple):
     tunnel_versions: frozenset[int] = frozenset()
     vxlan_ports: frozenset[int] = frozenset()
     faults: tuple[str, ...] = ()
-    # All ports that are named like those of pods, without addresses. They may be recognised later.
-    candidates: tuple[Sandbox, ...] = ()
+    # Those of the `other_ports` that are wired like pods' ports, but have no attachment.
+    unrecorded_ports: frozenset[str] = frozenset()
+    # The UIDs of the pods with an attachment of another kind.
+    foreign_pods: frozenset[str] = frozenset()
 
 
-def read_wiring(networks: Sequence[Network], owned: Collection[Sandbox], expected: Iterable[bytes]) -> Wiring:
+def read_wiring(networks: Sequence[Network], attachments: Collection[Attachment], known: Iterable[Sandbox]) -> Wiring:
     """`networks` are the node's podCIDRs. Takes milliseconds. Raises OSError.
 
-    The `owned` sandboxes keep their addresses, whatever a pod with CAP_NET_ADMIN has configured since.
-    `expected` are the addresses in the pods' statuses.
+    The `known` sandboxes last as long as their ports, since a bridge that is being repaired has no address or no ports.
     """
     with Rtnetlink() as host:
         links = {link.index: link for link in host.list_links()}
         entries = [one for one in host.dump_addresses(0, None) if one.scope < RT_SCOPE_LINK and one.ifindex in links]
-        first, lowest = ({network[offset].packed for network in networks} for offset in (1, 0))
-        gateways = {one.ifindex for one in entries if one.packed in first}
-        tunnels = [one for one in entries if one.packed in lowest]
-        ports = [link for link in links.values() if _is_pod_port(link, links, gateways)]
-        # A bridge that is being repaired has no address or no ports for a moment.
-        kept = [one for one in owned if one.ifindex in links and links[one.ifindex].name == one.port]
-        kept_ports = {one.port for one in kept}
-        sandboxes = (*kept, *_read_sandboxes(host, [link for link in ports if link.name not in kept_ports], networks))
-        unseen = set(expected).difference(*(one.addresses for one in sandboxes))
-        sought = sorted(one for one in unseen if is_pod_address(one, networks))
-        sandboxes = tuple(_find_nested_addresses(host, sandboxes, links, sought))
+    first, lowest = ({network[offset].packed for network in networks} for offset in (1, 0))
+    gateways = {one.ifindex for one in entries if one.packed in first}
+    tunnels = [one for one in entries if one.packed in lowest]
+    ports = [link for link in links.values() if _is_pod_port(link, links, gateways)]
+    sandboxes = {one.port: one for one in known if one.ifindex in links and links[one.ifindex].name == one.port}
+    new_ports = {link.name: link.index for link in ports if link.name not in sandboxes}
+    sandboxes |= {one.port: one for one in _list_sandboxes(new_ports, attachments, networks)}
     bridges = {links[link.master].name if link.master else ROUTED for link in ports}
     faults = list(_list_faults(links, ports, entries, networks))
     untested = {link.name for link in (links[one.ifindex] for one in tunnels) if link.kind != "vxlan"}
     faults += (f"the tunnel {name} is not VXLAN, and only vxlan and host-gw are tested" for name in sorted(untested))
     if len(bridges) > 1:
         faults.append(f"pods are connected in several ways ({', '.join(sorted(bridges))})")
-    named_alike = frozenset(link.name for link in links.values() if link.name.startswith(PORT_PREFIX))
+    others = frozenset(link.name for link in links.values() if link.name.startswith(PORT_PREFIX)).difference(sandboxes)
     return Wiring(
         min(bridges, default=""),
-        sandboxes,
-        named_alike.difference(one.port for one in sandboxes),
+        tuple(sandboxes.values()),
+        others,
         frozenset(one.cidr.version for one in tunnels),
         frozenset(filter(None, (link.vxlan_port for link in links.values()))),
         tuple(faults),
-        tuple(Sandbox(link.index, link.name, ()) for link in links.values() if is_pod_port_name(link.name)),
+        others.intersection(new_ports),
+        frozenset(one.uid for one in attachments if not any(map(is_pod_port_name, set(one.interfaces) - others))),
     )
 
 
@@ -91,40 +85,14 @@ def _is_pod_port(link: Link, links: dict[int, Link], gateways: Collection[int]) 
     return link.master in gateways and links[link.master].kind == "bridge" if link.master else link.index in gateways
 
 
-def _read_sandboxes(host: Rtnetlink, ports: Sequence[Link], networks: Sequence[Network]) -> Iterator[Sandbox]:
-    found: dict[int | None, list[bytes]] = {link.index: [] for link in ports}
-    if not all(link.master for link in ports):
-        for entry in (*host.list_routes(), *host.list_routes(socket.AF_INET6)):
-            if entry.index in found and entry.route.destination.num_addresses == 1:
-                found[entry.index].append(entry.route.destination[0].packed)
-    for link in ports:
-        if link.master and link.peer:
-            # The sandbox may have ended meanwhile. Without an address it stays closed.
-            with contextlib.suppress(OSError):
-                in_pod = islice(host.dump_addresses(link.peer, link.peer_nsid), MAX_ADDRESSES)
-                found[link.index] = [entry.packed for entry in in_pod]
-        yield Sandbox(link.index, link.name, tuple(one for one in found[link.index] if is_pod_address(one, networks)))
-
-
-def _find_nested_addresses(
-    host: Rtnetlink, sandboxes: Sequence[Sandbox], links: dict[int, Link], sought: Sequence[bytes]
+def _list_sandboxes(
+    ports: dict[str, int], attachments: Iterable[Attachment], networks: Sequence[Network]
 ) -> Iterator[Sandbox]:
-    """gVisor and KubeVirt take the addresses off the pod's interface, so only the replies to ARP and ND show them."""
-    found: dict[int | None, list[bytes]] = {}
-    for bridge in filter(None, {links[one.ifindex].master for one in sandboxes if not one.addresses}):
-        for address in sought:
-            with contextlib.suppress(OSError):
-                if (mac := host.find_neighbour_mac(bridge, address)) and (port := host.find_fdb_port(bridge, mac)):
-                    found.setdefault(port, []).append(address)
-                else:
-                    _solicit_neighbour(address)
-    return (one._replace(addresses=one.addresses or tuple(found.get(one.ifindex, ()))) for one in sandboxes)
-
-
-def _solicit_neighbour(address: bytes) -> None:
-    """An empty datagram makes the kernel resolve the address, for a later survey."""
-    with socket.socket(socket.AF_INET if len(address) == 4 else socket.AF_INET6, socket.SOCK_DGRAM) as sender:
-        sender.sendto(b"", socket.MSG_DONTWAIT, (str(ip_address(address)), _DISCARD_PORT))
+    for attachment in attachments:
+        for name in ports.keys() & attachment.interfaces:
+            packed = (ip_address(text).packed for text in attachment.addresses)
+            addresses = tuple(one for one in packed if is_pod_address(one, networks))
+            yield Sandbox(ports[name], name, addresses, attachment.uid)
 
 
 def is_pod_port_name(name: str) -> bool:

@@ -1,4 +1,4 @@
-"""weave-npc --standalone over the real CNI plugins, on one of two nodes. The test plays the kubelet."""
+"""weave-npc --standalone over the real CNI plugins, on one of two nodes. The test plays kubelet and runtime."""
 
 import contextlib
 import json
@@ -46,6 +46,8 @@ class Bed:
         self.place, self.objects, self.plugin = place, api.objects, plugin
         self._url, self._directory, self._count = api.url, directory, 0
         self.daemon = Daemon(place, "n1", api.url, directory)
+        self.results = directory / "results"
+        self.results.mkdir(0o700)
         self.objects.install(CLUSTER_POLICIES)
         for number in (1, 2):
             status = {"addresses": [{"type": "InternalIP", "address": place.underlay.host(number).address}]}
@@ -67,10 +69,12 @@ class Bed:
 
     def start(self, *flags: str, wait: bool = True) -> None:
         self.daemon.stop()
-        self.daemon = Daemon(self.place, "n1", self._url, self._directory, ("--standalone", *flags))
+        self.daemon = Daemon(
+            self.place, "n1", self._url, self._directory, ("--standalone", f"--cni-results={self.results}", *flags)
+        )
         self.daemon.start(wait=wait)
 
-    def add_sandbox(self, address: str, **options: Any) -> None:
+    def add_sandbox(self, address: str, uid: str = "new", **options: Any) -> None:
         self._count += 1
         number = int(address.split(".")[2])
         name = self.place.pods[address] = self.place.pods[in_ipv6(address)] = (
@@ -88,7 +92,10 @@ class Bed:
         config["runtimeConfig"] = {"ips": [address, in_ipv6(address)]}
         variables = f"CNI_CONTAINERID={name} CNI_NETNS=/run/netns/{name} CNI_IFNAME=eth0 CNI_COMMAND=ADD"
         command = ("env", *variables.split(), f"CNI_PATH={_PLUGINS}", str(_PLUGINS / config["type"]))
-        run(*inside(self.place.hosts[f"n{number}"], *command), stdin=json.dumps(config))
+        result = json.loads(run(*inside(self.place.hosts[f"n{number}"], *command), stdin=json.dumps(config)))
+        if number == 1:
+            cached = {"kind": "cniCacheV1", "ifName": "eth0", "cniArgs": [["K8S_POD_UID", uid]], "result": result}
+            (self.results / f"cbr0-{name}-eth0").write_text(json.dumps(cached))
 
     def remove_sandbox(self, address: str) -> None:
         run("ip", "-n", self.place.pods[address], "link", "delete", "eth0")
@@ -102,7 +109,7 @@ class Bed:
         )
 
     def add_pod(self, pod: str, address: str, **options: Any) -> None:
-        self.add_sandbox(address, **options)
+        self.add_sandbox(address, pod.split("/")[1], **options)
         self.put_pod(pod, address)
 
     def await_pod(self, pod: str) -> None:
@@ -182,7 +189,8 @@ def test_sandbox_is_open_only_while_a_pod_owns_it(bed: Bed) -> None:
     bed.start()
     bed.expect_open((FREE, REMOTE), (GATEWAY, NEW))
     bed.expect_closed(*_ALL_WAYS)
-    bed.put_pod("shop/new", NEW)
+    # During a postStart hook, the status has no address.
+    bed.put_pod("shop/new")
     bed.await_pod("shop/new")
     bed.expect_open(*_ALL_WAYS)
     bed.objects.remove("pods", "new", "shop")
@@ -203,9 +211,7 @@ def test_sandbox_is_open_only_while_a_pod_owns_it(bed: Bed) -> None:
 @mainly_bridge
 def test_new_sandbox_inherits_nothing_with_an_address(bed: Bed) -> None:
     def is_tracked(address: str) -> bool:
-        tracked = bed.place.on_host("n1", lambda: list_tracked_flows([socket.inet_aton(address)]))
-        # weave-npc itself sends to the discard port, to find an address that no interface shows.
-        return any(entry.flow.port != 9 for entry in tracked)
+        return bool(bed.place.on_host("n1", lambda: list_tracked_flows([socket.inet_aton(address)])))
 
     bed.add_pod("shop/free", FREE)
     bed.add_pod("shop/old", NEW)
@@ -214,7 +220,6 @@ def test_new_sandbox_inherits_nothing_with_an_address(bed: Bed) -> None:
         wait_until("a datagram arrives", lambda: bool(bed.list_arrivals((source, FREE))), _WAIT_S)  # noqa: B023
         assert is_tracked(source)
     wait_until("the pod is published", lambda: "shop/old" in str(bed.objects.get("nodes", "n1")), _WAIT_S)
-    bed.put_pod("jail/new")
     bed.remove_sandbox(NEW)
     bed.add_sandbox(NEW)
     bed.expect_closed(*_ALL_WAYS)
@@ -285,7 +290,6 @@ def test_pod_does_not_reach_the_tunnel_of_a_node(bed: Bed) -> None:
 def test_new_sandbox_is_open_on_request_or_without_policies(bed: Bed, has_policy: bool) -> None:
     if not has_policy:
         bed.objects.remove("networkpolicies", "deny", "jail")
-    bed.put_pod("shop/new")
     bed.add_sandbox(NEW)
     bed.start(*["--startup=open"] * has_policy)
     bed.expect_open((NEW, REMOTE), (REMOTE, NEW))
@@ -342,9 +346,10 @@ def test_pod_is_found_behind_its_interface_and_in_its_next_sandbox(bed: Bed) -> 
     bed.start()
     wait_until("the port opens", lambda: bool(bed.list_arrivals((NEW, REMOTE))), _WAIT_S)
     bed.remove_sandbox(NEW)
-    bed.add_sandbox(NEW)
+    bed.daemon.stop()
+    bed.add_sandbox(NEW, "vm")
     bed.expect_closed((NEW, REMOTE))
-    bed.put_pod("shop/vm", NEW, containerStatuses=[{"state": {"running": {"startedAt": "2999-01-01T00:00:00Z"}}}])
+    bed.start()
     wait_until("the next port opens", lambda: bool(bed.list_arrivals((NEW, REMOTE))), _WAIT_S)
 
 
@@ -458,7 +463,7 @@ def test_new_pod_does_not_answer_what_was_sent_to_its_vacant_address(bed: Bed, w
 
 def test_published_pod_opens_after_a_restart_before_its_purge(bed: Bed) -> None:
     bed.put_pod("shop/pending")
-    bed.add_sandbox(FREE)
+    bed.add_sandbox(FREE, "free")
     bed.add_sandbox(NEW)
     bed.start()
     wait_until("the gate exists", lambda: "gate" in nft(bed.place, "list tables"), _WAIT_S)
@@ -498,13 +503,30 @@ def test_node_receives_the_broadcasts_of_its_other_bridges(bed: Bed) -> None:
     wait_until("a broadcast arrives", lambda: bool(bed.list_arrivals(("172.30.0.2", "172.30.0.255"))), _WAIT_S)
 
 
-def test_virtual_machine_that_boots_during_a_restart_opens(bed: Bed) -> None:
-    bed.add_pod("shop/vm", NEW)
-    bed.put_pod("shop/pending")
-    configure = partial(run, "ip", "-n", bed.place.pods[NEW], "-batch", "-")
-    configure(stdin="address flush dev eth0\nlink add inner up type bridge\nlink set eth0 master inner\n")
+def test_pods_without_results_are_reported_and_keep_their_policies(bed: Bed) -> None:
+    bed.add_pod("shop/free", FREE)
+    bed.add_pod("jail/new", NEW)
+    for file in bed.results.iterdir():
+        file.unlink()
+    bed.add_pod("shop/third", THIRD)
+    bed.start(wait=False)
+    assert bed.await_problem("cni-results").count("veth") == 2
+    wait_until("the gate exists", lambda: "gate" in nft(bed.place, "list tables"), _WAIT_S)
+    bed.expect_open((FREE, THIRD), (REMOTE, FREE))
+    bed.expect_closed((NEW, FREE), (THIRD, NEW))
+
+
+def test_port_stays_closed_across_a_restart_until_its_result_is_written(bed: Bed) -> None:
+    bed.add_pod("shop/free", FREE)
     bed.start()
-    wait_until("the pod is published", lambda: "shop/vm" in str(bed.objects.get("nodes", "n1")), _WAIT_S)
+    wait_until("the gate exists", lambda: "gate" in nft(bed.place, "list tables"), _WAIT_S)
+    bed.daemon.stop()
+    bed.add_pod("shop/new", NEW)
+    file = max(bed.results.iterdir())
+    result = file.read_text()
+    file.write_text("")
     bed.start()
-    configure(stdin=f"address add {NEW}/24 dev inner\nroute add default via {GATEWAY}\n")
+    bed.await_pod("shop/free")
+    bed.expect_closed(*_ALL_WAYS)
+    file.write_text(result)
     wait_until("the port opens", lambda: bool(bed.list_arrivals((NEW, REMOTE))), _WAIT_S)

@@ -69,12 +69,14 @@ spec:
               add: [NET_ADMIN, SETUID]
           volumeMounts:
             - {name: npc-state, mountPath: /var/lib/weave/npc}
+            - {name: cni-cache, mountPath: /var/lib/cni, readOnly: true}
             - {name: weave-run, mountPath: /run/weave}
             - {name: npc-token, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
       volumes:
         - {name: npc-state, hostPath: {path: /var/lib/weave/npc, type: DirectoryOrCreate}}
+        - {name: cni-cache, hostPath: {path: /var/lib/cni, type: DirectoryOrCreate}}
         - {name: weave-run, hostPath: {path: /run/weave, type: DirectoryOrCreate}}
-        # With mode 0400, only the API proxy of weave-npc, which stays root, can read the token.
+        # With mode 0400, only root can read the token, as the API proxy of weave-npc does.
         - name: npc-token
           projected:
             defaultMode: 256

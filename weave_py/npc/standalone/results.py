@@ -1,0 +1,78 @@
+"""The process that reports the container runtime's cached results of CNI ADD, which only root can read.
+
+libcni writes a file for each attachment before any container of the pod starts, and removes it after CNI DEL. Files
+may be left from earlier boots. This process prints all attachments as a line of JSON, at first and after each change.
+It has no capabilities, takes no requests, and ends when its standard input does.
+"""
+
+import contextlib
+import json
+import os
+import select
+import sys
+from ipaddress import ip_interface
+from pathlib import Path
+from typing import NamedTuple
+
+from linux.privileges import limit_capabilities
+
+_POLL_S = 0.05
+# Files are written in place, and timestamps are coarse. So the directory is also read without a sign of change.
+_POLLS_PER_SCAN = 20
+
+
+class Attachment(NamedTuple):
+    """A pod's connection to a network. `interfaces` are those on the node."""
+
+    uid: str
+    interfaces: list[str]
+    addresses: list[str]
+
+
+def parse_result(text: bytes) -> Attachment | None:
+    """Return None for a loopback interface, and for anything but a pod's result. Raises ValueError if incomplete."""
+    document = json.loads(text)
+    try:
+        uid, result = dict(document["cniArgs"])["K8S_POD_UID"], document["result"]
+        interfaces = [str(one["name"]) for one in result.get("interfaces") or () if not one.get("sandbox")]
+        addresses = [str(ip_interface(one["address"]).ip) for one in result.get("ips") or ()]
+        return None if document["ifName"] == "lo" else Attachment(str(uid), interfaces, addresses)
+    except (KeyError, TypeError, ValueError, AttributeError):
+        return None
+
+
+def read_results(directory: Path, known: dict[str, Attachment | None]) -> dict[str, Attachment | None]:
+    """Return the complete files by name. A name has its sandbox's ID, so the `known` ones are not read again."""
+    results = {}
+    # weave-npc reports each port that lacks a result.
+    with contextlib.suppress(OSError):
+        for name in os.listdir(directory):
+            with contextlib.suppress(OSError, ValueError):
+                results[name] = known[name] if name in known else parse_result((directory / name).read_bytes())
+    return results
+
+
+def _read_change_time(directory: Path) -> int:
+    try:
+        return directory.stat().st_mtime_ns
+    except OSError:
+        return 0
+
+
+def _report_results(directory: Path) -> None:
+    reported = None
+    while True:
+        changed_at = _read_change_time(directory)
+        if (results := read_results(directory, reported or {})) != reported:
+            print(json.dumps(list(filter(None, results.values()))), flush=True)
+            reported = results
+        for _ in range(_POLLS_PER_SCAN):
+            if select.select([sys.stdin], [], [], _POLL_S)[0]:
+                return
+            if _read_change_time(directory) != changed_at:
+                break
+
+
+if __name__ == "__main__":
+    limit_capabilities()
+    _report_results(Path(sys.argv[1]))
