@@ -26,6 +26,7 @@ _TCP_STATES = dict(
     enumerate(("SYN_SENT", "SYN_RECV", "ESTABLISHED", "FIN_WAIT", "CLOSE_WAIT", "LAST_ACK", "TIME_WAIT", "CLOSE"), 1)
 )
 _BE_LIBERAL = 0x08
+_CTA_STATUS_MASK, _IPS_SEEN_REPLY = 26, 0x02
 _CTA_PROTO_NUM, _CTA_PROTO_SRC_PORT, _CTA_PROTO_DST_PORT = 1, 2, 3
 # The attributes that hold the source and the destination address, by family.
 _CTA_IP: dict[int, tuple[int, int]] = {socket.AF_INET: (1, 2), socket.AF_INET6: (3, 4)}
@@ -57,10 +58,18 @@ class Conntrack(Session):
     def __init__(self) -> None:
         super().__init__(codec.NETLINK_NETFILTER)
 
-    def list_entries(self, keep: Callable[[bytes], bool] | None = None) -> Iterator[ConntrackEntry]:
+    def list_entries(
+        self, keep: Callable[[bytes], bool] | None = None, *, only_unanswered: bool = False
+    ) -> Iterator[ConntrackEntry]:
         """Yield the IP connections. `keep` can reject a raw message, which is much cheaper than parsing it."""
-        for payload in self.dump(_CT_GET, codec.encode_nfgenmsg(socket.AF_UNSPEC), keep):
+        request = codec.encode_nfgenmsg(socket.AF_UNSPEC)
+        if only_unanswered:
+            request += codec.be32(_CTA_STATUS, 0) + codec.be32(_CTA_STATUS_MASK, _IPS_SEEN_REPLY)
+        for payload in self.dump(_CT_GET, request, keep):
             family, attributes = payload[0], codec.parse_attributes(payload, codec.NFGENMSG_SIZE)
+            # Before 5.15, Linux ignores the status in the request.
+            if only_unanswered and codec.decode_be(attributes.get(_CTA_STATUS)) & _IPS_SEEN_REPLY:
+                continue
             if family in _CTA_IP and _CTA_TUPLE_REPLY in attributes:
                 original, reply = attributes[_CTA_TUPLE_ORIG], attributes[_CTA_TUPLE_REPLY]
                 selector = codec.encode_nfgenmsg(family) + codec.nested(_CTA_TUPLE_ORIG, original)

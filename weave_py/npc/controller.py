@@ -106,6 +106,8 @@ class Controller:
         self._fetch = fetch
         self._observe = observe
         self._admitted = admitted or AdmittedPods(None)
+        # The addresses of new interfaces, until a commit has given them to their pods.
+        self._starting: set[bytes] = set()
         self._tasks = asyncio.TaskGroup()
         self._unlisted = {kind.name for kind in KINDS}
         self._listed: defaultdict[str, asyncio.Event] = defaultdict(asyncio.Event)
@@ -206,7 +208,7 @@ class Controller:
             return
         name = ports.propose_port_name(interface)
         if ports.is_port_id(interface) and name not in self.model.ports:
-            self._admitted.add_interface(key, uid, interface, addresses).port_names[interface] = name
+            self._add_interface(key, uid, interface, addresses).port_names[interface] = name
             await self.commit()
 
     async def admit(self, namespace: str, name: str, uid: str, addresses: Iterable[bytes], interface: str = "") -> bool:
@@ -220,7 +222,7 @@ class Controller:
             await self._all_listed.wait()
             if self.model.find_pod(key, uid) is None:
                 return False
-        admitted = self._admitted.add_interface(key, uid, interface, addresses)
+        admitted = self._add_interface(key, uid, interface, addresses)
         if ports.is_port_id(interface):
             try:
                 admitted.port_names[interface] = ports.find_port_name(interface)
@@ -244,6 +246,23 @@ class Controller:
         while not await self.commit():
             await asyncio.sleep(_BATCH_WINDOW_S)
         return True
+
+    def _add_interface(self, key: PodKey, uid: str, interface: str, addresses: Iterable[bytes]) -> AdmittedPod:
+        is_new = interface not in self._admitted.list_interfaces()
+        admitted = self._admitted.add_interface(key, uid, interface, addresses)
+        if is_new:
+            self._starting.update(admitted.addresses[interface])
+        return admitted
+
+    async def _forget_early_packets(self, addresses: set[bytes]) -> None:
+        """Delete the entries of packets that came before a pod's rules: its own packets would pass as their replies."""
+        self._starting -= addresses
+        if filtered := addresses & self.planner.plan.frames.filtered:
+            try:
+                await asyncio.to_thread(flows.delete_unanswered, filtered)
+            except (NftError, OSError) as error:
+                self.statistics.count_failure(error)
+                self._log.error("%s; a new pod may answer packets that its policies deny", error)
 
     def _is_in_force(self, admitted: AdmittedPod, interface: str) -> bool:
         """Whether the last commit has written the rules of this interface, for its present port and Pod."""
@@ -337,6 +356,7 @@ class Controller:
             self.pod_addresses = (
                 self.network.locate_pods() if self.network else self._admitted.apply_to(self.model, self.node)
             )
+            starting = self._starting.intersection(one for pod in self.pod_addresses.values() for one in pod.addresses)
             first_event_at, self._first_event_at = self._first_event_at, None
             self._changed.clear()
             started = time.monotonic()
@@ -362,6 +382,7 @@ class Controller:
                 self._count_commit(finished - started, full)
                 if first_event_at is not None and not full:
                     self.statistics.latency.append(finished - first_event_at)
+            await self._forget_early_packets(starting)
             self.review.schedule(change.review)
             if self.planner.link_local.unicast and (full or self.planner.link_local != link_local):
                 self.review.schedule((flows.ANY_LINK_LOCAL,))

@@ -9,6 +9,7 @@ import socket
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import partial
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
 
@@ -367,3 +368,29 @@ def test_policies_reach_the_port_of_a_pod_and_ended_connections_are_forgotten(pl
     # The unknown address is still denied, but its next owner must not inherit the block.
     place.delete_sandbox(near)
     await_no_block()
+
+
+@pytest.mark.slow
+def test_pod_inherits_no_connection_from_packets_that_came_before_it(place: Place) -> None:
+    put_policy(place, ingress("Deny", namespace("town")))
+    put_policy(place, egress("Deny", EVERYWHERE), subject="yard")
+    near = place.start_pod("town/near", 1)
+    for offset, (pod, may_send) in enumerate((("yard/closed", False), ("shop/db", True)), 5):
+        addresses = [str(ip_address(one) + offset) for one in near.addresses]
+        families, early = (socket.AF_INET, socket.AF_INET6), []
+        for family, address in zip(families, addresses, strict=True):
+            run("ip", "-n", near.netns, "neighbour", "add", address, "lladdr", "02:00:00:00:00:01", "dev", "eth0")
+            early.append(place.stack.enter_context(socket_in(near.netns, socket.SOCK_DGRAM, family)))
+            early[-1].sendto(b"early", (address, PORT))
+        box = place.start_pod(pod, 1, address=addresses[0])
+        run("ip", "-n", near.netns, "neighbour", "flush", "dev", "eth0", "nud", "permanent")
+        entries = run("ip", "netns", "exec", place.site.hosts["n1"], "cat", "/proc/net/nf_conntrack")
+        for receiver, address in zip(early, near.addresses, strict=True):
+            with socket_in(box.netns, socket.SOCK_DGRAM, receiver.family) as sender:
+                sender.bind(("", PORT))
+                arrives = partial(exchange, sender, receiver, (address, receiver.getsockname()[1]))
+                if may_send:
+                    wait_until("the pod's own datagrams arrive", arrives, TIMEOUT_S)
+                else:
+                    assert not arrives()
+        assert f"dport={PORT} " not in entries

@@ -188,6 +188,14 @@ def delete_entries(denied: Iterable[TrackedFlow]) -> None:
             conntrack.delete_entry(tracked.entry)
 
 
+def delete_unanswered(servers: Collection[bytes]) -> None:
+    """Delete the entries of the packets to these addresses that have had no reply. Blocks. Raises NftError."""
+    with as_nft_error("unable to delete unanswered connections"), Conntrack() as conntrack:
+        for entry in conntrack.list_entries(partial(_may_contain, servers), only_unanswered=True):
+            if entry.reply.source in servers:
+                conntrack.delete_entry(entry)
+
+
 def list_ended() -> set[FlowConnection]:
     """Return the connections whose packets are dropped. Raises NftError."""
     names = (*_SETS, *_OLDER_SETS) if list_rules(TABLE, _CHAIN) else ()
