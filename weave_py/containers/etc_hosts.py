@@ -90,6 +90,8 @@ def _write_hosts_file(root: str, content: bytes) -> None:
         etc = close_later(os.open("etc", os.O_PATH | os.O_DIRECTORY | no_follow, dir_fd=root_directory))
         hosts = close_later(os.open("hosts", os.O_WRONLY | os.O_CREAT | os.O_NONBLOCK | no_follow, 0o644, dir_fd=etc))
         if not stat.S_ISREG(os.fstat(hosts).st_mode):
-            raise OSError(0, "it is not a regular file")
+            raise OSError("it is not a regular file")
+        if os.path.exists("/etc/hosts") and os.path.samefile(hosts, "/etc/hosts"):
+            raise OSError("it is this host's own file; leave out --rewrite-hosts and --add-host")
         os.ftruncate(hosts, 0)
         os.write(hosts, content)

@@ -333,3 +333,11 @@ def test_dns_lookup_retries_and_falls_back_to_tcp(site: Site) -> None:
 def test_truncated_dns_response_is_refused(length: int) -> None:
     with pytest.raises(CliError, match="malformed response"):
         _parse_addresses(RESPONSE[:length])
+
+
+def test_hosts_file_that_is_shared_with_the_host_is_kept(web: str) -> None:
+    script = f"from weave_py.containers.etc_hosts import rewrite_hosts_file; rewrite_hosts_file('{web}', '', [], [])"
+    # The container's mount namespace stands in for the host's.
+    command = ["nsenter", "--target", web, "--mount", "--wd", sys.executable, "-c", script]
+    assert "this host's own file" in subprocess.run(command, capture_output=True, text=True, check=False).stderr
+    assert Path(f"/proc/{web}/root/etc/hosts").read_text() == "old\n"
