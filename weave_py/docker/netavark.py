@@ -103,8 +103,9 @@ def _register_names(request: Document, addresses: Sequence[str]) -> list[str]:
         _print_warning(f"the container gets no names: {error}")
         return []
     for alias in aliases:
+        name = alias if alias.rstrip(".").lower().endswith(f".{domain.lower()}") else f"{alias}.{domain}"
         try:
-            register_name(container, f"{alias}.{domain}", addresses, check_alive=False)
+            register_name(container, name, addresses, check_alive=False)
         except CliError as error:
             _print_warning(f"the name {alias!a} is not registered: {error}")
     return [domain]

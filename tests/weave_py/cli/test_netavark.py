@@ -17,6 +17,7 @@ from lab.router import RANGE, Router, wait_until
 from lab.traffic import lookup
 from tests.clusters import cluster
 from tests.namespaces import namespace
+from weave_py.docker import netavark
 from weave_py.docker.podman_options import NetavarkError, PodmanOptions, create_network, parse_attachment
 
 MANUAL = Path(__file__).parents[3] / "docs/reference/podman.md"
@@ -241,3 +242,12 @@ def test_replies_from_published_ports_leave_by_the_bridge_network(router: Router
             run("ip", "-n", netns_name, "address", "add", address, "dev", "eth1")
             run("ip", "-n", netns_name, "route", "add", "default", "via", gateway, "metric", "100")
         assert find_outgoing_interfaces(netns_name) == {"eth1"}
+
+
+def test_alias_in_the_domain_does_not_get_it_twice(monkeypatch):
+    names = []
+    monkeypatch.setattr(netavark, "call_router", lambda *request: "weave.local.")
+    monkeypatch.setattr(netavark, "register_name", lambda container, name, addresses, check_alive: names.append(name))
+    options = {"aliases": ["pg.weave.local"]}
+    netavark._register_names({"container_id": "c", "container_name": "db.1", "network_options": options}, [])
+    assert names == ["db.1.weave.local", "pg.weave.local"]
