@@ -12,9 +12,11 @@ from typing import Any
 from linux.errors import HostError
 from weave_py.bridge.ports.attach import Attachment, attach
 from weave_py.docker.engine import Engine, ObjectNotFoundError
+from weave_py.docker.errors import AddressUnavailableError
 from weave_py.docker.requested_cidrs import MarkError, find_requested_addresses, is_marked
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import Cidr, IpamError
+from weave_py.ipam.ranges import Subnet
 from weave_py.ipam.service import Ipam
 
 _ATTACH_TIMEOUT_S = 60.0  # for an address of a container that is attached after its start
@@ -48,7 +50,10 @@ class Attacher:
         self._warn_once = lru_cache(_REMEMBERED_WARNINGS)(self._log_warning)
 
     async def attach_container(self, engine: Engine, container: Mapping[str, Any]) -> tuple[str, ...]:
-        """Attach a running container if it requests that. Returns its mesh IP addresses. Raises EngineError."""
+        """Attach a running container if it requests that. Returns its mesh IP addresses.
+
+        Raises EngineError and AddressUnavailableError, after which the caller tries again.
+        """
         ident, pid = str(container.get("Id") or ""), (container.get("State") or {}).get("Pid")
         if not pid:
             return ()
@@ -56,14 +61,19 @@ class Attacher:
             image = await engine.inspect_image(container) if is_marked(container) else {}
             warn = partial(self._warn_once, ident, pid)
             requests = find_requested_addresses(container, image, attach_all=self._attach_all, warn=warn)
-        except (MarkError, ObjectNotFoundError) as error:
+            wanted = list(map(self._parse_request, requests))
+        except (MarkError, IpamError, ObjectNotFoundError) as error:
             self._warn_once(ident, pid, f"it is not attached: {error}")
             return ()
         if not requests:
             return ()
         existing = self._addresses.owned().get(ident)
         try:
-            cidrs = [await self._allocate_address(ident, request) for request in requests]
+            cidrs = [await self._allocate_address(ident, request) for request in wanted]
+        except IpamError as error:
+            # Its other addresses stay leased for the next attempt, and end with the container.
+            raise AddressUnavailableError(f"unable to attach container {ident[:12]}: {error}") from error
+        try:
             families = self._families()
             addresses = [address for cidr in cidrs for address in families.interfaces(ip_interface(str(cidr)))]
             connect = partial(self._connect, str(pid), addresses, bridge=self._bridge)
@@ -81,12 +91,16 @@ class Attacher:
     def _log_warning(self, ident: str, pid: int, text: str) -> None:
         self._log.warning("Docker's container %.12s: %s", ident, text)
 
-    async def _allocate_address(self, ident: str, request: str) -> Cidr:
-        """Allocate the address for one request, such as `net:default`. Raises IpamError."""
+    def _parse_request(self, request: str) -> Subnet | Cidr:
+        """Parse one request, such as `net:default`. Raises IpamError."""
         kind, _, text = request.partition(":")
         if kind == "net":
-            subnet = self._addresses.default_subnet if text == _DEFAULT else self._addresses.parse_subnet(text)
-            return await self._addresses.allocate(ident, subnet, is_container=True, timeout=_ATTACH_TIMEOUT_S)
-        cidr = self._addresses.parse_cidr(text)
-        await self._addresses.claim(ident, cidr, is_container=True, timeout=_ATTACH_TIMEOUT_S)
-        return cidr
+            return self._addresses.default_subnet if text == _DEFAULT else self._addresses.parse_subnet(text)
+        return self._addresses.parse_cidr(text)
+
+    async def _allocate_address(self, ident: str, request: Subnet | Cidr) -> Cidr:
+        """Allocate any address of a subnet, or claim a given one. Raises IpamError."""
+        if isinstance(request, Subnet):
+            return await self._addresses.allocate(ident, request, is_container=True, timeout=_ATTACH_TIMEOUT_S)
+        await self._addresses.claim(ident, request, is_container=True, timeout=_ATTACH_TIMEOUT_S)
+        return request

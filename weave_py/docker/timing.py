@@ -19,7 +19,7 @@ class Timing(NamedTuple):
     prefix_poll: float = 0.5  # for the IPv6 prefix, while the network lacks it
 
     reconnect: Backoff = Backoff(1.0, 4.0)  # short, because a restarted engine's containers have no names meanwhile
-    job_retry: Backoff = Backoff(1.0, 4.0, factor=4.0)  # after the engine failed a request
+    job_retry: Backoff = Backoff(1.0, 4.0, factor=4.0)  # after the engine or IPAM refused a request
 
 
 TIMING = Timing()

@@ -18,6 +18,7 @@ from dns.registry import NameRegistry
 from mesh.base.notices import Notices
 from weave_py.bridge.ports.docker_port import derive_port_name
 from weave_py.docker.engine import Engine, EngineError, ObjectNotFoundError, ResponseTooLargeError
+from weave_py.docker.errors import AddressUnavailableError
 from weave_py.docker.events import EngineEvent
 from weave_py.docker.names import MAX_NAMES, ContainerRecord, derive_records, find_omitted_names
 from weave_py.docker.timing import TIMING
@@ -135,7 +136,15 @@ class ContainerWatcher:
             return
         if ident not in self._registered:
             self._log_gateway_priority(ident, container)
-        attached = () if self._started is None else await self._started(engine, container)
+        try:
+            attached = () if self._started is None else await self._started(engine, container)
+        except AddressUnavailableError:
+            # Its names on the plugin's networks do not wait for that address.
+            self._register_names(ident, container, ())
+            raise
+        self._register_names(ident, container, attached)
+
+    def _register_names(self, ident: str, container: Mapping[str, Any], attached: Sequence[str]) -> None:
         if self._names is not None:
             domain = self._names.domain
             records = derive_records(container, domain, is_on_bridge, attached)
@@ -179,7 +188,7 @@ class ContainerWatcher:
 
 
 class _JobRunner:
-    """Runs jobs concurrently, one at a time for each key. A job that fails with EngineError is retried with backoff."""
+    """Runs jobs concurrently, one at a time for each key. A job that the engine or IPAM refuses is retried."""
 
     def __init__(self, log: logging.Logger) -> None:
         self._log = log
@@ -211,7 +220,7 @@ class _JobRunner:
                 await job()
             except ResponseTooLargeError as error:
                 self._log.warning("Docker's container %.12s is ignored: %s; shorten its labels", key, error)
-            except EngineError as error:
+            except (EngineError, AddressUnavailableError) as error:
                 failures += 1
                 if failures == 1:
                     self._log.warning("%s; trying again", error)

@@ -8,8 +8,11 @@ import pytest
 
 from mesh.base.timers import Backoff
 from tests.dns.names import Rows, serving
+from tests.weave_py.docker.driver import LOG, plugin
 from tests.weave_py.docker.stand_in import identifier, running, stand_in, until
+from weave_py.bridge.ports.attach import Attachment
 from weave_py.docker import watcher
+from weave_py.docker.attacher import Attacher
 from weave_py.docker.engine import EngineError
 
 WEB = "web.weave.local."
@@ -171,3 +174,17 @@ async def test_names_that_are_left_out_are_logged(engine, caplog):
     async with watching(engine) as node:
         await until(node.names)
     assert "cannot resolve 'mq.shop, pg.internal, a\\nb':" in caplog.text
+
+
+async def test_container_is_attached_once_its_address_is_free(engine, caplog):
+    attachment = Attachment("port", "ethwe", "", 1376, (), (), True)
+    engine.start(1, "10.40.0.1", labels={"works.weave.cidr": "10.32.0.77/12"})
+    async with plugin() as (_, ipam):
+        await ipam.claim("predecessor", ipam.parse_cidr("10.32.0.77/12"))
+        attacher = Attacher(ipam, "weave", LOG, connect=lambda *arguments, bridge: attachment)
+        async with watching(engine, started=attacher.attach_container) as node:
+            await until(lambda: engine.requests[f"/containers/{IDENT}/json"] > 2)
+            assert addresses(node) == {"10.40.0.1"}
+            await ipam.delete("predecessor")
+            await until(lambda: addresses(node) == {"10.40.0.1", "10.32.0.77"})
+    assert caplog.text.count("already owned") == 1
