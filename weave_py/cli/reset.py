@@ -20,6 +20,7 @@ from weave_py.console.client import (
     is_router_running,
 )
 from weave_py.containers.commands import run_as_root
+from weave_py.daemon.earlier_start import is_locked
 from weave_py.daemon.reset import remove_state_files, reset_host
 from weave_py.features import load_hooks
 from weave_py.links.datapaths import encryption
@@ -48,6 +49,8 @@ def reset(*, force: bool = False, db_prefix: str = "") -> int:
         for prepare_reset in load_hooks("cleanup", "prepare_reset"):
             prepare_reset(report)
         launch.stop_router()
+    elif is_locked(f"{db_prefix}data.lock"):
+        raise CliError(f"a router uses {db_prefix}data.sqlite, but does not answer: stop it first")
     elif not force:
         raise CliError(
             "ERROR: weave is not running; unable to remove from cluster.\n"

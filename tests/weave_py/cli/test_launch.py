@@ -264,3 +264,12 @@ def test_launch_warns_of_a_rule_that_cuts_off_containers(site: Site) -> None:
         status, _, errors = site.launch(*flags)
         assert status == 0 and "WARNING: rule 1 of iptables's FORWARD chain drops all new connections" in errors
         assert "iptables -P FORWARD DROP && iptables -D FORWARD 1" in errors
+
+
+def test_forced_reset_keeps_the_state_of_a_router_that_does_not_answer(site: Site) -> None:
+    (state := site.directory / "weavedata.sqlite").touch()
+    with (site.directory / "weavedata.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        result = site.weave("reset", "--force", "--db-prefix", str(site.directory / "weave"))
+    assert result == (1, "", f"a router uses {state}, but does not answer: stop it first\n")
+    assert state.exists()
