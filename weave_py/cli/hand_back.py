@@ -10,7 +10,7 @@ from weave_py.bridge.find import find_bridge
 from weave_py.cli import launch
 from weave_py.console.client import CliError, SynopsisError
 from weave_py.containers.commands import run_as_root
-from weave_py.store.store import Store, StoreError, default_prefix
+from weave_py.store.store import Store, StoreError
 
 # deploy/hand-back gives this prefix on every node, also on one that joins later and has no state.
 _NODE_PREFIX = "/weavedb/weave-net"
@@ -25,7 +25,7 @@ def convert_state(*, db_prefix: str = "", schema: str = "") -> int:
 
     if schema and not schema.isdecimal():
         raise SynopsisError(f"--schema: expected a number, got {schema!r}")
-    db_prefix = db_prefix or default_prefix()
+    db_prefix = db_prefix or launch.find_db_prefix()
     _require_state(db_prefix)
     _write_state(db_prefix, schema)
     if not schema and os.geteuid() == 0 and run_as_root(has_abandoned_data_path):

@@ -54,3 +54,11 @@ def test_mistyped_prefix_is_refused_before_anything_changes(command, tmp_path, c
 def test_invalid_arguments_print_the_usage(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     assert main.run(["hand-back", *arguments]) == 1
     assert "Usage: weave hand-back [--db-prefix" in capsys.readouterr().err
+
+
+def test_hand_back_uses_the_configured_prefix(tmp_path, monkeypatch, capsys):
+    (tmp_path / "config").write_text(f"WEAVE_FLAGS=--db-prefix {tmp_path}/own")
+    monkeypatch.setenv("WEAVE_CONFIG", str(tmp_path / "config"))
+    monkeypatch.setenv("WEAVE_HTTP_ADDR", str(tmp_path / "no.sock"))
+    assert main.run(["hand-back", "--schema=9"]) == 1
+    assert f"{tmp_path}/owndata.sqlite" in capsys.readouterr().err
