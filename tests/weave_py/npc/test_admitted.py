@@ -35,7 +35,7 @@ def admit_pod(uid: str = "a") -> tuple[Model, AdmittedPods]:
 def forge_uid() -> dict[str, Any]:
     """A namesake on another node, whose author gives it the annotation of a static pod."""
     pod = a_pod("a", "", uid="new", created="z", nodeName="n2")
-    pod["metadata"]["annotations"] = {"kubernetes.io/config.hash": "a"}
+    pod["metadata"]["annotations"] = {"kubernetes.io/config.mirror": "a"}
     return pod
 
 

@@ -26,7 +26,8 @@ NAMESPACE_LABEL = "kubernetes.io/metadata.name"
 _FINISHED_PHASES = ("Succeeded", "Failed")
 _PROTOCOLS = {protocol.name: protocol for protocol in Protocol}
 # This annotation holds the UID of a static pod. The API server shows a mirror pod, which has another UID.
-_STATIC_UID_ANNOTATION = "kubernetes.io/config.hash"
+# Unlike `config.hash`, it cannot be added later, and the kubelet runs no other pod that has it.
+_STATIC_UID_ANNOTATION = "kubernetes.io/config.mirror"
 # Labels that belong to one pod, one run, one place or one release.
 _VOLATILE = re.compile(
     r"(.*/)?(version|chart|controller-uid|job-name|job-completion-index|pod-name|pod-index|pod-template-generation)"

@@ -28,9 +28,11 @@ from weave_py.npc.standalone.attachments import AttachmentWatch
 from weave_py.npc.standalone.gate import Gate, GatePlan, GateRules
 from weave_py.npc.standalone.owners import Sandbox, SandboxOwners
 from weave_py.npc.standalone.releases import ReleasedAddresses
+from weave_py.npc.standalone.results import format_pod_id
 from weave_py.npc.standalone.wiring import (
     ROUTED,
     Wiring,
+    is_pod_address,
     is_pod_port_name,
     list_other_controllers,
     read_wiring,
@@ -77,7 +79,7 @@ class StandaloneNetwork(Extension):
         self._has_policies = False
         # Whether a tested plugin has connected a pod since the start; and whether pods run here although none has.
         self._is_recognised = self._is_unrecognised = False
-        # The pods that seem to run without a known sandbox, by UID.
+        # The pods that seem to run without a known sandbox, by ID.
         self._missing: set[str] = set()
         self._published: Mapping[PodKey, PodAddresses] = {}
         # The other ports that are past the time in which they may become those of pods.
@@ -190,8 +192,8 @@ class StandaloneNetwork(Extension):
         earlier = self._wiring.tunnel_versions, self._is_unrecognised
         wiring = self._wiring = read_wiring(self._networks, self._watch.attachments, self._wiring.sandboxes)
         # Without its namespace, no selector of a cluster policy would match a pod.
-        uids = {pod.uid for pod in self._pods.values() if pod.namespace in self._model.namespaces}
-        self._owners.update(uids, wiring.sandboxes, now)
+        pod_ids = {_identify_pod(pod) for pod in self._pods.values() if pod.namespace in self._model.namespaces}
+        self._owners.update(pod_ids, wiring.sandboxes, now)
         self._is_recognised |= bool(wiring.sandboxes)
         self._track_ports(now)
         self._missing = self._list_missing_pods()
@@ -205,12 +207,14 @@ class StandaloneNetwork(Extension):
         self._report_wiring(now)
 
     def _list_missing_pods(self) -> set[str]:
-        """While the runtime records every sandbox, a status without an attachment is merely stale."""
+        """While the runtime records every sandbox, a status in the podCIDRs without an attachment is merely stale."""
         wiring = self._wiring
-        uids = {pod.uid for pod in self._pods.values() if pod.addresses and not pod.lacks_sandbox}
+        pods = [pod for pod in self._pods.values() if pod.addresses and not pod.lacks_sandbox]
+        pod_ids = set(map(_identify_pod, pods))
         if self._is_recognised and self._settled_ports.isdisjoint(wiring.unrecorded_ports):
-            uids &= wiring.foreign_pods
-        return uids.difference(one.uid for one in wiring.sandboxes)
+            outside = (pod for pod in pods if not any(is_pod_address(one, self._networks) for one in pod.addresses))
+            pod_ids &= wiring.foreign_pods.union(map(_identify_pod, outside))
+        return pod_ids.difference(one.pod_id for one in wiring.sandboxes)
 
     def _admit_pods(self) -> None:
         """A pod whose port is unknown keeps the addresses of its status, for those packets that meet the rules."""
@@ -218,8 +222,8 @@ class StandaloneNetwork(Extension):
         closed = owners.orphans.union(owners.waiting if self._closes_new_pods and self._has_policies else ())
         ports, held = {}, set(chain(*(one.addresses for one in self._wiring.sandboxes)))
         for pod in self._pods.values():
-            addresses = pod.addresses if pod.uid in self._missing and held.isdisjoint(pod.addresses) else ()
-            if sandbox := owners.owned.get(pod.uid):
+            addresses = pod.addresses if _identify_pod(pod) in self._missing and held.isdisjoint(pod.addresses) else ()
+            if sandbox := owners.owned.get(_identify_pod(pod)):
                 addresses = ports[sandbox.port] = sandbox.addresses
             model.admit(*pod.key, pod.uid, addresses)
             if addresses or pod.addresses:
@@ -247,7 +251,7 @@ class StandaloneNetwork(Extension):
         for pod in self._pods.values():
             entry = self._published.get(pod.key)
             announced = {*pod.addresses, *(entry.addresses if entry and entry.uid == pod.uid else ())}
-            own = self._owners.owned.get(pod.uid)
+            own = self._owners.owned.get(_identify_pod(pod))
             if own and announced.intersection(own.addresses) and self._released.pending.isdisjoint(own.addresses):
                 yield own.port
 
@@ -337,9 +341,13 @@ class StandaloneNetwork(Extension):
         if self._settled_ports & self._wiring.unrecorded_ports:
             # That is reported, and explains the missing pods.
             return
-        if pods := [pod for pod in self._pods.values() if pod.uid in self._missing]:
+        if pods := [pod for pod in self._pods.values() if _identify_pod(pod) in self._missing]:
             networks = _abbreviate_values(self._networks)
             yield f"no port of a tested plugin in {networks} leads to {_abbreviate_values(pods)}"
+
+
+def _identify_pod(pod: Pod) -> str:
+    return format_pod_id(*pod.key, pod.uid)
 
 
 def _abbreviate_values(values: Iterable[object]) -> str:

@@ -9,16 +9,16 @@ from typing import NamedTuple
 
 
 class Sandbox(NamedTuple):
-    """A pod's network namespace: its port on the node, its addresses within the node's podCIDRs, and the pod's UID."""
+    """A pod's network namespace: its port on the node, its addresses within the node's podCIDRs, and the pod's ID."""
 
     ifindex: int
     port: str
     addresses: tuple[bytes, ...]
-    uid: str
+    pod_id: str
 
 
 class SandboxOwners:
-    """`owned` has the sandbox of each pod, by UID. `orphans` have lost their pod.
+    """`owned` has the sandbox of each pod, by ID. `orphans` have lost their pod.
 
     `waiting` has the sandboxes whose pod has not been seen, each since when.
     """
@@ -28,14 +28,14 @@ class SandboxOwners:
         self.orphans: set[Sandbox] = set()
         self.waiting: dict[Sandbox, float] = {}
 
-    def update(self, uids: Collection[str], sandboxes: Collection[Sandbox], now: float) -> None:
+    def update(self, pod_ids: Collection[str], sandboxes: Collection[Sandbox], now: float) -> None:
         """Of two sandboxes with one pod or one address, the older has outlasted its CNI DEL."""
         self.orphans.update(self.owned.values())
         self.owned, taken = {}, set[bytes]()
         for sandbox in sorted(sandboxes, reverse=True):
-            if sandbox.uid in uids and taken.isdisjoint(sandbox.addresses):
-                self.owned.setdefault(sandbox.uid, sandbox)
+            if sandbox.pod_id in pod_ids and taken.isdisjoint(sandbox.addresses):
+                self.owned.setdefault(sandbox.pod_id, sandbox)
             taken.update(sandbox.addresses)
         free = set(sandboxes).difference(self.owned.values())
-        self.orphans = {one for one in free if one in self.orphans or one.uid in uids}
+        self.orphans = {one for one in free if one in self.orphans or one.pod_id in pod_ids}
         self.waiting = {sandbox: self.waiting.get(sandbox, now) for sandbox in free - self.orphans}

@@ -24,19 +24,25 @@ _POLLS_PER_SCAN = 20
 class Attachment(NamedTuple):
     """A pod's connection to a network. `interfaces` are those on the node."""
 
-    uid: str
+    pod_id: str
     interfaces: list[str]
     addresses: list[str]
+
+
+def format_pod_id(namespace: str, name: str, uid: str) -> str:
+    """The UID alone is not unique: that of a static pod comes from an annotation, which any new Pod can have."""
+    return f"{namespace}/{name}/{uid}"
 
 
 def parse_result(text: bytes) -> Attachment | None:
     """Return None for a loopback interface, and for anything but a pod's result. Raises ValueError if incomplete."""
     document = json.loads(text)
     try:
-        uid, result = dict(document["cniArgs"])["K8S_POD_UID"], document["result"]
+        arguments, result = dict(document["cniArgs"]), document["result"]
+        pod_id = format_pod_id(arguments["K8S_POD_NAMESPACE"], arguments["K8S_POD_NAME"], arguments["K8S_POD_UID"])
         interfaces = [str(one["name"]) for one in result.get("interfaces") or () if not one.get("sandbox")]
         addresses = [str(ip_interface(one["address"]).ip) for one in result.get("ips") or ()]
-        return None if document["ifName"] == "lo" else Attachment(str(uid), interfaces, addresses)
+        return None if document["ifName"] == "lo" else Attachment(pod_id, interfaces, addresses)
     except (KeyError, TypeError, ValueError, AttributeError):
         return None
 

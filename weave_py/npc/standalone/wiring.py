@@ -41,7 +41,7 @@ class Wiring(NamedTuple):
     faults: tuple[str, ...] = ()
     # Those of the `other_ports` that are wired like pods' ports, but have no attachment.
     unrecorded_ports: frozenset[str] = frozenset()
-    # The UIDs of the pods with an attachment of another kind.
+    # The IDs of the pods with an attachment of another kind.
     foreign_pods: frozenset[str] = frozenset()
 
 
@@ -75,7 +75,7 @@ def read_wiring(networks: Sequence[Network], attachments: Collection[Attachment]
         frozenset(filter(None, (link.vxlan_port for link in links.values()))),
         tuple(faults),
         others.intersection(new_ports),
-        frozenset(one.uid for one in attachments if not any(map(is_pod_port_name, set(one.interfaces) - others))),
+        frozenset(one.pod_id for one in attachments if not any(map(is_pod_port_name, set(one.interfaces) - others))),
     )
 
 
@@ -92,7 +92,7 @@ def _list_sandboxes(
         for name in ports.keys() & attachment.interfaces:
             packed = (ip_address(text).packed for text in attachment.addresses)
             addresses = tuple(one for one in packed if is_pod_address(one, networks))
-            yield Sandbox(ports[name], name, addresses, attachment.uid)
+            yield Sandbox(ports[name], name, addresses, attachment.pod_id)
 
 
 def is_pod_port_name(name: str) -> bool:

@@ -74,7 +74,7 @@ class Bed:
         )
         self.daemon.start(wait=wait)
 
-    def add_sandbox(self, address: str, uid: str = "new", **options: Any) -> None:
+    def add_sandbox(self, address: str, pod: str = "shop/new", **options: Any) -> None:
         self._count += 1
         number = int(address.split(".")[2])
         name = self.place.pods[address] = self.place.pods[in_ipv6(address)] = (
@@ -94,7 +94,9 @@ class Bed:
         command = ("env", *variables.split(), f"CNI_PATH={_PLUGINS}", str(_PLUGINS / config["type"]))
         result = json.loads(run(*inside(self.place.hosts[f"n{number}"], *command), stdin=json.dumps(config)))
         if number == 1:
-            cached = {"kind": "cniCacheV1", "ifName": "eth0", "cniArgs": [["K8S_POD_UID", uid]], "result": result}
+            space, uid = pod.split("/")
+            arguments = [["K8S_POD_NAMESPACE", space], ["K8S_POD_NAME", uid], ["K8S_POD_UID", uid]]
+            cached = {"kind": "cniCacheV1", "ifName": "eth0", "cniArgs": arguments, "result": result}
             (self.results / f"cbr0-{name}-eth0").write_text(json.dumps(cached))
 
     def remove_sandbox(self, address: str) -> None:
@@ -109,7 +111,7 @@ class Bed:
         )
 
     def add_pod(self, pod: str, address: str, **options: Any) -> None:
-        self.add_sandbox(address, pod.split("/")[1], **options)
+        self.add_sandbox(address, pod, **options)
         self.put_pod(pod, address)
 
     def await_pod(self, pod: str) -> None:
@@ -221,7 +223,7 @@ def test_new_sandbox_inherits_nothing_with_an_address(bed: Bed) -> None:
         assert is_tracked(source)
     wait_until("the pod is published", lambda: "shop/old" in str(bed.objects.get("nodes", "n1")), _WAIT_S)
     bed.remove_sandbox(NEW)
-    bed.add_sandbox(NEW)
+    bed.add_sandbox(NEW, "jail/new")
     bed.expect_closed(*_ALL_WAYS)
     bed.objects.remove("pods", "remote", "shop")
     wait_until("the entries are gone", lambda: not is_tracked(NEW) and not is_tracked(REMOTE), 10)
@@ -347,7 +349,7 @@ def test_pod_is_found_behind_its_interface_and_in_its_next_sandbox(bed: Bed) -> 
     wait_until("the port opens", lambda: bool(bed.list_arrivals((NEW, REMOTE))), _WAIT_S)
     bed.remove_sandbox(NEW)
     bed.daemon.stop()
-    bed.add_sandbox(NEW, "vm")
+    bed.add_sandbox(NEW, "shop/vm")
     bed.expect_closed((NEW, REMOTE))
     bed.start()
     wait_until("the next port opens", lambda: bool(bed.list_arrivals((NEW, REMOTE))), _WAIT_S)
@@ -463,7 +465,7 @@ def test_new_pod_does_not_answer_what_was_sent_to_its_vacant_address(bed: Bed, w
 
 def test_published_pod_opens_after_a_restart_before_its_purge(bed: Bed) -> None:
     bed.put_pod("shop/pending")
-    bed.add_sandbox(FREE, "free")
+    bed.add_sandbox(FREE, "shop/free")
     bed.add_sandbox(NEW)
     bed.start()
     wait_until("the gate exists", lambda: "gate" in nft(bed.place, "list tables"), _WAIT_S)
@@ -530,3 +532,24 @@ def test_port_stays_closed_across_a_restart_until_its_result_is_written(bed: Bed
     bed.expect_closed(*_ALL_WAYS)
     file.write_text(result)
     wait_until("the port opens", lambda: bool(bed.list_arrivals((NEW, REMOTE))), _WAIT_S)
+
+
+def test_annotations_of_a_static_pod_move_no_sandbox(bed: Bed) -> None:
+    bed.add_pod("jail/new", NEW)
+    bed.add_sandbox(FREE, "shop/free")
+    for name, kinds in (("copy", ("hash", "mirror")), ("free", ("hash",))):
+        annotations = {f"kubernetes.io/config.{kind}": "new" for kind in kinds}
+        metadata = {"namespace": "shop", "name": name, "uid": name, "annotations": annotations}
+        bed.objects.put("pods", {"metadata": metadata, "spec": {"nodeName": "n1"}})
+    bed.start()
+    bed.expect_closed((NEW, REMOTE), (REMOTE, NEW))
+    bed.await_pod("jail/new")
+    wait_until("the port opens", lambda: bool(bed.list_arrivals((FREE, REMOTE))), _WAIT_S)
+
+
+def test_unrecorded_pod_of_a_former_network_is_reported_and_keeps_its_rules(bed: Bed) -> None:
+    bed.add_pod("shop/free", FREE)
+    bed.put_pod("jail/old", "10.77.0.2")
+    bed.start(wait=False)
+    assert "leads to jail/old" in bed.await_problem("network")
+    wait_until("it has rules", lambda: "10.77.0.2" in nft(bed.place, "list ruleset"), _WAIT_S)
