@@ -115,3 +115,13 @@ def test_bootstrap_names_the_packages_of_another_distribution(manager: str, reme
     variables = {"PATH": str(tmp_path), "WEAVE_PYTHON": sys.executable}
     done = subprocess.run([script / "bootstrap"], env=variables, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (1, f"bootstrap: packages are missing: {remedy}\n")
+
+
+@pytest.mark.parametrize(("error", "code"), [("Could not get lock /var/lib/apt/lists/lock", 0), ("No such package", 1)])
+def test_installation_shows_progress_and_repeats_only_for_a_lock(error: str, code: int, tmp_path: Path) -> None:
+    apt = f'apt-get() {{ if mkdir tried 2>/dev/null; then echo "E: {error}" >&2; return 100; fi; echo "Get: $*"; }}'
+    command = ["bash", "-euo", "pipefail", "-c", f'{apt}; source "$0"; install_packages a', ROOT / "script/packages.sh"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stdout) == (code, "")
+    assert error in done.stderr
+    assert ("install -y" in done.stderr) == (code == 0)
