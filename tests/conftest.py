@@ -4,12 +4,14 @@ import gc
 import os
 from collections import Counter
 from collections.abc import Generator
+from pathlib import Path
 from typing import Any
 
 import hypothesis
 import pytest
 
 from lab.environment import reset_environment
+from tests import quick
 from tests.effort import THOROUGH
 from tests.sandbox import enter_sandbox, list_router_files
 from tests.unprivileged import NEEDS_ROOT, skip_tests_that_need_root
@@ -25,6 +27,7 @@ _LEFT_OUT = {
     "alone": ("needs the whole machine", "script/test --all -n 0 -m alone"),
     "kubernetes": ("needs a Kubernetes cluster, and no other test beside it", "script/test tests/kubernetes"),
 }
+_TESTS = Path(__file__).parent
 _COUNTED = "tests left out"
 _POSITION = pytest.StashKey[int]()
 # Tests that spend most of their time waiting for routers, container engines or browsers.
@@ -40,6 +43,7 @@ _WAITING = (
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     group = parser.getgroup("weave")
+    group.addoption("--quick", action="store_true", help="leave out what tests/quick.py lists")
     group.addoption("--all", action="store_true", dest="run_slow", help="run tests marked slow as well")
     group.addoption("--long", action="store_true", dest="run_long", help="run tests marked slow or long as well")
 
@@ -96,6 +100,14 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
+def _is_file_left_out(path: Path) -> bool:
+    return path.match("test_*.py") and quick.is_left_out(os.path.relpath(path, _TESTS))
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    return True if config.option.quick and _is_file_left_out(collection_path) else None
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Deselect the tests that are not requested, and pass the counts to the reporting process."""
     thorough = config.option.run_slow or config.option.run_long
@@ -108,6 +120,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         if item.nodeid.startswith("tests/kubernetes/"):
             item.add_marker("kubernetes")
+        if config.option.quick and quick.is_left_out(item.nodeid.removeprefix("tests/")):
+            item.add_marker("slow")
         # Tracing doubles the cost of these tests, which repeat the lines that others cover.
         if item.get_closest_marker("slow") or hypothesis.is_hypothesis_test(getattr(item, "obj", None)):
             item.add_marker("no_cover")
@@ -169,6 +183,9 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: p
         rows[reason, remedy] += 1
     for mark, count in config.stash.get(_LEFT, Counter()).items():
         rows[_LEFT_OUT[mark]] += count
+    if config.option.quick:
+        files = sum(map(_is_file_left_out, _TESTS.rglob("*.py")))
+        rows["whole files, slow or with other programs", "script/test --all"] = files
     if not rows:
         return
     terminalreporter.section("not run")
