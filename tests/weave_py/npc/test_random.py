@@ -64,3 +64,29 @@ def test_incremental_plan_equals_a_new_plan_and_agrees_with_the_model(
                 assert verdict.closed or any(
                     {probe.source, probe.destination} & change.review for change in made.values()
                 )
+
+
+@settings(max_examples=effort(20, 4))
+@given(histories | tiered_histories)
+def test_incremental_plan_of_the_ports_equals_a_new_one(history: list[list[tuple[Any, ...]]]) -> None:
+    def compare_plans() -> None:
+        planner.update(model.take_dirty())
+        fresh = Planner(model, "n1")
+        fresh.update(model.all_keys())
+        assert (planner.plan, planner.plan.frames) == (fresh.plan, fresh.plan.frames)
+
+    world = World()
+    world.populate()
+    model, planner = world.model, Planner(world.model, "n1")
+    for step, batch in enumerate(history):
+        for change in batch:
+            world.change(change)
+        compare_plans()
+        # None of these comes with the change of a pod.
+        held = list(filter(None, map(model.addresses, sorted(model.pods))))
+        model.ports = {f"veth{at}": addresses for at, addresses in enumerate(held[step % 2 :])}
+        compare_plans()
+        model.orphaned = frozenset({bytes((10, 32, 9, step))})
+        compare_plans()
+        model.set_pod_networks(RANGES[step % 2 :])
+        compare_plans()

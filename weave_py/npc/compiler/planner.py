@@ -169,6 +169,7 @@ class Planner:
         self._tiers = Tiers(model, self._editor, self._sets)
         self._name_sets = NameSets(model, self._editor)
         self._base_layout: object = None
+        self._port_inputs: object = None
         self.link_local = NO_FILTER
         for verdict_map in base.make_maps():
             self._editor.add_map(verdict_map)
@@ -242,7 +243,12 @@ class Planner:
         filtered = model.orphaned.union(self.list_filtered_addresses(), (one.address for one in model.closed_ports))
         isolated = {key for name in base.ISOLATED[Direction.INGRESS].values() for key in self.plan.maps[name].chains}
         deniable = self._tiers.list_deniable_receivers()
-        pods = (local.addresses for local in self._locals.values())
+        pods = [local.addresses for local in self._locals.values()]
+        # Most updates are about the pods of other nodes.
+        inputs = dict(model.ports), model.orphaned, model.pod_networks, pods, filtered, isolated, deniable
+        if inputs == self._port_inputs:
+            return
+        self._port_inputs = inputs
         ports = list(groups.plan_ports(model.ports, pods, filtered, isolated, deniable))
         unknown = groups.plan_unknown_ports(
             model.ports, isolated, deniable | model.orphaned, multicast=options.multicast
