@@ -32,7 +32,6 @@ from weave_py.npc.standalone.results import format_pod_id
 from weave_py.npc.standalone.wiring import (
     ROUTED,
     Wiring,
-    is_pod_address,
     is_pod_port_name,
     list_other_controllers,
     read_wiring,
@@ -81,6 +80,8 @@ class StandaloneNetwork(Extension):
         self._is_recognised = self._is_unrecognised = False
         # The pods that seem to run without a known sandbox, by ID.
         self._missing: set[str] = set()
+        # Those that have, or had, a recorded port of a tested plugin.
+        self._connected: set[str] = set()
         self._published: Mapping[PodKey, PodAddresses] = {}
         # The other ports that are past the time in which they may become those of pods.
         self._settled_ports: frozenset[str] = frozenset()
@@ -196,6 +197,8 @@ class StandaloneNetwork(Extension):
         self._owners.update(pod_ids, wiring.sandboxes, now)
         self._is_recognised |= bool(wiring.sandboxes)
         self._track_ports(now)
+        recorded = {one.pod_id for one in self._watch.attachments} - wiring.foreign_pods
+        self._connected = (self._connected | recorded) & pod_ids
         self._missing = self._list_missing_pods()
         self._is_unrecognised = not self._is_recognised and bool(self._missing)
         if self._has_new_nodes or earlier != (wiring.tunnel_versions, self._is_unrecognised):
@@ -207,13 +210,14 @@ class StandaloneNetwork(Extension):
         self._report_wiring(now)
 
     def _list_missing_pods(self) -> set[str]:
-        """While the runtime records every sandbox, a status in the podCIDRs without an attachment is merely stale."""
+        """A status counts as stale only if the pod's recorded port has gone, and no unrecorded one may be its next."""
         wiring = self._wiring
-        pods = [pod for pod in self._pods.values() if pod.addresses and not pod.lacks_sandbox]
-        pod_ids = set(map(_identify_pod, pods))
-        if self._is_recognised and self._settled_ports.isdisjoint(wiring.unrecorded_ports):
-            outside = (pod for pod in pods if not any(is_pod_address(one, self._networks) for one in pod.addresses))
-            pod_ids &= wiring.foreign_pods.union(map(_identify_pod, outside))
+        pod_ids = {_identify_pod(pod) for pod in self._pods.values() if pod.addresses and not pod.lacks_sandbox}
+        if self._settled_ports.isdisjoint(wiring.unrecorded_ports):
+            pod_ids -= self._connected - wiring.foreign_pods
+            if wiring.unrecorded_ports:
+                # A new status may have overtaken the result of a port that is still closed.
+                pod_ids &= self._missing | wiring.foreign_pods
         return pod_ids.difference(one.pod_id for one in wiring.sandboxes)
 
     def _admit_pods(self) -> None:

@@ -8,7 +8,8 @@ from weave_py.npc.standalone.wiring import ROUTED, Wiring
 
 UNTESTED_NETWORK = declare_failure(
     "network",
-    remedy="use Flannel, or the CNI plugin bridge or ptp with addresses from each Node's podCIDRs",
+    remedy="use Flannel, or the CNI plugin bridge or ptp with addresses from each Node's podCIDRs, and recreate "
+    "the pods of a former plugin; after a reboot, wait for the kubelet",
     summary="without the router: the pods' network is not one of those tested, and may bypass the rules",
 )
 WRONG_BRIDGE = declare_failure(

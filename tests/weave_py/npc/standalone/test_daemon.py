@@ -547,9 +547,10 @@ def test_annotations_of_a_static_pod_move_no_sandbox(bed: Bed) -> None:
     wait_until("the port opens", lambda: bool(bed.list_arrivals((FREE, REMOTE))), _WAIT_S)
 
 
-def test_unrecorded_pod_of_a_former_network_is_reported_and_keeps_its_rules(bed: Bed) -> None:
+@pytest.mark.parametrize("address", ["10.77.0.2", THIRD])
+def test_unrecorded_pod_of_a_former_network_is_reported_and_keeps_its_rules(bed: Bed, address: str) -> None:
     bed.add_pod("shop/free", FREE)
-    bed.put_pod("jail/old", "10.77.0.2")
+    bed.put_pod("jail/old", address)
     bed.start(wait=False)
     assert "leads to jail/old" in bed.await_problem("network")
-    wait_until("it has rules", lambda: "10.77.0.2" in nft(bed.place, "list ruleset"), _WAIT_S)
+    wait_until("it has rules", lambda: address in nft(bed.place, "list ruleset"), _WAIT_S)
