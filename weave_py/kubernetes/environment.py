@@ -69,11 +69,20 @@ class KubeEnvironment:
 
         The count must not be too small, or two halves of a new cluster would each create a ring (split brain).
         """
-        ranges = {Flags.ipalloc_range.name: DEFAULT_RANGE if self.range in (FROM_CLUSTER, FROM_MESH) else self.range}
+        # The router refuses a default subnet outside its range, so that subnet stands in for an unknown range.
+        placeholder = self.default_subnet or DEFAULT_RANGE
+        ranges = {Flags.ipalloc_range.name: placeholder if self.range in (FROM_CLUSTER, FROM_MESH) else self.range}
         if self.range6 != FROM_CLUSTER and (self.range6 or self.range != FROM_CLUSTER):
             ranges |= {Flags.ipalloc_range6.name: self.range6, Flags.family_order.name: self.families}
         flags = [*self.flags, *(word for flag, value in ranges.items() if value for word in (flag, value))]
         return [*flags, "--ipalloc-init", self.ring_init or f"consensus={count}", *more, *peers]
+
+    @property
+    def default_subnet(self) -> str:
+        """The value of `--ipalloc-default-subnet`; empty if it is not given."""
+        subnet = Flags.ipalloc_default_subnet
+        texts = [text for flag, text in scan_arguments(self.flags, [subnet], Syntax.GO) if flag is subnet]
+        return texts[-1] if texts else ""
 
     @property
     def needs_pod_subnet(self) -> bool:
@@ -83,10 +92,8 @@ class KubeEnvironment:
     @property
     def presumes_default_range(self) -> bool:
         """Whether other settings name addresses of the range, or peers that may be outside the cluster."""
-        subnet = Flags.ipalloc_default_subnet
-        has_subnet = any(flag is subnet for flag, _ in scan_arguments(self.flags, [subnet], Syntax.GO))
         has_addresses = self.reserves_addresses or any(one.address or one.subnet for one in self.expose)
-        return has_subnet or has_addresses or self.peers is not None
+        return bool(self.default_subnet) or has_addresses or self.peers is not None
 
     def with_pod_subnets(self, subnets: Sequence[IPv4Network | IPv6Network]) -> "KubeEnvironment":
         """Replace `cluster` by the cluster's networks, whose order is the default order of the families.

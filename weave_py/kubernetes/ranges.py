@@ -128,7 +128,8 @@ async def resolve_ranges(
         raise ApiConfigError(f"the range {FROM_CLUSTER!r} needs an API server: set IPALLOC_RANGE to a network")
     ring_range, stored = _read_ring_range(store), store.flag(_SUBNETS_KEY)
     previous = parse_pod_subnets(stored) if stored else ()
-    has_cluster_ring = bool(previous) and environment.with_pod_subnets(previous).range == str(ring_range)
+    names_of_ring = () if ring_range is None else (str(ring_range), FROM_MESH)
+    has_cluster_ring = bool(previous) and environment.with_pod_subnets(previous).range in names_of_ring
     try:
         subnets = await _ask_cluster(config, log, has_ring=ring_range is not None)
     except KubeError as error:
@@ -139,7 +140,7 @@ async def resolve_ranges(
             raise
         log.warning("Keeping the stored range %s: %s", ring_range, error)
         return resolved
-    if has_cluster_ring and environment.with_pod_subnets(subnets).range != str(ring_range):
+    if has_cluster_ring and environment.with_pod_subnets(subnets).range not in names_of_ring:
         text = "Keeping the stored range %s, although the cluster's podSubnet is now %s: set IPALLOC_RANGE to change it"
         log.warning(text, ring_range, _format_subnets(subnets))
         subnets = previous

@@ -82,6 +82,8 @@ def node(monkeypatch: pytest.MonkeyPatch) -> Node:
         (DUAL, {"IPALLOC_RANGE6": "auto"}, "10.244.0.0/16 auto"),
         (DUAL, {"WEAVE_IP_FAMILIES": "6"}, "10.244.0.0/16 fd00:10:244::/56 6"),
         (DUAL, {"IPALLOC_RANGE": "10.9.0.0/16", "IPALLOC_RANGE6": "cluster"}, "10.9.0.0/16 fd00:10:244::/56 4,6"),
+        (DUAL, {"IPALLOC_RANGE": "", "IPALLOC_RANGE6": "cluster"}, "10.32.0.0/12 fd00:10:244::/56 4,6"),
+        ("10.244.0.0/16", {"EXTRA_ARGS": "--ipalloc-default-subnet=10.244.1.0/24"}, "10.244.0.0/16"),
     ],
 )
 async def test_ranges_come_from_the_cluster_and_outlast_its_api_server(
