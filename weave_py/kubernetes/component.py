@@ -160,6 +160,7 @@ class ClusterMember(Component):
             self,
             local_ips,
             follow_nodes=discover,
+            initial_targets=self._manual.list_departed(()),
             events=self._events,
             list_bridge_addresses=lambda: [str(cidr.ip) for cidr in self._core.exposure.list_addresses()],
             log=self._log,

@@ -119,7 +119,8 @@ class RouterControl(Protocol):
 class Membership:
     """`own_addresses` are this host's, as text. With `follow_nodes` the router dials the nodes of the cluster.
 
-    `list_bridge_addresses` returns the host's current addresses on the pods' bridge.
+    `list_bridge_addresses` returns the host's current addresses on the pods' bridge. `initial_targets` are the nodes
+    that the router dials already.
     """
 
     def __init__(
@@ -130,6 +131,7 @@ class Membership:
         own_addresses: Collection[str],
         *,
         follow_nodes: bool = True,
+        initial_targets: Collection[str] = (),
         events: EventRecorder | None = None,
         list_bridge_addresses: Callable[[], Collection[str]] | None = None,
         rng: Random | None = None,
@@ -147,7 +149,7 @@ class Membership:
         self._clock = clock
         self._sleep = sleep
         self._log = log
-        self._targets = DialTargets(registry.own.node, own_addresses)
+        self._targets = DialTargets(registry.own.node, own_addresses, initial_targets)
         self._status = NodeStatus()
         self.nodes = Informer(NODES, trim_node, clock=clock, sleep=sleep)
         self._departed = asyncio.Event()

@@ -96,10 +96,11 @@ def peer_addresses(nodes: Iterable[Object], own_node: str, own_addresses: Collec
 
 @dataclass(slots=True)
 class DialTargets:
-    """The addresses that the router dials."""
+    """The addresses that the router dials. `initial` are those with which it started, which may be outdated."""
 
     own_node: str
     own_addresses: Collection[str]
+    initial: Collection[str] = ()
     _current: dict[str, None] = field(default_factory=dict)
 
     def update(self, nodes: Sequence[Object], *, dropping: bool) -> tuple[list[str], bool] | None:
@@ -110,9 +111,9 @@ class DialTargets:
         """
         desired = dict.fromkeys(peer_addresses(nodes, self.own_node, self.own_addresses))
         added = [address for address in desired if address not in self._current]
-        gone = any(address not in desired for address in self._current)
+        gone = any(address not in desired for address in (*self._current, *self.initial))
         if gone and dropping and any(is_own(node, self.own_node, self.own_addresses) for node in nodes):
-            self._current = desired
+            self._current, self.initial = desired, ()
             return list(desired), True
         if not added:
             return None

@@ -22,7 +22,9 @@ from weave_py.kubernetes.reclaim import PeerRegistry
 
 
 @contextlib.asynccontextmanager
-async def member(server: ApiServer, router: Router, *, fast: float = 200.0) -> AsyncIterator[Membership]:
+async def member(
+    server: ApiServer, router: Router, *, fast: float = 200.0, targets: tuple[str, ...] = ()
+) -> AsyncIterator[Membership]:
     """Runs it; its clock and its waits go `fast` times as fast."""
     loop = asyncio.get_running_loop()
 
@@ -31,7 +33,16 @@ async def member(server: ApiServer, router: Router, *, fast: float = 200.0) -> A
 
     async with KubeClient(ApiConfig(server.url)) as client:
         registry = PeerRegistry(client, OWN, rng=Random(1), sleep=sleep)
-        made = Membership(client, registry, router, (), rng=Random(2), sleep=sleep, clock=lambda: loop.time() * fast)
+        made = Membership(
+            client,
+            registry,
+            router,
+            (),
+            initial_targets=targets,
+            rng=Random(2),
+            sleep=sleep,
+            clock=lambda: loop.time() * fast,
+        )
         running = asyncio.create_task(made.run())
         try:
             yield made
@@ -75,6 +86,17 @@ async def test_node_deleted_while_unwatched_is_reclaimed() -> None:
             await until(lambda: server.hanging == 1)
             server.release()
             await until(lambda: OTHER.peer in router.calls and (("10.0.0.3",), True) in router.calls)
+
+
+async def test_stored_target_of_a_node_deleted_before_the_start_is_dropped() -> None:
+    async with ApiServer() as server:
+        put(server, 1)
+        put(server, 2)
+        router = Router()
+        async with member(server, router, targets=("10.0.0.2", "10.0.0.3")):
+            await until(lambda: server.watching == 1 and router.calls == [(("10.0.0.2",), True)])
+            put(server, 4)
+            await until(lambda: router.calls[1:] == [(("10.0.0.4",), False)])
 
 
 async def test_changed_node_address_replaces_the_old_target() -> None:
