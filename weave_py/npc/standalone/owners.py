@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 
 class Sandbox(NamedTuple):
-    """A pod's network namespace: its port on the node, its addresses within the node's podCIDRs, and the pod's ID."""
+    """A pod's network namespace: its port on the node, its addresses, and the pod's ID."""
 
     ifindex: int
     port: str

@@ -16,6 +16,7 @@ from linux.nft.ruleset import Family
 from weave_py.npc.model.ranges import Network
 from weave_py.npc.standalone.owners import Sandbox
 from weave_py.npc.standalone.results import Attachment
+from weave_py.runtime.finding import abbreviate_names
 
 PORT_PREFIX = "veth"
 # Stands for the bridge's name in the rules if there is no bridge.
@@ -59,11 +60,14 @@ def read_wiring(networks: Sequence[Network], attachments: Collection[Attachment]
     ports = [link for link in links.values() if _is_pod_port(link, links, gateways)]
     sandboxes = {one.port: one for one in known if one.ifindex in links and links[one.ifindex].name == one.port}
     new_ports = {link.name: link.index for link in ports if link.name not in sandboxes}
-    sandboxes |= {one.port: one for one in _list_sandboxes(new_ports, attachments, networks)}
+    sandboxes |= {one.port: one for one in _list_sandboxes(new_ports, attachments)}
     bridges = {links[link.master].name if link.master else ROUTED for link in ports}
     faults = list(_list_faults(links, ports, entries, networks))
     untested = {link.name for link in (links[one.ifindex] for one in tunnels) if link.kind != "vxlan"}
     faults += (f"the tunnel {name} is not VXLAN, and only vxlan and host-gw are tested" for name in sorted(untested))
+    held = (address for one in sandboxes.values() for address in one.addresses)
+    if strays := sorted(str(ip_address(one)) for one in held if not _is_pod_address(one, networks)):
+        faults.append(f"pods have addresses that the Node's podCIDRs do not provide ({abbreviate_names(strays)})")
     if len(bridges) > 1:
         faults.append(f"pods are connected in several ways ({', '.join(sorted(bridges))})")
     others = frozenset(link.name for link in links.values() if link.name.startswith(PORT_PREFIX)).difference(sandboxes)
@@ -85,13 +89,10 @@ def _is_pod_port(link: Link, links: dict[int, Link], gateways: Collection[int]) 
     return link.master in gateways and links[link.master].kind == "bridge" if link.master else link.index in gateways
 
 
-def _list_sandboxes(
-    ports: dict[str, int], attachments: Iterable[Attachment], networks: Sequence[Network]
-) -> Iterator[Sandbox]:
+def _list_sandboxes(ports: dict[str, int], attachments: Iterable[Attachment]) -> Iterator[Sandbox]:
     for attachment in attachments:
         for name in ports.keys() & attachment.interfaces:
-            packed = (ip_address(text).packed for text in attachment.addresses)
-            addresses = tuple(one for one in packed if is_pod_address(one, networks))
+            addresses = tuple(ip_address(text).packed for text in attachment.addresses)
             yield Sandbox(ports[name], name, addresses, attachment.pod_id)
 
 
@@ -99,9 +100,10 @@ def is_pod_port_name(name: str) -> bool:
     return bool(_PORT_NAME.fullmatch(name))
 
 
-def is_pod_address(address: bytes, networks: Iterable[Network]) -> bool:
+def _is_pod_address(address: bytes, networks: Iterable[Network]) -> bool:
     ip = ip_address(address)
-    return any(ip in network and ip not in (network[0], network[1]) for network in networks)
+    reserved = (0, 1, -1) if ip.version == 4 else (0, 1)
+    return any(ip in network and all(ip != network[offset] for offset in reserved) for network in networks)
 
 
 def _list_faults(

@@ -554,3 +554,16 @@ def test_unrecorded_pod_of_a_former_network_is_reported_and_keeps_its_rules(bed:
     bed.start(wait=False)
     assert "leads to jail/old" in bed.await_problem("network")
     wait_until("it has rules", lambda: address in nft(bed.place, "list ruleset"), _WAIT_S)
+
+
+@mainly_bridge
+def test_pods_beyond_the_pod_cidr_are_reported_and_keep_their_policies(bed: Bed) -> None:
+    last, jailed, free = "10.244.1.127", "10.244.1.200", "10.244.1.201"
+    bed.objects.put("nodes", bed.objects.get("nodes", "n1") | {"spec": {"podCIDRs": ["10.244.1.0/25"]}})
+    for pod, address in (("jail/last", last), ("jail/new", jailed), ("shop/free", free)):
+        bed.add_pod(pod, address)
+    bed.start(wait=False)
+    wait_until("the gate exists", lambda: "gate" in nft(bed.place, "list tables"), _WAIT_S)
+    bed.expect_open((free, REMOTE), (REMOTE, free))
+    bed.expect_closed((jailed, free), (REMOTE, jailed), (last, free), (free, last), (free, jailed))
+    assert f"{last}, {jailed}" in bed.await_problem("network")
