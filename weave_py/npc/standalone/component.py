@@ -243,7 +243,7 @@ class StandaloneNetwork(Extension):
             # A start neither closes a port that works, nor opens one that is being set up.
             self._ports_since = dict.fromkeys(ports - self._gate.select_unopened(ports), -math.inf)
         since = self._ports_since = {port: self._ports_since.get(port, now) for port in ports}
-        expected = wiring.unrecorded_ports if self._is_recognised else ()
+        expected = () if self._is_unrecognised else wiring.unrecorded_ports
         self._settled_ports = frozenset(
             port
             for port in since

@@ -116,8 +116,8 @@ def _list_faults(
         if link.master and link.master in gateways and link.index not in pod_ports:
             yield f"the bridge {links[link.master].name} has the port {link.name}, which is not that of a pod"
     for cidr in sorted({one.cidr for one in entries if one.ifindex in gateways}, key=str):
-        if not any(cidr.ip in network for network in networks):
-            yield f"the pods' gateway has the address {cidr}, which is outside the Node's podCIDRs"
+        if not any(cidr.ip in network and cidr.network.prefixlen >= network.prefixlen for network in networks):
+            yield f"the pods' gateway has the address {cidr}, whose subnet is not within the Node's podCIDRs"
 
 
 def list_other_controllers() -> list[str]:

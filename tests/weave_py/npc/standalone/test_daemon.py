@@ -567,3 +567,10 @@ def test_pods_beyond_the_pod_cidr_are_reported_and_keep_their_policies(bed: Bed)
     bed.expect_open((free, REMOTE), (REMOTE, free))
     bed.expect_closed((jailed, free), (REMOTE, jailed), (last, free), (free, last), (free, jailed))
     assert f"{last}, {jailed}" in bed.await_problem("network")
+
+
+def test_bridge_with_a_wider_subnet_is_reported_before_a_pod_leaves_the_pod_cidr(bed: Bed) -> None:
+    bed.add_pod("shop/free", FREE)
+    bed.run(f"ip address add {GATEWAY}/16 dev cni0")
+    bed.start(wait=False)
+    assert f"{GATEWAY}/16" in bed.await_problem("network")
