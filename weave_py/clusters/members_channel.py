@@ -68,11 +68,13 @@ class MembersChannel(Gossiper):
         return MemberView(self._build_member(own), tuple(map(self._build_member, others)))
 
     def list_addresses(self) -> list[str]:
-        """The addresses to dial: those of the members, and those in a token until its inviter is reached."""
+        """The addresses to dial: those of the members, and those in the last token while its inviter is not reached."""
         roster = self.roster
         if roster.remover is not None:
             return []
-        invited = roster.settings.inviter_addresses if roster.is_joining else ()
+        # The inviter's record has the addresses of its latest token, which may be meant for a cluster elsewhere.
+        is_lost = any(one.name == roster.settings.inviter and not self.is_reachable(one) for one in roster.members)
+        invited = roster.settings.inviter_addresses if roster.is_joining or is_lost else ()
         published = (address for record in roster.members for address in record.addresses)
         return list(
             dict.fromkeys((*invited, *(address for address in published if address not in roster.own.addresses)))

@@ -107,6 +107,17 @@ def test_given_addresses_replace_those_of_nodes_and_stay(options: str, service: 
     assert (again.addresses, again.node_port) == (tuple(addresses.split()), 0)
 
 
+def test_member_reconnects_after_an_invitation_with_an_address_that_it_does_not_reach() -> None:
+    world = Clusters()
+    west, east = world.start_star("west", "east")
+    west.channel.apply_settings(plan_settings("invite --address 192.0.2.99:1", export_secret(west), define_service()))
+    world.run(2)
+    east.stop()
+    east.start()
+    world.run(10)
+    assert (east.links, east.channel.list_addresses()) == ({"west": "connected"}, ["192.0.2.99:1"])
+
+
 def test_invitation_recreates_a_deleted_service_with_its_node_port() -> None:
     settings = plan_settings("invite --name west", define_service())
     planned = plan("invite", define_object("Secret", settings=encode_settings(settings)))
