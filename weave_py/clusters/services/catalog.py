@@ -100,8 +100,9 @@ class Catalog:
                 sources.append(Source(member.name, service.export, slices))
                 if is_withdrawn and not service.export.spec.headless:
                     reserve.add(member.name)
-        if any(part.endpoints for one in sources if one.cluster not in reserve for part in (one.slices or {}).values()):
-            sources = [one._replace(slices={}) if one.cluster in reserve else one for one in sources]
+        if reserve:
+            served = {port for one in sources if one.cluster not in reserve for port in _list_served_ports(one)}
+            sources = [_omit_ports(one, served) if one.cluster in reserve else one for one in sources]
         if self.is_starting:
             known = {self.local_name, *(member.name for member in self._members.values())}
             sources += [Source(cluster, export, None) for cluster, export in stored.items() if cluster not in known]
@@ -177,6 +178,25 @@ class Catalog:
         self._review_members()
         if origin in self._withdrawn & self._undelivered:
             self._on_change(None)
+
+
+def _list_served_ports(source: Source) -> set[tuple[str, str, int]]:
+    """The family, protocol and number of each port of the Service for which this cluster has an endpoint."""
+    return {
+        (part.family, port.protocol, port.number)
+        for part in (source.slices or {}).values()
+        for port in source.export.spec.ports
+        if part.endpoints and any(target.name == port.name for target in part.ports)
+    }
+
+
+def _omit_ports(source: Source, served: set[tuple[str, str, int]]) -> Source:
+    slices, ports = {}, source.export.spec.ports
+    for identifier, part in (source.slices or {}).items():
+        names = {port.name for port in ports if (part.family, port.protocol, port.number) not in served}
+        if targets := tuple(target for target in part.ports if target.name in names):
+            slices[identifier] = part._replace(ports=targets)
+    return source._replace(slices=slices)
 
 
 def _translate_service(service: ExportedService, aliases: Iterable[Network]) -> dict[str, Slice]:

@@ -142,6 +142,18 @@ async def test_failing_probes_withdraw_only_the_endpoints_that_others_replace(
     assert east.list_backends() == {LOCAL, REMOTE, ONLY_REMOTE}
 
 
+async def test_failing_probes_keep_a_port_that_no_other_cluster_serves(
+    clusters: ClusterSet, west: Cluster, east: Cluster
+) -> None:
+    export_service(west.objects, [], "mail", ports=[{"name": "http", "port": 80}, {"name": "smtp", "port": 25}])
+    put_slice(west.objects, ["10.32.0.9"], "mail", ports={"http": 8080, "smtp": 25})
+    export_service(east.objects, ["10.32.0.6"], "mail")
+    await clusters.settle()
+    east.controller.catalog.set_members(MemberView(east.member, (west.member,), frozenset({west.member.gateway})))
+    await clusters.pass_time(9.1)
+    assert east.list_backends() == {LOCAL, ONLY_REMOTE, "smtp 248.16.0.9:25"}
+
+
 async def test_failing_probes_keep_the_named_endpoints_of_a_headless_service(
     clusters: ClusterSet, west: Cluster, east: Cluster
 ) -> None:
