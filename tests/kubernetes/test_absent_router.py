@@ -15,6 +15,8 @@ from weave_py.kubernetes.peers import NETWORK_UNAVAILABLE, condition_of
 def test_node_without_its_routers_image_takes_no_pods(start_cluster: Callable[..., Cluster]) -> None:
     cluster = start_cluster(nodes=3)
     install_manifest(cluster)
+    # As before Kubernetes 1.30. The policy lets no router change another Node.
+    cluster.kubectl("delete", "validatingadmissionpolicybinding", "weave-net")
     # An update replaces all pods at once that are not yet available.
     cluster.await_rollout(DAEMONSET)
 
