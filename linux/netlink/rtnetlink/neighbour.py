@@ -55,6 +55,12 @@ class NeighbourRequests(Session):
         payload = _NDMSG.pack(family, index, _NUD_PERMANENT, 0, 0) + attribute(_NDA_DST, address.packed)
         self.execute(_RTM_NEWNEIGH, payload + attribute(_NDA_LLADDR, mac), NLM_F_CREATE | NLM_F_REPLACE)
 
+    def delete_neighbour(self, index: int, address: bytes) -> bool:
+        """Delete a packed address from an interface's ARP or ND cache; return whether it was there."""
+        family = socket.AF_INET if len(address) == 4 else socket.AF_INET6
+        payload = _NDMSG.pack(family, index, 0, 0, 0) + attribute(_NDA_DST, address)
+        return self.try_execute(RTM_DELNEIGH, payload, tolerate=errno.ENOENT)
+
     def delete_fdb_entry(self, port: int, mac: bytes) -> bool:
         """Delete a bridge's FDB entry for a MAC address on one port; return whether there was one."""
         payload = _NDMSG.pack(socket.AF_BRIDGE, port, 0, _NTF_MASTER, 0) + attribute(_NDA_LLADDR, mac)

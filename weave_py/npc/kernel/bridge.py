@@ -4,6 +4,7 @@ Without br_netfilter, frames that stay on the bridge pass no chain, and policies
 one bridge instead of the whole host, and checked regularly.
 """
 
+from collections.abc import Iterable
 from ipaddress import ip_interface
 from pathlib import Path
 
@@ -73,3 +74,11 @@ def list_bridge_addresses(name: str) -> frozenset[bytes]:
             return frozenset(entry.packed for entry in host.dump_addresses(0, None) if entry.ifindex in ports)
         link = host.get_link(name)
         return frozenset(() if link is None else (entry.packed for entry in host.dump_addresses(link.index, None)))
+
+
+def drop_queued_packets(bridge: str, addresses: Iterable[bytes]) -> None:
+    """Drop the packets that wait for ARP or ND of these addresses. They have passed earlier rules. Raises OSError."""
+    with Rtnetlink() as host:
+        if link := host.get_link(bridge):
+            for address in addresses:
+                host.delete_neighbour(link.index, address)

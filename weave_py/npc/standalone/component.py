@@ -19,6 +19,7 @@ from linux.nft.wire import NftError
 from weave_py.npc.compiler.plan import Hook
 from weave_py.npc.extension import Extension, NpcParts
 from weave_py.npc.kernel import borrowed_bridges
+from weave_py.npc.kernel.bridge import drop_queued_packets
 from weave_py.npc.kernel.cleanup import GATE_TABLE
 from weave_py.npc.model.objects import Node, Pod, PodAddresses, PodKey
 from weave_py.npc.model.ranges import Network
@@ -288,7 +289,9 @@ class StandaloneNetwork(Extension):
         owned = set(self._owners.owned.values())
         new = owned - self._purged if self._plan and self._closes_new_pods else ()
         if new and (closed := self._gate.select_unopened(one.port for one in new)):
-            self._released.add(chain(*(one.addresses for one in new if one.port in closed)))
+            addresses = [address for one in new if one.port in closed for address in one.addresses]
+            drop_queued_packets(self._node.options.bridge, addresses)
+            self._released.add(addresses)
             self._plan = self._plan_gate()
         self._purged = owned
 

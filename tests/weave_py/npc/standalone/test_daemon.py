@@ -574,3 +574,25 @@ def test_bridge_with_a_wider_subnet_is_reported_before_a_pod_leaves_the_pod_cidr
     bed.run(f"ip address add {GATEWAY}/16 dev cni0")
     bed.start(wait=False)
     assert f"{GATEWAY}/16" in bed.await_problem("network")
+
+
+def test_datagram_that_waits_for_arp_does_not_reach_the_next_pod(bed: Bed) -> None:
+    bed.add_pod("shop/free", FREE)
+    bed.add_sandbox(NEW, "jail/new")
+    # No rule covers the address yet, and the node's one ARP request is lost.
+    bed.run("sysctl -w net.ipv4.neigh.cni0.retrans_time_ms=600000")
+    bed.run("ip neighbour flush dev cni0")
+    run("ip", "-n", bed.place.pods[NEW], "link", "set", "eth0", "arp", "off")
+    with socket_in(bed.place.pods[NEW], socket.SOCK_DGRAM) as server:
+        server.bind(("", 999))
+        with socket_in(bed.place.pods[REMOTE], socket.SOCK_DGRAM) as client:
+            client.sendto(b"x", (NEW, 999))
+            wait_until("it waits", lambda: "INCOMPLETE" in bed.run(f"ip neighbour show {NEW}"), _WAIT_S)
+        bed.start()
+        wait_until("the gate exists", lambda: "gate" in nft(bed.place, "list tables"), _WAIT_S)
+        bed.put_pod("jail/new", NEW)
+        listing = partial(nft, bed.place, "list set bridge weave_npc_gate open")
+        wait_until("the port opens", lambda: listing().count("veth") == 2, _WAIT_S)
+        run("ip", "-n", bed.place.pods[NEW], "link", "set", "eth0", "arp", "on")
+        bed.expect_open((NEW, GATEWAY))
+        assert not select.select([server], [], [], 0)[0]
