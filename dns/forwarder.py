@@ -99,6 +99,11 @@ class _Resolution:
     rejected_edns: tuple[UpstreamServer, ...] = ()
     rcode: int = SERVFAIL
 
+    @property
+    def turns(self) -> int:
+        """How often the next server was chosen. A retry without EDNS goes to the same one."""
+        return self.transmissions - len(self.rejected_edns)
+
 
 # A client's query that waits for a resolution. It is a plain tuple, since one is made for every query.
 _Waiter = tuple[DnsClient, Query, _Resolution]
@@ -293,8 +298,8 @@ class QueryForwarder:
 
     def _retransmit_query(self, resolution: _Resolution, server: UpstreamServer | None = None) -> bool:
         """Query `server` again, or else the next one. Returns False if all were queried often enough."""
-        count, servers = resolution.transmissions, resolution.servers
-        if count >= MAX_TRANSMISSIONS or (server is None and count >= 2 * len(servers)):
+        count, servers = resolution.turns, resolution.servers
+        if resolution.transmissions >= MAX_TRANSMISSIONS or (server is None and count >= 2 * len(servers)):
             return False
         server = server or servers[count % len(servers)]
         # A retransmission keeps its ID and port, since a second pair would double the chance of a spoofed response.
@@ -390,7 +395,7 @@ class QueryForwarder:
     def _fail_over(self, resolution: _Resolution) -> None:
         """After a server failed, query one that was not tried yet, or give up if no response can come any more."""
         now = self._now()
-        if resolution.transmissions < len(resolution.servers) and self._retransmit_query(resolution):
+        if resolution.turns < len(resolution.servers) and self._retransmit_query(resolution):
             resolution.retransmit_at = now + _RETRANSMIT_S
         elif not resolution.outstanding and not resolution.tcp_exchanges:
             self._deliver_response(resolution, failure_response(resolution.rcode), now)

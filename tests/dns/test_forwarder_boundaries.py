@@ -3,7 +3,7 @@
 import pytest
 from dnslib import RR, DNSRecord
 
-from dns.message import NOERROR, NXDOMAIN, SERVFAIL
+from dns.message import FORMERR, NOERROR, NXDOMAIN, SERVFAIL
 from dns.resolv_conf import UpstreamServer
 from tests.dns.messages import make_query, make_response, texts
 from tests.dns.upstreams import ONE, TWO, ForwarderHarness
@@ -62,3 +62,13 @@ def test_negative_response_behind_an_alias_is_cached_only_for_the_negative_ttl(r
     harness.answer("a.example.com 60 CNAME b.example.com.", *authority, rcode=rcode)
     harness.clock.run(cached_s)
     assert harness.ask().replies == []
+
+
+def test_retry_without_edns_does_not_cost_the_next_server_its_turn() -> None:
+    harness = ForwarderHarness(ONE, TWO)
+    client = harness.ask()
+    harness.answer(rcode=FORMERR, opt=False)
+    harness.answer(rcode=SERVFAIL, opt=False)
+    assert harness.asked() == [TWO]
+    harness.answer(RECORD)
+    assert texts(client.reply) == ["10.1.2.3"]
