@@ -130,17 +130,27 @@ class Allocator:
 
     def free(self, command: AllocatorCommand, ident: str, address: Address) -> None:
         """Free one address. Raises IpamError if the identifier does not hold it."""
-        if not self.ledger.release(ident, address):
+        was_pending = self._cancel_answered_claims(ident, address)
+        if not self.ledger.release(ident, address) and not was_pending:
             raise IpamError(f"Free: address {address} not found for {ident}")
         self._on_addresses_freed()
         self._post_result(command)
 
     def delete(self, command: AllocatorCommand, ident: str) -> None:
         """Free all addresses of an identifier. Raises IpamError if it has none."""
-        if not self.ledger.drop(ident):
+        was_pending = self._cancel_answered_claims(ident)
+        if not self.ledger.drop(ident) and not was_pending:
             raise IpamError(f"Delete: no addresses for {ident}")
         self._on_addresses_freed()
         self._post_result(command)
+
+    def _cancel_answered_claims(self, ident: str, address: Address | None = None) -> bool:
+        """Cancel the pending claims that a client was told had succeeded; returns whether there were any."""
+        answered = [claim for claim in self.claims if claim.answered and not claim.in_use]
+        matching = [claim for claim in answered if claim.ident == ident and address in (None, claim.cidr.addr)]
+        for claim in matching:
+            self.cancel(claim)
+        return bool(matching)
 
     def lookup(self, ident: str, subnet: Subnet) -> list[Cidr]:
         """The addresses of an identifier among the hosts of a subnet."""
@@ -349,6 +359,8 @@ class Allocator:
         if name is None or name == self.ourself or not self.ledger.ring:
             self._post_result(command)
             return 0
+        if self.shutting_down:
+            raise Unavailable(f"this router left the ring: remove {peer} on another host")
         if self._mesh.knows(name) and not force:
             label = self.nicknames.format_peers([name])
             raise IpamError(f"{label} is reachable: two peers would own its addresses; stop it first, or --force")

@@ -23,6 +23,7 @@ def receive_state(allocator: Allocator, sender: PeerName, message: bytes) -> boo
     allocator.nicknames.learn(state.nicknames)
     if state.ring is not None:
         _merge_ring(allocator, state.ring)
+        allocator.nicknames.record_ring_holder(state.ring.holder)
         ring = state.ring.to_ring(allocator.universe)
         return ring.clamped() is ring
     if allocator.ledger.ring:

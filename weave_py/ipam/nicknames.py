@@ -21,6 +21,12 @@ class Nicknames:
         self._known = {ourself: nickname}
         # The peers that left the mesh and own nothing, oldest first, so that `weave rmpeer` finds them by nickname.
         self._departed: dict[str, PeerName] = {}
+        # The peers in the mesh that have sent a ring. Others may run without IPAM, and would never donate a range.
+        self._ring_holders: set[PeerName] = set()
+
+    def record_ring_holder(self, name: PeerName) -> None:
+        if self._mesh.knows(name):
+            self._ring_holders.add(name)
 
     def learn(self, others: Mapping[PeerName, str]) -> None:
         """Add the nicknames in a peer's message, unless they would exceed the limit."""
@@ -34,6 +40,7 @@ class Nicknames:
         self._known = {n: nick for n, nick in self._known.items() if n in keep or self._mesh.knows(n)}
 
     def forget(self, name: PeerName) -> None:
+        self._ring_holders.discard(name)
         if name != self._ourself and (nickname := self._known.pop(name, "")):
             self._departed[nickname] = name
             if len(self._departed) > _MAX_DEPARTED:
@@ -45,6 +52,7 @@ class Nicknames:
             return None
         other_owners = [name for name in owners if name not in (self._ourself, UNKNOWN)]
         others, knows = [name for name in self.all() if name != self._ourself], self._mesh.knows
+        others.sort(key=lambda name: name not in self._ring_holders)
         choices = [*filter(knows, other_owners), *filter(knows, others), *other_owners, *others]
         return choices[0] if choices else None
 

@@ -14,7 +14,7 @@ from tests.weave_py.ipam import world as worlds
 from tests.weave_py.ipam.world import UNIVERSE, Peer, World
 from weave_py.ipam import wire
 from weave_py.ipam.gossip import receive_unicast
-from weave_py.ipam.interfaces import BootstrapMode, Cidr, JournalChange, JournalError, Lease, StoredState
+from weave_py.ipam.interfaces import BootstrapMode, Cidr, IpamError, JournalChange, JournalError, Lease, StoredState
 from weave_py.ipam.ledger import Ledger
 from weave_py.ipam.operations import Allocate, AllocatorCommand, Claim, Completion, Unicast
 from weave_py.ipam.ranges import Range, RangeSet, Subnet
@@ -500,3 +500,40 @@ def test_peer_is_skipped_for_six_ticks_after_a_denial_and_for_one_if_unreachable
         requests.tick([UNIVERSE.range])
     assert requests.choose_peer(UNIVERSE.range, {OTHER: 1}) == OTHER
     assert requests.choose_peer(UNIVERSE.range, {OTHER: 1}) is None, "a request is outstanding"
+
+
+def test_last_owner_prefers_an_heir_that_runs_an_allocator() -> None:
+    """Peer 2 is in the mesh, but sends nothing about addresses."""
+    world = World(Random(1), ["seed=::1", "observer", "observer"])
+    owner, observer = world.peers[1], world.peers[3]
+    for sender, receiver in ((owner, observer), (observer, owner)):
+        world.commit(sender)
+        world.gossip(sender, receiver)
+        world.flush()
+    world.core(owner).shut_down(AllocatorCommand())
+    assert world.core(owner).ledger.ring.owners() == {observer.name}
+
+
+def test_peer_that_left_the_ring_takes_nothing_over() -> None:
+    world = World(Random(1), ["seed=::1,::2"] * 2)
+    allocator = world.core(world.peers[1])
+    allocator.shut_down(AllocatorCommand())
+    with pytest.raises(IpamError, match="left the ring"):
+        allocator.take_over(AllocatorCommand(), "host2", force=True)
+
+
+@pytest.mark.parametrize("whole", [True, False], ids=["delete", "free"])
+def test_release_ends_a_claim_that_was_answered_while_its_owner_was_unreachable(whole: bool) -> None:
+    world = World(Random(1), ["seed=::1,::2"] * 2)
+    world.settle()
+    peer, world.groups = world.peers[1], {2: 1}
+    world.claim(peer, "released", 40, lenient=True)
+    world.claim(peer, "kept", 41, lenient=True)
+    world.commit(peer)
+    if whole:
+        world.core(peer).delete(AllocatorCommand(), "released")
+    else:
+        world.core(peer).free(AllocatorCommand(), "released", ip_address("10.0.0.40"))
+    world.groups = {}
+    world.settle()
+    assert list(world.core(peer).ledger.leases.owned) == ["kept"]
