@@ -61,12 +61,15 @@ def test_contradictory_value_is_named(values: str) -> None:
     assert f"{values.split(',')[-1].partition('=')[0]}: " in run_helm("template", {}, f"--set={values}").stderr
 
 
-def test_upgrade_may_widen_tolerations_but_not_narrow_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    running = json.dumps(render(_OFF)["DaemonSet", "weave-net"])
+def test_upgrade_may_add_nodes_but_not_exclude_any(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    placed = {**_OFF, "nodeSelector": {"pool": ""}}
+    running = json.dumps(render(placed)["DaemonSet", "weave-net"])
     monkeypatch.setattr(test_chart, "CHART", shutil.copytree(test_chart.CHART, tmp_path / "chart"))
     for file in tmp_path.rglob("*.tpl"):
         file.write_text(re.sub(r'{{ lookup "apps/v1" "DaemonSet".*', lambda _: running, file.read_text()))
-    render(_OFF)
+    render(placed)
     render({**_OFF, "tolerations": [{"operator": "Exists"}]})
     for narrower in ([], [{"operator": "Exists", "key": "a"}], [{"operator": "Exists", "effect": "NoSchedule"}]):
         assert "tolerations: dropping" in run_helm("template", {**_OFF, "tolerations": narrower}).stderr
+    for selector in ({"pool": "a"}, {"node-role.kubernetes.io/worker": ""}):
+        assert "without weave-npc" in run_helm("template", {**_OFF, "nodeSelector": selector}).stderr

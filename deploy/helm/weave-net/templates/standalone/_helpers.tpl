@@ -77,7 +77,7 @@ init: {extraEnv: []}
 {{- end }}
 {{- end }}
 {{- range $label, $value := $.Values.nodeSelector }}
-{{- if ne (toString $value) (dig "nodeSelector" $label "" $earlier) }}
+{{- if not (deepEqual $value (dig "nodeSelector" $label nil $earlier)) }}
 {{- fail (printf "nodeSelector: %s could leave nodes with rules but without weave-npc; first run 'helm uninstall'" $label) }}
 {{- end }}
 {{- end }}
