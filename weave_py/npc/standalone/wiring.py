@@ -115,7 +115,9 @@ def _list_faults(
             yield f"the node has Cilium's device {link.name}, and Cilium can bypass netfilter"
         if link.master and link.master in gateways and link.index not in pod_ports:
             yield f"the bridge {links[link.master].name} has the port {link.name}, which is not that of a pod"
-    for cidr in sorted({one.cidr for one in entries if one.ifindex in gateways}, key=str):
+    # A DHCP client without a lease may add a link-local address with global scope.
+    cidrs = {one.cidr for one in entries if one.ifindex in gateways and not one.cidr.ip.is_link_local}
+    for cidr in sorted(cidrs, key=str):
         if not any(cidr.ip in network and cidr.network.prefixlen >= network.prefixlen for network in networks):
             yield f"the pods' gateway has the address {cidr}, whose subnet is not within the Node's podCIDRs"
 

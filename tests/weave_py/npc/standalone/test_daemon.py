@@ -596,3 +596,11 @@ def test_datagram_that_waits_for_arp_does_not_reach_the_next_pod(bed: Bed) -> No
         run("ip", "-n", bed.place.pods[NEW], "link", "set", "eth0", "arp", "on")
         bed.expect_open((NEW, GATEWAY))
         assert not select.select([server], [], [], 0)[0]
+
+
+def test_link_local_address_of_the_bridge_is_no_second_range(bed: Bed) -> None:
+    bed.add_pod("shop/free", FREE)
+    bed.run("ip address add 169.254.3.4/16 dev cni0 scope global")
+    bed.run("ip address add 10.99.1.1/24 dev cni0")
+    bed.start(wait=False)
+    assert "169.254" not in bed.await_problem("network")
