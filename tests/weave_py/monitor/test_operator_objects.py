@@ -71,8 +71,23 @@ def test_alert_fires_for_routers_that_are_down_and_for_no_other_target(tmp_path:
         'up{instance="running", job="another-program"}': "0x20",
         'up{instance="running", container="weave-npc", pod="weave-net-b"}': "0x20",
     }
-    firing = [{"labels": f'{{instance="{instance}"}}', "value": 1} for instance in ("never-started", "stopped")]
-    query = 'count by (instance) (ALERTS{alertname="WeaveRouterDown", alertstate="firing"})'
+    expect_alerts(tmp_path, series, "WeaveRouterDown", ["never-started", "stopped"])
+
+
+def test_alert_fires_for_a_stopped_weave_npc_without_a_router(tmp_path: Path) -> None:
+    series = {
+        'up{instance="stopped", container="weave-npc", pod="weave-net-a"}': "0x20",
+        'up{instance="running", container="weave-npc", pod="weave-net-b"}': "1x20",
+        'up{instance="router", container="weave-npc", pod="weave-net-c"}': "0x20",
+        'up{instance="router", container="weave", pod="weave-net-c"}': "1x20",
+        'weavenpc_ready{instance="unready"}': "0x20",
+    }
+    expect_alerts(tmp_path, series, "WeavePolicyNotInForce", ["stopped", "unready"])
+
+
+def expect_alerts(tmp_path: Path, series: dict[str, str], alert: str, instances: list[str]) -> None:
+    firing = [{"labels": f'{{instance="{instance}"}}', "value": 1} for instance in instances]
+    query = f'count by (instance) (ALERTS{{alertname="{alert}", alertstate="firing"}})'
     case = {
         "interval": "1m",
         "input_series": [{"series": name, "values": values} for name, values in series.items()],

@@ -74,7 +74,10 @@ groups:
           summary: "{{ $labels.instance }} lost its state, and gives out no addresses until its peers tell it the ring"
           remedy: "see that it is connected: weave status connections"
       - alert: WeavePolicyNotInForce
-        expr: weavenpc_ready == 0
+        # Without a router, no other metric shows that weave-npc has ended.
+        expr: |
+          weavenpc_ready == 0
+          or (up{container="weave-npc", pod=~"weave-net-.+"} == 0 unless on (pod) up{container="weave"})
         for: 5m
         labels: {severity: critical}
         annotations:
