@@ -27,7 +27,7 @@ from linux.errors import HostError
 from weave_py.bridge.ports import discovery
 from weave_py.bridge.ports.discovery import EXPOSED, AttachedContainer, list_identifiers, list_undiscovered_ports
 from weave_py.bridge.ports.docker_port import DockerPort
-from weave_py.bridge.ports.pod_port import FIRST_INTERFACE, PodPort, derive_weave_net_port_name
+from weave_py.bridge.ports.pod_port import FIRST_INTERFACE, PodPort, derive_weave_net_port_name, extract_container_id
 from weave_py.containers.problems import ADDRESSES_UNSTORED
 from weave_py.containers.stale_state import (
     RUNTIME_ID,
@@ -162,7 +162,7 @@ class LocalContainers(Component):
         except HostError as error:
             self._log.error("%s; the addresses of containers on this host are not claimed", error)
             return
-        self._attached = {container.ident for container in attached} - {EXPOSED}
+        self._attached = _list_name_owners(attached)
         for ident, address in stale_leases:
             self._log.warning("%s no longer holds %s: the stored state is older than the bridge", ident, address)
         if ipam is not None:
@@ -317,7 +317,7 @@ class LocalContainers(Component):
             self._reconcile_leases(ipam, attached, endpoints, leased, is_complete=is_complete)
         if not is_complete:
             return
-        containers = live.keys() - {EXPOSED}
+        containers = _list_name_owners(attached)
         if dns is not None:
             gone = (self._attached - containers) | await self._find_ended(dns, live)
             # A container that registered a name during this scan may be newer than the scan.
@@ -369,6 +369,12 @@ class LocalContainers(Component):
         in_use, owned = _format_addresses(live), {} if self._ipam is None else self._ipam.service.owned()
         existing.update(ident for ident, lease in owned.items() if any(str(c.addr) in in_use for c in lease.cidrs))
         return self._watched - existing
+
+
+def _list_name_owners(attached: Iterable[AttachedContainer]) -> set[str]:
+    """Return the identifiers whose DNS records stay. A container's records cover its further interfaces too."""
+    idents = {container.ident for container in attached} - {EXPOSED}
+    return idents | set(map(extract_container_id, idents))
 
 
 def _list_leased(ipam: "Ipam") -> set[Address]:

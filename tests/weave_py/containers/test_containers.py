@@ -147,6 +147,20 @@ async def test_floating_address_stays_leased_while_it_has_a_name(tmp_path, monke
         assert await host.scan(2) == {"web": [str(own)]}
 
 
+async def test_names_end_only_with_the_last_interface_of_their_container(tmp_path, monkeypatch):
+    async with scanned_host(tmp_path, monkeypatch) as host:
+        ended = []
+        host.component._dns = SimpleNamespace(watched=set(), container_died=ended.append, reconcile=lambda *found: 0)
+        host.attached += [make_container("web"), make_container("web@eth1")]
+        await host.scan()
+        del host.attached[0]
+        await host.scan()
+        assert ended == []
+        host.attached.clear()
+        await host.scan()
+        assert "web" in ended
+
+
 async def test_address_that_is_released_during_a_scan_is_not_claimed_again(tmp_path, monkeypatch):
     async with scanned_host(tmp_path, monkeypatch) as host:
         host.attached.append(make_container("web", await host.ipam.allocate("web", is_container=True)))
