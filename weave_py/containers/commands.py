@@ -272,10 +272,36 @@ def detach(*operands: str, as_json: bool = False) -> int:
     with contextlib.suppress(NoRouterError):
         # An address may still be allocated although it was removed from the interface by hand.
         allocated = cidrs or _fetch_owned_addresses(container_id)
-        removed = list(dict.fromkeys([*removed, *map(str, to_interface_addresses(allocated, families))]))
-        delete_names(container_id, removed)
-        _release_addresses(container_id, to_ring_cidrs(removed, families))
+        candidates = list(dict.fromkeys([*removed, *map(str, to_interface_addresses(allocated, families))]))
+        kept = _find_kept_addresses(container_id, candidates)
+        unused = [cidr for cidr in candidates if cidr not in kept]
+        removed = list(dict.fromkeys([*removed, *unused]))
+        if kept:
+            remark = (
+                f"{target} keeps {', '.join(kept.values())}: give an address of {veth.INTERFACE} with its prefix, "
+                "and disconnect other interfaces with the container's runtime"
+            )
+            if not removed:
+                raise CliError(remark)
+            print(remark, file=sys.stderr)
+        delete_names(container_id, unused)
+        _release_addresses(container_id, to_ring_cidrs(unused, families))
     return _print_addresses(removed, as_json)
+
+
+def _find_kept_addresses(container_id: str, cidrs: Sequence[str]) -> dict[str, str]:
+    """Describe each of these addresses that a container still has, with any prefix. Raises CliError."""
+    from mesh.base.text import sanitise_text
+    from weave_py.bridge.ports.discovery import scan_bridge
+    from weave_py.bridge.ports.pod_port import extract_container_id
+
+    in_use = {
+        cidr.partition("/")[0]: f"{cidr} on {sanitise_text(found.interface)}"
+        for found in run_as_root(lambda: scan_bridge(find_bridge()))
+        if container_id in (found.ident, extract_container_id(found.ident))
+        for cidr in found.cidrs
+    }
+    return {cidr: in_use[ip] for cidr in cidrs if (ip := cidr.partition("/")[0]) in in_use}
 
 
 def list_containers(*targets: str, as_json: bool = False) -> int:
@@ -361,10 +387,21 @@ def hide(*operands: str, as_json: bool = False) -> int:
             continue
         addresses = list(map(str, to_interface_addresses([cidr], families)))
         hidden += addresses
+        _warn_of_lost_gateway(cidr)
         delete_names(_EXPOSED_ID, addresses)
         if not kept_for_dns:
             _release_addresses(_EXPOSED_ID, [cidr])
     return _print_addresses(hidden, as_json)
+
+
+def _warn_of_lost_gateway(cidr: str) -> None:
+    """The CNI plugin exposes the host as the gateway, and a plain `weave expose` may choose another address."""
+    from weave_py.bridge.ports.discovery import list_endpoints
+    from weave_py.bridge.ports.pod_port import PodPort
+
+    if any(isinstance(endpoint, PodPort) for endpoint in list_endpoints()):
+        remedy = f"if they need other networks or published ports, run 'weave expose {cidr}'"
+        print(f"WARNING: containers of podman or CNI may have {cidr} as their gateway: {remedy}", file=sys.stderr)
 
 
 def _parse_host_requests(operands: Sequence[str]) -> list[AddressRequest]:

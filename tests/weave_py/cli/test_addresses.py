@@ -8,6 +8,7 @@ import sys
 import threading
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from ipaddress import IPv4Interface
 from pathlib import Path
 
 import pytest
@@ -17,6 +18,8 @@ from tests.weave_py.bridge.views import addresses, links
 from tests.weave_py.cli.fake_router import FakeRouter, served
 from tests.weave_py.runtime import captures
 from weave_py.bridge.device import ensure_bridge
+from weave_py.bridge.ports.attach import attach
+from weave_py.bridge.ports.pod_port import PodPort
 from weave_py.console.client import CliError
 from weave_py.names.commands import _parse_addresses
 
@@ -147,6 +150,34 @@ def test_detach_releases_the_address_of_a_removed_interface(site: Site) -> None:
     run("ip", "-n", site.container, "link", "del", "ethwe")
     assert site.ok("detach", site.container) == "10.32.0.1\n"
     assert site.router.owned[site.container] == []
+
+
+def connect_by_runtime(site: Site, cidr: str) -> None:
+    """Give the container an interface, a lease and a name, as podman does."""
+    alias = PodPort("weave", site.container, "eth0", cidr).alias()
+    within(site.host, lambda: attach(site.container, [IPv4Interface(cidr)], interface="eth0", alias=alias))
+    site.router.owned[site.container] = [cidr]
+    site.router.names.append((site.container, cidr.partition("/")[0], "web.weave.local"))
+
+
+@pytest.mark.slow
+def test_detach_keeps_lease_and_name_of_an_address_that_the_container_still_has(site: Site) -> None:
+    connect_by_runtime(site, "10.32.0.7/12")
+    site.ok("attach", "10.50.0.9/24", site.container)
+    code, output, errors = site.weave("detach", "10.50.0.9/16", site.container)
+    assert (code, output) == (1, "") and "keeps 10.50.0.9/24 on ethwe" in errors
+    code, output, errors = site.weave("detach", site.container)
+    assert (code, output) == (0, "10.50.0.9\n") and "keeps 10.32.0.7/12 on eth0" in errors
+    assert site.router.owned[site.container] == ["10.32.0.7/12"]
+    assert site.router.names == [(site.container, "10.32.0.7", "web.weave.local")]
+
+
+@pytest.mark.slow
+def test_hide_says_how_to_restore_the_gateway_of_containers(site: Site) -> None:
+    site.ok("expose")
+    connect_by_runtime(site, "10.32.0.7/12")
+    code, output, errors = site.weave("hide")
+    assert (code, output) == (0, "10.32.0.1\n") and "weave expose 10.32.0.1/12" in errors
 
 
 def test_failed_attach_releases_its_address(site: Site) -> None:
