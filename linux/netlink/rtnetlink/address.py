@@ -7,7 +7,8 @@ from collections.abc import Collection, Iterable, Iterator
 from ipaddress import IPv4Address, IPv4Interface, IPv6Address, IPv6Interface, ip_interface
 from typing import NamedTuple
 
-from linux.netlink.codec import NLM_F_CREATE, NLM_F_EXCL, attribute, decode_u32, parse_attributes, u32
+from linux.netlink.codec import NLM_F_CREATE, NLM_F_EXCL, attribute, decode_u32, nested, parse_attributes, u32
+from linux.netlink.rtnetlink.link import IFINFOMSG, RTM_NEWLINK
 from linux.netlink.session import NETLINK_GET_STRICT_CHK, Session
 
 Address = IPv4Interface | IPv6Interface
@@ -18,6 +19,7 @@ _IFA_ADDRESS, _IFA_LOCAL, IFA_LABEL, _IFA_BROADCAST, _IFA_FLAGS, _IFA_TARGET_NET
 # Says who added an address. Kernels before 5.18 ignore it.
 _IFA_PROTO = 11
 _IFA_F_NODAD, _IFA_F_DEPRECATED, _IFA_F_TENTATIVE, _IFA_F_STABLE_PRIVACY = 0x02, 0x20, 0x40, 0x800
+_IFLA_AF_SPEC, _IFLA_INET_CONF, _IPV4_DEVCONF_PROMOTE_SECONDARIES = 26, 1, 20
 RT_SCOPE_LINK = 253
 FAMILY_BY_VERSION = {4: socket.AF_INET, 6: socket.AF_INET6}
 
@@ -90,14 +92,13 @@ class AddressRequests(Session):
     def delete_addresses(self, index: int, cidrs: Collection[str]) -> None:
         """Delete addresses, given as `ip/prefix`; a missing one is not an error.
 
-        The kernel deletes the secondary addresses of a subnet together with its primary one, so they are added again.
+        This turns on the interface's `promote_secondaries`. The kernel would otherwise delete the other addresses of a
+        subnet with its primary one, and with the last address all routes through the interface.
         """
-        remaining = [entry for entry in self.dump_addresses(index, None) if str(entry.cidr) not in cidrs]
+        settings = nested(socket.AF_INET, nested(_IFLA_INET_CONF, u32(_IPV4_DEVCONF_PROMOTE_SECONDARIES, 1)))
+        self.execute(RTM_NEWLINK, IFINFOMSG.pack(0, 0, index, 0, 0) + nested(_IFLA_AF_SPEC, settings))
         for cidr in cidrs:
             self.try_execute(RTM_DELADDR, _encode_address(index, ip_interface(cidr)), tolerate=errno.EADDRNOTAVAIL)
-        for entry in remaining:
-            if entry.scope != RT_SCOPE_LINK:
-                self.add_address(index, entry.cidr, entry.protocol)
 
 
 def _encode_address(index: int, address: Address) -> bytes:

@@ -47,6 +47,17 @@ def test_exposed_host_equals_the_weave_net_capture(host: str) -> None:
     assert rules.plan.exposed == {}
 
 
+def test_hiding_the_primary_address_keeps_the_routes_through_the_bridge(host: str) -> None:
+    settings = (f"net.ipv4.conf.{name}.promote_secondaries=0" for name in ("all", "weave"))
+    run("ip", "netns", "exec", host, "sysctl", "-qw", *settings)
+    rules = Firewall(FirewallPlan("weave"))
+    within(host, lambda: expose_address(rules, ONE, True))
+    within(host, lambda: expose_address(rules, SECOND, True))
+    run("ip", "-n", host, "route", "add", "192.0.2.0/24", "via", "10.32.0.9")
+    within(host, lambda: hide_address(rules, ONE))
+    assert f"via 10.32.0.9 dev weave src {SECOND.ip}" in run("ip", "-n", host, "route", "get", "192.0.2.1")
+
+
 def test_hiding_one_address_keeps_the_other_in_its_subnet(host: str) -> None:
     rules = Firewall(FirewallPlan("weave"))
     for address in (ONE, SECOND, OTHER):
