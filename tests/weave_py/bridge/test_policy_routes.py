@@ -68,6 +68,16 @@ def test_diverting_ipv6_rule_is_found_and_corrected(host: str, route: str, by_co
     assert found(host) == []
 
 
+@pytest.mark.parametrize("network", ["10.32.0.0/12", "fd12::/64"])
+def test_deleted_route_is_not_blamed_on_a_rule(host: str, network: str) -> None:
+    within(host, lambda: add_address("weave", IPv6Interface("fd12::1/64")))
+    run("ip", "-n", host, "route", "del", network)
+    (finding,) = found(host)
+    assert "ip rule" not in finding.what
+    run("ip", "-n", host, *finding.remedy.split()[1:])
+    assert found(host) == []
+
+
 def test_added_rule_follows_the_rule_for_the_local_table(host: str) -> None:
     """This also holds where Cilium has moved that rule after others."""
     for rule in ("add lookup local priority 100", "del lookup local priority 0", "add fwmark 2 lookup 9 priority 9"):

@@ -29,6 +29,13 @@ CONTAINERS_DIVERTED = ProblemType(
     "a VPN, takes precedence",
     "{remedy}",
 )
+BRIDGE_ROUTE_MISSING = ProblemType(
+    "bridge-route-missing",
+    "routes",
+    Severity.ERROR,
+    "this host does not reach containers in {subject}: its route through {bridge} is missing",
+    "ip route replace {subject} dev {bridge} proto kernel src {source}",
+)
 PEER_BEHIND_BRIDGE = ProblemType(
     "peer-behind-bridge",
     "routes",
@@ -54,7 +61,7 @@ FORWARDING_OFF = ProblemType(
 
 
 def find_policy_routes(host: CheckedHost) -> Iterator[Finding]:
-    """Policy routing, for example of a VPN, takes precedence over the route to the bridge."""
+    """The route to the bridge is missing, or policy routing, for example of a VPN, takes precedence over it."""
     if (link := get_link(host.bridge)) is None:
         return
     diverted = []
@@ -64,7 +71,14 @@ def find_policy_routes(host: CheckedHost) -> Iterator[Finding]:
             if address.network.prefixlen < address.max_prefixlen - 1:
                 # The kernel resolves the route, so all rules and tables are taken into account. Source: ip-rule(8).
                 index = kernel.find_output_interface(_pick_other_address(address))
-                if index != link.index:
+                if index == link.index:
+                    continue
+                routes = kernel.list_routes(FAMILY_BY_VERSION[address.version])
+                if not any(
+                    entry.index == link.index and entry.route.destination == address.network for entry in routes
+                ):
+                    yield BRIDGE_ROUTE_MISSING.describe(str(address.network), bridge=host.bridge, source=address.ip)
+                else:
                     diverted.append((address, interface_name(index or 0), _choose_priority(kernel, address.version)))
     for address, interface, priority in diverted:
         where = f"leaves by {interface}" if interface else "is dropped"
