@@ -21,6 +21,8 @@ class ReleasedAddresses:
 
     def __init__(self, on_deleted: Callable[[], None], log: logging.Logger) -> None:
         self.pending: set[bytes] = set()
+        # Those for the next round. A running one misses the entries that appear after it has read the table.
+        self._queued: set[bytes] = set()
         self._on_deleted = on_deleted
         self._problem = Problem(problems.CONNECTIONS_KEPT, log)
         self._holdings: dict[PodKey, tuple[str, tuple[bytes, ...]]] = {}
@@ -32,22 +34,22 @@ class ReleasedAddresses:
             if after := model.addresses(key):
                 self._holdings[key] = model.pods[key].uid, after
             lost = set(before).difference(after if model.find_pod(key, uid) else ())
-            self.pending.update(filter(model.in_pod_networks, lost))
-        if self.pending:
-            self._due.set()
+            self.add(filter(model.in_pod_networks, lost))
 
     def add(self, addresses: Iterable[bytes]) -> None:
-        self.pending.update(addresses)
-        self._due.set()
+        for address in addresses:
+            self.pending.add(address)
+            self._queued.add(address)
+            self._due.set()
 
     async def run(self) -> None:
         while True:
             await self._due.wait()
             self._due.clear()
-            addresses = set(self.pending)
+            addresses, self._queued = self._queued, set()
             with self._problem.catch_errors(NftError, OSError):
                 await asyncio.to_thread(_delete_entries, addresses)
-            self.pending -= addresses
+            self.pending = set(self._queued)
             self._on_deleted()
             await asyncio.sleep(_MIN_INTERVAL_S)
 
