@@ -130,11 +130,16 @@ class MeshService:
         if self._listener is not None:
             self._listener.close()
 
-    async def connect(self, peers: Sequence[str], replace: bool = False) -> list[str]:
-        """Add `host[:port]` peers as direct peers. Returns one error line for each that cannot be used."""
+    async def connect(
+        self, peers: Sequence[str], replace: bool = False, *, is_wanted: Callable[[str], bool] = lambda peer: True
+    ) -> list[str]:
+        """Add `host[:port]` peers as direct peers. Returns one error line for each that cannot be used.
+
+        `is_wanted` is called after the look-up, during which the operator may have removed the peer.
+        """
         results = await asyncio.gather(*(self._resolve_peer(peer) for peer in peers))
         errors = [result for result in results if isinstance(result, str)]
-        resolved = [result for result in results if isinstance(result, DirectPeer)]
+        resolved = [result for result in results if isinstance(result, DirectPeer) and is_wanted(result.given)]
         self.router.connection_maker.add_direct_peers(resolved, replace=replace)
         return errors
 

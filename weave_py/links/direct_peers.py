@@ -81,7 +81,8 @@ class DirectPeers(Component):
     async def _resolve_new_peers(self) -> None:
         for attempt in itertools.count(1):
             peers, delay = list(self._unresolved), _RESOLVE_RETRY.delay(attempt)
-            results = await asyncio.gather(*(self._service.connect([peer]) for peer in peers))
+            lookups = (self._service.connect([peer], is_wanted=lambda name: name in self._unresolved) for peer in peers)
+            results = await asyncio.gather(*lookups)
             self._next_attempt = asyncio.get_running_loop().time() + delay
             for peer, errors in zip(peers, results, strict=True):
                 if not errors:

@@ -107,3 +107,22 @@ async def test_stalled_lookup_delays_no_other_name_and_is_not_repeated(monkeypat
 def test_dormant_host_follows_a_name_within_15_seconds() -> None:
     stalled_after = 2 * TIMING.nat_probe + TIMING.silence + TIMING.queue_allowance
     assert stalled_after + direct_peers.TIMING.resolve_again < 15
+
+
+@pytest.mark.parametrize("command", ["forget", "replace"])
+async def test_peer_removed_during_its_lookup_stays_removed(monkeypatch: pytest.MonkeyPatch, command: str) -> None:
+    async def resolve(*_: object, **__: object) -> list[tuple[Any, ...]]:
+        if command == "forget":
+            peers.forget(["hub.example"])
+        else:
+            await peers.connect([], replace=True)
+        return [(0, 0, 0, "", ("127.0.0.2", 0))]
+
+    monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", resolve)
+    log = logging.getLogger("peers")
+    service = MeshService(MeshConfig(name=1, nickname="one"), uid=1, rng=Random(1), log=log)
+    service.router.connection_maker.stop()
+    store: Any = SimpleNamespace(set_direct_peers=lambda peers: None)
+    peers = direct_peers.DirectPeers(["hub.example"], service, store, log)
+    await peers._resolve_new_peers()
+    assert not service.router.connection_maker.direct_peers
