@@ -20,7 +20,7 @@ def record_bridge(name: str, borrowed: set[str]) -> None:
     """
     borrowed.update(recorded := list_chains(_TABLE, Family.BRIDGE))
     with Rtnetlink() as host:
-        if (link := host.get_link(name)) and not any(host.get_netfilter_options(link.index)):
+        if (link := host.get_link(name)) and link.kind == "bridge" and not any(host.get_netfilter_options(link.index)):
             borrowed.add(name)
     if name in borrowed and name not in recorded:
         with Transaction(_TABLE, Family.BRIDGE) as change:

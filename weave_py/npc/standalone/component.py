@@ -199,6 +199,8 @@ class StandaloneNetwork(Extension):
         self._is_recognised |= bool(wiring.sandboxes)
         self._track_ports(now)
         recorded = {one.pod_id for one in self._watch.attachments} - wiring.foreign_pods
+        # These may have further attachments of any kind, as with Multus.
+        recorded.update(self._owners.owned)
         self._connected = (self._connected | recorded) & pod_ids
         self._missing = self._list_missing_pods()
         self._is_unrecognised = not self._is_recognised and bool(self._missing)

@@ -604,3 +604,27 @@ def test_link_local_address_of_the_bridge_is_no_second_range(bed: Bed) -> None:
     bed.run("ip address add 10.99.1.1/24 dev cni0")
     bed.start(wait=False)
     assert "169.254" not in bed.await_problem("network")
+
+
+def test_node_stays_ready_when_a_pod_with_a_second_network_ends(bed: Bed) -> None:
+    bed.add_pod("shop/new", NEW)
+    [first] = bed.results.iterdir()
+    second = bed.results / "macvlan-net1"
+    second.write_text(json.dumps(json.loads(first.read_text()) | {"ifName": "net1", "result": {}}))
+    bed.start()
+    first.unlink()
+    second.unlink()
+    bed.remove_sandbox(NEW)
+    # A later pod shows that weave-npc has seen all of that.
+    bed.add_pod("shop/free", FREE)
+    bed.await_pod("shop/free")
+    assert bed.daemon.ready()
+
+
+@pytest.mark.parametrize("bed", ["ptp"], indirect=True)
+def test_removal_takes_no_other_device_for_a_bridge(bed: Bed) -> None:
+    bed.add_pod("shop/free", FREE)
+    bed.run("ip link add veth* type veth peer name other")
+    bed.start()
+    bed.daemon.ask({"ask": "clear"})
+    assert "weave" not in nft(bed.place, "list tables")
