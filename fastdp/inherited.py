@@ -1,6 +1,7 @@
 """Finds the eBPF programs that the previous router left in the kernel, for a router that loads none itself."""
 
 import contextlib
+import os
 import socket
 from collections.abc import Iterator
 from typing import NamedTuple
@@ -10,7 +11,7 @@ from fastdp.offload import clear_link_map, end_caching
 from fastdp.offload_filters import list_ingress_programs
 from linux.bpf import tc
 from linux.bpf.loader import open_program_maps
-from linux.bpf.syscall import BpfMap
+from linux.bpf.syscall import BpfMap, get_program_info, open_program
 
 _FOREVER_NS = 1 << 62
 
@@ -31,6 +32,17 @@ def find_inherited(device: str) -> InheritedPrograms | None:
     except (KeyError, OSError):
         return None
     return InheritedPrograms(config.ourself, hosts) if config.vxlan_ifindex and hosts else None
+
+
+def list_map_ids(index: int) -> set[int]:
+    """Return the IDs of the maps that the programs on a VXLAN device use. Raises OSError."""
+    map_ids: set[int] = set()
+    for descriptor in map(open_program, tc.list_program_ids(index)):
+        try:
+            map_ids.update(get_program_info(descriptor).map_ids)
+        finally:
+            os.close(descriptor)
+    return map_ids
 
 
 def stop_flooding(device: str) -> None:

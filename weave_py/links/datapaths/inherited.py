@@ -8,9 +8,11 @@ import asyncio
 import logging
 from collections.abc import Callable, Collection
 
-from linux.errors import HostError
+from fastdp.inherited import list_map_ids
+from linux.errors import HostError, as_host_error
+from linux.netlink.links import list_bridge_ports
 from weave_py.bridge.vxlan import per_peer as peer_vxlan
-from weave_py.bridge.vxlan.external import remove_vxlans
+from weave_py.bridge.vxlan.external import is_external_vxlan, remove_vxlans
 
 # How long an inherited data path waits for its hosts to connect over sleeve, and how often that is checked.
 _HANDOVER_TIMEOUT_S, _HANDOVER_POLL_S = 5.0, 0.05
@@ -37,6 +39,24 @@ async def retire_datapath(
         log.error("unable to remove the previous router's kernel data path, so frames may arrive twice: %s", error)
     else:
         log.info("Sleeve carries the frames that the kernel carried for the earlier router")
+
+
+def has_orphaned_device(bridge: str, mesh_port: int) -> bool:
+    """Return whether a router with another `--port` has left a device that we cannot adopt. Raises HostError.
+
+    We adopt only the maps of our own port's device. One with other maps would go on forwarding, without encryption.
+    """
+    with as_host_error(f"unable to list the ports of {bridge}"):
+        ports = list_bridge_ports(bridge)
+    devices = {port.external_port: port.index for port in ports if is_external_vxlan(port)}
+    if mesh_port in (*devices, *(port.vxlan_port for port in ports if peer_vxlan.is_per_peer_vxlan(port))):
+        return True
+    own = devices.pop(mesh_port + 1, None)
+    try:
+        return any(own is None or list_map_ids(own).isdisjoint(list_map_ids(other)) for other in devices.values())
+    except OSError:
+        # Maps that cannot be read cannot be adopted either.
+        return True
 
 
 def remove_devices(bridge: str) -> None:

@@ -32,7 +32,7 @@ from weave_py.bridge.vxlan import per_peer as peer_vxlan
 from weave_py.bridge.vxlan.external import PREFIX, ensure_vxlan, remove_vxlan, remove_vxlans
 from weave_py.config.settings import Settings
 from weave_py.links.datapaths.encryption import has_ipsec_state, plan_encryption
-from weave_py.links.datapaths.inherited import remove_devices
+from weave_py.links.datapaths.inherited import has_orphaned_device, remove_devices
 from weave_py.links.datapaths.transmit_devices import as_kernel_error
 from weave_py.runtime.limits import raise_memory_lock
 
@@ -122,6 +122,9 @@ def prepare_host_datapath(
     `tap` is the result of `lock_host`. `preloaded` programs are used or closed.
     """
     bridge = get_link(settings.bridge)
+    if has_orphaned_device(settings.bridge, settings.port):
+        remove_devices(settings.bridge)
+        log.info("Removed the kernel data path of a router with another --port")
     host = _set_up_best_path(settings, name, tap, log, preloaded)
     if preloaded is not None and (host.kernel is None or host.kernel.loaded is not preloaded):
         preloaded.close()

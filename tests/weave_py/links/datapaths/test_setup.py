@@ -15,6 +15,7 @@ from fastdp.kernel import KernelError
 from fastdp.maps import KEY, ProgramConfig
 from fastdp.maps import pack_host as packed
 from linux.errors import HostError
+from linux.netlink.links import list_links
 from mesh.base.names import PeerName
 from tests.namespaces import namespace, run, within
 from weave_py.bridge.tap import lock_host
@@ -90,6 +91,39 @@ def test_inherited_fastdp_forwards_until_sleeve_is_up(encrypted_before: bool) ->
         os.close(third.tap)
         assert third.inherited is None and third.previous_short_id is None
         assert "vxlan-6784" not in run("ip", "-n", netns, "link")
+
+
+def start_and_stop(host: str, port: int, *peer_ports: int) -> dict[str, int]:
+    """Return the index of each VXLAN device that a router with this port leaves."""
+    result = within(host, lambda: prepare_host_datapath(settings(f"--port={port}"), NAME, lock_host(), LOG))
+    assert result.kernel is not None
+    for peer_port in peer_ports:
+        within(host, partial(result.kernel.ensure_device, peer_port + 1))
+    result.kernel.close()
+    os.close(result.tap)
+    return {link.name: link.index for link in within(host, list_links) if link.kind == "vxlan"}
+
+
+@pytest.mark.parametrize(("port", "peer_ports"), [(7000, ()), (6784, (6784,))])
+def test_devices_of_a_previous_port_are_removed(port: int, peer_ports: tuple[int, ...]) -> None:
+    with namespace() as host:
+        start_and_stop(host, 6783, *peer_ports)
+        assert list(start_and_stop(host, port)) == [f"vxlan-{port + 1}"]
+
+
+def test_device_that_an_earlier_release_has_orphaned_is_removed(monkeypatch: pytest.MonkeyPatch) -> None:
+    with namespace() as host:
+        start_and_stop(host, 6783)
+        with monkeypatch.context() as earlier:
+            earlier.setattr(host_datapath, "remove_devices", lambda bridge: None)
+            assert len(start_and_stop(host, 7000)) == 2
+        assert list(start_and_stop(host, 7000)) == ["vxlan-7001"]
+
+
+def test_device_for_a_peers_port_survives_a_restart() -> None:
+    with namespace() as host:
+        devices = start_and_stop(host, 6783, 7000)
+        assert len(devices) == 2 and start_and_stop(host, 6783) == devices
 
 
 async def test_inherited_fastdp_is_removed_when_sleeve_reaches_its_hosts() -> None:
