@@ -158,6 +158,10 @@ def join_bridges(bridge: str, other: str) -> None:
     our_port, their_port = (f"{prefix}{other}"[:_MAX_NAME_LENGTH] for prefix in JOINT_PREFIXES)
     with as_host_error(f"unable to join {bridge} and {other}"), Rtnetlink() as host:
         ours, theirs = _require_bridge(host, bridge), _require_bridge(host, other)
+        if ours.index == theirs.index:
+            raise HostError(f"{other} is the overlay's own bridge: name another one")
+        if (taken := host.get_link(their_port)) and taken.master not in (None, theirs.index):
+            raise HostError(f"{their_port} joins another bridge: give {other} a name that begins differently")
         if host.get_link(our_port) is None:
             host.add_veth(our_port, min(ours.mtu, theirs.mtu), their_port)
         for name, master in ((our_port, ours), (their_port, theirs)):

@@ -21,6 +21,7 @@ from weave_py.bridge.device import (
     ensure_bridge,
     get_bridge_mac,
     get_bridge_type,
+    join_bridges,
 )
 from weave_py.bridge.tap import TAP_NAME
 
@@ -226,3 +227,15 @@ def test_a_killed_router_leaves_no_tap() -> None:
                 assert TAP_NAME in links(host)
                 child.send_signal(signal.SIGKILL)
             assert TAP_NAME not in links(host)
+
+
+@pytest.mark.parametrize(("other", "message"), [("bridge-b", "joins another bridge"), ("weave", "own bridge")])
+def test_joining_neither_detaches_another_bridge_nor_makes_a_loop(other: str, message: str) -> None:
+    with namespace() as host:
+        for name in ("weave", "bridge-a", "bridge-b"):
+            run("ip", "-n", host, "link", "add", name, "type", "bridge")
+        for _ in range(2):
+            within(host, lambda: join_bridges("weave", "bridge-a"))
+        with pytest.raises(HostError, match=message):
+            within(host, lambda: join_bridges("weave", other))
+        assert links(host)["vethwebgbridge-"]["master"] == "bridge-a"
