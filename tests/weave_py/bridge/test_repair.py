@@ -102,6 +102,18 @@ def test_foreign_change_to_the_bridge_is_repaired(host: str, command: str, fault
     assert run_repair(host, guard) == []
 
 
+@pytest.mark.parametrize(
+    ("port", "master"), [("vethwl0123abcde", "weave"), ("vethwl0123a", "weave"), ("vethwlan0", None)]
+)
+def test_port_of_dockers_plugin_returns_to_a_recreated_bridge(host: str, port: str, master: str | None) -> None:
+    with namespace() as container:
+        run("ip", "-n", host, "link", "add", port, "type", "veth", "peer", "name", "ethwe0", "netns", container)
+        run("ip", "-n", host, "link", "set", port, "master", "weave", "up")
+        run("ip", "-n", host, "link", "del", "weave")
+        run_repair(host, BridgeReconciler(SHAPE))
+        assert links(host)[port].get("master") == master
+
+
 def test_locked_port_is_unlocked(host):
     with within(host, Rtnetlink) as netlink:
         port = netlink.get_link("vxlan-6784").index

@@ -529,6 +529,7 @@ def test_missing_bridge_objects_and_repeated_repairs_are_reported() -> None:
     assert finding.what.endswith("another program keeps changing bridge weave: the bridge was down, 3 times")
     patterns = finding.remedy.partition("Name=")[2].partition("\\n")[0].split()
     ours, foreign = ["weave", "vethwe-sleeve", "vethwepl1234", "vxlan-6784", "vxlan-p2fe"], ["vethweb1", "vxlan-100"]
+    ours, foreign = [*ours, "vethwl0123abcde"], [*foreign, "vethwlan0"]
     assert [name for name in ours + foreign if any(fnmatch(name, pattern) for pattern in patterns)] == ours
     assert [*devices.find_interference(CheckedHost(report(Bridge={"Repairs": repairs[:3]})))] == []
 

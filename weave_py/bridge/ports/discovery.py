@@ -23,8 +23,8 @@ from weave_py.bridge.ports.docker_port import DockerPort, parse_docker_alias
 from weave_py.bridge.ports.pod_port import PodPort, parse_pod_alias, parse_pod_name
 
 EXPOSED = "weave:expose"
-# The name prefix of containers' ports, both ours and Weave Net's.
-_PORT_PREFIX = "vethwepl"
+# The names of containers' ports, both ours and Weave Net's. Docker's plugin uses the second form.
+_PORT_NAME = re.compile(r"vethwepl.*|vethwl[0-9a-f]{5,9}")
 _NETNS_DIRECTORY = Path("/run/netns")
 _CGROUP_CONTAINER_ID = re.compile(r"(?:^|[/:-])([0-9a-f]{64})(?:\.scope)?(?:/|$)")
 _GENERATED_NAME = re.compile(r"cni-[0-9a-f-]{36}|[0-9a-f]{12,64}")
@@ -83,7 +83,7 @@ def list_endpoints() -> list[DockerPort | PodPort]:
 
 def is_container_port(link: Link) -> bool:
     """Return whether a link was created for a container, whichever bridge it is on."""
-    return link.kind == "veth" and link.name.startswith(_PORT_PREFIX) and link.peer_nsid is not None
+    return link.kind == "veth" and bool(_PORT_NAME.fullmatch(link.name)) and link.peer_nsid is not None
 
 
 def _list_ports(bridge: str) -> list[Link]:

@@ -105,7 +105,7 @@ def find_interference(host: CheckedHost) -> Iterator[Finding]:
     repairs = host.sections.get("Bridge", {}).get("Repairs", ())
     recent = Counter(row["What"] for row in repairs if _seconds_since(row["Time"]) < _REPAIR_WINDOW_S)
     # Wider patterns would take an operator's "vethweb1" or "vxlan-100" away from networkd.
-    patterns = (f"{prefix}*" for prefix in (*RESERVED_PREFIXES, per_peer.PREFIX))
+    patterns = (f"{prefix}*" for prefix in (*RESERVED_PREFIXES, "vethwl[0-9a-f][0-9a-f]", per_peer.PREFIX))
     names = " ".join((DEFAULT_BRIDGE, *patterns, f"vxlan-{host.port + 1}"))
     for what, count in recent.items():
         if count >= _MIN_REPAIRS:
