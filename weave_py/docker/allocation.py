@@ -2,7 +2,8 @@
 
 An address is in use while the bridge or a port has it. From our response until the endpoint's port exists, it is
 pending. A restarted container gets its previous address if that is free. Docker 29 and later name the container in the
-request; with earlier engines, a request right after a release is assumed to be a restart.
+request; with earlier engines, a request right after a release is assumed to be a restart. That never applies to an
+address given by `--ip`: its container asks for it explicitly, so a request without an address is another's.
 """
 
 import asyncio
@@ -22,6 +23,8 @@ from weave_py.ipam.service import Ipam
 
 _RESTART_WINDOW_S = 5.0  # from ReleaseAddress to the next RequestAddress during `docker restart`
 _IDENT_PREFIX = "docker"
+# Ends the identifier of an address that was given by `--ip`.
+_STATIC_SUFFIX = "-static"
 # Identifiers that belong to no container: the host's own address, and those of `weave_py.docker.reservations`.
 _HOST_PREFIX = "weave:"
 _MAX_RELEASED = 1000
@@ -65,7 +68,7 @@ class EndpointAllocator:
         previous = self._find_previous_address(pool, container)
         if previous is not None:
             try:
-                await self._claim_unused(pool, previous, container)
+                await self._claim_unused(pool, previous, self._make_ident(container))
                 return previous
             except (IpamError, PluginError) as error:
                 self._log.info("Docker plugin: %s gets another address: %s", container or "a container", error)
@@ -81,9 +84,7 @@ class EndpointAllocator:
 
     async def claim(self, pool: Pool, address: IPv4Address, container: str) -> None:
         """Allocate the address given by `--ip`, unless another container on this host has it."""
-        if pool.subnet.prefixlen < 31 and address in (pool.subnet.network_address, pool.subnet.broadcast_address):
-            raise PluginError(f"no container can have {address}, the first or last address of {pool.subnet}")
-        await self._claim_unused(pool, address, container)
+        await self._claim_unused(pool, address, self._make_ident(container) + _STATIC_SUFFIX)
 
     async def release(self, pool: Pool, address: IPv4Address) -> None:
         """Free an address, unless a port still has it.
@@ -98,7 +99,9 @@ class EndpointAllocator:
         if port is not None:
             self._log.warning("Docker plugin: address %s stays allocated, since %s still has it", address, port)
             return
-        for container in {_parse_container(ident) for ident in self._list_holders(address)}:
+        dynamic = [ident for ident in self._list_holders(address) if not ident.endswith(_STATIC_SUFFIX)]
+        # Earlier releases did not mark static addresses, but one outside the range can be no other.
+        for container in map(_parse_container, dynamic if address in pool.range else ()):
             self._releases[pool.pool_id, container] = _Release(address, _loop_time())
             self._releases.move_to_end((pool.pool_id, container))
         while len(self._releases) > _MAX_RELEASED:
@@ -118,13 +121,15 @@ class EndpointAllocator:
                 reason = f"address {address} is in use on this host, as {others[0]}"
                 continue
             try:
-                await self.claim(pool, address, container)
+                await self._claim_unused(pool, address, self._make_ident(container))
                 return address
             except (IpamError, PluginError) as error:
                 reason = str(error)
         raise PluginError(f"--ip-range {pool.range} has no free address: {reason}")
 
-    async def _claim_unused(self, pool: Pool, address: IPv4Address, container: str) -> None:
+    async def _claim_unused(self, pool: Pool, address: IPv4Address, holder: str) -> None:
+        if pool.subnet.prefixlen < 31 and address in (pool.subnet.network_address, pool.subnet.broadcast_address):
+            raise PluginError(f"no container can have {address}, the first or last address of {pool.subnet}")
         while True:
             port = await asyncio.to_thread(self._endpoints.find_port, str(address))
             for ident in self._list_holders(address):
@@ -140,7 +145,7 @@ class EndpointAllocator:
             # The interface of its previous owner no longer exists.
             await self._free_address(address)
             cidr = Cidr(address, pool.subnet.prefixlen)
-            await self._ipam.claim(self._make_ident(container), cidr, is_container=True, timeout=TIMING.ipam_timeout)
+            await self._ipam.claim(holder, cidr, is_container=True, timeout=TIMING.ipam_timeout)
         except BaseException:
             del self._pending_until[address]
             raise

@@ -156,6 +156,24 @@ async def test_restarted_container_gets_its_previous_address():
         assert [(await request_address(made))[1]["Address"] for _ in range(2)] == ["10.32.0.3/12", "10.32.0.1/12"]
 
 
+async def test_released_static_address_is_not_offered_to_the_next_container():
+    """When the engine restarts, it stops all containers and starts them in any order."""
+    async with plugin() as (made, _):
+        static = {"PoolID": POOL, "Address": "10.32.0.50"}
+        await call(made, "IpamDriver.RequestAddress", **static)
+        await call(made, "IpamDriver.ReleaseAddress", **static)
+        assert (await request_address(made))[1]["Address"] == "10.32.0.1/12"
+        assert (await call(made, "IpamDriver.RequestAddress", **static))[1]["Address"] == "10.32.0.50/12"
+
+
+async def test_earlier_releases_address_outside_the_ip_range_is_not_offered():
+    async with plugin() as (made, ipam):
+        pool = "weave-10.32.0.0/12-10.32.1.0/24"
+        await ipam.claim("docker::1", ipam.parse_cidr("10.32.0.50/12"), is_container=True)
+        await call(made, "IpamDriver.ReleaseAddress", PoolID=pool, Address="10.32.0.50")
+        assert (await call(made, "IpamDriver.RequestAddress", PoolID=pool))[1]["Address"] == "10.32.1.1/12"
+
+
 async def test_containers_get_their_stored_addresses_after_a_power_failure():
     """The state file has them; neither the engine nor the router released them."""
     async with plugin() as (made, ipam):
