@@ -34,7 +34,7 @@ DEFAULT_PORT = 6783
 _MAX_PORT = 65535
 _EXIT_ALREADY_RUNNING = 3
 SYSTEMD_RUN_DIR = Path("/run/systemd/system")
-UNIT = "weave.service"
+UNIT, SOCKET_UNIT = "weave.service", "weave-docker.socket"
 # The level and time that begin a log line.
 _LOG_PREFIX = re.compile(r"[A-Z]{4}: \S+ \S+ ")
 _MAX_REASON_LINES = 5
@@ -144,6 +144,8 @@ def _check_replaceable(db_prefix: str, address: str) -> None:
             f"weave launch: the running router does not use {db_prefix}data.sqlite: "
             "give its --db-prefix, or stop it first"
         )
+    if _read_router_pid() is None and is_unit_active():
+        raise CliError("weave launch: --replace cannot replace systemd's router: run 'systemctl restart weave'")
 
 
 def _check_previous_start(
@@ -298,7 +300,7 @@ def _show_progress(text: str) -> None:
 
 def check_stoppable() -> None:
     """Raise CliError if a router runs that `stop_router` could not stop."""
-    if _read_router_pid() is None and not _is_unit_active() and is_router_running():
+    if _read_router_pid() is None and not is_unit_active() and is_router_running():
         remedy = "stop it where it was started"
         raise CliError(f"a router answers at {find_api_address()}, but 'weave launch' did not start it: {remedy}")
 
@@ -313,14 +315,23 @@ def stop_router() -> None:
         raise CliError(f"WEAVE_PORT: expected a port number, got {port!r}")
     if (pid := _read_router_pid()) is not None:
         _terminate_process(pid)
-    elif _is_unit_active():
-        run_systemctl("stop", UNIT)
     else:
         check_stoppable()
         remove_stale_pid_file()
-        print("Weave is not running (ignore on Kubernetes).", file=sys.stderr)
-        return
+        if not stop_units():
+            print("Weave is not running (ignore on Kubernetes).", file=sys.stderr)
+            return
     delete_udp_entries(int(port))
+
+
+def stop_units() -> bool:
+    """Stop the units that run a router or would start one, and return whether there were any. Raises CliError."""
+    units = [
+        unit for unit in (SOCKET_UNIT, UNIT) if _query_unit_state(unit) in ("active", "activating", "deactivating")
+    ]
+    if units:
+        run_systemctl("stop", *units)
+    return bool(units)
 
 
 def _terminate_process(pid: int) -> None:
@@ -364,12 +375,16 @@ def _read_configured_prefix() -> str:
     return default_prefix()
 
 
-def _is_unit_active() -> bool:
-    return SYSTEMD_RUN_DIR.is_dir() and run_systemctl("is-active", "--quiet", UNIT, check=False)
+def is_unit_active() -> bool:
+    return _query_unit_state(UNIT) == "active"
 
 
-def run_systemctl(*arguments: str, check: bool = True) -> bool:
-    """Run systemctl and return whether it succeeded. With `check`, a failure raises CliError with its error text."""
+def _query_unit_state(unit: str) -> str:
+    return run_systemctl("is-active", unit, check=False) if SYSTEMD_RUN_DIR.is_dir() else ""
+
+
+def run_systemctl(*arguments: str, check: bool = True) -> str:
+    """Run systemctl and return its output. With `check`, a failure raises CliError with its error text."""
     command, timeout = ("systemctl", *arguments), TIMING.operation_timeout
     try:
         result = subprocess.run(command, capture_output=True, text=True, errors="replace", timeout=timeout, check=False)
@@ -377,7 +392,7 @@ def run_systemctl(*arguments: str, check: bool = True) -> bool:
         raise CliError(f"unable to run systemctl: {error}") from error
     if check and result.returncode:
         raise CliError(f"{' '.join(command)}: {result.stderr.strip()}")
-    return result.returncode == 0
+    return result.stdout.strip()
 
 
 def _is_alive(pid: int) -> bool:

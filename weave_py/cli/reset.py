@@ -56,6 +56,9 @@ def reset(*, force: bool = False, db_prefix: str = "") -> int:
             "ERROR: weave is not running; unable to remove from cluster.\n"
             "Re-launch weave before reset or use --force to override."
         )
+    elif not launch.is_unit_active():
+        # An active service has another state. Otherwise systemd may be about to start a router on this one.
+        run_as_root(launch.stop_units)
     launch.remove_stale_pid_file()
     run_as_root(lambda: reset_host(bridge))
     # An operator's bridge remains, and a peer may now allocate these addresses.

@@ -18,13 +18,12 @@ from pathlib import Path
 
 from linux.files import PRIVATE_FILE, write_atomically
 from weave_py.cli import completion, manual
-from weave_py.cli.launch import SYSTEMD_RUN_DIR, UNIT, run_systemctl
+from weave_py.cli.launch import SOCKET_UNIT, SYSTEMD_RUN_DIR, UNIT, is_unit_active, run_systemctl
 from weave_py.console.client import CliError
 
 _TEMPLATES = Path(__file__).with_name("units")
 _TEMPLATE_PROGRAM = b"/opt/weave/bin/weaver"
-_DOCKER_SOCKET = "weave-docker.socket"
-_UNITS = (_DOCKER_SOCKET, UNIT)
+_UNITS = (SOCKET_UNIT, UNIT)
 _UNIT_DIR = "etc/systemd/system"
 _HEADER = b"# Written by 'weave setup-systemd'. Change it with 'systemctl edit'. Checksum: "
 _GENERATORS = {
@@ -122,9 +121,9 @@ def _find_environment_file(root: Path) -> Path:
 
 
 def _describe_next_step(root: Path, is_booted: bool) -> str:
-    if is_booted and run_systemctl("is-active", "--quiet", UNIT, check=False):
+    if is_booted and is_unit_active():
         return "The service is running. After an upgrade: systemctl restart weave"
-    units = f"{_DOCKER_SOCKET} weave" if shutil.which("dockerd") else "weave"
+    units = f"{SOCKET_UNIT} weave" if shutil.which("dockerd") else "weave"
     command = f"systemctl enable --now {units}" if is_booted else f"systemctl enable {units} (systemd is not running)"
     return f"Next: write peers and password into {_find_environment_file(root)}, then: {command}"
 

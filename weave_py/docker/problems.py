@@ -61,7 +61,8 @@ DOCKER_UNIT_ORDER = ProblemType(
     "docker",
     Severity.WARNING,
     "{service} starts after Docker, which then cannot restart containers of the mesh",
-    f"install weave.service and {_SOCKET} of this release, then: systemctl enable --now {_SOCKET}",
+    f"install weave.service and {_SOCKET} of this release, then: "
+    f"systemctl stop weave && systemctl enable --now {_SOCKET} weave",
 )
 DOCKER_POOL_OVERLAP = ProblemType(
     "docker-pool-overlap",

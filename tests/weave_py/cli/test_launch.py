@@ -215,22 +215,35 @@ def test_stop_waits_for_the_last_thread(tmp_path, monkeypatch):
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
+@pytest.mark.parametrize("state", ["active", "activating"])
 def test_router_of_systemd_is_stopped_through_systemctl(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    state: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """A stub replaces systemctl."""
     stub, calls = tmp_path / "systemctl", tmp_path / "calls"
-    stub.write_text(f'#!/bin/sh\necho "$*" >> {calls}\ncase $1 in is-active) exit 0;; esac\n')
+    stub.write_text(f'#!/bin/sh\necho "$*" >> {calls}\ncase $1 in is-active) echo {state};; esac\n')
     stub.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     monkeypatch.setenv("WEAVE_RUN_DIR", str(tmp_path / "run"))
     monkeypatch.setattr(launch, "SYSTEMD_RUN_DIR", tmp_path)
+    monkeypatch.setattr(launch, "is_router_running", lambda: state == "active")
     launch.stop_router()
-    assert calls.read_text().splitlines() == ["is-active --quiet weave.service", "stop weave.service"]
-    stub.write_text("#!/bin/sh\necho 'no such unit' >&2\ncase $1 in stop) exit 5;; esac\n")
+    assert calls.read_text().splitlines()[-1] == "stop weave-docker.socket weave.service"
+    stub.write_text("#!/bin/sh\necho 'no such unit' >&2\ncase $1 in stop) exit 5;; *) echo active;; esac\n")
     with pytest.raises(CliError, match=r"^systemctl stop .*: no such unit$"):
         launch.stop_router()
     assert capsys.readouterr().out == ""
+
+
+def test_router_of_systemd_is_not_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """systemd would start it again, and the two would compete."""
+    monkeypatch.setenv("WEAVE_RUN_DIR", str(tmp_path))
+    monkeypatch.setattr(launch, "SYSTEMD_RUN_DIR", tmp_path)
+    monkeypatch.setattr(launch, "run_systemctl", lambda *arguments, check: "active")
+    with (tmp_path / "data.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        with pytest.raises(CliError, match="systemctl restart weave"):
+            launch._check_replaceable(f"{tmp_path}/", "")
 
 
 def test_unresolvable_peer_is_a_failed_target_and_a_finding(site: Site) -> None:

@@ -17,3 +17,11 @@ def test_router_without_a_report_is_removed_with_a_warning(tmp_path, monkeypatch
     assert host.launch.stop_router.called
     (warning,) = capsys.readouterr().err.splitlines()
     assert warning.startswith("unable to read the router's report") and warning.endswith("remove them by hand")
+
+
+def test_forced_reset_stops_the_units_that_would_start_a_router(tmp_path, monkeypatch):
+    host = Mock(**{"is_router_running.return_value": False, "launch.is_unit_active.return_value": False})
+    for name in ("launch", "find_bridge", "run_as_root", "_remove_state", "is_router_running"):
+        monkeypatch.setattr(reset, name, getattr(host, name))
+    assert reset.reset(force=True, db_prefix=f"{tmp_path}/") == 0
+    host.run_as_root.assert_any_call(host.launch.stop_units)

@@ -38,7 +38,7 @@ def test_unit_that_starts_after_docker_is_reported(tmp_path):
     assert not [*docker.find_wrong_unit_order(host)]
     written(tmp_path, "etc/systemd/system/weave.service", "[Unit]\nAfter=network-online.target docker.service\n")
     (finding,) = docker.find_wrong_unit_order(host)
-    assert "systemctl enable --now weave-docker.socket" in finding.remedy
+    assert "systemctl stop weave && systemctl enable --now weave-docker.socket weave" in finding.remedy
     written(tmp_path, "etc/systemd/system/weave.service", (UNITS / "weave.service").read_text())
     assert not [*docker.find_wrong_unit_order(host)]
 
