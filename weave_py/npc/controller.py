@@ -49,6 +49,9 @@ _INLINE_COMMIT_MAX = 500
 class ForeignNetwork(Protocol):
     """The source of what the router would report, on another plugin's network (`weave_py.npc.standalone`)."""
 
+    # Whether it has written its own rules, which follow the first commit.
+    has_synced: bool
+
     def complete_node(self, node: Node) -> Node:
         """Return the node with its addresses on the pods' network."""
 
@@ -133,7 +136,7 @@ class Controller:
     @property
     def ready(self) -> bool:
         """Whether all rules are in force."""
-        return self.synced and not self.degraded
+        return self.synced and (self.network is None or self.network.has_synced) and not self.degraded
 
     def apply(self, kind: Kind[Any, Any], trimmed: object) -> None:
         """Handle an added or modified object."""

@@ -57,6 +57,7 @@ class StandaloneNetwork(Extension):
 
     def __init__(self, watch: AttachmentWatch, parts: NpcParts) -> None:
         settings, controller, node, log = parts.settings, parts.controller, parts.node, parts.log
+        self.has_synced = False
         self._watch = watch
         self._controller = controller
         self._model = controller.model
@@ -285,6 +286,7 @@ class StandaloneNetwork(Extension):
         with Problem(problems.GATE_REFUSED, self._log).catch_errors(NftError, OSError):
             self._purge_new_sandboxes()
             self._gate.write(self._plan)
+            self.has_synced = True
 
     def _purge_new_sandboxes(self) -> None:
         """Packets to a vacant address leave conntrack entries, by which its next pod's packets would be replies."""

@@ -628,3 +628,21 @@ def test_removal_takes_no_other_device_for_a_bridge(bed: Bed) -> None:
     bed.start()
     bed.daemon.ask({"ask": "clear"})
     assert "weave" not in nft(bed.place, "list tables")
+
+
+_WITH_LATE_GATE = """
+import asyncio
+from weave_py.npc.standalone.component import StandaloneNetwork
+from weave_py.programs.npc import main
+async def write_late(self, write=StandaloneNetwork._write_gate):
+    await asyncio.sleep(2)
+    await write(self)
+StandaloneNetwork._write_gate = write_late
+main()
+"""
+
+
+def test_node_is_ready_only_once_its_gate_exists(bed: Bed, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Daemon, "program", ("-c", _WITH_LATE_GATE))
+    bed.start()
+    assert "gate" in nft(bed.place, "list tables")
