@@ -5,7 +5,8 @@ They apply to one text, the *subject*, and the first that matches decides:
     PORT CLIENT ,PEER,PEER, METHOD TARGET name: value\\r\\n...\\r\\n
 
 CLIENT is the address in hexadecimal, and each PEER names a pod selector that includes it. So a pod that comes or goes
-changes no expression. Users' text enters only through `_escape_text`.
+changes no expression. A `*` in place of the list stands for all selectors. Users' text enters only through
+`_escape_text`.
 
 Nothing is normalised, since servers disagree on how. Rules only allow, so a path is harmful only if some server might
 resolve it to one outside its prefix. That takes a dot segment, which is refused in any spelling.
@@ -177,7 +178,7 @@ def _match_clients(peers: Sequence[HttpPeer]) -> str:
         if isinstance(peer, IpBlockPeer)
     ]
     if names := [name_peer(peer) for peer in peers if isinstance(peer, PodPeer)]:
-        choices.append(rf"{_WORD}\S*?,(?:{'|'.join(names)}),")
+        choices.append(rf"{_WORD}(?:\*|\S*?,(?:{'|'.join(names)}),)")
     return (f"(?={'|'.join(choices)})" if choices else "") + 2 * _WORD
 
 

@@ -1,10 +1,13 @@
 """Clients for HTTP/2 and WebSocket. As a program, a gRPC client that prints the outcome of each call."""
 
+import socket
 import sys
 import time
 from pathlib import Path
 
 from h2 import config, connection, events
+
+_GOAWAY = 7
 
 
 class Http2Client:
@@ -30,6 +33,15 @@ class Http2Client:
                 if isinstance(event, events.ConnectionTerminated | events.StreamReset):
                     return None
         return None
+
+    def ignore_goaway(self):
+        """Read up to a GOAWAY, and go on as a client does that has not received it yet."""
+        while True:
+            head = self._sock.recv(9, socket.MSG_WAITALL)
+            frame = head + self._sock.recv(int.from_bytes(head[:3]), socket.MSG_WAITALL)
+            if head[3] == _GOAWAY:
+                return
+            self._session.receive_data(frame)
 
 
 WEBSOCKET = (

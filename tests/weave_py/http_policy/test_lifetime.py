@@ -6,7 +6,7 @@ import signal
 import socket
 import sys
 import threading
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 
@@ -85,6 +85,40 @@ def test_client_that_both_versions_allow_is_never_denied(shop):
 def test_new_client_is_allowed_before_its_status_has_an_address(shop):
     shop.attach_pod(new := shop.make_pod("new", shop.client.node), "front")
     shop.await_status(200, "GET /public", new)
+
+
+def test_client_that_starts_while_weave_npc_is_down_waits_for_it(shop):
+    shop.npc.kill()
+    shop.attach_pod(late := shop.make_pod("late", shop.client.node), "front")
+    shop.publish_pod(late, "front")
+    with (
+        shop.connect(late) as first,
+        shop.connect(late, servers.HTTP2) as second,
+        ThreadPoolExecutor() as threads,
+    ):
+        held = [
+            threads.submit(lambda: send_request(first, "POST /orders", body=bytes(1 << 20))[0]),
+            threads.submit(Http2Client(second).send_request, "GET", "/public"),
+            threads.submit(lambda: shop.fetch(shop.other, "GET /public")[0]),
+        ]
+        # No new pod could change these answers.
+        unheld = [shop.fetch(late, line)[0] for line in ("GET /version", "GET /admin")]
+        # Longer than the wait for a pod's status.
+        answered = wait(held, timeout=3).done
+        restart_npc(shop)
+    assert unheld == [200, 403] and not answered
+    assert [request.result() for request in held] == [200, 200, 403]
+
+
+def test_stream_that_crosses_the_goaway_of_an_upgrade_is_answered(shop):
+    with shop.connect(shop.client, servers.HTTP2) as sock:
+        client = Http2Client(sock)
+        assert client.send_request("GET", "/public") == 200
+        old, shop.agent = shop.agent, shop.start_agent()
+        old.terminate()
+        client.ignore_goaway()
+        assert [client.send_request("GET", path) for path in ("/public", "/admin")] == [200, 403]
+    assert old.wait(120) == 0
 
 
 def test_change_of_ports_resets_only_their_connections(shop):

@@ -55,13 +55,17 @@ _REFUSALS = set(RequestAction) - {RequestAction.ALLOW}
 
 
 class GuardContext(NamedTuple):
-    """What all guards of a process share. `starts` limits the proxies that start at once."""
+    """What all guards of a process share.
+
+    `starts` limits the proxies that start at once. `is_stale` tells whether weave-npc's last answer is missing.
+    """
 
     agent: str
     bridge: str
     directory: Path
     starts: asyncio.Semaphore
     on_report: Callable[[], None]
+    is_stale: Callable[[], bool]
     log: logging.Logger
 
 
@@ -75,6 +79,8 @@ class Guard:
         self._draining: list[Proxy] = []
         self._spec: GuardSpec | None = None
         self._peers: PeerAddresses = {}
+        # As of the moment at which `run` took the spec and the peers that it applies.
+        self._is_stale = False
         self._report: GuardReport | None = None
         self._denials: Counter[Denial] = Counter()
         self._woken = asyncio.Event()
@@ -137,6 +143,7 @@ class Guard:
         while True:
             self._woken.clear()
             spec, peers, begun = self._spec, self._peers, time.monotonic()
+            self._is_stale = self._context.is_stale()
             try:
                 report = await (self._apply_spec(spec, peers) if spec else self._remove_guard())
                 failures, pause = 0, _TERMINATING_POLL_S if spec and spec.is_terminating else _POLL_S
@@ -215,12 +222,12 @@ class Guard:
             self._proxy.kill()
             self._proxy = None
         if self._proxy:
-            await self._proxy.update_maps(spec.rules, peers)
+            await self._proxy.update_maps(spec.rules, peers, is_stale=self._is_stale)
         for proxy in list(self._draining):
             # One that fails takes only its own connections with it.
             with contextlib.suppress(HostError):
                 if len(self._draining) <= _MAX_DRAINING and await self._is_needed(proxy, sandbox, spec):
-                    await proxy.update_maps(spec.rules, peers)
+                    await proxy.update_maps(spec.rules, peers, is_stale=self._is_stale)
                     continue
             proxy.kill()
             self._draining = [other for other in self._draining if other is not proxy]

@@ -1,6 +1,7 @@
 """`weave-kube http`: follows weave-npc, and runs a guard for each pod that it names.
 
-While weave-npc does not answer, the guards go on with their last rules. At SIGTERM, each guard ends in one of two ways:
+While weave-npc does not answer, the guards go on with their last rules, and hold the requests that a new pod may have
+sent. At SIGTERM, each guard ends in one of two ways:
 
     a successor serves the pod    the proxy drains until its connections end, or the kubelet kills it
     nobody does                   it drains briefly; the rules leave the pod once weave-npc has closed the ports
@@ -54,7 +55,10 @@ class Agent:
         self._socket_path, self._ready_file, self._is_off, self._log = socket_path, ready_file, is_off, log
         self._reported = asyncio.Event()
         starts, directory = asyncio.Semaphore(_CONCURRENT_STARTS), socket_path.parent / "http"
-        self._context = GuardContext(secrets.token_hex(4), "", directory, starts, self._reported.set, log)
+        self._is_stale = True
+        self._context = GuardContext(
+            secrets.token_hex(4), "", directory, starts, self._reported.set, lambda: self._is_stale, log
+        )
         self._tasks = asyncio.TaskGroup()
         self._guards: dict[str, Guard] = {}
         self._running: dict[str, asyncio.Task[None]] = {}
@@ -149,6 +153,7 @@ class Agent:
         self._failure = failure
         if answer := response.get("answer"):
             self._apply_answer(answer)
+        self._is_stale = not answer
         return bool(answer)
 
     async def _is_feature_off(self) -> bool:

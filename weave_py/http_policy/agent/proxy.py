@@ -1,4 +1,4 @@
-"""One HAProxy process, and the commands that change its two maps.
+"""One HAProxy process, and the commands that change its maps.
 
 It runs as a user of its own, with only CAP_NET_RAW, which lets it connect from a client's address. It inherits its
 sockets and files as descriptors, so that user needs no access to any directory. The one control connection lasts as
@@ -47,6 +47,7 @@ class Proxy:
         self._on_line, self._on_exit = on_line, on_exit
         self._cleanup = contextlib.ExitStack()
         self._alert = ""
+        self._is_stale = False
         self.has_ended = False
 
     async def start(self, sandbox: PodSandbox, listeners: Mapping[ListenerKey, socket.socket], scratch: Path) -> None:
@@ -69,11 +70,12 @@ class Proxy:
                 return f"/proc/self/fd/{file.fileno()}"
 
             self._rule_map, self._peer_map = pass_file(self._rules), pass_file(_format_peer_map(self._peers))
+            self._flag_map = pass_file([])
             binds = "\n".join(f"bind fd@{one.fileno()} name {key.port:d}" for key, one in listeners.items())
-            template = Template(resources.files(__package__).joinpath("haproxy.cfg").read_text())
             limits = {"connections": MAX_CONNECTIONS, "streams": MAX_STREAMS}
-            values = {"rules": self._rule_map, "peers": self._peer_map, **limits}
-            configuration = pass_file([template.substitute(values, control=control.fileno(), binds=binds)])
+            values = {"rules": self._rule_map, "peers": self._peer_map, "flags": self._flag_map, **limits}
+            values["script"] = pass_file([_fill_template("await_client.lua", values)])
+            configuration = pass_file([_fill_template("haproxy.cfg", values, control=control.fileno(), binds=binds)])
             self._spawn_process(sandbox, configuration, inherited)
         await self._send_command("prompt")
 
@@ -126,13 +128,19 @@ class Proxy:
         lines = (await self._send_command("show info")).splitlines()
         return f"CurrConns: {MAX_CONNECTIONS}" in lines or await self.count_requests() >= MAX_STREAMS
 
-    async def update_maps(self, rules: Sequence[str], peers: PeerAddresses) -> None:
-        """At every step, a request that both the old and the new rules allow passes."""
+    async def update_maps(self, rules: Sequence[str], peers: PeerAddresses, *, is_stale: bool) -> None:
+        """At every step, a request that both the old and the new rules allow passes.
+
+        While the maps are stale, requests that a new pod may have sent wait (await_client.lua).
+        """
         if rules != self._rules:
             await self._update_peers({**self._peers, **peers})
             await self._replace_map(self._rule_map, rules)
             self._rules = rules
         await self._update_peers(peers)
+        if is_stale != self._is_stale:
+            await self._edit_map(f"add map {self._flag_map} stale 1" if is_stale else f"clear map {self._flag_map}")
+            self._is_stale = is_stale
 
     async def _update_peers(self, after: PeerAddresses) -> None:
         before, changed = self._peers, set[str]()
@@ -171,6 +179,10 @@ class Proxy:
             self.kill()
             await self._logging
             raise HostError(f"HAProxy has ended: {self._alert or f'status {self._process.returncode}'}") from None
+
+
+def _fill_template(name: str, values: Mapping[str, object], **more: object) -> str:
+    return Template(resources.files(__package__).joinpath(name).read_text()).substitute(values, **more)
 
 
 def _format_names(peers: PeerAddresses, address: str) -> str:
