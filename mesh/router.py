@@ -328,7 +328,7 @@ class Router:
         admission.check_identity(connection, self.topology.ourself)
         name = connection.name
         entry = self.topology.get(name)
-        if entry is None and connection.outbound and not self.connection_maker.book.is_direct(connection.address):
+        if entry is None and connection.outbound and not self.connection_maker.book.expects_peer(connection):
             raise MeshError(f"Found unknown remote name: {connection.label} at {connection.address}")
         restarted = entry is not None and entry.uid not in (0, features.uid)
         # The routes may still have a peer that was removed a moment ago.

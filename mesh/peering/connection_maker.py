@@ -80,6 +80,7 @@ class ConnectionMaker:
         """Stop dialling these peers; existing connections stay."""
         for peer in peers:
             self.book.direct_peers.pop(peer, None)
+            self.book.silent_peers.forget_address(peer)
         self._next_search = 0.0
         self.request_search()
 
@@ -182,6 +183,7 @@ class ConnectionMaker:
 
     def on_identified(self, connection: Connection) -> None:
         """Remember which peer answered at the address that was dialled."""
+        self.book.silent_peers.on_identified(connection)
         if (target := self._target_of(connection)) is not None:
             target.name = connection.name
             if target.silent_since is not None:
@@ -202,7 +204,7 @@ class ConnectionMaker:
         """An address did not answer, or this host lost the attempt's source address."""
         if self._is_connected(address):
             return
-        if self.book.cancel_failed_redial(address):
+        if self.book.cancel_failed_redial(address) or self.book.silent_peers.has_expired(address):
             self.request_search()
         target = self._targets.get(address)
         if target is not None and target.silent_since is None and is_public_ipv6(host_of(address)):
