@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from weave_py.arguments.parser import UsageError
 from weave_py.bridge.find import find_bridge
+from weave_py.bridge.ports.owners import EXPOSED
 from weave_py.console.address_arguments import AddressRequest, parse_address_request, resembles_address
 from weave_py.console.client import (
     CliError,
@@ -31,7 +32,6 @@ from weave_py.console.timing import TIMING
 if TYPE_CHECKING:
     from weave_py.bridge.ports.discovery import AttachedContainer
 
-_EXPOSED_ID = "weave:expose"
 _SHORT_ID_DIGITS = 12
 _HEX_DIGITS = set("0123456789abcdef")
 _ID_DIGITS = 64
@@ -366,19 +366,19 @@ def _shorten_id(identifier: str) -> str:
 
 
 def expose(*operands: str, fqdn: str = "", without_masquerade: bool = False, as_json: bool = False) -> int:
-    cidrs = _obtain_addresses(_EXPOSED_ID, _parse_host_requests(operands), check_alive=False)
+    cidrs = _obtain_addresses(EXPOSED, _parse_host_requests(operands), check_alive=False)
     for cidr in cidrs:
         call_router("POST", build_path("expose", *cidr.split("/")), [("skipNAT", "true")] if without_masquerade else ())
     addresses = list(map(str, to_interface_addresses(cidrs, fetch_families())))
     if fqdn:
-        register_name(_EXPOSED_ID, qualify_name(fqdn), addresses, check_alive=False)
+        register_name(EXPOSED, qualify_name(fqdn), addresses, check_alive=False)
     return _print_addresses(addresses, as_json)
 
 
 def hide(*operands: str, as_json: bool = False) -> int:
     families = fetch_families()
     hidden = []
-    for cidr in _look_up_addresses(_EXPOSED_ID, _parse_host_requests(operands)):
+    for cidr in _look_up_addresses(EXPOSED, _parse_host_requests(operands)):
         try:
             # The response has a body if the router keeps the address for its DNS server.
             kept_for_dns = call_router("DELETE", build_path("expose", *cidr.split("/")))
@@ -388,9 +388,9 @@ def hide(*operands: str, as_json: bool = False) -> int:
         addresses = list(map(str, to_interface_addresses([cidr], families)))
         hidden += addresses
         _warn_of_lost_gateway(cidr)
-        delete_names(_EXPOSED_ID, addresses)
+        delete_names(EXPOSED, addresses)
         if not kept_for_dns:
-            _release_addresses(_EXPOSED_ID, [cidr])
+            _release_addresses(EXPOSED, [cidr])
     return _print_addresses(hidden, as_json)
 
 

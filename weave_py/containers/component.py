@@ -407,7 +407,7 @@ def _list_pods_of_other_bridges(
     """Return the pods that have an address of our range on a bridge which their CNI configuration has named."""
     known = {container.ident for container in attached}
     return [
-        AttachedContainer(port.ident, "", "", None, port.interface, "", (port.cidr,))
+        AttachedContainer(port.ident, "", "", None, port.interface, "", (port.cidr,), has_pod_alias=True)
         for port in endpoints
         if isinstance(port, PodPort) and port.ident not in known and universe.contains(ip_interface(port.cidr).ip)
     ]

@@ -3,11 +3,11 @@
 import math
 from collections.abc import Callable, Collection, Mapping
 
+from weave_py.bridge.ports.owners import HolderKind, classify_holder
 from weave_py.bridge.ports.pod_names import PortNames
 from weave_py.bridge.ports.pod_port import extract_container_id
 from weave_py.ipam.interfaces import Cidr, Lease
 
-_HOST_PREFIX = "weave:"
 _MAX_NAME_RETRY_S = 60.0
 
 
@@ -20,9 +20,10 @@ def group_leases(owned: Mapping[str, Lease]) -> tuple[list[Cidr], dict[str, list
     containers: dict[str, list[Cidr]] = {}
     # Sorted, so that a pod's first interface comes first.
     for ident, lease in sorted(owned.items()):
-        if ident.startswith(_HOST_PREFIX):
+        kinds = {classify_holder(ident, cidr.addr) for cidr in lease.cidrs}
+        if HolderKind.HOST in kinds:
             host += lease.cidrs
-        elif lease.is_container or all(ident != str(cidr.addr) for cidr in lease.cidrs):
+        elif lease.is_container or HolderKind.ANONYMOUS not in kinds:
             containers.setdefault(extract_container_id(ident), []).extend(lease.cidrs)
     return host, containers
 

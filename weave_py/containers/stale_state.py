@@ -9,7 +9,8 @@ import re
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from ipaddress import IPv6Address, ip_address, ip_interface
 
-from weave_py.bridge.ports.discovery import EXPOSED, AttachedContainer
+from weave_py.bridge.ports.discovery import AttachedContainer
+from weave_py.bridge.ports.owners import HolderKind, Owner, classify_holder
 from weave_py.bridge.ports.pod_port import derive_weave_net_port_name
 from weave_py.ipam.inet6 import extract_ipv4, ring_cidrs
 from weave_py.ipam.interfaces import Address, Cidr, Lease
@@ -21,9 +22,7 @@ Record = tuple[str, str, str]
 # All identifiers of the network namespace at a path (`weave_py.bridge.ports.discovery.list_identifiers`).
 Identifiers = Callable[[str], Set[str]]
 
-_HOST, _ENDPOINT, _POD = "weave:", "docker:", "pod:"
-# The prefixes of ports made by `weave attach` or the CNI plugin, and by Docker's plugin.
-_ATTACHED_PORT, _DOCKER_PORT = "vethwepl", "vethwl"
+_POD = "pod:"
 RUNTIME_ID = re.compile(r"[0-9a-f]{64}")
 
 
@@ -40,8 +39,7 @@ def find_stale_leases(
         leased = addresses & holders.keys()
         own = {address for address in leased if _may_hold(holders[address], address, container, identifiers)}
         confirmed |= own
-        # A pod on another bridge is listed without its port.
-        needs_lease = not container.port or container.port.startswith((_ATTACHED_PORT, _DOCKER_PORT))
+        needs_lease = container.owner not in (Owner.HOST, Owner.OTHER)
         # A container with none of its own leases is newer than the state. Otherwise a further address that is leased
         # to no container is a reservation, such as a floating address.
         newer = bool(addresses) and not own and needs_lease
@@ -49,7 +47,11 @@ def find_stale_leases(
         if newer and container.ident in owned:
             stale.update(cidr.addr for cidr in owned[container.ident].cidrs if cidr.addr not in on_bridge)
     stale -= confirmed
-    return [(holder, ip) for ip, holder in holders.items() if ip in stale and not holder.startswith(_HOST)]
+    return [
+        (holder, ip)
+        for ip, holder in holders.items()
+        if ip in stale and classify_holder(holder, ip) is not HolderKind.HOST
+    ]
 
 
 def find_stale_names(
@@ -70,7 +72,7 @@ def find_stale_names(
     attached_idents = {container.ident for container in attached}
 
     def is_stale(owner: str, address: Address) -> bool:
-        if owner.startswith((_HOST, _POD)) or address not in users:
+        if classify_holder(owner, address) is HolderKind.HOST or owner.startswith(_POD) or address not in users:
             return False
         holder = holders.get(extract_ipv4(address) if isinstance(address, IPv6Address) else address)
         # A record under any label would have ended with the lease. Only Docker's leases do not name the container.
@@ -87,10 +89,11 @@ def _index_holders(owned: Mapping[str, Lease]) -> dict[Address, str]:
 
 def _may_hold(holder: str, address: Address, container: AttachedContainer, identifiers: Identifiers) -> bool:
     """Return whether this holder's lease can be the one through which a container got the address."""
-    if holder == str(address):
+    kind = classify_holder(holder, address)
+    if kind is HolderKind.ANONYMOUS:
         return True
-    if holder.startswith(_ENDPOINT):
-        return container.port.startswith(_DOCKER_PORT)
+    if kind is HolderKind.ENDPOINT:
+        return container.owner is Owner.DOCKER
     return container.port == derive_weave_net_port_name(holder) or _is_identifier(holder, container, identifiers)
 
 
@@ -98,7 +101,7 @@ def _is_identifier(ident: str, container: AttachedContainer, identifiers: Identi
     # A pod's further interfaces are `container@interface`.
     if ident in (container.ident, container.ident.partition("@")[0]):
         return True
-    return container.ident != EXPOSED and ident in identifiers(container.namespace)
+    return container.owner is not Owner.HOST and ident in identifiers(container.namespace)
 
 
 def list_lease_mismatches(owned: Mapping[str, OwnedCidrs], attached: Iterable[AttachedContainer]) -> list[str]:

@@ -13,6 +13,7 @@ from collections import OrderedDict
 from ipaddress import IPv4Address
 from typing import NamedTuple
 
+from weave_py.bridge.ports.owners import ENDPOINT_HOLDER_PREFIX, HolderKind, classify_holder
 from weave_py.docker.endpoint import KernelEndpoints
 from weave_py.docker.errors import PluginError
 from weave_py.docker.pools import Pool
@@ -22,11 +23,8 @@ from weave_py.ipam.ranges import MIN_SUBNET_ADDRESSES, Subnet
 from weave_py.ipam.service import Ipam
 
 _RESTART_WINDOW_S = 5.0  # from ReleaseAddress to the next RequestAddress during `docker restart`
-_IDENT_PREFIX = "docker"
 # Ends the identifier of an address that was given by `--ip`.
 _STATIC_SUFFIX = "-static"
-# Identifiers that belong to no container: the host's own address, and those of `weave_py.docker.reservations`.
-_HOST_PREFIX = "weave:"
 _MAX_RELEASED = 1000
 
 
@@ -91,9 +89,11 @@ class EndpointAllocator:
 
         The engine also releases a network's gateway, which may be the host's own address or another reservation.
         """
-        owned = self._ipam.owned()
-        # Weave Net's plugin uses the address itself as the identifier.
-        if not all(owned[ident].is_container or ident == str(address) for ident in self._list_holders(address)):
+        holder = self._ipam.find_holder(address)
+        # Weave Net's plugin leases its addresses anonymously.
+        if holder and not (
+            self._ipam.owned()[holder].is_container or classify_holder(holder, address) is HolderKind.ANONYMOUS
+        ):
             return
         port = await asyncio.to_thread(self._endpoints.find_port, str(address))
         if port is not None:
@@ -117,8 +117,9 @@ class EndpointAllocator:
         """Claim the first available address of a small range."""
         reason = ""
         for address in pool.range:
-            if others := [ident for ident in self._list_holders(address) if not ident.startswith(f"{_IDENT_PREFIX}:")]:
-                reason = f"address {address} is in use on this host, as {others[0]}"
+            holder = self._ipam.find_holder(address)
+            if holder and classify_holder(holder, address) is not HolderKind.ENDPOINT:
+                reason = f"address {address} is in use on this host, as {holder}"
                 continue
             try:
                 await self._claim_unused(pool, address, self._make_ident(container))
@@ -133,7 +134,7 @@ class EndpointAllocator:
         while True:
             port = await asyncio.to_thread(self._endpoints.find_port, str(address))
             for ident in self._list_holders(address):
-                if ident.startswith(_HOST_PREFIX):
+                if classify_holder(ident, address) is HolderKind.HOST:
                     raise PluginError(f"address {address} is in use on this host, as {ident}: choose another --ip")
             if port is not None:
                 raise PluginError(f"address {address} is in use on this host, at {port}: choose another --ip")
@@ -170,7 +171,7 @@ class EndpointAllocator:
         return address if is_available else None
 
     def _make_ident(self, container: str) -> str:
-        return f"{_IDENT_PREFIX}:{container}:{secrets.token_hex(8)}"
+        return f"{ENDPOINT_HOLDER_PREFIX}{container}:{secrets.token_hex(8)}"
 
     def _list_holders(self, address: IPv4Address) -> list[str]:
         """List the IPAM identifiers on this host that have an address."""
@@ -189,7 +190,7 @@ def _has_small_range(pool: Pool) -> bool:
 def _parse_container(ident: str) -> str:
     """Extract the container's name from an identifier; empty if it has none, or is not one of ours."""
     parts = ident.split(":")
-    return parts[1] if len(parts) == 3 and parts[0] == _IDENT_PREFIX else ""
+    return parts[1] if len(parts) == 3 and ident.startswith(ENDPOINT_HOLDER_PREFIX) else ""
 
 
 def _loop_time() -> float:

@@ -28,6 +28,7 @@ from mesh.base.notices import Notices
 from weave_py.bridge.host_model import HostModel
 from weave_py.bridge.ports.discovery import list_containers
 from weave_py.bridge.ports.docker_port import DockerPort, derive_port_name, parse_docker_alias
+from weave_py.bridge.ports.owners import DOCKER_PORT_PREFIX
 from weave_py.docker import dns_redirect
 from weave_py.docker.engine import Engine, EngineError
 from weave_py.runtime.component import Component
@@ -39,7 +40,7 @@ if TYPE_CHECKING:
 
 _DNS_ENGINE_TIMEOUT_S = 0.5  # Docker's API does not answer while the engine restarts its containers
 _DNS_PORT = 53
-_PORT_PREFIX = derive_port_name("").encode()
+_PORT_PREFIX = DOCKER_PORT_PREFIX.encode()
 _ERRORS = (HostError, NftError, OSError)
 _Result = TypeVar("_Result")
 

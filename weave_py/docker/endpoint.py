@@ -23,6 +23,7 @@ from weave_py.bridge.ports import multicast_filter as multicast
 from weave_py.bridge.ports.discovery import list_containers
 from weave_py.bridge.ports.docker_port import DockerPort, derive_guest_name, derive_port_name, parse_docker_alias
 from weave_py.bridge.ports.gratuitous_arp import announce_addresses
+from weave_py.bridge.ports.owners import Owner, classify_port
 from weave_py.docker.timing import TIMING
 
 # Weave Net before 1.9 used fewer digits of the endpoint's identifier.
@@ -74,7 +75,7 @@ class KernelEndpoints:
         with as_host_error(f"unable to remove {derive_port_name(endpoint)}"), Rtnetlink() as host:
             if not _is_name_taken(host, endpoint):
                 _delete_link(host, derive_port_name(endpoint))
-            _delete_link(host, f"vethwl{endpoint[:_LEGACY_ID_DIGITS]}")
+            _delete_link(host, derive_port_name(endpoint[:_LEGACY_ID_DIGITS]))
 
     def find_port(self, address: str) -> str | None:
         """Find the port that has an address, according to its alias or to its peer interface, or else the bridge.
@@ -175,7 +176,7 @@ class KernelEndpoints:
 
 
 def _is_detached(link: Link) -> bool:
-    return link.kind == "veth" and link.name.startswith(derive_port_name("")) and link.peer_nsid is None
+    return link.kind == "veth" and classify_port(link.name) is Owner.DOCKER and link.peer_nsid is None
 
 
 def _is_name_taken(host: Rtnetlink, endpoint: str) -> bool:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from linux.errors import HostError
 from linux.netlink.links import link_exists, list_bridge_ports
-from weave_py.bridge.ports.docker_port import derive_port_name
+from weave_py.bridge.ports.owners import Owner, classify_port
 from weave_py.docker.engine import Engine, EngineError
 from weave_py.runtime.check import Check, CheckedHost
 from weave_py.runtime.finding import Finding, Severity
@@ -132,7 +132,7 @@ def find_missing_live_restore(host: CheckedHost) -> Iterator[Finding]:
     """An engine whose restart may change the addresses of the mesh's containers."""
     section = host.sections.get("Plugin")
     path = section["EngineSocket"] if section and section.get("EngineAnswers") else ""
-    if not path or not any(port.name.startswith(derive_port_name("")) for port in list_bridge_ports(host.bridge)):
+    if not path or not any(classify_port(port.name) is Owner.DOCKER for port in list_bridge_ports(host.bridge)):
         return
     info = asyncio.run(_query_engine(path))
     version = str(info.get("ServerVersion"))

@@ -22,8 +22,9 @@ from linux.sysctl import accepts_advertisements, disable_accept_ra
 from weave_py.bridge import inet6
 from weave_py.bridge.ports import multicast_filter
 from weave_py.bridge.ports.gratuitous_arp import announce_addresses
+from weave_py.bridge.ports.owners import INTERFACE as INTERFACE
+from weave_py.bridge.ports.owners import PORT_PREFIX
 
-INTERFACE = "ethwe"
 _ID_LENGTH = 7
 _NAME_ATTEMPTS = 8
 _MIN_MTU = 68
@@ -53,7 +54,7 @@ def derive_veth_names(identity: str) -> tuple[str, str]:
     """Return the name of the bridge port, and the temporary name that Weave Net gives to its veth peer."""
     packed = identity.encode(errors="surrogateescape")
     suffix = identity if len(packed) <= _ID_LENGTH else hashlib.sha256(packed).hexdigest()[:_ID_LENGTH]
-    return f"vethwepl{suffix}", f"vethwepg{suffix}"
+    return PORT_PREFIX + suffix, f"vethwepg{suffix}"
 
 
 def propose_veth_names(identity: str, interface: str, attempt: int = 0) -> tuple[str, str]:
@@ -242,7 +243,7 @@ class _VethSetup(NamedTuple):
                 return name
             if self.exclusive and existing.alias == self.alias:
                 raise HostError(f"interface {self.interface} is already attached in another namespace: delete it first")
-        raise HostError(f"no free name for a port of {self.identity}: too many links begin with vethwepl")
+        raise HostError(f"no free name for a port of {self.identity}: too many links begin with {PORT_PREFIX}")
 
     def _is_unfinished(self, guest: Rtnetlink, port: Link, temporary_name: str) -> bool:
         """Return whether a port's veth peer still has the temporary name that Weave Net gives it."""

@@ -20,11 +20,12 @@ from linux.errors import HostError
 from linux.netlink.links import get_link, get_nsid, list_addresses, list_links
 from linux.netlink.rtnetlink import Link, Rtnetlink
 from weave_py.bridge.ports.docker_port import DockerPort, parse_docker_alias
+from weave_py.bridge.ports.owners import DOCKER_PORT_PREFIX, PORT_PREFIX, Owner, classify_port
+from weave_py.bridge.ports.owners import EXPOSED as EXPOSED
 from weave_py.bridge.ports.pod_port import PodPort, parse_pod_alias, parse_pod_name
 
-EXPOSED = "weave:expose"
 # The names of containers' ports, both ours and Weave Net's. Docker's plugin uses the second form.
-_PORT_NAME = re.compile(r"vethwepl.*|vethwl[0-9a-f]{5,9}")
+_PORT_NAME = re.compile(rf"{PORT_PREFIX}.*|{DOCKER_PORT_PREFIX}[0-9a-f]{{5,9}}")
 _NETNS_DIRECTORY = Path("/run/netns")
 _CGROUP_CONTAINER_ID = re.compile(r"(?:^|[/:-])([0-9a-f]{64})(?:\.scope)?(?:/|$)")
 _GENERATED_NAME = re.compile(r"cni-[0-9a-f-]{36}|[0-9a-f]{12,64}")
@@ -48,6 +49,14 @@ class AttachedContainer(NamedTuple):
     bridged: bool = False
     pod: str = ""
     bridge_cidrs: tuple[str, ...] = ()
+    has_pod_alias: bool = False
+
+    @property
+    def owner(self) -> Owner:
+        """The party that has created this interface."""
+        if self.ident == EXPOSED:
+            return Owner.HOST
+        return classify_port(self.port, self.interface, has_pod_alias=self.has_pod_alias)
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -100,7 +109,7 @@ def _add_invisible_pods(bridge: str, attached: list[AttachedContainer]) -> list[
         pod = parse_pod_alias(port.alias)
         if pod is not None and port.name not in discovered:
             container = AttachedContainer(pod.ident, port.name, "", None, pod.interface, "", (pod.cidr,))
-            attached.append(container._replace(pod=parse_pod_name(port.altnames)))
+            attached.append(container._replace(pod=parse_pod_name(port.altnames), has_pod_alias=True))
     return sorted(attached, key=lambda container: container.port)
 
 
@@ -132,11 +141,11 @@ def disable_hairpin(attached: Iterable[AttachedContainer]) -> None:
     Their own floods would return, and their bridge would learn the senders' MAC addresses on the wrong port. Pods keep
     the mode of their CNI configuration, because they need it for services.
     """
-    names = [container.port for container in attached if container.bridged]
+    names = [container.port for container in attached if container.bridged and not container.has_pod_alias]
     if names:
         with Rtnetlink() as host:
             for port in map(host.get_link, names):
-                if port is not None and port.master is not None and parse_pod_alias(port.alias) is None:
+                if port is not None and port.master is not None:
                     host.set_port_flags(port.index, hairpin=False)
 
 
@@ -186,7 +195,7 @@ def _scan_namespace(
         container = AttachedContainer(name, port.name, namespace.path, pid, link.name, link.mac, tuple(cidrs))
         if bridge_cidrs is not None:
             container = container._replace(bridged=True, bridge_cidrs=tuple(bridge_cidrs))
-        attached.append(container._replace(pod=parse_pod_name(port.altnames)))
+        attached.append(container._replace(pod=parse_pod_name(port.altnames), has_pod_alias=pod is not None))
     return attached
 
 

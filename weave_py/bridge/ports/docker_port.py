@@ -6,6 +6,8 @@ separate list, even after the engine or the router was killed. `ip link` shows t
 
 from typing import NamedTuple
 
+from weave_py.bridge.ports.owners import DOCKER_PORT_PREFIX, ENDPOINT_HOLDER_PREFIX
+
 _ALIAS_PREFIX = "weave-docker"
 
 
@@ -23,7 +25,7 @@ class DockerPort(NamedTuple):
     @property
     def ident(self) -> str:
         """The identifier under which the router claims the address if it has no lease."""
-        return f"docker::{self.endpoint}"
+        return f"{ENDPOINT_HOLDER_PREFIX}:{self.endpoint}"
 
     @property
     def address(self) -> str:
@@ -39,7 +41,7 @@ def parse_docker_alias(alias: str) -> DockerPort | None:
 
 def derive_port_name(endpoint: str) -> str:
     """Return the name of an endpoint's port on the bridge, which is the same as in Weave Net 2.8."""
-    return f"vethwl{endpoint[:9]}"
+    return DOCKER_PORT_PREFIX + endpoint[:9]
 
 
 def derive_guest_name(endpoint: str) -> str:

@@ -13,12 +13,14 @@ from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 from urllib.parse import quote, unquote
 
+from weave_py.bridge.ports.owners import PORT_PREFIX
+
 _ALIAS_PREFIX = "weave-cni"
 # The bytes left for the network's name: the kernel's limit, less container ID, interface, address and spaces.
 _MAX_NETWORK_BYTES = 120
 # The interface's name unless the runtime asks for another.
 FIRST_INTERFACE = "eth0"
-_WEAVE_NET_PORT_PREFIX, _WEAVE_NET_ID_DIGITS = "vethwepl", 7
+_WEAVE_NET_ID_DIGITS = 7
 # The kernel's limit for an altname, less "@" and the name of a port. Longer names of pods are truncated.
 MAX_POD_NAME = 111
 _SANDBOX_ID = re.compile(r"\b[0-9a-f]{64}\b")
@@ -70,7 +72,7 @@ def extract_container_id(ident: str) -> str:
 
 def derive_weave_net_port_name(container: str) -> str:
     """Return the name that Weave Net gives the port of a container."""
-    return _WEAVE_NET_PORT_PREFIX + container[:_WEAVE_NET_ID_DIGITS]
+    return PORT_PREFIX + container[:_WEAVE_NET_ID_DIGITS]
 
 
 def format_pod_name(namespace: str, name: str) -> str:

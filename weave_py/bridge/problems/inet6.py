@@ -100,6 +100,7 @@ def find_ipv4_only_containers(host: CheckedHost) -> Iterator[Finding]:
     if not ipam or 4 not in ipam.get("Families", ()) or not ipam.get("Range6"):
         return
     from weave_py.bridge.ports.discovery import list_containers
+    from weave_py.bridge.ports.owners import Owner
 
     mesh_range = ip_interface(ipam["Range"]).network
     idents = [
@@ -107,7 +108,7 @@ def find_ipv4_only_containers(host: CheckedHost) -> Iterator[Finding]:
         for container in list_containers(host.bridge)
         # Docker's networks have IPv4 only.
         if container.namespace
-        and container.port.startswith("vethwepl")
+        and container.owner in (Owner.ATTACH, Owner.CNI)
         and any(ip_interface(cidr).ip in mesh_range for cidr in container.cidrs if ":" not in cidr)
         and not any(":" in cidr for cidr in container.cidrs)
     ]
