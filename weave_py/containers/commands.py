@@ -376,32 +376,59 @@ def expose(*operands: str, fqdn: str = "", without_masquerade: bool = False, as_
 
 
 def hide(*operands: str, as_json: bool = False) -> int:
-    families = fetch_families()
-    hidden = []
-    for cidr in _look_up_addresses(EXPOSED, _parse_host_requests(operands)):
+    """The gateway of podman's or CNI's containers is hidden only if the user names its address."""
+    families, requests = fetch_families(), _parse_host_requests(operands)
+    named = {str(request.address) for request in requests if request.address is not None}
+    hidden, remarks = [], []
+    for cidr in _look_up_addresses(EXPOSED, requests):
+        addresses = list(map(str, to_interface_addresses([cidr], families)))
+        users = _describe_gateway_users(cidr, addresses)
+        if users and cidr not in named:
+            remarks.append(
+                f"{cidr} stays exposed as the gateway of {users}: to hide it anyway, run 'weave hide {cidr}'"
+            )
+            continue
         try:
             # The response has a body if the router keeps the address for its DNS server.
             kept_for_dns = call_router("DELETE", build_path("expose", *cidr.split("/")))
         except NotServedError:
             # This address was not exposed: it is on the bridge only for the DNS server.
             continue
-        addresses = list(map(str, to_interface_addresses([cidr], families)))
         hidden += addresses
-        _warn_of_lost_gateway(cidr)
+        if users:
+            remarks.append(f"WARNING: {cidr} was the gateway of {users}: to restore it, run 'weave expose {cidr}'")
         delete_names(EXPOSED, addresses)
         if not kept_for_dns:
             _release_addresses(EXPOSED, [cidr])
+    if remarks and not hidden:
+        raise CliError("\n".join(remarks))
+    for remark in remarks:
+        print(remark, file=sys.stderr)
     return _print_addresses(hidden, as_json)
 
 
-def _warn_of_lost_gateway(cidr: str) -> None:
-    """The CNI plugin exposes the host as the gateway, and a plain `weave expose` may choose another address."""
-    from weave_py.bridge.ports.discovery import list_endpoints
-    from weave_py.bridge.ports.pod_port import PodPort
+def _describe_gateway_users(cidr: str, addresses: Sequence[str]) -> str:
+    """Name the containers of podman or CNI that route through an exposed address; empty if none does."""
+    from linux.errors import HostError
+    from weave_py.bridge.ports.discovery import list_gateway_users
 
-    if any(isinstance(endpoint, PodPort) for endpoint in list_endpoints()):
-        remedy = f"if they need other networks or published ports, run 'weave expose {cidr}'"
-        print(f"WARNING: containers of podman or CNI may have {cidr} as their gateway: {remedy}", file=sys.stderr)
+    ips = {address.partition("/")[0] for address in addresses}
+    try:
+        users = list_gateway_users(find_bridge(), ips)
+    except HostError as error:
+        raise CliError(str(error)) from error
+    if not users or not _is_exposed(cidr):
+        return ""
+    first = users[0].pod or _shorten_id(users[0].ident)
+    return first if len(users) == 1 else f"{first} and {len(users) - 1} more"
+
+
+def _is_exposed(cidr: str) -> bool:
+    """Whether an address of this host is exposed, and not only leased for DNS. True if the router does not say."""
+    with contextlib.suppress(NotServedError):
+        if exposure := fetch_report().get("Exposure"):
+            return any(row["Address"] == cidr for row in exposure["Addresses"])
+    return True
 
 
 def _parse_host_requests(operands: Sequence[str]) -> list[AddressRequest]:

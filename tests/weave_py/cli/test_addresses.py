@@ -173,10 +173,13 @@ def test_detach_keeps_lease_and_name_of_an_address_that_the_container_still_has(
 
 
 @pytest.mark.slow
-def test_hide_says_how_to_restore_the_gateway_of_containers(site: Site) -> None:
+def test_hide_removes_a_gateway_only_by_its_address_and_says_how_to_restore_it(site: Site) -> None:
     site.ok("expose")
     connect_by_runtime(site, "10.32.0.7/12")
-    code, output, errors = site.weave("hide")
+    run("ip", "-n", site.container, "route", "add", "default", "via", "10.32.0.1")
+    code, output, errors = site.weave("hide", "net:default")
+    assert (code, output, site.router.owned["weave:expose"]) == (1, "", ["10.32.0.1/12"]), errors
+    code, output, errors = site.weave("hide", "10.32.0.1/12")
     assert (code, output) == (0, "10.32.0.1\n") and "weave expose 10.32.0.1/12" in errors
 
 

@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from lab.net import NETNS, inside, run
+from lab.net import NETNS, LabError, inside, run
 from lab.router import RANGE, Router, wait_until
-from lab.traffic import lookup
+from lab.traffic import lookup, ping
 from tests.clusters import cluster
 from tests.namespaces import namespace
 from weave_py.docker import netavark
@@ -171,6 +171,18 @@ def test_internal_network_reaches_only_the_name_server(router: Router) -> None:
         (server,) = result["dns_server_ips"]
         assert not any(route.startswith("default") for route in list_routes(netns_name))
         assert lookup(netns_name, "job.weave.local", server) == ["10.40.0.1"]
+
+
+def test_hide_keeps_the_gateway_of_a_container_unless_it_is_named(router: Router) -> None:
+    with attach(router, {}) as (netns_name, _):
+        gateway = list_routes(netns_name)[0].split()[2]
+        with pytest.raises(LabError, match=f"{gateway}/12 stays exposed.* 'weave hide {gateway}/12'"):
+            router.weave("hide")
+        assert ping(netns_name, gateway)
+        assert gateway in router.weave("hide", f"{gateway}/12").split()
+        assert router.weave("hide") == "\n"
+    with attach(router, {"internal": True}):
+        assert gateway in router.weave("hide").split()
 
 
 def test_routes_and_metric_are_applied(router: Router) -> None:

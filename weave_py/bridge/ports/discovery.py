@@ -9,14 +9,15 @@ cgroups(7).
 import contextlib
 import os
 import re
+import socket
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
 from linux import netns
-from linux.errors import HostError
+from linux.errors import HostError, as_host_error
 from linux.netlink.links import get_link, get_nsid, list_addresses, list_links
 from linux.netlink.rtnetlink import Link, Rtnetlink
 from weave_py.bridge.ports.docker_port import DockerPort, parse_docker_alias
@@ -147,6 +148,32 @@ def disable_hairpin(attached: Iterable[AttachedContainer]) -> None:
             for port in map(host.get_link, names):
                 if port is not None and port.master is not None:
                     host.set_port_flags(port.index, hairpin=False)
+
+
+def list_gateway_users(bridge: str, addresses: Collection[str]) -> list[AttachedContainer]:
+    """Return the containers of the CNI plugin that route through one of these IP addresses, or may do so.
+
+    The plugin has added those routes and exposed the host for them. Other containers' routes are the user's own.
+    """
+    pods = (container for container in scan_bridge(bridge) if container.owner is Owner.CNI)
+    return [pod for pod in pods if not pod.namespace or not _list_gateways(pod.namespace).isdisjoint(addresses)]
+
+
+def _list_gateways(path: str) -> set[str]:
+    """Return the gateways of all routes in a namespace; none if it has ended."""
+
+    def list_inside() -> set[str]:
+        with Rtnetlink() as guest:
+            tables = (guest.list_routes(family, all_tables=True) for family in (socket.AF_INET, socket.AF_INET6))
+            return {str(entry.route.gateway) for entries in tables for entry in entries if entry.route.gateway}
+
+    with (
+        as_host_error(f"unable to read the routes of {path}"),
+        contextlib.suppress(FileNotFoundError),
+        Path(path).open("rb") as file,
+    ):
+        return netns.run_in_namespace(file.fileno(), list_inside)
+    return set()
 
 
 def identify_target(target: str) -> str:
