@@ -1,28 +1,68 @@
-"""Attaches containers that request a mesh address after they have started, without a proxy in front of the engine."""
+"""Attaches containers that request a mesh address after they have started, without a proxy in front of the engine.
+
+A request is served once for each start of a container. From then on the interface is the user's, as after `weave
+attach`, so an address that has been detached does not return.
+"""
 
 import asyncio
 import contextlib
+import json
 import logging
-from collections.abc import Callable, Mapping
+import os
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import lru_cache, partial
 from ipaddress import ip_interface
-from typing import Any
+from typing import Any, NamedTuple
 
 from linux.errors import HostError
-from weave_py.bridge.ports.attach import Attachment, attach
+from weave_py.bridge.ports.attach import Attachment, attach, list_addresses
 from weave_py.docker.engine import Engine, ObjectNotFoundError
 from weave_py.docker.errors import AddressUnavailableError
+from weave_py.docker.interfaces import FlagStore
 from weave_py.docker.requested_cidrs import MarkError, find_requested_addresses, is_marked
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import Cidr, IpamError
 from weave_py.ipam.ranges import Subnet
 from weave_py.ipam.service import Ipam
+from weave_py.store.store import StoreError
 
 _ATTACH_TIMEOUT_S = 60.0  # for an address of a container that is attached after its start
 _DEFAULT = "default"
 _REMEMBERED_WARNINGS = 256
 _PARALLEL_ATTACHES = 64
+_SERVED_KEY = "docker attachments"
+
+
+class _ServedRequest(NamedTuple):
+    """The addresses that a container got for one start, which its process and the engine's time identify."""
+
+    pid: int
+    started_at: str
+    cidrs: Sequence[str]
+
+
+class _ServedRequests:
+    """The served requests in the state file, by container ID. Methods raise StoreError."""
+
+    def __init__(self, store: FlagStore) -> None:
+        self._store = store
+        self._lock = asyncio.Lock()
+        self._requests = {
+            ident: _ServedRequest(*row) for ident, row in json.loads(store.flag(_SERVED_KEY) or "{}").items()
+        }
+
+    def find_addresses(self, ident: str, pid: int, started_at: str) -> Sequence[str] | None:
+        """Return the addresses that a container got for this start; None if it has not been attached."""
+        served = self._requests.get(ident)
+        return served.cidrs if served and (served.pid, served.started_at) == (pid, started_at) else None
+
+    async def add(self, ident: str, request: _ServedRequest) -> None:
+        """Store a request, and forget those of containers that have ended."""
+        running = {other: served for other, served in self._requests.items() if os.path.exists(f"/proc/{served.pid}")}
+        self._requests = running | {ident: request}
+        async with self._lock:
+            await asyncio.to_thread(self._store.set_flag, _SERVED_KEY, json.dumps(self._requests))
 
 
 class Attacher:
@@ -31,18 +71,22 @@ class Attacher:
     def __init__(
         self,
         addresses: Ipam,
+        store: FlagStore,
         bridge: str,
         log: logging.Logger,
         *,
         attach_all: bool = False,
         connect: Callable[..., Attachment] = attach,
+        read_addresses: Callable[[str], Sequence[str]] = list_addresses,
         families: Callable[[], Families] = Families,
     ) -> None:
         self._addresses = addresses
+        self._served = _ServedRequests(store)
         self._bridge = bridge
         self._log = log
         self._attach_all = attach_all
         self._connect = connect
+        self._read_addresses = read_addresses
         self._families = families
         # A container can block its attach by locking its namespace, and must not exhaust the plugin's threads that way.
         self._threads = ThreadPoolExecutor(_PARALLEL_ATTACHES, "docker-attach")
@@ -54,15 +98,20 @@ class Attacher:
 
         Raises EngineError and AddressUnavailableError, after which the caller tries again.
         """
-        ident, pid = str(container.get("Id") or ""), (container.get("State") or {}).get("Pid")
+        ident, state = str(container.get("Id") or ""), container.get("State") or {}
+        pid, started_at = state.get("Pid"), str(state.get("StartedAt"))
         if not pid:
             return ()
+        served = self._served.find_addresses(ident, pid, started_at)
         try:
-            image = await engine.inspect_image(container) if is_marked(container) else {}
-            warn = partial(self._warn_once, ident, pid)
-            requests = find_requested_addresses(container, image, attach_all=self._attach_all, warn=warn)
+            if served is None:
+                image = await engine.inspect_image(container) if is_marked(container) else {}
+                warn = partial(self._warn_once, ident, pid)
+                requests = find_requested_addresses(container, image, attach_all=self._attach_all, warn=warn)
+            else:
+                requests = await self._find_remaining_addresses(pid, served)
             wanted = list(map(self._parse_request, requests))
-        except (MarkError, IpamError, ObjectNotFoundError) as error:
+        except (MarkError, IpamError, ObjectNotFoundError, HostError) as error:
             self._warn_once(ident, pid, f"it is not attached: {error}")
             return ()
         if not requests:
@@ -86,7 +135,18 @@ class Attacher:
             return ()
         if attachment.added:
             self._log.info("Attached container %s: %s", ident[:12], " ".join(attachment.added))
+        if served is None:
+            try:
+                await self._served.add(ident, _ServedRequest(pid, started_at, list(map(str, cidrs))))
+            except StoreError as error:
+                self._warn_once(ident, pid, f"the next router may undo its 'weave detach': {error}")
         return tuple(str(address.ip) for address in addresses)
+
+    async def _find_remaining_addresses(self, pid: int, cidrs: Sequence[str]) -> tuple[str, ...]:
+        """Return a request for each address that is not detached, to renew its lease and IPv6. Raises HostError."""
+        present = set(await asyncio.get_running_loop().run_in_executor(self._threads, self._read_addresses, str(pid)))
+        derive = self._families().interfaces
+        return tuple(f"ip:{cidr}" for cidr in cidrs if present & {cidr, *map(str, derive(ip_interface(cidr)))})
 
     def _log_warning(self, ident: str, pid: int, text: str) -> None:
         self._log.warning("Docker's container %.12s: %s", ident, text)

@@ -171,7 +171,7 @@ class DockerPlugin(Component):
                 confirm_holders=ipam.confirm_holders,
             )
         if ipam is not None and config.attach != "none":
-            attacher = Attacher(ipam, bridge, log, attach_all=config.attach == "all", families=families)
+            attacher = Attacher(ipam, store, bridge, log, attach_all=config.attach == "all", families=families)
         on_connect = self._start_failed_containers, self._remove_abandoned_ports
         self._watcher = ContainerWatcher(
             config.engine,

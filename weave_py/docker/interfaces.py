@@ -14,5 +14,12 @@ class NetworkStore(Protocol):
     async def delete_options(self, network: str) -> None: ...
 
 
+class FlagStore(Protocol):
+    """The part of the state file that stores texts by name. Its methods block, and raise StoreError."""
+
+    def flag(self, name: str) -> str | None: ...
+    def set_flag(self, name: str, value: str) -> None: ...
+
+
 # The decoded body of a call, or a response before it is encoded.
 Document = Mapping[str, object]

@@ -83,3 +83,10 @@ class FakeNetworkStore:
 
     async def delete_options(self, network: str) -> None:
         self.known.pop(network, None)
+
+
+class FakeFlags(dict[str, str]):
+    """Flags in memory (`weave_py.docker.interfaces.FlagStore`)."""
+
+    flag = dict.get
+    set_flag = dict.__setitem__

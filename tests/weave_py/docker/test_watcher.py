@@ -9,6 +9,7 @@ import pytest
 from mesh.base.timers import Backoff
 from tests.dns.names import Rows, serving
 from tests.weave_py.docker.driver import LOG, plugin
+from tests.weave_py.docker.engine import FakeFlags
 from tests.weave_py.docker.stand_in import identifier, running, stand_in, until
 from weave_py.bridge.ports.attach import Attachment
 from weave_py.docker import watcher
@@ -181,7 +182,14 @@ async def test_container_is_attached_once_its_address_is_free(engine, caplog):
     engine.start(1, "10.40.0.1", labels={"works.weave.cidr": "10.32.0.77/12"})
     async with plugin() as (_, ipam):
         await ipam.claim("predecessor", ipam.parse_cidr("10.32.0.77/12"))
-        attacher = Attacher(ipam, "weave", LOG, connect=lambda *arguments, bridge: attachment)
+        attacher = Attacher(
+            ipam,
+            FakeFlags(),
+            "weave",
+            LOG,
+            connect=lambda *arguments, bridge: attachment,
+            read_addresses=lambda pid: ["10.32.0.77/12"],
+        )
         async with watching(engine, started=attacher.attach_container) as node:
             await until(lambda: engine.requests[f"/containers/{IDENT}/json"] > 2)
             assert addresses(node) == {"10.40.0.1"}

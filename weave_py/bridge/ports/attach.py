@@ -127,6 +127,18 @@ def detach(
             return netns.run_in_namespace(namespace.descriptor, detach_inside)
 
 
+def list_addresses(target: str | int) -> list[str]:
+    """Return the addresses that `detach` would remove, as `ip/prefix`. Raises HostError."""
+
+    def list_inside() -> list[str]:
+        with Rtnetlink() as guest:
+            link = guest.get_link(INTERFACE)
+            return [] if link is None else guest.list_addresses(link.index)
+
+    with netns.open_namespace(target) as namespace, as_host_error(f"unable to inspect {_describe_target(target)}"):
+        return netns.run_in_namespace(namespace.descriptor, list_inside)
+
+
 def _describe_target(target: str | int) -> str:
     return target if isinstance(target, str) else "the container"
 
