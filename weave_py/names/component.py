@@ -2,6 +2,8 @@
 
 Unless an address is configured, it listens on Docker's bridge, or else on ours. Our bridge's address is leased from the
 ring only once a ring exists, because a lone router must not create one before the operator wants it.
+Where Docker's bridge is expected, it is leased only once a client asks for it: the router starts before the engine,
+and would take the `--ip` of a container that is not running yet.
 """
 
 import asyncio
@@ -59,6 +61,8 @@ class DnsComponent(Component):
         self._log = log
         self._fixed_address = address = settings.dns_address
         self._bridge_address: tuple[str, int] | None = None
+        self._awaits_docker = settings.docker is not None and bool(exposure.docker_bridge)
+        self._bridge_listener: Reconciler | None = None
         self._listening: list[tuple[str, int]] = []
         self._sockets_lock = asyncio.Lock()
         bridge, universe = exposure.bridge, None if ipam is None else ipam.service.universe
@@ -101,7 +105,8 @@ class DnsComponent(Component):
             tasks["dns-docker-bridge"] = docker.run
         if self._fixed_address is None and self._ipam is not None:
             listen = partial(self._listen_on_bridge, self._ipam)
-            tasks["dns-bridge"] = Reconciler("dns-bridge", listen, self._log, interval=self._choose_poll_interval).run
+            self._bridge_listener = Reconciler("dns-bridge", listen, self._log, interval=self._choose_poll_interval)
+            tasks["dns-bridge"] = self._bridge_listener.run
         return tasks
 
     async def stop(self) -> None:
@@ -111,7 +116,7 @@ class DnsComponent(Component):
         self.service.peer_gone(name)
 
     def add_routes(self, routes: HttpRoutes) -> None:
-        names.add_routes(routes, self.service)
+        names.add_routes(routes, self.service, self._request_bridge_address)
 
     def report(self, detail: Detail) -> Report:
         return {"DNS": self.service.report(entries=detail is Detail.FULL)}
@@ -126,7 +131,15 @@ class DnsComponent(Component):
 
     def _needs_bridge_address(self) -> bool:
         """Whether to begin listening on our bridge: there is no other address, or containers know that one."""
-        return self.service.address is None or (self._bridge_address is None and self._exposure.dns_address is not None)
+        if self._bridge_address is None and self._exposure.dns_address is not None:
+            return True
+        return self.service.address is None and (not self._awaits_docker or bool(self._exposure.exposed))
+
+    def _request_bridge_address(self) -> None:
+        """Stop waiting for Docker's bridge, since a client needs the server now."""
+        if self._awaits_docker and self._bridge_listener is not None:
+            self._awaits_docker = False
+            self._bridge_listener.wake()
 
     def _choose_poll_interval(self) -> float:
         return TIMING.ring_poll_waiting if self._needs_bridge_address() else TIMING.ring_poll

@@ -1,5 +1,7 @@
 """The routes of the DNS service: /name, /domain and /dns-address. Source: docs/reference/api.md."""
 
+from collections.abc import Callable
+
 from dns.entries import VALID_TEXT, is_valid_text
 from dns.service import NameService
 from weave_py.addresses.routes import parse_address
@@ -7,9 +9,9 @@ from weave_py.http.messages import JSON, HttpError, HttpRoutes, Request, Respons
 from weave_py.runtime.report import to_json
 
 
-def add_routes(routes: HttpRoutes, names: NameService) -> None:
-    """Add the routes to a listener that permits changes."""
-    handlers = _DnsHandlers(names)
+def add_routes(routes: HttpRoutes, names: NameService, on_missing_address: Callable[[], None] = lambda: None) -> None:
+    """Add the routes to a listener that permits changes. `on_missing_address`: a client has asked for it in vain."""
+    handlers = _DnsHandlers(names, on_missing_address)
     routes.add("GET", "/domain", handlers.domain)
     routes.add("GET", "/dns-address", handlers.address)
     routes.add("GET", "/dns-address-port", handlers.address_and_port)
@@ -22,8 +24,9 @@ def add_routes(routes: HttpRoutes, names: NameService) -> None:
 class _DnsHandlers:
     """The handlers. Changes are stored before the client gets its response."""
 
-    def __init__(self, names: NameService) -> None:
+    def __init__(self, names: NameService, on_missing_address: Callable[[], None]) -> None:
         self._names = names
+        self._on_missing_address = on_missing_address
 
     async def domain(self, request: Request) -> Response:
         return Response(self._names.domain)
@@ -37,6 +40,7 @@ class _DnsHandlers:
 
     def _require_address(self) -> tuple[str, int]:
         if self._names.address is None:
+            self._on_missing_address()
             raise HttpError(503, "names are not served yet: the name server needs an address from the ring")
         return self._names.address
 

@@ -1,0 +1,46 @@
+"""With a real engine: the router neither undoes `weave detach`, nor takes the address of a stopped container."""
+
+import pytest
+
+from lab.router import wait_until
+from tests.weave_py.docker.docker_host import docker_hosts
+from tests.weave_py.docker.scenarios import resolve_name, start
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(500), pytest.mark.usefixtures("real_engine")]
+SOON = 60.0
+
+
+def test_detach_lasts_until_the_container_starts_again():
+    with docker_hosts(1, "wo") as (host,):
+        start(host)
+        host.container("gone", "-e", "WEAVE_CIDR=10.32.0.7/12", network="bridge")
+        host.container("half", "-e", "WEAVE_CIDR=10.32.0.8/12 10.32.0.9/12", network="bridge")
+        wait_until("both are attached", lambda: resolve_name(host, "gone") and resolve_name(host, "half"), SOON)
+        host.weave("detach", "gone")
+        host.weave("detach", "10.32.0.9/12", "half")
+        host.kill_router()
+        host.docker("rename", "half", "renamed")
+        host.container("late", "-e", "WEAVE_CIDR=", network="bridge")
+        host.launch("--ipalloc-init=consensus=1")
+        wait_until("the resync", lambda: resolve_name(host, "late") and resolve_name(host, "renamed"), SOON)
+        assert resolve_name(host, "renamed") == "10.32.0.8"
+        assert "ethwe" not in host.docker("exec", "gone", "ip", "link")
+        host.docker("restart", "-t", "0", "gone")
+        wait_until("it is attached again", lambda: resolve_name(host, "gone") == "10.32.0.7", SOON)
+
+
+def test_dns_server_takes_no_address_while_the_engine_is_expected():
+    with docker_hosts(1, "wo") as (host,):
+        start(host)
+        host.container("db", "--ip", "10.32.0.1")
+        host.docker("stop", "-t", "0", "db")
+        host.lose_power()
+        host.launch("--ipalloc-init=consensus=1")
+        host.start_engine()
+        host.docker("start", "db")
+        assert host.address("db") == "10.32.0.1"
+
+        # Without the engine, other containers still get a DNS server.
+        host.lose_power()
+        host.launch("--ipalloc-init=consensus=1")
+        assert host.weave("dns-args").startswith("--dns=10.32.0.")
