@@ -1,16 +1,22 @@
-"""Notifications to systemd (ready, stopping, watchdog) and socket activation.
+"""Notifications to systemd (ready, stopping, watchdog) socket activation, and the state of units.
 
-Source: sd_notify(3), sd_watchdog_enabled(3), sd_listen_fds(3).
+Source: sd_notify(3), sd_watchdog_enabled(3), sd_listen_fds(3), systemctl(1).
 """
 
 import contextlib
 import os
 import socket
+import subprocess
+from pathlib import Path
 
+# Exists if systemd is the service manager (sd_booted(3)).
+SYSTEMD_RUN_DIR = Path("/run/systemd/system")
 _FIRST_DESCRIPTOR = 3
 READY, STOPPING, ALIVE = "READY=1", "STOPPING=1", "WATCHDOG=1"
 # The longest wait until systemd reads a notification. Watchdog keep-alives never wait.
 _SEND_TIMEOUT_S = 5.0
+_QUERY_TIMEOUT_S = 10.0
+_RUNNING_STATES = ("active", "activating", "reloading", "refreshing")
 
 
 def notify(state: str) -> None:
@@ -48,3 +54,31 @@ def take_passed_sockets() -> dict[str, socket.socket]:
         if listener.family == socket.AF_UNIX:
             listeners[str(listener.getsockname())] = listener
     return listeners
+
+
+def would_start_service(path: str, name: str) -> bool:
+    """Return whether a connection to a unix socket would make NAME.socket start NAME.service. Blocks.
+
+    It would also while the service is stopping, since the connection waits in systemd's socket. False if systemd does
+    not answer.
+    """
+    units = _show_units(f"{name}.socket", f"{name}.service")
+    if len(units) != 2:
+        return False
+    listens = (line.removeprefix("Listen=").rpartition(" (")[0] for line in units[0] if line.startswith("Listen="))
+    is_listening = "ActiveState=active" in units[0] and os.path.realpath(path) in map(os.path.realpath, listens)
+    return is_listening and not any(f"ActiveState={state}" in units[1] for state in _RUNNING_STATES)
+
+
+def _show_units(*names: str) -> list[list[str]]:
+    """Return the lines with each unit's state and sockets; nothing if systemd does not answer."""
+    command = ("systemctl", "show", "--property=ActiveState,Listen", *names)
+    # systemctl would report its own exit as the router's.
+    environment = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
+    try:
+        output = subprocess.check_output(
+            command, stderr=subprocess.DEVNULL, env=environment, text=True, errors="replace", timeout=_QUERY_TIMEOUT_S
+        )
+    except (OSError, subprocess.SubprocessError):
+        return []
+    return [unit.splitlines() for unit in output.split("\n\n")]

@@ -2,15 +2,20 @@
 
 An engine refuses API versions that are too old or too new for it, and requests without a version are deprecated. So
 the client uses the version that the engine reports. Each request has its own connection.
+
+A connection to `docker.socket` starts the engine, even one that the operator has just stopped. So systemd is asked
+before each connection: a stopping engine still sends events, but accepts no more requests.
 """
 
 import asyncio
 import contextlib
 import json
+import os
 from collections.abc import AsyncIterator, Callable, Mapping
 from typing import Any
 from urllib.parse import quote, urlencode
 
+from weave_py import systemd
 from weave_py.docker.events import ContainerListDecoder, EngineEvent, EventDecoder
 from weave_py.http.client import ResponseError, ResponseParser, TruncatedError, encode_request
 
@@ -40,6 +45,7 @@ class Engine:
     def __init__(self, path: str = SOCKET) -> None:
         self._path = path
         self._prefix = ""
+        self._unit_query: asyncio.Future[bool] | None = None
 
     async def connect(self) -> None:
         """Ask the engine for its API version. Raises EngineError if no engine answers."""
@@ -149,6 +155,7 @@ class Engine:
     ) -> AsyncIterator[tuple[asyncio.StreamReader, ResponseParser]]:
         body = b"" if document is None else json.dumps(document).encode()
         headers = {"Host": "docker", "Content-Type": "application/json"} if body else {"Host": "docker"}
+        await self._check_service()
         writer = None
         try:
             reader, writer = await asyncio.open_unix_connection(self._path)
@@ -159,6 +166,15 @@ class Engine:
         finally:
             if writer is not None:
                 writer.close()
+
+    async def _check_service(self) -> None:
+        """Raise EngineError if a connection would start the engine. Concurrent requests share one query."""
+        if not (systemd.SYSTEMD_RUN_DIR.is_dir() and os.path.exists(self._path)):
+            return
+        if self._unit_query is None or self._unit_query.done():
+            self._unit_query = asyncio.create_task(asyncio.to_thread(systemd.would_start_service, self._path, "docker"))
+        if await asyncio.shield(self._unit_query):
+            raise EngineError(f"no Docker engine answers at {self._path}: docker.service is stopped")
 
 
 async def _receive_more(reader: asyncio.StreamReader, response: ResponseParser) -> None:

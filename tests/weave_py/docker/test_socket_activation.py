@@ -1,0 +1,44 @@
+"""The router does not connect to `docker.socket` while that would start the engine."""
+
+import pytest
+
+from tests.weave_py.docker.stand_in import stand_in
+from weave_py import systemd
+from weave_py.docker.engine import Engine, EngineError
+
+
+@pytest.fixture
+def set_units(tmp_path, monkeypatch):
+    """Replace systemctl by a program that prints the given states in the format of systemd 252."""
+    monkeypatch.setattr(systemd, "SYSTEMD_RUN_DIR", tmp_path)
+    monkeypatch.setenv("PATH", str(tmp_path))
+
+    def write_program(path, socket_state, service_state):
+        output = f"Listen={path} (Stream)\nActiveState={socket_state}\n\nActiveState={service_state}"
+        (tmp_path / "systemctl").write_text(f"#!/bin/sh\necho '{output}'\n")
+        (tmp_path / "systemctl").chmod(0o755)
+
+    return write_program
+
+
+@pytest.mark.parametrize("state", ["deactivating", "inactive", "failed"])
+async def test_no_request_follows_the_stop_of_the_service(tmp_path, set_units, state):
+    async with stand_in(tmp_path) as server:
+        (tmp_path / "link").symlink_to(server.path)
+        engine = Engine(str(tmp_path / "link"))
+        set_units(server.path, "active", "active")
+        await engine.connect()
+        set_units(server.path, "active", state)
+        for request in (engine.list_networks, engine.connect):
+            with pytest.raises(EngineError, match="is stopped"):
+                await request()
+        assert server.requests.total() == 1
+
+
+@pytest.mark.parametrize("units", [("engine.sock", "inactive"), ("other.sock", "active"), None])
+async def test_engine_outside_of_systemd_is_reached(tmp_path, set_units, units):
+    async with stand_in(tmp_path) as server:
+        if units:
+            set_units(tmp_path / units[0], units[1], "inactive")
+        await Engine(server.path).connect()
+        assert server.requests["/_ping"] == 1
