@@ -32,6 +32,7 @@ from weave_py.console.client import JSON_TYPE, CliError, call_router
 from weave_py.console.terminal import print_hint
 from weave_py.console.timing import TIMING
 from weave_py.log import find_default_log
+from weave_py.store.file import derive_lock_path
 from weave_py.systemd import SYSTEMD_RUN_DIR
 
 # For each response in a bundle. A router that hangs must not delay the other members for long.
@@ -222,9 +223,10 @@ def _read_log() -> bytes:
 def _find_log() -> Path:
     """The file to which the running router writes, since `--log-file` may have named any; otherwise the default."""
     with contextlib.suppress(OSError, ValueError):
-        pid = int(Path(f"{find_db_prefix()}data.lock").read_text())
+        lock = Path(derive_lock_path(find_db_prefix()))
+        pid = int(lock.read_text())
         # The lock file may name a process that has ended, whose pid another one has now.
-        holds_lock = any(os.path.realpath(fd).endswith("data.lock") for fd in Path(f"/proc/{pid}/fd").iterdir())
+        holds_lock = any(os.path.realpath(fd).endswith(lock.name) for fd in Path(f"/proc/{pid}/fd").iterdir())
         if holds_lock and (path := Path(f"/proc/{pid}/fd/2").readlink()).is_file():
             return path
     return find_default_log()

@@ -135,11 +135,12 @@ def _start_router(flags: "Flags", environment: dict[str, str], log_path: Path, *
 def _check_replaceable(db_prefix: str, address: str) -> None:
     """Raise CliError unless the running router has locked this state, since that is how the new one finds it."""
     from weave_py.daemon.earlier_start import find_encrypted_weave_net, is_locked
+    from weave_py.store.file import derive_lock_path
 
     if is_locked(f"{db_prefix}data.db"):
         password = " with its password" if find_encrypted_weave_net(db_prefix, address) else ""
         raise CliError(f"weave launch: --replace cannot stop Weave Net: stop it, then launch{password}")
-    if not is_locked(f"{db_prefix}data.lock"):
+    if not is_locked(derive_lock_path(db_prefix)):
         raise CliError(
             f"weave launch: the running router does not use {db_prefix}data.sqlite: "
             "give its --db-prefix, or stop it first"
@@ -280,8 +281,10 @@ def _await_start(
 
 
 def _holds_state_lock(pid: int, db_prefix: str) -> bool:
+    from weave_py.store.file import derive_lock_path
+
     with contextlib.suppress(OSError):
-        return Path(f"{db_prefix}data.lock").read_text().strip() == str(pid)
+        return Path(derive_lock_path(db_prefix)).read_text().strip() == str(pid)
     return False
 
 

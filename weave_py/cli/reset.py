@@ -24,6 +24,7 @@ from weave_py.daemon.earlier_start import is_locked
 from weave_py.daemon.reset import remove_state_files, reset_host
 from weave_py.features import load_hooks
 from weave_py.links.datapaths import encryption
+from weave_py.store.file import derive_lock_path
 
 if TYPE_CHECKING:
     from weave_py.runtime.report_types import Report
@@ -49,7 +50,7 @@ def reset(*, force: bool = False, db_prefix: str = "") -> int:
         for prepare_reset in load_hooks("cleanup", "prepare_reset"):
             prepare_reset(report)
         launch.stop_router()
-    elif is_locked(f"{db_prefix}data.lock"):
+    elif is_locked(derive_lock_path(db_prefix)):
         raise CliError(f"a router uses {db_prefix}data.sqlite, but does not answer: stop it first")
     elif not force:
         raise CliError(

@@ -23,7 +23,7 @@ from pathlib import Path
 from weave_py.config.flags import FlagError, Flags
 from weave_py.config.passwords import PasswordError
 from weave_py.store.events import read_last_links
-from weave_py.store.file import query_read_only
+from weave_py.store.file import derive_lock_path, query_read_only
 from weave_py.store.last_start import Encryption, StartRecord, describe_flags, is_record_current, read_record
 from weave_py.store.passwords import read_newest_password
 from weave_py.store.store import StoreError, default_prefix, read_direct_peers
@@ -102,8 +102,8 @@ def _has_passwords(state: str) -> bool:
 
 def _query_router(prefix: str) -> StartRecord | None:
     """Ask the router that has locked the state, at the address on its own command line."""
-    process = Path(f"/proc/{int(Path(f'{prefix}data.lock').read_text())}")
-    has_lock = os.path.realpath(f"{prefix}data.lock") in map(os.path.realpath, (process / "fd").iterdir())
+    process = Path(f"/proc/{int(Path(derive_lock_path(prefix)).read_text())}")
+    has_lock = os.path.realpath(derive_lock_path(prefix)) in map(os.path.realpath, (process / "fd").iterdir())
     if not has_lock or not (process / "ns/net").samefile("/proc/self/ns/net"):
         return None
     words = os.fsdecode((process / "cmdline").read_bytes()).split("\0")[:-1]
@@ -128,7 +128,7 @@ def _query_encryption(address: str) -> bool:
 
 def _search_log(prefix: str, log_path: Path) -> StartRecord | None:
     """A later router may have logged elsewhere. Each one writes the lock file first, which dates the last start."""
-    since = os.path.getmtime(f"{prefix}data.lock")
+    since = os.path.getmtime(derive_lock_path(prefix))
     flags, record = Flags([]), None
     for file in filter(os.path.isfile, (Path(f"{log_path}.1"), log_path)):
         text = file.read_text(errors="replace")

@@ -26,6 +26,7 @@ from weave_py.bridge.ports.discovery import list_containers
 from weave_py.bridge.vxlan import external, per_peer
 from weave_py.cni.spool import DIRECTORY, Spool
 from weave_py.features import load_hooks
+from weave_py.store.file import derive_lock_path
 
 # Only the names that a router writes, because operators keep their backups beside them.
 _STATE_FILE = re.compile(
@@ -47,7 +48,7 @@ def remove_state_files(db_prefix: str) -> list[str]:
     paths = [path for path in candidates if _STATE_FILE.fullmatch(Path(path).name.removeprefix(name_prefix))]
     for path in paths:
         Path(path).unlink(missing_ok=True)
-    Spool(Path(f"{db_prefix}data.lock").with_name(DIRECTORY)).clear()
+    Spool(Path(derive_lock_path(db_prefix)).with_name(DIRECTORY)).clear()
     return paths
 
 

@@ -28,6 +28,7 @@ from weave_py.bridge.firewall.rules import POLICY_TABLE, TABLE
 from weave_py.runtime.component import Component
 from weave_py.runtime.router_process import is_router_process
 from weave_py.runtime.timing import TIMING
+from weave_py.store.file import derive_lock_path
 
 _TAKEOVER_TIMEOUT_S = 60.0  # for the previous router to exit, and for weave-npc to write its rules
 _TAKEOVER_POLL_S = 0.005  # for the previous router's lock and port; it adds to the outage
@@ -81,7 +82,7 @@ def await_previous_router(
     prefix: str, log: logging.Logger, *, terminate: bool, timeout: float = _TAKEOVER_TIMEOUT_S
 ) -> None:
     """Wait until no weave_py router holds the state at this prefix. Raises HostError."""
-    path = f"{prefix}data.lock"
+    path = derive_lock_path(prefix)
     deadline, logged = time.monotonic() + timeout, False
     while (holder := _find_lock_holder(path)) is not None:
         if time.monotonic() > deadline:

@@ -38,6 +38,11 @@ class _DamagedError(Exception):
     """The content of the file differs from what was written."""
 
 
+def derive_lock_path(prefix: str) -> str:
+    """Return the file that the router of a state locks, and in which it writes its pid."""
+    return f"{prefix}data.lock"
+
+
 class StateFile:
     """The file `prefix` + `data.sqlite`, created if missing.
 
@@ -59,7 +64,7 @@ class StateFile:
         except OSError as error:
             raise StoreError(f"unable to open {self.path}: {_describe_error(error)}") from error
         self.unprotected = _protect_files(prefix)
-        self._lock = _acquire_lock(f"{prefix}data.lock", self.path)
+        self._lock = _acquire_lock(derive_lock_path(prefix), self.path)
         try:
             self._connection = self._open_or_replace()
         except BaseException:

@@ -16,6 +16,7 @@ from linux.files import rename_durably, write_new
 from weave_py.config.flags import FLAGS, Flags
 from weave_py.config.settings import Settings, SettingsError
 from weave_py.store.events import LastLinks
+from weave_py.store.file import derive_lock_path
 
 # These say how one start goes, not how the router runs. The password is recorded as a digest.
 _UNRECORDED = (Flags.resume, Flags.host_config, Flags.password, Flags.print_peer_name, Flags.version, Flags.help)
@@ -150,7 +151,7 @@ def write_record(prefix: str, record: StartRecord) -> None:
         rename_durably(temporary, _get_path(prefix))
     # Every release writes the lock file when it opens the state. Equal times hold even if the clock is set back.
     with contextlib.suppress(FileNotFoundError):
-        opened_at = os.stat(f"{prefix}data.lock").st_mtime_ns
+        opened_at = os.stat(derive_lock_path(prefix)).st_mtime_ns
         os.utime(_get_path(prefix), ns=(opened_at, opened_at))
 
 
@@ -165,7 +166,7 @@ def keep_record(prefix: str, previous: StartRecord | None) -> None:
 def is_record_current(prefix: str) -> bool:
     """Return whether nothing has opened the state since the record was written."""
     try:
-        return os.path.getmtime(_get_path(prefix)) == os.path.getmtime(f"{prefix}data.lock")
+        return os.path.getmtime(_get_path(prefix)) == os.path.getmtime(derive_lock_path(prefix))
     except OSError:
         return False
 
