@@ -1,11 +1,13 @@
 """The unit that `weave setup-systemd` installs: readiness, watchdog, restart, update, reboot, removal."""
 
+import shutil
 from collections.abc import Iterator
 
 import pytest
 
 from lab.router import wait_until
 from tests.matrix.machine import Machine, machine
+from tests.weave_py.docker.docker_host import unpacked
 
 SOON = 60.0
 # The router creates a ring by itself, although it is given a peer.
@@ -134,3 +136,28 @@ def test_removal_stops_the_service_and_keeps_the_settings(host: Machine) -> None
     assert host.run("find", "/etc", "/usr/local", "-name", "*weave*") == "/etc/default/weave\n"
     assert "weave" not in host.run("systemctl", "list-sockets")
     host.weave("setup-systemd", "--remove")
+
+
+def test_router_does_not_start_a_stopped_engine() -> None:
+    with machine() as instance:
+        instance.install()
+        engine, units = unpacked("docker.io"), instance.root / "etc/systemd/system"
+        for program in (engine / "usr/sbin/dockerd", *filter(None, map(shutil.which, ("containerd", "runc")))):
+            shutil.copy(program, instance.root / "usr/bin")
+        (units / "docker.socket").write_text("[Socket]\nListenStream=/run/docker.sock\n")
+        command = "/usr/bin/dockerd -H fd:// --storage-driver vfs --iptables=false"
+        (units / "docker.service").write_text(f"[Service]\nType=notify\nExecStart={command}\n")
+        (instance.root / "etc/default/weave").write_text(ALONE)
+        instance.boot()
+        instance.run("systemctl", "start", "docker.socket", "docker", timeout=120)
+        instance.run("systemctl", "start", "weave", timeout=120)
+
+        def count_lines(text: str) -> int:
+            return instance.run("journalctl", "-u", "weave", "-o", "cat").count(text)
+
+        wait_until("the router watches the engine", lambda: count_lines("Watching Docker") == 1, SOON)
+        instance.run("systemctl", "stop", "docker")
+        wait_until("a reconnection", lambda: count_lines("is stopped") or count_lines("Watching Docker") > 1, SOON)
+        assert instance.run("systemctl", "is-active", "docker", check=False) == "inactive\n"
+        instance.run("systemctl", "start", "docker", timeout=120)
+        wait_until("the router watches the next engine", lambda: count_lines("Watching Docker") == 2, SOON)
