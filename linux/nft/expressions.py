@@ -50,7 +50,7 @@ COUNTER_OBJECT, CT_HELPER_OBJECT = 1, 3
 _CT_STATE, _CT_DIRECTION, _CT_STATUS = 0, 1, 2
 _CT_SOURCE = {4: 19, 6: 21}
 _IPS_EXPECTED, _IPS_CONFIRMED, _IPS_DST_NAT = 1 << 0, 1 << 3, 1 << 5
-_CT_REPLY = 1
+_CT_ORIGINAL, _CT_REPLY = 0, 1
 _QUEUE_BYPASS = 1
 # struct xt_NFQ_info_v3: the first queue, the number of queues, and flags.
 _XT_NFQUEUE, _XT_NFQUEUE_REVISION = struct.Struct("=HHH2x"), 3
@@ -391,6 +391,13 @@ def ct_destination(network: str, *, negate: bool = False) -> Expression:
     net = ip_network(network)
     masked = b"" if net.prefixlen == net.max_prefixlen else _mask_register(net.netmask.packed)
     return _load_ct_destination(net.version) + masked + _compare_register(net.network_address.packed, negate)
+
+
+def ct_source_in(name: str, version: int) -> Expression:
+    """Packets of a connection whose client, before SNAT, is in a set."""
+    original_source = (be32(2, _CT_SOURCE[version]), attribute(3, bytes((_CT_ORIGINAL,))))
+    load = _match_family(version) + _encode_expression("ct", be32(1, _REGISTER), *original_source)
+    return load + _match_set(name, negate=False)
 
 
 def ct_has_helper() -> Expression:

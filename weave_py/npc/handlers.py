@@ -12,6 +12,7 @@ from linux.nft.wire import NftError
 from weave_py.kube.client import KubeClient
 from weave_py.kube.errors import KubeError
 from weave_py.npc import problems
+from weave_py.npc.compiler.base_chains import list_isolated
 from weave_py.npc.controller import Controller
 from weave_py.npc.explain.explanation import explain_query, format_lines
 from weave_py.npc.explain.listing import list_cluster_policies, name_cluster_policies
@@ -165,7 +166,7 @@ class RequestHandlers:
         """Whether policy is in force, and if not, why."""
         controller, plan = self._controller, self._controller.planner.plan
         statistics = controller.statistics
-        isolated = {key for verdict_map in plan.maps.values() for key in verdict_map.chains}
+        isolated = list_isolated(plan)
         return {
             "node": controller.node,
             "ready": controller.ready,

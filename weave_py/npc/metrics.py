@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 from prometheus_client import CollectorRegistry, Histogram, ProcessCollector, generate_latest
 
-from weave_py.npc.compiler.base_chains import LINK_LOCAL_DROPS, UNKNOWN
+from weave_py.npc.compiler.base_chains import LINK_LOCAL_DROPS, REMOTE_INGRESS, UNKNOWN, list_isolated
 from weave_py.npc.compiler.orphans import ORPHANED
 from weave_py.npc.compiler.plan import ElementSet
 from weave_py.npc.controller import Controller
@@ -84,7 +84,7 @@ def _count_drops(controller: Controller) -> MetricFamily:
     drops: Counter[tuple[str, str, str]] = Counter()
     for name, (packets, _bytes) in controller.table.counters().items():
         policies = controller.planner.policies_of(name)
-        if name in (UNKNOWN, LINK_LOCAL_DROPS, ORPHANED):
+        if name in (UNKNOWN, LINK_LOCAL_DROPS, ORPHANED, REMOTE_INGRESS):
             drops[Direction.INGRESS.name.lower(), "", name] += packets
         elif policies:
             direction = Direction(name[1]).name.lower()
@@ -100,7 +100,7 @@ def _count_objects(controller: Controller) -> MetricFamily:
     elements = sum(
         len(planned_set.elements if isinstance(planned_set, ElementSet) else planned_set.ranges) for planned_set in sets
     )
-    isolated = {key for verdict_map in plan.maps.values() for key in verdict_map.chains}
+    isolated = list_isolated(plan)
     counts = {
         "pods": len(model.pods),
         "namespaces": len(model.namespaces),

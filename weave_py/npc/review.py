@@ -1,8 +1,9 @@
 """Ends the established connections that policy no longer allows.
 
 The rules judge only a connection's first packet. So after a commit, the tracked connections of the addresses that may
-have lost a permission are judged again by the model. A node judges only what its own rules enforce. They accept
-what a conntrack helper has announced, so such a connection is allowed as long as its control connection is.
+have lost a permission are judged again by the model. A node judges only what its own rules enforce, which
+include `remote_ingress`. They accept what a conntrack helper has announced, so such a connection is allowed as long as
+its control connection is.
 
 The packets of a denied connection are dropped in both directions, until it is allowed again or conntrack has forgotten
 it. Its entry stays, since only that tells the client from the server: any later review reaches the same verdict, also
@@ -23,6 +24,7 @@ import logging
 import socket
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from dataclasses import replace
 from ipaddress import ip_address
 from typing import Protocol
 
@@ -82,6 +84,9 @@ class ConnectionReview:
         self._ended: dict[flows.FlowConnection, tuple[str, str]] = {}
         # The control connections of those that a helper had admitted.
         self._masters: dict[flows.FlowConnection, tuple[flows.Flow, ...]] = {}
+        # The ended ones that only the server's node denies, and the sources with which all ended ones arrive there.
+        self._remote: set[flows.FlowConnection] = set()
+        self._sources: dict[flows.FlowConnection, bytes] = {}
         # Whether no connection is ended, and no running review may end one.
         self._is_idle = False
         self._untracked: set[flows.FlowConnection] = set()
@@ -151,7 +156,11 @@ class ConnectionReview:
         # An address that has expired or was evicted still has its names for the connections that it had.
         if self.recall_names and (names := await self.recall_names({flow.destination for flow in denied})):
             denied = await self._select_denied(denied, node_addresses, bridge_addresses, names)
+        sources = {one: source for one, source in self._sources.items() if one in earlier}
+        sources |= {one.connection: one.entry.reply.destination for one in tracked if not one.masters}
         connections = {one for one in connections if one.flow in denied and denied.issuperset(masters.get(one, ()))}
+        remote = await self._select_denied_by_server(sources) - connections
+        connections |= remote
         ended = {one async for one in iterate_in_slices(connections, _REVIEW_SLICE_S) if not self._is_two_way(*one)}
         two_way = connections - ended
         now = time.monotonic()
@@ -166,10 +175,11 @@ class ConnectionReview:
         if self._rules.cleared:
             return
         # Equal elements do not suffice: the rules may be those of 0.2.0, or have emptied the sets themselves.
-        is_written = ended == in_kernel == self._ended.keys()
+        is_written = ended == in_kernel == self._ended.keys() and remote & ended == self._remote
         # If a write fails, the next review must know the connections whose entries are gone.
         self._ended = {one: self._ended.get(one) or self._identify_owners(one.flow) for one in ended}
         self._masters = {one: masters[one] for one in ended & masters.keys()}
+        self._sources = {one: sources[one] for one in (ended & sources.keys()) - unwanted}
         self._active_at = {
             one: self._active_at.get(one, now) for one in ended if one.flow.protocol == socket.IPPROTO_UDP
         }
@@ -178,7 +188,8 @@ class ConnectionReview:
         self._retained = {one: self._retained.get(one, now + _ENDPOINT_RETENTION_S) for one in retained}
         if obstacles or not is_written:
             filters_node = uses_ipvs or any(one.flow.destination in node_addresses for one in ended)
-            await asyncio.to_thread(flows.replace_ended, ended, filters_node=filters_node)
+            await asyncio.to_thread(flows.replace_ended, ended, remote & ended, filters_node=filters_node)
+            self._remote = remote & ended
         # An entry keeps its expectations, and the rules would accept their connections.
         if entries := [one.entry for one in tracked if one.connection in ended]:
             await asyncio.to_thread(delete_expectations, entries)
@@ -257,6 +268,23 @@ class ConnectionReview:
             if self._is_link_local_bypass(flow, node_addresses, bridge_addresses)
             or not self._is_allowed(flow, node_addresses, names.get(flow.destination, ()))
         }
+
+    async def _select_denied_by_server(
+        self, sources: Mapping[flows.FlowConnection, bytes]
+    ) -> set[flows.FlowConnection]:
+        """Return the connections that `remote_ingress` would refuse. Each comes with its source after SNAT."""
+        covers = self._rules.planner.remote_ingress.covers
+        arriving = {
+            one: replace(one.flow, source=source)
+            async for one, source in iterate_in_slices(sources.items(), _REVIEW_SLICE_S)
+            if covers(one.flow.source, one.flow.destination, one.flow.protocol)
+        }
+        denied = {
+            flow
+            async for flow in iterate_in_slices(set(arriving.values()), _REVIEW_SLICE_S)
+            if not self._judge_flow(flow, ()).ingress.allowed
+        }
+        return {one for one, flow in arriving.items() if flow in denied}
 
     def _identify_owners(self, flow: flows.Flow) -> tuple[str, str]:
         client, server = map(self._rules.model.owner, (flow.source, flow.destination))

@@ -1,6 +1,6 @@
 """Simulated nodes: a planner for each on a common model, and the path of a packet through them."""
 
-from weave_py.npc.compiler.base_chains import Options
+from weave_py.npc.compiler.base_chains import SENDERS, Options
 from weave_py.npc.compiler.plan import (
     Chain,
     Change,
@@ -12,6 +12,7 @@ from weave_py.npc.compiler.plan import (
     Plan,
     RangeSet,
     Set,
+    TrackedFromSet,
     VerdictMap,
 )
 from weave_py.npc.compiler.planner import Planner
@@ -121,13 +122,13 @@ def assert_whole(plan: Plan) -> None:
         if chain.base is not None:
             chains.add(chain.name)
         for rule in chain.rules:
-            sets |= {each.name for each in rule.matches if isinstance(each, InSet)}
+            sets |= {each.name for each in rule.matches if isinstance(each, InSet | TrackedFromSet)}
             chains |= {each.chain for each in rule.actions if isinstance(each, Jump | Goto)}
             counters |= {each.counter for each in rule.actions if isinstance(each, Count)}
     assert chains == plan.chains.keys()
     # A set that no rule refers to is the other family's twin of a set that is used.
     assert plan.sets.keys() >= sets
-    unused = {name for name in plan.sets.keys() - sets if not is_name_set(name)}
+    unused = {name for name in plan.sets.keys() - sets - set(SENDERS.values()) if not is_name_set(name)}
     assert {_other_family(name) for name in unused} <= sets
     assert counters == plan.counters
 

@@ -291,9 +291,9 @@ def resolve_address(address: str, port: int) -> tuple[Any, ...]:
     return (text, port, 0, socket.if_nametoindex(interface)) if interface else (text, port)
 
 
-def sctp_init(port: int) -> bytes:
+def sctp_init(port: int, source: int = 0) -> bytes:
     """The first packet of an SCTP association, with its checksum. Source: RFC 9260."""
-    source = 32768 + int.from_bytes(os.urandom(2), "big") % 28000
+    source = source or 32768 + int.from_bytes(os.urandom(2), "big") % 28000
     tag = os.urandom(4)
     chunk = struct.pack(">BBH4sIHHI", 1, 0, 20, tag, 65536, 1, 1, int.from_bytes(tag, "big"))
     header = struct.pack(">HHI", source, port, 0)

@@ -394,3 +394,22 @@ def test_pod_inherits_no_connection_from_packets_that_came_before_it(place: Plac
                 else:
                     assert not arrives()
         assert f"dport={PORT} " not in entries
+
+
+@pytest.mark.slow
+def test_pod_cannot_answer_what_another_node_sent_to_its_vacant_address(place: Place) -> None:
+    put_policy(place, ingress("Deny", namespace("town")))
+    put_policy(place, ingress("Deny", namespace("shop")), subject="town")
+    near, far = place.start_pod("town/near", 1), place.start_pod("yard/far", 2)
+    addresses, early = [str(ip_address(one) + 5) for one in far.addresses], []
+    for family, address in zip((socket.AF_INET, socket.AF_INET6), addresses, strict=True):
+        run("ip", "-n", near.netns, "neighbour", "add", address, "lladdr", "02:00:00:00:00:01", "dev", "eth0")
+        early.append(place.stack.enter_context(socket_in(near.netns, socket.SOCK_DGRAM, family)))
+        early[-1].sendto(b"early", (address, PORT))
+    box = place.start_pod("shop/db", 2, address=addresses[0])
+    run("ip", "-n", near.netns, "neighbour", "flush", "dev", "eth0", "nud", "permanent")
+    for receiver, address in zip(early, near.addresses, strict=True):
+        with socket_in(box.netns, socket.SOCK_DGRAM, receiver.family) as sender:
+            sender.bind(("", PORT))
+            assert not any(exchange(sender, receiver, (address, receiver.getsockname()[1])) for _ in range(3))
+    place.await_result(box, far, True)

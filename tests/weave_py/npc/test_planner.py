@@ -65,6 +65,13 @@ def test_remote_peer_costs_one_element_and_an_unselected_pod_nothing() -> None:
     assert not shop.pod("other", "10.32.1.10", app="other", node="n2")
 
 
+def test_remote_pod_that_allows_no_local_pod_a_datagram_costs_one_element_and_no_chain() -> None:
+    shop = Shop(policy("p", app("front")), policy("q", app("front"), target={"matchLabels": {"app": "cart"}}))
+    assert not any(name.startswith("r-") for name in shop.nodes.kernels["n1"].chains)
+    change = shop.pod("cart-2", "10.32.1.9", app="cart", node="n2")
+    assert change.added.keys() == {"remote4"} and change.size() == 1
+
+
 def test_a_policy_whose_rules_change_changes_its_chain_alone() -> None:
     shop = Shop(policy("p", app("front")), policy("q", app("front"), ports=[{"port": 80}]))
     apply_object(shop.model, "NetworkPolicy", policy("q", app("front"), ports=[{"port": 81}]))
@@ -79,7 +86,7 @@ def test_policy_that_selects_no_local_pod_adds_nothing_to_the_plan() -> None:
     shop = Shop(away)
     assert shop.nodes.kernels["n1"] == Shop().nodes.kernels["n1"]
     shop.pod("cart-2", "10.32.1.9", app="cart")
-    assert len(shop.nodes.kernels["n1"].chains) == 4
+    assert len(shop.nodes.kernels["n1"].chains) == 7
     shop.cluster.delete("Pod", "shop", "cart-2")
     shop.change()
     assert shop.nodes.kernels["n1"] == Shop().nodes.kernels["n1"]

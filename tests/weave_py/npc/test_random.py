@@ -1,5 +1,6 @@
 """Random clusters: an updated plan equals a new one, and agrees with the model."""
 
+from dataclasses import replace
 from ipaddress import ip_network
 from typing import Any
 
@@ -13,6 +14,8 @@ from tests.weave_py.npc.nodes import Nodes
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import Hook
 from weave_py.npc.compiler.planner import Planner
+from weave_py.npc.explain.simulate import plan_accepts
+from weave_py.npc.model.traffic import Protocol
 from weave_py.npc.model.verdict import PolicyConnection, judge
 
 RANGES = (ip_network("10.32.0.0/16"), ip_network("fd00::/64"))
@@ -64,6 +67,18 @@ def test_incremental_plan_equals_a_new_plan_and_agrees_with_the_model(
                 assert verdict.closed or any(
                     {probe.source, probe.destination} & change.review for change in made.values()
                 )
+        for probe in (*probes, *(replace(pair, protocol=Protocol.UDP, port=53) for pair in PAIRS)):
+            check_senders_node(nodes, probe, options)
+
+
+def check_senders_node(nodes: Nodes, probe: PolicyConnection, options: Options) -> None:
+    """It refuses a datagram that a remote pod denies, unless its own pod accepts all that could come back."""
+    verdict = judge(nodes.model, probe, closed=options.closed)
+    sender, receiver = verdict.egress.pod, verdict.ingress.pod
+    if probe.protocol == Protocol.UDP and sender and receiver and sender.node in nodes.kernels.keys() - {receiver.node}:
+        back = judge(nodes.model, replace(probe, source=probe.destination, destination=probe.source))
+        if verdict.allowed or not back.ingress.allowed:
+            assert plan_accepts(nodes.kernels[sender.node], probe, nodes.model.learned) == verdict.allowed
 
 
 @settings(max_examples=effort(20, 4))

@@ -21,6 +21,12 @@ KNOWN = {4: "known4", 16: "known6"}
 UNKNOWN = "unknown"
 # The chain and the counter for the packets that a `LinkLocalFilter` drops.
 LINK_LOCAL_DROPS = "link-local"
+# For `remote_ingress`: its base chain and counter, the sets of its pods, and the verdict maps of their classes.
+REMOTE_INGRESS = "remote-ingress"
+REMOTE = {4: "remote4", 16: "remote6"}
+REMOTE_CLASSES = {4: "remote-classes4", 16: "remote-classes6"}
+# These sets always exist, so that they switch that base chain on and off in the transaction that changes its maps.
+SENDERS = {4: "senders4", 16: "senders6"}
 OWN_ADDRESS = {
     Direction.INGRESS: {4: plan.Field.DESTINATION4, 16: plan.Field.DESTINATION6},
     Direction.EGRESS: {4: plan.Field.SOURCE4, 16: plan.Field.SOURCE6},
@@ -30,6 +36,7 @@ _PRIORITIES = {
     plan.Hook.FORWARD: {Direction.EGRESS: -5, Direction.INGRESS: -4},
     plan.Hook.POSTROUTING: {Direction.EGRESS: 94, Direction.INGRESS: 95},
 }
+_ESTABLISHED = "accept-established"
 _CHAINS = {Direction.INGRESS: "ingress", Direction.EGRESS: "egress"}
 # The anti-spoofing chain runs before conntrack, so that spoofed packets create no conntrack entry.
 _BEFORE_CONNTRACK = -300
@@ -55,15 +62,22 @@ class Options:
 
 def make_maps() -> Iterator[plan.VerdictMap]:
     """Create the empty verdict maps of isolated addresses."""
-    for names in ISOLATED.values():
+    for names in (*ISOLATED.values(), REMOTE_CLASSES):
         yield plan.VerdictMap(names[4], plan.Key.ADDRESS4)
         yield plan.VerdictMap(names[16], plan.Key.ADDRESS6)
 
 
+def list_isolated(table: plan.Plan) -> set[bytes]:
+    """Return the addresses of the local pods that a NetworkPolicy isolates."""
+    return {key for names in ISOLATED.values() for name in names.values() for key in table.maps[name].chains}
+
+
 def make_sets(options: Options) -> Iterator[plan.ElementSet]:
-    """Create the empty sets for hairpin traffic (a pod to itself) and, if needed, for known addresses."""
+    """Create the empty sets for hairpin traffic (a pod to itself), for senders and, if needed, for known addresses."""
     yield plan.ElementSet(SELF[4], plan.Key.ADDRESS4_ADDRESS4)
     yield plan.ElementSet(SELF[16], plan.Key.ADDRESS6_ADDRESS6)
+    yield plan.ElementSet(SENDERS[4], plan.Key.ADDRESS4)
+    yield plan.ElementSet(SENDERS[16], plan.Key.ADDRESS6)
     if options.closed:
         yield plan.ElementSet(KNOWN[4], plan.Key.ADDRESS4)
         yield plan.ElementSet(KNOWN[16], plan.Key.ADDRESS6)
@@ -91,13 +105,26 @@ def make_policy_chain(
     link_local: LinkLocalFilter = NO_FILTER,
     *,
     has_receivers: bool = False,
+    has_remote_pods: bool = False,
 ) -> plan.Chain:
     """Create a direction's base chain. That of egress runs first; what it accepts still traverses that of ingress.
 
     `tiers` are those that have a chain for this direction. With `has_receivers`, it judges group traffic (`groups`).
+    With `has_remote_pods`, it takes no SYN of theirs for a reply (`remote_ingress`).
     """
-    rules = _make_base_rules(direction, options, tiers, link_local, has_receivers)
-    return plan.Chain(_CHAINS[direction], tuple(rules), make_base(direction, options))
+    established, *rules = _make_base_rules(direction, options, tiers, link_local, has_receivers)
+    if has_remote_pods:
+        established = plan.Rule(established.matches, (plan.Jump(_ESTABLISHED),))
+    return plan.Chain(_CHAINS[direction], (established, *rules), make_base(direction, options))
+
+
+def make_established_chain() -> plan.Chain:
+    """Create the chain that accepts established connections, except for the SYN of a pod that may have denied ours."""
+    judged = (
+        plan.Rule((plan.SimultaneousOpen(), plan.InSet((_BOTH_ADDRESSES[size][0],), name)), (plan.Return(),))
+        for size, name in REMOTE.items()
+    )
+    return plan.Chain(_ESTABLISHED, (*judged, plan.Rule((), (plan.Accept(),))))
 
 
 def make_base(direction: Direction, options: Options) -> plan.Base:

@@ -228,6 +228,10 @@ def _translate_plain_match(match: plan.Match) -> nf.Expression:
             return nf.ip_source(network)
         case plan.TrackedToNetwork(network, negate):
             return nf.ct_destination(network, negate=negate)
+        case plan.TrackedFromSet(size, name):
+            return nf.ct_source_in(name, 4 if size == 4 else 6)
+        case plan.SimultaneousOpen():
+            return nf.tcp_flags(nf.TcpFlag.SYN, nf.TcpFlag.SYN | nf.TcpFlag.ACK) + nf.ct_is_reply()
         case plan.New():
             return nf.ct_state(nf.ConntrackState.NEW)
         case plan.Untracked():

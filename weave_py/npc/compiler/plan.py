@@ -24,6 +24,8 @@ STAND_IN = "weave_npc_stand_in"
 # Prefixes of chain names; the letter of the direction and a dash follow. A cluster policy has chains for long runs
 # of rules, and one for the packets that they deny.
 CLASS, POLICY, CLUSTER_POLICY, DENIED = "c", "p", "t", "d"
+# The whole prefix for a class of other nodes' pods.
+REMOTE_CLASS = "r-"
 
 
 # --- matches ---
@@ -173,9 +175,23 @@ class TrackedToNetwork:
     negate: bool = False
 
 
+@dataclass(frozen=True, slots=True)
+class TrackedFromSet:
+    """The source that conntrack has recorded, which SNAT does not change, is in a set of addresses of this size."""
+
+    size: int
+    name: str
+
+
+@dataclass(frozen=True, slots=True)
+class SimultaneousOpen:
+    """A TCP SYN without ACK that conntrack takes for a reply."""
+
+
+_ConntrackMatch = Established | TrackedFromSet | SimultaneousOpen
 _GroupMatch = HasPriority | New | Untracked | TrackedToNetwork
 _HeaderMatch = Icmp6Types | ToNetwork | FromNetwork | InSet | PortsIn | IpProtocol
-Match = Established | FromOwnNode | NotRouted | InInterface | OutInterface | _HeaderMatch | _GroupMatch
+Match = _ConntrackMatch | FromOwnNode | NotRouted | InInterface | OutInterface | _HeaderMatch | _GroupMatch
 
 
 # --- actions ---

@@ -6,13 +6,13 @@ Theory of operation. In each direction, the local pods that the same policies is
     pod address   ->   jump to each policy,  ->   accept if peer and  ->  pods of a selector,
                        then count, log, drop      port match              named ports, ipBlocks
 
-An object exists only while one to its left refers to it, so a policy that selects no local pod costs nothing here, and
+An object exists only while one to its left refers to it, so a policy that selects no local pod has no chain here, and
 a pod that joins an existing class costs one map element for each address. `update` gets the keys of changed objects and
 reads their current state from the model, so it is level-triggered and events may be merged. It
 1. moves the changed pods, and those of relabelled namespaces, between the shared sets;
 2. moves local pods between classes, including all in the namespace of a changed policy;
 3. compiles the policies that changed or are used for the first time;
-4. updates the tiers of cluster policies (`tiers`) and the sets of DNS names (`name_sets`);
+4. updates the tiers of cluster policies (`tiers`), the sets of DNS names (`name_sets`) and `remote_ingress`;
 5. garbage-collects classes, policy chains and sets, from left to right.
 
 Steps 1 and 2 remove all old entries before they add new ones, since an address can pass from one pod to another within
@@ -34,6 +34,7 @@ from weave_py.npc.compiler.plan import Change, ElementSet, FramePlan, Plan, Rule
 from weave_py.npc.compiler.plan_edit import PlanEditor
 from weave_py.npc.compiler.pod_sets import ADDRESS_KEYS, PodSets, SetIdentity, SetUser
 from weave_py.npc.compiler.policy_rules import compile_rules
+from weave_py.npc.compiler.remote_ingress import RemoteIngress
 from weave_py.npc.compiler.tiers import Tiers
 from weave_py.npc.model.cluster import DirtyKeys, Model
 from weave_py.npc.model.link_local import NO_FILTER, LinkLocalFilter
@@ -168,6 +169,7 @@ class Planner:
         self._options = options
         self._tiers = Tiers(model, self._editor, self._sets)
         self._name_sets = NameSets(model, self._editor)
+        self.remote_ingress = RemoteIngress(model, node, self._editor, self._sets)
         self._base_layout: object = None
         self._port_inputs: object = None
         self.link_local = NO_FILTER
@@ -222,6 +224,7 @@ class Planner:
             self._tiers.place_pod(pod, local.addresses, local.classes, only)
         self._tiers.update(dirty.cluster_policies)
         self._name_sets.update(affected, self._locals)
+        self.remote_ingress.update(dirty, pods, self._list_ingress_filtered_pods())
         self._remove_unused()
         self._sets.remove_unused()
         update_orphans(self._editor, self._options, self._model.orphaned)
@@ -235,7 +238,16 @@ class Planner:
         change.review.update(filter(self._model.owner, earlier_frames.orphaned - self._model.orphaned))
         self._record_review(change)
         self._tiers.record_review(change)
+        self.remote_ingress.record_review(change)
         return change
+
+    def _list_ingress_filtered_pods(self) -> dict[PodKey, tuple[bytes, ...]]:
+        deniable = self._tiers.list_deniable_receivers()
+        return {
+            key: local.addresses
+            for key, local in self._locals.items()
+            if Direction.INGRESS in local.classes or local.addresses[0] in deniable
+        }
 
     def _update_ports(self) -> None:
         """Plan what depends on the ports of filtered pods: the bridge's table, and the chain for group traffic."""
@@ -278,15 +290,22 @@ class Planner:
             multicast=has_orphans or (bool(egress_tiers) if self._options.multicast else filters_egress),
             to_node=has_orphans or self._tiers.can_deny_node(),
         )
-        layout = (ingress_tiers, egress_tiers, filters_egress, link_local, has_receivers)
+        has_remote = self.remote_ingress.is_active
+        layout = (ingress_tiers, egress_tiers, filters_egress, link_local, has_receivers, has_remote)
         if layout == self._base_layout:
             return
         self._base_layout = layout
         ingress = base.make_policy_chain(
-            Direction.INGRESS, self._options, ingress_tiers, link_local, has_receivers=has_receivers
+            Direction.INGRESS,
+            self._options,
+            ingress_tiers,
+            link_local,
+            has_receivers=has_receivers,
+            has_remote_pods=has_remote,
         )
         for chain, is_needed in (
             (ingress, True),
+            (base.make_established_chain(), has_remote),
             (base.make_policy_chain(Direction.EGRESS, self._options, egress_tiers), filters_egress),
             (base.make_node_chain(self._options, egress_tiers), link_local.to_node),
             (base.make_link_local_chain(), link_local.unicast),
@@ -466,8 +485,7 @@ class Planner:
 
     def list_filtered_addresses(self) -> set[bytes]:
         """The addresses of the local pods that a policy of either kind applies to."""
-        isolated = {key for verdict_map in self.plan.maps.values() for key in verdict_map.chains}
-        return isolated | self._tiers.list_subject_addresses()
+        return base.list_isolated(self.plan) | self._tiers.list_subject_addresses()
 
     def cluster_policy_of(self, counter: str) -> str:
         """The name of the cluster policy whose denials a counter counts; empty if there is none."""

@@ -38,11 +38,11 @@ def compile_rules(policy: Policy, direction: Direction, set_name: SetName) -> tu
     return tuple(
         Rule(matches, (make_accept(direction),), f"{policy}#{policy.label_rule(direction, number)}")
         for number, rule in enumerate(policy.rules.get(direction, ()))
-        for matches in _combine_conditions(rule, direction, set_name)
+        for matches in combine_conditions(rule, direction, set_name)
     )
 
 
-def _combine_conditions(rule: PolicyRule, direction: Direction, set_name: SetName) -> Iterator[tuple[Match, ...]]:
+def combine_conditions(rule: PolicyRule, direction: Direction, set_name: SetName) -> Iterator[tuple[Match, ...]]:
     """Combine each peer with each port condition of the same address family."""
     ports = list(_port_conditions(rule, direction, set_name))
     for peer, peer_size in _peer_conditions(rule, direction, set_name):

@@ -65,6 +65,10 @@ def _evaluate_match(plan: Plan, match: Match, connection: PolicyConnection, lear
         case nft.InSet(fields, name, negate):
             parts = [_extract_field(field, connection) for field in fields]
             return all(parts) and _in_set(plan, name, element(*parts), learned) != negate
+        case nft.TrackedFromSet(size, name):
+            return len(connection.source) == size and _in_set(plan, name, connection.source, learned)
+        case nft.SimultaneousOpen():
+            return False
         case nft.PortsIn(ranges):
             candidates = (ports for ports in ranges if ports.protocol == connection.protocol)
             return any(ports.first <= connection.port <= ports.last for ports in candidates)

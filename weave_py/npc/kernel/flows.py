@@ -6,6 +6,7 @@ cleared or routed on by the operator's rules.
 
 The client's packets bypass conntrack, so that the policies judge, log and count them. One that they allow takes its
 connection out of the set. That needs no process, and so also works after a rollback to 0.2.0.
+If only the rules of the server's node deny a connection, the client's packets are left to that node.
 """
 
 import contextlib
@@ -65,6 +66,8 @@ _SETS = {
 }
 # Each has a companion with the addresses and ports of the datagrams that either end still sends.
 _SENDERS = "{}-senders"
+# And one with those of its elements that only the server's node denies.
+_REMOTE = "{}-remote"
 _UDP_TIMEOUT = Path("/proc/sys/net/netfilter/nf_conntrack_udp_timeout_stream")
 # The sets of 0.2.0 and earlier, whose elements have the same format.
 _OLDER_SETS = ("ended4", "ended6")
@@ -220,9 +223,12 @@ def read_udp_timeout() -> int:
     return int(_UDP_TIMEOUT.read_text())
 
 
-def replace_ended(ended: Collection[FlowConnection], *, filters_node: bool = False) -> None:
+def replace_ended(
+    ended: Collection[FlowConnection], remote: Collection[FlowConnection] = (), *, filters_node: bool = False
+) -> None:
     """Drop the packets of exactly these connections, and make the router empty its flow cache. Raises NftError.
 
+    `remote` are those of them that only the server's node denies.
     `filters_node` is for connections that pass INPUT and OUTPUT: those to this node, and those through IPVS.
     """
     if _must_keep_chains():
@@ -232,13 +238,13 @@ def replace_ended(ended: Collection[FlowConnection], *, filters_node: bool = Fal
                 change.flush_table()
                 for name in list_sets(channel, TABLE):
                     change.delete_set(name)
-                _fill_table(change, ended, filters_node)
+                _fill_table(change, ended, remote, filters_node)
             return
     with Transaction(TABLE) as change:
         change.delete_table()
         if ended:
             change.ensure_table(_COMMENT)
-            _fill_table(change, ended, filters_node)
+            _fill_table(change, ended, remote, filters_node)
 
 
 def _must_keep_chains() -> bool:
@@ -248,7 +254,9 @@ def _must_keep_chains() -> bool:
     return set(list_chains(TABLE)) <= _CHAINS.keys() | _NODE_CHAINS.keys()
 
 
-def _fill_table(change: Transaction, ended: Collection[FlowConnection], filters_node: bool) -> None:
+def _fill_table(
+    change: Transaction, ended: Collection[FlowConnection], remote: Collection[FlowConnection], filters_node: bool
+) -> None:
     """The sets are created even if they stay empty, so that the router is always notified."""
     chains = _CHAINS | (_NODE_CHAINS if filters_node else {}) if ended else {}
     for chain, (hook, priority) in chains.items():
@@ -257,7 +265,9 @@ def _fill_table(change: Transaction, ended: Collection[FlowConnection], filters_
         key = (address_key, address_key, *_TRANSPORT_KEYS)
         change.add_dynamic_set(name, key, size=max(len(ended), 1), timeout=_ELEMENT_TIMEOUT_S)
         change.add_dynamic_set(_SENDERS.format(name), key, size=max(2 * len(ended), 1), timeout=_ELEMENT_TIMEOUT_S)
-        change.add_members(name, key, [_encode_member(*one) for one in ended if len(one.flow.source) == size])
+        change.add_set(_REMOTE.format(name), key)
+        for set_name, members in ((name, ended), (_REMOTE.format(name), remote)):
+            change.add_members(set_name, key, [_encode_member(*one) for one in members if len(one.flow.source) == size])
         for chain, (_, priority) in chains.items():
             for rule in _make_rules(priority, name, addresses):
                 change.add_rule(chain, *rule)
@@ -266,7 +276,8 @@ def _fill_table(change: Transaction, ended: Collection[FlowConnection], filters_
 def _make_rules(priority: int, set_name: str, addresses: Sequence[PacketField]) -> Iterator[tuple[nf.Expression, ...]]:
     """Yield a set's rules for the chain with this priority."""
     client_fields = (*reversed(addresses), PacketField.PROTOCOL, *reversed(_PORTS))
-    from_client = nf.in_set(client_fields, set_name)
+    from_any_client = nf.in_set(client_fields, set_name)
+    from_client = from_any_client + nf.in_set(client_fields, _REMOTE.format(set_name), negate=True)
     # The copies of a group's packet are judged for each receiver, which needs conntrack.
     unicast = nf.packet_type(PACKET_HOST)
     if priority == _BEFORE_CONNTRACK:
@@ -274,7 +285,7 @@ def _make_rules(priority: int, set_name: str, addresses: Sequence[PacketField]) 
     elif priority == _BEFORE_POLICIES:
         fields = (*addresses, PacketField.PROTOCOL, *_PORTS)
         from_server = nf.in_set(fields, set_name)
-        for sender in (from_server, from_client):
+        for sender in (from_server, from_any_client):
             yield nf.protocol(IPPROTO_UDP), sender, nf.update_set(fields, _SENDERS.format(set_name), nf.counter())
         yield from_server, nf.counter(), nf.drop()
         # Packets that had another destination before NAT or IPVS are still tracked.

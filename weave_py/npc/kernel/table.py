@@ -21,6 +21,7 @@ from weave_py.npc.compiler import nft_rules as rules
 from weave_py.npc.compiler.control_ports import CONTROL_SETS
 from weave_py.npc.compiler.plan import (
     POLICY,
+    REMOTE_CLASS,
     STAND_IN,
     TABLE,
     Accept,
@@ -31,6 +32,7 @@ from weave_py.npc.compiler.plan import (
     InSet,
     Plan,
     SetDestination,
+    TrackedFromSet,
 )
 from weave_py.npc.kernel import flows
 from weave_py.npc.kernel.frames import FRAME_TABLE, FrameTable
@@ -203,10 +205,11 @@ def _is_dispensable(name: str, plan: Plan, refused: Collection[str]) -> bool:
     if name in refused:
         return False
     if name not in plan.sets:
-        return name in plan.chains and name.startswith(POLICY)
+        return name in plan.chains and name.startswith((POLICY, REMOTE_CLASS))
     return all(
         isinstance(rule.actions[-1], Accept)
         for chain in plan.chains.values()
         for rule in chain.rules
-        if any(isinstance(part, InSet | SetDestination) and part.name == name for part in rule.matches + rule.actions)
+        for part in rule.matches + rule.actions
+        if isinstance(part, InSet | TrackedFromSet | SetDestination) and part.name == name
     )
