@@ -108,7 +108,7 @@ _ROUTER = (
         "hand-back", "convert a stopped router's state for Weave Net 2.8, or for an earlier release of weave_py",
         "cli.hand_back:convert_state",
         options=(
-            CommandOption("--db-prefix", _STATE_FILE, "prefix", "/var/lib/weave/weave"),
+            CommandOption("--db-prefix", _STATE_FILE, "prefix", "the configured one, or /var/lib/weave/weave"),
             CommandOption("--schema", "schema of the earlier release, which that release reports", "n",
                           "Weave Net's file"),
         ),
