@@ -3,6 +3,9 @@
 The IPsec policies select by addresses and port, which every process of the host shares, and so does whatever the host
 masquerades. The table therefore drops all that they select but the packets of our devices and sockets.
 
+An ICMP error quotes a packet as it was after decryption, and no policy selects ICMP. Errors about VXLAN, as from a
+firewall that rejects the port or a device that is down, are therefore not sent to these peers.
+
 ESP in UDP shares the VXLAN port, and is recognised by its first byte. It is redirected to its socket only after the
 host's own firewall, which therefore sees the port that is open anyway. Source: docs/protocol/vxlan.md, "ESP".
 
@@ -12,6 +15,7 @@ A frame passes each hook twice, inside ESP and outside, so the base chains do th
 from collections.abc import Collection, Mapping
 from ipaddress import ip_address
 
+from fastdp.esp import UDP_HEADER_BYTES
 from linux.nft import expressions as nf
 from linux.nft import readback
 from linux.nft.elements import Key
@@ -35,6 +39,10 @@ _IS_ESP = nf.udp_payload_starts_with(b"\0")
 _REDIRECT_CHAIN, _AFTER_FIREWALLS = "esp_in_udp", 10000
 _SOCKET_CHAIN, _FOREIGN_CHAIN, _BEFORE_MANGLE = "from_sockets", "other_sockets", -300
 _NAT_CHAIN, _SENDER_CHAIN, _AFTER_NAT = "after_nat", "senders", 200
+_ICMP_CHAIN = "icmp_errors"
+# By IP version: ICMP's type "destination unreachable", the size of the IP header, and the offset of its protocol.
+_UNREACHABLE = {4: (3, 20, 9), 6: (1, 40, 6)}
+_ICMP_HEADER_BYTES, _VXLAN_FLAGS = 8, b"\x08"
 # Only this kind of VXLAN device checks who wrote a frame. A transmit device may remain from an unencrypted link.
 _EXTERNAL_DEVICE = "vxlan-{}"
 
@@ -57,10 +65,26 @@ def write_rules(ports: Collection[int], peers: Collection[str], receivers: Mappi
             for version in _PEERS:
                 peer = _match_peer(hook, version)
                 change.add_rule(chain, peer, nf.counter(), nf.drop(), comment=f"in clear, IPv{version}")
+        _add_icmp_checks(change)
         if has_input_at_postrouting():
             _add_sender_checks(change, ports)
         if receivers:
             _add_redirection(change, receivers)
+
+
+def _add_icmp_checks(change: Transaction) -> None:
+    change.add_chain(_ICMP_CHAIN)
+    for version, (kind, header_size, protocol_offset) in _UNREACHABLE.items():
+        quoted_ip = header_size + _ICMP_HEADER_BYTES
+        quoted_udp = quoted_ip + header_size
+        quotes_vxlan = (
+            nf.network_bytes(quoted_ip + protocol_offset, bytes((TransportProtocol.UDP,)))
+            + nf.network_bytes_in(quoted_udp + 2, 2, _PORTS)
+            + nf.network_bytes(quoted_udp + UDP_HEADER_BYTES, _VXLAN_FLAGS)
+        )
+        change.add_rule(Hook.OUTPUT.name.lower(), nf.icmp(version, kind), nf.jump(_ICMP_CHAIN))
+        peer = _match_peer(Hook.OUTPUT, version)
+        change.add_rule(_ICMP_CHAIN, peer, quotes_vxlan, nf.counter(), nf.drop(), comment=f"about VXLAN, IPv{version}")
 
 
 def _add_sender_checks(change: Transaction, ports: Collection[int]) -> None:
@@ -105,7 +129,7 @@ def _match_peer(hook: Hook, version: int) -> nf.Expression:
 def has_rules() -> bool:
     """Whether cleartext is still dropped. A flushed table exists, but is empty. Raises NftError, OSError."""
     chains = (name for hook, chain in _CLEARTEXT_CHAINS.items() for name in (hook.name.lower(), chain))
-    return all(readback.list_rules(TABLE, name) for name in chains)
+    return all(readback.list_rules(TABLE, name) for name in (*chains, _ICMP_CHAIN))
 
 
 def count_cleartext_drops() -> dict[str, int]:

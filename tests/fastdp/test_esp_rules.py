@@ -71,6 +71,23 @@ def test_esp_in_udp_leaves_and_vxlan_does_not(hosts: tuple[str, str], version: i
 
 
 @pytest.mark.parametrize("version", [4, 6])
+def test_icmp_error_to_a_peer_quotes_no_vxlan(hosts: tuple[str, str], version: int) -> None:
+    (here, there), (local, remote) = hosts, ENDS[version]
+    within(here, lambda: write_rules({6784}, {remote}, {}))
+    # Without ESP, the datagrams must be rejected before they are dropped as cleartext.
+    firewall = "table inet fw { chain in { type filter hook input priority -10; meta l4proto udp reject; }; }"
+    run("ip", "netns", "exec", here, "nft", firewall)
+    protocol = socket.IPPROTO_ICMP if version == 4 else socket.IPPROTO_ICMPV6
+    errors = within(there, lambda: socket.socket(FAMILIES[version], socket.SOCK_RAW, protocol))
+    with errors, open_socket(there, version, 6784) as sender:
+        errors.settimeout(60)
+        sender.sendto(VXLAN, (local, 6784))
+        sender.sendto(b"another port", (local, 9))
+        while not (message := errors.recv(2000)).endswith(b"another port"):
+            assert VXLAN not in message
+
+
+@pytest.mark.parametrize("version", [4, 6])
 def test_socket_for_esp_takes_the_first_free_port(version: int) -> None:
     with namespace() as name, contextlib.ExitStack() as sockets:
         for port in ESP_PORTS[:-1]:
@@ -86,7 +103,7 @@ def test_socket_for_esp_takes_the_first_free_port(version: int) -> None:
     [
         "flush ruleset",
         "flush table inet weave_esp",
-        *(f"flush chain inet weave_esp {chain}" for chain in ("output", "clear_out", "clear_in")),
+        *(f"flush chain inet weave_esp {chain}" for chain in ("output", "clear_out", "clear_in", "icmp_errors")),
     ],
 )
 def test_removed_rules_are_noticed(damage: str) -> None:
