@@ -165,6 +165,10 @@ INLINE long read_tunnel_key(struct __sk_buff *skb, struct bpf_tunnel_key *key, s
     if (error == OTHER_SIZE)  // Kernels before 6.0.
         error = skb_get_tunnel_key(skb, key, OLD_KEY_SIZE, family);
     __builtin_memcpy(remote, key->remote_ipv6, sizeof(*remote));
+    // Such an IPv6 address would pass for a peer's IPv4 address, but not meet its IPsec policies and rules. It becomes a
+    // multicast address, which no peer has.
+    if (family && !(remote->word[1] | remote->word[2] | remote->word[3]))
+        __builtin_memset(remote, 0xff, sizeof(*remote));
     return error;
 }
 

@@ -1,17 +1,20 @@
 """Helpers that start routers with fastdp, inspect their links and measure stalls of a flow."""
 
+import socket
 import subprocess
 import sys
 import time
 from collections.abc import Callable
 from typing import Any
 
+from fastdp.codec import encode_packet
 from lab.net import inside, load_factor, run
-from lab.router import wait_until, weave
+from lab.router import socket_in, wait_until, weave
 from tests.clusters import Cluster, chain_links, mesh_links
 
 PORT = 6784
 BACK = 15.0
+FORGED_MAC = "02:de:ad:be:ef:01"
 _ECHO_SERVER = """
 import socket
 s=socket.socket();s.setsockopt(1,2,1);s.bind(('0.0.0.0',5002));s.listen(1);s.settimeout(60);print('ready',flush=True)
@@ -74,6 +77,21 @@ def filter_vxlan(testbed: Cluster, number: int, *rules: str) -> None:
         script = "add table inet fast\nadd chain inet fast in { type filter hook input priority 0 ; }\n"
         script += "".join(f"add rule inet fast in udp dport {PORT} {rule}\n" for rule in rules)
         run(*inside(host, "nft", "-f", "-"), stdin=script)
+
+
+def forge_broadcast(testbed: Cluster, source: str, target: str) -> None:
+    """Send VXLAN from host 3 with any source address. Its frame has FORGED_MAC, and is from host 2 to host 1."""
+    ids = {peer["NickName"]: peer["ShortID"] for peer in testbed.routers[1].report()["Router"]["Peers"]}
+    frame = bytes.fromhex(f"ffffffffffff{FORGED_MAC.replace(':', '')}0800") + bytes(46)
+    namespace, is_ipv6 = testbed.underlay.host(3).namespace, ":" in source
+    with socket_in(namespace, socket.SOCK_DGRAM, socket.AF_INET6 if is_ipv6 else socket.AF_INET) as sock:
+        sock.setsockopt(socket.IPPROTO_IP, socket.IP_TRANSPARENT, 1)
+        sock.bind((source, 0))
+        sock.sendto(encode_packet(ids["host2"], ids["host1"], frame), (target, PORT))
+
+
+def has_forged_mac(testbed: Cluster) -> bool:
+    return any(row["Mac"] == FORGED_MAC for row in fastdp(testbed, 1)["MACs"] or ())
 
 
 def containers(testbed: Cluster) -> dict[int, str]:
