@@ -248,7 +248,7 @@ class Ipsec:
     """All encrypted links of this host. `later` calls a function after some seconds. Raises IpsecError.
 
     `served` lists the hosts that the kernel still forwards to. What the previous router set up for them is kept for as
-    long as `is_served` returns True.
+    long as `is_served` returns True. `ports` are all at which it accepts VXLAN, since each of them serves every host.
     """
 
     def __init__(
@@ -257,12 +257,13 @@ class Ipsec:
         later: Callable[[float, Callable[[], None]], object],
         log: logging.Logger,
         is_served: Callable[[str], bool] = lambda remote: False,
+        ports: Iterable[int] = (),
     ) -> None:
         self._is_served = is_served
         self._later = later
         self._log = log
         self._selectors: dict[TrafficSelector, _SelectorState] = {}
-        self._ports: set[int] = set()
+        self._ports = set(ports)
         # The sockets for ESP in UDP, by IP version.
         self._receivers: dict[int, socket.socket] = {}
         with _translate_errors():

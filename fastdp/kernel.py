@@ -8,7 +8,7 @@ import os
 import socket
 import threading
 from collections import Counter
-from collections.abc import Callable, Container, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from pathlib import Path
 
 from fastdp.anti_spoofing import program_name
@@ -70,7 +70,9 @@ class AttachedPrograms:
     """The programs and maps at work.
 
     `create_device(port, prepare)` returns the ifindex of a port's VXLAN device, and calls `prepare` before it is up.
-    `preloaded` programs have new maps, and are used unless the device has the previous router's. Raises KernelError.
+    `preloaded` programs have new maps, and are used unless the device has the previous router's.
+    The devices of `existing_ports` are adopted even if no link needs them, since they accept frames from every peer and
+    must be guarded. Raises KernelError.
     """
 
     def __init__(
@@ -81,6 +83,7 @@ class AttachedPrograms:
         sleeve_name: str,
         control_name: str,
         preloaded: LoadedPrograms | None = None,
+        existing_ports: Iterable[int] = (),
     ) -> None:
         self._create_device = create_device
         self.control_fd = control_fd
@@ -118,6 +121,8 @@ class AttachedPrograms:
             self.previous_short_id = config.ourself if self.adopted and config.vxlan_ifindex else None
             self._attach_programs(index)
             self._devices[port] = index
+        for existing in existing_ports:
+            self.ensure_device(existing)
 
     def _list_devices(self) -> list[int]:
         return [index for index in tuple(self._devices.values()) if interface_exists(index)]

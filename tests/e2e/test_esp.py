@@ -4,7 +4,6 @@
 """
 
 import subprocess
-import sys
 import time
 from typing import Any
 
@@ -17,7 +16,18 @@ from lab.router import wait_until, weave
 from lab.traffic import ping, send_datagrams, send_tcp_stream
 from tests.clusters import Cluster, chain_links, cluster
 from tests.e2e.esp import MARK, NO_ESP, ip, policies, send_marked, states
-from tests.e2e.fast_links import all_fast, containers, fastdp, filter_vxlan, measure_stall, none_fast, reason, started
+from tests.e2e.fast_links import (
+    all_fast,
+    containers,
+    fastdp,
+    filter_vxlan,
+    forge_broadcast,
+    has_forged_mac,
+    measure_stall,
+    none_fast,
+    reason,
+    started,
+)
 from tests.traffic import assert_all_traffic_passes
 
 pytestmark = pytest.mark.skipif(bool(NO_ESP), reason="this kernel has no ESP: a kernel with CONFIG_INET_ESP")
@@ -217,22 +227,35 @@ def test_small_path_mtu_falls_back_to_sleeve_and_recovers() -> None:
 def test_plaintext_vxlan_from_an_encrypted_peer_is_dropped() -> None:
     with cluster(fastdp=True) as testbed:
         start_encrypted(testbed, 2)
-        ids = {p["NickName"]: p["ShortID"] for p in testbed.routers[1].report()["Router"]["Peers"]}
-        vni = ids["host2"] | ids["host1"] << 12
-        payload = f"08000000{vni:06x}00" + "ffffffffffff" + "02deadbeef01" + "0800" + "00" * 46
-        program = (
-            "import socket,struct\n"
-            f"u=bytes.fromhex('{payload}')\n"
-            "u=struct.pack('>HHHH',5555,6784,8+len(u),0)+u\n"
-            "s=socket.socket(socket.AF_INET,socket.SOCK_RAW,socket.IPPROTO_RAW)\n"
-            "h=struct.pack('>BBHHHBBH4s4s',0x45,0,20+len(u),0,0,64,17,0,socket.inet_aton('10.99.0.2'),socket.inet_aton('10.99.0.1'))\n"
-            "s.sendto(h+u,('10.99.0.1',0))\n"
-        )
-        # A third host sends the packet with the source address of host 2.
-        run(*inside(testbed.underlay.host(3).namespace, sys.executable, "-c", program))
+        forge_broadcast(testbed, testbed.address(2), testbed.address(1))
         wait_until("the drop is counted", lambda: fastdp(testbed, 1)["Drops"]["clear-in"] >= 1, 10)
-        assert all(row["Mac"] != "02:de:ad:be:ef:01" for row in fastdp(testbed, 1)["MACs"] or ())
+        assert not has_forged_mac(testbed)
         assert all_fast(testbed)
+
+
+def test_plaintext_vxlan_is_dropped_at_a_port_that_no_link_uses() -> None:
+    with cluster(fastdp=True) as testbed:
+        forward = "type nat hook prerouting priority -100; meta l4proto { tcp, udp } th dport 7000 redirect to 6783;"
+        run(*inside(testbed.underlay.host(2).namespace, "nft", f"table ip lab {{ chain ports {{ {forward} }}; }}"))
+        testbed.start(2, [], "--no-discovery", password="secret")
+        testbed.start(1, [f"{testbed.address(2)}:7000"], "--no-discovery", password="secret")
+        testbed.await_links(chain_links(2))
+        forge_broadcast(testbed, testbed.address(2), testbed.address(1))
+        wait_until("the drop is counted", lambda: fastdp(testbed, 1)["Drops"]["clear-in"] >= 1, 10)
+        assert not has_forged_mac(testbed)
+
+
+def test_firewall_that_rejects_vxlan_quotes_no_plaintext() -> None:
+    with cluster(fastdp=True) as testbed:
+        attached = start_encrypted(testbed, 2)
+        assert ping(attached[1], "10.32.0.2")
+        host = testbed.underlay.host(2).namespace
+        with capture_packets(testbed.underlay, 2, MARK) as wire:
+            # Heartbeats are longer and pass, so that the link stays on fastdp.
+            filter_vxlan(testbed, 2, "udp length < 1000 counter reject")
+            send_marked(attached[1], attached[2], "10.32.0.2")
+        assert "counter packets 0 " not in run(*inside(host, "nft", "list table inet fast"))
+        assert wire.esp and not wire.marked
 
 
 def test_only_links_between_trusted_hosts_are_unencrypted() -> None:

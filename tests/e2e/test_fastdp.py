@@ -1,21 +1,24 @@
 """Frames carried by the kernel between routers: full mesh, relays, mixed links, failures and recovery."""
 
 import time
+from ipaddress import IPv6Address
 
 import pytest
 
 from fastdp.ipsec import find_esp_problem
+from fastdp.maps import pack_host
 from lab.net import inside, load_factor, run
 from lab.router import wait_until, weave
 from lab.traffic import ping, run_echo_session, send_tcp_stream
 from tests.clusters import Cluster, chain_links, cluster, mesh_links
 from tests.e2e.fast_links import (
     BACK,
-    PORT,
     all_fast,
     containers,
     fastdp,
     filter_vxlan,
+    forge_broadcast,
+    has_forged_mac,
     measure_stall,
     none_fast,
     paths,
@@ -277,17 +280,25 @@ def test_vxlan_packet_with_a_spoofed_source_is_dropped() -> None:
     with cluster(fastdp=True) as testbed:
         testbed.start_all(2)
         testbed.await_links(mesh_links(2))
-        testbed.underlay.host(3)
         wait_until("all links use fastdp", lambda: all_fast(testbed), 10)
-        ids = {p["NickName"]: p["ShortID"] for p in testbed.routers[1].report()["Router"]["Peers"]}
-        vni = ids["host2"] | ids["host1"] << 12
-        packet = f"08000000{vni:06x}00" + "ffffffffffff" + "02deadbeef01" + "0800" + "00" * 46
         # The peer's first heartbeats may have come before the connection was known.
         before = fastdp(testbed, 1)["Drops"]["bad-source"]
-        program = f"import socket;socket.socket(2,2).sendto(bytes.fromhex('{packet}'),('10.99.0.1',{PORT}))"
-        run(*inside(testbed.underlay.host(3).namespace, "python3", "-c", program))
-        wait_until("the drop is counted", lambda: fastdp(testbed, 1)["Drops"]["bad-source"] == before + 1, 5)
-        assert all(row["Mac"] != "02:de:ad:be:ef:01" for row in fastdp(testbed, 1)["MACs"])
+        forge_broadcast(testbed, testbed.address(3), testbed.address(1))
+        # The kernel's tunnel key has the same bytes for this address as for the peer's IPv4 address.
+        forge_broadcast(testbed, str(IPv6Address(pack_host(testbed.address(2)))), testbed.underlay.host(1).address6)
+        wait_until("the drops are counted", lambda: fastdp(testbed, 1)["Drops"]["bad-source"] == before + 2, 10)
+        assert not has_forged_mac(testbed)
+
+
+def test_vxlan_device_for_another_port_is_adopted_and_guarded_without_a_link() -> None:
+    with cluster(fastdp=True) as testbed:
+        testbed.start(2, [], "--port", "7000")
+        testbed.start(1, [f"{testbed.address(2)}:7000"])
+        testbed.await_links(mesh_links(2))
+        for router in testbed.routers.values():
+            router.stop()
+        testbed.start(1, [])
+        assert fastdp(testbed, 1)["Ports"] == [6784, 7001]
 
 
 def test_no_fastdp_and_reset_remove_the_vxlan_device() -> None:

@@ -21,7 +21,7 @@ from fastdp.underlay import UnderlayOptions
 from fastdp.underlay_programs import attach_ahead
 from linux.bpf.elf import ObjectError
 from linux.errors import HostError, as_host_error
-from linux.netlink.links import get_link
+from linux.netlink.links import get_link, list_bridge_ports
 from mesh.base.names import PeerName, format_peer_name
 from mesh.overlay.icmp import IPV6_MIN_MTU
 from weave_py.bridge import bypass
@@ -29,7 +29,7 @@ from weave_py.bridge.device import MAX_TAP_MTU, ensure_bridge
 from weave_py.bridge.ports.mtu import UnderlayLink, find_underlays, update_container_mtus
 from weave_py.bridge.tap import CONTROL_NAME, TAP_NAME, join_bridge, open_control
 from weave_py.bridge.vxlan import per_peer as peer_vxlan
-from weave_py.bridge.vxlan.external import PREFIX, ensure_vxlan, remove_vxlan, remove_vxlans
+from weave_py.bridge.vxlan.external import PREFIX, ensure_vxlan, is_external_vxlan, remove_vxlan, remove_vxlans
 from weave_py.config.settings import Settings
 from weave_py.links.datapaths.encryption import has_ipsec_state, plan_encryption
 from weave_py.links.datapaths.inherited import has_orphaned_device, remove_devices
@@ -250,9 +250,13 @@ def _attach_programs(settings: Settings, mtu: int, preloaded: LoadedPrograms | N
         peer_vxlan.remove_all(settings.bridge)
         return ensure_vxlan(settings.bridge, port, mtu, floods=port == main_port, prepare=prepare)
 
+    with as_host_error(f"unable to list the ports of {settings.bridge}"):
+        existing = [port.external_port for port in list_bridge_ports(settings.bridge) if is_external_vxlan(port)]
     control = open_control(MAX_TAP_MTU)
     try:
-        return AttachedPrograms(create_device, main_port, control, TAP_NAME, CONTROL_NAME, preloaded)
+        return AttachedPrograms(
+            create_device, main_port, control, TAP_NAME, CONTROL_NAME, preloaded, filter(None, existing)
+        )
     except BaseException:
         os.close(control)
         raise
