@@ -21,7 +21,7 @@ MAX_LINKS = 512
 MAX_HOPS = MAX_LINKS - 1
 NO_LINK = 0x3FFF
 # Enables the programs of offload.bpf.c that have the same number. Earlier releases write 0, which makes them inert.
-OFFLOAD_LAYOUT = 3
+OFFLOAD_LAYOUT = 4
 # Enables those of weave_py 0.2.0, which accept the last directly routed packets after an upgrade.
 _OLDER_LAYOUT = 2
 # A flag in `upstream` of `struct peer`.

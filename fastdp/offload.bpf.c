@@ -80,7 +80,7 @@ INLINE int receive_flow(struct __sk_buff *skb, const struct context *context, co
         send_renewal(skb, flow, context->config->vxlan_ifindex, RENEWAL_FROM | (flow->action.from_peer & SHORT_MASK));
         renewed = 1;
     }
-    return apply_flow(skb, context, packet, match, renewed) ? TC_ACT_SHOT : deliver_flow(skb, context, &flow->action, tracked);
+    return apply_flow(skb, context, packet, match, renewed) ? TC_ACT_SHOT : deliver_flow(skb, context, flow, tracked);
 }
 
 // Returns whether the way that an action names is still in use, and sets `route` if that is fastdp.
@@ -121,7 +121,7 @@ INLINE int forward_from_port(struct __sk_buff *skb, const int is_tap)
     if (route)
         return send_flow(skb, &context, &packet, &match, route);
     if (is_tap || flow->action.port)
-        return deliver_flow(skb, &context, &flow->action, 0);
+        return deliver_flow(skb, &context, flow, 0);
     return write_macs(skb, &flow->action.macs_after) ? TC_ACT_SHOT : redirect(context.config->sleeve_ifindex, 0);
 }
 

@@ -22,7 +22,7 @@ _LINK = struct.Struct("=?B?BI2Q8s8s16s16s6s6sH2s")
 _SIGHTING = struct.Struct("=I6s6sQ64x")
 _BINDING = struct.Struct("=6s2x8s2I")
 # Of `struct flow`: the addresses, ports and `is_ipv6` of its key, `used`, and the flag `behind`.
-_CONNECTION = struct.Struct("=16x16s16s2s2s5x?126xQ46x?9x")
+_CONNECTION = struct.Struct("=16x16s16s2s2s5x?126xQ46x?17x")
 # The MAC addresses of a checkpoint's request: the flow's hash around REQUEST_MARK with HAND_BACK.
 _HAND_BACK = struct.Struct("=4sI4s")
 _HAND_BACK_KIND = 0x10001

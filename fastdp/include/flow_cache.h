@@ -11,6 +11,8 @@
 #include "connections.h"
 
 #define LEASE SECOND
+// For how long a packet may wait in the CPU's backlog, plus a jiffy by which the time may be behind.
+#define BACKLOG_TIME (SECOND / 50)
 #define ANSWER_TIME (LEASE / 4)
 // Conntrack gives a UDP entry its long timeout at the first packet after 2 s. The margin covers the jiffies of both clocks.
 #define STREAM_AGE (2 * SECOND + SECOND / 40)
@@ -159,8 +161,8 @@ INLINE int matches_trace(struct __sk_buff *skb, const struct trace *trace, const
 }
 
 // Describes in `fresh` the flow of the traced packet. `packet` is that packet as it leaves for `port` or `to_peer`.
-INLINE struct flow *describe_flow(const struct context *context, const struct packet *packet, __u32 port, __u16 to_peer,
-                                  __u8 routable)
+INLINE struct flow *describe_flow(const struct __sk_buff *skb, const struct context *context, const struct packet *packet,
+                                  __u32 port, __u16 to_peer, __u8 routable)
 {
     const struct trace *trace = &context->cpu->trace;
     const struct flow_key *key = &trace->packet.key;
@@ -170,6 +172,8 @@ INLINE struct flow *describe_flow(const struct context *context, const struct pa
     // Rules often treat a SYN differently, so its verdict earns no lease.
     if ((packet->tcp_flags & (SYN | ACK)) != SYN)
         fresh->expires = context->cpu->now + LEASE;
+    if (port && !(trace->tag & TRACED_COPY) && (packet->key.protocol == UDP || get_payload_size(skb, packet)))
+        fresh->queued_until = context->cpu->now + BACKLOG_TIME;
     fresh->header = summarize_header(&trace->packet), fresh->stream_at = (context->cpu->now + STREAM_AGE) >> COARSE_SHIFT;
     struct action *action = &fresh->action;
     action->macs_before = trace->packet.macs, action->macs_after = packet->macs;
@@ -200,7 +204,7 @@ INLINE void shorten_for_stream(const struct context *context, struct flow *flow,
 INLINE __u64 learn_flow(struct __sk_buff *skb, const struct context *context, const struct packet *packet, __u32 port,
                         __u16 to_peer, __u8 routable)
 {
-    struct flow *fresh = describe_flow(context, packet, port, to_peer, routable);
+    struct flow *fresh = describe_flow(skb, context, packet, port, to_peer, routable);
     int followed = is_followed(context, &fresh->key);
     __u64 hash;
     struct flow *flow = lookup_flow(context, &fresh->key, &hash);
@@ -231,6 +235,8 @@ INLINE __u64 learn_flow(struct __sk_buff *skb, const struct context *context, co
     context->cpu->counts[LEARNED]++;
     flow->generation = fresh->generation, flow->expires = fresh->expires, flow->used = fresh->used, flow->renewing = 0;
     flow->header = fresh->header;
+    if (fresh->queued_until)
+        flow->queued_until = fresh->queued_until;
     return hash;
 }
 
@@ -295,7 +301,10 @@ INLINE long apply_flow(struct __sk_buff *skb, const struct context *context, con
            translate_packet(skb, &packet->key, &action->addresses, action->ports, flow->sum_difference);
 }
 
-INLINE int deliver_flow(struct __sk_buff *skb, const struct context *context, const struct action *action, int tracked)
+// The veth queues the packets of the full path, so the rest of their burst must cross it too, or would overtake them.
+INLINE int deliver_flow(struct __sk_buff *skb, const struct context *context, const struct flow *flow, int tracked)
 {
-    return write_macs(skb, &action->macs_after) ? TC_ACT_SHOT : redirect_to_container(skb, context, action->port, tracked);
+    if (write_macs(skb, &flow->action.macs_after))
+        return TC_ACT_SHOT;
+    return redirect_to_container(skb, context, flow->action.port, tracked || context->cpu->now < flow->queued_until);
 }

@@ -3,7 +3,7 @@
 #include "packet.h"
 
 // Raise this with every change to the maps or tags, here and in fastdp/maps.py. Programs with another number are inert.
-#define OFFLOAD_LAYOUT 3
+#define OFFLOAD_LAYOUT 4
 #define NEXT TC_ACT_UNSPEC
 #define THIS_HOST 0                     // as the `host` of a binding
 #define NAME_FLAG (1ULL << 48)          // sets a peer's name apart from THIS_HOST
@@ -87,7 +87,7 @@ struct tcp_side {
 };
 // `renewing` is set once the copy has been sent. `is_reply`: the other direction came first. `reverse` is its hash, and
 // `used` the time of the last packet on the full path, which `header` summarizes. Only UDP has `stream_at`, and only
-// TCP under conntrack has `tcp`.
+// TCP under conntrack has `tcp`. Until `queued_until`, that packet may still wait behind the veth of its container.
 struct flow {
     __u64 expires;
     __u32 generation, sum_difference;
@@ -99,6 +99,7 @@ struct flow {
     struct tunnel tunnel;
     __u64 reverse, used;
     struct tcp_side tcp;
+    __u64 queued_until;
 };
 // The packet that this CPU last sent along the full path, as it was before the bridge.
 struct trace { struct packet packet; __u32 tag, generation, mark, from_peer; };
@@ -232,11 +233,11 @@ INLINE int is_sent_by_us(struct __sk_buff *skb, const struct context *context)
     return READ_CONTEXT(skb, tc_index) == SENT_BY_US && READ_CONTEXT(skb, ingress_ifindex) == context->cpu->sent_from;
 }
 
-// Puts a frame into a container's namespace, past the host's end of its veth if the result is the same. A `tracked` frame
-// has crossed a bridge and can have a conntrack entry, which only the veth removes before Linux 6.15.
-INLINE int redirect_to_container(struct __sk_buff *skb, const struct context *context, __u32 port, int tracked)
+// Puts a frame into a container's namespace, past the host's end of its veth unless it `needs_veth`. One that has crossed
+// a bridge does, since it can have a conntrack entry, which only the veth removes before Linux 6.15.
+INLINE int redirect_to_container(struct __sk_buff *skb, const struct context *context, __u32 port, int needs_veth)
 {
-    if (RARELY(tracked || !context->settings->peer_counts))
+    if (RARELY(needs_veth || !context->settings->peer_counts))
         return redirect(port, 0);
     if (READ_CONTEXT(skb, pkt_type) != HOST)
         change_type(skb, HOST);

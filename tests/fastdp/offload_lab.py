@@ -37,7 +37,7 @@ HOMES = {1: 1, 2: 2, 3: 1}
 SERVICES = {4: "10.96.0.10", 6: "fd96::10"}
 FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
 _ALL_PROTOCOLS = 3
-_TUNNEL_LEASE_OFFSET = 144
+_TUNNEL_LEASE_OFFSET, _QUEUED_UNTIL_OFFSET = 144, 248
 DIRECT = {"accept": Acceptance.PROBES_TOO, "direct_until": (FOREVER, FOREVER)}
 
 
@@ -282,6 +282,7 @@ class OffloadLab:
         for node in self.nodes.values():
             node.set_leases(FOREVER)
             node.set_leases(FOREVER, _TUNNEL_LEASE_OFFSET)
+            node.set_leases(-1, _QUEUED_UNTIL_OFFSET)
 
     @contextlib.contextmanager
     def count(self, host: int) -> Iterator[Counter[str]]:

@@ -78,6 +78,7 @@ PROBE_REQUEST, PROBE_REPLY = b"\0\1\0\0", b"\0\0\0\1"
 
 UDP, TCP = socket.SOCK_DGRAM, socket.SOCK_STREAM
 IP_MTU_DISCOVER, PMTU_DONT, PMTU_DO = 10, 0, 2
+UDP_SEGMENT = 103
 PATHS = ("tunnel key", "transmit device", "encapsulation", "direct")
 FORWARD = "chain forward {{ type filter hook forward priority 0; {}; }}"
 DROP_UDP = FORWARD.format("meta l4proto udp drop")
@@ -278,6 +279,22 @@ def test_cached_packets_from_a_bridged_underlay_cross_the_veth_that_removes_thei
     crossed = sum(frame[:6] == mac_of(2) and frame.endswith(b"message") for frame in read_until(capture, b"crosses"))
     # Before Linux 6.7, every packet crosses the veth.
     assert crossed == (KERNEL < (6, 7))
+
+
+@pytest.mark.parametrize("path", PATHS)
+def test_burst_does_not_overtake_its_first_datagram_which_renews_the_lease(lab, path):
+    lab.choose_path(path)
+    client, server = lab.connect(UDP)
+    datagrams = [bytes([number]) * 100 for number in range(10)]
+    client.setsockopt(socket.IPPROTO_UDP, UDP_SEGMENT, 100)
+    set_offloads(lab, "off")
+    try:
+        lab.nodes[2].set_leases(-1)
+        # The underlay splits this, and the receiver gets all datagrams in one batch.
+        client.send(b"".join(datagrams))
+        assert [server.recv(200) for _ in datagrams] == datagrams
+    finally:
+        set_offloads(lab, "on")
 
 
 def test_udp_without_a_checksum_is_translated_without_one(lab):
