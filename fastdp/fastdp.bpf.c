@@ -14,6 +14,7 @@
 //                   pass a flood on along the tree of the peer that captured it, and deliver it
 //   bypass          on a container's port: forward known unicast without the bridge; ingress_bypass is the reverse
 //   refuse          on a transmit device (fastdp/transmit_devices.py): drop whatever arrives
+//   send_probe      never attached: the daemon runs it to send a probe as a VXLAN device sends a container's frame
 //   weave_transmit  on its egress, while senders are checked: drop what a packet socket writes to it
 //
 // Loops are prevented in two ways. A frame is flooded or relayed only if it comes from our parent in its source's tree
@@ -442,6 +443,22 @@ SECTION("bypass") int frame_past(struct __sk_buff *skb)
 SECTION("weave_transmit") int frame_to_transmit(struct __sk_buff *skb)
 {
     return is_injected(skb) && refuses_injected_frames() ? drop(REFUSED) : TC_ACT_UNSPEC;
+}
+
+#define PROBE_HEAD 64
+// A probe's first bytes, after which it has only zeros, and how to send it. fastdp/maps.py encodes it.
+struct probe_order { __u8 head[PROBE_HEAD]; struct peer route; __u32 vni, size; };
+
+// Returns 0 if a VXLAN device has taken the probe.
+SECTION("send_probe") int order_from_daemon(struct __sk_buff *skb)
+{
+    struct probe_order order;
+    if (load_bytes(skb, 0, &order, sizeof(order)) || change_tail(skb, PROBE_HEAD, 0) || change_tail(skb, order.size, 0) ||
+        set_tunnel_key(skb, &order.route, order.vni, ORIGIN_TTL))
+        return -1;
+    clone_redirect(skb, order.route.device, 0);
+    // The kernel returns the frame to the daemon, whose buffer is small.
+    return change_tail(skb, PROBE_HEAD, 0);
 }
 
 // Drops everything that arrives at a transmit device, since its UDP port is open to any sender.

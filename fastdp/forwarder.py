@@ -14,7 +14,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from fastdp import udp
-from fastdp.codec import ControlTag, encode_heartbeat, encode_packet
+from fastdp.codec import ControlTag, encode_heartbeat, encode_packet, make_vni
 from fastdp.esp import UDP_FEATURE, UDP_HEADER_BYTES, KeyMessageError, packet_overhead
 from fastdp.ipsec import EspSession, IpsecError
 from fastdp.kernel import KernelError
@@ -92,6 +92,10 @@ class VxlanDataPath(ABC):
 
     @abstractmethod
     def unregister(self, forwarder: "FastForwarder") -> None: ...
+
+    def send_by_device(self, route: KernelRoute, vni: int, probe: bytes) -> bool:
+        """Have a VXLAN device send a probe. Return False if this data path cannot."""
+        return False
 
     @abstractmethod
     def read_link_counters(self, index: int) -> LinkCounters: ...
@@ -314,6 +318,18 @@ class FastForwarder:
             self.counts["no-short-id"] += 1
             return None
         return self._send_packet(encode_packet(own_id, peer_id, frame))
+
+    def send_probe_frame(self, frame: bytes) -> int | None:
+        """The host may treat a socket's packets differently from a device's, as a firewall that tests their owner does.
+
+        Only the socket can send more than the route's MTU, and so find out whether that still applies.
+        """
+        own_id, peer_id = self._path.short_id(self._path.ourself), self._path.short_id(self.peer)
+        fits = self.link.path_mtu is None and (self.read_path_mtu() or 0) >= self.link.required_mtu
+        if own_id is None or peer_id is None or not fits:
+            return self.send_special(frame)
+        is_sent = self._path.send_by_device(self.route, make_vni(own_id, peer_id), frame)
+        return None if is_sent else self.send_special(frame)
 
     def on_health_changed(self, healthy: bool) -> None:
         self.log_event("works again" if healthy else f"on hold: {self.link.reason}")

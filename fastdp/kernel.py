@@ -20,12 +20,13 @@ from fastdp.offload_filters import FILTER_NAME, ensure_program
 from linux.bpf import tc
 from linux.bpf.elf import BpfObject, parse_object
 from linux.bpf.loader import LoadedObject, check_bpf_support, load_object, open_program_maps
-from linux.bpf.syscall import BpfMap, get_program_info
+from linux.bpf.syscall import BpfError, BpfMap, get_program_info, run_program
 from linux.netlink.links import get_link_by_index, interface_exists, interface_name
 from linux.netlink.rtnetlink import Rtnetlink
 
 _OBJECT, _PLAIN_OBJECT = "fastdp.bpf.o", "fastdp-plain.bpf.o"
 _REFUSE, _BYPASS, _INGRESS_BYPASS, _TRANSMIT = "refuse", "bypass", "ingress_bypass", "weave_transmit"
+_SEND_PROBE = "send_probe"
 
 
 def _set_link_up(index: int) -> None:
@@ -55,7 +56,7 @@ class LoadedPrograms:
     """The programs, verified but not attached, with the `existing` maps that fit. Raises BpfError, ObjectError."""
 
     def __init__(self, existing: Mapping[str, BpfMap]) -> None:
-        self.forwarding, self.maps = load_programs((*tc.PARENTS, _REFUSE, _TRANSMIT), existing)
+        self.forwarding, self.maps = load_programs((*tc.PARENTS, _REFUSE, _TRANSMIT, _SEND_PROBE), existing)
         for name, unused in existing.items():
             if self.maps.get(name) is not unused:
                 unused.close()
@@ -262,6 +263,13 @@ class AttachedPrograms:
             except OSError:
                 if interface_exists(index):
                     raise
+
+    def send_probe(self, order: bytes) -> bool:
+        """Send the probe of `pack_probe_order`. Return False if the kernel cannot, as for one of more than 16 KB."""
+        try:
+            return not run_program(self.loaded.forwarding[_SEND_PROBE], order).verdict
+        except BpfError:
+            return False
 
     def list_bypass_ports(self) -> list[str]:
         """Return the bridge ports whose containers bypass the bridge."""

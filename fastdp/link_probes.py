@@ -23,8 +23,8 @@ class ProberEffects(Protocol):
 
     direct: bool
 
-    def send_special(self, frame: bytes) -> int | None:
-        """Send a special frame. Return the path MTU if the kernel refused it as too long."""
+    def send_probe_frame(self, frame: bytes) -> int | None:
+        """Send a special frame as containers' frames go. Return the path MTU if the kernel refused it as too long."""
 
     def expect_heartbeat(self) -> None:
         """Call `FastLink.expect_heartbeat`."""
@@ -82,7 +82,7 @@ class FastProber:
         self._check_mtu_confirmed()
         for_kernel = purpose is ProbePurpose.FIRST or (purpose is ProbePurpose.RETRY and serial % 2)
         if for_kernel and self._kernel_answers:
-            self._link.on_too_long(self._effects.send_special(encode_probe_request(self._mtu, serial)))
+            self._link.on_too_long(self._effects.send_probe_frame(encode_probe_request(self._mtu, serial)))
         else:
             self._send_heartbeat(ProbeKind.REQUEST, serial)
 
@@ -101,7 +101,7 @@ class FastProber:
 
     def _send_heartbeat(self, kind: ProbeKind, serial: int) -> None:
         heartbeat = encode_heartbeat_probe(self._uid, self._mtu, self._link.receiving, kind, serial)
-        self._link.on_too_long(self._effects.send_special(heartbeat))
+        self._link.on_too_long(self._effects.send_probe_frame(heartbeat))
 
     # --- calls from the data path ---
 

@@ -261,6 +261,19 @@ def test_chain_over_an_ipv6_underlay_relays_in_the_kernel() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.slow
+def test_firewall_that_passes_only_the_routers_sockets_moves_the_link_to_sleeve() -> None:
+    with cluster(fastdp=True) as testbed:
+        attached = started(testbed, 2)
+        host = testbed.underlay.host(1).namespace
+        rules = "type filter hook output priority 0; meta skuid 0 accept; udp dport 6784 drop;"
+        run(*inside(host, "nft", f"table inet owner {{ chain out {{ {rules} }}; }}"))
+        wait_until("sleeve carries the frames", lambda: ping(attached[1], "10.32.0.2") and none_fast(testbed), BACK)
+        assert ping(attached[2], "10.32.0.1", count=10) and none_fast(testbed)
+        run(*inside(host, "nft", "delete table inet owner"))
+        wait_until("the link uses fastdp again", lambda: all_fast(testbed), BACK)
+
+
 def test_dialer_adds_a_vxlan_device_for_the_acceptors_port() -> None:
     """The acceptor of a connection determines its VXLAN port."""
     with cluster(fastdp=True) as testbed:

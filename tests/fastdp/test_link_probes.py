@@ -13,7 +13,7 @@ from tests.fastdp.test_link import MTU, UID, Side
 def make_prober(*, kernel_answers: bool = True) -> tuple[FastProber, Mock, Side]:
     side, effects = Side(weave_py=True), Mock(direct=False)
     side.establish()
-    effects.send_special.return_value = None
+    effects.send_probe_frame.return_value = None
     prober = FastProber(effects, side.link, UID, MTU, peer_detects=True, kernel_answers=kernel_answers)
     prober.attach(effects)
     return prober, effects, side
@@ -33,7 +33,7 @@ def test_probe_is_for_the_kernel_only_if_that_can_answer(purpose, kernel_answers
     for serial in (1, 2):
         prober.send_probe(serial, purpose)
         heartbeat = encode_heartbeat_probe(UID, MTU, True, ProbeKind.REQUEST, serial)
-        effects.send_special.assert_called_with(
+        effects.send_probe_frame.assert_called_with(
             encode_probe_request(MTU, serial) if serial in for_kernel else heartbeat
         )
 
@@ -43,7 +43,7 @@ def test_heartbeat_probe_is_answered_at_a_limited_rate_and_its_reply_reported():
     request, reply = (encode_heartbeat_probe(UID, MTU, True, kind, 9) for kind in ProbeKind)
     for heartbeat in [request] * 2 * MAX_REPLIES + [reply]:
         prober.on_heartbeat(heartbeat, 0.0)
-    assert effects.mock_calls == [call.send_special(reply)] * MAX_REPLIES + [call.on_reply(prober, 9)]
+    assert effects.mock_calls == [call.send_probe_frame(reply)] * MAX_REPLIES + [call.on_reply(prober, 9)]
 
 
 def test_bypassed_link_is_on_hold_at_both_ends():
@@ -59,7 +59,7 @@ def test_bypassed_link_is_on_hold_at_both_ends():
 
 def test_probe_that_exceeds_the_path_mtu_puts_the_link_on_hold_at_once():
     prober, effects, side = make_prober()
-    effects.send_special.return_value = 1400
+    effects.send_probe_frame.return_value = 1400
     prober.send_probe(1, ProbePurpose.FIRST)
     assert (prober.works, side.link.reason) == (False, "path MTU 1400 < 1426")
 

@@ -54,7 +54,15 @@ def test_committed_object_equals_the_compiled_source(tmp_path: Path) -> None:
 @pytest.mark.parametrize("path", [OBJECT, PLAIN], ids=["with types", "plain"])
 def test_object_contains_the_expected_programs_and_maps(path: Path) -> None:
     match = parse_object(path.read_bytes())
-    assert set(match.programs) == {"egress", "ingress", "ingress_bypass", "bypass", "refuse", "weave_transmit"}
+    assert set(match.programs) == {
+        "egress",
+        "ingress",
+        "ingress_bypass",
+        "bypass",
+        "refuse",
+        "weave_transmit",
+        "send_probe",
+    }
     assert match.licence == "Dual MIT/GPL"
     sizes = {name: (spec.key_size, spec.value_size) for name, spec in match.maps.items()}
     assert sizes == {
