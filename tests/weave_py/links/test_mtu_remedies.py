@@ -55,7 +55,7 @@ def test_remedy_never_names_an_mtu_that_ends_ipv6() -> None:
 
 
 def test_link_without_large_packets_is_an_error() -> None:
-    (finding,) = mtu.find_narrow_links(host(552, verified=False))
+    (finding,) = mtu.find_narrow_links(host(490, verified=False))
     assert finding.severity == "error" and "small packets only" in finding.what
 
 
