@@ -24,12 +24,17 @@ def plan_encryption(settings: Settings, log: logging.Logger) -> EncryptionPlan:
 
     if settings.passwords and settings.fastdp:
         return EncryptionPlan(True, ipsec.find_esp_problem(), is_trusted)
+    discard_ipsec_state(log)
+    return EncryptionPlan(False)
+
+
+def discard_ipsec_state(log: logging.Logger) -> None:
+    """Remove the previous router's IPsec state, and log the result."""
     try:
         if removed := ipsec.remove_ipsec_state():
             log.info("Removed %s", ", ".join(removed))
     except IpsecError as error:
         log.error("unable to remove the previous router's IPsec state: %s", error)
-    return EncryptionPlan(False)
 
 
 def has_ipsec_state() -> bool:

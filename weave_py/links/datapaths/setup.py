@@ -25,13 +25,13 @@ from linux.netlink.links import get_link, list_bridge_ports
 from mesh.base.names import PeerName, format_peer_name
 from mesh.overlay.icmp import IPV6_MIN_MTU
 from weave_py.bridge import bypass
-from weave_py.bridge.device import MAX_TAP_MTU, ensure_bridge
+from weave_py.bridge.device import MAX_TAP_MTU, MIN_MTU, ensure_bridge
 from weave_py.bridge.ports.mtu import UnderlayLink, find_underlays, update_container_mtus
 from weave_py.bridge.tap import CONTROL_NAME, TAP_NAME, join_bridge, open_control
 from weave_py.bridge.vxlan import per_peer as peer_vxlan
 from weave_py.bridge.vxlan.external import PREFIX, ensure_vxlan, is_external_vxlan, remove_vxlan, remove_vxlans
 from weave_py.config.settings import Settings
-from weave_py.links.datapaths.encryption import has_ipsec_state, plan_encryption
+from weave_py.links.datapaths.encryption import discard_ipsec_state, has_ipsec_state, plan_encryption
 from weave_py.links.datapaths.inherited import has_orphaned_device, remove_devices
 from weave_py.links.datapaths.transmit_devices import as_kernel_error
 from weave_py.runtime.limits import raise_memory_lock
@@ -126,6 +126,9 @@ def prepare_host_datapath(
         remove_devices(settings.bridge)
         log.info("Removed the kernel data path of a router with another --port")
     host = _set_up_best_path(settings, name, tap, log, preloaded)
+    if host.kernel is None and host.encryption.required:
+        # Only the programs' links use ESP, and their devices are gone.
+        discard_ipsec_state(log)
     if preloaded is not None and (host.kernel is None or host.kernel.loaded is not preloaded):
         preloaded.close()
     return host._replace(previous_mtu=bridge.mtu if bridge else None)
@@ -139,6 +142,9 @@ def _set_up_best_path(
         # The previous router's frames would leave unencrypted as soon as the IPsec state is removed.
         remove_devices(settings.bridge)
     encryption = plan_encryption(settings, log)
+    if encryption.problem and has_ipsec_state():
+        remove_devices(settings.bridge)
+        discard_ipsec_state(log)
     refusal = _find_refusal(settings, encryption)
     if not refusal:
         mtu = settings.mtu or (_choose_auto_mtu(settings, encryption, log) if settings.mtu_auto else DEFAULT_MTU)
@@ -231,7 +237,9 @@ def _choose_auto_mtu(settings: Settings, encryption: EncryptionPlan, log: loggin
     smallest = min((underlay.mtu for underlay in underlays), default="default route, of which there is none")
     log.info("MTU %d, chosen by the underlay's %s", mtu, smallest)
     fitting = min((fastdp_mtu(underlay, esp=esp) for underlay in underlays), default=mtu)
-    if fitting < mtu:
+    if fitting < MIN_MTU:
+        log.warning("sleeve will carry the frames: the underlay's MTU is too small for fastdp with any --mtu")
+    elif fitting < mtu:
         log.warning("sleeve will carry the frames: fastdp needs --mtu %d here, which ends IPv6 in containers", fitting)
     return mtu
 

@@ -6,6 +6,7 @@ import os
 import resource
 from collections.abc import Callable
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 
@@ -116,6 +117,7 @@ def test_device_that_an_earlier_release_has_orphaned_is_removed(monkeypatch: pyt
         start_and_stop(host, 6783)
         with monkeypatch.context() as earlier:
             earlier.setattr(host_datapath, "remove_devices", lambda bridge: None)
+            earlier.setattr(host_datapath, "list_bridge_ports", lambda bridge: [])
             assert len(start_and_stop(host, 7000)) == 2
         assert list(start_and_stop(host, 7000)) == ["vxlan-7001"]
 
@@ -236,3 +238,29 @@ def test_kernel_without_esp_runs_programs_only_for_the_flow_cache(mode: str, mon
     assert (result.mtu, result.fastdp_problem) == (65521, "encrypted without ESP: no module")
     assert (result.kernel is None) == (mode == "off")
     assert result.kernel is None or not result.encryption.is_trusted("10.0.0.2")
+
+
+@pytest.mark.parametrize("lacks", ["ESP", "eBPF"])
+def test_router_that_cannot_use_esp_removes_the_previous_routers_rules(
+    lacks: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("fastdp.ipsec.find_esp_problem", lambda: "no module" if lacks == "ESP" else "")
+    if lacks == "eBPF":
+        monkeypatch.setattr(host_datapath, "AttachedPrograms", Mock(side_effect=KernelError("no BPF")))
+    with namespace() as host:
+        run("ip", "netns", "exec", host, "nft", "add table inet weave_esp")
+        result = within(host, lambda: prepare_host_datapath(settings(password="secret"), NAME, lock_host(), LOG))
+        os.close(result.tap)
+        if result.kernel is not None:
+            result.kernel.close()
+        assert "weave_esp" not in run("ip", "netns", "exec", host, "nft", "list tables")
+
+
+@pytest.mark.parametrize(("underlay_mtu", "advice"), [(1280, "needs --mtu 1230"), (576, "with any --mtu")])
+def test_small_underlay_gets_no_advice_that_the_flag_would_refuse(
+    underlay_mtu: int, advice: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(host_datapath, "find_underlays", lambda peers: [Mock(mtu=underlay_mtu, v6=False)])
+    with caplog.at_level("WARNING"):
+        set_up("--mtu", "auto")
+    assert advice in caplog.text
