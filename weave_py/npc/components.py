@@ -374,4 +374,4 @@ class NpcListeners(Component):
     async def _get_readiness(self, request: Request) -> Response:
         reasons = self._controller.degraded or dict.fromkeys(self._controller.unlisted_kinds(), "not all known yet")
         text = "".join(f"{reason}: {text}\n" for reason, text in reasons.items())
-        return Response(text or "ok\n", 200 if self._controller.ready else 503)
+        return Response("ok\n") if self._controller.ready else Response(text or "rules: not written yet\n", 503)

@@ -203,7 +203,7 @@ class StandaloneNetwork(Extension):
         # These may have further attachments of any kind, as with Multus.
         recorded.update(self._owners.owned)
         self._connected = (self._connected | recorded) & pod_ids
-        self._missing = self._list_missing_pods()
+        self._missing = self._list_missing_pods(self._settled_ports)
         self._is_unrecognised = not self._is_recognised and bool(self._missing)
         if self._has_new_nodes or earlier != (wiring.tunnel_versions, self._is_unrecognised):
             self._update_nodes()
@@ -213,11 +213,11 @@ class StandaloneNetwork(Extension):
             self._node.change_bridge(wiring.bridge)
         self._report_wiring(now)
 
-    def _list_missing_pods(self) -> set[str]:
-        """A status counts as stale only if the pod's recorded port has gone, and no unrecorded one may be its next."""
+    def _list_missing_pods(self, open_ports: Set[str]) -> set[str]:
+        """A status counts as stale only if the pod's recorded port has gone, and no open one may be its next."""
         wiring = self._wiring
         pod_ids = {_identify_pod(pod) for pod in self._pods.values() if pod.addresses and not pod.lacks_sandbox}
-        if self._settled_ports.isdisjoint(wiring.unrecorded_ports):
+        if open_ports.isdisjoint(wiring.unrecorded_ports):
             pod_ids -= self._connected - wiring.foreign_pods
             if wiring.unrecorded_ports:
                 # A new status may have overtaken the result of a port that is still closed.
@@ -229,8 +229,9 @@ class StandaloneNetwork(Extension):
         owners, model, self._addresses = self._owners, self._model, {}
         closed = owners.orphans.union(owners.waiting if self._closes_new_pods and self._has_policies else ())
         ports, held = {}, set(chain(*(one.addresses for one in self._wiring.sandboxes)))
+        missing = self._missing if self._closes_new_pods else self._list_missing_pods(self._wiring.other_ports)
         for pod in self._pods.values():
-            addresses = pod.addresses if _identify_pod(pod) in self._missing and held.isdisjoint(pod.addresses) else ()
+            addresses = pod.addresses if _identify_pod(pod) in missing and held.isdisjoint(pod.addresses) else ()
             if sandbox := owners.owned.get(_identify_pod(pod)):
                 addresses = ports[sandbox.port] = sandbox.addresses
             model.admit(*pod.key, pod.uid, addresses)

@@ -518,6 +518,16 @@ def test_pods_without_results_are_reported_and_keep_their_policies(bed: Bed) -> 
     bed.expect_closed((NEW, FREE), (THIRD, NEW))
 
 
+def test_open_startup_filters_a_pod_without_a_result_by_its_status(bed: Bed) -> None:
+    bed.add_pod("shop/free", FREE)
+    bed.start("--startup=open")
+    bed.results = bed.results.with_name("elsewhere")
+    bed.results.mkdir()
+    bed.add_pod("jail/new", NEW)
+    wait_until("the pod is filtered", lambda: not bed.list_arrivals((FREE, NEW)), _WAIT_S)
+    assert bed.daemon.ready(), "this came before the port's time for its result had ended"
+
+
 def test_port_stays_closed_across_a_restart_until_its_result_is_written(bed: Bed) -> None:
     bed.add_pod("shop/free", FREE)
     bed.start()
