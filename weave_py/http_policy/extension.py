@@ -128,7 +128,8 @@ class HttpPolicyExtension(Extension):
         was_off, now = self._sessions.is_off, time.monotonic()
         session = self._sessions.record_request(request["agent"], request["serial"], reports, request["off"], now)
         self._sessions.forget_reports(set(request["abandoned"]))
-        self._has_report.set()
+        if not request.get("partial"):
+            self._has_report.set()
         for fields in request["denials"]:
             self._record_denial(Denial(**select_fields(Denial._fields, fields)))
         if not await self._commit_ports(force=was_off != self._sessions.is_off) or self._published is None:

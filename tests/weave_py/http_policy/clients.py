@@ -17,6 +17,13 @@ class Http2Client:
         lax = config.H2Configuration(validate_outbound_headers=False, normalize_outbound_headers=False)
         self._sock, self._session = sock, connection.H2Connection(lax)
         self._session.initiate_connection()
+        self.responses = 0
+
+    def begin_requests(self, method, path, count):
+        """They are sent with the next request."""
+        block = [(":method", method), (":scheme", "http"), (":authority", "api"), (":path", path)]
+        for _ in range(count):
+            self._session.send_headers(self._session.get_next_available_stream_id(), block, end_stream=True)
 
     def send_request(self, method, path, *fields, body=b"", scheme="http", authority="api"):
         """Return the status; None if the stream or the connection was ended instead."""
@@ -27,12 +34,23 @@ class Http2Client:
             self._session.send_data(stream, body, end_stream=True)
         self._sock.sendall(self._session.data_to_send())
         while received := self._sock.recv(65536):
-            for event in self._session.receive_data(received):
+            for event in self._read_events(received):
                 if isinstance(event, events.ResponseReceived) and event.stream_id == stream:
                     return int(dict(event.headers)[b":status"])
                 if isinstance(event, events.ConnectionTerminated | events.StreamReset):
                     return None
         return None
+
+    def await_responses(self, count):
+        while self.responses < count:
+            received = self._sock.recv(65536)
+            assert received, "the connection has ended"
+            self._read_events(received)
+
+    def _read_events(self, received):
+        found = self._session.receive_data(received)
+        self.responses += sum(isinstance(event, events.ResponseReceived) for event in found)
+        return found
 
     def ignore_goaway(self):
         """Read up to a GOAWAY, and go on as a client does that has not received it yet."""

@@ -108,6 +108,59 @@ def test_client_that_starts_while_weave_npc_is_down_waits_for_it(shop):
         restart_npc(shop)
     assert unheld == [200, 403] and not answered
     assert [request.result() for request in held] == [200, 200, 403]
+    wait_until("the denial is shown", lambda: "GET /admin from shop/late" in str(shop.ask("drops")), 60)
+
+
+def test_known_client_is_refused_without_a_wait(shop):
+    enforce_policy(
+        shop, [{"from": [{"podSelector": {"matchLabels": {"app": "none"}}}], "matches": [{"method": "PUT"}]}]
+    )
+    with shop.connect(shop.client, servers.HTTP2) as sock:
+        client = Http2Client(sock)
+        client.begin_requests("PUT", "/", 1)
+        # These are never held, so they would overtake it.
+        assert [client.send_request("GET", "/admin") for _ in range(2)] == [403, 403]
+        assert client.responses == 3
+
+
+def test_requests_of_one_client_are_held_up_to_a_limit(shop):
+    shop.npc.kill()
+    with shop.connect(shop.other, servers.HTTP2) as sock:
+        client = Http2Client(sock)
+        client.begin_requests("GET", "/public", 260)
+        assert client.send_request("GET", "/admin") == client.send_request("GET", "/admin") == 403
+        unheld = client.responses
+        restart_npc(shop)
+        client.await_responses(262)
+    assert 12 <= unheld < 260
+
+
+_PATIENT_NPC = """
+from weave_py.http_policy import extension
+from weave_py.programs.npc import main
+extension._FIRST_REPORT_TIMEOUT_S = 600
+main()
+"""
+
+
+def test_restarted_weave_npc_awaits_the_process_that_has_the_guards(shop):
+    request = {"agent": "new", "serial": 0, "reports": {}, "denials": [], "abandoned": [], "hold": False, "off": False}
+    answers = []
+
+    def send_partial_report():
+        with contextlib.suppress(OSError):
+            answers.append(shop.ask("http-sync", **request, partial=True))
+        return len(answers) == 2
+
+    shop.agent.send_signal(signal.SIGSTOP)
+    shop.npc.kill()
+    shop.npc.wait()
+    shop.npc = shop.start_npc(shop.node, program=("-c", _PATIENT_NPC))
+    wait_until("weave-npc has answered twice", send_partial_report, 60)
+    shop.agent.send_signal(signal.SIGCONT)
+    wait_until("weave-npc is ready", lambda: shop.ask("status")["ready"], 60)
+    restart_npc(shop)
+    assert answers == [None, None]
 
 
 def test_stream_that_crosses_the_goaway_of_an_upgrade_is_answered(shop):

@@ -73,10 +73,12 @@ class Shop:
         self.bed.routers.append(weave_nodes.start_router(self.bed, self.node, self.api, _VARIABLES))
         weave_nodes.await_ready(self.bed.routers[-1])
 
-    def start_npc(self, node: Host, flag: str = "--http-policy") -> "subprocess.Popen[bytes]":
+    def start_npc(
+        self, node: Host, flag: str = "--http-policy", program: tuple[str, str] = ("-m", "weave_py.programs.npc")
+    ) -> "subprocess.Popen[bytes]":
         flags = [f"--node-name={format_node_name(node.number)}", f"--api-server={self.api.url}"]
         flags += [f"--socket={self._locate_socket(node)}", flag]
-        return self.spawn(node, f"npc{node.number}", sys.executable, "-m", "weave_py.programs.npc", *flags)
+        return self.spawn(node, f"npc{node.number}", sys.executable, *program, *flags)
 
     def start_agent(self, *flags: str) -> "subprocess.Popen[bytes]":
         ready = self.directory / f"ready-{next(_NUMBERS)}"

@@ -112,7 +112,7 @@ class Agent:
     def _is_ready(self) -> bool:
         """A pod that no process can guard must not hold up an upgrade. One that only the predecessor guards must."""
         if self._is_off:
-            return bool(self._serial) and not any(self._context.directory.iterdir())
+            return bool(self._serial) and not self._list_directories()
         reports = ((guard, guard.get_report()) for guard in self._guards.values())
         return bool(self._serial) and all(one and not (one.error and guard.has_successor()) for guard, one in reports)
 
@@ -145,8 +145,12 @@ class Agent:
         """Send the reports, and apply the answer. Returns whether there was one."""
         request = {"ask": wire.TOPIC, "agent": self._context.agent, "serial": self._serial, "off": self._is_off}
         reports = {name: report._asdict() for name, guard in self._guards.items() if (report := guard.get_report())}
-        denials = [denial._asdict() for guard in self._guards.values() for denial in guard.take_denials()]
+        # The guards keep their denials until weave-npc can be reached.
+        denials = [
+            one._asdict() for guard in self._guards.values() if not self._failure for one in guard.take_denials()
+        ]
         request |= {"hold": hold, "reports": reports, "denials": denials, "abandoned": abandoned}
+        request["partial"] = not reports.keys() >= self._list_directories()
         response = await self._send_request(request)
         if (failure := response.get("error", "")) and failure != self._failure:
             self._log.warning("Waiting for a weave-npc with --http-policy at %s: %s", self._socket_path, failure)
@@ -170,7 +174,7 @@ class Agent:
         self._serial, self._context = answer["serial"], self._context._replace(bridge=answer["bridge"])
         self._orphans = set(answer["orphans"])
         if answer["whole"]:
-            self._leftovers = {path.name for path in self._context.directory.iterdir()}
+            self._leftovers = self._list_directories()
             self._specs, self._peers = {}, {}
         for name, change in answer["peers"].items():
             before = self._peers.pop(name, frozenset())
@@ -190,6 +194,10 @@ class Agent:
             self._running[name] = self._tasks.create_task(self._run_guard(name))
         for name in self._omit_orphans(self._guards):
             self._guards[name].set_spec(self._specs.get(name), self._peers)
+
+    def _list_directories(self) -> set[str]:
+        """The names of the guards of all processes on this node."""
+        return {path.name for path in self._context.directory.glob("*")}
 
     def _omit_orphans(self, names: Iterable[str]) -> set[str]:
         return {name for name in names if wire.extract_port(name) not in self._orphans}
