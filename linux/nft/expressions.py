@@ -198,6 +198,11 @@ def has_socket() -> Expression:
     return _load_meta(_META_SKUID) + _compare_register(_pack_native(_NO_UID), negate=True)
 
 
+def socket_of_other_user(uid: int) -> Expression:
+    """Packets of a socket that another user has created."""
+    return _load_meta(_META_SKUID) + _compare_register(_pack_native(uid), negate=True)
+
+
 def socket_cgroup(level: int, digest: int) -> Expression:
     """Packets whose socket is in or below the cgroup (v2) at this level whose ID has this hash. Not at POSTROUTING."""
     return _load_cgroup_digest(level) + _compare_register(_pack_native(digest))

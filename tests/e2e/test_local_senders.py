@@ -140,6 +140,23 @@ def test_datagram_of_another_process_is_dropped(mesh: Mesh, uid: int, to_service
         assert not mesh.delivers(lambda: sock.sendto(mesh.packet, SERVICE if to_service else (mesh.peer, VXLAN_PORT)))
 
 
+def test_datagram_of_another_user_is_dropped_after_the_operator_has_classified_it(mesh: Mesh) -> None:
+    chain = "type route hook output priority -150; meta l4proto udp meta priority set 0x10010;"
+    send = (
+        f"import os, socket, contextlib; os.setuid({NOBODY})\n"
+        f"with contextlib.suppress(PermissionError):"
+        f" socket.socket(type=socket.SOCK_DGRAM).sendto({mesh.packet!r}, ({mesh.peer!r}, {VXLAN_PORT}))"
+    )
+    run(*inside(mesh.host, "nft", f"table ip shaper {{ chain out {{ {chain} }}; }}"))
+    try:
+        assert not mesh.delivers(lambda: run(*inside(mesh.host, sys.executable, "-c", send)))
+        with mesh.open_socket() as sock:
+            mesh.await_delivery(lambda: sock.sendto(PAYLOAD, ("10.32.0.2", VXLAN_PORT)))
+    finally:
+        run(*inside(mesh.host, "nft", "delete table ip shaper"))
+    wait_until("the link uses fastdp", lambda: all_fast(mesh.testbed), TIMEOUT_S)
+
+
 @pytest.mark.parametrize("mark", [WEAVE_NET_MARK[0], ROUTER_PRIORITY])
 def test_datagram_with_a_mark_is_dropped(mesh: Mesh, mark: int) -> None:
     with mesh.open_socket(0) as sock:

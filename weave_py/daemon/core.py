@@ -1,6 +1,7 @@
 """Constructs the parts of the router on which other components build."""
 
 import logging
+import os
 import random
 import secrets
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -191,6 +192,7 @@ def plan_rules(settings: Settings, *, is_node: bool = False) -> FirewallPlan:
         is_node=is_node,
         distrusts_net_raw=is_node or bool(settings.passwords),
         dscp=settings.dscp,
+        router_uid=os.geteuid(),
     )
 
 

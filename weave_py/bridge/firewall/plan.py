@@ -59,6 +59,7 @@ class FirewallPlan(NamedTuple):
     dscp: int = 0
     # Another program's address on the bridge gives this host a route into the overlay too.
     has_foreign_address: bool = False
+    router_uid: int = 0
 
     @property
     def restricts_routing(self) -> bool:

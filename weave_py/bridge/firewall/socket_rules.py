@@ -79,8 +79,7 @@ def filter_sockets(plan: FirewallPlan) -> Iterator[PlannedRule]:
     if plan.mesh_port is None or not has_input_at_postrouting():
         return
     refuse = (nf.counter(), nf.drop())
-    if any(_filter_routed_sockets(plan)):
-        yield PlannedRule("of sockets", (nf.has_no_input(), nf.has_socket(), nf.jump(ROUTED_SOCKETS)))
+    yield PlannedRule("of sockets", (nf.has_no_input(), nf.has_socket(), nf.jump(ROUTED_SOCKETS)))
     yield PlannedRule("VXLAN of other sockets", (HAS_FOREIGN_TAG, nf.has_no_input(), *refuse))
     yield PlannedRule("into our VXLAN devices", (tunnel_guard.INTO_VXLAN_DEVICE, *refuse))
     yield PlannedRule(f"into {_DEVICE_PREFIX}*", (nf.out_interface_prefix(_DEVICE_PREFIX), *refuse))
@@ -90,6 +89,9 @@ def _filter_routed_sockets(plan: FirewallPlan) -> Iterator[PlannedRule]:
     """Check a socket's packet when DNAT has settled its destination, and before source NAT hides its source."""
     if plan.mesh_port is None:
         return
+    # The operator's rules in the hook OUTPUT may have replaced the tag with a traffic class.
+    of_other_user = (nf.socket_of_other_user(plan.router_uid), tunnel_guard.OF_OTHER_SOCKET)
+    yield PlannedRule(f"UDP of other users than {plan.router_uid}", (*of_other_user, nf.jump(OTHER_SOCKETS)))
     # Our own NAT starts conntrack before the plan says so.
     if plan.tracking or plan.list_masqueraded():
         translated = (tunnel_guard.OF_OTHER_SOCKET, nf.ct_has_dnat())

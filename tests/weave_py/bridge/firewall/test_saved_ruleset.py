@@ -41,6 +41,7 @@ CHANGES = {
     "tracking": False,
     "expect_npc": True,
     "dscp": 46,
+    "router_uid": 1000,
     "distrusts_net_raw": True,
     "is_node": True,
     "route_from": (ip_network("192.168.1.0/24"),),
