@@ -220,8 +220,8 @@ class EbpfDataPath(VxlanDataPath):
         self.underlay.remove_link(forwarder, linger=self._allows_cleartext(format_host(forwarder.route.next_hop)))
         self.table.release_source(forwarder.route.next_hop)
 
-    def send_by_device(self, route: KernelRoute, vni: int, probe: bytes) -> bool:
-        return self.kernel.send_probe(maps.pack_probe_order(route, vni, probe))
+    def send_by_device(self, route: KernelRoute, vni: int, probe: bytes, priority: int) -> bool:
+        return self.kernel.send_probe(maps.pack_probe_order(route, vni, probe, priority))
 
     def read_link_counters(self, index: int) -> LinkCounters:
         # A report asks for every link, and each reading copies the counters of all links and CPUs.

@@ -447,7 +447,7 @@ SECTION("weave_transmit") int frame_to_transmit(struct __sk_buff *skb)
 
 #define PROBE_HEAD 64
 // A probe's first bytes, after which it has only zeros, and how to send it. fastdp/maps.py encodes it.
-struct probe_order { __u8 head[PROBE_HEAD]; struct peer route; __u32 vni, size; };
+struct probe_order { __u8 head[PROBE_HEAD]; struct peer route; __u32 vni, size, priority; };
 
 // Returns 0 if a VXLAN device has taken the probe.
 SECTION("send_probe") int order_from_daemon(struct __sk_buff *skb)
@@ -456,6 +456,7 @@ SECTION("send_probe") int order_from_daemon(struct __sk_buff *skb)
     if (load_bytes(skb, 0, &order, sizeof(order)) || change_tail(skb, PROBE_HEAD, 0) || change_tail(skb, order.size, 0) ||
         set_tunnel_key(skb, &order.route, order.vni, ORIGIN_TTL))
         return -1;
+    skb->priority = order.priority;
     clone_redirect(skb, order.route.device, 0);
     // The kernel returns the frame to the daemon, whose buffer is small.
     return change_tail(skb, PROBE_HEAD, 0);

@@ -22,6 +22,7 @@ from fastdp.link import FastLink
 from fastdp.link_probes import FastProber
 from fastdp.maps import KernelRoute, LinkCounters, format_host
 from fastdp.transmit_devices import Tunnel
+from mesh.base.config import ROUTER_PRIORITY
 from mesh.base.interfaces import AttrValue, ConnectionParams, OverlayError
 from mesh.base.names import PeerName, address_text, peer_label
 from mesh.base.probing import Prober, has_failover
@@ -93,8 +94,8 @@ class VxlanDataPath(ABC):
     @abstractmethod
     def unregister(self, forwarder: "FastForwarder") -> None: ...
 
-    def send_by_device(self, route: KernelRoute, vni: int, probe: bytes) -> bool:
-        """Have a VXLAN device send a probe. Return False if this data path cannot."""
+    def send_by_device(self, route: KernelRoute, vni: int, probe: bytes, priority: int) -> bool:
+        """Have a VXLAN device send a probe or a heartbeat. Return False if this data path cannot."""
         return False
 
     @abstractmethod
@@ -152,6 +153,11 @@ class FastForwarder:
         self.esp_link: EspLink | None = None
         self._counters_at_start = LinkCounters()
         self._socket = udp.connect_socket(params.local_address[0], remote, port)
+        # Only heartbeats prove the path to a peer that answers no probes. Weave Net sends its frames to their source,
+        # which a device takes from the route before Linux 6.0.
+        self._has_device_heartbeats = not self.prober.can_probe and (
+            is_weave_py(params) or udp.find_source(remote, port) == params.local_address[0]
+        )
         self._timer = LinkTimer(path.loop, self.link)
         self._stopped = False
 
@@ -302,7 +308,13 @@ class FastForwarder:
     # --- effects of the link's state machine and of its prober ---
 
     def send_heartbeat(self, receiving: bool | None) -> int | None:
-        return self.send_special(encode_heartbeat(self.connection_uid, self._path.mtu, receiving))
+        heartbeat = encode_heartbeat(self.connection_uid, self._path.mtu, receiving)
+        if not self._has_device_heartbeats:
+            return self.send_special(heartbeat)
+        with contextlib.suppress(OSError):
+            udp.refresh_route(self._socket)
+        # By this priority, the underlay's program recognises a heartbeat.
+        return self.send_probe_frame(heartbeat, ROUTER_PRIORITY)
 
     def expect_heartbeat(self) -> None:
         self.link.expect_heartbeat(self._path.loop.time())
@@ -319,7 +331,7 @@ class FastForwarder:
             return None
         return self._send_packet(encode_packet(own_id, peer_id, frame))
 
-    def send_probe_frame(self, frame: bytes) -> int | None:
+    def send_probe_frame(self, frame: bytes, priority: int = 0) -> int | None:
         """The host may treat a socket's packets differently from a device's, as a firewall that tests their owner does.
 
         Only the socket can send more than the route's MTU, and so find out whether that still applies.
@@ -328,7 +340,7 @@ class FastForwarder:
         fits = self.link.path_mtu is None and (self.read_path_mtu() or 0) >= self.link.required_mtu
         if own_id is None or peer_id is None or not fits:
             return self.send_special(frame)
-        is_sent = self._path.send_by_device(self.route, make_vni(own_id, peer_id), frame)
+        is_sent = self._path.send_by_device(self.route, make_vni(own_id, peer_id), frame, priority)
         return None if is_sent else self.send_special(frame)
 
     def on_health_changed(self, healthy: bool) -> None:
@@ -343,8 +355,7 @@ class FastForwarder:
         if (path_mtu := self.read_path_mtu()) is not None and path_mtu < self.link.required_mtu:
             with contextlib.suppress(OSError):
                 udp.ROUTE_FLUSH[self._v6].write_text("1")
-                # The socket would keep its old route until the next packet.
-                self._socket.connect(self._socket.getpeername())
+                udp.refresh_route(self._socket)
 
     def rekey(self) -> None:
         if self.esp is None:

@@ -29,7 +29,7 @@ _RETAINED = 0x8000
 KEY = struct.Struct("=I")
 _CONFIG = struct.Struct("=7I4x")
 _PEER = struct.Struct("=16s16sIIIBBBBHH")
-_PROBE_ORDER = struct.Struct(f"=64s{_PEER.size}sII")
+_PROBE_ORDER = struct.Struct(f"=64s{_PEER.size}sIII")
 _HOST_V4 = struct.Struct("=I12x")
 # <linux/bpf.h>: BPF_F_TUNINFO_IPV6, BPF_F_ZERO_CSUM_TX, BPF_F_DONT_FRAGMENT.
 _IPV6, _NO_CHECKSUM, _NO_FRAGMENTS = 1, 2, 4
@@ -203,9 +203,9 @@ def mac_key(mac: bytes) -> bytes:
     return mac + b"\0\0"
 
 
-def pack_probe_order(route: KernelRoute, vni: int, probe: bytes) -> bytes:
+def pack_probe_order(route: KernelRoute, vni: int, probe: bytes, priority: int) -> bytes:
     """Encode `struct probe_order`. The probe must have only zeros after its first bytes."""
-    return _PROBE_ORDER.pack(probe, route.pack(), vni, len(probe))
+    return _PROBE_ORDER.pack(probe, route.pack(), vni, len(probe), priority)
 
 
 def pack_deadline(until: float) -> bytes:

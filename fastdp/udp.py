@@ -51,6 +51,20 @@ def connect_socket(local: str, remote: str, port: int, policy: XfrmPolicy | None
     return sock
 
 
+def refresh_route(sock: socket.socket) -> None:
+    """Look up the route of a connected socket, which keeps its old one until the next packet. Raises OSError."""
+    sock.connect(sock.getpeername())
+
+
+def find_source(remote: str, port: int) -> str | None:
+    """Return the source address that the route to a host selects, or None if there is no route."""
+    family = socket.AF_INET6 if ":" in remote else socket.AF_INET
+    with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as sock:
+        sock.connect((remote, port))
+        return str(sock.getsockname()[0])
+    return None
+
+
 def open_esp_socket(version: int) -> socket.socket:
     """Return a socket at the first free one of `ESP_PORTS`, whose datagrams the kernel takes as ESP. Raises OSError."""
     with contextlib.ExitStack() as on_failure:

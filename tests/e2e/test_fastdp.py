@@ -8,6 +8,7 @@ import pytest
 from fastdp.ipsec import find_esp_problem
 from fastdp.maps import pack_host
 from lab.net import inside, load_factor, run
+from lab.releases import FINAL_BUILD
 from lab.router import wait_until, weave
 from lab.traffic import ping, run_echo_session, send_tcp_stream
 from tests.clusters import Cluster, chain_links, cluster, mesh_links
@@ -27,6 +28,7 @@ from tests.e2e.fast_links import (
     started,
 )
 from tests.frames import assert_floods_arrive_once
+from tests.releases import require_release
 from tests.traffic import assert_all_traffic_passes
 
 
@@ -260,14 +262,33 @@ def test_chain_over_an_ipv6_underlay_relays_in_the_kernel() -> None:
         assert fastdp(testbed, 2)["Counts"]["relayed"] > 100
 
 
+def drop_vxlan_of_devices(host: str) -> None:
+    rules = "type filter hook output priority 0; meta skuid 0 accept; udp dport 6784 drop;"
+    run(*inside(host, "nft", f"table inet owner {{ chain out {{ {rules} }}; }}"))
+
+
 @pytest.mark.slow
+def test_heartbeats_to_a_peer_without_probes_take_the_way_of_frames() -> None:
+    with cluster(fastdp=True) as testbed:
+        host = testbed.underlay.host(1).namespace
+        drop_vxlan_of_devices(host)
+        testbed.start(1, [], wait=False)
+        testbed.start(2, [1], build=require_release(FINAL_BUILD))
+        wait_until("router 1 answers", testbed.routers[1].is_responding, 60)
+        attached = containers(testbed)
+        wait_until("sleeve carries the frames", lambda: ping(attached[1], "10.32.0.2") and none_fast(testbed), BACK)
+        run(*inside(host, "nft", "delete table inet owner"))
+        wait_until("the link uses fastdp", lambda: all_fast(testbed), BACK)
+        run("ip", "-n", host, "route", "add", testbed.address(2), "dev", "eth0", "mtu", "1200")
+        wait_until("the route's MTU is noticed", lambda: "path MTU 1200" in reason(testbed, 1), BACK)
+
+
 @pytest.mark.slow
 def test_firewall_that_passes_only_the_routers_sockets_moves_the_link_to_sleeve() -> None:
     with cluster(fastdp=True) as testbed:
         attached = started(testbed, 2)
         host = testbed.underlay.host(1).namespace
-        rules = "type filter hook output priority 0; meta skuid 0 accept; udp dport 6784 drop;"
-        run(*inside(host, "nft", f"table inet owner {{ chain out {{ {rules} }}; }}"))
+        drop_vxlan_of_devices(host)
         wait_until("sleeve carries the frames", lambda: ping(attached[1], "10.32.0.2") and none_fast(testbed), BACK)
         assert ping(attached[2], "10.32.0.1", count=10) and none_fast(testbed)
         run(*inside(host, "nft", "delete table inet owner"))

@@ -181,7 +181,7 @@ class Host:
     def ignore(self, *arguments: object) -> None:
         pass
 
-    on_established = on_health_changed = add_session = end_session = unregister = ignore
+    on_established = on_health_changed = add_session = end_session = unregister = send_by_device = ignore
 
 
 @dataclass
@@ -216,6 +216,7 @@ class Pair:
             return Socket(self.hosts[int(local[-1]) - 1], policy and policy.spi)
 
         self._monkeypatch.setattr(udp, "connect_socket", connect_socket)
+        self._monkeypatch.setattr(udp, "refresh_route", lambda sock: None)
         self._monkeypatch.setattr(udp, "read_path_mtu", lambda sock: sock.host.known_mtu - esp.packet_overhead(1376))
         for host in self.hosts:
             host.start()
