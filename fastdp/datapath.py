@@ -139,6 +139,8 @@ class EbpfDataPath(VxlanDataPath):
             raise OverlayError("the underlay is IPv6")
         if params.session_key is not None and self._ipsec is None:
             raise OverlayError(f"encrypted without ESP: {self._ipsec_problem}")
+        if self.mtu > maps.MAX_MTU:
+            raise OverlayError(f"the MTU {self.mtu} exceeds {maps.MAX_MTU}, the most that eBPF carries")
         if len(self._links) >= maps.MAX_HOPS:
             raise OverlayError(f"{maps.MAX_HOPS} links are carried by the kernel already")
         try:

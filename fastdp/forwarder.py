@@ -11,6 +11,7 @@ import logging
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
+from ipaddress import IPv6Address
 from typing import TYPE_CHECKING
 
 from fastdp import udp
@@ -109,7 +110,7 @@ class VxlanDataPath(ABC):
 class FastForwarder:
     """fastdp on one connection (`mesh.overlay.interfaces.Forwarder`, `FastLinkEffects`, `ProberEffects`).
 
-    `esp` is set if the link is encrypted.
+    `esp` is set if the link is encrypted. Raises OverlayError, OSError.
     """
 
     def __init__(
@@ -128,6 +129,8 @@ class FastForwarder:
         self.port = port = path.choose_port(params)
         remote = params.remote_address[0]
         self._v6 = ":" in remote
+        if self._v6 and IPv6Address(remote).is_link_local:
+            raise OverlayError("the peer's address is link-local")
         self._endpoint = address_text((remote, port))
         self._label = peer_label(params.remote, params.remote_nickname)
         self.connection_uid = params.connection_uid

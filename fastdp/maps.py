@@ -3,6 +3,7 @@
 Numbers are in host byte order. A host's address has 16 bytes: IPv6, or IPv4 as a number followed by zeros.
 """
 
+import mmap
 import struct
 from collections import Counter
 from enum import IntEnum
@@ -11,6 +12,7 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import NamedTuple, Protocol
 
 from fastdp.codec import SHORT_ID_MASK
+from mesh.overlay.frames import ETHERNET_HEADER
 
 NO_SHORT_ID = 0xFFFF
 # The next hops in one entry of `trees`. Further ones are in the entry whose key also has this bit.
@@ -46,6 +48,9 @@ _COUNTS = struct.Struct("=32Q")
 _LINKS = _COUNTS.size + 2 * 56
 _UPCALL = struct.Struct(">B3xI16s")
 UPCALL_SIZE = _UPCALL.size
+# The largest MTU whose frames can become upcalls: a program grows no frame beyond the kernel's SKB_MAX_ALLOC, which is
+# four pages less struct skb_shared_info.
+MAX_MTU = 4 * mmap.PAGESIZE - 320 - UPCALL_SIZE - ETHERNET_HEADER
 CPU_SIZE = _LINKS + MAX_LINKS * _TRAFFIC.size
 TREE_SIZE = _TREE.size + 2 * TREE_HOPS
 

@@ -6,7 +6,7 @@ from ipaddress import IPv6Address
 import pytest
 
 from fastdp.ipsec import find_esp_problem
-from fastdp.maps import pack_host
+from fastdp.maps import MAX_MTU, pack_host
 from lab.net import inside, load_factor, run
 from lab.releases import FINAL_BUILD
 from lab.router import wait_until, weave
@@ -30,6 +30,7 @@ from tests.e2e.fast_links import (
 from tests.frames import assert_floods_arrive_once
 from tests.releases import require_release
 from tests.traffic import assert_all_traffic_passes
+from weave_py.bridge.device import MAX_TAP_MTU
 
 
 @pytest.mark.slow
@@ -260,6 +261,34 @@ def test_chain_over_an_ipv6_underlay_relays_in_the_kernel() -> None:
         assert_all_traffic_passes(attached, 1_000_000)
         assert "fd99::2" in weave(testbed.underlay.host(1), "status", "fastdp")
         assert fastdp(testbed, 2)["Counts"]["relayed"] > 100
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(MAX_MTU > MAX_TAP_MTU, reason="pages are so large that eBPF carries every MTU: pages of 4 KB")
+def test_underlay_beyond_the_limit_of_ebpf_gets_fastdp_by_mtu_auto_and_else_a_reason() -> None:
+    with cluster(fastdp=True) as testbed:
+        for number in (1, 2):
+            testbed.underlay.host(number)
+            testbed.underlay.set_mtu(number, 65520)
+        run("ip", "-n", testbed.underlay.switch, "link", "set", "br0", "mtu", "65520")
+        attached = started(testbed, 2, "--mtu", "auto")
+        assert ping(attached[1], "10.32.0.2", size=MAX_MTU - 28, df=True)
+        testbed.routers[1].stop()
+        testbed.start(1, [2], "--mtu", str(MAX_MTU + 1))
+        testbed.await_links(mesh_links(2))
+        assert f"exceeds {MAX_MTU}" in reason(testbed, 1)
+
+
+@pytest.mark.slow
+def test_link_between_link_local_addresses_says_why_it_uses_sleeve() -> None:
+    with cluster(fastdp=True) as testbed:
+        for number in (1, 2):
+            host = testbed.underlay.host(number).namespace
+            run("ip", "-n", host, "address", "add", f"fe80::{number}/64", "dev", "eth0", "nodad")
+        testbed.start(1, [], wait=False)
+        testbed.start(2, ["[fe80::1%eth0]"])
+        wait_until("the link is established", lambda: testbed.neighbours(2) == {1}, 60)
+        assert "link-local" in reason(testbed, 2)
 
 
 def drop_vxlan_of_devices(host: str) -> None:

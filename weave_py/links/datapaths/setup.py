@@ -17,6 +17,7 @@ from fastdp.esp import MAX_OVERHEAD_BYTES
 from fastdp.inherited import InheritedPrograms, find_inherited
 from fastdp.ipsec import EncryptionPlan
 from fastdp.kernel import AttachedPrograms, KernelError, LoadedPrograms
+from fastdp.maps import MAX_MTU
 from fastdp.underlay import UnderlayOptions
 from fastdp.underlay_programs import attach_ahead
 from linux.bpf.elf import ObjectError
@@ -46,7 +47,7 @@ _MIN_JUMBO_MTU = 2000
 def fastdp_mtu(underlay: UnderlayLink, *, esp: bool) -> int:
     """Return the largest container MTU that fastdp carries over an underlay, in bytes."""
     overhead = OVERHEAD_BYTES + (IPV6_EXTRA_BYTES if underlay.v6 else 0) + (MAX_OVERHEAD_BYTES if esp else 0)
-    return min(underlay.mtu, MAX_TAP_MTU) - overhead
+    return min(min(underlay.mtu, MAX_TAP_MTU) - overhead, MAX_MTU)
 
 
 def choose_mtu(underlays: Sequence[UnderlayLink], *, esp: bool) -> int:
