@@ -137,10 +137,13 @@ class FlowAttribution:
         """Record a flow, unless it has no pod of this node at either end, or fits the kubelet's schedule."""
         source, destination = (self.owners.find_pod(address, sighting.at) for address in sighting[:2])
         is_outbound, is_inbound = (pod is not None and pod.node == self._node for pod in (source, destination))
-        if not (is_outbound or is_inbound):
+        is_from_node = sighting.source in self.node_addresses
+        # This node applies the rules of a remote pod after SNAT, and that pod's node never sees what they deny.
+        is_masqueraded = is_from_node and sighting.denied and destination is not None and not is_inbound
+        if not (is_outbound or is_inbound or is_masqueraded):
             return
         may_be_probes = False
-        if from_own_node := sighting.source in self.node_addresses:
+        if from_own_node := is_from_node and not is_masqueraded:
             if destination is None or sighting.denied or not (rest := self._subtract_probes(sighting, destination)):
                 return
             sighting = sighting._replace(source=self._find_bridge_address(sighting), packets=rest.packets)

@@ -132,6 +132,16 @@ def test_source_node_predicts_the_verdict_of_the_destinations_node(node: Recordi
     assert [(record.key.denied, record.key.provisional) for record in node.records] == [(False, True), (True, True)]
 
 
+def test_source_node_records_a_masqueraded_flow_that_it_denies_for_the_destination(node: Recording) -> None:
+    node.attribution.node_addresses = {pack("10.32.0.254")}
+    node.apply(ISOLATE_ALL)
+    node.see("10.32.0.254", REMOTE)
+    node.see("10.32.0.254", REMOTE, denied=True)
+    (record,) = node.records
+    assert node.list_pairs() == [("node:n1 (10.32.0.254)", "shop/cart")]
+    assert (record.key.denied, record.key.provisional, record.rule) == (True, False, "ingress: isolated by shop/closed")
+
+
 def test_pod_that_is_allowed_by_its_dns_name_keeps_name_and_rule_in_the_merged_flow(node: Recording) -> None:
     name = "cart-0.cart.shop.svc.cluster.local"
     node.apply(allow_name(name))
