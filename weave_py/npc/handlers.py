@@ -377,10 +377,14 @@ def _describe_flows(connection: PolicyConnection) -> list[str]:
     ends = (connection.source, connection.destination)
     way = " -> ".join(str(ip_address(end)) for end in ends)
     ended = flows.list_ended()
+    tracked = [one for one in flows.list_tracked_flows(ends) if one.connection not in ended]
+    # A packet that only the other node drops has an entry here too.
+    unanswered = flows.list_unanswered(ends) if tracked else ()
     established = [
-        f"{way}, protocol {flow.protocol}, port {flow.port}, is established and passes this node"
-        for flow in (entry.flow for entry in flows.list_tracked_flows(ends) if entry.connection not in ended)
-        if (flow.source, flow.destination) == ends
+        f"{way}, protocol {one.flow.protocol}, port {one.flow.port}, "
+        + ("has had no reply" if one.entry.original in unanswered else "is established and passes this node")
+        for one in tracked
+        if (one.flow.source, one.flow.destination) == ends
     ]
     dropped = [
         f"{way}, protocol {flow.protocol}, from port {flow.port} to {client_port}, is dropped by "

@@ -191,6 +191,12 @@ def delete_entries(denied: Iterable[TrackedFlow]) -> None:
             conntrack.delete_entry(tracked.entry)
 
 
+def list_unanswered(addresses: Collection[bytes]) -> set[FiveTuple]:
+    """Return the original tuples of these addresses' entries that have had no reply. Blocks. Raises NftError."""
+    with as_nft_error("unable to read the tracked connections"), Conntrack() as conntrack:
+        return {one.original for one in conntrack.list_entries(partial(_may_contain, addresses), only_unanswered=True)}
+
+
 def delete_unanswered(servers: Collection[bytes]) -> None:
     """Delete the entries of the packets to these addresses that have had no reply. Blocks. Raises NftError."""
     with as_nft_error("unable to delete unanswered connections"), Conntrack() as conntrack:
