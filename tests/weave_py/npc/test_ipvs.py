@@ -19,6 +19,7 @@ from pyroute2.ipvs import IPVS, IPVSDest, IPVSService
 from pyroute2.netlink.exceptions import NetlinkError
 
 from lab.net import run
+from lab.router import socket_in
 from linux.netns import run_in_namespace
 from tests.weave_py.npc.cases import CASES, Cluster, policy
 from tests.weave_py.npc.cluster_policies import EVERYWHERE, cluster_policy, egress, namespace
@@ -26,6 +27,9 @@ from tests.weave_py.npc.nodes_kernel import Node
 from tests.weave_py.npc.populated import populated
 from tests.weave_py.npc.probing import count_received
 from tests.weave_py.npc.site import BRIDGE, Probe, Site
+from tests.weave_py.npc.test_ended_connections import passes
+from tests.weave_py.npc.test_remote_ingress import connect_simultaneously, enforce, isolate, open_pair
+from tests.weave_py.npc.test_running_connections import CART
 from weave_py.containers.vacancies import delete_connections, delete_entries
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import Hook
@@ -48,6 +52,7 @@ _SERVICES = (
     (SERVICE, socket.IPPROTO_TCP, 80, 5432),
     (SERVICE, socket.IPPROTO_UDP, 80, 4242),
     (NODE, socket.IPPROTO_TCP, NODE_PORT, 5432),
+    (NODE, socket.IPPROTO_UDP, NODE_PORT, 4242),
 )
 _MASQUERADE = 0
 
@@ -177,6 +182,7 @@ def test_pod_that_spoofs_its_nodes_address_is_dropped(place: Site, node: Node, t
         assert count_received(victim, partial(call, attacker, NODE, target, port)) == 0
         assert count_received(victim, partial(call, host, NODE, target, port)) > 0
         run("ip", "netns", "exec", host, "nft", "delete chain inet weave_npc forged")
+        run("ip", "netns", "exec", host, "nft", "flush chain inet weave_npc ipvs-replies")
         if target == SERVICE:
             # Unlike a bridged packet, this one has an input interface, so the ingress rules judge it too.
             assert count_received(victim, partial(call, attacker, NODE, target, port)) == 0
@@ -235,3 +241,37 @@ def call(namespace: str, source: str, target: str, port: int) -> None:
             sock.sendto(b"forged", (target, port))
 
     run_in_namespace(f"/run/netns/{namespace}", work)
+
+
+@pytest.mark.parametrize(
+    ("app", "client", "service"),
+    [("db", CLIENT, (NODE, NODE_PORT)), ("db", FRIEND, (SERVICE, 80)), ("front", FRIEND, (SERVICE, 80))],
+    ids=["server and outside client", "server", "client"],
+)
+def test_denied_request_opens_no_way_for_replies(place: Site, app: str, client: str, service: tuple[str, int]) -> None:
+    """IPVS has a connection for it, and gives the server's datagrams the Service's address."""
+    closed = isolate(app)
+    closed["spec"]["policyTypes"].append("Egress")
+    with enforce(place, closed, hook=Hook.POSTROUTING) as stack:
+        near, far = (
+            stack.enter_context(socket_in(place.namespace_of(one), socket.SOCK_DGRAM)) for one in (client, SERVER)
+        )
+        near.bind((client, 0))
+        near.connect(service)
+        far.bind((SERVER, 4242))
+        far.connect(near.getsockname())
+        assert not passes(near, far) and not passes(far, near)
+
+
+def test_pods_that_deny_each_other_cannot_open_simultaneously_through_a_service(place: Site) -> None:
+    def add_service() -> None:
+        with IPVS() as kernel:
+            service = IPVSService(addr=SERVICE, port=port, protocol=int(socket.IPPROTO_TCP), sched_name="rr")
+            kernel.service("add", service=service)
+            kernel.dest("add", service=service, dest=IPVSDest(addr=CART, port=port, fwd_method=_MASQUERADE))
+
+    with enforce(place, isolate("front"), isolate("cart"), hook=Hook.POSTROUTING) as stack:
+        front, cart = open_pair(place, stack, kind=socket.SOCK_STREAM)
+        port = front.getsockname()[1]
+        place.on_host("n1", add_service)
+        assert not connect_simultaneously((front, (SERVICE, port)), (cart, (FRIEND, port)))

@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from tests.weave_py.npc.cases import Cluster
+from tests.weave_py.npc.cluster_policies import cluster_policy, ingress, namespace
 from tests.weave_py.npc.models import apply_object, delete_object
 from tests.weave_py.npc.nodes import Nodes
 from weave_py.npc.compiler import naming
@@ -67,9 +68,37 @@ def test_remote_peer_costs_one_element_and_an_unselected_pod_nothing() -> None:
 
 def test_remote_pod_that_allows_no_local_pod_a_datagram_costs_one_element_and_no_chain() -> None:
     shop = Shop(policy("p", app("front")), policy("q", app("front"), target={"matchLabels": {"app": "cart"}}))
-    assert not any(name.startswith("r-") for name in shop.nodes.kernels["n1"].chains)
+    assert not any(name.startswith(("rc-", "rp-")) for name in shop.nodes.kernels["n1"].chains)
     change = shop.pod("cart-2", "10.32.1.9", app="cart", node="n2")
     assert change.added.keys() == {"remote4"} and change.size() == 1
+
+
+@pytest.mark.parametrize("kind", ["NetworkPolicy", "ClusterNetworkPolicy"])
+def test_change_of_a_common_policy_costs_the_same_with_more_classes_of_remote_pods(kind: str) -> None:
+    def make_common(port: int) -> Document:
+        if kind == "NetworkPolicy":
+            ports = [{"protocol": "UDP", "port": port}]
+            return policy("all", app("db"), target={"matchExpressions": []}, ports=ports)
+        protocols = [{"udp": {"destinationPort": {"number": port}}}]
+        return cluster_policy("all", ingress("Deny", namespace("shop"), protocols=protocols))
+
+    def measure_change(classes: int) -> int:
+        own = (policy(f"p{number}", target={"matchLabels": {"app": f"a{number}"}}) for number in range(classes))
+        shop = Shop(make_common(53), *own)
+        for number in range(classes):
+            shop.pod(f"a{number}", f"10.32.9.{number}", app=f"a{number}", node="n2")
+        apply_object(shop.model, kind, make_common(54))
+        return shop.change().size()
+
+    assert measure_change(2) == measure_change(20) > 0
+
+
+def test_remote_pod_that_becomes_the_subject_of_a_deny_rule_is_reviewed() -> None:
+    subject = {"pods": {"podSelector": {"matchLabels": {"app": "suspect"}}}}
+    quarantine = cluster_policy("quarantine", ingress("Deny", namespace("shop")), subject=subject)
+    shop = Shop(policy("p", app("db"), target={"matchExpressions": []}), quarantine)
+    shop.pod("job", "10.32.1.9", app="job", node="n2")
+    assert ip_address("10.32.1.9").packed in shop.pod("job", "10.32.1.9", app="suspect", node="n2").review
 
 
 def test_a_policy_whose_rules_change_changes_its_chain_alone() -> None:
@@ -86,7 +115,7 @@ def test_policy_that_selects_no_local_pod_adds_nothing_to_the_plan() -> None:
     shop = Shop(away)
     assert shop.nodes.kernels["n1"] == Shop().nodes.kernels["n1"]
     shop.pod("cart-2", "10.32.1.9", app="cart")
-    assert len(shop.nodes.kernels["n1"].chains) == 7
+    assert len(shop.nodes.kernels["n1"].chains) == 8
     shop.cluster.delete("Pod", "shop", "cart-2")
     shop.change()
     assert shop.nodes.kernels["n1"] == Shop().nodes.kernels["n1"]
@@ -178,6 +207,7 @@ def test_egress_chain_exists_only_while_it_isolates_a_local_pod() -> None:
 def test_postrouting_hook_adds_an_anti_spoofing_chain() -> None:
     chains = Shop(ISOLATE_EGRESS, options=Options(Hook.POSTROUTING)).nodes.kernels["n1"].chains
     assert {(name, chain.base.hook.value, chain.base.priority) for name, chain in chains.items() if chain.base} == {
+        ("egress-forwarded", "forward", -5),
         ("egress", "postrouting", 94),
         ("ingress", "postrouting", 95),
         ("forged", "prerouting", -300),

@@ -13,9 +13,11 @@ import pytest
 from lab.router import socket_in, wait_until
 from linux.nft.wire import NftSession
 from tests.namespaces import within
+from tests.weave_py.kube.api_server import ApiServer
+from tests.weave_py.kube.resources import CLUSTER_POLICIES
 from tests.weave_py.npc.cases import Cluster
 from tests.weave_py.npc.cluster_policies import cluster_policy, ingress, namespace
-from tests.weave_py.npc.daemons import nft
+from tests.weave_py.npc.daemons import daemons, nft
 from tests.weave_py.npc.models import apply_object, delete_object
 from tests.weave_py.npc.nodes_kernel import Node
 from tests.weave_py.npc.site import Site, sctp_init
@@ -30,7 +32,7 @@ from weave_py.npc.model.cluster import Model
 __all__ = ["scene"]
 Document = dict[str, Any]
 Pair = tuple[socket.socket, socket.socket]
-_TIMEOUT_S, _SILENCE_S = 30, 0.1
+_TIMEOUT_S, _SILENCE_S, _FIRST_RETRANSMISSION_S = 30, 0.1, 1.3
 _PODS = {4: (FRONT, CART), 6: ("fd00:32:1::1", "fd00:32:1::2")}
 _PORTS = itertools.count(7000)
 _EXPERIMENTAL_PROTOCOL = 253
@@ -78,6 +80,15 @@ def is_silent(one: socket.socket, other: socket.socket, make_packet: Callable[[]
         if select.select([one, other], [], [], _SILENCE_S)[0]:
             return False
     return True
+
+
+def connect_simultaneously(*ends: tuple[socket.socket, tuple[str, int]]) -> bool:
+    """Send a SYN from each socket to its address. Returns whether any connects before both have been repeated."""
+    for sock, address in ends:
+        sock.setblocking(False)
+        sock.connect_ex(address)
+        select.select([], [sock], [], _SILENCE_S)
+    return bool(select.select([], [sock for sock, _ in ends], [], _FIRST_RETRANSMISSION_S)[1])
 
 
 @pytest.mark.parametrize("hook", [Hook.FORWARD, Hook.POSTROUTING])
@@ -141,6 +152,36 @@ def test_simultaneous_open_needs_an_allowed_direction(place: Site, is_allowed: b
             assert passes(front, cart, _TIMEOUT_S) and passes(cart, front, _TIMEOUT_S)
         else:
             assert not select.select([], [front, cart], [], 3 * _SILENCE_S)[1]
+
+
+def test_simultaneous_open_through_a_masquerading_service_needs_an_allowed_direction(place: Site) -> None:
+    with enforce(place, *_CLOSED) as stack:
+        nft(place, NAT)
+        stack.callback(nft, place, "delete table ip proxy")
+        front, cart = open_pair(place, stack, kind=socket.SOCK_STREAM)
+        port = front.getsockname()[1]
+        assert not connect_simultaneously((front, (MASQUERADING, port)), (cart, (BRIDGE, port)))
+
+
+@pytest.mark.slow
+def test_senders_node_names_the_denying_tier_and_no_unanswered_flow_as_established(
+    place: Site, api: tuple[ApiServer, str]
+) -> None:
+    objects, denying = api[0].objects, cluster_policy("closed", ingress("Deny", namespace("shop")))
+    objects.install(CLUSTER_POLICIES)
+    objects.put(CLUSTER_POLICIES.plural, denying)
+    objects.put("networkpolicies", isolate("cart", _FROM_FRONT))
+    with daemons(place, api[1], nodes=["n1"]) as (daemon,), contextlib.ExitStack() as stack:
+        open_pair(place, stack)[0].send(b"data")
+        wait_until("the drop is logged", lambda: daemon.ask({"ask": "drops"})["answer"], _TIMEOUT_S)
+        assert [drop["policies"] for drop in daemon.ask({"ask": "drops"})["answer"]] == [["Admin/closed"]]
+        # As if the other node dropped the SYN.
+        nft(place, "table inet other { chain shut { type filter hook forward priority 0; policy drop; }; }", "n2")
+        stack.callback(nft, place, "delete table inet other", "n2")
+        place.on_host("n1", lambda: flows.delete_entries(flows.list_tracked_flows([socket.inet_aton(FRONT)])))
+        assert not connect_simultaneously((open_pair(place, stack, kind=socket.SOCK_STREAM)[0], (CART, 80)))
+        explained = daemon.ask({"ask": "explain", "source": FRONT, "destination": CART, "port": "80"})["answer"]
+        assert explained[0]["flows"] == [f"{FRONT} -> {CART}, protocol 6, port 80, has had no reply"]
 
 
 @pytest.mark.parametrize(("service", "seen"), [(SERVICE, FRONT), (MASQUERADING, BRIDGE)], ids=["DNAT", "masqueraded"])

@@ -1,7 +1,7 @@
 """The part of the table that does not depend on policies: base chains, exemptions and maps of isolated addresses."""
 
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from weave_py.npc.compiler import groups, plan
 from weave_py.npc.model.cluster_policy import Tier
@@ -21,9 +21,8 @@ KNOWN = {4: "known4", 16: "known6"}
 UNKNOWN = "unknown"
 # The chain and the counter for the packets that a `LinkLocalFilter` drops.
 LINK_LOCAL_DROPS = "link-local"
-# For `remote_ingress`: its base chain and counter, the sets of its pods, and the verdict maps of their classes.
-REMOTE_INGRESS = "remote-ingress"
-REMOTE = {4: "remote4", 16: "remote6"}
+# For `remote_ingress`: its base chain and counter, its chain for established connections, and the maps of its classes.
+REMOTE_INGRESS, ESTABLISHED = "remote-ingress", "accept-established"
 REMOTE_CLASSES = {4: "remote-classes4", 16: "remote-classes6"}
 # These sets always exist, so that they switch that base chain on and off in the transaction that changes its maps.
 SENDERS = {4: "senders4", 16: "senders6"}
@@ -36,7 +35,6 @@ _PRIORITIES = {
     plan.Hook.FORWARD: {Direction.EGRESS: -5, Direction.INGRESS: -4},
     plan.Hook.POSTROUTING: {Direction.EGRESS: 94, Direction.INGRESS: 95},
 }
-_ESTABLISHED = "accept-established"
 _CHAINS = {Direction.INGRESS: "ingress", Direction.EGRESS: "egress"}
 # The anti-spoofing chain runs before conntrack, so that spoofed packets create no conntrack entry.
 _BEFORE_CONNTRACK = -300
@@ -114,17 +112,14 @@ def make_policy_chain(
     """
     established, *rules = _make_base_rules(direction, options, tiers, link_local, has_receivers)
     if has_remote_pods:
-        established = plan.Rule(established.matches, (plan.Jump(_ESTABLISHED),))
+        established = plan.Rule(established.matches, (plan.Jump(ESTABLISHED),))
     return plan.Chain(_CHAINS[direction], (established, *rules), make_base(direction, options))
 
 
-def make_established_chain() -> plan.Chain:
-    """Create the chain that accepts established connections, except for the SYN of a pod that may have denied ours."""
-    judged = (
-        plan.Rule((plan.SimultaneousOpen(), plan.InSet((_BOTH_ADDRESSES[size][0],), name)), (plan.Return(),))
-        for size, name in REMOTE.items()
-    )
-    return plan.Chain(_ESTABLISHED, (*judged, plan.Rule((), (plan.Accept(),))))
+def make_forwarded_egress_chain(options: Options, tiers: Sequence[Tier]) -> plan.Chain:
+    """Create the copy of the egress chain that sees an endpoint's source before IPVS replaces it (`ipvs_replies`)."""
+    chain = make_policy_chain(Direction.EGRESS, replace(options, hook=plan.Hook.FORWARD), tiers)
+    return replace(chain, name=f"{chain.name}-forwarded")
 
 
 def make_base(direction: Direction, options: Options) -> plan.Base:

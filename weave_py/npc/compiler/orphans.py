@@ -14,7 +14,7 @@ from weave_py.npc.model.verdict import ND_HOP_LIMIT, ND_TYPES
 
 # The name of the counter, of the base chain for forwarded packets, and of the policy in the log of drops.
 ORPHANED = "orphaned"
-_TO_NODE = "orphaned-to-node"
+_TO_NODE, _BEFORE_IPVS = "orphaned-to-node", "orphaned-forwarded"
 _SETS = {4: "orphaned4", 16: "orphaned6"}
 _PRIORITIES = {Hook.FORWARD: -7, Hook.POSTROUTING: 93, Hook.INPUT: 100}
 
@@ -22,7 +22,7 @@ _PRIORITIES = {Hook.FORWARD: -7, Hook.POSTROUTING: 93, Hook.INPUT: 100}
 def update_orphans(editor: PlanEditor, options: Options, orphaned: frozenset[bytes]) -> None:
     """Make the plan close exactly these addresses."""
     if bool(orphaned) != (ORPHANED in editor.plan.chains):
-        _add_objects(editor, options) if orphaned else _drop_objects(editor)
+        _add_objects(editor, options) if orphaned else _drop_objects(editor, options)
     for size, name in _SETS.items() if orphaned else ():
         addresses = editor.plan.sets[name]
         assert isinstance(addresses, ElementSet)
@@ -38,8 +38,11 @@ def _add_objects(editor: PlanEditor, options: Options) -> None:
     # The kernel's own neighbour discovery has an input interface. Its hop limit shows that it was not routed.
     own_discovery = Rule((is_discovery, plan.FromOwnNode()), accept)
     own_node = [ACCEPT_OWN_NODE, own_discovery] if options.hook is Hook.POSTROUTING else []
-    forwarded = (*own_node, *_make_drops(Direction.EGRESS), *_make_drops(Direction.INGRESS))
-    editor.put_chain(Chain(ORPHANED, forwarded, Base(options.hook, _PRIORITIES[options.hook])))
+    drops = (*_make_drops(Direction.EGRESS), *_make_drops(Direction.INGRESS))
+    editor.put_chain(Chain(ORPHANED, (*own_node, *drops), Base(options.hook, _PRIORITIES[options.hook])))
+    if options.hook is Hook.POSTROUTING:
+        # After IPVS, an endpoint's replies have an address of the node as their source.
+        editor.put_chain(Chain(_BEFORE_IPVS, drops, Base(Hook.FORWARD, _PRIORITIES[Hook.FORWARD])))
     to_node = (Rule((plan.Established(),), accept), Rule((is_discovery,), accept), *_make_drops(Direction.EGRESS))
     editor.put_chain(Chain(_TO_NODE, to_node, Base(Hook.INPUT, _PRIORITIES[Hook.INPUT])))
 
@@ -53,7 +56,9 @@ def _make_drops(direction: Direction) -> list[Rule]:
     ]
 
 
-def _drop_objects(editor: PlanEditor) -> None:
+def _drop_objects(editor: PlanEditor, options: Options) -> None:
+    if options.hook is Hook.POSTROUTING:
+        editor.drop_chain(_BEFORE_IPVS)
     editor.drop_chain(ORPHANED)
     editor.drop_chain(_TO_NODE)
     editor.drop_counter(ORPHANED)

@@ -1,5 +1,6 @@
 """Edits a plan and records the difference. Edits that cancel each other out leave nothing in the record."""
 
+from collections.abc import Iterable
 from typing import TypeVar
 
 from weave_py.npc.compiler.plan import Chain, Change, ElementSet, Plan, RangeSet, VerdictMap
@@ -40,6 +41,12 @@ class PlanEditor:
         """Remove a chain to which nothing jumps any more."""
         self._chains_before.setdefault(name, self.plan.chains.get(name))
         del self.plan.chains[name]
+
+    def replace_chains(self, old: Iterable[Chain], new: Iterable[Chain]) -> None:
+        for chain in old:
+            self.drop_chain(chain.name)
+        for chain in new:
+            self.put_chain(chain)
 
     def _diff_chain(self, change: Change, before: Chain | None, after: Chain | None) -> None:
         if after is None:

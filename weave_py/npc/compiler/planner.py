@@ -28,6 +28,7 @@ from weave_py.npc.compiler import base_chains as base
 from weave_py.npc.compiler import groups, plan
 from weave_py.npc.compiler.base_chains import KNOWN
 from weave_py.npc.compiler.closed_ports import update_closed_ports
+from weave_py.npc.compiler.ipvs_replies import update_ipvs_replies
 from weave_py.npc.compiler.naming import NameAllocator
 from weave_py.npc.compiler.orphans import update_orphans
 from weave_py.npc.compiler.plan import Change, ElementSet, FramePlan, Plan, Rule
@@ -167,6 +168,7 @@ class Planner:
         self._active: dict[SetUser, _ActivePolicy] = {}
         self._review: set[PodKey] = set()
         self._options = options
+        self._uses_ipvs = options.hook is plan.Hook.POSTROUTING
         self._tiers = Tiers(model, self._editor, self._sets)
         self._name_sets = NameSets(model, self._editor)
         self.remote_ingress = RemoteIngress(model, node, self._editor, self._sets)
@@ -224,7 +226,11 @@ class Planner:
             self._tiers.place_pod(pod, local.addresses, local.classes, only)
         self._tiers.update(dirty.cluster_policies)
         self._name_sets.update(affected, self._locals)
-        self.remote_ingress.update(dirty, pods, self._list_ingress_filtered_pods())
+        ingress_filtered = self._list_ingress_filtered_pods()
+        self.remote_ingress.update(dirty, pods, ingress_filtered)
+        if self._uses_ipvs:
+            closed = {one.address for one in self._model.closed_ports}
+            update_ipvs_replies(self._editor, closed.union(*ingress_filtered.values()))
         self._remove_unused()
         self._sets.remove_unused()
         update_orphans(self._editor, self._options, self._model.orphaned)
@@ -305,8 +311,8 @@ class Planner:
         )
         for chain, is_needed in (
             (ingress, True),
-            (base.make_established_chain(), has_remote),
             (base.make_policy_chain(Direction.EGRESS, self._options, egress_tiers), filters_egress),
+            (base.make_forwarded_egress_chain(self._options, egress_tiers), filters_egress and self._uses_ipvs),
             (base.make_node_chain(self._options, egress_tiers), link_local.to_node),
             (base.make_link_local_chain(), link_local.unicast),
         ):

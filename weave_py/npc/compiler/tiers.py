@@ -176,7 +176,7 @@ class Tiers:
     def _remove_section(self, section: _Section) -> None:
         active = self._active.pop(section)
         self._names.free(active.stem)
-        self._replace_chains(active.runs, ())
+        self._editor.replace_chains(active.runs, ())
         self._drop_denied_chain(active)
         self._sets.hold(_as_set_user(section), set())
 
@@ -222,20 +222,14 @@ class Tiers:
                 runs.append(Chain(name, tuple(replace(rule, matches=rule.matches[len(shared) :]) for rule, _ in run)))
                 run = [(Rule(shared, (plan.Jump(name),), str(policy)), None)]
             inline += run
-        active.runs = self._replace_chains(active.runs, tuple(runs))
+        self._editor.replace_chains(active.runs, runs)
+        active.runs = tuple(runs)
         active.tier_rules = tuple(rule for pair in inline for rule in active.add_subject(*pair))
-
-    def _replace_chains(self, old: tuple[Chain, ...], new: tuple[Chain, ...]) -> tuple[Chain, ...]:
-        for chain in old:
-            self._editor.drop_chain(chain.name)
-        for chain in new:
-            self._editor.put_chain(chain)
-        return new
 
     def _put_denied_chain(self, policy: ClusterPolicy, active: _ActiveSection) -> None:
         if active.denied not in self._editor.plan.counters:
             self._editor.add_counter(active.denied)
-        log = plan.Log(f"wnpc:{active.direction.value}:{policy}"[:_MAX_LOG_PREFIX])
+        log = make_denial_log(policy, active.direction)
         count_and_log = Rule((), (plan.Count(active.denied), log), f"denied by {policy}")
         self._editor.put_chain(Chain(active.denied, (count_and_log, Rule((), (plan.Drop(counted=True),)))))
 
@@ -254,7 +248,8 @@ class Tiers:
                 if rules != before or bool(sections) != bool(chains):
                     tree = build_index(name, rules) if sections else ()
                     new = tuple(part for chain in tree for part in _fold_subjects(chain, direction))
-                    self._indexes[name] = rules, self._replace_chains(chains, new)
+                    self._editor.replace_chains(chains, new)
+                    self._indexes[name] = rules, new
 
     def _list_sections(self, tier: Tier, direction: Direction) -> Iterator[_ActiveSection]:
         for policy in self._model.rank_cluster_policies():
@@ -294,6 +289,10 @@ class Tiers:
 
     def policy_of(self, counter: str) -> str:
         return next((name for (name, _), active in self._active.items() if active.denied == counter), "")
+
+
+def make_denial_log(policy: ClusterPolicy, direction: Direction) -> plan.Log:
+    return plan.Log(f"wnpc:{direction.value}:{policy}"[:_MAX_LOG_PREFIX])
 
 
 def _fold_subjects(chain: Chain, direction: Direction) -> Iterator[Chain]:

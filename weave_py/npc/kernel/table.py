@@ -21,7 +21,7 @@ from weave_py.npc.compiler import nft_rules as rules
 from weave_py.npc.compiler.control_ports import CONTROL_SETS
 from weave_py.npc.compiler.plan import (
     POLICY,
-    REMOTE_CLASS,
+    REMOTE_POLICY,
     STAND_IN,
     TABLE,
     Accept,
@@ -205,7 +205,7 @@ def _is_dispensable(name: str, plan: Plan, refused: Collection[str]) -> bool:
     if name in refused:
         return False
     if name not in plan.sets:
-        return name in plan.chains and name.startswith((POLICY, REMOTE_CLASS))
+        return name in plan.chains and name.startswith((POLICY, REMOTE_POLICY))
     return all(
         isinstance(rule.actions[-1], Accept)
         for chain in plan.chains.values()

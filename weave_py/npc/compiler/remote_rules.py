@@ -1,0 +1,203 @@
+"""Compiles the ingress rules of other nodes' pods for `remote_ingress`: each policy once, whatever it selects.
+
+TCP is left out, and so is a peer that selects no sender. A NetworkPolicy has a chain if a rule remains. The rules of
+cluster policies form a tree for each tier as in `tiers`, where the subject is a set of the whole cluster's pods.
+"""
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from typing import NamedTuple
+
+from weave_py.npc.compiler import plan
+from weave_py.npc.compiler.base_chains import OWN_ADDRESS, REMOTE_INGRESS
+from weave_py.npc.compiler.naming import NameAllocator
+from weave_py.npc.compiler.plan import Chain, InSet, Rule
+from weave_py.npc.compiler.plan_edit import PlanEditor
+from weave_py.npc.compiler.pod_sets import ADDRESS_KEYS, NamedPorts, PodSets, SetIdentity
+from weave_py.npc.compiler.policy_rules import SetName, combine_cluster_conditions, combine_conditions
+from weave_py.npc.compiler.port_index import build_index
+from weave_py.npc.compiler.tiers import make_denial_log
+from weave_py.npc.model.cluster import Model
+from weave_py.npc.model.cluster_policy import Action, ClusterPolicy, Tier
+from weave_py.npc.model.objects import PodKey
+from weave_py.npc.model.policy import PodPeer, Policy, PolicyKey, PolicyRule
+from weave_py.npc.model.traffic import Direction, Protocol
+
+DENIED = "remote-denied"
+_INGRESS = Direction.INGRESS
+
+
+class _Clause(NamedTuple):
+    """A rule without TCP."""
+
+    traffic: PolicyRule
+    action: Action
+    comment: str
+
+
+@dataclass(slots=True, eq=False)
+class _RemotePolicy:
+    """`chain` has the rules of a NetworkPolicy, or drops what a cluster policy denies."""
+
+    source: Policy | ClusterPolicy
+    stem: str
+    clauses: tuple[_Clause, ...] = ()
+    peers: set[PodPeer] = field(default_factory=set)
+    chain: Chain | None = None
+    tier_rules: tuple[Rule, ...] = ()
+
+
+class _Selection(NamedTuple):
+    """The senders that a peer selects, and the policies whose clauses have it."""
+
+    senders: set[PodKey]
+    policies: set[PolicyKey]
+
+
+class RemoteRules:
+    """The key of a cluster policy has an empty namespace."""
+
+    def __init__(self, model: Model, editor: PlanEditor, sets: PodSets) -> None:
+        self._model = model
+        self._editor = editor
+        self._sets = sets
+        self._names = NameAllocator()
+        self._policies: dict[PolicyKey, _RemotePolicy] = {}
+        self._peers: dict[PodPeer, _Selection] = {}
+        self._trees: dict[Tier, tuple[Chain, ...]] = {}
+
+    def get_chain(self, key: PolicyKey) -> str:
+        """The name of a NetworkPolicy's chain; empty if it allows the senders nothing."""
+        chain = self._policies[key].chain
+        return chain.name if chain else ""
+
+    def get_tier_chain(self, tier: Tier) -> str:
+        """Empty if no rule of the tier could match a sender."""
+        return _name_tier_chain(tier) if self._trees.get(tier) else ""
+
+    def list_cluster_policies(self) -> list[str]:
+        return [name for namespace, name in self._policies if not namespace]
+
+    def update(
+        self,
+        changed: Mapping[PolicyKey, Policy | ClusterPolicy | None],
+        senders: Collection[PodKey],
+        changed_senders: set[PodKey],
+    ) -> set[PolicyKey]:
+        """Add, replace or, for None, remove policies. Returns those whose chain has appeared or gone."""
+        for key, source in changed.items():
+            if source is not None and key not in self._policies:
+                self._policies[key] = _RemotePolicy(source, self._names.allocate([*key]))
+            if policy := self._policies.get(key):
+                policy.source, policy.clauses = source or policy.source, tuple(_list_clauses(source))
+                self._hold_peers(key, senders)
+        stale = {key for key in changed if key in self._policies}.union(self._select_senders(changed_senders, senders))
+        toggled = {key for key in stale if self._compile_policy(self._policies[key])}
+        for key in stale:
+            if key in changed and changed[key] is None:
+                self._names.free(self._policies.pop(key).stem)
+        if any(not namespace for namespace, _ in stale):
+            self._write_trees()
+        return toggled
+
+    def _hold_peers(self, key: PolicyKey, senders: Iterable[PodKey]) -> None:
+        policy, model = self._policies[key], self._model
+        peers = {peer for clause in policy.clauses for peer in clause.traffic.peers if isinstance(peer, PodPeer)}
+        for peer in peers - policy.peers:
+            if peer not in self._peers:
+                self._peers[peer] = _Selection({one for one in senders if model.is_peer(peer, model.pods[one])}, set())
+            self._peers[peer].policies.add(key)
+        for peer in policy.peers - peers:
+            self._peers[peer].policies.remove(key)
+            if not self._peers[peer].policies:
+                del self._peers[peer]
+        policy.peers = peers
+
+    def _select_senders(self, keys: set[PodKey], senders: Collection[PodKey]) -> Iterator[PolicyKey]:
+        """Match these present or former senders again. Yield the policies of each peer that ends or begins to match."""
+        pods = [self._model.pods[key] for key in keys if key in senders]
+        for peer, (selected, policies) in self._peers.items() if keys else ():
+            had_senders = bool(selected)
+            selected -= keys
+            selected.update([pod.key for pod in pods if self._model.is_peer(peer, pod)])
+            if had_senders != bool(selected):
+                yield from policies
+
+    def _compile_policy(self, policy: _RemotePolicy) -> bool:
+        """Returns whether its chain has appeared or gone."""
+        held: set[SetIdentity] = set()
+
+        def set_name(identity: SetIdentity, size: int) -> str:
+            identity = replace(identity, local=False) if isinstance(identity, NamedPorts) else identity
+            held.add(identity)
+            return self._sets.ensure_set(identity, size)
+
+        before, clauses = policy.chain, list(self._select_clauses(policy))
+        if isinstance(source := policy.source, ClusterPolicy):
+            denied = make_denied_chain(f"{DENIED}-{policy.stem}", make_denial_log(source, _INGRESS))
+            policy.tier_rules = tuple(_compile_tier_rules(source, clauses, denied.name, set_name))
+            policy.chain = denied if any(clause.action is Action.DENY for clause in clauses) else None
+        else:
+            rules = tuple(
+                Rule(matches, (plan.Accept(),), clause.comment)
+                for clause in clauses
+                for matches in combine_conditions(clause.traffic, _INGRESS, set_name)
+            )
+            policy.chain = Chain(f"{plan.REMOTE_POLICY}{policy.stem}", rules) if rules else None
+        self._sets.hold((("remote/", policy.stem), _INGRESS), held)
+        self._editor.replace_chains(filter(None, [before]), filter(None, [policy.chain]))
+        return bool(before) != bool(policy.chain)
+
+    def _select_clauses(self, policy: _RemotePolicy) -> Iterator[_Clause]:
+        for clause in policy.clauses:
+            listed = clause.traffic.peers
+            peers = tuple(peer for peer in listed if not isinstance(peer, PodPeer) or self._peers[peer].senders)
+            if peers or not listed:
+                yield clause._replace(traffic=replace(clause.traffic, peers=peers))
+
+    def _write_trees(self) -> None:
+        ranked = self._model.rank_cluster_policies()
+        for tier in Tier:
+            policies = filter(None, (self._policies.get(("", one.name)) for one in ranked if one.tier is tier))
+            rules = [rule for policy in policies for rule in policy.tier_rules]
+            tree = tuple(build_index(_name_tier_chain(tier), rules)) if rules else ()
+            self._editor.replace_chains(self._trees.get(tier, ()), tree)
+            self._trees[tier] = tree
+
+
+def make_denied_chain(name: str, log: plan.Log) -> Chain:
+    return Chain(name, (Rule((), (plan.Count(REMOTE_INGRESS), log)), Rule((), (plan.Drop(counted=True),))))
+
+
+def _name_tier_chain(tier: Tier) -> str:
+    return f"remote-{tier.value.lower()}"
+
+
+def _list_clauses(policy: Policy | ClusterPolicy | None) -> Iterator[_Clause]:
+    rules: list[tuple[PolicyRule | None, Action]] = []
+    if isinstance(policy, Policy):
+        rules += ((rule, Action.ACCEPT) for rule in policy.rules[_INGRESS])
+    elif policy is not None and policy.subject is not None and not policy.audit:
+        rules += ((rule.traffic, rule.action) for rule in policy.rules.get(_INGRESS, ()))
+    for number, (rule, action) in enumerate(rules):
+        if rule is not None:
+            ports = tuple(span for span in rule.ports if span.protocol is not Protocol.TCP)
+            named = tuple(port for port in rule.named if port.protocol is not Protocol.TCP)
+            if ports or named or rule.portless:
+                yield _Clause(PolicyRule(rule.peers, ports, named), action, f"{policy}#{number}")
+
+
+def _compile_tier_rules(
+    policy: ClusterPolicy, clauses: Iterable[_Clause], denied: str, set_name: SetName
+) -> Iterator[Rule]:
+    verdicts: dict[Action, plan.Action] = {
+        Action.ACCEPT: plan.Accept(),
+        Action.DENY: plan.Goto(denied),
+        Action.PASS: plan.Return(),
+    }
+    for traffic, action, comment in clauses:
+        assert policy.subject is not None
+        for matches, matched_size in combine_cluster_conditions(traffic, _INGRESS, set_name):
+            for size in ADDRESS_KEYS if matched_size is None else (matched_size,):
+                subject = InSet((OWN_ADDRESS[_INGRESS][size],), set_name(policy.subject, size))
+                yield Rule((*matches, subject), (verdicts[action],), comment)
