@@ -8,7 +8,7 @@ import contextlib
 import os
 import sys
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from ipaddress import IPv4Interface
 from typing import TYPE_CHECKING, TypeVar
 
@@ -118,7 +118,7 @@ def _obtain_addresses(container_id: str, requests: Sequence[AddressRequest], *, 
                 cidrs.append(_allocate_address(container_id, request.subnet, query))
     except BaseException:
         if owned_before is not None:
-            _release_addresses(container_id, [cidr for cidr in cidrs if cidr not in owned_before])
+            _release_new_addresses(container_id, cidrs, owned_before)
         raise
     return list(dict.fromkeys(cidrs))
 
@@ -147,6 +147,16 @@ def _release_addresses(container_id: str, cidrs: Sequence[str]) -> None:
     for cidr in cidrs:
         with contextlib.suppress(CliError):
             call_router("DELETE", build_path("ip", container_id, cidr.partition("/")[0]))
+
+
+def _release_new_addresses(container_id: str, cidrs: Sequence[str], owned_before: Sequence[str]) -> None:
+    """Undo the allocations and claims of a command that has failed."""
+    _release_addresses(container_id, [cidr for cidr in cidrs if not _select_same_ip(cidr, owned_before)])
+
+
+def _select_same_ip(cidr: str, others: Iterable[str]) -> list[str]:
+    """Return those of `others` that have the IP address of `cidr`. One lease covers them all, whatever their prefix."""
+    return [other for other in others if other.partition("/")[0] == cidr.partition("/")[0]]
 
 
 def qualify_name(name: str) -> str:
@@ -226,7 +236,7 @@ def attach(
             )
         )
     except BaseException:
-        _release_addresses(container_id, [cidr for cidr in cidrs if cidr not in owned_before])
+        _release_new_addresses(container_id, cidrs, owned_before)
         raise
     if bypass:
         _request_bypass()
@@ -377,12 +387,19 @@ def expose(*operands: str, fqdn: str = "", without_masquerade: bool = False, as_
 
 def hide(*operands: str, as_json: bool = False) -> int:
     """The gateway of podman's or CNI's containers is hidden only if the user names its address."""
+    from weave_py.bridge.expose import list_bridge_addresses
+
     families, requests = fetch_families(), _parse_host_requests(operands)
     named = {str(request.address) for request in requests if request.address is not None}
     hidden, remarks = [], []
     for cidr in _look_up_addresses(EXPOSED, requests):
         addresses = list(map(str, to_interface_addresses([cidr], families)))
-        users = _describe_gateway_users(cidr, addresses)
+        present = _select_same_ip(cidr, map(str, list_bridge_addresses(find_bridge())))
+        if present and cidr not in present:
+            remarks.append(f"{cidr} is not exposed: the bridge has this address as {present[0]}")
+            continue
+        stays = len(present) > 1
+        users = "" if stays else _describe_gateway_users(cidr, addresses)
         if users and cidr not in named:
             remarks.append(
                 f"{cidr} stays exposed as the gateway of {users}: to hide it anyway, run 'weave hide {cidr}'"
@@ -395,6 +412,8 @@ def hide(*operands: str, as_json: bool = False) -> int:
             # This address was not exposed: it is on the bridge only for the DNS server.
             continue
         hidden += addresses
+        if stays:
+            continue
         if users:
             remarks.append(f"WARNING: {cidr} was the gateway of {users}: to restore it, run 'weave expose {cidr}'")
         delete_names(EXPOSED, addresses)

@@ -183,6 +183,24 @@ def test_hide_removes_a_gateway_only_by_its_address_and_says_how_to_restore_it(s
     assert (code, output) == (0, "10.32.0.1\n") and "weave expose 10.32.0.1/12" in errors
 
 
+def test_hide_keeps_lease_and_name_of_an_address_that_the_bridge_has_with_another_prefix(site: Site) -> None:
+    site.ok("expose", "-h", "gw.weave.local")
+    run("ip", "-n", site.host, "address", "add", "10.32.0.1/12", "dev", "weave")
+    code, output, errors = site.weave("hide", "10.32.0.1/24")
+    assert (code, output) == (1, "") and "10.32.0.1/12" in errors
+    run("ip", "-n", site.host, "address", "add", "10.32.0.1/24", "dev", "weave")
+    assert site.ok("hide", "10.32.0.1/24") == "10.32.0.1\n"
+    assert (site.router.owned["weave:expose"], len(site.router.names)) == (["10.32.0.1/12"], 1)
+
+
+def test_failed_command_keeps_the_lease_that_it_repeated_with_another_prefix(site: Site) -> None:
+    site.router.owned[site.container] = ["10.32.0.1/12"]
+    assert site.weave("attach", "10.32.0.1/24", "net:172.30.0.0/24", site.container)[0] == 1
+    run("ip", "-n", site.container, "link", "add", "ethwe", "type", "veth", "peer", "name", "else")
+    assert site.weave("attach", "10.32.0.1/16", site.container)[0] == 1
+    assert "10.32.0.1/12" in site.router.owned[site.container]
+
+
 def test_failed_attach_releases_its_address(site: Site) -> None:
     run("ip", "-n", site.container, "link", "add", "ethwe", "type", "veth", "peer", "name", "else")
     code, output, errors = site.weave("attach", site.container)
