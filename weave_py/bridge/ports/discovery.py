@@ -28,7 +28,9 @@ from weave_py.bridge.ports.pod_port import PodPort, parse_pod_alias, parse_pod_n
 # The names of containers' ports, both ours and Weave Net's. Docker's plugin uses the second form.
 _PORT_NAME = re.compile(rf"{PORT_PREFIX}.*|{DOCKER_PORT_PREFIX}[0-9a-f]{{5,9}}")
 _NETNS_DIRECTORY = Path("/run/netns")
-_CGROUP_CONTAINER_ID = re.compile(r"(?:^|[/:-])([0-9a-f]{64})(?:\.scope)?(?:/|$)")
+_CGROUP_ID = re.compile(r"(?:^|[/:-])([0-9a-f]{64})(?:\.scope)?(?=/|$)", re.MULTILINE)
+# With the cgroup manager cgroupfs, podman's containers are below a cgroup with the ID of their pod.
+_PODMAN_PARENT = "/libpod_parent/"
 _GENERATED_NAME = re.compile(r"cni-[0-9a-f-]{36}|[0-9a-f]{12,64}")
 
 
@@ -188,7 +190,7 @@ def list_identifiers(proc: str = "/proc") -> dict[str, set[str]]:
     """
     by_path = {f"{proc}/self/ns/net": {f"netns:{_read_inode('/proc/thread-self/ns/net')}"}}
     for namespace in _list_namespaces(proc):
-        container_ids = (_read_container_id(pid, proc) for pid in namespace.pids)
+        container_ids = (ident for pid in namespace.pids for ident in _CGROUP_ID.findall(_read_cgroups(pid, proc)))
         by_path[namespace.path] = {namespace.name, f"netns:{namespace.inode}", *container_ids} - {""}
     return by_path
 
@@ -237,15 +239,24 @@ def _read_veth_peers(ports: Iterable[Link]) -> Iterator[tuple[Link, Link, list[s
                 yield port, link, guest.list_addresses(link.index), bridge_cidrs
 
 
-def _read_container_id(pid: int, proc: str) -> str:
-    """Return the container ID in a process's cgroup, or an empty string."""
+def _read_cgroups(pid: int, proc: str) -> str:
+    """Return the lines with a process's cgroups; nothing if it has exited."""
     try:
-        match = _CGROUP_CONTAINER_ID.search(
-            Path(proc, str(pid), "cgroup").read_text(encoding="utf-8", errors="replace")
-        )
+        return Path(proc, str(pid), "cgroup").read_text(encoding="utf-8", errors="replace")
     except OSError:
         return ""
-    return match[1] if match else ""
+
+
+def _read_container_id(pid: int, proc: str) -> str:
+    """Return the ID of a process's container, or an empty string.
+
+    This host may itself be a container, whose ID is then in the cgroups of all its processes, including the first. Of
+    the other IDs the outermost counts, since a container may choose the names of the cgroups below its own.
+    """
+    cgroups = _read_cgroups(pid, proc)
+    idents: list[str] = [ident for ident in _CGROUP_ID.findall(cgroups) if _PODMAN_PARENT + ident not in cgroups]
+    of_host = _read_cgroups(1, proc) if idents else ""
+    return next((ident for ident in idents if ident not in of_host), "")
 
 
 def _identify_container(namespace: _NamespaceEntry, proc: str) -> str:

@@ -67,7 +67,7 @@ def wait_for_own_namespace(pid: int) -> int:
     return inode
 
 
-CONTAINER = "0123456789abcdef" * 4
+CONTAINER, OTHER = "0123456789abcdef" * 4, "f" * 64
 GROUPS = [
     f"0::/system.slice/docker-{CONTAINER}.scope",
     f"0::/docker/{CONTAINER}",
@@ -75,6 +75,9 @@ GROUPS = [
     f"0::/kubepods.slice/kubepods-pod1.slice/cri-containerd-{CONTAINER}.scope",
     f"0::/machine.slice/libpod-{CONTAINER}.scope/container",
     f"0::/kubepods.slice/crio-{CONTAINER}.scope",
+    f"12:cpu:/docker/{CONTAINER}\n0::/system.slice/containerd.service",
+    f"0::/libpod_parent/{OTHER}/libpod-{CONTAINER}",
+    f"0::/docker/{CONTAINER}/docker/{OTHER}",
 ]
 
 
@@ -88,6 +91,16 @@ def test_container_is_identified_by_its_cgroup(host: str, tmp_path: Path, group:
         (process / "cgroup").write_text(f"{group}\n")
         _, found = within(host, lambda: scan_bridge("weave", str(tmp_path)))
         assert (found.ident, found.pid) == (CONTAINER, 77)
+
+
+@pytest.mark.parametrize(
+    ("below", "expected"), [(f"/docker/{CONTAINER}", CONTAINER), (f"/{CONTAINER}", CONTAINER), ("", "")]
+)
+def test_container_in_which_this_host_runs_identifies_no_other(tmp_path: Path, below: str, expected: str) -> None:
+    for pid, path in (("1", ""), ("7", below)):
+        (tmp_path / pid).mkdir()
+        (tmp_path / pid / "cgroup").write_text(f"3:rdma:/docker/{OTHER}\n1:name=systemd:/docker/{OTHER}{path}\n")
+    assert _read_container_id(7, str(tmp_path)) == expected
 
 
 def test_namespace_name_generated_by_a_runtime_is_ignored(host: str) -> None:
