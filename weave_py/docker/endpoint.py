@@ -8,10 +8,11 @@ router is running then, the pair is abandoned, with both ends on the host. So is
 starting, however slowly, and only the engine can tell them apart.
 """
 
+import contextlib
 import errno
 import os
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from ipaddress import IPv4Interface, IPv4Network
 
 from linux import netns
@@ -152,7 +153,7 @@ class KernelEndpoints:
             with Rtnetlink() as netlink:
                 netlink.add_route(index, _MULTICAST_ROUTE)
 
-        with netns.open_namespace(sandbox) as container:
+        with self._open_sandbox(port, sandbox) as container:
             netns.run_in_namespace(container.descriptor, add_route)
 
     def configure_sandbox(self, endpoint: str, sandbox: str) -> bool:
@@ -169,10 +170,26 @@ class KernelEndpoints:
             return True
         if port.peer_nsid is None:
             return False
-        with netns.open_namespace(sandbox) as container:
+        with self._open_sandbox(port, sandbox) as container:
             return netns.run_in_namespace(
                 container.descriptor, lambda: _configure_interface(port, derive_guest_name(endpoint))
             )
+
+    @contextlib.contextmanager
+    def _open_sandbox(self, port: Link, sandbox: str) -> Iterator[netns.OpenNamespace]:
+        """Open the namespace to which a port leads. Raises HostError.
+
+        `sandbox` is an empty file unless the engine's mounts propagate to the router's mount namespace.
+        """
+        with contextlib.ExitStack() as stack:
+            try:
+                namespace = stack.enter_context(netns.open_namespace(sandbox))
+            except HostError:
+                found = list_containers(self._bridge, self._proc, lambda link: link.index == port.index)
+                if not found:
+                    raise
+                namespace = stack.enter_context(netns.open_namespace(found[0].namespace))
+            yield namespace
 
 
 def _is_detached(link: Link) -> bool:

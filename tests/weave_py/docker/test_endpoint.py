@@ -41,12 +41,14 @@ def test_port_of_an_address_is_found_by_alias_or_peer(tmp_path):
         assert within(host, lambda: KernelEndpoints("weave").find_port("10.32.0.5")) is None
 
 
-def test_interface_is_configured_once_the_engine_has_moved_it():
+@pytest.mark.parametrize("is_mount_visible", [True, False])
+def test_interface_is_configured_once_the_engine_has_moved_it(tmp_path, is_mount_visible):
+    (mount_point := tmp_path / "sandbox").touch()
     with namespace() as host, namespace() as container:
         within(host, lambda: ensure_bridge("weave", "0a:00:00:00:00:01", 1400))
         endpoints = KernelEndpoints("weave")
 
-        def settled(sandbox=f"/run/netns/{container}"):
+        def settled(sandbox=f"/run/netns/{container}" if is_mount_visible else str(mount_point)):
             return within(host, lambda: endpoints.configure_sandbox(ENDPOINT, sandbox))
 
         within(host, lambda: endpoints.create("network", ENDPOINT, "10.32.0.5/12", ""))
