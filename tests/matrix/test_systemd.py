@@ -127,6 +127,16 @@ def test_stop_ends_the_service_and_a_bad_flag_is_logged(host: Machine) -> None:
     host.run("systemctl", "stop", "weave")
 
 
+def test_failed_service_leaves_the_files_of_a_launched_router(host: Machine) -> None:
+    (host.root / "etc/default/weave").write_text(ALONE)
+    host.weave("stop")
+    host.weave("launch")
+    host.run("systemctl", "reset-failed")
+    host.run("sh", "-c", "systemctl start --no-block weave; sleep 0.1; systemctl stop weave")
+    assert {"weaver.pid", "weaver.sock"} <= set(host.run("ls", "/run/weave").split())
+    host.weave("stop")
+
+
 def test_removal_stops_the_service_and_keeps_the_settings(host: Machine) -> None:
     (host.root / "etc/default/weave").write_text(ALONE)
     host.run("systemctl", "reset-failed")
