@@ -1,6 +1,6 @@
-"""Notifications to systemd (ready, stopping, watchdog) socket activation, and the state of units.
+"""Notifications to systemd (ready, stopping, watchdog), socket activation, and the state of units.
 
-Source: sd_notify(3), sd_watchdog_enabled(3), sd_listen_fds(3), systemctl(1).
+Source: sd_notify(3), sd_watchdog_enabled(3), sd_listen_fds(3), systemctl(1), proc_net(5).
 """
 
 import contextlib
@@ -11,12 +11,15 @@ from pathlib import Path
 
 # Exists if systemd is the service manager (sd_booted(3)).
 SYSTEMD_RUN_DIR = Path("/run/systemd/system")
+UNIT, SOCKET_UNIT = "weave.service", "weave-docker.socket"
 _FIRST_DESCRIPTOR = 3
 READY, STOPPING, ALIVE = "READY=1", "STOPPING=1", "WATCHDOG=1"
 # The longest wait until systemd reads a notification. Watchdog keep-alives never wait.
 _SEND_TIMEOUT_S = 5.0
 _QUERY_TIMEOUT_S = 10.0
 _RUNNING_STATES = ("active", "activating", "reloading", "refreshing")
+# The flags of a listening socket in /proc/net/unix.
+_ACCEPTS_CONNECTIONS = b"00010000"
 
 
 def notify(state: str) -> None:
@@ -56,18 +59,32 @@ def take_passed_sockets() -> dict[str, socket.socket]:
     return listeners
 
 
-def would_start_service(path: str, name: str) -> bool:
-    """Return whether a connection to a unix socket would make NAME.socket start NAME.service. Blocks.
+def would_start_service(path: str, socket_unit: str, service: str) -> bool:
+    """Return whether a connection to a unix socket would make a socket unit start its service. Blocks.
 
     It would also while the service is stopping, since the connection waits in systemd's socket. False if systemd does
     not answer.
     """
-    units = _show_units(f"{name}.socket", f"{name}.service")
+    units = _show_units(socket_unit, service) if SYSTEMD_RUN_DIR.is_dir() and os.path.exists(path) else []
     if len(units) != 2:
         return False
     listens = (line.removeprefix("Listen=").rpartition(" (")[0] for line in units[0] if line.startswith("Listen="))
     is_listening = "ActiveState=active" in units[0] and os.path.realpath(path) in map(os.path.realpath, listens)
-    return is_listening and not any(f"ActiveState={state}" in units[1] for state in _RUNNING_STATES)
+    is_running = any(f"ActiveState={state}" in units[1] for state in _RUNNING_STATES)
+    # A program that was started by hand has replaced the file, while systemd still has its own socket.
+    return is_listening and not is_running and _count_listeners(path) < 2
+
+
+def _count_listeners(path: str) -> int:
+    """Count the listening unix sockets that were bound to a path, even if their file has been removed since."""
+    try:
+        rows = [line.split(None, 7) for line in Path("/proc/thread-self/net/unix").read_bytes().splitlines()]
+    except OSError:
+        return 0
+    names = (row[7] for row in rows if len(row) == 8 and row[3] == _ACCEPTS_CONNECTIONS and row[7].startswith(b"/"))
+    # Other names are not resolved, since they may lead to a file system that hangs.
+    real = os.fsencode(os.path.realpath(path))
+    return sum(os.path.basename(name) == os.path.basename(real) and os.path.realpath(name) == real for name in names)
 
 
 def _show_units(*names: str) -> list[list[str]]:

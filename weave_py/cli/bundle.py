@@ -25,7 +25,7 @@ from typing import BinaryIO
 from linux.netlink.conntrack import Conntrack
 from weave_py import __version__
 from weave_py.cli.commands import COMMANDS
-from weave_py.cli.launch import UNIT, find_db_prefix
+from weave_py.cli.launch import find_db_prefix
 from weave_py.cni.competing import summarise_files
 from weave_py.cni.directories import find_cni_directories
 from weave_py.console.client import JSON_TYPE, CliError, call_router
@@ -33,7 +33,7 @@ from weave_py.console.terminal import print_hint
 from weave_py.console.timing import TIMING
 from weave_py.log import find_default_log
 from weave_py.store.file import derive_lock_path
-from weave_py.systemd import SYSTEMD_RUN_DIR
+from weave_py.systemd import SYSTEMD_RUN_DIR, UNIT
 
 # For each response in a bundle. A router that hangs must not delay the other members for long.
 _BUNDLE_TIMEOUT_S = 10.0

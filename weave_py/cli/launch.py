@@ -20,7 +20,7 @@ from weave_py.console.terminal import print_hint
 from weave_py.console.timing import TIMING
 from weave_py.log import FILE_VARIABLE, find_default_log
 from weave_py.runtime.router_process import is_router_process
-from weave_py.systemd import SYSTEMD_RUN_DIR
+from weave_py.systemd import SOCKET_UNIT, SYSTEMD_RUN_DIR, UNIT
 
 if TYPE_CHECKING:
     from weave_py.cli.launch_flags import RouterCommand
@@ -34,7 +34,6 @@ SOCKET_NAME, LOCK_NAME = "weaver.sock", "launch.lock"
 DEFAULT_PORT = 6783
 _MAX_PORT = 65535
 _EXIT_ALREADY_RUNNING = 3
-UNIT, SOCKET_UNIT = "weave.service", "weave-docker.socket"
 # The level and time that begin a log line.
 _LOG_PREFIX = re.compile(r"[A-Z]{4}: \S+ \S+ ")
 _MAX_REASON_LINES = 5

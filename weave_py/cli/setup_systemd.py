@@ -18,9 +18,9 @@ from pathlib import Path
 
 from linux.files import PRIVATE_FILE, write_atomically
 from weave_py.cli import completion, manual
-from weave_py.cli.launch import SOCKET_UNIT, UNIT, is_unit_active, run_systemctl
+from weave_py.cli.launch import is_unit_active, run_systemctl
 from weave_py.console.client import CliError
-from weave_py.systemd import SYSTEMD_RUN_DIR
+from weave_py.systemd import SOCKET_UNIT, SYSTEMD_RUN_DIR, UNIT
 
 _TEMPLATES = Path(__file__).with_name("units")
 _TEMPLATE_PROGRAM = b"/opt/weave/bin/weaver"

@@ -41,7 +41,7 @@ from weave_py.runtime.component import Component, Detail, Tasks
 from weave_py.runtime.errors import StartError
 from weave_py.runtime.timing import TIMING
 from weave_py.store.store import Store
-from weave_py.systemd import take_passed_sockets
+from weave_py.systemd import SOCKET_UNIT, UNIT, take_passed_sockets, would_start_service
 
 if TYPE_CHECKING:
     from weave_py.docker.report_types import DockerNetworksReport
@@ -61,8 +61,15 @@ class Listeners(NamedTuple):
 def open_listeners(paths: Iterable[str]) -> Listeners:
     """Open the sockets for the engine and for Swarm, which only root can use. Raises OSError."""
     passed = take_passed_sockets()
-    sockets = {path: passed.get(path) or open_unix_listener(path) for path in (*paths, SWARM_SOCKET)}
+    sockets = {path: passed.get(path) or _open_own_listener(path) for path in (*paths, SWARM_SOCKET)}
     return Listeners(sockets, frozenset(passed))
+
+
+def _open_own_listener(path: str) -> socket.socket:
+    # Testing whether systemd's socket is in use would start the service, with another configuration than ours.
+    if would_start_service(path, SOCKET_UNIT, UNIT):
+        raise OSError(f"{SOCKET_UNIT} listens on {path}: run 'systemctl start weave' instead, or 'weave stop' first")
+    return open_unix_listener(path)
 
 
 def prepare_components(settings: Settings) -> ComponentFactory:
@@ -169,6 +176,7 @@ class DockerPlugin(Component):
                 prefix=lambda: families().prefix,
                 prefix_pending=family_config.automatic,
                 confirm_holders=ipam.confirm_holders,
+                ipalloc_range=str(ipam.universe),
             )
         if ipam is not None and config.attach != "none":
             attacher = Attacher(ipam, store, bridge, log, attach_all=config.attach == "all", families=families)

@@ -172,7 +172,8 @@ class Engine:
         if not (systemd.SYSTEMD_RUN_DIR.is_dir() and os.path.exists(self._path)):
             return
         if self._unit_query is None or self._unit_query.done():
-            self._unit_query = asyncio.create_task(asyncio.to_thread(systemd.would_start_service, self._path, "docker"))
+            query = asyncio.to_thread(systemd.would_start_service, self._path, "docker.socket", "docker.service")
+            self._unit_query = asyncio.create_task(query)
         if await asyncio.shield(self._unit_query):
             raise EngineError(f"no Docker engine answers at {self._path}: docker.service is stopped")
 

@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from ipaddress import IPv6Network, ip_address, ip_interface, ip_network
+from ipaddress import IPv4Network, IPv6Network, ip_address, ip_interface, ip_network
 from typing import TYPE_CHECKING, Any
 
 from weave_py.docker.engine import Engine, EngineError, ObjectNotFoundError
@@ -35,6 +35,7 @@ class NetworkReconciler:
     """`subnet` is the default subnet. `prefix` returns the IPv6 prefix, which may appear later if `prefix_pending`.
 
     `confirm_holders` gets the mesh's addresses in networks of other drivers, which no scan of the bridge finds.
+    `ipalloc_range` is the range from which the routers allocate.
     """
 
     _engine: Engine
@@ -49,7 +50,9 @@ class NetworkReconciler:
         prefix: Callable[[], IPv6Network | None] = lambda: None,
         prefix_pending: bool = False,
         confirm_holders: Callable[[Mapping[str, Sequence[Address]]], None] = lambda holders: None,
+        ipalloc_range: str = "0.0.0.0/0",
     ) -> None:
+        self._range = IPv4Network(ipalloc_range)
         self._subnet = subnet
         self._reservations = reservations
         self._stored = stored
@@ -80,12 +83,14 @@ class NetworkReconciler:
         self._reconciler.wake()
 
     def report(self) -> "DockerNetworksReport":
-        """Report for `weave doctor`: why the network is missing, whether it lacks IPv6, and misconfigured networks."""
+        """Report for `weave doctor`: why the network is missing or unusable, and misconfigured networks."""
         default = self._find_default()
+        subnets = [] if default is None else list(_list_ipv4_subnets(default))
         lacks_ipv6 = default is not None and default.get("Driver") in DRIVERS and not default.get("EnableIPv6")
         return {
             "NetworkRefusal": self._refusal.error,
             "NetworkLacksIPv6": lacks_ipv6 and self._prefix() is not None,
+            "NetworkOutsideRange": bool(subnets) and not any(map(self._range.overlaps, subnets)),
             "NetworksOfOtherDrivers": [escape_text(str(network.get("Name"))) for network in self._list_foreign()],
         }
 
@@ -209,6 +214,12 @@ async def remove_default_network(engine: Engine) -> list[str]:
 
 def _uses_mesh_addresses(network: _Network) -> bool:
     return (network.get("IPAM") or {}).get("Driver") in DRIVERS and not network.get("ConfigOnly")
+
+
+def _list_ipv4_subnets(network: _Network) -> Iterator[IPv4Network]:
+    for pool in (network["IPAM"].get("Config") or ()) if _uses_mesh_addresses(network) else ():
+        with contextlib.suppress(ValueError):
+            yield IPv4Network(str(pool.get("Subnet")), strict=False)
 
 
 def _find_reservations(network: _Network) -> Iterator[Reservation]:

@@ -48,6 +48,13 @@ DOCKER_NETWORK_WITHOUT_IPV6 = ProblemType(
     "Docker's network weave has no IPv6: it was created before the router knew the prefix",
     "remove its containers, then: docker network rm weave; the router creates it again with IPv6",
 )
+DOCKER_NETWORK_OUTSIDE_RANGE = ProblemType(
+    "docker-network-outside-range",
+    "docker",
+    Severity.WARNING,
+    "Docker's network weave is outside --ipalloc-range, so containers without --ip do not start on it",
+    "remove its containers, then: docker network rm weave; the router creates it again with the default subnet",
+)
 DOCKER_OTHER_DRIVER = ProblemType(
     "docker-other-driver",
     "docker",
@@ -96,6 +103,8 @@ def _check_plugin_networks(section: "PluginReport") -> Iterator[Finding]:
         yield DOCKER_NETWORK_REFUSED.describe(error=refusal)
     if section.get("NetworkLacksIPv6"):
         yield DOCKER_NETWORK_WITHOUT_IPV6.describe()
+    if section.get("NetworkOutsideRange"):
+        yield DOCKER_NETWORK_OUTSIDE_RANGE.describe()
     for name in section.get("NetworksOfOtherDrivers") or ():
         yield DOCKER_OTHER_DRIVER.describe(name)
 

@@ -6,4 +6,5 @@ from typing import TypedDict
 class DockerNetworksReport(TypedDict, total=False):
     NetworkRefusal: str
     NetworkLacksIPv6: bool
+    NetworkOutsideRange: bool
     NetworksOfOtherDrivers: list[str]

@@ -322,6 +322,7 @@ class PluginReport(TypedDict):
     # These are present while Docker's engine answers.
     NetworkRefusal: NotRequired[str]
     NetworkLacksIPv6: NotRequired[bool]
+    NetworkOutsideRange: NotRequired[bool]
     NetworksOfOtherDrivers: NotRequired[list[str]]
 
 

@@ -98,6 +98,14 @@ async def test_used_network_without_ipv6_stays_and_is_a_finding(engine):
     assert engine.requests["/networks/create"] == 1
 
 
+@pytest.mark.parametrize(("ipalloc_range", "is_finding"), [("10.32.0.0/12", False), ("10.64.0.0/12", True)])
+async def test_network_of_a_previous_range_is_a_finding(engine, ipalloc_range, is_finding):
+    engine.networks.append(network("weave", Gateway="10.40.0.1"))
+    async with keeping(engine, ipalloc_range=ipalloc_range) as (keeper, ipam):
+        await until(ipam.owned)
+        assert ("outside --ipalloc-range" in findings(keeper)) == is_finding
+
+
 async def test_reservations_follow_networks_of_which_the_plugin_saw_no_call(engine):
     engine.networks += [
         network("old", Gateway="10.40.0.1", AuxiliaryAddresses={"floating": "10.40.0.2"}),

@@ -1,10 +1,14 @@
-"""The router does not connect to `docker.socket` while that would start the engine."""
+"""The router does not connect to a socket unit while that would start the engine, or another router."""
+
+import os
 
 import pytest
 
 from tests.weave_py.docker.stand_in import stand_in
 from weave_py import systemd
+from weave_py.docker.component import open_listeners
 from weave_py.docker.engine import Engine, EngineError
+from weave_py.http.listeners import open_unix_listener
 
 
 @pytest.fixture
@@ -42,3 +46,22 @@ async def test_engine_outside_of_systemd_is_reached(tmp_path, set_units, units):
             set_units(tmp_path / units[0], units[1], "inactive")
         await Engine(server.path).connect()
         assert server.requests["/_ping"] == 1
+
+
+async def test_engine_that_has_replaced_the_socket_of_systemd_is_reached(tmp_path, set_units):
+    with open_unix_listener(path := str(tmp_path / "engine.sock")):
+        os.unlink(path)
+        async with stand_in(tmp_path) as server:
+            set_units(path, "active", "inactive")
+            await Engine(path).connect()
+            assert server.requests["/_ping"] == 1
+
+
+def test_router_beside_its_socket_unit_is_refused_without_starting_the_service(tmp_path, set_units):
+    with open_unix_listener(path := str(tmp_path / "plugin.sock")) as of_systemd:
+        set_units(path, "active", "inactive")
+        with pytest.raises(OSError, match="weave stop"):
+            open_listeners([path])
+        of_systemd.setblocking(False)
+        with pytest.raises(BlockingIOError):
+            of_systemd.accept()
