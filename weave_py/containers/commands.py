@@ -228,6 +228,8 @@ def attach(
     cidrs = _obtain_addresses(container_id, to_ring_requests(requests) or [AddressRequest()], check_alive=True)
     try:
         addresses = to_interface_addresses(cidrs, fetch_families())
+        if repeated := [cidr for cidr in cidrs if _select_same_ip(cidr, owned_before)]:
+            run_as_root(lambda: _check_unused(target, repeated))
         hairpin = os.environ.get("HAIRPIN_MODE", "true") != "false"
         alias, multicast = MARK if bypass else "", not no_multicast_route
         run_as_root(
@@ -248,6 +250,23 @@ def attach(
         with contextlib.suppress(NoRouterError):
             register_name(container_id, fqdn, list(map(str, addresses)), check_alive=True)
     return _print_addresses(list(map(str, addresses)), as_json)
+
+
+def _check_unused(target: str, cidrs: Sequence[str]) -> None:
+    """Raise CliError if an earlier lease of the target's identifier serves another interface. Raises HostError.
+
+    That may be the interface of its runtime, or one in a previous namespace of the same name.
+    """
+    from mesh.base.text import sanitise_text
+    from weave_py.bridge.ports import attach as veth
+    from weave_py.bridge.ports.discovery import scan_bridge
+
+    # In this order, a concurrent attach of the same container does not look like another interface.
+    attached, own = scan_bridge(find_bridge()), veth.list_addresses(target)
+    for cidr in (cidr for cidr in cidrs if not _select_same_ip(cidr, own)):
+        if user := next((found for found in attached if _select_same_ip(cidr, found.cidrs)), None):
+            place = sanitise_text(f"{user.interface} of {_shorten_id(user.ident)}")
+            raise CliError(f"{cidr} is already on {place}: to add an address to {target}, give another one")
 
 
 def _disable_anti_spoofing(target: str) -> bool:

@@ -172,6 +172,22 @@ def test_detach_keeps_lease_and_name_of_an_address_that_the_container_still_has(
     assert site.router.names == [(site.container, "10.32.0.7", "web.weave.local")]
 
 
+def test_attach_refuses_the_address_of_a_runtimes_interface(site: Site) -> None:
+    connect_by_runtime(site, "10.32.0.7/12")
+    code, output, errors = site.weave("attach", site.container)
+    assert (code, output) == (1, "") and "10.32.0.7/12 is already on eth0" in errors
+    assert "ethwe" not in links(site.container)
+    assert site.router.owned[site.container] == ["10.32.0.7/12"]
+
+
+def test_attach_refuses_a_lease_that_another_namespace_uses(site: Site) -> None:
+    site.router.owned[site.container] = ["10.32.0.7/12"]
+    with namespace() as previous:
+        within(site.host, lambda: attach(previous, [IPv4Interface("10.32.0.7/12")]))
+        code, _, errors = site.weave("attach", site.container)
+    assert code == 1 and f"already on ethwe of {previous}" in errors
+
+
 @pytest.mark.slow
 def test_hide_removes_a_gateway_only_by_its_address_and_says_how_to_restore_it(site: Site) -> None:
     site.ok("expose")

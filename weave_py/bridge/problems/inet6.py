@@ -50,7 +50,7 @@ CONTAINERS_WITHOUT_IPV6 = ProblemType(
     "state",
     Severity.WARNING,
     "{containers} without IPv6, such as {example}: IPv6 was enabled after they were attached",
-    "run 'weave attach CONTAINER' again; recreate pods",
+    "run 'weave attach CONTAINER' again; restart podman's containers; recreate pods",
 )
 
 
