@@ -128,9 +128,10 @@ def test_stop_ends_the_service_and_a_bad_flag_is_logged(host: Machine) -> None:
 
 
 def test_failed_service_leaves_the_files_of_a_launched_router(host: Machine) -> None:
-    (host.root / "etc/default/weave").write_text(ALONE)
+    (host.root / "etc/default/weave").write_text(f"WEAVE_PASSWORD=secret\n{ALONE}")
     host.weave("stop")
-    host.weave("launch")
+    # The variables of a test run would hide the configuration.
+    host.run("env", "-i", "PATH=/usr/sbin:/usr/bin", "/opt/weave/bin/weave", "launch")
     host.run("systemctl", "reset-failed")
     host.run("sh", "-c", "systemctl start --no-block weave; sleep 0.1; systemctl stop weave")
     assert {"weaver.pid", "weaver.sock"} <= set(host.run("ls", "/run/weave").split())
@@ -138,7 +139,7 @@ def test_failed_service_leaves_the_files_of_a_launched_router(host: Machine) -> 
 
 
 def test_removal_stops_the_service_and_keeps_the_settings(host: Machine) -> None:
-    (host.root / "etc/default/weave").write_text(ALONE)
+    (host.root / "etc/default/weave").write_text(f"WEAVE_PASSWORD=secret\n{ALONE}")
     host.run("systemctl", "reset-failed")
     host.run("systemctl", "enable", "--now", "weave-docker.socket", "weave", timeout=120)
     host.weave("setup-systemd", "--remove")
