@@ -19,6 +19,7 @@ from fastdp.offload_maps import Acceptance, Exit, KernelBinding, KernelLink
 from lab.net import Underlay, inside, run
 from lab.router import socket_in
 from linux.bpf.syscall import BpfMap
+from linux.netlink.conntrack import delete_udp_entries
 from mesh.base.names import PeerName
 from tests.namespaces import within
 from tests.taps import open_tap
@@ -267,6 +268,8 @@ class OffloadLab:
         self.sockets.close()
         for node in self.nodes.values():
             run(*inside(node.namespace, "nft", "flush ruleset"))
+            # A client with the port of an earlier one would be led to the previous endpoint of the Service.
+            within(node.namespace, lambda: delete_udp_entries(80))
             node.reset_maps()
 
     def choose_path(self, path: str) -> None:
