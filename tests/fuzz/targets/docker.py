@@ -33,6 +33,9 @@ class _Addresses:
     def owned(self) -> dict[str, Any]:
         return {}
 
+    def find_holder(self, address: object) -> None:
+        return None
+
     async def allocate(self, ident: str, subnet: Subnet, **options: object) -> Cidr:
         ident.encode()
         return Cidr(subnet.address(subnet.start + 1), subnet.prefix_len)
