@@ -100,8 +100,8 @@ def test_requested_address_of_either_family_selects_both(node: Cluster, plugin: 
 def test_configured_routes_replace_the_default_routes(node: Cluster, plugin: Plugin) -> None:
     with namespace() as pod:
         routes = [{"dst": "fd77::/64"}, {"dst": "10.9.0.0/16", "gw": "10.32.0.1"}]
-        plugin.add("r1", pod, configuration={**CONFLIST, "ipam": {"routes": routes}})
-        assert "fd77::/64 via fd12:3456:789a::a20:2" in run("ip", "-n", pod, "-6", "route")
+        six = plugin.add("r1", pod, configuration={**CONFLIST, "ipam": {"routes": routes}})["ips"][1]
+        assert f"fd77::/64 via {six['gateway']} dev" in run("ip", "-n", pod, "-6", "route")
         assert "default" not in run("ip", "-n", pod, "-6", "route")
         plugin.delete("r1", pod)
 
