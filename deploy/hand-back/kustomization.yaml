@@ -2,7 +2,7 @@
 # a weave_py init container, which converts the state and the node for Weave Net.
 resources: [weave-net.yaml]
 images:
-  - {name: weave-py, newName: weave-py, newTag: 0.2.0}
+  - {name: weave-py, newName: weave-py, newTag: 0.3.0}
 patches:
   - target: {kind: DaemonSet, name: weave-net}
     patch: |
