@@ -191,10 +191,13 @@ class UdpFlow(Flow):
         sock.sendto(message, target)
 
     def send_series(self, by_client: bool, messages: Sequence[bytes]) -> str:
-        self.refreshed = time.monotonic()
+        begun = time.monotonic()
+        # A flow that is only bridged does not refresh the entry that the outsider's forged datagram has created.
+        if self.scenario.br_netfilter or self.scenario.dnat:
+            self.refreshed = begun
         for message in messages:
             self._send(by_client, message)
-        self.sending_s = time.monotonic() - self.refreshed
+        self.sending_s = time.monotonic() - begun
         return self._collect(messages)
 
     def _collect(self, messages: Sequence[bytes], *, ports: bool = True) -> str:
@@ -265,6 +268,7 @@ class UdpFlow(Flow):
         sources = (OUTSIDER[self.scenario.version], 9), (self.source[0], 9), self.source
         messages = self.make_messages("outsider", [40] * len(sources))
         packets = [encode_udp(source, target, message) for source, message in zip(sources, messages, strict=True)]
+        self.refreshed = time.monotonic()
         # Conntrack would take a forged packet of a flow on one host for the first of a new one.
         send_packets(self.testbed.outsider, packets if self.scenario.remote else packets[:2], target[0])
         return self._collect(messages)
