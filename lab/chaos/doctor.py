@@ -30,7 +30,11 @@ _SYMPTOMS = {
 # This finding describes the machine's kernel, so it appears whatever the mesh does.
 _NO_ESP = re.compile(r"frames use sleeve.*ESP")
 # Findings that the doctor keeps after a repair, and the faults that justify them on their host.
-_HISTORY = ((re.compile("another program keeps changing"), REMOVALS),)
+_HISTORY = (
+    (re.compile("another program keeps changing"), REMOVALS),
+    # The mesh may have got a password since the backup was made.
+    (re.compile("the previous start is unknown"), frozenset((Kind.STATE_OLD,))),
+)
 # A link that has become idle keeps its loss for up to two minutes, at both ends.
 _LOSS, LOSS_MEMORY_S = r"the link to host{} loses \d+% of its probes", 120.0
 # These faults lose no probe of a link that lasts, or lose those of only one link.

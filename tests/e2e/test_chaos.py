@@ -26,6 +26,7 @@ from lab.chaos.summary import Outcome, Verdict, format_summary
 from lab.chaos.workload import Container
 from lab.net import load_factor
 from lab.router import peer_name
+from weave_py.store.last_start import UNVERIFIED
 
 ROOT = Path(__file__).parents[2]
 PAIR = Variant(Topology.FULL, 0, False, (Release.CURRENT,) * 2, frozenset())
@@ -366,6 +367,11 @@ def test_doctor_may_keep_only_history_that_a_fault_explains() -> None:
     findings = ["another program keeps changing bridge weave", "the clock of this host is 54 s ahead"]
     assert doctor.select_false_findings(findings, [Fault(Kind.CLOCK, 1)], has_orphans=False) == findings
     assert doctor.select_false_findings(findings, [Fault(Kind.REMOVE_VXLAN, 1)], has_orphans=False) == findings[1:]
+
+
+def test_doctor_may_doubt_the_previous_start_only_after_a_restored_backup():
+    assert doctor.select_false_findings([UNVERIFIED], [Fault(Kind.STATE_OLD, 1)], has_orphans=False) == []
+    assert doctor.select_false_findings([UNVERIFIED], [Fault(Kind.STATE_LOST, 1)], has_orphans=False) == [UNVERIFIED]
 
 
 @pytest.mark.parametrize(
