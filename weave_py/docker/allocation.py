@@ -99,9 +99,12 @@ class EndpointAllocator:
         if port is not None:
             self._log.warning("Docker plugin: address %s stays allocated, since %s still has it", address, port)
             return
-        dynamic = [ident for ident in self._list_holders(address) if not ident.endswith(_STATIC_SUFFIX)]
+        if self._ipam.find_holder(address) not in (holder, None):
+            # Another endpoint has claimed the address meanwhile.
+            return
         # Earlier releases did not mark static addresses, but one outside the range can be no other.
-        for container in map(_parse_container, dynamic if address in pool.range else ()):
+        if holder and not holder.endswith(_STATIC_SUFFIX) and address in pool.range:
+            container = _parse_container(holder)
             self._releases[pool.pool_id, container] = _Release(address, _loop_time())
             self._releases.move_to_end((pool.pool_id, container))
         while len(self._releases) > _MAX_RELEASED:
@@ -133,9 +136,9 @@ class EndpointAllocator:
             raise PluginError(f"no container can have {address}, the first or last address of {pool.subnet}")
         while True:
             port = await asyncio.to_thread(self._endpoints.find_port, str(address))
-            for ident in self._list_holders(address):
-                if classify_holder(ident, address) is HolderKind.HOST:
-                    raise PluginError(f"address {address} is in use on this host, as {ident}: choose another --ip")
+            previous = self._ipam.find_holder(address)
+            if previous and classify_holder(previous, address) is HolderKind.HOST:
+                raise PluginError(f"address {address} is in use on this host, as {previous}: choose another --ip")
             if port is not None:
                 raise PluginError(f"address {address} is in use on this host, at {port}: choose another --ip")
             if self._pending_until.get(address, 0.0) <= _loop_time():
@@ -167,19 +170,16 @@ class EndpointAllocator:
             address = next((ip for ip in leased if isinstance(ip, IPv4Address) and ip in pool.range), None)
         if address is None or self._pending_until.get(address, 0.0) > _loop_time():
             return None
-        is_available = all(container and _parse_container(ident) == container for ident in self._list_holders(address))
+        holder = self._ipam.find_holder(address)
+        is_available = holder is None or (container and _parse_container(holder) == container)
         return address if is_available else None
 
     def _make_ident(self, container: str) -> str:
         return f"{ENDPOINT_HOLDER_PREFIX}{container}:{secrets.token_hex(8)}"
 
-    def _list_holders(self, address: IPv4Address) -> list[str]:
-        """List the IPAM identifiers on this host that have an address."""
-        return [ident for ident, held in self._ipam.owned().items() if any(cidr.addr == address for cidr in held.cidrs)]
-
     async def _free_address(self, address: IPv4Address) -> None:
-        for ident in self._list_holders(address):
-            await self._ipam.free(ident, address)
+        if holder := self._ipam.find_holder(address):
+            await self._ipam.free(holder, address)
 
 
 def _has_small_range(pool: Pool) -> bool:
