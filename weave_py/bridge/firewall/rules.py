@@ -282,9 +282,7 @@ def _build_forward(plan: FirewallPlan) -> Iterator[PlannedRule]:
     for packets, match in tunnel_guard.match_containers_to_peers(plan.bridge) if plan.mesh_port is not None else ():
         yield PlannedRule(f"from bridges {packets}", (match, nf.jump(FROM_BRIDGES)))
     yield from _refuse_on_link_clients(plan, nf.ct_state(nf.ConntrackState.NEW) + nf.ct_has_dnat())
-    if plan.docker is not None and plan.docker.name != plan.bridge:
-        from_docker = nf.in_interface(plan.docker.name)
-        yield PlannedRule(f"Docker's {plan.docker.name!a} to the overlay", (from_docker, to_bridge, nf.drop()))
+    yield from _isolate_docker_bridge(plan)
     if plan.restricts_routing:
         routed = (nf.in_interface(plan.bridge, negate=True), to_bridge)
         yield PlannedRule("routed into the overlay", (*routed, nf.jump(INTO_MESH)))
@@ -299,6 +297,20 @@ def _build_forward(plan: FirewallPlan) -> Iterator[PlannedRule]:
     inbound = (to_bridge, nf.in_interface(plan.bridge, negate=True), nf.ip_destination(str(net)))
     yield PlannedRule(f"{net} is not exposed, out", (*outbound, nf.drop()))
     yield PlannedRule(f"{net} is not exposed, in", (*inbound, nf.drop()))
+
+
+def _isolate_docker_bridge(plan: FirewallPlan) -> Iterator[PlannedRule]:
+    """Drop packets from Docker's default bridge, except requests to a published port and replies from one."""
+    if plan.docker is None or plan.docker.name == plan.bridge:
+        return
+    name, crosses = f"Docker's {plan.docker.name!a}", nf.in_interface(plan.docker.name) + nf.out_interface(plan.bridge)
+    # On a node, DNAT also leads to Services that are not published, so only replies pass.
+    published = nf.ct_has_dnat() + nf.ct_is_reply() if plan.is_node else nf.ct_has_dnat()
+    for net in map(str, (*plan.list_networks(), *plan.list_networks6())):
+        yield PlannedRule(
+            f"published ports, {name} to {net}", (crosses, nf.ip_destination(net), published, nf.accept())
+        )
+    yield PlannedRule(f"{name} to the overlay", (crosses, nf.drop()))
 
 
 def _filter_routed(plan: FirewallPlan) -> Iterator[PlannedRule]:

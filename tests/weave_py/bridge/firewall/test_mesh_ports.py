@@ -13,7 +13,7 @@ from lab.router import socket_in
 from tests.namespaces import namespace, run, within
 from weave_py.bridge.device import ensure_bridge
 from weave_py.bridge.expose import expose_address
-from weave_py.bridge.firewall.plan import FirewallPlan
+from weave_py.bridge.firewall.plan import DockerBridge, FirewallPlan
 from weave_py.bridge.firewall.rules import Firewall, remove_rules
 from weave_py.bridge.firewall.underlay_bridges import (
     BridgedPeer,
@@ -280,3 +280,21 @@ def test_rules_of_an_earlier_release_are_replaced_and_all_are_removed() -> None:
         assert within(upgraded, rules.restore_missing) == ("chain inet weave from_bridges",)
         within(upgraded, remove_rules)
         assert "weave" not in run("ip", "netns", "exec", upgraded, "nft", "list", "ruleset")
+
+
+def test_only_published_ports_connect_dockers_bridge_and_the_overlay(site: Site) -> None:
+    nft, stream = ("ip", "netns", "exec", site.host, "nft"), socket.SOCK_STREAM
+    with bridged(site, "docker0") as docker, contextlib.ExitStack() as undo:
+        undo.callback(within, site.host, lambda: site.rules.update_plan(docker=None))
+        within(site.host, lambda: site.rules.update_plan(docker=DockerBridge("docker0", "172.30.1.1")))
+        run(*nft, "add table ip ports; add chain ip ports pre { type nat hook prerouting priority dstnat ; }")
+        undo.callback(run, *nft, "delete table ip ports")
+        run(
+            *nft,
+            f"add rule ip ports pre ip daddr {HERE[0]} dnat to tcp dport map {{ 81 : 10.32.0.9, 82 : 172.30.1.2 }}",
+        )
+        assert find_reachable_ports(docker, site.container, HERE[0], stream, (81,)) == {81}
+        assert find_reachable_ports(site, docker.container, HERE[0], stream, (82,)) == {82}
+        assert " 0 received" in run(
+            "ip", "netns", "exec", docker.container, "ping", "-c1", "-W1", "10.32.0.9", check=False
+        )
