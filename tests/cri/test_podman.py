@@ -18,6 +18,7 @@ import pytest
 
 from lab.net import NETNS, LabError, inside, run
 from lab.router import RANGE, wait_until
+from lab.traffic import lookup
 from tests.clusters import Cluster, cluster
 from tests.cri.runtime import PLUGINS, pause_image
 from tests.weave_py.cni.plugin import CNI_SHIM
@@ -176,6 +177,22 @@ def test_podman_containers_join_the_mesh_through_netavark(podman: Podman) -> Non
     podman("rm", "-a", "-f", "-t", "1")
     wait_until("no address is held", lambda: one not in router.get("/ip") and "10.33.0.7" not in router.get("/ip"), 10)
     assert "vethwepl" not in run("ip", "-n", podman.made.underlay.host(1).namespace, "link")
+
+
+def test_container_keeps_a_name_server_when_one_of_two_networks_is_disconnected(podman: Podman) -> None:
+    if podman.knows_cni:
+        pytest.skip("this podman knows no plugins of netavark")
+    for network, subnet in (("left", "10.42.0.0/24"), ("right", "10.43.0.0/24")):
+        podman("network", "create", "-d", "weave", "--subnet", subnet, network)
+    podman("run", "-d", "--name", "both", "--network", "left,right", "localhost/pause:1")
+    (container,) = json.loads(podman("inspect", "both"))
+    for network in ("left", "right"):
+        podman("network", "disconnect", network, "both")
+        servers = re.findall(r"nameserver (\S+)", Path(container["ResolvConfPath"]).read_text())
+        assert len(servers) == 1
+        assert lookup(Path(container["NetworkSettings"]["SandboxKey"]).name, "both.weave.local", servers[0])
+        podman("network", "connect", network, "both")
+    podman("rm", "-f", "-t", "1", "both")
 
 
 def test_podman_passes_network_options_to_the_netavark_plugin(podman: Podman) -> None:

@@ -21,12 +21,15 @@ from linux.errors import HostError
 from linux.files import write_atomically
 from linux.netlink.rtnetlink import Route, Rtnetlink
 from weave_py import __version__
+from weave_py.bridge.ports.discovery import list_endpoints
+from weave_py.bridge.ports.pod_port import PodPort
 from weave_py.cni.commands import warn_without_forwarding
 from weave_py.cni.dual_stack import DEFAULT_DESTINATIONS
 from weave_py.cni.install import CNI_SHIM
 from weave_py.console.client import CliError, NotServedError, call_router
 from weave_py.console.families import fetch_families
 from weave_py.containers.commands import register_name
+from weave_py.docker.dns_alias import assign_server_address
 from weave_py.docker.podman_options import (
     MAX_METRIC,
     Document,
@@ -75,7 +78,7 @@ def handle_setup(namespace: str, request: Document) -> dict[str, Any]:
         handle_teardown(namespace, request)
         raise NetavarkError(str(error)) from error
     return {
-        "dns_server_ips": servers,
+        "dns_server_ips": [_choose_server_address(namespace, request, server) for server in servers],
         "dns_search_domains": domains if servers else [],
         "interfaces": {name: {"mac_address": mac, "subnets": [{"ipnet": address} for address in addresses]}},
     }
@@ -118,6 +121,18 @@ def _await_dns_server() -> list[str]:
     except CliError as error:
         _print_warning(f"the container cannot resolve the mesh's names: {error}")
         return []
+
+
+def _choose_server_address(namespace: str, request: Document, server: str) -> str:
+    """Return an address of the DNS server that no other network of the container has reported."""
+    container, interface = request["container_id"], request["network_options"]["interface_name"]
+    try:
+        ports = (port for port in list_endpoints() if isinstance(port, PodPort) and port.container == container)
+        is_first = all(port.interface == interface for port in ports)
+        return netns.run_in_namespace(namespace, lambda: assign_server_address(server, interface, is_first=is_first))
+    except (HostError, OSError) as error:
+        _print_warning(f"the container loses its name server if one of its weave networks is disconnected: {error}")
+        return server
 
 
 def _adjust_routes(

@@ -210,11 +210,12 @@ def test_route_that_the_kernel_refuses_leaves_nothing_behind(router: Router) -> 
 
 
 def connect(router: Router, netns_name: str, interface: str, subnet: str, **fields: Any) -> dict[str, Any]:
-    """Connect a container to a new network; returns the request."""
+    """Connect a container to a new network; returns the request, with the reported name server as `server`."""
     network = create_network({**NETWORK, "name": interface, "subnets": [{"subnet": subnet}], **fields})
     request = {**make_request(network, interface_name=interface), "container_id": netns_name}
-    assert "error" not in call_plugin(router, request, "setup", str(NETNS / netns_name))
-    return request
+    result = call_plugin(router, request, "setup", str(NETNS / netns_name))
+    assert "error" not in result
+    return {**request, "server": result["dns_server_ips"][0]}
 
 
 def find_outgoing_interfaces(netns_name: str) -> set[str]:
@@ -232,16 +233,27 @@ def test_container_joins_and_leaves_networks_with_their_own_subnets(router: Rout
             connect(router, netns_name, "eth2", "10.43.0.0/24"),
             connect(router, netns_name, "eth3", "10.44.0.0/24", internal=True),
         ]
+        # podman removes the server of a disconnected network from resolv.conf, whichever other network has it.
+        assert len({request["server"] for request in requests}) == len(requests)
         for request, outgoing in zip(requests, ("eth1", "eth1", "eth2", ""), strict=True):
             if outgoing:
                 assert find_outgoing_interfaces(netns_name) == {outgoing}
             else:
                 assert not any(route.startswith("default") for route in list_routes(netns_name))
             assert lookup(netns_name, "job.weave.local", router.await_dns_address())
+            assert all(lookup(netns_name, "job.weave.local", each["server"]) for each in (request, requests[-1]))
             assert call_plugin(router, request, "teardown", str(NETNS / netns_name)) == {}
             gone = f" {request['network_options']['interface_name']}@"
             wait_until("it is disconnected", lambda: gone not in run("ip", "-n", netns_name, "link"), 30)  # noqa: B023
         wait_until("its addresses are free", lambda: netns_name not in router.get("/ip"), 30)
+
+
+def test_further_network_without_ipv4_gets_an_alias_of_the_name_server() -> None:
+    with cluster(ipam=RANGE, dns=True) as made, namespace() as netns_name:
+        flags = ("--ipalloc-range6", "fd12::/64", "--ip-families", "6")
+        router = made.start(1, [], "--socket", str(made.directory / "h1/weaver.sock"), *flags)
+        first, second = (connect(router, netns_name, f"eth{n}", f"10.4{n}.0.0/24")["server"] for n in range(2))
+        assert first != second and lookup(netns_name, "job.weave.local", second, kind="AAAA")
 
 
 def test_replies_from_published_ports_leave_by_the_bridge_network(router: Router) -> None:
