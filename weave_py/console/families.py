@@ -31,8 +31,3 @@ def to_ring_requests(requests: Sequence[AddressRequest]) -> list[AddressRequest]
 def to_interface_addresses(cidrs: Iterable[str], families: Families) -> list[Interface]:
     """All addresses of an interface that has these addresses (`ip/prefix`) of the ring."""
     return [address for cidr in cidrs for address in families.interfaces(ip_interface(cidr))]
-
-
-def to_ring_cidrs(cidrs: Iterable[str], families: Families) -> list[str]:
-    """The ring's addresses (`ip/prefix`) that correspond to an interface's addresses, without duplicates."""
-    return list(dict.fromkeys(str(families.ring_interface(ip_interface(cidr), 32)) for cidr in cidrs))

@@ -14,7 +14,8 @@ from weave_py.console.client import CliError, NoRouterError, NotServedError, Syn
 from weave_py.console.families import fetch_families
 from weave_py.console.terminal import print_hint, print_result
 from weave_py.console.timing import TIMING
-from weave_py.containers.commands import delete_names, identify_container, qualify_name, register_name, run_as_root
+from weave_py.containers.commands import identify_container, qualify_name, register_name, run_as_root
+from weave_py.containers.lease_requests import delete_names
 
 # For all attempts of a DNS query; also for the DNS server's address, which follows the first container's.
 _DNS_TIMEOUT_S = 5.0

@@ -4,6 +4,7 @@ It listens on a unix socket, so that commands reach it from any network namespac
 """
 
 import contextlib
+import json
 import socketserver
 import threading
 from collections.abc import Iterator
@@ -58,6 +59,13 @@ class FakeRouter:
                 return 200, f"{131072 if name == 'host2' else 0} IPs taken over from {name}\n"
             case "DELETE", ["peer"]:
                 return 204, ""
+            case "GET", ["report"]:
+                rows = [{"Address": cidr} for cidr in self.exposed]
+                dns = next((f"{ip}/{RANGE.prefixlen}" for ip in self.kept_for_dns), "")
+                return 200, json.dumps({"Exposure": {"Addresses": rows, "NamesAddress": dns}})
+            case "GET", ["ip"]:
+                leases = [{"containerid": ident, "addrs": cidrs} for ident, cidrs in self.owned.items() if cidrs]
+                return 200, json.dumps({"owned": leases or None})
             case _, ["ip", ident, *rest]:
                 return self._handle_ip(method, ident, "/".join(rest))
             case "POST", ["expose", address, prefix]:
@@ -98,7 +106,7 @@ class FakeRouter:
         subnet = IPv4Network(rest) if rest else RANGE
         in_subnet = [cidr for cidr in owned if IPv4Interface(cidr).network == subnet]
         if method == "GET":
-            return 200, " ".join(in_subnet if rest else owned)
+            return 200, " ".join(in_subnet)
         if not subnet.subnet_of(RANGE):
             return 400, f"range {subnet} out of bounds: {RANGE}\n"
         if not in_subnet:

@@ -17,6 +17,9 @@ _HOST_HOLDER_PREFIX = "weave:"
 PORT_PREFIX, DOCKER_PORT_PREFIX = "vethwepl", "vethwl"
 # The container's end of a port of `weave attach`.
 INTERFACE = "ethwe"
+_SHORT_ID_DIGITS = 12
+_HEX_DIGITS = set("0123456789abcdef")
+_ID_DIGITS = 64
 
 
 class Owner(Enum):
@@ -54,3 +57,12 @@ def classify_holder(ident: str, address: IPv4Address | IPv6Address) -> HolderKin
     if ident.startswith(ENDPOINT_HOLDER_PREFIX):
         return HolderKind.ENDPOINT
     return HolderKind.ANONYMOUS if ident == str(address) else HolderKind.CONTAINER
+
+
+def is_container_id(identifier: str) -> bool:
+    return len(identifier) == _ID_DIGITS and set(identifier) <= _HEX_DIGITS
+
+
+def shorten_id(identifier: str) -> str:
+    """The short form of a container's ID. Other identifiers are shown in full."""
+    return identifier[:_SHORT_ID_DIGITS] if is_container_id(identifier) else identifier

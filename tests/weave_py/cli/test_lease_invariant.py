@@ -1,0 +1,155 @@
+"""`attach`, `detach`, `expose` and `hide` keep each address leased: in random sequences, with faults, and in races.
+
+The commands run in this process, against a real router. Each of their requests is a point at which one can fail.
+"""
+
+import contextlib
+import fcntl
+import json
+import random
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from ipaddress import ip_interface
+
+import pytest
+
+from lab.router import RANGE, Router
+from linux.netlink.links import list_addresses, list_links
+from tests.clusters import cluster
+from tests.namespaces import namespace, run, within
+from weave_py.bridge.ports.owners import EXPOSED
+from weave_py.console import client
+from weave_py.console.client import CliError
+from weave_py.containers import commands
+from weave_py.http.client import encode_request
+from weave_py.ipam.inet6 import Families
+
+FAMILIES = Families.parse("fd12::/64 4,6")
+REFUSED = "net:172.30.0.0/24"
+OUTSIDE = "192.168.7.1/24"
+OPERANDS = ("net:default", "net:10.33.0.0/24", "10.32.0.9/12", "10.32.0.9/24", "fd12::a20:9/108", OUTSIDE)
+Pairs = set[tuple[str, str]]
+
+
+@dataclass
+class Host:
+    """A router and its holders. `on_request` gets the method and path before a command sends them."""
+
+    router: Router
+    holders: tuple[str, ...]
+    on_request: Callable[[str, str], None] = lambda method, path: None
+
+    def add(self, holder: str, *operands: str) -> bool:
+        return self._run(commands.expose if holder == EXPOSED else commands.attach, holder, operands)
+
+    def remove(self, holder: str, *operands: str) -> bool:
+        return self._run(commands.hide if holder == EXPOSED else commands.detach, holder, operands)
+
+    def _run(self, command: Callable[..., int], holder: str, operands: tuple[str, ...]) -> bool:
+        with contextlib.suppress(CliError):
+            return within(self.router.host.namespace, lambda: command(*operands, *{holder} - {EXPOSED})) == 0
+        return False
+
+    def list_leased(self) -> Pairs:
+        rows = [row for row in json.loads(self.router.get("/ip"))["owned"] or () if row["containerid"] in self.holders]
+        return {(row["containerid"], cidr.partition("/")[0]) for row in rows for cidr in row["addrs"]}
+
+    def list_used(self) -> Pairs:
+        def read() -> list[str]:
+            links = (link for link in list_links() if link.name in ("weave", "ethwe"))
+            return [cidr for link in links for cidr in list_addresses(link.index)]
+
+        return {
+            (holder, str(FAMILIES.ring_address(ip_interface(cidr).ip)))
+            for holder in self.holders
+            for cidr in within(self.router.host.namespace if holder == EXPOSED else holder, read)
+        }
+
+    def fail_requests(self, chance: random.Random, rate: float) -> None:
+        def fail(method: str, path: str) -> None:
+            if chance.random() < rate:
+                raise OSError("injected fault")
+
+        self.on_request = fail
+
+
+@pytest.fixture(scope="module")
+def router() -> Iterator[Router]:
+    with cluster(ipam=RANGE) as made:
+        yield made.start(1, [], "--ipalloc-range6", str(FAMILIES.prefix))
+
+
+@pytest.fixture
+def host(router: Router, monkeypatch: pytest.MonkeyPatch) -> Iterator[Host]:
+    def intercept(method, path, *rest):
+        made.on_request(method, path)
+        return encode_request(method, path, *rest)
+
+    with namespace() as one, namespace() as other:
+        made = Host(router, (EXPOSED, one, other))
+        monkeypatch.setattr(client, "encode_request", intercept)
+        yield made
+        monkeypatch.undo()
+        exposed = [row["Address"] for row in router.report()["Exposure"]["Addresses"]]
+        made.remove(EXPOSED, *exposed, "net:default", OUTSIDE)
+        assert made.remove(one) and made.remove(other)
+        assert made.list_leased() == set(), "what failed commands have left can be released"
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_random_commands_keep_each_address_leased_and_leak_only_after_a_fault(host: Host, seed: int) -> None:
+    chance, history = random.Random(seed), []
+    unused: Pairs = set()
+    for _ in range(50):
+        command, holder = chance.choice((host.add, host.add, host.remove)), chance.choice(host.holders)
+        operands, fault_rate = chance.sample(OPERANDS, chance.randrange(4)), chance.choice((0, 0, 0.15))
+        operands += chance.choice(([], [], [REFUSED]))
+        host.fail_requests(random.Random(chance.random()), fault_rate)
+        history.append((command.__name__, holder, operands, fault_rate, command(holder, *operands)))
+        used, leased = host.list_used(), host.list_leased()
+        assert used <= leased, history
+        assert fault_rate or leased - used <= unused, history
+        unused = leased - used
+    assert {succeeded for *_, succeeded in history} == {True, False}
+
+
+@pytest.mark.parametrize("number", [0, 1], ids=["host", "container"])
+def test_failed_command_keeps_a_lease_outside_the_default_subnet(host: Host, number: int) -> None:
+    holder = host.holders[number]
+    assert host.add(holder, OUTSIDE) and not host.add(holder, OUTSIDE, REFUSED)
+    assert host.list_leased() == host.list_used() != set()
+
+
+def test_detach_keeps_the_lease_of_an_address_that_moved_to_another_interface(host: Host) -> None:
+    container = host.holders[1]
+    assert host.add(container, OUTSIDE)
+    run("ip", "-n", container, "link", "add", "br0", "type", "bridge")
+    run("ip", "-n", container, "address", "add", OUTSIDE, "dev", "br0")
+    assert host.remove(container) and host.list_leased()
+    run("ip", "-n", container, "link", "del", "br0")
+
+
+@pytest.mark.parametrize("number", [0, 1], ids=["host", "container"])
+def test_address_that_is_added_during_its_release_stays_leased(
+    host: Host, number: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    holder, waits_or_ended, flock = host.holders[number], threading.Event(), fcntl.flock
+
+    def report_wait(file, operation):
+        if operation == fcntl.LOCK_EX:
+            waits_or_ended.set()
+        flock(file, operation)
+
+    def add_before_release(method: str, path: str) -> None:
+        if method == "DELETE" and path.startswith("/ip/"):
+            monkeypatch.setattr(fcntl, "flock", report_wait)
+            threads.submit(host.add, holder, OUTSIDE).add_done_callback(lambda _: waits_or_ended.set())
+            assert waits_or_ended.wait(120)
+
+    assert host.add(holder, OUTSIDE)
+    with ThreadPoolExecutor(1) as threads:
+        host.on_request = add_before_release
+        assert host.remove(holder, OUTSIDE)
+    assert host.list_leased() == host.list_used() != set()

@@ -1,0 +1,207 @@
+"""Decides when `weave attach`, `detach`, `expose` and `hide` take and release a lease.
+
+Invariant: a lease begins before its address is put on an interface, and ends only when no interface depends on it.
+
+A command adds addresses only inside `LeaseHolder.acquire`, and calls `LeaseHolder.release` after it has removed some.
+Whether a lease then ends is read from the interfaces, never inferred from what the command has done. Both steps hold
+the holder's lock, so no other command adds an address between that reading and the release. A command that is killed
+or cannot read the interfaces leaves at most an unused lease, which the next `detach` or `hide` releases.
+
+A lease covers an IP address with any prefix, and the IPv6 address that is derived from it.
+"""
+
+import contextlib
+import errno
+import fcntl
+import hashlib
+import os
+from collections.abc import Callable, Collection, Iterator, Sequence
+from functools import cached_property
+from ipaddress import ip_interface
+from pathlib import Path
+from typing import NamedTuple
+
+from linux import netns
+from linux.errors import HostError, as_host_error
+from linux.files import open_private
+from linux.netlink.links import list_addresses, list_links
+from mesh.base.text import sanitise_text
+from weave_py.bridge.expose import list_bridge_addresses
+from weave_py.bridge.find import find_bridge
+from weave_py.bridge.ports.discovery import identify_target, scan_bridge
+from weave_py.bridge.ports.owners import EXPOSED, INTERFACE, shorten_id
+from weave_py.console.address_arguments import AddressRequest
+from weave_py.console.client import CliError, NoRouterError, NotServedError, fetch_report
+from weave_py.console.families import fetch_families
+from weave_py.containers.lease_requests import delete_lease, delete_names, fetch_leases, request_lease
+from weave_py.ipam.inet6 import Families
+
+# Not the router's directory, which need not exist.
+_LOCK_DIRECTORY = Path("/run")
+
+
+class Use(NamedTuple):
+    """An address on an interface. `borrower` names its user if that is not the holder, whose DNS records then end."""
+
+    cidr: str
+    interface: str
+    borrower: str = ""
+
+
+class LeaseHolder:
+    """The leases of one container, or of this host. Methods raise CliError and HostError.
+
+    `list_uses` reads all addresses that may depend on them, the holder's own first.
+    """
+
+    def __init__(self, ident: str, list_uses: Callable[[], list[Use]]) -> None:
+        self.ident = ident
+        self._list_uses = list_uses
+
+    @cached_property
+    def families(self) -> Families:
+        """Fetched on first use, since the IPv6 prefix may be unknown until the first lease has created the ring."""
+        return fetch_families()
+
+    def list_leases(self) -> list[str]:
+        return fetch_leases().get(self.ident, [])
+
+    def find_uses(self, cidrs: Collection[str]) -> dict[str, list[Use]]:
+        """Return the uses of each address's lease."""
+        uses = [(self._derive_lease_ip(use.cidr), use) for use in self._list_uses()] if cidrs else []
+        return {cidr: [use for ip, use in uses if ip == self._derive_lease_ip(cidr)] for cidr in cidrs}
+
+    @contextlib.contextmanager
+    def acquire(self, requests: Sequence[AddressRequest]) -> Iterator[list[str]]:
+        """Yield leased addresses as `ip/prefix`, for the block to add. After a failure, unused new leases end."""
+        new: set[str] = set()
+        try:
+            # The wait for an address must not block the command that would free one. Under the lock, the repeated
+            # requests return at once, unless another command has released a lease meanwhile.
+            self._request_leases(requests, new)
+            with _lock_holder(self.ident):
+                cidrs = self._request_leases(requests, new)
+                if self.ident != EXPOSED:
+                    self._refuse_duplicates([cidr for cidr in cidrs if cidr not in new])
+                yield cidrs
+        except BaseException:
+            with contextlib.suppress(CliError, HostError, OSError), _lock_holder(self.ident):
+                self._end_unused_leases(new)
+            raise
+
+    def release(self, cidrs: Collection[str]) -> dict[str, Use]:
+        """End the leases and DNS records of addresses, as far as they are unused. Return a use of each other one."""
+        with _lock_holder(self.ident):
+            kept = self._end_unused_leases(cidrs)
+            with contextlib.suppress(NoRouterError):
+                delete_names(self.ident, [cidr for cidr in cidrs if cidr not in kept or kept[cidr].borrower])
+        return kept
+
+    def _request_leases(self, requests: Sequence[AddressRequest], new: set[str]) -> list[str]:
+        """Lease addresses in order, and add those to `new` that the holder did not have."""
+        held, cidrs = set(map(_strip_prefix, self.list_leases())), []
+        for request in requests:
+            cidrs.append(cidr := request_lease(self.ident, request))
+            if _strip_prefix(cidr) not in held:
+                new.add(cidr)
+        return list(dict.fromkeys(cidrs))
+
+    def _refuse_duplicates(self, cidrs: Sequence[str]) -> None:
+        """An earlier lease may serve the runtime's interface, or a previous namespace of the same name."""
+        for cidr, uses in self.find_uses(cidrs).items():
+            if uses and not any(use.interface == INTERFACE and not use.borrower for use in uses):
+                name = sanitise_text(shorten_id(self.ident))
+                place = f"{uses[0].interface} of {uses[0].borrower or name}"
+                raise CliError(f"{cidr} is already on {place}: to add an address to {name}, give another one")
+
+    def _end_unused_leases(self, cidrs: Collection[str]) -> dict[str, Use]:
+        kept = {cidr: uses[0] for cidr, uses in self.find_uses(cidrs).items() if uses}
+        unused = {self._derive_lease_ip(cidr) for cidr in cidrs if cidr not in kept}
+        for ip in map(_strip_prefix, self.list_leases() if unused else ()):
+            if ip in unused:
+                delete_lease(self.ident, ip)
+        return kept
+
+    def _derive_lease_ip(self, cidr: str) -> str:
+        return str(self.families.ring_address(ip_interface(cidr).ip))
+
+
+def _strip_prefix(cidr: str) -> str:
+    return cidr.partition("/")[0]
+
+
+@contextlib.contextmanager
+def open_container(target: str) -> Iterator[LeaseHolder]:
+    """Yield the holder of a container's leases. Errors of the host, also those of the block, become CliError."""
+    with _as_cli_error(), netns.open_namespace(target) as namespace:
+        ident = identify_target(target)
+        yield LeaseHolder(ident, lambda: _list_container_uses(ident, namespace.descriptor))
+
+
+@contextlib.contextmanager
+def open_host() -> Iterator[LeaseHolder]:
+    """Like `open_container`, for this host's addresses on the bridge."""
+    with _as_cli_error():
+        yield LeaseHolder(EXPOSED, _list_host_uses)
+
+
+@contextlib.contextmanager
+def _as_cli_error() -> Iterator[None]:
+    try:
+        yield
+    except HostError as error:
+        raise CliError(str(error)) from error
+
+
+def _list_container_uses(ident: str, descriptor: int) -> list[Use]:
+    """List the addresses of all interfaces of a container, and of the containers on the bridge that hold no lease.
+
+    One of those may have had this identifier before. The router itself withholds what other holders have on their
+    interfaces (`bound_addresses`).
+    """
+
+    def list_inside() -> list[Use]:
+        return [Use(cidr, sanitise_text(link.name)) for link in list_links() for cidr in list_addresses(link.index)]
+
+    other_holders = fetch_leases().keys() - {ident}
+    with as_host_error("unable to read the addresses of containers"):
+        return netns.run_in_namespace(descriptor, list_inside) + [
+            Use(cidr, sanitise_text(found.interface), sanitise_text(shorten_id(found.ident)))
+            for found in scan_bridge(find_bridge())
+            if found.ident not in other_holders
+            for cidr in (*found.cidrs, *found.bridge_cidrs)
+        ]
+
+
+def _list_host_uses() -> list[Use]:
+    """List the addresses of the bridge, including those that the router would restore."""
+    bridge, exposed, dns_address = find_bridge(), [], ""
+    with contextlib.suppress(NotServedError):
+        if exposure := fetch_report().get("Exposure"):
+            exposed, dns_address = [row["Address"] for row in exposure["Addresses"]], exposure.get("NamesAddress", "")
+    with as_host_error(f"unable to read the addresses of {bridge}"):
+        present = [cidr for cidr in map(str, list_bridge_addresses(bridge)) if cidr != dns_address]
+    uses = [Use(cidr, bridge) for cidr in dict.fromkeys([*exposed, *present])]
+    return [*uses, Use(dns_address, bridge, "the DNS server")] if dns_address else uses
+
+
+@contextlib.contextmanager
+def _lock_holder(ident: str) -> Iterator[None]:
+    """Wait for the other commands of a holder on this host. The lock's file exists only while it is needed."""
+    key = f"{os.stat('/proc/thread-self/ns/net').st_ino} {ident!a}"
+    path = _LOCK_DIRECTORY / f"weave-lease-{hashlib.sha256(key.encode()).hexdigest()[:16]}.lock"
+    with contextlib.ExitStack() as stack:
+        try:
+            while True:
+                file = stack.enter_context(open(path, "wb", opener=open_private))
+                fcntl.flock(file, fcntl.LOCK_EX)
+                # The previous command has removed the file that we waited for.
+                if os.fstat(file.fileno()).st_nlink:
+                    break
+                file.close()
+            stack.callback(path.unlink, missing_ok=True)
+        except OSError as error:
+            # `expose` and `hide` need only the router's API, so they also work for callers that cannot write here.
+            if error.errno not in (errno.EACCES, errno.EROFS):
+                raise CliError(f"unable to lock {path}: {error.strerror}") from error
+        yield

@@ -1,0 +1,93 @@
+"""The command line's requests for leases and their DNS records. All functions raise CliError.
+
+`lease_holder` decides when to take and release a lease.
+"""
+
+import contextlib
+import json
+import sys
+import threading
+from collections.abc import Iterator, Sequence
+
+from weave_py.bridge.ports.owners import EXPOSED
+from weave_py.console.address_arguments import AddressRequest
+from weave_py.console.client import CliError, NoRouterError, NotServedError, build_path, call_router, fetch_report
+from weave_py.console.timing import TIMING
+
+
+def fetch_leases() -> dict[str, list[str]]:
+    """Return the addresses of each holder on this host, as `ip/prefix`; none without a router that allocates."""
+    with contextlib.suppress(NotServedError, NoRouterError):
+        return {row["containerid"]: row["addrs"] for row in json.loads(call_router("GET", "/ip"))["owned"] or ()}
+    return {}
+
+
+def look_up_addresses(holder: str, requests: Sequence[AddressRequest]) -> list[str]:
+    """Return the addresses that the requests refer to: the explicit ones, and the holder's in the given subnets."""
+    cidrs: list[str] = []
+    for request in requests:
+        if request.address is not None:
+            cidrs.append(str(request.address))
+        else:
+            with contextlib.suppress(NotServedError):
+                cidrs += call_router("GET", _build_ip_path(holder, request.subnet)).split()
+    return list(dict.fromkeys(cidrs))
+
+
+def request_lease(holder: str, request: AddressRequest) -> str:
+    """Allocate or claim an address, and return it as `ip/prefix`. This is idempotent, and may wait without limit."""
+    query = {} if holder == EXPOSED else {"check-alive": "true"}
+    with _explain_long_wait(holder):
+        if request.address is not None:
+            # Without a router that allocates, no other container can be given this address.
+            with contextlib.suppress(NotServedError, NoRouterError):
+                call_router("PUT", _build_ip_path(holder, str(request.address), **query), timeout=None)
+            return str(request.address)
+        try:
+            return call_router("POST", _build_ip_path(holder, request.subnet, **query), timeout=None).strip()
+        except NotServedError as error:
+            raise CliError("IP address allocation must be enabled to use 'net:'") from error
+
+
+def delete_lease(holder: str, ip: str) -> None:
+    call_router("DELETE", _build_ip_path(holder, ip))
+
+
+def delete_names(container_id: str, cidrs: Sequence[str], **query: str) -> None:
+    """Remove the DNS records of addresses."""
+    for cidr in cidrs:
+        with contextlib.suppress(NotServedError):
+            call_router("DELETE", build_path("name", container_id, cidr.partition("/")[0], **query))
+
+
+@contextlib.contextmanager
+def _explain_long_wait(holder: str) -> Iterator[None]:
+    """While a request takes long, print why it waits, and again whenever the reason changes."""
+    finished = threading.Event()
+
+    def print_reasons() -> None:
+        previous_reason = ""
+        while not finished.wait(TIMING.wait_notice_interval):
+            reason = _fetch_wait_reason(holder)
+            if reason != previous_reason and not finished.is_set():
+                print(f"waiting for an address: {reason}", file=sys.stderr, flush=True)
+            previous_reason = reason
+
+    threading.Thread(target=print_reasons, daemon=True).start()
+    try:
+        yield
+    finally:
+        finished.set()
+
+
+def _fetch_wait_reason(holder: str) -> str:
+    with contextlib.suppress(CliError, ValueError):
+        ipam = fetch_report(TIMING.report_timeout).get("IPAM")
+        for operation in (ipam and ipam["Waiting"]) or ():
+            if operation["Ident"] == holder:
+                return operation["Reason"]
+    return "the router has not answered yet; see 'weave status ipam'"
+
+
+def _build_ip_path(holder: str, cidr: str, **query: str) -> str:
+    return build_path("ip", holder, *filter(None, cidr.split("/")), **query)
