@@ -124,9 +124,16 @@ class StateFile:
     # --- opening ---
 
     def _open_or_replace(self) -> sqlite3.Connection:
+        if os.path.islink(self.path) and not os.path.exists(self.path):
+            raise StoreError(
+                f"{self.path} is a link to {os.path.realpath(self.path)}, which is missing: mount its disk, or remove "
+                "the link to start without that state"
+            )
         try:
-            for leftover in self._list_siblings(".new"):
-                os.unlink(leftover)
+            # Only these names, because operators keep their backups beside the file.
+            for suffix in ("", "-journal", "-wal", "-shm"):
+                with contextlib.suppress(FileNotFoundError):
+                    os.unlink(f"{self.path}.new{suffix}")
             if not os.path.exists(self.path):
                 self._create_file(self._find_earlier_loss())
             try:
@@ -179,7 +186,8 @@ class StateFile:
             self._check_integrity(connection)
 
     def _check_log(self, *, has_index: bool) -> None:
-        if count_skipped_commits(self.path, has_index=has_index) > 1:
+        # SQLite keeps the log beside the target of a symbolic link.
+        if count_skipped_commits(os.path.realpath(self.path), has_index=has_index) > 1:
             raise _DamagedError("its log is broken in the middle")
 
     def _check_integrity(self, connection: sqlite3.Connection) -> None:

@@ -212,3 +212,34 @@ def test_damage_to_an_open_store_is_reported(tmp_path: Path) -> None:
     store = Store(prefix)
     assert store.lost is not None
     store.close()
+
+
+def test_link_to_a_missing_database_is_refused_and_kept(tmp_path: Path) -> None:
+    """The disk behind the link may not be mounted yet."""
+    link = tmp_path / "data.sqlite"
+    link.symlink_to("disk/data.sqlite")
+    with pytest.raises(StoreError, match=r"link to .*disk/data\.sqlite, which is missing"):
+        Store(f"{tmp_path}/")
+    assert link.is_symlink()
+
+
+def test_broken_wal_behind_a_symbolic_link_is_detected(tmp_path: Path) -> None:
+    store = Store(f"{tmp_path}/running/")
+    for count in range(1, 9):
+        store.commit_addresses(*change(count))
+    log = shutil.copytree(tmp_path / "running", tmp_path / "disk") / "data.sqlite-wal"
+    store.close()
+    content = bytearray(log.read_bytes())
+    content[len(content) // 3] ^= 1
+    log.write_bytes(content)
+    (tmp_path / "data.sqlite").symlink_to("disk/data.sqlite")
+    store = Store(f"{tmp_path}/")
+    store.close()
+    assert "broken in the middle" in str(store.lost)
+
+
+def test_opening_removes_an_unfinished_file_but_no_backup(tmp_path: Path) -> None:
+    for suffix in ("new", "new-journal", "newest", "new-range"):
+        (tmp_path / f"data.sqlite.{suffix}").touch()
+    Store(f"{tmp_path}/").close()
+    assert {path.suffix for path in tmp_path.glob("data.sqlite.*")} == {".newest", ".new-range"}
