@@ -537,3 +537,14 @@ def test_release_ends_a_claim_that_was_answered_while_its_owner_was_unreachable(
     world.groups = {}
     world.settle()
     assert list(world.core(peer).ledger.leases.owned) == ["kept"]
+
+
+def test_peer_that_does_not_answer_is_asked_after_all_others() -> None:
+    requests, small = SpaceRequests(Random(1)), PeerName(99)
+    candidates = {OTHER: 1_000_000, small: 1}
+    for expected in (OTHER, small, OTHER):
+        assert requests.choose_peer(UNIVERSE.range, candidates) == expected
+        # The client may give up before the tick, and try again later.
+        requests.tick([])
+    requests.on_ring_update(OTHER)
+    assert requests.choose_peer(UNIVERSE.range, candidates) == OTHER
