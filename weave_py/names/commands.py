@@ -115,8 +115,10 @@ def resolve_name(name: str, *, as_json: bool = False) -> int:
     except NotServedError as error:
         raise CliError("DNS is off: the router was started with --no-dns") from error
     fqdn = _qualify_name(name, domain)
-    record_types = (_A,) if fetch_families().prefix is None else (_A, _AAAA)
-    addresses = [address for record_type in record_types for address in _query_addresses(server, fqdn, record_type)]
+    addresses = _query_addresses(server, fqdn, _A)
+    # Even in a mesh without IPv6, a name may have only AAAA records.
+    if not addresses or fetch_families().prefix is not None:
+        addresses += _query_addresses(server, fqdn, _AAAA)
     if not addresses:
         print_hint(f"{fqdn} has no address; 'weave status dns' lists the records")
     return print_result("".join(f"{address}\n" for address in addresses), addresses, as_json)
