@@ -184,3 +184,28 @@ def test_enabling_ipv6_on_one_host_is_reported_and_reversible() -> None:
             lambda: "/108" not in run("ip", "-n", host, "addr", "show", "weave"),
             30,
         )
+
+
+@pytest.mark.slow
+def test_containers_of_a_dropped_or_changed_prefix_are_reported() -> None:
+    original = ("--ipalloc-range6", "fd12::/64")
+    with cluster(ipam=RANGE) as testbed:
+        router = testbed.start(1, [], *original)
+        container = testbed.attach(1)
+        for flags, setting in (((), "no IPv6 prefix"), (("--ipalloc-range6", "fd34::/64"), "the prefix fd34::/64")):
+            router.stop()
+            router = testbed.start(1, [], *flags)
+            line = f"1 container with an IPv6 address such as {container.addresses[1]}, but the router has {setting}"
+            wait_until("the router warns", lambda line=line: line in testbed.routers[1].log, 30)
+            assert line in router.weave("doctor", check=False)
+        router.weave("detach", container.namespace)
+        testbed.attach(1)
+        wait_until("the problem is resolved", lambda: f"Resolved: {line}" in router.log, 30)
+
+
+@pytest.mark.slow
+def test_lookup_finds_an_ipv6_record_in_a_mesh_without_ipv6() -> None:
+    with cluster(dns=True) as testbed:
+        router = testbed.start(1, [], "--dns-listen-address", "127.0.0.1:5353")
+        router.weave("dns-add", "fd00::7", "-h", "printer")
+        assert router.weave("dns-lookup", "printer").split() == ["fd00::7"]

@@ -1,5 +1,6 @@
 """Runs IP address management (IPAM), and applies the address ring to this host's bridge and packet rules."""
 
+import asyncio
 import logging
 import random
 import secrets
@@ -8,10 +9,12 @@ from functools import lru_cache
 from ipaddress import IPv4Address, IPv4Network, ip_interface, summarize_address_range
 from typing import NamedTuple
 
+from linux.netlink.peer_addresses import list_peer_addresses
 from mesh.base.interfaces import Gossip
 from mesh.base.names import PeerName, format_peer_name
 from mesh.router import Router
 from weave_py.addresses import routes as addresses
+from weave_py.addresses.problems import IPV6_PREFIX_CHANGED
 from weave_py.addresses.report import list_ipam_families
 from weave_py.agreement.gossip import compute_digest
 from weave_py.bridge.exposure import Exposure
@@ -26,7 +29,9 @@ from weave_py.ipam.service import Ipam
 from weave_py.ipam.wire import decode_state
 from weave_py.log import create_prefixed_logger
 from weave_py.runtime.component import Component, Detail, OpenChannel, Report, SubjectDigest
+from weave_py.runtime.finding import pluralize
 from weave_py.runtime.metrics import MetricFamily
+from weave_py.runtime.problems import Problem
 from weave_py.runtime.reconciler import Reconciler
 from weave_py.runtime.timing import TIMING
 from weave_py.store.ipam import IpamJournal
@@ -77,6 +82,8 @@ class IpamComponent(Component):
         self._family_config = settings.ip_families
         self._no_masq_local = settings.no_masq_local
         self._local_networks: list[IPv4Network] = []
+        self._prefix_changed = Problem(IPV6_PREFIX_CHANGED, log)
+        self._has_checked_prefixes = False
         # The DNS component sets these. The first gets the addresses whose leases have ended, as text.
         self.on_released: Callable[[list[str]], None] = lambda released: None
         self.on_ring_dropped: Callable[[], Awaitable[None]] | None = None
@@ -175,6 +182,25 @@ class IpamComponent(Component):
         await self._exposure.sync_ipv6()
         if self._no_masq_local:
             await self._update_local_networks()
+        if not self._has_checked_prefixes or self._prefix_changed.is_set:
+            await self._check_container_prefixes()
+
+    async def _check_container_prefixes(self) -> None:
+        """Report the containers that got their IPv6 address from a router with another prefix. Raises OSError."""
+        families, universe = self.families(), self.service.universe
+        outdated = []
+        for container in await asyncio.to_thread(list_peer_addresses, self._exposure.bridge):
+            cidrs = [address.cidr for address in container if address.on_bridge]
+            outdated += [str(cidr.ip) for cidr in cidrs if families.has_other_prefix(cidr, universe)][:1]
+        self._has_checked_prefixes = True
+        if outdated:
+            self._prefix_changed.set(
+                containers=pluralize(len(outdated), "container"),
+                example=min(outdated),
+                setting="no IPv6 prefix" if families.prefix is None else f"the prefix {families.prefix}",
+            )
+        else:
+            self._prefix_changed.clear()
 
     async def _remove_foreign_addresses(self) -> None:
         """Remove the bridge's inherited addresses that the ring assigns to other peers."""

@@ -41,6 +41,14 @@ RANGE_DISPUTED = ProblemType(
 ADDRESS_REQUESTS_BLOCKED = ProblemType(
     "address-requests-blocked", "ring", Severity.ERROR, "{requests} blocked: {subject}", "{remedy}"
 )
+IPV6_PREFIX_CHANGED = ProblemType(
+    "ipv6-prefix-changed",
+    "state",
+    Severity.WARNING,
+    "{containers} with an IPv6 address such as {example}, but the router has {setting}: such an address reaches "
+    "neither hosts nor new containers",
+    "restore --ipalloc-range6 (Helm: ipam.range6); or recreate these pods, and detach and attach other containers",
+)
 ORPHANED_ADDRESSES = ProblemType(
     "orphaned-addresses",
     "state",

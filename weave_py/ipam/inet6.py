@@ -92,6 +92,15 @@ class Families(NamedTuple):
         number = int(address) - int(self.prefix.network_address)
         return IPv4Address(number) if 0 < number < 1 << _RING_BITS else address
 
+    def has_other_prefix(self, address: Interface, universe: Subnet) -> bool:
+        """Whether an address was derived from one of the ring, but not with our prefix."""
+        return (
+            isinstance(address, IPv6Interface)
+            and _BITS_ABOVE_RING <= address.network.prefixlen < address.max_prefixlen
+            and universe.contains(extract_ipv4(address.ip))
+            and self.ring_address(address.ip) == address.ip
+        )
+
     def ring_interface(self, address: Interface, subnet_bits: int) -> Interface:
         """Like `ring_address`, with a prefix length. `subnet_bits` replaces one that covers the whole IPv6 prefix."""
         ring = self.ring_address(address.ip)
