@@ -117,6 +117,8 @@ class ClientPolicy:
         for network in (*self._configured, *networks):
             address = network.network_address
             self._networks[len(address.packed)].setdefault(int(network.netmask), set()).add(int(address))
+        # A client may have asked before a scan had found its network.
+        self._refused = {client: None for client in self._refused if not self._is_served(client)}
 
     def refused_clients(self) -> list[str]:
         """The clients that were refused most recently, the latest last."""

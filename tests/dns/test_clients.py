@@ -157,3 +157,13 @@ def test_ipv4_clients_of_a_dual_stack_socket_are_judged_by_their_ipv4_address() 
     clients = FakeHost().clients
     assert clients.admit(pack_address("::ffff:172.17.0.2"))
     assert not clients.admit(pack_address("::ffff:172.18.0.2"))
+
+
+def test_client_of_a_new_network_is_not_reported_once_it_is_served() -> None:
+    fake_host = FakeHost()
+    fake_host.admits("172.17.0.2")
+    fake_host.networks.append("172.20.0.0/16")
+    assert not fake_host.admits("172.20.0.2")
+    fake_host.now += 1.5
+    assert fake_host.admits("172.20.0.2")
+    assert fake_host.clients.refused_clients() == []
