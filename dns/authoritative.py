@@ -191,8 +191,8 @@ class Zone:
         if name.endswith(_REVERSE_ZONES) and query.rtype != message.DS:
             zone, size, digits = (_REVERSE4, 4, 4) if name.endswith(_REVERSE4) else (_REVERSE6, 16, 32)
             return self._answer_reverse(query, _parse_reverse_labels(name[: -len(zone)], size, digits), size, tcp)
-        if name[0] + 2 >= len(name):
-            # A name of one label may be short for a name in our domain.
+        if name[0] + 2 >= len(name) and query.rtype not in (message.DS, message.DNSKEY):
+            # A name of one label may be short for one in our domain, but a DNSSEC validator means the top-level domain.
             return self._answer_forward(
                 query, name[:-1] + self.wire if name[0] else b"", tcp, client, scope, short=True
             )

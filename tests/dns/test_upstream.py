@@ -125,6 +125,10 @@ async def test_queries_are_forwarded_to_a_server_on_loopback() -> None:
         for name, rtype in (("intranet", "A"), ("32.10.in-addr.arpa", "NS"), ("weave.local", "DS")):
             await send_query(node, make_query(name, rtype))
         assert upstream.asked == before + 3
+        # A container must not hide the keys of the top-level domain that has its name.
+        for rtype in ("DS", "DNSKEY"):
+            await send_query(node, make_query("web", rtype))
+        assert upstream.asked == before + 5
     upstream.stop()
 
 
