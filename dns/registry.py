@@ -54,6 +54,8 @@ class NameRegistry:
         self._journal = JournalWriter(journal, log)
         # The rows of the journal that were not registered again since the start.
         self._inherited: set[Row] = set()
+        # Those of them that are outside the domain. They stay stored, since its change may be a mistake.
+        self._unserved: set[Row] = set()
         # The containers whose names must be removed when they end. The container scan takes them from here.
         self.watched: set[str] = set()
         self._purge_timer: asyncio.TimerHandle | None = None
@@ -67,8 +69,17 @@ class NameRegistry:
         """Register the stored names. Call it before the mesh starts, or we would delete them when peers gossip them."""
         for hostname, container, address in await self._journal.load():
             table, number = self._parse_address(address)
-            self._channels[table].announce(table.add(hostname, container, number))
+            entries = table.add(hostname, container, number)
+            self._channels[table].announce(entries)
             self._inherited.add((hostname, container, address))
+            if not entries:
+                self._unserved.add((hostname, container, address))
+        if names := {hostname.lower() for hostname, _, _ in self._unserved}:
+            self._log.warning(
+                "Stored names outside %s are not served: %s; restore --dns-domain, or use 'weave dns-remove'",
+                self.domain,
+                min(names) + (f" and {len(names) - 1} more" if len(names) > 1 else ""),
+            )
         self._purge_periodically()
 
     async def stop(self) -> None:
@@ -107,7 +118,21 @@ class NameRegistry:
             tombstones = table.delete(self._now(), hostname=hostname, container=container, address=number)
             self._publish_entries(table, tombstones)
             count += len(tombstones)
-        return count
+        return count + self._delete_unserved(hostname, container, address)
+
+    def _delete_unserved(self, hostname: str | None, container: str | None, address: str | None) -> int:
+        rows = {
+            (name, ident, text)
+            for name, ident, text in self._unserved
+            if container in (None, ident)
+            and (hostname is None or qualify_name(hostname).lower() == name.lower())
+            and (address is None or self._parse_address(address) == self._parse_address(text))
+        }
+        self._unserved -= rows
+        self._inherited -= rows
+        for row in rows:
+            self._journal.set_row(row, present=False)
+        return len(rows)
 
     def container_died(self, container: str) -> int:
         """Remove the names of a container that ended; returns their number."""

@@ -254,3 +254,15 @@ def test_listen_address_is_parsed_or_refused() -> None:
 def test_invalid_settings_are_refused_in_one_line(settings: dict[str, Any], line: str) -> None:
     with pytest.raises(ValueError, match=line):
         NameSettings(**settings)
+
+
+async def test_stored_names_of_another_domain_are_reported_and_removable(caplog: pytest.LogCaptureFixture) -> None:
+    rows, kept = Rows(), ("db.old.local.", "weave:extern", "192.0.2.1")
+    rows.rows = [kept, ("Web.old.local.", "weave:extern", "192.0.2.1"), ("job.old.local.", "ended", "192.0.2.2")]
+    async with serving(journal=rows) as node:
+        assert node.names() == []
+        assert "db.old.local. and 2 more" in caplog.text
+        node.service.delete(hostname="web.old.local", container="weave:extern", address="192.0.2.1")
+        node.service.delete(hostname="db.old.local", address="192.0.2.9")
+        node.service.reconcile((), ())
+    assert rows.rows == [kept]
