@@ -13,8 +13,9 @@ from weave_py.http_policy.model import HttpPolicy, parse_policy
 from weave_py.http_policy.planner import GuardPlanner, PlannedGuard
 from weave_py.http_policy.sessions import AgentSessions
 from weave_py.http_policy.wire import Denial, GuardReport, GuardSpec, PeerAddresses, RequestAction, select_fields
-from weave_py.kube.informer import Applied, Change, Deleted, Discovered, Informer, Synced
+from weave_py.kube.informer import Applied, Change, Deleted, Discovered, Synced
 from weave_py.kube.resource import Resource
+from weave_py.npc.catch_up import PolicyWatch
 from weave_py.npc.explain.query import ExplainQuery, QueryError
 from weave_py.npc.extension import Extension, NpcParts, TopicHandler
 from weave_py.npc.flows.evaluation import WorkloadIndex
@@ -53,7 +54,7 @@ class HttpPolicyExtension(Extension):
             put=lambda model, policy: planner.put_policy(policy),
             delete=lambda model, policy: planner.delete_policy(policy.key),
         )
-        self._informer = Informer(HTTP_POLICIES, parse_policy, optional=True, log=parts.log)
+        self._informer = PolicyWatch(HTTP_POLICIES, parse_policy, optional=True, log=parts.log)
         self._is_installed = True
         # As of the last commit: what weave-http is told, and what the kernel closes. Each commit sets the event.
         self._published: tuple[Mapping[str, GuardSpec], PeerAddresses] | None = None
@@ -65,6 +66,7 @@ class HttpPolicyExtension(Extension):
         self._recorded_events: set[tuple[str, str]] = set()
         # If the policies cannot be read, the previous rules stay: an empty list would remove all guards.
         controller.expect_kind(self._kind)
+        controller.catch_up.watches.append(self._informer)
         controller.before_commit.append(self._plan_guards)
         controller.after_commit.append(self._publish_guards)
 

@@ -15,4 +15,5 @@ def create_extension(parts: NpcParts) -> Extension | None:
 
 
 def allows_request(method: str, path: str, query: Mapping[str, str]) -> bool:
-    return method == "GET" and bool(re.fullmatch(r"/apis/weave\.works(/[a-z0-9]+(/httppolicies)?)?", path))
+    pattern = r"/apis/weave\.works(/[a-z0-9]+((/namespaces/[-a-z0-9]+)?/httppolicies)?)?"
+    return method == "GET" and bool(re.fullmatch(pattern, path))

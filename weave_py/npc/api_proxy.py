@@ -35,7 +35,7 @@ _NAME = "[a-z0-9][a-z0-9.-]*"
 _ALLOWED_REQUESTS = (
     "GET /api/v1/(pods|namespaces|nodes|services)",
     f"GET /api/v1/namespaces/{_NAME}/pods(/{_NAME})?",
-    r"GET /apis/networking\.k8s\.io/v1/networkpolicies",
+    rf"GET /apis/networking\.k8s\.io/v1(/namespaces/{_NAME})?/networkpolicies",
     rf"GET /apis/policy\.networking\.k8s\.io(/{_NAME}(/clusternetworkpolicies)?)?",
     "GET /api/v1/namespaces/kube-system/(services/kube-dns|services/weave-dns|configmaps/(kubeadm-config|weave-net))",
     *(f"GET /apis/{re.escape(kind.group)}(/{_NAME}(/{kind.plural})?)?" for kind in FOREIGN_POLICIES.values()),

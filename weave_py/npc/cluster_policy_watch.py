@@ -11,14 +11,15 @@ from http import HTTPStatus
 
 from weave_py.kube.client import KubeClient
 from weave_py.kube.errors import KubeError
-from weave_py.kube.informer import Applied, Change, Deleted, Discovered, Informer, Synced
+from weave_py.kube.informer import Applied, Change, Deleted, Discovered, Synced
 from weave_py.npc import problems
+from weave_py.npc.catch_up import PolicyWatch
 from weave_py.npc.controller import Controller
 from weave_py.npc.kinds import CLUSTER_POLICY, NETWORK_POLICY
 from weave_py.runtime.problems import Problem
 
 
-class ClusterPolicyWatch(Informer):
+class ClusterPolicyWatch(PolicyWatch):
     """A missing RBAC rule is also reported to `on_forbidden`."""
 
     def __init__(
@@ -36,6 +37,7 @@ class ClusterPolicyWatch(Informer):
         # Clearing it also clears the other problem of its group.
         self._forbidden = Problem(problems.CLUSTER_POLICIES_FORBIDDEN, log)
         controller.expect_kind(CLUSTER_POLICY)
+        controller.catch_up.watches.append(self)
 
     async def feed_controller(self) -> None:
         """Run until cancelled."""

@@ -14,11 +14,11 @@ from weave_py.features import load_hooks
 from weave_py.http.messages import HttpRoutes, Request, Response
 from weave_py.http.server import HttpServer
 from weave_py.kube.client import KubeClient
-from weave_py.kube.errors import ApiError, KubeError
 from weave_py.kube.events import EventRecorder
 from weave_py.kube.informer import Applied, Change, Deleted, Informer, Synced
 from weave_py.npc import problems
 from weave_py.npc.admitted import AdmittedPods
+from weave_py.npc.catch_up import PolicyWatch
 from weave_py.npc.cluster_policy_watch import ClusterPolicyWatch
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import Hook
@@ -29,10 +29,10 @@ from weave_py.npc.flows.requests import FlowRequests
 from weave_py.npc.handlers import RequestHandlers
 from weave_py.npc.kernel.flows import list_tracked_flows
 from weave_py.npc.kernel.table import PolicyTable
-from weave_py.npc.kinds import KINDS, POD, Kind
+from weave_py.npc.kinds import KINDS, NETWORK_POLICY, POD, Kind
 from weave_py.npc.metrics import CONTENT_TYPE, NpcMetrics, list_flow_families, list_name_families, list_policy_families
 from weave_py.npc.model.cluster import Model
-from weave_py.npc.model.objects import Document, Pod
+from weave_py.npc.model.objects import Pod
 from weave_py.npc.names.patterns import NameRules
 from weave_py.npc.names.servers import TrustedServers
 from weave_py.npc.names.service import EgressNames, Enforcement
@@ -121,7 +121,7 @@ def assemble(
         log,
         keep_established=settings.keep_established,
         admitted=AdmittedPods(resources.admitted),
-        fetch=partial(_fetch_pod, client, log),
+        client=client,
         observe=metrics.observe,
     )
     node = NodeMonitor(controller, options, settings.hook, log)
@@ -150,20 +150,6 @@ def assemble(
         NpcListeners(server, settings.metrics_address, controller, names, metrics, log),
     )
     return daemon
-
-
-async def _fetch_pod(client: KubeClient, log: logging.Logger, namespace: str, name: str) -> Document | None:
-    """Fetch a pod that starts before its event has arrived."""
-    try:
-        async with asyncio.timeout(TIMING.pod_fetch_timeout):
-            return await client.get(POD.resource, name, namespace)
-    except ApiError as error:
-        if error.status == 404:
-            return None
-        raise
-    except (KubeError, TimeoutError) as error:
-        log.warning("unable to read pod %s/%s: %s", namespace, name, error)
-        return None
 
 
 def _create_egress_names(
@@ -241,7 +227,11 @@ class ClusterWatch(Component):
         self._client = client
         self._controller = controller
         self._log = log
-        self._informers = {kind: Informer(kind.resource, kind.trim, log=log) for kind in KINDS}
+        policies = PolicyWatch(NETWORK_POLICY.resource, NETWORK_POLICY.trim, log=log)
+        controller.catch_up.watches.append(policies)
+        self._informers = {
+            kind: policies if kind is NETWORK_POLICY else Informer(kind.resource, kind.trim, log=log) for kind in KINDS
+        }
         self.events = EventRecorder(controller.node, log, "weave-npc")
         report_forbidden = partial(self.events.record_node_event, "PolicyForbidden")
         self._cluster_policies = ClusterPolicyWatch(client, self._controller, log, report_forbidden)
@@ -254,6 +244,7 @@ class ClusterWatch(Component):
         }
         return {
             "addresses": self.publisher.run,
+            "fetched-pods": self._controller.catch_up.run,
             "api-server": self._monitor_api_server,
             "refusals": self._record_refusals,
             "cluster-policies": self._cluster_policies.feed_controller,

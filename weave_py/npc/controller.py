@@ -20,16 +20,18 @@ from functools import partial
 from typing import Any, Protocol
 
 from linux.nft.wire import NftError
+from weave_py.kube.client import KubeClient
 from weave_py.npc import problems
 from weave_py.npc.admitted import AdmittedPod, AdmittedPods
+from weave_py.npc.catch_up import CatchUp
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import Change
 from weave_py.npc.compiler.planner import Planner
 from weave_py.npc.kernel import flows, ports
 from weave_py.npc.kernel.table import PolicyTable
-from weave_py.npc.kinds import KINDS, NODE, POD, Kind
+from weave_py.npc.kinds import KINDS, NODE, Kind
 from weave_py.npc.model.cluster import DirtyKeys, Model
-from weave_py.npc.model.objects import Document, Node, PodAddresses, PodKey
+from weave_py.npc.model.objects import Node, PodAddresses, PodKey
 from weave_py.npc.names.patterns import is_name_set
 from weave_py.npc.review import ConnectionReview
 from weave_py.npc.statistics import Statistics
@@ -82,7 +84,7 @@ class Controller:
         *,
         keep_established: bool = False,
         admitted: AdmittedPods | None = None,
-        fetch: Callable[[str, str], Awaitable[Document | None]] | None = None,
+        client: KubeClient | None = None,
         observe: Callable[[float, bool], None] = lambda seconds, full: None,
     ) -> None:
         self.model = model
@@ -106,7 +108,7 @@ class Controller:
         self._log = log
         self._unknown_node = Problem(problems.UNKNOWN_NODE, log)
         self.review = ConnectionReview(self, log, keep_established=keep_established)
-        self._fetch = fetch
+        self.catch_up = CatchUp(client, model, node, self.schedule_commit, log)
         self._observe = observe
         self._admitted = admitted or AdmittedPods(None)
         # The addresses of new interfaces, until a commit has given them to their pods.
@@ -234,15 +236,14 @@ class Controller:
         if not all(map(self.model.in_pod_networks, admitted.all_addresses())):
             # The bridge gets its address with the node's first pod.
             await self._read_pod_networks()
-        elif self._is_in_force(admitted, interface):
+        elif self._is_in_force(admitted, interface) and not self.catch_up.list_doubtful_watches(key):
             return True
         await self._all_listed.wait()
-        if self.model.find_pod(key, uid) is None and self._fetch and (document := await self._fetch(namespace, name)):
-            POD.apply(self.model, document)
+        await self.catch_up.update_model(key, uid)
         while self.model.find_pod(key, uid) is not None and namespace not in self.model.namespaces:
             await asyncio.sleep(_BATCH_WINDOW_S)
         self.schedule_commit()
-        if (pod := self.model.find_pod(key, uid)) is None:
+        if (pod := self.model.find_pod(key, uid)) is None or not pod.node:
             return False
         # From now on the sandbox is closed if its Pod goes, even before the commit.
         admitted.uid, admitted.is_bound = pod.uid, admitted.is_bound or pod.node == self.node

@@ -195,8 +195,9 @@ def test_try_says_that_it_cannot_judge_requests():
         read_policy_file(b"{apiVersion: weave.works/v1alpha1, kind: HTTPPolicy}", "file", "shop")
 
 
-def test_weave_npc_may_only_read_the_policies():
-    path = "/apis/weave.works/v1alpha1/httppolicies"
+@pytest.mark.parametrize("scope", ["", "/namespaces/shop"])
+def test_weave_npc_may_only_read_the_policies(scope):
+    path = f"/apis/weave.works/v1alpha1{scope}/httppolicies"
     assert [is_request_allowed(method, path, {}, "n1") for method in ("GET", "DELETE")] == [True, False]
 
 

@@ -31,6 +31,7 @@ SYSTEM = "/api/v1/namespaces/kube-system"
         ("GET", f"{SYSTEM}/configmaps/kubeadm-config", True),
         ("GET", f"{SYSTEM}/configmaps/weave-net", True),
         ("PATCH", "/api/v1/namespaces/shop/events/deny.17ab", True),
+        ("GET", "/apis/networking.k8s.io/v1/namespaces/shop/networkpolicies", True),
         ("GET", "/apis/cilium.io/v2/ciliumnetworkpolicies", True),
         ("GET", "/apis/crd.projectcalico.org", True),
         ("GET", "/api/v1/services", True),

@@ -262,6 +262,9 @@ class Model:
             # No rule depends on these fields, which change with the containers' status.
             self.pods[new.key] = new
             return
+        if previous is not None and previous.uid == new.uid and previous.node and not new.node:
+            # A late event from before the scheduling of a pod that was fetched.
+            return
         before = self._claimed_addresses(previous)
         if previous is not None and previous.uid != new.uid:
             if new.created < previous.created:

@@ -1,0 +1,96 @@
+"""Pods start while the watches of weave-npc are behind that of the kubelet."""
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from lab.router import wait_until
+from tests.weave_py.kube.api_server import ApiServer
+from tests.weave_py.kube.resources import CLUSTER_POLICIES
+from tests.weave_py.npc.cluster_policies import cluster_policy, ingress
+from tests.weave_py.npc.daemons import DENIED_CLIENT, SERVER, Daemon, daemons, nft, reaches
+from tests.weave_py.npc.site import Site
+from weave_py.npc.kinds import POD
+from weave_py.npc.model.cluster import Model
+
+pytestmark = pytest.mark.slow
+Api = tuple[ApiServer, str]
+_TIMEOUT_S = 60
+_ADD = {"wait": [SERVER], "namespace": "shop", "name": "new", "uid": "1", "interface": "eth0"}
+_DENIALS = {
+    "networkpolicies": {"metadata": {"namespace": "shop", "name": "deny"}, "spec": {"podSelector": {}}},
+    CLUSTER_POLICIES.plural: cluster_policy("deny", ingress("Deny", {"namespaces": {}})),
+}
+
+
+def make_pod(node: str, app: str = "new") -> dict[str, Any]:
+    metadata = {"namespace": "shop", "name": "new", "uid": "1", "labels": {"app": app}}
+    return {"metadata": metadata, "spec": {"nodeName": node}}
+
+
+def deliver_pod(server: ApiServer, daemon: Daemon, pod: dict[str, Any]) -> None:
+    count = daemon.status()["objects"]["pods"]
+    server.objects.put("pods", pod)
+    wait_until("the watch has the pod", lambda: daemon.status()["objects"]["pods"] > count, _TIMEOUT_S)
+
+
+def start_pod(daemon: Daemon) -> None:
+    wait_until("the pod may start", lambda: daemon.ask(_ADD)["ok"], _TIMEOUT_S)
+
+
+@pytest.fixture
+def daemon(place: Site, api: Api) -> Iterator[Daemon]:
+    api[0].objects.install(CLUSTER_POLICIES)
+    with daemons(place, api[1], nodes=["n1"]) as (made,):
+        yield made
+
+
+def test_pod_that_was_last_seen_unscheduled_starts_with_its_rules(place: Site, api: Api, daemon: Daemon) -> None:
+    api[0].objects.remove("pods", "db", "shop")
+    wait_until("the address has no rules", lambda: reaches(place, DENIED_CLIENT), _TIMEOUT_S)
+    deliver_pod(api[0], daemon, make_pod("", "db"))
+    api[0].stall_watches()
+    assert not daemon.ask(_ADD)["ok"]
+    api[0].objects.put("pods", make_pod("n1", "db"))
+    start_pod(daemon)
+    assert not reaches(place, DENIED_CLIENT)
+
+
+def test_late_event_from_before_its_scheduling_leaves_a_pod_on_its_node() -> None:
+    model = Model()
+    for node in ("n1", ""):
+        POD.apply(model, make_pod(node))
+    assert model.pods["shop", "new"].runs_on("n1")
+
+
+@pytest.mark.parametrize("plural", _DENIALS)
+def test_fetched_pod_waits_for_a_policy_that_preceded_it(place: Site, api: Api, daemon: Daemon, plural: str) -> None:
+    api[0].stall_watches()
+    api[0].objects.put(plural, _DENIALS[plural])
+    api[0].objects.put("pods", make_pod("n1"))
+    assert not daemon.ask(_ADD)["ok"]
+    assert "watch" in daemon.ask(_ADD)["reason"]
+    api[0].reset_watches()
+    start_pod(daemon)
+    assert not reaches(place, DENIED_CLIENT)
+
+
+def test_known_pod_waits_for_an_interrupted_watch_only_while_the_api_server_answers(api: Api, daemon: Daemon) -> None:
+    server = api[0]
+    server.fail(503, path="/apis/networking.k8s.io/v1/networkpolicies", times=1000)
+    server.reset_watches()
+    wait_until("the watch fails", lambda: "watching networkpolicies" in daemon.log, _TIMEOUT_S)
+    server.objects.put("networkpolicies", _DENIALS["networkpolicies"])
+    deliver_pod(server, daemon, make_pod("n1"))
+    assert not daemon.ask(_ADD)["ok"]
+    server.fail(503, method="GET", times=1000)
+    start_pod(daemon)
+
+
+def test_fetched_pod_is_closed_when_it_ends_unseen_by_the_watch(place: Site, api: Api, daemon: Daemon) -> None:
+    api[0].stall_watches()
+    api[0].objects.put("pods", make_pod("n1"))
+    start_pod(daemon)
+    api[0].objects.remove("pods", "new", "shop")
+    wait_until("its sandbox is closed", lambda: "orphaned4" in nft(place, "list table inet weave_npc"), _TIMEOUT_S)
