@@ -1,19 +1,12 @@
 """Computes a node's plan from the model, and updates it incrementally.
 
-Theory of operation. In each direction, the local pods that the same policies isolate form a pod class:
-
-    verdict map        class chain                policy chain            shared set
-    pod address   ->   jump to each policy,  ->   accept if peer and  ->  pods of a selector,
-                       then count, log, drop      port match              named ports, ipBlocks
-
-An object exists only while one to its left refers to it, so a policy that selects no local pod has no chain here, and
-a pod that joins an existing class costs one map element for each address. `update` gets the keys of changed objects and
-reads their current state from the model, so it is level-triggered and events may be merged. It
+`update` gets the keys of changed objects and reads their current state from the model, so it is level-triggered and
+events may be merged. It
 1. moves the changed pods, and those of relabelled namespaces, between the shared sets;
-2. moves local pods between classes, including all in the namespace of a changed policy;
+2. moves local pods between classes (`pod_classes`), including all in the namespace of a changed policy;
 3. compiles the policies that changed or are used for the first time;
-4. updates the tiers of cluster policies (`tiers`), the sets of DNS names (`name_sets`) and `remote_ingress`;
-5. garbage-collects classes, policy chains and sets, from left to right.
+4. updates the tiers of cluster policies (`tiers`), the sets of DNS names (`NameSets`) and `remote_ingress`;
+5. garbage-collects classes, policy chains and sets, in this order.
 
 Steps 1 and 2 remove all old entries before they add new ones, since an address can pass from one pod to another within
 an update. `PlanEditor` reduces the edits to their net effect. The cost depends on the size of the change, and the
@@ -21,20 +14,18 @@ result always equals the plan that a new planner would compute.
 """
 
 from collections import Counter
-from collections.abc import Callable, Collection, Container, Iterable
-from dataclasses import dataclass, field
+from collections.abc import Collection, Container, Iterable
 
 from weave_py.npc.compiler import base_chains as base
 from weave_py.npc.compiler import groups, plan
 from weave_py.npc.compiler.base_chains import KNOWN
 from weave_py.npc.compiler.closed_ports import update_closed_ports
 from weave_py.npc.compiler.ipvs_replies import update_ipvs_replies
-from weave_py.npc.compiler.naming import NameAllocator
 from weave_py.npc.compiler.orphans import update_orphans
-from weave_py.npc.compiler.plan import Change, ElementSet, FramePlan, Plan, Rule
+from weave_py.npc.compiler.plan import Change, ElementSet, FramePlan, Plan
 from weave_py.npc.compiler.plan_edit import PlanEditor
-from weave_py.npc.compiler.pod_sets import ADDRESS_KEYS, PodSets, SetIdentity, SetUser
-from weave_py.npc.compiler.policy_rules import compile_rules
+from weave_py.npc.compiler.pod_classes import LocalPod, PodClasses
+from weave_py.npc.compiler.pod_sets import ADDRESS_KEYS, PodSets
 from weave_py.npc.compiler.remote_ingress import RemoteIngress
 from weave_py.npc.compiler.tiers import Tiers
 from weave_py.npc.model.cluster import DirtyKeys, Model
@@ -115,41 +106,6 @@ class KnownAddresses:
         return known
 
 
-@dataclass(slots=True, eq=False)
-class PodClass:
-    """The local pods that the same policies isolate in one direction."""
-
-    direction: Direction
-    policies: tuple[PolicyKey, ...]
-    stem: str
-    pods: set[PodKey] = field(default_factory=set)
-
-    @property
-    def name(self) -> str:
-        """The name of the class's chain and counter."""
-        return f"{plan.CLASS}{self.direction.value}-{self.stem}"
-
-
-ClassKey = tuple[Direction, tuple[PolicyKey, ...]]
-
-
-@dataclass(slots=True)
-class _LocalPod:
-    """The addresses and classes that the plan currently has for a local pod."""
-
-    addresses: tuple[bytes, ...] = ()
-    classes: dict[Direction, PodClass] = field(default_factory=dict)
-
-
-@dataclass(slots=True)
-class _ActivePolicy:
-    """A policy that isolates local pods in a direction."""
-
-    stem: str
-    chain: str
-    classes: set[PodClass] = field(default_factory=set)
-
-
 class Planner:
     """Computes the plan of a node. The first update must contain all keys of the model."""
 
@@ -159,14 +115,10 @@ class Planner:
         self._editor = PlanEditor()
         self._editor.plan.counts_flows = options.counts_flows
         self._editor.plan.bridge = options.bridge
-        self._names = NameAllocator()
         self._sets = PodSets(model, node, self._editor)
         self._known_addresses = KnownAddresses(model, self._editor) if options.closed else None
-        self._locals: dict[PodKey, _LocalPod] = {}
-        self._locals_in: dict[str, set[PodKey]] = {}
-        self._classes: dict[ClassKey, PodClass] = {}
-        self._active: dict[SetUser, _ActivePolicy] = {}
-        self._review: set[PodKey] = set()
+        self._classes = PodClasses(model, node, self._editor, self._sets)
+        self._locals = self._classes.local_pods
         self._options = options
         self._uses_ipvs = options.hook is plan.Hook.POSTROUTING
         self._tiers = Tiers(model, self._editor, self._sets)
@@ -209,19 +161,11 @@ class Planner:
             self._sets.update_nodes()
         if self._known_addresses is not None:
             self._known_addresses.update(dirty)
-        for key in dirty.policies:
-            pods |= self._locals_in.get(key[0], set())
-        to_compile: set[SetUser] = set()
-        previous_locals = pods & self._locals.keys()
-        self._reclassify_pods(pods, to_compile)
-        changed_locals = previous_locals | (pods & self._locals.keys())
-        for key in dirty.policies:
-            to_compile.update((key, direction) for direction in Direction)
-        for user in to_compile:
-            self._compile_policy(user)
+        pods |= self._classes.list_affected_pods(dirty.policies)
+        changed_locals = self._classes.update(pods, dirty.policies)
         affected = changed_locals | self._locals.keys() if dirty.cluster_policies else changed_locals
         for pod in affected:
-            local = self._locals.get(pod) or _LocalPod()
+            local = self._locals.get(pod) or LocalPod()
             only = () if pod in changed_locals else dirty.cluster_policies
             self._tiers.place_pod(pod, local.addresses, local.classes, only)
         self._tiers.update(dirty.cluster_policies)
@@ -231,7 +175,7 @@ class Planner:
         if self._uses_ipvs:
             closed = {one.address for one in self._model.closed_ports}
             update_ipvs_replies(self._editor, closed.union(*ingress_filtered.values()))
-        self._remove_unused()
+        self._classes.remove_unused()
         self._sets.remove_unused()
         update_orphans(self._editor, self._options, self._model.orphaned)
         update_closed_ports(self._editor, self._model.closed_ports)
@@ -242,7 +186,7 @@ class Planner:
         change.has_new_frames = self.plan.frames != earlier_frames
         # Reviews skip orphaned addresses, so a Pod that returns may have missed one.
         change.review.update(filter(self._model.owner, earlier_frames.orphaned - self._model.orphaned))
-        self._record_review(change)
+        self._classes.record_review(change)
         self._tiers.record_review(change)
         self.remote_ingress.record_review(change)
         return change
@@ -326,168 +270,7 @@ class Planner:
     def _isolates_any(self, direction: Direction) -> bool:
         return any(self.plan.maps[name].chains for name in base.ISOLATED[direction].values())
 
-    # --- local pods ---
-
-    def _reclassify_pods(self, keys: Iterable[PodKey], to_compile: set[SetUser]) -> None:
-        """Move pods between classes and verdict maps: first remove all old entries, then add the new ones."""
-        desired = [(key, *self._desired_state(key)) for key in keys]
-        for key, addresses, classes in desired:
-            local = self._locals.get(key)
-            if local is None:
-                continue
-            for direction, pod_class in list(local.classes.items()):
-                if classes.get(direction) != pod_class.policies:
-                    pod_class.pods.discard(key)
-                    del local.classes[direction]
-                    self._map_addresses(direction, local.addresses, None)
-            lost = tuple(address for address in local.addresses if address not in addresses)
-            self._map_both_directions(lost, {})
-            self._edit_hairpin_sets(lost, self._editor.remove_element)
-        for key, addresses, classes in desired:
-            self._classify_pod(key, addresses, classes, to_compile)
-
-    def _desired_state(self, key: PodKey) -> tuple[tuple[bytes, ...], dict[Direction, tuple[PolicyKey, ...]]]:
-        """The addresses of a local pod and the policies that isolate it; empty for other pods."""
-        pod = self._model.pods.get(key)
-        if pod is None or pod.node != self._node:
-            return (), {}
-        addresses = self._model.addresses(key)
-        if not addresses:
-            return (), {}
-        selecting = self._model.policies_selecting(pod)
-        isolating = {
-            direction: tuple(policy.key for policy in selecting if direction in policy.rules) for direction in Direction
-        }
-        return addresses, {direction: keys for direction, keys in isolating.items() if keys}
-
-    def _classify_pod(
-        self,
-        key: PodKey,
-        addresses: tuple[bytes, ...],
-        classes: dict[Direction, tuple[PolicyKey, ...]],
-        to_compile: set[SetUser],
-    ) -> None:
-        local = self._locals.get(key)
-        if not addresses:
-            if local is not None:
-                del self._locals[key]
-                self._locals_in[key[0]].discard(key)
-                if not self._locals_in[key[0]]:
-                    del self._locals_in[key[0]]
-            return
-        if local is None:
-            local = self._locals[key] = _LocalPod()
-            self._locals_in.setdefault(key[0], set()).add(key)
-        new = tuple(address for address in addresses if address not in local.addresses)
-        self._edit_hairpin_sets(new, self._editor.add_element)
-        if new:
-            self._review.add(key)
-        local.addresses = addresses
-        for direction, policies in classes.items():
-            if direction not in local.classes:
-                local.classes[direction] = self._ensure_class(direction, policies, to_compile)
-                local.classes[direction].pods.add(key)
-                self._review.add(key)
-        self._map_both_directions(addresses, local.classes)
-
-    def _map_both_directions(self, addresses: tuple[bytes, ...], classes: dict[Direction, PodClass]) -> None:
-        for direction in Direction:
-            self._map_addresses(direction, addresses, classes.get(direction))
-
-    def _map_addresses(self, direction: Direction, addresses: tuple[bytes, ...], pod_class: PodClass | None) -> None:
-        for address in addresses:
-            name = base.ISOLATED[direction][len(address)]
-            self._editor.map_key(name, address, None if pod_class is None else pod_class.name)
-
-    def _edit_hairpin_sets(self, addresses: tuple[bytes, ...], edit: Callable[[ElementSet, bytes], None]) -> None:
-        for address in addresses:
-            hairpin_set = self.plan.sets[base.SELF[len(address)]]
-            assert isinstance(hairpin_set, ElementSet)
-            edit(hairpin_set, plan.element(address, address))
-
-    # --- classes and policies ---
-
-    def _ensure_class(
-        self, direction: Direction, policies: tuple[PolicyKey, ...], to_compile: set[SetUser]
-    ) -> PodClass:
-        """Return the class for these policies, and create it with its chain if needed.
-
-        Policies that are used for the first time are added to `to_compile`.
-        """
-        if (direction, policies) in self._classes:
-            return self._classes[direction, policies]
-        stem = self._names.allocate(["class", direction.value, [[*key] for key in policies]])
-        pod_class = self._classes[direction, policies] = PodClass(direction, policies, stem)
-        jumps = []
-        for key in policies:
-            active = self._active.get((key, direction))
-            if active is None:
-                active = self._activate_policy((key, direction))
-                to_compile.add((key, direction))
-            active.classes.add(pod_class)
-            jumps.append(Rule((), (plan.Jump(active.chain),)))
-        self._editor.add_counter(pod_class.name)
-        comment = f"isolated by {', '.join('/'.join(key) for key in policies)}"
-        count_and_log = Rule((), (plan.Count(pod_class.name), plan.Log(f"wnpc:{direction.value}:{stem}")), comment)
-        self._editor.put_chain(
-            plan.Chain(pod_class.name, (*jumps, count_and_log, Rule((), (plan.Drop(counted=True),))))
-        )
-        return pod_class
-
-    def _activate_policy(self, user: SetUser) -> _ActivePolicy:
-        key, direction = user
-        stem = self._names.allocate(["policy", direction.value, [*key]])
-        active = self._active[user] = _ActivePolicy(stem, f"{plan.POLICY}{direction.value}-{stem}")
-        return active
-
-    def _compile_policy(self, user: SetUser) -> None:
-        """Compile the rules of a policy that isolates local pods."""
-        key, direction = user
-        active, policy = self._active.get(user), self._model.policies.get(key)
-        if active is None or policy is None:
-            return
-        held: set[SetIdentity] = set()
-
-        def set_name(identity: SetIdentity, size: int) -> str:
-            held.add(identity)
-            return self._sets.ensure_set(identity, size)
-
-        rules = compile_rules(policy, direction, set_name)
-        self._sets.hold(user, held)
-        before = self.plan.chains.get(active.chain)
-        if before is not None and before.rules != rules:
-            self._review.update(pod for pod_class in active.classes for pod in pod_class.pods)
-        self._editor.put_chain(plan.Chain(active.chain, rules))
-
-    def _remove_unused(self) -> None:
-        """Remove classes without pods, and policies without classes."""
-        for key in [key for key, pod_class in self._classes.items() if not pod_class.pods]:
-            empty = self._classes.pop(key)
-            self._names.free(empty.stem)
-            self._editor.drop_chain(empty.name)
-            self._editor.drop_counter(empty.name)
-            for policy in empty.policies:
-                self._active[policy, empty.direction].classes.discard(empty)
-        for user in [user for user, active in self._active.items() if not active.classes]:
-            unused = self._active.pop(user)
-            self._names.free(unused.stem)
-            self._editor.drop_chain(unused.chain)
-            self._sets.hold(user, set())
-
     # --- look-ups ---
-
-    def _record_review(self, change: Change) -> None:
-        """Record the isolated addresses that may have lost a permission because their class, rules or peers changed."""
-        for name in change.removed:
-            for user in self._sets.users(name):
-                active = self._active.get(user)
-                if active is not None:
-                    self._review.update(pod for pod_class in active.classes for pod in pod_class.pods)
-        for key in self._review:
-            local = self._locals.get(key)
-            if local is not None and local.classes:
-                change.review.update(local.addresses)
-        self._review.clear()
 
     def list_filtered_addresses(self) -> set[bytes]:
         """The addresses of the local pods that a policy of either kind applies to."""
@@ -499,4 +282,4 @@ class Planner:
 
     def policies_of(self, chain: str) -> tuple[PolicyKey, ...]:
         """The policies of the class with this chain or counter name; empty if there is no such class."""
-        return next((pod_class.policies for pod_class in self._classes.values() if pod_class.name == chain), ())
+        return self._classes.policies_of(chain)
