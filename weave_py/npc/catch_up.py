@@ -74,10 +74,14 @@ class CatchUp:
 
     async def update_model(self, key: PodKey, uid: str) -> None:
         """Return when the model has a starting pod's policies, and the pod if it can be read. Raises KubeError."""
+        if self._client is not None and not self._is_local(key, uid):
+            await self._add_pod(self._client, key)
+        await self.await_policies(key)
+
+    async def await_policies(self, key: PodKey) -> None:
+        """Return when the model has a pod's policies. Raises KubeError, but only for a fetched pod."""
         if (client := self._client) is None:
             return
-        if not self._is_local(key, uid):
-            await self._add_pod(client, key)
         # A pod that the watch has reported can restart while the API server is away.
         tolerated = () if self._is_fetched(key) else (KubeError,)
         with contextlib.suppress(*tolerated):

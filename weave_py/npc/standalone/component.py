@@ -73,6 +73,9 @@ class StandaloneNetwork(Extension):
         self._events = watch_interfaces()
         self._nodes: dict[str, Node] = {}
         self._pods: dict[PodKey, Pod] = {}
+        # The pods that came while a watch of policies was interrupted, by namespace. They stay closed.
+        self._held: dict[str, set[PodKey]] = {}
+        self._to_confirm: asyncio.Queue[str] = asyncio.Queue()
         self._addresses: dict[PodKey, PodAddresses] = {}
         self._wiring = Wiring()
         self._borrowed: set[str] = set()
@@ -110,6 +113,7 @@ class StandaloneNetwork(Extension):
         return {
             "network": self._run_checks,
             "released-addresses": self._released.run,
+            "held-pods": self._run_confirmations,
             "attachments": partial(self._watch.run, self._schedule_survey),
         }
 
@@ -169,9 +173,12 @@ class StandaloneNetwork(Extension):
         model, dirty = self._model, self._model.peek_dirty()
         # A sandbox's condition changes no rule, so the model does not mark its pod.
         for key in {*dirty.pods, *(key for key, pod in self._pods.items() if model.pods.get(key) is not pod)}:
-            self._is_survey_due |= self._pods.pop(key, None) is not None
+            before = self._pods.pop(key, None)
+            self._is_survey_due |= before is not None
             if (pod := model.pods.get(key)) and pod.runs_on(self._controller.node):
                 self._pods[key], self._is_survey_due = pod, True
+                if self.has_synced and (before is None or before.uid != pod.uid):
+                    self._hold_pod(key)
         if dirty.policies or dirty.cluster_policies:
             kinds = model.policies, model.cluster_policies
             has_policies = any(not policy.audit for policies in kinds for policy in policies.values())
@@ -258,6 +265,8 @@ class StandaloneNetwork(Extension):
     def _list_ready_ports(self) -> Iterator[str]:
         """Other nodes must be able to know a pod, or they could take it for the previous owner of its address."""
         for pod in self._pods.values():
+            if pod.key in self._held.get(pod.namespace, ()):
+                continue
             entry = self._published.get(pod.key)
             announced = {*pod.addresses, *(entry.addresses if entry and entry.uid == pod.uid else ())}
             own = self._owners.owned.get(_identify_pod(pod))
@@ -299,6 +308,27 @@ class StandaloneNetwork(Extension):
             self._released.add(addresses)
             self._plan = self._plan_gate()
         self._purged = owned
+
+    # --- interrupted watches ---
+
+    def _hold_pod(self, key: PodKey) -> None:
+        if self._controller.catch_up.list_doubtful_watches(key):
+            if key[0] not in self._held:
+                self._to_confirm.put_nowait(key[0])
+            self._held.setdefault(key[0], set()).add(key)
+
+    async def _run_confirmations(self) -> None:
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                tasks.create_task(self._confirm_policies(await self._to_confirm.get()))
+
+    async def _confirm_policies(self, namespace: str) -> None:
+        """A pod that comes meanwhile needs a later list."""
+        while pods := set(self._held[namespace]):
+            await self._controller.catch_up.await_policies(min(pods))
+            self._held[namespace] -= pods
+            self._schedule_survey()
+        del self._held[namespace]
 
     # --- checks ---
 

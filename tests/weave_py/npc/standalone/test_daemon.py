@@ -43,7 +43,7 @@ class Bed:
     """The namespace `jail` has a default deny. Pods are named by their IPv4 addresses."""
 
     def __init__(self, place: Site, api: ApiServer, plugin: str, directory: Path) -> None:
-        self.place, self.objects, self.plugin = place, api.objects, plugin
+        self.place, self.api, self.objects, self.plugin = place, api, api.objects, plugin
         self._url, self._directory, self._count = api.url, directory, 0
         self.daemon = Daemon(place, "n1", api.url, directory)
         self.results = directory / "results"
@@ -656,3 +656,22 @@ def test_node_is_ready_only_once_its_gate_exists(bed: Bed, monkeypatch: pytest.M
     monkeypatch.setattr(Daemon, "program", ("-c", _WITH_LATE_GATE))
     bed.start()
     assert "gate" in nft(bed.place, "list tables")
+
+
+def test_new_pod_stays_closed_while_an_interrupted_watch_lacks_its_policy(bed: Bed) -> None:
+    bed.add_pod("shop/free", FREE)
+    bed.start()
+    bed.api.fail(503, path="/apis/networking.k8s.io/v1/networkpolicies", times=1000)
+    bed.api.reset_watches()
+    wait_until("the watch fails", lambda: "watching networkpolicies" in bed.daemon.log, _WAIT_S)
+    deny = {"metadata": {"name": "deny", "namespace": "town"}, "spec": {"podSelector": {}}}
+    bed.objects.put("namespaces", {"metadata": {"name": "town"}})
+    bed.objects.put("networkpolicies", deny)
+    bed.add_pod("town/new", NEW)
+    bed.await_pod("town/new")
+    bed.add_pod("shop/third", THIRD)
+    bed.await_pod("shop/third")
+    bed.expect_open((FREE, REMOTE), (FREE, THIRD))
+    bed.expect_closed((FREE, NEW))
+    bed.objects.remove("networkpolicies", "deny", "town")
+    bed.expect_open((FREE, NEW))
