@@ -1,4 +1,4 @@
-"""With a real engine: the router neither undoes `weave detach`, nor takes the address of a stopped container."""
+"""With a real engine: who has an address after `weave detach`, after a stop, and in a shared network namespace."""
 
 import pytest
 
@@ -44,3 +44,15 @@ def test_dns_server_takes_no_address_while_the_engine_is_expected():
         host.lose_power()
         host.launch("--ipalloc-init=consensus=1")
         assert host.weave("dns-args").startswith("--dns=10.32.0.")
+
+
+def test_sidecar_with_a_lower_pid_does_not_replace_its_container():
+    with docker_hosts(1, "wo") as (host,):
+        start(host)
+        # This counter belongs to the host's own PID namespace.
+        host.run("sh", "-c", "echo 20000 > /proc/sys/kernel/ns_last_pid")
+        host.container("web")
+        listed = host.weave("ps", "web")
+        host.run("sh", "-c", "echo 10000 > /proc/sys/kernel/ns_last_pid")
+        host.docker("run", "-d", "--network", "container:web", "busybox")
+        assert host.weave("ps", "web") == listed

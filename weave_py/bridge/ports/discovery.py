@@ -2,11 +2,12 @@
 
 So no list of our own is needed, and containers that a previous router or Weave Net 2.8 attached are found as well. A
 container is identified by the first of these that exists: the pod in the port's alias, the ID that a runtime gave it
-(in the cgroup of its processes), the name of its namespace, the inode of its namespace. Source: rtnetlink(7),
-cgroups(7).
+(in the cgroup of its oldest process), the name of its namespace, the inode of its namespace. Source: rtnetlink(7),
+cgroups(7), proc_pid_stat(5).
 """
 
 import contextlib
+import math
 import os
 import re
 import socket
@@ -32,6 +33,8 @@ _CGROUP_ID = re.compile(r"(?:^|[/:-])([0-9a-f]{64})(?:\.scope)?(?=/|$)", re.MULT
 # With the cgroup manager cgroupfs, podman's containers are below a cgroup with the ID of their pod.
 _PODMAN_PARENT = "/libpod_parent/"
 _GENERATED_NAME = re.compile(r"cni-[0-9a-f-]{36}|[0-9a-f]{12,64}")
+# The index of `starttime`, the 22nd field of /proc/PID/stat, counted from the field after the command's name.
+_START_TIME = 19
 
 
 class AttachedContainer(NamedTuple):
@@ -196,8 +199,8 @@ def list_identifiers(proc: str = "/proc") -> dict[str, set[str]]:
 
 
 def list_pids(target: str) -> list[int]:
-    """Return the visible processes in a container's network namespace. Raises HostError."""
-    return _find_namespace(target).pids
+    """Return the visible processes in a container's network namespace, oldest first. Raises HostError."""
+    return _sort_by_age(_find_namespace(target).pids, "/proc")
 
 
 def _find_namespace(target: str) -> _NamespaceEntry:
@@ -216,7 +219,8 @@ def _scan_namespace(
             return []
         ports = ports_by_nsid.pop(nsid)
         peers = netns.run_in_namespace(file.fileno(), lambda: list(_read_veth_peers(ports)))
-    ident, pid = _identify_container(namespace, proc), min(namespace.pids, default=None)
+    ident = "" if all(parse_pod_alias(port.alias) for port in ports) else _identify_container(namespace, proc)
+    pid = min(namespace.pids, default=None)
     attached = []
     for port, link, cidrs, bridge_cidrs in peers:
         pod = parse_pod_alias(port.alias)
@@ -259,8 +263,20 @@ def _read_container_id(pid: int, proc: str) -> str:
     return next((ident for ident in idents if ident not in of_host), "")
 
 
+def _sort_by_age(pids: Iterable[int], proc: str) -> list[int]:
+    """Put the owner of a namespace before the containers that have joined it. PIDs wrap, so they give no order."""
+
+    def read_start_time(pid: int) -> float:
+        try:
+            return int(Path(proc, str(pid), "stat").read_bytes().rpartition(b")")[2].split()[_START_TIME])
+        except (OSError, IndexError):
+            return math.inf
+
+    return sorted(pids, key=read_start_time)
+
+
 def _identify_container(namespace: _NamespaceEntry, proc: str) -> str:
-    for pid in sorted(namespace.pids):
+    for pid in _sort_by_age(namespace.pids, proc):
         if container_id := _read_container_id(pid, proc):
             return container_id
     # A name that a runtime has generated is no more informative than the inode, and is not stable.
