@@ -1,7 +1,8 @@
 """Attaches containers that request a mesh address after they have started, without a proxy in front of the engine.
 
 A request is served once for each start of a container. From then on the interface is the user's, as after `weave
-attach`, so an address that has been detached does not return.
+attach`, so an address that has been detached does not return. The interface ends with its container, as
+Docker's own do, even if a sidecar (`--network container:NAME`) keeps the namespace alive.
 """
 
 import asyncio
@@ -17,6 +18,7 @@ from typing import Any, NamedTuple
 
 from linux.errors import HostError
 from weave_py.bridge.ports.attach import Attachment, attach, list_addresses
+from weave_py.docker.endpoint import KernelEndpoints
 from weave_py.docker.engine import Engine, ObjectNotFoundError
 from weave_py.docker.errors import AddressUnavailableError
 from weave_py.docker.interfaces import FlagStore
@@ -57,10 +59,15 @@ class _ServedRequests:
         served = self._requests.get(ident)
         return served.cidrs if served and (served.pid, served.started_at) == (pid, started_at) else None
 
+    def list_ended(self) -> list[_ServedRequest]:
+        return [served for served in self._requests.values() if not os.path.exists(f"/proc/{served.pid}")]
+
+    def forget(self, request: _ServedRequest) -> None:
+        """The state file follows with the next `add`."""
+        self._requests = {ident: served for ident, served in self._requests.items() if served != request}
+
     async def add(self, ident: str, request: _ServedRequest) -> None:
-        """Store a request, and forget those of containers that have ended."""
-        running = {other: served for other, served in self._requests.items() if os.path.exists(f"/proc/{served.pid}")}
-        self._requests = running | {ident: request}
+        self._requests[ident] = request
         async with self._lock:
             await asyncio.to_thread(self._store.set_flag, _SERVED_KEY, json.dumps(self._requests))
 
@@ -116,6 +123,8 @@ class Attacher:
             return ()
         if not requests:
             return ()
+        if served is None:
+            await self.detach_ended_containers()
         existing = self._addresses.owned().get(ident)
         try:
             cidrs = [await self._allocate_address(ident, request) for request in wanted]
@@ -141,6 +150,19 @@ class Attacher:
             except StoreError as error:
                 self._warn_once(ident, pid, f"the next router may undo its 'weave detach': {error}")
         return tuple(str(address.ip) for address in addresses)
+
+    async def detach_ended_containers(self) -> None:
+        """Remove the interfaces that have outlived their containers, whose addresses will be used again."""
+        for served in self._served.list_ended():
+            derive = self._families().interfaces
+            cidrs = {*served.cidrs, *(str(address) for cidr in served.cidrs for address in derive(ip_interface(cidr)))}
+            delete = partial(KernelEndpoints(self._bridge).delete_attached, served.pid, cidrs)
+            try:
+                await asyncio.get_running_loop().run_in_executor(self._threads, delete)
+            except HostError as error:
+                self._log.warning("unable to detach a container that has ended: %s", error)
+            else:
+                self._served.forget(served)
 
     async def _find_remaining_addresses(self, pid: int, cidrs: Sequence[str]) -> tuple[str, ...]:
         """Return a request for each address that is not detached, to renew its lease and IPv6. Raises HostError."""

@@ -189,6 +189,8 @@ class DockerPlugin(Component):
             connected=[*on_connect, self._keeper.run] if self._keeper else on_connect,
             started=None if attacher is None else attacher.attach_container,
             networks_changed=self._keeper.request_reconcile if self._keeper else lambda: None,
+            ended=None if attacher is None else attacher.detach_ended_containers,
+            find_port=self._endpoints.find_port,
         )
         self._servers = [HttpServer(partial(self._answer_call, swarm=swarm), policy) for swarm in (False, True)]
 

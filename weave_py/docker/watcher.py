@@ -30,7 +30,7 @@ _EVENTS = {
     "type": ["container", "network"],
     "event": ["create", "start", "rename", "die", "destroy", "connect", "disconnect"],
 }
-# The job key of the resync. The jobs of containers have their IDs as keys.
+# The job key of the resync. The jobs of containers have keys that begin with their IDs.
 _RESYNC = "list"
 
 _Job = Callable[[], Awaitable[None]]
@@ -41,7 +41,8 @@ class ContainerWatcher:
 
     The jobs in `connected` start with each connection to the engine, and are cancelled when it ends. `started` is
     called with the description of each running container, and returns its mesh addresses that the engine does not know.
-    `networks_changed` is called when a network may have been created or removed.
+    `networks_changed` is called when a network may have been created or removed, and `ended` when a container has
+    ended. `find_port` returns the port that has an address, and blocks.
     """
 
     def __init__(
@@ -54,6 +55,8 @@ class ContainerWatcher:
         connected: Sequence[Callable[[Engine], Awaitable[None]]] = (),
         started: Callable[[Engine, Mapping[str, Any]], Awaitable[Sequence[str]]] | None = None,
         networks_changed: Callable[[], None] = lambda: None,
+        ended: _Job | None = None,
+        find_port: Callable[[str], str | None] = lambda address: None,
     ) -> None:
         self.path = path
         self._names = names
@@ -62,6 +65,8 @@ class ContainerWatcher:
         self._connected = connected
         self._started = started
         self._networks_changed = networks_changed
+        self._ended = ended
+        self._find_port = find_port
         self._jobs = _JobRunner(log)
         self._inspections = asyncio.Semaphore(_PARALLEL_INSPECTIONS)
         self._registered: dict[str, frozenset[ContainerRecord]] = {}
@@ -115,11 +120,25 @@ class ContainerWatcher:
             self._jobs.cancel(ident)
             self._remove_records(ident)
             if self._leases is not None:
-                (self._leases.container_died if event.action == "die" else self._leases.container_destroyed)(ident)
+                self._leases.container_died(ident)
+                release = partial(self._release_addresses, self._leases, ident, is_removed=event.action == "destroy")
+                self._jobs.request(f"{ident} {event.action}", release)
         elif event.action != "create":
             if event.action == "start" and self._leases is not None:
                 self._leases.container_started(ident)
             self._request_update(engine, ident)
+
+    async def _release_addresses(self, leases: Ipam, ident: str, *, is_removed: bool) -> None:
+        """Free a removed container's addresses at once, unless a sidecar has kept its interface alive."""
+        if self._ended is not None:
+            await self._ended()
+        if not is_removed:
+            return
+        lease = leases.owned().get(ident)
+        for cidr in tuple(lease.cidrs) if lease else ():
+            if await asyncio.to_thread(self._find_port, str(cidr.addr)):
+                return
+        leases.container_destroyed(ident)
 
     def _request_update(self, engine: Engine, ident: str) -> None:
         self._jobs.request(ident, partial(self._update_container, engine, ident))

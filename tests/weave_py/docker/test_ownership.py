@@ -56,3 +56,21 @@ def test_sidecar_with_a_lower_pid_does_not_replace_its_container():
         host.run("sh", "-c", "echo 10000 > /proc/sys/kernel/ns_last_pid")
         host.docker("run", "-d", "--network", "container:web", "busybox")
         assert host.weave("ps", "web") == listed
+
+
+def test_sidecar_that_outlives_its_container_causes_no_duplicate_address():
+    with docker_hosts(1, "wo") as (host,):
+        start(host)
+        host.container("manual", network="bridge")
+        kept = host.weave("attach", "manual")
+        host.container("marked", "-e", "WEAVE_CIDR=", network="bridge")
+        wait_until("it is attached", lambda: resolve_name(host, "marked"), SOON)
+        for name in ("manual", "marked"):
+            host.docker("run", "-d", "--name", f"{name}-sidecar", "--network", f"container:{name}", "busybox")
+
+        host.docker("restart", "-t", "0", "marked")
+        wait_until("it is attached again", lambda: "ethwe" in host.docker("exec", "marked", "ip", "link"), SOON)
+        assert "ethwe" not in host.docker("exec", "marked-sidecar", "ip", "link")
+
+        host.docker("rm", "-f", "manual")
+        assert host.container("next") != kept
