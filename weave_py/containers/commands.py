@@ -132,12 +132,12 @@ def attach(
         veth.attach(target, addresses, bridge=find_bridge(), multicast_route=multicast, hairpin=hairpin, alias=alias)
         if bypass:
             _request_bypass()
-        fqdn = etc_hosts.read_fqdn(target)
+        name = etc_hosts.read_host_name(target)
         if rewrite_hosts or hosts_entries:
-            etc_hosts.rewrite_hosts_file(target, fqdn, [str(address.ip) for address in addresses], hosts_entries)
-        if fqdn and not without_dns:
+            etc_hosts.rewrite_hosts_file(target, name, [str(address.ip) for address in addresses], hosts_entries)
+        if "." in name and not without_dns:
             with contextlib.suppress(NoRouterError):
-                register_name(holder.ident, fqdn, list(map(str, addresses)), check_alive=True)
+                register_name(holder.ident, name, list(map(str, addresses)), check_alive=True)
     return _print_addresses(list(map(str, addresses)), as_json)
 
 

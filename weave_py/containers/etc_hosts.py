@@ -29,9 +29,15 @@ _NO_DOMAIN = "(none)"
 
 
 def read_fqdn(target: str) -> str:
-    """Return a container's FQDN. Raises HostError.
+    """Return a container's FQDN; empty if `read_host_name` finds no name with a domain. Raises HostError."""
+    name = read_host_name(target)
+    return name if "." in name else ""
 
-    The result is empty if the container shares the host's name, has no domain, or has a name that is not printable.
+
+def read_host_name(target: str) -> str:
+    """Return a container's host name, with its domain if it has one. Raises HostError.
+
+    The result is empty if the container shares the host's name, or has a name that is not printable.
     """
     own_inode = os.stat(f"/proc/self/task/{threading.get_native_id()}/ns/uts").st_ino
     for pid in list_pids(target):
@@ -39,9 +45,9 @@ def read_fqdn(target: str) -> str:
         with contextlib.suppress(OSError, HostError):
             if os.stat(f"/proc/{pid}/ns/uts").st_ino != own_inode:
                 name, domain = netns.run_in_namespace(f"/proc/{pid}/ns/uts", _read_uts_names)
-                fqdn = name if "." in name else f"{name}.{domain}" if domain != _NO_DOMAIN else ""
+                name = name if "." in name or domain == _NO_DOMAIN else f"{name}.{domain}"
                 # The container may have set any bytes, even line breaks.
-                return fqdn if fqdn.isprintable() else ""
+                return name if name.isprintable() else ""
     return ""
 
 
@@ -51,14 +57,15 @@ def _read_uts_names() -> tuple[str, str]:
     return name.decode(errors="surrogateescape"), domain.decode(errors="surrogateescape")
 
 
-def rewrite_hosts_file(target: str, fqdn: str, addresses: Sequence[str], extra_lines: Sequence[str]) -> None:
+def rewrite_hosts_file(target: str, name: str, addresses: Sequence[str], extra_lines: Sequence[str]) -> None:
     """Replace a container's /etc/hosts with one that maps its name to these addresses and has `extra_lines`.
 
     Raises HostError, also if no process of the container is visible.
     """
     lines = [_BEGIN]
-    if fqdn:
-        lines += ["# container hostname", *(f"{address:<15} {fqdn} {fqdn.partition('.')[0]}" for address in addresses)]
+    if name:
+        names = " ".join(dict.fromkeys((name, name.partition(".")[0])))
+        lines += ["# container hostname", *(f"{address:<15} {names}" for address in addresses)]
     if extra_lines:
         lines += ["# static names added with --add-host", *extra_lines]
     text = "\n".join([*lines, "# default localhost entries", *_DEFAULTS, _END, ""])
@@ -72,10 +79,10 @@ def rewrite_hosts_file(target: str, fqdn: str, addresses: Sequence[str], extra_l
 def format_entry(text: str) -> str:
     """Convert `name:address` to a line of /etc/hosts. Raises HostError."""
     name, _, address = text.partition(":")
-    try:
-        return f"{ip_address(address)!s:<15} {name}"
-    except ValueError:
-        raise HostError(f"--add-host {text}: give a name and an address, as in db:10.32.0.9") from None
+    with contextlib.suppress(ValueError):
+        if name.strip():
+            return f"{ip_address(address)!s:<15} {name}"
+    raise HostError(f"--add-host {text}: give a name and an address, as in db:10.32.0.9")
 
 
 def _write_hosts_file(root: str, content: bytes) -> None:

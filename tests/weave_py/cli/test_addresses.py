@@ -292,6 +292,15 @@ def test_rewrite_hosts_writes_entries_and_follows_no_symlink(site: Site, web: st
     assert (code, errors) == (1, f"unable to write /etc/hosts of {web}: Too many levels of symbolic links\n")
 
 
+def test_rewrite_hosts_keeps_a_host_name_without_a_domain(site: Site, web: str) -> None:
+    script = "echo '(none)' > /proc/sys/kernel/domainname"
+    subprocess.run(["nsenter", "--target", web, "--uts", "sh", "-c", script], check=True)
+    site.ok("attach", "--rewrite-hosts", web)
+    assert ["10.32.0.1", "web"] in map(str.split, Path(f"/proc/{web}/root/etc/hosts").read_text().splitlines())
+    assert site.router.names == []
+    assert site.weave("attach", "--add-host", ":10.32.0.9", web)[0] == 1
+
+
 def test_name_without_a_dot_gets_the_domain(site: Site) -> None:
     site.ok("expose", "-h", "laptop")
     site.ok("dns-add", "10.200.100.123", "-h", "printer")
