@@ -217,17 +217,20 @@ def list_containers(*targets: str, as_json: bool = False) -> int:
 def _find_container(containers: "Sequence[AttachedContainer]", target: str) -> "list[AttachedContainer]":
     """Find a container by its identifier or NAMESPACE/NAME, by a prefix of its ID, or as a target. Raises CliError.
 
-    A container has one entry for each of its Docker networks.
+    A container has one entry for each of its interfaces.
     """
-    matches = [entry for entry in containers if target in (entry.ident, entry.pod or None)] or [
-        entry for entry in containers if is_container_id(entry.ident) and entry.ident.startswith(target)
+    from weave_py.bridge.ports.pod_port import extract_container_id
+
+    ids = {entry: extract_container_id(entry.ident) if entry.has_pod_alias else entry.ident for entry in containers}
+    matches = [entry for entry in containers if target in (entry.ident, ids[entry], entry.pod or None)] or [
+        entry for entry in containers if is_container_id(ids[entry]) and ids[entry].startswith(target)
     ]
     if not matches:
         container_id = identify_container(target)
-        matches = [entry for entry in containers if entry.ident == container_id]
+        matches = [entry for entry in containers if ids[entry] == container_id]
     if not matches:
         raise CliError(f"{target} is not on the bridge")
-    if len({entry.ident for entry in matches}) > 1:
+    if len({ids[entry] for entry in matches}) > 1:
         raise CliError(f"{target} matches more than one container: give more digits")
     return matches
 

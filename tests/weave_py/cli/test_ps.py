@@ -26,3 +26,15 @@ def test_pod_is_named_for_people_and_keeps_its_id_for_scripts(
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     assert main.run(["ps"]) == 0
     assert [line.split()[0] for line in capsys.readouterr().out.splitlines()[1:]] == ["shop/web", "other"]
+
+
+@pytest.mark.root
+@pytest.mark.parametrize("target", ["web", "shop/web", POD.ident, POD.ident[:12]])
+def test_container_is_found_with_its_further_interfaces(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], target: str
+) -> None:
+    entries = [POD._replace(ident=f"{POD.ident}@{name}", has_pod_alias=True) for name in ("eth1", "eth2")]
+    monkeypatch.setattr(discovery, "scan_bridge", lambda bridge: entries)
+    monkeypatch.setattr(discovery, "identify_target", lambda target: POD.ident)
+    assert main.run(["ps", target]) == 0
+    assert len(capsys.readouterr().out.splitlines()) == 2
