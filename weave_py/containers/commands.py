@@ -25,7 +25,6 @@ from weave_py.console.client import (
 )
 from weave_py.console.families import to_interface_addresses, to_ring_requests
 from weave_py.console.terminal import print_hint, print_result, print_table
-from weave_py.containers.lease_requests import look_up_addresses
 
 if TYPE_CHECKING:
     from weave_py.bridge.ports.discovery import AttachedContainer
@@ -167,7 +166,7 @@ def detach(*operands: str, as_json: bool = False) -> int:
     _require_root()
     with open_container(target) as holder:
         # The leases also name addresses that were removed by hand, or by a command that has failed.
-        cidrs = look_up_addresses(holder.ident, to_ring_requests(requests)) if requests else holder.list_leases()
+        cidrs = holder.find_addresses(to_ring_requests(requests)) if requests else holder.list_leases()
         if requests and not cidrs:
             return _print_addresses([], as_json)
         addresses = to_interface_addresses(cidrs, holder.families)
@@ -258,7 +257,7 @@ def hide(*operands: str, as_json: bool = False) -> int:
     named = {str(request.address) for request in requests if request.address is not None}
     hidden, remarks = [], []
     with open_host() as holder:
-        for cidr in look_up_addresses(EXPOSED, requests):
+        for cidr in holder.find_addresses(requests):
             addresses = list(map(str, to_interface_addresses([cidr], holder.families)))
             may_hide, remark = _judge_hiding(cidr, addresses, holder.find_uses([cidr])[cidr], is_named=cidr in named)
             remarks += [remark] if remark else []

@@ -33,7 +33,14 @@ from weave_py.bridge.ports.owners import EXPOSED, INTERFACE, shorten_id
 from weave_py.console.address_arguments import AddressRequest
 from weave_py.console.client import CliError, NoRouterError, NotServedError, fetch_report
 from weave_py.console.families import fetch_families
-from weave_py.containers.lease_requests import delete_lease, delete_names, fetch_leases, request_lease
+from weave_py.containers.lease_requests import (
+    delete_lease,
+    delete_names,
+    fetch_default_subnet,
+    fetch_leases,
+    look_up_leases,
+    request_lease,
+)
 from weave_py.ipam.inet6 import Families
 
 # Not the router's directory, which need not exist.
@@ -66,6 +73,17 @@ class LeaseHolder:
     def list_leases(self) -> list[str]:
         return fetch_leases().get(self.ident, [])
 
+    def find_addresses(self, requests: Sequence[AddressRequest]) -> list[str]:
+        """Return the addresses that the requests refer to: the explicit ones, and the holder's in the given subnets."""
+        cidrs: list[str] = []
+        for request in requests:
+            if request.address is not None:
+                cidrs.append(str(request.address))
+            else:
+                leases = self.find_uses(look_up_leases(self.ident, request.subnet))
+                cidrs += (self._choose_prefix(lease, request.subnet, uses) for lease, uses in leases.items())
+        return list(dict.fromkeys(cidrs))
+
     def find_uses(self, cidrs: Collection[str]) -> dict[str, list[Use]]:
         """Return the uses of each address's lease."""
         uses = [(self._derive_lease_ip(use.cidr), use) for use in self._list_uses()] if cidrs else []
@@ -96,6 +114,18 @@ class LeaseHolder:
             with contextlib.suppress(NoRouterError):
                 delete_names(self.ident, [cidr for cidr in cidrs if cidr not in kept or kept[cidr].borrower])
         return kept
+
+    def _choose_prefix(self, lease: str, subnet: str, uses: Sequence[Use]) -> str:
+        """A lease keeps its first prefix, but a request for an overlapping subnet adds the address with its own."""
+        leased = ip_interface(lease)
+        others = {ip_interface(use.cidr) for use in uses if not use.borrower} - {
+            leased,
+            *self.families.interfaces(leased),
+        }
+        if not others:
+            return lease
+        wanted = ip_interface((leased.ip, ip_interface(subnet or fetch_default_subnet()).network.prefixlen))
+        return str(wanted) if others & {wanted, *self.families.interfaces(wanted)} else lease
 
     def _request_leases(self, requests: Sequence[AddressRequest], new: set[str]) -> list[str]:
         """Lease addresses in order, and add those to `new` that the holder did not have."""

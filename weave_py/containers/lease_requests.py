@@ -22,16 +22,15 @@ def fetch_leases() -> dict[str, list[str]]:
     return {}
 
 
-def look_up_addresses(holder: str, requests: Sequence[AddressRequest]) -> list[str]:
-    """Return the addresses that the requests refer to: the explicit ones, and the holder's in the given subnets."""
-    cidrs: list[str] = []
-    for request in requests:
-        if request.address is not None:
-            cidrs.append(str(request.address))
-        else:
-            with contextlib.suppress(NotServedError):
-                cidrs += call_router("GET", _build_ip_path(holder, request.subnet)).split()
-    return list(dict.fromkeys(cidrs))
+def look_up_leases(holder: str, subnet: str) -> list[str]:
+    """Return the holder's addresses in a subnet, or in the default one, each with the prefix of its lease."""
+    with contextlib.suppress(NotServedError):
+        return call_router("GET", _build_ip_path(holder, subnet)).split()
+    return []
+
+
+def fetch_default_subnet() -> str:
+    return call_router("GET", "/ipinfo/defaultsubnet").strip()
 
 
 def request_lease(holder: str, request: AddressRequest) -> str:

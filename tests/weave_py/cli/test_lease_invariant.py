@@ -153,3 +153,10 @@ def test_address_that_is_added_during_its_release_stays_leased(
         host.on_request = add_before_release
         assert host.remove(holder, OUTSIDE)
     assert host.list_leased() == host.list_used() != set()
+
+
+def test_each_of_two_overlapping_subnets_removes_the_address_that_it_has_added(host: Host) -> None:
+    for holder in host.holders:
+        assert host.add(holder, "net:10.33.0.0/24") and host.add(holder, "net:default")
+        assert host.remove(holder, "net:default") and host.remove(holder, "net:10.33.0.0/24")
+    assert host.list_used() == host.list_leased() == set()
