@@ -13,6 +13,7 @@ import errno
 import os
 import time
 from collections.abc import Collection, Iterator
+from functools import partial
 from ipaddress import IPv4Interface, IPv4Network
 
 from linux import netns
@@ -150,20 +151,25 @@ class KernelEndpoints:
         except HostError:
             return False
 
-    def add_multicast_route(self, endpoint: str, sandbox: str) -> None:
-        """Route multicast through an endpoint, if it is still in the sandbox. Raises HostError and OSError."""
+    def list_siblings(self, endpoint: str) -> list[DockerPort]:
+        """List the other endpoints in the sandbox of an endpoint. Raises OSError."""
         with Rtnetlink() as host:
-            port = host.get_link(derive_port_name(endpoint))
-        if port is None or port.peer is None or port.peer_nsid is None:
-            return
-        index = port.peer
+            own = host.get_link(derive_port_name(endpoint))
+            if own is None or own.peer_nsid is None:
+                return []
+            links = [link for link in host.list_links() if link.peer_nsid == own.peer_nsid and link.index != own.index]
+        return [port for link in links if (port := parse_docker_alias(link.alias))]
 
-        def add_route() -> None:
+    def add_multicast_route(self, endpoint: str) -> None:
+        """Route multicast through an endpoint once earlier routes are gone. Raises HostError and OSError."""
+
+        def add_route(interface: str) -> None:
             with Rtnetlink() as netlink:
-                netlink.add_route(index, _MULTICAST_ROUTE)
+                if link := netlink.get_link(interface):
+                    netlink.add_route(link.index, _MULTICAST_ROUTE, append=True)
 
-        with self._open_sandbox(port, sandbox) as container:
-            netns.run_in_namespace(container.descriptor, add_route)
+        for found in list_containers(self._bridge, self._proc, lambda link: link.name == derive_port_name(endpoint)):
+            netns.run_in_namespace(found.namespace, partial(add_route, found.interface))
 
     def configure_sandbox(self, endpoint: str, sandbox: str) -> bool:
         """Tune ARP, limit multicast to the container's subnet, and send a gratuitous ARP. Raises HostError.

@@ -77,7 +77,7 @@ class NetworkDriver:
             "NetworkDriver.CreateEndpoint": self._create_endpoint,
             "NetworkDriver.EndpointOperInfo": _respond_with(Value={}),
             "NetworkDriver.Join": self._join_sandbox,
-            "NetworkDriver.Leave": _respond_with(),
+            "NetworkDriver.Leave": self._leave_sandbox,
             "NetworkDriver.DeleteEndpoint": self._delete_endpoint,
             "NetworkDriver.DiscoverNew": _respond_with(),
             "NetworkDriver.DiscoverDelete": _respond_with(),
@@ -197,21 +197,24 @@ class NetworkDriver:
         self._sandboxes[endpoint] = sandbox
         return members[0] == endpoint and not await asyncio.to_thread(self._endpoints.has_multicast_route, sandbox)
 
-    async def _leave_multicast(self, endpoint: str) -> None:
-        """Move the multicast route of a deleted endpoint to the container's next one."""
-        sandbox = self._sandboxes.pop(endpoint, None)
-        if sandbox is None:
-            return
-        members = self._multicast[sandbox]
-        members.remove(endpoint)
-        if not members:
-            del self._multicast[sandbox]
-            return
+    def _leave_multicast(self, endpoint: str) -> None:
+        if (sandbox := self._sandboxes.pop(endpoint, None)) is not None:
+            self._multicast[sandbox].remove(endpoint)
+            if not self._multicast[sandbox]:
+                del self._multicast[sandbox]
+
+    async def _leave_sandbox(self, call: Document) -> dict[str, Any]:
+        """Pass the multicast route on to the container's next endpoint, which an earlier router may have joined."""
+        endpoint = read_text(call, "EndpointID")
         try:
-            await asyncio.to_thread(self._endpoints.add_multicast_route, members[0], sandbox)
-        except (HostError, OSError) as error:
+            for sibling in await asyncio.to_thread(self._endpoints.list_siblings, endpoint):
+                if (await self._networks.load_options(sibling.network)).multicast:
+                    await asyncio.to_thread(self._endpoints.add_multicast_route, sibling.endpoint)
+                    break
+        except (PluginError, HostError, OSError) as error:
             # Usually the container is exiting.
-            self._log.debug("Docker plugin: endpoint %s gets no multicast route: %s", members[0], error)
+            self._log.debug("Docker plugin: endpoint %s passes no multicast route on: %s", endpoint, error)
+        return {}
 
     async def _configure_endpoint(self, endpoint: str, sandbox: str) -> None:
         """Configure the interface once it is in its container.
@@ -236,7 +239,7 @@ class NetworkDriver:
             if task.get_name() == endpoint:
                 task.cancel()
         await asyncio.to_thread(self._endpoints.delete, endpoint)
-        await self._leave_multicast(endpoint)
+        self._leave_multicast(endpoint)
         return {}
 
 

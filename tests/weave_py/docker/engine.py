@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from tests.vectors import ROOT
+from weave_py.bridge.ports.docker_port import DockerPort
 from weave_py.docker.options import NetworkOptions
 
 
@@ -62,8 +63,8 @@ class FakeEndpoints:
     def has_multicast_route(self, sandbox: str) -> bool:
         return sandbox in self.routes
 
-    def add_multicast_route(self, endpoint: str, sandbox: str) -> None:
-        self.routes[sandbox] = endpoint
+    def list_siblings(self, endpoint: str) -> list[DockerPort]:
+        return []
 
     def find_port(self, address: str) -> str | None:
         return next((f"vethwl{name[:9]}" for name, cidr in self.made.items() if cidr.startswith(f"{address}/")), None)

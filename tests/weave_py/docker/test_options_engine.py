@@ -207,3 +207,20 @@ def test_objects_removed_while_no_router_ran_are_cleaned_up():
             "nothing left", lambda: not list_leftovers(host) and "weave:gateway:10.40.0.1" not in holders(host), 60
         )
         assert host.container("again", "--ip", address) == address
+
+
+def test_multicast_route_moves_to_a_network_that_the_previous_router_has_joined():
+    with docker_hosts(1, "wm") as (host,):
+        start(host)
+        for number, multicast in enumerate(("true", "false", "true")):
+            flags = f"--subnet=10.40.{number}.0/24", f"--opt=works.weave.multicast={multicast}"
+            host.docker("network", "create", *MESH, *flags, f"net{number}")
+        host.container("app", network="net0")
+        for network in ("net1", "net2"):
+            host.docker("network", "connect", network, "app")
+        host.launch("--replace")
+        host.docker("network", "disconnect", "net0", "app")
+        assert re.findall(rf"{GROUPS} dev (\w+)", inside(host, "app", "ip", "route")) == ["ethwe2"]
+        host.docker("network", "connect", "net0", "app")
+        host.docker("network", "disconnect", "net0", "app")
+        assert re.findall(rf"{GROUPS} dev (\w+)", inside(host, "app", "ip", "route")) == ["ethwe2"]

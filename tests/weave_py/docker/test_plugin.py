@@ -399,8 +399,6 @@ async def test_one_endpoint_of_a_container_has_the_multicast_route():
         joins = (("first", "/new"), ("second", "/new"), ("other", "/other"), ("late", "/running"))
         answers = [await call(made, "NetworkDriver.Join", NetworkID="n", EndpointID=e, SandboxKey=s) for e, s in joins]
         assert ["StaticRoutes" in answer for _, answer in answers] == [True, False, True, False]
-        await call(made, "NetworkDriver.DeleteEndpoint", EndpointID="first")
-        assert ports.routes["/new"] == "second"
 
 
 async def test_swarm_passes_options_on_and_is_refused_none(caplog):
