@@ -39,7 +39,6 @@ from weave_py.runtime.timing import TIMING
 from weave_py.store.store import Store, StoreError
 
 _RULES_CHECK_PAUSE_S = 0.5  # rate limit, for programs that add many addresses
-_DNS_ADDRESS_KEY = "address of names"
 _ALIASES_KEY = "cluster-aliases"
 
 
@@ -273,14 +272,14 @@ class Exposure(Component):
                 host_expose.add_address(self.bridge, address)
 
     def _load_dns_address(self) -> IPv4Interface | None:
-        stored = self._store.flag(_DNS_ADDRESS_KEY)
+        stored = self._store.dns_address()
         return None if stored is None else IPv4Interface(stored)
 
     def _recover_dns_address(self, candidates: Sequence[IPv4Interface]) -> IPv4Interface | None:
         """After a loss of the state, the previous router's rules show which address only served DNS."""
         address = next((address for address in candidates if is_unexposed(address.network)), None)
         if address is not None:
-            self._store.set_flag(_DNS_ADDRESS_KEY, str(address))
+            self._store.set_dns_address(str(address))
         return address
 
     # --- changes ---
@@ -372,10 +371,7 @@ class Exposure(Component):
 
     def _replace_dns_address(self, address: IPv4Interface | None) -> None:
         previous = self._load_dns_address()
-        if address is None:
-            self._store.remove_flag(_DNS_ADDRESS_KEY)
-        else:
-            self._store.set_flag(_DNS_ADDRESS_KEY, str(address))
+        self._store.set_dns_address(None if address is None else str(address))
         self._rules.update_plan(dns_only=address)
         if address is not None:
             host_expose.add_address(self.bridge, address)

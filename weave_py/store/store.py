@@ -10,7 +10,8 @@ import contextlib
 import json
 import os
 import sqlite3
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from ipaddress import ip_interface
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -33,6 +34,9 @@ _REJOINS = "the ring of this host was discarded to join that of others"
 _ADOPTED, _RELEASES, _CNI_HOLDERS = "adopted addresses", "last releases", "cni holders"
 _FLOATING, _CNI_NETWORKS = "floating addresses", "cni networks"
 _HANDED_BACK, _WEAVE_NET = "handed back", "weave net file"
+_DNS_ADDRESS = "address of names"
+# The holder of the host's own addresses and their names.
+_HOST = "weave:expose"
 
 
 class StoredName(NamedTuple):
@@ -148,13 +152,17 @@ class Store:
             _upsert_row(connection, "facts", _WEAVE_NET, self._fingerprint_weave_net())
 
     def _import_weave_net(self, connection: sqlite3.Connection, source: str) -> None:
-        """Replace the state with that of Weave Net, which stores no DNS names and no exposed addresses."""
+        """Replace the state with that of Weave Net, which stores no DNS names and no exposed addresses.
+
+        Ours stay, except for the host's addresses that Weave Net has freed: a container may have them now.
+        """
         from weave_py.store import weave_net
 
         try:
             state = weave_net.read(source)
         except weave_net.WeaveNetError as error:
             raise StoreError(f"{error}; move it away to start without its state") from error
+        handed_back = _read_host_leases(connection)
         connection.execute("DELETE FROM facts WHERE name IN (?, ?) OR name LIKE ?", (_PEER_NAME, _RING, f"{_FLAG}%"))
         connection.execute("DELETE FROM owned")
         connection.execute("DELETE FROM direct_peers")
@@ -167,6 +175,8 @@ class Store:
         for name, value in state.flags.items():
             _upsert_row(connection, "facts", _FLAG + name, value)
         connection.executemany("INSERT INTO direct_peers VALUES (?, ?)", enumerate(state.direct_peers))
+        freed = handed_back - _read_host_leases(connection)
+        _forget_host_addresses(connection, lambda number: number in freed)
         self.imported = source
 
     def weave_net_state(self) -> "WeaveNetState":
@@ -370,6 +380,16 @@ class Store:
         with self.file.transaction() as connection:
             connection.execute("DELETE FROM exposed WHERE cidr = ?", (cidr,))
 
+    def dns_address(self) -> str | None:
+        """The DNS server's address on the bridge, with its prefix length."""
+        return self.flag(_DNS_ADDRESS)
+
+    def set_dns_address(self, cidr: str | None) -> None:
+        if cidr is None:
+            self.remove_flag(_DNS_ADDRESS)
+        else:
+            self.set_flag(_DNS_ADDRESS, cidr)
+
     # --- addresses ---
 
     def ring(self) -> bytes | None:
@@ -433,6 +453,28 @@ _UPSERTS = {
 def _forget_addresses(connection: sqlite3.Connection) -> None:
     connection.execute("DELETE FROM facts WHERE name = ?", (_RING,))
     connection.execute("DELETE FROM owned")
+
+
+def _read_host_leases(connection: sqlite3.Connection) -> set[int]:
+    rows = connection.execute("SELECT cidrs FROM owned WHERE ident = ?", (_HOST,))
+    return {_parse_ring_number(cidr) for (cidrs,) in rows for cidr in cidrs.split()}
+
+
+def _forget_host_addresses(connection: sqlite3.Connection, has_ended: Callable[[int], bool]) -> None:
+    """Delete the rows that would restore an address of the host, or its names, after its lease has ended."""
+    for table, column, condition in (
+        ("exposed", "cidr", "1"),
+        ("facts", "value", f"name = '{_FLAG}{_DNS_ADDRESS}'"),
+        ("names", "address", f"container = '{_HOST}'"),
+    ):
+        rows = connection.execute(f"SELECT {column} FROM {table} WHERE {condition}")
+        ended = [row for row in rows if has_ended(_parse_ring_number(row[0]))]
+        connection.executemany(f"DELETE FROM {table} WHERE {condition} AND {column} = ?", ended)
+
+
+def _parse_ring_number(address: str) -> int:
+    """Return an IPv4 address as an integer; for an IPv6 address, the one from which it was derived."""
+    return int(ip_interface(address)) % (1 << 32)
 
 
 def _upsert_row(connection: sqlite3.Connection, table: str, *values: Value) -> None:

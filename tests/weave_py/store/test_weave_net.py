@@ -175,10 +175,32 @@ def test_hand_back_and_import_preserve_the_state(tmp_path: Path) -> None:
     store = Store(prefix)
     assert store.imported == f"{prefix}data.db"
     assert store.weave_net_state() == later
-    assert [name.address for name in store.names()] == ["10.38.0.7"] and len(store.exposed()) == 1
+    assert [name.address for name in store.names()] == ["10.38.0.7"] and not store.exposed()
     store.close()
     store = Store(prefix)
     assert store.imported is None
+    store.close()
+
+
+@pytest.mark.parametrize("is_freed", [False, True])
+def test_import_restores_a_host_address_unless_weave_net_has_freed_it(tmp_path: Path, is_freed: bool) -> None:
+    prefix, cidr = str(tmp_path / "weave"), "10.38.0.1/12"
+    shutil.copy(SAMPLE, f"{prefix}data.db")
+    store = Store(prefix)
+    store.set_exposed("192.0.2.1/24", True)
+    store.set_exposed(cidr, True)
+    store.set_dns_address(cidr)
+    store.add_name("static.weave.local.", "weave:extern", "10.38.0.1")
+    for address in ("10.38.0.1", "fd00::a26:1"):
+        store.add_name("host.weave.local.", "weave:expose", address)
+    exposed, names, path = store.exposed(), store.names(), store.hand_back()
+    store.close()
+    if is_freed:
+        weave_net.write(path, weave_net.read(path)._replace(owned={"web": OwnedCidrs(True, (cidr,))}))
+
+    store = Store(prefix)
+    expected = (exposed[:1], names[:1], None) if is_freed else (exposed, names, cidr)
+    assert (store.exposed(), store.names(), store.dns_address()) == expected
     store.close()
 
 
