@@ -7,11 +7,12 @@ from collections.abc import Iterator
 import pytest
 
 from lab.net import run
-from lab.router import wait_until
+from lab.router import Router, wait_until
 from lab.traffic import lookup, ping, send_datagrams, send_tcp_stream
 from tests.clusters import Cluster, cluster, mesh_links
 from tests.e2e.fast_links import all_fast
 from tests.namespaces import within
+from weave_py.bridge.expose import list_bridge_addresses, list_bridge_addresses6
 
 RANGE = "10.32.0.0/12"
 SIZES = [100, 1400, 8000]
@@ -209,3 +210,35 @@ def test_lookup_finds_an_ipv6_record_in_a_mesh_without_ipv6() -> None:
         router = testbed.start(1, [], "--dns-listen-address", "127.0.0.1:5353")
         router.weave("dns-add", "fd00::7", "-h", "printer")
         assert router.weave("dns-lookup", "printer").split() == ["fd00::7"]
+
+
+def read_bridge_addresses(router: Router) -> list[str]:
+    readers = list_bridge_addresses, list_bridge_addresses6
+    return within(router.host.namespace, lambda: [str(cidr) for read in readers for cidr in read("weave")])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("universe", "flags", "kept", "dns_address"),
+    [
+        ("10.64.0.0/16", (), [], "10.64.0.1/16"),
+        ("10.64.0.0/16", ("--name", "02:00:00:00:00:77"), [], "10.64.0.1/16"),
+        ("10.32.0.0/11", (), ["10.32.0.1/11"], "10.32.0.1/11"),
+    ],
+)
+def test_changed_range_ends_the_addresses_and_names_of_the_host(
+    universe: str, flags: tuple[str, ...], kept: list[str], dns_address: str
+) -> None:
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        router = testbed.start(1, [], "--ipalloc-range6", "auto")
+        router.weave("expose", "-h", "gateway")
+        router.await_dns_address()
+        router.stop()
+        testbed.ipam = universe
+        router = testbed.start(1, [], "--ipalloc-range6", "auto", *flags)
+        assert read_bridge_addresses(router) == kept
+        router.await_ring()
+        router.await_dns_address()
+        assert router.list_allocations() == {"weave:expose": [dns_address]}
+        assert read_bridge_addresses(router) == [dns_address]
+        assert router.weave("dns-lookup", "gateway") == ""

@@ -85,8 +85,8 @@ def run_router(
         features = _prepare_features(settings, create_cluster)
         own_addresses = find_own_addresses(settings, store)
         store_presumed_addresses(store, own_addresses)
-        name = choose_peer_name(settings, store, log)
         discard_previous_range(settings, store, log)
+        name = choose_peer_name(settings, store, log)
         host = datapath_setup.prepare_host_datapath(settings, name, tap, log, preloaded)
         log.info("Bridge type is bridge")
         if settings.passwords:

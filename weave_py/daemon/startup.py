@@ -21,6 +21,7 @@ from mesh.base.names import PeerName, format_peer_name, parse_peer_name
 from mesh.gob import GobError
 from weave_py.bridge.device import get_bridge_mac
 from weave_py.bridge.expose import list_bridge_addresses, list_marked_addresses, remove_address
+from weave_py.bridge.exposure6 import find_inherited
 from weave_py.bridge.firewall import rules
 from weave_py.bridge.ports.discovery import EXPOSED
 from weave_py.config.settings import Settings
@@ -132,7 +133,7 @@ def discard_previous_range(settings: Settings, store: Store, log: logging.Logger
     """If the address range has changed, back up the state and delete the ring and the addresses.
 
     This host's own addresses in the old range are removed from the bridge. IPAM reports a ring that cannot be read.
-    Raises StoreError, HostError.
+    Call it before `choose_peer_name`, which may delete the ring that shows the old range. Raises StoreError, HostError.
     """
     universe, ring = settings.ipalloc_range, store.ring()
     if universe is None or ring is None:
@@ -143,17 +144,22 @@ def discard_previous_range(settings: Settings, store: Store, log: logging.Logger
         bounds = wire.decode_ring(ring).bounds
     except GobError:
         return
-    if bounds != universe.range:
-        previous = wire.format_bounds(bounds)
-        copy = store.forget_addresses(previous.replace("/", "-"))
-        text = "Deleting persisted data for IPAM range %s; our range is %s; a copy of the state is %s"
-        log.warning(text, previous, universe, copy)
-        for row in store.exposed():
-            if bounds.contains(int(IPv4Interface(row.cidr).ip)):
-                store.remove_exposed(row.cidr)
-        for address in list_bridge_addresses(settings.bridge):
-            if bounds.contains(int(address.ip)) and remove_address(settings.bridge, address):
-                log.warning("Took %s from bridge %s: it is in the previous range", address, settings.bridge)
+    if bounds == universe.range:
+        return
+    previous, dns_address = wire.format_bounds(bounds), store.dns_address()
+    copy = store.forget_addresses(previous.replace("/", "-"), bounds.contains)
+    text = "Deleting persisted data for IPAM range %s; our range is %s; a copy of the state is %s"
+    log.warning(text, previous, universe, copy)
+    outdated = [address for address in list_bridge_addresses(settings.bridge) if bounds.contains(int(address.ip))]
+    for derived in find_inherited(settings.bridge, dict.fromkeys(outdated, False)):
+        remove_address(settings.bridge, derived)
+    for address in outdated:
+        if remove_address(settings.bridge, address):
+            log.warning("Took %s from bridge %s: it is in the previous range", address, settings.bridge)
+    # Running containers know the DNS server's address, so it stays if the new subnet has it too.
+    subnet = settings.ipalloc_default_subnet or universe
+    if dns_address is not None and subnet.hosts.contains(int(ip := IPv4Interface(dns_address).ip)):
+        store.set_dns_address(f"{ip}/{subnet.prefix_len}")
 
 
 def find_own_addresses(settings: Settings, store: Store) -> dict[IPv4Address, bool]:

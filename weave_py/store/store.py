@@ -240,11 +240,15 @@ class Store:
             _upsert_row(connection, "facts", _PEER_NAME, name)
         return copy
 
-    def forget_addresses(self, suffix: str) -> str:
-        """Delete the ring and the addresses durably. Returns the path of a backup, which ends in `suffix`."""
+    def forget_addresses(self, suffix: str, has_ended: Callable[[int], bool] = lambda number: False) -> str:
+        """Delete the ring and the leases durably. Returns the path of a backup, which ends in `suffix`.
+
+        `has_ended` selects, as integers, the host's own addresses that are deleted too, with their names.
+        """
         copy = self.file.copy(suffix)
         with self.file.transaction() as connection:
             _forget_addresses(connection)
+            _forget_host_addresses(connection, has_ended)
         return copy
 
     def was_running(self) -> bool:
