@@ -242,3 +242,18 @@ def test_changed_range_ends_the_addresses_and_names_of_the_host(
         assert router.list_allocations() == {"weave:expose": [dns_address]}
         assert read_bridge_addresses(router) == [dns_address]
         assert router.weave("dns-lookup", "gateway") == ""
+
+
+@pytest.mark.slow
+def test_changed_prefix_renumbers_the_dns_address_and_the_names_of_the_host() -> None:
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        flags = "--ip-families", "6", "--ipalloc-default-subnet", "10.32.0.0/24", "--ipalloc-range6"
+        router = testbed.start(1, [], *flags, "fd12::/64")
+        router.weave("expose", "net:10.33.0.0/24", "-h", "gateway")
+        router.await_dns_address()
+        router.stop()
+        router = testbed.start(1, [], *flags, "fd34::/64")
+        assert router.await_dns_address() == "fd34::a20:1"
+        wait_until("the name follows", lambda: "fd34::a21:1" in router.weave("dns-lookup", "gateway"), 30)
+        assert "fd12" not in router.weave("dns-lookup", "gateway")
+        assert not any("fd12" in cidr for cidr in read_bridge_addresses(router))

@@ -84,8 +84,10 @@ class IpamComponent(Component):
         self._local_networks: list[IPv4Network] = []
         self._prefix_changed = Problem(IPV6_PREFIX_CHANGED, log)
         self._has_checked_prefixes = False
+        self._applied_families: Families | None = None
         # The DNS component sets these. The first gets the addresses whose leases have ended, as text.
         self.on_released: Callable[[list[str]], None] = lambda released: None
+        self.on_prefix_known: Callable[[], None] = lambda: None
         self.on_ring_dropped: Callable[[], Awaitable[None]] | None = None
         self.service = Ipam(
             router.ourself,
@@ -180,6 +182,9 @@ class IpamComponent(Component):
         if self._exposure.inherited:
             await self._remove_foreign_addresses()
         await self._exposure.sync_ipv6()
+        if self._applied_families != self.families():
+            self._applied_families = self.families()
+            self.on_prefix_known()
         if self._no_masq_local:
             await self._update_local_networks()
         if not self._has_checked_prefixes or self._prefix_changed.is_set:

@@ -254,7 +254,7 @@ class Exposure(Component):
         dns = self._load_dns_address() or self._recover_dns_address([cidr for cidr in present if cidr not in stored])
         exposed = {address: True for address in present if address != dns} | stored
         self.inherited = tuple(address for address in exposed if address not in stored)
-        exposed6 = exposure6.find_inherited(self.bridge, exposed)
+        exposed6 = exposure6.find_inherited(self.bridge, exposed if dns is None else {dns: False} | exposed)
         aliases = tuple(map(ip_network, (self._store.flag(_ALIASES_KEY) or "").split()))
         plan = self._rules.plan._replace(
             exposed=exposed, exposed6=exposed6, dns_only=dns, aliases=aliases, tracking=conntrack.is_active()

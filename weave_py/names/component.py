@@ -13,7 +13,7 @@ import secrets
 import time
 from collections.abc import Iterable
 from functools import partial
-from ipaddress import ip_interface
+from ipaddress import IPv6Address, ip_interface
 
 from dns.service import NameService
 from linux.errors import HostError
@@ -25,6 +25,7 @@ from weave_py.bridge.host_model import HostModel
 from weave_py.bridge.ports.discovery import EXPOSED
 from weave_py.config.settings import Settings
 from weave_py.http.messages import HttpRoutes
+from weave_py.ipam.inet6 import extract_ipv4
 from weave_py.log import create_prefixed_logger
 from weave_py.names import routes as names
 from weave_py.names.clients import list_mesh_hosts, scan_client_networks
@@ -83,6 +84,7 @@ class DnsComponent(Component):
         self._watchers = {} if networks is None else {"dns-scopes": networks.run}
         if ipam is not None:
             ipam.on_released, ipam.on_ring_dropped = self.service.release_addresses, self._release_bridge_address
+            ipam.on_prefix_known = partial(self._renumber_host_names, ipam)
 
     def open_channels(self, open_channel: OpenChannel) -> None:
         self.service.attach(open_channel)
@@ -126,6 +128,18 @@ class DnsComponent(Component):
 
     def digests(self) -> dict[str, SubjectDigest]:
         return {"names": SubjectDigest(*self.service.digest())}
+
+    def _renumber_host_names(self, ipam: IpamComponent) -> None:
+        """Make the host's AAAA records follow its IPv6 addresses, which change with the prefix."""
+        derived = {cidr.ip: ipam.families().derive_ipv6(cidr) for cidr in self._exposure.exposed}
+        for hostname, holder, text in self.service.own_names():
+            if holder != EXPOSED or ":" not in text or (ipv4 := extract_ipv4(IPv6Address(text))) not in derived:
+                continue
+            current = derived[ipv4]
+            if current is None or str(current.ip) != text:
+                self.service.delete(hostname=hostname, container=holder, address=text)
+                if current is not None:
+                    self.service.add(hostname, holder, str(current.ip))
 
     # --- listening addresses ---
 
