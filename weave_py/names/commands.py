@@ -43,9 +43,18 @@ def _split_operands(operands: Sequence[str], fqdn: str) -> tuple[list[str], str]
     return addresses, target or ""
 
 
+def _check_name(fqdn: str) -> None:
+    """Refuse a name that the router accepts, as Weave Net does, but that no query can have. Raises CliError."""
+    from dns.message import encode_name
+
+    if encode_name(fqdn) is None:
+        raise CliError(f"{fqdn!r} is not a DNS name: each label has 1 to 63 bytes, and all have at most 253")
+
+
 def add_records(*operands: str, fqdn: str = "") -> int:
     addresses, target = _split_operands(operands, fqdn)
-    fqdn = qualify_name(fqdn)
+    if fqdn := qualify_name(fqdn):
+        _check_name(fqdn)
     if not target:
         register_name(_EXTERNAL_ID, fqdn, addresses, check_alive=False)
         return 0
@@ -115,10 +124,7 @@ def resolve_name(name: str, *, as_json: bool = False) -> int:
     except NotServedError as error:
         raise CliError("DNS is off: the router was started with --no-dns") from error
     fqdn = _qualify_name(name, domain)
-    addresses = _query_addresses(server, fqdn, _A)
-    # Even in a mesh without IPv6, a name may have only AAAA records.
-    if not addresses or fetch_families().prefix is not None:
-        addresses += _query_addresses(server, fqdn, _AAAA)
+    addresses = next(filter(None, (_query_families(server, qname) for qname in _encode_spellings(fqdn))), [])
     if not addresses:
         print_hint(f"{fqdn} has no address; 'weave status dns' lists the records")
     return print_result("".join(f"{address}\n" for address in addresses), addresses, as_json)
@@ -127,19 +133,36 @@ def resolve_name(name: str, *, as_json: bool = False) -> int:
 def _qualify_name(name: str, domain: str) -> str:
     """Append the domain, unless the name is in the domain already or ends with a dot."""
     bare_domain = domain.rstrip(".")
-    return name.rstrip(".") if name.lower().endswith((".", f".{bare_domain.lower()}")) else f"{name}.{bare_domain}"
+    is_qualified = f".{name.lower()}".endswith((".", f".{bare_domain.lower()}"))
+    return name.rstrip(".") if is_qualified else f"{name}.{bare_domain}"
 
 
-def _query_addresses(server: str, name: str, record_type: int) -> list[str]:
+def _encode_spellings(name: str) -> list[bytes]:
+    """Encode a name in UTF-8, as the mesh registers it, and in IDNA (RFC 3490) if that differs. Raises CliError."""
+    from dns.message import encode_name
+
+    spellings = [name]
+    with contextlib.suppress(UnicodeError):
+        spellings.append(name.encode("idna").decode())
+    qnames = list(filter(None, map(encode_name, dict.fromkeys(spellings))))
+    if not qnames:
+        raise CliError(f"{name!r} is not a DNS name: each label has 1 to 63 characters, and all have at most 253")
+    return qnames
+
+
+def _query_families(server: str, qname: bytes) -> list[str]:
+    addresses = _query_addresses(server, qname, _A)
+    # Even in a mesh without IPv6, a name may have only AAAA records.
+    if not addresses or fetch_families().prefix is not None:
+        addresses += _query_addresses(server, qname, _AAAA)
+    return addresses
+
+
+def _query_addresses(server: str, qname: bytes, record_type: int) -> list[str]:
     """Query the A or AAAA records of a name. Raises CliError if the server does not answer."""
     host, _, port = server.rpartition(":")
     query_id = secrets.randbits(16)
-    try:
-        labels = [label.encode("idna") for label in name.split(".")]
-        question = b"".join(bytes((len(label),)) + label for label in labels) + b"\0"
-    except (UnicodeError, ValueError):
-        raise CliError(f"{name!r} is not a DNS name: each label has 1 to 63 characters") from None
-    question += struct.pack(">HH", record_type, _IN)
+    question = qname + struct.pack(">HH", record_type, _IN)
     query = _HEADER.pack(query_id, _RECURSION_DESIRED, 1, 0, 0, 1) + question + _EDNS_RECORD
     # A server that listens on all addresses is queried on loopback.
     target = ("127.0.0.1" if host == "0.0.0.0" else host.strip("[]"), int(port))
