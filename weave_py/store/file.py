@@ -107,6 +107,9 @@ class StateFile:
                 fsync_path(name)
                 fsync_path(self._directory)
             except (OSError, *_UNREADABLE) as error:
+                # It would pass for the backup, and each further attempt would leave another.
+                with contextlib.suppress(OSError):
+                    os.unlink(name)
                 raise StoreError(f"unable to write {name}: {_describe_error(error)}") from error
             return name
 

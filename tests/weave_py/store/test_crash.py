@@ -277,3 +277,12 @@ def test_unwritable_file_is_reported(tmp_path: Path) -> None:
     store.close()
     with pytest.raises(StoreError):
         store.names()
+
+
+@pytest.mark.root
+def test_backup_that_fails_on_a_full_disk_leaves_no_file(tmp_path: Path) -> None:
+    with small_disk(tmp_path / "small") as disk, contextlib.closing(Store(f"{disk}/weave")) as store:
+        fill(disk / "ballast")
+        with pytest.raises(StoreError, match="no space left"):
+            store.forget_addresses("removed")
+        assert not list(disk.glob("*.removed*"))
