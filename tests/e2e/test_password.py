@@ -165,3 +165,15 @@ def test_commands_in_a_pod_use_the_unix_socket_in_spite_of_a_tcp_address(tmp_pat
         assert router.request("POST", "/password/finish").status == 403
         assert "Accepted passwords: 2." in run_password("rotate")
         assert "Accepted passwords: 1." in run_password("finish")
+
+
+@pytest.mark.slow
+def test_rotated_password_is_not_shown_while_another_overrides_it() -> None:
+    with cluster() as testbed:
+        router = testbed.start(1, [], password="first")
+        router.rotate_password()
+        rotated = router.weave("password", "show")
+        for password, is_shown in (("other", False), ("first", True)):
+            router.stop()
+            router = testbed.start(1, [], password=password)
+            assert (router.weave("password", "show", check=False) == rotated) == is_shown

@@ -7,7 +7,7 @@ from typing import Any
 
 from weave_py.config.passwords import PasswordError, read_password_file
 from weave_py.console.client import CliError, SynopsisError, build_path, call_router, find_password_address
-from weave_py.store.passwords import read_newest_password
+from weave_py.store.passwords import read_used_password
 
 
 def run_subcommand(
@@ -57,7 +57,7 @@ def _show_password() -> int:
     # The listener chooses the file, and so the password that the caller gives to other routers.
     path = call_router("GET", build_path("report", format="{{.State.Path}}"), checks_listener=True)
     try:
-        password = read_newest_password(path)
+        password = read_used_password(path)
     except PasswordError as error:
         raise CliError(str(error)) from error
     if password is None:

@@ -37,6 +37,7 @@ class Passwords(Component):
         self.remarks = settings.remarks
         self._host = settings.host
         self.rotation = PasswordRotation(router, change_passwords, os.urandom, list_members)
+        stored.record_use(router.passwords)
         set_passwords(router.passwords)
 
     def open_channels(self, open_channel: OpenChannel) -> None:

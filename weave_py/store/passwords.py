@@ -4,6 +4,7 @@
 operator has changed from one that is only stale, because the mesh has rotated since.
 """
 
+import contextlib
 import hashlib
 import json
 from base64 import b64decode, b64encode
@@ -20,18 +21,22 @@ _REQUIRED, _OPTIONAL = "required", "optional"
 
 
 class _Content(NamedTuple):
-    """The file's content. `secret` is empty unless its router followed a Kubernetes Secret."""
+    """The file's content. `secret` is empty unless its router followed a Kubernetes Secret.
+
+    `is_overridden` means that the last router was started with another password.
+    """
 
     passwords: tuple[bytes, ...] = ()
     begun: str = ""
     secret: str = ""
+    is_overridden: bool = False
 
 
 class PasswordFile:
     """The password file beside a state file. `given` are those from the command line, a file or the environment.
 
     The stored passwords are used as long as the router is started with the same password as before, or with one of
-    them. Any other password is the operator's new choice and replaces them.
+    them. Any other password is the operator's new choice and overrides them. They stay, since it may be a mistake.
     """
 
     def __init__(self, state: str, given: Sequence[bytes]) -> None:
@@ -42,11 +47,18 @@ class PasswordFile:
         """The passwords to start with, the preferred one first. Raises PasswordError if the file cannot be read."""
         if not self._given:
             return ()
-        stored, begun, _ = _read_content(self.path)
+        stored, begun, *_ = _read_content(self.path)
         # Only a router that follows a Secret ends the acceptance of unencrypted connections by itself.
         stored = tuple(filter(None, stored))
         valid = stored and (begun == _hash_passwords(self._given) or set(self._given) <= set(stored))
         return stored if valid else self._given
+
+    def record_use(self, passwords: Sequence[bytes]) -> None:
+        """Note whether a router that starts with these passwords uses the stored ones. A full disk is no error."""
+        with contextlib.suppress(PasswordError, OSError):
+            stored = _read_content(self.path)
+            if stored.passwords and (is_overridden := stored.passwords[0] not in passwords) != stored.is_overridden:
+                _write_content(self.path, stored._replace(is_overridden=is_overridden))
 
     def keep(self, passwords: Sequence[bytes]) -> None:
         """Write the passwords durably. Raises OSError."""
@@ -105,11 +117,17 @@ def read_newest_password(state: str) -> bytes | None:
     return next(iter(_read_content(Path(f"{state}.passwords")).passwords), None)
 
 
+def read_used_password(state: str) -> bytes | None:
+    """Like `read_newest_password`, but None if the last router did not use it."""
+    stored = _read_content(Path(f"{state}.passwords"))
+    return None if stored.is_overridden else next(iter(stored.passwords), None)
+
+
 def _read_content(path: Path) -> _Content:
     try:
         document = json.loads(path.read_bytes())
         passwords = tuple(b64decode(password) for password in document["passwords"])
-        return _Content(passwords, str(document["begun"]), str(document.get("secret", "")))
+        return _Content(passwords, str(document["begun"]), str(document.get("secret", "")), "overridden" in document)
     except FileNotFoundError:
         return _Content()
     except OSError as error:
@@ -120,9 +138,10 @@ def _read_content(path: Path) -> _Content:
 
 def _write_content(path: Path, content: _Content) -> None:
     document = {"begun": content.begun, "passwords": [b64encode(password).decode() for password in content.passwords]}
+    optional = {"secret": content.secret, "overridden": content.is_overridden}
     # A fixed name that begins with the state file's, so that a leftover is removed with the state.
     temporary = f"{path}.new"
-    write_new(temporary, json.dumps(document | ({"secret": content.secret} if content.secret else {})).encode())
+    write_new(temporary, json.dumps(document | {key: value for key, value in optional.items() if value}).encode())
     rename_durably(temporary, path)
 
 
