@@ -311,6 +311,8 @@ class Allocator:
     def on_request_denied(self, requested: Range, peer: PeerName) -> None:
         """Fail the claims that the peer denied, and request space from another peer."""
         ring = self.ledger.ring
+        if requested.size == 1:
+            self.ledger.record_denial(peer, requested.start)
         for claim in list(self.claims):
             # Only the owner can deny an address.
             if _is_claim_within(claim, requested) and ring and ring.owner(int(claim.cidr.addr)) == peer:

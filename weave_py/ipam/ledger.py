@@ -51,6 +51,8 @@ class Ledger:
         self.recent = RecentReleases(() if saved is None else saved.released)
         # Each dispute with the copy of the ring that caused it, by the token of our entry.
         self._disputes: dict[int, tuple[Dispute, RingCopy]] = {}
+        # The claims of `addresses_to_claim_back` that the peer has denied, since it uses the address too.
+        self._denied: set[tuple[PeerName, int]] = set()
         if saved is not None:
             self._load_saved(saved)
 
@@ -130,6 +132,7 @@ class Ledger:
             updated |= self._apply_merge(result, copy)
             if all(dispute.ours.token != token for dispute in result.disputes):
                 del self._disputes[token]
+                self._denied.clear()
                 self._sync_space()
                 self._log.info("the dispute about %s is settled", self.universe.address(token))
         return updated
@@ -148,6 +151,14 @@ class Ledger:
                 owner = theirs.owner(number)
                 if owner != self._ourself:
                     yield owner, number
+
+    def record_denial(self, peer: PeerName, number: int) -> None:
+        if (peer, number) in self.addresses_to_claim_back():
+            self._denied.add((peer, number))
+
+    def list_duplicates(self) -> set[int]:
+        """The disputed addresses that are in use both here and on another peer."""
+        return {number for _, number in self._denied.intersection(self.addresses_to_claim_back())}
 
     def _is_claimed(self, number: int, peer: PeerName) -> bool:
         """Whether a peer is among those that dispute an address."""

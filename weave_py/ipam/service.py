@@ -228,6 +228,10 @@ class Ipam:
         """Whether an address, as an integer, is in our ranges and has no holder."""
         return number in self._allocator.ledger.space.free
 
+    def is_duplicate(self, address: Address) -> bool:
+        """Whether a peer that took over our range has allocated this address of ours again."""
+        return int(address) in self._allocator.ledger.list_duplicates()
+
     def find_holder(self, address: Address) -> str | None:
         return self._allocator.ledger.leases.holder(address)
 

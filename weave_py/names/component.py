@@ -159,6 +159,7 @@ class DnsComponent(Component):
         return TIMING.ring_poll_waiting if self._needs_bridge_address() else TIMING.ring_poll
 
     async def _listen_on_bridge(self, ipam: IpamComponent) -> None:
+        await self._yield_duplicate_address(ipam)
         if not ipam.service.ready or not self._needs_bridge_address():
             return
         leases = ipam.service.lookup(EXPOSED)
@@ -168,6 +169,20 @@ class DnsComponent(Component):
         interface = min(ipam.families().interfaces(ip_interface(cidr)), key=lambda interface: interface.version)
         self._bridge_address = str(interface.ip), _DNS_PORT
         await self._update_sockets()
+
+    async def _yield_duplicate_address(self, ipam: IpamComponent) -> None:
+        """Free the server's address if another host has it too. An exposed one needs `weave hide` first."""
+        address, exposed = self._exposure.dns_address, {cidr.ip for cidr in self._exposure.exposed}
+        if address is None or address.ip in exposed or not ipam.service.is_duplicate(address.ip):
+            return
+        await self._release_bridge_address()
+        if self._exposure.dns_address is None:
+            await self._exposure.sync_ipv6()
+            await ipam.service.free(EXPOSED, address.ip)
+            self._awaits_docker = False
+            self._log.warning(
+                "DNS leaves %s, which another host uses: restart the containers that query it", address.ip
+            )
 
     async def _release_bridge_address(self) -> None:
         if self._fixed_address is None:
