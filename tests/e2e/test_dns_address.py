@@ -3,6 +3,7 @@
 import pytest
 
 from lab.router import RANGE, wait_until
+from lab.traffic import lookup, ping
 from tests.clusters import cluster, mesh_links
 
 
@@ -23,3 +24,26 @@ def test_removed_host_that_returns_yields_a_reallocated_dns_address() -> None:
         assert returned.await_dns_address() != address
         assert returned.list_allocations() == {"weave:expose": [f"{returned.await_dns_address()}/12"]}
         assert "is settled" in returned.log
+
+
+@pytest.mark.slow
+def test_default_subnet_is_served_after_a_smaller_one_was_exposed_first() -> None:
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        router = testbed.start(1, [])
+        router.weave("expose", "net:10.32.5.0/24")
+        router.add_name("web.weave.local", "weave:extern", "192.0.2.1")
+        outside, inside = testbed.attach(1), testbed.attach(1, "net:10.32.5.0/24", container=2)
+
+        def check_containers(*, is_exposed: bool) -> None:
+            server = router.await_dns_address()
+            assert lookup(outside.namespace, "web", server) == lookup(inside.namespace, "web", server) == ["192.0.2.1"]
+            assert not ping(outside.namespace, server, count=1)
+            assert ping(inside.namespace, server, count=1) == is_exposed
+            assert router.list_allocations()["weave:expose"] == ["10.32.5.1/24"]
+
+        check_containers(is_exposed=True)
+        router.stop()
+        router = testbed.start(1, [])
+        check_containers(is_exposed=True)
+        router.weave("hide", "net:10.32.5.0/24")
+        check_containers(is_exposed=False)

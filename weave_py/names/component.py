@@ -163,7 +163,12 @@ class DnsComponent(Component):
         if not ipam.service.ready or not self._needs_bridge_address():
             return
         leases = ipam.service.lookup(EXPOSED)
-        cidr = str(leases[0] if leases else await ipam.service.allocate(EXPOSED))
+        lease = leases[0] if leases else await ipam.service.allocate(EXPOSED)
+        cidr = str(lease)
+        # The lease may be of a smaller subnet, but responses need a route to the whole default subnet. Linux permits a
+        # second prefix length only for an IPv4 address.
+        if 4 in ipam.families().order:
+            cidr = f"{lease.addr}/{min(lease.prefix_len, ipam.service.default_subnet.prefix_len)}"
         await self._exposure.set_dns_address(cidr)
         # Containers without IPv4 send their queries over IPv6.
         interface = min(ipam.families().interfaces(ip_interface(cidr)), key=lambda interface: interface.version)
