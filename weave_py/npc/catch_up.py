@@ -10,13 +10,14 @@ No watch reports the end of a pod that it has never seen. A fetched pod is polle
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from http import HTTPStatus
 
 from weave_py.kube.client import KubeClient
 from weave_py.kube.errors import KubeError
 from weave_py.kube.informer import Informer
-from weave_py.kube.resource import PODS
+from weave_py.kube.reflector import Key
+from weave_py.kube.resource import PODS, Object
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.objects import Pod, PodKey, parse_pod
 from weave_py.npc.timing import TIMING
@@ -32,26 +33,47 @@ class PolicyWatch(Informer):
     def is_forbidden(self) -> bool:
         return self.error is not None and self.error.status == HTTPStatus.FORBIDDEN
 
-    async def await_policies(self, client: KubeClient, namespace: str) -> None:
-        """Return once it has reported the present policies for the pods of a namespace. Raises KubeError."""
-        scope = namespace if self._resource.namespaced else ""
-        while await self._list_policies(client, scope) != self._select_policies(scope):
+    async def await_objects(self, client: KubeClient, namespace: str) -> None:
+        """Return once it has reported the present objects for the pods of a namespace. Raises KubeError."""
+        while not await self._is_current(client, namespace):
             await asyncio.sleep(_LIST_INTERVAL_S)
 
-    def _select_policies(self, scope: str) -> dict[str, object]:
-        return {name: policy for (namespace, name), policy in self.objects.items() if namespace == scope}
-
-    async def _list_policies(self, client: KubeClient, scope: str) -> dict[str, object]:
+    async def _is_current(self, client: KubeClient, namespace: str) -> bool:
         try:
             async with asyncio.timeout(TIMING.policy_list_timeout):
-                return {one["metadata"]["name"]: self.trim(one) for one in await client.list_all(self._resource, scope)}
+                listed = await self._list_objects(client, namespace)
         except TimeoutError:
             raise KubeError(f"the API server did not list the {self._resource.plural} in time") from None
         except KubeError as error:
             # Without an RBAC rule, a resource that is not installed is forbidden.
             if self._optional and error.status in (HTTPStatus.NOT_FOUND, HTTPStatus.FORBIDDEN):
-                return self._select_policies(scope)
+                return True
+            # A server that sheds load, as after its restart, still creates policies and pods.
+            if error.status == HTTPStatus.TOO_MANY_REQUESTS:
+                return False
             raise
+        # A relist caches each page at once, but reports its changes after the last one.
+        if any(self._applies_to(key, namespace) for key in self._listing.changed):
+            return False
+        cached = {key[1]: one for key, one in self.objects.items() if self._applies_to(key, namespace)}
+        return cached == {one["metadata"]["name"]: self.trim(one) for one in listed}
+
+    def _applies_to(self, key: Key, namespace: str) -> bool:
+        return key[0] in ("", namespace)
+
+    async def _list_objects(self, client: KubeClient, namespace: str) -> Sequence[Object]:
+        return await client.list_all(self._resource, namespace if self._resource.namespaced else "")
+
+
+class NamespaceWatch(PolicyWatch):
+    """The labels of a pod's namespace decide which cluster policies it has."""
+
+    def _applies_to(self, key: Key, namespace: str) -> bool:
+        return key[1] == namespace
+
+    async def _list_objects(self, client: KubeClient, namespace: str) -> Sequence[Object]:
+        page = await client.list(self._resource, query={"fieldSelector": f"metadata.name={namespace}"})
+        return page.get("items") or ()
 
 
 class CatchUp:
@@ -84,9 +106,10 @@ class CatchUp:
             return
         # A pod that the watch has reported can restart while the API server is away.
         tolerated = () if self._is_fetched(key) else (KubeError,)
-        with contextlib.suppress(*tolerated):
-            for watch in self.list_doubtful_watches(key):
-                await watch.await_policies(client, key[0])
+        waits = (watch.await_objects(client, key[0]) for watch in self.list_doubtful_watches(key))
+        for error in await asyncio.gather(*waits, return_exceptions=True):
+            if error is not None and not isinstance(error, tolerated):
+                raise error
 
     async def run(self) -> None:
         """Delete the fetched pods that have ended, until cancelled."""

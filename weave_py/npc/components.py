@@ -18,7 +18,7 @@ from weave_py.kube.events import EventRecorder
 from weave_py.kube.informer import Applied, Change, Deleted, Informer, Synced
 from weave_py.npc import problems
 from weave_py.npc.admitted import AdmittedPods
-from weave_py.npc.catch_up import PolicyWatch
+from weave_py.npc.catch_up import NamespaceWatch, PolicyWatch
 from weave_py.npc.cluster_policy_watch import ClusterPolicyWatch
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import Hook
@@ -29,7 +29,7 @@ from weave_py.npc.flows.requests import FlowRequests
 from weave_py.npc.handlers import RequestHandlers
 from weave_py.npc.kernel.flows import list_tracked_flows
 from weave_py.npc.kernel.table import PolicyTable
-from weave_py.npc.kinds import KINDS, NETWORK_POLICY, POD, Kind
+from weave_py.npc.kinds import KINDS, NAMESPACE, NETWORK_POLICY, POD, Kind
 from weave_py.npc.metrics import CONTENT_TYPE, NpcMetrics, list_flow_families, list_name_families, list_policy_families
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.objects import Pod
@@ -227,11 +227,9 @@ class ClusterWatch(Component):
         self._client = client
         self._controller = controller
         self._log = log
-        policies = PolicyWatch(NETWORK_POLICY.resource, NETWORK_POLICY.trim, log=log)
-        controller.catch_up.watches.append(policies)
-        self._informers = {
-            kind: policies if kind is NETWORK_POLICY else Informer(kind.resource, kind.trim, log=log) for kind in KINDS
-        }
+        classes: dict[str, type[Informer]] = {NETWORK_POLICY.name: PolicyWatch, NAMESPACE.name: NamespaceWatch}
+        self._informers = {kind: classes.get(kind.name, Informer)(kind.resource, kind.trim, log=log) for kind in KINDS}
+        controller.catch_up.watches += (one for one in self._informers.values() if isinstance(one, PolicyWatch))
         self.events = EventRecorder(controller.node, log, "weave-npc")
         report_forbidden = partial(self.events.record_node_event, "PolicyForbidden")
         self._cluster_policies = ClusterPolicyWatch(client, self._controller, log, report_forbidden)

@@ -1,7 +1,9 @@
 """Pods start while the watches of weave-npc are behind that of the kubelet."""
 
+import asyncio
 from collections.abc import Iterator
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -11,7 +13,9 @@ from tests.weave_py.kube.resources import CLUSTER_POLICIES
 from tests.weave_py.npc.cluster_policies import cluster_policy, ingress
 from tests.weave_py.npc.daemons import DENIED_CLIENT, SERVER, Daemon, daemons, nft, reaches
 from tests.weave_py.npc.site import Site
-from weave_py.npc.kinds import POD
+from weave_py.kube.errors import ApiError
+from weave_py.npc.catch_up import CatchUp, PolicyWatch
+from weave_py.npc.kinds import NETWORK_POLICY, POD
 from weave_py.npc.model.cluster import Model
 
 pytestmark = pytest.mark.slow
@@ -94,3 +98,33 @@ def test_fetched_pod_is_closed_when_it_ends_unseen_by_the_watch(place: Site, api
     start_pod(daemon)
     api[0].objects.remove("pods", "new", "shop")
     wait_until("its sandbox is closed", lambda: "orphaned4" in nft(place, "list table inet weave_npc"), _TIMEOUT_S)
+
+
+def test_fetched_pod_waits_for_the_label_that_gives_it_a_cluster_policy(place: Site, api: Api, daemon: Daemon) -> None:
+    server, labels = api[0], {"zone": "closed"}
+    deny = cluster_policy("deny", ingress("Deny", {"namespaces": {}}), subject={"namespaces": {"matchLabels": labels}})
+    server.objects.put(CLUSTER_POLICIES.plural, deny)
+    wait_until("the node has the policy", lambda: daemon.status()["objects"]["clusterPolicies"], _TIMEOUT_S)
+    server.stall_watches()
+    server.objects.put("namespaces", {"metadata": {"name": "shop", "labels": labels}})
+    server.objects.put("pods", make_pod("n1"))
+    assert not daemon.ask(_ADD)["ok"]
+    server.reset_watches()
+    start_pod(daemon)
+    assert not reaches(place, DENIED_CLIENT)
+
+
+@pytest.mark.parametrize("statuses", [[], [429], [503]], ids=["listed", "throttled", "another kind fails"])
+async def test_known_pod_waits_for_the_last_page_of_a_relist(statuses: list[int]) -> None:
+    policies, version = [_DENIALS["networkpolicies"]], {"resourceVersion": "1"}
+    answers = [*(ApiError(status, "", "") for status in statuses), *[policies] * 1000]
+    catch_up = CatchUp(Mock(list_all=AsyncMock(side_effect=answers)), Model(), "n1", Mock(), Mock())
+    watch = PolicyWatch(NETWORK_POLICY.resource, NETWORK_POLICY.trim)
+    catch_up.watches += [watch] * (1 + statuses.count(503))
+    list(watch.on_page({"metadata": version}))
+    watch.on_error(ApiError(410, "Expired", ""))
+    assert not list(watch.on_page({"metadata": {**version, "continue": "next"}, "items": policies}))
+    waiting = asyncio.create_task(catch_up.await_policies(("shop", "new")))
+    assert not (await asyncio.wait([waiting], timeout=0.2))[0]
+    list(watch.on_page({"metadata": version}))
+    await waiting
