@@ -19,18 +19,21 @@ from weave_py.console.client import JSON_TYPE, CliError, NoRouterError, NotServe
 from weave_py.console.durations import parse_duration
 from weave_py.console.timing import TIMING as CLI_TIMING
 from weave_py.npc.commands.client import EXIT_FAILED, send_request
+from weave_py.npc.compiler.groups import JOINED_BY_KERNEL
 from weave_py.npc.flows import wire
 from weave_py.npc.flows.gathering import ClusterFlows, FlowQuery, NodePages, NodeReport, decode_cluster_flows
 from weave_py.npc.flows.node_clients import Evidence, HiddenClient, add_surpluses, list_arrivals
 from weave_py.npc.flows.records import ALIAS, WORLD, EndpointKind, FlowEndpoint, FlowRecord
 from weave_py.npc.flows.timing import TIMING
 from weave_py.npc.model import selector
+from weave_py.npc.model.traffic import Protocol
 from weave_py.runtime.finding import EXIT_UNSEEN
 
 # `weave npc flows -f`: between two queries, and by how much they overlap.
 _FOLLOW_INTERVAL_S = 2.0
 _FOLLOW_OVERLAP_S = 10.0
 _EXIT_BREAKS = 1
+_ALL_IPV4 = ip_network("0.0.0.0/0")
 _HEADINGS = ("SOURCE", "DESTINATION", "PORT", "VERDICT", "COUNT", "LAST", "RULE")
 _UNKNOWN_RULE = "unknown: the policies changed meanwhile"
 _BREAKS, _OPENS = "would break", "would open"
@@ -124,6 +127,7 @@ def _try_policies(path: str, seconds: float, options: FlowOptions) -> int:
     unseen += (f"The file's {kind} was not tried: nobody enforces that kind." for kind in sorted(policy_file.foreign))
     if "HTTPPolicy" in policy_file.skipped:
         unseen.append("The file's HTTPPolicy was not tried, since no requests are recorded: apply it for audit.")
+    unseen += _list_floods(policy_file.policies, records)
     at_risk = _find_clients_at_risk(policy_file.policies, records, seconds)
     unseen += _list_notes(at_risk, Evidence.SUSPECTED)
     _print_flows(changed, reports, options.as_json, is_trial=True, unseen=unseen)
@@ -164,6 +168,31 @@ def _list_undecided(
         yield f"The policy {name} selects no pod, so nothing was tried on it: check its namespace and selector."
     for text in sorted(set.intersection(*idle_peers)):
         yield f"The {text}, but there are none: check its selectors."
+
+
+def _list_floods(policies: list[dict[str, Any]], records: list[FlowRecord]) -> Iterator[str]:
+    """Yield a note for each broadcast or multicast whose copies the policies may deny. Only its sender is recorded."""
+    if not (limiting := list(filter(_limits_ingress, policies))):
+        return
+    namespaces = _list_affected_namespaces(limiting)
+    subnets = [_ALL_IPV4, *map(ip_network, send_request({"ask": "networks"}))]
+    floods = [ip_network(one.broadcast_address) for one in subnets if one.version == 4]
+    for groups, unchosen in JOINED_BY_KERNEL.items():
+        # Only cluster policies apply to the groups that a pod has joined.
+        floods += map(ip_network, unchosen if namespaces else [groups])
+    for record in records:
+        key = record.key
+        is_sent = key.protocol == Protocol.UDP and key.destination.address and not key.denied
+        is_near = not namespaces or key.source.namespace in namespaces
+        if is_sent and is_near and any(ip_address(key.destination.address) in one for one in floods):
+            yield f"The line {_describe_line(record)} may have unrecorded receivers: each needs an ingress rule for it."
+
+
+def _limits_ingress(policy: dict[str, Any]) -> bool:
+    spec = policy.get("spec", {})
+    if policy["kind"] == "NetworkPolicy":
+        return "Ingress" in (spec.get("policyTypes") or ["Ingress"])
+    return any(rule.get("action") == "Deny" for rule in spec.get("ingress", ()))
 
 
 def _find_clients_at_risk(
@@ -249,6 +278,7 @@ def _learn_policies(namespace: str, seconds: float, options: FlowOptions) -> int
     policies.append(learning.make_default_deny(namespace, enforced))
     unseen += (f"{_describe_merged(record)}." for record in records if record.is_merged and not record.key.denied)
     unseen += [*learning.list_doubts(records, controllers, pod_networks), *_list_unenforced()]
+    unseen += _list_floods([policy.document for policy in policies], records)
     unseen += _list_notes(hidden, Evidence.SUSPECTED)
     scope = "Rarer flows will be denied, and so will those of a new controller with other labels."
     notes = [f"{_describe_period(reports, seconds)} {scope}", *_list_gaps(reports), *unseen]

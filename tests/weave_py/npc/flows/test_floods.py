@@ -1,0 +1,25 @@
+"""Broadcast and multicast are recorded without their receivers, which ingress rules can cut off."""
+
+import json
+from ipaddress import ip_network
+from pathlib import Path
+
+import pytest
+
+from tests.weave_py.npc.flows.samples import UDP, make_model, make_pod, make_policy, make_record, run_command
+
+
+@pytest.mark.parametrize(
+    ("address", "code"),
+    [("10.47.255.255", 3), ("255.255.255.255", 3), ("224.0.0.1", 3), ("239.1.1.1", 0), ("203.0.113.255", 0)],
+)
+def test_try_and_learn_name_a_flood_that_ingress_rules_apply_to(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, address: str, code: int
+) -> None:
+    model = make_model(make_pod("shop/web", "10.32.0.1"))
+    model.set_pod_networks((ip_network("10.32.0.0/12"),))
+    records, path = [make_record("shop/web", address, protocol=UDP)], tmp_path / "policy.json"
+    assert run_command(monkeypatch, model, records, "learn", "shop") == code
+    for direction, expected in (("Ingress", code), ("Egress", 0)):
+        path.write_text(json.dumps(make_policy("all", {"podSelector": {}, "policyTypes": [direction], "egress": [{}]})))
+        assert run_command(monkeypatch, model, records, "try", str(path)) == expected
