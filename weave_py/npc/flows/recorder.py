@@ -10,7 +10,7 @@ import logging
 import math
 import os
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
 from typing import TypeVar
 
@@ -20,7 +20,7 @@ from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.flow_counters import DENIED
 from weave_py.npc.controller import Controller
 from weave_py.npc.flows import storage
-from weave_py.npc.flows.attribution import FindNames, FlowAttribution
+from weave_py.npc.flows.attribution import FlowAttribution
 from weave_py.npc.flows.counters import ConnectionAges, CounterReader, Sighting, list_tracked_flows
 from weave_py.npc.flows.evaluation import PolicySet
 from weave_py.npc.flows.history import Coverage, FlowHistory
@@ -64,7 +64,7 @@ class FlowRecorder:
         controller: Controller,
         options: Options,
         path: Path,
-        find_names: FindNames,
+        find_names: Callable[[Iterable[bytes]], Awaitable[dict[bytes, tuple[str, ...]]]],
         log: logging.Logger,
         measure_lag: Callable[[], float],
     ) -> None:
@@ -77,7 +77,10 @@ class FlowRecorder:
         self._may_save = True
         self.history, self._reader = self._load_history()
         policies = PolicySet(controller.model, options)
-        self._attribution = FlowAttribution(controller.node, policies, self.history, find_names)
+        self._find_names = find_names
+        # Those of the destinations in the present reading.
+        self._names: dict[bytes, tuple[str, ...]] = {}
+        self._attribution = FlowAttribution(controller.node, policies, self.history, lambda to: self._names.get(to, ()))
         self._waiting: list[Sighting] = []
         self._ages = ConnectionAges()
         self._reading, self._dump = _Pace(), _Pace()
@@ -187,6 +190,7 @@ class FlowRecorder:
         sightings.sort(key=lambda sighting: (sighting.packets, -sighting.at))
         self._waiting = []
         try:
+            self._names = await self._find_names(sighting.destination for sighting in sightings)
             async for sighting in iterate_in_slices(_drain_list(sightings), TIMING.time_slice):
                 if may_wait and sighting.packets and attribution.must_wait(sighting, now, lag):
                     self._waiting.append(sighting)

@@ -42,6 +42,7 @@ class LearnerProcess:
         self._reader, self._writer = control
         self._counts = counts
         self._lock = asyncio.Lock()
+        self._unanswered = 0
         self._fault = ""
 
     @classmethod
@@ -71,8 +72,9 @@ class LearnerProcess:
             try:
                 if not self._fault and not self._writer.is_closing():
                     self._writer.write(json.dumps({"ask": topic, **arguments}).encode() + b"\n")
+                    self._unanswered += 1
                     async with asyncio.timeout(TIMING.learner_request_timeout):
-                        line = await self._reader.readline()
+                        line = await self._read_last_response()
             except TimeoutError:
                 self._kill(f"did not respond within {TIMING.learner_request_timeout:.0f} s")
             except ConnectionError:
@@ -82,6 +84,14 @@ class LearnerProcess:
         response: dict[str, Any] = json.loads(line)
         self._counts.update(response["counts"])
         return response
+
+    async def _read_last_response(self) -> bytes:
+        """Skip the responses to cancelled requests."""
+        while True:
+            line = await self._reader.readline()
+            self._unanswered -= 1
+            if not self._unanswered:
+                return line
 
     async def supervise(self) -> str:
         """Return the reason when the learner has ended. It is killed if a response waits too long. Raises OSError."""

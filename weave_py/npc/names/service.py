@@ -96,12 +96,14 @@ class EgressNames:
     def count_addresses(self) -> int:
         return 0 if self._index is None else len(self._index)
 
-    def find_names(self, address: bytes) -> tuple[str, ...]:
-        """The names for which this node has learned an address."""
+    async def find_names(self, addresses: Iterable[bytes]) -> dict[bytes, tuple[str, ...]]:
+        """The names for which this node has learned addresses. The kernel has only the first one in each set."""
         if self._index is None:
-            return ()
+            return {}
         self._read_index()
-        return self._index.find_names(address)
+        first = {address: names for address in set(addresses) if (names := self._index.find_names(address))}
+        further = await self.recall_names(first)
+        return {address: tuple(dict.fromkeys(names + further.get(address, ()))) for address, names in first.items()}
 
     # --- calls of the controller ---
 
@@ -291,9 +293,8 @@ class EgressNames:
         if self._learner is None or not self._has_restored_aliases:
             return
         try:
-            # At the exit, the response may be that to a cancelled request.
-            if text := (await self._learner.ask("save")).get("aliases"):
-                await asyncio.to_thread(write_atomically, self._alias_file, text.encode(), choose_file_mode())
+            text = (await self._learner.ask("save"))["aliases"]
+            await asyncio.to_thread(write_atomically, self._alias_file, text.encode(), choose_file_mode())
         except (LearnerError, OSError) as error:
             self._log.warning("unable to save the aliases of names: %s", error)
 

@@ -5,6 +5,7 @@ import logging
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -32,7 +33,7 @@ def make_recorder(path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[recorder
     model = make_model(make_pod("shop/web", "10.32.0.1"))
     controller: Any = SimpleNamespace(model=model, node="n1", synced=True, options=Options(), before_commit=[])
     made = recorder.FlowRecorder(
-        controller, Options(), path, lambda address: (), logging.getLogger("test"), lambda: 0.0
+        controller, Options(), path, AsyncMock(return_value={}), logging.getLogger("test"), lambda: 0.0
     )
     controller.before_commit[0](model.take_dirty())
     return made, controller

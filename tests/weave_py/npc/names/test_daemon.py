@@ -90,12 +90,14 @@ def test_only_the_listed_port_of_a_learned_address_is_allowed(node: Node) -> Non
     assert node.daemon.ask({"ask": "check"})["answer"] == [] and node.daemon.status()["repairs"] == 0
 
 
-def test_flow_shows_the_name_of_its_destination(node: Node) -> None:
+def test_flow_has_each_name_of_its_destination(node: Node) -> None:
     def is_named() -> bool:
         return "shown.example.com" in json.dumps(node.daemon.ask({"ask": "flows", **FlowQuery(3600)._asdict()}))
 
-    node.resolver.records["shown.example.com"] = [make_record("shown.example.com", get_outside(6))]
-    assert node.in_client(lambda: look_up("shown.example.com") and connects(get_outside(6)))
+    for name in ("earlier.example.com", "shown.example.com"):
+        node.resolver.records[name] = [make_record(name, get_outside(6))]
+        assert node.in_client(partial(look_up, name))
+    assert node.reaches(get_outside(6))
     wait_until("the flow has the name", is_named, _TIMEOUT_S)
 
 
