@@ -152,6 +152,10 @@ def test_datagram_of_another_user_is_dropped_after_the_operator_has_classified_i
         assert not mesh.delivers(lambda: run(*inside(mesh.host, sys.executable, "-c", send)))
         with mesh.open_socket() as sock:
             mesh.await_delivery(lambda: sock.sendto(PAYLOAD, ("10.32.0.2", VXLAN_PORT)))
+        if mesh.is_encrypted:
+            # A pod's root shares the router's user, but does not know the password.
+            with mesh.open_socket(0) as sock:
+                assert not mesh.delivers(lambda: sock.sendto(mesh.packet, (mesh.peer, VXLAN_PORT)))
     finally:
         run(*inside(mesh.host, "nft", "delete table ip shaper"))
     wait_until("the link uses fastdp", lambda: all_fast(mesh.testbed), TIMEOUT_S)
