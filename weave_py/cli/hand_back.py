@@ -3,6 +3,7 @@
 import contextlib
 import os
 import sys
+import tempfile
 from collections.abc import Callable
 from importlib import import_module
 
@@ -14,6 +15,8 @@ from weave_py.store.store import Store, StoreError
 
 # deploy/hand-back gives this prefix on every node, also on one that joins later and has no state.
 _NODE_PREFIX = "/weavedb/weave-net"
+# Well above Weave Net's file for a ring of 500 hosts, plus the pages of SQLite's log.
+_REQUIRED_SPACE = 1 << 20
 
 
 def convert_state(*, db_prefix: str = "", schema: str = "") -> int:
@@ -42,6 +45,17 @@ def _require_state(db_prefix: str) -> None:
         raise CliError(f"found no state at {db_prefix}data.sqlite: {remedy}")
 
 
+def _require_space(db_prefix: str) -> None:
+    """The state can be converted only after the stop, when a failure would leave the host without a router."""
+    directory = os.path.dirname(db_prefix) or "."
+    try:
+        with tempfile.TemporaryFile(dir=directory) as file:
+            os.posix_fallocate(file.fileno(), 0, _REQUIRED_SPACE)
+    except OSError as error:
+        remedy = f"make {_REQUIRED_SPACE >> 20} MiB writable there; the router was not stopped"
+        raise CliError(f"unable to write Weave Net's state in {directory} ({error.strerror}): {remedy}") from error
+
+
 def _write_state(db_prefix: str, schema: str = "") -> None:
     try:
         with contextlib.closing(Store(db_prefix)) as store:
@@ -66,6 +80,7 @@ def _stop_and_roll_back(db_prefix: str) -> None:
     """Stop the router, then prepare state and host for Weave Net. Containers keep their interfaces and addresses."""
     launch.check_stoppable()
     _require_state(db_prefix)
+    _require_space(db_prefix)
     finish = _begin_host_rollback()
     launch.stop_router()
     _write_state(db_prefix)

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.disks import fill, small_disk
 from tests.vectors import ROOT
 from weave_py.cli import launch, main
 from weave_py.store import weave_net
@@ -62,3 +63,20 @@ def test_hand_back_uses_the_configured_prefix(tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("WEAVE_HTTP_ADDR", str(tmp_path / "no.sock"))
     assert main.run(["hand-back", "--schema=9"]) == 1
     assert f"{tmp_path}/owndata.sqlite" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_full_disk_is_refused_before_the_router_stops(site):
+    with small_disk(site.directory / "disk") as disk:
+        prefix = f"--db-prefix={disk}/weave"
+        assert site.launch(prefix)[0] == 0
+        try:
+            fill(disk / "ballast")
+            code, _, errors = site.weave("stop", "--hand-back", prefix)
+            assert code == 1 and "No space left" in errors
+            assert site.weave("status")[0] == 0
+            (disk / "ballast").unlink()
+            assert site.weave("stop", "--hand-back", prefix)[0] == 0
+            assert (disk / "weavedata.db").exists()
+        finally:
+            site.weave("stop")
