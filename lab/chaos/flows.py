@@ -246,6 +246,8 @@ def _open_stream(ends: _Ends) -> tuple[Stream, Stream]:
         client = on_failure.enter_context(ends.open_socket(ends.client))
         for sock in (listener, client):
             sock.settimeout(_CONNECT_TIMEOUT_S)
+            # BBR, the default of some machines, takes random loss for a policer, and then sends a few kbit/s.
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"reno")
         listener.listen()
         client.connect((ends.address, listener.getsockname()[1]))
         server = listener.accept()[0]
