@@ -1,8 +1,8 @@
 """Consensus on the first ring: single-decree Paxos over gossip.
 
 The value is the list of peers among which the ring is divided. Every elector stores the promises and acceptances of all
-electors, and sends them all. Promises are not durable, so each incarnation counts as a new elector.
-Source: docs/protocol/ipam.md, "Consensus".
+electors, and sends them all. Promises are not durable, so each incarnation has its own claims, but a quorum counts
+peers. Source: docs/protocol/ipam.md, "Consensus".
 """
 
 from collections.abc import Mapping
@@ -76,10 +76,10 @@ class Paxos:
         ours = before._replace(promise=max((c.promise for c in self.knows.values()), default=NONE))
         self.knows[self.me] = ours
         if ours.promise.proposer == self.me:
-            promised = [claims for claims in self.knows.values() if claims.promise == ours.promise]
-            if self.quorum <= len(promised):
-                latest = max(promised, key=lambda claims: claims.accepted)
-                value = latest.value if latest.accepted.round else SeedProposal(self._list_electors(), ours.promise)
+            promised = {node: claims for node, claims in self.knows.items() if claims.promise == ours.promise}
+            if self.quorum <= len({node.name for node in promised}):
+                latest = max(promised.values(), key=lambda claims: claims.accepted)
+                value = latest.value if latest.accepted.round else SeedProposal(self.list_electors(), ours.promise)
                 ours = ours._replace(accepted=ours.promise, value=value)
         for claims in self.knows.values():
             if claims.accepted.round and claims.accepted == ours.promise:
@@ -90,17 +90,19 @@ class Paxos:
         return not same_proposals or before.value.origin != ours.value.origin
 
     def consensus(self) -> tuple[PeerName, ...] | None:
-        """The agreed value, once a quorum has accepted it."""
-        counts: dict[Proposal, int] = {}
-        for claims in self.knows.values():
+        """The agreed value, once a quorum has accepted it in one proposal.
+
+        Acceptances of different proposals do not add up: one between them may have another value, which can still win.
+        """
+        voters: dict[Proposal, set[PeerName]] = {}
+        for node, claims in self.knows.items():
             if claims.accepted.round:
-                origin = claims.value.origin
-                counts[origin] = counts.get(origin, 0) + 1
-                if 0 < self.quorum <= counts[origin]:
+                voters.setdefault(claims.accepted, set()).add(node.name)
+                if 0 < self.quorum <= len(voters[claims.accepted]):
                     return claims.value.names
         return None
 
-    def _list_electors(self) -> tuple[PeerName, ...]:
+    def list_electors(self) -> tuple[PeerName, ...]:
         return tuple(sorted({node.name for node in self.knows}))
 
 

@@ -37,7 +37,7 @@ def build_report(allocator: Allocator, default_subnet: Subnet) -> "IpamReport":
     paxos = allocator.bootstrap.paxos
     waiting: PaxosReport = {
         "Elector": allocator.bootstrap.elector,
-        "KnownNodes": len(paxos.knows),
+        "KnownNodes": len(paxos.list_electors()),
         "Quorum": paxos.quorum,
         "Patience": math.ceil(allocator.bootstrap.remaining_wait()),
     }
@@ -150,7 +150,7 @@ def explain_missing_ring(allocator: Allocator) -> str:
         return f"no ring yet: waiting {remaining_wait} s more for the given peers before this router creates one alone"
     paxos = allocator.bootstrap.paxos
     return (
-        f"no ring yet: {paxos.quorum} peers must agree and {len(paxos.knows)} are known;"
+        f"no ring yet: {paxos.quorum} peers must agree and {len(paxos.list_electors())} are known;"
         " connect more of them, or start with another --ipalloc-init"
     )
 

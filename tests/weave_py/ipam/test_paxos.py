@@ -1,5 +1,6 @@
 """Agreement on the first ring: Weave Net's runs step by step, and safety with lost and late messages."""
 
+from itertools import pairwise
 from typing import Any
 
 import pytest
@@ -9,7 +10,7 @@ from hypothesis import strategies as st
 from mesh.base.names import PeerName, format_peer_name, parse_peer_name
 from tests.effort import effort
 from tests.weave_py.ipam.values import document, knowledge
-from weave_py.ipam.paxos import ElectorId, Paxos
+from weave_py.ipam.paxos import ElectorId, ElectorState, Paxos
 
 CASES = [pytest.param(case, id=case["name"]) for case in document("paxos.json")["cases"]]
 NODES = {name: ElectorId(parse_peer_name(f"0{i}:00:00:00:00:00"), 100 + i) for i, name in enumerate("ABC", 1)}
@@ -63,3 +64,40 @@ def test_paxos_never_agrees_on_two_values(count: int, steps: list[tuple[str, int
         if node.consensus() is not None:
             decided.add(node.consensus())
     assert len(decided) <= 1
+
+
+def create_elector(name: int, quorum: int, uid: int = 0) -> Paxos:
+    elector = Paxos(ElectorId(PeerName(name), uid))
+    elector.quorum = quorum
+    return elector
+
+
+def relay_claims(*path: Paxos) -> None:
+    for sender, receiver in pairwise(path):
+        if receiver.learn(sender.knows):
+            receiver.advance()
+
+
+def test_value_that_a_quorum_accepted_in_different_rounds_is_not_agreed() -> None:
+    one, two, three = (create_elector(name, quorum=2) for name in (1, 2, 3))
+    for proposer, voter in ((one, three), (two, three), (three, one), (two, one)):
+        # The proposer is cut off as soon as it has accepted a value.
+        proposer.propose()
+        while proposer.knows[proposer.me].promise < voter.knows.get(voter.me, ElectorState()).promise:
+            proposer.propose()
+        relay_claims(proposer, voter, proposer)
+    relay_claims(two, one)
+    assert one.consensus() == (1, 2, 3)
+    assert three.consensus() is None
+
+
+def test_restarted_elector_has_one_vote() -> None:
+    proposer = create_elector(1, quorum=3)
+    proposer.propose()
+    for uid in range(3):
+        voter = create_elector(2, quorum=3, uid=uid)
+        relay_claims(proposer, voter, proposer, voter, proposer)
+    assert proposer.consensus() is None
+    third = create_elector(3, quorum=3)
+    relay_claims(proposer, third, proposer, voter, third)
+    assert third.consensus() == (1, 2, 3)
