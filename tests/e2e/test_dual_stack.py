@@ -257,3 +257,18 @@ def test_changed_prefix_renumbers_the_dns_address_and_the_names_of_the_host() ->
         wait_until("the name follows", lambda: "fd34::a21:1" in router.weave("dns-lookup", "gateway"), 30)
         assert "fd12" not in router.weave("dns-lookup", "gateway")
         assert not any("fd12" in cidr for cidr in read_bridge_addresses(router))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("families", ["4,6", "6"])
+def test_address_exposed_in_nested_subnets_reaches_both_over_ipv6(families: str) -> None:
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        router = testbed.start(1, [], "--ipalloc-range6", "fd12::/64", "--ip-families", families)
+        router.weave("expose", "net:10.32.5.0/24")
+        router.add_name("web.weave.local", "weave:extern", "192.0.2.1")
+        server, outside = router.await_dns_address(), testbed.attach(1)
+        router.weave("expose")
+        assert ping(outside.namespace, "fd12::a20:501", count=1)
+        assert lookup(outside.namespace, "web", server) == ["192.0.2.1"]
+        router.weave("hide", "10.32.5.1/12")
+        assert [cidr for cidr in read_bridge_addresses(router) if ":" in cidr] == ["fd12::a20:501/120"]

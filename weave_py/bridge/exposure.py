@@ -108,7 +108,7 @@ class Exposure(Component):
         """Return all addresses that the bridge should have."""
         dns = [] if self.dns_address is None else [self.dns_address]
         own = [address for address in self.exposed if self._found.get(address.ip, True)]
-        return tuple(dict.fromkeys([*own, *dns, *(self._rules.plan.exposed6 or {})]))
+        return tuple(dict.fromkeys([*own, *dns, *exposure6.select_widest(self._rules.plan.exposed6 or {})]))
 
     def is_own(self, ip: IPv4Address | IPv6Address) -> bool:
         """Return whether an address on the bridge is this host's, and not another program's. Valid before `load`."""

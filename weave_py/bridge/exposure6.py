@@ -4,7 +4,7 @@ Nothing is stored, since everything follows from the IPv4 addresses.
 """
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from ipaddress import IPv4Interface, IPv4Network, IPv6Interface, IPv6Network
 
 from weave_py.bridge import expose as host_expose
@@ -26,6 +26,11 @@ def derive_addresses(families: Families, plan: FirewallPlan) -> dict[IPv6Interfa
         exposed.setdefault(plan.dns_only, False)
     rows = ((families.derive_ipv6(address), nat) for address, nat in exposed.items())
     return {address: nat for address, nat in rows if address is not None}
+
+
+def select_widest(addresses: Iterable[IPv6Interface]) -> list[IPv6Interface]:
+    """Return each address with its shortest prefix, since Linux permits only one length for an IPv6 address."""
+    return list({cidr.ip: cidr for cidr in sorted(addresses, key=lambda cidr: -cidr.network.prefixlen)}.values())
 
 
 def derive_networks(families: Families, local: tuple[IPv4Network, ...]) -> tuple[IPv6Network, ...]:
@@ -55,9 +60,10 @@ def update(rules: Firewall, families: Families, log: logging.Logger) -> None:
     desired, current = derive_addresses(families, plan), plan.exposed6 or {}
     if desired and (interfaces := enable_ipv6_forwarding()):
         log.info("IPv6 is forwarded; %s still listens to router advertisements", ", ".join(interfaces))
-    for address in current.keys() - desired.keys():
+    wanted, present = select_widest(desired), select_widest(current)
+    for address in set(present) - set(wanted):
         host_expose.remove_address(plan.bridge, address)
     rules.update_plan(exposed6=desired, local6=derive_networks(families, plan.local))
-    for address in desired:
-        if address not in current:
+    for address in wanted:
+        if address not in present:
             host_expose.add_address(plan.bridge, address)
