@@ -5,6 +5,8 @@ import pytest
 from lab.router import RANGE, wait_until
 from lab.traffic import lookup, ping
 from tests.clusters import cluster, mesh_links
+from tests.namespaces import within
+from weave_py.bridge.expose import list_bridge_addresses
 
 
 @pytest.mark.slow
@@ -47,3 +49,27 @@ def test_default_subnet_is_served_after_a_smaller_one_was_exposed_first() -> Non
         check_containers(is_exposed=True)
         router.weave("hide", "net:10.32.5.0/24")
         check_containers(is_exposed=False)
+
+
+@pytest.mark.slow
+def test_server_keeps_its_address_when_the_default_subnet_grows() -> None:
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        router = testbed.start(1, [], "--ipalloc-default-subnet", "10.32.0.0/24")
+        router.weave("expose", "net:10.33.0.0/24")
+        address = router.await_dns_address()
+        router.stop()
+        assert testbed.start(1, []).await_dns_address() == address
+
+
+@pytest.mark.slow
+def test_restart_adds_no_route_for_a_server_at_an_exposed_address() -> None:
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        # Earlier releases leave this state without the flag, too.
+        router = testbed.start(1, [], "--ipalloc-default-subnet", "10.32.5.0/24")
+        router.weave("expose")
+        router.await_dns_address()
+        router.stop()
+        router = testbed.start(1, [])
+        router.await_dns_address()
+        addresses = within(router.host.namespace, lambda: list_bridge_addresses("weave"))
+        assert list(map(str, addresses)) == ["10.32.5.1/24"]

@@ -162,18 +162,28 @@ class DnsComponent(Component):
         await self._yield_duplicate_address(ipam)
         if not ipam.service.ready or not self._needs_bridge_address():
             return
-        leases = ipam.service.lookup(EXPOSED)
-        lease = leases[0] if leases else await ipam.service.allocate(EXPOSED)
-        cidr = str(lease)
-        # The lease may be of a smaller subnet, but responses need a route to the whole default subnet. Linux permits a
-        # second prefix length only for an IPv4 address.
-        if 4 in ipam.families().order:
-            cidr = f"{lease.addr}/{min(lease.prefix_len, ipam.service.default_subnet.prefix_len)}"
+        previous, cidr = self._exposure.dns_address, await self._lease_bridge_address(ipam)
         await self._exposure.set_dns_address(cidr)
+        if previous is not None and previous.ip != ip_interface(cidr).ip:
+            self._log.warning("DNS moves from %s to %s: restart the containers that query it", previous, cidr)
         # Containers without IPv4 send their queries over IPv6.
         interface = min(ipam.families().interfaces(ip_interface(cidr)), key=lambda interface: interface.version)
         self._bridge_address = str(interface.ip), _DNS_PORT
         await self._update_sockets()
+
+    async def _lease_bridge_address(self, ipam: IpamComponent) -> str:
+        """Return an address in the default subnet. The previous one is preferred, since running containers query it."""
+        previous, leases = self._exposure.dns_address, ipam.service.lookup(EXPOSED)
+        kept = [lease for lease in leases if previous is not None and lease.addr == previous.ip]
+        if kept and previous in self._exposure.exposed:
+            # The operator chose this subnet, and the host may have another way to the rest of the default one.
+            return str(previous)
+        lease = (kept or leases)[0] if leases else await ipam.service.allocate(EXPOSED)
+        if 4 not in ipam.families().order:
+            # No packet rule restricts the IPv6 address to DNS, so a shorter prefix would expose the host further.
+            return str(lease)
+        # The lease may be of a smaller subnet, but responses need a route to the whole default subnet.
+        return f"{lease.addr}/{min(lease.prefix_len, ipam.service.default_subnet.prefix_len)}"
 
     async def _yield_duplicate_address(self, ipam: IpamComponent) -> None:
         """Free the server's address if another host has it too. An exposed one needs `weave hide` first."""
