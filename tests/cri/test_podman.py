@@ -240,3 +240,15 @@ def test_podman_passes_network_options_to_the_netavark_plugin(podman: Podman) ->
 def test_fixture_uses_private_podman_storage(podman: Podman) -> None:
     assert str(podman.directory) in podman("info", "-f", "{{.Store.GraphRoot}}")
     assert os.path.exists(podman.directory / "graph")
+
+
+def test_container_with_a_static_address_survives_a_network_reload(podman: Podman) -> None:
+    if podman.knows_cni:
+        pytest.skip("this podman knows no plugins of netavark")
+    network = podman("network", "create", "-d", "weave", "reloaded")
+    podman("run", "-d", "--name", "static", "--network", network, "--ip", "10.33.0.8", "localhost/pause:1")
+    pid = podman("inspect", "-f", "{{.State.Pid}}", "static")
+    for _ in range(2):
+        podman("network", "reload", "static")
+        assert "10.33.0.8/12" in run("nsenter", f"--net=/proc/{pid}/ns/net", "ip", "address")
+    podman("rm", "-f", "-t", "1", "static")

@@ -79,7 +79,7 @@ def parse_attachment(request: Document) -> tuple[PodmanOptions, list[str]]:
             "--publish: weave cannot publish ports; create the network with -o ignore_published_ports=true, "
             "and publish them on another --network"
         )
-    addresses, mac = tuple(container.get("static_ips") or ()), container.get("static_mac") or ""
+    addresses, mac = _list_static_addresses(container), container.get("static_mac") or ""
     refusals = [*_list_dns_refusals(network), *_list_container_refusals(container)]
     if (network.get("ipam_options") or {}).get("options_checked"):
         for refusal in refusals:
@@ -122,8 +122,13 @@ def _list_dns_refusals(network: Document) -> Iterator[str]:
         yield f"--dns {server}: the router forwards the queries of all networks alike; give it --dns-upstream instead"
 
 
+def _list_static_addresses(container: Document) -> tuple[str, ...]:
+    """`podman network reload` appends the container's current addresses to those that the user gave."""
+    return tuple(dict.fromkeys(container.get("static_ips") or ()))
+
+
 def _list_container_refusals(container: Document) -> Iterator[str]:
-    versions = [ip_address(address).version for address in container.get("static_ips") or ()]
+    versions = [ip_address(address).version for address in _list_static_addresses(container)]
     if len(versions) > len(set(versions)):
         yield "several ip= or ip6=: an interface gets one address of each family"
     for name in container.get("options") or ():

@@ -275,3 +275,8 @@ def test_alias_in_the_domain_does_not_get_it_twice(monkeypatch):
     options = {"aliases": ["pg.weave.local"]}
     netavark._register_names({"container_id": "c", "container_name": "db.1", "network_options": options}, [])
     assert names == ["db.1.weave.local", "pg.weave.local"]
+
+
+def test_address_that_a_network_reload_repeats_counts_once() -> None:
+    request = make_request(create_network(NETWORK), static_ips=["10.32.0.9", "10.32.0.9", "fd12::a20:9"])
+    assert parse_attachment(request)[0].addresses == ("10.32.0.9", "fd12::a20:9")
