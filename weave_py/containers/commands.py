@@ -221,9 +221,10 @@ def _find_container(containers: "Sequence[AttachedContainer]", target: str) -> "
     from weave_py.bridge.ports.pod_port import extract_container_id
 
     ids = {entry: extract_container_id(entry.ident) if entry.has_pod_alias else entry.ident for entry in containers}
-    matches = [entry for entry in containers if target in (entry.ident, ids[entry], entry.pod or None)] or [
-        entry for entry in containers if is_container_id(ids[entry]) and ids[entry].startswith(target)
-    ]
+    matches = [entry for entry in containers if target in (entry.ident, ids[entry], entry.pod or None)]
+    if not matches:
+        by_prefix = [entry for entry in containers if is_container_id(ids[entry]) and ids[entry].startswith(target)]
+        matches = by_prefix if by_prefix and not _is_container_name(target) else []
     if not matches:
         container_id = identify_container(target)
         matches = [entry for entry in containers if ids[entry] == container_id]
@@ -232,6 +233,14 @@ def _find_container(containers: "Sequence[AttachedContainer]", target: str) -> "
     if len({ids[entry] for entry in matches}) > 1:
         raise CliError(f"{target} matches more than one container: give more digits")
     return matches
+
+
+def _is_container_name(digits: str) -> bool:
+    """Whether hex digits, such as `db`, are a name. As in Docker, that takes precedence over the prefix of an ID."""
+    with contextlib.suppress(CliError):
+        # A number would be taken for a PID.
+        return not digits.isdecimal() and not identify_container(digits).startswith(digits)
+    return False
 
 
 # --- this host ---

@@ -38,3 +38,14 @@ def test_container_is_found_with_its_further_interfaces(
     monkeypatch.setattr(discovery, "identify_target", lambda target: POD.ident)
     assert main.run(["ps", target]) == 0
     assert len(capsys.readouterr().out.splitlines()) == 2
+
+
+@pytest.mark.root
+def test_name_takes_precedence_over_the_prefix_of_an_id(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    named, other = POD._replace(ident="1" * 64), POD._replace(ident="db" * 32)
+    monkeypatch.setattr(discovery, "scan_bridge", lambda bridge: [named, other])
+    monkeypatch.setattr(discovery, "identify_target", lambda target: named.ident)
+    assert main.run(["ps", "db"]) == 0
+    assert capsys.readouterr().out.split()[0] == named.ident[:12]
