@@ -166,9 +166,16 @@ class Attacher:
 
     async def _find_remaining_addresses(self, pid: int, cidrs: Sequence[str]) -> tuple[str, ...]:
         """Return a request for each address that is not detached, to renew its lease and IPv6. Raises HostError."""
-        present = set(await asyncio.get_running_loop().run_in_executor(self._threads, self._read_addresses, str(pid)))
-        derive = self._families().interfaces
-        return tuple(f"ip:{cidr}" for cidr in cidrs if present & {cidr, *map(str, derive(ip_interface(cidr)))})
+        texts = await asyncio.get_running_loop().run_in_executor(self._threads, self._read_addresses, str(pid))
+        families, served = self._families(), [ip_interface(cidr) for cidr in cidrs]
+        # The user may have attached an address again with another prefix.
+        remaining = (
+            f"ip:{present}"
+            for address in served
+            for text in texts
+            if (present := families.ring_interface(ip_interface(text), address.network.prefixlen)).ip == address.ip
+        )
+        return tuple(dict.fromkeys(remaining))
 
     def _log_warning(self, ident: str, pid: int, text: str) -> None:
         self._log.warning("Docker's container %.12s: %s", ident, text)

@@ -72,6 +72,9 @@ async def test_request_is_served_once_for_each_start_of_the_container(tmp_path):
         interface.remove("10.32.0.1/12")
         assert await attach_by_new_router(container) == ("10.32.0.9",)
         interface.clear()
+        interface.add("10.32.0.9/24")
+        assert (await attach_by_new_router(container), interface) == (("10.32.0.9",), {"10.32.0.9/24"})
+        interface.clear()
         assert (await attach_by_new_router(container), interface) == ((), set())
         container["State"]["StartedAt"] = "later"
         assert await attach_by_new_router(container) == ("10.32.0.1", "10.32.0.9")
