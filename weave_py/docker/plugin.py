@@ -181,7 +181,10 @@ class NetworkDriver:
         response: dict[str, Any] = {"InterfaceName": names}
         if options.multicast and await self._join_multicast(endpoint, sandbox):
             response["StaticRoutes"] = [{"Destination": MULTICAST_RANGE, "RouteType": _ROUTE_TYPE_CONNECTED}]
-        task = asyncio.get_running_loop().create_task(self._configure_endpoint(endpoint, sandbox), name=endpoint)
+        # The existing route may be that of `weave attach`, whose removal the plugin does not see.
+        needs_backup = "StaticRoutes" not in response and self._multicast.get(sandbox) == [endpoint]
+        configure = self._configure_endpoint(endpoint, sandbox, backup_route=needs_backup)
+        task = asyncio.get_running_loop().create_task(configure, name=endpoint)
         self._configure_tasks.add(task)
         task.add_done_callback(self._configure_tasks.discard)
         return response
@@ -216,8 +219,8 @@ class NetworkDriver:
             self._log.debug("Docker plugin: endpoint %s passes no multicast route on: %s", endpoint, error)
         return {}
 
-    async def _configure_endpoint(self, endpoint: str, sandbox: str) -> None:
-        """Configure the interface once it is in its container.
+    async def _configure_endpoint(self, endpoint: str, sandbox: str, *, backup_route: bool) -> None:
+        """Configure the interface once it is in its container. `backup_route` adds a further multicast route.
 
         The wait occupies no thread, because many containers may start at once and other calls need the threads.
         """
@@ -225,6 +228,8 @@ class NetworkDriver:
             async with asyncio.timeout(_CONFIGURE_TIMEOUT_S):
                 while not await asyncio.to_thread(self._endpoints.configure_sandbox, endpoint, sandbox):
                     await asyncio.sleep(TIMING.endpoint_poll)
+            if backup_route:
+                await asyncio.to_thread(self._endpoints.add_multicast_route, endpoint)
         except TimeoutError:
             timeout = _CONFIGURE_TIMEOUT_S
             self._log.warning("Docker plugin: endpoint %s is not in its container after %g s", endpoint, timeout)

@@ -63,6 +63,9 @@ class FakeEndpoints:
     def has_multicast_route(self, sandbox: str) -> bool:
         return sandbox in self.routes
 
+    def add_multicast_route(self, endpoint: str) -> None:
+        pass
+
     def list_siblings(self, endpoint: str) -> list[DockerPort]:
         return []
 

@@ -224,3 +224,15 @@ def test_multicast_route_moves_to_a_network_that_the_previous_router_has_joined(
         host.docker("network", "connect", "net0", "app")
         host.docker("network", "disconnect", "net0", "app")
         assert re.findall(rf"{GROUPS} dev (\w+)", inside(host, "app", "ip", "route")) == ["ethwe2"]
+
+
+def test_multicast_route_moves_between_the_plugin_and_an_attached_interface():
+    with docker_hosts(1, "wm") as (host,):
+        start(host)
+        host.container("app")
+        host.weave("attach", "192.168.7.7/24", "app")
+        host.docker("network", "disconnect", "weave", "app")
+        assert re.findall(rf"{GROUPS} dev (\w+)", inside(host, "app", "ip", "route")) == ["ethwe"]
+        host.docker("network", "connect", "weave", "app")
+        host.weave("detach", "app")
+        wait_until("the plugin's interface has the route", lambda: GROUPS in inside(host, "app", "ip", "route"), 60)

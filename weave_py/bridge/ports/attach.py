@@ -283,7 +283,8 @@ def _add_routes(guest: Rtnetlink, index: int, routes: Sequence[Route]) -> None:
     for route in routes:
         # A gateway must be on-link on this interface, even if another interface has the same route to it.
         to_gateway = route.gateway is None and any(gateway in route.destination for gateway in gateways)
-        guest.add_route(index, route, append=to_gateway)
+        # A further multicast route takes over when the interface of the first one is removed.
+        guest.add_route(index, route, append=to_gateway or route.destination.is_multicast)
 
 
 def _discard_port(host: Rtnetlink, index: int) -> None:
