@@ -28,6 +28,11 @@ def read_counts(reports: Mapping[int, Any]) -> Counts:
     return counts
 
 
+def has_programs(snapshot: Snapshot, host: int) -> bool:
+    """With a password on a kernel without ESP, they run for the flow cache alone."""
+    return snapshot.has_fastdp(host) or "Counts" in snapshot.reports[host].get("FlowCache", {})
+
+
 def count_carried(before: Counts, after: Counts) -> Counter[tuple[int, FastPath]]:
     """Return the packets between two readings, by host and fast path. A counter that has fallen has started again."""
     carried: Counter[tuple[int, FastPath]] = Counter()
@@ -43,7 +48,7 @@ def check_use(snapshot: Snapshot, counts: Counts) -> Iterator[str]:
         FastPath.FLOW_CACHE: variant.flow_cache,
         FastPath.DIRECT_ROUTING: "off" if variant.password else variant.direct_routing,
     }
-    fast = {host for host in variant.hosts if variant.release(host) is Release.CURRENT and snapshot.has_fastdp(host)}
+    fast = {host for host in variant.hosts if variant.release(host) is Release.CURRENT and has_programs(snapshot, host)}
     for host in sorted(fast):
         if (reported := snapshot.reports[host].get("FlowCache", {}).get("Mode", "off")) != variant.flow_cache:
             yield f"the flow cache of host {host} is {reported}, not {variant.flow_cache}"

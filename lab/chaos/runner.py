@@ -329,7 +329,7 @@ class Runner:
         assert snapshot is not None
 
         def check_use() -> Iterator[str]:
-            hosts = filter(snapshot.has_fastdp, snapshot.reports)
+            hosts = (host for host in snapshot.reports if fast_paths.has_programs(snapshot, host))
             self._counts = fast_paths.read_counts({host: self._cluster.nodes[host].report() for host in hosts})
             return fast_paths.check_use(snapshot, self._counts)
 

@@ -425,6 +425,14 @@ def test_fast_path_must_carry_packets_exactly_if_it_is_on(direct_routing, hits, 
     assert lines[0].startswith(deviation) if deviation else not lines
 
 
+def test_flow_cache_must_carry_packets_over_sleeve_too():
+    reports = make_fast_reports(5, 0)
+    for report in reports.values():
+        del report["Router"]["Fastdp"]
+    mesh = checks.Snapshot(PAIR, reports, {}, {}, [], [])
+    assert "has carried nothing" in next(fast_paths.check_use(mesh, fast_paths.read_counts(reports)))
+
+
 def test_carried_packets_are_counted_across_a_reset_of_the_counters():
     before, after = (fast_paths.read_counts(make_fast_reports(*counts)) for counts in ((10, 10), (14, 3)))
     carried = fast_paths.count_carried(before, after)
