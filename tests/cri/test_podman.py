@@ -243,9 +243,7 @@ def test_fixture_uses_private_podman_storage(podman: Podman) -> None:
 
 
 def test_container_with_a_static_address_survives_a_network_reload(podman: Podman) -> None:
-    if podman.knows_cni:
-        pytest.skip("this podman knows no plugins of netavark")
-    network = podman("network", "create", "-d", "weave", "reloaded")
+    network = "weave" if podman.knows_cni else podman("network", "create", "-d", "weave", "reloaded")
     podman("run", "-d", "--name", "static", "--network", network, "--ip", "10.33.0.8", "localhost/pause:1")
     pid = podman("inspect", "-f", "{{.State.Pid}}", "static")
     for _ in range(2):

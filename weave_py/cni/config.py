@@ -185,7 +185,8 @@ def _read_requested_addresses(document: Mapping[str, Any], arguments: str) -> tu
             raise errors.CniError(
                 f"invalid CNI_ARGS: IP is {fields.quote_value(text)}, not an address", errors.INVALID_VARIABLE
             ) from None
-        if version in by_family:
+        # `podman network reload` repeats a static address.
+        if by_family.get(version, text) != text:
             refusal = f"more than one IPv{version} address was requested: an interface gets only one"
             raise errors.CniError(refusal, errors.INVALID_CONFIGURATION)
         by_family[version] = text
