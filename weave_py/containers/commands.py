@@ -218,19 +218,20 @@ def _find_container(containers: "Sequence[AttachedContainer]", target: str) -> "
 
     A container has one entry for each of its interfaces.
     """
-    from weave_py.bridge.ports.pod_port import extract_container_id
-
-    ids = {entry: extract_container_id(entry.ident) if entry.has_pod_alias else entry.ident for entry in containers}
-    matches = [entry for entry in containers if target in (entry.ident, ids[entry], entry.pod or None)]
+    matches = [entry for entry in containers if target in (entry.ident, entry.container_id, entry.pod or None)]
     if not matches:
-        by_prefix = [entry for entry in containers if is_container_id(ids[entry]) and ids[entry].startswith(target)]
+        by_prefix = [
+            entry
+            for entry in containers
+            if is_container_id(entry.container_id) and entry.container_id.startswith(target)
+        ]
         matches = by_prefix if by_prefix and not _is_container_name(target) else []
     if not matches:
         container_id = identify_container(target)
-        matches = [entry for entry in containers if ids[entry] == container_id]
+        matches = [entry for entry in containers if entry.container_id == container_id]
     if not matches:
         raise CliError(f"{target} is not on the bridge")
-    if len({ids[entry] for entry in matches}) > 1:
+    if len({entry.container_id for entry in matches}) > 1:
         raise CliError(f"{target} matches more than one container: give more digits")
     return matches
 

@@ -94,7 +94,8 @@ def _list_addresses(container_id: str) -> list[str]:
     from weave_py.bridge.ports.discovery import scan_bridge
 
     containers = run_as_root(lambda: scan_bridge(find_bridge()))
-    return [cidr.partition("/")[0] for entry in containers if entry.ident == container_id for cidr in entry.cidrs]
+    interfaces = (entry for entry in containers if entry.container_id == container_id)
+    return [cidr.partition("/")[0] for entry in interfaces for cidr in entry.cidrs]
 
 
 def await_dns_address(path: str = "/dns-address") -> str:

@@ -1,4 +1,4 @@
-"""How `weave ps` shows Kubernetes pods."""
+"""How `weave ps` shows pods, and how commands find their interfaces."""
 
 import json
 import sys
@@ -8,6 +8,7 @@ import pytest
 from weave_py.bridge.ports import discovery
 from weave_py.bridge.ports.discovery import AttachedContainer
 from weave_py.cli import main
+from weave_py.names import commands as name_commands
 
 POD = AttachedContainer(
     "ab" * 32, "vethwepl1", "", None, "eth0", "02:00:00:00:00:01", ("10.32.0.1/12",), pod="shop/web"
@@ -49,3 +50,13 @@ def test_name_takes_precedence_over_the_prefix_of_an_id(
     monkeypatch.setattr(discovery, "identify_target", lambda target: named.ident)
     assert main.run(["ps", "db"]) == 0
     assert capsys.readouterr().out.split()[0] == named.ident[:12]
+
+
+@pytest.mark.root
+def test_dns_add_registers_the_address_of_a_further_interface(monkeypatch):
+    entry, registered = POD._replace(ident=f"{POD.ident}@eth1", has_pod_alias=True), []
+    monkeypatch.setattr(discovery, "scan_bridge", lambda bridge: [entry])
+    monkeypatch.setattr(discovery, "identify_target", lambda target: POD.ident)
+    monkeypatch.setattr(name_commands, "register_name", lambda *record, check_alive: registered.append(record))
+    assert main.run(["dns-add", "web", "-h", "web.weave.local"]) == 0
+    assert registered == [(POD.ident, "web.weave.local", ["10.32.0.1"])]

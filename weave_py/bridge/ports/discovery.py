@@ -24,7 +24,7 @@ from linux.netlink.rtnetlink import Link, Rtnetlink
 from weave_py.bridge.ports.docker_port import DockerPort, parse_docker_alias
 from weave_py.bridge.ports.owners import DOCKER_PORT_PREFIX, PORT_PREFIX, Owner, classify_port
 from weave_py.bridge.ports.owners import EXPOSED as EXPOSED
-from weave_py.bridge.ports.pod_port import PodPort, parse_pod_alias, parse_pod_name
+from weave_py.bridge.ports.pod_port import PodPort, extract_container_id, parse_pod_alias, parse_pod_name
 
 # The names of containers' ports, both ours and Weave Net's. Docker's plugin uses the second form.
 _PORT_NAME = re.compile(rf"{PORT_PREFIX}.*|{DOCKER_PORT_PREFIX}[0-9a-f]{{5,9}}")
@@ -56,6 +56,11 @@ class AttachedContainer(NamedTuple):
     pod: str = ""
     bridge_cidrs: tuple[str, ...] = ()
     has_pod_alias: bool = False
+
+    @property
+    def container_id(self) -> str:
+        """The same for all interfaces of a container, whereas CNI gives each further one its own `ident`."""
+        return extract_container_id(self.ident) if self.has_pod_alias else self.ident
 
     @property
     def owner(self) -> Owner:
