@@ -108,7 +108,7 @@ class FlowRequests:
                 case "flows":
                     return await self._await_page(FlowQuery.parse(request))
                 case "networks":
-                    return list(map(str, self._model.pod_networks))
+                    return list(map(str, self._model.list_pod_subnets()))
                 case "try":
                     return await self._try_policies(request["policies"], wire.decode_table(request["table"]))
                 case "try-moved":

@@ -402,6 +402,12 @@ class Model:
             for name in self.cluster_policies:
                 self._mark_cluster_policy(name)
 
+    def list_pod_subnets(self) -> list[Network]:
+        """The pods' networks, and the nodes' parts of them that have a broadcast address, as without the router."""
+        nodes = self._node_objects.values()
+        parts = (one for node in nodes for one in node.pod_cidrs if one[-1].packed in node.bridge_addresses)
+        return list(dict.fromkeys((*self.pod_networks, *parts)))
+
     def in_pod_networks(self, address: bytes) -> bool:
         ip = ip_address(address)
         return any(ip in network for network in self.pod_networks)

@@ -1,12 +1,14 @@
 """Broadcast and multicast are recorded without their receivers, which ingress rules can cut off."""
 
 import json
+from dataclasses import replace
 from ipaddress import ip_network
 from pathlib import Path
 
 import pytest
 
 from tests.weave_py.npc.flows.samples import UDP, make_model, make_pod, make_policy, make_record, run_command
+from weave_py.npc.model.objects import parse_node
 
 
 @pytest.mark.parametrize(
@@ -23,3 +25,16 @@ def test_try_and_learn_name_a_flood_that_ingress_rules_apply_to(
     for direction, expected in (("Ingress", code), ("Egress", 0)):
         path.write_text(json.dumps(make_policy("all", {"podSelector": {}, "policyTypes": [direction], "egress": [{}]})))
         assert run_command(monkeypatch, model, records, "try", str(path)) == expected
+
+
+def test_try_names_the_broadcast_of_another_node_without_the_router(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    model, path = make_model(make_pod("shop/web", "10.32.0.2")), tmp_path / "policy.json"
+    node = parse_node({"metadata": {"name": "n2"}, "spec": {"podCIDRs": ["10.32.0.0/24"]}})
+    model.put_node(replace(node, bridge_addresses=frozenset({node.pod_cidrs[0][-1].packed})))
+    # The model has the adjacent networks of other nodes as one.
+    model.set_pod_networks((ip_network("10.32.0.0/23"),))
+    records = [make_record("shop/web", "10.32.0.255", protocol=UDP)]
+    path.write_text(json.dumps(make_policy("all", {"podSelector": {}})))
+    assert run_command(monkeypatch, model, records, "try", str(path)) == 3
