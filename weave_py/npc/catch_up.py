@@ -18,20 +18,26 @@ from weave_py.kube.errors import KubeError
 from weave_py.kube.informer import Informer
 from weave_py.kube.reflector import Key
 from weave_py.kube.resource import PODS, Object
+from weave_py.npc.kinds import POD
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.objects import Pod, PodKey, parse_pod
 from weave_py.npc.timing import TIMING
 
 # Between two lists for a waiting pod, and between two requests for a fetched one.
 _LIST_INTERVAL_S, _POLL_INTERVAL_S = 0.5, 10.0
+# Watches notice a silent server at different times, by TCP keepalive or missing bookmarks: up to this far apart.
+_DETECTION_SPREAD_S = 60.0
+
+
+class PodWatch(Informer):
+    @property
+    def may_be_ahead(self) -> bool:
+        """Whether it has resumed after a failure that the other watches may not have noticed yet."""
+        return self._clock() - self._retried_at < _DETECTION_SPREAD_S
 
 
 class PolicyWatch(Informer):
     """The watch of a kind of policy."""
-
-    @property
-    def is_forbidden(self) -> bool:
-        return self.error is not None and self.error.status == HTTPStatus.FORBIDDEN
 
     async def await_objects(self, client: KubeClient, namespace: str) -> None:
         """Return once it has reported the present objects for the pods of a namespace. Raises KubeError."""
@@ -47,6 +53,10 @@ class PolicyWatch(Informer):
         except KubeError as error:
             # Without an RBAC rule, a resource that is not installed is forbidden.
             if self._optional and error.status in (HTTPStatus.NOT_FOUND, HTTPStatus.FORBIDDEN):
+                return True
+            # A missing right is reported, and keeps no pod from starting. The watch's error alone does not prove it,
+            # since an API server that has just started forbids everything for a moment.
+            if self.error is not None and self.error.status == error.status == HTTPStatus.FORBIDDEN:
                 return True
             # A server that sheds load, as after its restart, still creates policies and pods.
             if error.status == HTTPStatus.TOO_MANY_REQUESTS:
@@ -83,6 +93,7 @@ class CatchUp:
         self, client: KubeClient | None, model: Model, node: str, on_change: Callable[[], None], log: logging.Logger
     ) -> None:
         self.watches: list[PolicyWatch] = []
+        self.pod_watch = PodWatch(POD.resource, POD.trim, log=log)
         self._client = client
         self._model = model
         self._node = node
@@ -91,8 +102,9 @@ class CatchUp:
         self._fetched: dict[PodKey, Pod] = {}
 
     def list_doubtful_watches(self, key: PodKey) -> list[PolicyWatch]:
-        """Those that may lack a policy of this pod. A forbidden one is reported, and keeps no pod from starting."""
-        return [one for one in self.watches if (one.lag or self._is_fetched(key)) and not one.is_forbidden]
+        """Those that may lack a policy of this pod."""
+        is_pod_ahead = self._is_fetched(key) or self.pod_watch.may_be_ahead
+        return [one for one in self.watches if one.lag or is_pod_ahead]
 
     async def update_model(self, key: PodKey, uid: str) -> None:
         """Return when the model has a starting pod's policies, and the pod if it can be read. Raises KubeError."""

@@ -229,6 +229,7 @@ class ClusterWatch(Component):
         self._log = log
         classes: dict[str, type[Informer]] = {NETWORK_POLICY.name: PolicyWatch, NAMESPACE.name: NamespaceWatch}
         self._informers = {kind: classes.get(kind.name, Informer)(kind.resource, kind.trim, log=log) for kind in KINDS}
+        self._informers[POD] = controller.catch_up.pod_watch
         controller.catch_up.watches += (one for one in self._informers.values() if isinstance(one, PolicyWatch))
         self.events = EventRecorder(controller.node, log, "weave-npc")
         report_forbidden = partial(self.events.record_node_event, "PolicyForbidden")

@@ -154,9 +154,9 @@ class ApiServer:
         """Keep all current watches open and silent."""
         self._watches.order(lambda watch: watch.stall())
 
-    def reset_watches(self) -> None:
-        """Break off all watches in the middle of the stream."""
-        self._watches.order(lambda watch: watch.reset())
+    def reset_watches(self, plural: str = "") -> None:
+        """Break off all watches, or those of one resource, in the middle of the stream."""
+        self._watches.order(lambda watch: watch.reset() if plural in ("", watch.resource.plural) else None)
 
     def spoil_watches(self, line: bytes) -> None:
         """Send this line on all watches; it need not be an event."""

@@ -18,7 +18,7 @@ class Watch:
         self, objects: Objects, resource: Resource, namespace: str, selects: Selector, *, bookmarks: bool
     ) -> None:
         self.objects = objects
-        self._resource = resource
+        self.resource = resource
         self._selects: Selector = lambda o: namespace in ("", o["metadata"].get("namespace", "")) and selects(o)
         self._bookmarks = bookmarks
         self._lines: deque[bytes] = deque()
@@ -35,10 +35,10 @@ class Watch:
             self._sent = version
         else:
             with self.objects.lock:
-                page = self.objects.page(self._resource, "", self._selects, 0, "")
+                page = self.objects.page(self.resource, "", self._selects, 0, "")
                 self._sent = self.objects.version
             for found in page["items"]:
-                self._send_event({"type": "ADDED", "object": typed(found, self._resource)})
+                self._send_event({"type": "ADDED", "object": typed(found, self.resource)})
             if marked:
                 self.bookmark({"k8s.io/initial-events-end": "true"})
         self._begun = True
@@ -71,7 +71,7 @@ class Watch:
         meta: Object = {"resourceVersion": str(self._sent), "creationTimestamp": None}
         if annotations:
             meta["annotations"] = annotations
-        self._send_event({"type": "BOOKMARK", "object": typed({"metadata": meta}, self._resource)})
+        self._send_event({"type": "BOOKMARK", "object": typed({"metadata": meta}, self.resource)})
 
     async def run(self, write: Callable[[bytes], Awaitable[None]], seconds: float) -> bool:
         """Write for at most that long. Whether the stream ended as it should."""
@@ -98,12 +98,12 @@ class Watch:
 
     def _on_change(self) -> None:
         try:
-            changes, self._sent = self.objects.since(self._resource, self._sent)
+            changes, self._sent = self.objects.since(self.resource, self._sent)
         except StatusError as failure:
             self.fail(failure)
             return
         for change in changes:
-            event = change.event(self._selects, self._resource)
+            event = change.event(self._selects, self.resource)
             if event is not None:
                 self._send_event(event)
 

@@ -80,16 +80,41 @@ def test_fetched_pod_waits_for_a_policy_that_preceded_it(place: Site, api: Api, 
     assert not reaches(place, DENIED_CLIENT)
 
 
-def test_known_pod_waits_for_an_interrupted_watch_only_while_the_api_server_answers(api: Api, daemon: Daemon) -> None:
+@pytest.mark.parametrize("status", [403, 503])
+def test_known_pod_waits_for_an_interrupted_watch_only_while_the_api_server_answers(
+    api: Api, daemon: Daemon, status: int
+) -> None:
     server = api[0]
-    server.fail(503, path="/apis/networking.k8s.io/v1/networkpolicies", times=1000)
-    server.reset_watches()
-    wait_until("the watch fails", lambda: "watching networkpolicies" in daemon.log, _TIMEOUT_S)
+    server.fail(status, path="/apis/networking.k8s.io/v1/networkpolicies", times=1000)
+    # A watch that ends normally after an event is repeated at once, so its first failure has this status.
+    server.bookmark()
+    server.end_watches()
+    wait_until("the watch fails", lambda: f"injected {status}" in daemon.log, _TIMEOUT_S)
     server.objects.put("networkpolicies", _DENIALS["networkpolicies"])
     deliver_pod(server, daemon, make_pod("n1"))
     assert not daemon.ask(_ADD)["ok"]
-    server.fail(503, method="GET", times=1000)
+    server.fail(status, method="GET", times=1000)
     start_pod(daemon)
+
+
+def test_fetched_pod_starts_although_policies_stay_forbidden(api: Api, daemon: Daemon) -> None:
+    api[0].stall_watches()
+    api[0].fail(403, path="/networkpolicies", times=1000)
+    api[0].reset_watches("networkpolicies")
+    api[0].objects.put("pods", make_pod("n1"))
+    start_pod(daemon)
+
+
+def test_pod_from_a_resumed_watch_waits_for_a_silent_watch_of_policies(place: Site, api: Api, daemon: Daemon) -> None:
+    server = api[0]
+    server.stall_watches()
+    server.objects.put("networkpolicies", _DENIALS["networkpolicies"])
+    server.reset_watches("pods")
+    deliver_pod(server, daemon, make_pod("n1"))
+    assert not daemon.ask(_ADD)["ok"]
+    server.reset_watches()
+    start_pod(daemon)
+    assert not reaches(place, DENIED_CLIENT)
 
 
 def test_fetched_pod_is_closed_when_it_ends_unseen_by_the_watch(place: Site, api: Api, daemon: Daemon) -> None:

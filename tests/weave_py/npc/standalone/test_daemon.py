@@ -658,12 +658,18 @@ def test_node_is_ready_only_once_its_gate_exists(bed: Bed, monkeypatch: pytest.M
     assert "gate" in nft(bed.place, "list tables")
 
 
-def test_new_pod_stays_closed_while_an_interrupted_watch_lacks_its_policy(bed: Bed) -> None:
+@pytest.mark.parametrize("is_silent", [False, True])
+def test_new_pod_stays_closed_while_an_interrupted_watch_lacks_its_policy(bed: Bed, is_silent: bool) -> None:
     bed.add_pod("shop/free", FREE)
     bed.start()
-    bed.api.fail(503, path="/apis/networking.k8s.io/v1/networkpolicies", times=1000)
-    bed.api.reset_watches()
-    wait_until("the watch fails", lambda: "watching networkpolicies" in bed.daemon.log, _WAIT_S)
+    if is_silent:
+        bed.api.stall_watches()
+        for plural in ("pods", "namespaces", "nodes"):
+            bed.api.reset_watches(plural)
+    else:
+        bed.api.fail(503, path="/apis/networking.k8s.io/v1/networkpolicies", times=1000)
+        bed.api.reset_watches()
+        wait_until("the watch fails", lambda: "watching networkpolicies" in bed.daemon.log, _WAIT_S)
     deny = {"metadata": {"name": "deny", "namespace": "town"}, "spec": {"podSelector": {}}}
     bed.objects.put("namespaces", {"metadata": {"name": "town"}})
     bed.objects.put("networkpolicies", deny)
