@@ -74,7 +74,8 @@ def test_fetched_pod_waits_for_a_policy_that_preceded_it(place: Site, api: Api, 
     api[0].objects.put(plural, _DENIALS[plural])
     api[0].objects.put("pods", make_pod("n1"))
     assert not daemon.ask(_ADD)["ok"]
-    assert "watch" in daemon.ask(_ADD)["reason"]
+    # On a busy machine, the reason may first be a list that has timed out.
+    wait_until("the refusal names the watches", lambda: "watch" in daemon.ask(_ADD)["reason"], _TIMEOUT_S)
     api[0].reset_watches()
     start_pod(daemon)
     assert not reaches(place, DENIED_CLIENT)
