@@ -16,6 +16,7 @@ import pytest
 from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 
+from lab.net import run
 from lab.router import socket_in, wait_until
 from tests.namespaces import within
 from tests.weave_py.npc.cases import Cluster
@@ -184,6 +185,10 @@ def scene() -> Iterator[Scene]:
     with resolvers.make_site() as (place, resolver), contextlib.ExitStack() as stack:
         place.add_pod("n2", [CART, "fd00:32:1::2"])
         nft(place, NAT)
+        # An entry must outlast a slow restart. Without it, a reply is a new connection, which ingress may allow.
+        timeouts = [f"net.netfilter.nf_conntrack_{name}=3600" for name in ("udp_timeout", "udp_timeout_stream")]
+        for host in place.hosts.values():
+            run("ip", "netns", "exec", host, "sysctl", "-q", *timeouts)
         yield Scene(place, resolver, stack)
 
 
