@@ -222,10 +222,12 @@ def run_row(row: Row) -> tuple[str, str, bool]:
     command = row.script or (str(row.python()), "-m", "pytest", "-q", "-o", "timeout=900", *row.tests)
     environment_ = {**os.environ, "WEAVE_MATRIX_RUNS": "1", **row.environment}
     log = PLACE / f"{row.name}.log"
+    # A script has a limit of its own, and its guest would outlive it if it were killed.
+    limit = None if row.script else _LIMIT_S
     with log.open("w") as output:
         try:
             code = subprocess.run(
-                command, cwd=ROOT, stdout=output, stderr=output, env=environment_, timeout=_LIMIT_S, check=False
+                command, cwd=ROOT, stdout=output, stderr=output, env=environment_, timeout=limit, check=False
             ).returncode
         except subprocess.TimeoutExpired:
             return version, f"not within {_LIMIT_S} s; {log}", False
