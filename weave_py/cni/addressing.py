@@ -6,10 +6,11 @@ in use is tried again for a moment. Errors do not name the holder, which may be 
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Set
 
 from mesh.base.names import peer_name_to_bytes
-from weave_py.bridge.ports.discovery import EXPOSED
+from weave_py.bridge.ports.owners import EXPOSED, INTERFACE
+from weave_py.bridge.ports.pod_port import FIRST_INTERFACE
 from weave_py.cni import dual_stack
 from weave_py.cni.annotations import IP, MAC, SUBNET, Annotations
 from weave_py.cni.config import NetworkConfig
@@ -18,7 +19,7 @@ from weave_py.cni.interfaces import AntiSpoofing
 from weave_py.cni.options import InterfaceOptions
 from weave_py.cni.placement import plan_placement
 from weave_py.ipam.inet6 import Families
-from weave_py.ipam.interfaces import Cidr, IpamError, Unavailable
+from weave_py.ipam.interfaces import Address, Cidr, IpamError, Unavailable
 from weave_py.ipam.ranges import Range, Subnet
 from weave_py.ipam.service import Ipam
 
@@ -30,9 +31,17 @@ _RING_IS_FULL = "is refused, because the address ring has too many entries: reus
 
 
 async def obtain_address(
-    ipam: Ipam, ident: str, network: NetworkConfig, options: InterfaceOptions, families: Families
+    ipam: Ipam,
+    ident: str,
+    network: NetworkConfig,
+    options: InterfaceOptions,
+    families: Families,
+    attached: Set[Address],
 ) -> Cidr:
-    """Obtain the interface's address: the requested one, its existing one, or a new one. Raises CniError."""
+    """Obtain the interface's address: the requested one, its existing one, or a new one. Raises CniError.
+
+    `attached` are the holder's addresses that belong to `weave attach`.
+    """
     annotations = options.annotations
     try:
         subnet = ipam.parse_subnet(network.subnet) if network.subnet else ipam.default_subnet
@@ -40,6 +49,8 @@ async def obtain_address(
             for key in annotations.texts.keys() & {IP, SUBNET}:
                 raise annotations.refuse(key, f"conflicts with the runtime's request for {requested}: remove one")
             cidr = ipam.parse_cidr(requested if "/" in requested else f"{requested}/{subnet.prefix_len}")
+            if cidr.addr in attached:
+                raise IpamError(f"{cidr.addr} is already on {INTERFACE} of the container: request another address")
             await ipam.claim(ident, cidr, timeout=_ALLOCATION_TIMEOUT_S)
             return cidr
         placement = plan_placement(annotations, options.reservations, subnet, families)
@@ -48,11 +59,31 @@ async def obtain_address(
         if annotations.subnets:
             return Cidr((await _allocate_annotated(ipam, ident, placement.pool, annotations)).addr, subnet.prefix_len)
         avoid = (*placement.avoid, *_list_lower_ranges(ipam, subnet))
+        if attached:
+            return await _allocate_further(ipam, ident, subnet, avoid, attached)
         return await ipam.allocate(ident, subnet, avoid=avoid, longest_free=True, timeout=_ALLOCATION_TIMEOUT_S)
     except Unavailable as error:
         raise CniError(f"unable to allocate IP address: {error}", TRY_AGAIN_LATER) from error
     except IpamError as error:
         raise CniError(f"unable to allocate IP address: {error}") from error
+
+
+async def _allocate_further(
+    ipam: Ipam, ident: str, subnet: Subnet, avoid: tuple[Range, ...], attached: Set[Address]
+) -> Cidr:
+    """IPAM allocates one address per holder and subnet, so a further one is taken over from a temporary holder."""
+    for cidr in ipam.lookup(ident, subnet):
+        if cidr.addr not in attached:
+            return Cidr(cidr.addr, subnet.prefix_len)
+    # No container has this identifier, so after a crash its lease expires.
+    temporary = f"{ident}@{FIRST_INTERFACE}"
+    cidr = await ipam.allocate(
+        temporary, subnet, is_container=True, avoid=avoid, longest_free=True, timeout=_ALLOCATION_TIMEOUT_S
+    )
+    ipam.claim_addresses_in_use([(ident, cidr, True)], stale=[(temporary, cidr.addr)])
+    # The repeated claim returns when the first one is durable.
+    await ipam.claim(ident, cidr, timeout=_ALLOCATION_TIMEOUT_S)
+    return cidr
 
 
 def _list_lower_ranges(ipam: Ipam, subnet: Subnet) -> list[Range]:

@@ -74,6 +74,7 @@ class Pods(Component):
             exposure.families,
             vacancies,
             on_attached,
+            settings.proc_path,
         )
         self._servers: tuple[CniServer, HttpServer] | None = None
 

@@ -14,6 +14,8 @@ from linux.netlink.iproute import limit_rate
 from linux.netlink.links import get_link, get_link_by_index, get_nsid, link_exists, list_bridge_ports
 from linux.netlink.rtnetlink import Address, Link, Route, Rtnetlink
 from weave_py.bridge.ports.attach import attach, check_mtu, detach
+from weave_py.bridge.ports.discovery import list_containers
+from weave_py.bridge.ports.owners import Owner
 from weave_py.bridge.ports.pod_port import FIRST_INTERFACE, PodPort, derive_weave_net_port_name, parse_pod_alias
 from weave_py.cni.errors import INVALID_CONFIGURATION, INVALID_VARIABLE, TRY_AGAIN_LATER, CniError
 from weave_py.cni.options import BandwidthLimit
@@ -158,6 +160,16 @@ def _is_foreign_interface(netns_fd: int, container: str, interface: str) -> bool
         return False
     alias = None if port is None else parse_pod_alias(port.alias)
     return alias is not None and alias.container != container
+
+
+def list_attached_cidrs(bridge: str, proc: str, container: str) -> list[str]:
+    """List the addresses of the interface that `weave attach` has given to a running container, as `ip/prefix`."""
+    return [
+        cidr
+        for found in list_containers(bridge, proc, lambda port: parse_pod_alias(port.alias) is None)
+        if found.ident == container and found.owner is Owner.ATTACH
+        for cidr in (*found.cidrs, *found.bridge_cidrs)
+    ]
 
 
 def has_port(bridge: str, container: str, interface: str) -> bool:

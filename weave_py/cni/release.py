@@ -3,6 +3,8 @@
 The kernel takes long to remove an interface, so a DEL is first spooled to disk, then acknowledged, and only then
 carried out. After a crash, the next router completes what is in the spool. The address is freed last, so that no other
 pod gets it while the interface exists.
+
+`weave attach` leases its addresses under the container's ID, as ADD does for eth0. They stay while the container runs.
 """
 
 import asyncio
@@ -32,7 +34,8 @@ from weave_py.cni.locks import ContainerLocks
 from weave_py.cni.networks import LeaseNetworks
 from weave_py.cni.spool import Spool, derive_file_name
 from weave_py.cni.wire import ShimProtocolError, ShimRequest, ShimResponse, ShimRole
-from weave_py.ipam.interfaces import IpamError, Unavailable
+from weave_py.ipam.inet6 import ring_cidrs
+from weave_py.ipam.interfaces import Address, IpamError, Unavailable
 from weave_py.ipam.service import Ipam
 from weave_py.runtime.reconciler import Reconciler
 
@@ -71,7 +74,9 @@ class Releaser:
         locks: ContainerLocks,
         log: logging.Logger,
         filters: AntiSpoofing,
+        proc: str,
     ) -> None:
+        self._proc = proc
         self._filters = filters
         self._bridge = bridge
         self._addresses = addresses
@@ -85,6 +90,16 @@ class Releaser:
         """Wait for the releases that were acknowledged."""
         if self._tasks:
             await asyncio.wait(self._tasks)
+
+    async def find_attached_addresses(self, ident: str) -> set[Address]:
+        """Return the holder's addresses that are on the interface of `weave attach`. The caller holds its lock."""
+        lease = self._addresses.owned().get(ident)
+        # `weave attach` sets this mark and ADD does not, which spares pods the scan.
+        if lease is None or not lease.is_container:
+            return set()
+        cidrs = await self._run_in_thread(pod.list_attached_cidrs, self._bridge, self._proc, ident)
+        present = {IPv4Interface(cidr).ip for cidr in ring_cidrs(cidrs, self._addresses.universe)}
+        return {cidr.addr for cidr in lease.cidrs if cidr.addr in present}
 
     # --- DEL ---
 
@@ -142,7 +157,7 @@ class Releaser:
         ident = next((candidate for candidate in list_identifiers(request) if candidate in owned), "")
         try:
             if ident:
-                await self._addresses.delete(ident)
+                await self._free_addresses(ident)
             elif container in owned:
                 # Weave Net holds the addresses of all interfaces of a container under one identifier.
                 for cidr in (cidr for cidr in addresses if ":" not in cidr):
@@ -159,6 +174,17 @@ class Releaser:
         except OSError as error:
             self._log.error("[cni] unable to remove a completed release: %s", error)
         return warnings
+
+    async def _free_addresses(self, ident: str) -> None:
+        """Free all addresses of a holder but those of `weave attach`. Raises IpamError."""
+        leased = self._addresses.owned()[ident].cidrs
+        attached = await self.find_attached_addresses(ident)
+        if not attached:
+            await self._addresses.delete(ident)
+            return
+        self._addresses.container_started(ident)
+        for address in {cidr.addr for cidr in leased} - attached:
+            await self._addresses.free(ident, address)
 
     def _read_bridge(self, request: ShimRequest) -> str:
         """Read the bridge from the configuration, or use the default, so that an invalid one stops no release."""

@@ -84,6 +84,7 @@ class CniService:
         families: Callable[[], Families] = Families,
         previous_owners: PreviousOwners | None = None,
         on_attached: Callable[[str], None] = lambda ident: None,
+        proc: str = "/proc",
     ) -> None:
         self._bridge = bridge
         self._addresses = addresses
@@ -104,7 +105,7 @@ class CniService:
         self._refused_adds: deque[tuple[str, str, str]] = deque(maxlen=_MAX_REFUSED_ADDS)
         self._releaser: Releaser | None = None
         if addresses is not None:
-            self._releaser = Releaser(bridge, addresses, spool, self._run_in_thread, self._locks, log, filters)
+            self._releaser = Releaser(bridge, addresses, spool, self._run_in_thread, self._locks, log, filters, proc)
 
     # --- start and stop ---
 
@@ -209,8 +210,10 @@ class CniService:
         await self._releaser.complete_spooled(derive_file_name(request))
         owned, candidates = addresses.owned(), list_identifiers(request)
         ident = next((candidate for candidate in candidates if candidate in owned), candidates[0])
-        existing = owned[ident].cidrs if ident in owned else ()
-        cidr = await obtain_address(addresses, ident, network, options, self._families())
+        leased = owned[ident].cidrs if ident in owned else ()
+        attached = await self._releaser.find_attached_addresses(ident)
+        existing = [lease for lease in leased if lease.addr not in attached]
+        cidr = await obtain_address(addresses, ident, network, options, self._families(), attached)
         is_new = cidr.addr not in {lease.addr for lease in existing}
         try:
             if is_new and existing and self._policy is not None and request.role is ShimRole.NET:

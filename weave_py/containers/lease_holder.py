@@ -4,26 +4,20 @@ Invariant: a lease begins before its address is put on an interface, and ends on
 
 A command adds addresses only inside `LeaseHolder.acquire`, and calls `LeaseHolder.release` after it has removed some.
 Whether a lease then ends is read from the interfaces, never inferred from what the command has done. Both steps hold
-the holder's lock, so no other command adds an address between that reading and the release. A command that is killed
+the holder's lock, so nobody else adds an address between that reading and the release. A command that is killed
 or cannot read the interfaces leaves at most an unused lease, which the next `detach` or `hide` releases.
 
 A lease covers an IP address with any prefix, and the IPv6 address that is derived from it.
 """
 
 import contextlib
-import errno
-import fcntl
-import hashlib
-import os
 from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import cached_property
 from ipaddress import ip_interface
-from pathlib import Path
 from typing import NamedTuple
 
 from linux import netns
 from linux.errors import HostError, as_host_error
-from linux.files import open_private
 from linux.netlink.links import list_addresses, list_links
 from mesh.base.text import sanitise_text
 from weave_py.bridge.expose import list_bridge_addresses
@@ -33,6 +27,7 @@ from weave_py.bridge.ports.owners import EXPOSED, INTERFACE, shorten_id
 from weave_py.console.address_arguments import AddressRequest
 from weave_py.console.client import CliError, NoRouterError, NotServedError, fetch_report
 from weave_py.console.families import fetch_families
+from weave_py.containers.holder_lock import lock_holder
 from weave_py.containers.lease_requests import (
     delete_lease,
     delete_names,
@@ -42,9 +37,6 @@ from weave_py.containers.lease_requests import (
     request_lease,
 )
 from weave_py.ipam.inet6 import Families
-
-# Not the router's directory, which need not exist.
-_LOCK_DIRECTORY = Path("/run")
 
 
 class Use(NamedTuple):
@@ -97,19 +89,19 @@ class LeaseHolder:
             # The wait for an address must not block the command that would free one. Under the lock, the repeated
             # requests return at once, unless another command has released a lease meanwhile.
             self._request_leases(requests, new)
-            with _lock_holder(self.ident):
+            with lock_holder(self.ident):
                 cidrs = self._request_leases(requests, new)
                 if self.ident != EXPOSED:
                     self._refuse_duplicates([cidr for cidr in cidrs if cidr not in new])
                 yield cidrs
         except BaseException:
-            with contextlib.suppress(CliError, HostError, OSError), _lock_holder(self.ident):
+            with contextlib.suppress(CliError, HostError, OSError), lock_holder(self.ident):
                 self._end_unused_leases(new)
             raise
 
     def release(self, cidrs: Collection[str]) -> dict[str, Use]:
         """End the leases and DNS records of addresses, as far as they are unused. Return a use of each other one."""
-        with _lock_holder(self.ident):
+        with lock_holder(self.ident):
             kept = self._end_unused_leases(cidrs)
             with contextlib.suppress(NoRouterError):
                 delete_names(self.ident, [cidr for cidr in cidrs if cidr not in kept or kept[cidr].borrower])
@@ -213,25 +205,3 @@ def _list_host_uses() -> list[Use]:
         present = [cidr for cidr in map(str, list_bridge_addresses(bridge)) if cidr != dns_address]
     uses = [Use(cidr, bridge) for cidr in dict.fromkeys([*exposed, *present])]
     return [*uses, Use(dns_address, bridge, "the DNS server")] if dns_address else uses
-
-
-@contextlib.contextmanager
-def _lock_holder(ident: str) -> Iterator[None]:
-    """Wait for the other commands of a holder on this host. The lock's file exists only while it is needed."""
-    key = f"{os.stat('/proc/thread-self/ns/net').st_ino} {ident!a}"
-    path = _LOCK_DIRECTORY / f"weave-lease-{hashlib.sha256(key.encode()).hexdigest()[:16]}.lock"
-    with contextlib.ExitStack() as stack:
-        try:
-            while True:
-                file = stack.enter_context(open(path, "wb", opener=open_private))
-                fcntl.flock(file, fcntl.LOCK_EX)
-                # The previous command has removed the file that we waited for.
-                if os.fstat(file.fileno()).st_nlink:
-                    break
-                file.close()
-            stack.callback(path.unlink, missing_ok=True)
-        except OSError as error:
-            # `expose` and `hide` need only the router's API, so they also work for callers that cannot write here.
-            if error.errno not in (errno.EACCES, errno.EROFS):
-                raise CliError(f"unable to lock {path}: {error.strerror}") from error
-        yield

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 
 from linux.errors import HostError
 from weave_py.bridge.ports.attach import Attachment, attach, list_addresses
+from weave_py.containers.holder_lock import HolderLockError, await_holder_lock
 from weave_py.docker.endpoint import KernelEndpoints
 from weave_py.docker.engine import Engine, ObjectNotFoundError
 from weave_py.docker.errors import AddressUnavailableError
@@ -109,6 +110,17 @@ class Attacher:
         pid, started_at = state.get("Pid"), str(state.get("StartedAt"))
         if not pid:
             return ()
+        try:
+            async with await_holder_lock(ident):
+                return await self._serve_request(engine, container, ident, pid, started_at)
+        except (HolderLockError, IpamError) as error:
+            # Its other addresses stay leased for the next attempt, and end with the container.
+            raise AddressUnavailableError(f"unable to attach container {ident[:12]}: {error}") from error
+
+    async def _serve_request(
+        self, engine: Engine, container: Mapping[str, Any], ident: str, pid: int, started_at: str
+    ) -> tuple[str, ...]:
+        """Lease and add the addresses, under the holder's lock. Raises EngineError and IpamError."""
         served = self._served.find_addresses(ident, pid, started_at)
         try:
             if served is None:
@@ -126,11 +138,7 @@ class Attacher:
         if served is None:
             await self.detach_ended_containers()
         existing = self._addresses.owned().get(ident)
-        try:
-            cidrs = [await self._allocate_address(ident, request) for request in wanted]
-        except IpamError as error:
-            # Its other addresses stay leased for the next attempt, and end with the container.
-            raise AddressUnavailableError(f"unable to attach container {ident[:12]}: {error}") from error
+        cidrs = [await self._allocate_address(ident, request) for request in wanted]
         try:
             families = self._families()
             addresses = [address for cidr in cidrs for address in families.interfaces(ip_interface(str(cidr)))]

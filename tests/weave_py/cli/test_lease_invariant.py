@@ -15,10 +15,11 @@ from ipaddress import ip_interface
 
 import pytest
 
-from lab.router import RANGE, Router
+from lab.router import RANGE, Router, wait_until
 from linux.netlink.links import list_addresses, list_links
 from tests.clusters import cluster
 from tests.namespaces import namespace, run, within
+from tests.weave_py.cni.plugin import Plugin
 from weave_py.bridge.ports.owners import EXPOSED
 from weave_py.console import client
 from weave_py.console.client import CliError
@@ -58,7 +59,7 @@ class Host:
 
     def list_used(self) -> Pairs:
         def read() -> list[str]:
-            links = (link for link in list_links() if link.name in ("weave", "ethwe"))
+            links = (link for link in list_links() if link.name in ("weave", "ethwe", "eth0"))
             return [cidr for link in links for cidr in list_addresses(link.index)]
 
         return {
@@ -78,7 +79,8 @@ class Host:
 @pytest.fixture(scope="module")
 def router() -> Iterator[Router]:
     with cluster(ipam=RANGE) as made:
-        yield made.start(1, [], "--ipalloc-range6", str(FAMILIES.prefix))
+        socket = str(made.directory / "h1/weaver.sock")
+        yield made.start(1, [], "--ipalloc-range6", str(FAMILIES.prefix), "--socket", socket)
 
 
 @pytest.fixture
@@ -160,3 +162,19 @@ def test_each_of_two_overlapping_subnets_removes_the_address_that_it_has_added(h
         assert host.add(holder, "net:10.33.0.0/24") and host.add(holder, "net:default")
         assert host.remove(holder, "net:default") and host.remove(holder, "net:10.33.0.0/24")
     assert host.list_used() == host.list_leased() == set()
+
+
+def test_cni_neither_takes_nor_frees_the_address_of_attach(host: Host) -> None:
+    container, directory = host.holders[1], host.router.directory
+    plugin = Plugin(directory, directory / "weaver.sock", directory / "cni")
+    assert host.add(EXPOSED) and host.add(container)
+    attached = host.list_leased()
+    assert plugin.add(container, container) == plugin.add(container, container)
+    assert host.list_leased() == host.list_used() > attached
+    # The second DEL finds neither a port nor a namespace.
+    for place in (container, ""):
+        plugin.delete(container, place)
+        wait_until("the release is complete", lambda: not any(plugin.spool.iterdir()), 60)
+        assert host.list_leased() == host.list_used() == attached
+    refused = plugin.call("ADD", container, container, arguments=f"IP={dict(attached)[container]}")
+    assert "is already on ethwe" in refused.text and host.list_leased() == attached
