@@ -20,6 +20,7 @@ from linux.netlink.links import list_addresses, list_links
 from tests.clusters import cluster
 from tests.namespaces import namespace, run, within
 from tests.weave_py.cni.plugin import Plugin
+from weave_py.bridge.ports import attach as veth
 from weave_py.bridge.ports.owners import EXPOSED
 from weave_py.console import client
 from weave_py.console.client import CliError
@@ -178,3 +179,16 @@ def test_cni_neither_takes_nor_frees_the_address_of_attach(host: Host) -> None:
         assert host.list_leased() == host.list_used() == attached
     refused = plugin.call("ADD", container, container, arguments=f"IP={dict(attached)[container]}")
     assert "is already on ethwe" in refused.text and host.list_leased() == attached
+
+
+@pytest.mark.parametrize("subnets", [("net:10.33.0.0/24", "net:default"), ("10.33.0.7/12", "10.33.0.7/24")])
+@pytest.mark.parametrize("detached", [0, 1])
+def test_container_in_nested_subnets_reaches_the_same_in_both_families(
+    host: Host, subnets: tuple[str, str], detached: int
+) -> None:
+    _, container, other = host.holders
+    assert host.add(other, "10.32.0.9/12") and all(host.add(container, subnet) for subnet in subnets)
+    run("ip", "netns", "exec", container, "ping", "-c", "1", "-w", "30", "fd12::a20:9")
+    assert host.remove(container, subnets[detached])
+    ipv4, ipv6 = map(ip_interface, veth.list_addresses(container))
+    assert ipv6 == FAMILIES.derive_ipv6(ipv4)

@@ -3,13 +3,16 @@
 Each step is idempotent, so an interrupted attach can be repeated, and an attach that fails rolls back what it created.
 The container's offloads stay on, because the kernel segments and checksums frames before they reach the TAP port.
 Calls for one container are serialised by a lock on its namespace.
+
+In nested subnets, an interface has one IPv4 address with several prefixes. Linux allows an IPv6 address only one
+prefix, so it has that of the largest subnet.
 """
 
 import contextlib
 import hashlib
 import time
 from collections.abc import Sequence
-from ipaddress import IPv4Network
+from ipaddress import IPv4Network, IPv6Interface, ip_interface
 from typing import NamedTuple
 
 from linux import netns
@@ -24,6 +27,7 @@ from weave_py.bridge.ports import multicast_filter
 from weave_py.bridge.ports.gratuitous_arp import announce_addresses
 from weave_py.bridge.ports.owners import INTERFACE as INTERFACE
 from weave_py.bridge.ports.owners import PORT_PREFIX
+from weave_py.ipam.inet6 import extract_ipv4
 
 _ID_LENGTH = 7
 _NAME_ATTEMPTS = 8
@@ -196,22 +200,17 @@ class _VethSetup(NamedTuple):
                 raise HostError(f"interface {self.interface} of the container was removed meanwhile")
             self._tune_interface(guest, link, addresses)
             previous = guest.list_addresses(link.index)
-            added: list[str] = []
             rollback.callback(multicast_filter.apply_filter, self.interface, previous)
-            rollback.callback(guest.delete_addresses, link.index, added)
-            for cidr, address in {str(address): address for address in addresses}.items():
-                if cidr not in previous and guest.add_address(link.index, address):
-                    added.append(cidr)
-            current = (*previous, *added)
+            current = _merge_ipv6_prefixes([*previous, *map(str, addresses)])
+            rollback.callback(_replace_addresses, guest, link.index, current, previous)
+            added = _replace_addresses(guest, link.index, previous, current)
             self._filter_multicast(port, current)
             guest.set_up(link.index)
             _await_forwarding(self.host, port.index)
             announce_addresses(self.interface, link.mac, addresses)
             _add_routes(guest, link.index, routes)
             rollback.pop_all()
-        return Attachment(
-            port.name, self.interface, link.mac, link.mtu, current, tuple(added), existing is None, port.mac
-        )
+        return Attachment(port.name, self.interface, link.mac, link.mtu, current, added, existing is None, port.mac)
 
     def _is_repetition(self, guest: Rtnetlink, port: Link, addresses: Sequence[Address]) -> bool:
         """Whether an existing port stems from an equal attach. One without an alias is unfinished, or Weave Net's."""
@@ -308,9 +307,35 @@ def _remove_addresses(
 ) -> tuple[str, ...]:
     current = guest.list_addresses(index)
     removed = current if addresses is None else [str(address) for address in addresses if str(address) in current]
-    guest.delete_addresses(index, removed)
-    remaining = [cidr for cidr in current if cidr not in removed]
+    kept = [cidr for cidr in current if cidr not in removed]
+    remaining = _merge_ipv6_prefixes([*kept, *_derive_remaining_ipv6(removed, kept)])
+    _replace_addresses(guest, index, current, remaining)
     multicast_filter.apply_filter(interface, remaining)
     if not remaining:
         guest.delete_link(index)
     return tuple(removed)
+
+
+def _replace_addresses(guest: Rtnetlink, index: int, old: Sequence[str], new: Sequence[str]) -> tuple[str, ...]:
+    """Change an interface's addresses from `old` to `new`, and return those that were added."""
+    if obsolete := [cidr for cidr in old if cidr not in new]:
+        guest.delete_addresses(index, obsolete)
+    return tuple(cidr for cidr in new if cidr not in old and guest.add_address(index, ip_interface(cidr)))
+
+
+def _merge_ipv6_prefixes(cidrs: Sequence[str]) -> tuple[str, ...]:
+    """Drop duplicates, and keep each IPv6 address only with its shortest prefix."""
+    addresses = list(map(ip_interface, dict.fromkeys(cidrs)))
+    widest = {address.ip: address for address in sorted(addresses, key=lambda address: -address.network.prefixlen)}
+    return tuple(str(address) for address in addresses if address.version == 4 or address == widest[address.ip])
+
+
+def _derive_remaining_ipv6(removed: Sequence[str], kept: Sequence[str]) -> list[str]:
+    """Return the removed IPv6 addresses for the subnets in which their removed IPv4 address stays."""
+    removed_ips = {ip_interface(cidr).ip for cidr in removed}
+    return [
+        f"{ipv6.ip}/{ipv6.max_prefixlen - ipv4.max_prefixlen + ipv4.network.prefixlen}"
+        for ipv6 in map(ip_interface, removed)
+        for ipv4 in map(ip_interface, kept)
+        if isinstance(ipv6, IPv6Interface) and ipv4.ip == extract_ipv4(ipv6.ip) and ipv4.ip in removed_ips
+    ]
