@@ -38,6 +38,8 @@ def parse_address_request(argument: str) -> AddressRequest:
     except ValueError:
         expected = "a subnet, as in net:10.40.0.0/24" if is_subnet else "an address and its prefix, as in 10.32.0.5/12"
         raise CliError(f"invalid address {argument!r}: give {expected}") from None
+    if is_subnet and address.version == 6:
+        raise CliError(f"invalid address {argument!r}: give an IPv4 subnet, from which the IPv6 subnet is derived")
     return AddressRequest(subnet=cidr) if is_subnet else AddressRequest(address)
 
 

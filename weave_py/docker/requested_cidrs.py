@@ -69,4 +69,6 @@ def _parse_mark(name: str, text: str) -> tuple[str, ...]:
     for entry in entries:
         if not (entry.isascii() and entry.isprintable()):
             raise MarkError(f"{name} has the invalid address {entry[:50]!a}: give one as in 10.32.0.77/12")
+        if entry.count(":") > 1:
+            raise MarkError(f"{name} has the IPv6 value {entry[:50]!a}: give the IPv4 one, from which it is derived")
     return tuple(entry if entry.startswith(("ip:", "net:")) else f"ip:{entry}" for entry in entries) or (_DEFAULT,)

@@ -11,6 +11,7 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import partial
 from ipaddress import ip_interface
 
 import pytest
@@ -59,14 +60,15 @@ class Host:
         return {(row["containerid"], cidr.partition("/")[0]) for row in rows for cidr in row["addrs"]}
 
     def list_used(self) -> Pairs:
-        def read() -> list[str]:
-            links = (link for link in list_links() if link.name in ("weave", "ethwe", "eth0"))
+        def read(holder: str) -> list[str]:
+            names = ("weave",) if holder == EXPOSED else ("ethwe", "eth0")
+            links = (link for link in list_links() if link.name in names)
             return [cidr for link in links for cidr in list_addresses(link.index)]
 
         return {
             (holder, str(FAMILIES.ring_address(ip_interface(cidr).ip)))
             for holder in self.holders
-            for cidr in within(self.router.host.namespace if holder == EXPOSED else holder, read)
+            for cidr in within(self.router.host.namespace if holder == EXPOSED else holder, partial(read, holder))
         }
 
     def fail_requests(self, chance: random.Random, rate: float) -> None:
@@ -192,3 +194,19 @@ def test_container_in_nested_subnets_reaches_the_same_in_both_families(
     assert host.remove(container, subnets[detached])
     ipv4, ipv6 = map(ip_interface, veth.list_addresses(container))
     assert ipv6 == FAMILIES.derive_ipv6(ipv4)
+
+
+def test_unusable_address_is_refused_and_leaves_no_lease(host: Host) -> None:
+    reasons = {
+        "10.47.255.255/12": "is a broadcast address",
+        "255.255.255.255/32": "is a broadcast address",
+        "224.0.0.5/24": "is a multicast address",
+        "127.0.0.2/8": "is a loopback address",
+        "0.0.0.0/8": "is the unspecified address",
+        "net:fd12::/64": "give an IPv4 subnet",
+    }
+    for operand, reason in reasons.items():
+        with pytest.raises(CliError, match=reason):
+            within(host.router.host.namespace, partial(commands.attach, operand, host.holders[1]))
+    assert host.list_leased() == host.list_used() == set()
+    assert host.add(host.holders[1], "10.32.0.255/12", "10.32.1.1/31", "10.32.2.1/32")

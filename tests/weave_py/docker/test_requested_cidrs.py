@@ -81,3 +81,9 @@ def test_unprintable_mark_is_refused_in_plain_text(text):
     with pytest.raises(MarkError) as refusal:
         decide(container(f"WEAVE_CIDR={text}"))
     assert str(refusal.value).isascii() and str(refusal.value).isprintable()
+
+
+@pytest.mark.parametrize("text", ["fd12::a20:9/108", "ip:fd12::a20:9/108", "net:fd12::/64"])
+def test_ipv6_mark_is_refused_with_a_remedy(text):
+    with pytest.raises(MarkError, match=f"WEAVE_CIDR has the IPv6 value '{text}': give the IPv4 one"):
+        decide(container(f"WEAVE_CIDR={text}"))

@@ -90,6 +90,8 @@ def attach(
     moves the multicast filter out of the container if possible, which takes the port's clsact qdisc. With `exclusive`,
     an interface that was attached with another alias, address or namespace is refused. Raises HostError.
     """
+    for address in addresses:
+        _check_unicast(address)
     all_routes = [*routes, Route(IPv4Network(multicast_filter.MULTICAST_RANGE))] if multicast_route else routes
     with (
         netns.open_namespace(target) as namespace,
@@ -145,6 +147,21 @@ def list_addresses(target: str | int) -> list[str]:
 
 def _describe_target(target: str | int) -> str:
     return target if isinstance(target, str) else "the container"
+
+
+def _check_unicast(address: Address) -> None:
+    """Refuse an address that no other container could reach. A /31 has no broadcast address (RFC 3021)."""
+    ip, subnet = address.ip, address.network
+    is_last = address.version == 4 and subnet.prefixlen < 31 and ip == subnet.broadcast_address
+    kinds = {
+        "a broadcast": is_last or str(ip) == "255.255.255.255",
+        "a multicast": ip.is_multicast,
+        "a loopback": ip.is_loopback,
+        "the unspecified": ip.is_unspecified,
+    }
+    for kind, applies in kinds.items():
+        if applies:
+            raise HostError(f"{address} is {kind} address: give a host's address, as in 10.32.0.5/12")
 
 
 def check_mtu(bridge: Link, mtu: int | None) -> None:

@@ -314,12 +314,20 @@ def test_an_interface_that_is_not_ours_is_left_alone(pair: Pair) -> None:
     assert set(links(pair.container)) == {"lo", "ethwe", "else"}
 
 
+@pytest.fixture
+def unchecked(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lets a multicast address reach the kernel, which refuses it in the middle of an attach."""
+    monkeypatch.setattr("weave_py.bridge.ports.attach._check_unicast", lambda address: None)
+
+
+@pytest.mark.usefixtures("unchecked")
 def test_a_failed_attach_leaves_nothing(pair: Pair) -> None:
     with pytest.raises(HostError, match="unable to attach"):
         pair.attach(ONE, GROUP)
     assert pair.is_clean()
 
 
+@pytest.mark.usefixtures("unchecked")
 def test_failed_second_attach_rolls_back_only_its_own_addresses(pair: Pair) -> None:
     pair.attach(ONE)
     before = pair.rules()
