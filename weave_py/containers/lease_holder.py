@@ -189,8 +189,7 @@ def _list_container_uses(ident: str, descriptor: int) -> list[Use]:
     with as_host_error("unable to read the addresses of containers"):
         return netns.run_in_namespace(descriptor, list_inside) + [
             Use(cidr, sanitise_text(found.interface), sanitise_text(shorten_id(found.ident)))
-            for found in scan_bridge(find_bridge())
-            if found.ident not in other_holders
+            for found in scan_bridge(find_bridge(), omitted=other_holders)
             for cidr in (*found.cidrs, *found.bridge_cidrs)
         ]
 

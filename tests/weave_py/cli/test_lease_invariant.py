@@ -22,6 +22,7 @@ from tests.clusters import cluster
 from tests.namespaces import namespace, run, within
 from tests.weave_py.cni.plugin import Plugin
 from weave_py.bridge.ports import attach as veth
+from weave_py.bridge.ports import discovery
 from weave_py.bridge.ports.owners import EXPOSED
 from weave_py.console import client
 from weave_py.console.client import CliError
@@ -210,3 +211,11 @@ def test_unusable_address_is_refused_and_leaves_no_lease(host: Host) -> None:
             within(host.router.host.namespace, partial(commands.attach, operand, host.holders[1]))
     assert host.list_leased() == host.list_used() == set()
     assert host.add(host.holders[1], "10.32.0.255/12", "10.32.1.1/31", "10.32.2.1/32")
+
+
+def test_detach_does_not_enter_the_containers_of_other_holders(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    _, container, other = host.holders
+    assert host.add(container) and host.add(other)
+    entered: list[object] = []
+    monkeypatch.setattr(discovery, "_read_veth_peers", lambda ports: entered.extend(ports) or ())
+    assert host.remove(container) and not entered

@@ -80,14 +80,16 @@ class _NamespaceEntry:
     pids: list[int] = field(default_factory=list)
 
 
-def scan_bridge(bridge: str, proc: str = "/proc") -> list[AttachedContainer]:
+def scan_bridge(bridge: str, proc: str = "/proc", omitted: Collection[str] = ()) -> list[AttachedContainer]:
     """Return this host, if it has the bridge, then the containers by port name. Takes milliseconds for 100 processes.
 
     `proc` is where the host's processes are visible. A namespace is found if it has a name or a visible process.
+    `omitted` are identifiers to leave out, which saves entering their namespaces.
     """
     link = get_link(bridge)
-    attached = _add_invisible_pods(bridge, list_containers(bridge, proc))
-    if link is None:
+    found = _add_invisible_pods(bridge, list_containers(bridge, proc, omitted=omitted))
+    attached = [container for container in found if container.ident not in omitted]
+    if link is None or EXPOSED in omitted:
         return attached
     host = AttachedContainer(
         EXPOSED, bridge, f"{proc}/self/ns/net", None, bridge, link.mac, tuple(list_addresses(link.index))
@@ -125,7 +127,10 @@ def _add_invisible_pods(bridge: str, attached: list[AttachedContainer]) -> list[
 
 
 def list_containers(
-    bridge: str, proc: str = "/proc", port_filter: Callable[[Link], bool] = lambda port: True
+    bridge: str,
+    proc: str = "/proc",
+    port_filter: Callable[[Link], bool] = lambda port: True,
+    omitted: Collection[str] = (),
 ) -> list[AttachedContainer]:
     """Return the containers on the bridge, ordered by port name. `port_filter` selects the ports to examine."""
     ports_by_nsid: dict[int, list[Link]] = {}
@@ -136,7 +141,7 @@ def list_containers(
     for namespace in _list_namespaces(proc) if ports_by_nsid else ():
         # The process may have exited, and its namespace may be gone with it.
         with contextlib.suppress(HostError, OSError):
-            attached += _scan_namespace(namespace, ports_by_nsid, proc)
+            attached += _scan_namespace(namespace, ports_by_nsid, proc, omitted)
     return sorted(attached, key=lambda container: container.port)
 
 
@@ -215,7 +220,7 @@ def _find_namespace(target: str) -> _NamespaceEntry:
 
 
 def _scan_namespace(
-    namespace: _NamespaceEntry, ports_by_nsid: dict[int, list[Link]], proc: str
+    namespace: _NamespaceEntry, ports_by_nsid: dict[int, list[Link]], proc: str, omitted: Collection[str]
 ) -> list[AttachedContainer]:
     """Return the containers in one namespace, and remove their ports from `ports_by_nsid`."""
     with Path(namespace.path).open("rb") as file:
@@ -223,8 +228,12 @@ def _scan_namespace(
         if nsid is None or nsid not in ports_by_nsid:
             return []
         ports = ports_by_nsid.pop(nsid)
+        pods = [parse_pod_alias(port.alias) for port in ports]
+        ident = "" if all(pods) else _identify_container(namespace, proc)
+        ports = [port for port, pod in zip(ports, pods, strict=True) if (pod.ident if pod else ident) not in omitted]
+        if not ports:
+            return []
         peers = netns.run_in_namespace(file.fileno(), lambda: list(_read_veth_peers(ports)))
-    ident = "" if all(parse_pod_alias(port.alias) for port in ports) else _identify_container(namespace, proc)
     pid = min(namespace.pids, default=None)
     attached = []
     for port, link, cidrs, bridge_cidrs in peers:
