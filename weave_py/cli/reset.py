@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from weave_py.bridge.expose import remove_address
 from weave_py.bridge.find import find_bridge
 from weave_py.cli import launch
+from weave_py.cni.spool import LINK_SUFFIX
 from weave_py.console.client import (
     CliError,
     NoRouterError,
@@ -102,5 +103,6 @@ def _remove_state(db_prefix: str) -> None:
     for directory in (launch.get_run_dir(), Path(db_prefix).parent):
         with contextlib.suppress(OSError):
             (directory / launch.SOCKET_NAME).unlink(missing_ok=True)
+            (directory / (launch.SOCKET_NAME + LINK_SUFFIX)).unlink(missing_ok=True)
             (directory / launch.LOCK_NAME).unlink(missing_ok=True)
             directory.rmdir()

@@ -44,7 +44,6 @@ static struct {
 static char response_body[2 * RESPONSE_LIMIT];
 /* The deadlines, in now_ms, for the response and for a restarting router to listen. */
 static int64_t deadline, connect_deadline;
-extern char **environ;
 
 static int64_t now_ms(void)
 {
@@ -146,11 +145,10 @@ static int wait_ready(int connection, short events)
 static int connect_router(const char *path)
 {
     struct sockaddr_un address = {.sun_family = AF_UNIX};
-    if (strlen(path) >= sizeof address.sun_path) {
+    if (snprintf(address.sun_path, sizeof address.sun_path, "%s", path) >= (int)sizeof address.sun_path) {
         errno = ENAMETOOLONG;
         return -1;
     }
-    strcpy(address.sun_path, path);
     int connection = socket(AF_UNIX, SOCK_STREAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0);
     while (connection >= 0 && connect(connection, (struct sockaddr *)&address, sizeof address) < 0) {
         /* EAGAIN means that the router's listen backlog is full; other errors mean that no router listens. */
@@ -207,16 +205,14 @@ static void call_router(const char *path, int namespace)
 {
     struct response_header response;
     int connection = connect_router(path);
-    if (connection < 0)
+    if (connection < 0 || send_request(connection, namespace) || receive_all(connection, (char *)&response, sizeof response))
         return;
-    if (send_request(connection, namespace) == 0 && receive_all(connection, (char *)&response, sizeof response) == 0) {
-        if (response.stdout_size > RESPONSE_LIMIT || response.stderr_size > RESPONSE_LIMIT || response.status > 255)
-            errno = EPROTO;
-        else if (receive_all(connection, response_body, response.stdout_size + response.stderr_size) == 0) {
-            int printed = write_all(1, response_body, response.stdout_size);
-            write_all(2, response_body + response.stdout_size, response.stderr_size);
-            exit(printed < 0 && response.status == 0 ? 1 : (int)response.status);
-        }
+    if (response.stdout_size > RESPONSE_LIMIT || response.stderr_size > RESPONSE_LIMIT || response.status > 255)
+        errno = EPROTO;
+    else if (receive_all(connection, response_body, response.stdout_size + response.stderr_size) == 0) {
+        int printed = write_all(1, response_body, response.stdout_size);
+        write_all(2, response_body + response.stdout_size, response.stderr_size);
+        exit(printed < 0 && response.status == 0 ? 1 : (int)response.status);
     }
 }
 
@@ -234,14 +230,14 @@ static uint64_t hash_spool_name(void)
     return hash;
 }
 
-static int spool_release(const char *directory)
+static int spool_release(const char *directory, int open_flags)
 {
     char temporary[32], final[32];
-    int count = 0;
     snprintf(temporary, sizeof temporary, ".%d", (int)getpid());
     snprintf(final, sizeof final, "%016llx", (unsigned long long)hash_spool_name());
     mkdir(directory, 0700);
-    DIR *listing = opendir(directory);
+    int count = 0, descriptor = open(directory, O_RDONLY | O_DIRECTORY | O_CLOEXEC | open_flags);
+    DIR *listing = descriptor < 0 ? NULL : fdopendir(descriptor);
     if (!listing || fchdir(dirfd(listing)) < 0)
         return -1;
     while (readdir(listing))
@@ -290,8 +286,13 @@ int main(void)
         return 0;
     if (strcmp(command, "DEL") != 0)
         fail(is_status ? NOT_AVAILABLE : TRY_AGAIN_LATER, NO_RESPONSE "is it running on this node?", path, reason);
-    const char *directory = getenv_or("WEAVE_CNI_SPOOL", "/var/lib/weave/cni");
-    if (spool_release(directory) < 0)
+    /* The router's link names its spool. Others may write beside the socket, so only a directory "cni" counts. */
+    char link[4096], target[4096] = "";
+    snprintf(link, sizeof link, "%s.spool", path);
+    int is_linked = readlink(link, target, sizeof target - 1) > 0 && access(link, F_OK) == 0 &&
+                    strcmp(basename(target), "cni") == 0;
+    const char *directory = getenv_or("WEAVE_CNI_SPOOL", is_linked ? target : "/var/lib/weave/cni");
+    if (spool_release(directory, directory == target ? O_NOFOLLOW : 0) < 0)
         fail(TRY_AGAIN_LATER, NO_RESPONSE "unable to leave the release in %s: %s", path, reason, directory, strerror(errno));
     fprintf(stderr, "weave-cni: " NO_RESPONSE "the release waits for it in %s\n", path, reason, directory);
     return 0;

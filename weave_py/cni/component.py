@@ -21,7 +21,7 @@ from weave_py.cni.networks import LeaseNetworks
 from weave_py.cni.policy_client import PolicyClient
 from weave_py.cni.server import CniServer
 from weave_py.cni.service import CniService
-from weave_py.cni.spool import DIRECTORY, Spool
+from weave_py.cni.spool import DIRECTORY, LINK_SUFFIX, Spool
 from weave_py.config.settings import Settings
 from weave_py.containers.vacancies import Vacancies
 from weave_py.http.listeners import open_unix_listener
@@ -50,7 +50,10 @@ class Pods(Component):
         on_attached: Callable[[str], None],
         create_http_server: Callable[[], HttpServer],
         log: logging.Logger,
+        *,
+        is_node: bool,
     ) -> None:
+        self._is_node = is_node
         self._path = settings.socket_path
         self._expects_policy = settings.expect_npc
         self._ipam = ipam
@@ -59,14 +62,14 @@ class Pods(Component):
         self._create_http_server = create_http_server
         self._gateway_lock = asyncio.Lock()
         self.filters = PodFilters(exposure.bridge, log, find_mac_owner, exposure.families)
-        spool = Spool(Path(store.path).absolute().parent / DIRECTORY)
+        self._spool = Spool(Path(store.path).absolute().parent / DIRECTORY)
         policy = PolicyClient() if settings.expect_npc else None
         self._networks = LeaseNetworks(store, log)
         self._service = CniService(
             exposure.bridge,
             ipam,
             self._choose_gateway,
-            spool,
+            self._spool,
             self._networks,
             log,
             self.filters,
@@ -88,10 +91,22 @@ class Pods(Component):
             raise StartError(str(error)) from error
         except OSError as error:
             raise StartError(f"unable to listen for HTTP control messages on {self._path}: {error}") from error
+        self._publish_spool()
         http = self._create_http_server()
         serve_http = partial(asyncio.get_running_loop().connect_accepted_socket, http)
         self._servers = CniServer(listener, self._service.handle_request, serve_http, self._log), http
         self._log.info("Listening for HTTP control messages and CNI on %s", self._path)
+
+    def _publish_spool(self) -> None:
+        """Tell the shim where DEL waits while we are stopped, which depends on `--db-prefix`."""
+        link = Path(self._path + LINK_SUFFIX)
+        try:
+            link.unlink(missing_ok=True)
+            # On Kubernetes our path is not the host's, and the shim's default is mounted there.
+            if not self._is_node:
+                self._spool.publish(link)
+        except OSError as error:
+            self._log.warning("[cni] unable to create %s, so DEL may fail while the router is stopped: %s", link, error)
 
     def list_tasks(self) -> Tasks:
         assert self._servers is not None, "tasks begin after the start"

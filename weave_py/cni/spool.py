@@ -13,15 +13,22 @@ from weave_py.cni import wire
 
 # The name of the directory, which is next to the router's state file.
 DIRECTORY = "cni"
+# With the path of the router's socket, the path of the link to that directory.
+LINK_SUFFIX = ".spool"
 _NAME_DIGITS = 16
 _HEX_DIGITS = frozenset("0123456789abcdef")
 
 
 class Spool:
-    """The spool directory, which is created for the first release."""
+    """The spool directory, which is created when it is first needed."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
+
+    def publish(self, link: Path) -> None:
+        """Create a symbolic link by which the shim finds this directory. Raises OSError."""
+        self._directory.mkdir(mode=0o700, exist_ok=True)
+        link.symlink_to(self._directory.resolve())
 
     def store(self, request: wire.ShimRequest) -> None:
         """Store a release. Raises OSError."""

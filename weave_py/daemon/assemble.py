@@ -42,6 +42,7 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
             containers.watch_cni_port,
             api.create_control_server,
             log,
+            is_node=core.is_node,
         )
     restorers = [*datapaths.restorers, core.raw_sockets.restore_programs, *([pods.filters.restore] if pods else [])]
 

@@ -341,7 +341,9 @@ def test_restarted_router_completes_a_spooled_release(node: Cluster, plugin: Plu
     with namespace() as pod:
         result = plugin.add("z1", pod)
         router.stop(kill=True)
-        assert "the release waits for it" in plugin.delete("z1", pod).notes
+        # A runtime does not know the router's --db-prefix.
+        done = plugin.delete("z1", pod, more={"WEAVE_CNI_SPOOL": ""})
+        assert f"the release waits for it in {plugin.spool}" in done.notes
         assert f"alias weave-cni weave z1 eth0 {result['ips'][0]['address']}" in links(host(node))
         node.start(1, [], "--socket", str(plugin.socket))
         await_clean(node, "z1")

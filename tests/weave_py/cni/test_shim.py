@@ -153,6 +153,14 @@ def test_del_without_a_router_is_spooled(plugin: Plugin) -> None:
     assert (request.configuration, request.netns_error) == (b"{}", "no such file or directory")
 
 
+def test_link_to_the_spool_cannot_lead_on_to_another_directory(plugin: Plugin, tmp_path: Path) -> None:
+    plugin.spool.mkdir()
+    (tmp_path / "cni").symlink_to(plugin.spool)
+    Path(f"{plugin.socket}.spool").symlink_to(tmp_path / "cni")
+    assert plugin.call("DEL", "c1", more={"WEAVE_CNI_SPOOL": ""}).document["code"] == 11
+    assert not os.listdir(plugin.spool)
+
+
 def test_del_fails_when_the_spool_has_too_many_files(plugin: Plugin) -> None:
     plugin.spool.mkdir()
     for number in range(4100):
