@@ -1,0 +1,324 @@
+"""Builds this host's firewall rules from a plan.
+
+They are in the table `inet weave`, with a base chain for each hook that needs one, and a comment identifies each rule.
+A chain of type nat makes the kernel track all connections of the host, so there is none until an address is exposed.
+If conntrack is active, VXLAN is exempted (notrack): its source port is a hash of the inner flow, so tracking would cost
+time for every frame and fill the conntrack table with flows that never get a reply. An accept in our table does not
+overrule a drop in another table; `weave_py.bridge.firewall.forward_chain` handles those.
+
+The mesh's ports are closed to containers, both on this host and, as their packets leave it, on other hosts. Peers trust
+a frame because of the host that it comes from, and with source NAT a container could spoof its host. The rule matches
+the kind of the input interface, so it covers bridges that do not exist yet; `weave_py.bridge.firewall.underlay_bridges`
+finds the exceptions. `weave_py.bridge.firewall.tunnel_guard` closes the peers' ports to this host's processes.
+
+In an encrypted mesh, a host routes into the overlay only for the networks that its operator has named, since
+their machines need no password.
+"""
+
+from collections.abc import Iterator
+from itertools import product
+
+from linux.nft import expressions as nf
+from linux.nft.ruleset import ChainType, Hook
+from weave_py.bridge.firewall import nat_rules, router_cgroup, socket_rules, tunnel_guard
+from weave_py.bridge.firewall.forward_chain import AcceptRule
+from weave_py.bridge.firewall.plan import FirewallPlan, PlannedRule
+
+INPUT, FORWARD, NAT = "input", "forward", "postrouting"
+PREROUTING, OUTPUT, UNROUTABLE = "prerouting", "output", "nowhere"
+# The regular chain for packets from a bridge to the mesh's ports.
+FROM_BRIDGES = "from_bridges"
+# The regular chain for packets that this host routes into the overlay.
+INTO_MESH = "into_mesh"
+# The regular chain for packets with a pod's source that arrive on another interface than the bridge.
+OFF_BRIDGE = "off_bridge"
+FROM_CLUSTERS, FROM_SOCKETS = "from_clusters", "from_sockets"
+_RAW_PRIORITY, _MANGLE_PRIORITY = -300, -150
+HOOKS = {
+    PREROUTING: (Hook.PREROUTING, _RAW_PRIORITY, ChainType.FILTER),
+    OUTPUT: (Hook.OUTPUT, _RAW_PRIORITY, ChainType.FILTER),
+    # After conntrack, and before the DNAT rules of node ports and host ports.
+    FROM_CLUSTERS: (Hook.PREROUTING, _MANGLE_PRIORITY, ChainType.FILTER),
+    # After the DNAT rules that translate a service's address to that of a pod.
+    UNROUTABLE: (Hook.PREROUTING, 0, ChainType.FILTER),
+    INPUT: (Hook.INPUT, 0, ChainType.FILTER),
+    FORWARD: (Hook.FORWARD, 0, ChainType.FILTER),
+    NAT: (Hook.POSTROUTING, 100, ChainType.NAT),
+    # Before other programs' rules that set a priority.
+    FROM_SOCKETS: (Hook.POSTROUTING, _RAW_PRIORITY, ChainType.FILTER),
+}
+MESH_PORTS = "mesh_ports"
+DROP_COUNTER, ROUTING_COUNTER = "to_mesh_ports", "not_routed"
+_LOOPBACK = "127.0.0.1"
+_DNS_PORT = 53
+# MAC addresses and masks: those that IEEE 802.1D reserves, and all group addresses.
+_BRIDGE_GROUPS, _GROUPS = ("0180c2000000", "fffffffffff0"), ("010000000000", "010000000000")
+UNEXPOSED = "{} is not exposed"
+
+
+def build_chains(plan: FirewallPlan) -> dict[str, tuple[PlannedRule, ...]]:
+    cgroups = router_cgroup.list_digests() if plan.distrusts_net_raw and plan.mesh_port is not None else ()
+    return {
+        FROM_BRIDGES: tuple(_filter_bridges(plan)),
+        **socket_rules.build_regular_chains(plan, cgroups),
+        INTO_MESH: tuple(_filter_routed(plan)),
+        OFF_BRIDGE: tuple(_filter_pod_sources(plan)),
+        PREROUTING: tuple(_build_prerouting(plan)),
+        OUTPUT: tuple(_build_output(plan, knows_cgroup=bool(cgroups))),
+        FROM_SOCKETS: tuple(socket_rules.filter_sockets(plan)),
+        FROM_CLUSTERS: tuple(_filter_clusters(plan)),
+        UNROUTABLE: tuple(_build_unroutable(plan)),
+        INPUT: tuple(_build_input(plan)),
+        FORWARD: tuple(_build_forward(plan)),
+        NAT: tuple(nat_rules.build_nat(plan)),
+    }
+
+
+def build_accepts(plan: FirewallPlan) -> tuple[AcceptRule, ...]:
+    """Return the rules for other programs' FORWARD chains. With network policy, they accept whatever its table does."""
+    bridge = plan.bridge
+    if plan.expect_npc:
+        inbound = [AcceptRule("what network policy let pass", bridge, enters=True)]
+    else:
+        inbound = [AcceptRule("between containers", bridge, within=True)]
+        networks = map(str, (*plan.list_networks(), *plan.list_networks6()))
+        inbound += [AcceptRule(f"to {net}", bridge, enters=True, destination=net) for net in networks]
+    replies = AcceptRule("answers to containers", bridge, enters=True, established=True)
+    return (*inbound, AcceptRule("from containers", bridge, leaves=True), replies)
+
+
+def _build_notrack(plan: FirewallPlan, between_hosts: nf.Expression) -> Iterator[PlannedRule]:
+    if plan.vxlan_port is not None and plan.tracking:
+        vxlan = nf.destination_port(nf.TransportProtocol.UDP, plan.vxlan_port)
+        yield PlannedRule(f"untracked VXLAN, port {plan.vxlan_port}", (vxlan, between_hosts, nf.notrack()))
+
+
+def _build_prerouting(plan: FirewallPlan) -> Iterator[PlannedRule]:
+    off_bridge = nf.in_interface(plan.bridge, negate=True)
+    yield from _refuse_flooded_unicast(plan)
+    for net in _list_confined_networks(plan):
+        yield PlannedRule(f"{net} off the bridge", (off_bridge, nf.ip_source(net), nf.jump(OFF_BRIDGE)))
+    # This comes last, since it gives a packet the state by which OFF_BRIDGE recognises the host's own.
+    yield from _build_notrack(plan, off_bridge)
+
+
+def _list_confined_networks(plan: FirewallPlan) -> list[str]:
+    """Return the networks whose packets are checked if they arrive on another interface than the bridge."""
+    networks = (*plan.list_networks(), *plan.list_networks6())
+    return list(map(str, networks)) if plan.is_node else []
+
+
+def _filter_pod_sources(plan: FirewallPlan) -> Iterator[PlannedRule]:
+    """Drop the packets that this node would route into the tunnel as a pod's (reverse path filter, RFC 3704)."""
+    if not _list_confined_networks(plan):
+        return
+    refuse = (nf.counter(), nf.drop())
+    # Conntrack has not run yet, so only a packet that has passed the hook OUTPUT has a state.
+    is_injected = (nf.in_interface("lo"), nf.ct_state(nf.ConntrackState.INVALID), nf.from_this_host(negate=True))
+    yield PlannedRule("written to lo", (*is_injected, *refuse))
+    # A load balancer in one of these networks may return a pod's packet unchanged.
+    if plan.no_masq_to:
+        return
+    masqueraded = set(map(str, (*plan.list_masqueraded(), *plan.list_networks6(masqueraded=True))))
+    for net in _list_confined_networks(plan):
+        if net not in masqueraded:
+            yield PlannedRule(f"{net} is routed", (nf.ip_source(net), nf.return_to_caller()))
+    # The underlay may use a part of the pods' range, which then has a route of its own.
+    refuse_forged = (nf.source_behind(plan.bridge), *refuse)
+    for bridge in plan.underlay.bridges:
+        yield PlannedRule(f"from machines on {bridge.name!a}", (nf.in_interface(bridge.name), *refuse_forged))
+    yield PlannedRule("from a bridge that may be joined", (nf.in_interface_kind("bridge"), nf.return_to_caller()))
+    yield PlannedRule("from other machines", refuse_forged)
+
+
+def _refuse_flooded_unicast(plan: FirewallPlan) -> Iterator[PlannedRule]:
+    """The host's copy of a frame to a group confirms its conntrack entry before a policy can deny the pod its node."""
+    if plan.expect_npc:
+        flooded = (nf.to_macs(*_GROUPS), nf.in_interface(plan.bridge))
+        yield PlannedRule("unicast to this host in a flood", (*flooded, nf.to_this_host(), nf.drop()))
+
+
+def _build_output(plan: FirewallPlan, *, knows_cgroup: bool) -> Iterator[PlannedRule]:
+    """Packets to an alias leave by the bridge on which they came, which makes the kernel send ICMP redirects.
+
+    A pod that obeyed one would keep using a failed gateway for minutes. The sysctl cannot be cleared for one interface
+    alone. IPv6 sends no redirect to a global address (RFC 4861, section 8).
+    """
+    yield from _build_notrack(plan, nf.out_interface(plan.bridge, negate=True))
+    yield from socket_rules.refuse_container_sources(plan)
+    yield from _set_tunnel_dscp(plan)
+    # IPVS sends what it has translated through this hook. The host itself sends from `::` only to groups.
+    unicast = nf.ip_destination(nat_rules.MULTICAST_RANGES[6], negate=True)
+    yield from _refuse_on_link_clients(plan, unicast + nf.from_this_host(negate=True))
+    if plan.aliases:
+        redirects = (nf.icmp(4, socket_rules.ICMP_REDIRECT), nf.out_interface(plan.bridge))
+        yield PlannedRule("redirects to a gateway", (*redirects, nf.drop()))
+    yield from socket_rules.select_datagrams(plan, knows_cgroup=knows_cgroup)
+
+
+def _set_tunnel_dscp(plan: FirewallPlan) -> Iterator[PlannedRule]:
+    """One rule covers all kinds of VXLAN device. eBPF encapsulates no flow whose outer header a rule changes."""
+    if plan.dscp and plan.mesh_port is not None:
+        for (packets, match), version in product(tunnel_guard.match_own_datagrams(plan.bridge, plan.mesh_port), (4, 6)):
+            yield PlannedRule(f"DSCP {plan.dscp} for {packets}, IPv{version}", (match, nf.set_dscp(version, plan.dscp)))
+
+
+def _refuse_on_link_clients(plan: FirewallPlan, is_translated: nf.Expression) -> Iterator[PlannedRule]:
+    """kube-proxy masquerades sources outside the pods' range, so they would pass other nodes' policies as this node.
+
+    A router must not forward these sources (RFC 4291, 2.5.2 and 2.5.6), but br_netfilter and IPVS do so after DNAT.
+    """
+    # Matching a translation starts conntrack, which a host without NAT is spared.
+    may_translate = plan.tracking or plan.exposed or plan.exposed6
+    for source in nat_rules.ON_LINK_SOURCES if plan.expect_npc and may_translate else ():
+        to_pod = (nf.ip_source(source), nf.out_interface(plan.bridge), is_translated)
+        yield PlannedRule(f"{source} through a Service", (*to_pod, nf.counter(), nf.drop()))
+
+
+def _filter_clusters(plan: FirewallPlan) -> Iterator[PlannedRule]:
+    """Accept an alias as the source only from the bridge, and at this host itself only in replies.
+
+    The node of a new gateway picks connections up in their middle, but not at a FIN or a reset. Conntrack finds such a
+    segment invalid, and kube-proxy would drop it and all its retransmissions, so it is marked as untracked instead.
+    """
+    is_closing = nf.tcp_flags(nf.TcpFlag(0), nf.TcpFlag.FIN | nf.TcpFlag.RST, negate=True)
+    unknown_close = (is_closing, nf.ct_state(nf.ConntrackState.INVALID))
+    unsolicited = nf.ct_state(nf.ConntrackState.NEW | nf.ConntrackState.INVALID | nf.ConntrackState.UNTRACKED)
+    for alias in map(str, plan.aliases):
+        source = nf.ip_source(alias)
+        yield PlannedRule(f"{alias} from elsewhere", (source, nf.in_interface(plan.bridge, negate=True), nf.drop()))
+        yield PlannedRule(f"{alias} to this host", (source, unsolicited, nf.to_other_host(negate=True), nf.drop()))
+        yield PlannedRule(f"unknown close from {alias}", (*unknown_close, source, nf.notrack()))
+        yield PlannedRule(f"unknown close to {alias}", (*unknown_close, nf.ip_destination(alias), nf.notrack()))
+
+
+def _match_mesh_ports(plan: FirewallPlan) -> Iterator[PlannedRule]:
+    """Each rule begins with its cheapest test, the port number, since every bridged packet meets it."""
+    if plan.mesh_port is not None:
+        in_set = nf.in_set((nf.PacketField.PROTOCOL, nf.PacketField.DESTINATION_PORT), MESH_PORTS)
+        for port in (plan.mesh_port, plan.mesh_port + 1):
+            matches = (nf.port(port), nf.in_interface_kind("bridge"), in_set)
+            yield PlannedRule(f"mesh port {port}, from bridges", (*matches, nf.jump(FROM_BRIDGES)))
+
+
+def _filter_bridges(plan: FirewallPlan) -> Iterator[PlannedRule]:
+    """Drop packets from a bridge to the mesh's ports, unless they come from a peer or go to a container.
+
+    With br_netfilter, frames that stay on one bridge also pass the forward hook. At the input hook, there is no output
+    interface.
+    """
+    if plan.mesh_port is None:
+        return
+    refuse = (nf.named_counter(DROP_COUNTER), nf.drop())
+    names = [bridge.name for bridge in plan.underlay.bridges]
+    for name in names:
+        yield PlannedRule(f"from the underlay on {name!a}", (nf.in_interface(name), nf.return_to_caller()))
+    for name, address in plan.underlay.peers:
+        yield PlannedRule(
+            f"from peer {address} on {name!a}",
+            (nf.in_interface(name), nf.ip_source(address), nf.return_to_caller()),
+        )
+    for name in (plan.bridge, *names):
+        yield PlannedRule(
+            f"to hosts on {name!a}", (nf.out_interface(name), nf.in_interface(name, negate=True), *refuse)
+        )
+    for name, address in plan.underlay.peers:
+        routed = (nf.out_interface(name), nf.in_interface(name, negate=True))
+        yield PlannedRule(f"to peer {address} on {name!a}", (*routed, nf.ip_destination(address), *refuse))
+    yield PlannedRule("between containers", (nf.out_interface_kind("bridge"), nf.return_to_caller()))
+    yield PlannedRule("to this host and others", refuse)
+
+
+def _build_input(plan: FirewallPlan) -> Iterator[PlannedRule]:
+    if plan.mesh_port is not None:
+        # A bridge leaves such a frame to its port, where no rule that names the bridge sees it. No IP packet needs one.
+        yield PlannedRule("past the bridge", (nf.to_macs(*_BRIDGE_GROUPS), nf.drop()))
+        for packets, match in tunnel_guard.match_arrivals_off_link(plan.mesh_port):
+            yield PlannedRule(packets, (match, nf.counter(), nf.drop()))
+        packets, match = tunnel_guard.match_containers_to_other_ports(plan.mesh_port)
+        yield PlannedRule(f"from bridges {packets}", (match, nf.jump(FROM_BRIDGES)))
+    yield from _match_mesh_ports(plan)
+    if plan.control_port is not None:
+        control_port = (
+            nf.ip_destination(_LOOPBACK),
+            nf.destination_port(nf.TransportProtocol.TCP, plan.control_port),
+        )
+        from_elsewhere = (*control_port, nf.from_this_host(negate=True))
+        yield PlannedRule(f"control port {plan.control_port}, from elsewhere", (*from_elsewhere, nf.drop()))
+    dns_only = plan.get_dns_only_address()
+    if dns_only is None:
+        return
+    from_bridge = nf.in_interface(plan.bridge)
+    for protocol in nf.TransportProtocol:
+        dns_query = (nf.ip_destination(str(dns_only.ip)), nf.destination_port(protocol, _DNS_PORT))
+        yield PlannedRule(f"DNS at {dns_only.ip}, {protocol.name.lower()}", (from_bridge, *dns_query, nf.accept()))
+    for net in plan.list_networks():
+        yield PlannedRule(f"from {net}", (from_bridge, nf.ip_source(str(net)), nf.accept()))
+    yield PlannedRule(UNEXPOSED.format(dns_only.network), (from_bridge, nf.ip_source(str(dns_only.network)), nf.drop()))
+
+
+def _build_forward(plan: FirewallPlan) -> Iterator[PlannedRule]:
+    to_bridge, from_bridge = nf.out_interface(plan.bridge), nf.in_interface(plan.bridge)
+    yield from _match_mesh_ports(plan)
+    for packets, match in tunnel_guard.match_containers_to_peers(plan.bridge) if plan.mesh_port is not None else ():
+        yield PlannedRule(f"from bridges {packets}", (match, nf.jump(FROM_BRIDGES)))
+    yield from _refuse_on_link_clients(plan, nf.ct_state(nf.ConntrackState.NEW) + nf.ct_has_dnat())
+    yield from _isolate_docker_bridge(plan)
+    if plan.restricts_routing:
+        routed = (nf.in_interface(plan.bridge, negate=True), to_bridge)
+        yield PlannedRule("routed into the overlay", (*routed, nf.jump(INTO_MESH)))
+    dns_only = plan.get_dns_only_address()
+    if dns_only is None:
+        return
+    for net in plan.list_networks():
+        yield PlannedRule(f"from {net}", (from_bridge, nf.ip_source(str(net)), nf.accept()))
+        yield PlannedRule(f"to {net}", (to_bridge, nf.ip_destination(str(net)), nf.accept()))
+    net = dns_only.network
+    outbound = (from_bridge, nf.out_interface(plan.bridge, negate=True), nf.ip_source(str(net)))
+    inbound = (to_bridge, nf.in_interface(plan.bridge, negate=True), nf.ip_destination(str(net)))
+    yield PlannedRule(f"{net} is not exposed, out", (*outbound, nf.drop()))
+    yield PlannedRule(f"{net} is not exposed, in", (*inbound, nf.drop()))
+
+
+def _isolate_docker_bridge(plan: FirewallPlan) -> Iterator[PlannedRule]:
+    """Drop packets from Docker's default bridge, except requests to a published port and replies from one."""
+    if plan.docker is None or plan.docker.name == plan.bridge:
+        return
+    name, crosses = f"Docker's {plan.docker.name!a}", nf.in_interface(plan.docker.name) + nf.out_interface(plan.bridge)
+    # On a node, DNAT also leads to Services that are not published, so only replies pass.
+    published = nf.ct_has_dnat() + nf.ct_is_reply() if plan.is_node else nf.ct_has_dnat()
+    for net in map(str, (*plan.list_networks(), *plan.list_networks6())):
+        yield PlannedRule(
+            f"published ports, {name} to {net}", (crosses, nf.ip_destination(net), published, nf.accept())
+        )
+    yield PlannedRule(f"{name} to the overlay", (crosses, nf.drop()))
+
+
+def _filter_routed(plan: FirewallPlan) -> Iterator[PlannedRule]:
+    """Drop what other machines send into the overlay. A DNAT rule is the operator's consent."""
+    if not plan.restricts_routing:
+        return
+    refuse = (nf.named_counter(ROUTING_COUNTER), nf.drop())
+    if plan.tracks_routed:
+        # Not every established packet: a connection from a network must end when that is no longer named.
+        yield PlannedRule("replies", (nf.ct_is_reply(), nf.return_to_caller()))
+        yield PlannedRule("related packets", (nf.ct_state(nf.ConntrackState.RELATED), nf.return_to_caller()))
+        yield PlannedRule("related connections", (nf.ct_is_expected(), nf.return_to_caller()))
+        yield PlannedRule("forwarded ports", (nf.ct_has_dnat(), nf.return_to_caller()))
+    for net in map(str, plan.route_from or ()):
+        yield PlannedRule(f"from {net}", (nf.ip_source(net), nf.return_to_caller()))
+    for bridge in plan.underlay.bridges:
+        yield PlannedRule(f"from machines on {bridge.name!a}", (nf.in_interface(bridge.name), *refuse))
+    yield PlannedRule("from this host's containers", (nf.in_interface_kind("bridge"), nf.return_to_caller()))
+    yield PlannedRule("from other machines", refuse)
+
+
+def _build_unroutable(plan: FirewallPlan) -> Iterator[PlannedRule]:
+    """Reset IPv6 connections for which this host has no route, so that applications fall back to IPv4 at once.
+
+    Connections to another cluster are spared, since they survive a time without a gateway.
+    """
+    for alias in (str(alias) for alias in plan.aliases if alias.version == 6):
+        yield PlannedRule(f"to {alias}", (nf.ip_destination(alias), nf.return_to_caller()))
+    for net in map(str, plan.list_networks6()):
+        yield PlannedRule(f"{net} to nowhere", (nf.ip_source(net), nf.no_route(), nf.reset()))
