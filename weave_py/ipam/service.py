@@ -16,10 +16,10 @@ from ipaddress import IPv4Address
 from random import Random
 from typing import TYPE_CHECKING, Any
 
-from mesh.base.interfaces import Gossip, GossipError
+from mesh.base.interfaces import Gossip
 from mesh.base.names import UNKNOWN, PeerName
-from mesh.base.timers import Backoff, until_aligned_tick
-from weave_py.ipam import operations, status, wire
+from mesh.base.timers import until_aligned_tick
+from weave_py.ipam import operations, status
 from weave_py.ipam.allocator import Allocator
 from weave_py.ipam.gossip import receive_state, receive_unicast
 from weave_py.ipam.interfaces import (
@@ -38,14 +38,11 @@ from weave_py.ipam.operations import AllocatorCommand, Completion, Effect, Opera
 from weave_py.ipam.paxos import ElectorId
 from weave_py.ipam.ranges import Range, Subnet
 from weave_py.ipam.ring import Ring
-from weave_py.ipam.wire import MessageKind
+from weave_py.ipam.sender import Sender
 
 if TYPE_CHECKING:
     from weave_py.ipam.report_types import IpamReport
 
-# A router that has just started learns of the ring before it has a route to the owners, so it resends requests.
-_RESEND = Backoff(0.1, 0.8)
-_MAX_RESENDS = 4
 # At each tick, pending operations are retried and free counts are stored.
 _TICK_S = 5.0
 
@@ -98,14 +95,13 @@ class Ipam:
         self._log = log
         self._worker = ThreadPoolExecutor(1, "ipam-journal")
         self._loop = asyncio.get_running_loop()
-        self._gossip: Gossip | None = None
+        self._sender: Sender | None = None
         self._futures: dict[Operation, asyncio.Future[Cidr | None]] = {}
         self._committing: asyncio.Future[None] | None = None
         self._commit_handle: asyncio.Handle | None = None
         self._tick_timer: asyncio.TimerHandle | None = None
         # Why the last commit failed; empty if it did not.
         self.commit_error = ""
-        self._encoded: tuple[int, Ring, bytes] | None = None
         self._make_allocator = partial(
             Allocator, ElectorId(name, uid), nickname, universe, init or BootstrapMode(),
             mesh=mesh, rng=rng, log=log, lost=lost, reclaim=reclaim,
@@ -116,7 +112,8 @@ class Ipam:
     async def start(self, gossip: Gossip) -> None:
         """Load the stored state and start gossiping. Call it before the mesh starts. Raises JournalError."""
         saved = await self._loop.run_in_executor(self._worker, self._journal.load)
-        self._allocator, self._gossip = self._make_allocator(saved=saved), gossip
+        self._allocator = self._make_allocator(saved=saved)
+        self._sender = Sender(self._allocator, gossip, time.time, self._loop.call_later, self.schedule_commit)
         self._allocator.ledger.is_bound = self.is_bound
         self._update_owners()
         self._tick_timer = self._loop.call_later(_TICK_S, self._on_tick)
@@ -126,7 +123,7 @@ class Ipam:
         """Commit the last changes, fail all pending operations, and stop."""
         if self._tick_timer is not None:
             self._tick_timer.cancel()
-        if self._gossip is not None:
+        if self._sender is not None:
             self._allocator.ledger.report_free()
             self._start_commit()
             while self._committing is not None:
@@ -143,7 +140,7 @@ class Ipam:
     @property
     def ready(self) -> bool:
         """Whether there is a ring."""
-        return self._gossip is not None and bool(self._allocator.ledger.ring)
+        return self._sender is not None and bool(self._allocator.ledger.ring)
 
     @property
     def has_pending_allocations(self) -> bool:
@@ -407,14 +404,7 @@ class Ipam:
         return None
 
     def gossip(self) -> bytes | None:
-        return None if self._gossip is None else self._encode_state()
-
-    def _encode_state(self) -> bytes:
-        """Encode our state. With a ring it is cached for a second, since a round of gossip goes to many neighbours."""
-        now, ring = int(time.time()), self._allocator.ledger.committed
-        if self._encoded is None or self._encoded[0] != now or self._encoded[1] is not ring or not ring:
-            self._encoded = (now, ring, self._allocator.encode_state(now))
-        return self._encoded[2]
+        return None if self._sender is None else self._sender.encode_state()
 
     # --- commits ---
 
@@ -475,38 +465,12 @@ class Ipam:
         return self._allocator.roll_back(effects, reason)
 
     def _apply_effects(self, effects: list[Effect]) -> None:
-        state: bytes | None = None
-        has_broadcast = False
         for effect in effects:
             if isinstance(effect, Completion):
                 self._resolve_future(effect)
-                continue
-            assert self._gossip is not None, "start comes first"
-            if state is None:
-                state = self._encode_state()
-            if isinstance(effect, operations.Broadcast):
-                # Each message contains the whole committed state, so one is enough.
-                if not has_broadcast:
-                    self._gossip.broadcast(state)
-                has_broadcast = True
-            else:
-                self._send_unicast(self._gossip, effect, state)
-
-    def _send_unicast(self, gossip: Gossip, send: operations.Unicast, state: bytes, failures: int = 0) -> None:
-        if send.requested is None:
-            message = bytes((MessageKind.RING_UPDATE,)) + state
-        else:
-            message = wire.encode_request(send.kind, send.requested)
-        try:
-            gossip.unicast(send.peer, message)
-        except GossipError as error:
-            if send.requested is not None and send.requested.size > 1 and failures < _MAX_RESENDS:
-                delay = _RESEND.delay(failures + 1)
-                self._loop.call_later(delay, self._send_unicast, gossip, send, state, failures + 1)
-            else:
-                self._allocator.on_undeliverable(send, str(error))
-                if self._allocator.effects:
-                    self.schedule_commit()
+        if messages := [effect for effect in effects if not isinstance(effect, Completion)]:
+            assert self._sender is not None, "start comes first"
+            self._sender.send_messages(messages)
 
     def _resolve_future(self, answer: Completion) -> None:
         future = self._futures.get(answer.operation)
