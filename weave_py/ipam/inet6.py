@@ -51,8 +51,8 @@ def automatic_prefix(universe: Subnet, seeds: tuple[PeerName, ...]) -> IPv6Netwo
     return IPv6Network((b"\xfd" + hashlib.sha256(text.encode()).digest()[:5] + bytes(10), 64))
 
 
-def extract_ipv4(address: IPv6Address) -> IPv4Address:
-    """The IPv4 address from which an IPv6 address was derived, whatever its prefix."""
+def extract_ipv4(address: IPv4Address | IPv6Address) -> IPv4Address:
+    """The IPv4 address from which an IPv6 address was derived, whatever its prefix. An IPv4 address is unchanged."""
     return IPv4Address(int(address) % (1 << _RING_BITS))
 
 

@@ -12,6 +12,8 @@ from typing import NamedTuple, Protocol
 from mesh.base.names import PeerName, parse_peer_name
 
 CHANNEL = "IPallocation"
+# The holder of this host's addresses on the bridge.
+EXPOSED = "weave:expose"
 
 # It ends the description of a disputed range.
 DISPUTE_REMEDY = "restart these containers, so that they get other addresses"

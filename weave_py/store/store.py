@@ -17,6 +17,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from dns.interfaces import STATIC_CONTAINER
 from mesh.base.names import PeerName, format_peer_name
+from weave_py.ipam.inet6 import extract_ipv4
+from weave_py.ipam.interfaces import EXPOSED
 from weave_py.store.file import StateFile, StoreError, query_read_only
 from weave_py.store.schema import LATEST, OwnedCidrs, Value, checksum, migrate
 
@@ -35,8 +37,6 @@ _ADOPTED, _RELEASES, _CNI_HOLDERS = "adopted addresses", "last releases", "cni h
 _FLOATING, _CNI_NETWORKS = "floating addresses", "cni networks"
 _HANDED_BACK, _WEAVE_NET = "handed back", "weave net file"
 _DNS_ADDRESS = "address of names"
-# The holder of the host's own addresses and their names.
-_HOST = "weave:expose"
 
 
 class StoredName(NamedTuple):
@@ -460,7 +460,7 @@ def _forget_addresses(connection: sqlite3.Connection) -> None:
 
 
 def _read_host_leases(connection: sqlite3.Connection) -> set[int]:
-    rows = connection.execute("SELECT cidrs FROM owned WHERE ident = ?", (_HOST,))
+    rows = connection.execute("SELECT cidrs FROM owned WHERE ident = ?", (EXPOSED,))
     return {_parse_ring_number(cidr) for (cidrs,) in rows for cidr in cidrs.split()}
 
 
@@ -469,7 +469,7 @@ def _forget_host_addresses(connection: sqlite3.Connection, has_ended: Callable[[
     for table, column, condition in (
         ("exposed", "cidr", "1"),
         ("facts", "value", f"name = '{_FLAG}{_DNS_ADDRESS}'"),
-        ("names", "address", f"container = '{_HOST}'"),
+        ("names", "address", f"container = '{EXPOSED}'"),
     ):
         rows = connection.execute(f"SELECT {column} FROM {table} WHERE {condition}")
         ended = [row for row in rows if has_ended(_parse_ring_number(row[0]))]
@@ -478,7 +478,7 @@ def _forget_host_addresses(connection: sqlite3.Connection, has_ended: Callable[[
 
 def _parse_ring_number(address: str) -> int:
     """Return an IPv4 address as an integer; for an IPv6 address, the one from which it was derived."""
-    return int(ip_interface(address)) % (1 << 32)
+    return int(extract_ipv4(ip_interface(address).ip))
 
 
 def _upsert_row(connection: sqlite3.Connection, table: str, *values: Value) -> None:

@@ -8,8 +8,8 @@ behalf, so that interface is the user's, as after `weave attach`. The evidence i
 from enum import Enum, auto
 from ipaddress import IPv4Address, IPv6Address
 
-# The holder of this host's addresses on the bridge.
-EXPOSED = "weave:expose"
+from weave_py.ipam.interfaces import EXPOSED as EXPOSED
+
 # The prefix of the holders of Docker's endpoints.
 ENDPOINT_HOLDER_PREFIX = "docker:"
 _HOST_HOLDER_PREFIX = "weave:"
