@@ -43,18 +43,22 @@ def _split_operands(operands: Sequence[str], fqdn: str) -> tuple[list[str], str]
     return addresses, target or ""
 
 
-def _check_name(fqdn: str) -> None:
-    """Refuse a name that the router accepts, as Weave Net does, but that no query can have. Raises CliError."""
+def _encode_names(name: str, *alternatives: str) -> list[bytes]:
+    """Encode those spellings of a name that a query can have. Raises CliError if there is none."""
     from dns.message import encode_name
 
-    if encode_name(fqdn) is None:
-        raise CliError(f"{fqdn!r} is not a DNS name: each label has 1 to 63 bytes, and all have at most 253")
+    qnames = list(filter(None, map(encode_name, dict.fromkeys((name, *alternatives)))))
+    if not qnames:
+        limits = "each label has 1 to 63 characters, and all have at most 253, counted in bytes"
+        raise CliError(f"{name!r} is not a DNS name: {limits}")
+    return qnames
 
 
 def add_records(*operands: str, fqdn: str = "") -> int:
     addresses, target = _split_operands(operands, fqdn)
     if fqdn := qualify_name(fqdn):
-        _check_name(fqdn)
+        # The router accepts even a name that no query can have, as Weave Net does.
+        _encode_names(fqdn)
     if not target:
         register_name(_EXTERNAL_ID, fqdn, addresses, check_alive=False)
         return 0
@@ -140,15 +144,10 @@ def _qualify_name(name: str, domain: str) -> str:
 
 def _encode_spellings(name: str) -> list[bytes]:
     """Encode a name in UTF-8, as the mesh registers it, and in IDNA (RFC 3490) if that differs. Raises CliError."""
-    from dns.message import encode_name
-
-    spellings = [name]
-    with contextlib.suppress(UnicodeError):
-        spellings.append(name.encode("idna").decode())
-    qnames = list(filter(None, map(encode_name, dict.fromkeys(spellings))))
-    if not qnames:
-        raise CliError(f"{name!r} is not a DNS name: each label has 1 to 63 characters, and all have at most 253")
-    return qnames
+    try:
+        return _encode_names(name, name.encode("idna").decode())
+    except UnicodeError:
+        return _encode_names(name)
 
 
 def _query_families(server: str, qname: bytes) -> list[str]:
