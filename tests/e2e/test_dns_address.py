@@ -73,3 +73,28 @@ def test_restart_adds_no_route_for_a_server_at_an_exposed_address() -> None:
         router.await_dns_address()
         addresses = within(router.host.namespace, lambda: list_bridge_addresses("weave"))
         assert list(map(str, addresses)) == ["10.32.5.1/24"]
+
+
+def test_moved_default_subnet_frees_the_previous_address_unless_it_is_exposed() -> None:
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        router = testbed.start(1, [], "--ipalloc-default-subnet", "10.32.1.0/24")
+        router.weave("expose")
+        router.await_dns_address()
+        for number in (2, 3):
+            router.stop()
+            router = testbed.start(1, [], "--ipalloc-default-subnet", f"10.32.{number}.0/24")
+            assert router.await_dns_address() == f"10.32.{number}.1"
+        kept = ["10.32.1.1/24", "10.32.3.1/24"]
+        wait_until("the lease ends", lambda: router.list_allocations() == {"weave:expose": kept}, 30)
+        assert list(map(str, within(router.host.namespace, lambda: list_bridge_addresses("weave")))) == kept
+
+
+def test_unexposed_host_with_only_ipv6_serves_only_dns() -> None:
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        router = testbed.start(1, [], "--ipalloc-range6", "auto", "--ip-families", "6")
+        router.add_name("web.weave.local", "weave:extern", "192.0.2.1")
+        container, server = testbed.attach(1).namespace, router.await_dns_address()
+        assert lookup(container, "web", server) == ["192.0.2.1"]
+        assert not ping(container, server, count=1)
+        assert router.weave("expose").split() == [server]
+        assert ping(container, server, count=1)

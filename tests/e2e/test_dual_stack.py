@@ -271,4 +271,6 @@ def test_address_exposed_in_nested_subnets_reaches_both_over_ipv6(families: str)
         assert ping(outside.namespace, "fd12::a20:501", count=1)
         assert lookup(outside.namespace, "web", server) == ["192.0.2.1"]
         router.weave("hide", "10.32.5.1/12")
-        assert [cidr for cidr in read_bridge_addresses(router) if ":" in cidr] == ["fd12::a20:501/120"]
+        length = 108 if families == "6" else 120
+        assert [cidr for cidr in read_bridge_addresses(router) if ":" in cidr] == [f"fd12::a20:501/{length}"]
+        assert lookup(outside.namespace, "web", server) == ["192.0.2.1"]

@@ -160,11 +160,9 @@ class IpamComponent(Component):
 
         The bridge's DNS address is freed. DNS is served there again once there is a ring.
         """
-        dns_address = self._exposure.dns_address
-        dns_only = set() if dns_address is None else {dns_address.ip} - {cidr.ip for cidr in self._exposure.exposed}
         host_leases = {cidr.addr for cidr in self.service.lookup(EXPOSED, self.service.universe)}
-        await self.service.rejoin(EXPOSED if host_leases <= dns_only else None)
-        if dns_address is not None and self.on_ring_dropped is not None:
+        await self.service.rejoin(EXPOSED if host_leases <= {self._exposure.dns_lease} else None)
+        if self._exposure.dns_address is not None and self.on_ring_dropped is not None:
             await self.on_ring_dropped()
 
     # --- effects of the ring on this host ---

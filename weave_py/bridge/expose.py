@@ -1,13 +1,12 @@
-"""Exposes this host to the overlay: adds addresses to the bridge, with a gratuitous ARP and their firewall rules.
+"""Puts this host's addresses on the bridge, with a gratuitous ARP and their firewall rules."""
 
-The rules are added before the address and removed after it, so that no packet passes without them.
-"""
-
+import contextlib
 from ipaddress import IPv4Interface, IPv6Interface
 
 from linux.errors import HostError, as_host_error
 from linux.netlink.rtnetlink import Address, Rtnetlink
-from weave_py.bridge import inet6
+from weave_py.bridge import host_addresses, inet6
+from weave_py.bridge.firewall.plan import FirewallPlan
 from weave_py.bridge.firewall.rules import Firewall
 from weave_py.bridge.ports.gratuitous_arp import announce_addresses
 
@@ -15,28 +14,48 @@ from weave_py.bridge.ports.gratuitous_arp import announce_addresses
 _PROTOCOL = 87
 
 
-def expose_address(rules: Firewall, address: IPv4Interface, masquerade: bool) -> None:
-    """Add an address to the bridge unless it is there, optionally with NAT for its network. Raises HostError."""
-    bridge, previous = rules.plan.bridge, rules.plan.exposed
-    is_new = address not in list_bridge_addresses(bridge)
-    rules.update_plan(exposed={**(previous or {}), address: masquerade})
+def apply_addresses(rules: Firewall, plan: FirewallPlan, named: IPv4Interface | None = None) -> None:
+    """Give the bridge the addresses of a plan, and their rules. Raises HostError, after undoing its changes.
+
+    The address that `expose` or `hide` has `named` is announced or removed, even if another program added it.
+    """
+    bridge, previous = plan.bridge, rules.plan
+    before, after = host_addresses.list_addresses(previous), host_addresses.list_addresses(plan)
+    present4, present6 = list_bridge_addresses(bridge), list_bridge_addresses6(bridge)
+    own: list[Address] = [address for address in present4 if address in (*before, named)]
+    own += host_addresses.select_derived(present6, before)
+    removed = [address for address in own if address not in after]
+    renewed = named if named in (plan.exposed or {}) else None
+    resized = {address.ip for address in removed if address.version == 6}
+    added = [address for address in after if address not in before or address == renewed or address.ip in resized]
     try:
-        add_address(bridge, address)
+        _replace_addresses(rules, plan, removed, added)
     except HostError:
-        # A bridge that is down accepts the address, and only the announcement fails.
-        if is_new:
-            remove_address(bridge, address)
-        rules.update_plan(exposed=previous)
+        # A bridge that is down accepts an address, and only the announcement fails.
+        new = [address for address in added if address not in (*present4, *present6)]
+        with contextlib.suppress(HostError):
+            _replace_addresses(rules, previous, new, removed)
         raise
 
 
-def hide_address(rules: Firewall, address: IPv4Interface) -> bool:
-    """Remove an address from the bridge, and with the last one of its network the rules. Return whether it existed."""
-    exposed = dict(rules.plan.exposed or {})
-    was_on_bridge = remove_address(rules.plan.bridge, address)
-    was_in_plan = exposed.pop(address, None) is not None
-    rules.update_plan(exposed=exposed)
-    return was_on_bridge or was_in_plan
+def _replace_addresses(rules: Firewall, plan: FirewallPlan, removed: list[Address], added: list[Address]) -> None:
+    """Rules come before their address and go after it, so that no packet passes without them.
+
+    Only a replaced IPv4 address waits for its successor: with the last one, Linux deletes the bridge's routes.
+    """
+    has_successor = any(address.version == 4 for address in added)
+    replaced = [address for address in removed if address.version == 4 and has_successor]
+    for address in removed:
+        if address not in replaced:
+            remove_address(plan.bridge, address)
+    fields = {name: getattr(plan, name) for name in host_addresses.FIELDS}
+    # Writing the rules invalidates the flow cache.
+    if added or rules.plan._replace(**fields) != rules.plan:
+        rules.update_plan(**fields)
+    for address in added:
+        add_address(plan.bridge, address)
+    for address in replaced:
+        remove_address(plan.bridge, address)
 
 
 def list_bridge_addresses(bridge: str) -> tuple[IPv4Interface, ...]:
@@ -65,8 +84,7 @@ def _list_addresses(bridge: str) -> list[str]:
 
 def remove_derived_addresses(bridge: str) -> list[str]:
     """Remove and return the IPv6 addresses that were derived from the bridge's IPv4 addresses. Raises HostError."""
-    ipv4 = {int(address.ip) for address in list_bridge_addresses(bridge)}
-    derived = [address for address in list_bridge_addresses6(bridge) if int(address.ip) % (1 << 32) in ipv4]
+    derived = host_addresses.select_derived(list_bridge_addresses6(bridge), list_bridge_addresses(bridge))
     return [str(address) for address in derived if remove_address(bridge, address)]
 
 

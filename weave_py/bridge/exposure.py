@@ -1,17 +1,17 @@
 """This host's addresses in the overlay (`weave expose`), and the packet rules, which it restores if they are removed.
 
-An address and its NAT setting are stored before they take effect, so restarts and reboots restore them. An inherited
-address, which was on the bridge already, was either exposed by Weave Net 2.8, with NAT, or left by an earlier cluster.
-The latter is assumed if the ring assigns it to another peer. The DNS server's address is on the bridge too, but until
-it is exposed, containers can only send DNS queries to it.
+It keeps the records of `weave_py.bridge.host_addresses`. They are stored before they take effect, so restarts and
+reboots restore them. An inherited address, which was on the bridge already, was either exposed by Weave Net 2.8, with
+NAT, or left by an earlier cluster. The latter is assumed if the ring assigns it to another peer.
 """
 
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Address, IPv6Interface, IPv6Network, ip_network
+from typing import TypeVar
 
 from linux.errors import HostError
 from linux.netlink import conntrack
@@ -21,12 +21,13 @@ from linux.nft.events import watch_tables
 from mesh.base.notices import Notices
 from mesh.base.text import sanitise_text
 from weave_py.bridge import expose as host_expose
-from weave_py.bridge import exposure6
+from weave_py.bridge import host_addresses
 from weave_py.bridge.device import pin_mac
 from weave_py.bridge.firewall import forward_chain
 from weave_py.bridge.firewall.plan import DockerBridge, FirewallPlan
 from weave_py.bridge.firewall.rules import TABLE, Firewall, is_unexposed
 from weave_py.bridge.firewall.underlay_bridges import UnderlayBridges
+from weave_py.bridge.forwarding6 import enable_ipv6_forwarding
 from weave_py.bridge.host_model import HostModel
 from weave_py.bridge.problems.devices import RULES_NOT_RESTORED
 from weave_py.http.messages import HttpRoutes, Request, Response
@@ -40,6 +41,7 @@ from weave_py.store.store import Store, StoreError
 
 _RULES_CHECK_PAUSE_S = 0.5  # rate limit, for programs that add many addresses
 _ALIASES_KEY = "cluster-aliases"
+_Record = TypeVar("_Record")
 
 
 class Exposure(Component):
@@ -84,6 +86,7 @@ class Exposure(Component):
         self._found = dict(own_addresses or {})
         # IPAM replaces this, since the IPv6 prefix may depend on the ring.
         self.families: Callable[[], Families] = Families
+        self._applied_families: Families | None = None
 
     @property
     def exposed(self) -> tuple[IPv4Interface, ...]:
@@ -93,6 +96,11 @@ class Exposure(Component):
     def dns_address(self) -> IPv4Interface | None:
         """The bridge's address for the DNS server, from this process or an earlier one."""
         return self._rules.plan.dns_only
+
+    @property
+    def dns_lease(self) -> IPv4Address | None:
+        """The address that this host holds only for the DNS server."""
+        return host_addresses.find_dns_lease(self._rules.plan)
 
     @property
     def docker_address(self) -> str:
@@ -106,9 +114,12 @@ class Exposure(Component):
 
     def list_addresses(self) -> tuple[IPv4Interface | IPv6Interface, ...]:
         """Return all addresses that the bridge should have."""
-        dns = [] if self.dns_address is None else [self.dns_address]
-        own = [address for address in self.exposed if self._found.get(address.ip, True)]
-        return tuple(dict.fromkeys([*own, *dns, *exposure6.select_widest(self._rules.plan.exposed6 or {})]))
+        presumed = {address for address in self.exposed if not self._found.get(address.ip, True)} - {self.dns_address}
+        return tuple(address for address in host_addresses.list_addresses(self._rules.plan) if address not in presumed)
+
+    def choose_dns_address(self, leases: Sequence[IPv4Interface], subnet_bits: int) -> IPv4Interface:
+        """Return the DNS server's address, given the host's leases in the default subnet and its prefix length."""
+        return host_addresses.choose_dns_address(self._rules.plan, leases, subnet_bits)
 
     def is_own(self, ip: IPv4Address | IPv6Address) -> bool:
         """Return whether an address on the bridge is this host's, and not another program's. Valid before `load`."""
@@ -134,7 +145,7 @@ class Exposure(Component):
             "Exposure": {
                 "Addresses": [{"Address": str(cidr), "Masquerade": nat} for cidr, nat in (plan.exposed or {}).items()],
                 "Found": list(map(str, self.inherited)),
-                "IPv6": list(map(str, plan.exposed6 or {})),
+                "IPv6": list(map(str, plan.list_addresses6())),
                 "NamesAddress": str(plan.dns_only or ""),
                 "NoMasqueradeTo": list(map(str, plan.no_masq_to)),
                 "Obstacles": self._obstacles.current,
@@ -254,11 +265,9 @@ class Exposure(Component):
         dns = self._load_dns_address() or self._recover_dns_address([cidr for cidr in present if cidr not in stored])
         exposed = {address: True for address in present if address != dns} | stored
         self.inherited = tuple(address for address in exposed if address not in stored)
-        exposed6 = exposure6.find_inherited(self.bridge, exposed if dns is None else {dns: False} | exposed)
         aliases = tuple(map(ip_network, (self._store.flag(_ALIASES_KEY) or "").split()))
-        plan = self._rules.plan._replace(
-            exposed=exposed, exposed6=exposed6, dns_only=dns, aliases=aliases, tracking=conntrack.is_active()
-        )
+        plan = self._rules.plan._replace(exposed=exposed, dns_only=dns, aliases=aliases, tracking=conntrack.is_active())
+        plan = host_addresses.derive_ipv6(plan, None, host_expose.list_bridge_addresses6(self.bridge))
         # The first rules already have the underlay's exceptions, so that a restart does not interrupt it.
         self._rules = Firewall(
             plan._replace(underlay=self._scan_underlay(), has_foreign_address=_has_foreign_address(plan))
@@ -287,38 +296,31 @@ class Exposure(Component):
     async def expose(self, cidr: str, *, masquerade: bool) -> None:
         """Give this host an address in the overlay."""
         address = _parse_cidr(cidr)
-        await self._apply_change("expose", lambda: self._expose_address(address, masquerade))
-        await self.sync_ipv6()
+        await self._apply_change("expose", partial(self._record_exposure, address, masquerade))
 
     async def hide(self, cidr: str) -> str:
         """Remove an exposed address. Returns why it stays on the bridge, or an empty text."""
         address = _parse_cidr(cidr)
         if address == self.dns_address and address not in self.exposed:
             raise ExposeError(f"{address} is not exposed: names are served there", 404)
-        await self._apply_change("hide", lambda: self._hide_address(address))
-        await self.sync_ipv6()
-        return f"{address} stays on the bridge: names are served there" if address == self._load_dns_address() else ""
+        await self._apply_change("hide", partial(self._record_exposure, address, None))
+        return f"{address} stays on the bridge: names are served there" if address == self.dns_address else ""
 
     async def remove_inherited(self, address: IPv4Interface) -> None:
         """Remove an inherited address, because the ring assigns it to another peer."""
-        await self._apply_change("remove an inherited address", lambda: self._hide_address(address))
-        await self.sync_ipv6()
+        await self._apply_change("remove an inherited address", partial(self._record_exposure, address, None))
         self.inherited = tuple(other for other in self.inherited if other != address)
 
-    async def set_dns_address(self, cidr: str) -> None:
-        """Add the DNS server's address to the bridge, in place of the previous one."""
-        address = _parse_cidr(cidr)
-        await self._apply_change("set the DNS address", lambda: self._replace_dns_address(address))
-        await self.sync_ipv6()
-
-    async def remove_dns_address(self) -> None:
-        """Remove the DNS server's address from the bridge, unless it is exposed."""
-        await self._apply_change("remove the DNS address", lambda: self._replace_dns_address(None))
+    async def set_dns_address(self, address: IPv4Interface | None) -> None:
+        """Replace the DNS server's address; None removes it."""
+        action = "remove the DNS address" if address is None else "set the DNS address"
+        await self._apply_change(action, partial(self._record_dns_address, address))
 
     async def set_local_networks(self, networks: Sequence[IPv4Network]) -> None:
         """Set this host's ranges of the ring, for `--no-masq-local`."""
-        await self._apply_change("write the packet rules", lambda: self._rules.update_plan(local=tuple(networks)))
-        await self.sync_ipv6()
+        await self._apply_change(
+            "write the packet rules", lambda: self._apply_records(self._rules.plan._replace(local=tuple(networks)))
+        )
 
     async def set_aliases(self, aliases: Sequence[IPv4Network | IPv6Network]) -> None:
         """Set the address ranges of joined clusters. Like every change of the rules, it invalidates the flow cache."""
@@ -333,10 +335,13 @@ class Exposure(Component):
         await self._apply_change("write the packet rules", replace_aliases)
 
     async def sync_ipv6(self) -> None:
-        """Give each exposed address its derived IPv6 address, as soon as the prefix is known."""
+        """Derive the IPv6 addresses again if the prefix has become known or has changed."""
+        if self._get_known_families() not in (None, self._applied_families):
+            await self._apply_change("expose under IPv6", lambda: self._apply_records(self._rules.plan))
+
+    def _get_known_families(self) -> Families | None:
         families = self.families()
-        if exposure6.needs_update(self._rules.plan, families):
-            await self._apply_change("expose under IPv6", lambda: exposure6.update(self._rules, families, self._log))
+        return None if families.prefix is None and 6 in families.order else families
 
     async def _apply_change(self, action: str, change: Callable[[], None]) -> None:
         async with self.lock:
@@ -345,38 +350,46 @@ class Exposure(Component):
             except (HostError, StoreError) as error:
                 raise ExposeError(f"unable to {action}: {error}") from error
 
-    def _expose_address(self, address: IPv4Interface, masquerade: bool) -> None:
-        cidr = str(address)
-        previous = next((row for row in self._store.exposed() if row.cidr == cidr), None)
-        self._store.set_exposed(cidr, masquerade)
-        try:
-            host_expose.expose_address(self._rules, address, masquerade)
-        except HostError:
-            # The caller gets an error, so the next start must not apply the change.
-            if previous is None:
+    def _record_exposure(self, address: IPv4Interface, masquerade: bool | None) -> None:
+        """Expose an address with or without NAT; None hides it."""
+        cidr, plan = str(address), self._rules.plan
+
+        def store(nat: bool | None) -> None:
+            if nat is None:
                 self._store.remove_exposed(cidr)
             else:
-                self._store.set_exposed(cidr, previous.masquerade)
-            raise
+                self._store.set_exposed(cidr, nat)
+
+        rows = {**(plan.exposed or {}), address: masquerade}
+        exposed = {other: nat for other, nat in rows.items() if nat is not None}
+        with _store_tentatively(store, masquerade, previous=dict(self._store.exposed()).get(cidr)):
+            self._apply_records(plan._replace(exposed=exposed), address)
         self._found.pop(address.ip, None)
 
-    def _hide_address(self, address: IPv4Interface) -> None:
-        self._store.remove_exposed(str(address))
-        if address == self._load_dns_address():
-            exposed = (self._rules.plan.exposed or {}).items()
-            self._rules.update_plan(exposed={other: nat for other, nat in exposed if other != address})
-        else:
-            host_expose.hide_address(self._rules, address)
-        self._found.pop(address.ip, None)
+    def _record_dns_address(self, address: IPv4Interface | None) -> None:
+        cidr = None if address is None else str(address)
+        with _store_tentatively(self._store.set_dns_address, cidr, previous=self._store.dns_address()):
+            self._apply_records(self._rules.plan._replace(dns_only=address))
 
-    def _replace_dns_address(self, address: IPv4Interface | None) -> None:
-        previous = self._load_dns_address()
-        self._store.set_dns_address(None if address is None else str(address))
-        self._rules.update_plan(dns_only=address)
-        if address is not None:
-            host_expose.add_address(self.bridge, address)
-        if previous is not None and previous not in (address, *self.exposed):
-            host_expose.remove_address(self.bridge, previous)
+    def _apply_records(self, plan: FirewallPlan, named: IPv4Interface | None = None) -> None:
+        """Make the bridge and the rules follow the records of a plan. Every change of an address ends here."""
+        families = self._get_known_families()
+        plan = host_addresses.derive_ipv6(plan, families, host_expose.list_bridge_addresses6(self.bridge))
+        if plan.exposed6 and plan != self._rules.plan and (interfaces := enable_ipv6_forwarding()):
+            self._log.info("IPv6 is forwarded; %s still listens to router advertisements", ", ".join(interfaces))
+        host_expose.apply_addresses(self._rules, plan, named)
+        self._applied_families = families
+
+
+@contextlib.contextmanager
+def _store_tentatively(store: Callable[[_Record], None], record: _Record, *, previous: _Record) -> Iterator[None]:
+    """Store a record for the block to apply. If the caller gets an error, the next start must not apply it either."""
+    store(record)
+    try:
+        yield
+    except HostError:
+        store(previous)
+        raise
 
 
 def _has_foreign_address(plan: FirewallPlan) -> bool:
@@ -384,7 +397,7 @@ def _has_foreign_address(plan: FirewallPlan) -> bool:
     if plan.route_from is None:
         return False
     present = {*host_expose.list_bridge_addresses(plan.bridge), *host_expose.list_bridge_addresses6(plan.bridge)}
-    return not present <= {plan.dns_only, *(plan.exposed or {}), *(plan.exposed6 or {})}
+    return not present <= set(host_addresses.list_addresses(plan))
 
 
 def _parse_cidr(cidr: str) -> IPv4Interface:

@@ -20,9 +20,9 @@ from linux.errors import HostError
 from mesh.base.names import PeerName, format_peer_name, parse_peer_name
 from mesh.gob import GobError
 from weave_py.bridge.device import get_bridge_mac
-from weave_py.bridge.expose import list_bridge_addresses, list_marked_addresses, remove_address
-from weave_py.bridge.exposure6 import find_inherited
+from weave_py.bridge.expose import list_bridge_addresses, list_bridge_addresses6, list_marked_addresses, remove_address
 from weave_py.bridge.firewall import rules
+from weave_py.bridge.host_addresses import select_derived
 from weave_py.bridge.ports.discovery import EXPOSED
 from weave_py.config.settings import Settings
 from weave_py.store import last_start
@@ -151,7 +151,7 @@ def discard_previous_range(settings: Settings, store: Store, log: logging.Logger
     text = "Deleting persisted data for IPAM range %s; our range is %s; a copy of the state is %s"
     log.warning(text, previous, universe, copy)
     outdated = [address for address in list_bridge_addresses(settings.bridge) if bounds.contains(int(address.ip))]
-    for derived in find_inherited(settings.bridge, dict.fromkeys(outdated, False)):
+    for derived in select_derived(list_bridge_addresses6(settings.bridge), outdated):
         remove_address(settings.bridge, derived)
     for address in outdated:
         if remove_address(settings.bridge, address):

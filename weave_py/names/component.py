@@ -13,7 +13,7 @@ import secrets
 import time
 from collections.abc import Iterable
 from functools import partial
-from ipaddress import IPv6Address, ip_interface
+from ipaddress import IPv4Address, IPv4Interface, IPv6Address
 
 from dns.service import NameService
 from linux.errors import HostError
@@ -62,6 +62,7 @@ class DnsComponent(Component):
         self._log = log
         self._fixed_address = address = settings.dns_address
         self._bridge_address: tuple[str, int] | None = None
+        self._vacated: set[IPv4Address] = set()
         self._awaits_docker = settings.docker is not None and bool(exposure.docker_bridge)
         self._bridge_listener: Reconciler | None = None
         self._listening: list[tuple[str, int]] = []
@@ -83,7 +84,8 @@ class DnsComponent(Component):
         )
         self._watchers = {} if networks is None else {"dns-scopes": networks.run}
         if ipam is not None:
-            ipam.on_released, ipam.on_ring_dropped = self.service.release_addresses, self._release_bridge_address
+            ipam.on_released = self.service.release_addresses
+            ipam.on_ring_dropped = partial(self._leave_dropped_ring, ipam)
             ipam.on_prefix_known = partial(self._renumber_host_names, ipam)
 
     def open_channels(self, open_channel: OpenChannel) -> None:
@@ -159,55 +161,50 @@ class DnsComponent(Component):
         return TIMING.ring_poll_waiting if self._needs_bridge_address() else TIMING.ring_poll
 
     async def _listen_on_bridge(self, ipam: IpamComponent) -> None:
-        await self._yield_duplicate_address(ipam)
+        # A duplicate that is exposed needs `weave hide` first.
+        if (lease := self._exposure.dns_lease) is not None and ipam.service.is_duplicate(lease):
+            self._awaits_docker = False
+            await self._move_server(ipam, None)
+            self._log.warning("DNS leaves %s, which another host uses: restart the containers that query it", lease)
+        await self._free_vacated_leases(ipam)
         if not ipam.service.ready or not self._needs_bridge_address():
             return
-        previous, cidr = self._exposure.dns_address, await self._lease_bridge_address(ipam)
-        await self._exposure.set_dns_address(cidr)
-        if previous is not None and previous.ip != ip_interface(cidr).ip:
-            self._log.warning("DNS moves from %s to %s: restart the containers that query it", previous, cidr)
-        # Containers without IPv4 send their queries over IPv6.
-        interface = min(ipam.families().interfaces(ip_interface(cidr)), key=lambda interface: interface.version)
-        self._bridge_address = str(interface.ip), _DNS_PORT
+        leases = ipam.service.lookup(EXPOSED) or [await ipam.service.allocate(EXPOSED)]
+        previous, subnet_bits = self._exposure.dns_address, ipam.service.default_subnet.prefix_len
+        address = self._exposure.choose_dns_address([IPv4Interface(str(cidr)) for cidr in leases], subnet_bits)
+        await self._move_server(ipam, address)
+        if previous is not None and previous.ip != address.ip:
+            self._log.warning("DNS moves from %s to %s: restart the containers that query it", previous, address)
+        await self._free_vacated_leases(ipam)
+
+    async def _move_server(self, ipam: IpamComponent, address: IPv4Interface | None) -> None:
+        """Replace the server's address on the bridge, or remove it. Raises ExposeError, HostError."""
+        previous, self._bridge_address = self._exposure.dns_address, None
+        await self._exposure.set_dns_address(address)
+        if previous is not None:
+            self._vacated.add(previous.ip)
+        if address is not None:
+            # Containers without IPv4 send their queries over IPv6.
+            interface = min(ipam.families().interfaces(address), key=lambda interface: interface.version)
+            self._bridge_address = str(interface.ip), _DNS_PORT
         await self._update_sockets()
 
-    async def _lease_bridge_address(self, ipam: IpamComponent) -> str:
-        """Return an address in the default subnet. The previous one is preferred, since running containers query it."""
-        previous, leases = self._exposure.dns_address, ipam.service.lookup(EXPOSED)
-        kept = [lease for lease in leases if previous is not None and lease.addr == previous.ip]
-        if kept and previous in self._exposure.exposed:
-            # The operator chose this subnet, and the host may have another way to the rest of the default one.
-            return str(previous)
-        lease = (kept or leases)[0] if leases else await ipam.service.allocate(EXPOSED)
-        if 4 not in ipam.families().order:
-            # No packet rule restricts the IPv6 address to DNS, so a shorter prefix would expose the host further.
-            return str(lease)
-        # The lease may be of a smaller subnet, but responses need a route to the whole default subnet.
-        return f"{lease.addr}/{min(lease.prefix_len, ipam.service.default_subnet.prefix_len)}"
+    async def _free_vacated_leases(self, ipam: IpamComponent) -> None:
+        """End the leases of the server's former addresses, unless a record still names them. Raises IpamError."""
+        for ip in sorted(self._vacated):
+            if not self._exposure.is_own(ip) and ipam.service.is_claimed(EXPOSED, ip):
+                await ipam.service.free(EXPOSED, ip)
+            self._vacated.discard(ip)
 
-    async def _yield_duplicate_address(self, ipam: IpamComponent) -> None:
-        """Free the server's address if another host has it too. An exposed one needs `weave hide` first."""
-        address, exposed = self._exposure.dns_address, {cidr.ip for cidr in self._exposure.exposed}
-        if address is None or address.ip in exposed or not ipam.service.is_duplicate(address.ip):
-            return
-        await self._release_bridge_address()
-        if self._exposure.dns_address is None:
-            await self._exposure.sync_ipv6()
-            await ipam.service.free(EXPOSED, address.ip)
-            self._awaits_docker = False
-            self._log.warning(
-                "DNS leaves %s, which another host uses: restart the containers that query it", address.ip
-            )
-
-    async def _release_bridge_address(self) -> None:
+    async def _leave_dropped_ring(self, ipam: IpamComponent) -> None:
         if self._fixed_address is None:
-            self._bridge_address = None
             try:
-                await self._exposure.remove_dns_address()
-                await self._update_sockets()
+                await self._move_server(ipam, None)
             except (ExposeError, HostError) as error:
                 # The next DNS address will replace this one.
                 self._log.error("%s", error)
+            # The leases have ended with the ring.
+            self._vacated.clear()
 
     async def _update_sockets(self) -> None:
         """Listen on the current addresses. Docker's comes first, since all containers reach it. Raises HostError."""

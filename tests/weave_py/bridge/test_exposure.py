@@ -188,8 +188,8 @@ def test_dns_address_persists_without_being_exposed(tmp_path: Path) -> None:
         exposure = Exposure(FirewallPlan("weave"), HostModel(), store, logging.getLogger("test"), own_addresses=own)
         await exposure.load()
         if "serve" in steps:
-            await exposure.set_dns_address("10.32.0.9/12")
-            await exposure.set_dns_address("10.32.0.1/12")
+            await exposure.set_dns_address(IPv4Interface("10.32.0.9/12"))
+            await exposure.set_dns_address(IPv4Interface("10.32.0.1/12"))
         if "expose" in steps:
             await exposure.expose("10.32.0.1/12", masquerade=True)
             assert "drop" not in ruleset(host)
@@ -203,11 +203,11 @@ def test_dns_address_persists_without_being_exposed(tmp_path: Path) -> None:
         assert addresses(host, "weave") == {"10.32.0.1/12"}
         assert "10.32.0.0/12 is not exposed" in ruleset(host)
         if "withdraw" in steps:
-            await exposure.remove_dns_address()
+            await exposure.set_dns_address(None)
             assert exposure.report(Detail.FULL)["Exposure"]["NamesAddress"] == ""
             assert addresses(host, "weave") == set()
             assert "is not exposed" not in ruleset(host)
-            await exposure.set_dns_address("10.32.0.1/12")
+            await exposure.set_dns_address(IPv4Interface("10.32.0.1/12"))
         store.close()
 
     with namespace() as host:

@@ -20,7 +20,7 @@ from itertools import product
 
 from linux.nft import expressions as nf
 from linux.nft.ruleset import ChainType, Hook
-from weave_py.bridge.firewall import nat_rules, router_cgroup, socket_rules, tunnel_guard
+from weave_py.bridge.firewall import dns_rules, nat_rules, router_cgroup, socket_rules, tunnel_guard
 from weave_py.bridge.firewall.forward_chain import AcceptRule
 from weave_py.bridge.firewall.plan import FirewallPlan, PlannedRule
 
@@ -50,10 +50,8 @@ HOOKS = {
 MESH_PORTS = "mesh_ports"
 DROP_COUNTER, ROUTING_COUNTER = "to_mesh_ports", "not_routed"
 _LOOPBACK = "127.0.0.1"
-_DNS_PORT = 53
 # MAC addresses and masks: those that IEEE 802.1D reserves, and all group addresses.
 _BRIDGE_GROUPS, _GROUPS = ("0180c2000000", "fffffffffff0"), ("010000000000", "010000000000")
-UNEXPOSED = "{} is not exposed"
 
 
 def build_chains(plan: FirewallPlan) -> dict[str, tuple[PlannedRule, ...]]:
@@ -245,39 +243,19 @@ def _build_input(plan: FirewallPlan) -> Iterator[PlannedRule]:
         )
         from_elsewhere = (*control_port, nf.from_this_host(negate=True))
         yield PlannedRule(f"control port {plan.control_port}, from elsewhere", (*from_elsewhere, nf.drop()))
-    dns_only = plan.get_dns_only_address()
-    if dns_only is None:
-        return
-    from_bridge = nf.in_interface(plan.bridge)
-    for protocol in nf.TransportProtocol:
-        dns_query = (nf.ip_destination(str(dns_only.ip)), nf.destination_port(protocol, _DNS_PORT))
-        yield PlannedRule(f"DNS at {dns_only.ip}, {protocol.name.lower()}", (from_bridge, *dns_query, nf.accept()))
-    for net in plan.list_networks():
-        yield PlannedRule(f"from {net}", (from_bridge, nf.ip_source(str(net)), nf.accept()))
-    yield PlannedRule(UNEXPOSED.format(dns_only.network), (from_bridge, nf.ip_source(str(dns_only.network)), nf.drop()))
+    yield from dns_rules.filter_input(plan)
 
 
 def _build_forward(plan: FirewallPlan) -> Iterator[PlannedRule]:
-    to_bridge, from_bridge = nf.out_interface(plan.bridge), nf.in_interface(plan.bridge)
     yield from _match_mesh_ports(plan)
     for packets, match in tunnel_guard.match_containers_to_peers(plan.bridge) if plan.mesh_port is not None else ():
         yield PlannedRule(f"from bridges {packets}", (match, nf.jump(FROM_BRIDGES)))
     yield from _refuse_on_link_clients(plan, nf.ct_state(nf.ConntrackState.NEW) + nf.ct_has_dnat())
     yield from _isolate_docker_bridge(plan)
     if plan.restricts_routing:
-        routed = (nf.in_interface(plan.bridge, negate=True), to_bridge)
+        routed = (nf.in_interface(plan.bridge, negate=True), nf.out_interface(plan.bridge))
         yield PlannedRule("routed into the overlay", (*routed, nf.jump(INTO_MESH)))
-    dns_only = plan.get_dns_only_address()
-    if dns_only is None:
-        return
-    for net in plan.list_networks():
-        yield PlannedRule(f"from {net}", (from_bridge, nf.ip_source(str(net)), nf.accept()))
-        yield PlannedRule(f"to {net}", (to_bridge, nf.ip_destination(str(net)), nf.accept()))
-    net = dns_only.network
-    outbound = (from_bridge, nf.out_interface(plan.bridge, negate=True), nf.ip_source(str(net)))
-    inbound = (to_bridge, nf.in_interface(plan.bridge, negate=True), nf.ip_destination(str(net)))
-    yield PlannedRule(f"{net} is not exposed, out", (*outbound, nf.drop()))
-    yield PlannedRule(f"{net} is not exposed, in", (*inbound, nf.drop()))
+    yield from dns_rules.filter_forwarded(plan)
 
 
 def _isolate_docker_bridge(plan: FirewallPlan) -> Iterator[PlannedRule]:

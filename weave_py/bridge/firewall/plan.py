@@ -1,6 +1,6 @@
 """The inputs and the output of the functions that build the rules of the table `inet weave`."""
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from ipaddress import IPv4Interface, IPv4Network, IPv6Interface, IPv6Network
 from typing import NamedTuple
 
@@ -25,7 +25,7 @@ class DockerBridge(NamedTuple):
 class FirewallPlan(NamedTuple):
     """All inputs of the rules. `exposed`: the addresses of the bridge, and whether their traffic is masqueraded.
 
-    `dns_only`: an address of the bridge that is not exposed; containers reach only the DNS server there.
+    `dns_only`: the DNS server's address on the bridge; containers outside the exposed networks reach only DNS there.
     `mesh_port`: the mesh's port for TCP and sleeve, followed by that for VXLAN; both are closed to all bridges except
     the `underlay`. `local`, with `no_masq_local`: the networks whose addresses are on this host. `vxlan_port`: the UDP
     port of the fast data path, or None. `tracking`: whether conntrack is active, for any reason. `no_masq_to`: the
@@ -47,8 +47,9 @@ class FirewallPlan(NamedTuple):
     local: tuple[IPv4Network, ...] = ()
     vxlan_port: int | None = None
     tracking: bool = False
-    # The IPv6 counterparts of `exposed` and `local`, if containers have IPv6.
+    # The IPv6 counterparts of `exposed`, `dns_only` and `local`; `weave_py.bridge.host_addresses` derives them.
     exposed6: Mapping[IPv6Interface, bool] | None = None
+    dns_only6: IPv6Interface | None = None
     local6: tuple[IPv6Network, ...] = ()
     no_masq_to: tuple[IPv4Network | IPv6Network, ...] = ()
     aliases: tuple[IPv4Network | IPv6Network, ...] = ()
@@ -84,7 +85,13 @@ class FirewallPlan(NamedTuple):
         exposed = (self.exposed6 or {}).items()
         return tuple(dict.fromkeys(address.network for address, nat in exposed if nat or not masqueraded))
 
-    def get_dns_only_address(self) -> IPv4Interface | None:
-        """Return the `dns_only` address; None once its network is exposed."""
-        address = self.dns_only
-        return None if address is None or any(map(address.network.subnet_of, self.list_networks())) else address
+    def list_addresses6(self) -> tuple[IPv6Interface, ...]:
+        """Return the host's IPv6 addresses, exposed or not."""
+        return tuple(dict.fromkeys(filter(None, (*(self.exposed6 or {}), self.dns_only6))))
+
+    def iter_unexposed(self) -> Iterator[tuple[IPv4Interface | IPv6Interface, Sequence[IPv4Network | IPv6Network]]]:
+        """Yield each DNS address whose network is not wholly exposed, with the exposed networks of its family."""
+        if self.dns_only and not any(map(self.dns_only.network.subnet_of, self.list_networks())):
+            yield self.dns_only, self.list_networks()
+        if self.dns_only6 and not any(map(self.dns_only6.network.subnet_of, self.list_networks6())):
+            yield self.dns_only6, self.list_networks6()

@@ -14,7 +14,7 @@ from linux.nft import readback
 from linux.nft.elements import Key, SetMember, encode_key
 from linux.nft.ruleset import ChainType, Family, Transaction
 from linux.nft.wire import NftError, NftSession
-from weave_py.bridge.firewall import chains, forward_chain, nat_rules, tunnel_guard
+from weave_py.bridge.firewall import chains, dns_rules, forward_chain, nat_rules, tunnel_guard
 from weave_py.bridge.firewall.own_tables import wake_own_tables
 from weave_py.bridge.firewall.plan import FirewallPlan
 
@@ -164,7 +164,7 @@ class Firewall:
 
 def is_unexposed(network: IPv4Network) -> bool:
     """Return whether the installed rules allow this network nothing but DNS queries. Raises HostError."""
-    return _has_rule(chains.INPUT, chains.UNEXPOSED.format(network))
+    return _has_rule(chains.INPUT, dns_rules.UNEXPOSED.format(network))
 
 
 def is_masqueraded(network: IPv4Network) -> bool:

@@ -65,7 +65,8 @@ def _tag_other_sockets(plan: FirewallPlan) -> Iterator[PlannedRule]:
 
 def refuse_container_sources(plan: FirewallPlan) -> Iterator[PlannedRule]:
     """With IP_FREEBIND, an unprivileged socket can send from any IPv6 address. IPv4 demands a capability."""
-    for net in map(str, (*plan.list_networks6(), *(alias for alias in plan.aliases if alias.version == 6))):
+    on_link = dict.fromkeys(address.network for address in plan.list_addresses6())
+    for net in map(str, (*on_link, *(alias for alias in plan.aliases if alias.version == 6))):
         is_forged = (nf.ip_source(net), nf.has_socket(), nf.from_this_host(negate=True))
         yield PlannedRule(f"sockets with another's address in {net}", (*is_forged, nf.drop()))
 

@@ -11,8 +11,8 @@ import pytest
 
 from lab.router import socket_in
 from tests.namespaces import namespace, run, within
+from tests.weave_py.bridge.exposing import expose_address
 from weave_py.bridge.device import ensure_bridge
-from weave_py.bridge.expose import expose_address
 from weave_py.bridge.firewall.plan import DockerBridge, FirewallPlan
 from weave_py.bridge.firewall.rules import Firewall, remove_rules
 from weave_py.bridge.firewall.underlay_bridges import (

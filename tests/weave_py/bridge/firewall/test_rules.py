@@ -20,11 +20,12 @@ from linux.nft.ruleset import Family, Hook, Transaction
 from mesh.base.config import ROUTER_PRIORITY
 from tests.namespaces import namespace, run, within
 from tests.vectors import ROOT
+from tests.weave_py.bridge.exposing import expose_address, hide_address
 from tests.weave_py.bridge.iptables import LEGACY, NATIVE, iptables, needs, restore, works
 from tests.weave_py.bridge.views import ruleset
 from tests.weave_py.npc.frames import PORT, get_mac, make_datagram
 from weave_py.bridge.device import ensure_bridge
-from weave_py.bridge.expose import add_address, expose_address, hide_address
+from weave_py.bridge.expose import add_address
 from weave_py.bridge.firewall.iptables import exempt_from_masquerade, remove_weave_net_rules
 from weave_py.bridge.firewall.plan import DockerBridge, FirewallPlan
 from weave_py.bridge.firewall.rules import Firewall, remove_rules

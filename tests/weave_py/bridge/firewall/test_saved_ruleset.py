@@ -27,6 +27,7 @@ CHANGES = {
     "local": (ip_network("10.40.0.0/13"),),
     "local6": (ip_network("fd12::a28:0/109"),),
     "dns_only": ip_interface("10.64.0.9/12"),
+    "dns_only6": ip_interface("fd12::a40:1/108"),
     "control_port": 7000,
     "mesh_port": 7000,
     "vxlan_port": 7001,
