@@ -149,7 +149,7 @@ class Reflector:
             raise KubeError("a list has no resourceVersion")
         initial = not self.synced
         for item in document.get("items") or []:
-            key, trimmed = _object_key(item), self.trim(item)
+            key, trimmed = parse_key(item), self.trim(item)
             if trimmed is None:
                 continue
             listing.seen.add(key)
@@ -194,7 +194,7 @@ class Reflector:
         if event_type in ("ADDED", "MODIFIED"):
             yield from self._apply_object(item)
         elif event_type == "DELETED":
-            yield from self._delete_object(_object_key(item))
+            yield from self._delete_object(parse_key(item))
 
     def on_watch_closed(self, now: float) -> None:
         """Handle the normal end of a watch. A very short watch without events counts as a failure."""
@@ -271,7 +271,7 @@ class Reflector:
         return [self.objects.pop(key)]
 
     def _apply_object(self, item: Object) -> Iterator[Event]:
-        key, trimmed = _object_key(item), self.trim(item)
+        key, trimmed = parse_key(item), self.trim(item)
         if trimmed is None:
             yield from self._delete_object(key)
             return
@@ -302,7 +302,8 @@ class Reflector:
         yield Synced()
 
 
-def _object_key(item: Object) -> Key:
+def parse_key(item: Object) -> Key:
+    """Raises KubeError."""
     meta = item.get("metadata") if isinstance(item, dict) else None
     if isinstance(meta, dict):
         namespace, name = meta.get("namespace") or "", meta.get("name")

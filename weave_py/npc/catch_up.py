@@ -1,169 +1,136 @@
-"""Keeps a pod from starting with the rules of an outdated model.
+"""Keeps a new pod from starting without a policy that preceded it.
 
-The kubelet has a watch of its own, so it starts pods while ours are stalled or wait for a retry. A pod that the model
-lacks, or has from before its scheduling, is therefore fetched. Its policies may be missing too, so it waits until their
-watches agree with a fresh list.
+Watches lag independently, and nothing shows that one is current. So a pod starts only once it is *confirmed*: the model
+has caught up with consistent lists of its policies and its namespace, requested after the pod was seen on this node.
 
-No watch reports the end of a pod that it has never seen. A fetched pod is polled until the watch has caught up with it.
+That begins with the pod's event, while the kubelet still prepares its sandbox, and holds for the pod's life. Later
+changes reach it by the watches, like any running pod. Source: Kubernetes API concepts ("Resource versions").
 """
 
 import asyncio
-import contextlib
-import logging
-from collections.abc import Callable, Sequence
+import itertools
+from collections.abc import Callable
+from dataclasses import dataclass, field
 from http import HTTPStatus
+from random import Random
 
+from mesh.base.timers import Backoff
 from weave_py.kube.client import KubeClient
 from weave_py.kube.errors import KubeError
 from weave_py.kube.informer import Informer
-from weave_py.kube.reflector import Key
-from weave_py.kube.resource import PODS, Object
-from weave_py.npc.kinds import POD
-from weave_py.npc.model.cluster import Model
-from weave_py.npc.model.objects import Pod, PodKey, parse_pod
-from weave_py.npc.timing import TIMING
+from weave_py.kube.reflector import Key, parse_key
+from weave_py.kube.resource import NAMESPACES, Object
+from weave_py.npc.model.objects import Pod, PodKey
 
-# Between two lists for a waiting pod, and between two requests for a fetched one.
-_LIST_INTERVAL_S, _POLL_INTERVAL_S = 0.5, 10.0
-# Watches notice a silent server at different times, by TCP keepalive or missing bookmarks: up to this far apart.
-_DETECTION_SPREAD_S = 60.0
-
-
-class PodWatch(Informer):
-    @property
-    def may_be_ahead(self) -> bool:
-        """Whether it has resumed after a failure that the other watches may not have noticed yet."""
-        return self._clock() - self._retried_at < _DETECTION_SPREAD_S
+# After a list that a watch lags behind, and after one that has failed.
+_LAG_RETRY, _ERROR_RETRY = Backoff(0.05, 5.0, jitter=(0.5, 1.0)), Backoff(1.0, 10.0, jitter=(0.5, 1.0))
 
 
 class PolicyWatch(Informer):
-    """The watch of a kind of policy."""
+    """The watch of a kind of policy, or of the namespaces, whose labels select cluster policies."""
 
     async def await_objects(self, client: KubeClient, namespace: str) -> None:
-        """Return once it has reported the present objects for the pods of a namespace. Raises KubeError."""
-        while not await self._is_current(client, namespace):
-            await asyncio.sleep(_LIST_INTERVAL_S)
+        """Return once it has reported the present objects for a namespace's pods, or later ones. Raises KubeError."""
+        before, target = self._resource_version, ""
+        for attempt in itertools.count(1):
+            page = await self._list_objects(client, namespace)
+            if page is None or self._agrees_with(page, namespace):
+                return
+            target = target or str(page["metadata"].get("resourceVersion"))
+            await asyncio.sleep(_LAG_RETRY.delay(attempt, self._rng))
+            # Objects that keep changing may agree with no list, but their events take the watch past the first one.
+            # A version that stands still proves nothing: it may be from before a restore of etcd.
+            now = self._resource_version
+            if now != before and now.isdecimal() and target.isdecimal() and int(now) >= int(target):
+                return
 
-    async def _is_current(self, client: KubeClient, namespace: str) -> bool:
+    async def _list_objects(self, client: KubeClient, namespace: str) -> Object | None:
+        """None if an optional resource is not installed or forbidden, as by the manifests of earlier releases."""
+        query = {"fieldSelector": f"metadata.name={namespace}"} if self._resource == NAMESPACES else {}
+        scope = namespace if self._resource.namespaced else ""
         try:
-            async with asyncio.timeout(TIMING.policy_list_timeout):
-                listed = await self._list_objects(client, namespace)
-        except TimeoutError:
-            raise KubeError(f"the API server did not list the {self._resource.plural} in time") from None
+            return await client.list(self._resource, scope, query=query, limit=0)
         except KubeError as error:
-            # Without an RBAC rule, a resource that is not installed is forbidden.
             if self._optional and error.status in (HTTPStatus.NOT_FOUND, HTTPStatus.FORBIDDEN):
-                return True
-            # A missing right is reported, and keeps no pod from starting. The watch's error alone does not prove it,
-            # since an API server that has just started forbids everything for a moment.
-            if self.error is not None and self.error.status == error.status == HTTPStatus.FORBIDDEN:
-                return True
-            # A server that sheds load, as after its restart, still creates policies and pods.
-            if error.status == HTTPStatus.TOO_MANY_REQUESTS:
-                return False
+                return None
             raise
+
+    def _agrees_with(self, page: Object, namespace: str) -> bool:
+        is_namespace = self._resource == NAMESPACES
+
+        def applies(key: Key) -> bool:
+            return key[1] == namespace if is_namespace else key[0] in ("", namespace)
+
+        listed = {parse_key(one): self.trim(one) for one in page.get("items") or ()}
+        cached = {key: one for key, one in self.objects.items() if applies(key)}
         # A relist caches each page at once, but reports its changes after the last one.
-        if any(self._applies_to(key, namespace) for key in self._listing.changed):
-            return False
-        cached = {key[1]: one for key, one in self.objects.items() if self._applies_to(key, namespace)}
-        return cached == {one["metadata"]["name"]: self.trim(one) for one in listed}
-
-    def _applies_to(self, key: Key, namespace: str) -> bool:
-        return key[0] in ("", namespace)
-
-    async def _list_objects(self, client: KubeClient, namespace: str) -> Sequence[Object]:
-        return await client.list_all(self._resource, namespace if self._resource.namespaced else "")
+        return cached == listed and not any(map(applies, self._listing.changed))
 
 
-class NamespaceWatch(PolicyWatch):
-    """The labels of a pod's namespace decide which cluster policies it has."""
-
-    def _applies_to(self, key: Key, namespace: str) -> bool:
-        return key[1] == namespace
-
-    async def _list_objects(self, client: KubeClient, namespace: str) -> Sequence[Object]:
-        page = await client.list(self._resource, query={"fieldSelector": f"metadata.name={namespace}"})
-        return page.get("items") or ()
+@dataclass(slots=True)
+class Confirmation:
+    pod: Pod
+    done: asyncio.Event = field(default_factory=asyncio.Event)
+    obstacle: str = "this node's watches have not caught up with the API server"
 
 
 class CatchUp:
-    """Each kind of policy adds its watch to `watches`. Without a client, the model counts as current."""
+    """Confirms the pods of this node. Each kind of policy adds its watch to `watches`. Without a client, none waits."""
 
-    def __init__(
-        self, client: KubeClient | None, model: Model, node: str, on_change: Callable[[], None], log: logging.Logger
-    ) -> None:
+    def __init__(self, client: KubeClient | None, on_confirmed: Callable[[], None]) -> None:
         self.watches: list[PolicyWatch] = []
-        self.pod_watch = PodWatch(POD.resource, POD.trim, log=log)
         self._client = client
-        self._model = model
-        self._node = node
-        self._on_change = on_change
-        self._log = log
-        self._fetched: dict[PodKey, Pod] = {}
+        self._on_confirmed = on_confirmed
+        self._pods: dict[PodKey, Confirmation] = {}
+        self._has_new_pods = asyncio.Event()
 
-    def list_doubtful_watches(self, key: PodKey) -> list[PolicyWatch]:
-        """Those that may lack a policy of this pod."""
-        is_pod_ahead = self._is_fetched(key) or self.pod_watch.may_be_ahead
-        return [one for one in self.watches if one.lag or is_pod_ahead]
+    def track_pod(self, pod: Pod, *, has_run: bool = False) -> Confirmation:
+        """Begin to confirm a pod, once for each UID. One that `has_run` needs no list."""
+        entry = self._pods.get(pod.key)
+        if entry is None or entry.pod.uid != pod.uid:
+            entry = self._pods[pod.key] = Confirmation(pod)
+            self._has_new_pods.set()
+        if has_run or self._client is None:
+            entry.done.set()
+        return entry
 
-    async def update_model(self, key: PodKey, uid: str) -> None:
-        """Return when the model has a starting pod's policies, and the pod if it can be read. Raises KubeError."""
-        if self._client is not None and not self._is_local(key, uid):
-            await self._add_pod(self._client, key)
-        await self.await_policies(key)
+    def forget_pod(self, key: PodKey) -> None:
+        self._pods.pop(key, None)
 
-    async def await_policies(self, key: PodKey) -> None:
-        """Return when the model has a pod's policies. Raises KubeError, but only for a fetched pod."""
-        if (client := self._client) is None:
-            return
-        # A pod that the watch has reported can restart while the API server is away.
-        tolerated = () if self._is_fetched(key) else (KubeError,)
-        waits = (watch.await_objects(client, key[0]) for watch in self.list_doubtful_watches(key))
-        for error in await asyncio.gather(*waits, return_exceptions=True):
-            if error is not None and not isinstance(error, tolerated):
-                raise error
+    def describe_obstacle(self, key: PodKey) -> str:
+        """Why a pod waits; empty if it does not."""
+        return next((one.obstacle for one in self._list_waiting() if one.pod.key == key), "")
 
     async def run(self) -> None:
-        """Delete the fetched pods that have ended, until cancelled."""
-        while self._client is not None:
-            await asyncio.sleep(_POLL_INTERVAL_S)
-            self._fetched = {key: pod for key, pod in self._fetched.items() if self._is_fetched(key)}
-            for key, pod in list(self._fetched.items()):
-                with contextlib.suppress(KubeError, TimeoutError):
-                    present = await _fetch_pod(self._client, key)
-                    if (present is None or present.uid != pod.uid) and self._model.pods.get(key) is pod:
-                        self._model.delete_pod(key)
-                        self._on_change()
+        """Run until cancelled, with one task for each namespace that has waiting pods."""
+        running: dict[str, asyncio.Task[None]] = {}
+        async with asyncio.TaskGroup() as tasks:
+            while self._client is not None:
+                await self._has_new_pods.wait()
+                self._has_new_pods.clear()
+                running = {namespace: task for namespace, task in running.items() if not task.done()}
+                for namespace in {one.pod.namespace for one in self._list_waiting()} - running.keys():
+                    running[namespace] = tasks.create_task(self._confirm_pods(self._client, namespace))
 
-    def _is_fetched(self, key: PodKey) -> bool:
-        """An event of the watch replaces the model's object, even by an equal one."""
-        return key in self._fetched and self._fetched[key] is self._model.pods.get(key)
+    def _list_waiting(self) -> list[Confirmation]:
+        return [one for one in self._pods.values() if not one.done.is_set()]
 
-    def _is_local(self, key: PodKey, uid: str) -> bool:
-        pod = self._model.find_pod(key, uid)
-        return pod is not None and pod.node == self._node
-
-    async def _add_pod(self, client: KubeClient, key: PodKey) -> None:
-        try:
-            pod = await _fetch_pod(client, key)
-        except (KubeError, TimeoutError) as error:
-            if isinstance(error, KubeError) and error.status:
-                raise
-            self._log.warning("unable to read pod %s/%s: %s", *key, error)
-            return
-        # What the watch has delivered meanwhile may be newer.
-        if pod is not None and pod != self._model.pods.get(key) and not self._is_local(key, pod.uid):
-            self._fetched[key] = pod
-            self._model.put_pod(pod)
-            self._on_change()
-
-
-async def _fetch_pod(client: KubeClient, key: PodKey) -> Pod | None:
-    """None if there is no such pod. Raises KubeError, TimeoutError."""
-    try:
-        async with asyncio.timeout(TIMING.pod_fetch_timeout):
-            return parse_pod(await client.get(PODS, key[1], key[0]))
-    except KubeError as error:
-        if error.status == HTTPStatus.NOT_FOUND:
-            return None
-        raise
+    async def _confirm_pods(self, client: KubeClient, namespace: str) -> None:
+        """The waiting pods share a round of lists. One that comes meanwhile needs the next."""
+        failures = 0
+        while waiting := [one for one in self._list_waiting() if one.pod.namespace == namespace]:
+            waits = (watch.await_objects(client, namespace) for watch in self.watches)
+            errors = list(filter(None, await asyncio.gather(*waits, return_exceptions=True)))
+            for error in errors:
+                if not isinstance(error, KubeError):
+                    raise error
+            for one in waiting:
+                # The API server may depend on a static pod.
+                if errors and not one.pod.is_static:
+                    one.obstacle = f"its policies cannot be listed: {errors[0]}"
+                else:
+                    one.done.set()
+                    self._on_confirmed()
+            if errors:
+                failures += 1
+                await asyncio.sleep(_ERROR_RETRY.delay(failures, Random()))

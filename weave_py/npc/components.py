@@ -18,7 +18,7 @@ from weave_py.kube.events import EventRecorder
 from weave_py.kube.informer import Applied, Change, Deleted, Informer, Synced
 from weave_py.npc import problems
 from weave_py.npc.admitted import AdmittedPods
-from weave_py.npc.catch_up import NamespaceWatch, PolicyWatch
+from weave_py.npc.catch_up import PolicyWatch
 from weave_py.npc.cluster_policy_watch import ClusterPolicyWatch
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import Hook
@@ -227,9 +227,8 @@ class ClusterWatch(Component):
         self._client = client
         self._controller = controller
         self._log = log
-        classes: dict[str, type[Informer]] = {NETWORK_POLICY.name: PolicyWatch, NAMESPACE.name: NamespaceWatch}
+        classes: dict[str, type[Informer]] = {NETWORK_POLICY.name: PolicyWatch, NAMESPACE.name: PolicyWatch}
         self._informers = {kind: classes.get(kind.name, Informer)(kind.resource, kind.trim, log=log) for kind in KINDS}
-        self._informers[POD] = controller.catch_up.pod_watch
         controller.catch_up.watches += (one for one in self._informers.values() if isinstance(one, PolicyWatch))
         self.events = EventRecorder(controller.node, log, "weave-npc")
         report_forbidden = partial(self.events.record_node_event, "PolicyForbidden")
@@ -243,7 +242,8 @@ class ClusterWatch(Component):
         }
         return {
             "addresses": self.publisher.run,
-            "fetched-pods": self._controller.catch_up.run,
+            "fetched-pods": self._controller.fetched_pods.run,
+            "new-pods": self._controller.catch_up.run,
             "api-server": self._monitor_api_server,
             "refusals": self._record_refusals,
             "cluster-policies": self._cluster_policies.feed_controller,

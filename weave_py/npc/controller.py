@@ -27,6 +27,7 @@ from weave_py.npc.catch_up import CatchUp
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import Change
 from weave_py.npc.compiler.planner import Planner
+from weave_py.npc.fetched_pods import FetchedPods
 from weave_py.npc.kernel import flows, ports
 from weave_py.npc.kernel.table import PolicyTable
 from weave_py.npc.kinds import KINDS, NODE, Kind
@@ -101,14 +102,15 @@ class Controller:
         # This node's object as the API server has it, and the addresses of its pods as of the last commit.
         self.own_node: Node | None = None
         self.pod_addresses: dict[PodKey, PodAddresses] = {}
-        self.before_commit: list[Callable[[DirtyKeys], None]] = []
+        self.before_commit: list[Callable[[DirtyKeys], None]] = [lambda dirty: self._track_pods(dirty.pods)]
         self.before_table_replaced: Callable[[], None] = lambda: None
         self.after_commit: list[Callable[[], Awaitable[None]]] = []
         self.network: ForeignNetwork | None = None
         self._log = log
         self._unknown_node = Problem(problems.UNKNOWN_NODE, log)
         self.review = ConnectionReview(self, log, keep_established=keep_established)
-        self.catch_up = CatchUp(client, model, node, self.schedule_commit, log)
+        self.catch_up = CatchUp(client, self.schedule_commit)
+        self.fetched_pods = FetchedPods(client, model, node, self.schedule_commit, log)
         self._observe = observe
         self._admitted = admitted or AdmittedPods(None)
         # The addresses of new interfaces, until a commit has given them to their pods.
@@ -236,10 +238,15 @@ class Controller:
         if not all(map(self.model.in_pod_networks, admitted.all_addresses())):
             # The bridge gets its address with the node's first pod.
             await self._read_pod_networks()
-        elif self._is_in_force(admitted, interface) and not self.catch_up.list_doubtful_watches(key):
+        elif self._is_in_force(admitted, interface) and not self.catch_up.describe_obstacle(key):
             return True
         await self._all_listed.wait()
-        await self.catch_up.update_model(key, uid)
+        await self.fetched_pods.fetch_if_missing(key, uid)
+        if (pod := self.model.find_pod(key, uid)) and pod.runs_on(self.node):
+            # With --startup=open the pod starts even if the wait does not end, and needs the rules that are known.
+            self.schedule_commit()
+            await self.catch_up.track_pod(pod, has_run=bool(pod.addresses)).done.wait()
+            uid = pod.uid
         while self.model.find_pod(key, uid) is not None and namespace not in self.model.namespaces:
             await asyncio.sleep(_BATCH_WINDOW_S)
         self.schedule_commit()
@@ -250,6 +257,14 @@ class Controller:
         while not await self.commit():
             await asyncio.sleep(_BATCH_WINDOW_S)
         return True
+
+    def _track_pods(self, keys: Iterable[PodKey]) -> None:
+        for key in keys:
+            if (pod := self.model.pods.get(key)) and pod.runs_on(self.node):
+                # An address in the status shows an earlier ADD, but that of another plugin waits for nothing.
+                self.catch_up.track_pod(pod, has_run=bool(pod.addresses) and self.network is None)
+            else:
+                self.catch_up.forget_pod(key)
 
     def _add_interface(self, key: PodKey, uid: str, interface: str, addresses: Iterable[bytes]) -> AdmittedPod:
         is_new = interface not in self._admitted.list_interfaces()
@@ -270,7 +285,7 @@ class Controller:
 
     def _is_in_force(self, admitted: AdmittedPod, interface: str) -> bool:
         """Whether the last commit has written the rules of this interface, for its present port and Pod."""
-        if self._admitted.changed or self._needs_rebuild or self._table_lock.locked():
+        if self._changed.is_set() or self._admitted.changed or self._needs_rebuild or self._table_lock.locked():
             return False
         owner = self.pod_addresses.get(admitted.key)
         if owner is None or owner.uid != admitted.uid or self.model.find_pod(admitted.key, admitted.uid) is None:

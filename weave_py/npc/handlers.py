@@ -147,8 +147,8 @@ class RequestHandlers:
             reason = f"still waiting for the list of: {missing}" if missing else "the rules are not in the kernel"
             if known:
                 reason = "other nodes have not been told that its address has a new owner"
-            elif not missing and self._controller.catch_up.list_doubtful_watches((namespace, name)):
-                reason = "this node's watches have not caught up with the API server"
+            elif not missing:
+                reason = self._controller.catch_up.describe_obstacle((namespace, name)) or reason
         except (KubeError, NftError, OSError) as error:
             self._log.error("unable to prepare the starting pod %s/%s: %s", namespace, name, error)
             reason = str(error)

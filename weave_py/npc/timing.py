@@ -12,10 +12,9 @@ class Timing(NamedTuple):
     commit_retry: Backoff = Backoff(1.0, 60.0)
     # The audit waits this long after another program's edit, since more edits usually follow.
     audit_debounce: float = 0.2
-    # A starting pod waits this long for its rules, and fetching the pod or its policies may take part of that time.
+    # A starting pod waits this long for its rules, and fetching the pod may take part of that time.
     admit_timeout: float = 5.0
     pod_fetch_timeout: float = 3.0
-    policy_list_timeout: float = 2.0
     # For a client of the control socket to send its request, and to read a response.
     client_timeout: float = 300.0
     # A failing watch makes weave-npc unready after this much silence, which is checked at the interval below.

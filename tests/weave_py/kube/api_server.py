@@ -150,9 +150,9 @@ class ApiServer:
         """End all watches like at their time limit."""
         self._watches.order(lambda watch: watch.end())
 
-    def stall_watches(self) -> None:
-        """Keep all current watches open and silent."""
-        self._watches.order(lambda watch: watch.stall())
+    def stall_watches(self, plural: str = "") -> None:
+        """Keep all current watches, or those of one resource, open and silent."""
+        self._watches.order(lambda watch: watch.stall() if plural in ("", watch.resource.plural) else None)
 
     def reset_watches(self, plural: str = "") -> None:
         """Break off all watches, or those of one resource, in the middle of the stream."""

@@ -1,20 +1,23 @@
 """Pods start while the watches of weave-npc are behind that of the kubelet."""
 
 import asyncio
-from collections.abc import Iterator
+import json
+from collections.abc import AsyncIterator, Iterator
+from dataclasses import replace
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import Mock
 
 import pytest
 
 from lab.router import wait_until
+from mesh.base.timers import Backoff
 from tests.weave_py.kube.api_server import ApiServer
 from tests.weave_py.kube.resources import CLUSTER_POLICIES
 from tests.weave_py.npc.cluster_policies import cluster_policy, ingress
 from tests.weave_py.npc.daemons import DENIED_CLIENT, SERVER, Daemon, daemons, nft, reaches
 from tests.weave_py.npc.site import Site
 from weave_py.kube.errors import ApiError
-from weave_py.npc.catch_up import CatchUp, PolicyWatch
+from weave_py.npc.catch_up import CatchUp, Confirmation, PolicyWatch
 from weave_py.npc.kinds import NETWORK_POLICY, POD
 from weave_py.npc.model.cluster import Model
 
@@ -73,44 +76,27 @@ def test_fetched_pod_waits_for_a_policy_that_preceded_it(place: Site, api: Api, 
     api[0].stall_watches()
     api[0].objects.put(plural, _DENIALS[plural])
     api[0].objects.put("pods", make_pod("n1"))
-    assert not daemon.ask(_ADD)["ok"]
-    # On a busy machine, the reason may first be a list that has timed out.
-    wait_until("the refusal names the watches", lambda: "watch" in daemon.ask(_ADD)["reason"], _TIMEOUT_S)
+    assert "watches have not caught up" in daemon.ask(_ADD)["reason"]
     api[0].reset_watches()
     start_pod(daemon)
     assert not reaches(place, DENIED_CLIENT)
 
 
-@pytest.mark.parametrize("status", [403, 503])
-def test_known_pod_waits_for_an_interrupted_watch_only_while_the_api_server_answers(
-    api: Api, daemon: Daemon, status: int
-) -> None:
+def test_pods_that_have_run_restart_without_the_api_server(api: Api, daemon: Daemon) -> None:
     server = api[0]
-    server.fail(status, path="/apis/networking.k8s.io/v1/networkpolicies", times=1000)
-    # A watch that ends normally after an event is repeated at once, so its first failure has this status.
-    server.bookmark()
-    server.end_watches()
-    wait_until("the watch fails", lambda: f"injected {status}" in daemon.log, _TIMEOUT_S)
-    server.objects.put("networkpolicies", _DENIALS["networkpolicies"])
-    deliver_pod(server, daemon, make_pod("n1"))
-    assert not daemon.ask(_ADD)["ok"]
-    server.fail(status, method="GET", times=1000)
+    uid = server.objects.get("pods", "db", "shop")["metadata"]["uid"]
+    assert not any("/shop/networkpolicies" in one.path for one in server.requests)
+    server.objects.put("pods", make_pod("n1"))
     start_pod(daemon)
+    server.fail(503, method="GET", times=1000)
+    assert daemon.ask(_ADD | {"interface": "second"})["ok"]
+    assert daemon.ask(_ADD | {"name": "db", "uid": uid})["ok"]
 
 
-def test_fetched_pod_starts_although_policies_stay_forbidden(api: Api, daemon: Daemon) -> None:
-    api[0].stall_watches()
-    api[0].fail(403, path="/networkpolicies", times=1000)
-    api[0].reset_watches("networkpolicies")
-    api[0].objects.put("pods", make_pod("n1"))
-    start_pod(daemon)
-
-
-def test_pod_from_a_resumed_watch_waits_for_a_silent_watch_of_policies(place: Site, api: Api, daemon: Daemon) -> None:
+def test_known_pod_waits_for_a_watch_of_policies_that_stalls_alone(place: Site, api: Api, daemon: Daemon) -> None:
     server = api[0]
-    server.stall_watches()
+    server.stall_watches("networkpolicies")
     server.objects.put("networkpolicies", _DENIALS["networkpolicies"])
-    server.reset_watches("pods")
     deliver_pod(server, daemon, make_pod("n1"))
     assert not daemon.ask(_ADD)["ok"]
     server.reset_watches()
@@ -140,17 +126,83 @@ def test_fetched_pod_waits_for_the_label_that_gives_it_a_cluster_policy(place: S
     assert not reaches(place, DENIED_CLIENT)
 
 
-@pytest.mark.parametrize("statuses", [[], [429], [503]], ids=["listed", "throttled", "another kind fails"])
-async def test_known_pod_waits_for_the_last_page_of_a_relist(statuses: list[int]) -> None:
-    policies, version = [_DENIALS["networkpolicies"]], {"resourceVersion": "1"}
-    answers = [*(ApiError(status, "", "") for status in statuses), *[policies] * 1000]
-    catch_up = CatchUp(Mock(list_all=AsyncMock(side_effect=answers)), Model(), "n1", Mock(), Mock())
-    watch = PolicyWatch(NETWORK_POLICY.resource, NETWORK_POLICY.trim)
-    catch_up.watches += [watch] * (1 + statuses.count(503))
-    list(watch.on_page({"metadata": version}))
-    watch.on_error(ApiError(410, "Expired", ""))
-    assert not list(watch.on_page({"metadata": {**version, "continue": "next"}, "items": policies}))
-    waiting = asyncio.create_task(catch_up.await_policies(("shop", "new")))
-    assert not (await asyncio.wait([waiting], timeout=0.2))[0]
-    list(watch.on_page({"metadata": version}))
-    await waiting
+class Lists:
+    """A watch of policies at version 10, whose confirming lists the test answers one by one."""
+
+    def __init__(self) -> None:
+        self.requests: asyncio.Queue[asyncio.Future[object]] = asyncio.Queue()
+        self.watch = PolicyWatch(NETWORK_POLICY.resource, NETWORK_POLICY.trim)
+        list(self.watch.on_page(make_page(10)))
+        self.catch_up = CatchUp(Mock(list=self._request_list), Mock())
+        self.catch_up.watches.append(self.watch)
+
+    def _request_list(self, *arguments: object, **options: object) -> asyncio.Future[object]:
+        self.requests.put_nowait(answer := asyncio.Future[object]())
+        return answer
+
+    def add_pod(self, name: str = "new", **fields: Any) -> Confirmation:
+        return self.catch_up.track_pod(replace(POD.trim(make_pod("n1")), key=("shop", name), **fields))
+
+
+def make_page(version: int, *items: object, token: str = "") -> dict[str, Any]:
+    return {"metadata": {"resourceVersion": str(version), "continue": token}, "items": items}
+
+
+@pytest.fixture
+async def lists(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Lists]:
+    for name in ("_LAG_RETRY", "_ERROR_RETRY"):
+        monkeypatch.setattr(f"weave_py.npc.catch_up.{name}", Backoff(0.001, 0.001))
+    made = Lists()
+    running = asyncio.create_task(made.catch_up.run())
+    yield made
+    running.cancel()
+    await asyncio.wait([running])
+
+
+async def test_pods_share_only_lists_that_begin_after_them(lists: Lists) -> None:
+    early = lists.add_pod("a"), lists.add_pod("b")
+    first = await lists.requests.get()
+    late = lists.add_pod("c"), lists.add_pod("a", uid="2")
+    first.set_result(make_page(10))
+    second = await lists.requests.get()
+    assert [one.done.is_set() for one in early + late] == [True, True, False, False]
+    second.set_result(make_page(10))
+    await asyncio.gather(*(one.done.wait() for one in late))
+    assert lists.add_pod("b").done.is_set() and lists.requests.empty()
+
+
+@pytest.mark.parametrize("status", [403, 429, 503])
+async def test_failed_list_confirms_only_a_static_pod(lists: Lists, status: int) -> None:
+    new, static = lists.add_pod(), lists.add_pod("static", is_static=True)
+    (await lists.requests.get()).set_exception(ApiError(status, "", "injected"))
+    second = await lists.requests.get()
+    assert static.done.is_set() and "injected" in lists.catch_up.describe_obstacle(new.pod.key)
+    second.set_result(make_page(10))
+    await new.done.wait()
+
+
+async def test_pod_is_confirmed_although_a_lagging_watch_agrees_with_no_list(lists: Lists) -> None:
+    def make_policy(version: int) -> dict[str, Any]:
+        return {"metadata": {"namespace": "shop", "name": "p", "resourceVersion": str(version)}, "spec": version}
+
+    new = lists.add_pod()
+    for version in (11, 12, 13):
+        request = await lists.requests.get()
+        assert not new.done.is_set()
+        list(lists.watch.on_watch_line(json.dumps({"type": "MODIFIED", "object": make_policy(version)}).encode()))
+        request.set_result(make_page(version + 2, make_policy(version + 2)))
+    await new.done.wait()
+
+
+@pytest.mark.parametrize("is_relisting", [True, False], ids=["relist", "etcd restored"])
+async def test_pod_waits_until_a_listed_policy_is_reported(lists: Lists, is_relisting: bool) -> None:
+    policy = _DENIALS["networkpolicies"]
+    if is_relisting:
+        lists.watch.on_error(ApiError(410, "Expired", ""))
+        assert not list(lists.watch.on_page(make_page(5, policy, token="next")))
+    new = lists.add_pod()
+    for _ in range(2):
+        (await lists.requests.get()).set_result(make_page(5, policy))
+    assert not new.done.is_set()
+    list(lists.watch.on_page(make_page(5, policy)))
+    await new.done.wait()

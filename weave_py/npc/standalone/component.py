@@ -1,7 +1,8 @@
 """Gives the controller what the router would tell it: the pods' addresses and ports, and the nodes' gateways.
 
 Before each commit, the sandboxes are matched with the pods. After it, the gate opens the ports whose rules are now in
-force. All of that applies only to recognised ports, and the gate exists only while the cluster enforces a policy.
+force. All of that applies only to recognised ports. The gate exists even if no policy is known, since the watch
+may report the first one after its pod.
 """
 
 import asyncio
@@ -73,9 +74,8 @@ class StandaloneNetwork(Extension):
         self._events = watch_interfaces()
         self._nodes: dict[str, Node] = {}
         self._pods: dict[PodKey, Pod] = {}
-        # The pods that came while a watch of policies was interrupted, by namespace. They stay closed.
-        self._held: dict[str, set[PodKey]] = {}
-        self._to_confirm: asyncio.Queue[str] = asyncio.Queue()
+        # The pods that were not confirmed when the last commit began (`weave_py.npc.catch_up`). They stay closed.
+        self._held: set[PodKey] = set()
         self._addresses: dict[PodKey, PodAddresses] = {}
         self._wiring = Wiring()
         self._borrowed: set[str] = set()
@@ -113,7 +113,6 @@ class StandaloneNetwork(Extension):
         return {
             "network": self._run_checks,
             "released-addresses": self._released.run,
-            "held-pods": self._run_confirmations,
             "attachments": partial(self._watch.run, self._schedule_survey),
         }
 
@@ -173,12 +172,9 @@ class StandaloneNetwork(Extension):
         model, dirty = self._model, self._model.peek_dirty()
         # A sandbox's condition changes no rule, so the model does not mark its pod.
         for key in {*dirty.pods, *(key for key, pod in self._pods.items() if model.pods.get(key) is not pod)}:
-            before = self._pods.pop(key, None)
-            self._is_survey_due |= before is not None
+            self._is_survey_due |= self._pods.pop(key, None) is not None
             if (pod := model.pods.get(key)) and pod.runs_on(self._controller.node):
                 self._pods[key], self._is_survey_due = pod, True
-                if self.has_synced and (before is None or before.uid != pod.uid):
-                    self._hold_pod(key)
         if dirty.policies or dirty.cluster_policies:
             kinds = model.policies, model.cluster_policies
             has_policies = any(not policy.audit for policies in kinds for policy in policies.values())
@@ -194,7 +190,9 @@ class StandaloneNetwork(Extension):
                 self._survey_node(time.monotonic())
                 self._is_survey_due = self._has_new_nodes = False
         self._released.update(model, dirty.pods)
-        if is_due:
+        held = {key for key, pod in self._pods.items() if not self._controller.catch_up.track_pod(pod).done.is_set()}
+        if is_due or held != self._held:
+            self._held = held
             self._plan = self._plan_gate()
         return self._addresses
 
@@ -205,6 +203,8 @@ class StandaloneNetwork(Extension):
         pod_ids = {_identify_pod(pod) for pod in self._pods.values() if pod.namespace in self._model.namespaces}
         self._owners.update(pod_ids, wiring.sandboxes, now)
         self._is_recognised |= bool(wiring.sandboxes)
+        if self._ports_since is None:
+            self._adopt_open_pods()
         self._track_ports(now)
         recorded = {one.pod_id for one in self._watch.attachments} - wiring.foreign_pods
         # These may have further attachments of any kind, as with Multus.
@@ -220,6 +220,13 @@ class StandaloneNetwork(Extension):
             self._node.change_bridge(wiring.bridge)
         self._report_wiring(now)
 
+    def _adopt_open_pods(self) -> None:
+        """A start of weave-npc closes no running pod."""
+        closed = self._gate.select_unopened(one.port for one in self._wiring.sandboxes)
+        running = {one.pod_id for one in self._wiring.sandboxes if one.port not in closed}
+        for pod in self._pods.values():
+            self._controller.catch_up.track_pod(pod, has_run=_identify_pod(pod) in running)
+
     def _list_missing_pods(self, open_ports: Set[str]) -> set[str]:
         """A status counts as stale only if the pod's recorded port has gone, and no open one may be its next."""
         wiring = self._wiring
@@ -234,7 +241,7 @@ class StandaloneNetwork(Extension):
     def _admit_pods(self) -> None:
         """A pod whose port is unknown keeps the addresses of its status, for those packets that meet the rules."""
         owners, model, self._addresses = self._owners, self._model, {}
-        closed = owners.orphans.union(owners.waiting if self._closes_new_pods and self._has_policies else ())
+        closed = owners.orphans.union(owners.waiting if self._closes_new_pods else ())
         ports, held = {}, set(chain(*(one.addresses for one in self._wiring.sandboxes)))
         missing = self._missing if self._closes_new_pods else self._list_missing_pods(self._wiring.other_ports)
         for pod in self._pods.values():
@@ -265,7 +272,7 @@ class StandaloneNetwork(Extension):
     def _list_ready_ports(self) -> Iterator[str]:
         """Other nodes must be able to know a pod, or they could take it for the previous owner of its address."""
         for pod in self._pods.values():
-            if pod.key in self._held.get(pod.namespace, ()):
+            if pod.key in self._held:
                 continue
             entry = self._published.get(pod.key)
             announced = {*pod.addresses, *(entry.addresses if entry and entry.uid == pod.uid else ())}
@@ -276,14 +283,15 @@ class StandaloneNetwork(Extension):
     def _plan_gate(self) -> GatePlan | None:
         """A node without pods needs the gate for its first one, and so does one whose pods ended with a reboot."""
         others = self._settled_ports
-        if not (self._has_policies and self._networks) or (
+        if not ((self._closes_new_pods or self._has_policies) and self._networks) or (
             self._is_unrecognised and any(map(is_pod_port_name, others))
         ):
             return None
         options = self._node.options
         # Conntrack does not show IPVS's DNAT, so the clients of node ports would count as masqueraded pods.
-        remote = self._remote_networks if options.hook is Hook.FORWARD else ()
-        rules = GateRules(self._networks, remote, options.bridge, self._wiring.vxlan_ports, self._closes_new_pods)
+        remote = self._remote_networks if self._has_policies and options.hook is Hook.FORWARD else ()
+        tunnels = self._wiring.vxlan_ports if self._has_policies else frozenset()
+        rules = GateRules(self._networks, remote, options.bridge, tunnels, self._closes_new_pods)
         orphans = frozenset(one.port for one in self._owners.orphans)
         return GatePlan(rules, frozenset(self._list_ready_ports()), others, orphans)
 
@@ -308,27 +316,6 @@ class StandaloneNetwork(Extension):
             self._released.add(addresses)
             self._plan = self._plan_gate()
         self._purged = owned
-
-    # --- interrupted watches ---
-
-    def _hold_pod(self, key: PodKey) -> None:
-        if self._controller.catch_up.list_doubtful_watches(key):
-            if key[0] not in self._held:
-                self._to_confirm.put_nowait(key[0])
-            self._held.setdefault(key[0], set()).add(key)
-
-    async def _run_confirmations(self) -> None:
-        async with asyncio.TaskGroup() as tasks:
-            while True:
-                tasks.create_task(self._confirm_policies(await self._to_confirm.get()))
-
-    async def _confirm_policies(self, namespace: str) -> None:
-        """A pod that comes meanwhile needs a later list."""
-        while pods := set(self._held[namespace]):
-            await self._controller.catch_up.await_policies(min(pods))
-            self._held[namespace] -= pods
-            self._schedule_survey()
-        del self._held[namespace]
 
     # --- checks ---
 

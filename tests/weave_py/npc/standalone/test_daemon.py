@@ -288,14 +288,14 @@ def test_pod_does_not_reach_the_tunnel_of_a_node(bed: Bed) -> None:
     wait_until("it is reported", lambda: "flannel0 is not VXLAN" in str(bed.daemon.status()["degraded"]), _WAIT_S)
 
 
-@pytest.mark.parametrize("has_policy", [True, False], ids=["startup-open", "no-policy"])
-def test_new_sandbox_is_open_on_request_or_without_policies(bed: Bed, has_policy: bool) -> None:
+@pytest.mark.parametrize("has_policy", [True, False], ids=["policy", "no-policy"])
+def test_new_sandbox_is_open_on_request(bed: Bed, has_policy: bool) -> None:
     if not has_policy:
         bed.objects.remove("networkpolicies", "deny", "jail")
     bed.add_sandbox(NEW)
-    bed.start(*["--startup=open"] * has_policy)
+    bed.start("--startup=open")
     bed.expect_open((NEW, REMOTE), (REMOTE, NEW))
-    assert ("startup" in bed.daemon.status()["network"]["limits"]) == has_policy
+    assert "startup" in bed.daemon.status()["network"]["limits"]
 
 
 def test_unknown_network_is_reported_and_keeps_working(bed: Bed) -> None:
@@ -659,13 +659,12 @@ def test_node_is_ready_only_once_its_gate_exists(bed: Bed, monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize("is_silent", [False, True])
-def test_new_pod_stays_closed_while_an_interrupted_watch_lacks_its_policy(bed: Bed, is_silent: bool) -> None:
+def test_new_pod_stays_closed_while_a_watch_lacks_the_first_policy(bed: Bed, is_silent: bool) -> None:
+    bed.objects.remove("networkpolicies", "deny", "jail")
     bed.add_pod("shop/free", FREE)
     bed.start()
     if is_silent:
-        bed.api.stall_watches()
-        for plural in ("pods", "namespaces", "nodes"):
-            bed.api.reset_watches(plural)
+        bed.api.stall_watches("networkpolicies")
     else:
         bed.api.fail(503, path="/apis/networking.k8s.io/v1/networkpolicies", times=1000)
         bed.api.reset_watches()
@@ -680,4 +679,14 @@ def test_new_pod_stays_closed_while_an_interrupted_watch_lacks_its_policy(bed: B
     bed.expect_open((FREE, REMOTE), (FREE, THIRD))
     bed.expect_closed((FREE, NEW))
     bed.objects.remove("networkpolicies", "deny", "town")
-    bed.expect_open((FREE, NEW))
+    wait_until("the port opens", lambda: bool(bed.list_arrivals((FREE, NEW))), _WAIT_S)
+
+
+def test_restart_without_lists_of_policies_neither_opens_nor_closes_a_pod(bed: Bed) -> None:
+    bed.api.fail(503, path="/shop/networkpolicies", times=1000)
+    bed.add_pod("shop/free", FREE)
+    bed.start()
+    bed.add_pod("shop/new", NEW)
+    bed.start()
+    bed.expect_open((FREE, REMOTE))
+    bed.expect_closed(*_ALL_WAYS)

@@ -1,0 +1,79 @@
+"""Fetches a starting pod that the model lacks, or has from before its scheduling.
+
+No watch reports the end of a pod that it has never seen. A fetched pod is polled until the watch has caught up with it.
+"""
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable
+from http import HTTPStatus
+
+from weave_py.kube.client import KubeClient
+from weave_py.kube.errors import KubeError
+from weave_py.kube.resource import PODS
+from weave_py.npc.model.cluster import Model
+from weave_py.npc.model.objects import Pod, PodKey, parse_pod
+from weave_py.npc.timing import TIMING
+
+_POLL_INTERVAL_S = 10.0
+
+
+class FetchedPods:
+    def __init__(
+        self, client: KubeClient | None, model: Model, node: str, on_change: Callable[[], None], log: logging.Logger
+    ) -> None:
+        self._client = client
+        self._model = model
+        self._node = node
+        self._on_change = on_change
+        self._log = log
+        self._fetched: dict[PodKey, Pod] = {}
+
+    async def run(self) -> None:
+        """Delete the fetched pods that have ended, until cancelled."""
+        while self._client is not None:
+            await asyncio.sleep(_POLL_INTERVAL_S)
+            self._fetched = {key: pod for key, pod in self._fetched.items() if self._is_fetched(key)}
+            for key, pod in list(self._fetched.items()):
+                with contextlib.suppress(KubeError, TimeoutError):
+                    present = await _fetch_pod(self._client, key)
+                    if (present is None or present.uid != pod.uid) and self._model.pods.get(key) is pod:
+                        self._model.delete_pod(key)
+                        self._on_change()
+
+    def _is_fetched(self, key: PodKey) -> bool:
+        """An event of the watch replaces the model's object, even by an equal one."""
+        return key in self._fetched and self._fetched[key] is self._model.pods.get(key)
+
+    def _is_local(self, key: PodKey, uid: str) -> bool:
+        pod = self._model.find_pod(key, uid)
+        return pod is not None and pod.node == self._node
+
+    async def fetch_if_missing(self, key: PodKey, uid: str) -> None:
+        """Raises KubeError if the API server refuses the request."""
+        if self._client is None or self._is_local(key, uid):
+            return
+        try:
+            pod = await _fetch_pod(self._client, key)
+        except (KubeError, TimeoutError) as error:
+            if isinstance(error, KubeError) and error.status:
+                raise
+            self._log.warning("unable to read pod %s/%s: %s", *key, error)
+            return
+        # What the watch has delivered meanwhile may be newer.
+        if pod is not None and pod != self._model.pods.get(key) and not self._is_local(key, pod.uid):
+            self._fetched[key] = pod
+            self._model.put_pod(pod)
+            self._on_change()
+
+
+async def _fetch_pod(client: KubeClient, key: PodKey) -> Pod | None:
+    """None if there is no such pod. Raises KubeError, TimeoutError."""
+    try:
+        async with asyncio.timeout(TIMING.pod_fetch_timeout):
+            return parse_pod(await client.get(PODS, key[1], key[0]))
+    except KubeError as error:
+        if error.status == HTTPStatus.NOT_FOUND:
+            return None
+        raise
