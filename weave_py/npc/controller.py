@@ -113,7 +113,7 @@ class Controller:
         self.fetched_pods = FetchedPods(client, model, node, self.schedule_commit, log)
         self._observe = observe
         self._admitted = admitted or AdmittedPods(None)
-        # The addresses of new interfaces, until a commit has given them to their pods.
+        # The addresses of new interfaces, until a commit has given them to their confirmed pods.
         self._starting: set[bytes] = set()
         self._tasks = asyncio.TaskGroup()
         self._unlisted = {kind.name for kind in KINDS}
@@ -273,6 +273,12 @@ class Controller:
             self._starting.update(admitted.addresses[interface])
         return admitted
 
+    def _select_starting_addresses(self) -> set[bytes]:
+        """Those of confirmed pods. Until then, a packet may pass for lack of a policy."""
+        pods = self.pod_addresses.items()
+        owners = {address: key for key, pod in pods for address in pod.addresses if address in self._starting}
+        return {address for address, key in owners.items() if not self.catch_up.describe_obstacle(key)}
+
     async def _forget_early_packets(self, addresses: set[bytes]) -> None:
         """Delete the entries of packets that came before a pod's rules: its own packets would pass as their replies."""
         self._starting -= addresses
@@ -375,13 +381,13 @@ class Controller:
             self.pod_addresses = (
                 self.network.locate_pods() if self.network else self._admitted.apply_to(self.model, self.node)
             )
-            starting = self._starting.intersection(one for pod in self.pod_addresses.values() for one in pod.addresses)
             first_event_at, self._first_event_at = self._first_event_at, None
             self._changed.clear()
             started = time.monotonic()
             dirty = self.model.take_dirty()
             for prepare in self.before_commit:
                 prepare(dirty)
+            starting = self._select_starting_addresses()
             link_local = self.planner.link_local
             change = self.planner.update(dirty)
             full = self._needs_rebuild

@@ -2,6 +2,8 @@
 
 import asyncio
 import json
+import select
+import socket
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import replace
 from typing import Any
@@ -9,7 +11,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from lab.router import wait_until
+from lab.router import socket_in, wait_until
 from mesh.base.timers import Backoff
 from tests.weave_py.kube.api_server import ApiServer
 from tests.weave_py.kube.resources import CLUSTER_POLICIES
@@ -124,6 +126,25 @@ def test_fetched_pod_waits_for_the_label_that_gives_it_a_cluster_policy(place: S
     server.reset_watches()
     start_pod(daemon)
     assert not reaches(place, DENIED_CLIENT)
+
+
+def test_pod_does_not_answer_what_passed_while_it_waited_for_its_policy(place: Site, api: Api) -> None:
+    server, spec = api[0], {"podSelector": {}, "policyTypes": ["Ingress", "Egress"]}
+    with (
+        daemons(place, api[1], "--established=keep", nodes=["n1"]) as (daemon,),
+        socket_in(place.pods[DENIED_CLIENT], socket.SOCK_DGRAM) as peer,
+        socket_in(place.pods[SERVER], socket.SOCK_DGRAM) as member,
+    ):
+        server.stall_watches("networkpolicies")
+        server.objects.put("networkpolicies", {"metadata": {"namespace": "shop", "name": "deny"}, "spec": spec})
+        deliver_pod(server, daemon, make_pod("n1"))
+        assert not daemon.ask(_ADD)["ok"]
+        member.bind(("", 0))
+        peer.sendto(b"early", (SERVER, member.getsockname()[1]))
+        server.reset_watches()
+        start_pod(daemon)
+        member.sendto(b"reply", (DENIED_CLIENT, peer.getsockname()[1]))
+        assert not select.select([peer], [], [], 0.3)[0]
 
 
 class Lists:

@@ -308,7 +308,9 @@ class StandaloneNetwork(Extension):
 
     def _purge_new_sandboxes(self) -> None:
         """Packets to a vacant address leave conntrack entries, by which its next pod's packets would be replies."""
-        owned = set(self._owners.owned.values())
+        # So do those to a held pod, since conntrack confirms a routed packet before the bridge drops it.
+        held = {_identify_pod(self._pods[key]) for key in self._held}
+        owned = {one for one in self._owners.owned.values() if one.pod_id not in held}
         new = owned - self._purged if self._plan and self._closes_new_pods else ()
         if new and (closed := self._gate.select_unopened(one.port for one in new)):
             addresses = [address for one in new if one.port in closed for address in one.addresses]

@@ -690,3 +690,26 @@ def test_restart_without_lists_of_policies_neither_opens_nor_closes_a_pod(bed: B
     bed.start()
     bed.expect_open((FREE, REMOTE))
     bed.expect_closed(*_ALL_WAYS)
+
+
+def test_pod_does_not_answer_what_was_sent_while_it_waited_for_its_policy(bed: Bed) -> None:
+    deny = bed.objects.get("networkpolicies", "deny", "jail")
+    bed.objects.remove("networkpolicies", "deny", "jail")
+    bed.start("--established=keep")
+    bed.api.stall_watches("networkpolicies")
+    bed.objects.put("networkpolicies", deny)
+    bed.add_pod("jail/new", NEW)
+    bed.await_pod("jail/new")
+    # Once a later pod is open, any purge for the first one is over.
+    bed.add_pod("shop/free", FREE)
+    bed.expect_open((FREE, REMOTE))
+    with (
+        socket_in(bed.place.pods[REMOTE], socket.SOCK_DGRAM) as peer,
+        socket_in(bed.place.pods[NEW], socket.SOCK_DGRAM) as member,
+    ):
+        member.bind(("", 7946))
+        peer.sendto(b"early", (NEW, 7946))
+        bed.api.reset_watches()
+        wait_until("the port opens", lambda: bool(bed.list_arrivals((NEW, GATEWAY))), _WAIT_S)
+        member.sendto(b"reply", (REMOTE, peer.getsockname()[1]))
+        assert not select.select([peer], [], [], 0.3)[0]
