@@ -29,20 +29,32 @@ _LAG_RETRY, _ERROR_RETRY = Backoff(0.05, 5.0, jitter=(0.5, 1.0)), Backoff(1.0, 1
 class PolicyWatch(Informer):
     """The watch of a kind of policy, or of the namespaces, whose labels select cluster policies."""
 
-    async def await_objects(self, client: KubeClient, namespace: str) -> None:
-        """Return once it has reported the present objects for a namespace's pods, or later ones. Raises KubeError."""
+    async def await_objects(self, client: KubeClient, namespace: str) -> bool:
+        """Return once it has reported the present objects for a namespace's pods, or later ones. Raises KubeError.
+
+        The result is False if the list of an optional resource was refused.
+        """
         before, target = self._resource_version, ""
         for attempt in itertools.count(1):
             page = await self._list_objects(client, namespace)
             if page is None or self._agrees_with(page, namespace):
-                return
+                return page is not None
             target = target or str(page["metadata"].get("resourceVersion"))
             await asyncio.sleep(_LAG_RETRY.delay(attempt, self._rng))
             # Objects that keep changing may agree with no list, but their events take the watch past the first one.
             # A version that stands still proves nothing: it may be from before a restore of etcd.
             now = self._resource_version
             if now != before and now.isdecimal() and target.isdecimal() and int(now) >= int(target):
-                return
+                break
+        return True
+
+    async def repeat_refused_list(self, client: KubeClient, namespace: str) -> None:
+        """A starting API server refuses everything for a moment, so call this after it has served another list."""
+        if self._resource_version:
+            # The watch has met no refusal.
+            await asyncio.sleep(_ERROR_RETRY.delay(1, self._rng))
+        if self.watches:
+            await self.await_objects(client, namespace)
 
     async def _list_objects(self, client: KubeClient, namespace: str) -> Object | None:
         """None if an optional resource is not installed or forbidden, as by the manifests of earlier releases."""
@@ -119,18 +131,29 @@ class CatchUp:
         """The waiting pods share a round of lists. One that comes meanwhile needs the next."""
         failures = 0
         while waiting := [one for one in self._list_waiting() if one.pod.namespace == namespace]:
-            waits = (watch.await_objects(client, namespace) for watch in self.watches)
-            errors = list(filter(None, await asyncio.gather(*waits, return_exceptions=True)))
-            for error in errors:
-                if not isinstance(error, KubeError):
-                    raise error
+            error = None
+            try:
+                await self._await_watches(client, namespace)
+            except KubeError as failure:
+                error = failure
             for one in waiting:
                 # The API server may depend on a static pod.
-                if errors and not one.pod.is_static:
-                    one.obstacle = f"its policies cannot be listed: {errors[0]}"
+                if error and not one.pod.is_static:
+                    one.obstacle = f"its policies cannot be listed: {error}"
                 else:
                     one.done.set()
                     self._on_confirmed()
-            if errors:
+            if error:
                 failures += 1
                 await asyncio.sleep(_ERROR_RETRY.delay(failures, Random()))
+
+    async def _await_watches(self, client: KubeClient, namespace: str) -> None:
+        """Raises KubeError."""
+        waits = (watch.await_objects(client, namespace) for watch in self.watches)
+        results = await asyncio.gather(*waits, return_exceptions=True)
+        for result in results:
+            if isinstance(result, BaseException):
+                raise result
+        for watch, is_listed in zip(self.watches, results, strict=True):
+            if not is_listed:
+                await watch.repeat_refused_list(client, namespace)

@@ -20,7 +20,7 @@ from tests.weave_py.npc.daemons import DENIED_CLIENT, SERVER, Daemon, daemons, n
 from tests.weave_py.npc.site import Site
 from weave_py.kube.errors import ApiError
 from weave_py.npc.catch_up import CatchUp, Confirmation, PolicyWatch
-from weave_py.npc.kinds import NETWORK_POLICY, POD
+from weave_py.npc.kinds import CLUSTER_POLICY, NETWORK_POLICY, POD
 from weave_py.npc.model.cluster import Model
 
 pytestmark = pytest.mark.slow
@@ -227,3 +227,20 @@ async def test_pod_waits_until_a_listed_policy_is_reported(lists: Lists, is_reli
     assert not new.done.is_set()
     list(lists.watch.on_page(make_page(5, policy)))
     await new.done.wait()
+
+
+@pytest.mark.parametrize("status", [403, 404])
+@pytest.mark.parametrize("is_lasting", [False, True])
+async def test_watched_kind_is_skipped_only_after_a_second_refusal(lists: Lists, status: int, is_lasting: bool) -> None:
+    optional = PolicyWatch(CLUSTER_POLICY.resource, CLUSTER_POLICY.trim, optional=True)
+    list(optional.on_page(make_page(10)))
+    optional.on_watch_opened(0)
+    lists.catch_up.watches.append(optional)
+    new, refusal = lists.add_pod(), ApiError(status, "", "injected")
+    async with asyncio.timeout(_TIMEOUT_S):
+        (await lists.requests.get()).set_result(make_page(10))
+        (await lists.requests.get()).set_exception(refusal)
+        repeated = await lists.requests.get()
+        assert not new.done.is_set()
+        repeated.set_exception(refusal) if is_lasting else repeated.set_result(make_page(10))
+        await new.done.wait()
