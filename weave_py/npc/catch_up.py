@@ -9,6 +9,7 @@ changes reach it by the watches, like any running pod. Source: Kubernetes API co
 
 import asyncio
 import itertools
+import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from http import HTTPStatus
@@ -21,6 +22,8 @@ from weave_py.kube.informer import Informer
 from weave_py.kube.reflector import Key, parse_key
 from weave_py.kube.resource import NAMESPACES, Object
 from weave_py.npc.model.objects import Pod, PodKey
+from weave_py.npc.timing import TIMING
+from weave_py.runtime.finding import abbreviate_names
 
 # After a list that a watch lags behind, and after one that has failed.
 _LAG_RETRY, _ERROR_RETRY = Backoff(0.05, 5.0, jitter=(0.5, 1.0)), Backoff(1.0, 10.0, jitter=(0.5, 1.0))
@@ -84,6 +87,7 @@ class Confirmation:
     pod: Pod
     done: asyncio.Event = field(default_factory=asyncio.Event)
     obstacle: str = "this node's watches have not caught up with the API server"
+    since: float = field(default_factory=time.monotonic)
 
 
 class CatchUp:
@@ -112,6 +116,11 @@ class CatchUp:
     def describe_obstacle(self, key: PodKey) -> str:
         """Why a pod waits; empty if it does not."""
         return next((one.obstacle for one in self._list_waiting() if one.pod.key == key), "")
+
+    def describe_overdue_pods(self, now: float) -> str:
+        """The pods that have waited for long, and the obstacle of the first; empty without any. `now` is monotonic."""
+        overdue = [one for one in self._list_waiting() if now - one.since > TIMING.api_unreachable_after]
+        return f"{abbreviate_names([str(one.pod) for one in overdue])} ({overdue[0].obstacle})" if overdue else ""
 
     async def run(self) -> None:
         """Run until cancelled, with one task for each namespace that has waiting pods."""

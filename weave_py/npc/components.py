@@ -4,6 +4,7 @@ import asyncio
 import gc
 import logging
 import socket
+import time
 from collections.abc import Collection, Iterator
 from functools import partial
 from pathlib import Path
@@ -290,6 +291,9 @@ class ClusterWatch(Component):
                 problem.set(kinds=", ".join(failing), error=next(iter(failing.values())))
             else:
                 problem.clear()
+            # A watch that stalls silently has no error.
+            overdue = self._controller.catch_up.describe_overdue_pods(time.monotonic())
+            Problem(problems.PODS_UNCONFIRMED, self._log).set_error(overdue)
             await asyncio.sleep(TIMING.api_check_interval)
 
     async def _record_refusals(self) -> None:

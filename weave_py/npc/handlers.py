@@ -273,7 +273,7 @@ class RequestHandlers:
     def _describe_stale_model(self) -> list[str]:
         """The problems because of which this node may not know the cluster's present policies."""
         lines = self._controller.degraded | self._controller.warnings
-        causes = (problems.API_UNREACHABLE, problems.CLUSTER_POLICIES_FORBIDDEN)
+        causes = (problems.API_UNREACHABLE, problems.CLUSTER_POLICIES_FORBIDDEN, problems.PODS_UNCONFIRMED)
         stale = [lines[one.group] for one in causes if one.group in lines]
         return stale + [
             f"objects of the kind {kind}, which are not listed yet" for kind in self._controller.unlisted_kinds()

@@ -91,6 +91,9 @@ OLDER_NODES = declare_warning(
 OWN_PODS_UNPUBLISHED = declare_warning(
     "pod-addresses", "other nodes learn late of this node's pods", "check the right to patch nodes/status ({error})"
 )._replace(event_reason="PolicyNotEnforced")
+PODS_UNCONFIRMED = declare_warning(
+    "unconfirmed-pods", "new pods wait for their policies: {error}", "if the API server is healthy, restart weave-npc"
+)
 ADMISSIONS_NOT_STORED = declare_warning(
     "admitted", "{error}: a pod that has just started loses its rules for a while if weave-npc ends now"
 )

@@ -244,3 +244,11 @@ async def test_watched_kind_is_skipped_only_after_a_second_refusal(lists: Lists,
         assert not new.done.is_set()
         repeated.set_exception(refusal) if is_lasting else repeated.set_result(make_page(10))
         await new.done.wait()
+
+
+async def test_pod_is_overdue_from_a_minute_until_its_confirmation(lists: Lists) -> None:
+    new, describe = lists.add_pod(), lists.catch_up.describe_overdue_pods
+    assert not describe(new.since + 59) and describe(new.since + 61).startswith("shop/new (this node's watches")
+    (await lists.requests.get()).set_result(make_page(10))
+    await new.done.wait()
+    assert not describe(new.since + 61)
