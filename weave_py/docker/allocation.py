@@ -135,12 +135,7 @@ class EndpointAllocator:
         if pool.subnet.prefixlen < 31 and address in (pool.subnet.network_address, pool.subnet.broadcast_address):
             raise PluginError(f"no container can have {address}, the first or last address of {pool.subnet}")
         while True:
-            port = await asyncio.to_thread(self._endpoints.find_port, str(address))
-            previous = self._ipam.find_holder(address)
-            if previous and classify_holder(previous, address) is HolderKind.HOST:
-                raise PluginError(f"address {address} is in use on this host, as {previous}: choose another --ip")
-            if port is not None:
-                raise PluginError(f"address {address} is in use on this host, at {port}: choose another --ip")
+            await self._check_unused(address)
             if self._pending_until.get(address, 0.0) <= _loop_time():
                 break
             await asyncio.sleep(TIMING.endpoint_poll)
@@ -154,6 +149,21 @@ class EndpointAllocator:
             del self._pending_until[address]
             raise
         self._pending_until[address] = _loop_time() + TIMING.pending_address
+
+    async def _check_unused(self, address: IPv4Address) -> None:
+        """Refuse an address unless it is free, or its lease ends with an interface that no longer exists."""
+        holder = self._ipam.find_holder(address)
+        # A container's own lease may be for an address that it has added to an endpoint.
+        search_all = holder is not None and classify_holder(holder, address) is HolderKind.CONTAINER
+        port = await asyncio.to_thread(self._endpoints.find_port, str(address), search_all=search_all)
+        if holder := self._ipam.find_holder(address):
+            kind = classify_holder(holder, address)
+            # Clients of the API and of `weave-ipam` need no port, and release their leases themselves.
+            is_reserved = kind is HolderKind.CONTAINER and not self._ipam.owned()[holder].is_container
+            if kind is HolderKind.HOST or (is_reserved and port is None):
+                raise PluginError(f"address {address} is in use on this host, as {holder}: choose another --ip")
+        if port is not None:
+            raise PluginError(f"address {address} is in use on this host, at {port}: choose another --ip")
 
     def _find_previous_address(self, pool: Pool, container: str) -> IPv4Address | None:
         """Find the address that the container had in this pool, if no other container has it now."""

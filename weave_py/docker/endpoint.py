@@ -88,10 +88,11 @@ class KernelEndpoints:
             if any(cidr in cidrs for container in found for cidr in (*container.cidrs, *container.bridge_cidrs)):
                 _delete_link(host, port)
 
-    def find_port(self, address: str) -> str | None:
+    def find_port(self, address: str, *, search_all: bool = False) -> str | None:
         """Find the port that has an address, according to its alias or to its peer interface, or else the bridge.
 
         A previous router's pair that is in no container is removed instead, since the engine asks for its address.
+        `search_all` also finds an address that a container has added to an endpoint, such as a floating one.
         """
         with Rtnetlink() as host:
             for link in host.list_links():
@@ -99,9 +100,10 @@ class KernelEndpoints:
                 is_holder = port is not None and port.address == address
                 if is_holder and (link.name in self._created_at or not self._remove_if_abandoned(host, link)):
                     return link.name
-        # Search only the containers whose port has no alias, because the search time grows with the host's processes.
-        for container in list_containers(self._bridge, self._proc, lambda link: parse_docker_alias(link.alias) is None):
-            if any(cidr.partition("/")[0] == address for cidr in container.cidrs):
+        # Usually only ports without an alias are searched, because the search time grows with the host's processes.
+        found = list_containers(self._bridge, self._proc, lambda link: search_all or not parse_docker_alias(link.alias))
+        for container in found:
+            if any(cidr.partition("/")[0] == address for cidr in (*container.cidrs, *container.bridge_cidrs)):
                 return container.port
         return self._bridge if any(str(cidr.ip) == address for cidr in list_bridge_addresses(self._bridge)) else None
 

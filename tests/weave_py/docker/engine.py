@@ -44,6 +44,8 @@ class FakeEndpoints:
     attempts: Counter[str] = field(default_factory=Counter)
     # The endpoints with the multicast route, by sandbox.
     routes: dict[str, str] = field(default_factory=dict)
+    # The ports by the addresses that containers have added themselves.
+    floating: dict[str, str] = field(default_factory=dict)
 
     def create(self, network: str, endpoint: str, cidr: str, mac: str, hairpin: bool = True, mtu: int = 0) -> str:
         self.made[endpoint] = cidr
@@ -69,7 +71,9 @@ class FakeEndpoints:
     def list_siblings(self, endpoint: str) -> list[DockerPort]:
         return []
 
-    def find_port(self, address: str) -> str | None:
+    def find_port(self, address: str, *, search_all: bool = False) -> str | None:
+        if search_all and address in self.floating:
+            return self.floating[address]
         return next((f"vethwl{name[:9]}" for name, cidr in self.made.items() if cidr.startswith(f"{address}/")), None)
 
 

@@ -23,6 +23,21 @@ from weave_py.docker.engine import EngineError, ObjectNotFoundError
 ENDPOINT = "0123456789abcdef"
 
 
+def test_address_that_a_container_has_added_or_bridged_is_found():
+    with namespace() as host, namespace() as container:
+        within(host, lambda: ensure_bridge("weave", "0a:00:00:00:00:01", 1400))
+        endpoints, guest = KernelEndpoints("weave"), derive_guest_name(ENDPOINT)
+        within(host, lambda: endpoints.create("network", ENDPOINT, "10.32.0.5/12", ""))
+        run("ip", "-n", host, "link", "set", guest, "netns", container)
+        run("ip", "-n", container, "address", "add", "10.32.0.6/12", "dev", guest)
+        assert within(host, lambda: endpoints.find_port("10.32.0.6", search_all=True)) == derive_port_name(ENDPOINT)
+
+        made = within(host, lambda: attach(container, [ip_interface("10.32.0.7/12")]))
+        for command in ("link add br0 type bridge", "link set ethwe master br0", "address add 10.32.0.8/12 dev br0"):
+            run("ip", "-n", container, *command.split())
+        assert within(host, lambda: endpoints.find_port("10.32.0.8")) == made.host_interface
+
+
 def test_port_of_an_address_is_found_by_alias_or_peer(tmp_path):
     with namespace() as host, namespace() as container, namespace() as attached:
         within(host, lambda: ensure_bridge("weave", "0a:00:00:00:00:01", 1400))

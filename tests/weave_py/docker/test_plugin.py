@@ -133,6 +133,17 @@ async def test_network_broadcast_and_host_addresses_are_refused():
         assert list(ipam.owned()) == ["weave:expose"]
 
 
+async def test_static_address_takes_over_only_the_lease_of_an_ended_container():
+    async with plugin(FakeEndpoints(floating={"10.32.0.8": "vethwl1"})) as (made, ipam):
+        await ipam.claim("machine", Cidr.parse("10.32.0.7/12"))
+        await ipam.claim("keepalived", Cidr.parse("10.32.0.8/12"), is_container=True)
+        await ipam.claim("ended", Cidr.parse("10.32.0.9/12"), is_container=True)
+        assert "as machine" in (await request_address(made, "10.32.0.7"))[1]["Err"]
+        assert "at vethwl1" in (await request_address(made, "10.32.0.8"))[1]["Err"]
+        assert await request_address(made, "10.32.0.9") == (200, {"Address": "10.32.0.9/12"})
+        assert {"machine", "keepalived"} < ipam.owned().keys()
+
+
 async def test_restarted_container_gets_its_previous_address():
     """By its name, which Docker 29 sends; on other engines a request just after a release is taken for a restart."""
     async with plugin(ports := FakeEndpoints()) as (made, ipam):
