@@ -110,34 +110,45 @@ class Attacher:
         pid, started_at = state.get("Pid"), str(state.get("StartedAt"))
         if not pid:
             return ()
+        served, existing = self._served.find_addresses(ident, pid, started_at), self._addresses.owned().get(ident)
         try:
+            if served is None:
+                if not (wanted := await self._find_requests(engine, container, None)):
+                    return ()
+                await self.detach_ended_containers()
+                # The wait for an address must not block the container's commands. Under the lock, the repeated
+                # requests return at once.
+                for request in wanted:
+                    await self._allocate_address(ident, request)
             async with await_holder_lock(ident):
-                return await self._serve_request(engine, container, ident, pid, started_at)
+                if served is not None and not (wanted := await self._find_requests(engine, container, served)):
+                    return ()
+                return await self._serve_requests(ident, pid, started_at, wanted, had_lease=existing is not None)
         except (HolderLockError, IpamError) as error:
             # Its other addresses stay leased for the next attempt, and end with the container.
             raise AddressUnavailableError(f"unable to attach container {ident[:12]}: {error}") from error
 
-    async def _serve_request(
-        self, engine: Engine, container: Mapping[str, Any], ident: str, pid: int, started_at: str
-    ) -> tuple[str, ...]:
-        """Lease and add the addresses, under the holder's lock. Raises EngineError and IpamError."""
-        served = self._served.find_addresses(ident, pid, started_at)
+    async def _find_requests(
+        self, engine: Engine, container: Mapping[str, Any], served: Sequence[str] | None
+    ) -> list[Subnet | Cidr]:
+        """Return what a container's mark requests, or what remains of its `served` addresses. Raises EngineError."""
+        pid = container["State"]["Pid"]
+        warn = partial(self._warn_once, str(container.get("Id") or ""), pid)
         try:
             if served is None:
                 image = await engine.inspect_image(container) if is_marked(container) else {}
-                warn = partial(self._warn_once, ident, pid)
                 requests = find_requested_addresses(container, image, attach_all=self._attach_all, warn=warn)
             else:
                 requests = await self._find_remaining_addresses(pid, served)
-            wanted = list(map(self._parse_request, requests))
+            return list(map(self._parse_request, requests))
         except (MarkError, IpamError, ObjectNotFoundError, HostError) as error:
-            self._warn_once(ident, pid, f"it is not attached: {error}")
-            return ()
-        if not requests:
-            return ()
-        if served is None:
-            await self.detach_ended_containers()
-        existing = self._addresses.owned().get(ident)
+            warn(f"it is not attached: {error}")
+            return []
+
+    async def _serve_requests(
+        self, ident: str, pid: int, started_at: str, wanted: Sequence[Subnet | Cidr], *, had_lease: bool
+    ) -> tuple[str, ...]:
+        """Lease and add the addresses, under the holder's lock. Raises IpamError."""
         cidrs = [await self._allocate_address(ident, request) for request in wanted]
         try:
             families = self._families()
@@ -146,18 +157,27 @@ class Attacher:
             attachment = await asyncio.get_running_loop().run_in_executor(self._threads, connect)
         except (IpamError, HostError, ValueError) as error:
             self._log.warning("unable to attach container %s: %s", ident[:12], error)
-            if existing is None:
-                with contextlib.suppress(IpamError):
-                    await self._addresses.delete(ident)
+            if not had_lease:
+                await self._free_unused_addresses(ident, pid, cidrs)
             return ()
         if attachment.added:
             self._log.info("Attached container %s: %s", ident[:12], " ".join(attachment.added))
-        if served is None:
+        if self._served.find_addresses(ident, pid, started_at) is None:
             try:
                 await self._served.add(ident, _ServedRequest(pid, started_at, list(map(str, cidrs))))
             except StoreError as error:
                 self._warn_once(ident, pid, f"the next router may undo its 'weave detach': {error}")
         return tuple(str(address.ip) for address in addresses)
+
+    async def _free_unused_addresses(self, ident: str, pid: int, cidrs: Sequence[Cidr]) -> None:
+        """End the leases of a failed attach, except those that `weave attach` has put to use meanwhile."""
+        for cidr in cidrs:
+            # Without a namespace, the container has ended.
+            with contextlib.suppress(HostError):
+                if await self._find_remaining_addresses(pid, [str(cidr)]):
+                    continue
+            with contextlib.suppress(IpamError):
+                await self._addresses.free(ident, cidr.addr)
 
     async def detach_ended_containers(self) -> None:
         """Remove the interfaces that have outlived their containers, whose addresses will be used again."""
