@@ -41,7 +41,7 @@ _MAX_REASON_LINES = 5
 
 def get_run_dir() -> Path:
     """The directory with the router's pid file and socket."""
-    return Path(os.environ.get("WEAVE_RUN_DIR", "/run/weave"))
+    return Path(os.environ.get("WEAVE_RUN_DIR", "/run/weave")).absolute()
 
 
 def launch(

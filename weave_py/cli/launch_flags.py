@@ -20,6 +20,8 @@ _PROGRAM = "weave launch"
 _PATH_FLAGS = {Flags.password_file: "", Flags.resolv_conf: "", Flags.db_prefix: "data.sqlite"}
 # The router itself reads the variables of the password and of Docker's bridge.
 _TRANSLATED = [flag for flag in FLAGS if flag.variable and flag not in (Flags.password, Flags.docker_bridge)]
+# The commands that read these do not read the host's configuration.
+_COMMAND_VARIABLES = ("WEAVE_RUN_DIR", "HAIRPIN_MODE")
 
 
 class RouterCommand:
@@ -75,6 +77,11 @@ def _print_remarks(config: HostConfig, configured: Flags, of_file: list[str]) ->
         f"{flag.variable} has no effect in {config.path}: add {flag.name} to {FLAGS_VARIABLE}"
         for flag in _TRANSLATED
         if flag.variable in config.variables
+    ]
+    remarks += [
+        f"{name} has no effect in {config.path}: set it in the environment of 'weave'"
+        for name in _COMMAND_VARIABLES
+        if name in config.variables
     ]
     if FLAGS_VARIABLE in config.variables and Flags.ipalloc_range not in configured.texts:
         remarks.append(

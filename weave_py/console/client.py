@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 DEFAULT_ADDRESS = "127.0.0.1:6784"
 JSON_TYPE = "application/json"
 _EXIT_NOT_SERVED = 4
+_MAX_PORT = 65535
 # Arguments and passwords that are not UTF-8 are sent unchanged.
 _RAW_BYTES = "surrogateescape"
 
@@ -62,7 +63,7 @@ def find_password_address() -> str:
 
 
 def _get_run_directory() -> str:
-    return os.environ.get("WEAVE_RUN_DIR", "/run/weave")
+    return os.path.abspath(os.environ.get("WEAVE_RUN_DIR", "/run/weave"))
 
 
 def _find_local_socket(path: str = "") -> str:
@@ -94,7 +95,7 @@ def _open_connection(address: str, timeout: float | None) -> socket.socket:
         connection.connect(address)
         return connection
     host, _, port = address.rpartition(":")
-    if not port.isdecimal():
+    if not port.isdecimal() or int(port) > _MAX_PORT:
         raise CliError(f"WEAVE_HTTP_ADDR {address!r} is neither host:port nor the path of a socket")
     # The name is passed as bytes, because resolving a string would import the IDNA tables.
     name = host.strip("[]").encode() or b"127.0.0.1"

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from tests.weave_py.cli.fake_router import FakeRouter, served
-from weave_py.cli import main
-from weave_py.console.client import NotServedError, build_path, call_router
+from weave_py.cli import launch, main
+from weave_py.console.client import CliError, NotServedError, build_path, call_router, find_api_address
 
 
 @pytest.fixture
@@ -38,3 +38,17 @@ def test_reason_of_the_router_is_kept(router: FakeRouter) -> None:
     router.kept_for_dns.add("10.32.0.1")
     with pytest.raises(NotServedError, match=r"^it is not exposed$"):
         call_router("DELETE", "/expose/10.32.0.1/12")
+
+
+@pytest.mark.parametrize("port", ["65536", "9" * 20])
+def test_port_out_of_range_is_refused(port: str) -> None:
+    with pytest.raises(CliError, match="neither host:port"):
+        call_router("GET", "/status", address=f"127.0.0.1:{port}")
+
+
+def test_relative_run_directory_begins_at_the_users_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path.parent)
+    monkeypatch.setenv("WEAVE_RUN_DIR", tmp_path.name)
+    monkeypatch.delenv("WEAVE_HTTP_ADDR", raising=False)
+    with served(FakeRouter(), tmp_path / launch.SOCKET_NAME) as address:
+        assert find_api_address() == str(launch.get_run_dir() / launch.SOCKET_NAME) == address

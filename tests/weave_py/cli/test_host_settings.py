@@ -271,3 +271,10 @@ def test_upgrade_names_the_peers_that_it_drops(site, commit, keeps_peers):
     site.weave("stop")
     warning = "" if keeps_peers else "WARNING: the list of peers was 127.0.0.8 127.0.0.9:9 and is now empty.\n"
     assert site.launch(*(peers if keeps_peers else ()))[::2] == (0, warning)
+
+
+@pytest.mark.parametrize("assignment", ["WEAVE_RUN_DIR=/run/other", "HAIRPIN_MODE=false"])
+def test_configured_variable_of_other_commands_causes_a_warning(tmp_path, capsys, assignment):
+    (tmp_path / "config").write_text(assignment)
+    RouterCommand([], {"WEAVE_CONFIG": str(tmp_path / "config")}, tmp_path)
+    assert f"{assignment.partition('=')[0]} has no effect in" in capsys.readouterr().err
