@@ -96,5 +96,6 @@ def test_unexposed_host_with_only_ipv6_serves_only_dns() -> None:
         container, server = testbed.attach(1).namespace, router.await_dns_address()
         assert lookup(container, "web", server) == ["192.0.2.1"]
         assert not ping(container, server, count=1)
+        assert "ipv6.conf.all.forwarding" not in router.weave("doctor", check=False)
         assert router.weave("expose").split() == [server]
         assert ping(container, server, count=1)

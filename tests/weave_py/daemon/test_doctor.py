@@ -599,7 +599,8 @@ def test_missing_ipv6_default_route_matters_only_on_kubernetes(
 ) -> None:
     monkeypatch.setattr(inet6, "has_route6", lambda: False)
     monkeypatch.setattr(inet6, "_FORWARDING", tmp_path / "missing")
-    sections = {"Exposure": {"IPv6": True}, "CNI": {"Calls": {"ADD": 1}}} | ({"Cluster": {}} if kubernetes else {})
+    exposure = {"Addresses": [{"Address": "10.32.0.1/12", "Masquerade": True}], "IPv6": ["fd00::a20:1/108"]}
+    sections = {"Exposure": exposure, "CNI": {"Calls": {"ADD": 1}}} | ({"Cluster": {}} if kubernetes else {})
     assert len(list(inet6.find_missing_egress(CheckedHost(sections, files=tmp_path)))) == kubernetes
 
 

@@ -56,7 +56,9 @@ CONTAINERS_WITHOUT_IPV6 = ProblemType(
 
 def find_missing_egress(host: CheckedHost) -> Iterator[Finding]:
     """IPv6 packets from containers or this host cannot reach services and other networks."""
-    if not host.sections.get("Exposure", {}).get("IPv6"):
+    exposure = host.sections.get("Exposure")
+    # A host whose only address is the DNS server's forwards nothing.
+    if not exposure or not exposure.get("IPv6") or not exposure["Addresses"]:
         return
     if _FORWARDING.exists() and _FORWARDING.read_text().strip() == "0":
         # These come first, or the host would lose its default route. With slashes, a name may contain dots.
