@@ -99,3 +99,22 @@ def test_unexposed_host_with_only_ipv6_serves_only_dns() -> None:
         assert "ipv6.conf.all.forwarding" not in router.weave("doctor", check=False)
         assert router.weave("expose").split() == [server]
         assert ping(container, server, count=1)
+
+
+@pytest.mark.parametrize(
+    "flag", ["--no-dns", pytest.param("--dns-listen-address=127.0.0.1:53", marks=pytest.mark.slow)]
+)
+@pytest.mark.parametrize("rejoins", [True, False], ids=["rejoin", "hide"])
+def test_address_that_the_server_no_longer_uses_ends_with_its_lease(flag: str, rejoins: bool) -> None:
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        router = testbed.start(1, [])
+        router.await_ring()
+        address = router.await_dns_address()
+        router.stop()
+        router = testbed.start(1, [], flag)
+        if rejoins:
+            router.request_ok("DELETE", "/ring")
+        else:
+            assert router.weave("hide").split() == [address]
+        assert not router.list_allocations()
+        assert not within(router.host.namespace, lambda: list_bridge_addresses("weave"))

@@ -88,7 +88,7 @@ class IpamComponent(Component):
         # The DNS component sets these. The first gets the addresses whose leases have ended, as text.
         self.on_released: Callable[[list[str]], None] = lambda released: None
         self.on_prefix_known: Callable[[], None] = lambda: None
-        self.on_ring_dropped: Callable[[], Awaitable[None]] | None = None
+        self.on_ring_dropped: Callable[[], Awaitable[None]] = lambda: exposure.set_dns_address(None)
         self.service = Ipam(
             router.ourself,
             router.config.nickname,
@@ -162,7 +162,7 @@ class IpamComponent(Component):
         """
         host_leases = {cidr.addr for cidr in self.service.lookup(EXPOSED, self.service.universe)}
         await self.service.rejoin(EXPOSED if host_leases <= {self._exposure.dns_lease} else None)
-        if self._exposure.dns_address is not None and self.on_ring_dropped is not None:
+        if self._exposure.dns_address is not None:
             await self.on_ring_dropped()
 
     # --- effects of the ring on this host ---

@@ -77,6 +77,8 @@ class Exposure(Component):
         self._legacy_sizes = forward_chain.measure_legacy_tables()
         self._checked_version: object = None
         self.on_docker_changed: Callable[[], None] = lambda: None
+        # The DNS server replaces this. Its record may date from a start with other settings.
+        self.serves_dns_at: Callable[[IPv4Address], bool] = lambda ip: False
         # Held while addresses of the bridge change.
         self.lock = asyncio.Lock()
         self.failure = Problem(RULES_NOT_RESTORED, log, threshold=3)
@@ -301,6 +303,8 @@ class Exposure(Component):
     async def hide(self, cidr: str) -> str:
         """Remove an exposed address. Returns why it stays on the bridge, or an empty text."""
         address = _parse_cidr(cidr)
+        if address == self.dns_address and not self.serves_dns_at(address.ip):
+            await self.set_dns_address(None)
         if address == self.dns_address and address not in self.exposed:
             raise ExposeError(f"{address} is not exposed: names are served there", 404)
         await self._apply_change("hide", partial(self._record_exposure, address, None))

@@ -13,7 +13,7 @@ import secrets
 import time
 from collections.abc import Iterable
 from functools import partial
-from ipaddress import IPv4Address, IPv4Interface, IPv6Address
+from ipaddress import IPv4Address, IPv4Interface, IPv6Address, ip_address
 
 from dns.service import NameService
 from linux.errors import HostError
@@ -83,6 +83,7 @@ class DnsComponent(Component):
             scan_networks=lambda: scan_client_networks(bridge, universe, list_mesh_hosts(router.topology)),
         )
         self._watchers = {} if networks is None else {"dns-scopes": networks.run}
+        exposure.serves_dns_at = self._may_listen_at
         if ipam is not None:
             ipam.on_released = self.service.release_addresses
             ipam.on_ring_dropped = partial(self._leave_dropped_ring, ipam)
@@ -145,6 +146,13 @@ class DnsComponent(Component):
 
     # --- listening addresses ---
 
+    def _may_listen_at(self, ip: IPv4Address) -> bool:
+        """Whether the settings let the server use an address of the bridge, or its IPv6 counterpart."""
+        if self._fixed_address is None:
+            return True
+        fixed = ip_address(self._fixed_address[0])
+        return fixed.is_unspecified or extract_ipv4(fixed) == ip
+
     def _needs_bridge_address(self) -> bool:
         """Whether to begin listening on our bridge: there is no other address, or containers know that one."""
         if self._bridge_address is None and self._exposure.dns_address is not None:
@@ -197,14 +205,13 @@ class DnsComponent(Component):
             self._vacated.discard(ip)
 
     async def _leave_dropped_ring(self, ipam: IpamComponent) -> None:
-        if self._fixed_address is None:
-            try:
-                await self._move_server(ipam, None)
-            except (ExposeError, HostError) as error:
-                # The next DNS address will replace this one.
-                self._log.error("%s", error)
-            # The leases have ended with the ring.
-            self._vacated.clear()
+        try:
+            await self._move_server(ipam, None)
+        except (ExposeError, HostError) as error:
+            # The next DNS address will replace this one.
+            self._log.error("%s", error)
+        # The leases have ended with the ring.
+        self._vacated.clear()
 
     async def _update_sockets(self) -> None:
         """Listen on the current addresses. Docker's comes first, since all containers reach it. Raises HostError."""

@@ -193,6 +193,7 @@ def test_dns_address_persists_without_being_exposed(tmp_path: Path) -> None:
         if "expose" in steps:
             await exposure.expose("10.32.0.1/12", masquerade=True)
             assert "drop" not in ruleset(host)
+            exposure.serves_dns_at = lambda ip: True
             stays = "10.32.0.1/12 stays on the bridge: names are served there"
             assert await exposure.hide("10.32.0.1/12") == stays
             with pytest.raises(ExposeError, match="is not exposed: names are served there") as raised:

@@ -29,6 +29,7 @@ def read_addresses() -> set[str]:
 def test_order_of_changes_and_restarts_do_not_matter(tmp_path: Path, order: tuple[int, ...], derived: str) -> None:
     async def start(store: Store) -> Exposure:
         exposure = Exposure(FirewallPlan("weave"), HostModel(), store, logging.getLogger())
+        exposure.serves_dns_at = lambda ip: True
         await exposure.load()
         exposure.families = lambda: Families(IPv6Network("fd12::/64"), order)
         return exposure
