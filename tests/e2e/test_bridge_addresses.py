@@ -76,3 +76,6 @@ def test_addresses_that_the_first_start_found_stay_exposed():
         testbed.start(1, []).stop()
         run("ip", "netns", "exec", namespace, "nft", "flush", "ruleset")
         assert testbed.start(1, []).report()["Exposure"]["Found"] == found
+        for cidr in found:
+            testbed.routers[1].weave("hide", cidr)
+        assert not testbed.routers[1].report()["Exposure"]["Found"]

@@ -313,7 +313,6 @@ class Exposure(Component):
     async def remove_inherited(self, address: IPv4Interface) -> None:
         """Remove an inherited address, because the ring assigns it to another peer."""
         await self._apply_change("remove an inherited address", partial(self._record_exposure, address, None))
-        self.inherited = tuple(other for other in self.inherited if other != address)
 
     async def set_dns_address(self, address: IPv4Interface | None) -> None:
         """Replace the DNS server's address; None removes it."""
@@ -369,6 +368,8 @@ class Exposure(Component):
         with _store_tentatively(store, masquerade, previous=dict(self._store.exposed()).get(cidr)):
             self._apply_records(plan._replace(exposed=exposed), address)
         self._found.pop(address.ip, None)
+        if masquerade is None:
+            self.inherited = tuple(other for other in self.inherited if other != address)
 
     def _record_dns_address(self, address: IPv4Interface | None) -> None:
         cidr = None if address is None else str(address)
