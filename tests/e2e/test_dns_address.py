@@ -118,3 +118,12 @@ def test_address_that_the_server_no_longer_uses_ends_with_its_lease(flag: str, r
             assert router.weave("hide").split() == [address]
         assert not router.list_allocations()
         assert not within(router.host.namespace, lambda: list_bridge_addresses("weave"))
+
+
+def test_server_at_the_network_address_of_a_smaller_subnet_is_not_exposed_there() -> None:
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        router = testbed.start(1, [])
+        # The second of two hosts gets this address.
+        router.claim("weave:expose", "10.40.0.0/12")
+        assert router.weave("expose", "net:10.40.0.0/24").split() == ["10.40.0.1"]
+        assert router.weave("hide", "net:10.40.0.0/24").split() == ["10.40.0.1"]
