@@ -277,9 +277,8 @@ class ConnectionMaker:
         for address in self._targets.keys() - self.book.addresses.keys():
             if self._targets[address].state is not TargetState.ATTEMPTING:
                 del self._targets[address]
-        for address in sorted(self.book.addresses.keys() - self._targets.keys()):
-            wait = self.book.addresses[address]
-            self._targets[address] = Target(address, now + wait, awaits_inbound=wait > 0)
+        if added := self.book.addresses.keys() - self._targets.keys():
+            self._add_targets(added, now)
         idle = [target for target in self._targets.values() if target.state is not TargetState.ATTEMPTING]
         due = self._stagger_alternatives(list(self._update_states(idle, now)), now)
         if self._config.mesh_degree is None:
@@ -299,6 +298,15 @@ class ConnectionMaker:
                     target.dialled_at = now
                 else:
                     self.on_dial_failed(target.address, MeshError(f"dial tcp {target.address}: i/o timeout"))
+
+    def _add_targets(self, addresses: set[str], now: float) -> None:
+        """A connection outlives its target, as after `weave forget`, so a new target may have one already."""
+        for address in sorted(addresses):
+            wait = self.book.addresses[address]
+            self._targets[address] = Target(address, now + wait, awaits_inbound=wait > 0)
+        for name, connection in self._router.connections.items():
+            if connection.address in addresses and (target := self._target_of(connection)):
+                target.name, target.connected_at = name, connection.opened_at
 
     def _search_addresses(self, now: float) -> None:
         """Collect the addresses to dial, if they may have changed and the last search is long enough ago."""

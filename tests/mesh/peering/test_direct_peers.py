@@ -145,3 +145,21 @@ def test_new_host_at_the_previous_address_of_a_neighbour_is_dialled_on_request()
     network.by_address[hub.address] = network.add(3)
     one.router.connection_maker.recheck_direct_peers(["hub"])
     assert network.clock.run(5, lambda: one.router.connections.keys() == {2, 3})
+
+
+def test_peer_that_was_forgotten_and_added_again_is_redialled_without_backoff():
+    network = Network()
+    one, hub = network.add(1), network.add(2)
+    maker = one.router.connection_maker
+    give_name(one, hub.address)
+    network.clock.run(10)
+    maker.remove_direct_peers(["hub"])
+    network.clock.run(10)
+    dialled = give_name(one, hub.address)
+    network.clock.run(10)
+    # Such attempts are made to replace a connection that is silent for a moment.
+    for _ in range(5):
+        maker.on_dial_failed(hub.address, TimeoutError("i/o timeout"))
+    assert not dialled and not maker.list_errors()
+    hub.die()
+    assert network.clock.run(0.5, lambda: bool(dialled))
