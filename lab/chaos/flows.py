@@ -63,18 +63,20 @@ class Stream:
     def __init__(self, sender: socket.socket, receiver: socket.socket) -> None:
         self._sender = sender
         self.receiver = receiver
-        self._expected = b""
+        self._expected = self._unsent = b""
+        self._segment_bytes = _MESSAGE_BYTES
         self._sent = self.delivered = -math.inf
 
     def send(self, rng: random.Random) -> None:
         """Send a message if the previous one has arrived. Raises OSError."""
         if not self._expected:
-            message, self._sent = rng.randbytes(_MESSAGE_BYTES), time.monotonic()
-            size = _MESSAGE_BYTES // _BURST_SEGMENTS if rng.random() < _BURST_SHARE else _MESSAGE_BYTES
-            # The send buffer is empty, so it takes the whole message.
-            for offset in range(0, _MESSAGE_BYTES, size):
-                self._sender.sendall(message[offset : offset + size])
-            self._expected = message
+            self._expected = self._unsent = rng.randbytes(_MESSAGE_BYTES)
+            self._sent = time.monotonic()
+            self._segment_bytes = _MESSAGE_BYTES // _BURST_SEGMENTS if rng.random() < _BURST_SHARE else _MESSAGE_BYTES
+        # Messages that have arrived still fill the send buffer while their acknowledgements are lost.
+        with contextlib.suppress(BlockingIOError):
+            while self._unsent:
+                self._unsent = self._unsent[self._sender.send(self._unsent[: self._segment_bytes]) :]
 
     def receive(self) -> None:
         """Read what has arrived. Raises BrokenFlowError or OSError."""

@@ -305,6 +305,19 @@ def test_stream_accepts_only_the_bytes_that_were_sent(fault):
         assert (stream.delivered > -math.inf) == (fault == "none")
 
 
+def test_stream_waits_for_room_in_its_send_buffer():
+    sender, receiver = socket.socketpair()
+    with sender, receiver:
+        sender.setblocking(False)
+        backlog = sender.send(bytes(1 << 24))
+        stream = Stream(sender, receiver)
+        stream.send(random.Random(1))
+        receiver.recv(backlog, socket.MSG_WAITALL)
+        stream.send(random.Random(2))
+        stream.receive()
+        assert stream.delivered > -math.inf
+
+
 def test_udp_flow_counts_copies_and_refuses_changed_or_untranslated_datagrams():
     sockets = [socket.socket(type=socket.SOCK_DGRAM) for _ in range(3)]
     with sockets[0] as sender, sockets[1] as receiver, sockets[2] as other:
