@@ -412,7 +412,8 @@ class Round:
         later = list(itertools.dropwhile(lambda step: step.action not in (Action.FIN, Action.RESET_OUTSIDE), steps))
         if not later or is_carried or self._testbed.variant.flow_cache != "on":
             return
-        for host in {1, flow.server.host}:
+        # A reused port has changed `flow.server` since these steps.
+        for host in {1, flow.servers[flow.scenario.remote].host}:
             if self._is_named_by_doctor(host, "tcp_be_liberal"):
                 for step in later:
                     yield from (f"{step}: conntrack of host {host}", f"{step}, ")
