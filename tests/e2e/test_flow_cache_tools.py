@@ -113,15 +113,16 @@ def test_capture_sees_every_packet_and_caching_resumes(mesh: Mesh, place: str, p
     mesh.await_cached(flow)
 
 
-@pytest.mark.parametrize("client_host", [1, 2], ids=["local", "remote"])
-def test_native_xdp_program_in_a_container_sees_its_packets(mesh: Mesh, client_host: int) -> None:
-    flow, _, namespace = open_cached_flow(mesh, client_host)
+@pytest.mark.parametrize(("mode", "client_host"), [("native", 1), ("native", 2), ("generic", 2)])
+def test_xdp_program_in_a_container_sees_its_packets(mesh: Mesh, mode: str, client_host: int) -> None:
+    flow, port, namespace = open_cached_flow(mesh, client_host)
     judged = bytes(JUDGED_FRAME - HEADERS)
     assert count_arrivals(flow, judged) == 50
-    set_xdp(namespace, "native", True)
+    set_xdp(namespace, mode, True)
+    wait_until("the port is excluded", lambda: port in mesh.report(1)["UncachedPorts"], 3 * TIMEOUT_S)
     wait_until("the program drops", lambda: not any(count_arrivals(flow, judged) for _ in range(10)), TIMEOUT_S, 0)
     assert count_arrivals(flow, b"other") == 50
-    set_xdp(namespace, "native", False)
+    set_xdp(namespace, mode, False)
     mesh.await_cached(flow)
 
 

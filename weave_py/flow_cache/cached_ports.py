@@ -1,8 +1,8 @@
 """Selects the bridge ports that the flow cache may serve, and removes its programs.
 
 A cached packet goes straight into the container. It passes neither the port's qdisc and filters, nor the veth's check
-of its size, nor the driver's XDP hook in the container. A port on which any of these has an effect therefore keeps the
-full path.
+of its size, nor the driver's XDP hook in the container. Where it is redirected across the veth instead, Linux skips
+generic XDP. A port on which any of these has an effect therefore keeps the full path.
 """
 
 import contextlib
@@ -83,7 +83,7 @@ def find_obstacle(host: Rtnetlink, filters: TrafficControl, port: Link, qdiscs: 
         # This fails if the container has just ended.
         with contextlib.suppress(OSError):
             inner = host.get_link_in_namespace(port.peer, port.peer_nsid)
-    if inner and inner.has_native_xdp:
+    if inner and inner.has_xdp:
         return "the container has an XDP program"
     if (mtu := min(port.mtu, (inner or port).mtu)) < bridge_mtu:
         return f"its MTU {mtu} is below the bridge's"

@@ -16,7 +16,7 @@ IFF_UP, _IFF_NOARP = 0x1, 0x80
 IFLA_IFNAME, IFLA_MTU, IFLA_LINKINFO, IFLA_INFO_KIND, IFLA_INFO_DATA = 3, 4, 18, 1, 2
 _IFLA_ADDRESS, _IFLA_LINK, _IFLA_MASTER, _IFLA_TXQLEN, _IFLA_OPERSTATE, _IFLA_IFALIAS = 1, 5, 10, 13, 16, 20
 _IFLA_NET_NS_FD, _IFLA_EXT_MASK, _IFLA_LINK_NETNSID, _IFLA_TARGET_NETNSID = 28, 29, 37, 46
-_IFLA_PROMISCUITY, _IFLA_XDP, _IFLA_XDP_DRV_PROG_ID = 30, 43, 5
+_IFLA_PROMISCUITY, _IFLA_XDP, _IFLA_XDP_ATTACHED = 30, 43, 2
 _SKIP_STATISTICS = codec.u32(_IFLA_EXT_MASK, 1 << 3)
 _IF_OPER_UP, _VETH_INFO_PEER, _ARPHRD_ETHER = 6, 1, 1
 _VXLAN_ID, _VXLAN_LOCAL, _VXLAN_TTL, _VXLAN_LEARNING, _VXLAN_PORT = 1, 4, 5, 7, 15
@@ -31,7 +31,7 @@ class Link(NamedTuple):
     `peer` is the index of a veth's other end, and `peer_nsid` the nsid of that end (None if it is in the same
     namespace). Bytes of a name that are not UTF-8 are kept as surrogates, which `mesh.base.text.sanitise_text` can
     show. `altnames` are further names of at most 127 bytes, each unique in the namespace. `external_port` is the UDP
-    port of a VXLAN device in external mode. `has_native_xdp`: its driver runs an XDP program.
+    port of a VXLAN device in external mode. `has_xdp`: it has an XDP program, in any mode.
     """
 
     index: int  # type: ignore[assignment]  # a tuple's method, unused
@@ -48,7 +48,7 @@ class Link(NamedTuple):
     altnames: tuple[str, ...] = ()
     is_ethernet: bool = True
     external_port: int | None = None
-    has_native_xdp: bool = False
+    has_xdp: bool = False
     is_promiscuous: bool = False
     vxlan_port: int | None = None
 
@@ -215,7 +215,7 @@ def _parse_link(payload: bytes) -> Link:
         altnames=_parse_altnames(attributes[_IFLA_PROP_LIST]) if _IFLA_PROP_LIST in attributes else (),
         is_ethernet=device_type == _ARPHRD_ETHER,
         external_port=vxlan_port if any(vxlan.get(_VXLAN_COLLECT_METADATA, b"")) else None,
-        has_native_xdp=_IFLA_XDP_DRV_PROG_ID in codec.parse_attributes(attributes.get(_IFLA_XDP, b"")),
+        has_xdp=any(codec.parse_attributes(attributes.get(_IFLA_XDP, b"")).get(_IFLA_XDP_ATTACHED, b"")),
         is_promiscuous=any(attributes.get(_IFLA_PROMISCUITY, b"")),
         vxlan_port=vxlan_port,
     )
