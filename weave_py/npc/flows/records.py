@@ -99,6 +99,7 @@ class FlowRecord:
 
     def absorb(self, other: "FlowRecord") -> None:
         """Add another record of the same flow. The later one supplies the details."""
+        details = self._list_judged_details()
         self.lowest_port = min(self.lowest_port, other.lowest_port)
         self.highest_port = max(self.highest_port, other.highest_port)
         self.count += other.count
@@ -115,6 +116,13 @@ class FlowRecord:
         self.dns_names = self.dns_names or other.dns_names
         self.audit_rule = self.audit_rule or other.audit_rule
         self.first, self.last = min(self.first, other.first), max(self.last, other.last)
+        if details != self._list_judged_details():
+            self.audit_version = -1
+
+    def _list_judged_details(self) -> tuple[object, ...]:
+        """What a verdict depends on, besides the key."""
+        ports = self.lowest_port, self.highest_port, self.port_name
+        return *ports, self.source_address, self.destination_address, self.to_own_node, self.dns_names
 
     @property
     def is_merged(self) -> bool:

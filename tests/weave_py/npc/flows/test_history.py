@@ -127,3 +127,10 @@ def test_page_with_the_longest_texts_fits_into_a_message() -> None:
     pages = list(wire.split_pages(plain + large))
     assert [record for page in pages for record in page] == plain + large
     assert max(len(json.dumps(wire.encode_table(page))) for page in pages) < 1_000_000
+
+
+@pytest.mark.parametrize("details", [{}, {"dns_names": ("api.example.com",)}, {"port_name": "http"}])
+def test_audit_verdict_lasts_until_a_connection_changes_the_details(details: dict[str, object]) -> None:
+    record = make_record("shop/web", "203.0.113.1", audit_version=7)
+    record.absorb(make_record("shop/web", "203.0.113.1", at=NOW + 1, **details))
+    assert (record.audit_version == 7) == (not details)
