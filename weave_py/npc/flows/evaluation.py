@@ -1,6 +1,6 @@
 """Evaluates policies for recorded flows, whose pods may be gone. Sans-IO.
 
-A workload is represented by its present pods, since a policy can select by labels that replicas do not share. A flow
+A workload is represented by its present pods, since a policy can tell replicas apart by label or address. A flow
 changes its verdict if it does so for any of them. A workload without pods, such as a CronJob between two runs, is
 represented by its recorded labels and port name. Records lack labels such as `version`, so it is evaluated with each
 value of those that the policies tell apart. A record of several ports is evaluated for its lowest and its highest.
@@ -8,6 +8,7 @@ value of those that the policies tell apart. A record of several ports is evalua
 
 import itertools
 import math
+from bisect import bisect
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from sys import intern
@@ -21,7 +22,7 @@ from weave_py.npc.flows.workloads import identify_workload, name_controller
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.cluster_policy import ClusterPolicy
 from weave_py.npc.model.objects import NAMESPACE_LABEL, Pod, is_volatile
-from weave_py.npc.model.policy import NamedPort, PodPeer, Policy
+from weave_py.npc.model.policy import IpBlockPeer, NamedPort, Peer, PodPeer, Policy
 from weave_py.npc.model.selector import Selector
 from weave_py.npc.model.traffic import Direction, Protocol
 from weave_py.npc.model.verdict import Ends, PolicyConnection, PolicyExemption, judge
@@ -83,6 +84,7 @@ class WorkloadIndex:
         self._model = model
         self._namespaces: dict[str, dict[FlowEndpoint, list[Pod]]] = {}
         self._selectors: set[Selector] | None = None
+        self._boundaries: list[tuple[int, int]] = []
         self._variants: dict[tuple[object, ...], list[list[Pod | None]]] = {}
 
     def list_workloads(self, namespace: str) -> dict[FlowEndpoint, list[Pod]]:
@@ -146,9 +148,10 @@ class WorkloadIndex:
             return [[None]]
         if self._selectors is None:
             self._selectors = {*_list_pod_selectors(before), *_list_pod_selectors(after)}
+            self._boundaries = sorted({*_list_block_boundaries(before), *_list_block_boundaries(after)})
         if (key := (endpoint, ports)) not in self._variants:
             if pods := self._find_present(endpoint):
-                self._variants[key] = [[*_drop_equivalent(pods, self._selectors)]]
+                self._variants[key] = [[*_drop_equivalent(pods, self._selectors, self._boundaries)]]
             else:
                 label_sets = _list_unrecorded_labels(endpoint, self._selectors)
                 self._variants[key] = [[_make_pod(endpoint, labels, ports)] for labels in label_sets]
@@ -169,8 +172,19 @@ def _list_cases(
     record: FlowRecord, clients: list[Pod | None], servers: list[Pod | None]
 ) -> Iterator[tuple[PolicyConnection, Ends]]:
     for port, client, server in itertools.product({record.lowest_port, record.highest_port}, clients, servers):
-        connection = PolicyConnection(record.source_address, record.destination_address, record.key.protocol, port)
+        connection = PolicyConnection(*_choose_addresses(record, client, server), record.key.protocol, port)
         yield connection, Ends(client, server, record.dns_names)
+
+
+def _choose_addresses(record: FlowRecord, client: Pod | None, server: Pod | None) -> tuple[bytes, bytes]:
+    """Prefer the pods' own addresses, since a record has those of only one connection."""
+    recorded = record.source_address, record.destination_address
+    source, destination = (
+        next((one for one in pod.addresses if len(one) == len(address)), address) if pod else address
+        for pod, address in zip((client, server), recorded, strict=True)
+    )
+    # Equal addresses are exempt, and only the record tells whether a pod has reached itself or a replica.
+    return recorded if source == destination or recorded[0] == recorded[1] else (source, destination)
 
 
 def _make_pod(workload: FlowEndpoint, unrecorded: dict[str, str], ports: _Ports) -> Pod:
@@ -197,17 +211,35 @@ def _list_unrecorded_labels(workload: FlowEndpoint, selectors: Iterable[Selector
 
 def _list_pod_selectors(model: Model) -> Iterator[Selector]:
     yield from (policy.target for policy in model.policies.values())
+    yield from (policy.subject.pods for policy in model.cluster_policies.values() if policy.subject)
+    yield from (peer.pods for peer in _list_peers(model) if isinstance(peer, PodPeer))
+
+
+def _list_block_boundaries(model: Model) -> Iterator[tuple[int, int]]:
+    """Yield the size and the value of each address at which an ipBlock may begin or cease to match."""
+    for peer in _list_peers(model):
+        for network in (peer.network, *peer.exceptions) if isinstance(peer, IpBlockPeer) else ():
+            yield from ((network.max_prefixlen // 8, value) for value in (int(network[0]), int(network[-1]) + 1))
+
+
+def _list_peers(model: Model) -> Iterator[Peer]:
     rules = [rule for policy in model.policies.values() for its in policy.rules.values() for rule in its]
     for policy in model.cluster_policies.values():
-        yield from [policy.subject.pods] if policy.subject else []
         rules += (rule.traffic for its in policy.rules.values() for rule in its if rule.traffic)
-    yield from (peer.pods for rule in rules for peer in rule.peers if isinstance(peer, PodPeer))
+    return (peer for rule in rules for peer in rule.peers)
 
 
-def _drop_equivalent(pods: list[Pod], selectors: Iterable[Selector]) -> Iterable[Pod]:
+def _drop_equivalent(
+    pods: list[Pod], selectors: Iterable[Selector], boundaries: list[tuple[int, int]]
+) -> Iterable[Pod]:
     varying = {key for pod in pods for key, _ in pod.labels.items() ^ pods[0].labels.items()}
     dividing = [one for one in selectors if any(each.key in varying for each in one.requirements)] if varying else []
-    return {(pod.ports, *(one.matches(pod.labels) for one in dividing)): pod for pod in reversed(pods)}.values()
+
+    def classify_pod(pod: Pod) -> tuple[object, ...]:
+        intervals = tuple(bisect(boundaries, (len(one), int.from_bytes(one))) for one in pod.addresses)
+        return pod.ports, intervals, *(one.matches(pod.labels) for one in dividing)
+
+    return {classify_pod(pod): pod for pod in reversed(pods)}.values()
 
 
 def _list_named_ports(record: FlowRecord) -> Iterator[tuple[NamedPort, int]]:

@@ -442,3 +442,14 @@ def test_client_on_the_own_node_is_still_allowed_when_its_server_has_moved() -> 
     moved = enforce(make_model(make_pod("shop/db", "10.40.0.1", "n2")), [policy.document])
     assert judge(moved, PolicyConnection(pack("10.32.0.254"), pack("10.40.0.1"), TCP, 80)).allowed
     assert not is_changed(node.model, node.records[0], make_default_deny("shop").document)
+
+
+@pytest.mark.parametrize(
+    ("cidr", "is_broken"), [("10.32.0.0/24", True), ("10.32.1.0/24", True), ("10.32.0.0/23", False)]
+)
+def test_flow_breaks_if_an_ip_block_lacks_one_replica(cidr: str, is_broken: bool) -> None:
+    replicas = make_pod("shop/web-a", "10.32.0.1"), make_pod("shop/web-b", "10.32.1.0")
+    model, record = make_model(*replicas, make_pod("shop/db", "10.32.0.2")), make_record("shop/web", "shop/db")
+    policy = NETWORK_POLICY.parse(make_policy("p", {"ingress": [{"from": [{"ipBlock": {"cidr": cidr}}]}]}))
+    before = PolicySet(model, Options())
+    assert bool(WorkloadIndex(model).find_change(record, before, before.adapt_to([record], [policy]))) == is_broken
