@@ -59,3 +59,13 @@ def test_proposed_peer_outlasts_its_pod_and_is_never_the_whole_namespace(labels:
     model.put_pod(make_pod("shop/client", "10.32.9.9", labels=labels))
     (found,) = explain(model, "shop/client", "shop/db", "80", proposals=True)
     assert found.ingress.proposal.addition["from"] == [peer]
+
+
+def test_mapped_address_is_judged_as_its_ipv4_address() -> None:
+    (found,) = explain(shop(ingress("closed", {})), "shop/cart", "::ffff:10.32.1.3", "80")
+    assert not found.allowed
+
+
+@pytest.mark.parametrize("address", ["127.0.0.1", "::1"])
+def test_loopback_address_stands_for_the_source(address: str) -> None:
+    assert explain_lines(shop(), "shop/db", address, "80") == explain_lines(shop(), "shop/db", "shop/db", "80")

@@ -7,7 +7,7 @@ shop/db  backend:shop/db  5432     a pod reaches itself through a Service, and s
 
 from collections.abc import Container, Iterator
 from dataclasses import dataclass, replace
-from ipaddress import ip_address
+from ipaddress import IPv6Address, ip_address
 
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.link_local import is_link_local
@@ -87,6 +87,8 @@ def parse_queries(
     """
     sources, source_notes = _resolve_ends(model, source)
     destinations, destination_notes = _resolve_ends(model, destination.removeprefix(BACKEND))
+    if any(ip_address(end.address).is_loopback for end in destinations.values()):
+        destinations = sources
     sizes = [size for size in (4, 16) if size in sources and size in destinations]
     if not sizes:
         raise QueryError(f"{source} and {destination} have no address family in common")
@@ -178,7 +180,10 @@ def _resolve_addresses(model: Model, argument: str) -> tuple[list[bytes], list[s
             raise QueryError(f"no node {node} with an address is known")
         return sorted(model.nodes[node], key=lambda one: (model.is_external_address(one), one)), []
     if address := pack_address(argument):
-        return [address], []
+        ip = ip_address(address)
+        # A dual-stack server logs its IPv4 clients in the mapped form.
+        ip = (ip.ipv4_mapped or ip) if isinstance(ip, IPv6Address) else ip
+        return [ip.packed], []
     namespace, slash, name = argument.partition("/")
     if not slash:
         raise QueryError(f"{argument!r} is neither NAMESPACE/POD, an address, nor node:NAME")
