@@ -194,7 +194,12 @@ def _match_request(match: RequestMatch) -> str:
     method = _escape_text(match.method) + _SPACE if match.method else _WORD
     path, rest = (match.path, "[?]") if match.is_exact else (match.path.removesuffix("/"), "[/?]")
     headers = "".join(_match_header(*header) for header in match.headers)
-    return rf"{method}{_ORIGIN}{_escape_text(path)}(?:{rest}\S*)?{_SPACE}{headers}"
+    return rf"{method}{_ORIGIN}{_match_path(path)}(?:{rest}\S*)?{_SPACE}{headers}"
+
+
+def _match_path(path: str) -> str:
+    """Clients write the digits of a percent-encoding in either case (RFC 3986, section 2.1)."""
+    return re.sub(r"(?<=\\x25)[0-9A-Fa-f]{2}", r"(?i:\g<0>)", _escape_text(path))
 
 
 def _match_header(name: str, value: str) -> str:

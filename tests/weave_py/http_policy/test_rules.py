@@ -204,3 +204,10 @@ def test_weave_npc_may_only_read_the_policies(scope):
 def test_weave_npc_imports_only_the_hook():
     code = "import sys, weave_py.programs.npc; print(*(name for name in sys.modules if 'http_policy.' in name))"
     assert subprocess.check_output([sys.executable, "-c", code], text=True).split() == ["weave_py.http_policy.policy"]
+
+
+@pytest.mark.parametrize(
+    ("target", "action"), [("/a%C3%A9b", "allow"), ("/a%c3%a9b", "allow"), ("/a%C3%a9B", "deny"), ("/A%C3%a9b", "deny")]
+)
+def test_path_ignores_the_case_of_percent_encodings_only(target, action):
+    assert judge(make_policy({"matches": [{"path": {"value": "/a%C3%a9b"}}]}), target=target) == action
