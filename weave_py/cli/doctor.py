@@ -1,10 +1,11 @@
 """`weave doctor`: finds problems of this host and of the mesh, with their remedies."""
 
 import os
+import sys
 from pathlib import Path
 
 from weave_py.bridge.find import find_bridge
-from weave_py.cli.launch import DEFAULT_PORT, find_db_prefix, has_router_died
+from weave_py.cli.launch import DEFAULT_PORT, find_db_prefix, has_router_died, is_unit_restarting
 from weave_py.console.client import CliError, SynopsisError, fetch_report, find_api_address
 from weave_py.console.terminal import print_hint, print_result
 from weave_py.console.timing import TIMING
@@ -21,6 +22,8 @@ def diagnose(*, fix: bool = False, db_prefix: str = "", port: str = "", as_json:
     if fix and not is_root:
         raise CliError("'weave doctor --fix' changes this host: run it as root")
     db_prefix = db_prefix or find_db_prefix()
+    if service_fails := is_unit_restarting():
+        print("systemd is restarting the service: 'journalctl -u weave' shows why it has ended", file=sys.stderr)
 
     def run_checks() -> examine.CheckResult:
         try:
@@ -37,7 +40,7 @@ def diagnose(*, fix: bool = False, db_prefix: str = "", port: str = "", as_json:
                 files=Path(os.environ.get("HOST_ROOT") or "/"),
                 root=is_root,
                 status=os.environ.get("WEAVE_STATUS_ADDR", CheckedHost().status),
-                router_died=report is None and has_router_died(),
+                router_died=report is None and (service_fails or has_router_died()),
             )
         )
 

@@ -31,6 +31,7 @@ _STOP_TIMEOUT_S = 15.0
 # Short, because containers on other hosts are unreachable until the next router has started.
 _STOP_POLL_INTERVAL_S = 0.01
 SOCKET_NAME, LOCK_NAME = "weaver.sock", "launch.lock"
+_DEFAULT_RUN_DIR = Path("/run/weave")
 DEFAULT_PORT = 6783
 _MAX_PORT = 65535
 _EXIT_ALREADY_RUNNING = 3
@@ -41,7 +42,7 @@ _MAX_REASON_LINES = 5
 
 def get_run_dir() -> Path:
     """The directory with the router's pid file and socket."""
-    return Path(os.environ.get("WEAVE_RUN_DIR", "/run/weave")).absolute()
+    return Path(os.environ.get("WEAVE_RUN_DIR", _DEFAULT_RUN_DIR)).absolute()
 
 
 def launch(
@@ -316,6 +317,9 @@ def stop_router() -> None:
     if not re.fullmatch(r"\+?[0-9]{1,5}", port) or int(port) > _MAX_PORT:
         raise CliError(f"WEAVE_PORT: expected a port number, got {port!r}")
     if (pid := _read_router_pid()) is not None:
+        # A service that fails because this router runs would take its place.
+        if is_unit_restarting():
+            stop_units()
         _terminate_process(pid)
     else:
         check_stoppable()
@@ -379,6 +383,18 @@ def _read_configured_prefix() -> str:
 
 def is_unit_active() -> bool:
     return _query_unit_state(UNIT) == "active"
+
+
+def is_unit_restarting() -> bool:
+    """Whether the service has ended, and systemd starts it again. Another run directory selects another router."""
+    if get_run_dir() != _DEFAULT_RUN_DIR or not SYSTEMD_RUN_DIR.is_dir():
+        return False
+    try:
+        state = run_systemctl("show", "--property=ActiveState,SubState,NRestarts", UNIT).split()
+    except CliError:
+        # A container may see the host's /run without reaching its systemd.
+        return False
+    return "ActiveState=activating" in state and not {"SubState=start", "NRestarts=0"}.issubset(state)
 
 
 def _query_unit_state(unit: str) -> str:

@@ -7,6 +7,7 @@ import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -15,7 +16,7 @@ from tests.namespaces import namespace, run
 from tests.weave_py.bridge.iptables import NATIVE, iptables, works
 from tests.weave_py.bridge.views import links, ruleset
 from tests.weave_py.cli.launch_site import Site
-from weave_py.cli import launch, main
+from weave_py.cli import doctor, launch, main
 from weave_py.console.client import CliError
 
 
@@ -233,6 +234,36 @@ def test_router_of_systemd_is_stopped_through_systemctl(
     with pytest.raises(CliError, match=r"^systemctl stop .*: no such unit$"):
         launch.stop_router()
     assert capsys.readouterr().out == ""
+
+
+@pytest.mark.parametrize(
+    ("state", "run_dir", "fails"),
+    [
+        ("activating SubState=auto-restart NRestarts=0", "", True),
+        ("activating SubState=start NRestarts=2", "", True),
+        ("activating SubState=start NRestarts=2", "other", False),
+        ("activating SubState=start NRestarts=0", "", False),
+        ("inactive SubState=dead NRestarts=2", "", False),
+    ],
+)
+def test_failing_service_is_reported_and_stops_before_a_launched_router(
+    state: str, run_dir: str, fails: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("WEAVE_RUN_DIR", str(tmp_path / run_dir))
+    monkeypatch.setenv("WEAVE_HTTP_ADDR", str(tmp_path / "socket"))
+    monkeypatch.setattr(launch, "_DEFAULT_RUN_DIR", tmp_path)
+    monkeypatch.setattr(launch, "SYSTEMD_RUN_DIR", tmp_path)
+    monkeypatch.setattr(launch, "run_systemctl", lambda *arguments: f"ActiveState={state}")
+    run_checks, host = Mock(return_value=doctor.examine.CheckResult((), {})), Mock()
+    monkeypatch.setattr(doctor.examine, "run_checks", run_checks)
+    doctor.diagnose(db_prefix=f"{tmp_path}/")
+    assert run_checks.call_args.args[0].router_died == fails
+
+    monkeypatch.setattr("linux.netlink.conntrack.delete_udp_entries", Mock())
+    for name in ("_read_router_pid", "stop_units", "_terminate_process"):
+        monkeypatch.setattr(launch, name, getattr(host, name))
+    launch.stop_router()
+    assert [call[0] for call in host.mock_calls[1:]] == [*["stop_units"] * fails, "_terminate_process"]
 
 
 def test_router_of_systemd_is_not_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
