@@ -1,6 +1,7 @@
 """`weave reset`: leaves the mesh, and removes what the router created on this host."""
 
 import contextlib
+import os
 import sys
 import time
 from functools import partial
@@ -43,6 +44,7 @@ def reset(*, force: bool = False, db_prefix: str = "") -> int:
     if is_router_running():
         run_as_root(launch.check_stoppable)
         report = _fetch_optional_report()
+        _check_state_path(report, f"{db_prefix}data.sqlite")
         # A router without IPAM has no ranges, and a router may be stopping at this moment.
         with contextlib.suppress(NotServedError, NoRouterError):
             call_router("DELETE", "/peer")
@@ -79,6 +81,14 @@ def _fetch_optional_report() -> "Report":
         remedy = "if Docker's network weave or exposed addresses on your own bridge remain, remove them by hand"
         print(f"unable to read the router's report ({error}): {remedy}", file=sys.stderr)
         return {}
+
+
+def _check_state_path(report: "Report", path: str) -> None:
+    """Raise CliError if the reset would remove another state than that of the router which it stops."""
+    used = report["State"]["Path"] if "State" in report else ""
+    # A relative path, or one that only the router sees, cannot be compared.
+    if os.path.isabs(used) and os.path.exists(used) and not (os.path.exists(path) and os.path.samefile(used, path)):
+        raise CliError(f"the running router uses {used}, not {path}: leave out --db-prefix")
 
 
 def _list_added_addresses(report: "Report") -> list[IPv4Interface | IPv6Interface]:

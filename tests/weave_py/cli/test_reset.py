@@ -2,8 +2,11 @@
 
 from unittest.mock import Mock
 
+import pytest
+
 from tests.weave_py.cli.fake_router import FakeRouter, served
 from weave_py.cli import reset
+from weave_py.console.client import CliError
 
 
 def test_router_without_a_report_is_removed_with_a_warning(tmp_path, monkeypatch, capsys):
@@ -25,3 +28,14 @@ def test_forced_reset_stops_the_units_that_would_start_a_router(tmp_path, monkey
         monkeypatch.setattr(reset, name, getattr(host, name))
     assert reset.reset(force=True, db_prefix=f"{tmp_path}/") == 0
     host.run_as_root.assert_any_call(host.launch.stop_units)
+
+
+def test_prefix_of_another_state_is_refused_before_anything_changes(tmp_path, monkeypatch):
+    (state := tmp_path / "weavedata.sqlite").touch()
+    host = Mock(**{"fetch_report.return_value": {"State": {"Path": str(state)}}})
+    for name in ("launch", "run_as_root", "_remove_state", "is_router_running", "fetch_report", "call_router"):
+        monkeypatch.setattr(reset, name, getattr(host, name))
+    with pytest.raises(CliError, match="leave out --db-prefix"):
+        reset.reset(db_prefix=f"{tmp_path}/other")
+    assert not host.call_router.called
+    assert reset.reset(db_prefix=f"{tmp_path}/./weave") == 0
