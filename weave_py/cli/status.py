@@ -26,18 +26,19 @@ def show_version() -> int:
 
 
 def show_status(subcommand: str = "", *nodes: str, as_json: bool = False, watch: bool = False) -> int:
-    if subcommand == "mesh" and len(nodes) == 2:
-        sys.stdout.write(
-            call_router("GET", build_path("status", "mesh", *nodes), accept=JSON_TYPE if as_json else "*/*")
-        )
-        return 0
-    if nodes or (subcommand and subcommand not in COMMANDS["status"].subcommands):
+    is_pair = subcommand == "mesh" and len(nodes) == 2
+    if (nodes and not is_pair) or (subcommand and subcommand not in COMMANDS["status"].subcommands):
         raise UsageError(f"Invalid 'weave status' sub-command: {' '.join((subcommand, *nodes))}")
     path = f"/status/{subcommand}" if subcommand else "/status"
+    if is_pair:
+        path = build_path("status", "mesh", *nodes)
     if watch:
-        from weave_py.cli.watch import watch_status
+        from weave_py.cli.watch import watch_json, watch_status
 
-        return watch_status(path)
+        return watch_json(path) if as_json else watch_status(path)
+    if is_pair:
+        sys.stdout.write(call_router("GET", path, accept=JSON_TYPE if as_json else "*/*"))
+        return 0
     if subcommand == "agree":
         return _show_agreement(call_router("GET", path, accept=JSON_TYPE), as_json)
     if as_json:

@@ -8,7 +8,7 @@ import contextlib
 import sys
 import time
 
-from weave_py.console.client import CliError, call_router
+from weave_py.console.client import JSON_TYPE, CliError, call_router
 from weave_py.console.terminal import STATE_COLOURS
 from weave_py.console.timing import TIMING
 
@@ -22,6 +22,19 @@ def watch_status(path: str) -> int:
         while True:
             print(f"--- {time.strftime('%Y-%m-%d %H:%M:%S')}\n{text}", end="", flush=True)
             text = _await_next_status(path)
+    return 0
+
+
+def watch_json(path: str) -> int:
+    """Like `watch_status`, but print only a sequence of JSON documents, as `jq` reads it."""
+    print(call_router("GET", path, accept=JSON_TYPE), flush=True)
+    with contextlib.suppress(KeyboardInterrupt):
+        while True:
+            time.sleep(TIMING.watch_interval)
+            try:
+                print(call_router("GET", path, accept=JSON_TYPE), flush=True)
+            except CliError as error:
+                print(error, file=sys.stderr)
     return 0
 
 

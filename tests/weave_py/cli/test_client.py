@@ -2,11 +2,12 @@
 
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from tests.weave_py.cli.fake_router import FakeRouter, served
-from weave_py.cli import launch, main
+from weave_py.cli import launch, main, watch
 from weave_py.console.client import CliError, NotServedError, build_path, call_router, find_api_address
 
 
@@ -52,3 +53,16 @@ def test_relative_run_directory_begins_at_the_users_directory(tmp_path: Path, mo
     monkeypatch.delenv("WEAVE_HTTP_ADDR", raising=False)
     with served(FakeRouter(), tmp_path / launch.SOCKET_NAME) as address:
         assert find_api_address() == str(launch.get_run_dir() / launch.SOCKET_NAME) == address
+
+
+@pytest.mark.usefixtures("router")
+@pytest.mark.parametrize("words", ["status", "status mesh a b"])
+def test_watched_json_status_prints_only_documents(
+    words: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    request = Mock(side_effect=["{}", CliError("no router"), "[]", KeyboardInterrupt])
+    monkeypatch.setattr(watch, "call_router", request)
+    monkeypatch.setattr(watch, "time", Mock())
+    assert main.run([*words.split(), "--watch", "--json"]) == 0
+    assert capsys.readouterr() == ("{}\n[]\n", "no router\n")
+    request.assert_called_with("GET", build_path(*words.split()), accept="application/json")
