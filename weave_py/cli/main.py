@@ -4,6 +4,7 @@ Names, texts and exit codes are those of Weave Net 2.8, which scripts know. Modu
 loads only its own code.
 """
 
+import errno
 import gc
 import importlib
 import io
@@ -98,6 +99,9 @@ def _asks_for_help(command: Command, arguments: Sequence[str]) -> bool:
 
 def main() -> None:
     """Run the command in `sys.argv` and exit."""
+    if sys.stdout is None:
+        # The caller has closed it, as with `>&-`.
+        sys.stdout = open(os.devnull, "w")  # noqa: SIM115
     # Names from the kernel may be any bytes, and other names may have characters that the locale lacks.
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")
@@ -107,8 +111,12 @@ def main() -> None:
         # The garbage collection at exit would take a tenth of a short command's time.
         gc.freeze()
         sys.exit(code)
-    except BrokenPipeError:
-        # The reader has closed the pipe. Keep the interpreter from flushing to it again at exit.
+    except OSError as error:
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            print(f"unable to write {error.filename or 'the output'}: {error.strerror}", file=sys.stderr)
+        elif not isinstance(error, BrokenPipeError):
+            raise
+        # Keep the interpreter from flushing to the full disk or the closed pipe again at exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         sys.exit(1)
     except KeyboardInterrupt:

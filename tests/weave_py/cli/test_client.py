@@ -1,5 +1,7 @@
 """Paths of requests, and what a 404 tells the user."""
 
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from unittest.mock import Mock
@@ -66,3 +68,13 @@ def test_watched_json_status_prints_only_documents(
     assert main.run([*words.split(), "--watch", "--json"]) == 0
     assert capsys.readouterr() == ("{}\n[]\n", "no router\n")
     request.assert_called_with("GET", build_path(*words.split()), accept="application/json")
+
+
+@pytest.mark.parametrize(
+    ("redirection", "code", "errors"),
+    [(">&-", 0, ""), (">/dev/full", 1, "unable to write the output: No space left on device\n")],
+)
+def test_unwritable_output_causes_no_traceback(redirection: str, code: int, errors: str) -> None:
+    command = ["sh", "-c", f'"$0" -m weave_py.cli help {redirection}', sys.executable]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (result.returncode, result.stderr) == (code, errors)
