@@ -127,3 +127,15 @@ def test_server_at_the_network_address_of_a_smaller_subnet_is_not_exposed_there(
         router.claim("weave:expose", "10.40.0.0/12")
         assert router.weave("expose", "net:10.40.0.0/24").split() == ["10.40.0.1"]
         assert router.weave("hide", "net:10.40.0.0/24").split() == ["10.40.0.1"]
+
+
+def test_lease_of_an_address_that_the_host_keeps_cannot_be_freed() -> None:
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        router = testbed.start(1, [])
+        router.await_ring()
+        server = router.await_dns_address()
+        router.weave("expose", "10.32.0.9/12")
+        for suffix in ("", f"/{server}", "/10.32.0.9"):
+            assert router.request("DELETE", f"/ip/weave:expose{suffix}").status == 400
+        router.weave("hide", "10.32.0.9/12")
+        assert router.list_allocations() == {"weave:expose": [f"{server}/12"]}

@@ -128,8 +128,12 @@ class IpamComponent(Component):
         self.service.peer_gone(name)
 
     def add_routes(self, routes: HttpRoutes) -> None:
-        addresses.add_routes(routes, self.service, "no-masq-local" if self._no_masq_local else "", self._rejoin_ring)
+        tracker = "no-masq-local" if self._no_masq_local else ""
+        addresses.add_routes(routes, self.service, tracker, self._rejoin_ring, self._list_host_addresses)
         routes.add("GET", "/ipinfo/families", self._show_families)
+
+    def _list_host_addresses(self) -> list[Address]:
+        return [cidr.ip for cidr in self._exposure.list_addresses()]
 
     async def _show_families(self, request: Request) -> Response:
         """The command line derives IPv6 addresses from this, so that allocations by HTTP still get one IPv4 address."""

@@ -7,26 +7,29 @@ Source: docs/reference/api.md.
 
 import contextlib
 import math
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from ipaddress import ip_address
 
 from weave_py.bridge.exposure import read_cidr
 from weave_py.http.messages import JSON, HttpError, HttpRoutes, Request, Response
-from weave_py.ipam.interfaces import Address, IpamError, Unavailable
+from weave_py.ipam.interfaces import EXPOSED, Address, IpamError, Unavailable
 from weave_py.ipam.ranges import Subnet
 from weave_py.ipam.service import Ipam
 from weave_py.runtime.report import to_json
 
 Rejoin = Callable[[], Awaitable[None]]
+ListAddresses = Callable[[], Collection[Address]]
 
 
-def add_routes(routes: HttpRoutes, ipam: Ipam, tracker: str, rejoin: Rejoin) -> None:
+def add_routes(
+    routes: HttpRoutes, ipam: Ipam, tracker: str, rejoin: Rejoin, list_host_addresses: ListAddresses = tuple
+) -> None:
     """Add the routes to a listener that permits changes.
 
     `tracker` names the feature that tracks this host's ranges, if any. `rejoin` drops the ring and waits for that of
-    the other peers.
+    the other peers. `list_host_addresses` returns those that the router keeps on the bridge.
     """
-    handlers = _IpamHandlers(ipam, tracker, rejoin)
+    handlers = _IpamHandlers(ipam, tracker, rejoin, list_host_addresses)
     routes.add("GET", "/ip", handlers.list_owners)
     for path in ("/ip/{ident}", "/ip/{ident}/{ip}/{prefixlen}"):
         routes.add("GET", path, handlers.lookup)
@@ -46,8 +49,9 @@ def add_routes(routes: HttpRoutes, ipam: Ipam, tracker: str, rejoin: Rejoin) -> 
 class _IpamHandlers:
     """The handlers. A refused operation gives the status 400, and one that may succeed later gives 503."""
 
-    def __init__(self, ipam: Ipam, tracker: str, rejoin: Rejoin) -> None:
+    def __init__(self, ipam: Ipam, tracker: str, rejoin: Rejoin, list_host_addresses: ListAddresses) -> None:
         self._ipam = ipam
+        self._list_host_addresses = list_host_addresses
         self._rejoin = rejoin
         self._tracker = tracker
 
@@ -77,14 +81,24 @@ class _IpamHandlers:
         return Response(status=204)
 
     async def delete(self, request: Request) -> Response:
+        ident = request.path_variables["ident"]
         with _as_http_error():
-            await self._ipam.delete(request.path_variables["ident"])
+            self._protect_host_leases(ident)
+            await self._ipam.delete(ident)
         return Response(status=204)
 
     async def free(self, request: Request) -> Response:
+        ident, address = request.path_variables["ident"], parse_address(request.path_variables["ip"])
         with _as_http_error("Unable to free: "):
-            await self._ipam.free(request.path_variables["ident"], parse_address(request.path_variables["ip"]))
+            self._protect_host_leases(ident, address)
+            await self._ipam.free(ident, address)
         return Response(status=204)
+
+    def _protect_host_leases(self, ident: str, only: Address | None = None) -> None:
+        """Raise IpamError if a lease to be freed is of an address that the host keeps: a container would get it too."""
+        for address in self._list_host_addresses() if ident == EXPOSED else ():
+            if only in (None, address) and self._ipam.find_holder(address) == EXPOSED:
+                raise IpamError(f"this host uses {address}: 'weave hide' frees it, unless names are served there")
 
     async def ring(self, request: Request) -> Response:
         with _as_http_error():
