@@ -1,8 +1,11 @@
 """The address that the DNS server leases for itself."""
 
+import os
+import signal
+
 import pytest
 
-from lab.router import RANGE, wait_until
+from lab.router import RANGE, peer_name, wait_until
 from lab.traffic import lookup, ping
 from tests.clusters import cluster, mesh_links
 from tests.namespaces import within
@@ -139,3 +142,30 @@ def test_lease_of_an_address_that_the_host_keeps_cannot_be_freed() -> None:
             assert router.request("DELETE", f"/ip/weave:expose{suffix}").status == 400
         router.weave("hide", "10.32.0.9/12")
         assert router.list_allocations() == {"weave:expose": [f"{server}/12"]}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_granted", [True, False], ids=["granted", "refused"])
+def test_renamed_host_keeps_its_dns_address_unless_the_claim_is_refused(is_granted: bool) -> None:
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        testbed.start_all(2)
+        testbed.await_links(mesh_links(2))
+        heir = testbed.routers[1]
+        heir.await_ring()
+        address = testbed.routers[2].await_dns_address()
+        testbed.routers[2].stop()
+        renamed = testbed.start(2, [1], "--name", peer_name(7), "--nickname", "renamed")
+        assert renamed.await_dns_address() == address
+
+        # While it is suspended, its claim cannot come before the heir's.
+        os.kill(renamed.pid, signal.SIGSTOP)
+        heir.remove_peer(peer_name(2))
+        if not is_granted:
+            heir.claim("other", f"{address}/12")
+        os.kill(renamed.pid, signal.SIGCONT)
+        wait_until(
+            "the server's address is leased",
+            lambda: renamed.list_allocations() == {"weave:expose": [f"{renamed.await_dns_address()}/12"]},
+            60,
+        )
+        assert (renamed.await_dns_address() == address) == is_granted

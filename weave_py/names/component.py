@@ -63,6 +63,8 @@ class DnsComponent(Component):
         self._fixed_address = address = settings.dns_address
         self._bridge_address: tuple[str, int] | None = None
         self._vacated: set[IPv4Address] = set()
+        # Whether the server uses an address whose claim the owner of its range has not answered yet.
+        self._awaits_lease = False
         self._awaits_docker = settings.docker is not None and bool(exposure.docker_bridge)
         self._bridge_listener: Reconciler | None = None
         self._listening: list[tuple[str, int]] = []
@@ -175,15 +177,29 @@ class DnsComponent(Component):
             await self._move_server(ipam, None)
             self._log.warning("DNS leaves %s, which another host uses: restart the containers that query it", lease)
         await self._free_vacated_leases(ipam)
-        if not ipam.service.ready or not self._needs_bridge_address():
+        if not ipam.service.ready or not (self._awaits_lease or self._needs_bridge_address()):
+            return
+        if self._is_claim_pending(ipam):
+            # Running containers query this address, so only a refusal is a reason to move.
+            self._awaits_lease = True
+            if self._needs_bridge_address():
+                await self._move_server(ipam, self._exposure.dns_address)
             return
         leases = ipam.service.lookup(EXPOSED) or [await ipam.service.allocate(EXPOSED)]
         previous, subnet_bits = self._exposure.dns_address, ipam.service.default_subnet.prefix_len
         address = self._exposure.choose_dns_address([IPv4Interface(str(cidr)) for cidr in leases], subnet_bits)
         await self._move_server(ipam, address)
+        self._awaits_lease = False
         if previous is not None and previous.ip != address.ip:
             self._log.warning("DNS moves from %s to %s: restart the containers that query it", previous, address)
         await self._free_vacated_leases(ipam)
+
+    def _is_claim_pending(self, ipam: IpamComponent) -> bool:
+        """Whether the server's address is in another peer's range, as after a change of the peer name, and claimed."""
+        address, service = self._exposure.dns_address, ipam.service
+        if address is None or not service.default_subnet.contains(address.ip):
+            return False
+        return service.find_holder(address.ip) is None and service.is_claimed(EXPOSED, address.ip)
 
     async def _move_server(self, ipam: IpamComponent, address: IPv4Interface | None) -> None:
         """Replace the server's address on the bridge, or remove it. Raises ExposeError, HostError."""
