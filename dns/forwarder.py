@@ -23,11 +23,13 @@ from dns.cache import ResponseCache
 from dns.interfaces import DnsClient
 from dns.message import (
     AUTHENTIC_DATA,
+    AUTHORITATIVE,
     CHECKING_DISABLED,
     FORMERR,
     NOTIMP,
     NXDOMAIN,
     RCODE,
+    RECURSION_AVAILABLE,
     RECURSION_DESIRED,
     REFUSED,
     SERVFAIL,
@@ -384,6 +386,10 @@ class QueryForwarder:
                     return
             self._fail_over(resolution)
             return
+        if _declines_recursion(message, response, resolution.query) and resolution.turns < len(resolution.servers):
+            self._counts["upstream-failures"] += 1
+            self._fail_over(resolution)
+            return
         if server in resolution.rejected_edns:
             # Only this success shows that the server rejected EDNS and not the question.
             self._no_edns_until[server] = now + _NO_EDNS_S
@@ -443,6 +449,14 @@ class QueryForwarder:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
+
+
+def _declines_recursion(message: bytes, response: UpstreamResponse, query: Query) -> bool:
+    """Whether a server without recursion has only referred to others, which clients would take for "no address"."""
+    # A negative response has a TTL from its SOA record, and a referral has none (RFC 2308 §2.2).
+    if response.ttl or response.rcode or response.counts[0] or not query.flags & RECURSION_DESIRED:
+        return False
+    return not _ID_AND_FLAGS.unpack_from(message)[1] & (AUTHORITATIVE | RECURSION_AVAILABLE)
 
 
 def _matches_query(message: bytes, query_id: int, query: Query) -> bool:
