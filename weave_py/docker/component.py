@@ -191,6 +191,7 @@ class DockerPlugin(Component):
             networks_changed=self._keeper.request_reconcile if self._keeper else lambda: None,
             ended=None if attacher is None else attacher.detach_ended_containers,
             find_port=self._endpoints.find_port,
+            store=store,
         )
         self._servers = [HttpServer(partial(self._answer_call, swarm=swarm), policy) for swarm in (False, True)]
 

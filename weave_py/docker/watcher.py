@@ -7,6 +7,8 @@ engine emits the events of its own start before its API responds.
 """
 
 import asyncio
+import itertools
+import json
 import logging
 import socket
 import time
@@ -20,9 +22,11 @@ from weave_py.bridge.ports.docker_port import derive_port_name
 from weave_py.docker.engine import Engine, EngineError, ObjectNotFoundError, ResponseTooLargeError
 from weave_py.docker.errors import AddressUnavailableError
 from weave_py.docker.events import EngineEvent
+from weave_py.docker.interfaces import FlagStore
 from weave_py.docker.names import MAX_NAMES, ContainerRecord, derive_records, find_omitted_names
 from weave_py.docker.timing import TIMING
 from weave_py.ipam.service import Ipam
+from weave_py.store.store import StoreError
 
 # Each inspection takes a file descriptor.
 _PARALLEL_INSPECTIONS = 32
@@ -32,6 +36,8 @@ _EVENTS = {
 }
 # The job key of the resync. The jobs of containers have keys that begin with their IDs.
 _RESYNC = "list"
+# The key of the derived host names in the state file, and of the job that writes them.
+_HOSTNAMES_KEY = "docker names"
 
 _Job = Callable[[], Awaitable[None]]
 
@@ -42,7 +48,8 @@ class ContainerWatcher:
     The jobs in `connected` start with each connection to the engine, and are cancelled when it ends. `started` is
     called with the description of each running container, and returns its mesh addresses that the engine does not know.
     `networks_changed` is called when a network may have been created or removed, and `ended` when a container has
-    ended. `find_port` returns the port that has an address, and blocks.
+    ended. `find_port` returns the port that has an address, and blocks. `store` tells the next router which names
+    came from the engine, and not from `weave dns-add`.
     """
 
     def __init__(
@@ -57,6 +64,7 @@ class ContainerWatcher:
         networks_changed: Callable[[], None] = lambda: None,
         ended: _Job | None = None,
         find_port: Callable[[str], str | None] = lambda address: None,
+        store: FlagStore | None = None,
     ) -> None:
         self.path = path
         self._names = names
@@ -70,6 +78,9 @@ class ContainerWatcher:
         self._jobs = _JobRunner(log)
         self._inspections = asyncio.Semaphore(_PARALLEL_INSPECTIONS)
         self._registered: dict[str, frozenset[ContainerRecord]] = {}
+        self._store = store
+        stored = None if store is None else store.flag(_HOSTNAMES_KEY)
+        self._hostnames: dict[str, list[str]] = json.loads(stored or "{}")
         self.engine: Engine | None = None
 
     async def run(self) -> None:
@@ -107,7 +118,7 @@ class ContainerWatcher:
         raise EngineError("the Docker engine ended")
 
     async def _resync_containers(self, engine: Engine) -> None:
-        for ident in (*await engine.list_running_containers(), *self._registered):
+        for ident in (*await engine.list_running_containers(), *self._registered, *self._hostnames):
             self._request_update(engine, ident)
 
     def _handle_event(self, engine: Engine, event: EngineEvent) -> None:
@@ -162,6 +173,25 @@ class ContainerWatcher:
             self._register_names(ident, container, ())
             raise
         self._register_names(ident, container, attached)
+        self._remove_former_names(ident)
+
+    def _remove_former_names(self, ident: str) -> None:
+        """Remove the names that a container has lost by a rename while no router ran, and store its current ones."""
+        if self._names is None or self._store is None:
+            return
+        records = self._registered.get(ident, frozenset())
+        previous, current = set(self._hostnames.get(ident, ())), {record.hostname for record in records}
+        for hostname, address in itertools.product(previous - current, {record.address for record in records}):
+            self._names.delete(hostname=hostname, container=ident, address=address)
+        if current != previous:
+            self._hostnames[ident] = sorted(current)
+            self._jobs.request(_HOSTNAMES_KEY, partial(self._store_hostnames, self._store))
+
+    async def _store_hostnames(self, store: FlagStore) -> None:
+        try:
+            await asyncio.to_thread(store.set_flag, _HOSTNAMES_KEY, json.dumps(self._hostnames))
+        except StoreError as error:
+            self._log.warning("the next router may keep the former names of renamed containers: %s", error)
 
     def _register_names(self, ident: str, container: Mapping[str, Any], attached: Sequence[str]) -> None:
         if self._names is not None:
@@ -187,6 +217,7 @@ class ContainerWatcher:
                 self._log.warning("Docker's container %.12s: --gw-priority has no effect without a gateway", ident)
 
     def _remove_records(self, ident: str) -> None:
+        self._hostnames.pop(ident, None)
         self._replace_records(ident, frozenset())
 
     def _replace_records(self, ident: str, records: frozenset[ContainerRecord]) -> None:

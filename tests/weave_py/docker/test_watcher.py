@@ -79,6 +79,19 @@ async def test_a_container_that_returns_with_another_address_loses_the_stored_on
         assert node.names() == [(WEB, "10.32.0.1"), *kept]
 
 
+async def test_container_that_was_renamed_while_no_router_ran_loses_only_its_former_name(engine):
+    store, rows = FakeFlags(), Rows()
+    engine.start(1, "10.32.0.1", name="web")
+    async with watching(engine, store=store):
+        await until(lambda: store)
+    engine.start(1, "10.32.0.1", name="old")
+    renamed, added_by_hand = ("old.weave.local.", "10.32.0.1"), ("www.weave.local.", "10.32.0.1")
+    rows.rows = [(hostname, IDENT, "10.32.0.1") for hostname in (WEB, added_by_hand[0])]
+    async with watching(engine, rows, store=store) as node:
+        await until(lambda: renamed in node.names())
+        assert node.names() == [renamed, added_by_hand]
+
+
 async def test_container_that_starts_during_the_resync_gets_and_keeps_its_name(engine):
     engine.start(1, "10.32.0.1")
     engine.held["/containers/json"] = listed = asyncio.Event()
