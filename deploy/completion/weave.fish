@@ -135,7 +135,7 @@ complete -c weave -n '__fish_seen_subcommand_from expose' -s h -d 'the DNS name 
 complete -c weave -n '__fish_seen_subcommand_from expose' -l without-masquerade -d 'no NAT between the overlay and other networks'
 complete -c weave -n '__fish_seen_subcommand_from expose' -l json -d 'print JSON, for programs'
 complete -c weave -n '__fish_seen_subcommand_from expose' -a '(echo net:default)'
-complete -c weave -n __fish_use_subcommand -a hide -d 'remove this host"s addresses in the overlay, by default all'
+complete -c weave -n __fish_use_subcommand -a hide -d 'remove this host"s addresses in the default subnet, or the given ones'
 complete -c weave -n '__fish_seen_subcommand_from hide' -l json -d 'print JSON, for programs'
 complete -c weave -n '__fish_seen_subcommand_from hide' -a '(echo net:default)'
 complete -c weave -n __fish_use_subcommand -a bgp-config -d 'print a configuration for BIRD that announces this host"s containers by BGP'

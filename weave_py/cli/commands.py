@@ -231,7 +231,7 @@ _CONTAINERS = (
         examples=("weave expose -h gateway.weave.local",),
     ),
     Command(
-        "hide", "remove this host's addresses in the overlay, by default all",
+        "hide", "remove this host's addresses in the default subnet, or the given ones",
         "containers.commands:hide", "[<addr> ...]",
         options=(_JSON,),
         examples=("weave hide",),

@@ -48,8 +48,9 @@ Flags of the router, `weaver`. Give them to
 `--flag value` and `--flag=value` are the same. Durations have a unit: `90s`, `1h30m`. Other pages have the
 [flags of `weave-npc`](npc-flags.md) and the [options of commands](commands.md).
 
-`weaver`, and so the systemd unit, does not read `WEAVE_PORT`, `WEAVE_MTU`, `WEAVE_NO_FASTDP` and `WEAVE_STATUS_ADDR`,
-and logs a warning if one is set. Any value of `WEAVE_NO_FASTDP` turns fastdp off, even `false`, as in Weave Net.
+`weaver`, and so the systemd unit, does not read `WEAVE_PORT`, `WEAVE_MTU`, `WEAVE_NO_FASTDP`, `WEAVE_FLOW_CACHE`,
+`WEAVE_DIRECT_ROUTING` and `WEAVE_STATUS_ADDR`, and logs a warning if one is set.
+Any value of `WEAVE_NO_FASTDP` turns fastdp off, even `false`, as in Weave Net.
 """
 
 

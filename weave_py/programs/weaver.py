@@ -64,7 +64,7 @@ def _run_command(arguments: list[str]) -> int:
             print(error.advice, file=sys.stderr)
         return 1
     log = configure_logging(settings.log_level)
-    for flag in (Flags.port, Flags.mtu, Flags.fastdp, Flags.status_address):
+    for flag in (Flags.port, Flags.mtu, Flags.fastdp, Flags.flow_cache, Flags.direct_routing, Flags.status_address):
         if os.environ.get(flag.variable) and flag not in flags.texts:
             log.warning("%s has no effect, since only 'weave launch' reads it: use %s", flag.variable, flag.name)
     # Imported late, so that --help and errors in flags are shown at once.

@@ -141,11 +141,12 @@ def test_stop_refuses_an_invalid_port(site: Site) -> None:
     assert site.weave("stop", WEAVE_PORT="x") == (1, "", "WEAVE_PORT: expected a port number, got 'x'\n")
 
 
-def test_router_warns_of_a_variable_that_only_launch_reads() -> None:
-    variables = ("env", "WEAVE_MTU=1300", "WEAVE_PORT=7783")
+@pytest.mark.parametrize(("name", "flag"), [("WEAVE_MTU", "--mtu"), ("WEAVE_FLOW_CACHE", "--flow-cache")])
+def test_router_warns_of_a_variable_that_only_launch_reads(name: str, flag: str) -> None:
+    variables = ("env", f"{name}=auto", "WEAVE_PORT=7783")
     weaver = (sys.executable, "-m", "weave_py.programs.weaver", "--print-peer-name", "--name=::1", "--port=7783")
     (line,) = subprocess.run([*variables, *weaver], capture_output=True, text=True, check=True).stderr.splitlines()
-    assert line.endswith("WEAVE_MTU has no effect, since only 'weave launch' reads it: use --mtu")
+    assert line.endswith(f"{name} has no effect, since only 'weave launch' reads it: use {flag}")
 
 
 def test_password_from_a_pipe_is_left_for_the_router(site: Site) -> None:
