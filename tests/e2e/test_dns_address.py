@@ -1,15 +1,18 @@
 """The address that the DNS server leases for itself."""
 
+import contextlib
 import os
 import signal
 
 import pytest
 
+from lab.net import inside, run, run_ip
 from lab.router import RANGE, peer_name, wait_until
 from lab.traffic import lookup, ping
 from tests.clusters import cluster, mesh_links
 from tests.namespaces import within
 from weave_py.bridge.expose import list_bridge_addresses
+from weave_py.store.store import Store
 
 
 @pytest.mark.slow
@@ -169,3 +172,20 @@ def test_renamed_host_keeps_its_dns_address_unless_the_claim_is_refused(is_grant
             60,
         )
         assert (renamed.await_dns_address() == address) == is_granted
+
+
+@pytest.mark.parametrize("evidence", ["state", "rules"])
+def test_inherited_address_stays_exposed_after_the_server_has_taken_it(evidence: str) -> None:
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        namespace, cidr = testbed.underlay.host(1).namespace, "10.32.0.9/12"
+        run_ip(namespace, "link add weave type bridge", f"address add {cidr} dev weave")
+        router = testbed.start(1, [])
+        assert router.await_dns_address() == "10.32.0.9"
+        router.stop()
+        if evidence == "state":
+            run(*inside(namespace, "nft", "flush", "ruleset"))
+        else:
+            # Earlier releases wrote no such record.
+            with contextlib.closing(Store(str(router.directory / "weave"))) as store:
+                store.remove_exposed(cidr)
+        assert testbed.start(1, []).report()["Exposure"]["Addresses"] == [{"Address": cidr, "Masquerade": True}]

@@ -25,7 +25,7 @@ from weave_py.bridge import host_addresses
 from weave_py.bridge.device import pin_mac
 from weave_py.bridge.firewall import forward_chain
 from weave_py.bridge.firewall.plan import DockerBridge, FirewallPlan
-from weave_py.bridge.firewall.rules import TABLE, Firewall, is_unexposed
+from weave_py.bridge.firewall.rules import TABLE, Firewall, is_masqueraded, is_unexposed
 from weave_py.bridge.firewall.underlay_bridges import UnderlayBridges
 from weave_py.bridge.forwarding6 import enable_ipv6_forwarding
 from weave_py.bridge.host_model import HostModel
@@ -266,6 +266,8 @@ class Exposure(Component):
         present = [cidr for cidr in host_expose.list_bridge_addresses(self.bridge) if cidr.ip in self._found]
         dns = self._load_dns_address() or self._recover_dns_address([cidr for cidr in present if cidr not in stored])
         exposed = {address: True for address in present if address != dns} | stored
+        if dns is not None and dns in present and _was_exposed(dns, exposed):
+            exposed[dns] = True
         self.inherited = tuple(address for address in exposed if address not in stored)
         aliases = tuple(map(ip_network, (self._store.flag(_ALIASES_KEY) or "").split()))
         plan = self._rules.plan._replace(exposed=exposed, dns_only=dns, aliases=aliases, tracking=conntrack.is_active())
@@ -373,6 +375,9 @@ class Exposure(Component):
 
     def _record_dns_address(self, address: IPv4Interface | None) -> None:
         cidr = None if address is None else str(address)
+        if address in self.inherited:
+            # Without this record, the next start would take the address for one that only serves DNS.
+            self._store.set_exposed(str(address), (self._rules.plan.exposed or {})[address])
         with _store_tentatively(self._store.set_dns_address, cidr, previous=self._store.dns_address()):
             self._apply_records(self._rules.plan._replace(dns_only=address))
 
@@ -395,6 +400,11 @@ def _store_tentatively(store: Callable[[_Record], None], record: _Record, *, pre
     except HostError:
         store(previous)
         raise
+
+
+def _was_exposed(address: IPv4Interface, known: Collection[IPv4Interface]) -> bool:
+    """Return whether the previous router has left NAT for an address's network that no known exposure explains."""
+    return all(other.network != address.network for other in known) and is_masqueraded(address.network)
 
 
 def _has_foreign_address(plan: FirewallPlan) -> bool:
