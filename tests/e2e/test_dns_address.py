@@ -189,3 +189,19 @@ def test_inherited_address_stays_exposed_after_the_server_has_taken_it(evidence:
             with contextlib.closing(Store(str(router.directory / "weave"))) as store:
                 store.remove_exposed(cidr)
         assert testbed.start(1, []).report()["Exposure"]["Addresses"] == [{"Address": cidr, "Masquerade": True}]
+
+
+def test_old_state_restores_no_host_address_that_a_container_has() -> None:
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        router, cidr = testbed.start(1, []), "10.33.0.1/24"
+        router.await_ring()
+        server = f"{router.await_dns_address()}/12"
+        router.weave("expose", cidr, "-h", "gateway.weave.local")
+        router.stop()
+        container = testbed.underlay.container(1)
+        run_ip(router.host.namespace, f"address del {cidr} dev weave")
+        router.weave("attach", cidr, container)
+        router = testbed.start(1, [])
+        assert router.list_allocations() == {"weave:expose": [server], container: [cidr]}
+        assert list(map(str, within(router.host.namespace, lambda: list_bridge_addresses("weave")))) == [server]
+        assert "gateway" not in router.get("/status/dns")

@@ -35,6 +35,7 @@ from weave_py.daemon.startup import (
     choose_peer_name,
     choose_peers,
     discard_previous_range,
+    discard_reused_addresses,
     find_own_addresses,
     open_store,
     record_start,
@@ -83,6 +84,7 @@ def run_router(
         keep_record(store.path.removesuffix("data.sqlite"), previous)
         tap = lock_host() if tap is None else tap
         features = _prepare_features(settings, create_cluster)
+        discard_reused_addresses(settings, store, log)
         own_addresses = find_own_addresses(settings, store)
         store_presumed_addresses(store, own_addresses)
         discard_previous_range(settings, store, log)

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from linux.errors import HostError
+from linux.netlink.peer_addresses import list_peer_addresses
 from mesh.base.names import PeerName, format_peer_name, parse_peer_name
 from mesh.gob import GobError
 from weave_py.bridge.device import get_bridge_mac
@@ -27,7 +28,7 @@ from weave_py.bridge.ports.discovery import EXPOSED
 from weave_py.config.settings import Settings
 from weave_py.store import last_start
 from weave_py.store.events import read_last_links
-from weave_py.store.store import Store, default_prefix, read_peer_name
+from weave_py.store.store import Store, StoreError, default_prefix, read_peer_name
 
 _SALT = b"9oBJ0Jmip-"
 _LOCAL_BIT = 0x02
@@ -160,6 +161,25 @@ def discard_previous_range(settings: Settings, store: Store, log: logging.Logger
     subnet = settings.ipalloc_default_subnet or universe
     if dns_address is not None and subnet.hosts.contains(int(ip := IPv4Interface(dns_address).ip)):
         store.set_dns_address(f"{ip}/{subnet.prefix_len}")
+
+
+def discard_reused_addresses(settings: Settings, store: Store, log: logging.Logger) -> None:
+    """Forget the host's stored addresses that have passed from the bridge to a container. Raises StoreError."""
+    stored = filter(None, [*(row.cidr for row in store.exposed()), store.dns_address()])
+    missing = {IPv4Interface(cidr).ip for cidr in stored} - {cidr.ip for cidr in list_bridge_addresses(settings.bridge)}
+    if not missing:
+        return
+    try:
+        containers = list_peer_addresses(settings.bridge)
+        reused = missing & {address.cidr.ip for container in containers for address in container if address.on_bridge}
+        if reused:
+            store.forget_host_addresses(lambda number: IPv4Address(number) in reused)
+    except (OSError, StoreError) as error:
+        # A full disk must not prevent the start.
+        log.error("%s; a container may have one of this host's stored addresses", error)
+        return
+    for ip in sorted(reused):
+        log.warning("%s no longer holds %s: the stored state is older than the bridge", EXPOSED, ip)
 
 
 def find_own_addresses(settings: Settings, store: Store) -> dict[IPv4Address, bool]:

@@ -384,6 +384,16 @@ class Store:
         with self.file.transaction() as connection:
             connection.execute("DELETE FROM exposed WHERE cidr = ?", (cidr,))
 
+    def forget_host_addresses(self, has_ended: Callable[[int], bool]) -> None:
+        """Delete the leases, records and names of the host's addresses that `has_ended` selects, as integers."""
+        with self.file.transaction() as connection:
+            _forget_host_addresses(connection, has_ended)
+            leases = self.owned().get(EXPOSED, OwnedCidrs(False, ())).cidrs
+            if kept := [cidr for cidr in leases if not has_ended(_parse_ring_number(cidr))]:
+                _upsert_row(connection, "owned", EXPOSED, False, " ".join(kept))
+            else:
+                connection.execute("DELETE FROM owned WHERE ident = ?", (EXPOSED,))
+
     def dns_address(self) -> str | None:
         """The DNS server's address on the bridge, with its prefix length."""
         return self.flag(_DNS_ADDRESS)
