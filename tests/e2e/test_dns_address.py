@@ -205,3 +205,15 @@ def test_old_state_restores_no_host_address_that_a_container_has() -> None:
         assert router.list_allocations() == {"weave:expose": [server], container: [cidr]}
         assert list(map(str, within(router.host.namespace, lambda: list_bridge_addresses("weave")))) == [server]
         assert "gateway" not in router.get("/status/dns")
+
+
+def test_server_keeps_answering_while_a_lost_ring_is_awaited() -> None:
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        router = testbed.start(1, [], "--ipalloc-range6", "auto")
+        container, server = testbed.attach(1).namespace, router.await_dns_address()
+        router.stop()
+        (router.directory / "weavedata.sqlite").write_bytes(b"damaged")
+        router = testbed.start(1, [], "--ipalloc-range6", "auto")
+        router.add_name("web.weave.local", "weave:extern", "192.0.2.1")
+        assert router.await_dns_address() == server
+        assert lookup(container, "web", server) == ["192.0.2.1"]

@@ -177,13 +177,16 @@ class DnsComponent(Component):
             await self._move_server(ipam, None)
             self._log.warning("DNS leaves %s, which another host uses: restart the containers that query it", lease)
         await self._free_vacated_leases(ipam)
-        if not ipam.service.ready or not (self._awaits_lease or self._needs_bridge_address()):
+        if not (self._awaits_lease or self._needs_bridge_address()):
             return
-        if self._is_claim_pending(ipam):
+        # An IPv6 address may depend on the ring.
+        if self._is_claim_pending(ipam) and (ipam.service.ready or 4 in ipam.families().order):
             # Running containers query this address, so only a refusal is a reason to move.
             self._awaits_lease = True
             if self._needs_bridge_address():
                 await self._move_server(ipam, self._exposure.dns_address)
+            return
+        if not ipam.service.ready:
             return
         leases = ipam.service.lookup(EXPOSED) or [await ipam.service.allocate(EXPOSED)]
         previous, subnet_bits = self._exposure.dns_address, ipam.service.default_subnet.prefix_len
@@ -195,7 +198,7 @@ class DnsComponent(Component):
         await self._free_vacated_leases(ipam)
 
     def _is_claim_pending(self, ipam: IpamComponent) -> bool:
-        """Whether the server's address is in another peer's range, as after a change of the peer name, and claimed."""
+        """Whether the server's address is claimed, but there is no ring yet, or it is in another peer's range."""
         address, service = self._exposure.dns_address, ipam.service
         if address is None or not service.default_subnet.contains(address.ip):
             return False
