@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import shutil
 import signal
 
 import pytest
@@ -217,3 +218,18 @@ def test_server_keeps_answering_while_a_lost_ring_is_awaited() -> None:
         router.add_name("web.weave.local", "weave:extern", "192.0.2.1")
         assert router.await_dns_address() == server
         assert lookup(container, "web", server) == ["192.0.2.1"]
+
+
+@pytest.mark.skipif(shutil.which("iptables") is None, reason="needs iptables")
+@pytest.mark.parametrize("is_exposed", [True, False], ids=["exposed", "unexposed"])
+def test_server_address_is_exposed_after_a_hand_back_if_weave_net_exposed_it(is_exposed: bool) -> None:
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        router = testbed.start(1, [])
+        router.await_ring()
+        router.await_dns_address()
+        router.stop()
+        router.weave("hand-back", "--db-prefix", str(router.directory / "weave"))
+        if is_exposed:
+            for command in ("-N WEAVE", f"-A WEAVE -s {RANGE} ! -d {RANGE} -j MASQUERADE"):
+                run(*inside(router.host.namespace, "iptables", "-t", "nat", *command.split()))
+        assert bool(testbed.start(1, []).report()["Exposure"]["Addresses"]) == is_exposed

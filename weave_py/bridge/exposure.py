@@ -24,6 +24,7 @@ from weave_py.bridge import expose as host_expose
 from weave_py.bridge import host_addresses
 from weave_py.bridge.device import pin_mac
 from weave_py.bridge.firewall import forward_chain
+from weave_py.bridge.firewall.iptables import is_exposed_by_weave_net
 from weave_py.bridge.firewall.plan import DockerBridge, FirewallPlan
 from weave_py.bridge.firewall.rules import TABLE, Firewall, is_masqueraded, is_unexposed
 from weave_py.bridge.firewall.underlay_bridges import UnderlayBridges
@@ -266,7 +267,7 @@ class Exposure(Component):
         present = [cidr for cidr in host_expose.list_bridge_addresses(self.bridge) if cidr.ip in self._found]
         dns = self._load_dns_address() or self._recover_dns_address([cidr for cidr in present if cidr not in stored])
         exposed = {address: True for address in present if address != dns} | stored
-        if dns is not None and dns in present and _was_exposed(dns, exposed):
+        if dns is not None and dns in present and self._was_exposed(dns, exposed):
             exposed[dns] = True
         self.inherited = tuple(address for address in exposed if address not in stored)
         aliases = tuple(map(ip_network, (self._store.flag(_ALIASES_KEY) or "").split()))
@@ -283,6 +284,17 @@ class Exposure(Component):
         finally:
             for address in [*stored, *([] if dns is None else [dns])]:
                 host_expose.add_address(self.bridge, address)
+
+    def _was_exposed(self, address: IPv4Interface, known: Collection[IPv4Interface]) -> bool:
+        """Return whether the previous router has left NAT for an address's network that no known exposure explains."""
+        if any(other.network == address.network for other in known):
+            return False
+        if self._store.imported is not None:
+            return is_exposed_by_weave_net(str(address.network))
+        # Rules that cannot be read are reported when they are written, and the addresses are restored regardless.
+        with contextlib.suppress(HostError):
+            return is_masqueraded(address.network)
+        return False
 
     def _load_dns_address(self) -> IPv4Interface | None:
         stored = self._store.dns_address()
@@ -400,11 +412,6 @@ def _store_tentatively(store: Callable[[_Record], None], record: _Record, *, pre
     except HostError:
         store(previous)
         raise
-
-
-def _was_exposed(address: IPv4Interface, known: Collection[IPv4Interface]) -> bool:
-    """Return whether the previous router has left NAT for an address's network that no known exposure explains."""
-    return all(other.network != address.network for other in known) and is_masqueraded(address.network)
 
 
 def _has_foreign_address(plan: FirewallPlan) -> bool:

@@ -49,6 +49,18 @@ def list_legacy_chains() -> Iterator[tuple[str, str, str]]:
                 yield program, table, arguments[1]
 
 
+def is_exposed_by_weave_net(network: str) -> bool:
+    """Return whether iptables shows the rule that 2.8's `weave expose` adds to masquerade a network."""
+    rule = f"-A WEAVE -s {network} ! -d {network} -j MASQUERADE"
+    legacy = [program for program, table in list_legacy_tables() if table == "nat"]
+    for program in filter(None, (*legacy, find_program("iptables-nft"))):
+        # The program fails if its backend has no such chain.
+        with contextlib.suppress(HostError):
+            if rule in run_iptables(program, *WAIT_FOR_LOCK, "-t", "nat", "-S", "WEAVE"):
+                return True
+    return False
+
+
 def remove_weave_net_rules(bridge: str) -> list[str]:
     """Delete 2.8's chains, rules and ipsets, and return their names. Raises HostError, NftError."""
     removed = [f"chain ip {table} {chain}" for table in _TABLES for chain in _remove_nft(table, bridge)]
