@@ -22,7 +22,7 @@ from weave_py.bridge.device import DEFAULT_BRIDGE, RESERVED_PREFIXES, is_weave_n
 from weave_py.bridge.firewall import rules
 from weave_py.bridge.firewall.iptables import remove_weave_net_rules
 from weave_py.bridge.ports import multicast_filter
-from weave_py.bridge.ports.discovery import list_containers
+from weave_py.bridge.ports.discovery import is_container_port, list_containers
 from weave_py.bridge.vxlan import external, per_peer
 from weave_py.cni.spool import DIRECTORY, Spool
 from weave_py.features import load_hooks
@@ -80,7 +80,9 @@ def _select_links(links: Sequence[Link], bridge: str) -> list[Link]:
 
 def _is_ours(link: Link, bridge_index: int | None) -> bool:
     is_vxlan = external.is_ours(link, bridge_index) or per_peer.is_per_peer_vxlan(link)
-    return link.name.startswith(RESERVED_PREFIXES) or is_vxlan or is_weave_net_datapath(link)
+    # Docker's ports have no reserved prefix. The next router would reconnect them, with addresses that were given away.
+    is_port = is_container_port(link) and (not link.master or link.master == bridge_index)
+    return link.name.startswith(RESERVED_PREFIXES) or is_port or is_vxlan or is_weave_net_datapath(link)
 
 
 def _delete_link(host: Rtnetlink, link: Link) -> bool:
