@@ -216,7 +216,7 @@ def remove_mesh(*, quiet: bool = False) -> None:
     wait_until("routers stop", lambda: not any(map(_is_router, router_pids)), 15)
     removed = Underlay(PREFIX).remove()
     for path in sorted(_STATE_DIR.rglob("*"), reverse=True) if _STATE_DIR.exists() else []:
-        path.rmdir() if path.is_dir() else path.unlink()
+        path.rmdir() if path.is_dir() and not path.is_symlink() else path.unlink()
     if not quiet:
         _print(f"stopped {len(router_pids)} routers, removed {len(removed)} namespaces")
 
