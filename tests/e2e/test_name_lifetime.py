@@ -58,7 +58,7 @@ def test_addresses_on_the_bridge_override_a_stale_state_file() -> None:
         for name, container in (("kept", kept), ("job", job), ("ended", ended)):
             router.weave("dns-add", container.namespace, "-h", f"{name}.weave.local")
         router.stop()
-        copy = shutil.copytree(router.directory, testbed.directory / "copy")
+        copy = shutil.copytree(router.directory, testbed.directory / "copy", symlinks=True)
         router = testbed.start(1, [], *FLAGS)
         for container in (job, ended):
             router.weave("detach", container.namespace)

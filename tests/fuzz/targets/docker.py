@@ -44,8 +44,8 @@ class _Addresses:
         ident.encode()
 
 
-async def _call_directly(function: Any, *arguments: object) -> object:
-    return function(*arguments)
+async def _call_directly(function: Any, *arguments: object, **options: object) -> object:
+    return function(*arguments, **options)
 
 
 async def _answer_calls(data: bytes) -> None:
