@@ -12,10 +12,10 @@ server's after a rollback. A lease therefore says nothing about exposure; it end
 """
 
 from collections.abc import Collection, Sequence
-from ipaddress import IPv4Address, IPv4Interface, IPv6Interface
+from ipaddress import IPv4Address, IPv4Interface, IPv6Interface, ip_interface
 
 from weave_py.bridge.firewall.plan import FirewallPlan
-from weave_py.ipam.inet6 import Families, Interface, extract_ipv4
+from weave_py.ipam.inet6 import Families, Interface, extract_ipv4, merge_ipv6_prefixes
 
 # The fields of a plan that `derive_ipv6` reads or writes.
 FIELDS = ("exposed", "dns_only", "local", "exposed6", "dns_only6", "local6")
@@ -53,10 +53,9 @@ def select_derived(present: Collection[IPv6Interface], origins: Collection[Inter
 
 
 def list_addresses(plan: FirewallPlan) -> list[Interface]:
-    """Return the addresses for the bridge. Linux permits one prefix length for an IPv6 address: the shortest wins."""
-    ipv4 = dict.fromkeys(filter(None, (*(plan.exposed or {}), plan.dns_only)))
-    ipv6 = {cidr.ip: cidr for cidr in sorted(plan.list_addresses6(), key=lambda cidr: -cidr.network.prefixlen)}
-    return [*ipv4, *ipv6.values()]
+    """Return the addresses for the bridge."""
+    addresses = filter(None, (*(plan.exposed or {}), plan.dns_only, *plan.list_addresses6()))
+    return list(map(ip_interface, merge_ipv6_prefixes(addresses)))
 
 
 def find_dns_lease(plan: FirewallPlan) -> IPv4Address | None:

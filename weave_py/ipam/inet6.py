@@ -56,6 +56,13 @@ def extract_ipv4(address: IPv4Address | IPv6Address) -> IPv4Address:
     return IPv4Address(int(address) % (1 << _RING_BITS))
 
 
+def merge_ipv6_prefixes(cidrs: Iterable[str | Interface]) -> tuple[str, ...]:
+    """Drop duplicates. Linux permits one prefix length for an IPv6 address, so keep only the shortest."""
+    addresses = dict.fromkeys(ip_interface(str(cidr)) for cidr in cidrs)
+    widest = {address.ip: address for address in sorted(addresses, key=lambda address: -address.network.prefixlen)}
+    return tuple(str(address) for address in addresses if address.version == 4 or address == widest[address.ip])
+
+
 def ring_cidrs(cidrs: Iterable[str], universe: Subnet) -> list[str]:
     """The ring's addresses of an interface, as `ip/prefix`, even if it has only the derived IPv6 addresses."""
     by_address = {}

@@ -27,7 +27,7 @@ from weave_py.bridge.ports import multicast_filter
 from weave_py.bridge.ports.gratuitous_arp import announce_addresses
 from weave_py.bridge.ports.owners import INTERFACE as INTERFACE
 from weave_py.bridge.ports.owners import PORT_PREFIX
-from weave_py.ipam.inet6 import extract_ipv4
+from weave_py.ipam.inet6 import extract_ipv4, merge_ipv6_prefixes
 
 _ID_LENGTH = 7
 _NAME_ATTEMPTS = 8
@@ -218,7 +218,7 @@ class _VethSetup(NamedTuple):
             self._tune_interface(guest, link, addresses)
             previous = guest.list_addresses(link.index)
             rollback.callback(multicast_filter.apply_filter, self.interface, previous)
-            current = _merge_ipv6_prefixes([*previous, *map(str, addresses)])
+            current = merge_ipv6_prefixes([*previous, *map(str, addresses)])
             rollback.callback(_replace_addresses, guest, link.index, current, previous)
             added = _replace_addresses(guest, link.index, previous, current)
             self._filter_multicast(port, current)
@@ -325,7 +325,7 @@ def _remove_addresses(
     current = guest.list_addresses(index)
     removed = current if addresses is None else [str(address) for address in addresses if str(address) in current]
     kept = [cidr for cidr in current if cidr not in removed]
-    remaining = _merge_ipv6_prefixes([*kept, *_derive_remaining_ipv6(removed, kept)])
+    remaining = merge_ipv6_prefixes([*kept, *_derive_remaining_ipv6(removed, kept)])
     _replace_addresses(guest, index, current, remaining)
     multicast_filter.apply_filter(interface, remaining)
     if not remaining:
@@ -338,13 +338,6 @@ def _replace_addresses(guest: Rtnetlink, index: int, old: Sequence[str], new: Se
     if obsolete := [cidr for cidr in old if cidr not in new]:
         guest.delete_addresses(index, obsolete)
     return tuple(cidr for cidr in new if cidr not in old and guest.add_address(index, ip_interface(cidr)))
-
-
-def _merge_ipv6_prefixes(cidrs: Sequence[str]) -> tuple[str, ...]:
-    """Drop duplicates, and keep each IPv6 address only with its shortest prefix."""
-    addresses = list(map(ip_interface, dict.fromkeys(cidrs)))
-    widest = {address.ip: address for address in sorted(addresses, key=lambda address: -address.network.prefixlen)}
-    return tuple(str(address) for address in addresses if address.version == 4 or address == widest[address.ip])
 
 
 def _derive_remaining_ipv6(removed: Sequence[str], kept: Sequence[str]) -> list[str]:
