@@ -115,7 +115,8 @@ class CatchUp:
 
     def describe_obstacle(self, key: PodKey) -> str:
         """Why a pod waits; empty if it does not."""
-        return next((one.obstacle for one in self._list_waiting() if one.pod.key == key), "")
+        entry = self._pods.get(key)
+        return entry.obstacle if entry and not entry.done.is_set() else ""
 
     def describe_overdue_pods(self, now: float) -> str:
         """The pods that have waited for long, and the obstacle of the first; empty without any. `now` is monotonic."""
