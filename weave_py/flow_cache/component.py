@@ -20,6 +20,7 @@ from fastdp.offload import Offload
 from fastdp.offload_maps import ConnectionEnds
 from linux.errors import HostError
 from linux.netlink.conntrack import Conntrack
+from linux.netlink.rtnetlink.events import watch_peer_interfaces
 from linux.netlink.rtnetlink.neighbour import RTM_DELNEIGH
 from linux.netlink.session import Notification, Session
 from linux.nft.events import watch_tables
@@ -128,6 +129,8 @@ class FlowCache(Component):
         with (
             watch_tables("weave") as tables,
             watch_readable(tables.fileno(), lambda: self._on_rules_changed(tables)),
+            watch_peer_interfaces() as peers,
+            watch_readable(peers.fileno(), lambda: self._on_peers_changed(peers)),
             self._host.observe(self._on_host_changed, lambda event: event.kind != RTM_DELNEIGH),
         ):
             # After a restart of this task, changes have been missed.
@@ -147,6 +150,10 @@ class FlowCache(Component):
     def _on_host_changed(self, events: list[Notification]) -> None:
         self._programs.record_changes(events)
         self._reconciler.wake()
+
+    def _on_peers_changed(self, peers: Session) -> None:
+        if self._programs.record_peer_changes(peers.read_notifications()):
+            self._reconciler.wake()
 
     def _on_rules_changed(self, tables: Session) -> None:
         changes = list(tables.read_notifications())

@@ -28,6 +28,8 @@ class PortPrograms:
         self._changed: set[int] = set()
         # The index of the bridge; None while all ports must be examined again.
         self._index: int | None = None
+        # The index of each container's port, by the nsid and the index of its veth peer.
+        self._port_by_peer: dict[tuple[int | None, int | None], int] = {}
         # By index, the name of each container's port and why it keeps the full path. Replaced, since others read it.
         self.ports: dict[int, tuple[str, str]] = {}
         # By index, the bridge and the VXLAN devices if they must see every packet, and why.
@@ -40,10 +42,21 @@ class PortPrograms:
         for event in events:
             self._changed.add(SHARED_BLOCK if event.kind == NLMSG_OVERRUN else parse_ifindex(event))
 
+    def record_peer_changes(self, events: Iterable[Notification]) -> bool:
+        """Note the ports whose veth peers these notifications concern. Return whether there are any."""
+        ports = set()
+        for event in events:
+            if event.kind == NLMSG_OVERRUN:
+                ports.add(SHARED_BLOCK)
+            elif port := self._port_by_peer.get((event.nsid, parse_ifindex(event))):
+                ports.add(port)
+        self._changed.update(ports)
+        return bool(ports)
+
     def reconcile(self, *, review: bool = False) -> None:
         """Examine the ports that may have changed since the last call. Blocks for milliseconds. Raises OSError.
 
-        A `review` examines all of them: the kernel reports no tcx program, and few changes inside a container.
+        A `review` examines all of them, since the kernel reports no tcx program.
         """
         changed = {self._changed.pop() for _ in range(len(self._changed))}
         if not (changed or self.failures or review) and self._index is not None:
@@ -65,6 +78,8 @@ class PortPrograms:
             self._examine_shared(filters, stale, master, qdiscs)
             for index, link in stale.items():
                 if link is not None and leads_to_container(link, master):
+                    # Before the peer is read, so that no later change is missed.
+                    self._port_by_peer[link.peer_nsid, link.peer] = index
                     obstacle = find_obstacle(host, filters, link, qdiscs.get(index, set()), mtu)
                     ports[index] = link.name, self._update_port(link, obstacle)
                 elif ports.pop(index, None) is not None:
@@ -73,6 +88,7 @@ class PortPrograms:
             if ports:
                 self._attach_shared(filters, master)
         self.ports, self._index = ports, master
+        self._port_by_peer = {peer: index for peer, index in self._port_by_peer.items() if index in ports}
 
     def _examine_shared(
         self, filters: TrafficControl, stale: Mapping[int, Link | None], bridge: int, qdiscs: Mapping[int, Set[str]]

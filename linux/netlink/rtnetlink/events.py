@@ -1,5 +1,6 @@
 """Subscribes to rtnetlink notifications and decodes them, as `ip monitor` does."""
 
+import contextlib
 import socket
 from typing import NamedTuple
 
@@ -7,7 +8,7 @@ from linux.netlink.codec import decode_string, decode_u32, parse_attributes
 from linux.netlink.rtnetlink.address import IFA_LABEL, IFADDRMSG, RTM_DELADDR, RTM_NEWADDR
 from linux.netlink.rtnetlink.bridge import parse_port_flags
 from linux.netlink.rtnetlink.link import IFF_UP, IFINFOMSG, IFLA_IFNAME, IFLA_MTU, RTM_DELLINK, RTM_NEWLINK
-from linux.netlink.session import Notification, Session
+from linux.netlink.session import NETLINK_LISTEN_ALL_NSID, Notification, Session
 
 RTNLGRP_LINK, RTNLGRP_NEIGH, RTNLGRP_TC, RTNLGRP_IPV4_IFADDR, RTNLGRP_IPV6_IFADDR = 1, 3, 4, 5, 9
 # The index in a notification about a filter of a shared block, which can belong to any interface.
@@ -41,6 +42,15 @@ def watch_interfaces(*other_groups: int) -> Session:
     """Open a session that is notified of all changes to interfaces and addresses, and of the other groups."""
     session = Session(socket.NETLINK_ROUTE)
     session.subscribe(RTNLGRP_LINK, RTNLGRP_IPV4_IFADDR, RTNLGRP_IPV6_IFADDR, *other_groups)
+    return session
+
+
+def watch_peer_interfaces() -> Session:
+    """Open a session that is notified of interfaces here and, with CAP_NET_BROADCAST, in namespaces with an nsid."""
+    session = Session(socket.NETLINK_ROUTE)
+    session.subscribe(RTNLGRP_LINK)
+    with contextlib.suppress(PermissionError):
+        session.set_option(NETLINK_LISTEN_ALL_NSID, 1)
     return session
 
 
