@@ -417,6 +417,8 @@ class Round:
             if self._is_named_by_doctor(host, "tcp_be_liberal"):
                 for step in later:
                     yield from (f"{step}: conntrack of host {host}", f"{step}, ")
+                if host == 1 and _reopens_after_stray_fin(later):
+                    yield from (f"{step}: " for step in flow.scenario.steps if step.action is Action.REUSE)
 
     # --- the steps ---
 
@@ -428,6 +430,12 @@ class Round:
                 _take_each(brief, flow.scenario.brief, "brief connection, ")
             finally:
                 flow.record.update({f"brief connection, {subject}": value for subject, value in brief.record.items()})
+
+
+def _reopens_after_stray_fin(steps: Sequence[Step]) -> bool:
+    """After the server's RST, a reused port keeps its translation, unless conntrack has believed a FIN."""
+    is_reset_by_server = steps[-1].action is Action.RESET and not steps[-1].by_client
+    return is_reset_by_server and any(step.action is Action.FIN for step in steps)
 
 
 def _count_uncaptured(namespace: str, capture: Capture, sightings: list[Sighting]) -> tuple[int, int]:
