@@ -1,4 +1,4 @@
-"""Remembers discovered peers whose connection has timed out, so that a partition can heal without a direct peer.
+"""Remembers discovered peers whose connection this router gave up, so that a partition can heal without a direct peer.
 
 Discovery cannot do that: such a peer soon leaves the topology, and its address with it. Only the same run of its router
 is accepted again, since an operator who restarts a router may have given it to another mesh. Sans-IO.
