@@ -24,6 +24,7 @@ from weave_py.docker.engine import Engine, ObjectNotFoundError
 from weave_py.docker.errors import AddressUnavailableError
 from weave_py.docker.interfaces import FlagStore
 from weave_py.docker.requested_cidrs import MarkError, find_requested_addresses, is_marked
+from weave_py.docker.stored import load_rows
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import Cidr, IpamError
 from weave_py.ipam.ranges import Subnet
@@ -45,15 +46,18 @@ class _ServedRequest(NamedTuple):
     cidrs: Sequence[str]
 
 
+def _parse_served(row: Any) -> _ServedRequest:
+    pid, started_at, cidrs = row
+    return _ServedRequest(int(pid), str(started_at), [str(ip_interface(cidr)) for cidr in cidrs])
+
+
 class _ServedRequests:
     """The served requests in the state file, by container ID. Methods raise StoreError."""
 
-    def __init__(self, store: FlagStore) -> None:
+    def __init__(self, store: FlagStore, log: logging.Logger) -> None:
         self._store = store
         self._lock = asyncio.Lock()
-        self._requests = {
-            ident: _ServedRequest(*row) for ident, row in json.loads(store.flag(_SERVED_KEY) or "{}").items()
-        }
+        self._requests = load_rows(store, _SERVED_KEY, _parse_served, log)
 
     def find_addresses(self, ident: str, pid: int, started_at: str) -> Sequence[str] | None:
         """Return the addresses that a container got for this start; None if it has not been attached."""
@@ -89,7 +93,7 @@ class Attacher:
         families: Callable[[], Families] = Families,
     ) -> None:
         self._addresses = addresses
-        self._served = _ServedRequests(store)
+        self._served = _ServedRequests(store, log)
         self._bridge = bridge
         self._log = log
         self._attach_all = attach_all

@@ -24,6 +24,7 @@ from weave_py.docker.errors import AddressUnavailableError
 from weave_py.docker.events import EngineEvent
 from weave_py.docker.interfaces import FlagStore
 from weave_py.docker.names import MAX_NAMES, ContainerRecord, derive_records, find_omitted_names
+from weave_py.docker.stored import load_rows
 from weave_py.docker.timing import TIMING
 from weave_py.ipam.service import Ipam
 from weave_py.store.store import StoreError
@@ -79,8 +80,9 @@ class ContainerWatcher:
         self._inspections = asyncio.Semaphore(_PARALLEL_INSPECTIONS)
         self._registered: dict[str, frozenset[ContainerRecord]] = {}
         self._store = store
-        stored = None if store is None else store.flag(_HOSTNAMES_KEY)
-        self._hostnames: dict[str, list[str]] = json.loads(stored or "{}")
+        self._hostnames: dict[str, list[str]] = {}
+        if store is not None:
+            self._hostnames = load_rows(store, _HOSTNAMES_KEY, lambda row: list(map(str, row)), log)
         self.engine: Engine | None = None
 
     async def run(self) -> None:
@@ -128,16 +130,22 @@ class ContainerWatcher:
         if not ident:
             self._networks_changed()
         elif event.action in ("die", "destroy"):
+            # These events state the result, since a stopping engine answers no inspection.
             self._jobs.cancel(ident)
-            self._remove_records(ident)
-            if self._leases is not None:
-                self._leases.container_died(ident)
-                release = partial(self._release_addresses, self._leases, ident, is_removed=event.action == "destroy")
-                self._jobs.request(f"{ident} {event.action}", release)
+            self._end_container(ident, is_removed=event.action == "destroy")
         elif event.action != "create":
-            if event.action == "start" and self._leases is not None:
-                self._leases.container_started(ident)
             self._request_update(engine, ident)
+
+    def _end_container(self, ident: str, *, is_removed: bool) -> None:
+        """Remove a container's names, also those of the previous router, and let its leases end."""
+        registered = {record.hostname for record in self._registered.pop(ident, ())}
+        for hostname in registered.union(self._hostnames.pop(ident, ())):
+            if self._names is not None:
+                self._names.delete(hostname=hostname, container=ident)
+        if self._leases is not None:
+            self._leases.container_died(ident)
+            release = partial(self._release_addresses, self._leases, ident, is_removed=is_removed)
+            self._jobs.request(f"{ident} {'destroy' if is_removed else 'die'}", release)
 
     async def _release_addresses(self, leases: Ipam, ident: str, *, is_removed: bool) -> None:
         """Free a removed container's addresses at once, unless a sidecar has kept its interface alive."""
@@ -155,15 +163,21 @@ class ContainerWatcher:
         self._jobs.request(ident, partial(self._update_container, engine, ident))
 
     async def _update_container(self, engine: Engine, ident: str) -> None:
-        """Attach a container if it is marked, and register its current names."""
+        """Make a container's attachment, leases and names follow its state in the engine."""
         try:
             async with self._inspections:
                 container = await engine.inspect_container(ident)
         except ObjectNotFoundError:
             container = {}
-        if not (container.get("State") or {}).get("Running"):
-            self._remove_records(ident)
+        state = container.get("State") or {}
+        # The engine also calls a container running while its restart policy delays the next start.
+        if not state.get("Running") or state.get("Restarting"):
+            # Any other ID may be another runtime's, or that of a container which has yet to start.
+            if ident in self._registered or ident in self._hostnames:
+                self._end_container(ident, is_removed=not container)
             return
+        if self._leases is not None:
+            self._leases.container_started(ident)
         if ident not in self._registered:
             self._log_gateway_priority(ident, container)
         try:
@@ -215,10 +229,6 @@ class ContainerWatcher:
         for endpoint in ((container.get("NetworkSettings") or {}).get("Networks") or {}).values():
             if (endpoint.get("GwPriority") or 0) > 0 and is_on_bridge(str(endpoint.get("EndpointID"))):
                 self._log.warning("Docker's container %.12s: --gw-priority has no effect without a gateway", ident)
-
-    def _remove_records(self, ident: str) -> None:
-        self._hostnames.pop(ident, None)
-        self._replace_records(ident, frozenset())
 
     def _replace_records(self, ident: str, records: frozenset[ContainerRecord]) -> None:
         registered = self._registered.get(ident, frozenset())

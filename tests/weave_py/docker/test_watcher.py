@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import json
 import logging
 
 import pytest
@@ -34,9 +35,9 @@ async def engine(tmp_path):
 
 
 @contextlib.asynccontextmanager
-async def watching(engine, journal=None, **hooks):
+async def watching(engine, journal=None, leases=None, **hooks):
     async with serving(journal=journal or Rows()) as node:
-        made = watcher.ContainerWatcher(engine.path, node.service, None, logging.getLogger("test"), **hooks)
+        made = watcher.ContainerWatcher(engine.path, node.service, leases, logging.getLogger("test"), **hooks)
         async with running(made.run()):
             await until(lambda: engine.requests["/containers/json"])
             yield node
@@ -209,3 +210,31 @@ async def test_container_is_attached_once_its_address_is_free(engine, caplog):
             await ipam.delete("predecessor")
             await until(lambda: addresses(node) == {"10.40.0.1", "10.32.0.77"})
     assert caplog.text.count("already owned") == 1
+
+
+@pytest.mark.parametrize("text", ["{", "[]", '{"c": 1}'])
+async def test_damaged_state_is_rebuilt(engine, caplog, text):
+    store = FakeFlags({"docker names": text, "docker attachments": text})
+    Attacher(None, store, "weave", LOG)
+    engine.start(1, "10.32.0.1", name="web")
+    async with watching(engine, store=store):
+        await until(lambda: WEB in store["docker names"])
+    assert caplog.text.count("is damaged") == 2
+
+
+async def test_container_that_was_removed_while_no_router_ran_loses_names_and_lease(engine):
+    store, rows = FakeFlags({"docker names": json.dumps({IDENT: [WEB]})}), Rows()
+    rows.rows = [(WEB, IDENT, "10.32.0.1")]
+    async with plugin() as (_, ipam):
+        await ipam.claim(IDENT, ipam.parse_cidr("10.32.0.1/12"), is_container=True)
+        async with watching(engine, rows, ipam, store=store) as node:
+            await until(lambda: not node.names() and not ipam.owned())
+
+
+async def test_container_that_awaits_its_restart_has_no_names(engine):
+    engine.start(1, "10.32.0.1")
+    async with watching(engine) as node:
+        await until(node.names)
+        engine.containers[IDENT]["State"]["Restarting"] = True
+        engine.disconnect()
+        await until(lambda: not node.names())
