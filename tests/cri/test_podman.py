@@ -246,7 +246,9 @@ def test_container_with_a_static_address_survives_a_network_reload(podman: Podma
     network = "weave" if podman.knows_cni else podman("network", "create", "-d", "weave", "reloaded")
     podman("run", "-d", "--name", "static", "--network", network, "--ip", "10.33.0.8", "localhost/pause:1")
     pid = podman("inspect", "-f", "{{.State.Pid}}", "static")
+    podman.run(sys.executable, "-m", "weave_py.cli", "dns-add", "static", "-h", "added.weave.local")
     for _ in range(2):
         podman("network", "reload", "static")
+        assert "added" in podman.made.routers[1].weave("status", "dns")
         assert "10.33.0.8/12" in run("nsenter", f"--net=/proc/{pid}/ns/net", "ip", "address")
     podman("rm", "-f", "-t", "1", "static")

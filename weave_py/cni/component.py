@@ -11,6 +11,7 @@ from collections.abc import Callable
 from functools import partial
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from weave_py.bridge.expose import list_bridge_addresses
 from weave_py.bridge.exposure import Exposure
@@ -19,6 +20,7 @@ from weave_py.cni.anti_spoofing import PodFilters
 from weave_py.cni.errors import TRY_AGAIN_LATER, CniError
 from weave_py.cni.networks import LeaseNetworks
 from weave_py.cni.policy_client import PolicyClient
+from weave_py.cni.reload import ReloadedNames
 from weave_py.cni.server import CniServer
 from weave_py.cni.service import CniService
 from weave_py.cni.spool import DIRECTORY, LINK_SUFFIX, Spool
@@ -31,6 +33,9 @@ from weave_py.ipam.service import Ipam
 from weave_py.runtime.component import Component, Detail, Report, Tasks
 from weave_py.runtime.errors import ExposeError, StartError
 from weave_py.store.store import Store, StoreError
+
+if TYPE_CHECKING:
+    from dns.registry import NameRegistry
 
 _CNI_STOP_TIMEOUT_S = 5.0
 _GATEWAY_TIMEOUT_S = 60.0  # for allocating the host's own address, the gateway of pods
@@ -52,6 +57,7 @@ class Pods(Component):
         log: logging.Logger,
         *,
         is_node: bool,
+        names: "NameRegistry | None" = None,
     ) -> None:
         self._is_node = is_node
         self._path = settings.socket_path
@@ -78,6 +84,8 @@ class Pods(Component):
             vacancies,
             on_attached,
             settings.proc_path,
+            names=None if is_node or names is None else ReloadedNames(names),
+            backup_routes=not is_node,
         )
         self._servers: tuple[CniServer, HttpServer] | None = None
 

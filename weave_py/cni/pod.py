@@ -22,6 +22,8 @@ from weave_py.cni.options import BandwidthLimit
 from weave_py.cni.result import ResultInterface
 
 _PORT_PREFIX = "vethwepl"
+# Far above the metrics in common use. The interface's index is added, since IPv6 balances over equal metrics.
+_BACKUP_METRIC = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,6 +104,23 @@ def attach_pod(
         ResultInterface(attachment.interface, attachment.mac, attachment.mtu, sandbox),
     )
     return interfaces, attachment.created
+
+
+def add_backup_routes(netns_fd: int, interface: str, routes: Sequence[Route]) -> None:
+    """Add the default routes that another network's have prevented, to take over when it leaves. Raises CniError."""
+
+    def add_routes() -> None:
+        with Rtnetlink() as netlink:
+            if link := netlink.get_link(interface):
+                routed = {route.destination for route in netlink.list_interface_routes(link.index)}
+                for route in routes:
+                    if not route.destination.prefixlen and route.destination not in routed:
+                        netlink.add_route(link.index, route._replace(priority=_BACKUP_METRIC + link.index))
+
+    try:
+        netns.run_in_namespace(netns_fd, add_routes)
+    except (HostError, OSError) as error:
+        raise CniError(f"unable to add a default route on {interface}: {error}") from error
 
 
 def limit_bandwidth(

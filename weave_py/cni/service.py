@@ -13,6 +13,7 @@ import asyncio
 import contextlib
 import logging
 import re
+import time
 from collections import Counter, deque
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -39,6 +40,7 @@ from weave_py.cni.locks import ContainerLocks
 from weave_py.cni.networks import LeaseNetworks
 from weave_py.cni.options import InterfaceOptions, read_ipam_options, read_options
 from weave_py.cni.release import Releaser, list_identifiers
+from weave_py.cni.reload import ReloadedNames
 from weave_py.cni.result import AddResult, render_error, render_result
 from weave_py.cni.spool import Spool, derive_file_name
 from weave_py.cni.wire import ShimRequest, ShimResponse, ShimRole
@@ -69,6 +71,7 @@ class CniService:
     """Handles CNI calls. `addresses` is None without IPAM, and `policy` is None without network policy.
 
     `calls` counts the calls by command and outcome (`ok`, `failed`). `on_attached` gets the holder of each new port.
+    `backup_routes` is for runtimes that disconnect a running container from one of its networks.
     """
 
     def __init__(
@@ -85,7 +88,12 @@ class CniService:
         previous_owners: PreviousOwners | None = None,
         on_attached: Callable[[str], None] = lambda ident: None,
         proc: str = "/proc",
+        *,
+        names: ReloadedNames | None = None,
+        backup_routes: bool = False,
     ) -> None:
+        self._names = names
+        self._backup_routes = backup_routes
         self._bridge = bridge
         self._addresses = addresses
         self._gateway = gateway
@@ -187,6 +195,8 @@ class CniService:
             return ShimResponse(
                 warnings=(f"interface {request.getenv('IFNAME')} belongs to another network, and stays",)
             )
+        if self._names is not None:
+            self._names.save_names(request, time.monotonic())
         response = await self._releaser.delete(request)
         if self._policy is not None:
             await self._policy.report_removal(_identify_pod(request))
@@ -280,6 +290,8 @@ class CniService:
             # A thread cannot be cancelled, so wait for it in any case, and remove what it created.
             interfaces, _ = await asyncio.shield(attaching)
             await self._configure_port(request, interfaces[1].name, options)
+            if self._backup_routes:
+                await self._run_in_thread(pod.add_backup_routes, netns_fd, port.interface, routes)
             await enforcing
         except BaseException:
             enforcing.cancel()
@@ -289,6 +301,8 @@ class CniService:
                 await self._filters.reconcile_filters()
             raise
         self._on_attached(port.ident)
+        if self._names is not None:
+            self._names.restore_names(request, [str(cidr.ip) for cidr in cidrs], time.monotonic())
         if name := read_pod_name(request.getenv("ARGS")):
             self._name_port_later(interfaces[1].name, name)
         reported_routes = dual_stack.select_routes(network.routes) if network.routes else routes

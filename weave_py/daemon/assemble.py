@@ -43,6 +43,7 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
             api.create_control_server,
             log,
             is_node=core.is_node,
+            names=core.dns,
         )
     restorers = [*datapaths.restorers, core.raw_sockets.restore_programs, *([pods.filters.restore] if pods else [])]
 

@@ -5,6 +5,7 @@
 `weave setup-podman` writes that file into netavark's plugin directory. Source: netavark's plugin API documentation.
 """
 
+import contextlib
 import errno
 import json
 import os
@@ -12,7 +13,7 @@ import shlex
 import subprocess
 import sys
 from collections.abc import Sequence
-from ipaddress import IPv4Address, IPv6Address, ip_address, ip_interface, ip_network
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, ip_address, ip_interface, ip_network
 from pathlib import Path
 from typing import Any
 
@@ -26,15 +27,17 @@ from weave_py.bridge.ports.pod_port import PodPort
 from weave_py.cni.commands import warn_without_forwarding
 from weave_py.cni.dual_stack import DEFAULT_DESTINATIONS
 from weave_py.cni.install import CNI_SHIM
-from weave_py.console.client import CliError, NotServedError, call_router
+from weave_py.console.client import CliError, NoRouterError, NotServedError, build_path, call_router
 from weave_py.console.families import fetch_families
 from weave_py.containers.commands import register_name
+from weave_py.containers.lease_requests import delete_names
 from weave_py.docker.dns_alias import assign_server_address
 from weave_py.docker.podman_options import (
     MAX_METRIC,
     Document,
     NetavarkError,
     PodmanOptions,
+    check_addresses,
     create_network,
     parse_attachment,
 )
@@ -46,6 +49,7 @@ _PLUGIN_API_VERSION = "1.0.0"
 _CNI_VERSION = "1.0.0"
 # podman adds a prefix of this length of a container's ID to its aliases.
 _SHORT_ID_DIGITS = 12
+_MAX_INTERFACE_ALIAS = 255
 # The metric of a route that is added without one, by IP version.
 _KERNEL_METRICS = {4: 0, 6: 1024}
 # A directory in which netavark searches for plugins.
@@ -57,12 +61,26 @@ def handle_create(network: Document) -> dict[str, Any]:
     stored = create_network(network)
     if network.get("ipv6_enabled") and 6 not in fetch_families().order:
         raise NetavarkError("--ipv6: no router with IPv6 runs on this host; launch it with --ipalloc-range6")
+    for subnet in (entry["subnet"] for entry in stored["subnets"]):
+        if not ip_network(subnet, strict=False).overlaps(universe := _fetch_range()):
+            raise NetavarkError(f"--subnet {subnet}: outside the routers' --ipalloc-range; give one in {universe}")
     return stored
+
+
+def _fetch_range() -> IPv4Network:
+    """The routers' allocation range; all addresses until a router allocates. Raises CliError."""
+    with contextlib.suppress(NoRouterError):
+        if text := call_router("GET", build_path("report", format="{{if .IPAM}}{{.IPAM.Range}}{{end}}")).strip():
+            return IPv4Network(text)
+    return IPv4Network("0.0.0.0/0")
 
 
 def handle_setup(namespace: str, request: Document) -> dict[str, Any]:
     """Attach a container, and return its interface, addresses and DNS server. Raises NetavarkError, OSError."""
     options, warnings = parse_attachment(request)
+    if options.addresses:
+        subnet = IPv4Network(options.subnet, strict=False) if options.subnet else _fetch_range()
+        warnings += check_addresses(request["network"], options.addresses, subnet)
     for warning in warnings:
         _print_warning(warning)
     result = json.loads(_call_cni("ADD", namespace, request, options))
@@ -72,6 +90,7 @@ def handle_setup(namespace: str, request: Document) -> dict[str, Any]:
     domains = _register_names(request, addresses)
     servers = _await_dns_server() if domains and options.dns else []
     try:
+        netns.run_in_namespace(namespace, lambda: _store_name(name, request["container_name"]))
         netns.run_in_namespace(namespace, lambda: _adjust_routes(name, options, result["ips"], servers))
     except (HostError, NetavarkError, OSError) as error:
         # netavark does not call `handle_teardown` after a failed `handle_setup`.
@@ -86,6 +105,9 @@ def handle_setup(namespace: str, request: Document) -> dict[str, Any]:
 
 def handle_teardown(namespace: str, request: Document) -> None:
     """Detach a container. Releasing its address also removes its DNS records. Raises NetavarkError, OSError."""
+    # Without a namespace or a router, no reload brings names back.
+    with contextlib.suppress(CliError, HostError, OSError):
+        _remove_names(namespace, request)
     _call_cni("DEL", namespace, request, PodmanOptions())
 
 
@@ -106,12 +128,36 @@ def _register_names(request: Document, addresses: Sequence[str]) -> list[str]:
         _print_warning(f"the container gets no names: {error}")
         return []
     for alias in aliases:
-        name = alias if alias.rstrip(".").lower().endswith(f".{domain.lower()}") else f"{alias}.{domain}"
         try:
-            register_name(container, name, addresses, check_alive=False)
+            register_name(container, _qualify_alias(alias, domain), addresses, check_alive=False)
         except CliError as error:
             _print_warning(f"the name {alias!a} is not registered: {error}")
     return [domain]
+
+
+def _qualify_alias(alias: str, domain: str) -> str:
+    return alias if alias.rstrip(".").lower().endswith(f".{domain.lower()}") else f"{alias}.{domain}"
+
+
+def _store_name(interface: str, name: str) -> None:
+    """Keep the registered name as the interface's alias, since `podman rename` calls no plugin. Raises OSError."""
+    with Rtnetlink() as kernel:
+        if link := kernel.get_link(interface):
+            kernel.set_alias(link.index, name[:_MAX_INTERFACE_ALIAS])
+
+
+def _remove_names(namespace: str, request: Document) -> None:
+    """Remove the names that came from podman, so that a reload restores only those of `weave dns-add`."""
+
+    def read_interface() -> tuple[str, list[str]]:
+        with Rtnetlink() as kernel:
+            link = kernel.get_link(request["network_options"]["interface_name"])
+            return ("", []) if link is None else (link.alias, kernel.list_addresses(link.index))
+
+    name, addresses = netns.run_in_namespace(namespace, read_interface)
+    domain = call_router("GET", "/domain").strip().rstrip(".")
+    for alias in (name or request["container_name"], *(request["network_options"].get("aliases") or ())):
+        delete_names(request["container_id"], addresses, fqdn=_qualify_alias(alias, domain))
 
 
 def _await_dns_server() -> list[str]:

@@ -6,9 +6,11 @@ their containers still start. Sources: podman-network-create(1), podman-run(1), 
 docs/reference/podman.md.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
 from typing import Any, NamedTuple
+
+from weave_py.ipam.inet6 import extract_ipv4
 
 Document = Mapping[str, Any]
 
@@ -81,7 +83,7 @@ def parse_attachment(request: Document) -> tuple[PodmanOptions, list[str]]:
         )
     addresses, mac = _list_static_addresses(container), container.get("static_mac") or ""
     refusals = [*_list_dns_refusals(network), *_list_container_refusals(container)]
-    if (network.get("ipam_options") or {}).get("options_checked"):
+    if _has_checked_options(network):
         for refusal in refusals:
             raise NetavarkError(refusal)
         return _parse_network(network)._replace(addresses=addresses, mac=mac), []
@@ -92,6 +94,22 @@ def parse_attachment(request: Document) -> tuple[PodmanOptions, list[str]]:
     return PodmanOptions(_get_subnet(network), addresses=addresses[:1], mac=mac), [
         f"ignoring {entry}" for entry in refusals
     ]
+
+
+def check_addresses(network: Document, addresses: Sequence[str], subnet: IPv4Network) -> list[str]:
+    """Refuse static addresses outside a subnet; an earlier release's network gets warnings. Raises NetavarkError."""
+    refusals = [
+        f"{'--ip' if address.version == 4 else '--ip6'} {address}: not an address of {subnet}; choose one of these"
+        for address in map(ip_address, addresses)
+        if (extract_ipv4(address) if isinstance(address, IPv6Address) else address) not in subnet
+    ]
+    if refusals and _has_checked_options(network):
+        raise NetavarkError(refusals[0])
+    return refusals
+
+
+def _has_checked_options(network: Document) -> bool:
+    return bool((network.get("ipam_options") or {}).get("options_checked"))
 
 
 def _list_network_refusals(network: Document) -> Iterator[str]:

@@ -280,3 +280,23 @@ def test_alias_in_the_domain_does_not_get_it_twice(monkeypatch):
 def test_address_that_a_network_reload_repeats_counts_once() -> None:
     request = make_request(create_network(NETWORK), static_ips=["10.32.0.9", "10.32.0.9", "fd12::a20:9"])
     assert parse_attachment(request)[0].addresses == ("10.32.0.9", "fd12::a20:9")
+
+
+def test_subnet_and_address_outside_their_range_are_refused(router: Router) -> None:
+    assert RANGE in call_plugin(router, {**NETWORK, "subnets": [{"subnet": "10.2.0.0/24"}]}, "create")["error"]
+    for subnets, address in (([], "10.2.0.5"), ([SUBNET], "10.41.0.5"), ([SUBNET], "fd12::a29:5")):
+        with attach(router, {"subnets": subnets}, static_ips=[address]) as (_, result):
+            assert f"{address}: not an address of" in result["error"]
+
+
+def test_reload_applies_a_rename_and_keeps_added_names(router: Router) -> None:
+    request = make_request(create_network(NETWORK), "old", static_ips=["10.32.0.19"])
+    with namespace() as netns_name:
+        path = str(NETNS / netns_name)
+        call_plugin(router, request, "setup", path)
+        router.weave("dns-add", netns_name, "-h", "added.weave.local")
+        for command in ("teardown", "setup"):
+            assert "error" not in call_plugin(router, {**request, "container_name": "new"}, command, path)
+        assert {line.split()[0] for line in router.weave("status", "dns").splitlines()} == {"added", "new"}
+        call_plugin(router, request, "teardown", path)
+        wait_until("the names are gone", lambda: router.weave("status", "dns") == "", 30)

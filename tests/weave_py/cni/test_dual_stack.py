@@ -156,9 +156,11 @@ def test_two_networks_share_a_gateway_outside_their_subnets(plugin: Plugin, rout
             configuration = {**CONFLIST, "name": interface, "ipam": {"subnet": subnet, "routes": routes}}
             result = plugin.add(container, pod, interface=interface, configuration=configuration)
         for family in ("-4", "-6"):
-            (default,) = run("ip", "-n", pod, family, "route", "show", "default").splitlines()
-            assert "dev eth0" in default
+            default, backup = run("ip", "-n", pod, family, "route", "show", "default").splitlines()
+            assert "dev eth0" in default and "dev net1" in backup
         for gateway in filter(None, (address.get("gateway") for address in result["ips"])):
             run("ip", "netns", "exec", pod, "ping", "-c", "1", "-W", "10", gateway)
-        plugin.delete(container, pod, interface="net1")
         plugin.delete(container, pod)
+        wait_until("eth0 is gone", lambda: "eth0" not in run("ip", "-n", pod, "link"), 30)
+        assert all("dev net1" in run("ip", "-n", pod, "route", "get", ip) for ip in ("192.0.2.1", "2001:db8::1"))
+        plugin.delete(container, pod, interface="net1")
