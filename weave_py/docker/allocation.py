@@ -1,7 +1,10 @@
 """Allocates the mesh's addresses to Docker's endpoints. The engine's requests do not identify the endpoint.
 
-An address is in use while the bridge or a port has it. From our response until the endpoint's port exists, it is
-pending. A restarted container gets its previous address if that is free. Docker 29 and later name the container in the
+A request takes over a lease only if it is Docker's (`_belongs_to_docker`), and neither an endpoint of the engine nor
+an interface on the bridge has the address. Every other lease is refused. From our response until the endpoint exists,
+an address is pending, and requests for it wait.
+
+A restarted container gets its previous address if that is free. Docker 29 and later name the container in the
 request; with earlier engines, a request right after a release is assumed to be a restart. That never applies to an
 address given by `--ip`: its container asks for it explicitly, so a request without an address is another's.
 """
@@ -16,9 +19,10 @@ from typing import NamedTuple
 from weave_py.bridge.ports.owners import ENDPOINT_HOLDER_PREFIX, HolderKind, classify_holder
 from weave_py.docker.endpoint import KernelEndpoints
 from weave_py.docker.errors import PluginError
+from weave_py.docker.interfaces import EngineState, FetchEngineState
 from weave_py.docker.pools import Pool
 from weave_py.docker.timing import TIMING
-from weave_py.ipam.interfaces import Cidr, IpamError
+from weave_py.ipam.interfaces import Cidr, IpamError, Lease
 from weave_py.ipam.ranges import MIN_SUBNET_ADDRESSES, Subnet
 from weave_py.ipam.service import Ipam
 
@@ -38,11 +42,16 @@ class _Release(NamedTuple):
 class EndpointAllocator:
     """Allocates the addresses of one host's endpoints. All methods raise PluginError and IpamError."""
 
-    def __init__(self, ipam: Ipam, endpoints: KernelEndpoints, log: logging.Logger) -> None:
+    def __init__(
+        self, ipam: Ipam, endpoints: KernelEndpoints, fetch_state: FetchEngineState, log: logging.Logger
+    ) -> None:
+        self._fetch_state = fetch_state
         self._ipam = ipam
         self._endpoints = endpoints
         self._log = log
         self._pending_until: dict[IPv4Address, float] = {}
+        # The holders whose lease may exist before IPAM has returned its address.
+        self._allocating: set[str] = set()
         # By pool ID and container name; the name is empty if the engine does not send it.
         self._releases: OrderedDict[tuple[str, str], _Release] = OrderedDict()
 
@@ -75,7 +84,11 @@ class EndpointAllocator:
         # Each request gets its own identifier, because a container may have several endpoints.
         subnet = self._ipam.parse_subnet(str(pool.range))
         ident = self._make_ident(container)
-        cidr = await self._ipam.allocate(ident, subnet, is_container=True, timeout=TIMING.ipam_timeout)
+        self._allocating.add(ident)
+        try:
+            cidr = await self._ipam.allocate(ident, subnet, is_container=True, timeout=TIMING.ipam_timeout)
+        finally:
+            self._allocating.remove(ident)
         assert isinstance(cidr.addr, IPv4Address), "these pools are IPv4"
         self._pending_until[cidr.addr] = _loop_time() + TIMING.pending_address
         return cidr.addr
@@ -85,10 +98,7 @@ class EndpointAllocator:
         await self._claim_unused(pool, address, self._make_ident(container) + _STATIC_SUFFIX)
 
     async def release(self, pool: Pool, address: IPv4Address) -> None:
-        """Free an address, unless a port still has it.
-
-        The engine also releases a network's gateway, which may be the host's own address or another reservation.
-        """
+        """Free the address of an endpoint that the engine has deleted, unless a port still has it."""
         holder = self._ipam.find_holder(address)
         # Weave Net's plugin leases its addresses anonymously.
         if holder and not (
@@ -120,10 +130,6 @@ class EndpointAllocator:
         """Claim the first available address of a small range."""
         reason = ""
         for address in pool.range:
-            holder = self._ipam.find_holder(address)
-            if holder and classify_holder(holder, address) is not HolderKind.ENDPOINT:
-                reason = f"address {address} is in use on this host, as {holder}"
-                continue
             try:
                 await self._claim_unused(pool, address, self._make_ident(container))
                 return address
@@ -134,36 +140,43 @@ class EndpointAllocator:
     async def _claim_unused(self, pool: Pool, address: IPv4Address, holder: str) -> None:
         if pool.subnet.prefixlen < 31 and address in (pool.subnet.network_address, pool.subnet.broadcast_address):
             raise PluginError(f"no container can have {address}, the first or last address of {pool.subnet}")
-        while True:
-            await self._check_unused(address)
-            if self._pending_until.get(address, 0.0) <= _loop_time():
-                break
-            await asyncio.sleep(TIMING.endpoint_poll)
+        await self._await_unused(address)
         self._pending_until[address] = _loop_time() + TIMING.pending_address + TIMING.ipam_timeout
         try:
-            # The interface of its previous owner no longer exists.
             await self._free_address(address)
             cidr = Cidr(address, pool.subnet.prefixlen)
             await self._ipam.claim(holder, cidr, is_container=True, timeout=TIMING.ipam_timeout)
         except BaseException:
-            del self._pending_until[address]
+            self._pending_until.pop(address, None)
             raise
         self._pending_until[address] = _loop_time() + TIMING.pending_address
 
-    async def _check_unused(self, address: IPv4Address) -> None:
-        """Refuse an address unless it is free, or its lease ends with an interface that no longer exists."""
-        holder = self._ipam.find_holder(address)
-        # A container's own lease may be for an address that it has added to an endpoint.
-        search_all = holder is not None and classify_holder(holder, address) is HolderKind.CONTAINER
-        port = await asyncio.to_thread(self._endpoints.find_port, str(address), search_all=search_all)
-        if holder := self._ipam.find_holder(address):
-            kind = classify_holder(holder, address)
-            # Clients of the API and of `weave-ipam` need no port, and release their leases themselves.
-            is_reserved = kind is HolderKind.CONTAINER and not self._ipam.owned()[holder].is_container
-            if kind is HolderKind.HOST or (is_reserved and port is None):
-                raise PluginError(f"address {address} is in use on this host, as {holder}: choose another --ip")
-        if port is not None:
-            raise PluginError(f"address {address} is in use on this host, at {port}: choose another --ip")
+    async def _await_unused(self, address: IPv4Address) -> None:
+        """Repeat `_check_unused` until the address was neither pending nor changed its holder during the check."""
+        while True:
+            holder, was_pending = self._ipam.find_holder(address), self._is_pending(address)
+            await self._check_unused(address, holder)
+            if not (was_pending or self._is_pending(address)) and self._ipam.find_holder(address) == holder:
+                return
+            await asyncio.sleep(TIMING.endpoint_poll)
+
+    def _is_pending(self, address: IPv4Address) -> bool:
+        is_allocating = self._ipam.find_holder(address) in self._allocating
+        return is_allocating or self._pending_until.get(address, 0.0) > _loop_time()
+
+    async def _check_unused(self, address: IPv4Address, holder: str | None) -> None:
+        """Refuse an address that is in use, or whose lease is not Docker's."""
+        refusal = f"address {address} is in use on this host"
+        engine = await self._fetch_state() if holder else EngineState()
+        if address in engine.addresses:
+            raise PluginError(f"{refusal}, by another of Docker's containers: choose another --ip")
+        if port := await asyncio.to_thread(self._endpoints.find_port, str(address), search_all=bool(holder)):
+            raise PluginError(f"{refusal}, at {port}: choose another --ip")
+        lease = self._ipam.owned().get(holder or "")
+        if holder and lease and not _belongs_to_docker(holder, address, lease, engine):
+            is_host = classify_holder(holder, address) is HolderKind.HOST
+            remedy = "" if is_host else f", or end that lease by the API's DELETE /ip/{holder}/{address}"
+            raise PluginError(f"{refusal}, as {holder}: choose another --ip{remedy}")
 
     def _find_previous_address(self, pool: Pool, container: str) -> IPv4Address | None:
         """Find the address that the container had in this pool, if no other container has it now."""
@@ -178,7 +191,7 @@ class EndpointAllocator:
                 cidr.addr for ident in owned if _parse_container(ident) == container for cidr in owned[ident].cidrs
             )
             address = next((ip for ip in leased if isinstance(ip, IPv4Address) and ip in pool.range), None)
-        if address is None or self._pending_until.get(address, 0.0) > _loop_time():
+        if address is None or self._is_pending(address):
             return None
         holder = self._ipam.find_holder(address)
         is_available = holder is None or (container and _parse_container(holder) == container)
@@ -190,6 +203,15 @@ class EndpointAllocator:
     async def _free_address(self, address: IPv4Address) -> None:
         if holder := self._ipam.find_holder(address):
             await self._ipam.free(holder, address)
+
+
+def _belongs_to_docker(holder: str, address: IPv4Address, lease: Lease, engine: EngineState) -> bool:
+    """Whether a lease is for one of the engine's endpoints or stopped containers.
+
+    Weave Net's plugin leases anonymously; `adopt_anonymous_leases` marks those whose endpoint the engine lists.
+    """
+    is_endpoint = classify_holder(holder, address) in (HolderKind.ENDPOINT, HolderKind.ANONYMOUS)
+    return lease.is_container and (is_endpoint or holder in engine.stopped)
 
 
 def _has_small_range(pool: Pool) -> bool:

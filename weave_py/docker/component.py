@@ -25,7 +25,8 @@ from weave_py.docker.dns_internal import InternalNetworks
 from weave_py.docker.endpoint import KernelEndpoints
 from weave_py.docker.engine import Engine, EngineError, ObjectNotFoundError, ResponseTooLargeError
 from weave_py.docker.errors import PluginError
-from weave_py.docker.networks import NetworkReconciler
+from weave_py.docker.interfaces import EngineState
+from weave_py.docker.networks import NetworkReconciler, adopt_anonymous_leases
 from weave_py.docker.options import NetworkOptions, parse_options
 from weave_py.docker.plugin import DRIVERS, GLOBAL_DRIVER, MESH_DRIVER, NetworkDriver
 from weave_py.docker.swarm import SOCKET as SWARM_SOCKET
@@ -165,7 +166,7 @@ class DockerPlugin(Component):
         self._log = log
         self._endpoints = KernelEndpoints(bridge, proc)
         networks = StoredNetworks(store, self)
-        self._plugin = NetworkDriver(ipam, self._endpoints, networks, log, families=families)
+        self._plugin = NetworkDriver(ipam, self._endpoints, networks, log, families, self._fetch_state)
         self._keeper = attacher = None
         if ipam is not None and self._plugin.ipam is not None:
             self._keeper = NetworkReconciler(
@@ -180,13 +181,13 @@ class DockerPlugin(Component):
             )
         if ipam is not None and config.attach != "none":
             attacher = Attacher(ipam, store, bridge, log, attach_all=config.attach == "all", families=families)
-        on_connect = self._start_failed_containers, self._remove_abandoned_ports
+        with_ipam = (self._keeper.run, partial(adopt_anonymous_leases, ipam)) if self._keeper and ipam else ()
         self._watcher = ContainerWatcher(
             config.engine,
             dns,
             ipam,
             log,
-            connected=[*on_connect, self._keeper.run] if self._keeper else on_connect,
+            connected=[self._start_failed_containers, self._remove_abandoned_ports, *with_ipam],
             started=None if attacher is None else attacher.attach_container,
             networks_changed=self._keeper.request_reconcile if self._keeper else lambda: None,
             ended=None if attacher is None else attacher.detach_ended_containers,
@@ -231,6 +232,10 @@ class DockerPlugin(Component):
             self._log.exception("unexpected error while answering Docker's %s", request.path)
             status, document = 500, {"Err": "internal error; see the router's log"}
         return Response(json.dumps(document), status, JSON)
+
+    async def _fetch_state(self) -> EngineState:
+        assert self._keeper is not None, "only the IPAM driver asks"
+        return await self._keeper.fetch_state(self._watcher.engine)
 
     async def fetch_network_options(self, network: str) -> Mapping[str, Any] | None:
         """Read a network's options from the engine; None while its API does not answer. Raises PluginError."""

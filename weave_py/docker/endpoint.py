@@ -14,7 +14,7 @@ import os
 import time
 from collections.abc import Collection, Iterator
 from functools import partial
-from ipaddress import IPv4Interface, IPv4Network
+from ipaddress import IPv4Interface, IPv4Network, IPv6Address, ip_interface
 
 from linux import netns
 from linux.errors import HostError, as_host_error
@@ -28,6 +28,7 @@ from weave_py.bridge.ports.docker_port import DockerPort, derive_guest_name, der
 from weave_py.bridge.ports.gratuitous_arp import announce_addresses
 from weave_py.bridge.ports.owners import Owner, classify_port
 from weave_py.docker.timing import TIMING
+from weave_py.ipam.inet6 import extract_ipv4
 
 # Weave Net before 1.9 used fewer digits of the endpoint's identifier.
 _LEGACY_ID_DIGITS = 5
@@ -103,7 +104,7 @@ class KernelEndpoints:
         # Usually only ports without an alias are searched, because the search time grows with the host's processes.
         found = list_containers(self._bridge, self._proc, lambda link: search_all or not parse_docker_alias(link.alias))
         for container in found:
-            if any(cidr.partition("/")[0] == address for cidr in (*container.cidrs, *container.bridge_cidrs)):
+            if any(_to_ring_address(cidr) == address for cidr in (*container.cidrs, *container.bridge_cidrs)):
                 return container.port
         return self._bridge if any(str(cidr.ip) == address for cidr in list_bridge_addresses(self._bridge)) else None
 
@@ -207,6 +208,12 @@ class KernelEndpoints:
                     raise
                 namespace = stack.enter_context(netns.open_namespace(found[0].namespace))
             yield namespace
+
+
+def _to_ring_address(cidr: str) -> str:
+    """A container may hold an address of the ring through its IPv6 address alone."""
+    address = ip_interface(cidr).ip
+    return str(extract_ipv4(address) if isinstance(address, IPv6Address) else address)
 
 
 def _is_detached(link: Link) -> bool:

@@ -1,9 +1,21 @@
 """The interfaces through which the network plugin uses the rest of the router."""
 
-from collections.abc import Mapping
-from typing import Protocol
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from typing import NamedTuple, Protocol
 
 from weave_py.docker.options import NetworkOptions
+from weave_py.ipam.interfaces import Address
+
+
+class EngineState(NamedTuple):
+    """What the engine reports: the mesh addresses of its endpoints, and the IDs of its stopped containers."""
+
+    addresses: Collection[Address] = ()
+    stopped: Collection[str] = ()
+
+
+# Raises PluginError.
+FetchEngineState = Callable[[], Awaitable[EngineState]]
 
 
 class NetworkStore(Protocol):

@@ -18,7 +18,7 @@ from weave_py.docker.allocation import EndpointAllocator
 from weave_py.docker.calls import parse_address, parse_address6, read_cidr, read_object, read_objects, read_text
 from weave_py.docker.endpoint import KernelEndpoints
 from weave_py.docker.errors import PluginError
-from weave_py.docker.interfaces import Document
+from weave_py.docker.interfaces import Document, FetchEngineState
 from weave_py.docker.options import escape_text
 from weave_py.docker.reservations import AUXILIARY, GATEWAY, Reservation, Reservations
 from weave_py.ipam.inet6 import Families
@@ -39,12 +39,17 @@ class IpamDriver:
     """Methods with the argument `call` return the call's response, and raise PluginError and IpamError."""
 
     def __init__(
-        self, addresses: Ipam, endpoints: KernelEndpoints, log: logging.Logger, families: Callable[[], Families]
+        self,
+        addresses: Ipam,
+        endpoints: KernelEndpoints,
+        fetch_state: FetchEngineState,
+        log: logging.Logger,
+        families: Callable[[], Families],
     ) -> None:
         self._addresses = addresses
         self._log = log
         self._families = families
-        self.allocator = EndpointAllocator(addresses, endpoints, log)
+        self.allocator = EndpointAllocator(addresses, endpoints, fetch_state, log)
         self.reservations = Reservations(addresses, families, log)
         # Recent IPv4 addresses by the MAC address of their endpoint, whose IPv6 address is requested in a second call.
         self._recent_addresses: OrderedDict[str, IPv4Interface] = OrderedDict()
@@ -164,8 +169,9 @@ class IpamDriver:
             await self.reservations.release(parse_address6(text))
             return {}
         pool, address = pools.parse_pool(pool_id, self._default_subnet), parse_address(text)
-        await self.reservations.release(address)
+        # A reserved address may be leased to another holder, who keeps it.
+        was_reserved = await self.reservations.release(address)
         # The subnet's network address stands in for a missing gateway, and is never allocated.
-        if address != pool.subnet.network_address:
+        if not was_reserved and address != pool.subnet.network_address:
             await self.allocator.release(pool, address)
         return {}

@@ -7,19 +7,20 @@ earlier release created, or that were removed while no router was running.
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_interface, ip_network
 from typing import TYPE_CHECKING, Any
 
 from weave_py.docker.engine import Engine, EngineError, ObjectNotFoundError
 from weave_py.docker.errors import PluginError
-from weave_py.docker.interfaces import NetworkStore
+from weave_py.docker.interfaces import EngineState, NetworkStore
 from weave_py.docker.options import MULTICAST, NetworkOptions, escape_text, parse_options
 from weave_py.docker.plugin import DRIVERS, MESH_DRIVER
 from weave_py.docker.problems import DOCKER_NETWORK_REFUSED
 from weave_py.docker.reservations import AUXILIARY, GATEWAY, Reservation, Reservations
 from weave_py.docker.timing import TIMING
 from weave_py.ipam.interfaces import Address, IpamError
+from weave_py.ipam.service import Ipam
 from weave_py.runtime.problems import Problem
 from weave_py.runtime.reconciler import Poll, Reconciler
 
@@ -126,16 +127,22 @@ class NetworkReconciler:
             self._confirm_holders(self._foreign_addresses)
 
     async def _read_foreign_endpoints(self, engine: Engine) -> None:
-        addresses: dict[str, list[Address]] = {}
-        for network in self._list_foreign():
-            with contextlib.suppress(ObjectNotFoundError):
-                ident = str(network.get("Id"))
-                endpoints = ((await engine.inspect_network(ident)).get("Containers") or {}).values()
-                cidrs = (endpoint.get("IPv4Address") for endpoint in endpoints)
-                addresses[ident] = [ip_interface(cidr).ip for cidr in cidrs if cidr]
-        self._foreign_addresses = addresses
-        if addresses:
+        self._foreign_addresses = await _fetch_addresses(engine, self._list_foreign())
+        if self._foreign_addresses:
             self.foreign_leases.wake()
+
+    async def fetch_state(self, engine: Engine | None) -> EngineState:
+        """Ask the engine which addresses it uses. Raises PluginError.
+
+        A starting engine restarts containers before its API answers. Its last report of other drivers' endpoints then
+        applies; ours are on the bridge. No container is inspected, since the engine has locked the one that it starts.
+        """
+        if engine is None:
+            return EngineState(set().union(*self._foreign_addresses.values()))
+        try:
+            return EngineState(await _fetch_mesh_addresses(engine), await engine.list_stopped_containers())
+        except EngineError as error:
+            raise PluginError(f"unable to tell whether the address is in use: {error}; try again") from error
 
     def _find_default(self) -> _Network | None:
         return next((network for network in self._networks if network.get("Name") == NETWORK), None)
@@ -195,6 +202,29 @@ class NetworkReconciler:
         except IpamError as error:
             self._log.warning("unable to free the addresses of a removed Docker network: %s", error)
             return False
+
+
+async def _fetch_addresses(engine: Engine, networks: Iterable[_Network]) -> dict[str, list[Address]]:
+    """Fetch the IPv4 addresses of the networks' endpoints, by network ID. Raises EngineError."""
+    addresses: dict[str, list[Address]] = {}
+    for ident in (str(network.get("Id")) for network in networks):
+        with contextlib.suppress(ObjectNotFoundError):
+            endpoints = ((await engine.inspect_network(ident)).get("Containers") or {}).values()
+            cidrs = (endpoint.get("IPv4Address") for endpoint in endpoints)
+            addresses[ident] = [ip_interface(cidr).ip for cidr in cidrs if cidr]
+    return addresses
+
+
+async def _fetch_mesh_addresses(engine: Engine) -> set[Address]:
+    by_network = await _fetch_addresses(engine, filter(_uses_mesh_addresses, await engine.list_networks()))
+    return set().union(*by_network.values())
+
+
+async def adopt_anonymous_leases(ipam: Ipam, engine: Engine) -> None:
+    """Make the leases of Weave Net's plugin end with the endpoints that the engine lists. Raises EngineError."""
+    for address in await _fetch_mesh_addresses(engine):
+        if ipam.find_holder(address) == str(address) and not (lease := ipam.owned()[str(address)]).is_container:
+            ipam.claim_addresses_in_use([(str(address), cidr, True) for cidr in lease.cidrs], ())
 
 
 async def remove_default_network(engine: Engine) -> list[str]:

@@ -51,13 +51,16 @@ class Reservations:
         self._requested.add(reservation.ident)
         await self._claim_address(reservation)
 
-    async def release(self, address: Address) -> None:
-        """Free an address if it is reserved. Raises IpamError."""
+    async def release(self, address: Address) -> bool:
+        """End the reservation of an address, and return whether there was one, held or not. Raises IpamError."""
+        was_reserved = False
         for ident in (f"{GATEWAY}{address}", f"{AUXILIARY}{address}"):
+            was_reserved |= ident in self._refusals or ident in self._ipam.owned()
             self._requested.discard(ident)
             self._refusals.pop(ident, None)
             if ident in self._ipam.owned():
                 await self._ipam.delete(ident)
+        return was_reserved
 
     async def synchronize(self, reservations: Collection[Reservation]) -> bool:
         """Hold exactly these reservations, and return whether all are held. Raises IpamError."""

@@ -15,10 +15,12 @@ NO_IPV6 = FamilyConfig.parse("", "").resolve_families(Subnet.parse("10.32.0.0/12
 
 
 @contextlib.asynccontextmanager
-async def plugin(ports=None, networks=None, families=NO_IPV6):
+async def plugin(ports=None, networks=None, families=NO_IPV6, **hooks):
     hub = Hub()
     ipam = await hub.start(1, "consensus=1", Subnet.parse("10.32.0.0/12"))
-    made = NetworkDriver(ipam, ports or FakeEndpoints(), networks or FakeNetworkStore(), LOG, families=lambda: families)
+    made = NetworkDriver(
+        ipam, ports or FakeEndpoints(), networks or FakeNetworkStore(), LOG, families=lambda: families, **hooks
+    )
     try:
         yield made, ipam
     finally:

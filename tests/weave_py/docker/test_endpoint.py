@@ -36,6 +36,8 @@ def test_address_that_a_container_has_added_or_bridged_is_found():
         for command in ("link add br0 type bridge", "link set ethwe master br0", "address add 10.32.0.8/12 dev br0"):
             run("ip", "-n", container, *command.split())
         assert within(host, lambda: endpoints.find_port("10.32.0.8")) == made.host_interface
+        run("ip", "-n", container, "address", "add", "fd12::a20:9/108", "dev", "ethwe")
+        assert within(host, lambda: endpoints.find_port("10.32.0.9")) == made.host_interface
 
 
 def test_port_of_an_address_is_found_by_alias_or_peer(tmp_path):

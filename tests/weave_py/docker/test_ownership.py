@@ -1,7 +1,10 @@
 """With a real engine: who has an address after `weave detach`, after a stop, and in a shared network namespace."""
 
+from functools import partial
+
 import pytest
 
+from lab.net import LabError
 from lab.router import wait_until
 from tests.weave_py.docker.docker_host import docker_hosts
 from tests.weave_py.docker.scenarios import resolve_name, start
@@ -74,3 +77,61 @@ def test_sidecar_that_outlives_its_container_causes_no_duplicate_address():
 
         host.docker("rm", "-f", "manual")
         assert host.container("next") != kept
+
+
+def test_static_address_on_another_drivers_network_is_given_once():
+    with docker_hosts(1, "wo") as (host,):
+        start(host)
+        host.docker(
+            "network",
+            "create",
+            "-d",
+            "macvlan",
+            "--ipam-driver=weavemesh",
+            "--subnet=10.40.0.0/24",
+            "--internal",
+            "lan",
+        )
+        host.container("one", "--ip", "10.40.0.9", network="lan")
+        with pytest.raises(LabError, match="in use on this host"):
+            host.container("two", "--ip", "10.40.0.9", network="lan")
+        host.docker("rm", "-f", "one")
+        host.docker("start", "two")
+
+
+def test_static_address_and_name_last_through_the_life_cycle():
+    with docker_hosts(1, "wo") as (host,):
+        address, launch = "10.32.0.9", partial(host.launch, "--ipalloc-init=consensus=1")
+
+        def await_name(name, expected=address):
+            wait_until(f"{name} is {expected!r}", lambda: resolve_name(host, name) == expected, SOON)
+
+        start(host)
+        host.container("former", "-e", f"WEAVE_CIDR={address}/12", network="bridge")
+        await_name("former")
+        host.docker("stop", "-t", "0", "former")
+        wait_until("its port is gone", lambda: "vethwepl" not in host.run("ip", "link"), SOON)
+        host.container("db", "--ip", address, "--restart", "always")
+        host.docker("pause", "db")
+        with pytest.raises(LabError, match="in use on this host"):
+            host.container("second", "--ip", address)
+        host.docker("rename", "db", "store")
+        await_name("store")
+        host.docker("unpause", "store")
+        host.docker("network", "disconnect", "weave", "store")
+        await_name("store", "")
+        host.docker("network", "connect", "--ip", address, "weave", "store")
+        await_name("store")
+        for steps in (
+            (host.stop_engine, host.start_engine),
+            (host.lose_power, launch, host.start_engine),
+            (host.lose_power, host.start_engine, launch),
+        ):
+            for step in steps:
+                step()
+            wait_until("it runs again", lambda: host.address("store") == address, SOON)
+            await_name("store")
+        host.docker("rm", "-f", "store")
+        host.docker("start", "second")
+        await_name("second")
+        assert not any(resolve_name(host, name) for name in ("former", "db", "store"))

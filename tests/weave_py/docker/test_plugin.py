@@ -3,12 +3,17 @@ but for its faults."""
 
 import asyncio
 import json
+from unittest.mock import AsyncMock
 
 import pytest
 
 from tests.weave_py.docker.driver import LOG, call, plugin
 from tests.weave_py.docker.engine import FakeEndpoints, FakeNetworkStore, captured
+from tests.weave_py.docker.stand_in import stand_in, until
 from weave_py.docker import allocation
+from weave_py.docker.engine import Engine
+from weave_py.docker.interfaces import EngineState
+from weave_py.docker.networks import NetworkReconciler, adopt_anonymous_leases
 from weave_py.docker.options import NetworkOptions
 from weave_py.docker.plugin import NetworkDriver
 from weave_py.ipam.inet6 import FamilyConfig
@@ -134,7 +139,10 @@ async def test_network_broadcast_and_host_addresses_are_refused():
 
 
 async def test_static_address_takes_over_only_the_lease_of_an_ended_container():
-    async with plugin(FakeEndpoints(floating={"10.32.0.8": "vethwl1"})) as (made, ipam):
+    fetch_state = AsyncMock(return_value=EngineState(stopped=["ended"]))
+    async with plugin(FakeEndpoints(floating={"10.32.0.8": "vethwl1"}), fetch_state=fetch_state) as (made, ipam):
+        await ipam.claim("unknown", Cidr.parse("10.32.0.6/12"), is_container=True)
+        assert "as unknown" in (await request_address(made, "10.32.0.6"))[1]["Err"]
         await ipam.claim("machine", Cidr.parse("10.32.0.7/12"))
         await ipam.claim("keepalived", Cidr.parse("10.32.0.8/12"), is_container=True)
         await ipam.claim("ended", Cidr.parse("10.32.0.9/12"), is_container=True)
@@ -216,10 +224,25 @@ async def test_gateway_can_be_reserved_twice_and_goes_to_no_container():
         assert "gateway" in (await request_address(made, "10.32.0.1"))[1]["Err"]
 
 
-async def test_fixed_address_allocated_by_weave_net_can_be_claimed_again():
-    """Its container ended with the host, and asks for it again."""
-    async with plugin() as (made, ipam):
+async def test_anonymous_lease_is_taken_over_only_after_the_engine_has_listed_and_dropped_its_endpoint(tmp_path):
+    """Weave Net's plugin leases anonymously, but so may any client of the API."""
+    keeper, endpoints = NetworkReconciler("", None, None, LOG), {}
+    async with stand_in(tmp_path) as server, plugin(fetch_state=lambda: keeper.fetch_state(engine)) as (made, ipam):
+        engine = Engine(server.path)
+        server.networks.append({"Id": "n", "IPAM": {"Driver": "weavemesh"}, "Containers": endpoints})
         await ipam.claim("10.32.0.9", Cidr.parse("10.32.0.9/12"))
+        await adopt_anonymous_leases(ipam, engine)
+        assert "as 10.32.0.9" in (await request_address(made, "10.32.0.9"))[1]["Err"]
+
+        endpoints["c"] = {"IPv4Address": "10.32.0.9/12"}
+        await adopt_anonymous_leases(ipam, engine)
+        await until(lambda: ipam.owned()["10.32.0.9"].is_container)
+        assert "another of Docker's containers" in (await request_address(made, "10.32.0.9"))[1]["Err"]
+
+        endpoints.clear()
+        server.refused["/networks"] = "busy"
+        assert "unable to tell" in (await request_address(made, "10.32.0.9"))[1]["Err"]
+        server.refused.clear()
         assert await request_address(made, "10.32.0.9") == (200, {"Address": "10.32.0.9/12"})
 
 
@@ -363,12 +386,13 @@ async def test_every_address_of_a_small_range_is_allocated(part, addresses):
         assert "as machine" in (await call(made, "IpamDriver.RequestAddress", PoolID=pool))[1]["Err"]
 
 
-async def test_removed_network_does_not_free_the_hosts_address_that_was_its_gateway():
+@pytest.mark.parametrize("holder", ["weave:expose", "10.32.0.7", "container"])
+async def test_removed_network_does_not_free_the_lease_that_had_its_gateway(holder):
     async with plugin() as (made, ipam):
-        await ipam.claim("weave:expose", Cidr.parse("10.32.0.7/12"))
+        await ipam.claim(holder, Cidr.parse("10.32.0.7/12"), is_container=holder == "container")
         for name in ("RequestAddress", "ReleaseAddress"):
             assert (await call(made, f"IpamDriver.{name}", PoolID=POOL, Address="10.32.0.7", Options=GATEWAY))[0] == 200
-        assert list(ipam.owned()) == ["weave:expose"]
+        assert list(ipam.owned()) == [holder]
 
 
 async def test_subnet_outside_the_range_serves_only_fixed_addresses(caplog):
