@@ -187,6 +187,8 @@ def list_containers(*targets: str, as_json: bool = False) -> int:
     from mesh.base.text import sanitise_text
     from weave_py.bridge.ports.discovery import scan_bridge
 
+    if "" in targets:
+        raise CliError("the target is empty: give a container's name or ID, or no argument to list all")
     bridge = find_bridge()
     containers = run_as_root(lambda: scan_bridge(bridge))
     selected = [match for target in targets for match in _find_container(containers, target)] if targets else containers

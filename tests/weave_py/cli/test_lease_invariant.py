@@ -201,6 +201,7 @@ def test_unusable_address_is_refused_and_leaves_no_lease(host: Host) -> None:
     reasons = {
         "10.47.255.255/12": "is a broadcast address",
         "255.255.255.255/32": "is a broadcast address",
+        "10.32.0.0/12": "is a network address",
         "224.0.0.5/24": "is a multicast address",
         "127.0.0.2/8": "is a loopback address",
         "0.0.0.0/8": "is the unspecified address",

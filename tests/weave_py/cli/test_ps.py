@@ -60,3 +60,9 @@ def test_dns_add_registers_the_address_of_a_further_interface(monkeypatch):
     monkeypatch.setattr(name_commands, "register_name", lambda *record, check_alive: registered.append(record))
     assert main.run(["dns-add", "web", "-h", "web.weave.local"]) == 0
     assert registered == [(POD.ident, "web.weave.local", ["10.32.0.1"])]
+
+
+def test_empty_target_is_no_prefix_of_an_id(monkeypatch, capsys):
+    monkeypatch.setattr(discovery, "scan_bridge", lambda bridge: [POD])
+    assert main.run(["ps", ""]) == 1
+    assert "the target is empty" in capsys.readouterr().err

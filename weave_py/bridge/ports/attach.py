@@ -150,14 +150,16 @@ def _describe_target(target: str | int) -> str:
 
 
 def _check_unicast(address: Address) -> None:
-    """Refuse an address that no other container could reach. A /31 has no broadcast address (RFC 3021)."""
+    """Refuse an address that is no host's. A /31 has no network or broadcast address (RFC 3021)."""
     ip, subnet = address.ip, address.network
-    is_last = address.version == 4 and subnet.prefixlen < 31 and ip == subnet.broadcast_address
+    has_reserved_ends = address.version == 4 and subnet.prefixlen < 31
+    is_last = has_reserved_ends and ip == subnet.broadcast_address
     kinds = {
         "a broadcast": is_last or str(ip) == "255.255.255.255",
         "a multicast": ip.is_multicast,
         "a loopback": ip.is_loopback,
         "the unspecified": ip.is_unspecified,
+        "a network": has_reserved_ends and ip == subnet.network_address,
     }
     for kind, applies in kinds.items():
         if applies:
