@@ -41,6 +41,7 @@ def diagnose(*, fix: bool = False, db_prefix: str = "", port: str = "", as_json:
                 root=is_root,
                 status=os.environ.get("WEAVE_STATUS_ADDR", CheckedHost().status),
                 router_died=report is None and (service_fails or has_router_died()),
+                service_fails=service_fails,
             )
         )
 

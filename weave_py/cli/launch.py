@@ -5,6 +5,7 @@ import fcntl
 import os
 import re
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -15,7 +16,15 @@ from typing import IO, TYPE_CHECKING
 
 from linux.files import open_private
 from weave_py.config.hide_argv import hide_argument
-from weave_py.console.client import CliError, build_path, call_router, find_api_address, is_router_running
+from weave_py.console.client import (
+    DEFAULT_RUN_DIRECTORY,
+    CliError,
+    build_path,
+    call_router,
+    find_api_address,
+    get_run_directory,
+    is_router_running,
+)
 from weave_py.console.terminal import print_hint
 from weave_py.console.timing import TIMING
 from weave_py.log import FILE_VARIABLE, find_default_log
@@ -31,18 +40,12 @@ _STOP_TIMEOUT_S = 15.0
 # Short, because containers on other hosts are unreachable until the next router has started.
 _STOP_POLL_INTERVAL_S = 0.01
 SOCKET_NAME, LOCK_NAME = "weaver.sock", "launch.lock"
-_DEFAULT_RUN_DIR = Path("/run/weave")
 DEFAULT_PORT = 6783
 _MAX_PORT = 65535
 _EXIT_ALREADY_RUNNING = 3
 # The level and time that begin a log line.
 _LOG_PREFIX = re.compile(r"[A-Z]{4}: \S+ \S+ ")
 _MAX_REASON_LINES = 5
-
-
-def get_run_dir() -> Path:
-    """The directory with the router's pid file and socket."""
-    return Path(os.environ.get("WEAVE_RUN_DIR", _DEFAULT_RUN_DIR)).absolute()
 
 
 def launch(
@@ -63,7 +66,7 @@ def launch(
     if password:
         hide_argument(password)
     given = [f"--http-addr={http_address}", *arguments] if http_address else arguments
-    command = RouterCommand(given, environment, get_run_dir() / SOCKET_NAME)
+    command = RouterCommand(given, environment, Path(get_run_directory(), SOCKET_NAME))
     flags = command.flags
     with _lock_run_dir():
         is_running = is_router_running(flags.http_address) or _read_router_pid() is not None
@@ -78,8 +81,8 @@ def launch(
 def _lock_run_dir() -> IO[bytes]:
     """Serialise launches until the file is closed, or one that fails would remove the pid file of another."""
     try:
-        get_run_dir().mkdir(parents=True, exist_ok=True)
-        lock = open(get_run_dir() / LOCK_NAME, "wb", opener=open_private)  # noqa: SIM115
+        os.makedirs(get_run_directory(), exist_ok=True)
+        lock = open(Path(get_run_directory(), LOCK_NAME), "wb", opener=open_private)  # noqa: SIM115
     except OSError as error:
         raise _explain_write_error(error) from error
     fcntl.flock(lock, fcntl.LOCK_EX)
@@ -100,6 +103,7 @@ def _start_router(flags: "Flags", environment: dict[str, str], log_path: Path, *
     db_prefix = os.path.join("/", flags.db_prefix or default_prefix())
     if replacing:
         _check_replaceable(db_prefix, address)
+        _check_listen_addresses(flags)
     previous_start = _check_previous_start(flags, environment, db_prefix, log_path)
     if replacing:
         environment["WEAVE_REPLACE"] = "1"
@@ -147,6 +151,26 @@ def _check_replaceable(db_prefix: str, address: str) -> None:
         )
     if _read_router_pid() is None and is_unit_active():
         raise CliError("weave launch: --replace cannot replace systemd's router: run 'systemctl restart weave'")
+
+
+def _check_listen_addresses(flags: "Flags") -> None:
+    """Raise CliError for an address that this host lacks. Ports are not tried, since the running router has them."""
+    listeners = {
+        "--host": f"{flags.host or ''}:",
+        "--http-addr": flags.http_address,
+        "--status-addr": flags.status_address,
+        "--metrics-addr": flags.metrics_address,
+    }
+    for flag, address in listeners.items():
+        host = address.rpartition(":")[0].strip("[]")
+        if not host or address.startswith("/"):
+            continue
+        try:
+            family, kind, _, _, local = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
+            with socket.socket(family, kind) as probe:
+                probe.bind(local)
+        except (OSError, UnicodeError) as error:
+            raise CliError(f"weave launch: {flag}: unable to listen on {host}: give an address of this host") from error
 
 
 def _check_previous_start(
@@ -387,7 +411,7 @@ def is_unit_active() -> bool:
 
 def is_unit_restarting() -> bool:
     """Whether the service has ended, and systemd starts it again. Another run directory selects another router."""
-    if get_run_dir() != _DEFAULT_RUN_DIR or not SYSTEMD_RUN_DIR.is_dir():
+    if get_run_directory() != DEFAULT_RUN_DIRECTORY or not SYSTEMD_RUN_DIR.is_dir():
         return False
     try:
         state = run_systemctl("show", "--property=ActiveState,SubState,NRestarts", UNIT).split()
@@ -423,7 +447,7 @@ def _is_alive(pid: int) -> bool:
 
 
 def _get_pid_file() -> Path:
-    return get_run_dir() / "weaver.pid"
+    return Path(get_run_directory(), "weaver.pid")
 
 
 def _record_pid(pid: int | None) -> None:

@@ -19,6 +19,7 @@ from weave_py.console.client import (
     NotServedError,
     call_router,
     fetch_report,
+    get_run_directory,
     is_router_running,
 )
 from weave_py.containers.commands import run_as_root
@@ -110,7 +111,7 @@ def _remove_state(db_prefix: str) -> None:
     except OSError as error:
         raise CliError(f"unable to remove {error.filename}: {error.strerror}") from error
     # Files of other programs stay, and so does their directory.
-    for directory in (launch.get_run_dir(), Path(db_prefix).parent):
+    for directory in (Path(get_run_directory()), Path(db_prefix).parent):
         with contextlib.suppress(OSError):
             (directory / launch.SOCKET_NAME).unlink(missing_ok=True)
             (directory / (launch.SOCKET_NAME + LINK_SUFFIX)).unlink(missing_ok=True)

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from weave_py.runtime.report_types import Report
 
 DEFAULT_ADDRESS = "127.0.0.1:6784"
+DEFAULT_RUN_DIRECTORY = "/run/weave"
 JSON_TYPE = "application/json"
 _EXIT_NOT_SERVED = 4
 _MAX_PORT = 65535
@@ -62,13 +63,14 @@ def find_password_address() -> str:
     return local if len(names) == 1 else address
 
 
-def _get_run_directory() -> str:
-    return os.path.abspath(os.environ.get("WEAVE_RUN_DIR", "/run/weave"))
+def get_run_directory() -> str:
+    """The directory with the router's pid file and socket."""
+    return os.path.abspath(os.environ.get("WEAVE_RUN_DIR", DEFAULT_RUN_DIRECTORY))
 
 
 def _find_local_socket(path: str = "") -> str:
     """The unix socket of the router in this network namespace, or "". It is preferred because it identifies root."""
-    path = path or os.path.join(_get_run_directory(), "weaver.sock")
+    path = path or os.path.join(get_run_directory(), "weaver.sock")
     try:
         with socket.socket(socket.AF_UNIX) as probe:
             probe.settimeout(TIMING.probe_timeout)
@@ -108,7 +110,7 @@ def _check_listener(connection: socket.socket, address: str) -> None:
     The owner of the router's directory is its user, if that is not root.
     """
     uid = _find_listener_uid(connection)
-    directory = _get_run_directory()
+    directory = get_run_directory()
     if uid not in (0, os.geteuid(), os.stat(directory).st_uid if os.path.isdir(directory) else 0):
         owner = "an unknown user" if uid is None else f"user {uid}"
         raise CliError(

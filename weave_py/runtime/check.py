@@ -27,6 +27,8 @@ class CheckedHost(NamedTuple):
     root: bool = True
     status: str = "127.0.0.1:6782"
     router_died: bool = False
+    # Whether systemd keeps restarting the router.
+    service_fails: bool = False
 
     @property
     def sections(self) -> "Report":

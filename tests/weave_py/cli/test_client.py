@@ -54,7 +54,7 @@ def test_relative_run_directory_begins_at_the_users_directory(tmp_path: Path, mo
     monkeypatch.setenv("WEAVE_RUN_DIR", tmp_path.name)
     monkeypatch.delenv("WEAVE_HTTP_ADDR", raising=False)
     with served(FakeRouter(), tmp_path / launch.SOCKET_NAME) as address:
-        assert find_api_address() == str(launch.get_run_dir() / launch.SOCKET_NAME) == address
+        assert find_api_address() == f"{launch.get_run_directory()}/{launch.SOCKET_NAME}" == address
 
 
 @pytest.mark.usefixtures("router")

@@ -18,6 +18,7 @@ from tests.weave_py.bridge.views import links, ruleset
 from tests.weave_py.cli.launch_site import Site
 from weave_py.cli import doctor, launch, main
 from weave_py.console.client import CliError
+from weave_py.daemon.problems.tasks import find_dead_router
 
 
 @pytest.mark.parametrize("uid", [0, 1000])
@@ -170,6 +171,9 @@ def test_router_stays_stoppable_after_a_failed_replacement(site: Site) -> None:
     pid = int(site.launch()[1])
     code, _, errors = site.launch("--replace", "--mtuu", "9000")
     assert (code, "Did you mean '--mtu'?" in errors) == (1, True)
+    for flag, value in (("--host", "192.0.2.77"), ("--status-addr", "192.0.2.77:6782")):
+        code, _, errors = site.launch("--replace", flag, value)
+        assert code == 1 and f"{flag}: unable to listen on 192.0.2.77" in errors
     assert launch._is_alive(pid)
     assert site.weave("stop") == (0, "", "")
     assert not launch._is_alive(pid)
@@ -187,7 +191,7 @@ def test_replacement_reports_lost_settings_and_a_stopped_router(site: Site) -> N
     assert site.launch("--ipalloc-range", "10.50.0.0/16", WEAVE_PASSWORD="a long enough password")[0] == 0
     code, _, errors = site.launch("--replace", "--password-optional")
     assert code == 0 and "encryption was on and is now off" in errors and "range was 10.50.0.0" in errors
-    code, _, errors = site.launch("--replace", "--status-addr", "192.0.2.77:6782")
+    code, _, errors = site.launch("--replace", "--status-addr", "127.0.0.1:6783")
     assert code == 1 and "The previous router has stopped" in errors and "***" not in errors
     # The retained VXLAN device holds UDP port 6784.
     assert "is in use" not in site.weave("doctor", "--db-prefix", str(site.directory / "weave"))[1]
@@ -252,13 +256,14 @@ def test_failing_service_is_reported_and_stops_before_a_launched_router(
 ) -> None:
     monkeypatch.setenv("WEAVE_RUN_DIR", str(tmp_path / run_dir))
     monkeypatch.setenv("WEAVE_HTTP_ADDR", str(tmp_path / "socket"))
-    monkeypatch.setattr(launch, "_DEFAULT_RUN_DIR", tmp_path)
+    monkeypatch.setattr(launch, "DEFAULT_RUN_DIRECTORY", str(tmp_path))
     monkeypatch.setattr(launch, "SYSTEMD_RUN_DIR", tmp_path)
     monkeypatch.setattr(launch, "run_systemctl", lambda *arguments: f"ActiveState={state}")
     run_checks, host = Mock(return_value=doctor.examine.CheckResult((), {})), Mock()
     monkeypatch.setattr(doctor.examine, "run_checks", run_checks)
     doctor.diagnose(db_prefix=f"{tmp_path}/")
     assert run_checks.call_args.args[0].router_died == fails
+    assert all("systemctl" in finding.remedy for finding in find_dead_router(run_checks.call_args.args[0]))
 
     monkeypatch.setattr("linux.netlink.conntrack.delete_udp_entries", Mock())
     for name in ("_read_router_pid", "stop_units", "_terminate_process"):

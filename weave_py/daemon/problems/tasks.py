@@ -1,6 +1,7 @@
 """Checks whether the router or its tasks have failed."""
 
 from collections.abc import Iterator
+from dataclasses import replace
 
 from weave_py.runtime.check import CheckedHost
 from weave_py.runtime.finding import Finding, Severity
@@ -21,6 +22,7 @@ ROUTER_DIED = ProblemType(
     "the router has ended without 'weave stop'",
     "read the end of its log, then run 'weave launch --resume' with your flags, or 'weave stop' to leave it so",
 )
+_SERVICE_REMEDY = "read 'journalctl -u weave' and correct the cause, then run 'systemctl restart weave'"
 
 
 def find_failed_tasks(host: CheckedHost) -> Iterator[Finding]:
@@ -40,4 +42,5 @@ def find_registered_problems(host: CheckedHost) -> Iterator[Finding]:
 
 def find_dead_router(host: CheckedHost) -> Iterator[Finding]:
     if host.router_died:
-        yield ROUTER_DIED.describe()
+        finding = ROUTER_DIED.describe()
+        yield replace(finding, remedy=_SERVICE_REMEDY) if host.service_fails else finding
