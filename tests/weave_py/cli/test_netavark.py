@@ -291,8 +291,9 @@ def test_subnet_and_address_outside_their_range_are_refused(router: Router) -> N
 
 def test_reload_applies_a_rename_and_keeps_added_names(router: Router) -> None:
     request = make_request(create_network(NETWORK), "old", static_ips=["10.32.0.19"])
+    request["network_options"]["aliases"] = []
     with namespace() as netns_name:
-        path = str(NETNS / netns_name)
+        path, request["container_id"] = str(NETNS / netns_name), netns_name
         call_plugin(router, request, "setup", path)
         router.weave("dns-add", netns_name, "-h", "added.weave.local")
         for command in ("teardown", "setup"):

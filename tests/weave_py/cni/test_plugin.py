@@ -116,7 +116,7 @@ def test_ports_differ_for_second_interface_and_similar_container_id(node: Cluste
         ports = {found["interfaces"][1]["name"] for found in (first, second, third)}
         assert len(ports) == 3
         assert '"1234567aa@net1"' in owned(node)
-        assert run("ip", "-n", pod, "route").count("default") == 1
+        assert "dev eth0" in run("ip", "-n", pod, "route", "get", "192.0.2.1")
         plugin.delete("1234567aa", pod, interface="net1")
         wait_until("one is released", lambda: "1234567aa@net1" not in owned(node), 10)
         assert '"1234567aa"' in owned(node)

@@ -86,10 +86,10 @@ def test_static_address_on_another_drivers_network_is_given_once():
             "network",
             "create",
             "-d",
-            "macvlan",
+            "bridge",
             "--ipam-driver=weavemesh",
             "--subnet=10.40.0.0/24",
-            "--internal",
+            "--gateway=10.40.0.1",
             "lan",
         )
         host.container("one", "--ip", "10.40.0.9", network="lan")
