@@ -28,7 +28,8 @@ _TCP_CONNECT_S = 2.0
 _RESOLV_CONF_S = 5.0
 _MAX_IDLE_SOCKETS = 128
 _BATCH_DATAGRAMS = 64
-_MAX_RESPONSE_BYTES = 2048
+# Some servers exceed the size that the query announces, and a smaller buffer would cut their responses silently.
+_MAX_RESPONSE_BYTES = 65535
 _MAX_FILE_BYTES = 64 << 10
 
 

@@ -19,7 +19,7 @@ from dns.settings import NameSettings
 from dns.upstream import ResolvConf, UpstreamSockets
 from tests.dns.messages import make_query, send_query, texts
 from tests.dns.names import cases, serving
-from tests.dns.upstreams import ONE, TWO, LoopbackServer
+from tests.dns.upstreams import ONE, TWO, LoopbackServer, make_response
 from tests.namespaces import namespace, run, within
 
 # --- which servers ---
@@ -204,3 +204,18 @@ async def test_failure_of_a_tcp_exchange_task_is_reported_to_the_event_loop() ->
     assert isinstance(await asyncio.wait_for(reported, 120), LookupError)
     sockets.close()
     upstream.stop()
+
+
+def test_udp_response_beyond_the_announced_size_is_delivered_whole() -> None:
+    class OversizedServer(LoopbackServer):
+        def reply(self, query: bytes, *, whole: bool) -> bytes:
+            records = (f"big.example.com. 0 A 192.0.2.{number}" for number in range(200))
+            return make_response(DNSRecord.parse(query), *records)
+
+    async def scenario() -> None:
+        upstream = OversizedServer()
+        async with serving(NameSettings(upstream=(await upstream.start(),))) as node:
+            assert len(DNSRecord.parse(await send_query(node, make_query("big.example.com"), True)).rr) == 200
+        upstream.stop()
+
+    asyncio.run(scenario())
