@@ -19,18 +19,21 @@ _REQUIRED_ICMPV6 = {"packet too big": 2, "neighbour solicitations": 135, "neighb
 def filter_input(plan: FirewallPlan) -> Iterator[PlannedRule]:
     """Let containers outside the exposed networks send only DNS queries to this host."""
     from_bridge = nf.in_interface(plan.bridge)
-    for address, exposed in plan.iter_unexposed():
+    closed = list(plan.iter_unexposed())
+    for name, kind in _REQUIRED_ICMPV6.items() if closed else ():
+        yield PlannedRule(name, (from_bridge, nf.icmp(6, kind), nf.accept()))
+    for address, exposed in closed:
         to_server, unexposed = (from_bridge, nf.ip_destination(str(address.ip))), str(address.network)
         for protocol in nf.TransportProtocol:
             query = (*to_server, nf.destination_port(protocol, _DNS_PORT))
             yield PlannedRule(f"DNS at {address.ip}, {protocol.name.lower()}", (*query, nf.accept()))
         if address.version == 6:
-            for name, kind in _REQUIRED_ICMPV6.items():
-                yield PlannedRule(name, (from_bridge, nf.icmp(6, kind), nf.accept()))
             yield PlannedRule(f"link-local to {address.ip}", (*to_server, nf.ip_source(_LINK_LOCAL), nf.drop()))
         for net in map(str, exposed):
             yield PlannedRule(f"from {net}", (from_bridge, nf.ip_source(net), nf.accept()))
         yield PlannedRule(UNEXPOSED.format(unexposed), (from_bridge, nf.ip_source(unexposed), nf.drop()))
+    if closed:
+        yield PlannedRule("to the link-local address", (from_bridge, nf.ip_destination(_LINK_LOCAL), nf.drop()))
 
 
 def filter_forwarded(plan: FirewallPlan) -> Iterator[PlannedRule]:
