@@ -4,7 +4,6 @@ from collections import Counter
 from collections.abc import Iterator
 
 from weave_py.bridge.ports.pod_port import parse_pod_alias, replace_container_ids
-from weave_py.ipam.interfaces import DISPUTE_REMEDY
 from weave_py.runtime.check import CheckedHost
 from weave_py.runtime.finding import Finding, Severity, abbreviate_names, is_absence_a_fault, pluralize
 from weave_py.runtime.problems import ProblemType
@@ -35,7 +34,7 @@ RANGE_DISPUTED = ProblemType(
     "ring",
     Severity.ERROR,
     "{subject}",
-    DISPUTE_REMEDY,
+    "{remedy}",
     summary="peers disagree about the owner of addresses",
 )
 ADDRESS_REQUESTS_BLOCKED = ProblemType(
@@ -84,7 +83,8 @@ def find_ring_problems(host: CheckedHost) -> Iterator[Finding]:
     ports = host.sections.get("CNI", {}).get("Guards", {}).get("Ports", ())
     names = {pod.container: port.get("Pod", "") for port in ports if (pod := parse_pod_alias(port["Alias"]))}
     for line in ipam.get("Disputes") or ():
-        yield RANGE_DISPUTED.describe(replace_container_ids(line, names).removesuffix(f"; {DISPUTE_REMEDY}"))
+        dispute, _, remedy = replace_container_ids(line, names).rpartition("; ")
+        yield RANGE_DISPUTED.describe(dispute, remedy=remedy)
     waiting = Counter(operation["Reason"] for operation in ipam.get("Waiting") or ())
     for reason, count in sorted(waiting.items()):
         remedy = "remove the cause; 'weave status ipam' shows the owners of addresses"

@@ -47,6 +47,7 @@ class Lifecycle(Component):
                 "Imported": store.imported,
                 "Lost": store.lost,
                 "WeaveNetWrote": store.weave_net_wrote,
+                "Unlinked": store.file.is_unlinked(),
             },
             "Log": {"LeftOut": count_suppressed(self._log)},
         }

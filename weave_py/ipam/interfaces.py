@@ -15,8 +15,9 @@ CHANNEL = "IPallocation"
 # The holder of this host's addresses on the bridge.
 EXPOSED = "weave:expose"
 
-# It ends the description of a disputed range.
+# They end the description of a disputed range, after its last semicolon.
 DISPUTE_REMEDY = "restart these containers, so that they get other addresses"
+HOST_DISPUTE_REMEDY = "if this host is exposed, run 'weave hide {}', then 'weave expose' once the dispute has ended"
 Address = IPv4Address | IPv6Address
 # The order of this many releases is remembered. All other free addresses count as free for longer.
 REMEMBERED_RELEASES = 1024

@@ -12,7 +12,17 @@ from typing import NamedTuple
 from mesh.base.names import UNKNOWN, PeerName, format_peer_name
 from mesh.gob import GobError
 from weave_py.ipam import wire
-from weave_py.ipam.interfaces import DISPUTE_REMEDY, Address, Cidr, IpamError, JournalChange, JournalError, StoredState
+from weave_py.ipam.interfaces import (
+    DISPUTE_REMEDY,
+    EXPOSED,
+    HOST_DISPUTE_REMEDY,
+    Address,
+    Cidr,
+    IpamError,
+    JournalChange,
+    JournalError,
+    StoredState,
+)
 from weave_py.ipam.leases import Leases
 from weave_py.ipam.merge import Dispute, MergeOutcome, merge
 from weave_py.ipam.ranges import MIN_SUBNET_ADDRESSES, Range, Subnet
@@ -175,9 +185,13 @@ class Ledger:
         used = [text(number) for number in dispute.used]
         names = ", ".join(f"{address} ({self.leases.holder(address)})" for address in used[:8])
         more = f" and {len(used) - 8} more" if len(used) > 8 else ""
+        own = " ".join(str(cidr) for cidr in self.leases.get(EXPOSED) if cidr.addr in used)
+        remedies = [HOST_DISPUTE_REMEDY.format(own)] if own else []
+        if not own or any(self.leases.holder(address) != EXPOSED for address in used):
+            remedies.append(DISPUTE_REMEDY)
         return (
             f"{parts} belongs to this host, but {owners} claims it: no address of it is allocated. "
-            f"In use here: {names}{more}; {DISPUTE_REMEDY}"
+            f"In use here: {names}{more}; {', and '.join(remedies)}"
         )
 
     def donate(self, requested: Range, peer: PeerName) -> bool:

@@ -334,6 +334,7 @@ class StateReport(TypedDict):
     Imported: str | None
     Lost: str | None
     WeaveNetWrote: str
+    Unlinked: NotRequired[bool]
 
 
 class FindingReport(TypedDict):

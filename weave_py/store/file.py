@@ -70,8 +70,15 @@ class StateFile:
         except BaseException:
             os.close(self._lock)
             raise
+        # SQLite keeps the log beside the target of a symbolic link.
+        paths = os.path.abspath(self.path), f"{os.path.realpath(self.path)}-wal"
+        self._inodes = {path: _read_inode(path) for path in paths}
 
     # --- use ---
+
+    def is_unlinked(self) -> bool:
+        """Whether the open file or its log was deleted or replaced. Commits then succeed, but no start finds them."""
+        return any(inode not in (None, _read_inode(path)) for path, inode in self._inodes.items())
 
     def rows(self, query: str, *values: Any) -> list[tuple[Any, ...]]:
         with self._mutex:
@@ -254,6 +261,13 @@ def query_read_only(path: str, query: str, *values: Any, mode: str = "ro") -> li
             # This needs no index, and sees the file as of its last checkpoint.
             return query_read_only(path, query, *values, mode="ro&immutable=1")
         raise StoreError(f"unable to read {path}: {_describe_error(error)}") from error
+
+
+def _read_inode(path: str) -> int | None:
+    try:
+        return os.stat(path).st_ino
+    except OSError:
+        return None
 
 
 def _protect_files(prefix: str) -> list[str]:

@@ -50,6 +50,13 @@ STATE_LOST = ProblemType(
     "connect this host to its peers: addresses are allocated again when the ring is known",
     summary="the state file was damaged, and the address ring is not known yet",
 )
+STATE_UNLINKED = ProblemType(
+    "state-unlinked",
+    "state",
+    Severity.ERROR,
+    "{path} or its log was deleted or replaced while the router ran: changes no longer survive a restart",
+    "restart the router with its peers while they are reachable, then register missing names again",
+)
 WEAVE_NET_STATE_NEWER = ProblemType(
     "weave-net-state-newer",
     "state",
@@ -90,11 +97,13 @@ def find_weave_net_devices(host: CheckedHost) -> Iterator[Finding]:
 
 
 def find_lost_state(host: CheckedHost) -> Iterator[Finding]:
-    """A state file that was damaged, or that Weave Net has written since."""
+    """A state file that was damaged or deleted, or that Weave Net has written since."""
     state = host.sections.get("State")
     if state is None:
         return
     if state["Lost"]:
         yield STATE_LOST.describe(what=str(state["Lost"]))
+    if state.get("Unlinked"):
+        yield STATE_UNLINKED.describe(path=state["Path"])
     if state["WeaveNetWrote"]:
         yield WEAVE_NET_STATE_NEWER.describe(weave_net_wrote=state["WeaveNetWrote"], path=state["Path"])
