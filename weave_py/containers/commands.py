@@ -67,6 +67,32 @@ def qualify_name(name: str) -> str:
     return name
 
 
+def encode_names(name: str, *alternatives: str) -> list[bytes]:
+    """Encode those spellings of a name that a query can have. Raises CliError if there is none."""
+    from dns.message import encode_name
+
+    qnames = list(filter(None, map(encode_name, dict.fromkeys((name, *alternatives)))))
+    if not qnames:
+        limits = "each label has 1 to 63 characters, and all have at most 253, counted in bytes"
+        raise CliError(f"{name!r} is not a DNS name: {limits}")
+    return qnames
+
+
+def explain_ignored_name(fqdn: str) -> str:
+    """Return why the router would ignore a name, or an empty text. Raises CliError for a malformed one.
+
+    The API reports success for both kinds, as Weave Net's does.
+    """
+    from dns.entries import is_below
+
+    encode_names(fqdn)
+    with contextlib.suppress(NotServedError, NoRouterError):
+        domain = call_router("GET", "/domain").strip().rstrip(".")
+        if not is_below(fqdn.rstrip("."), domain):
+            return f"{fqdn!r} is not registered, since it is outside the mesh's domain: give a name in {domain}"
+    return ""
+
+
 def register_name(container_id: str, fqdn: str, cidrs: Sequence[str], *, check_alive: bool) -> None:
     """Register a DNS name for addresses. Does nothing if DNS is off. Raises CliError."""
     query = {"fqdn": fqdn, **({"check-alive": "true"} if check_alive else {})}
@@ -253,12 +279,15 @@ def expose(*operands: str, fqdn: str = "", without_masquerade: bool = False, as_
     from weave_py.containers.lease_holder import open_host
 
     form = [("skipNAT", "true")] if without_masquerade else []
-    with open_host() as holder, holder.acquire(_parse_host_requests(operands)) as cidrs:
+    requests, fqdn = _parse_host_requests(operands), qualify_name(fqdn)
+    if fqdn and (reason := explain_ignored_name(fqdn)):
+        print(f"WARNING: {reason}", file=sys.stderr)
+    with open_host() as holder, holder.acquire(requests) as cidrs:
         for cidr in cidrs:
             call_router("POST", build_path("expose", *cidr.split("/")), form)
         addresses = list(map(str, to_interface_addresses(cidrs, holder.families)))
         if fqdn:
-            register_name(EXPOSED, qualify_name(fqdn), addresses, check_alive=False)
+            register_name(EXPOSED, fqdn, addresses, check_alive=False)
     return _print_addresses(addresses, as_json)
 
 
@@ -271,11 +300,15 @@ def hide(*operands: str, as_json: bool = False) -> int:
     with open_host() as holder:
         for cidr in holder.find_addresses(requests):
             addresses = list(map(str, to_interface_addresses([cidr], holder.families)))
-            may_hide, remark = _judge_hiding(cidr, addresses, holder.find_uses([cidr])[cidr], is_named=cidr in named)
+            uses = holder.find_uses([cidr])[cidr]
+            may_hide, remark = _judge_hiding(cidr, addresses, uses, is_named=cidr in named)
             remarks += [remark] if remark else []
             if may_hide and _remove_exposed_address(cidr):
                 holder.release(addresses)
-                hidden += addresses
+                hidden += addresses if uses else []
+            if not uses:
+                # No error, since scripts hide an address to be sure that it is gone.
+                print(f"{cidr} was not exposed", file=sys.stderr)
     return _print_removal(hidden, remarks, as_json)
 
 

@@ -14,7 +14,14 @@ from weave_py.console.client import CliError, NoRouterError, NotServedError, Syn
 from weave_py.console.families import fetch_families
 from weave_py.console.terminal import print_hint, print_result
 from weave_py.console.timing import TIMING
-from weave_py.containers.commands import identify_container, qualify_name, register_name, run_as_root
+from weave_py.containers.commands import (
+    encode_names,
+    explain_ignored_name,
+    identify_container,
+    qualify_name,
+    register_name,
+    run_as_root,
+)
 from weave_py.containers.lease_requests import delete_names
 
 # For all attempts of a DNS query; also for the DNS server's address, which follows the first container's.
@@ -43,22 +50,15 @@ def _split_operands(operands: Sequence[str], fqdn: str) -> tuple[list[str], str]
     return addresses, target or ""
 
 
-def _encode_names(name: str, *alternatives: str) -> list[bytes]:
-    """Encode those spellings of a name that a query can have. Raises CliError if there is none."""
-    from dns.message import encode_name
-
-    qnames = list(filter(None, map(encode_name, dict.fromkeys((name, *alternatives)))))
-    if not qnames:
-        limits = "each label has 1 to 63 characters, and all have at most 253, counted in bytes"
-        raise CliError(f"{name!r} is not a DNS name: {limits}")
-    return qnames
+def _check_name(fqdn: str) -> None:
+    if reason := explain_ignored_name(fqdn):
+        raise CliError(reason)
 
 
 def add_records(*operands: str, fqdn: str = "") -> int:
     addresses, target = _split_operands(operands, fqdn)
     if fqdn := qualify_name(fqdn):
-        # The router accepts even a name that no query can have, as Weave Net does.
-        _encode_names(fqdn)
+        _check_name(fqdn)
     if not target:
         register_name(_EXTERNAL_ID, fqdn, addresses, check_alive=False)
         return 0
@@ -71,6 +71,7 @@ def add_records(*operands: str, fqdn: str = "") -> int:
         raise CliError(f"{target} has no address on the bridge: attach it, or give addresses")
     if not fqdn:
         raise CliError(f"{target} has no host name with a domain: give one with -h")
+    _check_name(fqdn)
     register_name(container_id, fqdn, addresses, check_alive=True)
     return 0
 
@@ -117,7 +118,14 @@ def await_dns_address(path: str = "/dns-address") -> str:
 def show_docker_flags() -> int:
     """`weave dns-args`."""
     with contextlib.suppress(NotServedError):
-        domain, server = call_router("GET", "/domain").strip(), await_dns_address()
+        domain = call_router("GET", "/domain").strip()
+        try:
+            server = call_router("GET", "/dns-address").strip()
+        except CliError:
+            # The server needs an address from the ring, which the container that gets these flags would create anyway.
+            with contextlib.suppress(CliError):
+                call_router("GET", "/ring", timeout=_DNS_TIMEOUT_S)
+            server = await_dns_address()
         print(f"--dns={server} --dns-search={domain}", end="")
     return 0
 
@@ -145,9 +153,9 @@ def _qualify_name(name: str, domain: str) -> str:
 def _encode_spellings(name: str) -> list[bytes]:
     """Encode a name in UTF-8, as the mesh registers it, and in IDNA (RFC 3490) if that differs. Raises CliError."""
     try:
-        return _encode_names(name, name.encode("idna").decode())
+        return encode_names(name, name.encode("idna").decode())
     except UnicodeError:
-        return _encode_names(name)
+        return encode_names(name)
 
 
 def _query_families(server: str, qname: bytes) -> list[str]:
