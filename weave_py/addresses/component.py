@@ -6,7 +6,7 @@ import random
 import secrets
 from collections.abc import Awaitable, Callable, Iterable
 from functools import lru_cache
-from ipaddress import IPv4Address, IPv4Network, ip_interface, summarize_address_range
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network, ip_interface, summarize_address_range
 from typing import NamedTuple
 
 from linux.netlink.peer_addresses import list_peer_addresses
@@ -172,7 +172,7 @@ class IpamComponent(Component):
     # --- effects of the ring on this host ---
 
     def _choose_poll_interval(self) -> float:
-        waiting = not self.service.ready or self._store.lost is not None or self._exposure.inherited
+        waiting = not self.service.ready or self._store.lost is not None
         return TIMING.ring_poll_waiting if waiting or self._no_masq_local else TIMING.ring_poll
 
     async def _apply_ring(self) -> None:
@@ -181,8 +181,7 @@ class IpamComponent(Component):
         if self._store.lost is not None and not self.service.report()["PendingClaims"]:
             self._store.clear_lost()
             self._log.info("The address ring is known again, and the holders of addresses on this host")
-        if self._exposure.inherited:
-            await self._remove_foreign_addresses()
+        await self._remove_foreign_addresses()
         await self._exposure.sync_ipv6()
         if self._applied_families != self.families():
             self._applied_families = self.families()
@@ -210,15 +209,27 @@ class IpamComponent(Component):
             self._prefix_changed.clear()
 
     async def _remove_foreign_addresses(self) -> None:
-        """Remove the bridge's inherited addresses that the ring assigns to other peers."""
-        ipam = self.service
-        pending = {claim["CIDR"]["Addr"] for claim in ipam.report()["PendingClaims"] or ()}
-        leased = {cidr.addr for cidr in ipam.lookup(EXPOSED, ipam.universe)}
-        for address in self._exposure.inherited:
-            if ipam.universe.contains(address.ip) and address.ip not in leased and str(address.ip) not in pending:
-                await self._exposure.remove_inherited(address)
-                text = "Took %s from bridge %s: it existed before this router, and belongs to another host"
-                self._log.warning(text, address, self._exposure.bridge)
+        """Hide the addresses from before this start that another host has got meanwhile."""
+        exposure = self._exposure
+        while address := next(filter(self._is_foreign, exposure.carried_over), None):
+            await exposure.hide(str(address))
+            self.remove_names([address.ip])
+            text = "Took %s from bridge %s: it existed before this router, and belongs to another host"
+            self._log.warning(f"{text}; 'weave expose' gives this host another address", address, exposure.bridge)
+            if not exposure.is_own(address.ip) and self.service.is_claimed(EXPOSED, address.ip):
+                await self.service.free(EXPOSED, address.ip)
+
+    def _is_foreign(self, address: IPv4Interface) -> bool:
+        ipam, ip = self.service, address.ip
+        if not ipam.ring or not ipam.universe.contains(ip):
+            return False
+        if ipam.is_claimed(EXPOSED, ip):
+            # A duplicate that never left the bridge may be the gateway of running containers, so the operator decides.
+            return self._exposure.carried_over[address] and ipam.is_duplicate(ip)
+        # A client of the API may expose an address of our ranges under any holder.
+        return (
+            address in self._exposure.records.inherited or format_peer_name(ipam.ring.owner(int(ip))) != self._ourself
+        )
 
     async def _update_local_networks(self) -> None:
         networks: list[IPv4Network] = []

@@ -1,17 +1,15 @@
 """This host's addresses in the overlay (`weave expose`), and the packet rules, which it restores if they are removed.
 
-It keeps the records of `weave_py.bridge.host_addresses`. They are stored before they take effect, so restarts and
-reboots restore them. An inherited address, which was on the bridge already, was either exposed by Weave Net 2.8, with
-NAT, or left by an earlier cluster. The latter is assumed if the ring assigns it to another peer.
+The bridge and the rules follow `HostRecords`, and nothing here is inferred from them. Records are stored before they
+take effect, so restarts and reboots restore them.
 """
 
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Address, IPv6Interface, IPv6Network, ip_network
-from typing import TypeVar
 
 from linux.errors import HostError
 from linux.netlink import conntrack
@@ -24,9 +22,8 @@ from weave_py.bridge import expose as host_expose
 from weave_py.bridge import host_addresses
 from weave_py.bridge.device import pin_mac
 from weave_py.bridge.firewall import forward_chain
-from weave_py.bridge.firewall.iptables import is_exposed_by_weave_net
 from weave_py.bridge.firewall.plan import DockerBridge, FirewallPlan
-from weave_py.bridge.firewall.rules import TABLE, Firewall, is_masqueraded, is_unexposed
+from weave_py.bridge.firewall.rules import TABLE, Firewall
 from weave_py.bridge.firewall.underlay_bridges import UnderlayBridges
 from weave_py.bridge.forwarding6 import enable_ipv6_forwarding
 from weave_py.bridge.host_model import HostModel
@@ -38,18 +35,18 @@ from weave_py.runtime.errors import ExposeError
 from weave_py.runtime.problems import Problem
 from weave_py.runtime.reconciler import Poll, Reconciler
 from weave_py.runtime.timing import TIMING
+from weave_py.store.host_records import HostRecords
 from weave_py.store.store import Store, StoreError
 
 _RULES_CHECK_PAUSE_S = 0.5  # rate limit, for programs that add many addresses
 _ALIASES_KEY = "cluster-aliases"
-_Record = TypeVar("_Record")
 
 
 class Exposure(Component):
     """The exposed addresses. Changes are made one at a time, and raise ExposeError.
 
     The rules follow `docker_bridge`, and the bridges that `find_underlay` finds for the addresses of `list_peers`.
-    `own_addresses` is the result of `store.startup.find_own_addresses`.
+    `records` replaces the stored ones, which a start on a full disk cannot update.
     """
 
     name = "packet-rules"
@@ -63,7 +60,7 @@ class Exposure(Component):
         docker_bridge: str = "",
         list_peers: Callable[[], Collection[str]] = frozenset,
         find_underlay: Callable[[Collection[str]], UnderlayBridges] = lambda peers: UnderlayBridges(),
-        own_addresses: Mapping[IPv4Address, bool] | None = None,
+        records: HostRecords | None = None,
     ) -> None:
         self.bridge = plan.bridge
         self.docker_bridge = docker_bridge
@@ -83,22 +80,21 @@ class Exposure(Component):
         # Held while addresses of the bridge change.
         self.lock = asyncio.Lock()
         self.failure = Problem(RULES_NOT_RESTORED, log, threshold=3)
-        # Addresses that were on the bridge before the router started and were not exposed through it.
-        self.inherited: tuple[IPv4Interface, ...] = ()
-        # Whether to restore each own address that the start found. After `load`, only the inherited ones are left.
-        self._found = dict(own_addresses or {})
+        self.records = store.host_records() if records is None else records
+        # The exposed addresses that date from before this start, each with whether the bridge had lost it.
+        self.carried_over: dict[IPv4Interface, bool] = {}
         # IPAM replaces this, since the IPv6 prefix may depend on the ring.
         self.families: Callable[[], Families] = Families
         self._applied_families: Families | None = None
 
     @property
     def exposed(self) -> tuple[IPv4Interface, ...]:
-        return tuple(self._rules.plan.exposed or {})
+        return tuple(self.records.exposed)
 
     @property
     def dns_address(self) -> IPv4Interface | None:
         """The bridge's address for the DNS server, from this process or an earlier one."""
-        return self._rules.plan.dns_only
+        return self.records.dns
 
     @property
     def dns_lease(self) -> IPv4Address | None:
@@ -117,7 +113,8 @@ class Exposure(Component):
 
     def list_addresses(self) -> tuple[IPv4Interface | IPv6Interface, ...]:
         """Return all addresses that the bridge should have."""
-        presumed = {address for address in self.exposed if not self._found.get(address.ip, True)} - {self.dns_address}
+        _, dns, inherited = self.records
+        presumed = {address for address, is_repaired in inherited.items() if not is_repaired} - {dns}
         return tuple(address for address in host_addresses.list_addresses(self._rules.plan) if address not in presumed)
 
     def choose_dns_address(self, leases: Sequence[IPv4Interface], subnet_bits: int) -> IPv4Interface:
@@ -125,8 +122,8 @@ class Exposure(Component):
         return host_addresses.choose_dns_address(self._rules.plan, leases, subnet_bits)
 
     def is_own(self, ip: IPv4Address | IPv6Address) -> bool:
-        """Return whether an address on the bridge is this host's, and not another program's. Valid before `load`."""
-        return ip in self._found or any(ip == address.ip for address in self.list_addresses())
+        """Return whether an address on the bridge is this host's, and not another program's."""
+        return any(ip == address.ip for address in (*self.exposed, *self.list_addresses()))
 
     def add_routes(self, routes: HttpRoutes) -> None:
         """Weave Net's command line removes an address by itself. This router owns the rules, so it needs DELETE."""
@@ -147,7 +144,7 @@ class Exposure(Component):
         return {
             "Exposure": {
                 "Addresses": [{"Address": str(cidr), "Masquerade": nat} for cidr, nat in (plan.exposed or {}).items()],
-                "Found": list(map(str, self.inherited)),
+                "Found": list(map(str, self.records.inherited)),
                 "IPv6": list(map(str, plan.list_addresses6())),
                 "NamesAddress": str(plan.dns_only or ""),
                 "NoMasqueradeTo": list(map(str, plan.no_masq_to)),
@@ -263,13 +260,9 @@ class Exposure(Component):
         return underlay
 
     def _restore_addresses(self) -> None:
-        stored = {IPv4Interface(row.cidr): row.masquerade for row in self._store.exposed()}
-        present = [cidr for cidr in host_expose.list_bridge_addresses(self.bridge) if cidr.ip in self._found]
-        dns = self._load_dns_address() or self._recover_dns_address([cidr for cidr in present if cidr not in stored])
-        exposed = {address: True for address in present if address != dns} | stored
-        if dns is not None and dns in present and self._was_exposed(dns, exposed):
-            exposed[dns] = True
-        self.inherited = tuple(address for address in exposed if address not in stored)
+        exposed, dns, _ = self.records
+        present = host_expose.list_bridge_addresses(self.bridge)
+        self.carried_over = {address: address not in present for address in exposed}
         aliases = tuple(map(ip_network, (self._store.flag(_ALIASES_KEY) or "").split()))
         plan = self._rules.plan._replace(exposed=exposed, dns_only=dns, aliases=aliases, tracking=conntrack.is_active())
         plan = host_addresses.derive_ipv6(plan, None, host_expose.list_bridge_addresses6(self.bridge))
@@ -277,42 +270,22 @@ class Exposure(Component):
         self._rules = Firewall(
             plan._replace(underlay=self._scan_underlay(), has_foreign_address=_has_foreign_address(plan))
         )
-        self._found = {address.ip: self._found[address.ip] for address in self.inherited}
         try:
             self._rules.apply()
             self._adapt_rules()
         finally:
-            for address in [*stored, *([] if dns is None else [dns])]:
+            for address in self.records.list_restored():
                 host_expose.add_address(self.bridge, address)
-
-    def _was_exposed(self, address: IPv4Interface, known: Collection[IPv4Interface]) -> bool:
-        """Return whether the previous router has left NAT for an address's network that no known exposure explains."""
-        if any(other.network == address.network for other in known):
-            return False
-        if self._store.imported is not None:
-            return is_exposed_by_weave_net(str(address.network))
-        # Rules that cannot be read are reported when they are written, and the addresses are restored regardless.
-        with contextlib.suppress(HostError):
-            return is_masqueraded(address.network)
-        return False
-
-    def _load_dns_address(self) -> IPv4Interface | None:
-        stored = self._store.dns_address()
-        return None if stored is None else IPv4Interface(stored)
-
-    def _recover_dns_address(self, candidates: Sequence[IPv4Interface]) -> IPv4Interface | None:
-        """After a loss of the state, the previous router's rules show which address only served DNS."""
-        address = next((address for address in candidates if is_unexposed(address.network)), None)
-        if address is not None:
-            self._store.set_dns_address(str(address))
-        return address
 
     # --- changes ---
 
     async def expose(self, cidr: str, *, masquerade: bool) -> None:
         """Give this host an address in the overlay."""
         address = _parse_cidr(cidr)
-        await self._apply_change("expose", partial(self._record_exposure, address, masquerade))
+        if address not in self.exposed and (kind := host_addresses.describe_unusable(address)):
+            raise ExposeError(f"unable to expose {address}: it is {kind}; give a host address, as in 10.32.0.5/12", 400)
+        await self._apply_change("expose", lambda: self._set_records(self.records.expose(address, masquerade), address))
+        self.carried_over.pop(address, None)
 
     async def hide(self, cidr: str) -> str:
         """Remove an exposed address. Returns why it stays on the bridge, or an empty text."""
@@ -321,17 +294,14 @@ class Exposure(Component):
             await self.set_dns_address(None)
         if address == self.dns_address and address not in self.exposed:
             raise ExposeError(f"{address} is not exposed: names are served there", 404)
-        await self._apply_change("hide", partial(self._record_exposure, address, None))
+        await self._apply_change("hide", lambda: self._set_records(self.records.hide(address), address))
+        self.carried_over.pop(address, None)
         return f"{address} stays on the bridge: names are served there" if address == self.dns_address else ""
-
-    async def remove_inherited(self, address: IPv4Interface) -> None:
-        """Remove an inherited address, because the ring assigns it to another peer."""
-        await self._apply_change("remove an inherited address", partial(self._record_exposure, address, None))
 
     async def set_dns_address(self, address: IPv4Interface | None) -> None:
         """Replace the DNS server's address; None removes it."""
         action = "remove the DNS address" if address is None else "set the DNS address"
-        await self._apply_change(action, partial(self._record_dns_address, address))
+        await self._apply_change(action, lambda: self._set_records(self.records._replace(dns=address)))
 
     async def set_local_networks(self, networks: Sequence[IPv4Network]) -> None:
         """Set this host's ranges of the ring, for `--no-masq-local`."""
@@ -367,31 +337,17 @@ class Exposure(Component):
             except (HostError, StoreError) as error:
                 raise ExposeError(f"unable to {action}: {error}") from error
 
-    def _record_exposure(self, address: IPv4Interface, masquerade: bool | None) -> None:
-        """Expose an address with or without NAT; None hides it."""
-        cidr, plan = str(address), self._rules.plan
-
-        def store(nat: bool | None) -> None:
-            if nat is None:
-                self._store.remove_exposed(cidr)
-            else:
-                self._store.set_exposed(cidr, nat)
-
-        rows = {**(plan.exposed or {}), address: masquerade}
-        exposed = {other: nat for other, nat in rows.items() if nat is not None}
-        with _store_tentatively(store, masquerade, previous=dict(self._store.exposed()).get(cidr)):
-            self._apply_records(plan._replace(exposed=exposed), address)
-        self._found.pop(address.ip, None)
-        if masquerade is None:
-            self.inherited = tuple(other for other in self.inherited if other != address)
-
-    def _record_dns_address(self, address: IPv4Interface | None) -> None:
-        cidr = None if address is None else str(address)
-        if address in self.inherited:
-            # Without this record, the next start would take the address for one that only serves DNS.
-            self._store.set_exposed(str(address), (self._rules.plan.exposed or {})[address])
-        with _store_tentatively(self._store.set_dns_address, cidr, previous=self._store.dns_address()):
-            self._apply_records(self._rules.plan._replace(dns_only=address))
+    def _set_records(self, records: HostRecords, named: IPv4Interface | None = None) -> None:
+        """Store and apply records. If the caller gets an error, the next start must not apply them either."""
+        # The DNS server repeats its address at each start, also on a full disk.
+        if records != self.records:
+            self._store.set_host_records(records)
+        try:
+            self._apply_records(self._rules.plan._replace(exposed=records.exposed, dns_only=records.dns), named)
+        except HostError:
+            self._store.set_host_records(self.records)
+            raise
+        self.records = records
 
     def _apply_records(self, plan: FirewallPlan, named: IPv4Interface | None = None) -> None:
         """Make the bridge and the rules follow the records of a plan. Every change of an address ends here."""
@@ -401,17 +357,6 @@ class Exposure(Component):
             self._log.info("IPv6 is forwarded; %s still listens to router advertisements", ", ".join(interfaces))
         host_expose.apply_addresses(self._rules, plan, named)
         self._applied_families = families
-
-
-@contextlib.contextmanager
-def _store_tentatively(store: Callable[[_Record], None], record: _Record, *, previous: _Record) -> Iterator[None]:
-    """Store a record for the block to apply. If the caller gets an error, the next start must not apply it either."""
-    store(record)
-    try:
-        yield
-    except HostError:
-        store(previous)
-        raise
 
 
 def _has_foreign_address(plan: FirewallPlan) -> bool:

@@ -4,9 +4,9 @@ import logging
 import os
 import random
 import secrets
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from ipaddress import IPv4Address, ip_network
+from ipaddress import ip_network
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -43,6 +43,7 @@ from weave_py.runtime.daemon import Daemon
 from weave_py.runtime.errors import StartError
 from weave_py.runtime.limits import list_host_names, raise_descriptor_limit
 from weave_py.runtime.supervisor import Supervisor
+from weave_py.store.host_records import HostRecords
 from weave_py.store.passwords import PasswordFile
 from weave_py.store.store import Store
 
@@ -107,7 +108,7 @@ class Prepared(NamedTuple):
     host: HostDatapath
     on_kubernetes: bool
     features: Sequence[ComponentFactory]
-    own_addresses: Mapping[IPv4Address, bool]
+    host_records: HostRecords
 
 
 def create_core(
@@ -141,7 +142,7 @@ def create_core(
         peers = DirectPeers(prepared.peers, mesh, store, log)
         underlay = partial(find_underlay, bridge, settings.peer_bridges, settings.host)
         exposure = Exposure(
-            plan, host_model, store, log, settings.docker_bridge, peers.list_ips, underlay, prepared.own_addresses
+            plan, host_model, store, log, settings.docker_bridge, peers.list_ips, underlay, prepared.host_records
         )
         ipam = None
         if parts.ipam:

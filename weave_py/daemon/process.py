@@ -36,10 +36,9 @@ from weave_py.daemon.startup import (
     choose_peers,
     discard_previous_range,
     discard_reused_addresses,
-    find_own_addresses,
+    import_host_addresses,
     open_store,
     record_start,
-    store_presumed_addresses,
 )
 from weave_py.daemon.takeover import await_port
 from weave_py.features import load_hooks
@@ -85,9 +84,8 @@ def run_router(
         tap = lock_host() if tap is None else tap
         features = _prepare_features(settings, create_cluster)
         discard_reused_addresses(settings, store, log)
-        own_addresses = find_own_addresses(settings, store)
-        store_presumed_addresses(store, own_addresses)
         discard_previous_range(settings, store, log)
+        host_records = import_host_addresses(settings, store, log)
         name = choose_peer_name(settings, store, log)
         host = datapath_setup.prepare_host_datapath(settings, name, tap, log, preloaded)
         log.info("Bridge type is bridge")
@@ -105,7 +103,7 @@ def run_router(
         if create_cluster is None:
             record_start(settings, store, log, previous, is_unverified=is_unverified)
         passwords = passwords or PasswordFile(store.path, settings.passwords)
-        prepared = Prepared(name, store, passwords, peers, host, create_cluster is not None, features, own_addresses)
+        prepared = Prepared(name, store, passwords, peers, host, create_cluster is not None, features, host_records)
         uvloop.run(_run_daemon(settings, prepared, log))
     except (HostError, SettingsError, StoreError, StartError) as error:
         log.critical("%s", error)

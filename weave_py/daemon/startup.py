@@ -11,7 +11,7 @@ the newline; an empty file is used as it is, and an unreadable one is an error.
 import contextlib
 import hashlib
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from ipaddress import IPv4Address, IPv4Interface
 from pathlib import Path
 from typing import NamedTuple
@@ -23,11 +23,14 @@ from mesh.gob import GobError
 from weave_py.bridge.device import get_bridge_mac
 from weave_py.bridge.expose import list_bridge_addresses, list_bridge_addresses6, list_marked_addresses, remove_address
 from weave_py.bridge.firewall import rules
+from weave_py.bridge.firewall.iptables import list_weave_net_masqueraded
 from weave_py.bridge.host_addresses import select_derived
+from weave_py.bridge.host_import import Evidence, StateOrigin, import_records
 from weave_py.bridge.ports.discovery import EXPOSED
 from weave_py.config.settings import Settings
 from weave_py.store import last_start
 from weave_py.store.events import read_last_links
+from weave_py.store.host_records import HostRecords
 from weave_py.store.store import Store, StoreError, default_prefix, read_peer_name
 
 _SALT = b"9oBJ0Jmip-"
@@ -165,8 +168,8 @@ def discard_previous_range(settings: Settings, store: Store, log: logging.Logger
 
 def discard_reused_addresses(settings: Settings, store: Store, log: logging.Logger) -> None:
     """Forget the host's stored addresses that have passed from the bridge to a container. Raises StoreError."""
-    stored = filter(None, [*(row.cidr for row in store.exposed()), store.dns_address()])
-    missing = {IPv4Interface(cidr).ip for cidr in stored} - {cidr.ip for cidr in list_bridge_addresses(settings.bridge)}
+    present = {cidr.ip for cidr in list_bridge_addresses(settings.bridge)}
+    missing = {cidr.ip for cidr in store.host_records().list_restored()} - present
     if not missing:
         return
     try:
@@ -182,38 +185,54 @@ def discard_reused_addresses(settings: Settings, store: Store, log: logging.Logg
         log.warning("%s no longer holds %s: the stored state is older than the bridge", EXPOSED, ip)
 
 
-def find_own_addresses(settings: Settings, store: Store) -> dict[IPv4Address, bool]:
-    """Return the host's own addresses, each with whether it is restored. Raises StoreError, HostError.
+def import_host_addresses(settings: Settings, store: Store, log: logging.Logger) -> HostRecords:
+    """Complete, store and return the records of the host's addresses. Raises StoreError, HostError.
 
-    Those that the state has as requested, or that have our mark, are restored. One that is only presumed to be the
-    host's stays exposed, but may move away. Any other address on the bridge is another program's, and only reserved.
+    Call it before `choose_peer_name`, which may delete the leases.
     """
+    stored = store.host_records()
+    records = import_records(stored, _collect_evidence(settings, store))
+    for address, masquerade in records.exposed.items():
+        if address not in stored.exposed:
+            text = "Keeping %s exposed, %s NAT; 'weave expose' and 'weave hide' change that"
+            log.info(text, address, "with" if masquerade else "without")
+    if records != stored or not store.has_host_records():
+        try:
+            store.set_host_records(records)
+        except StoreError as error:
+            # A full disk must not prevent the start.
+            log.error("%s; the next start imports the host's addresses again", error)
+    return records
+
+
+def _classify_state(store: Store) -> StateOrigin:
+    if store.imported:
+        return StateOrigin.WEAVE_NET
+    if store.has_host_records():
+        return StateOrigin.OURS
+    if store.lost:
+        return StateOrigin.LOST
+    return StateOrigin.NEW if store.is_new else StateOrigin.EARLIER_RELEASE
+
+
+def _collect_evidence(settings: Settings, store: Store) -> Evidence:
+    origin, present = _classify_state(store), list_bridge_addresses(settings.bridge)
     lease, adopted = store.owned().get(EXPOSED), store.adopted_addresses()
-    present, marked = list_bridge_addresses(settings.bridge), list_marked_addresses(settings.bridge)
-    leased = (IPv4Interface(cidr).ip for cidr in (lease.cidrs if lease else ()) if ":" not in cidr)
-    own = {ip: str(ip) not in adopted for ip in leased}
-    own |= {IPv4Interface(row.cidr).ip: True for row in store.exposed()}
-    own |= {address.ip: True for address in present if address in marked}
-    known_networks = {address.network for address in present if address.ip in own}
-
-    def is_presumed_own(address: IPv4Interface) -> bool:
-        if holder := adopted.get(str(address.ip)):
-            return holder == EXPOSED
-        # There are no leases to go by, and Weave Net may have exposed it.
-        if store.is_new or store.lost or store.imported or settings.ipalloc_range is None:
-            return True
-        # The state may be an old copy, and earlier releases and kernels set no mark.
-        network = address.network
-        return network not in known_networks and (rules.is_masqueraded(network) or rules.is_unexposed(network))
-
-    return own | {address.ip: False for address in present if address.ip not in own and is_presumed_own(address)}
-
-
-def store_presumed_addresses(store: Store, own: Mapping[IPv4Address, bool]) -> None:
-    """Store what only a first start presumes, since it may fail before it has leased anything. Raises StoreError."""
-    presumed = {str(ip): EXPOSED for ip, is_restored in own.items() if not is_restored}
-    if presumed and (store.is_new or store.imported):
-        store.set_adopted_addresses(store.adopted_addresses() | presumed)
+    leased = [IPv4Interface(cidr).ip for cidr in (lease.cidrs if lease else ()) if ":" not in cidr]
+    masqueraded, closed = rules.read_exposure()
+    if present and origin is not StateOrigin.OURS and (networks := list_weave_net_masqueraded()) is not None:
+        masqueraded = networks | (masqueraded or set())
+    return Evidence(
+        origin,
+        present,
+        list_bridge_addresses6(settings.bridge),
+        list_marked_addresses(settings.bridge),
+        leases=None if settings.ipalloc_range is None else {ip: str(ip) not in adopted for ip in leased},
+        reserved={address.ip for address in present if adopted.get(str(address.ip), EXPOSED) != EXPOSED},
+        masqueraded=masqueraded,
+        closed=closed,
+        is_ipv6_only=4 not in settings.ip_families.order,
+    )
 
 
 def record_start(

@@ -11,7 +11,7 @@ import json
 import os
 import sqlite3
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from ipaddress import ip_interface
+from ipaddress import IPv4Interface, ip_interface
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -20,6 +20,7 @@ from mesh.base.names import PeerName, format_peer_name
 from weave_py.ipam.inet6 import extract_ipv4
 from weave_py.ipam.interfaces import EXPOSED
 from weave_py.store.file import StateFile, StoreError, query_read_only
+from weave_py.store.host_records import HostRecords
 from weave_py.store.schema import LATEST, OwnedCidrs, Value, checksum, migrate
 
 if TYPE_CHECKING:
@@ -36,7 +37,7 @@ _REJOINS = "the ring of this host was discarded to join that of others"
 _ADOPTED, _RELEASES, _CNI_HOLDERS = "adopted addresses", "last releases", "cni holders"
 _FLOATING, _CNI_NETWORKS = "floating addresses", "cni networks"
 _HANDED_BACK, _WEAVE_NET = "handed back", "weave net file"
-_DNS_ADDRESS = "address of names"
+_DNS_ADDRESS, _INHERITED = "address of names", "inherited addresses"
 
 
 class StoredName(NamedTuple):
@@ -371,14 +372,37 @@ class Store:
 
     # --- exposure ---
 
+    def has_host_records(self) -> bool:
+        """Whether `set_host_records` has written to this state, which releases up to 0.2.0 do not."""
+        return self._read_fact(_INHERITED) is not None
+
+    def host_records(self) -> HostRecords:
+        dns, rows = self.dns_address(), dict(self.exposed())
+        exposed = {IPv4Interface(cidr): masquerade for cidr, masquerade in rows.items()}
+        records = HostRecords(exposed, IPv4Interface(dns) if dns else None)
+        for cidr, masquerade, is_repaired in json.loads(self._read_text_fact(_INHERITED) or "[]"):
+            # Only the DNS server's was written with a row. Otherwise an earlier release has exposed or hidden it since.
+            if (cidr in rows) == (cidr == dns):
+                records = records.inherit(IPv4Interface(cidr), rows.get(cidr, masquerade), is_repaired=is_repaired)
+        return records
+
+    def set_host_records(self, records: HostRecords) -> None:
+        """Replace the records. Earlier releases restore all rows of `exposed`, so inherited addresses are a fact."""
+        inherited = [(str(cidr), records.exposed[cidr], is_repaired) for cidr, is_repaired in records.inherited.items()]
+        with self.file.transaction() as connection:
+            connection.execute("DELETE FROM exposed")
+            connection.execute("DELETE FROM facts WHERE name = ?", (_FLAG + _DNS_ADDRESS,))
+            for address in records.list_restored():
+                if address in records.exposed:
+                    _upsert_row(connection, "exposed", str(address), records.exposed[address])
+            if records.dns is not None:
+                _upsert_row(connection, "facts", _FLAG + _DNS_ADDRESS, str(records.dns))
+            _upsert_row(connection, "facts", _INHERITED, json.dumps(inherited))
+
     def exposed(self) -> list[StoredExposure]:
         """The host's own addresses on the bridge, in the order of their exposure."""
         rows = self.file.rows("SELECT cidr, masquerade FROM exposed ORDER BY rowid")
         return [StoredExposure(cidr, bool(masquerade)) for cidr, masquerade in rows]
-
-    def set_exposed(self, cidr: str, masquerade: bool) -> None:
-        with self.file.transaction() as connection:
-            _upsert_row(connection, "exposed", cidr, masquerade)
 
     def remove_exposed(self, cidr: str) -> None:
         with self.file.transaction() as connection:

@@ -25,7 +25,7 @@ from weave_py.bridge.exposure import Exposure
 from weave_py.bridge.firewall.plan import FirewallPlan
 from weave_py.bridge.host_model import HostModel
 from weave_py.config.settings import Settings
-from weave_py.daemon.startup import find_own_addresses
+from weave_py.daemon.startup import import_host_addresses
 from weave_py.runtime.component import Detail
 from weave_py.runtime.errors import ExposeError
 from weave_py.store.store import Store
@@ -184,8 +184,8 @@ def test_dns_address_persists_without_being_exposed(tmp_path: Path) -> None:
             for path in tmp_path.glob("weave*"):
                 path.unlink()
         store = Store(str(tmp_path / "weave"))
-        own = find_own_addresses(Settings(["--ipalloc-range=10.32.0.0/12"], {}), store)
-        exposure = Exposure(FirewallPlan("weave"), HostModel(), store, logging.getLogger("test"), own_addresses=own)
+        import_host_addresses(Settings(["--ipalloc-range=10.32.0.0/12"], {}), store, logging.getLogger("test"))
+        exposure = Exposure(FirewallPlan("weave"), HostModel(), store, logging.getLogger("test"))
         await exposure.load()
         if "serve" in steps:
             await exposure.set_dns_address(IPv4Interface("10.32.0.9/12"))

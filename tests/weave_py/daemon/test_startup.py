@@ -9,6 +9,7 @@ import pytest
 from mesh.base.names import PeerName
 from tests.namespaces import namespace, within
 from tests.weave_py.bridge.views import addresses
+from tests.weave_py.store.changes import store_exposure
 from weave_py.bridge.device import ensure_bridge
 from weave_py.bridge.expose import add_address
 from weave_py.config.settings import Settings
@@ -60,8 +61,8 @@ def test_changed_range_removes_old_addresses_from_the_bridge(tmp_path: Path) -> 
             within(host, lambda address=address: add_address("weave", IPv4Interface(address)))  # type: ignore[misc]
         store = Store(f"{tmp_path}/weave")
         store.commit_addresses(wire.encode_ring(Ring(Subnet.parse("10.32.0.0/12")).seeded([US]), US), {})
-        store.set_exposed("10.32.0.1/12", True)
-        store.set_exposed("192.168.200.1/24", True)
+        store_exposure(store, "10.32.0.1/12", True)
+        store_exposure(store, "192.168.200.1/24", True)
         within(host, lambda: start_with_range(store, "10.64.0.0/16"))
         assert [row.cidr for row in store.exposed()] == ["192.168.200.1/24"]
         assert addresses(host, "weave") == {"192.168.200.1/24"}

@@ -1,9 +1,15 @@
 """Numbered changes to a store, and the invariants that hold after any of them."""
 
+from ipaddress import IPv4Interface
+
 from weave_py.store.schema import OwnedCidrs
 from weave_py.store.store import Store
 
 HOLDERS = 3
+
+
+def store_exposure(store: Store, cidr: str, masquerade: bool) -> None:
+    store.set_host_records(store.host_records().expose(IPv4Interface(cidr), masquerade))
 
 
 def change(count: int) -> tuple[bytes, dict[str, OwnedCidrs | None]]:

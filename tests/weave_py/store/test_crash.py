@@ -22,7 +22,7 @@ import pytest
 from lab.net import load_factor
 from tests.disks import fill, small_disk
 from tests.effort import effort
-from tests.weave_py.store.changes import change, check
+from tests.weave_py.store.changes import change, check, store_exposure
 from weave_py.store import weave_net
 from weave_py.store.store import Store, StoredExposure, StoreError
 from weave_py.store.weave_net import WeaveNetState
@@ -264,7 +264,7 @@ def test_broken_log_is_detected_on_a_full_disk(tmp_path):
 def test_unwritable_file_is_reported(tmp_path: Path) -> None:
     prefix = f"{tmp_path}/weave"
     store = Store(prefix)
-    store.set_exposed("10.32.0.1/12", True)
+    store_exposure(store, "10.32.0.1/12", True)
     store.close()
     script = (
         f'mount --bind {tmp_path} {tmp_path} && mount -o remount,ro,bind {tmp_path} && exec {sys.executable} -c "$0"'

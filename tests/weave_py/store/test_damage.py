@@ -10,7 +10,7 @@ import pytest
 
 from mesh.base.names import PeerName
 from tests.effort import effort
-from tests.weave_py.store.changes import change, check
+from tests.weave_py.store.changes import change, check, store_exposure
 from weave_py.store import weave_net
 from weave_py.store.schema import OwnedCidrs
 from weave_py.store.store import Store, StoreError
@@ -29,7 +29,7 @@ def fill_store(prefix: str) -> tuple[object, ...]:
     )
     for number in range(20):
         store.add_name(f"host{number}.weave.local.", "weave:extern", f"10.32.1.{number}")
-    store.set_exposed("10.32.0.1/12", True)
+    store_exposure(store, "10.32.0.1/12", True)
     held = content(store)
     store.close()
     return held

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from mesh.base.names import PeerName
+from tests.weave_py.store.changes import store_exposure
 from weave_py.ipam.interfaces import Cidr, JournalChange, JournalError, Lease, StoredState
 from weave_py.store.ipam import IpamJournal
 from weave_py.store.schema import LATEST, OwnedCidrs, migrate
@@ -48,10 +49,10 @@ def test_all_state_survives_reopening(prefix: str) -> None:
     store.add_name("db.weave.local.", "weave:extern", "10.32.0.7")
     store.add_name("gone.weave.local.", "c1", "10.32.0.8")
     store.remove_name("gone.weave.local.", "c1", "10.32.0.8")
-    store.set_exposed("10.32.0.1/12", True)
-    store.set_exposed("10.40.0.1/24", True)
-    store.set_exposed("10.32.0.1/12", False)
-    store.set_exposed("10.50.0.1/24", True)
+    store_exposure(store, "10.32.0.1/12", True)
+    store_exposure(store, "10.40.0.1/24", True)
+    store_exposure(store, "10.32.0.1/12", False)
+    store_exposure(store, "10.50.0.1/24", True)
     store.remove_exposed("10.50.0.1/24")
     store.set_flag("peer-reclaim", "ok")
     store.close()

@@ -15,6 +15,7 @@ import pytest
 from mesh import gob
 from mesh.base.names import PeerName, format_peer_name
 from tests.vectors import ROOT
+from tests.weave_py.store.changes import store_exposure
 from weave_py.store import bolt, weave_net
 from weave_py.store.schema import OwnedCidrs
 from weave_py.store.store import Store, StoreError
@@ -154,7 +155,7 @@ def test_hand_back_and_import_preserve_the_state(tmp_path: Path) -> None:
         None, {"new": OwnedCidrs(True, ("10.38.0.7/12", "fd00::7/64")), "six": OwnedCidrs(True, ("fd00::8/64",))}
     )
     store.add_name("db.weave.local.", "weave:extern", "10.38.0.7")
-    store.set_exposed("10.38.0.1/12", True)
+    store_exposure(store, "10.38.0.1/12", True)
     store.set_flag("peer-reclaim", "ok")
     assert store.hand_back() == f"{prefix}data.db"
     store.close()
@@ -187,8 +188,8 @@ def test_import_restores_a_host_address_unless_weave_net_has_freed_it(tmp_path: 
     prefix, cidr = str(tmp_path / "weave"), "10.38.0.1/12"
     shutil.copy(SAMPLE, f"{prefix}data.db")
     store = Store(prefix)
-    store.set_exposed("192.0.2.1/24", True)
-    store.set_exposed(cidr, True)
+    store_exposure(store, "192.0.2.1/24", True)
+    store_exposure(store, cidr, True)
     store.set_dns_address(cidr)
     store.add_name("static.weave.local.", "weave:extern", "10.38.0.1")
     for address in ("10.38.0.1", "fd00::a26:1"):

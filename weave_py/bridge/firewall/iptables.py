@@ -49,16 +49,15 @@ def list_legacy_chains() -> Iterator[tuple[str, str, str]]:
                 yield program, table, arguments[1]
 
 
-def is_exposed_by_weave_net(network: str) -> bool:
-    """Return whether iptables shows the rule that 2.8's `weave expose` adds to masquerade a network."""
-    rule = f"-A WEAVE -s {network} ! -d {network} -j MASQUERADE"
+def list_weave_net_masqueraded() -> set[str] | None:
+    """Return the networks that 2.8's `weave expose` masquerades; None if iptables does not show its chain."""
+    rules = ""
     legacy = [program for program, table in list_legacy_tables() if table == "nat"]
     for program in filter(None, (*legacy, find_program("iptables-nft"))):
         # The program fails if its backend has no such chain.
         with contextlib.suppress(HostError):
-            if rule in run_iptables(program, *WAIT_FOR_LOCK, "-t", "nat", "-S", "WEAVE"):
-                return True
-    return False
+            rules += run_iptables(program, *WAIT_FOR_LOCK, "-t", "nat", "-S", "WEAVE")
+    return set(re.findall(r"-A WEAVE -s (\S+) ! -d \1 -j MASQUERADE", rules)) if rules else None
 
 
 def remove_weave_net_rules(bridge: str) -> list[str]:

@@ -6,7 +6,7 @@
 import contextlib
 import threading
 from collections.abc import Iterator
-from ipaddress import IPv4Network, collapse_addresses
+from ipaddress import collapse_addresses
 
 from linux.errors import HostError
 from linux.nft import expressions as nf
@@ -162,19 +162,20 @@ class Firewall:
             _ensure_accepts(plan)
 
 
-def is_unexposed(network: IPv4Network) -> bool:
-    """Return whether the installed rules allow this network nothing but DNS queries. Raises HostError."""
-    return _has_rule(chains.INPUT, dns_rules.UNEXPOSED.format(network))
+def read_exposure() -> tuple[set[str] | None, set[str]]:
+    """Return the networks that the installed rules masquerade (None without rules), and those that get only DNS."""
+    try:
+        comments = [
+            rule.comment or "" for chain in (chains.INPUT, chains.NAT) for rule in readback.list_rules(TABLE, chain)
+        ]
+    except (NftError, OSError):
+        # This is reported when the rules are written.
+        comments = []
 
+    def select_networks(template: str) -> set[str]:
+        return {net for comment in comments if comment == template.format(net := comment.partition(" ")[0])}
 
-def is_masqueraded(network: IPv4Network) -> bool:
-    """Return whether the installed rules masquerade this network. Raises HostError."""
-    return _has_rule(chains.NAT, nat_rules.MASQUERADED.format(network))
-
-
-def _has_rule(chain: str, comment: str) -> bool:
-    with _as_rules_error("read"):
-        return any(rule.comment == comment for rule in readback.list_rules(TABLE, chain))
+    return select_networks(nat_rules.MASQUERADED) if comments else None, select_networks(dns_rules.UNEXPOSED)
 
 
 def has_rules() -> bool:

@@ -1,0 +1,94 @@
+"""The host's addresses after a loss of the state, an upgrade, and a takeover of its ranges."""
+
+import pytest
+
+from lab.net import LabError, inside, run, run_ip
+from lab.releases import FAST_PATH_BUILD
+from lab.router import RANGE, peer_name, wait_until
+from lab.traffic import ping
+from tests.clusters import cluster, mesh_links
+from tests.releases import require_release
+from tests.weave_py.bridge.views import addresses
+
+pytestmark = pytest.mark.slow
+
+
+def test_deleted_state_is_reported_and_adds_no_nat():
+    with cluster(ipam=RANGE) as testbed:
+        router = testbed.start(1, [])
+        router.weave("expose", "--without-masquerade")
+        router.weave("expose", "192.168.200.1/24")
+        before = router.report()["Exposure"]["Addresses"]
+        assert "deleted or replaced" not in router.weave("doctor", check=False)
+        for path in router.directory.glob("weavedata.*"):
+            path.unlink()
+        assert "deleted or replaced" in router.weave("doctor", check=False)
+        for _ in range(2):
+            router.stop()
+            router = testbed.start(1, [])
+            assert router.report()["Exposure"]["Addresses"] == before
+            run(*inside(router.host.namespace, "nft", "flush", "ruleset"))
+
+
+@pytest.mark.parametrize("ring", ["unknown", "taken over", "reallocated"])
+@pytest.mark.parametrize("host", ["renamed", "rebooted", "intact"])
+def test_returning_host_yields_only_an_address_that_has_another_holder(host, ring):
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        testbed.start_all(2)
+        testbed.await_links(mesh_links(2))
+        heir, router = testbed.routers[1], testbed.routers[2]
+        cidr = f"{router.weave('expose', '-h', 'gateway').strip()}/12"
+        router.await_dns_address()
+        router.stop()
+        wait_until("its ranges are taken over", lambda: heir.request("DELETE", "/peer/host2").status == 200, 30)
+        if ring == "reallocated":
+            heir.claim("other", cidr)
+        elif ring == "unknown":
+            heir.stop()
+        if host == "rebooted":
+            run_ip(router.host.namespace, "address flush dev weave")
+        router = testbed.start(2, [1], *(("--name", peer_name(7)) if host == "renamed" else ()))
+        if ring == "taken over":
+            wait_until("it has the address back", lambda: "host2" in heir.get("/status/ipam"), 60)
+        if ring != "reallocated":
+            router.await_dns_address()
+            assert router.report()["Exposure"]["Addresses"] == [{"Address": cidr, "Masquerade": True}]
+            return
+        if host == "intact":
+            wait_until("the remedy", lambda: f"'weave hide {cidr}'" in router.weave("doctor", check=False), 60)
+            router.weave("hide", cidr)
+        wait_until("the address is removed", lambda: cidr not in addresses(router.host.namespace, "weave"), 60)
+        wait_until("the dispute ends", lambda: not router.report()["IPAM"]["Disputes"], 60)
+        assert "gateway" not in router.get("/status/dns")
+        assert f"{router.weave('expose').strip()}/12" != cidr
+
+
+def test_ipv6_only_host_stays_open_after_an_upgrade_until_it_is_hidden():
+    flags = "--ipalloc-range6", "auto", "--ip-families", "6"
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        router = testbed.start(1, [], *flags, build=require_release(FAST_PATH_BUILD))
+        container, server = testbed.attach(1).namespace, router.await_dns_address()
+        run_ip(router.host.namespace, "address add fe80::1/64 dev weave nodad")
+        assert ping(container, server)
+        for is_open in (True, False):
+            router.stop()
+            router = testbed.start(1, [], *flags)
+            assert ping(container, server, count=1) == ping(container, "fe80::1%ethwe", count=1) == is_open
+            router.weave("hide")
+
+
+def test_commands_report_what_they_have_not_done():
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        router = testbed.start(1, [])
+        assert router.weave("dns-args").startswith("--dns=10.32.0.1 ")
+        for command, error in (
+            ("expose 224.0.0.5/24", "not a unicast address"),
+            ("expose 10.33.0.255/24", "a broadcast address"),
+            ("expose -h a..weave.local", "not a DNS name"),
+            ("dns-add 192.0.2.1 -h www.example.com", "outside the mesh's domain"),
+        ):
+            with pytest.raises(LabError, match=error):
+                router.weave(*command.split())
+        assert router.weave("hide", "10.32.0.9/12") == "\n"
+        assert router.list_allocations() == {"weave:expose": ["10.32.0.1/12"]}
+        assert not router.report()["Exposure"]["Addresses"]

@@ -1,0 +1,100 @@
+"""Brings the records of the host's addresses up to date with what a start finds. Sans-IO.
+
+This is the only place that infers anything from the bridge, the leases or the rules. Its result is stored, and a record
+is never inferred again. Only an address that no record exposes is judged, by the first row that applies:
+
+    evidence                                                            result
+    none that it is the host's (`_is_own`)                              another program's: no record
+    the previous rules close its network                                the DNS server's, if that has no other
+    our mark and the previous rules; the state was lost or is old       exposed, with NAT as in those rules
+    the previous rules                                                  inherited, with NAT as in those rules
+    no rules                                                            inherited, with NAT, the default of `expose`
+"""
+
+from collections.abc import Collection, Mapping, Sequence
+from enum import Enum, auto
+from ipaddress import IPv4Address, IPv4Interface, IPv6Interface
+from typing import NamedTuple
+
+from weave_py.bridge.host_addresses import select_derived
+from weave_py.store.host_records import HostRecords
+
+
+class StateOrigin(Enum):
+    """Where the stored state comes from. OURS has been imported before, but may be a backup or follow a rollback."""
+
+    OURS = auto()
+    EARLIER_RELEASE = auto()
+    WEAVE_NET = auto()
+    LOST = auto()
+    NEW = auto()
+
+
+class Evidence(NamedTuple):
+    """What a start finds. `present`, `present6` and `marked` are addresses of the bridge.
+
+    `leases`: those of `weave:expose`, each with whether it was requested; None without IPAM. `reserved`: the addresses
+    that are known to be other programs'. `masqueraded` and `closed`: networks in the previous router's rules; the
+    former is None if those are gone.
+    """
+
+    origin: StateOrigin
+    present: Sequence[IPv4Interface]
+    present6: Sequence[IPv6Interface]
+    marked: Collection[IPv4Interface | IPv6Interface]
+    leases: Mapping[IPv4Address, bool] | None
+    reserved: Collection[IPv4Address]
+    masqueraded: Collection[str] | None
+    closed: Collection[str]
+    is_ipv6_only: bool
+
+
+def import_records(records: HostRecords, found: Evidence) -> HostRecords:
+    """Return the records with the host's unrecorded addresses, and without the inherited ones that have left."""
+    for address in records.inherited.keys() - {*found.present, records.dns}:
+        records = records.hide(address)
+    unrecorded = [address for address in found.present if address not in (*records.exposed, records.dns)]
+    own = [address for address in unrecorded if _is_own(address, records, found)]
+    for address in sorted(own, key=lambda address: not _is_proven(address, found)):
+        masquerade = found.masqueraded is None or str(address.network) in found.masqueraded
+        if str(address.network) in found.closed and not masquerade:
+            records = records if records.dns in found.present else records._replace(dns=address)
+        elif address in found.marked and found.masqueraded is not None and found.origin is not StateOrigin.NEW:
+            records = records.expose(address, masquerade)
+        else:
+            records = records.inherit(address, masquerade, is_repaired=_is_proven(address, found))
+    dns = records.dns
+    if dns is None or any(address.network == dns.network for address in records.exposed):
+        return records
+    # Weave Net and earlier releases can expose the DNS server's address without a record.
+    if dns in found.present and str(dns.network) in (found.masqueraded or ()):
+        return records.expose(dns, True)
+    return records.expose(dns, False) if _was_open_in_ipv6(dns, found) else records
+
+
+def _is_proven(address: IPv4Interface, found: Evidence) -> bool:
+    return address in found.marked or (found.leases or {}).get(address.ip, False)
+
+
+def _is_own(address: IPv4Interface, records: HostRecords, found: Evidence) -> bool:
+    def is_known(other: IPv4Interface) -> bool:
+        return other in (*records.exposed, records.dns, *found.marked) or other.ip in (found.leases or ())
+
+    if is_known(address):
+        return True
+    if address.ip in found.reserved:
+        return False
+    has_leases = found.origin is StateOrigin.EARLIER_RELEASE and found.leases is not None
+    if found.origin is not StateOrigin.OURS and not has_leases:
+        return True
+    # Earlier releases and kernels set no mark, but leave rules that no other address explains.
+    is_explained = any(is_known(other) and other.network == address.network for other in found.present)
+    return not is_explained and str(address.network) in (*(found.masqueraded or ()), *found.closed)
+
+
+def _was_open_in_ipv6(dns: IPv4Interface, found: Evidence) -> bool:
+    """Releases up to 0.2.0 exposed the DNS server's address, without NAT, to containers that have only IPv6."""
+    if not found.is_ipv6_only or found.origin in (StateOrigin.OURS, StateOrigin.WEAVE_NET):
+        return False
+    derived = select_derived(found.present6, [dns])
+    return dns not in found.present or any(str(address.network) not in found.closed for address in derived)
