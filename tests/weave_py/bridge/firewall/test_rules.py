@@ -143,10 +143,14 @@ def test_docker_bridge_cannot_reach_the_overlay(host: str) -> None:
 def test_dns_only_address_accepts_only_dns_queries(host: str) -> None:
     rules = applied(host, FirewallPlan("weave", dns_only=ONE, exposed={OTHER: True}))
     assert listed(host, "input") == [
+        'iifname "weave" icmpv6 type packet-too-big accept',
+        'iifname "weave" icmpv6 type nd-neighbor-solicit accept',
+        'iifname "weave" icmpv6 type nd-neighbor-advert accept',
         'iifname "weave" ip daddr 10.32.0.2 tcp dport 53 accept',
         'iifname "weave" ip daddr 10.32.0.2 udp dport 53 accept',
         'iifname "weave" ip saddr 10.33.7.0/24 accept',
         'iifname "weave" ip saddr 10.32.0.0/12 drop',
+        'iifname "weave" ip6 daddr fe80::/10 drop',
     ]
     assert listed(host, "forward")[-2:] == [
         'iifname "weave" oifname != "weave" ip saddr 10.32.0.0/12 drop',
