@@ -1,6 +1,6 @@
-"""Two clusters that 0.2.0 has joined are upgraded under traffic, and then managed as docs/clusters/helm.md says.
+"""Two clusters that 0.2.0 has joined are upgraded, rolled back and upgraded again under traffic.
 
-West is installed by Helm, and east from the manifest.
+West is installed by Helm, and east from the manifest. Both are then managed as docs/clusters/helm.md describes.
 """
 
 import contextlib
@@ -15,7 +15,7 @@ from functools import partial
 import pytest
 
 from lab.kubernetes import gateways
-from lab.kubernetes.artifacts import IMAGE, PREVIOUS_COMMIT
+from lab.kubernetes.artifacts import IMAGE, PREVIOUS_COMMIT, PREVIOUS_IMAGE
 from lab.kubernetes.cluster import SYSTEM, TIMEOUT_S, Cluster
 from lab.kubernetes.cluster_set import ClusterSet
 from lab.kubernetes.pods import ECHO_PORT, Pod, define_pod, start_pods
@@ -39,9 +39,10 @@ def test_joined_clusters_are_upgraded_and_taken_over_by_helm(cluster_set: Cluste
     await_answer()
     aliases = [gateways.read_status(cluster)["local"]["aliases"] for cluster in (west, east)]
     with _keep_connection(client, gateways.translate_address(west, server.addresses[0])):
-        apply_current_manifest(east)
-        _await_gateways(east)
-        _upgrade_release(west, "image.tag=")
+        _upgrade_clusters(west, east)
+        _roll_back_clusters(west, east)
+        await_answer()
+        _upgrade_clusters(west, east)
         _upgrade_release(west, "clusters.name=west", "clusters.service.type=NodePort")
     assert [gateways.read_status(cluster)["local"]["aliases"] for cluster in (west, east)] == aliases
     await_answer()
@@ -71,6 +72,20 @@ def test_joined_clusters_are_upgraded_and_taken_over_by_helm(cluster_set: Cluste
 
     _replace_objects(east)
     await_answer()
+
+
+def _upgrade_clusters(west: Cluster, east: Cluster) -> None:
+    apply_current_manifest(east)
+    _await_gateways(east)
+    _upgrade_release(west, "image.tag=")
+
+
+def _roll_back_clusters(west: Cluster, east: Cluster) -> None:
+    apply_previous_manifest(east)
+    _await_gateways(east, PREVIOUS_IMAGE)
+    west.helm("rollback", "weave-net")
+    await_network(west)
+    _await_gateways(west, PREVIOUS_IMAGE)
 
 
 def _replace_objects(cluster: Cluster) -> None:
@@ -132,11 +147,11 @@ def _upgrade_release(cluster: Cluster, *values: str) -> None:
     _await_gateways(cluster)
 
 
-def _await_gateways(cluster: Cluster) -> None:
+def _await_gateways(cluster: Cluster, image: str = IMAGE) -> None:
     def list_images() -> set[str]:
         return {pod["spec"]["containers"][0]["image"] for pod in cluster.list_objects("pods", gateways.SELECTOR)}
 
-    wait_until("the gateways are upgraded", lambda: list_images() == {IMAGE}, TIMEOUT_S, interval=1)
+    wait_until(f"the gateways run {image}", lambda: list_images() == {image}, TIMEOUT_S, interval=1)
     cluster.await_rollout("deployment/weave-gateway")
     gateways.await_active_gateway(cluster)
 
