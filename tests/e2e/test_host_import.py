@@ -12,6 +12,13 @@ from tests.weave_py.bridge.views import addresses
 
 pytestmark = pytest.mark.slow
 
+DELAY_RESTORATION = """
+import time
+from weave_py.bridge.exposure import Exposure
+restore = Exposure._restore_addresses
+Exposure._restore_addresses = lambda self: time.sleep(2) or restore(self)
+"""
+
 
 def test_deleted_state_is_reported_and_adds_no_nat():
     with cluster(ipam=RANGE) as testbed:
@@ -92,3 +99,20 @@ def test_commands_report_what_they_have_not_done():
         assert router.weave("hide", "10.32.0.9/12") == "\n"
         assert router.list_allocations() == {"weave:expose": ["10.32.0.1/12"]}
         assert not router.report()["Exposure"]["Addresses"]
+
+
+@pytest.mark.parametrize("host", ["rebooted", "intact"])
+def test_addresses_without_leases_are_claimed_however_late_they_are_restored(host, tmp_path):
+    (tmp_path / "sitecustomize.py").write_text(DELAY_RESTORATION)
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        router = testbed.start(1, [])
+        router.claim("weave:expose", "10.32.0.9/12")
+        server = router.await_dns_address()
+        router.weave("expose", "10.33.0.1/24")
+        leases = router.list_allocations()
+        router.stop()
+        if host == "rebooted":
+            run_ip(router.host.namespace, "address flush dev weave")
+        router = testbed.start(1, [], "--name", peer_name(7), build=tmp_path)
+        router.await_ring()
+        assert (router.await_dns_address(), router.list_allocations()) == (server, leases)

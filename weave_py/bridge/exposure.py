@@ -79,6 +79,8 @@ class Exposure(Component):
         self.serves_dns_at: Callable[[IPv4Address], bool] = lambda ip: False
         # Held while addresses of the bridge change.
         self.lock = asyncio.Lock()
+        # Set by `load`. Until then, neither the bridge nor the plan need have the recorded addresses.
+        self.restored = asyncio.Event()
         self.failure = Problem(RULES_NOT_RESTORED, log, threshold=3)
         self.records = store.host_records() if records is None else records
         # The exposed addresses that date from before this start, each with whether the bridge had lost it.
@@ -169,6 +171,7 @@ class Exposure(Component):
             await asyncio.to_thread(self._restore_addresses)
         except (HostError, StoreError, OSError) as error:
             self._log.error("%s", error)
+        self.restored.set()
 
     async def run(self) -> None:
         """Check the rules at intervals, if the host or the peers have changed.

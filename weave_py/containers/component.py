@@ -64,7 +64,7 @@ _CNI_RELEASE_SCANS = 4
 class LocalContainers(Component):
     """The containers on `bridge`. `ipam` and `dns` are None if they are switched off. `is_node` means Kubernetes.
 
-    `is_own_address` tells the host's addresses on the bridge from those of other programs.
+    `is_own_address` tells the host's addresses on the bridge from those of other programs, once `host_restored` is set.
     """
 
     name = "containers"
@@ -80,7 +80,9 @@ class LocalContainers(Component):
         *,
         is_node: bool = False,
         is_own_address: Callable[[Address], bool] = lambda address: False,
+        host_restored: asyncio.Event | None = None,
     ) -> None:
+        self._host_restored = host_restored
         self._is_own_address = is_own_address
         self._is_node = is_node
         self._bridge = bridge
@@ -120,6 +122,9 @@ class LocalContainers(Component):
                 self._stored_cni = self._store.cni_holders()
                 self._cni_misses = dict.fromkeys(self._stored_cni, 0)
             if self._ipam is not None or self._dns is not None:
+                # Components load concurrently, and an earlier scan would not claim the host's addresses for it.
+                if self._host_restored is not None:
+                    await self._host_restored.wait()
                 await self._adopt_containers()
         except (JournalError, IpamError, StoreError) as error:
             raise StartError(str(error)) from error

@@ -90,4 +90,5 @@ def _create_containers(core: Core) -> LocalContainers:
         core.log,
         is_node=core.is_node,
         is_own_address=core.exposure.is_own,
+        host_restored=core.exposure.restored,
     )
