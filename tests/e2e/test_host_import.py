@@ -116,3 +116,18 @@ def test_addresses_without_leases_are_claimed_however_late_they_are_restored(hos
         router = testbed.start(1, [], "--name", peer_name(7), build=tmp_path)
         router.await_ring()
         assert (router.await_dns_address(), router.list_allocations()) == (server, leases)
+
+
+def test_server_keeps_its_address_among_several_after_a_loss_of_the_state():
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        router = testbed.start(1, [])
+        router.await_ring()
+        server = router.await_dns_address()
+        router.weave("expose", "10.32.0.50/12")
+        router.stop()
+        # After a reboot, the exposed address is the bridge's first.
+        run_ip(router.host.namespace, "address flush dev weave")
+        testbed.start(1, []).stop()
+        for path in router.directory.glob("weavedata.*"):
+            path.unlink()
+        assert testbed.start(1, []).await_dns_address() == server

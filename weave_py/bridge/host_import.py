@@ -35,7 +35,7 @@ class Evidence(NamedTuple):
 
     `leases`: those of `weave:expose`, each with whether it was requested; None without IPAM. `reserved`: the addresses
     that are known to be other programs'. `masqueraded` and `closed`: networks in the previous router's rules; the
-    former is None if those are gone.
+    former is None if those are gone. `serving_dns`: their DNS address, if its network is exposed.
     """
 
     origin: StateOrigin
@@ -47,6 +47,7 @@ class Evidence(NamedTuple):
     masqueraded: Collection[str] | None
     closed: Collection[str]
     is_ipv6_only: bool
+    serving_dns: Collection[str] = ()
 
 
 def import_records(records: HostRecords, found: Evidence) -> HostRecords:
@@ -63,6 +64,9 @@ def import_records(records: HostRecords, found: Evidence) -> HostRecords:
             records = records.expose(address, masquerade)
         else:
             records = records.inherit(address, masquerade, is_repaired=_is_proven(address, found))
+    for address in records.exposed:
+        if str(address) in found.serving_dns and address in found.present and records.dns not in found.present:
+            records = records._replace(dns=address)
     dns = records.dns
     if dns is None or any(address.network == dns.network for address in records.exposed):
         return records

@@ -219,7 +219,7 @@ def _collect_evidence(settings: Settings, store: Store) -> Evidence:
     origin, present = _classify_state(store), list_bridge_addresses(settings.bridge)
     lease, adopted = store.owned().get(EXPOSED), store.adopted_addresses()
     leased = [IPv4Interface(cidr).ip for cidr in (lease.cidrs if lease else ()) if ":" not in cidr]
-    masqueraded, closed = rules.read_exposure()
+    masqueraded, closed, serving_dns = rules.read_exposure()
     if present and origin is not StateOrigin.OURS and (networks := list_weave_net_masqueraded()) is not None:
         masqueraded = networks | (masqueraded or set())
     return Evidence(
@@ -232,6 +232,7 @@ def _collect_evidence(settings: Settings, store: Store) -> Evidence:
         masqueraded=masqueraded,
         closed=closed,
         is_ipv6_only=4 not in settings.ip_families.order,
+        serving_dns=serving_dns,
     )
 
 

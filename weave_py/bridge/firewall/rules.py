@@ -7,6 +7,7 @@ import contextlib
 import threading
 from collections.abc import Iterator
 from ipaddress import collapse_addresses
+from typing import NamedTuple
 
 from linux.errors import HostError
 from linux.nft import expressions as nf
@@ -162,8 +163,16 @@ class Firewall:
             _ensure_accepts(plan)
 
 
-def read_exposure() -> tuple[set[str] | None, set[str]]:
-    """Return the networks that the installed rules masquerade (None without rules), and those that get only DNS."""
+class InstalledExposure(NamedTuple):
+    """The networks with NAT (None without rules), those that get only DNS, and the DNS address in an exposed one."""
+
+    masqueraded: set[str] | None
+    closed: set[str]
+    serving_dns: set[str]
+
+
+def read_exposure() -> InstalledExposure:
+    """Return what the installed rules say about the host's addresses."""
     try:
         comments = [
             rule.comment or "" for chain in (chains.INPUT, chains.NAT) for rule in readback.list_rules(TABLE, chain)
@@ -175,7 +184,8 @@ def read_exposure() -> tuple[set[str] | None, set[str]]:
     def select_networks(template: str) -> set[str]:
         return {net for comment in comments if comment == template.format(net := comment.partition(" ")[0])}
 
-    return select_networks(nat_rules.MASQUERADED) if comments else None, select_networks(dns_rules.UNEXPOSED)
+    masqueraded = select_networks(nat_rules.MASQUERADED) if comments else None
+    return InstalledExposure(masqueraded, select_networks(dns_rules.UNEXPOSED), select_networks(dns_rules.SERVES_DNS))
 
 
 def has_rules() -> bool:
