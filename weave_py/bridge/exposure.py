@@ -115,8 +115,7 @@ class Exposure(Component):
 
     def list_addresses(self) -> tuple[IPv4Interface | IPv6Interface, ...]:
         """Return all addresses that the bridge should have."""
-        _, dns, inherited = self.records
-        presumed = {address for address, is_repaired in inherited.items() if not is_repaired} - {dns}
+        presumed = self.records.list_presumed()
         return tuple(address for address in host_addresses.list_addresses(self._rules.plan) if address not in presumed)
 
     def choose_dns_address(self, leases: Sequence[IPv4Interface], subnet_bits: int) -> IPv4Interface:

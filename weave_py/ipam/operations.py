@@ -47,6 +47,7 @@ class Allocate:
     """Lease any free address of a subnet; one in the ranges `avoid` only if this peer has no other.
 
     It is the lowest, as in Weave Net, or with `longest_free` the one that has been free for longest.
+    A lease that the identifier already has in the subnet is returned instead, unless this one is `additional`.
     """
 
     ident: str
@@ -54,6 +55,7 @@ class Allocate:
     is_container: bool = False
     avoid: tuple[Range, ...] = ()
     longest_free: bool = False
+    additional: bool = False
 
     def cancel_message(self) -> str:
         return f"Allocate request for {self.ident} cancelled"

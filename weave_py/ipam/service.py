@@ -185,13 +185,15 @@ class Ipam:
         is_container: bool = False,
         avoid: tuple[Range, ...] = (),
         longest_free: bool = False,
+        additional: bool = False,
         timeout: float | None = None,
     ) -> Cidr:
         """Allocate an address of a subnet durably. Waits without limit, or at most `timeout` seconds.
 
         Raises IpamError; Unavailable, with the reason, after `timeout` or if this router has left the ring.
         """
-        operation = operations.Allocate(ident, subnet or self.default_subnet, is_container, avoid, longest_free)
+        subnet = subnet or self.default_subnet
+        operation = operations.Allocate(ident, subnet, is_container, avoid, longest_free, additional)
         value = await self._run_operation(operation, self._allocator.allocate, timeout)
         assert value is not None, "an allocation is answered with an address"
         return value

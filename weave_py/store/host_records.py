@@ -25,6 +25,10 @@ class HostRecords(NamedTuple):
     def hide(self, address: IPv4Interface) -> "HostRecords":
         return HostRecords(_omit_address(self.exposed, address), self.dns, _omit_address(self.inherited, address))
 
+    def list_presumed(self) -> list[IPv4Interface]:
+        """Return the exposed addresses that may be another program's, and so may leave the bridge."""
+        return [address for address, is_repaired in self.inherited.items() if not is_repaired and address != self.dns]
+
     def list_restored(self) -> list[IPv4Interface]:
         """Return the addresses that a start puts on the bridge."""
         addresses = dict.fromkeys(filter(None, (*self.exposed, self.dns)))
