@@ -145,3 +145,15 @@ def test_server_does_not_take_a_floating_address_that_a_start_has_found():
         run_ip(router.host.namespace, "address del 10.32.0.99/12 dev weave")
         wait_until("its lease ends", lambda: router.list_allocations() == {"weave:expose": ["10.32.0.1/12"]}, 60)
         assert addresses(router.host.namespace, "weave") == {"10.32.0.1/12"}
+
+
+def test_found_address_with_another_local_holder_stays_unless_a_container_has_it():
+    with cluster(ipam=RANGE) as testbed:
+        router = testbed.start(1, [])
+        reserved, used = router.allocate("gateway"), f"{testbed.attach(1).address}/12"
+        router.stop()
+        router.weave("hand-back", "--db-prefix", str(router.directory / "weave"))
+        run_ip(router.host.namespace, *(f"address add {cidr} dev weave" for cidr in (reserved, used)))
+        router = testbed.start(1, [])
+        wait_until("the duplicate is removed", lambda: f"Took {used}" in router.log, 60)
+        assert addresses(router.host.namespace, "weave") == {reserved}

@@ -212,12 +212,22 @@ class IpamComponent(Component):
         """Hide the addresses from before this start that another host has got meanwhile."""
         exposure = self._exposure
         while address := next(filter(self._is_foreign, exposure.carried_over), None):
+            if await self._is_reserved_here(address.ip):
+                exposure.carried_over.pop(address, None)
+                continue
             await exposure.hide(str(address))
             self.remove_names([address.ip])
             text = "Took %s from bridge %s: it existed before this router, and belongs to another host"
             self._log.warning(f"{text}; 'weave expose' gives this host another address", address, exposure.bridge)
             if not exposure.is_own(address.ip) and self.service.is_claimed(EXPOSED, address.ip):
                 await self.service.free(EXPOSED, address.ip)
+
+    async def _is_reserved_here(self, ip: IPv4Address) -> bool:
+        """Whether a client of the API has leased an address on this host, and no container has it. Raises OSError."""
+        if self.service.find_holder(ip) in (None, EXPOSED):
+            return False
+        containers = await asyncio.to_thread(list_peer_addresses, self._exposure.bridge)
+        return not any(found.on_bridge and found.cidr.ip == ip for container in containers for found in container)
 
     def _is_foreign(self, address: IPv4Interface) -> bool:
         ipam, ip = self.service, address.ip
