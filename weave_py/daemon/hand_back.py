@@ -60,6 +60,11 @@ def hand_back(bridge: str, before: OffloadResult | None = None) -> list[str]:
     devices = *external.remove_vxlans(bridge), *per_peer.remove_all(bridge)
     with as_host_error(f"unable to change {bridge}", NftError):
         labels = remove_labels(bridge)
+    opened = [
+        f"Weave Net exposes the DNS address in {network}: to close this host again, run its 'weave hide net:{network}'"
+        for network in sorted(rules.read_exposure().closed)
+        if ":" not in network
+    ]
     removed = (
         *remove_derived_addresses(bridge),
         *of_features,
@@ -69,7 +74,7 @@ def hand_back(bridge: str, before: OffloadResult | None = None) -> list[str]:
     )
     if before is None or not _list_container_ports(bridge) <= before.ports:
         before = disable_container_offloads(bridge)
-    return [*(f"removed {name}" for name in removed), *before.lines]
+    return [*(f"removed {name}" for name in removed), *opened, *before.lines]
 
 
 def disable_container_offloads(bridge: str) -> OffloadResult:

@@ -70,3 +70,10 @@ def add_policy_table() -> None:
 def test_host_without_a_bridge_yields_nothing() -> None:
     with namespace() as host:
         assert within(host, lambda: hand_back("weave")) == []
+
+
+def test_rollback_reports_that_the_dns_address_becomes_exposed() -> None:
+    with namespace() as host:
+        within(host, lambda: ensure_bridge("weave", NAME, 1376))
+        within(host, Firewall(FirewallPlan("weave", dns_only=IPv4Interface("10.32.0.1/12"))).apply)
+        assert any("'weave hide net:10.32.0.0/12'" in line for line in within(host, lambda: hand_back("weave")))
