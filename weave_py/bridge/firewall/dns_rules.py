@@ -40,6 +40,9 @@ def filter_input(plan: FirewallPlan) -> Iterator[PlannedRule]:
         yield PlannedRule(UNEXPOSED.format(unexposed), (from_bridge, nf.ip_source(unexposed), nf.drop()))
     if closed:
         yield PlannedRule("to the link-local address", (from_bridge, nf.ip_destination(_LINK_LOCAL), nf.drop()))
+        # A socket that is bound to all addresses also receives what is sent to ff02::1.
+        datagrams = (nf.ip_source(_LINK_LOCAL), nf.protocol(nf.TransportProtocol.UDP))
+        yield PlannedRule("UDP from link-local addresses", (from_bridge, *datagrams, nf.drop()))
 
 
 def filter_forwarded(plan: FirewallPlan) -> Iterator[PlannedRule]:

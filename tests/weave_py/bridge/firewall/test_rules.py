@@ -151,6 +151,7 @@ def test_dns_only_address_accepts_only_dns_queries(host: str) -> None:
         'iifname "weave" ip saddr 10.33.7.0/24 accept',
         'iifname "weave" ip saddr 10.32.0.0/12 drop',
         'iifname "weave" ip6 daddr fe80::/10 drop',
+        'iifname "weave" ip6 saddr fe80::/10 meta l4proto udp drop',
     ]
     assert listed(host, "forward")[-2:] == [
         'iifname "weave" oifname != "weave" ip saddr 10.32.0.0/12 drop',
