@@ -106,6 +106,11 @@ class _Resolution:
         """How often the next server was chosen. A retry without EDNS goes to the same one."""
         return self.transmissions - len(self.rejected_edns)
 
+    @property
+    def has_other_servers(self) -> bool:
+        """Whether a server has not been queried yet, or may still respond."""
+        return self.turns < len(self.servers) or bool(self.outstanding or self.tcp_exchanges)
+
 
 # A client's query that waits for a resolution. It is a plain tuple, since one is made for every query.
 _Waiter = tuple[DnsClient, Query, _Resolution]
@@ -386,7 +391,7 @@ class QueryForwarder:
                     return
             self._fail_over(resolution)
             return
-        if _declines_recursion(message, response, resolution.query) and resolution.turns < len(resolution.servers):
+        if _declines_recursion(message, response, resolution.query) and resolution.has_other_servers:
             self._counts["upstream-failures"] += 1
             self._fail_over(resolution)
             return

@@ -76,6 +76,16 @@ def test_empty_response_fails_over_only_if_it_is_a_referral(aa: int, ra: int, fa
     assert (net.asked(), len(client.replies)) == (([TWO], 0) if fails_over else ([], 1))
 
 
+def test_referral_does_not_preempt_a_slow_server() -> None:
+    net = ForwarderHarness(ONE, TWO)
+    client = net.ask()
+    _, first = net.take()
+    net.clock.run(1.3)
+    net.receive(bytes(net.take()[1].reply(aa=0, ra=0).pack()))
+    net.receive(make_response(first, "a.example.com 60 A 10.1.2.3"))
+    assert texts(client.reply) == ["10.1.2.3"]
+
+
 def test_client_gets_the_error_when_all_servers_fail() -> None:
     net = ForwarderHarness(ONE, TWO)
     client = net.ask()
