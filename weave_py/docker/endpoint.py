@@ -179,14 +179,12 @@ class KernelEndpoints:
 
         Returns False until the engine has moved the interface and set its address; the caller then retries.
         """
-        # The engine names the container's namespace before it creates it.
-        if not os.path.exists(sandbox):
-            return False
         with Rtnetlink() as host:
             port = host.get_link(derive_port_name(endpoint))
         if port is None:
             return True
-        if port.peer_nsid is None:
+        # The engine names the container's namespace before it creates it.
+        if port.peer_nsid is None or not os.path.exists(sandbox):
             return False
         with self._open_sandbox(port, sandbox) as container:
             return netns.run_in_namespace(

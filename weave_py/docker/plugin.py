@@ -6,6 +6,7 @@ bridge has had for half a minute. Source: Docker's "Docker network driver plugin
 """
 
 import asyncio
+import itertools
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
@@ -27,7 +28,6 @@ from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import IpamError
 from weave_py.ipam.service import Ipam
 
-_CONFIGURE_TIMEOUT_S = 15.0  # from Join until the interface is in its container
 MESH_DRIVER, GLOBAL_DRIVER = "weavemesh", "weave"
 DRIVERS = (MESH_DRIVER, GLOBAL_DRIVER)
 _DOCKER_ADDRESS_SPACE = "LocalDefault"
@@ -228,16 +228,14 @@ class NetworkDriver:
         """Configure the interface once it is in its container. `backup_route` adds a further multicast route.
 
         The wait occupies no thread, because many containers may start at once and other calls need the threads.
+        It lasts as long as the endpoint, since a busy engine may take minutes.
         """
+        attempts = itertools.count(1)
         try:
-            async with asyncio.timeout(_CONFIGURE_TIMEOUT_S):
-                while not await asyncio.to_thread(self._endpoints.configure_sandbox, endpoint, sandbox):
-                    await asyncio.sleep(TIMING.endpoint_poll)
+            while not await asyncio.to_thread(self._endpoints.configure_sandbox, endpoint, sandbox):
+                await asyncio.sleep(TIMING.sandbox_poll.delay(next(attempts)))
             if backup_route:
                 await asyncio.to_thread(self._endpoints.add_multicast_route, endpoint)
-        except TimeoutError:
-            timeout = _CONFIGURE_TIMEOUT_S
-            self._log.warning("Docker plugin: endpoint %s is not in its container after %g s", endpoint, timeout)
         except (HostError, NftError, OSError) as error:
             self._log.warning("Docker plugin: unable to configure endpoint %s: %s", endpoint, error)
         except Exception:

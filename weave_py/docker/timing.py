@@ -10,7 +10,8 @@ class Timing(NamedTuple):
 
     ipam_timeout: float = 20.0  # the engine has no timeout, so `docker run` and `docker network create` wait this long
     pending_address: float = 5.0  # from RequestAddress to CreateEndpoint, which a killed engine never sends
-    endpoint_poll: float = 0.05  # for the engine to create an endpoint, or to move it into its container
+    endpoint_poll: float = 0.05  # for the engine to create an endpoint
+    sandbox_poll: Backoff = Backoff(0.05, 1.0, factor=1.02)  # for the engine to move an endpoint into its container
     abandon_after: float = 120.0  # the longest time from CreateEndpoint until the engine lists the endpoint
 
     recreate_delay: float = 5.0  # lets an operator who removed the network `weave` create it with other options

@@ -81,7 +81,7 @@ def test_interface_is_configured_once_the_engine_has_moved_it(tmp_path, is_mount
         assert settled()
         assert setting(container, "ipv4/neigh/ethwe0/base_reachable_time_ms") == "5000"
         within(host, lambda: endpoints.delete(ENDPOINT))
-        assert settled()
+        assert settled() and settled("/run/netns/none")
 
 
 def test_only_abandoned_pairs_are_removed():

@@ -322,6 +322,16 @@ async def test_endpoints_that_are_not_moved_do_not_block_other_calls():
         assert (ports.attempts["e1"], ports.attempts["e2"]) == (before["e1"], before["e2"])
 
 
+async def test_endpoint_of_a_slow_start_is_awaited_for_minutes(monkeypatch):
+    ports, loop = FakeEndpoints(unmoved={"slow"}), asyncio.get_running_loop()
+    async with plugin(ports) as (made, _):
+        await call(made, "NetworkDriver.Join", NetworkID="n", EndpointID="slow", SandboxKey="/sandbox")
+        await until(lambda: ports.attempts["slow"])
+        read_time, before = loop.time, ports.attempts["slow"]
+        monkeypatch.setattr(loop, "time", lambda: read_time() + 600)
+        await until(lambda: ports.attempts["slow"] > before + 3)
+
+
 GATEWAY = {"RequestAddressType": "com.docker.network.gateway"}
 IPV6 = FamilyConfig.parse("fd12::/64", "").resolve_families(Subnet.parse("10.32.0.0/12"), None)
 
