@@ -29,6 +29,7 @@ from weave_py.cni.dual_stack import DEFAULT_DESTINATIONS
 from weave_py.cni.install import CNI_SHIM
 from weave_py.console.client import CliError, NoRouterError, NotServedError, build_path, call_router
 from weave_py.console.families import fetch_families
+from weave_py.console.timing import TIMING
 from weave_py.containers.commands import register_name
 from weave_py.containers.lease_requests import delete_names
 from weave_py.docker.dns_alias import assign_server_address
@@ -63,7 +64,7 @@ def handle_create(network: Document) -> dict[str, Any]:
         raise NetavarkError("--ipv6: no router with IPv6 runs on this host; launch it with --ipalloc-range6")
     for subnet in (entry["subnet"] for entry in stored["subnets"]):
         if not ip_network(subnet, strict=False).overlaps(universe := _fetch_range()):
-            raise NetavarkError(f"--subnet {subnet}: outside the routers' --ipalloc-range; give one in {universe}")
+            _print_warning(f"--subnet {subnet} is outside --ipalloc-range {universe}: give each container an --ip")
     return stored
 
 
@@ -155,7 +156,8 @@ def _remove_names(namespace: str, request: Document) -> None:
             return ("", []) if link is None else (link.alias, kernel.list_addresses(link.index))
 
     name, addresses = netns.run_in_namespace(namespace, read_interface)
-    domain = call_router("GET", "/domain").strip().rstrip(".")
+    # A router that hangs must not delay the container's end.
+    domain = call_router("GET", "/domain", timeout=TIMING.report_timeout).strip().rstrip(".")
     for alias in (name or request["container_name"], *(request["network_options"].get("aliases") or ())):
         delete_names(request["container_id"], addresses, fqdn=_qualify_alias(alias, domain))
 

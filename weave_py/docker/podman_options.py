@@ -2,8 +2,8 @@
 
 podman stores what `create_network` returns, and passes it to every later call. Earlier releases accepted all options
 and ignored most. Their networks lack the marker `options_checked` and keep that behaviour, with a warning, so that
-their containers still start. Sources: podman-network-create(1), podman-run(1), netavark's plugin API,
-docs/reference/podman.md.
+their containers still start. `addresses_checked`, which 0.2.0 did not write, does the same for static addresses.
+Sources: podman-network-create(1), podman-run(1), netavark's plugin API, docs/reference/podman.md.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -15,7 +15,7 @@ from weave_py.ipam.inet6 import extract_ipv4
 Document = Mapping[str, Any]
 
 # podman allocates no addresses for an IPAM driver that it does not know.
-_IPAM_OPTIONS = {"driver": "weave", "options_checked": "true"}
+_IPAM_OPTIONS = {"driver": "weave", "options_checked": "true", "addresses_checked": "true"}
 _MTU_OPTIONS = ("mtu", "com.docker.network.driver.mtu")
 _SUPPORTED_OPTIONS = (*_MTU_OPTIONS, "metric", "no_default_route", "dns", "ignore_published_ports")
 _MIN_MTU, _MAX_MTU, MAX_METRIC = 68, 65535, (1 << 32) - 1
@@ -83,7 +83,7 @@ def parse_attachment(request: Document) -> tuple[PodmanOptions, list[str]]:
         )
     addresses, mac = _list_static_addresses(container), container.get("static_mac") or ""
     refusals = [*_list_dns_refusals(network), *_list_container_refusals(container)]
-    if _has_checked_options(network):
+    if _has_marker(network, "options_checked"):
         for refusal in refusals:
             raise NetavarkError(refusal)
         return _parse_network(network)._replace(addresses=addresses, mac=mac), []
@@ -103,13 +103,13 @@ def check_addresses(network: Document, addresses: Sequence[str], subnet: IPv4Net
         for address in map(ip_address, addresses)
         if (extract_ipv4(address) if isinstance(address, IPv6Address) else address) not in subnet
     ]
-    if refusals and _has_checked_options(network):
+    if refusals and _has_marker(network, "addresses_checked"):
         raise NetavarkError(refusals[0])
     return refusals
 
 
-def _has_checked_options(network: Document) -> bool:
-    return bool((network.get("ipam_options") or {}).get("options_checked"))
+def _has_marker(network: Document, marker: str) -> bool:
+    return bool((network.get("ipam_options") or {}).get(marker))
 
 
 def _list_network_refusals(network: Document) -> Iterator[str]:

@@ -7,8 +7,10 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterator
+from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -282,8 +284,32 @@ def test_address_that_a_network_reload_repeats_counts_once() -> None:
     assert parse_attachment(request)[0].addresses == ("10.32.0.9", "fd12::a20:9")
 
 
-def test_subnet_and_address_outside_their_range_are_refused(router: Router) -> None:
-    assert RANGE in call_plugin(router, {**NETWORK, "subnets": [{"subnet": "10.2.0.0/24"}]}, "create")["error"]
+def test_subnet_outside_the_range_serves_static_addresses(router: Router, monkeypatch, capsys) -> None:
+    monkeypatch.setattr(netavark, "call_router", lambda method, path: RANGE)
+    network = netavark.handle_create({**NETWORK, "subnets": [{"subnet": "10.2.0.0/24"}]})
+    assert f"{RANGE}: give each container an --ip" in capsys.readouterr().err
+    request = make_request(network, static_ips=["10.2.0.5"])
+    with namespace() as netns_name:
+        result = call_plugin(router, request, "setup", str(NETNS / netns_name))
+        call_plugin(router, request, "teardown", str(NETNS / netns_name))
+    assert {"ipnet": "10.2.0.5/24"} in result["interfaces"]["eth0"]["subnets"]
+
+
+def test_network_of_0_2_0_only_warns_of_an_address_outside_its_range() -> None:
+    network = {**NETWORK, "ipam_options": {"driver": "weave", "options_checked": "true"}}
+    (warning,) = netavark.check_addresses(network, ["10.2.0.5"], IPv4Network(RANGE))
+    assert "10.2.0.5" in warning
+
+
+def test_teardown_waits_only_briefly_for_a_router_that_hangs(monkeypatch) -> None:
+    stubs = Mock(**{"call_router.side_effect": netavark.CliError(""), "netns.run_in_namespace.return_value": ("", [])})
+    for name in ("call_router", "netns", "_call_cni"):
+        monkeypatch.setattr(netavark, name, getattr(stubs, name))
+    netavark.handle_teardown("", make_request(NETWORK))
+    assert stubs.call_router.call_args.kwargs["timeout"] <= 5 and stubs._call_cni.called
+
+
+def test_address_outside_its_range_is_refused(router: Router) -> None:
     for subnets, address in (([], "10.2.0.5"), ([SUBNET], "10.41.0.5"), ([SUBNET], "fd12::a29:5")):
         with attach(router, {"subnets": subnets}, static_ips=[address]) as (_, result):
             assert f"{address}: not an address of" in result["error"]
