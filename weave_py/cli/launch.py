@@ -154,17 +154,22 @@ def _check_replaceable(db_prefix: str, address: str) -> None:
 
 
 def _check_listen_addresses(flags: "Flags") -> None:
-    """Raise CliError for an address that this host lacks. Ports are not tried, since the running router has them."""
+    """Raise CliError for an invalid or foreign address. Ports are not tried, since the running router has them."""
+    from weave_py.http.listeners import split_address
+
     listeners = {
-        "--host": f"{flags.host or ''}:",
+        "--host": f"{flags.host or ''}:0",
         "--http-addr": flags.http_address,
         "--status-addr": flags.status_address,
         "--metrics-addr": flags.metrics_address,
+        "--dns-listen-address": "" if flags.no_dns else flags.dns_listen_address,
     }
     for flag, address in listeners.items():
-        host = address.rpartition(":")[0].strip("[]")
-        if not host or address.startswith("/"):
-            continue
+        try:
+            if not address or address.startswith("/") or not (host := split_address(address)[0]):
+                continue
+        except ValueError as error:
+            raise CliError(f"weave launch: {flag}: {error}") from None
         try:
             family, kind, _, _, local = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
             with socket.socket(family, kind) as probe:

@@ -44,19 +44,26 @@ def _bind_to_loopback(sock: socket.socket) -> bool:
     return True
 
 
+def split_address(address: str) -> tuple[str, int]:
+    """Split `host:port`, whose host may be empty or in brackets. Raises ValueError."""
+    host, colon, port = address.rpartition(":")
+    if not colon or not port.isdecimal() or int(port) > _MAX_PORT:
+        raise ValueError(f"address {address!r} is not host:port")
+    return host.strip("[]"), int(port)
+
+
 async def listen(server: HttpServer, address: str) -> None:
     """Listen on `host:port` or on a unix socket's path. Raises OSError, and ValueError for an invalid address."""
     loop = asyncio.get_running_loop()
-    host, colon, port = address.rpartition(":")
     if address.startswith("/"):
         # `create_unix_server` is avoided because, from Python 3.13 on, it removes the file when it closes.
-        opening = loop.create_server(server, sock=open_unix_listener(address), backlog=_BACKLOG)
-    elif not colon or not port.isdecimal() or int(port) > _MAX_PORT:
-        raise ValueError(f"address {address!r} is not host:port")
-    elif host == _LOOPBACK:
-        opening = loop.create_server(server, sock=_open_loopback_listener(int(port)), backlog=_BACKLOG)
+        server.add_listener(await loop.create_server(server, sock=open_unix_listener(address), backlog=_BACKLOG))
+        return
+    host, port = split_address(address)
+    if host == _LOOPBACK:
+        opening = loop.create_server(server, sock=_open_loopback_listener(port), backlog=_BACKLOG)
     else:
-        opening = loop.create_server(server, host.strip("[]") or None, int(port), reuse_address=True, backlog=_BACKLOG)
+        opening = loop.create_server(server, host or None, port, reuse_address=True, backlog=_BACKLOG)
     server.add_listener(await opening)
 
 

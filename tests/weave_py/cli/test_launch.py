@@ -171,8 +171,9 @@ def test_router_stays_stoppable_after_a_failed_replacement(site: Site) -> None:
     pid = int(site.launch()[1])
     code, _, errors = site.launch("--replace", "--mtuu", "9000")
     assert (code, "Did you mean '--mtu'?" in errors) == (1, True)
-    for flag, value in (("--host", "192.0.2.77"), ("--status-addr", "192.0.2.77:6782")):
-        code, _, errors = site.launch("--replace", flag, value)
+    assert "--metrics-addr: address '9100' is not host:port" in site.launch("--replace", "--metrics-addr", "9100")[2]
+    for flag, port in (("--host", ""), ("--status-addr", ":6782"), ("--dns-listen-address", ":53")):
+        code, _, errors = site.launch("--replace", "--no-dns=false", flag, f"192.0.2.77{port}")
         assert code == 1 and f"{flag}: unable to listen on 192.0.2.77" in errors
     assert launch._is_alive(pid)
     assert site.weave("stop") == (0, "", "")
