@@ -5,16 +5,18 @@ an interface on the bridge has the address. Every other lease is refused. From o
 an address is pending, and requests for it wait.
 
 A restarted container gets its previous address if that is free. Docker 29 and later name the container in the
-request; with earlier engines, a request right after a release is assumed to be a restart. That never applies to an
-address given by `--ip`: its container asks for it explicitly, so a request without an address is another's.
+request; with earlier engines, a request right after a release is assumed to be a restart. That applies only to an
+address that is known to be dynamic. A container with `--ip` asks for its address explicitly, so a request without one
+is another's; and a lease of an earlier release, or one that was rebuilt from the bridge, may be of either kind.
 """
 
 import asyncio
 import logging
 import secrets
 from collections import OrderedDict
+from collections.abc import Mapping
 from ipaddress import IPv4Address
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from weave_py.bridge.ports.owners import ENDPOINT_HOLDER_PREFIX, HolderKind, classify_holder
 from weave_py.docker.endpoint import KernelEndpoints
@@ -52,6 +54,8 @@ class EndpointAllocator:
         self._pending_until: dict[IPv4Address, float] = {}
         # The holders whose lease may exist before IPAM has returned its address.
         self._allocating: set[str] = set()
+        # The addresses in use that are known not to come from `--ip`.
+        self._dynamic: set[IPv4Address] = set()
         # By pool ID and container name; the name is empty if the engine does not send it.
         self._releases: OrderedDict[tuple[str, str], _Release] = OrderedDict()
 
@@ -72,6 +76,11 @@ class EndpointAllocator:
         """Allocate a container's previous address if possible, or else any free one."""
         if problem := self.check_pool(pool):
             raise PluginError(problem)
+        address = await self._lease_address(pool, container)
+        self._dynamic.add(address)
+        return address
+
+    async def _lease_address(self, pool: Pool, container: str) -> IPv4Address:
         previous = self._find_previous_address(pool, container)
         if previous is not None:
             try:
@@ -96,6 +105,14 @@ class EndpointAllocator:
     async def claim(self, pool: Pool, address: IPv4Address, container: str) -> None:
         """Allocate the address given by `--ip`, unless another container on this host has it."""
         await self._claim_unused(pool, address, self._make_ident(container) + _STATIC_SUFFIX)
+        self._dynamic.discard(address)
+
+    def record_dynamic_addresses(self, container: Mapping[str, Any]) -> None:
+        """Learn from the engine's description of a running container which addresses an earlier router chose."""
+        for endpoint in ((container.get("NetworkSettings") or {}).get("Networks") or {}).values():
+            is_dynamic = endpoint.get("IPAddress") and not (endpoint.get("IPAMConfig") or {}).get("IPv4Address")
+            if is_dynamic and self._ipam.universe.contains(address := IPv4Address(endpoint["IPAddress"])):
+                self._dynamic.add(address)
 
     async def release(self, pool: Pool, address: IPv4Address) -> None:
         """Free the address of an endpoint that the engine has deleted, unless a port still has it."""
@@ -112,9 +129,10 @@ class EndpointAllocator:
         if self._ipam.find_holder(address) not in (holder, None):
             # Another endpoint has claimed the address meanwhile.
             return
-        # Earlier releases did not mark static addresses, but one outside the range can be no other.
-        if holder and not holder.endswith(_STATIC_SUFFIX) and address in pool.range:
-            container = _parse_container(holder)
+        container = _parse_container(holder or "")
+        may_return = bool(container) or address in self._dynamic
+        self._dynamic.discard(address)
+        if holder and may_return and not holder.endswith(_STATIC_SUFFIX) and address in pool.range:
             self._releases[pool.pool_id, container] = _Release(address, _loop_time())
             self._releases.move_to_end((pool.pool_id, container))
         while len(self._releases) > _MAX_RELEASED:

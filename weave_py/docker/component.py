@@ -10,7 +10,7 @@ import json
 import logging
 import os
 import socket
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -181,6 +181,7 @@ class DockerPlugin(Component):
             )
         if ipam is not None and config.attach != "none":
             attacher = Attacher(ipam, store, bridge, log, attach_all=config.attach == "all", families=families)
+        self._attacher = attacher
         with_ipam = (self._keeper.run, partial(adopt_anonymous_leases, ipam)) if self._keeper and ipam else ()
         self._watcher = ContainerWatcher(
             config.engine,
@@ -188,7 +189,7 @@ class DockerPlugin(Component):
             ipam,
             log,
             connected=[self._start_failed_containers, self._remove_abandoned_ports, *with_ipam],
-            started=None if attacher is None else attacher.attach_container,
+            started=self._handle_running_container,
             networks_changed=self._keeper.request_reconcile if self._keeper else lambda: None,
             ended=None if attacher is None else attacher.detach_ended_containers,
             find_port=self._endpoints.find_port,
@@ -232,6 +233,11 @@ class DockerPlugin(Component):
             self._log.exception("unexpected error while answering Docker's %s", request.path)
             status, document = 500, {"Err": "internal error; see the router's log"}
         return Response(json.dumps(document), status, JSON)
+
+    async def _handle_running_container(self, engine: Engine, container: Mapping[str, Any]) -> Sequence[str]:
+        if self._plugin.ipam is not None:
+            self._plugin.ipam.allocator.record_dynamic_addresses(container)
+        return () if self._attacher is None else await self._attacher.attach_container(engine, container)
 
     async def _fetch_state(self) -> EngineState:
         assert self._keeper is not None, "only the IPAM driver asks"

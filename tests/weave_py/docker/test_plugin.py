@@ -185,6 +185,19 @@ async def test_released_static_address_is_not_offered_to_the_next_container():
         assert (await call(made, "IpamDriver.RequestAddress", **static))[1]["Address"] == "10.32.0.50/12"
 
 
+@pytest.mark.parametrize("holder", ["docker::1", "10.32.0.50", "c" * 64])
+@pytest.mark.parametrize("kind", ["unknown", "static", "dynamic"])
+async def test_inherited_address_is_offered_only_if_the_engine_calls_it_dynamic(holder, kind):
+    address = "10.32.0.50"
+    endpoint = {"IPAddress": address, "IPAMConfig": {"IPv4Address": address} if kind == "static" else None}
+    async with plugin() as (made, ipam):
+        await ipam.claim(holder, ipam.parse_cidr(f"{address}/12"), is_container=True)
+        if kind != "unknown":
+            made.ipam.allocator.record_dynamic_addresses({"NetworkSettings": {"Networks": {"weave": endpoint}}})
+        await call(made, "IpamDriver.ReleaseAddress", PoolID=POOL, Address=address)
+        assert ((await request_address(made))[1]["Address"] == f"{address}/12") == (kind == "dynamic")
+
+
 async def test_earlier_releases_address_outside_the_ip_range_is_not_offered():
     async with plugin() as (made, ipam):
         pool = "weave-10.32.0.0/12-10.32.1.0/24"
