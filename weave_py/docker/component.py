@@ -276,11 +276,7 @@ class DockerPlugin(Component):
                 container = await engine.inspect_container(ident)
             except (ObjectNotFoundError, ResponseTooLargeError):
                 continue
-            policy = ((container.get("HostConfig") or {}).get("RestartPolicy") or {}).get("Name")
-            error = str((container.get("State") or {}).get("Error") or "")
-            if policy in _RESTARTING_POLICIES and any(
-                f'"{name}"' in error or f"{name}.sock" in error for name in DRIVERS
-            ):
+            if _has_missed_restart(container):
                 name = str(container.get("Name") or "").removeprefix("/")
                 self._log.info("Starting Docker's container %s, which failed without the network plugin", name)
                 try:
@@ -302,6 +298,16 @@ class DockerPlugin(Component):
             **networks,
         }
         return {"Plugin": plugin}
+
+
+def _has_missed_restart(container: Mapping[str, Any]) -> bool:
+    """Whether a stopped container's restart policy would have it run, had the plugin answered."""
+    state = container.get("State") or {}
+    policy = ((container.get("HostConfig") or {}).get("RestartPolicy") or {}).get("Name")
+    # A job that has never run is left to its user, who has seen the error.
+    restarts = policy in _RESTARTING_POLICIES or (policy == "on-failure" and state.get("Status") == "exited")
+    error = str(state.get("Error") or "")
+    return restarts and any(f'"{name}"' in error or f"{name}.sock" in error for name in DRIVERS)
 
 
 async def _has_endpoint(engine: Engine, port: DockerPort | None) -> bool:

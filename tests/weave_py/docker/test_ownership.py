@@ -135,3 +135,14 @@ def test_static_address_and_name_last_through_the_life_cycle():
         host.docker("start", "second")
         await_name("second")
         assert not any(resolve_name(host, name) for name in ("former", "db", "store"))
+
+
+def test_container_that_restarts_on_failure_is_started_once_the_plugin_is_back():
+    with docker_hosts(1, "wo") as (host,):
+        start(host)
+        host.container("job", "--restart", "on-failure")
+        host.lose_power()
+        host.start_engine()
+        assert host.docker("inspect", "-f", "{{.State.Status}}", "job") == "exited"
+        host.launch("--ipalloc-init=consensus=1")
+        wait_until("it runs again", lambda: resolve_name(host, "job"), SOON)
