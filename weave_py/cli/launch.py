@@ -332,7 +332,7 @@ def _show_progress(text: str) -> None:
 
 def check_stoppable() -> None:
     """Raise CliError if a router runs that `stop_router` could not stop."""
-    if _read_router_pid() is None and not is_unit_active() and is_router_running():
+    if _read_router_pid() is None and not (is_unit_active() and _is_service_selected()) and is_router_running():
         remedy = "stop it where it was started"
         raise CliError(f"a router answers at {find_api_address()}, but 'weave launch' did not start it: {remedy}")
 
@@ -364,9 +364,18 @@ def stop_units() -> bool:
     units = [
         unit for unit in (SOCKET_UNIT, UNIT) if _query_unit_state(unit) in ("active", "activating", "deactivating")
     ]
-    if units:
-        run_systemctl("stop", *units)
-    return bool(units)
+    if not (units and _is_service_selected()):
+        return False
+    run_systemctl("stop", *units)
+    return True
+
+
+def _is_service_selected() -> bool:
+    """Another run directory selects another router, unless the service is the one that answers. Raises CliError."""
+    if get_run_directory() == DEFAULT_RUN_DIRECTORY:
+        return True
+    pid = run_systemctl("show", "--property=MainPID", "--value", UNIT)
+    return pid.isdecimal() and is_router_running() and _holds_state_lock(int(pid), find_db_prefix())
 
 
 def _terminate_process(pid: int) -> None:

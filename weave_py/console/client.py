@@ -65,7 +65,7 @@ def find_password_address() -> str:
 
 def get_run_directory() -> str:
     """The directory with the router's pid file and socket."""
-    return os.path.abspath(os.environ.get("WEAVE_RUN_DIR", DEFAULT_RUN_DIRECTORY))
+    return os.path.abspath(os.environ.get("WEAVE_RUN_DIR") or DEFAULT_RUN_DIRECTORY)
 
 
 def _find_local_socket(path: str = "") -> str:

@@ -232,6 +232,7 @@ def test_router_of_systemd_is_stopped_through_systemctl(
     stub.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     monkeypatch.setenv("WEAVE_RUN_DIR", str(tmp_path / "run"))
+    monkeypatch.setattr(launch, "DEFAULT_RUN_DIRECTORY", str(tmp_path / "run"))
     monkeypatch.setattr(launch, "SYSTEMD_RUN_DIR", tmp_path)
     monkeypatch.setattr(launch, "is_router_running", lambda: state == "active")
     launch.stop_router()
@@ -271,6 +272,25 @@ def test_failing_service_is_reported_and_stops_before_a_launched_router(
         monkeypatch.setattr(launch, name, getattr(host, name))
     launch.stop_router()
     assert [call[0] for call in host.mock_calls[1:]] == [*["stop_units"] * fails, "_terminate_process"]
+
+
+@pytest.mark.parametrize(("answers", "holder", "stops"), [(False, "7", False), (True, "8", False), (True, "7", True)])
+def test_other_run_directory_stops_the_service_only_if_that_answers(
+    answers: bool, holder: str, stops: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "data.lock").write_text(holder)
+    systemctl = Mock(side_effect=lambda verb, *arguments, check=True: "7" if verb == "show" else "active")
+    monkeypatch.setenv("WEAVE_RUN_DIR", str(tmp_path))
+    monkeypatch.setattr(launch, "SYSTEMD_RUN_DIR", tmp_path)
+    monkeypatch.setattr(launch, "run_systemctl", systemctl)
+    monkeypatch.setattr(launch, "is_router_running", lambda: answers)
+    monkeypatch.setattr(launch, "find_db_prefix", lambda: f"{tmp_path}/")
+    assert launch.stop_units() == stops == (systemctl.call_args.args[0] == "stop")
+
+
+def test_empty_run_directory_counts_as_unset(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("WEAVE_RUN_DIR", "")
+    assert launch.get_run_directory() == "/run/weave"
 
 
 def test_router_of_systemd_is_not_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
