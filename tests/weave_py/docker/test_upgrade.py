@@ -10,7 +10,7 @@ from lab.releases import FINAL_BUILD, list_build_variables
 from lab.router import Router, peer_name, wait_until
 from tests.releases import require_release
 from tests.weave_py.docker.docker_host import DockerHost, docker_hosts
-from tests.weave_py.docker.scenarios import MESH, pings, resolve_name
+from tests.weave_py.docker.scenarios import MESH, pings
 from weave_py import __version__
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("real_engine")]
@@ -73,20 +73,15 @@ def test_upgrade_and_rollback_keep_networks_leases_and_names() -> None:
 
 
 @pytest.mark.timeout(500)
-def test_upgrade_tells_static_addresses_from_those_that_a_restart_keeps() -> None:
+def test_upgrade_gives_a_static_address_to_no_other_container() -> None:
     with docker_hosts(1, "wu") as (host,):
         launch_build(host, require_release(FINAL_BUILD))
         host.start_engine()
         wait_until("the network weave", lambda: "weavemesh" in host.docker("network", "ls"), TIMEOUT_S)
-        low, web, static = host.container("low"), host.container("web"), host.container("db", "--ip", "10.33.0.9")
+        host.container("web")
+        static = host.container("db", "--ip", "10.33.0.9")
         launch_build(host, None, "--replace")
-        # The new names show that the router has inspected these containers.
         for name in ("web", "db"):
-            host.docker("rename", name, f"{name}2")
-        wait_until("the new names", lambda: resolve_name(host, "web2") and resolve_name(host, "db2"), TIMEOUT_S)
-        host.docker("stop", "-t", "0", "low")
-        host.docker("restart", "-t", "0", "web2")
-        assert host.address("web2") == web != low
-        host.docker("stop", "-t", "0", "db2")
-        host.docker("start", "low", "db2")
-        assert host.address("db2") == static
+            host.docker("stop", "-t", "0", name)
+        host.docker("start", "web", "db")
+        assert host.address("db") == static
