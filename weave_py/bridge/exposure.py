@@ -94,6 +94,12 @@ class Exposure(Component):
         return tuple(self.records.exposed)
 
     @property
+    def has_gateway(self) -> bool:
+        """Whether an address was exposed on purpose. An upgraded IPv6-only host merely keeps its DNS address open."""
+        exposed, dns, inherited = self.records
+        return bool(exposed) and not (exposed == {dns: False} and dns in inherited and 4 not in self.families().order)
+
+    @property
     def dns_address(self) -> IPv4Interface | None:
         """The bridge's address for the DNS server, from this process or an earlier one."""
         return self.records.dns

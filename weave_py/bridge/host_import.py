@@ -73,7 +73,7 @@ def import_records(records: HostRecords, found: Evidence) -> HostRecords:
     # Weave Net and earlier releases can expose the DNS server's address without a record.
     if dns in found.present and str(dns.network) in (found.masqueraded or ()):
         return records.expose(dns, True)
-    return records.expose(dns, False) if _was_open_in_ipv6(dns, found) else records
+    return records.inherit(dns, False, is_repaired=True) if _was_open_in_ipv6(dns, found) else records
 
 
 def _is_proven(address: IPv4Interface, found: Evidence) -> bool:

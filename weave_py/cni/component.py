@@ -156,7 +156,7 @@ class Pods(Component):
         try:
             # The first pod may start as soon as the ring determines the IPv6 prefix, so this cannot wait for a poll.
             await self._exposure.sync_ipv6()
-            if self._exposure.exposed:
+            if self._exposure.has_gateway:
                 return self._exposure.exposed
             assert self._ipam is not None, "without IPAM there is no pod"
             leases = self._ipam.lookup(EXPOSED)

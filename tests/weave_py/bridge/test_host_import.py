@@ -3,12 +3,16 @@
 The ring is no input of the import; tests/e2e/test_host_import.py has its cases. Kubernetes has the role `nat`.
 """
 
+import logging
 from ipaddress import IPv4Interface, IPv6Interface
 
 import pytest
 
+from weave_py.bridge.exposure import Exposure
+from weave_py.bridge.firewall.plan import FirewallPlan
 from weave_py.bridge.host_addresses import describe_unusable
 from weave_py.bridge.host_import import Evidence, StateOrigin, import_records
+from weave_py.ipam.inet6 import Families
 from weave_py.store.host_records import HostRecords
 from weave_py.store.store import Store
 
@@ -21,9 +25,9 @@ TABLE = """
     ours      intact    nat   plain   dns   dns    -  -
     ours      flushed   nat   plain   dns   dns    -  -
     ours      rebooted  nat   plain   dns   dns    -  -
-    earlier   intact    nat   plain   dns   plain  -  -
-    earlier   flushed   nat   plain   dns   plain  -  -
-    earlier   rebooted  nat   plain   dns   plain  -  -
+    earlier   intact    nat   plain   dns   ~plain -  -
+    earlier   flushed   nat   plain   dns   ~plain -  -
+    earlier   rebooted  nat   plain   dns   ~plain -  -
     rollback  intact    nat   plain   dns   dns    -  -
     rollback  flushed   nat   plain   dns   dns    -  -
     rollback  rebooted  nat   plain   dns   dns    -  -
@@ -86,12 +90,21 @@ def test_import_gives_the_result_of_the_table_and_later_starts_keep_it(state, ke
     later = found._replace(origin=StateOrigin.OURS)
     assert import_records(records, later) == records
     assert import_records(records, later._replace(marked=[], leases={}, masqueraded=None, closed=[])) == records
-    assert describe_records(import_records(records, later._replace(present=[]))) == ("-" if "~" in result else result)
+    is_restored = "~" not in result or records.dns is not None
+    assert describe_records(import_records(records, later._replace(present=[]))) == (result if is_restored else "-")
 
 
 def test_backup_with_a_former_dns_address_does_not_expose_the_current_one():
     _, found = build_start("backup", "intact", "dns")
     assert import_records(HostRecords(dns=IPv4Interface("10.32.0.9/12")), found) == HostRecords(dns=OWN)
+
+
+@pytest.mark.parametrize(("role", "has_gateway"), [("dns6", False), ("plain", True), ("hidden", False)])
+def test_first_cni_container_exposes_an_upgraded_ipv6_only_host_unless_the_operator_has(role, has_gateway):
+    records = import_records(*build_start("earlier", "intact", role))
+    exposure = Exposure(FirewallPlan("weave"), None, None, logging.getLogger(), records=records)
+    exposure.families = lambda: Families(order=(6,))
+    assert exposure.has_gateway is has_gateway
 
 
 def test_host_that_becomes_ipv6_only_at_the_upgrade_is_not_exposed():
