@@ -95,7 +95,7 @@ def test_floating_address_that_moved_from_a_container_to_the_bridge_is_not_the_h
     monkeypatch.setattr(startup, "list_bridge_addresses", lambda bridge: [IPv4Interface("10.32.0.77/12")])
     monkeypatch.setattr(startup, "list_marked_addresses", lambda bridge: set())
     store.set_adopted_addresses({"10.32.0.77": "container"})
-    assert startup.find_own_addresses(Settings([], {}), store) == {}
+    assert startup.import_host_addresses(Settings([], {}), store, logging.getLogger()).exposed == {}
 
 
 def test_encryption_of_weave_nets_state_is_unknown(tmp_path):
