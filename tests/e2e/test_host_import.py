@@ -133,7 +133,7 @@ def test_server_keeps_its_address_among_several_after_a_loss_of_the_state():
         assert testbed.start(1, []).await_dns_address() == server
 
 
-def test_server_does_not_take_a_floating_address_that_a_start_has_found():
+def test_host_does_not_take_a_floating_address_that_a_start_has_found():
     with cluster(ipam=RANGE, dns=True) as testbed:
         router = testbed.start(1, [])
         router.stop()
@@ -142,6 +142,7 @@ def test_server_does_not_take_a_floating_address_that_a_start_has_found():
         run_ip(router.host.namespace, "address add 10.32.0.99/12 dev weave")
         router = testbed.start(1, [])
         assert router.await_dns_address() == "10.32.0.1"
+        assert router.weave("expose").split() == ["10.32.0.1"]
         run_ip(router.host.namespace, "address del 10.32.0.99/12 dev weave")
         wait_until("its lease ends", lambda: router.list_allocations() == {"weave:expose": ["10.32.0.1/12"]}, 60)
         assert addresses(router.host.namespace, "weave") == {"10.32.0.1/12"}

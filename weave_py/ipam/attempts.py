@@ -121,10 +121,10 @@ class Attempts:
 
     def _try_allocate(self, operation: Allocate) -> Outcome:
         ident, subnet, ledger = operation.ident, operation.subnet, self._ledger
-        for cidr in () if operation.additional else ledger.leases.get(ident):
+        for cidr in ledger.leases.get(ident):
             # A lease of a wider subnet may be this one's network or broadcast address.
             is_usable = cidr.prefix_len >= subnet.prefix_len or subnet.hosts.contains(int(cidr.addr))
-            if subnet.contains(cidr.addr) and is_usable:
+            if subnet.contains(cidr.addr) and is_usable and cidr.addr not in operation.ignored:
                 self._containers.mark_alive(ident)
                 return Done(Cidr(cidr.addr, subnet.prefix_len))
         if not subnet.overlaps(self._universe):

@@ -4,11 +4,12 @@ Each operation gets one `Completion`, at once or much later. Effects are carried
 caused them are durable.
 """
 
+from collections.abc import Collection
 from dataclasses import dataclass
 from typing import NamedTuple
 
 from mesh.base.names import PeerName
-from weave_py.ipam.interfaces import Cidr, IpamError
+from weave_py.ipam.interfaces import Address, Cidr, IpamError
 from weave_py.ipam.ranges import Range, Subnet
 from weave_py.ipam.wire import MessageKind
 
@@ -47,7 +48,7 @@ class Allocate:
     """Lease any free address of a subnet; one in the ranges `avoid` only if this peer has no other.
 
     It is the lowest, as in Weave Net, or with `longest_free` the one that has been free for longest.
-    A lease that the identifier already has in the subnet is returned instead, unless this one is `additional`.
+    A lease that the identifier already has in the subnet is returned instead, unless its address is `ignored`.
     """
 
     ident: str
@@ -55,7 +56,7 @@ class Allocate:
     is_container: bool = False
     avoid: tuple[Range, ...] = ()
     longest_free: bool = False
-    additional: bool = False
+    ignored: Collection[Address] = ()
 
     def cancel_message(self) -> str:
         return f"Allocate request for {self.ident} cancelled"

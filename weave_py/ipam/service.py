@@ -88,6 +88,8 @@ class Ipam:
         self.is_bound: IsBound = lambda address, requester: False
         # Returns the holder, if any, that gives up an address when this identifier claims it.
         self.find_yielding_holder: Callable[[str, Address], str | None] = lambda ident, address: None
+        # Returns the addresses that an identifier holds for another program. An allocation does not return them.
+        self.list_floating: Callable[[str, Subnet], Collection[Address]] = lambda ident, subnet: ()
         self._ourself = name
         self._peer_removed = peer_removed
         self._released = released
@@ -185,7 +187,6 @@ class Ipam:
         is_container: bool = False,
         avoid: tuple[Range, ...] = (),
         longest_free: bool = False,
-        additional: bool = False,
         timeout: float | None = None,
     ) -> Cidr:
         """Allocate an address of a subnet durably. Waits without limit, or at most `timeout` seconds.
@@ -193,7 +194,9 @@ class Ipam:
         Raises IpamError; Unavailable, with the reason, after `timeout` or if this router has left the ring.
         """
         subnet = subnet or self.default_subnet
-        operation = operations.Allocate(ident, subnet, is_container, avoid, longest_free, additional)
+        operation = operations.Allocate(
+            ident, subnet, is_container, avoid, longest_free, self.list_floating(ident, subnet)
+        )
         value = await self._run_operation(operation, self._allocator.allocate, timeout)
         assert value is not None, "an allocation is answered with an address"
         return value

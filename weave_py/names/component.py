@@ -21,7 +21,6 @@ from mesh.base.names import PeerName, format_peer_name
 from mesh.router import Router
 from weave_py.addresses.component import IpamComponent
 from weave_py.bridge.exposure import Exposure
-from weave_py.bridge.host_addresses import select_dns_leases
 from weave_py.bridge.host_model import HostModel
 from weave_py.bridge.ports.discovery import EXPOSED
 from weave_py.config.settings import Settings
@@ -189,9 +188,9 @@ class DnsComponent(Component):
             return
         if not ipam.service.ready:
             return
-        held = [IPv4Interface(str(cidr)) for cidr in ipam.service.lookup(EXPOSED)]
-        if not (leases := select_dns_leases(self._exposure.records, held)):
-            leases = [IPv4Interface(str(await ipam.service.allocate(EXPOSED, additional=bool(held))))]
+        floating = ipam.service.list_floating(EXPOSED, ipam.service.default_subnet)
+        held = [cidr for cidr in ipam.service.lookup(EXPOSED) if cidr.addr not in floating]
+        leases = [IPv4Interface(str(cidr)) for cidr in held or [await ipam.service.allocate(EXPOSED)]]
         previous, subnet_bits = self._exposure.dns_address, ipam.service.default_subnet.prefix_len
         address = self._exposure.choose_dns_address(leases, subnet_bits)
         await self._move_server(ipam, address)
