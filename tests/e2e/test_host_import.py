@@ -158,3 +158,19 @@ def test_found_address_with_another_local_holder_stays_unless_a_container_has_it
         router = testbed.start(1, [])
         wait_until("the duplicate is removed", lambda: f"Took {used}" in router.log, 60)
         assert addresses(router.host.namespace, "weave") == {reserved}
+
+
+def test_backup_restores_no_host_address_that_an_ipv6_only_container_has():
+    flags, cidr = ("--ipalloc-range6", "auto", "--ip-families", "6"), "10.33.0.1/24"
+    with cluster(ipam=RANGE) as testbed:
+        router = testbed.start(1, [], *flags)
+        router.weave("expose", cidr)
+        router.stop()
+        state = router.directory / "weavedata.sqlite"
+        backup = state.read_bytes()
+        router = testbed.start(1, [], *flags)
+        router.weave("hide", cidr)
+        container = testbed.attach(1, cidr).namespace
+        router.stop()
+        state.write_bytes(backup)
+        assert testbed.start(1, [], *flags).list_allocations() == {container: [cidr]}

@@ -12,7 +12,7 @@ import contextlib
 import hashlib
 import logging
 from collections.abc import Sequence
-from ipaddress import IPv4Address, IPv4Interface
+from ipaddress import IPv4Address, IPv4Interface, ip_interface
 from pathlib import Path
 from typing import NamedTuple
 
@@ -28,6 +28,7 @@ from weave_py.bridge.host_addresses import select_derived
 from weave_py.bridge.host_import import Evidence, StateOrigin, import_records
 from weave_py.bridge.ports.discovery import EXPOSED
 from weave_py.config.settings import Settings
+from weave_py.ipam.inet6 import ring_cidrs
 from weave_py.store import last_start
 from weave_py.store.events import read_last_links
 from weave_py.store.host_records import HostRecords
@@ -174,7 +175,11 @@ def discard_reused_addresses(settings: Settings, store: Store, log: logging.Logg
         return
     try:
         containers = list_peer_addresses(settings.bridge)
-        reused = missing & {address.cidr.ip for container in containers for address in container if address.on_bridge}
+        in_use = [str(address.cidr) for container in containers for address in container if address.on_bridge]
+        if settings.ipalloc_range is not None:
+            # A container may have only the derived IPv6 address.
+            in_use = ring_cidrs(in_use, settings.ipalloc_range)
+        reused = missing & {ip_interface(cidr).ip for cidr in in_use}
         if reused:
             store.forget_host_addresses(lambda number: IPv4Address(number) in reused)
     except (OSError, StoreError) as error:
