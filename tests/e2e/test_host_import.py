@@ -130,7 +130,9 @@ def test_server_keeps_its_address_among_several_after_a_loss_of_the_state():
         testbed.start(1, []).stop()
         for path in router.directory.glob("weavedata.*"):
             path.unlink()
-        assert testbed.start(1, []).await_dns_address() == server
+        router = testbed.start(1, [])
+        assert router.await_dns_address() == server
+        assert router.report()["Exposure"]["Addresses"] == [{"Address": "10.32.0.50/12", "Masquerade": True}]
 
 
 def test_host_does_not_take_a_floating_address_that_a_start_has_found():

@@ -5,7 +5,7 @@ is never inferred again. Only an address that no record exposes is judged, by th
 
     evidence                                                            result
     none that it is the host's (`_is_own`)                              another program's: no record
-    the previous rules close its network                                the DNS server's, if that has no other
+    the previous rules close its network, or hold it only for DNS       the DNS server's, if that has no other
     our mark and the previous rules; the state was lost or is old       exposed, with NAT as in those rules
     the previous rules                                                  inherited, with NAT as in those rules
     no rules                                                            inherited, with NAT, the default of `expose`
@@ -35,7 +35,8 @@ class Evidence(NamedTuple):
 
     `leases`: those of `weave:expose`, each with whether it was requested; None without IPAM. `reserved`: the addresses
     that are known to be other programs'. `masqueraded` and `closed`: networks in the previous router's rules; the
-    former is None if those are gone. `serving_dns`: their DNS address, if its network is exposed.
+    former is None if those are gone. `serving_dns`: their DNS address, if its network is exposed, with whether it is
+    exposed itself.
     """
 
     origin: StateOrigin
@@ -47,7 +48,7 @@ class Evidence(NamedTuple):
     masqueraded: Collection[str] | None
     closed: Collection[str]
     is_ipv6_only: bool
-    serving_dns: Collection[str] = ()
+    serving_dns: Mapping[str, bool] = {}
 
 
 def import_records(records: HostRecords, found: Evidence) -> HostRecords:
@@ -58,7 +59,8 @@ def import_records(records: HostRecords, found: Evidence) -> HostRecords:
     own = [address for address in unrecorded if _is_own(address, records, found)]
     for address in sorted(own, key=lambda address: not _is_proven(address, found)):
         masquerade = found.masqueraded is None or str(address.network) in found.masqueraded
-        if str(address.network) in found.closed and not masquerade:
+        is_closed = str(address.network) in found.closed and not masquerade
+        if is_closed or found.serving_dns.get(str(address)) is False:
             records = records if records.dns in found.present else records._replace(dns=address)
         elif address in found.marked and found.masqueraded is not None and found.origin is not StateOrigin.NEW:
             records = records.expose(address, masquerade)

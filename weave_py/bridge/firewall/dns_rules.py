@@ -10,8 +10,8 @@ from weave_py.bridge.firewall.plan import FirewallPlan, PlannedRule
 
 # The comment of the rule that closes the host to a network.
 UNEXPOSED = "{} is not exposed"
-# The comment of the rule that names the DNS server's address in an exposed network.
-SERVES_DNS = "{} serves DNS"
+# The comment of the rule that names the DNS server's address in an exposed network, by whether it is exposed itself.
+SERVES_DNS = {True: "{} serves DNS", False: "{} is held for DNS"}
 _DNS_PORT = 53
 _LINK_LOCAL = "fe80::/10"
 # Unlike ARP, neighbour discovery passes the input hook (RFC 4861). IPv6 also depends on path MTU discovery (RFC 8201).
@@ -25,7 +25,8 @@ def filter_input(plan: FirewallPlan) -> Iterator[PlannedRule]:
     if plan.dns_only is not None and plan.dns_only not in dict(closed):
         # It changes no verdict, but tells a start without the state which address containers query.
         to_port = (nf.ip_destination(str(plan.dns_only.ip)), nf.destination_port(nf.TransportProtocol.UDP, _DNS_PORT))
-        yield PlannedRule(SERVES_DNS.format(plan.dns_only), (from_bridge, *to_port, nf.accept()))
+        comment = SERVES_DNS[plan.dns_only in (plan.exposed or {})].format(plan.dns_only)
+        yield PlannedRule(comment, (from_bridge, *to_port, nf.accept()))
     for name, kind in _REQUIRED_ICMPV6.items() if closed else ():
         yield PlannedRule(name, (from_bridge, nf.icmp(6, kind), nf.accept()))
     for address, exposed in closed:

@@ -168,7 +168,8 @@ class InstalledExposure(NamedTuple):
 
     masqueraded: set[str] | None
     closed: set[str]
-    serving_dns: set[str]
+    # With whether the address is exposed itself.
+    serving_dns: dict[str, bool]
 
 
 def read_exposure() -> InstalledExposure:
@@ -185,7 +186,8 @@ def read_exposure() -> InstalledExposure:
         return {net for comment in comments if comment == template.format(net := comment.partition(" ")[0])}
 
     masqueraded = select_networks(nat_rules.MASQUERADED) if comments else None
-    return InstalledExposure(masqueraded, select_networks(dns_rules.UNEXPOSED), select_networks(dns_rules.SERVES_DNS))
+    serving_dns = {cidr: exposed for exposed, text in dns_rules.SERVES_DNS.items() for cidr in select_networks(text)}
+    return InstalledExposure(masqueraded, select_networks(dns_rules.UNEXPOSED), serving_dns)
 
 
 def has_rules() -> bool:
