@@ -233,3 +233,14 @@ def test_server_address_is_exposed_after_a_hand_back_if_weave_net_exposed_it(is_
             for command in ("-N WEAVE", f"-A WEAVE -s {RANGE} ! -d {RANGE} -j MASQUERADE"):
                 run(*inside(router.host.namespace, "iptables", "-t", "nat", *command.split()))
         assert bool(testbed.start(1, []).report()["Exposure"]["Addresses"]) == is_exposed
+
+
+def test_dropped_ring_leaves_the_hosts_name_outside_the_range() -> None:
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        router = testbed.start(1, [])
+        router.await_ring()
+        router.await_dns_address()
+        router.weave("expose", "192.168.7.1/24", "-h", "gateway")
+        router.request_ok("DELETE", "/ring")
+        assert router.list_allocations() == {"weave:expose": ["192.168.7.1/24"]}
+        assert "gateway" in router.get("/status/dns")

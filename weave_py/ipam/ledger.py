@@ -240,7 +240,7 @@ class Ledger:
             self.transfer(self._ourself, heir)
 
     def drop_ring(self, spare: str | None) -> None:
-        """Forget the ring and the addresses of `spare`. Raises IpamError if any other holder has an address."""
+        """Forget the ring and the addresses that `spare` has in it. Raises IpamError if another holder has one."""
         in_use = [
             f"{cidr.addr} ({ident})"
             for ident, lease in self.leases.owned.items()
@@ -251,7 +251,9 @@ class Ledger:
             more = f" and {len(in_use) - 8} more" if len(in_use) > 8 else ""
             raise IpamError(f"the ring cannot be discarded, its addresses are in use: {', '.join(in_use[:8])}{more}")
         if spare is not None:
-            self.drop(spare)
+            for cidr in self.leases.get(spare):
+                if self.universe.contains(cidr.addr):
+                    self.release(spare, cidr.addr)
         self._disputes.clear()
         self.ring, self._rejoins = Ring(self.universe), True
         self._sync_space()
