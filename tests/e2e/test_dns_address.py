@@ -4,11 +4,12 @@ import contextlib
 import os
 import shutil
 import signal
+import socket
 
 import pytest
 
 from lab.net import inside, run, run_ip
-from lab.router import RANGE, peer_name, wait_until
+from lab.router import RANGE, peer_name, socket_in, wait_until
 from lab.traffic import lookup, ping
 from tests.clusters import cluster, mesh_links
 from tests.namespaces import within
@@ -244,3 +245,13 @@ def test_dropped_ring_leaves_the_hosts_name_outside_the_range() -> None:
         router.request_ok("DELETE", "/ring")
         assert router.list_allocations() == {"weave:expose": ["192.168.7.1/24"]}
         assert "gateway" in router.get("/status/dns")
+
+
+def test_missing_address_is_explained_by_a_port_in_use() -> None:
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        with socket_in(testbed.underlay.host(1).namespace, socket.SOCK_DGRAM) as rival:
+            rival.bind(("0.0.0.0", 53))
+            router = testbed.start(1, [])
+            router.await_ring()
+            wait_until("the reason", lambda: "already in use" in router.get("/dns-address"), 30)
+        assert router.await_dns_address() == "10.32.0.1"

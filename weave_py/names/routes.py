@@ -41,7 +41,8 @@ class _DnsHandlers:
     def _require_address(self) -> tuple[str, int]:
         if self._names.address is None:
             self._on_missing_address()
-            raise HttpError(503, "names are not served yet: the name server needs an address from the ring")
+            reason = self._names.listen_error or "the name server needs an address from the ring"
+            raise HttpError(503, f"names are not served yet: {reason}")
         return self._names.address
 
     async def list_records(self, request: Request) -> Response:
