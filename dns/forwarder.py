@@ -65,6 +65,7 @@ _FORWARDED_FLAGS = RECURSION_DESIRED | AUTHENTIC_DATA | CHECKING_DISABLED
 _ID_AND_FLAGS = struct.Struct(">HH")
 _RANDOM_IDS = struct.Struct("256H")
 _COUNTS_EDNS, _COUNTS = b"\0\1\0\0\0\0\0\1", b"\0\1\0\0\0\0\0\0"
+_NO_ANSWERS = b"\0\0"
 _OPT, _OPT_DO = encode_opt(False), encode_opt(True)
 BUCKETS_S = (0.002, 0.01, 0.05, 0.2, 1.0, 5.0)
 
@@ -86,7 +87,8 @@ class Upstream(Protocol):
 class _Resolution:
     """The work on one question. `outstanding`: the servers that have not responded, by query ID.
 
-    `rejected_edns`: the servers that rejected its OPT record. `rcode`: what clients get if no server resolves it.
+    `rejected_edns`: the servers that rejected its OPT record. `referred`: those that sent only a referral.
+    `rcode`: what clients get if no server resolves it.
     """
 
     key: bytes
@@ -99,6 +101,7 @@ class _Resolution:
     transmissions: int = 0
     tcp_exchanges: int = 0
     rejected_edns: tuple[UpstreamServer, ...] = ()
+    referred: tuple[UpstreamServer, ...] = ()
     rcode: int = SERVFAIL
 
     @property
@@ -363,6 +366,10 @@ class QueryForwarder:
             if self._resolutions.get(resolution.key) is not resolution:
                 return
             if message is None or not _matches_query(message, query_id, resolution.query):
+                if truncated[6:8] == _NO_ANSWERS and resolution.has_other_servers:
+                    self._counts["upstream-failures"] += 1
+                    self._fail_over(resolution)
+                    return
                 message = truncated
             self._charge(client, len(message))
             self._handle_response(resolution, server, message, self._now())
@@ -391,10 +398,13 @@ class QueryForwarder:
                     return
             self._fail_over(resolution)
             return
-        if _declines_recursion(message, response, resolution.query) and resolution.has_other_servers:
-            self._counts["upstream-failures"] += 1
-            self._fail_over(resolution)
-            return
+        if _declines_recursion(message, response, resolution.query):
+            resolution.referred += (server,)
+            # If another server fails, clients must get its error, after which they try again.
+            if any(other not in resolution.referred for other in resolution.servers):
+                self._counts["upstream-failures"] += 1
+                self._fail_over(resolution)
+                return
         if server in resolution.rejected_edns:
             # Only this success shows that the server rejected EDNS and not the question.
             self._no_edns_until[server] = now + _NO_EDNS_S

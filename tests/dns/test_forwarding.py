@@ -86,6 +86,23 @@ def test_referral_does_not_preempt_a_slow_server() -> None:
     assert texts(client.reply) == ["10.1.2.3"]
 
 
+def test_referral_does_not_hide_an_earlier_failure() -> None:
+    net = ForwarderHarness(ONE, TWO)
+    client = net.ask()
+    net.answer(rcode=2)
+    net.receive(bytes(net.take()[1].reply(aa=0, ra=0).pack()))
+    assert client.reply.header.rcode == 2
+
+
+def test_empty_truncated_response_fails_over_when_tcp_fails() -> None:
+    net = ForwarderHarness(ONE, TWO)
+    client = net.ask()
+    net.answer(tc=1)
+    net.tcp.pop()[2](None)
+    net.answer("a.example.com 60 A 10.1.2.3")
+    assert texts(client.reply) == ["10.1.2.3"]
+
+
 def test_client_gets_the_error_when_all_servers_fail() -> None:
     net = ForwarderHarness(ONE, TWO)
     client = net.ask()
