@@ -119,14 +119,14 @@ def router() -> Iterator[Router]:
         yield made.start(1, [], "--socket", str(made.directory / "h1/weaver.sock"), "--ipalloc-range6", "fd12::/64")
 
 
-def call_plugin(router: Router, document: dict[str, Any], *arguments: str) -> Any:
+def call_plugin(router: Router, document: dict[str, Any], *arguments: str, warning: str = "") -> Any:
     """The plugin's output, which has the key `error` if the call failed."""
     variables = (f"WEAVE_CNI_SOCKET={router.directory}/weaver.sock", f"WEAVE_CNI_SPOOL={router.directory}/cni")
     command = inside(
         router.host.namespace, "env", *variables, sys.executable, "-m", "weave_py.cli.netavark", *arguments
     )
     done = subprocess.run(command, input=json.dumps(document), capture_output=True, text=True, timeout=300, check=False)
-    assert done.stderr == ""
+    assert warning in done.stderr if warning else done.stderr == ""
     return json.loads(done.stdout or "{}")
 
 
@@ -250,6 +250,21 @@ def test_container_joins_and_leaves_networks_with_their_own_subnets(router: Rout
         wait_until("its addresses are free", lambda: netns_name not in router.get("/ip"), 30)
 
 
+@pytest.mark.parametrize(("families", "kind"), [("4,6", "A"), ("6", "AAAA")])
+def test_subnet_outside_the_default_one_is_exposed_unless_it_is_isolated(families: str, kind: str) -> None:
+    with cluster(ipam=RANGE, dns=True) as made:
+        flags = ("--ipalloc-default-subnet=10.32.0.0/16", "--ipalloc-range6=fd12::/64", f"--ip-families={families}")
+        router = made.start(1, [], "--socket", str(made.directory / "h1/weaver.sock"), *flags)
+        network = create_network({**NETWORK, "subnets": [SUBNET]})
+        for fields in ({"internal": True}, {"ipam_options": {"driver": "weave", "options_checked": "true"}}):
+            with namespace() as netns_name:
+                request, path = make_request({**network, **fields}), str(NETNS / netns_name)
+                result = call_plugin(router, request, "setup", path, warning="'weave expose net:10.40.0.0/24'")
+                assert "error" not in result and len(router.report()["Exposure"]["Addresses"]) == 1
+        with attach(router, {"subnets": [SUBNET]}, "web") as (netns_name, result):
+            assert lookup(netns_name, "web.weave.local", result["dns_server_ips"][0], kind=kind)
+
+
 def test_further_network_without_ipv4_gets_an_alias_of_the_name_server() -> None:
     with cluster(ipam=RANGE, dns=True) as made, namespace() as netns_name:
         flags = ("--ipalloc-range6", "fd12::/64", "--ip-families", "6")
@@ -290,7 +305,7 @@ def test_subnet_outside_the_range_serves_static_addresses(router: Router, monkey
     assert f"{RANGE}: give each container an --ip" in capsys.readouterr().err
     request = make_request(network, static_ips=["10.2.0.5"])
     with namespace() as netns_name:
-        result = call_plugin(router, request, "setup", str(NETNS / netns_name))
+        result = call_plugin(router, request, "setup", str(NETNS / netns_name), warning="unable to expose 10.2.")
         call_plugin(router, request, "teardown", str(NETNS / netns_name))
     assert {"ipnet": "10.2.0.5/24"} in result["interfaces"]["eth0"]["subnets"]
 
