@@ -19,6 +19,7 @@ from weave_py.docker.plugin import DRIVERS, MESH_DRIVER
 from weave_py.docker.problems import DOCKER_NETWORK_REFUSED
 from weave_py.docker.reservations import AUXILIARY, GATEWAY, Reservation, Reservations
 from weave_py.docker.timing import TIMING
+from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import Address, IpamError
 from weave_py.ipam.service import Ipam
 from weave_py.runtime.problems import Problem
@@ -163,7 +164,10 @@ class NetworkReconciler:
 
     async def _create_default(self, engine: Engine, prefix: IPv6Network | None) -> None:
         """Create the network with an explicit subnet, as Weave Net does, because `--ip` is refused without one."""
-        subnets = [{"Subnet": str(subnet)} for subnet in (self._subnet, prefix) if subnet is not None]
+        subnets = [{"Subnet": self._subnet}]
+        # The whole prefix would overlap every other network, and the engine would let no container join both.
+        if derived := Families(prefix).derive_ipv6(ip_interface(self._subnet)):
+            subnets.append({"Subnet": str(derived.network)})
         await engine.create_network(
             {
                 "Name": NETWORK,

@@ -84,6 +84,12 @@ async def test_unused_network_gets_ipv6_when_the_prefix_is_known(engine):
         await until(lambda: [each["EnableIPv6"] for each in engine.networks] == [True] and not findings(keeper))
 
 
+async def test_network_gets_the_ipv6_subnet_of_its_ipv4_subnet(engine):
+    async with keeping(engine, prefix=lambda: PREFIX):
+        await until(lambda: engine.networks)
+    assert engine.networks[0]["IPAM"]["Config"] == [{"Subnet": "10.32.0.0/12"}, {"Subnet": "fd12::a20:0/108"}]
+
+
 async def test_used_network_without_ipv6_stays_and_is_a_finding(engine):
     known = [None]
     async with keeping(engine, prefix=lambda: known[-1], prefix_pending=True) as (keeper, _):
