@@ -23,6 +23,7 @@ from weave_py.console.client import (
     call_router,
     find_api_address,
     get_run_directory,
+    is_other_router_selected,
     is_router_running,
 )
 from weave_py.console.terminal import print_hint
@@ -331,7 +332,21 @@ def _show_progress(text: str) -> None:
 
 
 def check_stoppable() -> None:
-    """Raise CliError if a router runs that `stop_router` could not stop."""
+    """Raise CliError unless `stop_router` would stop the router that answers. Call this before changing anything."""
+    _read_port()
+    _check_started_here()
+    if is_other_router_selected():
+        raise CliError(f"WEAVE_HTTP_ADDR={find_api_address()} is not this host's router: unset it, or run this there")
+
+
+def _read_port() -> int:
+    port = os.environ.get("WEAVE_PORT") or str(DEFAULT_PORT)
+    if not re.fullmatch(r"\+?[0-9]{1,5}", port) or int(port) > _MAX_PORT:
+        raise CliError(f"WEAVE_PORT: expected a port number, got {port!r}")
+    return int(port)
+
+
+def _check_started_here() -> None:
     if _read_router_pid() is None and not (is_unit_active() and _is_service_selected()) and is_router_running():
         remedy = "stop it where it was started"
         raise CliError(f"a router answers at {find_api_address()}, but 'weave launch' did not start it: {remedy}")
@@ -342,21 +357,19 @@ def stop_router() -> None:
     # Imported first, because containers on other hosts are unreachable until the next router has started.
     from linux.netlink.conntrack import delete_udp_entries
 
-    port = os.environ.get("WEAVE_PORT") or str(DEFAULT_PORT)
-    if not re.fullmatch(r"\+?[0-9]{1,5}", port) or int(port) > _MAX_PORT:
-        raise CliError(f"WEAVE_PORT: expected a port number, got {port!r}")
+    port = _read_port()
     if (pid := _read_router_pid()) is not None:
         # A service that fails because this router runs would take its place.
         if is_unit_restarting():
             stop_units()
         _terminate_process(pid)
     else:
-        check_stoppable()
+        _check_started_here()
         remove_stale_pid_file()
         if not stop_units():
             print("Weave is not running (ignore on Kubernetes).", file=sys.stderr)
             return
-    delete_udp_entries(int(port))
+    delete_udp_entries(port)
 
 
 def stop_units() -> bool:

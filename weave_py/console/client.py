@@ -56,11 +56,19 @@ def find_password_address() -> str:
     """Like `find_api_address`, but prefer the same router's unix socket: in a pod, TCP cannot change a password."""
     address = find_api_address()
     local = "" if address.startswith("/") else _find_local_socket(os.environ.get("WEAVE_SOCKET", ""))
-    if not local:
-        return address
-    # The address may lead to another router, through a port forward.
-    names = {call_router("GET", build_path("report", format="{{.Router.Name}}"), address=at) for at in (address, local)}
-    return local if len(names) == 1 else address
+    return local if local and _is_same_router(address, local) else address
+
+
+def is_other_router_selected() -> bool:
+    """Whether WEAVE_HTTP_ADDR leads to another router than the one in the run directory. Raises CliError."""
+    address, local = find_api_address(), _find_local_socket()
+    return local not in ("", address) and is_router_running() and not _is_same_router(address, local)
+
+
+def _is_same_router(*addresses: str) -> bool:
+    """Compare the peer names, since even a loopback address may lead to another host, through a port forward."""
+    path = build_path("report", format="{{.Router.Name}}")
+    return len({call_router("GET", path, address=at) for at in addresses}) == 1
 
 
 def get_run_directory() -> str:

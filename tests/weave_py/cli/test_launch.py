@@ -11,7 +11,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from lab.router import wait_until
+from lab.router import RANGE, wait_until
+from tests.clusters import cluster
 from tests.namespaces import namespace, run
 from tests.weave_py.bridge.iptables import NATIVE, iptables, works
 from tests.weave_py.bridge.views import links, ruleset
@@ -136,6 +137,19 @@ def test_launch_names_the_variable_that_is_wrong(
     monkeypatch.setattr(launch, "_lock_run_dir", lambda: pytest.fail("the flags were accepted"))
     assert main.run(["launch", flag]) == 1
     assert capsys.readouterr().err.startswith(message)
+
+
+def test_reset_changes_nothing_if_it_would_not_stop_the_router_that_answers(site: Site) -> None:
+    assert site.launch()[0] == site.weave("prime")[0] == 0
+    with cluster(ipam=RANGE) as made:
+        address = str(made.directory / "h1/weaver.sock")
+        made.start(1, [], "--socket", address)
+        for name, value in (("WEAVE_PORT", "x"), ("WEAVE_HTTP_ADDR", address)):
+            for command in (["reset"], ["stop", "--hand-back"]):
+                code, _, errors = site.weave(*command, **{name: value})
+                assert code == 1 and errors.startswith(name)
+    assert site.weave("expose")[0] == 0
+    assert site.weave("reset", WEAVE_HTTP_ADDR="127.0.0.1:6784") == (0, "", "")
 
 
 def test_stop_refuses_an_invalid_port(site: Site) -> None:
