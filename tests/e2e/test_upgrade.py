@@ -189,7 +189,8 @@ def describe_state(router: Router) -> dict[str, Any]:
         "leases": router.list_allocations(),
         "names": sorted(router.get("/status/dns").splitlines()),
         "name server": router.await_dns_address(),
-        "state file": report["State"],
+        # Earlier releases lack this field.
+        "state file": {"Unlinked": False} | report["State"],
     }
 
 
@@ -232,6 +233,8 @@ def is_caching(router: Router) -> bool:
         pytest.param(FINAL_BUILD, None, id=f"{FINAL_BUILD}-fastdp"),
         pytest.param(EARLY_BUILD, "secret", id=f"{EARLY_BUILD}-encrypted-sleeve", marks=pytest.mark.long),
         pytest.param(FINAL_BUILD, "secret", id=f"{FINAL_BUILD}-encrypted-sleeve"),
+        pytest.param(FAST_PATH_BUILD, None, id=f"{FAST_PATH_BUILD}-fastdp", marks=pytest.mark.long),
+        pytest.param(FAST_PATH_BUILD, "secret", id=f"{FAST_PATH_BUILD}-encrypted-sleeve", marks=pytest.mark.long),
     ],
 )
 def test_rolling_upgrade_and_rollback_keep_traffic_and_state(release: str, password: str | None) -> None:
