@@ -250,9 +250,10 @@ def test_rolling_upgrade_and_rollback_keep_traffic_and_state(release: str, passw
         def await_version(version: str) -> None:
             await_each(testbed, f"all run {version}", lambda router: router.report()["Version"] == version)
 
-        await_version("0.1.0")
+        earlier_version = "0.2.0" if release == FAST_PATH_BUILD else "0.1.0"
+        await_version(earlier_version)
         with mesh.expect_unbroken_connections():
-            for build, version in ((None, __version__), (earlier, "0.1.0")):
+            for build, version in ((None, __version__), (earlier, earlier_version)):
                 for number in HOSTS:
                     with mesh.expect_replies(number), mesh.expect_same_state(number):
                         mesh.change_release(number, build)
