@@ -201,6 +201,12 @@ def test_each_path_is_used_and_counts_in_the_links_traffic(lab, path, version):
         assert 50 <= frames < 75 and 50 * 1042 <= size < 55 * 1062
 
 
+def count_empty_segments(sock):
+    """Count the segments without payload that a socket has sent. Their number depends on its timers."""
+    segs_out, data_segs_out = struct.unpack("136xI16xI", sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 160))
+    return segs_out - data_segs_out
+
+
 def test_segments_that_the_underlay_splits_and_merges_arrive_intact(lab):
     lab.choose_path("encapsulation")
     client, server = lab.connect(TCP)
@@ -208,12 +214,13 @@ def test_segments_that_the_underlay_splits_and_merges_arrive_intact(lab):
     switch = inside(lab.underlay.switch, "ethtool", "-K", "p2")
     for command in ((*sender, "tx-udp_tnl-segmentation", "off"), (*switch, "tso", "off"), (*receiver, "gro", "on")):
         run(*command)
+    before = count_empty_segments(client)
     with lab.count(2) as counts:
         transfer(client, server, 1_000_000)
     for command in ((*sender, "tx-udp_tnl-segmentation", "on"), (*switch, "tso", "on"), (*receiver, "gro", "off")):
         run(*command)
-    # The client may still have owed one acknowledgement.
-    assert (counts["decapsulated"] > 1) == has_feature(lab, KernelFeature.DECAPSULATE_GSO)
+    empty = count_empty_segments(client) - before
+    assert (counts["decapsulated"] > empty) == has_feature(lab, KernelFeature.DECAPSULATE_GSO)
 
 
 def test_kernel_that_cannot_decapsulate_gso_decapsulates_only_the_acknowledgements_of_tcp(lab):
@@ -221,6 +228,7 @@ def test_kernel_that_cannot_decapsulate_gso_decapsulates_only_the_acknowledgemen
     client, server = lab.connect(TCP)
     for node in lab.nodes.values():
         node.offload._change_settings(lambda old: old._replace(decapsulate_gso=False))
+    before = count_empty_segments(client)
     with lab.count(1) as sender, lab.count(2) as receiver:
         transfer(client, server, 200_000)
         transfer(client, server, 1)
@@ -228,8 +236,8 @@ def test_kernel_that_cannot_decapsulate_gso_decapsulates_only_the_acknowledgemen
         assert server.recv(1) == b""
     for node in lab.nodes.values():
         node.attach_programs()
-    # The client may still have owed one acknowledgement.
-    assert sender["decapsulated"] > 1 >= receiver["decapsulated"]
+    assert sender["decapsulated"] > 1
+    assert receiver["decapsulated"] <= count_empty_segments(client) - before
 
 
 def run_with_complete_checksum(node, program, interface, frame):
