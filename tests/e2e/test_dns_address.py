@@ -181,6 +181,8 @@ def test_inherited_address_stays_exposed_after_the_server_has_taken_it(evidence:
     with cluster(ipam=RANGE, dns=True) as testbed:
         namespace, cidr = testbed.underlay.host(1).namespace, "10.32.0.9/12"
         run_ip(namespace, "link add weave type bridge", f"address add {cidr} dev weave")
+        for rule in ("-N WEAVE", f"-A WEAVE -s {RANGE} ! -d {RANGE} -j MASQUERADE"):
+            run(*inside(namespace, "iptables-nft", "-t", "nat", *rule.split()))
         router = testbed.start(1, [])
         assert router.await_dns_address() == "10.32.0.9"
         router.stop()

@@ -135,19 +135,40 @@ def test_server_keeps_its_address_among_several_after_a_loss_of_the_state():
         assert router.report()["Exposure"]["Addresses"] == [{"Address": "10.32.0.50/12", "Masquerade": True}]
 
 
-def test_host_does_not_take_a_floating_address_that_a_start_has_found():
+@pytest.mark.parametrize("has_rules", [True, False])
+def test_host_does_not_take_a_floating_address_that_a_start_has_found(has_rules):
     with cluster(ipam=RANGE, dns=True) as testbed:
         router = testbed.start(1, [])
         router.stop()
         for path in router.directory.glob("weavedata.*"):
             path.unlink()
-        run_ip(router.host.namespace, "address add 10.32.0.99/12 dev weave")
+        run_ip(router.host.namespace, "address flush dev weave", "address add 10.32.0.99/12 dev weave")
+        run(*inside(router.host.namespace, "nft", "flush", "ruleset"))
+        if has_rules:
+            run(*inside(router.host.namespace, "iptables-nft", "-t", "nat", "-N", "WEAVE"))
         router = testbed.start(1, [])
         assert router.await_dns_address() == "10.32.0.1"
         assert router.weave("expose").split() == ["10.32.0.1"]
         run_ip(router.host.namespace, "address del 10.32.0.99/12 dev weave")
         wait_until("its lease ends", lambda: router.list_allocations() == {"weave:expose": ["10.32.0.1/12"]}, 60)
         assert addresses(router.host.namespace, "weave") == {"10.32.0.1/12"}
+
+
+def test_floating_address_that_weave_net_has_claimed_leaves_with_its_lease():
+    with cluster(ipam=RANGE) as testbed:
+        router = testbed.start(1, [])
+        namespace, floating = router.host.namespace, router.allocate("weave:expose")
+        router.stop()
+        router.weave("hand-back", "--db-prefix", str(router.directory / "weave"))
+        run(*inside(namespace, "iptables-nft", "-t", "nat", "-N", "WEAVE"))
+        run_ip(namespace, f"address add {floating} dev weave")
+        router = testbed.start(1, [])
+        own = f"{router.weave('expose').strip()}/12"
+        assert own != floating
+        run(*inside(namespace, "sysctl", "net.ipv4.conf.weave.promote_secondaries=1"))
+        run_ip(namespace, f"address del {floating} dev weave")
+        wait_until("its lease ends", lambda: router.list_allocations() == {"weave:expose": [own]}, 60)
+        assert addresses(namespace, "weave") == {own}
 
 
 def test_found_address_with_another_local_holder_stays_unless_a_container_has_it():

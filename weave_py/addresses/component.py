@@ -18,7 +18,6 @@ from weave_py.addresses.problems import IPV6_PREFIX_CHANGED
 from weave_py.addresses.report import list_ipam_families
 from weave_py.agreement.gossip import compute_digest
 from weave_py.bridge.exposure import Exposure
-from weave_py.bridge.host_addresses import list_floating
 from weave_py.bridge.ports.discovery import EXPOSED
 from weave_py.config.settings import Settings
 from weave_py.http.messages import HttpRoutes, Request, Response
@@ -106,13 +105,8 @@ class IpamComponent(Component):
             peer_removed=on_peer_removed,
             released=self.remove_names,
         )
-        self.service.list_floating = self._list_floating
+        self.service.list_presumed = lambda: [address.ip for address in exposure.records.list_presumed()]
         exposure.families = self.families
-
-    def _list_floating(self, ident: str, subnet: Subnet) -> set[IPv4Address]:
-        if ident != EXPOSED:
-            return set()
-        return list_floating(self._exposure.records, [cidr.addr for cidr in self.service.lookup(ident, subnet)])
 
     def open_channels(self, open_channel: OpenChannel) -> None:
         self._gossip = open_channel(CHANNEL, self.service)

@@ -94,10 +94,12 @@ class Exposure(Component):
         return tuple(self.records.exposed)
 
     @property
-    def has_gateway(self) -> bool:
-        """Whether an address was exposed on purpose. An upgraded IPv6-only host merely keeps its DNS address open."""
+    def gateways(self) -> tuple[IPv4Interface, ...]:
+        """The addresses that were exposed on purpose. An upgraded IPv6-only host merely keeps its DNS address open."""
         exposed, dns, inherited = self.records
-        return bool(exposed) and not (exposed == {dns: False} and dns in inherited and 4 not in self.families().order)
+        if exposed == {dns: False} and dns in inherited and 4 not in self.families().order:
+            return ()
+        return tuple(address for address in exposed if address not in self.records.list_presumed())
 
     @property
     def dns_address(self) -> IPv4Interface | None:

@@ -16,8 +16,6 @@ from ipaddress import IPv4Address, IPv4Interface, IPv6Interface, ip_interface
 
 from weave_py.bridge.firewall.plan import FirewallPlan
 from weave_py.ipam.inet6 import Families, Interface, extract_ipv4, merge_ipv6_prefixes
-from weave_py.ipam.interfaces import Address
-from weave_py.store.host_records import HostRecords
 
 # The fields of a plan that `derive_ipv6` reads or writes.
 FIELDS = ("exposed", "dns_only", "local", "exposed6", "dns_only6", "local6")
@@ -65,17 +63,6 @@ def find_dns_lease(plan: FirewallPlan) -> IPv4Address | None:
     if plan.dns_only is None or any(address.ip == plan.dns_only.ip for address in plan.exposed or {}):
         return None
     return plan.dns_only.ip
-
-
-def list_floating(records: HostRecords, leased: Collection[Address]) -> set[IPv4Address]:
-    """Return the addresses that the host must not choose for itself, which would keep them from leaving the bridge.
-
-    A presumed address is the last resort among the `leased`, and only if it has NAT, the default of `weave expose`.
-    """
-    current = records.dns and records.dns.ip
-    has_nat = {address.ip: records.exposed[address] for address in records.list_presumed() if address.ip != current}
-    has_own = any(ip not in has_nat for ip in leased)
-    return {ip for ip in has_nat if has_own or not has_nat[ip]}
 
 
 def choose_dns_address(plan: FirewallPlan, leases: Sequence[IPv4Interface], subnet_bits: int) -> IPv4Interface:

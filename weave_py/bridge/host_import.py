@@ -9,6 +9,9 @@ is never inferred again. Only an address that no record exposes is judged, by th
     our mark and the previous rules; the state was lost or is old       exposed, with NAT as in those rules
     the previous rules                                                  inherited, with NAT as in those rules
     no rules                                                            inherited, with NAT, the default of `expose`
+
+An inherited address without proof (`_is_proven`) is presumed: it keeps its rules while it stays on the bridge, but the
+router neither repairs it nor chooses it for anything.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -36,7 +39,7 @@ class Evidence(NamedTuple):
     `leases`: those of `weave:expose`, each with whether it was requested; None without IPAM. `reserved`: the addresses
     that are known to be other programs'. `masqueraded` and `closed`: networks in the previous router's rules; the
     former is None if those are gone. `serving_dns`: their DNS address, if its network is exposed, with whether it is
-    exposed itself.
+    exposed itself. `forwarded`: the networks that Weave Net has exposed, with or without NAT.
     """
 
     origin: StateOrigin
@@ -49,6 +52,7 @@ class Evidence(NamedTuple):
     closed: Collection[str]
     is_ipv6_only: bool
     serving_dns: Mapping[str, bool] = {}
+    forwarded: Collection[str] = ()
 
 
 def import_records(records: HostRecords, found: Evidence) -> HostRecords:
@@ -57,7 +61,8 @@ def import_records(records: HostRecords, found: Evidence) -> HostRecords:
         records = records.hide(address)
     unrecorded = [address for address in found.present if address not in (*records.exposed, records.dns)]
     own = [address for address in unrecorded if _is_own(address, records, found)]
-    for address in sorted(own, key=lambda address: not _is_proven(address, found)):
+    proven = {address for address in own if _is_proven(address, records, found)}
+    for address in sorted(own, key=lambda address: address not in proven):
         masquerade = found.masqueraded is None or str(address.network) in found.masqueraded
         is_closed = str(address.network) in found.closed and not masquerade
         if is_closed or found.serving_dns.get(str(address)) is False:
@@ -65,7 +70,7 @@ def import_records(records: HostRecords, found: Evidence) -> HostRecords:
         elif address in found.marked and found.masqueraded is not None and found.origin is not StateOrigin.NEW:
             records = records.expose(address, masquerade)
         else:
-            records = records.inherit(address, masquerade, is_repaired=_is_proven(address, found))
+            records = records.inherit(address, masquerade, is_repaired=address in proven)
     for address in records.exposed:
         if str(address) in found.serving_dns and address in found.present and records.dns not in found.present:
             records = records._replace(dns=address)
@@ -78,8 +83,24 @@ def import_records(records: HostRecords, found: Evidence) -> HostRecords:
     return records.inherit(dns, False, is_repaired=True) if _was_open_in_ipv6(dns, found) else records
 
 
-def _is_proven(address: IPv4Interface, found: Evidence) -> bool:
-    return address in found.marked or (found.leases or {}).get(address.ip, False)
+def _is_proven(address: IPv4Interface, records: HostRecords, found: Evidence) -> bool:
+    """Whether a router has added the address. A lease alone is weak evidence: a start claims all that it finds."""
+    if address in found.marked or str(address) in found.serving_dns:
+        return True
+
+    def is_leased(other: IPv4Interface) -> bool:
+        return (found.leases or {}).get(other.ip, False)
+
+    def weigh_evidence(other: IPv4Interface) -> tuple[bool, bool]:
+        return other in (*records.list_restored(), *found.marked) or str(other) in found.serving_dns, is_leased(other)
+
+    # The rules of a network account for one address. Among equals that is the oldest, which Linux lists first.
+    likeliest = max((other for other in found.present if other.network == address.network), key=weigh_evidence)
+    if address != likeliest or address.network.num_addresses == 1:
+        return False
+    if found.masqueraded is None:
+        return is_leased(address)
+    return str(address.network) in (*found.masqueraded, *found.closed, *found.forwarded)
 
 
 def _is_own(address: IPv4Interface, records: HostRecords, found: Evidence) -> bool:

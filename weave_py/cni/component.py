@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING
 
 from weave_py.bridge.expose import list_bridge_addresses
 from weave_py.bridge.exposure import Exposure
-from weave_py.bridge.ports.discovery import EXPOSED
 from weave_py.cni.anti_spoofing import PodFilters
 from weave_py.cni.errors import TRY_AGAIN_LATER, CniError
 from weave_py.cni.networks import LeaseNetworks
@@ -156,14 +155,13 @@ class Pods(Component):
         try:
             # The first pod may start as soon as the ring determines the IPv6 prefix, so this cannot wait for a poll.
             await self._exposure.sync_ipv6()
-            if self._exposure.has_gateway:
-                return self._exposure.exposed
-            assert self._ipam is not None, "without IPAM there is no pod"
-            leases = self._ipam.lookup(EXPOSED)
-            cidr = str(leases[0] if leases else await self._ipam.allocate(EXPOSED, timeout=_GATEWAY_TIMEOUT_S))
-            await self._exposure.expose(cidr, masquerade=True)
+            if not self._exposure.gateways:
+                assert self._ipam is not None, "without IPAM there is no pod"
+                leases = await self._ipam.ensure_host_leases(_GATEWAY_TIMEOUT_S)
+                await self._exposure.expose(str(leases[0]), masquerade=True)
         except IpamError as error:
             raise CniError(f"unable to allocate IP address for bridge: {error}", TRY_AGAIN_LATER) from error
         except ExposeError as error:
             raise CniError(str(error)) from error
-        return (IPv4Interface(cidr),)
+        # A presumed address may leave the host, so it serves only a network that has no other.
+        return (*self._exposure.gateways, *self._exposure.records.list_presumed())

@@ -23,7 +23,7 @@ from mesh.gob import GobError
 from weave_py.bridge.device import get_bridge_mac
 from weave_py.bridge.expose import list_bridge_addresses, list_bridge_addresses6, list_marked_addresses, remove_address
 from weave_py.bridge.firewall import rules
-from weave_py.bridge.firewall.iptables import list_weave_net_masqueraded
+from weave_py.bridge.firewall.iptables import list_weave_net_forwarded, list_weave_net_masqueraded
 from weave_py.bridge.host_addresses import select_derived
 from weave_py.bridge.host_import import Evidence, StateOrigin, import_records
 from weave_py.bridge.ports.discovery import EXPOSED
@@ -203,6 +203,9 @@ def import_host_addresses(settings: Settings, store: Store, log: logging.Logger)
             log.info(text, address, "with" if masquerade else "without")
     if records != stored or not store.has_host_records():
         try:
+            # The lease of a presumed address must end when it leaves, or the host would choose it after a reboot.
+            presumed = {str(address.ip): EXPOSED for address in records.list_presumed()}
+            store.set_adopted_addresses(presumed | store.adopted_addresses())
             store.set_host_records(records)
         except StoreError as error:
             # A full disk must not prevent the start.
@@ -225,8 +228,9 @@ def _collect_evidence(settings: Settings, store: Store) -> Evidence:
     lease, adopted = store.owned().get(EXPOSED), store.adopted_addresses()
     leased = [IPv4Interface(cidr).ip for cidr in (lease.cidrs if lease else ()) if ":" not in cidr]
     masqueraded, closed, serving_dns = rules.read_exposure()
+    forwarded: set[str] = set()
     if present and origin is not StateOrigin.OURS and (networks := list_weave_net_masqueraded()) is not None:
-        masqueraded = networks | (masqueraded or set())
+        masqueraded, forwarded = networks | (masqueraded or set()), list_weave_net_forwarded()
     return Evidence(
         origin,
         present,
@@ -238,6 +242,7 @@ def _collect_evidence(settings: Settings, store: Store) -> Evidence:
         closed=closed,
         is_ipv6_only=4 not in settings.ip_families.order,
         serving_dns=serving_dns,
+        forwarded=forwarded,
     )
 
 

@@ -23,6 +23,7 @@ from weave_py.ipam import operations, status
 from weave_py.ipam.allocator import Allocator
 from weave_py.ipam.gossip import receive_state, receive_unicast
 from weave_py.ipam.interfaces import (
+    EXPOSED,
     Address,
     BootstrapMode,
     Cidr,
@@ -88,8 +89,8 @@ class Ipam:
         self.is_bound: IsBound = lambda address, requester: False
         # Returns the holder, if any, that gives up an address when this identifier claims it.
         self.find_yielding_holder: Callable[[str, Address], str | None] = lambda ident, address: None
-        # Returns the addresses that an identifier holds for another program. An allocation does not return them.
-        self.list_floating: Callable[[str, Subnet], Collection[Address]] = lambda ident, subnet: ()
+        # Returns the addresses that the host may hold for another program. It never chooses one of these.
+        self.list_presumed: Callable[[], Collection[Address]] = tuple
         self._ourself = name
         self._peer_removed = peer_removed
         self._released = released
@@ -194,12 +195,16 @@ class Ipam:
         Raises IpamError; Unavailable, with the reason, after `timeout` or if this router has left the ring.
         """
         subnet = subnet or self.default_subnet
-        operation = operations.Allocate(
-            ident, subnet, is_container, avoid, longest_free, self.list_floating(ident, subnet)
-        )
+        ignored = self.list_presumed() if ident == EXPOSED else ()
+        operation = operations.Allocate(ident, subnet, is_container, avoid, longest_free, ignored)
         value = await self._run_operation(operation, self._allocator.allocate, timeout)
         assert value is not None, "an allocation is answered with an address"
         return value
+
+    async def ensure_host_leases(self, timeout: float | None = None) -> list[Cidr]:
+        """Return the leases in the default subnet that the host may use. Without one, it is like `allocate`."""
+        leases = [cidr for cidr in self.lookup(EXPOSED) if cidr.addr not in self.list_presumed()]
+        return leases or [await self.allocate(EXPOSED, timeout=timeout)]
 
     async def claim(
         self,

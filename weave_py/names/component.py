@@ -188,9 +188,7 @@ class DnsComponent(Component):
             return
         if not ipam.service.ready:
             return
-        floating = ipam.service.list_floating(EXPOSED, ipam.service.default_subnet)
-        held = [cidr for cidr in ipam.service.lookup(EXPOSED) if cidr.addr not in floating]
-        leases = [IPv4Interface(str(cidr)) for cidr in held or [await ipam.service.allocate(EXPOSED)]]
+        leases = [IPv4Interface(str(cidr)) for cidr in await ipam.service.ensure_host_leases()]
         previous, subnet_bits = self._exposure.dns_address, ipam.service.default_subnet.prefix_len
         address = self._exposure.choose_dns_address(leases, subnet_bits)
         await self._move_server(ipam, address)

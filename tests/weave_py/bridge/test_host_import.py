@@ -74,6 +74,7 @@ def build_start(state: str, kernel: str, role: str) -> tuple[HostRecords, Eviden
         masqueraded=([str(OWN.network)] if role == "nat" else []) if kernel == "intact" else None,
         closed=closed if serves_dns and kernel == "intact" else [],
         is_ipv6_only=role == "dns6",
+        forwarded=[str(OWN.network)] if is_own and (state, kernel) == ("weave-net", "intact") else [],
     )
 
 
@@ -94,6 +95,18 @@ def test_import_gives_the_result_of_the_table_and_later_starts_keep_it(state, ke
     assert describe_records(import_records(records, later._replace(present=[]))) == (result if is_restored else "-")
 
 
+@pytest.mark.parametrize("floating", ["10.32.0.99/12", "10.32.0.99/32"])
+@pytest.mark.parametrize("is_leased", [False, True])
+@pytest.mark.parametrize("role", ["nat", "plain", "hidden"])
+def test_neither_a_lease_nor_the_rules_of_the_hosts_address_prove_a_floating_one(floating, is_leased, role):
+    (stored, found), floating = build_start("weave-net", "intact", role), IPv4Interface(floating)
+    leases = found.leases | ({floating.ip: True} if is_leased else {})
+    records = import_records(stored, found._replace(present=[*found.present, floating], leases=leases))
+    assert records.list_presumed() == [floating]
+    exposure = Exposure(FirewallPlan("weave"), None, None, logging.getLogger(), records=records)
+    assert list(exposure.gateways) == found.present
+
+
 def test_backup_with_a_former_dns_address_does_not_expose_the_current_one():
     _, found = build_start("backup", "intact", "dns")
     assert import_records(HostRecords(dns=IPv4Interface("10.32.0.9/12")), found) == HostRecords(dns=OWN)
@@ -104,7 +117,7 @@ def test_first_cni_container_exposes_an_upgraded_ipv6_only_host_unless_the_opera
     records = import_records(*build_start("earlier", "intact", role))
     exposure = Exposure(FirewallPlan("weave"), None, None, logging.getLogger(), records=records)
     exposure.families = lambda: Families(order=(6,))
-    assert exposure.has_gateway is has_gateway
+    assert bool(exposure.gateways) is has_gateway
 
 
 def test_host_that_becomes_ipv6_only_at_the_upgrade_is_not_exposed():

@@ -51,13 +51,23 @@ def list_legacy_chains() -> Iterator[tuple[str, str, str]]:
 
 def list_weave_net_masqueraded() -> set[str] | None:
     """Return the networks that 2.8's `weave expose` masquerades; None if iptables does not show its chain."""
+    rules = _read_chain("nat", "WEAVE")
+    return set(re.findall(r"-A WEAVE -s (\S+) ! -d \1 -j MASQUERADE", rules)) if rules else None
+
+
+def list_weave_net_forwarded() -> set[str]:
+    """Return the networks that 2.8's `weave expose` has opened, which it omits if there is a policy controller."""
+    return set(re.findall(r"-A WEAVE-EXPOSE -d (\S+) -j ACCEPT", _read_chain("filter", "WEAVE-EXPOSE")))
+
+
+def _read_chain(table: str, chain: str) -> str:
     rules = ""
-    legacy = [program for program, table in list_legacy_tables() if table == "nat"]
+    legacy = [program for program, name in list_legacy_tables() if name == table]
     for program in filter(None, (*legacy, find_program("iptables-nft"))):
         # The program fails if its backend has no such chain.
         with contextlib.suppress(HostError):
-            rules += run_iptables(program, *WAIT_FOR_LOCK, "-t", "nat", "-S", "WEAVE")
-    return set(re.findall(r"-A WEAVE -s (\S+) ! -d \1 -j MASQUERADE", rules)) if rules else None
+            rules += run_iptables(program, *WAIT_FOR_LOCK, "-t", table, "-S", chain)
+    return rules
 
 
 def remove_weave_net_rules(bridge: str) -> list[str]:
