@@ -89,7 +89,7 @@ def test_commands_report_what_they_have_not_done():
         router = testbed.start(1, [])
         assert router.weave("dns-args").startswith("--dns=10.32.0.1 ")
         for command, error in (
-            ("expose 224.0.0.5/24", "not a unicast address"),
+            ("expose 224.0.0.5/24", "a multicast address"),
             ("expose 10.33.0.255/24", "a broadcast address"),
             ("expose -h a..weave.local", "not a DNS name"),
             ("dns-add 192.0.2.1 -h www.example.com", "outside the mesh's domain"),

@@ -28,6 +28,7 @@ from weave_py.bridge.firewall.underlay_bridges import UnderlayBridges
 from weave_py.bridge.forwarding6 import enable_ipv6_forwarding
 from weave_py.bridge.host_model import HostModel
 from weave_py.bridge.problems.devices import RULES_NOT_RESTORED
+from weave_py.bridge.unicast import describe_unusable
 from weave_py.http.messages import HttpRoutes, Request, Response
 from weave_py.ipam.inet6 import Families
 from weave_py.runtime.component import Component, Detail, Report
@@ -292,8 +293,8 @@ class Exposure(Component):
     async def expose(self, cidr: str, *, masquerade: bool) -> None:
         """Give this host an address in the overlay."""
         address = _parse_cidr(cidr)
-        if address not in self.exposed and (kind := host_addresses.describe_unusable(address)):
-            raise ExposeError(f"unable to expose {address}: it is {kind}; give a host address, as in 10.32.0.5/12", 400)
+        if address not in self.exposed and (reason := describe_unusable(address)):
+            raise ExposeError(f"unable to expose: {reason}", 400)
         await self._apply_change("expose", lambda: self._set_records(self.records.expose(address, masquerade), address))
         self.carried_over.pop(address, None)
 

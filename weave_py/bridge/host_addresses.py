@@ -74,12 +74,3 @@ def choose_dns_address(plan: FirewallPlan, leases: Sequence[IPv4Interface], subn
         return current
     # The lease may be of a smaller subnet, but responses need a route to the whole default subnet.
     return IPv4Interface((lease.ip, min(lease.network.prefixlen, subnet_bits)))
-
-
-def describe_unusable(address: IPv4Interface) -> str:
-    """Return why a host cannot have an address, or an empty text. A /31 has no special addresses (RFC 3021)."""
-    ip, network = address.ip, address.network
-    if ip.is_unspecified or ip.is_multicast or ip.is_loopback or ip == IPv4Address("255.255.255.255"):
-        return "not a unicast address that containers can reach"
-    special = {network.network_address: "the subnet's own address", network.broadcast_address: "a broadcast address"}
-    return special.get(ip, "") if network.num_addresses > 2 else ""

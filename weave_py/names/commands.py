@@ -66,12 +66,12 @@ def add_records(*operands: str, fqdn: str = "") -> int:
 
     container_id = identify_container(target)
     addresses = addresses or _list_addresses(container_id)
-    fqdn = fqdn or run_as_root(lambda: read_fqdn(target))
     if not addresses:
         raise CliError(f"{target} has no address on the bridge: attach it, or give addresses")
     if not fqdn:
-        raise CliError(f"{target} has no host name with a domain: give one with -h")
-    _check_name(fqdn)
+        if not (fqdn := run_as_root(lambda: read_fqdn(target))):
+            raise CliError(f"{target} has no host name with a domain: give one with -h")
+        _check_name(fqdn)
     register_name(container_id, fqdn, addresses, check_alive=True)
     return 0
 

@@ -10,8 +10,8 @@ import pytest
 
 from weave_py.bridge.exposure import Exposure
 from weave_py.bridge.firewall.plan import FirewallPlan
-from weave_py.bridge.host_addresses import describe_unusable
 from weave_py.bridge.host_import import Evidence, StateOrigin, import_records
+from weave_py.bridge.unicast import describe_unusable
 from weave_py.ipam.inet6 import Families
 from weave_py.store.host_records import HostRecords
 from weave_py.store.store import Store

@@ -27,6 +27,7 @@ from weave_py.bridge.ports import multicast_filter
 from weave_py.bridge.ports.gratuitous_arp import announce_addresses
 from weave_py.bridge.ports.owners import INTERFACE as INTERFACE
 from weave_py.bridge.ports.owners import PORT_PREFIX
+from weave_py.bridge.unicast import describe_unusable
 from weave_py.ipam.inet6 import extract_ipv4, merge_ipv6_prefixes
 
 _ID_LENGTH = 7
@@ -91,7 +92,8 @@ def attach(
     an interface that was attached with another alias, address or namespace is refused. Raises HostError.
     """
     for address in addresses:
-        _check_unicast(address)
+        if reason := describe_unusable(address):
+            raise HostError(reason)
     all_routes = [*routes, Route(IPv4Network(multicast_filter.MULTICAST_RANGE))] if multicast_route else routes
     with (
         netns.open_namespace(target) as namespace,
@@ -147,23 +149,6 @@ def list_addresses(target: str | int) -> list[str]:
 
 def _describe_target(target: str | int) -> str:
     return target if isinstance(target, str) else "the container"
-
-
-def _check_unicast(address: Address) -> None:
-    """Refuse an address that is no host's. A /31 has no network or broadcast address (RFC 3021)."""
-    ip, subnet = address.ip, address.network
-    has_reserved_ends = address.version == 4 and subnet.prefixlen < 31
-    is_last = has_reserved_ends and ip == subnet.broadcast_address
-    kinds = {
-        "a broadcast": is_last or str(ip) == "255.255.255.255",
-        "a multicast": ip.is_multicast,
-        "a loopback": ip.is_loopback,
-        "the unspecified": ip.is_unspecified,
-        "a network": has_reserved_ends and ip == subnet.network_address,
-    }
-    for kind, applies in kinds.items():
-        if applies:
-            raise HostError(f"{address} is {kind} address: give a host's address, as in 10.32.0.5/12")
 
 
 def check_mtu(bridge: Link, mtu: int | None) -> None:

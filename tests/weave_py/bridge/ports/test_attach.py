@@ -317,7 +317,7 @@ def test_an_interface_that_is_not_ours_is_left_alone(pair: Pair) -> None:
 @pytest.fixture
 def unchecked(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lets a multicast address reach the kernel, which refuses it in the middle of an attach."""
-    monkeypatch.setattr("weave_py.bridge.ports.attach._check_unicast", lambda address: None)
+    monkeypatch.setattr("weave_py.bridge.ports.attach.describe_unusable", lambda address: "")
 
 
 @pytest.mark.usefixtures("unchecked")
