@@ -70,12 +70,12 @@ def test_replacement_imports_everything_before_the_previous_router_exits(
 
 _HAND_BACK = """
 import json, sys
-from weave_py.cli import hand_back, launch
-end, at_end = launch._terminate_process, []
+from weave_py.cli import hand_back, lifecycle
+end, at_end = lifecycle._terminate_process, []
 def ended(pid):
     at_end.append(set(sys.modules))
     end(pid)
-launch._terminate_process = ended
+lifecycle._terminate_process = ended
 hand_back.stop(rollback=True, db_prefix=sys.argv[1])
 print(json.dumps(sorted(set(sys.modules) - at_end[0])))
 """

@@ -25,7 +25,7 @@ from typing import BinaryIO
 from linux.netlink.conntrack import Conntrack
 from weave_py import __version__
 from weave_py.cli.commands import COMMANDS
-from weave_py.cli.launch import find_db_prefix
+from weave_py.cli.lifecycle import find_db_prefix
 from weave_py.cni.competing import summarise_files
 from weave_py.cni.directories import find_cni_directories
 from weave_py.console.client import JSON_TYPE, CliError, call_router

@@ -5,7 +5,7 @@ import sys
 from pathlib import Path
 
 from weave_py.bridge.find import find_bridge
-from weave_py.cli.launch import DEFAULT_PORT, find_db_prefix, has_router_died, is_unit_restarting
+from weave_py.cli.lifecycle import DEFAULT_PORT, find_db_prefix, has_router_died, is_unit_restarting
 from weave_py.console.client import CliError, SynopsisError, fetch_report, find_api_address
 from weave_py.console.terminal import print_hint, print_result
 from weave_py.console.timing import TIMING

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from importlib import import_module
 
 from weave_py.bridge.find import find_bridge
-from weave_py.cli import launch
+from weave_py.cli import lifecycle
 from weave_py.console.client import CliError, SynopsisError
 from weave_py.containers.commands import run_as_root
 from weave_py.store.store import Store, StoreError
@@ -28,7 +28,7 @@ def convert_state(*, db_prefix: str = "", schema: str = "") -> int:
 
     if schema and not schema.isdecimal():
         raise SynopsisError(f"--schema: expected a number, got {schema!r}")
-    db_prefix = db_prefix or launch.find_db_prefix()
+    db_prefix = db_prefix or lifecycle.find_db_prefix()
     _require_state(db_prefix)
     _write_state(db_prefix, schema)
     if not schema and os.geteuid() == 0 and run_as_root(has_abandoned_data_path):
@@ -68,21 +68,21 @@ def _write_state(db_prefix: str, schema: str = "") -> None:
 
 def stop(*, rollback: bool = False, db_prefix: str | None = None) -> int:
     if rollback:
-        _stop_and_roll_back(db_prefix or launch.find_db_prefix())
+        _stop_and_roll_back(db_prefix or lifecycle.find_db_prefix())
     elif db_prefix is not None:
         raise SynopsisError("--db-prefix needs --hand-back")
     else:
-        launch.stop_router()
+        lifecycle.stop_router()
     return 0
 
 
 def _stop_and_roll_back(db_prefix: str) -> None:
     """Stop the router, then prepare state and host for Weave Net. Containers keep their interfaces and addresses."""
-    launch.check_stoppable()
+    lifecycle.check_stoppable()
     _require_state(db_prefix)
     _require_space(db_prefix)
     finish = _begin_host_rollback()
-    launch.stop_router()
+    lifecycle.stop_router()
     _write_state(db_prefix)
     for line in finish():
         print(line)

@@ -1,10 +1,9 @@
-"""Starts and stops a router in the background, with its pid and log in files: `weave launch` and `weave stop`."""
+"""Starts a router in the background, with its pid and log in files: `weave launch`."""
 
 import contextlib
 import fcntl
 import os
 import re
-import signal
 import socket
 import subprocess
 import sys
@@ -15,34 +14,31 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING
 
 from linux.files import open_private
+from weave_py.cli.lifecycle import (
+    LOCK_NAME,
+    SOCKET_NAME,
+    holds_state_lock,
+    is_alive,
+    is_unit_active,
+    read_router_pid,
+    record_pid,
+    show_progress,
+)
 from weave_py.config.hide_argv import hide_argument
 from weave_py.console.client import (
-    DEFAULT_RUN_DIRECTORY,
     CliError,
-    build_path,
-    call_router,
-    find_api_address,
     get_run_directory,
-    is_other_router_selected,
     is_router_running,
 )
 from weave_py.console.terminal import print_hint
 from weave_py.console.timing import TIMING
 from weave_py.log import FILE_VARIABLE, find_default_log
-from weave_py.runtime.router_process import is_router_process
-from weave_py.systemd import SOCKET_UNIT, SYSTEMD_RUN_DIR, UNIT
 
 if TYPE_CHECKING:
     from weave_py.cli.launch_flags import RouterCommand
     from weave_py.config.flags import Flags
     from weave_py.store.last_start import StartRecord
 
-_STOP_TIMEOUT_S = 15.0
-# Short, because containers on other hosts are unreachable until the next router has started.
-_STOP_POLL_INTERVAL_S = 0.01
-SOCKET_NAME, LOCK_NAME = "weaver.sock", "launch.lock"
-DEFAULT_PORT = 6783
-_MAX_PORT = 65535
 _EXIT_ALREADY_RUNNING = 3
 # The level and time that begin a log line.
 _LOG_PREFIX = re.compile(r"[A-Z]{4}: \S+ \S+ ")
@@ -70,7 +66,7 @@ def launch(
     command = RouterCommand(given, environment, Path(get_run_directory(), SOCKET_NAME))
     flags = command.flags
     with _lock_run_dir():
-        is_running = is_router_running(flags.http_address) or _read_router_pid() is not None
+        is_running = is_router_running(flags.http_address) or read_router_pid() is not None
         if is_running and not replace:
             raise CliError("weave is already running; you can stop it with 'weave stop'.", _EXIT_ALREADY_RUNNING)
         _check_route_overlap(command)
@@ -99,7 +95,7 @@ def _start_router(flags: "Flags", environment: dict[str, str], log_path: Path, *
     from weave_py.store.last_start import keep_record
     from weave_py.store.store import default_prefix
 
-    address, previous_pid = flags.http_address, _read_router_pid()
+    address, previous_pid = flags.http_address, read_router_pid()
     # The router runs in `/`.
     db_prefix = os.path.join("/", flags.db_prefix or default_prefix())
     if replacing:
@@ -116,15 +112,15 @@ def _start_router(flags: "Flags", environment: dict[str, str], log_path: Path, *
 
     def has_started() -> bool:
         # The router that is being replaced answers too, until the new one has taken over the state.
-        return (not replacing or _holds_state_lock(process.pid, db_prefix)) and is_router_running(address)
+        return (not replacing or holds_state_lock(process.pid, db_prefix)) and is_router_running(address)
 
     try:
         _await_start(process, has_started, log_path, log_offset)
     except CliError as error:
         if process.poll() is not None:
             # The router that was to be replaced may still run, and 'weave stop' must find it.
-            _record_pid(previous_pid if previous_pid and _is_alive(previous_pid) else None)
-            if replacing and _read_router_pid() is None and not is_router_running(address):
+            record_pid(previous_pid if previous_pid and is_alive(previous_pid) else None)
+            if replacing and read_router_pid() is None and not is_router_running(address):
                 raise CliError(f"{error}\nThe previous router has stopped: launch again, with --resume.") from None
         raise
     finally:
@@ -150,7 +146,7 @@ def _check_replaceable(db_prefix: str, address: str) -> None:
             f"weave launch: the running router does not use {db_prefix}data.sqlite: "
             "give its --db-prefix, or stop it first"
         )
-    if _read_router_pid() is None and is_unit_active():
+    if read_router_pid() is None and is_unit_active():
         raise CliError("weave launch: --replace cannot replace systemd's router: run 'systemctl restart weave'")
 
 
@@ -286,7 +282,7 @@ def _spawn_router(
                 env={**environment, FILE_VARIABLE: str(log_path.absolute())},
                 cwd="/",
             )
-        _record_pid(process.pid)
+        record_pid(process.pid)
     except OSError as error:
         raise _explain_write_error(error) from error
     return process, log_offset
@@ -303,19 +299,11 @@ def _await_start(
             if process.poll() is not None:
                 reason = extract_exit_reason(log_path.read_bytes()[log_offset:].decode(errors="replace"))
                 raise CliError(f"the router exited during its start: {reason} (log: {log_path})")
-            _show_progress(f"waiting for the router (pid {process.pid}) … {waited:.1f} s")
+            show_progress(f"waiting for the router (pid {process.pid}) … {waited:.1f} s")
             time.sleep(TIMING.start_poll_interval)
     finally:
-        _show_progress("")
+        show_progress("")
     raise CliError(f"the router did not answer within {TIMING.start_timeout:.0f} s; its log is {log_path}")
-
-
-def _holds_state_lock(pid: int, db_prefix: str) -> bool:
-    from weave_py.store.file import derive_lock_path
-
-    with contextlib.suppress(OSError):
-        return Path(derive_lock_path(db_prefix)).read_text().strip() == str(pid)
-    return False
 
 
 def extract_exit_reason(log: str) -> str:
@@ -324,183 +312,3 @@ def extract_exit_reason(log: str) -> str:
     lines = [line for line in log.splitlines() if line != "*** exiting"]
     reasons = [line for line in lines if not _LOG_PREFIX.match(line) or line.startswith("FATA")] or lines
     return "\n".join(_LOG_PREFIX.sub("", line) for line in reasons[-_MAX_REASON_LINES:]) or "its log is empty"
-
-
-def _show_progress(text: str) -> None:
-    if sys.stderr.isatty():
-        print(f"\r\x1b[K{text}", end="", file=sys.stderr, flush=True)
-
-
-def check_stoppable() -> None:
-    """Raise CliError unless `stop_router` would stop the router that answers. Call this before changing anything."""
-    _read_port()
-    _check_started_here()
-    if is_other_router_selected():
-        raise CliError(f"WEAVE_HTTP_ADDR={find_api_address()} is not this host's router: unset it, or run this there")
-
-
-def _read_port() -> int:
-    port = os.environ.get("WEAVE_PORT") or str(DEFAULT_PORT)
-    if not re.fullmatch(r"\+?[0-9]{1,5}", port) or int(port) > _MAX_PORT:
-        raise CliError(f"WEAVE_PORT: expected a port number, got {port!r}")
-    return int(port)
-
-
-def _check_started_here() -> None:
-    if _read_router_pid() is None and not (is_unit_active() and _is_service_selected()) and is_router_running():
-        remedy = "stop it where it was started"
-        raise CliError(f"a router answers at {find_api_address()}, but 'weave launch' did not start it: {remedy}")
-
-
-def stop_router() -> None:
-    """Stop the router that `launch` or systemd started. Raises CliError."""
-    # Imported first, because containers on other hosts are unreachable until the next router has started.
-    from linux.netlink.conntrack import delete_udp_entries
-
-    port = _read_port()
-    if (pid := _read_router_pid()) is not None:
-        # A service that fails because this router runs would take its place.
-        if is_unit_restarting():
-            stop_units()
-        _terminate_process(pid)
-    else:
-        _check_started_here()
-        remove_stale_pid_file()
-        if not stop_units():
-            print("Weave is not running (ignore on Kubernetes).", file=sys.stderr)
-            return
-    delete_udp_entries(port)
-
-
-def stop_units() -> bool:
-    """Stop the units that run a router or would start one, and return whether there were any. Raises CliError."""
-    units = [
-        unit for unit in (SOCKET_UNIT, UNIT) if _query_unit_state(unit) in ("active", "activating", "deactivating")
-    ]
-    if not (units and _is_service_selected()):
-        return False
-    run_systemctl("stop", *units)
-    return True
-
-
-def _is_service_selected() -> bool:
-    """Another run directory selects another router, unless the service is the one that answers. Raises CliError."""
-    if get_run_directory() == DEFAULT_RUN_DIRECTORY:
-        return True
-    pid = run_systemctl("show", "--property=MainPID", "--value", UNIT)
-    return pid.isdecimal() and is_router_running() and _holds_state_lock(int(pid), find_db_prefix())
-
-
-def _terminate_process(pid: int) -> None:
-    try:
-        os.kill(pid, signal.SIGTERM)
-    except PermissionError as error:
-        raise CliError("this command stops a process of root: run it as root") from error
-    except ProcessLookupError:
-        return
-    signalled_at = time.monotonic()
-    try:
-        while (waited := time.monotonic() - signalled_at) < _STOP_TIMEOUT_S:
-            if not _is_alive(pid):
-                _record_pid(None)
-                return
-            _show_progress(f"waiting for the router (pid {pid}) to exit … {waited:.1f} s")
-            time.sleep(_STOP_POLL_INTERVAL_S)
-    finally:
-        _show_progress("")
-    raise CliError(f"the router (pid {pid}) did not stop within {_STOP_TIMEOUT_S:.0f} s")
-
-
-def find_db_prefix() -> str:
-    """The path prefix of the running router's state file, or else of the host's configuration, or the default."""
-    try:
-        path = call_router("GET", build_path("report", format="{{.State.Path}}"), timeout=TIMING.probe_timeout)
-    except CliError:
-        return _read_configured_prefix()
-    return path.removesuffix("data.sqlite")
-
-
-def _read_configured_prefix() -> str:
-    from weave_py.config.flags import ConfigError, FlagError, Flags
-    from weave_py.config.host_config import read_host_config
-    from weave_py.store.store import default_prefix
-
-    # Other users than root may not read the file, and a mistake in it must not prevent a diagnosis.
-    with contextlib.suppress(ConfigError, FlagError):
-        if prefix := Flags(read_host_config(os.environ).list_arguments({})).db_prefix:
-            return os.path.join("/", prefix)
-    return default_prefix()
-
-
-def is_unit_active() -> bool:
-    return _query_unit_state(UNIT) == "active"
-
-
-def is_unit_restarting() -> bool:
-    """Whether the service has ended, and systemd starts it again. Another run directory selects another router."""
-    if get_run_directory() != DEFAULT_RUN_DIRECTORY or not SYSTEMD_RUN_DIR.is_dir():
-        return False
-    try:
-        state = run_systemctl("show", "--property=ActiveState,SubState,NRestarts", UNIT).split()
-    except CliError:
-        # A container may see the host's /run without reaching its systemd.
-        return False
-    return "ActiveState=activating" in state and not {"SubState=start", "NRestarts=0"}.issubset(state)
-
-
-def _query_unit_state(unit: str) -> str:
-    return run_systemctl("is-active", unit, check=False) if SYSTEMD_RUN_DIR.is_dir() else ""
-
-
-def run_systemctl(*arguments: str, check: bool = True) -> str:
-    """Run systemctl and return its output. With `check`, a failure raises CliError with its error text."""
-    command, timeout = ("systemctl", *arguments), TIMING.operation_timeout
-    try:
-        result = subprocess.run(command, capture_output=True, text=True, errors="replace", timeout=timeout, check=False)
-    except (OSError, subprocess.SubprocessError) as error:
-        raise CliError(f"unable to run systemctl: {error}") from error
-    if check and result.returncode:
-        raise CliError(f"{' '.join(command)}: {result.stderr.strip()}")
-    return result.stdout.strip()
-
-
-def _is_alive(pid: int) -> bool:
-    """Whether a process may still hold its files and ports. It shows as a zombie before its last thread exits."""
-    try:
-        status = Path(f"/proc/{pid}/status").read_bytes()
-    except OSError:
-        return False
-    return not (b"\nState:\tZ" in status and b"\nThreads:\t1\n" in status)
-
-
-def _get_pid_file() -> Path:
-    return Path(get_run_directory(), "weaver.pid")
-
-
-def _record_pid(pid: int | None) -> None:
-    """Write the pid file, or remove it if no router runs."""
-    path = _get_pid_file()
-    if pid is None:
-        path.unlink(missing_ok=True)
-    else:
-        path.write_text(f"{pid}\n")
-
-
-def has_router_died() -> bool:
-    """Whether the router that `launch` started has ended without `weave stop`."""
-    return os.path.exists(_get_pid_file()) and _read_router_pid() is None
-
-
-def remove_stale_pid_file() -> None:
-    if has_router_died():
-        with contextlib.suppress(OSError):
-            _record_pid(None)
-
-
-def _read_router_pid() -> int | None:
-    """The pid of the router that `launch` started, if it still runs."""
-    try:
-        pid = int(_get_pid_file().read_text())
-    except (OSError, ValueError):
-        return None
-    return pid if is_router_process(pid) and _is_alive(pid) else None

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from weave_py.bridge.expose import remove_address
 from weave_py.bridge.find import find_bridge
-from weave_py.cli import launch
+from weave_py.cli import lifecycle
 from weave_py.cni.spool import LINK_SUFFIX
 from weave_py.console.client import (
     CliError,
@@ -39,11 +39,11 @@ _WEAVE_NET_STATE_FILES = ("/var/lib/weave/weave-netdata.db", "/var/lib/weave/wea
 
 def reset(*, force: bool = False, db_prefix: str = "") -> int:
     """Give our address ranges to a peer, stop the router, and remove everything from the host."""
-    db_prefix = db_prefix or launch.find_db_prefix()
+    db_prefix = db_prefix or lifecycle.find_db_prefix()
     bridge = find_bridge()
     report: Report = {}
     if is_router_running():
-        run_as_root(launch.check_stoppable)
+        run_as_root(lifecycle.check_stoppable)
         report = _fetch_optional_report()
         _check_state_path(report, f"{db_prefix}data.sqlite")
         # A router without IPAM has no ranges, and a router may be stopping at this moment.
@@ -53,7 +53,7 @@ def reset(*, force: bool = False, db_prefix: str = "") -> int:
         # Directly before the stop, since the router would create again what they remove.
         for prepare_reset in load_hooks("cleanup", "prepare_reset"):
             prepare_reset(report)
-        launch.stop_router()
+        lifecycle.stop_router()
     elif is_locked(derive_lock_path(db_prefix)):
         raise CliError(f"a router uses {db_prefix}data.sqlite, but does not answer: stop it first")
     elif not force:
@@ -61,10 +61,10 @@ def reset(*, force: bool = False, db_prefix: str = "") -> int:
             "ERROR: weave is not running; unable to remove from cluster.\n"
             "Re-launch weave before reset or use --force to override."
         )
-    elif not launch.is_unit_active():
+    elif not lifecycle.is_unit_active():
         # An active service has another state. Otherwise systemd may be about to start a router on this one.
-        run_as_root(launch.stop_units)
-    launch.remove_stale_pid_file()
+        run_as_root(lifecycle.stop_units)
+    lifecycle.remove_stale_pid_file()
     run_as_root(lambda: reset_host(bridge))
     # An operator's bridge remains, and a peer may now allocate these addresses.
     for address in _list_added_addresses(report):
@@ -113,7 +113,7 @@ def _remove_state(db_prefix: str) -> None:
     # Files of other programs stay, and so does their directory.
     for directory in (Path(get_run_directory()), Path(db_prefix).parent):
         with contextlib.suppress(OSError):
-            (directory / launch.SOCKET_NAME).unlink(missing_ok=True)
-            (directory / (launch.SOCKET_NAME + LINK_SUFFIX)).unlink(missing_ok=True)
-            (directory / launch.LOCK_NAME).unlink(missing_ok=True)
+            (directory / lifecycle.SOCKET_NAME).unlink(missing_ok=True)
+            (directory / (lifecycle.SOCKET_NAME + LINK_SUFFIX)).unlink(missing_ok=True)
+            (directory / lifecycle.LOCK_NAME).unlink(missing_ok=True)
             directory.rmdir()

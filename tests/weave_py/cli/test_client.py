@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from tests.weave_py.cli.fake_router import FakeRouter, served
-from weave_py.cli import launch, main, watch
+from weave_py.cli import lifecycle, main, watch
 from weave_py.console.client import CliError, NotServedError, build_path, call_router, find_api_address
 
 
@@ -53,8 +53,8 @@ def test_relative_run_directory_begins_at_the_users_directory(tmp_path: Path, mo
     monkeypatch.chdir(tmp_path.parent)
     monkeypatch.setenv("WEAVE_RUN_DIR", tmp_path.name)
     monkeypatch.delenv("WEAVE_HTTP_ADDR", raising=False)
-    with served(FakeRouter(), tmp_path / launch.SOCKET_NAME) as address:
-        assert find_api_address() == f"{launch.get_run_directory()}/{launch.SOCKET_NAME}" == address
+    with served(FakeRouter(), tmp_path / lifecycle.SOCKET_NAME) as address:
+        assert find_api_address() == f"{lifecycle.get_run_directory()}/{lifecycle.SOCKET_NAME}" == address
 
 
 @pytest.mark.usefixtures("router")

@@ -7,7 +7,7 @@ import pytest
 
 from tests.disks import fill, small_disk
 from tests.vectors import ROOT
-from weave_py.cli import launch, main
+from weave_py.cli import lifecycle, main
 from weave_py.store import weave_net
 from weave_py.store.store import Store
 
@@ -44,7 +44,7 @@ def test_hand_back_is_refused_while_a_router_runs(tmp_path: Path, capsys: pytest
 
 @pytest.mark.parametrize("command", ["hand-back", "hand-back --schema=1", "stop --hand-back"])
 def test_mistyped_prefix_is_refused_before_anything_changes(command, tmp_path, capsys, monkeypatch) -> None:
-    monkeypatch.setattr(launch, "check_stoppable", lambda: None)
+    monkeypatch.setattr(lifecycle, "check_stoppable", lambda: None)
     monkeypatch.setattr("weave_py.cli.hand_back._begin_host_rollback", lambda: pytest.fail("the host is changed"))
     assert main.run([*command.split(), f"--db-prefix={tmp_path}/waeve"]) == 1
     assert capsys.readouterr().err.startswith(f"found no state at {tmp_path}/waevedata.sqlite: ")

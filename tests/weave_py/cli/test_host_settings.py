@@ -12,8 +12,8 @@ from lab.releases import EARLY_BUILD, FAST_PATH_BUILD, FINAL_BUILD, list_build_v
 from lab.router import wait_until
 from tests.namespaces import run
 from tests.releases import require_release
-from weave_py.cli.launch import find_db_prefix
 from weave_py.cli.launch_flags import RouterCommand
+from weave_py.cli.lifecycle import find_db_prefix
 from weave_py.daemon.earlier_start import find_previous_start
 
 OPEN = "open to unencrypted peers on a public address"

@@ -17,7 +17,7 @@ from tests.namespaces import namespace, run
 from tests.weave_py.bridge.iptables import NATIVE, iptables, works
 from tests.weave_py.bridge.views import links, ruleset
 from tests.weave_py.cli.launch_site import Site
-from weave_py.cli import doctor, launch, main
+from weave_py.cli import doctor, launch, lifecycle, main
 from weave_py.console.client import CliError
 from weave_py.daemon.problems.tasks import find_dead_router
 
@@ -189,9 +189,9 @@ def test_router_stays_stoppable_after_a_failed_replacement(site: Site) -> None:
     for flag, port in (("--host", ""), ("--status-addr", ":6782"), ("--dns-listen-address", ":53")):
         code, _, errors = site.launch("--replace", "--no-dns=false", flag, f"192.0.2.77{port}")
         assert code == 1 and f"{flag}: unable to listen on 192.0.2.77" in errors
-    assert launch._is_alive(pid)
+    assert lifecycle.is_alive(pid)
     assert site.weave("stop") == (0, "", "")
-    assert not launch._is_alive(pid)
+    assert not lifecycle.is_alive(pid)
 
 
 def test_simultaneous_launches_leave_one_stoppable_router(site: Site) -> None:
@@ -199,7 +199,7 @@ def test_simultaneous_launches_leave_one_stoppable_router(site: Site) -> None:
         winner, loser = sorted(threads.map(lambda _: site.launch(), range(2)))
     assert (winner[0], loser[0]) == (0, 3)
     assert site.weave("stop") == (0, "", "")
-    assert not launch._is_alive(int(winner[1]))
+    assert not lifecycle.is_alive(int(winner[1]))
 
 
 def test_replacement_reports_lost_settings_and_a_stopped_router(site: Site) -> None:
@@ -230,7 +230,7 @@ def test_stop_waits_for_the_last_thread(tmp_path, monkeypatch):
     path = tmp_path / "lock"
     with subprocess.Popen([sys.executable, "-c", _FIRST_THREAD_ENDS_FIRST, path], stdout=subprocess.PIPE) as process:
         process.stdout.readline()
-        launch._terminate_process(process.pid)
+        lifecycle._terminate_process(process.pid)
         assert process.poll() == 0
         with path.open() as lock:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -246,14 +246,14 @@ def test_router_of_systemd_is_stopped_through_systemctl(
     stub.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     monkeypatch.setenv("WEAVE_RUN_DIR", str(tmp_path / "run"))
-    monkeypatch.setattr(launch, "DEFAULT_RUN_DIRECTORY", str(tmp_path / "run"))
-    monkeypatch.setattr(launch, "SYSTEMD_RUN_DIR", tmp_path)
-    monkeypatch.setattr(launch, "is_router_running", lambda: state == "active")
-    launch.stop_router()
+    monkeypatch.setattr(lifecycle, "DEFAULT_RUN_DIRECTORY", str(tmp_path / "run"))
+    monkeypatch.setattr(lifecycle, "SYSTEMD_RUN_DIR", tmp_path)
+    monkeypatch.setattr(lifecycle, "is_router_running", lambda: state == "active")
+    lifecycle.stop_router()
     assert calls.read_text().splitlines()[-1] == "stop weave-docker.socket weave.service"
     stub.write_text("#!/bin/sh\necho 'no such unit' >&2\ncase $1 in stop) exit 5;; *) echo active;; esac\n")
     with pytest.raises(CliError, match=r"^systemctl stop .*: no such unit$"):
-        launch.stop_router()
+        lifecycle.stop_router()
     assert capsys.readouterr().out == ""
 
 
@@ -272,9 +272,9 @@ def test_failing_service_is_reported_and_stops_before_a_launched_router(
 ) -> None:
     monkeypatch.setenv("WEAVE_RUN_DIR", str(tmp_path / run_dir))
     monkeypatch.setenv("WEAVE_HTTP_ADDR", str(tmp_path / "socket"))
-    monkeypatch.setattr(launch, "DEFAULT_RUN_DIRECTORY", str(tmp_path))
-    monkeypatch.setattr(launch, "SYSTEMD_RUN_DIR", tmp_path)
-    monkeypatch.setattr(launch, "run_systemctl", lambda *arguments: f"ActiveState={state}")
+    monkeypatch.setattr(lifecycle, "DEFAULT_RUN_DIRECTORY", str(tmp_path))
+    monkeypatch.setattr(lifecycle, "SYSTEMD_RUN_DIR", tmp_path)
+    monkeypatch.setattr(lifecycle, "run_systemctl", lambda *arguments: f"ActiveState={state}")
     run_checks, host = Mock(return_value=doctor.examine.CheckResult((), {})), Mock()
     monkeypatch.setattr(doctor.examine, "run_checks", run_checks)
     doctor.diagnose(db_prefix=f"{tmp_path}/")
@@ -282,9 +282,9 @@ def test_failing_service_is_reported_and_stops_before_a_launched_router(
     assert all("systemctl" in finding.remedy for finding in find_dead_router(run_checks.call_args.args[0]))
 
     monkeypatch.setattr("linux.netlink.conntrack.delete_udp_entries", Mock())
-    for name in ("_read_router_pid", "stop_units", "_terminate_process"):
-        monkeypatch.setattr(launch, name, getattr(host, name))
-    launch.stop_router()
+    for name in ("read_router_pid", "stop_units", "_terminate_process"):
+        monkeypatch.setattr(lifecycle, name, getattr(host, name))
+    lifecycle.stop_router()
     assert [call[0] for call in host.mock_calls[1:]] == [*["stop_units"] * fails, "_terminate_process"]
 
 
@@ -295,23 +295,23 @@ def test_other_run_directory_stops_the_service_only_if_that_answers(
     (tmp_path / "data.lock").write_text(holder)
     systemctl = Mock(side_effect=lambda verb, *arguments, check=True: "7" if verb == "show" else "active")
     monkeypatch.setenv("WEAVE_RUN_DIR", str(tmp_path))
-    monkeypatch.setattr(launch, "SYSTEMD_RUN_DIR", tmp_path)
-    monkeypatch.setattr(launch, "run_systemctl", systemctl)
-    monkeypatch.setattr(launch, "is_router_running", lambda: answers)
-    monkeypatch.setattr(launch, "find_db_prefix", lambda: f"{tmp_path}/")
-    assert launch.stop_units() == stops == (systemctl.call_args.args[0] == "stop")
+    monkeypatch.setattr(lifecycle, "SYSTEMD_RUN_DIR", tmp_path)
+    monkeypatch.setattr(lifecycle, "run_systemctl", systemctl)
+    monkeypatch.setattr(lifecycle, "is_router_running", lambda: answers)
+    monkeypatch.setattr(lifecycle, "find_db_prefix", lambda: f"{tmp_path}/")
+    assert lifecycle.stop_units() == stops == (systemctl.call_args.args[0] == "stop")
 
 
 def test_empty_run_directory_counts_as_unset(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("WEAVE_RUN_DIR", "")
-    assert launch.get_run_directory() == "/run/weave"
+    assert lifecycle.get_run_directory() == "/run/weave"
 
 
 def test_router_of_systemd_is_not_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """systemd would start it again, and the two would compete."""
     monkeypatch.setenv("WEAVE_RUN_DIR", str(tmp_path))
-    monkeypatch.setattr(launch, "SYSTEMD_RUN_DIR", tmp_path)
-    monkeypatch.setattr(launch, "run_systemctl", lambda *arguments, check: "active")
+    monkeypatch.setattr(lifecycle, "SYSTEMD_RUN_DIR", tmp_path)
+    monkeypatch.setattr(lifecycle, "run_systemctl", lambda *arguments, check: "active")
     with (tmp_path / "data.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         with pytest.raises(CliError, match="systemctl restart weave"):

@@ -11,29 +11,29 @@ from weave_py.console.client import CliError
 
 def test_router_without_a_report_is_removed_with_a_warning(tmp_path, monkeypatch, capsys):
     router, host = FakeRouter(off={"report"}), Mock()
-    for name in ("launch", "find_bridge", "run_as_root", "_remove_state"):
+    for name in ("lifecycle", "find_bridge", "run_as_root", "_remove_state"):
         monkeypatch.setattr(reset, name, getattr(host, name))
     with served(router, tmp_path / "socket") as address:
         monkeypatch.setenv("WEAVE_HTTP_ADDR", address)
         assert reset.reset() == 0
     assert router.requests == ["DELETE /peer"]
-    assert host.launch.stop_router.called
+    assert host.lifecycle.stop_router.called
     (warning,) = capsys.readouterr().err.splitlines()
     assert warning.startswith("unable to read the router's report") and warning.endswith("remove them by hand")
 
 
 def test_forced_reset_stops_the_units_that_would_start_a_router(tmp_path, monkeypatch):
-    host = Mock(**{"is_router_running.return_value": False, "launch.is_unit_active.return_value": False})
-    for name in ("launch", "find_bridge", "run_as_root", "_remove_state", "is_router_running"):
+    host = Mock(**{"is_router_running.return_value": False, "lifecycle.is_unit_active.return_value": False})
+    for name in ("lifecycle", "find_bridge", "run_as_root", "_remove_state", "is_router_running"):
         monkeypatch.setattr(reset, name, getattr(host, name))
     assert reset.reset(force=True, db_prefix=f"{tmp_path}/") == 0
-    host.run_as_root.assert_any_call(host.launch.stop_units)
+    host.run_as_root.assert_any_call(host.lifecycle.stop_units)
 
 
 def test_prefix_of_another_state_is_refused_before_anything_changes(tmp_path, monkeypatch):
     (state := tmp_path / "weavedata.sqlite").touch()
     host = Mock(**{"fetch_report.return_value": {"State": {"Path": str(state)}}})
-    for name in ("launch", "run_as_root", "_remove_state", "is_router_running", "fetch_report", "call_router"):
+    for name in ("lifecycle", "run_as_root", "_remove_state", "is_router_running", "fetch_report", "call_router"):
         monkeypatch.setattr(reset, name, getattr(host, name))
     with pytest.raises(CliError, match="leave out --db-prefix"):
         reset.reset(db_prefix=f"{tmp_path}/other")
