@@ -4,7 +4,6 @@ import contextlib
 import fcntl
 import os
 import re
-import socket
 import subprocess
 import sys
 import time
@@ -19,7 +18,6 @@ from weave_py.cli.lifecycle import (
     SOCKET_NAME,
     holds_state_lock,
     is_alive,
-    is_unit_active,
     read_router_pid,
     record_pid,
     show_progress,
@@ -99,8 +97,9 @@ def _start_router(flags: "Flags", environment: dict[str, str], log_path: Path, *
     # The router runs in `/`.
     db_prefix = os.path.join("/", flags.db_prefix or default_prefix())
     if replacing:
-        _check_replaceable(db_prefix, address)
-        _check_listen_addresses(flags)
+        from weave_py.cli.replacement import check_replacement
+
+        check_replacement(flags, db_prefix)
     previous_start = _check_previous_start(flags, environment, db_prefix, log_path)
     if replacing:
         environment["WEAVE_REPLACE"] = "1"
@@ -131,48 +130,6 @@ def _start_router(flags: "Flags", environment: dict[str, str], log_path: Path, *
     print(process.pid, flush=True)
     print_hint(f"The router runs with this pid and logs to {log_path}. Next: 'weave status', 'weave attach <target>'.")
     return 0
-
-
-def _check_replaceable(db_prefix: str, address: str) -> None:
-    """Raise CliError unless the running router has locked this state, since that is how the new one finds it."""
-    from weave_py.daemon.earlier_start import find_encrypted_weave_net, is_locked
-    from weave_py.store.file import derive_lock_path
-
-    if is_locked(f"{db_prefix}data.db"):
-        password = " with its password" if find_encrypted_weave_net(db_prefix, address) else ""
-        raise CliError(f"weave launch: --replace cannot stop Weave Net: stop it, then launch{password}")
-    if not is_locked(derive_lock_path(db_prefix)):
-        raise CliError(
-            f"weave launch: the running router does not use {db_prefix}data.sqlite: "
-            "give its --db-prefix, or stop it first"
-        )
-    if read_router_pid() is None and is_unit_active():
-        raise CliError("weave launch: --replace cannot replace systemd's router: run 'systemctl restart weave'")
-
-
-def _check_listen_addresses(flags: "Flags") -> None:
-    """Raise CliError for an invalid or foreign address. Ports are not tried, since the running router has them."""
-    from weave_py.http.listeners import split_address
-
-    listeners = {
-        "--host": f"{flags.host or ''}:0",
-        "--http-addr": flags.http_address,
-        "--status-addr": flags.status_address,
-        "--metrics-addr": flags.metrics_address,
-        "--dns-listen-address": "" if flags.no_dns else flags.dns_listen_address,
-    }
-    for flag, address in listeners.items():
-        try:
-            if not address or address.startswith("/") or not (host := split_address(address)[0]):
-                continue
-        except ValueError as error:
-            raise CliError(f"weave launch: {flag}: {error}") from None
-        try:
-            family, kind, _, _, local = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
-            with socket.socket(family, kind) as probe:
-                probe.bind(local)
-        except (OSError, UnicodeError) as error:
-            raise CliError(f"weave launch: {flag}: unable to listen on {host}: give an address of this host") from error
 
 
 def _check_previous_start(

@@ -3,6 +3,7 @@
 import fcntl
 import os
 import signal
+import socket
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -11,13 +12,15 @@ from unittest.mock import Mock
 
 import pytest
 
+from lab.net import NETNS
 from lab.router import RANGE, wait_until
+from linux.netns import run_in_namespace
 from tests.clusters import cluster
 from tests.namespaces import namespace, run
 from tests.weave_py.bridge.iptables import NATIVE, iptables, works
 from tests.weave_py.bridge.views import links, ruleset
 from tests.weave_py.cli.launch_site import Site
-from weave_py.cli import doctor, launch, lifecycle, main
+from weave_py.cli import doctor, launch, lifecycle, main, replacement
 from weave_py.console.client import CliError
 from weave_py.daemon.problems.tasks import find_dead_router
 
@@ -194,6 +197,42 @@ def test_router_stays_stoppable_after_a_failed_replacement(site: Site) -> None:
     assert not lifecycle.is_alive(pid)
 
 
+def test_replacement_that_would_fail_is_refused_before_the_router_stops(site: Site) -> None:
+    def occupy() -> list[socket.socket]:
+        udp, unix = socket.socket(type=socket.SOCK_DGRAM), socket.socket(socket.AF_UNIX)
+        udp.bind(("", 7100))
+        unix.bind(f"{site.directory}/taken")
+        unix.listen()
+        return [udp, unix, socket.create_server(("", 7000)), socket.create_server(("127.0.0.2", 6782))]
+
+    refusals = {
+        "--port=7000": "tcp port 7000 is in use",
+        "--port=7100": "udp port 7100 is in use",
+        "--metrics-addr=127.0.0.1:7000": "tcp port 7000 is in use",
+        "--status-addr=:6782": "tcp port 6782 is in use",
+        "--no-dns=false --dns-listen-address=:7100": "udp port 7100 is in use",
+        "--status-addr=127.0.0.1:6783": "--port and --status-addr both use",
+        f"--socket={site.directory}/taken": "another program",
+        f"--socket={site.directory}": "not a socket",
+        f"--socket=/{'x' * 110}": "longer than",
+        "--socket=/dev/null/socket": "not a writable directory",
+        f"--status-addr={site.directory}/run/weaver.sock": "two flags",
+        "--weave-bridge=lo": "not a bridge",
+        "192.0.2.1:x-y": "invalid peer name",
+    }
+    pid, sockets = int(site.launch()[1]), run_in_namespace(str(NETNS / site.host), occupy)
+    try:
+        for flags, reason in refusals.items():
+            code, _, errors = site.launch("--replace", *flags.split())
+            assert code == 1 and reason in errors and errors.count("\n") == 1 and lifecycle.is_alive(pid), errors
+        # The running router's ports are free for any purpose.
+        assert site.launch("--replace", "--port=7200", "--metrics-addr=:6783")[0] == 0
+        assert site.launch("--replace", "--port=7201")[0] == 0
+    finally:
+        for sock in sockets:
+            sock.close()
+
+
 def test_simultaneous_launches_leave_one_stoppable_router(site: Site) -> None:
     with ThreadPoolExecutor(2) as threads:
         winner, loser = sorted(threads.map(lambda _: site.launch(), range(2)))
@@ -206,7 +245,8 @@ def test_replacement_reports_lost_settings_and_a_stopped_router(site: Site) -> N
     assert site.launch("--ipalloc-range", "10.50.0.0/16", WEAVE_PASSWORD="a long enough password")[0] == 0
     code, _, errors = site.launch("--replace", "--password-optional")
     assert code == 0 and "encryption was on and is now off" in errors and "range was 10.50.0.0" in errors
-    code, _, errors = site.launch("--replace", "--status-addr", "127.0.0.1:6783")
+    # Only the attempt shows that procfs takes no socket.
+    code, _, errors = site.launch("--replace", "--status-addr", "/proc/self/fd/status.sock")
     assert code == 1 and "The previous router has stopped" in errors and "***" not in errors
     # The retained VXLAN device holds UDP port 6784.
     assert "is in use" not in site.weave("doctor", "--db-prefix", str(site.directory / "weave"))[1]
@@ -315,7 +355,7 @@ def test_router_of_systemd_is_not_replaced(tmp_path: Path, monkeypatch: pytest.M
     with (tmp_path / "data.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         with pytest.raises(CliError, match="systemctl restart weave"):
-            launch._check_replaceable(f"{tmp_path}/", "")
+            replacement._check_replaceable(f"{tmp_path}/", "")
 
 
 def test_unresolvable_peer_is_a_failed_target_and_a_finding(site: Site) -> None:
