@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 
 # `weave reset` lets the peers receive our address ranges before it stops the router.
 _RANGE_HANDOVER_DELAY_S = 0.5
+_STATE_DIRECTORY = Path("/var/lib/weave")
 _WEAVE_NET_STATE_FILES = ("/var/lib/weave/weave-netdata.db", "/var/lib/weave/weavedata.db")
 
 
@@ -103,7 +104,7 @@ def _list_added_addresses(report: "Report") -> list[IPv4Interface | IPv6Interfac
 
 
 def _remove_state(db_prefix: str) -> None:
-    """Remove the state file with its log, lock and copies, Weave Net's files, and the directories if they are empty."""
+    """Remove the state file with its log, lock and copies, Weave Net's files, and our directories if they are empty."""
     try:
         remove_state_files(db_prefix)
         for path in _WEAVE_NET_STATE_FILES:
@@ -111,9 +112,11 @@ def _remove_state(db_prefix: str) -> None:
     except OSError as error:
         raise CliError(f"unable to remove {error.filename}: {error.strerror}") from error
     # Files of other programs stay, and so does their directory.
-    for directory in (Path(get_run_directory()), Path(db_prefix).parent):
+    with contextlib.suppress(OSError):
+        for name in (lifecycle.SOCKET_NAME, lifecycle.SOCKET_NAME + LINK_SUFFIX, lifecycle.LOCK_NAME):
+            Path(get_run_directory(), name).unlink(missing_ok=True)
+        os.rmdir(get_run_directory())
+    # The directory of any other prefix is the operator's.
+    if Path(derive_lock_path(db_prefix)).parent == _STATE_DIRECTORY:
         with contextlib.suppress(OSError):
-            (directory / lifecycle.SOCKET_NAME).unlink(missing_ok=True)
-            (directory / (lifecycle.SOCKET_NAME + LINK_SUFFIX)).unlink(missing_ok=True)
-            (directory / lifecycle.LOCK_NAME).unlink(missing_ok=True)
-            directory.rmdir()
+            _STATE_DIRECTORY.rmdir()

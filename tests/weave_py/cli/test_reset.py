@@ -39,3 +39,14 @@ def test_prefix_of_another_state_is_refused_before_anything_changes(tmp_path, mo
         reset.reset(db_prefix=f"{tmp_path}/other")
     assert not host.call_router.called
     assert reset.reset(db_prefix=f"{tmp_path}/./weave") == 0
+
+
+@pytest.mark.parametrize("name", ["default", "other"])
+def test_only_the_default_state_directory_is_removed(name, tmp_path, monkeypatch):
+    monkeypatch.setenv("WEAVE_RUN_DIR", str(tmp_path / "run"))
+    monkeypatch.setattr(reset, "_STATE_DIRECTORY", tmp_path / "default")
+    monkeypatch.setattr(reset, "_WEAVE_NET_STATE_FILES", ())
+    (directory := tmp_path / name).mkdir()
+    (directory / "weavedata.sqlite").touch()
+    reset._remove_state(f"{directory}/weave")
+    assert list(tmp_path.rglob("*")) == ([] if name == "default" else [directory])
