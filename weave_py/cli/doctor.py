@@ -4,8 +4,10 @@ import os
 import sys
 from pathlib import Path
 
+from weave_py.arguments.fields import ExpectedError
 from weave_py.bridge.find import find_bridge
 from weave_py.cli.lifecycle import DEFAULT_PORT, find_db_prefix, has_router_died, is_unit_restarting
+from weave_py.config.values import parse_port
 from weave_py.console.client import CliError, SynopsisError, fetch_report, find_api_address
 from weave_py.console.terminal import print_hint, print_result
 from weave_py.console.timing import TIMING
@@ -18,6 +20,10 @@ def diagnose(*, fix: bool = False, db_prefix: str = "", port: str = "", as_json:
     """Run all checks. Returns 1 if a problem remains, else 3 if a check could not run. Raises CliError."""
     if port and not port.isdecimal():
         raise SynopsisError(f"--port: expected a number, got {port!r}")
+    try:
+        mesh_port = parse_port(port) if port else DEFAULT_PORT
+    except (ExpectedError, ValueError):
+        raise CliError(f"weave doctor: --port: expected a port from 1 to 65534, got {port!r}") from None
     is_root = os.geteuid() == 0
     if fix and not is_root:
         raise CliError("'weave doctor --fix' changes this host: run it as root")
@@ -34,7 +40,7 @@ def diagnose(*, fix: bool = False, db_prefix: str = "", port: str = "", as_json:
             CheckedHost(
                 report,
                 bridge=find_bridge(),
-                port=int(port or DEFAULT_PORT),
+                port=mesh_port,
                 control=find_api_address(),
                 prefix=db_prefix,
                 files=Path(os.environ.get("HOST_ROOT") or "/"),

@@ -398,3 +398,9 @@ def test_forced_reset_keeps_the_state_of_a_router_that_does_not_answer(site: Sit
         result = site.weave("reset", "--force", "--db-prefix", str(site.directory / "weave"))
     assert result == (1, "", f"a router uses {state}, but does not answer: stop it first\n")
     assert state.exists()
+
+
+@pytest.mark.parametrize("port", ["0", "65535", "99999"])
+def test_doctor_refuses_a_port_that_no_router_can_have(port: str, site: Site) -> None:
+    refusal = f"weave doctor: --port: expected a port from 1 to 65534, got '{port}'\n"
+    assert site.weave("doctor", "--port", port) == (1, "", refusal)
