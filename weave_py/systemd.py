@@ -12,6 +12,7 @@ from pathlib import Path
 # Exists if systemd is the service manager (sd_booted(3)).
 SYSTEMD_RUN_DIR = Path("/run/systemd/system")
 UNIT, SOCKET_UNIT = "weave.service", "weave-docker.socket"
+_MOUNTS = Path("/proc/self/mountinfo")
 _FIRST_DESCRIPTOR = 3
 READY, STOPPING, ALIVE = "READY=1", "STOPPING=1", "WATCHDOG=1"
 # The longest wait until systemd reads a notification. Watchdog keep-alives never wait.
@@ -37,6 +38,18 @@ def watchdog_interval() -> float | None:
     limit = os.environ.get("WATCHDOG_USEC", "")
     is_for_us = os.environ.get("WATCHDOG_PID", str(os.getpid())) == str(os.getpid())
     return int(limit) / 2e6 if is_for_us and limit.isdecimal() and int(limit) else None
+
+
+def find_private_tmp(path: str) -> str | None:
+    """Return the directory above a path that systemd deletes when this service stops (PrivateTmp=), if any."""
+    if "NOTIFY_SOCKET" not in os.environ:
+        return None
+    mounts = (line.split(" ") for line in os.fsdecode(_MOUNTS.read_bytes()).split("\n") if line)
+    real = Path(os.path.realpath(path))
+    roots = {mount_point: root for _, _, _, root, mount_point, *_ in mounts if real.is_relative_to(mount_point)}
+    # BindPaths= may have mounted a lasting directory below the private one.
+    innermost = max(roots, key=len, default="")
+    return innermost if "/systemd-private-" in roots.get(innermost, "") else None
 
 
 def is_socket_activated() -> bool:

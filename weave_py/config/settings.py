@@ -11,7 +11,7 @@ from weave_py.config.passwords import GivenPasswords, PasswordError, parse_passw
 from weave_py.config.values import LogLevelError
 from weave_py.ipam.inet6 import FamilyConfig
 from weave_py.ipam.interfaces import IpamError
-from weave_py.systemd import is_socket_activated
+from weave_py.systemd import find_private_tmp, is_socket_activated
 
 if TYPE_CHECKING:
     from dns.settings import NameSettings
@@ -78,6 +78,9 @@ class Settings(Flags):
         for flag in (Flags.token, Flags.peer_discovery_url):
             if self.texts.get(flag):
                 raise SettingsError(f"{flag.name} is not supported: the discovery service is gone; list peers instead")
+        if self.db_prefix and (directory := find_private_tmp(f"{self.db_prefix}data.sqlite")):
+            reason = f"systemd deletes the service's {directory} at each stop"
+            raise SettingsError(f"--db-prefix {self.db_prefix}: {reason}: choose a path in /var/lib/weave")
         if self.resume and self.peers:
             raise SettingsError("You must not specify an initial peer list in conjunction with --resume")
         if self.bridge in self.peer_bridges:

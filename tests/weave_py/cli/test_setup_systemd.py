@@ -12,6 +12,7 @@ import pytest
 from tests.disks import small_disk
 from weave_py.cli import setup_systemd
 from weave_py.cli.setup_systemd import install_files, remove_files
+from weave_py.config.settings import Settings, SettingsError
 from weave_py.console.client import CliError
 
 PROGRAM = Path("/opt/pipx/venvs/weave-py/bin/weaver")
@@ -126,3 +127,19 @@ def test_installed_units_pass_systemd_analyze(tmp_path: Path, directory: str) ->
     command = ["systemd-analyze", "verify", "--man=no", *(tmp_path / SERVICE).parent.iterdir()]
     done = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
     assert done.returncode == 0 and "weave" not in done.stderr, done.stderr
+
+
+def test_service_refuses_a_state_in_its_private_tmp(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (mounts := tmp_path / "mountinfo").write_text(
+        "1 0 8:1 / / rw - ext4 /dev/sda1 rw\n"
+        "2 1 8:1 /var/tmp/systemd-private-0f-weave.service-Ab/tmp /var/tmp rw - ext4 /dev/sda1 rw\n"
+        "3 2 8:1 /srv /var/tmp/bound rw - ext4 /dev/sda1 rw\n"
+    )
+    monkeypatch.setattr("weave_py.systemd._MOUNTS", mounts)
+    monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "notify"))
+    (tmp_path / "link").symlink_to("/var/tmp")
+    for prefix in ("/var/tmp/state/weave", f"{tmp_path}/link/"):
+        with pytest.raises(SettingsError, match="deletes the service's /var/tmp"):
+            Settings([f"--db-prefix={prefix}"])
+    for prefix in ("/var/lib/weave/weave", "/var/tmp/bound/weave", "/var/tmp"):
+        assert Settings([f"--db-prefix={prefix}"]).db_prefix == prefix
