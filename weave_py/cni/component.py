@@ -23,6 +23,7 @@ from weave_py.cni.reload import ReloadedNames
 from weave_py.cni.server import CniServer
 from weave_py.cni.service import CniService
 from weave_py.cni.spool import DIRECTORY, LINK_SUFFIX, Spool
+from weave_py.cni.subnet_gateway import SubnetGateway
 from weave_py.config.settings import Settings
 from weave_py.containers.vacancies import Vacancies
 from weave_py.http.listeners import open_unix_listener
@@ -70,6 +71,7 @@ class Pods(Component):
         self._spool = Spool(Path(store.path).absolute().parent / DIRECTORY)
         policy = PolicyClient() if settings.expect_npc else None
         self._networks = LeaseNetworks(store, log)
+        self._subnets = SubnetGateway(exposure, settings.no_masq_to, log)
         self._service = CniService(
             exposure.bridge,
             ipam,
@@ -85,6 +87,7 @@ class Pods(Component):
             settings.proc_path,
             names=None if is_node or names is None else ReloadedNames(names),
             backup_routes=not is_node,
+            serve_subnet=None if is_node else self._subnets.serve_subnet,
         )
         self._servers: tuple[CniServer, HttpServer] | None = None
 
@@ -118,6 +121,7 @@ class Pods(Component):
     def list_tasks(self) -> Tasks:
         assert self._servers is not None, "tasks begin after the start"
         return {
+            "cni-subnets": self._subnets.run,
             "cni-listener": self._servers[0].accept_connections,
             "cni-releases": self._service.run_releases,
             "cni-networks": self._networks.writer.run,

@@ -15,10 +15,10 @@ import logging
 import re
 import time
 from collections import Counter, deque
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from ipaddress import IPv4Interface, ip_interface
+from ipaddress import IPv4Interface, IPv4Network, ip_interface
 from typing import Any, ParamSpec, TypeVar
 
 from weave_py.bridge.ports.pod_names import name_port
@@ -72,6 +72,7 @@ class CniService:
 
     `calls` counts the calls by command and outcome (`ok`, `failed`). `on_attached` gets the holder of each new port.
     `backup_routes` is for runtimes that disconnect a running container from one of its networks.
+    `serve_subnet` gets the subnet of each new interface whose gateway is this host.
     """
 
     def __init__(
@@ -91,7 +92,9 @@ class CniService:
         *,
         names: ReloadedNames | None = None,
         backup_routes: bool = False,
+        serve_subnet: Callable[[IPv4Network], Awaitable[None]] | None = None,
     ) -> None:
+        self._serve_subnet = serve_subnet
         self._names = names
         self._backup_routes = backup_routes
         self._bridge = bridge
@@ -292,6 +295,8 @@ class CniService:
             await self._configure_port(request, interfaces[1].name, options)
             if self._backup_routes:
                 await self._run_in_thread(pod.add_backup_routes, netns_fd, port.interface, routes)
+            if self._serve_subnet and is_own_bridge and network.gateway is None and not network.routes:
+                await self._serve_subnet(address.network)
             await enforcing
         except BaseException:
             enforcing.cancel()

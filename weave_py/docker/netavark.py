@@ -33,7 +33,6 @@ from weave_py.console.timing import TIMING
 from weave_py.containers.commands import register_name
 from weave_py.containers.lease_requests import delete_names
 from weave_py.docker.dns_alias import assign_server_address
-from weave_py.docker.podman_gateway import ensure_return_route
 from weave_py.docker.podman_options import (
     MAX_METRIC,
     Document,
@@ -98,10 +97,6 @@ def handle_setup(namespace: str, request: Document) -> dict[str, Any]:
         # netavark does not call `handle_teardown` after a failed `handle_setup`.
         handle_teardown(namespace, request)
         raise NetavarkError(str(error)) from error
-    try:
-        ensure_return_route(request["network"], options._replace(dns=bool(servers)), addresses[0])
-    except CliError as error:
-        _print_warning(f"the container may reach neither its gateway nor its name server: {error}")
     return {
         "dns_server_ips": [_choose_server_address(namespace, request, server) for server in servers],
         "dns_search_domains": domains if servers else [],

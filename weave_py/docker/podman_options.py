@@ -83,7 +83,7 @@ def parse_attachment(request: Document) -> tuple[PodmanOptions, list[str]]:
         )
     addresses, mac = _list_static_addresses(container), container.get("static_mac") or ""
     refusals = [*_list_dns_refusals(network), *_list_container_refusals(container)]
-    if has_marker(network, "options_checked"):
+    if _has_marker(network, "options_checked"):
         for refusal in refusals:
             raise NetavarkError(refusal)
         return _parse_network(network)._replace(addresses=addresses, mac=mac), []
@@ -103,12 +103,12 @@ def check_addresses(network: Document, addresses: Sequence[str], subnet: IPv4Net
         for address in map(ip_address, addresses)
         if (extract_ipv4(address) if isinstance(address, IPv6Address) else address) not in subnet
     ]
-    if refusals and has_marker(network, "addresses_checked"):
+    if refusals and _has_marker(network, "addresses_checked"):
         raise NetavarkError(refusals[0])
     return refusals
 
 
-def has_marker(network: Document, marker: str) -> bool:
+def _has_marker(network: Document, marker: str) -> bool:
     """Whether a release that writes this marker has created the network."""
     return bool((network.get("ipam_options") or {}).get(marker))
 

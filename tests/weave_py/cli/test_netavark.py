@@ -19,6 +19,7 @@ from lab.router import RANGE, Router, wait_until
 from lab.traffic import lookup, ping
 from tests.clusters import cluster
 from tests.namespaces import namespace
+from weave_py.cni.install import CNI_SHIM
 from weave_py.docker import netavark
 from weave_py.docker.podman_options import NetavarkError, PodmanOptions, create_network, parse_attachment
 
@@ -119,14 +120,14 @@ def router() -> Iterator[Router]:
         yield made.start(1, [], "--socket", str(made.directory / "h1/weaver.sock"), "--ipalloc-range6", "fd12::/64")
 
 
-def call_plugin(router: Router, document: dict[str, Any], *arguments: str, warning: str = "") -> Any:
+def call_plugin(router: Router, document: dict[str, Any], *arguments: str) -> Any:
     """The plugin's output, which has the key `error` if the call failed."""
     variables = (f"WEAVE_CNI_SOCKET={router.directory}/weaver.sock", f"WEAVE_CNI_SPOOL={router.directory}/cni")
     command = inside(
         router.host.namespace, "env", *variables, sys.executable, "-m", "weave_py.cli.netavark", *arguments
     )
     done = subprocess.run(command, input=json.dumps(document), capture_output=True, text=True, timeout=300, check=False)
-    assert warning in done.stderr if warning else done.stderr == ""
+    assert done.stderr == ""
     return json.loads(done.stdout or "{}")
 
 
@@ -250,19 +251,45 @@ def test_container_joins_and_leaves_networks_with_their_own_subnets(router: Rout
         wait_until("its addresses are free", lambda: netns_name not in router.get("/ip"), 30)
 
 
-@pytest.mark.parametrize(("families", "kind"), [("4,6", "A"), ("6", "AAAA")])
-def test_subnet_outside_the_default_one_is_exposed_unless_it_is_isolated(families: str, kind: str) -> None:
-    with cluster(ipam=RANGE, dns=True) as made:
-        flags = ("--ipalloc-default-subnet=10.32.0.0/16", "--ipalloc-range6=fd12::/64", f"--ip-families={families}")
+def attach_by_cni(router: Router, netns_name: str, subnet: str) -> list[str]:
+    """Attach as podman's CNI backend does, and return the addresses."""
+    variables = (f"CNI_CONTAINERID={netns_name}", f"CNI_NETNS={NETNS / netns_name}", "CNI_IFNAME=eth0")
+    (program := router.directory / netns_name / "weave-net").parent.mkdir()
+    program.symlink_to(CNI_SHIM)
+    shim = ("CNI_COMMAND=ADD", f"WEAVE_CNI_SOCKET={router.directory}/weaver.sock", str(program))
+    network = {"cniVersion": "1.0.0", "name": "net", "type": "weave-net", "ipam": {"subnet": subnet}}
+    command = inside(router.host.namespace, "env", *variables, *shim)
+    result = json.loads(subprocess.check_output(command, input=json.dumps(network).encode(), timeout=300))
+    return [entry["address"].partition("/")[0] for entry in result["ips"]]
+
+
+@pytest.mark.slow
+def test_subnet_outside_the_default_one_has_dns_and_a_gateway_and_stays_isolated() -> None:
+    with cluster(ipam=RANGE, dns=True) as made, namespace() as default, namespace() as one, namespace() as neighbour:
+        flags = ("--ipalloc-default-subnet=10.32.0.0/16", "--ipalloc-range6=fd12::/64")
         router = made.start(1, [], "--socket", str(made.directory / "h1/weaver.sock"), *flags)
-        network = create_network({**NETWORK, "subnets": [SUBNET]})
-        for fields in ({"internal": True}, {"ipam_options": {"driver": "weave", "options_checked": "true"}}):
-            with namespace() as netns_name:
-                request, path = make_request({**network, **fields}), str(NETNS / netns_name)
-                result = call_plugin(router, request, "setup", path, warning="'weave expose net:10.40.0.0/24'")
-                assert "error" not in result and len(router.report()["Exposure"]["Addresses"]) == 1
-        with attach(router, {"subnets": [SUBNET]}, "web") as (netns_name, result):
-            assert lookup(netns_name, "web.weave.local", result["dns_server_ips"][0], kind=kind)
+        host, outside = router.host.namespace, made.start(2, []).host.address
+        run(*inside(host, "sysctl", "net.ipv4.ip_forward=1"))
+        of_default, of_one = attach_by_cni(router, default, ""), attach_by_cni(router, one, "10.41.0.0/24")
+        assert all(ping(one, address) for address in attach_by_cni(router, neighbour, "10.41.0.0/24"))
+        with attach(router, {"subnets": [SUBNET]}, "web") as (web, result):
+            for container in (one, web):
+                assert lookup(container, "web.weave.local", result["dns_server_ips"][0]) and ping(container, outside)
+            assert all(ping(host, address) for address in of_one)
+            for source, targets in ((default, of_one), (web, of_one), (one, of_default)):
+                assert not any(ping(source, address) for address in targets)
+            router.stop()
+            run(*inside(host, "nft", "flush", "ruleset"))
+            router = made.start(1, [], "--socket", str(made.directory / "h1/weaver.sock"), *flags)
+            wait_until("the rules are restored", lambda: ping(one, outside), 60)
+            assert not ping(default, of_one[0])
+        router.weave("expose", "net:10.41.0.0/24")
+        wait_until("no rule is left", lambda: "isolated" not in run(*inside(host, "nft", "list", "chains")), 60)
+        assert "678300" not in run("ip", "-n", host, "route", "show", "table", "all")
+        assert all(ping(default, address) for address in of_one)
+        run("ip", "-n", host, "route", "add", "blackhole", "10.40.0.0/16")
+        with attach(router, {"subnets": [SUBNET]}):
+            assert "10.40.0.0/24" not in run("ip", "-n", host, "route")
 
 
 def test_further_network_without_ipv4_gets_an_alias_of_the_name_server() -> None:
@@ -305,7 +332,7 @@ def test_subnet_outside_the_range_serves_static_addresses(router: Router, monkey
     assert f"{RANGE}: give each container an --ip" in capsys.readouterr().err
     request = make_request(network, static_ips=["10.2.0.5"])
     with namespace() as netns_name:
-        result = call_plugin(router, request, "setup", str(NETNS / netns_name), warning="unable to expose 10.2.")
+        result = call_plugin(router, request, "setup", str(NETNS / netns_name))
         call_plugin(router, request, "teardown", str(NETNS / netns_name))
     assert {"ipnet": "10.2.0.5/24"} in result["interfaces"]["eth0"]["subnets"]
 

@@ -15,7 +15,7 @@ from linux.nft import readback
 from linux.nft.elements import Key, SetMember, encode_key
 from linux.nft.ruleset import ChainType, Family, Transaction
 from linux.nft.wire import NftError, NftSession
-from weave_py.bridge.firewall import chains, dns_rules, forward_chain, nat_rules, tunnel_guard
+from weave_py.bridge.firewall import chains, dns_rules, forward_chain, isolated_subnets, nat_rules, tunnel_guard
 from weave_py.bridge.firewall.own_tables import wake_own_tables
 from weave_py.bridge.firewall.plan import FirewallPlan
 
@@ -202,6 +202,7 @@ def remove_rules() -> list[str]:
     """Delete all our rules, also from other programs' chains, and return their names. Raises HostError."""
     removed = []
     with _as_rules_error("remove"):
+        isolated_subnets.remove_routes()
         for family, name in (*((Family.INET, name) for name in (TABLE, *POLICY_TABLES)), (Family.BRIDGE, POLICY_TABLE)):
             if name in readback.list_tables(family):
                 with Transaction(name, family) as change:

@@ -1,0 +1,78 @@
+"""Gives containers outside the exposed subnets their gateway and DNS, from their ADD until the last one has gone.
+
+Exposing their subnet would open it to the host's other containers; see `weave_py.bridge.firewall.isolated_subnets`.
+"""
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from ipaddress import IPv4Interface, IPv4Network
+
+from linux.errors import HostError, as_host_error
+from linux.netlink.links import get_link
+from linux.nft.wire import NftError
+from mesh.base.notices import Notices
+from weave_py.bridge.exposure import Exposure
+from weave_py.bridge.firewall.isolated_subnets import Network, apply_subnets, list_subnets
+from weave_py.bridge.firewall.rules import TABLE
+from weave_py.bridge.ports.discovery import list_endpoints
+from weave_py.bridge.ports.pod_port import PodPort
+from weave_py.cni.errors import CniError
+from weave_py.runtime.reconciler import Poll, Reconciler
+from weave_py.runtime.timing import TIMING
+
+
+class SubnetGateway:
+    def __init__(self, exposure: Exposure, no_masq_to: Sequence[Network], log: logging.Logger) -> None:
+        self._exposure = exposure
+        self._no_masq_to = no_masq_to
+        self._subnets: set[IPv4Network] = set()
+        self._exposed = exposure.exposed
+        self._conflicts = Notices(log, logging.WARNING)
+        poll = Poll(lambda: bool(self._subnets), lambda: exposure.exposed != self._exposed)
+        self._reconciler = Reconciler("cni-subnets", self._reconcile, log, interval=self._choose_interval, poll=poll)
+
+    async def run(self) -> None:
+        """Adopt the previous router's subnets, and keep their routes and rules in place."""
+        await self._exposure.restored.wait()
+        await self._reconciler.run()
+
+    async def serve_subnet(self, subnet: IPv4Network) -> None:
+        """Call this once a container's port exists. Raises CniError."""
+        if not self._is_exposed(subnet):
+            try:
+                await self._reconcile(subnet)
+            except (HostError, OSError) as error:
+                raise CniError(str(error)) from error
+            finally:
+                self._reconciler.wake()
+
+    def _is_exposed(self, subnet: IPv4Network) -> bool:
+        return any(subnet.subnet_of(address.network) for address in self._exposure.exposed)
+
+    def _choose_interval(self) -> float:
+        return TIMING.rules_check if self._subnets else 0.0
+
+    async def _reconcile(self, *added: IPv4Network) -> None:
+        async with self._exposure.lock:
+            self._subnets.update(added, (subnet for subnet in list_subnets() if isinstance(subnet, IPv4Network)))
+            self._exposed = self._exposure.exposed
+            if self._subnets:
+                with as_host_error("unable to route the containers' subnets", NftError):
+                    conflicts = await asyncio.to_thread(self._apply_subnets)
+                text = "[cni] this host is no gateway for {}, since it has another route there; see 'weave expose'"
+                self._conflicts.replace(*map(text.format, conflicts))
+
+    def _apply_subnets(self) -> list[Network]:
+        """Return the subnets that are left to another route."""
+        if (bridge := get_link(self._exposure.bridge)) is None:
+            raise HostError(f"bridge {self._exposure.bridge} does not exist")
+        pods = (port for port in list_endpoints() if isinstance(port, PodPort))
+        used = self._subnets & {IPv4Interface(pod.cidr).network for pod in pods}
+        # After `weave hide`, the host is nobody's gateway.
+        hidden = [IPv4Interface(net) for net in sorted(used) if self._exposed and not self._is_exposed(net)]
+        derived = filter(None, map(self._exposure.families().derive_ipv6, hidden))
+        wanted: list[Network] = [*(cidr.network for cidr in hidden), *(cidr.network for cidr in derived)]
+        served = apply_subnets(TABLE, bridge, wanted, self._no_masq_to)
+        self._subnets = used
+        return [subnet for subnet in wanted if subnet not in served]
