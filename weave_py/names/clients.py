@@ -13,6 +13,7 @@ from dns.clients import HostNetworks, Network
 from linux.netlink.rtnetlink import Link, Rtnetlink
 from mesh.base.names import host_of
 from mesh.topology.peers import Topology
+from weave_py.bridge.firewall.isolated_subnets import list_subnets
 from weave_py.ipam.ranges import Subnet
 
 # The kinds of bridge ports that lead to containers and virtual machines.
@@ -34,7 +35,7 @@ def scan_client_networks(bridge: str, universe: Subnet | None, hosts: Iterable[N
         own = frozenset(ip_interface(text).packed for text in host.list_addresses())
         bridges = _list_inner_bridges(tuple(host.list_links()), bridge)
         inner = [ip_interface(text) for index in bridges for text in host.list_addresses(index)]
-    networks: list[Network] = [*hosts, *(address.network for address in inner)]
+    networks: list[Network] = [*hosts, *list_subnets(), *(address.network for address in inner)]
     if universe is not None:
         networks.append(ip_network(str(universe)))
     return HostNetworks(own, tuple(networks))

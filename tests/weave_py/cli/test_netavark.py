@@ -292,6 +292,14 @@ def test_subnet_outside_the_default_one_has_dns_and_a_gateway_and_stays_isolated
             assert "10.40.0.0/24" not in run("ip", "-n", host, "route")
 
 
+def test_isolated_subnet_without_ipv4_has_dns() -> None:
+    with cluster(ipam=RANGE, dns=True) as made:
+        flags = ("--ipalloc-default-subnet=10.32.0.0/16", "--ipalloc-range6=fd12::/64", "--ip-families=6")
+        router = made.start(1, [], "--socket", str(made.directory / "h1/weaver.sock"), *flags)
+        with attach(router, {"subnets": [SUBNET]}, "web") as (netns_name, result):
+            assert lookup(netns_name, "web.weave.local", result["dns_server_ips"][0], kind="AAAA")
+
+
 def test_further_network_without_ipv4_gets_an_alias_of_the_name_server() -> None:
     with cluster(ipam=RANGE, dns=True) as made, namespace() as netns_name:
         flags = ("--ipalloc-range6", "fd12::/64", "--ip-families", "6")
