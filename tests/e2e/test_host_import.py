@@ -197,3 +197,21 @@ def test_backup_restores_no_host_address_that_an_ipv6_only_container_has():
         router.stop()
         state.write_bytes(backup)
         assert testbed.start(1, [], *flags).list_allocations() == {container: [cidr]}
+
+
+@pytest.mark.parametrize("router_state", ["running", "stopped"])
+def test_floating_address_leaves_with_its_lease_and_its_ipv6_address(router_state):
+    flags = "--ipalloc-range6", "fd00:1::/64"
+    with cluster(ipam=RANGE) as testbed:
+        namespace = testbed.underlay.host(1).namespace
+        run_ip(namespace, "link add weave type bridge", "address add 10.32.0.99/12 dev weave")
+        router = testbed.start(1, [], *flags)
+        wait_until("it has IPv6", lambda: "fd00:1::a20:63/108" in addresses(namespace, "weave"), 60)
+        if router_state == "stopped":
+            router.stop()
+        run_ip(namespace, "address del 10.32.0.99/12 dev weave")
+        if router_state == "stopped":
+            router = testbed.start(1, [], *flags)
+        assert router.weave("expose").split() == ["10.32.0.1", "fd00:1::a20:1"]
+        wait_until("it has left", lambda: addresses(namespace, "weave") == {"10.32.0.1/12", "fd00:1::a20:1/108"}, 60)
+        assert router.list_allocations() == {"weave:expose": ["10.32.0.1/12"]}

@@ -348,7 +348,7 @@ class LocalContainers(Component):
         is_complete: bool,
     ) -> None:
         holders = [*attached, *_list_pods_of_other_bridges(endpoints, attached, ipam.universe)]
-        interfaces = [(container.ident, container.cidrs + container.bridge_cidrs) for container in holders]
+        interfaces = [(container.ident, self._list_used_cidrs(container)) for container in holders]
         interfaces += [(port.ident, (port.cidr,)) for port in endpoints if isinstance(port, DockerPort) and port.cidr]
         pods = _index_pod_cidrs(endpoints) if self._is_node else {}
         self._pods = set(pods)
@@ -361,6 +361,13 @@ class LocalContainers(Component):
         self._release_unused(ipam, in_use)
         if not self._is_node:
             self._release_ended_pods(ipam, {port.ident for port in endpoints if isinstance(port, PodPort)}, missing)
+
+    def _list_used_cidrs(self, container: AttachedContainer) -> tuple[str, ...]:
+        """The host's IPv6 addresses keep no lease: the router derived them, perhaps from an address that has left."""
+        if container.ident != EXPOSED:
+            return container.cidrs + container.bridge_cidrs
+        addresses = map(ip_interface, container.cidrs)
+        return tuple(str(cidr) for cidr in addresses if cidr.version == 4 or not self._is_own_address(cidr.ip))
 
     async def _find_ended(self, dns: "NameService", live: Mapping[str, list[Address]]) -> set[str]:
         """Return the watched containers that no longer exist. One that is not on the bridge may still run."""

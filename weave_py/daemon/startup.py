@@ -195,14 +195,21 @@ def import_host_addresses(settings: Settings, store: Store, log: logging.Logger)
 
     Call it before `choose_peer_name`, which may delete the leases.
     """
-    stored = store.host_records()
-    records = import_records(stored, _collect_evidence(settings, store))
+    stored, found = store.host_records(), _collect_evidence(settings, store)
+    records = import_records(stored, found)
     for address, masquerade in records.exposed.items():
         if address not in stored.exposed:
             text = "Keeping %s exposed, %s NAT; 'weave expose' and 'weave hide' change that"
             log.info(text, address, "with" if masquerade else "without")
+    departed = {address.ip for address in stored.list_presumed()}
+    departed -= {address.ip for address in (*records.exposed, *records.list_restored())}
+    for derived in select_derived(found.present6, list(map(IPv4Interface, departed))):
+        remove_address(settings.bridge, derived)
     if records != stored or not store.has_host_records():
         try:
+            if departed:
+                # Without their records, these leases would pass for the host's own.
+                store.forget_host_addresses(lambda number: IPv4Address(number) in departed)
             # The lease of a presumed address must end when it leaves, or the host would choose it after a reboot.
             presumed = {str(address.ip): EXPOSED for address in records.list_presumed()}
             store.set_adopted_addresses(presumed | store.adopted_addresses())
