@@ -257,3 +257,13 @@ def test_missing_address_is_explained_by_a_port_in_use() -> None:
             router.await_ring()
             wait_until("the reason", lambda: "already in use" in router.get("/dns-address"), 30)
         assert router.await_dns_address() == "10.32.0.1"
+
+
+def test_server_listens_at_the_configured_ipv6_address_of_the_host_after_a_reboot():
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        router = testbed.start(1, [], "--ipalloc-range6", "auto")
+        address = router.weave("expose").split()[1]
+        router.stop()
+        run_ip(router.host.namespace, "address flush dev weave")
+        router = testbed.start(1, [], "--ipalloc-range6", "auto", "--dns-listen-address", f"[{address}]:53")
+        assert router.await_dns_address() == address

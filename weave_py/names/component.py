@@ -98,8 +98,11 @@ class DnsComponent(Component):
         if self._fixed_address is None and self._ipam is None and not self._exposure.docker_address:
             self._fixed_address = "0.0.0.0", _DNS_PORT
         try:
+            if self._fixed_address is not None and ":" in self._fixed_address[0]:
+                # It may be one of the bridge's, which are missing after a reboot until they are derived again.
+                await self._exposure.sync_ipv6()
             await self._update_sockets()
-        except HostError as error:
+        except (ExposeError, HostError) as error:
             # Another server on Docker's bridge must not stop the router; a task logs it and retries.
             if self._fixed_address is not None:
                 raise StartError(str(error)) from error
