@@ -267,3 +267,20 @@ def test_server_listens_at_the_configured_ipv6_address_of_the_host_after_a_reboo
         run_ip(router.host.namespace, "address flush dev weave")
         router = testbed.start(1, [], "--ipalloc-range6", "auto", "--dns-listen-address", f"[{address}]:53")
         assert router.await_dns_address() == address
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("flags", ["--dns-listen-address 0.0.0.0:53", f"--no-dns --name {peer_name(7)}"])
+def test_former_dns_address_is_yielded_although_no_server_manages_it(flags: str) -> None:
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        testbed.start_all(2)
+        heir, router = testbed.routers[1], testbed.routers[2]
+        router.await_ring()
+        cidr = f"{router.await_dns_address()}/12"
+        heir.await_ring()
+        router.stop()
+        wait_until("its ranges are taken over", lambda: heir.request("DELETE", "/peer/host2").status == 200, 30)
+        heir.claim("other", cidr)
+        router = testbed.start(2, [1], *flags.split())
+        wait_until("it has left", lambda: cidr not in run("ip", "-n", router.host.namespace, "address"), 60)
+        wait_until("its lease ends", lambda: not router.list_allocations(), 60)

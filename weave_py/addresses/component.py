@@ -81,6 +81,7 @@ class IpamComponent(Component):
         self._log = log
         self._family_config = settings.ip_families
         self._no_masq_local = settings.no_masq_local
+        self._server_manages_address = settings.names is not None and settings.dns_address is None
         self._local_networks: list[IPv4Network] = []
         self._prefix_changed = Problem(IPV6_PREFIX_CHANGED, log)
         self._has_checked_prefixes = False
@@ -183,6 +184,8 @@ class IpamComponent(Component):
             self._store.clear_lost()
             self._log.info("The address ring is known again, and the holders of addresses on this host")
         await self._remove_foreign_addresses()
+        if not self._server_manages_address:
+            await self._yield_dns_address()
         await self._exposure.sync_ipv6()
         if self._applied_families != self.families():
             self._applied_families = self.families()
@@ -222,6 +225,18 @@ class IpamComponent(Component):
             self._log.warning(f"{text}; 'weave expose' gives this host another address", address, exposure.bridge)
             if not exposure.is_own(address.ip) and self.service.is_claimed(EXPOSED, address.ip):
                 await self.service.free(EXPOSED, address.ip)
+
+    async def _yield_dns_address(self) -> None:
+        """Remove the DNS address of an earlier start if another host has got it meanwhile."""
+        ipam, ip = self.service, self._exposure.dns_lease
+        if ip is None or not ipam.ring or not ipam.universe.contains(ip):
+            return
+        is_refused = not ipam.is_claimed(EXPOSED, ip) and format_peer_name(ipam.ring.owner(int(ip))) != self._ourself
+        if is_refused or ipam.is_duplicate(ip):
+            await self._exposure.set_dns_address(None)
+            self._log.warning("Took %s from bridge %s: it belongs to another host", ip, self._exposure.bridge)
+            if ipam.is_claimed(EXPOSED, ip):
+                await ipam.free(EXPOSED, ip)
 
     async def _is_reserved_here(self, ip: IPv4Address) -> bool:
         """Whether a client of the API has leased an address on this host, and no container has it. Raises OSError."""
