@@ -43,6 +43,13 @@ OTHER_CNI_PREFERRED = ProblemType(
     f"pods get {{network}}: the runtime prefers {{subject}} to {CONFIGURATION}",
     "{remedy}",
 )
+SUBNET_WITHOUT_GATEWAY = ProblemType(
+    "subnet-without-gateway",
+    "pods",
+    Severity.WARNING,
+    "this host is no gateway for its containers in {subnets}, since it has another route there",
+    "if they need to reach other networks, remove that route, or run 'weave expose net:SUBNET'",
+)
 CNI_PLUGIN_MISSING = ProblemType(
     "cni-plugin-missing",
     "pods",

@@ -280,6 +280,7 @@ def test_subnet_outside_the_default_one_has_dns_and_a_gateway_and_stays_isolated
                 assert not any(ping(source, address) for address in targets)
             router.stop()
             run(*inside(host, "nft", "flush", "ruleset"))
+            run("ip", "-n", host, "route", "del", "10.41.0.0/24")
             router = made.start(1, [], "--socket", str(made.directory / "h1/weaver.sock"), *flags)
             wait_until("the rules are restored", lambda: ping(one, outside), 60)
             assert not ping(default, of_one[0])
@@ -290,6 +291,7 @@ def test_subnet_outside_the_default_one_has_dns_and_a_gateway_and_stays_isolated
         run("ip", "-n", host, "route", "add", "blackhole", "10.40.0.0/16")
         with attach(router, {"subnets": [SUBNET]}):
             assert "10.40.0.0/24" not in run("ip", "-n", host, "route")
+            assert "no gateway for its containers in 10.40.0.0/24" in router.weave("doctor", check=False)
 
 
 def test_isolated_subnet_without_ipv4_has_dns() -> None:

@@ -1,8 +1,8 @@
 """Makes this host the gateway of subnets that are not exposed, without connecting them to any other subnet.
 
 Such a subnet has a route through the bridge, NAT on the way out, and DNS. The host has no address in it. The routes are
-the only record, and are recognised by their metric. Invariant: a route comes after its rules and goes before them. The
-rules have chains of their own, which an earlier release leaves in force after a rollback.
+recognised by their metric. Invariant: a route comes after its rules and goes before them. The rules have chains of
+their own, which an earlier release leaves in force after a rollback.
 """
 
 import zlib

@@ -1,0 +1,32 @@
+"""When the rules of unexposed subnets are written. tests/weave_py/cli/test_netavark.py shows their effect."""
+
+import asyncio
+import logging
+from unittest.mock import Mock
+
+import pytest
+
+from lab.net import NETNS, inside, run
+from linux.netns import run_in_namespace
+from tests.namespaces import namespace
+from weave_py.cni.subnet_gateway import SubnetGateway
+
+
+def test_flushed_ruleset_is_restored_without_waiting_for_the_interval(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def flush_rules(host: str) -> None:
+        exposure = Mock(exposed=(), lock=asyncio.Lock(), restored=asyncio.Event())
+        exposure.restored.set()
+        store = Mock(flag=lambda name: "10.41.0.0/24")
+        gateway, passes = SubnetGateway(exposure, store, (), logging.getLogger()), asyncio.Queue[None]()
+        monkeypatch.setattr(gateway, "_reconcile", lambda: passes.put(None))
+        task = asyncio.create_task(gateway.run())
+        async with asyncio.timeout(60):
+            await passes.get()
+            run(*inside(host, "nft", "flush", "ruleset"))
+            await passes.get()
+        task.cancel()
+
+    monkeypatch.setattr(SubnetGateway, "_choose_interval", lambda self: 0.0)
+    with namespace() as host:
+        run(*inside(host, "nft", "add", "table", "inet", "weave"))
+        run_in_namespace(str(NETNS / host), lambda: asyncio.run(flush_rules(host)))
