@@ -6,11 +6,11 @@ in use is tried again for a moment. Errors do not name the holder, which may be 
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Set
+from collections.abc import AsyncIterator, Awaitable, Callable, Set
 
 from mesh.base.names import peer_name_to_bytes
-from weave_py.bridge.ports.owners import EXPOSED, INTERFACE
-from weave_py.bridge.ports.pod_port import FIRST_INTERFACE
+from weave_py.bridge.ports.owners import EXPOSED, INTERFACE, is_container_id
+from weave_py.bridge.ports.pod_port import FIRST_INTERFACE, extract_container_id
 from weave_py.cni import dual_stack
 from weave_py.cni.annotations import IP, MAC, SUBNET, Annotations
 from weave_py.cni.config import NetworkConfig
@@ -27,6 +27,8 @@ _ALLOCATION_TIMEOUT_S = 90.0  # shorter than the shim's timeout for ADD, so that
 _ANNOTATION_TIMEOUT_S = 10.0  # for an annotated address or subnet; short, so that the pod soon has an Event
 _IN_USE_RETRY_S = 0.1  # while a requested address is in use; the DEL of its previous owner may be under way
 _IN_USE_ATTEMPTS = 20
+_RELEASE_POLL_S = 1.0  # for the lease of a container that ended without DEL, which takes about half a minute
+_RELEASE_POLLS = 50
 _RING_IS_FULL = "is refused, because the address ring has too many entries: reuse a value that a pod has had before"
 
 
@@ -37,10 +39,12 @@ async def obtain_address(
     options: InterfaceOptions,
     families: Families,
     attached: Set[Address],
+    is_vacant: Callable[[Address], Awaitable[bool]],
 ) -> Cidr:
     """Obtain the interface's address: the requested one, its existing one, or a new one. Raises CniError.
 
-    `attached` are the holder's addresses that belong to `weave attach`.
+    `attached` are the holder's addresses that belong to `weave attach`. `is_vacant` tells whether a leased address
+    has lost its interface, and will be released for that reason.
     """
     annotations = options.annotations
     try:
@@ -51,6 +55,7 @@ async def obtain_address(
             cidr = ipam.parse_cidr(requested if "/" in requested else f"{requested}/{subnet.prefix_len}")
             if cidr.addr in attached:
                 raise IpamError(f"{cidr.addr} is already on {INTERFACE} of the container: request another address")
+            await _await_release(ipam, ident, cidr.addr, is_vacant)
             await ipam.claim(ident, cidr, timeout=_ALLOCATION_TIMEOUT_S)
             return cidr
         placement = plan_placement(annotations, options.reservations, subnet, families)
@@ -66,6 +71,17 @@ async def obtain_address(
         raise CniError(f"unable to allocate IP address: {error}", TRY_AGAIN_LATER) from error
     except IpamError as error:
         raise CniError(f"unable to allocate IP address: {error}") from error
+
+
+async def _await_release(
+    ipam: Ipam, ident: str, address: Address, is_vacant: Callable[[Address], Awaitable[bool]]
+) -> None:
+    """After a power loss, a podman unit replaces its container without DEL, and systemd gives up within seconds."""
+    for _ in range(_RELEASE_POLLS):
+        holder = ipam.find_holder(address) or ident
+        if holder == ident or not is_container_id(extract_container_id(holder)) or not await is_vacant(address):
+            return
+        await asyncio.sleep(_RELEASE_POLL_S)
 
 
 async def _allocate_further(

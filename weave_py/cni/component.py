@@ -87,6 +87,7 @@ class Pods(Component):
             settings.proc_path,
             names=None if is_node or names is None else ReloadedNames(names),
             backup_routes=not is_node,
+            leases_expire=not is_node,
             serve_subnet=None if is_node else self._subnets.serve_subnet,
         )
         self._servers: tuple[CniServer, HttpServer] | None = None

@@ -7,6 +7,7 @@ when the pod's network namespace is gone. Ports that Weave Net created have no a
 import contextlib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from ipaddress import IPv4Address, IPv6Address
 
 from linux import netns, sysctl
 from linux.errors import HostError, describe_error
@@ -14,7 +15,7 @@ from linux.netlink.iproute import limit_rate
 from linux.netlink.links import get_link, get_link_by_index, get_nsid, link_exists, list_bridge_ports
 from linux.netlink.rtnetlink import Address, Link, Route, Rtnetlink
 from weave_py.bridge.ports.attach import attach, check_mtu, detach
-from weave_py.bridge.ports.discovery import list_containers
+from weave_py.bridge.ports.discovery import list_containers, list_endpoints
 from weave_py.bridge.ports.owners import Owner
 from weave_py.bridge.ports.pod_port import FIRST_INTERFACE, PodPort, derive_weave_net_port_name, parse_pod_alias
 from weave_py.cni.errors import INVALID_CONFIGURATION, INVALID_VARIABLE, TRY_AGAIN_LATER, CniError
@@ -189,6 +190,13 @@ def list_attached_cidrs(bridge: str, proc: str, container: str) -> list[str]:
         if found.ident == container and found.owner is Owner.ATTACH
         for cidr in (*found.cidrs, *found.bridge_cidrs)
     ]
+
+
+def is_in_use(bridge: str, proc: str, address: IPv4Address | IPv6Address) -> bool:
+    """Whether a port's alias or a container on the bridge has an address."""
+    cidrs = [port.cidr for port in list_endpoints()]
+    cidrs += [cidr for found in list_containers(bridge, proc) for cidr in (*found.cidrs, *found.bridge_cidrs)]
+    return any(cidr.partition("/")[0] == str(address) for cidr in cidrs)
 
 
 def has_port(bridge: str, container: str, interface: str) -> bool:

@@ -45,7 +45,7 @@ from weave_py.cni.result import AddResult, render_error, render_result
 from weave_py.cni.spool import Spool, derive_file_name
 from weave_py.cni.wire import ShimRequest, ShimResponse, ShimRole
 from weave_py.ipam.inet6 import Families
-from weave_py.ipam.interfaces import Cidr, IpamError
+from weave_py.ipam.interfaces import Address, Cidr, IpamError
 from weave_py.ipam.service import Ipam
 
 _RING_TIMEOUT_S = 3.0  # for STATUS to create the first address ring; the runtime retries after a failure
@@ -73,6 +73,7 @@ class CniService:
     `calls` counts the calls by command and outcome (`ok`, `failed`). `on_attached` gets the holder of each new port.
     `backup_routes` is for runtimes that disconnect a running container from one of its networks.
     `serve_subnet` gets the subnet of each new interface whose gateway is this host.
+    `leases_expire` means that the lease of a vanished interface ends without DEL.
     """
 
     def __init__(
@@ -92,10 +93,13 @@ class CniService:
         *,
         names: ReloadedNames | None = None,
         backup_routes: bool = False,
+        leases_expire: bool = False,
         serve_subnet: Callable[[IPv4Network], Awaitable[None]] | None = None,
     ) -> None:
         self._serve_subnet = serve_subnet
         self._names = names
+        self._leases_expire = leases_expire
+        self._proc = proc
         self._backup_routes = backup_routes
         self._bridge = bridge
         self._addresses = addresses
@@ -226,7 +230,7 @@ class CniService:
         leased = owned[ident].cidrs if ident in owned else ()
         attached = await self._releaser.find_attached_addresses(ident)
         existing = [lease for lease in leased if lease.addr not in attached]
-        cidr = await obtain_address(addresses, ident, network, options, self._families(), attached)
+        cidr = await obtain_address(addresses, ident, network, options, self._families(), attached, self._is_vacant)
         is_new = cidr.addr not in {lease.addr for lease in existing}
         try:
             if is_new and existing and self._policy is not None and request.role is ShimRole.NET:
@@ -246,6 +250,9 @@ class CniService:
         if request.role is ShimRole.NET:
             self._networks.record_attachment(ident, network.name, addresses.owned())
         return result
+
+    async def _is_vacant(self, address: Address) -> bool:
+        return self._leases_expire and not await self._run_in_thread(pod.is_in_use, self._bridge, self._proc, address)
 
     async def _withdraw_announcement(self, request: ShimRequest, bridge: str) -> None:
         """Have the rules of a failed ADD removed, unless they are those of an interface that exists."""

@@ -251,6 +251,18 @@ def test_container_joins_and_leaves_networks_with_their_own_subnets(router: Rout
         wait_until("its addresses are free", lambda: netns_name not in router.get("/ip"), 30)
 
 
+@pytest.mark.slow
+def test_static_address_of_a_vanished_container_goes_to_its_successor(router: Router) -> None:
+    request = make_request(create_network(NETWORK), static_ips=["10.32.7.7"])
+    with namespace() as netns_name:
+        assert "error" not in call_plugin(router, request, "setup", str(NETNS / netns_name))
+        with attach(router, {}, static_ips=["10.32.7.7"]) as (_, result):
+            assert "already owned" in result["error"]
+        run("ip", "-n", netns_name, "link", "del", "eth0")
+    with attach(router, {}, static_ips=["10.32.7.7"]) as (_, result):
+        assert "error" not in result
+
+
 def attach_by_cni(router: Router, netns_name: str, subnet: str) -> list[str]:
     """Attach as podman's CNI backend does, and return the addresses."""
     variables = (f"CNI_CONTAINERID={netns_name}", f"CNI_NETNS={NETNS / netns_name}", "CNI_IFNAME=eth0")
