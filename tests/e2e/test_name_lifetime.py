@@ -2,7 +2,9 @@
 
 import shutil
 import sqlite3
+from collections.abc import Iterator
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 
@@ -85,3 +87,25 @@ def test_container_that_ends_between_two_scans_loses_its_names() -> None:
         run("ip", "netns", "del", job)
         wait_until("the name is removed", lambda: "job" not in hostnames(router), 40)
         assert hostnames(router) == ["running"]
+
+
+@pytest.fixture
+def unnamed_namespace(tmp_path: Path) -> Iterator[str]:
+    """The path of a network namespace that has neither a name nor a process."""
+    path = tmp_path / "mount point"
+    path.touch()
+    run("unshare", f"--net={path}", "true")
+    yield str(path)
+    run("umount", "--lazy", str(path))
+
+
+@pytest.mark.slow
+def test_namespace_that_only_a_mount_holds_does_not_keep_the_names_of_others(unnamed_namespace: str) -> None:
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        router = testbed.start(1, [], *FLAGS[2:])
+        assert f" {router.weave('attach', unnamed_namespace).strip()}/12" in router.weave("ps")
+        job = testbed.attach(1)
+        router.weave("dns-add", unnamed_namespace, "-h", "kept.weave.local")
+        router.weave("dns-add", job.namespace, "-h", "job.weave.local")
+        run("ip", "netns", "del", job.namespace)
+        wait_until("the name is removed", lambda: hostnames(router) == ["kept"], 40)

@@ -29,6 +29,11 @@ from weave_py.bridge.ports.pod_port import PodPort, extract_container_id, parse_
 # The names of containers' ports, both ours and Weave Net's. Docker's plugin uses the second form.
 _PORT_NAME = re.compile(rf"{PORT_PREFIX}.*|{DOCKER_PORT_PREFIX}[0-9a-f]{{5,9}}")
 _NETNS_DIRECTORY = Path("/run/netns")
+# The identifier of a namespace without a name or a runtime's ID is this, followed by its inode.
+INODE_PREFIX = "netns:"
+# The inode and the mount point of a network namespace in proc_pid_mountinfo(5), and an escaped byte of that path.
+_NETNS_MOUNT = re.compile(rb"^\S+ \S+ \S+ net:\[(\d+)\] (\S+)", re.MULTILINE)
+_OCTAL_ESCAPE = re.compile(rb"\\([0-7]{3})")
 _CGROUP_ID = re.compile(r"(?:^|[/:-])([0-9a-f]{64})(?:\.scope)?(?=/|$)", re.MULTILINE)
 # With the cgroup manager cgroupfs, podman's containers are below a cgroup with the ID of their pod.
 _PODMAN_PARENT = "/libpod_parent/"
@@ -83,7 +88,7 @@ class _NamespaceEntry:
 def scan_bridge(bridge: str, proc: str = "/proc", omitted: Collection[str] = ()) -> list[AttachedContainer]:
     """Return this host, if it has the bridge, then the containers by port name. Takes milliseconds for 100 processes.
 
-    `proc` is where the host's processes are visible. A namespace is found if it has a name or a visible process.
+    `proc` is where the host's processes are visible. A namespace is found by its name, mount point or process.
     `omitted` are identifiers to leave out, which saves entering their namespaces.
     """
     link = get_link(bridge)
@@ -137,8 +142,16 @@ def list_containers(
     for port in _list_ports(bridge):
         if port.peer_nsid is not None and port_filter(port):
             ports_by_nsid.setdefault(port.peer_nsid, []).append(port)
+
+    def iter_namespaces() -> Iterator[_NamespaceEntry]:
+        yield from _list_namespaces(proc)
+        # The scan removes the ports that it has found, so most hosts need not read their mounts.
+        remaining = (port for ports in ports_by_nsid.values() for port in ports)
+        if any(port.name.startswith(PORT_PREFIX) and not parse_pod_alias(port.alias) for port in remaining):
+            yield from _list_mounted_namespaces()
+
     attached: list[AttachedContainer] = []
-    for namespace in _list_namespaces(proc) if ports_by_nsid else ():
+    for namespace in iter_namespaces() if ports_by_nsid else ():
         # The process may have exited, and its namespace may be gone with it.
         with contextlib.suppress(HostError, OSError):
             attached += _scan_namespace(namespace, ports_by_nsid, proc, omitted)
@@ -201,10 +214,10 @@ def list_identifiers(proc: str = "/proc") -> dict[str, set[str]]:
 
     This reads the cgroup of every process in other namespaces, so it is slower than `scan`.
     """
-    by_path = {f"{proc}/self/ns/net": {f"netns:{_read_inode('/proc/thread-self/ns/net')}"}}
+    by_path = {f"{proc}/self/ns/net": {f"{INODE_PREFIX}{_read_inode('/proc/thread-self/ns/net')}"}}
     for namespace in _list_namespaces(proc):
         container_ids = (ident for pid in namespace.pids for ident in _CGROUP_ID.findall(_read_cgroups(pid, proc)))
-        by_path[namespace.path] = {namespace.name, f"netns:{namespace.inode}", *container_ids} - {""}
+        by_path[namespace.path] = {namespace.name, f"{INODE_PREFIX}{namespace.inode}", *container_ids} - {""}
     return by_path
 
 
@@ -295,7 +308,7 @@ def _identify_container(namespace: _NamespaceEntry, proc: str) -> str:
             return container_id
     # A name that a runtime has generated is no more informative than the inode, and is not stable.
     has_chosen_name = namespace.name and not _GENERATED_NAME.fullmatch(namespace.name)
-    return namespace.name if has_chosen_name else f"netns:{namespace.inode}"
+    return namespace.name if has_chosen_name else f"{INODE_PREFIX}{namespace.inode}"
 
 
 def _list_namespaces(proc: str) -> list[_NamespaceEntry]:
@@ -313,6 +326,14 @@ def _list_namespaces(proc: str) -> list[_NamespaceEntry]:
         if inode is not None and inode != own:
             by_inode.setdefault(inode, _NamespaceEntry(path, inode)).pids.append(pid)
     return list(by_inode.values())
+
+
+def _list_mounted_namespaces() -> Iterator[_NamespaceEntry]:
+    """Yield the network namespaces that are mounted at any path, except a runtime's: only processes show their ID."""
+    for inode, escaped in _NETNS_MOUNT.findall(Path("/proc/thread-self/mountinfo").read_bytes()):
+        path = os.fsdecode(_OCTAL_ESCAPE.sub(lambda match: bytes([int(match[1], 8)]), escaped))
+        if not _GENERATED_NAME.fullmatch(os.path.basename(path)) and _read_inode(path) == int(inode):
+            yield _NamespaceEntry(path, int(inode))
 
 
 def _read_inode(path: str) -> int | None:
