@@ -109,3 +109,16 @@ def test_namespace_that_only_a_mount_holds_does_not_keep_the_names_of_others(unn
         router.weave("dns-add", job.namespace, "-h", "job.weave.local")
         run("ip", "netns", "del", job.namespace)
         wait_until("the name is removed", lambda: hostnames(router) == ["kept"], 40)
+
+
+def test_namespace_with_a_reused_inode_inherits_no_lease_or_name(unnamed_namespace: str) -> None:
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        router = testbed.start(1, [], *FLAGS[2:])
+        ident = f"netns:{Path(unnamed_namespace).stat().st_ino}"
+        router.claim(ident, "10.32.0.9/12")
+        router.add_name("ended.weave.local", ident, "10.32.0.9")
+        router.weave("attach", "net:10.33.0.0/24", unnamed_namespace)
+        router.add_name("new.weave.local", ident, "10.33.0.1")
+        router.weave("attach", "net:10.34.0.0/24", unnamed_namespace)
+        assert router.list_allocations() == {ident: ["10.33.0.1/24", "10.34.0.1/24"]}
+        assert hostnames(router) == ["new"]

@@ -22,7 +22,7 @@ from linux.netlink.links import list_addresses, list_links
 from mesh.base.text import sanitise_text
 from weave_py.bridge.expose import list_bridge_addresses
 from weave_py.bridge.find import find_bridge
-from weave_py.bridge.ports.discovery import identify_target, scan_bridge
+from weave_py.bridge.ports.discovery import INODE_PREFIX, identify_target, scan_bridge
 from weave_py.bridge.ports.owners import EXPOSED, INTERFACE, shorten_id
 from weave_py.console.address_arguments import AddressRequest
 from weave_py.console.client import CliError, NoRouterError, NotServedError, fetch_report
@@ -84,6 +84,9 @@ class LeaseHolder:
     @contextlib.contextmanager
     def acquire(self, requests: Sequence[AddressRequest]) -> Iterator[list[str]]:
         """Yield leased addresses as `ip/prefix`, for the block to add. After a failure, unused new leases end."""
+        if self.ident.startswith(INODE_PREFIX) and (leases := self.list_leases()):
+            # Linux reuses an inode at once, so unused leases and their names may be those of an ended container.
+            self.release(leases)
         new: set[str] = set()
         try:
             # The wait for an address must not block the command that would free one. Under the lock, the repeated
