@@ -77,10 +77,12 @@ class _DnsHandlers:
         if "ip" in variables:
             parse_address(variables["ip"])
         name = request.form().get("fqdn", [""])[0]
-        if not name and "container" not in variables and not request.flag("all"):
+        # Weave Net's wildcard, which is the only way to select an address whatever its container.
+        container = None if variables.get("container") == "*" else variables.get("container")
+        if not (name or variables) and not request.flag("all"):
             raise HttpError(400, "which name? give fqdn=NAME, or all=true for every name that was registered here")
         hostname = _qualify_name(name) if name else None
-        self._names.delete(hostname=hostname, container=variables.get("container"), address=variables.get("ip"))
+        self._names.delete(hostname=hostname, container=container, address=variables.get("ip"))
         return await self._await_stored()
 
     async def _await_stored(self) -> Response:
