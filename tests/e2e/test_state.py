@@ -138,3 +138,13 @@ def test_damaged_state_file_is_moved_aside_and_leases_are_recovered() -> None:
         assert not given & {address for container in held for address in container.addresses}
         assert_unique_addresses(testbed)
         wait_until("the state is recovered", lambda: testbed.routers[1].report()["State"]["Lost"] is None, 30)
+
+
+def test_router_without_ipam_awaits_no_ring_after_damage() -> None:
+    with cluster() as testbed:
+        router = testbed.start(1, [])
+        router.stop()
+        (router.directory / "weavedata.sqlite").write_bytes(b"not what was written" * 1000)
+        router = testbed.start(1, [])
+        assert "was damaged" in router.log
+        assert router.report()["State"]["Lost"] is None

@@ -75,8 +75,9 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
     )
     for create_components in prepared.features:
         daemon.add(*create_components(core))
+    lifecycle = Lifecycle(core.store, lambda: bool(supervisor.fatal_failures), log, has_ipam=addresses is not None)
     # The control API's first response means that the router is ready, so nothing that can fail follows it.
-    daemon.add(pods, api, Lifecycle(core.store, lambda: bool(supervisor.fatal_failures), log))
+    daemon.add(pods, api, lifecycle)
     return daemon
 
 

@@ -16,9 +16,10 @@ class Lifecycle(Component):
 
     name = "watchdog"
 
-    def __init__(self, store: Store, has_failed: Callable[[], bool], log: logging.Logger) -> None:
+    def __init__(self, store: Store, has_failed: Callable[[], bool], log: logging.Logger, *, has_ipam: bool) -> None:
         self._store = store
         self._has_failed = has_failed
+        self._has_ipam = has_ipam
         self._log = log
         self._started = False
 
@@ -45,7 +46,8 @@ class Lifecycle(Component):
             "State": {
                 "Path": os.path.abspath(store.path),
                 "Imported": store.imported,
-                "Lost": store.lost,
+                # Only a ring ends a loss, and only IPAM waits for one.
+                "Lost": store.lost if self._has_ipam else None,
                 "WeaveNetWrote": store.weave_net_wrote,
                 "Unlinked": store.file.is_unlinked(),
             },
