@@ -21,7 +21,7 @@ from mesh.base.text import sanitise_text
 from weave_py.bridge import expose as host_expose
 from weave_py.bridge import host_addresses
 from weave_py.bridge.device import pin_mac
-from weave_py.bridge.firewall import forward_chain
+from weave_py.bridge.firewall import forward_chain, isolated_subnets
 from weave_py.bridge.firewall.plan import DockerBridge, FirewallPlan
 from weave_py.bridge.firewall.rules import TABLE, Firewall
 from weave_py.bridge.firewall.underlay_bridges import UnderlayBridges
@@ -277,7 +277,8 @@ class Exposure(Component):
         aliases = tuple(map(ip_network, (self._store.flag(_ALIASES_KEY) or "").split()))
         plan = self._rules.plan._replace(exposed=exposed, dns_only=dns, aliases=aliases, tracking=conntrack.is_active())
         plan = host_addresses.derive_ipv6(plan, None, host_expose.list_bridge_addresses6(self.bridge))
-        # The first rules already have the underlay's exceptions, so that a restart does not interrupt it.
+        # The first rules already have all exceptions, so that a restart interrupts nothing.
+        plan = plan._replace(isolated=frozenset(isolated_subnets.list_subnets()))
         self._rules = Firewall(
             plan._replace(underlay=self._scan_underlay(), has_foreign_address=_has_foreign_address(plan))
         )
@@ -331,6 +332,11 @@ class Exposure(Component):
             self._rules.update_plan(aliases=tuple(aliases))
 
         await self._apply_change("write the packet rules", replace_aliases)
+
+    def set_isolated_subnets(self, subnets: frozenset[IPv4Network | IPv6Network]) -> None:
+        """Leave these subnets' packets to their own filter. Call it in a thread, under `lock`. Raises HostError."""
+        if subnets != self._rules.plan.isolated:
+            self._rules.update_plan(isolated=subnets)
 
     async def sync_ipv6(self) -> None:
         """Derive the IPv6 addresses again if the prefix has become known or has changed."""

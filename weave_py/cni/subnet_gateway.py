@@ -110,5 +110,6 @@ class SubnetGateway:
         derived = filter(None, map(self._exposure.families().derive_ipv6, hidden))
         wanted: list[Network] = [*(cidr.network for cidr in hidden), *(cidr.network for cidr in derived)]
         served = apply_subnets(TABLE, bridge, wanted, self._no_masq_to)
+        self._exposure.set_isolated_subnets(frozenset(served))
         self._subnets = used
         return [subnet for subnet in wanted if subnet not in served]

@@ -306,6 +306,22 @@ def test_subnet_outside_the_default_one_has_dns_and_a_gateway_and_stays_isolated
             assert "no gateway for its containers in 10.40.0.0/24" in router.weave("doctor", check=False)
 
 
+@pytest.mark.slow
+def test_only_published_addresses_of_an_isolated_subnet_pass_a_forward_policy_of_drop() -> None:
+    with cluster(ipam=RANGE) as made, namespace() as container:
+        host, outside = made.underlay.host(1), made.underlay.host(2).namespace
+        run(*inside(host.namespace, "sysctl", "net.ipv4.ip_forward=1"))
+        run(*inside(host.namespace, "iptables-nft", "-P", "FORWARD", "DROP"))
+        flags = ("--socket", str(made.directory / "h1/weaver.sock"), "--ipalloc-default-subnet=10.32.0.0/16")
+        (address,) = attach_by_cni(made.start(1, [], *flags), container, "10.41.0.0/24")
+        rule = f"-t nat -A PREROUTING -d 10.41.0.200 -j DNAT --to {address}"
+        run(*inside(host.namespace, "iptables-nft", *rule.split()))
+        run("ip", "-n", outside, "route", "add", "10.41.0.0/24", "via", host.address)
+        assert ping(outside, "10.41.0.200")
+        assert not ping(outside, address)
+
+
+@pytest.mark.slow
 def test_isolated_subnet_without_ipv4_has_dns() -> None:
     with cluster(ipam=RANGE, dns=True) as made:
         flags = ("--ipalloc-default-subnet=10.32.0.0/16", "--ipalloc-range6=fd12::/64", "--ip-families=6")

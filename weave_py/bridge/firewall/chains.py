@@ -79,8 +79,7 @@ def build_accepts(plan: FirewallPlan) -> tuple[AcceptRule, ...]:
         inbound = [AcceptRule("what network policy let pass", bridge, enters=True)]
     else:
         inbound = [AcceptRule("between containers", bridge, within=True)]
-        networks = map(str, (*plan.list_networks(), *plan.list_networks6()))
-        inbound += [AcceptRule(f"to {net}", bridge, enters=True, destination=net) for net in networks]
+        inbound += [AcceptRule(f"to {net}", bridge, enters=True, destination=net) for net in plan.list_routed()]
     replies = AcceptRule("answers to containers", bridge, enters=True, established=True)
     return (*inbound, AcceptRule("from containers", bridge, leaves=True), replies)
 
@@ -265,7 +264,7 @@ def _isolate_docker_bridge(plan: FirewallPlan) -> Iterator[PlannedRule]:
     name, crosses = f"Docker's {plan.docker.name!a}", nf.in_interface(plan.docker.name) + nf.out_interface(plan.bridge)
     # On a node, DNAT also leads to Services that are not published, so only replies pass.
     published = nf.ct_has_dnat() + nf.ct_is_reply() if plan.is_node else nf.ct_has_dnat()
-    for net in map(str, (*plan.list_networks(), *plan.list_networks6())):
+    for net in plan.list_routed():
         yield PlannedRule(
             f"published ports, {name} to {net}", (crosses, nf.ip_destination(net), published, nf.accept())
         )

@@ -61,6 +61,8 @@ class FirewallPlan(NamedTuple):
     # Another program's address on the bridge gives this host a route into the overlay too.
     has_foreign_address: bool = False
     router_uid: int = 0
+    # The subnets that are routed but not exposed; `isolated_subnets` has their filter.
+    isolated: frozenset[IPv4Network | IPv6Network] = frozenset()
 
     @property
     def restricts_routing(self) -> bool:
@@ -84,6 +86,11 @@ class FirewallPlan(NamedTuple):
         """Return the exposed IPv6 networks; with `masqueraded`, only those with NAT."""
         exposed = (self.exposed6 or {}).items()
         return tuple(dict.fromkeys(address.network for address, nat in exposed if nat or not masqueraded))
+
+    def list_routed(self) -> list[str]:
+        """Return the networks of both families that this host is the gateway of."""
+        exposed = map(str, (*self.list_networks(), *self.list_networks6()))
+        return list(dict.fromkeys((*exposed, *sorted(map(str, self.isolated)))))
 
     def list_addresses6(self) -> tuple[IPv6Interface, ...]:
         """Return the host's IPv6 addresses, exposed or not."""
