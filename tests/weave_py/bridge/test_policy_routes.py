@@ -104,3 +104,9 @@ def test_disabled_forwarding_is_reported(host: str, setting: str) -> None:
     assert finding.fix is not None
     assert within(host, finding.fix).startswith(f"sysctl -w {setting}=1")
     assert found(host, PODS) == []
+
+
+def test_further_addresses_of_the_host_are_not_taken_for_diverted_containers(host: str) -> None:
+    for cidr in ("10.47.255.254/12", "10.2.0.1/30", "10.2.0.2/30"):
+        run("ip", "-n", host, "address", "add", cidr, "dev", "weave")
+    assert found(host) == []

@@ -1,7 +1,7 @@
 """Checks of this host's routes to containers, and through the overlay."""
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import partial
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from pathlib import Path
@@ -68,9 +68,11 @@ def find_policy_routes(host: CheckedHost) -> Iterator[Finding]:
     with as_host_error("unable to look up routes"), Rtnetlink() as kernel:
         exposed: tuple[Address, ...] = (*list_bridge_addresses(host.bridge), *list_bridge_addresses6(host.bridge))
         for address in exposed:
-            if address.network.prefixlen < address.max_prefixlen - 1:
+            if address.network.prefixlen < address.max_prefixlen - 1 and (
+                other := _pick_other_address(address, exposed)
+            ):
                 # The kernel resolves the route, so all rules and tables are taken into account. Source: ip-rule(8).
-                index = kernel.find_output_interface(_pick_other_address(address))
+                index = kernel.find_output_interface(other)
                 if index == link.index:
                     continue
                 routes = kernel.list_routes(FAMILY_BY_VERSION[address.version])
@@ -90,9 +92,11 @@ def find_policy_routes(host: CheckedHost) -> Iterator[Finding]:
         )
 
 
-def _pick_other_address(address: Address) -> IPv4Address | IPv6Address:
-    network = address.network
-    return next(candidate for candidate in (network[-2], network[1]) if candidate != address.ip)
+def _pick_other_address(address: Address, own: Sequence[Address]) -> IPv4Address | IPv6Address | None:
+    """Return the last address of the subnet that a container could have."""
+    network, taken = address.network, {cidr.ip for cidr in own}
+    candidates = (network[index] for index in range(network.num_addresses - 2, 0, -1))
+    return next((candidate for candidate in candidates if candidate not in taken), None)
 
 
 def _choose_priority(host: Rtnetlink, version: int) -> int:
