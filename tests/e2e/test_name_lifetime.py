@@ -122,3 +122,33 @@ def test_namespace_with_a_reused_inode_inherits_no_lease_or_name(unnamed_namespa
         router.weave("attach", "net:10.34.0.0/24", unnamed_namespace)
         assert router.list_allocations() == {ident: ["10.33.0.1/24", "10.34.0.1/24"]}
         assert hostnames(router) == ["new"]
+
+
+def await_scan(router: Router) -> None:
+    router.request_ok("PUT", "/name/ended/192.0.2.1?fqdn=ended.weave.local&check-alive=true")
+    wait_until("a scan removes the name", lambda: "ended" not in hostnames(router), 40)
+
+
+@pytest.mark.slow
+def test_container_keeps_its_names_when_it_gets_another_identifier(unnamed_namespace: str) -> None:
+    with cluster(dns=True) as testbed:
+        router = testbed.start(1, [], *FLAGS[2:])
+        router.weave("attach", "10.32.0.1/12", unnamed_namespace)
+        router.weave("dns-add", unnamed_namespace, "-h", "kept.weave.local")
+        await_scan(router)
+        name = f"{testbed.underlay.prefix}-c1"
+        run("nsenter", f"--net={unnamed_namespace}", "sh", "-c", f"ip netns attach {name} $$")
+        await_scan(router)
+        assert hostnames(router) == ["kept"]
+        router.weave("detach", name)
+        wait_until("the name is removed", lambda: not hostnames(router), 40)
+
+
+def test_container_that_returns_between_two_scans_has_no_name_for_its_former_address() -> None:
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        router = testbed.start(1, [], *FLAGS)
+        name = testbed.attach(1, "10.32.0.1/12").namespace
+        router.weave("dns-add", name, "-h", "old.weave.local")
+        run("ip", "-n", name, "link", "del", "ethwe")
+        testbed.attach(1, "10.32.0.2/12")
+        assert hostnames(router) == []

@@ -154,7 +154,12 @@ def attach(
     alias, multicast = MARK if bypass else "", not no_multicast_route
     with open_container(target) as holder, holder.acquire(to_ring_requests(requests) or [AddressRequest()]) as cidrs:
         addresses = to_interface_addresses(cidrs, holder.families)
-        veth.attach(target, addresses, bridge=find_bridge(), multicast_route=multicast, hairpin=hairpin, alias=alias)
+        attachment = veth.attach(
+            target, addresses, bridge=find_bridge(), multicast_route=multicast, hairpin=hairpin, alias=alias
+        )
+        if attachment.created:
+            # The router does not notice a container that has ended and returned between two of its scans.
+            holder.remove_unused_names(cidrs)
         if bypass:
             _request_bypass()
         name = etc_hosts.read_host_name(target)

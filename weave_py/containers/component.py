@@ -53,6 +53,8 @@ if TYPE_CHECKING:
 
 _Leases = Sequence[tuple[str, Address]]
 _Claim = tuple[str, Cidr, bool]
+# An interface for each identifier whose DNS records stay.
+_NameOwners = dict[str, AttachedContainer]
 # A container can give itself any number of addresses, and each claim may split a range of the ring.
 _MAX_ADOPTED_PER_INTERFACE = 16
 # A claim that the owner of the address has refused is repeated after this many scans.
@@ -93,7 +95,7 @@ class LocalContainers(Component):
         self._log = log
         self._unstored = Problem(ADDRESSES_UNSTORED, log, "adopted", threshold=3)
         # The containers on the bridge at the last scan, and other containers whose records must end with them.
-        self._attached: set[str] = set()
+        self._attached: _NameOwners = {}
         self._watched: set[str] = set()
         # On a node, the pods at the last scan. Only DEL ends their leases.
         self._pods: set[str] = set()
@@ -167,7 +169,7 @@ class LocalContainers(Component):
         except HostError as error:
             self._log.error("%s; the addresses of containers on this host are not claimed", error)
             return
-        self._attached = _list_name_owners(attached)
+        self._attached = _index_name_owners(attached)
         for ident, address in stale_leases:
             self._log.warning("%s no longer holds %s: the stored state is older than the bridge", ident, address)
         if ipam is not None:
@@ -322,9 +324,10 @@ class LocalContainers(Component):
             self._reconcile_leases(ipam, attached, endpoints, leased, is_complete=is_complete)
         if not is_complete:
             return
-        containers = _list_name_owners(attached)
+        containers = _index_name_owners(attached)
         if dns is not None:
-            gone = (self._attached - containers) | await self._find_ended(dns, live)
+            containers |= await self._find_renamed(containers)
+            gone = (self._attached.keys() - containers) | await self._find_ended(dns, live)
             # A container that registered a name during this scan may be newer than the scan.
             for ident in gone - dns.watched:
                 dns.container_died(ident)
@@ -369,6 +372,20 @@ class LocalContainers(Component):
         addresses = map(ip_interface, container.cidrs)
         return tuple(str(cidr) for cidr in addresses if cidr.version == 4 or not self._is_own_address(cidr.ip))
 
+    async def _find_renamed(self, current: _NameOwners) -> _NameOwners:
+        """Return the identifiers of the last scan that still apply, although this scan prefers others.
+
+        That happens when a namespace gets a name, or a container joins it.
+        """
+        interfaces = {(found.port, found.mac): found for found in current.values()}
+        renamed = {
+            ident: found
+            for ident, previous in self._attached.items()
+            if ident not in current and (found := interfaces.get((previous.port, previous.mac)))
+        }
+        valid = await asyncio.to_thread(list_identifiers, self._proc) if renamed else {}
+        return {ident: found for ident, found in renamed.items() if ident in valid.get(found.namespace, ())}
+
     async def _find_ended(self, dns: "NameService", live: Mapping[str, list[Address]]) -> set[str]:
         """Return the watched containers that no longer exist. One that is not on the bridge may still run."""
         self._watched -= live.keys()
@@ -383,10 +400,10 @@ class LocalContainers(Component):
         return self._watched - existing
 
 
-def _list_name_owners(attached: Iterable[AttachedContainer]) -> set[str]:
+def _index_name_owners(attached: Iterable[AttachedContainer]) -> _NameOwners:
     """Return the identifiers whose DNS records stay. A container's records cover its further interfaces too."""
-    idents = {container.ident for container in attached} - {EXPOSED}
-    return idents | set(map(extract_container_id, idents))
+    containers = (found for found in attached if found.ident != EXPOSED)
+    return {ident: found for found in containers for ident in (found.ident, extract_container_id(found.ident))}
 
 
 def _list_leased(ipam: "Ipam") -> set[Address]:

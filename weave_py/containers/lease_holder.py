@@ -110,6 +110,12 @@ class LeaseHolder:
                 delete_names(self.ident, [cidr for cidr in cidrs if cidr not in kept or kept[cidr].borrower])
         return kept
 
+    def remove_unused_names(self, in_use: Collection[str]) -> None:
+        """Remove the DNS records of other leases that no interface has. The leases stay for a further `attach`."""
+        for cidr, uses in self.find_uses(set(self.list_leases()).difference(in_use)).items():
+            if not uses:
+                delete_names(self.ident, list(map(str, self.families.interfaces(ip_interface(cidr)))))
+
     def _choose_prefix(self, lease: str, subnet: str, uses: Sequence[Use]) -> str:
         """A lease keeps its first prefix, but a request for an overlapping subnet adds the address with its own."""
         leased = ip_interface(lease)
