@@ -136,6 +136,9 @@ class NameService(NameRegistry):
             self.listen_error = format_listen_error(address, failure)
             raise failure
 
+    def listens_at(self, address: tuple[str, int] | None) -> bool:
+        return address in self._endpoints
+
     async def _open_endpoint(self, address: tuple[str, int]) -> Listener:
         return await open_listener(address, self.zone.try_fast_path, self._handle_message, self.clients, self.counts)
 

@@ -284,3 +284,28 @@ def test_former_dns_address_is_yielded_although_no_server_manages_it(flags: str)
         router = testbed.start(2, [1], *flags.split())
         wait_until("it has left", lambda: cidr not in run("ip", "-n", router.host.namespace, "address"), 60)
         wait_until("its lease ends", lambda: not router.list_allocations(), 60)
+
+
+@pytest.mark.slow
+def test_server_on_dockers_bridge_also_takes_its_former_address_once_the_port_is_free() -> None:
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        router = testbed.start(1, [])
+        router.add_name("web.weave.local", "weave:extern", "192.0.2.1")
+        container, server = testbed.attach(1).namespace, router.await_dns_address()
+        router.stop()
+        run_ip(router.host.namespace, "link add docker0 type bridge", "address add 172.17.0.1/16 dev docker0")
+        with socket_in(router.host.namespace, socket.SOCK_DGRAM) as rival:
+            rival.bind((server, 53))
+            router = testbed.start(1, [], "--docker-bridge", "docker0")
+            wait_until("the server fails", lambda: bool(router.report()["DNS"]["Error"]), 30)
+        wait_until("the server listens", lambda: not router.report()["DNS"]["Error"], 30)
+        assert lookup(container, "web", server) == ["192.0.2.1"]
+
+
+def test_doctor_reports_an_upstream_server_in_a_subnet_that_is_not_exposed() -> None:
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        router = testbed.start(1, [], "--dns-upstream", "[::1]:5353,10.32.0.9:5353")
+        router.weave("dns-args")
+        assert "upstream name server 10.32.0.9:5353" in router.weave("doctor", check=False)
+        router.weave("expose")
+        assert "upstream name server" not in router.weave("doctor", check=False)

@@ -60,6 +60,7 @@ CHECKS: tuple[Check, ...] = (
     Check("names", mesh.find_name_collisions, router=True),
     Check("names", mesh.find_duplicate_nicknames, router=True),
     Check("names", names.find_missing_upstream, router=True),
+    Check("names", names.find_unexposed_upstream, router=True),
     Check("names", names.find_dns_problems, router=True),
     Check("connections", mesh.find_failed_connections, router=True),
     Check("connections", paths.find_blocked_udp, router=True),

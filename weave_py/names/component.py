@@ -160,7 +160,7 @@ class DnsComponent(Component):
 
     def _needs_bridge_address(self) -> bool:
         """Whether to begin listening on our bridge: there is no other address, or containers know that one."""
-        if self._bridge_address is None and self._exposure.dns_address is not None:
+        if self._exposure.dns_address is not None and not self.service.listens_at(self._bridge_address):
             return True
         return self.service.address is None and (not self._awaits_docker or bool(self._exposure.exposed))
 

@@ -1,7 +1,9 @@
 """What can be wrong with the DNS service."""
 
 from collections.abc import Iterator
+from ipaddress import ip_address, ip_interface
 
+from dns.resolv_conf import parse_servers
 from dns.settings import LISTEN_REMEDY
 from weave_py.runtime.check import CheckedHost
 from weave_py.runtime.finding import Finding, Severity, pluralize
@@ -13,6 +15,13 @@ NO_DNS_UPSTREAM = ProblemType(
     Severity.WARNING,
     "there is no upstream name server: containers resolve only names of the overlay",
     "launch with --dns-upstream, or with a --resolv-conf FILE that lists a server that does not ask this router",
+)
+DNS_UPSTREAM_UNEXPOSED = ProblemType(
+    "dns-upstream-unexposed",
+    "names",
+    Severity.WARNING,
+    "responses of the upstream name server {subject} are dropped: this host is not exposed in {subnet}",
+    "run 'weave expose', or launch with another --dns-upstream",
 )
 DNS_NOT_STARTED = ProblemType(
     "dns-not-started",
@@ -55,6 +64,19 @@ def find_missing_upstream(host: CheckedHost) -> Iterator[Finding]:
     # On any other port, the client is a DNS server rather than containers, and it resolves other names itself.
     if not usable and str(dns.get("Address") or ":53").endswith(":53"):
         yield NO_DNS_UPSTREAM.describe()
+
+
+def find_unexposed_upstream(host: CheckedHost) -> Iterator[Finding]:
+    """An upstream server is a container in the subnet from which this host accepts only queries."""
+    dns, exposure = host.sections.get("DNS"), host.sections.get("Exposure")
+    if dns is None or exposure is None or not exposure.get("NamesAddress"):
+        return
+    own = ip_interface(exposure["NamesAddress"])
+    exposed = [ip_interface(row["Address"]).network for row in exposure["Addresses"]]
+    for server in parse_servers(dns["Upstream"] or ()):
+        ip = ip_address(server.host)
+        if ip in own.network and ip != own.ip and not any(ip in network for network in exposed):
+            yield DNS_UPSTREAM_UNEXPOSED.describe(str(server), subnet=own.network)
 
 
 def find_dns_problems(host: CheckedHost) -> Iterator[Finding]:
