@@ -39,6 +39,7 @@ CHANGES = {
     "no_masq_local": False,
     "no_masq_to": (ip_network("192.0.2.0/24"),),
     "aliases": (ip_network("10.128.0.0/12"),),
+    "isolated": frozenset({ip_network("10.80.0.0/24")}),
     "tracking": False,
     "expect_npc": True,
     "dscp": 46,
