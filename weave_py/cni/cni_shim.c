@@ -289,8 +289,8 @@ int main(void)
     /* The router's link names its spool. Others may write beside the socket, so only a directory "cni" counts. */
     char link[4096], target[4096] = "";
     snprintf(link, sizeof link, "%s.spool", path);
-    int is_linked = readlink(link, target, sizeof target - 1) > 0 && access(link, F_OK) == 0 &&
-                    strcmp(basename(target), "cni") == 0;
+    const char *last = readlink(link, target, sizeof target - 1) > 0 ? strrchr(target, '/') : NULL;
+    int is_linked = last && strcmp(last, "/cni") == 0 && access(link, F_OK) == 0;
     const char *directory = getenv_or("WEAVE_CNI_SPOOL", is_linked ? target : "/var/lib/weave/cni");
     if (spool_release(directory, directory == target ? O_NOFOLLOW : 0) < 0)
         fail(TRY_AGAIN_LATER, NO_RESPONSE "unable to leave the release in %s: %s", path, reason, directory, strerror(errno));
