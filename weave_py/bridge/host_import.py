@@ -11,7 +11,7 @@ is never inferred again. Only an address that no record exposes is judged, by th
     no rules                                                            inherited, with NAT, the default of `expose`
 
 An inherited address without proof (`_is_proven`) is presumed: it keeps its rules while it stays on the bridge, but the
-router neither repairs it nor chooses it for anything.
+router does not repair it, and uses it only as the gateway of a CNI network that has no other.
 """
 
 from collections.abc import Collection, Mapping, Sequence

@@ -43,7 +43,7 @@ async def obtain_address(
 ) -> Cidr:
     """Obtain the interface's address: the requested one, its existing one, or a new one. Raises CniError.
 
-    `attached` are the holder's addresses that belong to `weave attach`. `is_vacant` tells whether a leased address
+    `attached` are the holder's addresses that belong to `weave attach`. `is_vacant` returns whether a leased address
     has lost its interface, and will be released for that reason.
     """
     annotations = options.annotations
