@@ -261,6 +261,29 @@ def test_changed_prefix_renumbers_the_dns_address_and_the_names_of_the_host() ->
 
 @pytest.mark.slow
 @pytest.mark.parametrize("families", ["4,6", "6"])
+def test_names_of_the_host_outlast_a_start_without_ipv6(families: str) -> None:
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        flags = "--ipalloc-range6", "fd12::/64", "--ip-families", families
+        router = testbed.start(1, [], *flags)
+
+        def list_records() -> set[tuple[str, ...]]:
+            return {tuple(line.split()[:2]) for line in router.weave("status", "dns").splitlines()}
+
+        router.weave("expose", "-h", "kept")
+        kept = list_records()
+        assert ("kept", "fd12::a20:1") in kept
+        router.weave("expose", "-h", "removed")
+        router.stop()
+        router = testbed.start(1, [])
+        wait_until("A records remain", lambda: list_records() == {("kept", "10.32.0.1"), ("removed", "10.32.0.1")}, 30)
+        router.request_ok("DELETE", "/name?fqdn=removed.weave.local")
+        router.stop()
+        router = testbed.start(1, [], *flags)
+        wait_until("the AAAA record returns", lambda: list_records() == kept, 30)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("families", ["4,6", "6"])
 def test_address_exposed_in_nested_subnets_reaches_both_over_ipv6(families: str) -> None:
     with cluster(ipam=RANGE, dns=True) as testbed:
         router = testbed.start(1, [], "--ipalloc-range6", "fd12::/64", "--ip-families", families)

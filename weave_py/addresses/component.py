@@ -88,7 +88,7 @@ class IpamComponent(Component):
         self._applied_families: Families | None = None
         # The DNS component sets these. The first gets the addresses whose leases have ended, as text.
         self.on_released: Callable[[list[str]], None] = lambda released: None
-        self.on_prefix_known: Callable[[], None] = lambda: None
+        self.on_prefix_known: Callable[[], Awaitable[None]] | None = None
         self.on_ring_dropped: Callable[[], Awaitable[None]] = lambda: exposure.set_dns_address(None)
         self.service = Ipam(
             router.ourself,
@@ -187,13 +187,13 @@ class IpamComponent(Component):
         if not self._server_manages_address:
             await self._yield_dns_address()
         await self._exposure.sync_ipv6()
-        if self._applied_families != self.families():
-            self._applied_families = self.families()
-            self.on_prefix_known()
         if self._no_masq_local:
             await self._update_local_networks()
         if not self._has_checked_prefixes or self._prefix_changed.is_set:
             await self._check_container_prefixes()
+        if self.on_prefix_known is not None and (families := self.families()) != self._applied_families:
+            await self.on_prefix_known()
+            self._applied_families = families
 
     async def _check_container_prefixes(self) -> None:
         """Report the containers that got their IPv6 address from a router with another prefix. Raises OSError."""

@@ -13,7 +13,7 @@ import secrets
 import time
 from collections.abc import Iterable
 from functools import partial
-from ipaddress import IPv4Address, IPv4Interface, IPv6Address, ip_address
+from ipaddress import IPv4Address, IPv4Interface, ip_address
 
 from dns.service import NameService
 from linux.errors import HostError
@@ -29,6 +29,7 @@ from weave_py.ipam.inet6 import extract_ipv4
 from weave_py.log import create_prefixed_logger
 from weave_py.names import routes as names
 from weave_py.names.clients import list_mesh_hosts, scan_client_networks
+from weave_py.names.host_names import renumber_host_names
 from weave_py.names.networks import ContainerNetworks
 from weave_py.names.report import list_dns_families
 from weave_py.runtime.component import Component, Detail, OpenChannel, Report, SubjectDigest, Tasks
@@ -89,7 +90,7 @@ class DnsComponent(Component):
         if ipam is not None:
             ipam.on_released = self.service.release_addresses
             ipam.on_ring_dropped = partial(self._leave_dropped_ring, ipam)
-            ipam.on_prefix_known = partial(self._renumber_host_names, ipam)
+            ipam.on_prefix_known = lambda: renumber_host_names(self.service, store, exposure.exposed, ipam.families())
 
     def open_channels(self, open_channel: OpenChannel) -> None:
         self.service.attach(open_channel)
@@ -136,18 +137,6 @@ class DnsComponent(Component):
 
     def digests(self) -> dict[str, SubjectDigest]:
         return {"names": SubjectDigest(*self.service.digest())}
-
-    def _renumber_host_names(self, ipam: IpamComponent) -> None:
-        """Make the host's AAAA records follow its IPv6 addresses, which change with the prefix."""
-        derived = {cidr.ip: ipam.families().derive_ipv6(cidr) for cidr in self._exposure.exposed}
-        for hostname, holder, text in self.service.own_names():
-            if holder != EXPOSED or ":" not in text or (ipv4 := extract_ipv4(IPv6Address(text))) not in derived:
-                continue
-            current = derived[ipv4]
-            if current is None or str(current.ip) != text:
-                self.service.delete(hostname=hostname, container=holder, address=text)
-                if current is not None:
-                    self.service.add(hostname, holder, str(current.ip))
 
     # --- listening addresses ---
 
