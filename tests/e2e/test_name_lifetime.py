@@ -117,11 +117,13 @@ def test_namespace_with_a_reused_inode_inherits_no_lease_or_name(unnamed_namespa
         ident = f"netns:{Path(unnamed_namespace).stat().st_ino}"
         router.claim(ident, "10.32.0.9/12")
         router.add_name("ended.weave.local", ident, "10.32.0.9")
+        router.add_name("unleased.weave.local", ident, "192.0.2.9")
         router.weave("attach", "net:10.33.0.0/24", unnamed_namespace)
         router.add_name("new.weave.local", ident, "10.33.0.1")
+        router.add_name("floating.weave.local", ident, "192.0.2.10")
         router.weave("attach", "net:10.34.0.0/24", unnamed_namespace)
         assert router.list_allocations() == {ident: ["10.33.0.1/24", "10.34.0.1/24"]}
-        assert hostnames(router) == ["new"]
+        assert hostnames(router) == ["floating", "new"]
 
 
 def await_scan(router: Router) -> None:

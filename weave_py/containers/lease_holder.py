@@ -33,6 +33,7 @@ from weave_py.containers.lease_requests import (
     delete_names,
     fetch_default_subnet,
     fetch_leases,
+    fetch_named_addresses,
     look_up_leases,
     request_lease,
 )
@@ -84,9 +85,8 @@ class LeaseHolder:
     @contextlib.contextmanager
     def acquire(self, requests: Sequence[AddressRequest]) -> Iterator[list[str]]:
         """Yield leased addresses as `ip/prefix`, for the block to add. After a failure, unused new leases end."""
-        if self.ident.startswith(INODE_PREFIX) and (leases := self.list_leases()):
-            # Linux reuses an inode at once, so unused leases and their names may be those of an ended container.
-            self.release(leases)
+        if self.ident.startswith(INODE_PREFIX):
+            self._release_leftovers()
         new: set[str] = set()
         try:
             # The wait for an address must not block the command that would free one. Under the lock, the repeated
@@ -115,6 +115,12 @@ class LeaseHolder:
         for cidr, uses in self.find_uses(set(self.list_leases()).difference(in_use)).items():
             if not uses:
                 delete_names(self.ident, list(map(str, self.families.interfaces(ip_interface(cidr)))))
+
+    def _release_leftovers(self) -> None:
+        """Linux reuses an inode at once, so unused leases and names may be those of an ended container."""
+        is_attached = any(use.interface == INTERFACE and not use.borrower for use in self._list_uses())
+        if leftovers := self.list_leases() + ([] if is_attached else fetch_named_addresses(self.ident)):
+            self.release(leftovers)
 
     def _choose_prefix(self, lease: str, subnet: str, uses: Sequence[Use]) -> str:
         """A lease keeps its first prefix, but a request for an overlapping subnet adds the address with its own."""

@@ -52,6 +52,18 @@ def delete_lease(holder: str, ip: str) -> None:
     call_router("DELETE", _build_ip_path(holder, ip))
 
 
+def fetch_named_addresses(container_id: str) -> list[str]:
+    """Return the addresses of a container's DNS records on this host."""
+    with contextlib.suppress(NotServedError, NoRouterError):
+        report = fetch_report()
+        if dns := report.get("DNS"):
+            own = (entry for entry in dns.get("Entries") or () if entry["Origin"] == report["Router"]["Name"])
+            return [
+                entry["Address"] for entry in own if entry["ContainerID"] == container_id and not entry["Tombstone"]
+            ]
+    return []
+
+
 def delete_names(container_id: str, cidrs: Sequence[str], **query: str) -> None:
     """Remove the DNS records of addresses."""
     for cidr in cidrs:
