@@ -1,6 +1,6 @@
 """Notifications to systemd (ready, stopping, watchdog), socket activation, and the state of units.
 
-Source: sd_notify(3), sd_watchdog_enabled(3), sd_listen_fds(3), systemctl(1), proc_net(5).
+Source: sd_notify(3), sd_watchdog_enabled(3), sd_listen_fds(3), systemctl(1).
 """
 
 import contextlib
@@ -8,6 +8,8 @@ import os
 import socket
 import subprocess
 from pathlib import Path
+
+from linux.sockets import list_unix_listeners
 
 # Exists if systemd is the service manager (sd_booted(3)).
 SYSTEMD_RUN_DIR = Path("/run/systemd/system")
@@ -19,8 +21,6 @@ READY, STOPPING, ALIVE = "READY=1", "STOPPING=1", "WATCHDOG=1"
 _SEND_TIMEOUT_S = 5.0
 _QUERY_TIMEOUT_S = 10.0
 _RUNNING_STATES = ("active", "activating", "reloading", "refreshing")
-# The flags of a listening socket in /proc/net/unix.
-_ACCEPTS_CONNECTIONS = b"00010000"
 
 
 def notify(state: str) -> None:
@@ -90,13 +90,8 @@ def would_start_service(path: str, socket_unit: str, service: str) -> bool:
 
 def _count_listeners(path: str) -> int:
     """Count the listening unix sockets that were bound to a path, even if their file has been removed since."""
-    try:
-        rows = [line.split(None, 7) for line in Path("/proc/thread-self/net/unix").read_bytes().splitlines()]
-    except OSError:
-        return 0
-    names = (row[7] for row in rows if len(row) == 8 and row[3] == _ACCEPTS_CONNECTIONS and row[7].startswith(b"/"))
     # Other names are not resolved, since they may lead to a file system that hangs.
-    real = os.fsencode(os.path.realpath(path))
+    names, real = list_unix_listeners().values(), os.path.realpath(path)
     return sum(os.path.basename(name) == os.path.basename(real) and os.path.realpath(name) == real for name in names)
 
 

@@ -1,7 +1,7 @@
 """Refuses `weave launch --replace` if the new router would fail only after it has stopped the running one.
 
 The running router still has its sockets, so an address counts as free if nobody else listens there.
-Sources: proc_net(5), unix(7).
+Source: unix(7).
 """
 
 import contextlib
@@ -9,7 +9,6 @@ import errno
 import glob
 import os
 import socket
-import struct
 from collections.abc import Iterator, Set
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from itertools import combinations
@@ -17,6 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from linux.netlink.links import get_link, link_exists
+from linux.sockets import list_ip_listeners, list_unix_listeners
 from mesh.tcp import split_peer
 from weave_py.bridge.vxlan import external
 from weave_py.cli.lifecycle import is_unit_active, read_router_pid
@@ -28,8 +28,6 @@ from weave_py.http.listeners import split_address
 from weave_py.store.file import derive_lock_path
 
 _SOCKET_TYPES = {"tcp": socket.SOCK_STREAM, "udp": socket.SOCK_DGRAM}
-# The state of a listening socket in /proc/net.
-_LISTENING = {"tcp": "0A", "udp": "07"}
 _MAX_SOCKET_PATH_BYTES = 107
 _HTTP_FLAGS = (Flags.http_address, Flags.status_address, Flags.metrics_address)
 
@@ -72,16 +70,16 @@ def _check_replaceable(db_prefix: str, address: str) -> None:
         raise CliError("weave launch: --replace cannot replace systemd's router: run 'systemctl restart weave'")
 
 
-def _list_router_sockets(db_prefix: str) -> set[str]:
+def _list_router_sockets(db_prefix: str) -> set[int]:
     """Return the inodes of the running router's sockets."""
     pid, targets = Path(derive_lock_path(db_prefix)).read_text().strip(), []
     for path in glob.glob(f"/proc/{pid}/fd/*"):
         with contextlib.suppress(OSError):
             targets.append(os.readlink(path))
-    return {target.removeprefix("socket:").strip("[]") for target in targets if target.startswith("socket:")}
+    return {int(target.removeprefix("socket:").strip("[]")) for target in targets if target.startswith("socket:")}
 
 
-def _check_ports(settings: Settings, released: Set[str]) -> None:
+def _check_ports(settings: Settings, released: Set[int]) -> None:
     listeners = [listener for listener in dict.fromkeys(_list_listeners(settings)) if listener.port]
     for one, other in combinations(listeners, 2):
         if (one.protocol, one.port) == (other.protocol, other.port) and one.overlaps(other.ip):
@@ -146,24 +144,14 @@ def _is_bound(listener: _Listener) -> bool:
     return False
 
 
-def _list_holders(listener: _Listener) -> Iterator[str]:
+def _list_holders(listener: _Listener) -> Iterator[int]:
     """Yield the inodes of the sockets that listen at an address. One at `::` may also serve IPv4."""
-    for row in (*_read_sockets(listener.protocol), *_read_sockets(f"{listener.protocol}6")):
-        digits, port = row[1].split(":")
-        # The address is printed as 32-bit words in the host's byte order.
-        ip = ip_address(b"".join(struct.pack("=I", *word) for word in struct.iter_unpack("!I", bytes.fromhex(digits))))
-        is_at_port = row[3] == _LISTENING[listener.protocol] and int(port, 16) == listener.port
-        if is_at_port and (listener.overlaps(getattr(ip, "ipv4_mapped", None) or ip) or ip == IPv6Address(0)):
-            yield row[9]
+    for inode, ip in list_ip_listeners(listener.protocol, listener.port).items():
+        if listener.overlaps(getattr(ip, "ipv4_mapped", None) or ip) or ip == IPv6Address(0):
+            yield inode
 
 
-def _read_sockets(table: str) -> list[list[str]]:
-    with contextlib.suppress(FileNotFoundError):
-        return [line.split() for line in os.fsdecode(Path("/proc/net", table).read_bytes()).splitlines()[1:]]
-    return []
-
-
-def _check_socket_paths(settings: Settings, released: Set[str]) -> None:
+def _check_socket_paths(settings: Settings, released: Set[int]) -> None:
     paths = [text for flag in _HTTP_FLAGS if (text := settings.texts.get(flag, "")).startswith("/")]
     paths += filter(None, (settings.socket_path, *(settings.docker.sockets if settings.docker else ())))
     for path in paths:
@@ -171,7 +159,7 @@ def _check_socket_paths(settings: Settings, released: Set[str]) -> None:
             raise CliError(f"weave launch: unable to listen on {path}: {reason}; choose another path")
 
 
-def _describe_unusable_path(text: str, released: Set[str]) -> str:
+def _describe_unusable_path(text: str, released: Set[int]) -> str:
     if len(os.fsencode(text)) > _MAX_SOCKET_PATH_BYTES:
         return f"it is longer than {_MAX_SOCKET_PATH_BYTES} bytes"
     if not os.path.dirname(text):
@@ -183,5 +171,5 @@ def _describe_unusable_path(text: str, released: Set[str]) -> str:
     if path.is_symlink() or not path.is_socket():
         return "it is not a socket"
     # Connecting instead could make systemd start a service.
-    holders = {row[6] for row in _read_sockets("unix") if " ".join(row[7:]) == text}
+    holders = {inode for inode, name in list_unix_listeners().items() if name == text}
     return "another program listens there" if holders and holders.isdisjoint(released) else ""

@@ -7,15 +7,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from linux.netlink.links import link_exists
+from linux.sockets import list_ip_listeners
 from mesh.base.text import sanitise_text
 from weave_py.bridge.vxlan import external
 from weave_py.runtime.check import CheckedHost
 from weave_py.runtime.finding import Finding, Severity
 from weave_py.runtime.problems import ProblemType
 from weave_py.runtime.router_process import is_router_process
-
-# The states of a listening socket in /proc/net.
-_LISTEN = {"tcp": "0A", "udp": "07"}
 
 ROUTER_NOT_ANSWERING = ProblemType(
     "router-not-answering",
@@ -60,16 +58,7 @@ def find_used_ports(host: CheckedHost) -> Iterator[Finding]:
 
 def _find_listener(protocol: str, number: int) -> int | None:
     """The inode of the socket that uses a port."""
-    for family in ("", "6"):
-        try:
-            rows = Path(f"/proc/net/{protocol}{family}").read_text().splitlines()[1:]
-        except OSError:
-            continue
-        for row in rows:
-            fields = row.split()
-            if fields[3] == _LISTEN[protocol] and int(fields[1].rpartition(":")[2], 16) == number:
-                return int(fields[9])
-    return None
+    return next(iter(list_ip_listeners(protocol, number)), None)
 
 
 def _find_owner(inode: int) -> str:
