@@ -4,9 +4,11 @@ import array
 import json
 import os
 import random
+import shutil
 import socket
 import struct
 import subprocess
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -287,3 +289,13 @@ def test_shim_works_in_an_empty_root(tmp_path: Path) -> None:
     listener.close()
     assert call("DEL", "/absent").returncode == 0
     assert len(os.listdir(root / "spool/cni")) == 1
+
+
+@pytest.mark.skipif(not shutil.which("musl-gcc"), reason="musl-gcc is not installed: apt-get install musl-tools")
+def test_shims_compile_with_the_c_library_of_releases(tmp_path: Path) -> None:
+    environment = {
+        **os.environ,
+        "WEAVE_SHIM_CC": "musl-gcc -Werror=implicit-function-declaration",
+    }
+    subprocess.run([sys.executable, CNI_SHIM.with_name("build_shim.py"), tmp_path], env=environment, check=True)
+    assert sorted(path.name for path in tmp_path.glob("*/*")) == ["cni_shim", "portmap_shim", "swarm_shim"]
