@@ -71,7 +71,7 @@ class Pods(Component):
         self._spool = Spool(Path(store.path).absolute().parent / DIRECTORY)
         policy = PolicyClient() if settings.expect_npc else None
         self._networks = LeaseNetworks(store, log)
-        self._subnets = SubnetGateway(exposure, store, settings.no_masq_to, log)
+        self._subnets = SubnetGateway(exposure, store, settings.no_masq_to, settings.ipalloc_range, log)
         self._service = CniService(
             exposure.bridge,
             ipam,

@@ -47,8 +47,8 @@ SUBNET_WITHOUT_GATEWAY = ProblemType(
     "subnet-without-gateway",
     "pods",
     Severity.WARNING,
-    "this host is no gateway for its containers in {subnets}, since it has another route there",
-    "if they need to reach other networks, remove that route, or run 'weave expose net:SUBNET'",
+    "this host is no gateway for its containers in {subnets}, which has another route or exceeds --ipalloc-range",
+    "if they need to reach other networks, run 'weave expose ADDRESS/LENGTH' with a free address of their subnet",
 )
 CNI_PLUGIN_MISSING = ProblemType(
     "cni-plugin-missing",

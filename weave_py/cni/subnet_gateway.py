@@ -2,6 +2,7 @@
 
 Exposing their subnet would open it to the host's other containers; see `weave_py.bridge.firewall.isolated_subnets`.
 The subnets are stored, since a route is missing while another one leads there, and goes when the bridge is set down.
+Only the allocation range is ours to route: the default route may lead to a peer at any other address.
 """
 
 import asyncio
@@ -22,6 +23,7 @@ from weave_py.bridge.ports.discovery import list_endpoints
 from weave_py.bridge.ports.pod_port import PodPort
 from weave_py.cni.errors import CniError
 from weave_py.cni.problems import SUBNET_WITHOUT_GATEWAY
+from weave_py.ipam.ranges import Subnet
 from weave_py.runtime.problems import Problem
 from weave_py.runtime.reconciler import Poll, Reconciler
 from weave_py.runtime.timing import TIMING
@@ -31,10 +33,18 @@ _SUBNETS_KEY = "cni subnets"
 
 
 class SubnetGateway:
-    def __init__(self, exposure: Exposure, store: Store, no_masq_to: Sequence[Network], log: logging.Logger) -> None:
+    def __init__(
+        self,
+        exposure: Exposure,
+        store: Store,
+        no_masq_to: Sequence[Network],
+        universe: Subnet | None,
+        log: logging.Logger,
+    ) -> None:
         self._exposure = exposure
         self._store = store
         self._no_masq_to = no_masq_to
+        self._range = None if universe is None else IPv4Network(str(universe))
         self._is_needed = asyncio.Event()
         self._changes: Session | None = None
         self._subnets: set[IPv4Network] = set()
@@ -67,6 +77,10 @@ class SubnetGateway:
 
     def _is_exposed(self, subnet: IPv4Network) -> bool:
         return any(subnet.subnet_of(address.network) for address in self._exposure.exposed)
+
+    def _may_route(self, subnet: Network) -> bool:
+        """An IPv6 subnet is derived, and so lies within our prefix."""
+        return not isinstance(subnet, IPv4Network) or (self._range is not None and subnet.subnet_of(self._range))
 
     def _choose_interval(self) -> float:
         return TIMING.rules_check if self._subnets else 0.0
@@ -109,7 +123,8 @@ class SubnetGateway:
         hidden = [IPv4Interface(net) for net in sorted(used) if self._exposed and not self._is_exposed(net)]
         derived = filter(None, map(self._exposure.families().derive_ipv6, hidden))
         wanted: list[Network] = [*(cidr.network for cidr in hidden), *(cidr.network for cidr in derived)]
-        served = apply_subnets(TABLE, bridge, wanted, self._no_masq_to)
+        routable = [net for net in wanted if self._may_route(net)]
+        served = apply_subnets(TABLE, bridge, routable, self._no_masq_to)
         self._exposure.set_isolated_subnets(frozenset(served))
         self._subnets = used
         return [subnet for subnet in wanted if subnet not in served]

@@ -407,3 +407,15 @@ def test_reload_applies_a_rename_and_keeps_added_names(router: Router) -> None:
         assert {line.split()[0] for line in router.weave("status", "dns").splitlines()} == {"added", "new"}
         call_plugin(router, request, "teardown", path)
         wait_until("the names are gone", lambda: router.weave("status", "dns") == "", 30)
+
+
+def test_subnet_outside_the_range_takes_nothing_from_the_default_route() -> None:
+    with cluster(ipam=RANGE) as made:
+        router, remote = made.start(1, [], "--socket", str(made.directory / "h1/weaver.sock")), made.underlay.host(2)
+        run("ip", "-n", remote.namespace, "address", "add", "192.0.2.10/24", "dev", "eth0")
+        run("ip", "-n", router.host.namespace, "route", "replace", "default", "via", remote.address)
+        network = create_network({**NETWORK, "subnets": [{"subnet": "192.0.2.0/24"}]})
+        request = make_request(network, static_ips=["192.0.2.50"])
+        assert "error" not in call_plugin(router, request, "setup", str(NETNS / made.underlay.container(1)))
+        assert ping(router.host.namespace, "192.0.2.10")
+        assert "no gateway for its containers in 192.0.2.0/24" in router.weave("doctor", check=False)

@@ -17,7 +17,7 @@ def test_flushed_ruleset_is_restored_without_waiting_for_the_interval(monkeypatc
         exposure = Mock(exposed=(), lock=asyncio.Lock(), restored=asyncio.Event())
         exposure.restored.set()
         store = Mock(flag=lambda name: "10.41.0.0/24")
-        gateway, passes = SubnetGateway(exposure, store, (), logging.getLogger()), asyncio.Queue[None]()
+        gateway, passes = SubnetGateway(exposure, store, (), None, logging.getLogger()), asyncio.Queue[None]()
         monkeypatch.setattr(gateway, "_reconcile", lambda: passes.put(None))
         task = asyncio.create_task(gateway.run())
         async with asyncio.timeout(60):
