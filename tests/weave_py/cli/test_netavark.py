@@ -419,3 +419,19 @@ def test_subnet_outside_the_range_takes_nothing_from_the_default_route() -> None
         assert "error" not in call_plugin(router, request, "setup", str(NETNS / made.underlay.container(1)))
         assert ping(router.host.namespace, "192.0.2.10")
         assert "no gateway for its containers in 192.0.2.0/24" in router.weave("doctor", check=False)
+
+
+@pytest.mark.slow
+def test_isolated_subnet_has_any_number_of_exceptions() -> None:
+    with cluster(ipam=RANGE) as made, namespace() as one, namespace() as exposed, namespace() as default:
+        unmasqueraded = [*(f"172.20.{2 * number}.0/24" for number in range(40)), f"{made.address(3)}/32"]
+        flags = ("--ipalloc-default-subnet=10.32.0.0/16", f"--no-masq-to={','.join(unmasqueraded)}")
+        router = made.start(1, [], "--socket", str(made.directory / "h1/weaver.sock"), *flags)
+        run(*inside(router.host.namespace, "sysctl", "net.ipv4.ip_forward=1"))
+        for number in range(100, 140):
+            run("ip", "-n", router.host.namespace, "route", "add", "blackhole", f"10.41.{number}.0/24")
+        router.weave("expose", "net:default", "net:10.41.7.0/24")
+        (of_one,), (of_default,) = attach_by_cni(router, one, "10.41.0.0/16"), attach_by_cni(router, default, "")
+        attach_by_cni(router, exposed, "10.41.7.0/24")
+        assert ping(one, made.address(2)) and not ping(one, made.address(3))
+        assert ping(exposed, of_default) and not ping(exposed, of_one)

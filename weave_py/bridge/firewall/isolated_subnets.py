@@ -20,7 +20,9 @@ from weave_py.bridge.firewall.plan import PlannedRule
 
 Network = IPv4Network | IPv6Network
 
-_CHAINS = {hook: f"isolated_{hook}" for hook in (INPUT, FORWARD, NAT)}
+_TO_HOST, _OUTBOUND, _INBOUND, _NAT = "isolated_input", "isolated_forward", "isolated_inbound", "isolated_postrouting"
+# Each direction has its own base chain, so that an exception for one end of a packet does not cover the other.
+_CHAINS = {_TO_HOST: HOOKS[INPUT], _OUTBOUND: HOOKS[FORWARD], _INBOUND: HOOKS[FORWARD], _NAT: HOOKS[NAT]}
 _METRIC = 678300
 _RTPROT_STATIC = 4
 _ANY_INTERFACE = 0
@@ -52,10 +54,10 @@ def apply_subnets(table: str, bridge: Link, subnets: Sequence[Network], no_masq_
             for subnet in subnets
         }
         served = [net for net in subnets if all(other.prefixlen > net.prefixlen for other in overlaps[net])]
-        planned: dict[str, list[PlannedRule]] = {hook: [] for hook in _CHAINS}
+        planned: dict[str, list[PlannedRule]] = {chain: [] for chain in _CHAINS}
         for subnet in served:
-            for hook, purpose, rule in _build_rules(bridge, subnet, overlaps[subnet], no_masq_to):
-                planned[hook].append(PlannedRule(f"{subnet} {purpose}, checksum {zlib.crc32(rule):08x}", (rule,)))
+            for chain, purpose, rule in _build_rules(bridge, subnet, overlaps[subnet], no_masq_to):
+                planned[chain].append(PlannedRule(f"{subnet} {purpose}, checksum {zlib.crc32(rule):08x}", (rule,)))
         remove_routes(keep=served)
         _write_chains(table, planned)
         for subnet in served:
@@ -73,45 +75,47 @@ def _list_other_routes(host: Rtnetlink) -> list[Network]:
 def _build_rules(
     bridge: Link, subnet: Network, excluded: Sequence[Network], no_masq_to: Sequence[Network]
 ) -> Iterator[tuple[str, str, nf.Expression]]:
-    """Yield the hook, the purpose and the expressions of each rule. A DNAT rule is the operator's consent."""
+    """Yield the chain, the purpose and the expressions of each rule. A DNAT rule is the operator's consent."""
     source, destination = nf.ip_source(str(subnet)), nf.ip_destination(str(subnet))
+    # Each exception is a rule, since a rule has at most 128 expressions.
     for part in map(str, excluded):
-        source += nf.ip_source(part, negate=True)
-        destination += nf.ip_destination(part, negate=True)
+        for chain in _CHAINS:
+            in_part = nf.ip_destination(part) if chain == _INBOUND else nf.ip_source(part)
+            yield chain, "part with its own route", in_part + nf.accept()
     from_bridge, to_bridge = nf.in_interface(bridge.name), nf.out_interface(bridge.name)
     outbound, inbound = source + from_bridge, destination + to_bridge
 
     for protocol in nf.TransportProtocol:
-        yield INPUT, "DNS", outbound + nf.destination_port(protocol, _DNS_PORT) + nf.accept()
-    yield INPUT, "ICMP", outbound + nf.protocol(_ICMP_PROTOCOLS[subnet.version]) + nf.accept()
-    yield INPUT, "replies", outbound + nf.ct_is_reply() + nf.accept()
-    yield INPUT, "to this host", outbound + nf.drop()
+        yield _TO_HOST, "DNS", outbound + nf.destination_port(protocol, _DNS_PORT) + nf.accept()
+    yield _TO_HOST, "ICMP", outbound + nf.protocol(_ICMP_PROTOCOLS[subnet.version]) + nf.accept()
+    yield _TO_HOST, "replies", outbound + nf.ct_is_reply() + nf.accept()
+    yield _TO_HOST, "to this host", outbound + nf.drop()
 
     # With br_netfilter, bridged frames pass this hook too. Only routed ones are addressed to the bridge.
     is_routed = nf.to_macs(bridge.mac.replace(":", ""), "ffffffffffff")
-    for direction in (outbound + to_bridge, inbound + from_bridge):
-        yield FORWARD, "published ports", direction + nf.ct_has_dnat() + nf.accept()
-        yield FORWARD, "and other subnets", direction + is_routed + nf.drop()
+    for chain, direction in ((_OUTBOUND, outbound + to_bridge), (_INBOUND, inbound + from_bridge)):
+        yield chain, "published ports", direction + nf.ct_has_dnat() + nf.accept()
+        yield chain, "and other subnets", direction + is_routed + nf.drop()
     from_outside = inbound + nf.in_interface(bridge.name, negate=True)
     for is_invited in (nf.ct_is_reply(), nf.ct_state(nf.ConntrackState.RELATED), nf.ct_has_dnat()):
-        yield FORWARD, "replies and published ports", from_outside + is_invited + nf.accept()
-    yield FORWARD, "from outside", from_outside + nf.drop()
+        yield _INBOUND, "replies and published ports", from_outside + is_invited + nf.accept()
+    yield _INBOUND, "from outside", from_outside + nf.drop()
 
     for network in no_masq_to:
         if network.version == subnet.version:
-            source += nf.ip_destination(str(network), negate=True)
-    yield NAT, "out", source + nf.out_interface(bridge.name, negate=True) + nf.masquerade()
+            yield _NAT, "without NAT", source + nf.ip_destination(str(network)) + nf.accept()
+    yield _NAT, "out", source + nf.out_interface(bridge.name, negate=True) + nf.masquerade()
 
 
 def _write_chains(table: str, planned: Mapping[str, Sequence[PlannedRule]]) -> None:
     """Write the rules only if they differ, since that invalidates the flow cache."""
-    installed = [rule.comment for hook in planned for rule in readback.list_rules(table, _CHAINS[hook])]
+    installed = [rule.comment for name in planned for rule in readback.list_rules(table, name)]
     if installed == [rule.comment for rules in planned.values() for rule in rules]:
         return
     with Transaction(table) as change:
         change.ensure_table()
-        for key, rules in planned.items():
-            name, (hook, priority, kind) = _CHAINS[key], HOOKS[key]
+        for name, rules in planned.items():
+            hook, priority, kind = _CHAINS[name]
             change.add_chain(name, hook, priority, kind=kind)
             change.flush_chain(name)
             for rule in rules:
