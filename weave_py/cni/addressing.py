@@ -79,7 +79,9 @@ async def _await_release(
     """After a power loss, a podman unit replaces its container without DEL, and systemd gives up within seconds."""
     for _ in range(_RELEASE_POLLS):
         holder = ipam.find_holder(address) or ident
-        if holder == ident or not is_container_id(extract_container_id(holder)) or not await is_vacant(address):
+        # A lease of weave-ipam has no port on the bridge, and ends only with DEL.
+        may_expire = is_container_id(extract_container_id(holder)) and not holder.startswith("ipam:")
+        if holder == ident or not may_expire or not await is_vacant(address):
             return
         await asyncio.sleep(_RELEASE_POLL_S)
 
