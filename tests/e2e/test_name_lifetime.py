@@ -154,3 +154,21 @@ def test_container_that_returns_between_two_scans_has_no_name_for_its_former_add
         run("ip", "-n", name, "link", "del", "ethwe")
         testbed.attach(1, "10.32.0.2/12")
         assert hostnames(router) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("ipam", "address"), [(RANGE, "192.0.2.9"), ("", "10.32.0.9")])
+def test_name_that_precedes_the_attach_stays(unnamed_namespace: str, ipam: str, address: str) -> None:
+    with cluster(ipam=ipam, dns=True) as testbed:
+        router = testbed.start(1, [], *FLAGS[2:])
+        router.add_name("early.weave.local", f"netns:{Path(unnamed_namespace).stat().st_ino}", address)
+        router.weave("attach", "10.32.0.9/12", unnamed_namespace)
+        assert hostnames(router) == ["early"]
+
+
+@pytest.mark.slow
+def test_second_attach_that_creates_the_ring_adds_both_families(unnamed_namespace: str) -> None:
+    with cluster(ipam=RANGE) as testbed:
+        router = testbed.start(1, [], "--ipalloc-range6", "auto")
+        router.weave("attach", "192.168.77.1/24", unnamed_namespace)
+        assert len(router.weave("attach", unnamed_namespace).split()) == 2

@@ -34,6 +34,7 @@ from weave_py.containers.lease_requests import (
     fetch_default_subnet,
     fetch_leases,
     fetch_named_addresses,
+    has_ipam,
     look_up_leases,
     request_lease,
 )
@@ -86,7 +87,7 @@ class LeaseHolder:
     def acquire(self, requests: Sequence[AddressRequest]) -> Iterator[list[str]]:
         """Yield leased addresses as `ip/prefix`, for the block to add. After a failure, unused new leases end."""
         if self.ident.startswith(INODE_PREFIX):
-            self._release_leftovers()
+            self._release_leftovers(requests)
         new: set[str] = set()
         try:
             # The wait for an address must not block the command that would free one. Under the lock, the repeated
@@ -116,11 +117,17 @@ class LeaseHolder:
             if not uses:
                 delete_names(self.ident, list(map(str, self.families.interfaces(ip_interface(cidr)))))
 
-    def _release_leftovers(self) -> None:
+    def _release_leftovers(self, requests: Sequence[AddressRequest]) -> None:
         """Linux reuses an inode at once, so unused leases and names may be those of an ended container."""
-        is_attached = any(use.interface == INTERFACE and not use.borrower for use in self._list_uses())
-        if leftovers := self.list_leases() + ([] if is_attached else fetch_named_addresses(self.ident)):
-            self.release(leftovers)
+        leftovers = self.list_leases()
+        # A lease outlasts its container's names, so names without any are this container's own.
+        if not leftovers and has_ipam():
+            return
+        if not any(use.interface == INTERFACE and not use.borrower for use in self._list_uses()):
+            requested = {str(request.address.ip) for request in requests if request.address is not None}
+            leftovers += [ip for ip in fetch_named_addresses(self.ident) if ip not in requested]
+        # Another object, since ours must not cache the families before there is a ring.
+        LeaseHolder(self.ident, self._list_uses).release(leftovers)
 
     def _choose_prefix(self, lease: str, subnet: str, uses: Sequence[Use]) -> str:
         """A lease keeps its first prefix, but a request for an overlapping subnet adds the address with its own."""
