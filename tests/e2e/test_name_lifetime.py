@@ -172,3 +172,15 @@ def test_second_attach_that_creates_the_ring_adds_both_families(unnamed_namespac
         router = testbed.start(1, [], "--ipalloc-range6", "auto")
         router.weave("attach", "192.168.77.1/24", unnamed_namespace)
         assert len(router.weave("attach", unnamed_namespace).split()) == 2
+
+
+@pytest.mark.slow
+def test_replaced_interface_loses_its_names_without_ipam() -> None:
+    with cluster(dns=True) as testbed:
+        router = testbed.start(1, [], *FLAGS[2:])
+        name = testbed.attach(1, "10.32.0.1/12").namespace
+        router.weave("dns-add", name, "-h", "old.weave.local")
+        await_scan(router)
+        run("ip", "-n", name, "link", "del", "ethwe")
+        testbed.attach(1, "10.32.0.2/12")
+        wait_until("the name is removed", lambda: not hostnames(router), 25)

@@ -331,6 +331,8 @@ class LocalContainers(Component):
             # A container that registered a name during this scan may be newer than the scan.
             for ident in gone - dns.watched:
                 dns.container_died(ident)
+            if ipam is None:
+                self._remove_former_names(dns, attached, _format_addresses(live))
             dns.reconcile(containers, _format_addresses(live))
         self._attached = containers
 
@@ -385,6 +387,14 @@ class LocalContainers(Component):
         }
         valid = await asyncio.to_thread(list_identifiers, self._proc) if renamed else {}
         return {ident: found for ident, found in renamed.items() if ident in valid.get(found.namespace, ())}
+
+    def _remove_former_names(self, dns: "NameService", attached: Sequence[AttachedContainer], in_use: Set[str]) -> None:
+        """Remove the records of interfaces that were replaced since the last scan. Without IPAM, no lease does that."""
+        interfaces = {(found.port, found.mac) for found in attached}
+        for ident, previous in self._attached.items():
+            if (previous.port, previous.mac) not in interfaces and ident not in dns.watched:
+                for address in {cidr.partition("/")[0] for cidr in previous.cidrs} - in_use:
+                    dns.delete(container=ident, address=address)
 
     async def _find_ended(self, dns: "NameService", live: Mapping[str, list[Address]]) -> set[str]:
         """Return the watched containers that no longer exist. One that is not on the bridge may still run."""
