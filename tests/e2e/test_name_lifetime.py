@@ -184,3 +184,14 @@ def test_replaced_interface_loses_its_names_without_ipam() -> None:
         run("ip", "-n", name, "link", "del", "ethwe")
         testbed.attach(1, "10.32.0.2/12")
         wait_until("the name is removed", lambda: not hostnames(router), 25)
+
+
+@pytest.mark.slow
+def test_hide_on_an_ipv6_only_host_removes_earlier_a_records() -> None:
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        router = testbed.start(1, [], *FLAGS[:2], "--ip-families", "6")
+        router.weave("expose")
+        router.await_dns_address()
+        router.add_name("host.weave.local", "weave:expose", "10.32.0.1")
+        router.weave("hide")
+        assert hostnames(router) == []

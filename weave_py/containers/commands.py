@@ -309,7 +309,7 @@ def hide(*operands: str, as_json: bool = False) -> int:
             may_hide, remark = _judge_hiding(cidr, addresses, uses, is_named=cidr in named)
             remarks += [remark] if remark else []
             if may_hide and _remove_exposed_address(cidr):
-                holder.release(addresses)
+                holder.release(dict.fromkeys([cidr, *addresses]))
                 hidden += addresses if uses else []
             if not uses:
                 # No error, since scripts hide an address to be sure that it is gone.
