@@ -215,3 +215,23 @@ def test_floating_address_leaves_with_its_lease_and_its_ipv6_address(router_stat
         assert router.weave("expose").split() == ["10.32.0.1", "fd00:1::a20:1"]
         wait_until("it has left", lambda: addresses(namespace, "weave") == {"10.32.0.1/12", "fd00:1::a20:1/108"}, 60)
         assert router.list_allocations() == {"weave:expose": ["10.32.0.1/12"]}
+
+
+def test_floating_address_leaves_and_returns_after_a_rollback():
+    previous, floating = require_release(FAST_PATH_BUILD), "10.32.0.99/12"
+    with cluster(ipam=RANGE) as testbed:
+        namespace = testbed.underlay.host(1).namespace
+
+        def is_leased():
+            return any(floating in cidrs for cidrs in testbed.routers[1].list_allocations().values())
+
+        testbed.start(1, []).weave("expose")
+        run_ip(namespace, f"address add {floating} dev weave")
+        for build in (None, previous, None):
+            testbed.routers[1].stop()
+            testbed.start(1, [], build=build)
+            wait_until("it is leased", is_leased, 30)
+        run_ip(namespace, f"address del {floating} dev weave")
+        wait_until("its lease ends", lambda: not is_leased(), 40)
+        run_ip(namespace, f"address replace {floating} dev weave")
+        wait_until("it is leased again", is_leased, 30)

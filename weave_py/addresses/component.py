@@ -17,6 +17,7 @@ from weave_py.addresses import routes as addresses
 from weave_py.addresses.problems import IPV6_PREFIX_CHANGED
 from weave_py.addresses.report import list_ipam_families
 from weave_py.agreement.gossip import compute_digest
+from weave_py.bridge.expose import list_bridge_addresses
 from weave_py.bridge.exposure import Exposure
 from weave_py.bridge.ports.discovery import EXPOSED
 from weave_py.config.settings import Settings
@@ -252,6 +253,9 @@ class IpamComponent(Component):
         if ipam.is_claimed(EXPOSED, ip):
             # A duplicate that never left the bridge may be the gateway of running containers, so the operator decides.
             return self._exposure.carried_over[address] and ipam.is_duplicate(ip)
+        if ipam.is_free(int(ip)) and address in self._exposure.records.list_presumed():
+            # Its lease has ended because it had left. If it is back, the next scan claims it.
+            return address not in list_bridge_addresses(self._exposure.bridge)
         # A client of the API may expose an address of our ranges under any holder.
         return (
             address in self._exposure.records.inherited or format_peer_name(ipam.ring.owner(int(ip))) != self._ourself

@@ -212,7 +212,7 @@ def import_host_addresses(settings: Settings, store: Store, log: logging.Logger)
                 store.forget_host_addresses(lambda number: IPv4Address(number) in departed)
             # The lease of a presumed address must end when it leaves, or the host would choose it after a reboot.
             presumed = {str(address.ip): EXPOSED for address in records.list_presumed()}
-            store.set_adopted_addresses(presumed | store.adopted_addresses())
+            store.set_adopted_addresses(store.adopted_addresses() | presumed)
             store.set_host_records(records)
         except StoreError as error:
             # A full disk must not prevent the start.
