@@ -45,7 +45,10 @@ def _split_operands(operands: Sequence[str], fqdn: str) -> tuple[list[str], str]
     for address in addresses:
         if not is_plain_address(address):
             raise SynopsisError(f"{address!r} is not an IP address")
-    if target is None and not (addresses and fqdn):
+    if target == "*":
+        # The API would take it for all containers.
+        raise SynopsisError("'*' is not a target: give one container")
+    if not target and not (addresses and fqdn):
         raise SynopsisError("missing argument <target>, or <ip> with -h <fqdn>")
     return addresses, target or ""
 

@@ -418,3 +418,10 @@ def test_hosts_file_that_is_shared_with_the_host_is_kept(web: str) -> None:
     command = ["nsenter", "--target", web, "--mount", "--wd", sys.executable, "-c", script]
     assert "this host's own file" in subprocess.run(command, capture_output=True, text=True, check=False).stderr
     assert Path(f"/proc/{web}/root/etc/hosts").read_text() == "old\n"
+
+
+@pytest.mark.parametrize("arguments", [("dns-remove", "*"), ("dns-add", "", "-h", "web")])
+def test_wildcard_or_empty_target_is_refused(site: Site, arguments: tuple[str, ...]) -> None:
+    code, _, error = site.weave(*arguments)
+    assert code != 0
+    assert "target" in error
