@@ -31,6 +31,8 @@ from weave_py.bridge.unicast import describe_unusable
 from weave_py.ipam.inet6 import extract_ipv4, merge_ipv6_prefixes
 
 _ID_LENGTH = 7
+# Linux refuses these bytes in the name of an interface, or takes them for a template.
+_NOT_IN_NAMES = frozenset(b"/:% \t\n\v\f\r\xa0")
 _NAME_ATTEMPTS = 8
 _MIN_MTU = 68
 # How long an attach waits until the bridge forwards to a new veth, and how often it checks. On a busy host, the
@@ -58,7 +60,8 @@ class Attachment(NamedTuple):
 def derive_veth_names(identity: str) -> tuple[str, str]:
     """Return the name of the bridge port, and the temporary name that Weave Net gives to its veth peer."""
     packed = identity.encode(errors="surrogateescape")
-    suffix = identity if len(packed) <= _ID_LENGTH else hashlib.sha256(packed).hexdigest()[:_ID_LENGTH]
+    fits = len(packed) <= _ID_LENGTH and _NOT_IN_NAMES.isdisjoint(packed)
+    suffix = identity if fits else hashlib.sha256(packed).hexdigest()[:_ID_LENGTH]
     return PORT_PREFIX + suffix, f"vethwepg{suffix}"
 
 

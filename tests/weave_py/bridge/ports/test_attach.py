@@ -394,3 +394,8 @@ def test_reset_removes_what_was_made_and_nothing_else(pair: Pair) -> None:
     assert pair.rules() == ""
     assert within(pair.host, readback.list_tables) == ("theirs",)
     assert within(pair.host, lambda: reset_host("weave")) == []
+
+
+@pytest.mark.parametrize("identity", ["db:1", "my db", "a%d"])
+def test_identity_that_linux_refuses_as_a_name_is_hashed(identity: str) -> None:
+    assert derive_veth_names(identity)[0].isalnum()
