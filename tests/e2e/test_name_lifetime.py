@@ -157,7 +157,7 @@ def test_container_that_returns_between_two_scans_has_no_name_for_its_former_add
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("ipam", "address"), [(RANGE, "192.0.2.9"), ("", "10.32.0.9")])
+@pytest.mark.parametrize(("ipam", "address"), [(RANGE, "192.0.2.9"), ("", "10.32.0.9"), ("", "192.0.2.9")])
 def test_name_that_precedes_the_attach_stays(unnamed_namespace: str, ipam: str, address: str) -> None:
     with cluster(ipam=ipam, dns=True) as testbed:
         router = testbed.start(1, [], *FLAGS[2:])

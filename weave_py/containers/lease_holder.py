@@ -34,7 +34,6 @@ from weave_py.containers.lease_requests import (
     fetch_default_subnet,
     fetch_leases,
     fetch_named_addresses,
-    has_ipam,
     look_up_leases,
     request_lease,
 )
@@ -120,8 +119,8 @@ class LeaseHolder:
     def _release_leftovers(self, requests: Sequence[AddressRequest]) -> None:
         """Linux reuses an inode at once, so unused leases and names may be those of an ended container."""
         leftovers = self.list_leases()
-        # A lease outlasts its container's names, so names without any are this container's own.
-        if not leftovers and has_ipam():
+        # A lease outlasts its container's names, so names without any may be this container's own.
+        if not leftovers:
             return
         if not any(use.interface == INTERFACE and not use.borrower for use in self._list_uses()):
             requested = {str(request.address.ip) for request in requests if request.address is not None}

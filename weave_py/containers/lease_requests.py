@@ -33,12 +33,6 @@ def fetch_default_subnet() -> str:
     return call_router("GET", "/ipinfo/defaultsubnet").strip()
 
 
-def has_ipam() -> bool:
-    with contextlib.suppress(NotServedError, NoRouterError):
-        return bool(fetch_default_subnet())
-    return False
-
-
 def request_lease(holder: str, request: AddressRequest) -> str:
     """Allocate or claim an address, and return it as `ip/prefix`. This is idempotent, and may wait without limit."""
     query = {} if holder == EXPOSED else {"check-alive": "true"}
