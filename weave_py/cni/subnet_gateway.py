@@ -17,7 +17,7 @@ from linux.netlink.session import Session
 from linux.nft.events import watch_tables
 from linux.nft.wire import NftError
 from weave_py.bridge.exposure import Exposure
-from weave_py.bridge.firewall.isolated_subnets import Network, apply_subnets, list_subnets
+from weave_py.bridge.firewall.isolated_subnets import Network, apply_subnets, has_rules, list_subnets
 from weave_py.bridge.firewall.rules import TABLE
 from weave_py.bridge.ports.discovery import list_endpoints
 from weave_py.bridge.ports.pod_port import PodPort
@@ -58,7 +58,7 @@ class SubnetGateway:
         await self._exposure.restored.wait()
         async with self._exposure.lock:
             self._subnets |= await asyncio.to_thread(self._read_previous_subnets)
-        if not self._subnets:
+        if not self._subnets and not has_rules(TABLE):
             await self._is_needed.wait()
         # The routes outlast a flush of the ruleset, and connect the subnets until the rules are back.
         with watch_tables(TABLE) as self._changes:
@@ -105,7 +105,7 @@ class SubnetGateway:
         async with self._exposure.lock:
             self._subnets.update(added, (subnet for subnet in list_subnets() if isinstance(subnet, IPv4Network)))
             self._exposed = self._exposure.exposed
-            if self._subnets:
+            if self._subnets or has_rules(TABLE):
                 with as_host_error("unable to route the containers' subnets", NftError):
                     conflicts = await asyncio.to_thread(self._apply_subnets)
                 if conflicts:

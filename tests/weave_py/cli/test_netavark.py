@@ -435,3 +435,13 @@ def test_isolated_subnet_has_any_number_of_exceptions() -> None:
         attach_by_cni(router, exposed, "10.41.7.0/24")
         assert ping(one, made.address(2)) and not ping(one, made.address(3))
         assert ping(exposed, of_default) and not ping(exposed, of_one)
+
+
+@pytest.mark.slow
+def test_start_removes_the_isolation_of_a_saved_ruleset() -> None:
+    with cluster(ipam=RANGE) as made:
+        nft = inside(made.underlay.host(1).namespace, "nft")
+        run(*nft, "add table inet weave; add chain inet weave isolated_input { type filter hook input priority 0; }")
+        run(*nft, "add rule inet weave isolated_input ip saddr 10.41.0.0/24 drop")
+        made.start(1, [], "--socket", str(made.directory / "h1/weaver.sock"))
+        wait_until("the chain is gone", lambda: "isolated_input" not in run(*nft, "list chains"), 30)

@@ -5,6 +5,7 @@ recognised by their metric. Invariant: a route comes after its rules and goes be
 their own, which an earlier release leaves in force after a rollback.
 """
 
+import contextlib
 import zlib
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from ipaddress import IPv4Network, IPv6Network
@@ -15,6 +16,7 @@ from linux.netlink.rtnetlink.address import FAMILY_BY_VERSION
 from linux.nft import expressions as nf
 from linux.nft import readback
 from linux.nft.ruleset import Transaction
+from linux.nft.wire import NftError
 from weave_py.bridge.firewall.chains import FORWARD, HOOKS, INPUT, NAT
 from weave_py.bridge.firewall.plan import PlannedRule
 
@@ -36,6 +38,13 @@ def list_subnets() -> set[Network]:
     """Return the subnets that have our route. Raises OSError."""
     with RouteTables() as host:
         return {route.destination for route in host.find_main_routes(_RTPROT_STATIC) if route.metric == _METRIC}
+
+
+def has_rules(table: str) -> bool:
+    """Whether any subnet has rules, which may come from a saved ruleset. False on a kernel without nftables."""
+    with contextlib.suppress(NftError, OSError):
+        return bool(readback.list_rules(table, _TO_HOST))
+    return False
 
 
 def remove_routes(keep: Collection[Network] = ()) -> None:
