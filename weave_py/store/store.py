@@ -11,17 +11,26 @@ import json
 import os
 import sqlite3
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from ipaddress import IPv4Interface, ip_interface
+from ipaddress import IPv4Interface
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from dns.interfaces import STATIC_CONTAINER
 from mesh.base.names import PeerName, format_peer_name
-from weave_py.ipam.inet6 import extract_ipv4
 from weave_py.ipam.interfaces import EXPOSED
 from weave_py.store.file import StateFile, StoreError, query_read_only
 from weave_py.store.host_records import HostRecords
-from weave_py.store.schema import LATEST, OwnedCidrs, Value, checksum, migrate
+from weave_py.store.rows import (
+    DNS_ADDRESS,
+    FLAG,
+    RING,
+    delete_addresses,
+    delete_host_addresses,
+    parse_ring_number,
+    read_host_leases,
+    upsert_row,
+)
+from weave_py.store.schema import LATEST, OwnedCidrs, Value, migrate
 
 if TYPE_CHECKING:
     from weave_py.store.weave_net import WeaveNetState
@@ -30,14 +39,13 @@ __all__ = ["Store", "StoreError", "StoredExposure", "StoredName", "StoredNetwork
 
 _IMAGE_PREFIX = Path("/weavedb/weave")
 _HOST_PREFIX = Path("/var/lib/weave/weave")
-_FLAG = "flag:"
 _DOCKER_NETWORK, _NO_HAIRPIN = "docker network ", "no hairpin in docker network "
-_PEER_NAME, _RUNNING, _LOST, _RING = "peer name", "running", "lost", "ring"
+_PEER_NAME, _RUNNING, _LOST = "peer name", "running", "lost"
 _REJOINS = "the ring of this host was discarded to join that of others"
 _ADOPTED, _RELEASES, _CNI_HOLDERS = "adopted addresses", "last releases", "cni holders"
 _FLOATING, _CNI_NETWORKS = "floating addresses", "cni networks"
 _HANDED_BACK, _WEAVE_NET = "handed back", "weave net file"
-_DNS_ADDRESS, _INHERITED = "address of names", "inherited addresses"
+_INHERITED = "inherited addresses"
 
 
 class StoredName(NamedTuple):
@@ -120,10 +128,10 @@ class Store:
     def _fill_new_file(self, connection: sqlite3.Connection, lost: str | None) -> None:
         if lost is not None:
             # Weave Net's file is older than the lost state: importing it would allocate used addresses again.
-            _upsert_row(connection, "facts", _LOST, lost)
+            upsert_row(connection, "facts", _LOST, lost)
         elif os.path.exists(self._weave_net_path):
             self._import_weave_net(connection, self._weave_net_path)
-        _upsert_row(connection, "facts", _WEAVE_NET, self._fingerprint_weave_net())
+        upsert_row(connection, "facts", _WEAVE_NET, self._fingerprint_weave_net())
 
     def _fingerprint_weave_net(self) -> str:
         """Return a fingerprint (time and size) of Weave Net's file; empty if there is none."""
@@ -146,11 +154,11 @@ class Store:
             elif os.path.exists(self._weave_net_path):
                 self._import_weave_net(connection, self._weave_net_path)
             else:
-                _upsert_row(
+                upsert_row(
                     connection, "facts", _LOST, f"the state was handed back to {self._weave_net_path}, which is gone"
                 )
             connection.execute("DELETE FROM facts WHERE name = ?", (_HANDED_BACK,))
-            _upsert_row(connection, "facts", _WEAVE_NET, self._fingerprint_weave_net())
+            upsert_row(connection, "facts", _WEAVE_NET, self._fingerprint_weave_net())
 
     def _import_weave_net(self, connection: sqlite3.Connection, source: str) -> None:
         """Replace the state with that of Weave Net, which stores no DNS names and no exposed addresses.
@@ -163,34 +171,34 @@ class Store:
             state = weave_net.read(source)
         except weave_net.WeaveNetError as error:
             raise StoreError(f"{error}; move it away to start without its state") from error
-        handed_back = _read_host_leases(connection)
-        connection.execute("DELETE FROM facts WHERE name IN (?, ?) OR name LIKE ?", (_PEER_NAME, _RING, f"{_FLAG}%"))
+        handed_back = read_host_leases(connection)
+        connection.execute("DELETE FROM facts WHERE name IN (?, ?) OR name LIKE ?", (_PEER_NAME, RING, f"{FLAG}%"))
         connection.execute("DELETE FROM owned")
         connection.execute("DELETE FROM direct_peers")
         if state.peer_name is not None:
-            _upsert_row(connection, "facts", _PEER_NAME, state.peer_name)
+            upsert_row(connection, "facts", _PEER_NAME, state.peer_name)
         if state.ring is not None:
-            _upsert_row(connection, "facts", _RING, state.ring)
+            upsert_row(connection, "facts", RING, state.ring)
         for ident, allocation in state.owned.items():
-            _upsert_row(connection, "owned", ident, allocation.is_container, " ".join(allocation.cidrs))
+            upsert_row(connection, "owned", ident, allocation.is_container, " ".join(allocation.cidrs))
         for name, value in state.flags.items():
-            _upsert_row(connection, "facts", _FLAG + name, value)
+            upsert_row(connection, "facts", FLAG + name, value)
         connection.executemany("INSERT INTO direct_peers VALUES (?, ?)", enumerate(state.direct_peers))
-        freed = handed_back - _read_host_leases(connection)
-        _forget_host_addresses(connection, lambda number: number in freed)
+        freed = handed_back - read_host_leases(connection)
+        delete_host_addresses(connection, lambda number: number in freed)
         self.imported = source
 
     def weave_net_state(self) -> "WeaveNetState":
         """The part of the state that Weave Net stores."""
         from weave_py.store import weave_net
 
-        facts = self.file.rows("SELECT name, value FROM facts WHERE name LIKE ?", f"{_FLAG}%")
+        facts = self.file.rows("SELECT name, value FROM facts WHERE name LIKE ?", f"{FLAG}%")
         return weave_net.WeaveNetState(
             peer_name=self.peer_name(),
             ring=self.ring(),
             owned=weave_net.convert_docker_owners(self.owned()),
             direct_peers=tuple(self.direct_peers()),
-            flags={name.removeprefix(_FLAG): value for name, value in facts},
+            flags={name.removeprefix(FLAG): value for name, value in facts},
         )
 
     def hand_back(self) -> str:
@@ -237,8 +245,8 @@ class Store:
             copy = self.file.copy(format_peer_name(PeerName(previous or 0)).replace(":", ""))
         with self.file.transaction() as connection:
             if previous not in (None, name):
-                _forget_addresses(connection)
-            _upsert_row(connection, "facts", _PEER_NAME, name)
+                delete_addresses(connection)
+            upsert_row(connection, "facts", _PEER_NAME, name)
         return copy
 
     def forget_addresses(self, suffix: str, has_ended: Callable[[int], bool] = lambda number: False) -> str:
@@ -248,8 +256,8 @@ class Store:
         """
         copy = self.file.copy(suffix)
         with self.file.transaction() as connection:
-            _forget_addresses(connection)
-            _forget_host_addresses(connection, has_ended)
+            delete_addresses(connection)
+            delete_host_addresses(connection, has_ended)
         return copy
 
     def was_running(self) -> bool:
@@ -265,13 +273,13 @@ class Store:
 
     def flag(self, name: str) -> str | None:
         """A flag of a program that runs beside the router (`peer-reclaim` on Kubernetes)."""
-        return self._read_text_fact(_FLAG + name)
+        return self._read_text_fact(FLAG + name)
 
     def set_flag(self, name: str, value: str) -> None:
-        self._set_fact(_FLAG + name, value)
+        self._set_fact(FLAG + name, value)
 
     def remove_flag(self, name: str) -> None:
-        self._remove_fact(_FLAG + name)
+        self._remove_fact(FLAG + name)
 
     def adopted_addresses(self) -> dict[str, str]:
         """The addresses that are leased only because a container had them, each with its holder."""
@@ -315,9 +323,9 @@ class Store:
     def set_docker_network(self, ident: str, multicast: bool, hairpin: bool) -> None:
         """Store these options, which the engine passes only when the network is created."""
         with self.file.transaction() as connection:
-            _upsert_row(connection, "facts", _DOCKER_NETWORK + ident, int(multicast))
+            upsert_row(connection, "facts", _DOCKER_NETWORK + ident, int(multicast))
             if not hairpin:
-                _upsert_row(connection, "facts", _NO_HAIRPIN + ident, 1)
+                upsert_row(connection, "facts", _NO_HAIRPIN + ident, 1)
 
     def remove_docker_network(self, ident: str) -> None:
         with self.file.transaction() as connection:
@@ -334,7 +342,7 @@ class Store:
 
     def _set_fact(self, name: str, value: Value) -> None:
         with self.file.transaction() as connection:
-            _upsert_row(connection, "facts", name, value)
+            upsert_row(connection, "facts", name, value)
 
     def _remove_fact(self, name: str) -> None:
         with self.file.transaction() as connection:
@@ -362,7 +370,7 @@ class Store:
     def add_name(self, hostname: str, container: str, address: str) -> None:
         """Store a name durably; storing it again changes nothing."""
         with self.file.transaction() as connection:
-            _upsert_row(connection, "names", hostname, container, address)
+            upsert_row(connection, "names", hostname, container, address)
 
     def remove_name(self, hostname: str, container: str, address: str) -> None:
         with self.file.transaction() as connection:
@@ -391,13 +399,13 @@ class Store:
         inherited = [(str(cidr), records.exposed[cidr], is_repaired) for cidr, is_repaired in records.inherited.items()]
         with self.file.transaction() as connection:
             connection.execute("DELETE FROM exposed")
-            connection.execute("DELETE FROM facts WHERE name = ?", (_FLAG + _DNS_ADDRESS,))
+            connection.execute("DELETE FROM facts WHERE name = ?", (FLAG + DNS_ADDRESS,))
             for address in records.list_restored():
                 if address in records.exposed:
-                    _upsert_row(connection, "exposed", str(address), records.exposed[address])
+                    upsert_row(connection, "exposed", str(address), records.exposed[address])
             if records.dns is not None:
-                _upsert_row(connection, "facts", _FLAG + _DNS_ADDRESS, str(records.dns))
-            _upsert_row(connection, "facts", _INHERITED, json.dumps(inherited))
+                upsert_row(connection, "facts", FLAG + DNS_ADDRESS, str(records.dns))
+            upsert_row(connection, "facts", _INHERITED, json.dumps(inherited))
 
     def exposed(self) -> list[StoredExposure]:
         """The host's own addresses on the bridge, in the order of their exposure."""
@@ -411,28 +419,28 @@ class Store:
     def forget_host_addresses(self, has_ended: Callable[[int], bool]) -> None:
         """Delete the leases, records and names of the host's addresses that `has_ended` selects, as integers."""
         with self.file.transaction() as connection:
-            _forget_host_addresses(connection, has_ended)
+            delete_host_addresses(connection, has_ended)
             leases = self.owned().get(EXPOSED, OwnedCidrs(False, ())).cidrs
-            if kept := [cidr for cidr in leases if not has_ended(_parse_ring_number(cidr))]:
-                _upsert_row(connection, "owned", EXPOSED, False, " ".join(kept))
+            if kept := [cidr for cidr in leases if not has_ended(parse_ring_number(cidr))]:
+                upsert_row(connection, "owned", EXPOSED, False, " ".join(kept))
             else:
                 connection.execute("DELETE FROM owned WHERE ident = ?", (EXPOSED,))
 
     def dns_address(self) -> str | None:
         """The DNS server's address on the bridge, with its prefix length."""
-        return self.flag(_DNS_ADDRESS)
+        return self.flag(DNS_ADDRESS)
 
     def set_dns_address(self, cidr: str | None) -> None:
         if cidr is None:
-            self.remove_flag(_DNS_ADDRESS)
+            self.remove_flag(DNS_ADDRESS)
         else:
-            self.set_flag(_DNS_ADDRESS, cidr)
+            self.set_flag(DNS_ADDRESS, cidr)
 
     # --- addresses ---
 
     def ring(self) -> bytes | None:
         """The last committed ring, a gob value."""
-        value = self._read_fact(_RING)
+        value = self._read_fact(RING)
         return value if isinstance(value, bytes) else None
 
     def owned(self) -> dict[str, OwnedCidrs]:
@@ -461,60 +469,17 @@ class Store:
         """
         with self.file.transaction() as connection:
             if ring is not None:
-                _upsert_row(connection, "facts", _RING, ring)
+                upsert_row(connection, "facts", RING, ring)
             if last_releases is not None:
-                _upsert_row(connection, "facts", _RELEASES, last_releases)
+                upsert_row(connection, "facts", _RELEASES, last_releases)
             for ident, allocation in owned.items():
                 if allocation is None:
                     connection.execute("DELETE FROM owned WHERE ident = ?", (ident,))
                 else:
-                    _upsert_row(connection, "owned", ident, allocation.is_container, " ".join(allocation.cidrs))
+                    upsert_row(connection, "owned", ident, allocation.is_container, " ".join(allocation.cidrs))
             rows = ((address, STATIC_CONTAINER) for address in released)
             connection.executemany("DELETE FROM names WHERE address = ? AND container != ?", rows)
             if rejoins:
-                _upsert_row(connection, "facts", _LOST, _REJOINS)
+                upsert_row(connection, "facts", _LOST, _REJOINS)
         if rejoins:
             self.lost = _REJOINS
-
-
-_UPSERTS = {
-    "facts": "INSERT INTO facts VALUES (?, ?, ?) ON CONFLICT (name) DO UPDATE SET"
-    " value = excluded.value, sum = excluded.sum",
-    "owned": "INSERT INTO owned VALUES (?, ?, ?, ?) ON CONFLICT (ident) DO UPDATE SET"
-    " is_container = excluded.is_container, cidrs = excluded.cidrs, sum = excluded.sum",
-    "names": "INSERT INTO names VALUES (?, ?, ?, ?) ON CONFLICT DO NOTHING",
-    "exposed": "INSERT INTO exposed VALUES (?, ?, ?) ON CONFLICT (cidr) DO UPDATE SET"
-    " masquerade = excluded.masquerade, sum = excluded.sum",
-}
-
-
-def _forget_addresses(connection: sqlite3.Connection) -> None:
-    connection.execute("DELETE FROM facts WHERE name = ?", (_RING,))
-    connection.execute("DELETE FROM owned")
-
-
-def _read_host_leases(connection: sqlite3.Connection) -> set[int]:
-    rows = connection.execute("SELECT cidrs FROM owned WHERE ident = ?", (EXPOSED,))
-    return {_parse_ring_number(cidr) for (cidrs,) in rows for cidr in cidrs.split()}
-
-
-def _forget_host_addresses(connection: sqlite3.Connection, has_ended: Callable[[int], bool]) -> None:
-    """Delete the rows that would restore an address of the host, or its names, after its lease has ended."""
-    for table, column, condition in (
-        ("exposed", "cidr", "1"),
-        ("facts", "value", f"name = '{_FLAG}{_DNS_ADDRESS}'"),
-        ("names", "address", f"container = '{EXPOSED}'"),
-    ):
-        rows = connection.execute(f"SELECT {column} FROM {table} WHERE {condition}")
-        ended = [row for row in rows if has_ended(_parse_ring_number(row[0]))]
-        connection.executemany(f"DELETE FROM {table} WHERE {condition} AND {column} = ?", ended)
-
-
-def _parse_ring_number(address: str) -> int:
-    """Return an IPv4 address as an integer; for an IPv6 address, the one from which it was derived."""
-    return int(extract_ipv4(ip_interface(address).ip))
-
-
-def _upsert_row(connection: sqlite3.Connection, table: str, *values: Value) -> None:
-    """Write a row with its checksum, replacing one with the same key. A row keeps its position."""
-    connection.execute(_UPSERTS[table], (*values, checksum(*values)))
