@@ -7,7 +7,7 @@ from pathlib import Path
 
 # A UDP socket without a peer is shown in TCP's state CLOSE.
 _LISTENING_STATES = {"tcp": "0A", "udp": "07"}
-_ACCEPTS_CONNECTIONS = "00010000"
+_ACCEPTS_CONNECTIONS, _DATAGRAM_TYPE = "00010000", "0002"
 
 
 def list_ip_listeners(protocol: str, port: int) -> dict[int, IPv4Address | IPv6Address]:
@@ -21,13 +21,14 @@ def list_ip_listeners(protocol: str, port: int) -> dict[int, IPv4Address | IPv6A
 
 
 def list_unix_listeners() -> dict[int, str]:
-    """Return the path to which each listening unix socket was bound, by inode. The file may be gone."""
+    """Return the path to which each listening or datagram unix socket was bound, by inode. The file may be gone."""
     rows = (line.split(None, 7) for line in _read_table("unix"))
     return {
         int(row[6]): row[7]
         for row in rows
         # A line may also be the rest of a name that contains a newline.
-        if len(row) == 8 and row[3] == _ACCEPTS_CONNECTIONS and row[6].isdecimal() and row[7].startswith("/")
+        if len(row) == 8 and row[6].isdecimal() and row[7].startswith("/")
+        if row[3] == _ACCEPTS_CONNECTIONS or row[4] == _DATAGRAM_TYPE
     }
 
 
@@ -37,8 +38,8 @@ def _parse_address(digits: str) -> IPv4Address | IPv6Address:
 
 
 def _read_table(name: str) -> list[str]:
-    """A kernel without the protocol has no table."""
+    """A kernel without the protocol has no table. Raises OSError."""
     try:
         return list(map(os.fsdecode, Path("/proc/thread-self/net", name).read_bytes().splitlines()[1:]))
-    except OSError:
+    except FileNotFoundError:
         return []

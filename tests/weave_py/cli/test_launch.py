@@ -203,7 +203,9 @@ def test_replacement_that_would_fail_is_refused_before_the_router_stops(site: Si
         udp.bind(("", 7100))
         unix.bind(f"{site.directory}/taken")
         unix.listen()
-        return [udp, unix, socket.create_server(("", 7000)), socket.create_server(("127.0.0.2", 6782))]
+        datagram = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+        datagram.bind(f"{site.directory}/datagram")
+        return [udp, unix, datagram, socket.create_server(("", 7000)), socket.create_server(("127.0.0.2", 6782))]
 
     refusals = {
         "--port=7000": "tcp port 7000 is in use",
@@ -213,6 +215,7 @@ def test_replacement_that_would_fail_is_refused_before_the_router_stops(site: Si
         "--no-dns=false --dns-listen-address=:7100": "udp port 7100 is in use",
         "--status-addr=127.0.0.1:6783": "--port and --status-addr both use",
         f"--socket={site.directory}/taken": "another program",
+        f"--socket={site.directory}/datagram": "another program",
         f"--socket={site.directory}": "not a socket",
         f"--socket=/{'x' * 110}": "longer than",
         "--socket=/dev/null/socket": "not a writable directory",
