@@ -7,7 +7,7 @@ keys. Source: linux/netfilter/nf_tables.h, libnftnl (user data).
 
 from collections.abc import Iterable, Iterator, Sequence
 from enum import Enum
-from functools import cache
+from functools import lru_cache
 from ipaddress import ip_address, ip_network
 from typing import NamedTuple
 
@@ -107,8 +107,8 @@ def encode_members(members: Iterable[SetMember], key_type: KeyType, *, interval:
 
 
 def _encode_element(member: SetMember, end: bytes = b"") -> bytes:
-    if member.verdict is None and not (member.value or member.comment or end or len(member.key) % 4):
-        return _encode_key_headers(len(member.key)) + member.key
+    if not (member.value or member.comment or end or len(member.key) % 4):
+        return member.key.join(_encode_around_key(len(member.key), member.verdict))
     attributes = [nested(1, attribute(1, member.key))]
     if member.verdict is not None:
         attributes.append(nested(2, encode_verdict_data(member.verdict)))
@@ -124,15 +124,16 @@ def _encode_element(member: SetMember, end: bytes = b"") -> bytes:
 def encode_keys(keys: Sequence[bytes]) -> Iterator[bytes]:
     """Yield lists of plain elements that each fit into a message. The keys have one size, a multiple of four."""
     if keys:
-        headers = _encode_key_headers(len(keys[0]))
+        headers, _ = _encode_around_key(len(keys[0]), None)
         step = _MAX_LIST_BYTES // (len(headers) + len(keys[0]))
         yield from (headers + headers.join(keys[start : start + step]) for start in range(0, len(keys), step))
 
 
-@cache
-def _encode_key_headers(size: int) -> bytes:
-    """What precedes the key in an element that has nothing else. Large tables have 100,000 such elements."""
-    return nested(1, nested(1, attribute(1, bytes(size))))[:-size]
+@lru_cache(maxsize=1024)
+def _encode_around_key(size: int, verdict: NftVerdict | None) -> tuple[bytes, bytes]:
+    """What precedes and follows the key in an element with at most a verdict. Large tables have 100,000 of them."""
+    after = b"" if verdict is None else nested(2, encode_verdict_data(verdict))
+    return nested(1, nested(1, attribute(1, bytes(size))), after)[: -size - len(after)], after
 
 
 def chunk_elements(elements: Iterable[bytes]) -> Iterator[Sequence[bytes]]:

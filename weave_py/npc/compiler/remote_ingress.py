@@ -167,7 +167,8 @@ class RemoteIngress:
                 self._map_addresses(addresses, None)
                 for target, address in self._list_elements(remote_class, addresses):
                     self._editor.remove_element(target, address)
-        for key in desired.keys() - self._placed.keys():
+        # The difference of two key views would visit every placed pod.
+        for key in set(desired).difference(self._placed):
             if (class_key := desired[key]) not in self._classes:
                 self._classes[class_key] = _RemoteClass(class_key, self._names.allocate(repr(class_key)))
                 new.add(self._classes[class_key])
