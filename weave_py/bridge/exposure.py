@@ -24,7 +24,7 @@ from weave_py.bridge.device import pin_mac
 from weave_py.bridge.firewall import forward_chain, isolated_subnets
 from weave_py.bridge.firewall.plan import DockerBridge, FirewallPlan
 from weave_py.bridge.firewall.rules import TABLE, Firewall
-from weave_py.bridge.firewall.underlay_bridges import UnderlayBridges
+from weave_py.bridge.firewall.underlay_bridges import UnderlayBridges, may_change_uplinks
 from weave_py.bridge.forwarding6 import enable_ipv6_forwarding
 from weave_py.bridge.host_model import HostModel
 from weave_py.bridge.problems.devices import RULES_NOT_RESTORED
@@ -200,6 +200,8 @@ class Exposure(Component):
                     tables.append(stack.enter_context(watch_tables(TABLE)))
             if self.docker_bridge or self._rules.plan.route_from is not None:
                 stack.enter_context(self._host.observe(lambda events: reconciler.wake(), is_ipv4_address_change))
+            # The mesh's ports are closed to a bridge until it is known to have the uplink.
+            stack.enter_context(self._host.observe(lambda events: reconciler.wake(), may_change_uplinks))
             has_docker_changed = self._find_docker_bridge() != self._rules.plan.docker
             await reconciler.run([session.fileno() for session in tables], at_once=has_docker_changed)
 

@@ -9,7 +9,9 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import dataclass, field
+from functools import partial
 from ipaddress import IPv4Interface
 from pathlib import Path
 
@@ -23,11 +25,13 @@ from weave_py.bridge.device import ensure_bridge
 from weave_py.bridge.expose import add_address
 from weave_py.bridge.exposure import Exposure
 from weave_py.bridge.firewall.plan import FirewallPlan
+from weave_py.bridge.firewall.underlay_bridges import find_underlay
 from weave_py.bridge.host_model import HostModel
 from weave_py.config.settings import Settings
 from weave_py.daemon.startup import import_host_addresses
 from weave_py.runtime.component import Detail
 from weave_py.runtime.errors import ExposeError
+from weave_py.runtime.timing import Timing
 from weave_py.store.store import Store
 
 START = 60.0
@@ -174,6 +178,31 @@ def test_docker_bridge_that_appears_later_gets_rules(place: Place) -> None:
     run("ip", "-n", place.host, "link", "add", "p", "address", "00:00:00:00:00:02", "type", "veth", "peer", "name", "q")
     run("ip", "-n", place.host, "link", "set", "p", "master", "docker0")
     assert mac in run("ip", "-n", place.host, "link", "show", "docker0")
+
+
+def test_bridge_that_gets_the_uplink_is_opened_before_the_periodic_check(tmp_path, monkeypatch):
+    monkeypatch.setattr("weave_py.bridge.exposure.TIMING", Timing(rules_check=0.0))
+
+    async def move_uplink(store):
+        model, find = HostModel(), partial(find_underlay, "weave", (), "")
+        exposure = Exposure(
+            FirewallPlan("weave", mesh_port=6783), model, store, logging.getLogger(), find_underlay=find
+        )
+        await exposure.load()
+        checks = asyncio.create_task(exposure.run())
+        try:
+            await asyncio.sleep(0)
+            run("ip", "-n", host, "link", "add", "br0", "up", "type", "bridge")
+            run("ip", "-n", host, "link", "add", "eth0", "up", "master", "br0", "type", "veth")
+            async with asyncio.timeout(RESTORED):
+                while '"br0"' not in ruleset(host):
+                    await asyncio.sleep(0.05)
+        finally:
+            checks.cancel()
+            await model.stop()
+
+    with namespace() as host, closing(Store(f"{tmp_path}/")) as store:
+        within(host, lambda: asyncio.run(move_uplink(store)))
 
 
 def test_dns_address_persists_without_being_exposed(tmp_path: Path) -> None:

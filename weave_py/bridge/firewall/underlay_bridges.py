@@ -13,6 +13,8 @@ from ipaddress import IPv4Address, IPv6Address, ip_address, ip_interface
 from typing import NamedTuple
 
 from linux.netlink.rtnetlink import Link, Rtnetlink
+from linux.netlink.rtnetlink.events import parse_link_event
+from linux.netlink.session import Notification
 from mesh.fwmark import get_mark
 
 _CONTAINER_KINDS = ("veth", "netkit")
@@ -63,8 +65,7 @@ def find_underlay(
     """Find the exceptions. Raises OSError.
 
     `overlay`: our own bridge, which is never one. `declared`: bridges that are open, even before they exist.
-    `parse_listen_address`: the only address on which the router listens, or empty. `peers`: the addresses of direct
-    peers.
+    `listen_address`: the only address on which the router listens, or empty. `peers`: the addresses of direct peers.
     """
     open_bridges = [OpenBridge(name, OpenReason.DECLARED) for name in declared]
     with Rtnetlink() as host:
@@ -90,6 +91,12 @@ def find_underlay(
         return UnderlayBridges(
             tuple(open_bridges), tuple(BridgedPeer(closed[index], peer) for index, peer in routes if index in closed)
         )
+
+
+def may_change_uplinks(event: Notification) -> bool:
+    """Whether a port of a bridge has changed, other than those that come and go with containers and peers."""
+    link = parse_link_event(event)
+    return link is not None and link.from_bridge and not link.name.startswith(("veth", "vxlan-"))
 
 
 def find_default_interface(version: int) -> str:
