@@ -11,17 +11,18 @@ import contextlib
 import logging
 import socket
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
 from fastdp.codec import HoldCause, make_vni, parse_probe_reply
+from fastdp.device_drops import DeviceDrops
 from fastdp.diagnostics import describe_path
 from fastdp.forwarder import BATCH_FRAMES, MAX_FRAME_BYTES, PER_PEER_FEATURE, FastForwarder, VxlanDataPath, is_weave_py
 from fastdp.kernel import KernelError
 from fastdp.maps import KernelPathKind, KernelRoute, LinkCounters, format_host, pack_host
 from fastdp.timing import TIMING
 from linux.bpf import socket_filter
-from linux.interface_counters import read_interface_counters
+from linux.interface_counters import InterfaceCounters, read_interface_counters
 from linux.netlink.links import interface_exists
 from mesh.base.interfaces import ConnectionParams, OverlayError
 from mesh.base.names import PeerName
@@ -98,6 +99,7 @@ class _PeerDevice:
     specials: int = 0
     reported_out: int = 0
     reported_in: int = 0
+    drops: DeviceDrops = field(default_factory=DeviceDrops)
 
 
 class PerPeerDataPath(VxlanDataPath):
@@ -204,22 +206,26 @@ class PerPeerDataPath(VxlanDataPath):
                 if device.peer == forwarder.peer:
                     device.expires_at = self.loop.time() + TIMING.grace
 
+    def send_by_device(self, route: KernelRoute, vni: int, probe: bytes, priority: int) -> bool:
+        """Discard the probe if the host would drop it as the device's. Otherwise the link's socket stands in."""
+        device = next((one for one in self._devices.values() if one.ifindex == route.link), None)
+        return device is not None and device.drops.is_blocked(self.loop.time())
+
     def read_link_counters(self, index: int) -> LinkCounters:
         """Return the counters of the device with this ifindex. A GSO frame counts once."""
-        with contextlib.suppress(OSError):
-            if counters := read_interface_counters(socket.if_indextoname(index)):
-                return LinkCounters(counters.tx_packets, counters.tx_bytes, counters.rx_packets, counters.rx_bytes)
-        return LinkCounters()
+        counters = _read_counters(index)
+        return LinkCounters(counters.tx_packets, counters.tx_bytes, counters.rx_packets, counters.rx_bytes)
 
     def poll_frames(self, forwarder: FastForwarder) -> None:
         device = self._find_device(forwarder.peer)
         if device is None or device.heartbeat_socket is None or device.idle:
             return
-        counters = self.read_link_counters(device.ifindex)
+        counters = _read_counters(device.ifindex)
+        device.drops.record_counters(counters.tx_packets, counters.tx_drops, self.loop.time())
         # The device counts special frames too. Reading them afterwards ensures that none passes for a container's.
         self._read_heartbeats(device)
-        sent = max(0, counters.frames_out - device.reported_out)
-        received = max(0, counters.frames_in - device.specials - device.reported_in)
+        sent = max(0, counters.tx_packets + counters.tx_drops - device.reported_out)
+        received = max(0, counters.rx_packets - device.specials - device.reported_in)
         device.reported_out += sent
         device.reported_in += received
         forwarder.prober.add_frames(sent, received)
@@ -383,6 +389,14 @@ class PerPeerDataPath(VxlanDataPath):
             elif not selected and device.joined:
                 self._backend.leave_bridge(device.ends.name)
             device.joined = selected
+
+
+def _read_counters(ifindex: int) -> InterfaceCounters:
+    """Those of a deleted device are zero."""
+    with contextlib.suppress(OSError):
+        if counters := read_interface_counters(socket.if_indextoname(ifindex)):
+            return counters
+    return InterfaceCounters(0, 0, 0, 0, 0, 0)
 
 
 def _set_idle(device: _PeerDevice, idle: bool) -> None:

@@ -69,6 +69,11 @@ def reason(testbed: Cluster, number: int) -> str:
     return str(rows[0]["Attrs"].get("reason", ""))
 
 
+def drop_vxlan_of_devices(host: str) -> None:
+    rules = "type filter hook output priority 0; meta skuid 0 accept; udp dport 6784 drop;"
+    run(*inside(host, "nft", f"table inet owner {{ chain out {{ {rules} }}; }}"))
+
+
 def filter_vxlan(testbed: Cluster, number: int, *rules: str) -> None:
     """Replace the rules for packets that a host receives on the VXLAN port. Without rules, everything passes."""
     host = testbed.underlay.host(number).namespace

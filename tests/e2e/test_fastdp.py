@@ -16,6 +16,7 @@ from tests.e2e.fast_links import (
     BACK,
     all_fast,
     containers,
+    drop_vxlan_of_devices,
     fastdp,
     filter_vxlan,
     forge_broadcast,
@@ -289,11 +290,6 @@ def test_link_between_link_local_addresses_says_why_it_uses_sleeve() -> None:
         testbed.start(2, ["[fe80::1%eth0]"])
         wait_until("the link is established", lambda: testbed.neighbours(2) == {1}, 60)
         assert "link-local" in reason(testbed, 2)
-
-
-def drop_vxlan_of_devices(host: str) -> None:
-    rules = "type filter hook output priority 0; meta skuid 0 accept; udp dport 6784 drop;"
-    run(*inside(host, "nft", f"table inet owner {{ chain out {{ {rules} }}; }}"))
 
 
 @pytest.mark.slow

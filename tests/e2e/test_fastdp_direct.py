@@ -14,6 +14,7 @@ from tests.e2e.fast_links import (
     NO_BPF,
     all_fast,
     containers,
+    drop_vxlan_of_devices,
     fastdp,
     filter_vxlan,
     measure_stall,
@@ -82,6 +83,18 @@ def test_relay_without_ebpf_uses_sleeve_while_it_relays() -> None:
         testbed.routers[3].stop()
         wait_until("fastdp, without the third", lambda: paths(testbed, 1) == {"host2": "fastdp"}, 60)
         assert ping(attached[1], "10.32.0.2")
+
+
+@pytest.mark.slow
+def test_firewall_that_passes_only_sockets_moves_a_per_peer_link_to_sleeve() -> None:
+    with cluster(fastdp=True) as testbed:
+        for number in (1, 2):
+            start(testbed, number, range(1, number))
+        attached = containers(testbed)
+        wait_until("fastdp carries the frames", lambda: all_fast(testbed) and ping(attached[1], "10.32.0.2"), BACK)
+        drop_vxlan_of_devices(testbed.underlay.host(1).namespace)
+        wait_until("sleeve carries them", lambda: ping(attached[1], "10.32.0.2") and none_fast(testbed), 60)
+        assert ping(attached[2], "10.32.0.1", count=10) and none_fast(testbed)
 
 
 @pytest.mark.slow

@@ -1,0 +1,34 @@
+"""Which drops of a per-peer device count as a firewall's."""
+
+import pytest
+
+from fastdp.device_drops import RETRY_S, DeviceDrops
+
+
+def replay(readings):
+    drops = DeviceDrops()
+    for second, (sent, dropped) in enumerate(readings):
+        drops.record_counters(sent, dropped, second)
+    return drops
+
+
+@pytest.mark.parametrize(
+    "readings",
+    [
+        pytest.param([(n, 100 * n) for n in range(9)], id="full queue"),
+        pytest.param([(1, 0), (1, 100), *[(1, 200)] * 7], id="short outage"),
+        pytest.param([(1, n // 2) for n in range(9)], id="few frames"),
+        pytest.param([(0, 900)] * 9, id="before this router"),
+    ],
+)
+def test_other_drops_do_not_block_the_device(readings):
+    assert not replay(readings).is_blocked(9)
+
+
+def test_blocked_device_is_retried_until_it_sends():
+    drops, retry_at = replay((7, n) for n in range(6)), 5 + RETRY_S
+    assert drops.is_blocked(retry_at - 1) and not drops.is_blocked(retry_at)
+    drops.record_counters(7, 6, retry_at)
+    assert drops.is_blocked(retry_at)
+    drops.record_counters(8, 6, retry_at)
+    assert not drops.is_blocked(retry_at)
