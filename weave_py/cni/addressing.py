@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Set
 
 from mesh.base.names import peer_name_to_bytes
 from weave_py.bridge.ports.owners import EXPOSED, INTERFACE, is_container_id
-from weave_py.bridge.ports.pod_port import FIRST_INTERFACE, extract_container_id
+from weave_py.bridge.ports.pod_port import FIRST_INTERFACE, IPAM_PLUGIN_PREFIX, extract_container_id
 from weave_py.cni import dual_stack
 from weave_py.cni.annotations import IP, MAC, SUBNET, Annotations
 from weave_py.cni.config import NetworkConfig
@@ -80,7 +80,7 @@ async def _await_release(
     for _ in range(_RELEASE_POLLS):
         holder = ipam.find_holder(address) or ident
         # A lease of weave-ipam has no port on the bridge, and ends only with DEL.
-        may_expire = is_container_id(extract_container_id(holder)) and not holder.startswith("ipam:")
+        may_expire = is_container_id(extract_container_id(holder)) and not holder.startswith(IPAM_PLUGIN_PREFIX)
         if holder == ident or not may_expire or not await is_vacant(address):
             return
         await asyncio.sleep(_RELEASE_POLL_S)

@@ -20,6 +20,7 @@ from typing import ParamSpec, Protocol, TypeVar
 from linux.netlink.links import list_links
 from weave_py.bridge.ports.pod_port import (
     FIRST_INTERFACE,
+    IPAM_PLUGIN_PREFIX,
     derive_owner_id,
     derive_weave_net_port_name,
     parse_pod_alias,
@@ -59,7 +60,7 @@ def list_identifiers(request: ShimRequest) -> tuple[str, ...]:
     """
     container, interface = request.getenv("CONTAINERID"), request.getenv("IFNAME")
     ident = derive_owner_id(container, interface)
-    return (f"ipam:{ident}", ident) if request.role is ShimRole.IPAM else (ident,)
+    return (IPAM_PLUGIN_PREFIX + ident, ident) if request.role is ShimRole.IPAM else (ident,)
 
 
 class Releaser:

@@ -20,6 +20,8 @@ _ALIAS_PREFIX = "weave-cni"
 _MAX_NETWORK_BYTES = 120
 # The interface's name unless the runtime asks for another.
 FIRST_INTERFACE = "eth0"
+# Begins the identifier of a lease of weave-ipam, whose interface is another plugin's.
+IPAM_PLUGIN_PREFIX = "ipam:"
 _WEAVE_NET_ID_DIGITS = 7
 # The kernel's limit for an altname, less "@" and the name of a port. Longer names of pods are truncated.
 MAX_POD_NAME = 111
@@ -67,7 +69,7 @@ def derive_owner_id(container: str, interface: str) -> str:
 
 def extract_container_id(ident: str) -> str:
     """Return the container of an identifier that the CNI plugin uses in IPAM. Other identifiers are unchanged."""
-    return ident.removeprefix("ipam:").partition("@")[0]
+    return ident.removeprefix(IPAM_PLUGIN_PREFIX).partition("@")[0]
 
 
 def derive_weave_net_port_name(container: str) -> str:
