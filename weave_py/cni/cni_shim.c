@@ -243,9 +243,7 @@ static int spool_release(const char *directory, int open_flags)
     while (readdir(listing))
         count++;
     errno = ENOSPC;
-    if (count > SPOOL_LIMIT)
-        return -1;
-    int file = open(temporary, O_WRONLY | O_CREAT | O_TRUNC | O_NOFOLLOW | O_CLOEXEC, 0600);
+    int file = count > SPOOL_LIMIT ? -1 : open(temporary, O_WRONLY | O_CREAT | O_TRUNC | O_NOFOLLOW | O_CLOEXEC, 0600);
     if (file < 0)
         return -1;
     if (write_all(file, (const char *)&request, request_size()) == 0 && fsync(file) == 0 && rename(temporary, final) == 0)
@@ -292,8 +290,9 @@ int main(void)
     const char *last = readlink(link, target, sizeof target - 1) > 0 ? strrchr(target, '/') : NULL;
     int is_linked = last && strcmp(last, "/cni") == 0 && access(link, F_OK) == 0;
     const char *directory = getenv_or("WEAVE_CNI_SPOOL", is_linked ? target : "/var/lib/weave/cni");
-    if (spool_release(directory, directory == target ? O_NOFOLLOW : 0) < 0)
+    if (spool_release(directory, directory == target ? O_NOFOLLOW : 0) == 0)
+        fprintf(stderr, "weave-cni: " NO_RESPONSE "the release waits for it in %s\n", path, reason, directory);
+    else if (errno != ENOENT || access(path, F_OK) == 0) /* `weave reset` leaves no directory, socket or lease. */
         fail(TRY_AGAIN_LATER, NO_RESPONSE "unable to leave the release in %s: %s", path, reason, directory, strerror(errno));
-    fprintf(stderr, "weave-cni: " NO_RESPONSE "the release waits for it in %s\n", path, reason, directory);
     return 0;
 }

@@ -172,7 +172,14 @@ def test_del_fails_when_the_spool_has_too_many_files(plugin: Plugin) -> None:
     assert "No space left on device" in done.document["msg"]
 
 
+def test_del_after_a_reset_succeeds_and_creates_nothing(plugin: Plugin, tmp_path: Path) -> None:
+    plugin.spool = tmp_path / "removed/cni"
+    assert plugin.call("DEL", "c1").status == 0
+    assert not plugin.spool.parent.exists()
+
+
 def test_del_fails_when_the_spool_cannot_be_created(plugin: Plugin) -> None:
+    plugin.socket.touch()
     plugin.spool = Path("/nonexistent/spool")
     assert plugin.call("DEL", "c1").document["code"] == 11
 
