@@ -166,9 +166,7 @@ def test_router_does_not_start_a_stopped_engine() -> None:
         def count_lines(text: str) -> int:
             return instance.run("journalctl", "-u", "weave", "-o", "cat").count(text)
 
-        # Any client's request that crosses the stop activates the socket, so the router's first ones must be over.
-        wait_until("the router has created its network", lambda: count_lines("Created Docker's network") == 1, SOON)
-        instance.weave("doctor", check=False)
+        wait_until("the router watches the engine", lambda: count_lines("Watching Docker") == 1, SOON)
         instance.run("systemctl", "stop", "docker")
         wait_until("a reconnection", lambda: count_lines("is stopped") or count_lines("Watching Docker") > 1, SOON)
         assert instance.run("systemctl", "is-active", "docker", check=False) == "inactive\n"

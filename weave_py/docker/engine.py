@@ -1,10 +1,11 @@
 """A client for the Docker Engine API on its unix socket: the few requests that the router needs, and events.
 
 An engine refuses API versions that are too old or too new for it, and requests without a version are deprecated. So
-the client uses the version that the engine reports. Each request has its own connection.
+the client uses the version that the engine reports.
 
 A connection to `docker.socket` starts the engine, even one that the operator has just stopped. So systemd is asked
-before each connection: a stopping engine still sends events, but accepts no more requests.
+before each request: a stopping engine still sends events, but accepts no more requests. The stop may begin just after
+systemd's answer, so a lasting client also reuses connections that the engine has accepted, which start nothing.
 """
 
 import asyncio
@@ -21,6 +22,8 @@ from weave_py.http.client import ResponseError, ResponseParser, TruncatedError, 
 
 SOCKET = "/var/run/docker.sock"
 _REQUEST_TIMEOUT_S = 30.0
+# Enough for the events and for the jobs that begin with them. Further concurrent requests open their own.
+_KEPT_CONNECTIONS = 8
 _READ_BYTES = 1 << 16
 _MAX_REASON_CHARACTERS = 500
 # Parsing this much blocks the event loop for tens of milliseconds. A container's description has a few kilobytes.
@@ -46,6 +49,26 @@ class Engine:
         self._path = path
         self._prefix = ""
         self._unit_query: asyncio.Future[bool] | None = None
+        # None unless connections are kept.
+        self._idle: list[tuple[asyncio.StreamReader, asyncio.StreamWriter]] | None = None
+
+    @contextlib.asynccontextmanager
+    async def keep_connections(self) -> AsyncIterator[None]:
+        """Under systemd, open connections in advance, and reuse them within this context."""
+        try:
+            if systemd.SYSTEMD_RUN_DIR.is_dir():
+                self._idle = []
+                await asyncio.gather(*(self._open_spare_connection() for _ in range(_KEPT_CONNECTIONS)))
+            yield
+        finally:
+            for _, writer in self._idle or ():
+                writer.close()
+            self._idle = None
+
+    async def _open_spare_connection(self) -> None:
+        """A connection that has had no request would delay the engine's stop. The next request reports an error."""
+        with contextlib.suppress(EngineError):
+            await self._call_api("GET", "/_ping")
 
     async def connect(self) -> None:
         """Ask the engine for its API version. Raises EngineError if no engine answers."""
@@ -155,17 +178,33 @@ class Engine:
     ) -> AsyncIterator[tuple[asyncio.StreamReader, ResponseParser]]:
         body = b"" if document is None else json.dumps(document).encode()
         headers = {"Host": "docker", "Content-Type": "application/json"} if body else {"Host": "docker"}
-        await self._check_service()
-        writer = None
+        if self._idle is not None:
+            headers["Connection"] = "keep-alive"
+        writer, response = None, ResponseParser()
         try:
-            reader, writer = await asyncio.open_unix_connection(self._path)
+            reader, writer = await self._take_connection()
             writer.write(encode_request(method, path, headers, body))
-            yield reader, ResponseParser()
+            yield reader, response
+            if self._idle is not None and len(self._idle) < _KEPT_CONNECTIONS and response.is_connection_reusable:
+                self._idle.append((reader, writer))
+                writer = None
         except OSError as error:
             raise EngineError(f"no Docker engine answers at {self._path}: {error.strerror or error}") from error
         finally:
             if writer is not None:
                 writer.close()
+
+    async def _take_connection(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        """Return an idle connection, or else a new one. Raises EngineError, OSError."""
+        while True:
+            await self._check_service()
+            if not self._idle:
+                return await asyncio.open_unix_connection(self._path)
+            reader, writer = self._idle.pop()
+            if not (reader.at_eof() or writer.is_closing()):
+                return reader, writer
+            # The engine may have begun to stop since systemd answered.
+            writer.close()
 
     async def _check_service(self) -> None:
         """Raise EngineError if a connection would start the engine. Concurrent requests share one query."""

@@ -92,11 +92,12 @@ class ContainerWatcher:
             try:
                 engine = Engine(self.path)
                 await engine.connect()
-                self.engine = engine
-                self._log.info("Watching Docker's containers at %s", self.path)
-                failures = 0
-                outage.replace()
-                await self._watch_events(engine)
+                async with engine.keep_connections():
+                    self.engine = engine
+                    self._log.info("Watching Docker's containers at %s", self.path)
+                    failures = 0
+                    outage.replace()
+                    await self._watch_events(engine)
             except EngineError as error:
                 outage.replace(str(error))
             except Exception:

@@ -1,4 +1,4 @@
-"""A sans-IO HTTP/1.1 client for local sockets: one request per connection. Source: RFC 9112.
+"""A sans-IO HTTP/1.1 client for local sockets: one request at a time. Source: RFC 9112.
 
 The command line drives it with a blocking socket, and the Docker client with asyncio. It imports nothing, because
 importing `http.client` or httptools would be a large part of the run time of `weave status`.
@@ -18,8 +18,8 @@ class TruncatedError(ResponseError):
 
 
 def encode_request(method: str, target: str, headers: dict[str, str], body: bytes = b"") -> bytes:
-    """A request that asks the server to close the connection after its response. `target` must be quoted."""
-    all_headers = {**headers, "Connection": "close", "Content-Length": str(len(body))}
+    """A request that ends its connection, unless `headers` has `Connection`. `target` must be quoted."""
+    all_headers = {**headers, "Connection": headers.get("Connection", "close"), "Content-Length": str(len(body))}
     header_lines = "".join(f"{name}: {value}\r\n" for name, value in all_headers.items())
     return f"{method} {target} HTTP/1.1\r\n{header_lines}\r\n".encode() + body
 
@@ -45,6 +45,13 @@ class ResponseParser:
             if self._remaining is not None:
                 raise TruncatedError("the response is truncated")
             self.complete = True
+
+    @property
+    def is_connection_reusable(self) -> bool:
+        """Whether exactly this response has been received, and the server awaits another request."""
+        stays_open = self._remaining == 0 or self.status in _STATUSES_WITHOUT_BODY
+        is_consumed = self.complete and bytes(self._buffer) == (b"\r\n" if self._chunked else b"")
+        return is_consumed and stays_open and "close" not in self.headers.get("connection", "").lower()
 
     def take_body(self) -> bytes:
         """Remove and return the part of the body that has arrived since the last call."""

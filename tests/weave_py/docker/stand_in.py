@@ -78,8 +78,8 @@ class StandIn:
             text = json.dumps(document).encode()
             if path in self.held:
                 await self.held[path].wait()
-            writer.write(b"HTTP/1.1 %d X\r\nApi-Version: 1.41\r\nContent-Length: %d\r\n\r\n" % (status, len(text)))
-            writer.write(text)
+            writer.write(b"HTTP/1.1 %d X\r\nApi-Version: 1.41\r\nConnection: close\r\n" % status)
+            writer.write(b"Content-Length: %d\r\n\r\n%b" % (len(text), text))
         writer.close()
 
     def _handle_request(self, method: str, path: str, target: str, body: bytes) -> tuple[int, Any]:

@@ -1,5 +1,7 @@
 """The router does not connect to a socket unit while that would start the engine, or another router."""
 
+import asyncio
+import contextlib
 import os
 
 import pytest
@@ -65,3 +67,31 @@ def test_router_beside_its_socket_unit_is_refused_without_starting_the_service(t
         of_systemd.setblocking(False)
         with pytest.raises(BlockingIOError):
             of_systemd.accept()
+
+
+@pytest.mark.parametrize(
+    "rest", [b"Content-Length: 2\r\n\r\n[]", b"Transfer-Encoding: chunked\r\n\r\n2\r\n[]\r\n0\r\n\r\n"]
+)
+async def test_request_that_crosses_the_stop_opens_no_connection(tmp_path, set_units, monkeypatch, rest):
+    accepted = []
+
+    async def serve(reader, writer):
+        accepted.append(writer)
+        with contextlib.closing(writer), contextlib.suppress(asyncio.IncompleteReadError):
+            while b"keep-alive" in await reader.readuntil(b"\r\n\r\n"):
+                writer.write(b"HTTP/1.1 200 OK\r\n" + rest)
+
+    engine = Engine(path := str(tmp_path / "engine.sock"))
+    set_units(path, "active", "active")
+    async with await asyncio.start_unix_server(serve, path), engine.keep_connections():
+        opened = len(accepted)
+        for _ in range(3):
+            assert await asyncio.gather(*(engine.list_networks() for _ in range(opened))) == [[]] * opened
+        # systemd's first answer dates from before the stop.
+        answers = iter([False, True])
+        monkeypatch.setattr(systemd, "would_start_service", lambda *units: next(answers))
+        for writer in accepted:
+            writer.close()
+        with pytest.raises(EngineError):
+            await engine.list_networks()
+        assert len(accepted) == opened
