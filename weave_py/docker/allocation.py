@@ -21,8 +21,9 @@ from typing import Any, NamedTuple
 from weave_py.bridge.ports.owners import ENDPOINT_HOLDER_PREFIX, HolderKind, classify_holder
 from weave_py.docker.endpoint import KernelEndpoints
 from weave_py.docker.errors import PluginError
-from weave_py.docker.interfaces import EngineState, FetchEngineState
+from weave_py.docker.interfaces import EngineState, FetchEngineState, FlagStore
 from weave_py.docker.pools import Pool
+from weave_py.docker.static_addresses import StaticAddresses
 from weave_py.docker.timing import TIMING
 from weave_py.ipam.interfaces import Cidr, IpamError, Lease
 from weave_py.ipam.ranges import MIN_SUBNET_ADDRESSES, Subnet
@@ -45,7 +46,12 @@ class EndpointAllocator:
     """Allocates the addresses of one host's endpoints. All methods raise PluginError and IpamError."""
 
     def __init__(
-        self, ipam: Ipam, endpoints: KernelEndpoints, fetch_state: FetchEngineState, log: logging.Logger
+        self,
+        ipam: Ipam,
+        endpoints: KernelEndpoints,
+        fetch_state: FetchEngineState,
+        log: logging.Logger,
+        store: FlagStore | None,
     ) -> None:
         self._fetch_state = fetch_state
         self._ipam = ipam
@@ -56,6 +62,7 @@ class EndpointAllocator:
         self._allocating: set[str] = set()
         # The addresses in use that are known not to come from `--ip`.
         self._dynamic: set[IPv4Address] = set()
+        self._static = StaticAddresses(store, log)
         # By pool ID and container name; the name is empty if the engine does not send it.
         self._releases: OrderedDict[tuple[str, str], _Release] = OrderedDict()
 
@@ -78,11 +85,12 @@ class EndpointAllocator:
             raise PluginError(problem)
         address = await self._lease_address(pool, container)
         self._dynamic.add(address)
+        await self._static.discard(address)
         return address
 
     async def _lease_address(self, pool: Pool, container: str) -> IPv4Address:
         previous = self._find_previous_address(pool, container)
-        if previous is not None:
+        if previous is not None and previous not in self._static:
             try:
                 await self._claim_unused(pool, previous, self._make_ident(container))
                 return previous
@@ -95,7 +103,9 @@ class EndpointAllocator:
         ident = self._make_ident(container)
         self._allocating.add(ident)
         try:
-            cidr = await self._ipam.allocate(ident, subnet, is_container=True, timeout=TIMING.ipam_timeout)
+            cidr = await self._ipam.allocate(
+                ident, subnet, is_container=True, avoid=self._static.list_ranges(), timeout=TIMING.ipam_timeout
+            )
         finally:
             self._allocating.remove(ident)
         assert isinstance(cidr.addr, IPv4Address), "these pools are IPv4"
@@ -106,13 +116,18 @@ class EndpointAllocator:
         """Allocate the address given by `--ip`, unless another container on this host has it."""
         await self._claim_unused(pool, address, self._make_ident(container) + _STATIC_SUFFIX)
         self._dynamic.discard(address)
+        await self._static.add(address)
 
-    def record_dynamic_addresses(self, container: Mapping[str, Any]) -> None:
+    async def classify_addresses(self, container: Mapping[str, Any]) -> None:
         """Learn from the engine's description of a running container which addresses an earlier router chose."""
         for endpoint in ((container.get("NetworkSettings") or {}).get("Networks") or {}).values():
-            is_dynamic = endpoint.get("IPAddress") and not (endpoint.get("IPAMConfig") or {}).get("IPv4Address")
-            if is_dynamic and self._ipam.universe.contains(address := IPv4Address(endpoint["IPAddress"])):
-                self._dynamic.add(address)
+            if endpoint.get("IPAddress") and self._ipam.universe.contains(
+                address := IPv4Address(endpoint["IPAddress"])
+            ):
+                if (endpoint.get("IPAMConfig") or {}).get("IPv4Address"):
+                    await self._static.add(address)
+                else:
+                    self._dynamic.add(address)
 
     async def release(self, pool: Pool, address: IPv4Address) -> None:
         """Free the address of an endpoint that the engine has deleted, unless a port still has it."""
@@ -147,7 +162,7 @@ class EndpointAllocator:
     async def _claim_any(self, pool: Pool, container: str) -> IPv4Address:
         """Claim the first available address of a small range."""
         reason = ""
-        for address in pool.range:
+        for address in sorted(pool.range, key=lambda address: address in self._static):
             try:
                 await self._claim_unused(pool, address, self._make_ident(container))
                 return address

@@ -166,7 +166,7 @@ class DockerPlugin(Component):
         self._log = log
         self._endpoints = KernelEndpoints(bridge, proc)
         networks = StoredNetworks(store, self)
-        self._plugin = NetworkDriver(ipam, self._endpoints, networks, log, families, self._fetch_state)
+        self._plugin = NetworkDriver(ipam, self._endpoints, networks, log, families, self._fetch_state, store)
         self._keeper = attacher = None
         if ipam is not None and self._plugin.ipam is not None:
             self._keeper = NetworkReconciler(
@@ -236,7 +236,7 @@ class DockerPlugin(Component):
 
     async def _handle_running_container(self, engine: Engine, container: Mapping[str, Any]) -> Sequence[str]:
         if self._plugin.ipam is not None:
-            self._plugin.ipam.allocator.record_dynamic_addresses(container)
+            await self._plugin.ipam.allocator.classify_addresses(container)
         return () if self._attacher is None else await self._attacher.attach_container(engine, container)
 
     async def _fetch_state(self) -> EngineState:

@@ -18,7 +18,7 @@ from weave_py.docker.allocation import EndpointAllocator
 from weave_py.docker.calls import parse_address, parse_address6, read_cidr, read_object, read_objects, read_text
 from weave_py.docker.endpoint import KernelEndpoints
 from weave_py.docker.errors import PluginError
-from weave_py.docker.interfaces import Document, FetchEngineState
+from weave_py.docker.interfaces import Document, FetchEngineState, FlagStore
 from weave_py.docker.options import escape_text
 from weave_py.docker.reservations import AUXILIARY, GATEWAY, Reservation, Reservations
 from weave_py.ipam.inet6 import Families
@@ -45,11 +45,12 @@ class IpamDriver:
         fetch_state: FetchEngineState,
         log: logging.Logger,
         families: Callable[[], Families],
+        store: FlagStore | None,
     ) -> None:
         self._addresses = addresses
         self._log = log
         self._families = families
-        self.allocator = EndpointAllocator(addresses, endpoints, fetch_state, log)
+        self.allocator = EndpointAllocator(addresses, endpoints, fetch_state, log, store)
         self.reservations = Reservations(addresses, families, log)
         # Recent IPv4 addresses by the MAC address of their endpoint, whose IPv6 address is requested in a second call.
         self._recent_addresses: OrderedDict[str, IPv4Interface] = OrderedDict()

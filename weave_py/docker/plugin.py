@@ -20,7 +20,7 @@ from weave_py.bridge.ports.multicast_filter import MULTICAST_RANGE
 from weave_py.docker.calls import decode_call, read_cidr, read_mac, read_object, read_objects, read_text
 from weave_py.docker.endpoint import KernelEndpoints
 from weave_py.docker.errors import PluginError
-from weave_py.docker.interfaces import Document, EngineState, FetchEngineState, NetworkStore
+from weave_py.docker.interfaces import Document, EngineState, FetchEngineState, FlagStore, NetworkStore
 from weave_py.docker.ipam_driver import GLOBAL_SPACE, LOCAL_SPACE, IpamDriver
 from weave_py.docker.options import FOREIGN_ADDRESSES, check_endpoint_options, escape_text, parse_options
 from weave_py.docker.timing import TIMING
@@ -53,11 +53,12 @@ class NetworkDriver:
         log: logging.Logger,
         families: Callable[[], Families] = Families,
         fetch_state: FetchEngineState = _fetch_empty_state,
+        store: FlagStore | None = None,
     ) -> None:
         self._endpoints = endpoints
         self._networks = networks
         self._log = log
-        self.ipam = None if addresses is None else IpamDriver(addresses, endpoints, fetch_state, log, families)
+        self.ipam = None if addresses is None else IpamDriver(addresses, endpoints, fetch_state, log, families, store)
         # The endpoints of networks with the option multicast, by sandbox. The first one of each has the route.
         self._multicast: dict[str, list[str]] = {}
         self._sandboxes: dict[str, str] = {}

@@ -32,7 +32,7 @@ def test_detach_lasts_until_the_container_starts_again():
         wait_until("it is attached again", lambda: resolve_name(host, "gone") == "10.32.0.7", SOON)
 
 
-def test_dns_server_takes_no_address_while_the_engine_is_expected():
+def test_neither_dns_nor_another_container_takes_a_static_address_after_a_reboot():
     with docker_hosts(1, "wo") as (host,):
         start(host)
         host.container("db", "--ip", "10.32.0.1")
@@ -40,6 +40,7 @@ def test_dns_server_takes_no_address_while_the_engine_is_expected():
         host.lose_power()
         host.launch("--ipalloc-init=consensus=1")
         host.start_engine()
+        host.container("dynamic")
         host.docker("start", "db")
         assert host.address("db") == "10.32.0.1"
 

@@ -3,7 +3,8 @@ but for its faults."""
 
 import asyncio
 import json
-from unittest.mock import AsyncMock
+from ipaddress import IPv4Address, IPv4Network
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -193,9 +194,31 @@ async def test_inherited_address_is_offered_only_if_the_engine_calls_it_dynamic(
     async with plugin() as (made, ipam):
         await ipam.claim(holder, ipam.parse_cidr(f"{address}/12"), is_container=True)
         if kind != "unknown":
-            made.ipam.allocator.record_dynamic_addresses({"NetworkSettings": {"Networks": {"weave": endpoint}}})
+            await made.ipam.allocator.classify_addresses({"NetworkSettings": {"Networks": {"weave": endpoint}}})
         await call(made, "IpamDriver.ReleaseAddress", PoolID=POOL, Address=address)
         assert ((await request_address(made))[1]["Address"] == f"{address}/12") == (kind == "dynamic")
+
+
+@pytest.mark.parametrize("ip_range", ["10.32.0.0/30", "10.32.0.2/31"])
+async def test_static_address_is_given_to_others_last_after_a_reboot(ip_range):
+    flags, pool = {}, f"weave-10.32.0.0/12-{ip_range}"
+    store = Mock(flag=flags.get, set_flag=flags.__setitem__)
+    low, high = map(str, IPv4Network(ip_range).hosts())
+    async with plugin(store=store) as (made, _):
+        for name in ("RequestAddress", "ReleaseAddress"):
+            await call(made, f"IpamDriver.{name}", PoolID=pool, Address=low)
+    async with plugin(store=store) as (made, ipam):
+        assert (await call(made, "IpamDriver.RequestAddress", PoolID=pool))[1]["Address"] == f"{high}/12"
+        assert ipam.find_holder(IPv4Address(low)) is None
+
+
+async def test_former_static_address_is_given_out_if_no_other_is_free():
+    pool = "weave-10.32.0.0/12-10.32.0.0/30"
+    async with plugin() as (made, _):
+        for name in ("RequestAddress", "ReleaseAddress"):
+            await call(made, f"IpamDriver.{name}", PoolID=pool, Address="10.32.0.1")
+        for address in ("10.32.0.2/12", "10.32.0.1/12"):
+            assert (await call(made, "IpamDriver.RequestAddress", PoolID=pool))[1]["Address"] == address
 
 
 async def test_earlier_releases_address_outside_the_ip_range_is_not_offered():

@@ -1,0 +1,59 @@
+"""Remembers the addresses that containers have requested with `--ip`, so that others get them last.
+
+The engine releases the address of a container that stops. After a reboot it starts containers in any order, and before
+its API answers, so only the state file can tell which addresses will be requested. An entry is no lease: one that
+outlasts its container only changes the order of allocation.
+"""
+
+import asyncio
+import contextlib
+import logging
+from ipaddress import IPv4Address
+
+from weave_py.docker.interfaces import FlagStore
+from weave_py.ipam.ranges import Range
+from weave_py.store.store import StoreError
+
+_KEY = "docker static addresses"
+_MAX_ADDRESSES = 1000
+
+
+class StaticAddresses:
+    """The most recently requested addresses. Without a `store`, they end with this process."""
+
+    def __init__(self, store: FlagStore | None, log: logging.Logger) -> None:
+        self._store = store
+        self._log = log
+        self._writing = asyncio.Lock()
+        # The oldest comes first.
+        self._addresses: list[IPv4Address] = []
+        if store is not None:
+            # A damaged entry is rebuilt from the running containers.
+            with contextlib.suppress(ValueError):
+                self._addresses = list(map(IPv4Address, (store.flag(_KEY) or "").split()))
+        self._stored = set(self._addresses)
+
+    def __contains__(self, address: IPv4Address) -> bool:
+        return address in self._addresses
+
+    def list_ranges(self) -> tuple[Range, ...]:
+        return tuple(Range(number, number + 1) for number in sorted(map(int, self._addresses)))
+
+    async def add(self, address: IPv4Address) -> None:
+        self._addresses = [*(other for other in self._addresses if other != address), address][-_MAX_ADDRESSES:]
+        await self._store_addresses()
+
+    async def discard(self, address: IPv4Address) -> None:
+        if address in self._addresses:
+            self._addresses.remove(address)
+            await self._store_addresses()
+
+    async def _store_addresses(self) -> None:
+        async with self._writing:
+            if self._store is None or (current := set(self._addresses)) == self._stored:
+                return
+            try:
+                await asyncio.to_thread(self._store.set_flag, _KEY, " ".join(map(str, self._addresses)))
+                self._stored = current
+            except StoreError as error:
+                self._log.warning("the next router may give a stopped container's --ip to another: %s", error)
