@@ -1,7 +1,7 @@
 """Lists routes by table or by the protocol that added them, and adds and deletes routes with a protocol of their own.
 
 The kernel filters the dumps, so they stay short on a host that has the whole Internet's routes. Errors are raised as
-OSError. Source: rtnetlink(7), ip-route(8).
+OSError. Source: rtnetlink(7), ip-route(8), ip-rule(8).
 """
 
 import contextlib
@@ -11,14 +11,25 @@ import struct
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address
 from typing import NamedTuple
 
-from linux.netlink.codec import NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, attribute, decode_u32, parse_attributes, u32
+from linux.netlink.codec import (
+    NLM_F_CREATE,
+    NLM_F_EXCL,
+    NLM_F_REPLACE,
+    attribute,
+    decode_u32,
+    parse_attributes,
+    string,
+    u32,
+)
 from linux.netlink.rtnetlink.address import FAMILY_BY_VERSION
 from linux.netlink.rtnetlink.route import RT_TABLE_MAIN, RouteRequests
 from linux.netlink.session import NETLINK_GET_STRICT_CHK
 
-RTN_BLACKHOLE = 6
-_RTN_UNICAST, _RTN_UNREACHABLE = 1, 7
+RTN_UNICAST, RTN_BLACKHOLE = 1, 6
+_RTN_UNREACHABLE = 7
 _RTM_NEWROUTE, _RTM_DELROUTE, _RTM_GETROUTE = 24, 25, 26
+_RTM_NEWRULE, _RTM_DELRULE, _FR_ACT_TO_TBL, _RTPROT_KERNEL = 32, 33, 1, 2
+_FRA_IIFNAME, _FRA_PRIORITY, _FRA_FWMARK, _FRA_TABLE, _FRA_FWMASK, _FRA_PROTOCOL = 3, 6, 10, 15, 16, 21
 # Family, prefix length, protocol, type and flags; the fields between them are 0.
 _RTMSG = struct.Struct("=BB3xBxBI")
 _RTA_DST, _RTA_OIF, _RTA_GATEWAY, _RTA_PRIORITY, _RTA_METRICS, _RTA_TABLE = 1, 4, 5, 6, 8, 15
@@ -89,9 +100,32 @@ class RouteTables(RouteRequests):
         """Add a route of a type that has no next hop."""
         self.execute(_RTM_NEWROUTE, _encode_route(route), NLM_F_CREATE | NLM_F_EXCL)
 
+    def add_gateway_route(self, route: TableRoute, gateway: IPv4Address | IPv6Address, ifindex: int) -> None:
+        """Add a route through an on-link gateway."""
+        next_hop = attribute(_RTA_GATEWAY, gateway.packed) + u32(_RTA_OIF, ifindex)
+        self.execute(_RTM_NEWROUTE, _encode_route(route, _RTNH_F_ONLINK) + next_hop, NLM_F_CREATE | NLM_F_EXCL)
+
     def delete_table_route(self, route: TableRoute) -> None:
-        """Delete a route of a type that has no next hop; a missing one (ESRCH) is not an error."""
+        """Delete a route, whatever its next hop; a missing one (ESRCH) is not an error."""
         self.try_execute(_RTM_DELROUTE, _encode_route(route), tolerate=errno.ESRCH)
+
+    def add_policy_rule(self, family: int, table: int, priority: int, interface: str, *, unless_mark: int) -> None:
+        """Route the packets from an interface by a table, unless their mark has one of these bits. Idempotent."""
+        selector = string(_FRA_IIFNAME, interface) + u32(_FRA_FWMARK, 0) + u32(_FRA_FWMASK, unless_mark)
+        # systemd-networkd deletes foreign rules of any other protocol.
+        protocol = attribute(_FRA_PROTOCOL, bytes((_RTPROT_KERNEL,)))
+        rule = _encode_rule(family, table) + u32(_FRA_PRIORITY, priority) + selector + protocol
+        self.try_execute(_RTM_NEWRULE, rule, NLM_F_CREATE | NLM_F_EXCL, tolerate=errno.EEXIST)
+
+    def delete_policy_rules(self, family: int, table: int) -> None:
+        """Delete the rules that lead to a table."""
+        while self.try_execute(_RTM_DELRULE, _encode_rule(family, table), tolerate=errno.ENOENT):
+            pass
+
+
+def _encode_rule(family: int, table: int) -> bytes:
+    """A rule's header has its action where a route's has the type."""
+    return _RTMSG.pack(family, 0, 0, _FR_ACT_TO_TBL, 0) + u32(_FRA_TABLE, table)
 
 
 def _parse_route(reply: bytes) -> TableRoute:
@@ -119,7 +153,7 @@ def _encode_main_route(route: MainRoute) -> bytes:
     next_hop = attribute(_RTA_GATEWAY, route.gateway.packed) + u32(_RTA_OIF, route.ifindex)
     if route.mtu:
         next_hop += attribute(_RTA_METRICS, u32(_RTAX_MTU, route.mtu))
-    return _encode_route(unreachable._replace(kind=_RTN_UNICAST), _RTNH_F_ONLINK) + metric + next_hop
+    return _encode_route(unreachable._replace(kind=RTN_UNICAST), _RTNH_F_ONLINK) + metric + next_hop
 
 
 def _encode_route(route: TableRoute, flags: int = 0) -> bytes:

@@ -544,6 +544,12 @@ def delete_from_set(fields: Sequence[PacketField], name: str) -> Expression:
     return _load_fields(fields) + _encode_expression("dynset", *options)
 
 
+def set_mark(value: int, mask: int) -> Expression:
+    """Set the bits of the packet's mark that the mask selects."""
+    changed = _mask_register(_pack_native(mask ^ 0xFFFFFFFF), _pack_native(value))
+    return _load_meta(_META_MARK) + changed + _encode_expression("meta", be32(2, _META_MARK), be32(3, _REGISTER))
+
+
 def set_priority(value: int) -> Expression:
     """Set the packet's tc priority."""
     return _load_value(_pack_native(value)) + _encode_expression("meta", be32(2, _META_PRIORITY), be32(3, _REGISTER))
