@@ -122,7 +122,7 @@ class Pods(Component):
     def list_tasks(self) -> Tasks:
         assert self._servers is not None, "tasks begin after the start"
         return {
-            "cni-subnets": self._subnets.run,
+            "cni-subnets": partial(self._subnets.run, is_node=self._is_node),
             "cni-listener": self._servers[0].accept_connections,
             "cni-releases": self._service.run_releases,
             "cni-networks": self._networks.writer.run,

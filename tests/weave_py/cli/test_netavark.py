@@ -292,13 +292,15 @@ def test_subnet_outside_the_default_one_has_dns_and_a_gateway_and_stays_isolated
                 assert not any(ping(source, address) for address in targets)
             router.stop()
             run(*inside(host, "nft", "flush", "ruleset"))
+            assert not any(ping(default, address) for address in of_one)
             run("ip", "-n", host, "route", "del", "10.41.0.0/24")
             router = made.start(1, [], "--socket", str(made.directory / "h1/weaver.sock"), *flags)
             wait_until("the rules are restored", lambda: ping(one, outside), 60)
             assert not ping(default, of_one[0])
         router.weave("expose", "net:10.41.0.0/24")
         wait_until("no rule is left", lambda: "isolated" not in run(*inside(host, "nft", "list", "chains")), 60)
-        assert "678300" not in run("ip", "-n", host, "route", "show", "table", "all")
+        listings = (("route", "show", "table", "all"), ("-4", "rule"), ("-6", "rule"))
+        wait_until("nor a route", lambda: all("678300" not in run("ip", "-n", host, *each) for each in listings), 60)
         assert all(ping(default, address) for address in of_one)
         run("ip", "-n", host, "route", "add", "blackhole", "10.40.0.0/16")
         with attach(router, {"subnets": [SUBNET]}):
@@ -438,10 +440,58 @@ def test_isolated_subnet_has_any_number_of_exceptions() -> None:
 
 
 @pytest.mark.slow
-def test_start_removes_the_isolation_of_a_saved_ruleset() -> None:
+@pytest.mark.parametrize("before_start", [True, False])
+def test_isolation_of_a_saved_ruleset_is_removed_whenever_it_is_loaded(before_start: bool) -> None:
+    saved = (
+        "add table inet weave; add chain inet weave isolated_input { type filter hook input priority 0; }; "
+        "add rule inet weave isolated_input ip saddr 10.41.0.0/24 drop"
+    )
     with cluster(ipam=RANGE) as made:
         nft = inside(made.underlay.host(1).namespace, "nft")
-        run(*nft, "add table inet weave; add chain inet weave isolated_input { type filter hook input priority 0; }")
-        run(*nft, "add rule inet weave isolated_input ip saddr 10.41.0.0/24 drop")
+        if before_start:
+            run(*nft, saved)
         made.start(1, [], "--socket", str(made.directory / "h1/weaver.sock"))
+        if not before_start:
+            made.attach(1)
+            run(*nft, saved)
         wait_until("the chain is gone", lambda: "isolated_input" not in run(*nft, "list chains"), 30)
+
+
+@pytest.mark.slow
+def test_isolated_subnet_works_beside_a_vpn_and_a_strict_reverse_path_filter() -> None:
+    with cluster(ipam=RANGE) as made, namespace() as default, namespace() as one, namespace() as manual:
+        flags = ("--ipalloc-default-subnet=10.32.0.0/16", "--ipalloc-range6=fd12::/64")
+        router = made.start(1, [], "--socket", str(made.directory / "h1/weaver.sock"), *flags)
+        host = router.host.namespace
+        run(*inside(host, "sysctl", "net.ipv4.ip_forward=1", "net.ipv4.conf.all.rp_filter=1"))
+        run("ip", "-n", host, "route", "add", "10.0.0.0/8", "via", made.address(2))
+        run("ip", "-n", host, "route", "add", "::/3", "dev", "eth0")
+        of_default, of_one = attach_by_cni(router, default, ""), attach_by_cni(router, one, "10.41.0.0/24")
+        assert ping(one, made.address(2))
+
+        published = ((default, ("192.0.2.1", "2001:db8::1"), of_one), (one, ("192.0.2.2", "2001:db8::2"), of_default))
+        for client, addresses, targets in published:
+            for program, address, target in zip(("iptables-nft", "ip6tables-nft"), addresses, targets, strict=True):
+                run(
+                    *inside(host, program, "-t", "nat", "-A", "PREROUTING", "-d", address, "-j", "DNAT", "--to", target)
+                )
+                assert ping(client, address)
+        with pytest.raises(LabError, match="refused"):
+            run(*inside(one, "bash", "-c", ": </dev/tcp/2001:db8::3/80"))
+
+        run("ip", "-n", host, "address", "add", "10.42.0.254/24", "dev", "weave")
+        attach_by_cni(router, manual, "10.42.0.0/24")
+        assert "no gateway" not in router.weave("doctor", check=False)
+
+
+@pytest.mark.slow
+def test_default_subnet_has_a_way_out_if_only_another_is_exposed() -> None:
+    with cluster(ipam=RANGE, dns=True) as made, namespace() as default, namespace() as exposed:
+        flags = ("--socket", str(made.directory / "h1/weaver.sock"), "--ipalloc-default-subnet=10.32.0.0/16")
+        router = made.start(1, [], *flags)
+        run(*inside(router.host.namespace, "sysctl", "net.ipv4.ip_forward=1"))
+        router.weave("expose", "net:10.41.0.0/24")
+        assert router.await_dns_address().startswith("10.32.")
+        (address,), _ = attach_by_cni(router, default, ""), attach_by_cni(router, exposed, "10.41.0.0/24")
+        assert ping(default, made.address(2)) and ping(router.host.namespace, address)
+        assert not ping(exposed, address)

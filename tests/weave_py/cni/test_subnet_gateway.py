@@ -1,6 +1,7 @@
 """When the rules of unexposed subnets are written. tests/weave_py/cli/test_netavark.py shows their effect."""
 
 import asyncio
+import errno
 import logging
 from unittest.mock import Mock
 
@@ -8,13 +9,16 @@ import pytest
 
 from lab.net import NETNS, inside, run
 from linux.netns import run_in_namespace
+from linux.nft import readback
+from linux.nft.wire import NftError
 from tests.namespaces import namespace
+from weave_py.bridge.firewall import isolated_subnets
 from weave_py.cni.subnet_gateway import SubnetGateway
 
 
 def test_flushed_ruleset_is_restored_without_waiting_for_the_interval(monkeypatch: pytest.MonkeyPatch) -> None:
     async def flush_rules(host: str) -> None:
-        exposure = Mock(exposed=(), lock=asyncio.Lock(), restored=asyncio.Event())
+        exposure = Mock(bridge="weave", exposed=(), lock=asyncio.Lock(), restored=asyncio.Event())
         exposure.restored.set()
         store = Mock(flag=lambda name: "10.41.0.0/24")
         gateway, passes = SubnetGateway(exposure, store, (), None, logging.getLogger()), asyncio.Queue[None]()
@@ -30,3 +34,9 @@ def test_flushed_ruleset_is_restored_without_waiting_for_the_interval(monkeypatc
     with namespace() as host:
         run(*inside(host, "nft", "add", "table", "inet", "weave"))
         run_in_namespace(str(NETNS / host), lambda: asyncio.run(flush_rules(host)))
+
+
+def test_unreadable_rules_do_not_count_as_absent(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(readback, "list_rules", Mock(side_effect=NftError("no memory", errno.ENOBUFS)))
+    with pytest.raises(NftError):
+        isolated_subnets.has_rules("weave")

@@ -1,6 +1,6 @@
 """The rules of `inet weave` that keep the DNS server's address on the bridge from exposing the host.
 
-They accept what is exposed, so they come last in their chains.
+They accept what is exposed or has the filter of `isolated_subnets`, so they come last in their chains.
 """
 
 from collections.abc import Iterator

@@ -1,37 +1,51 @@
 """Makes this host the gateway of subnets that are not exposed, without connecting them to any other subnet.
 
-Such a subnet has a route through the bridge, NAT on the way out, and DNS. The host has no address in it. The routes are
-recognised by their metric. Invariant: a route comes after its rules and goes before them. The rules have chains of
-their own, which an earlier release leaves in force after a rollback.
+Such a subnet has a route through the bridge, NAT on the way out, and DNS. The routes are recognised by their metric.
+Invariant: a route comes after its rules and goes before them. The rules have chains of their own, which an earlier
+release leaves in force after a rollback.
+
+Routes outlast a flush of the ruleset. So a routing rule sends packets from the bridge to these subnets to a *dead end*,
+a gateway that does not exist, unless our rules have marked them as those of a published port. A blackhole route would
+not do: rp_filter looks up the way back without the mark, and must find the bridge. No other traffic needs the mark.
 """
 
-import contextlib
+import errno
 import zlib
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from ipaddress import IPv4Network, IPv6Network
+from ipaddress import IPv4Network, IPv6Network, collapse_addresses, ip_address
 
-from linux.netlink.route_tables import RouteTables
-from linux.netlink.rtnetlink import Link, Route, Rtnetlink
+from linux.netlink.route_tables import RTN_UNICAST, RouteTables, TableRoute
+from linux.netlink.rtnetlink import Link, Route
 from linux.netlink.rtnetlink.address import FAMILY_BY_VERSION
+from linux.netlink.rtnetlink.route import RouteEntry
 from linux.nft import expressions as nf
 from linux.nft import readback
+from linux.nft.elements import Key
 from linux.nft.ruleset import Transaction
 from linux.nft.wire import NftError
-from weave_py.bridge.firewall.chains import FORWARD, HOOKS, INPUT, NAT
+from weave_py.bridge.firewall.chains import FORWARD, HOOKS, INPUT, NAT, UNROUTABLE
 from weave_py.bridge.firewall.plan import PlannedRule
 
 Network = IPv4Network | IPv6Network
 
-_TO_HOST, _OUTBOUND, _INBOUND, _NAT = "isolated_input", "isolated_forward", "isolated_inbound", "isolated_postrouting"
-# Each direction has its own base chain, so that an exception for one end of a packet does not cover the other.
-_CHAINS = {_TO_HOST: HOOKS[INPUT], _OUTBOUND: HOOKS[FORWARD], _INBOUND: HOOKS[FORWARD], _NAT: HOOKS[NAT]}
-_METRIC = 678300
+_BEFORE_ROUTING, _TO_HOST = "isolated_prerouting", "isolated_input"
+_FORWARD, _NAT = "isolated_forward", "isolated_postrouting"
+_CHAINS = {_BEFORE_ROUTING: HOOKS[UNROUTABLE], _TO_HOST: HOOKS[INPUT], _FORWARD: HOOKS[FORWARD], _NAT: HOOKS[NAT]}
+_SETS = {4: ("isolated", Key.IPV4), 6: ("isolated6", Key.IPV6)}
+_SOURCES = {4: nf.PacketField.SOURCE4, 6: nf.PacketField.SOURCE6}
+_METRIC = _DEAD_END_TABLE = 678300
+# Directly before the main table, so that the operator's rules come first.
+_RULE_PRIORITY = 32765
+# A packet has this bit only from the hook PREROUTING to FORWARD.
+_ADMITTED_MARK = 0x01000000
+# The dummy address of RFC 7600. IPv6 refuses a global gateway that a VPN's route covers.
+_DEAD_ENDS = {4: ip_address("192.0.0.8"), 6: ip_address("fe80::dead")}
 _RTPROT_STATIC = 4
 _ANY_INTERFACE = 0
-# Shorter prefixes are default routes, or a VPN's halves of one.
-_MIN_PREFIX_BITS = 8
 _DNS_PORT = 53
 _ICMP_PROTOCOLS = {4: 1, 6: 58}
+# The errors of a kernel that was built without these.
+_NO_NFTABLES, _NO_POLICY_ROUTING = (errno.EPROTONOSUPPORT, errno.EINVAL), (errno.EOPNOTSUPP, errno.EAFNOSUPPORT)
 
 
 def list_subnets() -> set[Network]:
@@ -40,89 +54,139 @@ def list_subnets() -> set[Network]:
         return {route.destination for route in host.find_main_routes(_RTPROT_STATIC) if route.metric == _METRIC}
 
 
+def list_other_routes(bridge: Link, routed: Collection[Network]) -> list[RouteEntry]:
+    """Return the main table without our routes, which lead to the `routed` subnets. Raises OSError."""
+    with RouteTables() as host:
+        entries = [entry for family in FAMILY_BY_VERSION.values() for entry in host.list_routes(family)]
+    for subnet in routed:
+        if (own := RouteEntry(RTN_UNICAST, Route(subnet), bridge.index, None)) in entries:
+            entries.remove(own)
+    return entries
+
+
 def has_rules(table: str) -> bool:
-    """Whether any subnet has rules, which may come from a saved ruleset. False on a kernel without nftables."""
-    with contextlib.suppress(NftError, OSError):
+    """Whether any subnet has rules, which may come from a saved ruleset. Raises NftError, OSError."""
+    try:
         return bool(readback.list_rules(table, _TO_HOST))
-    return False
+    except (NftError, OSError) as error:
+        if error.errno in _NO_NFTABLES:
+            return False
+        raise
 
 
-def remove_routes(keep: Collection[Network] = ()) -> None:
-    """Raises OSError."""
-    with Rtnetlink() as host:
-        for subnet in list_subnets().difference(keep):
-            host.delete_route(_ANY_INTERFACE, Route(subnet, priority=_METRIC))
+def remove_routes() -> None:
+    """Remove all routes, and the routing rules. Raises OSError."""
+    with RouteTables() as host:
+        _delete_routes(host, list_subnets())
+        _write_dead_ends(host, None, ())
 
 
-def apply_subnets(table: str, bridge: Link, subnets: Sequence[Network], no_masq_to: Sequence[Network]) -> list[Network]:
-    """Serve exactly these subnets, as far as no other route leads there; return those. Raises NftError, OSError."""
-    with Rtnetlink() as host:
-        others = _list_other_routes(host) if subnets else []
-        overlaps = {
-            subnet: [other for other in others if other.version == subnet.version and other.overlaps(subnet)]
-            for subnet in subnets
-        }
-        served = [net for net in subnets if all(other.prefixlen > net.prefixlen for other in overlaps[net])]
-        planned: dict[str, list[PlannedRule]] = {chain: [] for chain in _CHAINS}
-        for subnet in served:
-            for chain, purpose, rule in _build_rules(bridge, subnet, overlaps[subnet], no_masq_to):
-                planned[chain].append(PlannedRule(f"{subnet} {purpose}, checksum {zlib.crc32(rule):08x}", (rule,)))
-        remove_routes(keep=served)
-        _write_chains(table, planned)
-        for subnet in served:
+def apply_subnets(
+    table: str,
+    bridge: Link,
+    subnets: Mapping[Network, Sequence[Network]],
+    routed: set[Network],
+    no_masq_to: Sequence[Network],
+) -> None:
+    """Serve these subnets, each without the given parts, in place of the `routed` ones. Raises NftError, OSError."""
+    pieces = [piece for subnet, parts in subnets.items() for piece in _subtract_parts(subnet, parts)]
+    isolated: list[Network] = [
+        *collapse_addresses(piece for piece in pieces if isinstance(piece, IPv4Network)),
+        *collapse_addresses(piece for piece in pieces if isinstance(piece, IPv6Network)),
+    ]
+    with RouteTables() as host:
+        _delete_routes(host, routed.difference(subnets))
+        _write_chains(table, bridge, isolated, no_masq_to)
+        _write_dead_ends(host, bridge, isolated)
+        for subnet in subnets.keys() - routed:
             host.add_route(bridge.index, Route(subnet, priority=_METRIC), static=True)
-    return served
 
 
-def _list_other_routes(host: Rtnetlink) -> list[Network]:
-    routes = [entry.route.destination for family in FAMILY_BY_VERSION.values() for entry in host.list_routes(family)]
-    for subnet in list_subnets().intersection(routes):
-        routes.remove(subnet)
-    return [network for network in routes if network.prefixlen >= _MIN_PREFIX_BITS]
+def _subtract_parts(subnet: Network, parts: Sequence[Network]) -> Iterator[Network]:
+    if not (overlapping := [part for part in parts if part.overlaps(subnet)]):
+        yield subnet
+    elif all(part.prefixlen > subnet.prefixlen for part in overlapping):
+        for half in subnet.subnets():
+            yield from _subtract_parts(half, overlapping)
 
 
-def _build_rules(
-    bridge: Link, subnet: Network, excluded: Sequence[Network], no_masq_to: Sequence[Network]
-) -> Iterator[tuple[str, str, nf.Expression]]:
+def _delete_routes(host: RouteTables, subnets: Collection[Network]) -> None:
+    for subnet in subnets:
+        host.delete_route(_ANY_INTERFACE, Route(subnet, priority=_METRIC))
+
+
+def _write_dead_ends(host: RouteTables, bridge: Link | None, isolated: Sequence[Network]) -> None:
+    present = set(host.find_routes(table=_DEAD_END_TABLE))
+    wanted = {TableRoute(_DEAD_END_TABLE, network, _RTPROT_STATIC, RTN_UNICAST) for network in isolated}
+    for version, family in FAMILY_BY_VERSION.items():
+        routes = {route for route in wanted if route.destination.version == version}
+        try:
+            if bridge is None or not routes:
+                host.delete_policy_rules(family, _DEAD_END_TABLE)
+                continue
+            # The rule comes first, since a kernel without policy routing would put the routes into the main table.
+            host.add_policy_rule(family, _DEAD_END_TABLE, _RULE_PRIORITY, bridge.name, unless_mark=_ADMITTED_MARK)
+            for route in routes - present:
+                host.add_gateway_route(route, _DEAD_ENDS[version], bridge.index)
+        except OSError as error:
+            if error.errno not in _NO_POLICY_ROUTING:
+                raise
+    for route in present - wanted:
+        host.delete_table_route(route)
+
+
+def _build_rules(bridge: Link, version: int, no_masq_to: Sequence[Network]) -> Iterator[tuple[str, str, nf.Expression]]:
     """Yield the chain, the purpose and the expressions of each rule. A DNAT rule is the operator's consent."""
-    source, destination = nf.ip_source(str(subnet)), nf.ip_destination(str(subnet))
-    # Each exception is a rule, since a rule has at most 128 expressions.
-    for part in map(str, excluded):
-        for chain in _CHAINS:
-            in_part = nf.ip_destination(part) if chain == _INBOUND else nf.ip_source(part)
-            yield chain, "part with its own route", in_part + nf.accept()
+    members, _ = _SETS[version]
+    source, destination = nf.in_set((_SOURCES[version],), members), nf.destination_in(members, version)
     from_bridge, to_bridge = nf.in_interface(bridge.name), nf.out_interface(bridge.name)
-    outbound, inbound = source + from_bridge, destination + to_bridge
+    outbound, inbound = from_bridge + source, to_bridge + destination
+    # With br_netfilter, bridged frames pass these hooks too, and also have the packet type `host` there.
+    is_routed = nf.to_macs(bridge.mac.replace(":", ""), "ffffffffffff")
+
+    is_admitted = from_bridge + destination + nf.ct_has_dnat()
+    yield _BEFORE_ROUTING, "past the dead end", is_admitted + nf.set_mark(_ADMITTED_MARK, _ADMITTED_MARK)
+    if version == 6:
+        # Applications then fall back to IPv4 at once.
+        yield _BEFORE_ROUTING, "to nowhere", outbound + is_routed + nf.no_route() + nf.reset()
 
     for protocol in nf.TransportProtocol:
         yield _TO_HOST, "DNS", outbound + nf.destination_port(protocol, _DNS_PORT) + nf.accept()
-    yield _TO_HOST, "ICMP", outbound + nf.protocol(_ICMP_PROTOCOLS[subnet.version]) + nf.accept()
+    yield _TO_HOST, "ICMP", outbound + nf.protocol(_ICMP_PROTOCOLS[version]) + nf.accept()
     yield _TO_HOST, "replies", outbound + nf.ct_is_reply() + nf.accept()
     yield _TO_HOST, "to this host", outbound + nf.drop()
 
-    # With br_netfilter, bridged frames pass this hook too. Only routed ones are addressed to the bridge.
-    is_routed = nf.to_macs(bridge.mac.replace(":", ""), "ffffffffffff")
-    for chain, direction in ((_OUTBOUND, outbound + to_bridge), (_INBOUND, inbound + from_bridge)):
-        yield chain, "published ports", direction + nf.ct_has_dnat() + nf.accept()
-        yield chain, "and other subnets", direction + is_routed + nf.drop()
+    yield _FORWARD, "published ports, in", is_admitted + nf.set_mark(0, _ADMITTED_MARK) + nf.accept()
+    yield _FORWARD, "published ports, out", outbound + nf.ct_has_dnat() + nf.accept()
+    yield _FORWARD, "from other subnets", inbound + from_bridge + is_routed + nf.drop()
+    yield _FORWARD, "to other subnets", outbound + to_bridge + is_routed + nf.drop()
     from_outside = inbound + nf.in_interface(bridge.name, negate=True)
     for is_invited in (nf.ct_is_reply(), nf.ct_state(nf.ConntrackState.RELATED), nf.ct_has_dnat()):
-        yield _INBOUND, "replies and published ports", from_outside + is_invited + nf.accept()
-    yield _INBOUND, "from outside", from_outside + nf.drop()
+        yield _FORWARD, "replies and published ports", from_outside + is_invited + nf.accept()
+    yield _FORWARD, "from outside", from_outside + nf.drop()
 
     for network in no_masq_to:
-        if network.version == subnet.version:
+        if network.version == version:
             yield _NAT, "without NAT", source + nf.ip_destination(str(network)) + nf.accept()
     yield _NAT, "out", source + nf.out_interface(bridge.name, negate=True) + nf.masquerade()
 
 
-def _write_chains(table: str, planned: Mapping[str, Sequence[PlannedRule]]) -> None:
-    """Write the rules only if they differ, since that invalidates the flow cache."""
+def _write_chains(table: str, bridge: Link, isolated: Sequence[Network], no_masq_to: Sequence[Network]) -> None:
+    """Write the rules only if they differ, since that invalidates the flow cache. Checksums also cover the sets."""
+    planned: dict[str, list[PlannedRule]] = {chain: [] for chain in _CHAINS}
+    of_sets = zlib.crc32(" ".join(map(str, isolated)).encode())
+    for version in sorted(_SETS.keys() & {network.version for network in isolated}):
+        for chain, purpose, encoded in _build_rules(bridge, version, no_masq_to):
+            planned[chain].append(PlannedRule(f"{purpose}, checksum {zlib.crc32(encoded, of_sets):08x}", (encoded,)))
     installed = [rule.comment for name in planned for rule in readback.list_rules(table, name)]
     if installed == [rule.comment for rules in planned.values() for rule in rules]:
         return
     with Transaction(table) as change:
         change.ensure_table()
+        for version, (name, key) in _SETS.items():
+            change.add_set(name, key, interval=True)
+            change.flush_set(name)
+            change.add_elements(name, key, (str(net) for net in isolated if net.version == version), interval=True)
         for name, rules in planned.items():
             hook, priority, kind = _CHAINS[name]
             change.add_chain(name, hook, priority, kind=kind)
@@ -131,3 +195,5 @@ def _write_chains(table: str, planned: Mapping[str, Sequence[PlannedRule]]) -> N
                 change.add_rule(name, *rule.expressions, comment=rule.comment)
             if not rules:
                 change.delete_chain(name)
+        for name, _ in () if isolated else _SETS.values():
+            change.delete_set(name)

@@ -97,8 +97,9 @@ class FirewallPlan(NamedTuple):
         return tuple(dict.fromkeys(filter(None, (*(self.exposed6 or {}), self.dns_only6))))
 
     def iter_unexposed(self) -> Iterator[tuple[IPv4Interface | IPv6Interface, Sequence[IPv4Network | IPv6Network]]]:
-        """Yield each DNS address whose network is not wholly exposed, with the exposed networks of its family."""
+        """Yield each DNS address whose network is not wholly exposed, with the routed networks of its family."""
+        isolated = sorted(self.isolated, key=str)
         if self.dns_only and not any(map(self.dns_only.network.subnet_of, self.list_networks())):
-            yield self.dns_only, self.list_networks()
+            yield self.dns_only, (*self.list_networks(), *(net for net in isolated if net.version == 4))
         if self.dns_only6 and not any(map(self.dns_only6.network.subnet_of, self.list_networks6())):
-            yield self.dns_only6, self.list_networks6()
+            yield self.dns_only6, (*self.list_networks6(), *(net for net in isolated if net.version == 6))
