@@ -10,7 +10,8 @@ changes reach it by the watches, like any running pod. Source: Kubernetes API co
 import asyncio
 import itertools
 import time
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from http import HTTPStatus
 from random import Random
@@ -19,7 +20,7 @@ from mesh.base.timers import Backoff
 from weave_py.kube.client import KubeClient
 from weave_py.kube.errors import KubeError
 from weave_py.kube.informer import Informer
-from weave_py.kube.reflector import Key, parse_key
+from weave_py.kube.reflector import Event, Key, parse_key
 from weave_py.kube.resource import NAMESPACES, Object
 from weave_py.npc.model.objects import Pod, PodKey
 from weave_py.npc.timing import TIMING
@@ -27,48 +28,50 @@ from weave_py.runtime.finding import abbreviate_names
 
 # After a list that a watch lags behind, and after one that has failed.
 _LAG_RETRY, _ERROR_RETRY = Backoff(0.05, 5.0, jitter=(0.5, 1.0)), Backoff(1.0, 10.0, jitter=(0.5, 1.0))
+# A starting API server refuses everything for a moment. A permission counts as withdrawn after this many rounds, which
+# fit into one CNI ADD: Helm withdraws it before it replaces weave-npc.
+_LASTING_REFUSALS = 5
 
 
 class PolicyWatch(Informer):
     """The watch of a kind of policy, or of the namespaces, whose labels select cluster policies."""
 
-    async def await_objects(self, client: KubeClient, namespace: str) -> bool:
-        """Return once it has reported the present objects for a namespace's pods, or later ones. Raises KubeError.
+    # Whether the resource has been readable, and is not known to be removed or forbidden since.
+    is_expected = False
 
-        The result is False if the list of an optional resource was refused.
-        """
+    def on_watch_opened(self, now: float) -> None:
+        super().on_watch_opened(now)
+        self.is_expected = True
+
+    def on_resource_removed(self) -> Iterator[Event]:
+        self.is_expected = False
+        return super().on_resource_removed()
+
+    async def await_objects(self, client: KubeClient, namespace: str) -> None:
+        """Return once it has reported the present objects for a namespace's pods, or later ones. Raises KubeError."""
         before, target = self._resource_version, ""
         for attempt in itertools.count(1):
             page = await self._list_objects(client, namespace)
-            if page is None or self._agrees_with(page, namespace):
-                return page is not None
+            if self._agrees_with(page, namespace):
+                return
             target = target or str(page["metadata"].get("resourceVersion"))
             await asyncio.sleep(_LAG_RETRY.delay(attempt, self._rng))
             # Objects that keep changing may agree with no list, but their events take the watch past the first one.
             # A version that stands still proves nothing: it may be from before a restore of etcd.
             now = self._resource_version
             if now != before and now.isdecimal() and target.isdecimal() and int(now) >= int(target):
-                break
-        return True
+                return
 
-    async def repeat_refused_list(self, client: KubeClient, namespace: str) -> None:
-        """A starting API server refuses everything for a moment, so call this after it has served another list."""
-        if self._resource_version:
-            # The watch has met no refusal.
-            await asyncio.sleep(_ERROR_RETRY.delay(1, self._rng))
-        if self.watches:
-            await self.await_objects(client, namespace)
+    def is_refusal(self, error: KubeError) -> bool:
+        """Whether an optional resource seems not installed, or forbidden as by the manifests of earlier releases."""
+        return self._optional and error.status in (HTTPStatus.NOT_FOUND, HTTPStatus.FORBIDDEN)
 
-    async def _list_objects(self, client: KubeClient, namespace: str) -> Object | None:
-        """None if an optional resource is not installed or forbidden, as by the manifests of earlier releases."""
+    async def _list_objects(self, client: KubeClient, namespace: str) -> Object:
         query = {"fieldSelector": f"metadata.name={namespace}"} if self._resource == NAMESPACES else {}
         scope = namespace if self._resource.namespaced else ""
-        try:
-            return await client.list(self._resource, scope, query=query, limit=0)
-        except KubeError as error:
-            if self._optional and error.status in (HTTPStatus.NOT_FOUND, HTTPStatus.FORBIDDEN):
-                return None
-            raise
+        page = await client.list(self._resource, scope, query=query, limit=0)
+        self.is_expected = True
+        return page
 
     def _agrees_with(self, page: Object, namespace: str) -> bool:
         is_namespace = self._resource == NAMESPACES
@@ -139,11 +142,11 @@ class CatchUp:
 
     async def _confirm_pods(self, client: KubeClient, namespace: str) -> None:
         """The waiting pods share a round of lists. One that comes meanwhile needs the next."""
-        failures = 0
+        failures, refusals = 0, Counter[PolicyWatch]()
         while waiting := [one for one in self._list_waiting() if one.pod.namespace == namespace]:
             error = None
             try:
-                await self._await_watches(client, namespace)
+                await self._await_watches(client, namespace, refusals)
             except KubeError as failure:
                 error = failure
             for one in waiting:
@@ -157,13 +160,22 @@ class CatchUp:
                 failures += 1
                 await asyncio.sleep(_ERROR_RETRY.delay(failures, Random()))
 
-    async def _await_watches(self, client: KubeClient, namespace: str) -> None:
-        """Raises KubeError."""
+    async def _await_watches(self, client: KubeClient, namespace: str, refusals: Counter[PolicyWatch]) -> None:
+        """`refusals` counts the consecutive rounds that have served all but optional resources. Raises KubeError."""
         waits = (watch.await_objects(client, namespace) for watch in self.watches)
         results = await asyncio.gather(*waits, return_exceptions=True)
-        for result in results:
-            if isinstance(result, BaseException):
+        refused: dict[PolicyWatch, KubeError] = {}
+        for watch, result in zip(self.watches, results, strict=True):
+            if result is None:
+                del refusals[watch]
+            elif isinstance(result, KubeError) and watch.is_refusal(result):
+                refused[watch] = result
+            else:
+                refusals.clear()
                 raise result
-        for watch, is_listed in zip(self.watches, results, strict=True):
-            if not is_listed:
-                await watch.repeat_refused_list(client, namespace)
+        refusals.update(refused.keys())
+        for watch, error in refused.items():
+            if refusals[watch] >= _LASTING_REFUSALS:
+                watch.is_expected = False
+            elif watch.is_expected:
+                raise error

@@ -230,19 +230,29 @@ async def test_pod_waits_until_a_listed_policy_is_reported(lists: Lists, is_reli
 
 
 @pytest.mark.parametrize("status", [403, 404])
-@pytest.mark.parametrize("is_lasting", [False, True])
-async def test_watched_kind_is_skipped_only_after_a_second_refusal(lists: Lists, status: int, is_lasting: bool) -> None:
+@pytest.mark.parametrize("outcome", ["served", "withdrawn", "removed"])
+async def test_watched_kind_is_skipped_only_if_it_alone_stays_refused(lists: Lists, status: int, outcome: str) -> None:
     optional = PolicyWatch(CLUSTER_POLICY.resource, CLUSTER_POLICY.trim, optional=True)
     list(optional.on_page(make_page(10)))
     optional.on_watch_opened(0)
     lists.catch_up.watches.append(optional)
-    new, refusal = lists.add_pod(), ApiError(status, "", "injected")
+    new = lists.add_pod()
+
+    async def answer_round(*are_served: bool) -> None:
+        for is_served in are_served:
+            request = await lists.requests.get()
+            assert not new.done.is_set()
+            request.set_result(make_page(10)) if is_served else request.set_exception(ApiError(status, "", "injected"))
+
     async with asyncio.timeout(_TIMEOUT_S):
-        (await lists.requests.get()).set_result(make_page(10))
-        (await lists.requests.get()).set_exception(refusal)
-        repeated = await lists.requests.get()
-        assert not new.done.is_set()
-        repeated.set_exception(refusal) if is_lasting else repeated.set_result(make_page(10))
+        for serves_others in [True] * 4 + [False] * 6 + [True] * (4 if outcome == "withdrawn" else 1):
+            await answer_round(serves_others, False)
+        await answer_round(True, outcome == "served")
+        if outcome == "removed":
+            list(optional.on_resource_removed())
+        await new.done.wait()
+        new = lists.add_pod("next")
+        await answer_round(True, outcome == "served")
         await new.done.wait()
 
 
