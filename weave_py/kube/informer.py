@@ -87,6 +87,8 @@ class Informer(Reflector):
         self._last_message_at = clock()
         # The first failure of the latest interruption, and the end of its last backoff.
         self._interrupted_at = self._retried_at = -math.inf
+        # While the watch waits for the server: the timeout of that read, and its start.
+        self._pending_read: tuple[asyncio.Timeout, float] | None = None
 
     @property
     def lag(self) -> float:
@@ -107,6 +109,20 @@ class Informer(Reflector):
             async for change in changes:
                 if (handling := on_change(change)) is not None:
                     await handling
+
+    def abandon_silent_watch(self, seconds: float) -> None:
+        """Replace a watch that is known to lack a change, if it has sent nothing for this long.
+
+        The next one resumes, which costs the server little. If that is silent too, as after a restore of etcd, a
+        relist follows.
+        """
+        if self._pending_read is None:
+            return
+        timeout, since = self._pending_read
+        if self._clock() - since >= seconds and not timeout.expired():
+            if self.failures:
+                self.restart_list()
+            timeout.reschedule(0)
 
     def report_unavailable(self, error: KubeError) -> None:
         """Report that an optional resource is forbidden, or that its discovery failed. It is tried again."""
@@ -180,11 +196,14 @@ class Informer(Reflector):
     async def _read_batch(self, batches: AsyncGenerator[Sequence[bytes], None]) -> Sequence[bytes] | None:
         """Return the next batch of lines, or None at the end. Raises TransportError after too long a silence."""
         try:
-            async with asyncio.timeout(self.idle_timeout):
+            async with asyncio.timeout(self.idle_timeout) as timeout:
+                self._pending_read = timeout, self._clock()
                 return await anext(batches, None)
         except TimeoutError as error:
             path = self._resource.path(self._namespace)
             raise TransportError(f"{path}: the watch has stopped sending events and bookmarks") from error
+        finally:
+            self._pending_read = None
 
 
 async def _discover_version(client: KubeClient, resource: Resource) -> str:

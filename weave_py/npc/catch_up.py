@@ -49,11 +49,13 @@ class PolicyWatch(Informer):
 
     async def await_objects(self, client: KubeClient, namespace: str) -> None:
         """Return once it has reported the present objects for a namespace's pods, or later ones. Raises KubeError."""
-        before, target = self._resource_version, ""
+        before, target, since = self._resource_version, "", self._clock()
         for attempt in itertools.count(1):
             page = await self._list_objects(client, namespace)
             if self._agrees_with(page, namespace):
                 return
+            if target and self._clock() - since >= TIMING.watch_stalled_after:
+                self.abandon_silent_watch(TIMING.watch_stalled_after)
             target = target or str(page["metadata"].get("resourceVersion"))
             await asyncio.sleep(_LAG_RETRY.delay(attempt, self._rng))
             # Objects that keep changing may agree with no list, but their events take the watch past the first one.

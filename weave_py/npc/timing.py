@@ -15,6 +15,8 @@ class Timing(NamedTuple):
     # A starting pod waits this long for its rules, and fetching the pod may take part of that time.
     admit_timeout: float = 5.0
     pod_fetch_timeout: float = 3.0
+    # A watch that a starting pod waits for is replaced after this much silence.
+    watch_stalled_after: float = 5.0
     # For a client of the control socket to send its request, and to read a response.
     client_timeout: float = 300.0
     # A failing watch makes weave-npc unready after this much silence, which is checked at the interval below.

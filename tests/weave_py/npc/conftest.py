@@ -34,3 +34,10 @@ def both(place: Site, api: tuple[ApiServer, str]) -> Iterator[list[Daemon]]:
     """weave-npc on both nodes, ready."""
     with daemons(place, api[1]) as made:
         yield made
+
+
+@pytest.fixture
+def lasting_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The daemons that start afterwards replace no stalled watch for a waiting pod."""
+    patch = "from weave_py.npc import timing; timing.TIMING = timing.TIMING._replace(watch_stalled_after=3600)"
+    monkeypatch.setattr(Daemon, "program", ("-c", f"{patch}; from weave_py.programs.npc import main; main()"))

@@ -13,17 +13,21 @@ import pytest
 
 from lab.router import socket_in, wait_until
 from mesh.base.timers import Backoff
-from tests.weave_py.kube.api_server import ApiServer
+from tests.weave_py.kube.api_server import ApiServer, serving
+from tests.weave_py.kube.members import until
 from tests.weave_py.kube.resources import CLUSTER_POLICIES
 from tests.weave_py.npc.cluster_policies import cluster_policy, ingress
 from tests.weave_py.npc.daemons import DENIED_CLIENT, SERVER, Daemon, daemons, nft, reaches
 from tests.weave_py.npc.site import Site
+from weave_py.kube.client import KubeClient
+from weave_py.kube.config import ApiConfig
 from weave_py.kube.errors import ApiError
 from weave_py.npc.catch_up import CatchUp, Confirmation, PolicyWatch
 from weave_py.npc.kinds import CLUSTER_POLICY, NETWORK_POLICY, POD
 from weave_py.npc.model.cluster import Model
+from weave_py.npc.timing import TIMING
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("lasting_stalls")]
 Api = tuple[ApiServer, str]
 _TIMEOUT_S = 60
 _ADD = {"wait": [SERVER], "namespace": "shop", "name": "new", "uid": "1", "interface": "eth0"}
@@ -145,6 +149,24 @@ def test_pod_does_not_answer_what_passed_while_it_waited_for_its_policy(place: S
         start_pod(daemon)
         member.sendto(b"reply", (DENIED_CLIENT, peer.getsockname()[1]))
         assert not select.select([peer], [], [], 0.3)[0]
+
+
+@pytest.mark.parametrize("can_resume", [True, False])
+async def test_stalled_watch_is_replaced_for_a_waiting_pod(monkeypatch: pytest.MonkeyPatch, can_resume: bool) -> None:
+    monkeypatch.setattr("weave_py.npc.catch_up.TIMING", TIMING._replace(watch_stalled_after=0.2))
+    watch = PolicyWatch(NETWORK_POLICY.resource, NETWORK_POLICY.trim, sleep=lambda _: asyncio.sleep(0))
+    with serving() as server:
+        server.objects.put("namespaces", {"metadata": {"name": "shop"}})
+        async with KubeClient(ApiConfig(server.url)) as client, asyncio.TaskGroup() as tasks:
+            running = tasks.create_task(watch.run(client, lambda change: None))
+            await until(lambda: watch.watches > 0)
+            server.stall_watches()
+            if not can_resume:
+                server.hang(path="watch=", times=1000)
+            server.objects.put("networkpolicies", _DENIALS["networkpolicies"])
+            await asyncio.wait_for(watch.await_objects(client, "shop"), _TIMEOUT_S)
+            assert list(watch.objects) == [("shop", "deny")]
+            running.cancel()
 
 
 class Lists:

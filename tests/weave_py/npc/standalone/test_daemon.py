@@ -659,6 +659,7 @@ def test_node_is_ready_only_once_its_gate_exists(bed: Bed, monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize("is_silent", [False, True])
+@pytest.mark.usefixtures("lasting_stalls")
 def test_new_pod_stays_closed_while_a_watch_lacks_the_first_policy(bed: Bed, is_silent: bool) -> None:
     bed.objects.remove("networkpolicies", "deny", "jail")
     bed.add_pod("shop/free", FREE)
@@ -692,6 +693,7 @@ def test_restart_without_lists_of_policies_neither_opens_nor_closes_a_pod(bed: B
     bed.expect_closed(*_ALL_WAYS)
 
 
+@pytest.mark.usefixtures("lasting_stalls")
 def test_pod_does_not_answer_what_was_sent_while_it_waited_for_its_policy(bed: Bed) -> None:
     deny = bed.objects.get("networkpolicies", "deny", "jail")
     bed.objects.remove("networkpolicies", "deny", "jail")
