@@ -14,7 +14,7 @@ import contextlib
 import logging
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
 from typing import Any, Protocol
@@ -22,13 +22,14 @@ from typing import Any, Protocol
 from linux.nft.wire import NftError
 from weave_py.kube.client import KubeClient
 from weave_py.npc import problems
-from weave_py.npc.admitted import AdmittedPod, AdmittedPods
+from weave_py.npc.admission import PodAdmission
+from weave_py.npc.admitted import AdmittedPods
 from weave_py.npc.catch_up import CatchUp
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import Change
 from weave_py.npc.compiler.planner import Planner
 from weave_py.npc.fetched_pods import FetchedPods
-from weave_py.npc.kernel import flows, ports
+from weave_py.npc.kernel import flows
 from weave_py.npc.kernel.table import PolicyTable
 from weave_py.npc.kinds import KINDS, NODE, Kind
 from weave_py.npc.model.cluster import DirtyKeys, Model
@@ -43,8 +44,6 @@ from weave_py.runtime.problems import Problem
 _BATCH_WINDOW_S = 0.03
 # The table is audited this often even without an nftables event, and refused objects are tried again.
 _AUDIT_INTERVAL_S = 600.0
-# A sandbox whose DEL weave-npc has missed keeps its address for at most this long, unless a new pod gets it.
-_PORT_CHECK_INTERVAL_S = 10.0
 # A change of up to this many elements is written on the event loop, since starting a thread would cost more.
 _INLINE_COMMIT_MAX = 500
 
@@ -102,7 +101,9 @@ class Controller:
         # This node's object as the API server has it, and the addresses of its pods as of the last commit.
         self.own_node: Node | None = None
         self.pod_addresses: dict[PodKey, PodAddresses] = {}
-        self.before_commit: list[Callable[[DirtyKeys], None]] = [lambda dirty: self._track_pods(dirty.pods)]
+        self._admitted = admitted or AdmittedPods(None)
+        self.admission: PodAdmission = PodAdmission(self, self._admitted, log)
+        self.before_commit: list[Callable[[DirtyKeys], None]] = [lambda dirty: self.admission.track_pods(dirty.pods)]
         self.before_table_replaced: Callable[[], None] = lambda: None
         self.after_commit: list[Callable[[], Awaitable[None]]] = []
         self.network: ForeignNetwork | None = None
@@ -112,13 +113,10 @@ class Controller:
         self.catch_up = CatchUp(client, self.schedule_commit)
         self.fetched_pods = FetchedPods(client, model, node, self.schedule_commit, log)
         self._observe = observe
-        self._admitted = admitted or AdmittedPods(None)
-        # The addresses of new interfaces, until a commit has given them to their confirmed pods.
-        self._starting: set[bytes] = set()
         self._tasks = asyncio.TaskGroup()
         self._unlisted = {kind.name for kind in KINDS}
         self._listed: defaultdict[str, asyncio.Event] = defaultdict(asyncio.Event)
-        self._all_listed = asyncio.Event()
+        self.all_listed = asyncio.Event()
         self._changed = asyncio.Event()
         self._audit_due = asyncio.Event()
         self._table_lock = asyncio.Lock()
@@ -141,6 +139,11 @@ class Controller:
     def ready(self) -> bool:
         """Whether all rules are in force."""
         return self.synced and (self.network is None or self.network.has_synced) and not self.degraded
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether no commit is due or running."""
+        return not (self._changed.is_set() or self._needs_rebuild or self._table_lock.locked())
 
     def apply(self, kind: Kind[Any, Any], trimmed: object) -> None:
         """Handle an added or modified object."""
@@ -168,7 +171,7 @@ class Controller:
         self._unlisted.discard(kind.name)
         self._listed[kind.name].set()
         if not self._unlisted:
-            self._all_listed.set()
+            self.all_listed.set()
         self.schedule_commit()
         self._check_own_node()
 
@@ -203,142 +206,6 @@ class Controller:
         self.planner, self.options = planner, options
         self.rebuild()
 
-    # --- pod start and teardown ---
-
-    async def prepare_pod(self, key: PodKey, uid: str, addresses: Sequence[bytes], interface: str) -> None:
-        """Commit the rules that `admit` will need, while the pod's port is created. Anything unusual is left to it."""
-        pod = self.model.find_pod(key, uid)
-        if not (self.synced and uid and pod and pod.runs_on(self.node) and pod.namespace in self.model.namespaces):
-            return
-        if interface in self._admitted.list_interfaces():
-            # A repeated ADD may fail, and the running pod must then have the rules of its own addresses.
-            return
-        name = ports.propose_port_name(interface)
-        if ports.is_port_id(interface) and name not in self.model.ports:
-            self._add_interface(key, uid, interface, addresses).port_names[interface] = name
-            await self.commit()
-
-    async def admit(self, namespace: str, name: str, uid: str, addresses: Iterable[bytes], interface: str = "") -> bool:
-        """Commit the rules for a starting pod, and return once they are in the kernel. False if the pod is unknown.
-
-        A pod may have several interfaces in the overlay; the addresses of all of them count.
-        """
-        key = namespace, name
-        if self._admitted.is_bound(interface):
-            # A repeated ADD that fails must leave the running sandbox its rules.
-            await self._all_listed.wait()
-            if self.model.find_pod(key, uid) is None:
-                return False
-        admitted = self._add_interface(key, uid, interface, addresses)
-        if ports.is_port_id(interface):
-            try:
-                admitted.port_names[interface] = ports.find_port_name(interface)
-            except OSError as error:
-                self._log.error("unable to find the port of %s/%s: %s", namespace, name, error)
-        if not all(map(self.model.in_pod_networks, admitted.all_addresses())):
-            # The bridge gets its address with the node's first pod.
-            await self._read_pod_networks()
-        elif self._is_in_force(admitted, interface) and not self.catch_up.describe_obstacle(key):
-            return True
-        await self._all_listed.wait()
-        await self.fetched_pods.fetch_if_missing(key, uid)
-        if (pod := self.model.find_pod(key, uid)) and pod.runs_on(self.node):
-            # With --startup=open the pod starts even if the wait does not end, and needs the rules that are known.
-            self.schedule_commit()
-            await self.catch_up.track_pod(pod, has_run=bool(pod.addresses)).done.wait()
-            uid = pod.uid
-        while self.model.find_pod(key, uid) is not None and namespace not in self.model.namespaces:
-            await asyncio.sleep(_BATCH_WINDOW_S)
-        self.schedule_commit()
-        if (pod := self.model.find_pod(key, uid)) is None or not pod.node:
-            return False
-        # From now on the sandbox is closed if its Pod goes, even before the commit.
-        admitted.uid, admitted.is_bound = pod.uid, admitted.is_bound or pod.node == self.node
-        while not await self.commit():
-            await asyncio.sleep(_BATCH_WINDOW_S)
-        return True
-
-    def _track_pods(self, keys: Iterable[PodKey]) -> None:
-        for key in keys:
-            if (pod := self.model.pods.get(key)) and pod.runs_on(self.node):
-                # An address in the status shows an earlier ADD, but that of another plugin waits for nothing.
-                self.catch_up.track_pod(pod, has_run=bool(pod.addresses) and self.network is None)
-            else:
-                self.catch_up.forget_pod(key)
-
-    def _add_interface(self, key: PodKey, uid: str, interface: str, addresses: Iterable[bytes]) -> AdmittedPod:
-        is_new = interface not in self._admitted.list_interfaces()
-        admitted = self._admitted.add_interface(key, uid, interface, addresses)
-        if is_new:
-            self._starting.update(admitted.addresses[interface])
-        return admitted
-
-    def _select_starting_addresses(self) -> set[bytes]:
-        """Those of confirmed pods. Until then, a packet may pass for lack of a policy."""
-        pods = self.pod_addresses.items()
-        owners = {address: key for key, pod in pods for address in pod.addresses if address in self._starting}
-        return {address for address, key in owners.items() if not self.catch_up.describe_obstacle(key)}
-
-    async def _forget_early_packets(self, addresses: set[bytes]) -> None:
-        """Delete the entries of packets that came before a pod's rules: its own packets would pass as their replies."""
-        self._starting -= addresses
-        if filtered := addresses & self.planner.plan.frames.filtered:
-            try:
-                await asyncio.to_thread(flows.delete_unanswered, filtered)
-            except (NftError, OSError) as error:
-                self.statistics.count_failure(error)
-                self._log.error("%s; a new pod may answer packets that its policies deny", error)
-
-    def _is_in_force(self, admitted: AdmittedPod, interface: str) -> bool:
-        """Whether the last commit has written the rules of this interface, for its present port and Pod."""
-        if self._changed.is_set() or self._admitted.changed or self._needs_rebuild or self._table_lock.locked():
-            return False
-        owner = self.pod_addresses.get(admitted.key)
-        if owner is None or owner.uid != admitted.uid or self.model.find_pod(admitted.key, admitted.uid) is None:
-            return False
-        return self.model.ports.get(admitted.port_names.get(interface, "")) == admitted.addresses[interface]
-
-    async def release(self, namespace: str, name: str, uid: str, interface: str = "") -> None:
-        """Handle the removal of a local pod's interface. An unknown one is ignored: a running pod keeps its rules."""
-        if self._admitted.remove_interface((namespace, name), uid, interface):
-            self.schedule_commit()
-            # A commit of an incomplete model would replace the previous process's table and stop filtering.
-            if self._all_listed.is_set():
-                await self.commit()
-
-    async def _run_port_checks(self) -> None:
-        await self._all_listed.wait()
-        while self.network is None:
-            await asyncio.sleep(_PORT_CHECK_INTERVAL_S)
-            await self._reconcile_ports()
-            await self._read_pod_networks()
-            if self._admitted.changed:
-                self.schedule_commit()
-
-    async def _read_pod_networks(self) -> None:
-        try:
-            networks = await asyncio.to_thread(ports.list_pod_networks, self.options.bridge)
-        except OSError as error:
-            self._log.error("unable to read the addresses of bridge %s: %s", self.options.bridge, error)
-            return
-        # A bridge that is being restored has no address for a moment.
-        if networks and networks != self.model.pod_networks:
-            self.model.set_pod_networks(networks)
-            self.schedule_commit()
-
-    async def _reconcile_ports(self) -> None:
-        """Catch up with the ADDs and DELs that happened without weave-npc."""
-        earlier = self._admitted.begin_port_check()
-        try:
-            present = await asyncio.to_thread(ports.list_ports)
-        except OSError as error:
-            self._log.error("unable to list the ports of pods: %s", error)
-            return
-        # This spares most checks a pass over all pods of the cluster.
-        has_unknown_ports = not present.keys() <= earlier
-        running = [pod for pod in self.model.pods.values() if pod.runs_on(self.node)] if has_unknown_ports else []
-        self._admitted.reconcile_ports(present, earlier, running)
-
     # --- commits ---
 
     async def run(self) -> None:
@@ -347,13 +214,13 @@ class Controller:
         loop.add_reader(self.table.events.fileno(), self._on_table_event)
         try:
             async with self._tasks:
-                for job in (self._run_commits, self._run_audits, self.review.run, self._run_port_checks):
+                for job in (self._run_commits, self._run_audits, self.review.run, self.admission.run_port_checks):
                     self._tasks.create_task(job())
         finally:
             loop.remove_reader(self.table.events.fileno())
 
     async def _run_commits(self) -> None:
-        await self._all_listed.wait()
+        await self.all_listed.wait()
         while True:
             # Retry a failed write of the admitted pods even if nothing changes.
             with contextlib.suppress(TimeoutError):
@@ -376,8 +243,7 @@ class Controller:
                 self._changed.clear()
                 return True
             if not self.synced and self.network is None:
-                await self._reconcile_ports()
-                await self._read_pod_networks()
+                await self.admission.read_bridge()
             self.pod_addresses = (
                 self.network.locate_pods() if self.network else self._admitted.apply_to(self.model, self.node)
             )
@@ -387,7 +253,7 @@ class Controller:
             dirty = self.model.take_dirty()
             for prepare in self.before_commit:
                 prepare(dirty)
-            starting = self._select_starting_addresses()
+            starting = self.admission.select_starting_addresses()
             link_local = self.planner.link_local
             change = self.planner.update(dirty)
             full = self._needs_rebuild
@@ -407,7 +273,7 @@ class Controller:
                 self._count_commit(finished - started, full)
                 if first_event_at is not None and not full:
                     self.statistics.latency.append(finished - first_event_at)
-            await self._forget_early_packets(starting)
+            await self.admission.forget_early_packets(starting)
             self.review.schedule(change.review)
             if self.planner.link_local.unicast and (full or self.planner.link_local != link_local):
                 self.review.schedule((flows.ANY_LINK_LOCAL,))
@@ -476,7 +342,7 @@ class Controller:
             self.review.schedule(())
 
     async def _run_audits(self) -> None:
-        await self._all_listed.wait()
+        await self.all_listed.wait()
         while True:
             try:
                 async with asyncio.timeout(_AUDIT_INTERVAL_S):

@@ -75,12 +75,13 @@ class RequestHandlers:
     async def answer(self, request: Request) -> Answer:
         if "expect" in request:
             namespace, name, uid, interface = _parse_pod_identity(request)
-            await self._controller.prepare_pod((namespace, name), uid, _parse_addresses(request["expect"]), interface)
+            expected = _parse_addresses(request["expect"])
+            await self._controller.admission.prepare_pod((namespace, name), uid, expected, interface)
             return {"ok": True}
         if "wait" in request:
             return await self._admit_pod(request)
         if "release" in request:
-            await self._controller.release(*_parse_pod_identity(request))
+            await self._controller.admission.release(*_parse_pod_identity(request))
             return {"ok": True}
         topic = request.get("ask")
         if topic == "status":
@@ -135,7 +136,7 @@ class RequestHandlers:
                 if not name:
                     # Kubernetes does not know this container, so no policy selects it.
                     return {"ok": True}
-                known = await self._controller.admit(namespace, name, uid, addresses, interface)
+                known = await self._controller.admission.admit(namespace, name, uid, addresses, interface)
                 if known:
                     await self._publisher.wait_until_replaced((namespace, name), addresses)
                 # Packets on a new bridge may still bypass the rules.

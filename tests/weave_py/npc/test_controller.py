@@ -74,7 +74,7 @@ async def test_crashed_commit_ends_the_controller_although_its_caller_was_cancel
         controller.mark_listed(kind)
     controller.model.set_namespace("shop", {})
     assert await controller.commit()
-    admitting = asyncio.create_task(controller.admit("shop", "db", "1", [ADDRESS]))
+    admitting = asyncio.create_task(controller.admission.admit("shop", "db", "1", [ADDRESS]))
     await asyncio.sleep(0)
     admitting.cancel()
     with pytest.raises(ExceptionGroup) as raised:
@@ -87,7 +87,7 @@ async def test_pod_does_not_start_before_its_namespace_is_known(table: MemoryTab
     for kind in KINDS:
         controller.mark_listed(kind)
     controller.commit = AsyncMock(return_value=True)
-    admitting = asyncio.create_task(controller.admit("shop", "db", "1", [ADDRESS]))
+    admitting = asyncio.create_task(controller.admission.admit("shop", "db", "1", [ADDRESS]))
     await asyncio.wait([admitting], timeout=0.3)
     assert not admitting.done()
     controller.model.set_namespace("shop", {})
@@ -101,7 +101,7 @@ async def test_release_before_the_policies_are_listed_leaves_the_previous_table_
     running = await start(controller)
     try:
         controller.mark_listed(POD)
-        await controller.release("shop", "db", "1", "eth0")
+        await controller.admission.release("shop", "db", "1", "eth0")
         assert (table.writes, controller.ready) == (0, False)
         for kind in KINDS:
             controller.mark_listed(kind)
@@ -191,7 +191,7 @@ async def test_prepared_pod_gets_the_rules_of_an_unprepared_one(
             with monkeypatch.context() as patch:
                 if event == "refused commit":
                     patch.setattr(controller, "commit", AsyncMock(return_value=False))
-                await controller.prepare_pod(("shop", "db"), "1", [ADDRESS], "c1/eth0")
+                await controller.admission.prepare_pod(("shop", "db"), "1", [ADDRESS], "c1/eth0")
         if event == "port missed":
             admitted.reconcile_ports({}, admitted.begin_port_check(), [])
             assert await controller.commit()
@@ -200,10 +200,10 @@ async def test_prepared_pod_gets_the_rules_of_an_unprepared_one(
         elif event == "table lost":
             controller.rebuild()
         controller.commit = AsyncMock(wraps=controller.commit)
-        may_start = await controller.admit("shop", "db", "1", [ADDRESS], "c1/eth0")
+        may_start = await controller.admission.admit("shop", "db", "1", [ADDRESS], "c1/eth0")
         assert controller.commit.called == (may_start and not (is_prepared and event == "none"))
         # A repeated ADD changes nothing until it has succeeded.
-        await controller.prepare_pod(("shop", "db"), "1", [ip_address("10.40.0.5").packed], "c1/eth0")
+        await controller.admission.prepare_pod(("shop", "db"), "1", [ip_address("10.40.0.5").packed], "c1/eth0")
         assert controller.model.ports == {ports.find_port_name("c1/eth0"): (ADDRESS,)} or not may_start
         results.append(may_start and controller.planner.plan)
         running.cancel()
