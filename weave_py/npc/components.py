@@ -235,6 +235,7 @@ class ClusterWatch(Component):
         report_forbidden = partial(self.events.record_node_event, "PolicyForbidden")
         self._cluster_policies = ClusterPolicyWatch(client, self._controller, log, report_forbidden)
         self.publisher = AddressPublisher(client, controller, log)
+        self._sandboxes_checked_until = 0.0
 
     def list_tasks(self) -> Tasks:
         watches = {
@@ -292,9 +293,17 @@ class ClusterWatch(Component):
             else:
                 problem.clear()
             # A watch that stalls silently has no error.
+            self._check_pod_watch()
             overdue = self._controller.catch_up.describe_overdue_pods(time.monotonic())
             Problem(problems.PODS_UNCONFIRMED, self._log).set_error(overdue)
             await asyncio.sleep(TIMING.api_check_interval)
+
+    def _check_pod_watch(self) -> None:
+        """Replace a silent watch that lacks the Pod of another plugin's sandbox: once for each, as it may have none."""
+        network, until = self._controller.network, time.monotonic() - TIMING.watch_stalled_after
+        if network and any(self._sandboxes_checked_until < since <= until for since in network.list_waiting_times()):
+            self._informers[POD].abandon_silent_watch(TIMING.watch_stalled_after)
+        self._sandboxes_checked_until = until
 
     async def _record_refusals(self) -> None:
         refusals = PolicyEvents(self._controller.model, self._controller.node, self.events)

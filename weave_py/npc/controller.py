@@ -14,7 +14,7 @@ import contextlib
 import logging
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace
 from functools import partial
 from typing import Any, Protocol
@@ -59,6 +59,9 @@ class ForeignNetwork(Protocol):
 
     def locate_pods(self) -> dict[PodKey, PodAddresses]:
         """Give the model the addresses and ports of this node's pods, before a commit. Returns the addresses."""
+
+    def list_waiting_times(self) -> Iterable[float]:
+        """Since when each sandbox without a known Pod has waited, in monotonic seconds."""
 
     def notice_table_changes(self, tables: set[str]) -> None:
         """Take the names of changed nftables tables. An empty name stands for any."""

@@ -9,7 +9,7 @@ import pytest
 
 from tests.weave_py.kube.api_server import ApiServer
 from tests.weave_py.npc.cases import policy
-from tests.weave_py.npc.daemons import Daemon, cluster, daemons
+from tests.weave_py.npc.daemons import Daemon, cluster, daemons, make_program
 from tests.weave_py.npc.populated import populated
 from tests.weave_py.npc.site import Site
 
@@ -39,5 +39,4 @@ def both(place: Site, api: tuple[ApiServer, str]) -> Iterator[list[Daemon]]:
 @pytest.fixture
 def lasting_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
     """The daemons that start afterwards replace no stalled watch for a waiting pod."""
-    patch = "from weave_py.npc import timing; timing.TIMING = timing.TIMING._replace(watch_stalled_after=3600)"
-    monkeypatch.setattr(Daemon, "program", ("-c", f"{patch}; from weave_py.programs.npc import main; main()"))
+    monkeypatch.setattr(Daemon, "program", make_program(watch_stalled_after=3600))

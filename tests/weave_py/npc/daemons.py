@@ -147,6 +147,12 @@ def daemons(site: Site, url: str, *flags: str, nodes: Sequence[str] = ("n1", "n2
                     subprocess.run(command, capture_output=True, check=False)
 
 
+def make_program(**timing: float) -> Sequence[str]:
+    """A value for `Daemon.program` that changes these fields of `TIMING`."""
+    patch = f"from weave_py.npc import timing; timing.TIMING = timing.TIMING._replace(**{timing})"
+    return "-c", f"{patch}; from weave_py.programs.npc import main; main()"
+
+
 def reaches(place: Site, source: str, destination: str = SERVER, port: int = PORT) -> bool:
     """Whether a connection is answered. If it should not be, the wait is short."""
     probe = Probe(place.pods[source], source, destination, "TCP", port)

@@ -120,6 +120,9 @@ class StandaloneNetwork(Extension):
         self._gate.remove()
         borrowed_bridges.restore_bridges()
 
+    def list_waiting_times(self) -> Iterable[float]:
+        return self._owners.waiting.values()
+
     def notice_table_changes(self, tables: Set[str]) -> None:
         if tables & {"", GATE_TABLE}:
             self._check_due.set()

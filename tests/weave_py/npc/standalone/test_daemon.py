@@ -22,7 +22,7 @@ from tests.weave_py.kube.api_server import ApiServer, serving
 from tests.weave_py.kube.resources import CLUSTER_POLICIES
 from tests.weave_py.npc import frames
 from tests.weave_py.npc.cluster_policies import ALL_NODES, cluster_policy, egress, ingress, namespace
-from tests.weave_py.npc.daemons import Daemon, nft
+from tests.weave_py.npc.daemons import Daemon, make_program, nft
 from tests.weave_py.npc.site import Probe, Site, resolve_address, site
 from weave_py.npc.kernel.cleanup import remove_tables
 from weave_py.npc.kernel.flows import list_tracked_flows
@@ -715,3 +715,12 @@ def test_pod_does_not_answer_what_was_sent_while_it_waited_for_its_policy(bed: B
         wait_until("the port opens", lambda: bool(bed.list_arrivals((NEW, GATEWAY))), _WAIT_S)
         member.sendto(b"reply", (REMOTE, peer.getsockname()[1]))
         assert not select.select([peer], [], [], 0.3)[0]
+
+
+def test_new_pod_opens_although_the_watch_of_pods_has_stalled(bed: Bed, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Daemon, "program", make_program(watch_stalled_after=0.2, api_check_interval=0.1))
+    bed.start()
+    bed.api.stall_watches("pods")
+    bed.add_pod("shop/free", FREE)
+    bed.await_pod("shop/free")
+    bed.expect_open((FREE, REMOTE))
