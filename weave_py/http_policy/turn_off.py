@@ -10,6 +10,7 @@ import time
 from collections.abc import Sequence
 from functools import partial
 
+from linux.errors import HostError
 from weave_py.arguments.parser import UsageError
 from weave_py.kube.client import KubeClient
 from weave_py.kube.resource import DAEMON_SETS, Object
@@ -17,12 +18,12 @@ from weave_py.kubernetes.subcommand import find_object, parse_subcommand, run_wi
 from weave_py.log import configure_logging
 
 _NAME, _NAMESPACE = "weave-http", "kube-system"
-# Within Helm's five minutes. A node that is down must not keep the feature on.
+# Within Helm's five minutes.
 _TIMEOUT_S, _POLL_INTERVAL_S = 120.0, 1.0
 
 
 def run_turn_off(arguments: Sequence[str]) -> int:
-    """Run the sub-command. Raises UsageError, KubeError."""
+    """Run the sub-command. Raises UsageError, KubeError, and HostError if a node does not answer."""
     operands, _ = parse_subcommand("http-off", "", "remove the proxies of HTTPPolicy from all pods", [], arguments)
     if operands:
         raise UsageError(f"unexpected argument {operands[0]!r}")
@@ -34,15 +35,19 @@ def run_turn_off(arguments: Sequence[str]) -> int:
 async def _remove_guards(client: KubeClient, log: logging.Logger) -> None:
     if (daemon_set := await find_object(client, DAEMON_SETS, _NAME, _NAMESPACE)) is None:
         return
-    arguments = [*daemon_set["spec"]["template"]["spec"]["containers"][0]["args"], "--off"]
+    arguments = daemon_set["spec"]["template"]["spec"]["containers"][0]["args"]
+    if "--off" not in arguments:
+        arguments.append("--off")
     template = {"spec": {"containers": [{"name": _NAME, "args": arguments}]}}
     patch = {"spec": {"updateStrategy": {"rollingUpdate": {"maxSurge": "100%"}}, "template": template}}
     await client.patch(DAEMON_SETS, _NAME, patch, namespace=_NAMESPACE)
     deadline = time.monotonic() + _TIMEOUT_S
     while not _is_rolled_out(await client.get(DAEMON_SETS, _NAME, _NAMESPACE)):
         if time.monotonic() > deadline:
-            log.warning("Not all nodes have answered: recreate the pods whose ports still refuse connections")
-            return
+            raise HostError(
+                f"proxies may remain on the nodes whose {_NAME} is not ready after {_TIMEOUT_S:.0f} s: repeat the helm "
+                "command, or add --no-hooks and recreate the pods whose ports then refuse connections"
+            )
         await asyncio.sleep(_POLL_INTERVAL_S)
     log.info("No pod has a proxy any more")
 

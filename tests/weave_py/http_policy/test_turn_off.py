@@ -1,0 +1,29 @@
+"""The chart's hook `weave-kube http-off`."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from linux.errors import HostError
+from tests.weave_py.kube.api_server import serving
+from weave_py.http_policy import turn_off
+
+
+def test_hook_fails_without_a_nodes_answer_and_can_be_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
+    daemon_set = {
+        "metadata": {"namespace": "kube-system", "name": "weave-http", "generation": 1},
+        "spec": {"template": {"spec": {"containers": [{"name": "weave-http", "args": ["http"]}]}}},
+        "status": {"desiredNumberScheduled": 2, "updatedNumberScheduled": 2, "numberReady": 1},
+    }
+    monkeypatch.setattr(turn_off, "_TIMEOUT_S", 0)
+    monkeypatch.setattr(turn_off, "configure_logging", Mock())
+    with serving() as server:
+        monkeypatch.setenv("WEAVE_KUBE_API", server.url)
+        server.objects.put("daemonsets", daemon_set)
+        with pytest.raises(HostError, match="proxies may remain"):
+            turn_off.run_turn_off([])
+        patched = server.objects.get("daemonsets", "weave-http", "kube-system")
+        status = patched["status"] | {"numberReady": 2, "observedGeneration": patched["metadata"]["generation"]}
+        server.objects.put("daemonsets", patched | {"status": status})
+        assert turn_off.run_turn_off([]) == 0
+        assert server.objects.get("daemonsets", "weave-http", "kube-system")["spec"] == patched["spec"]
