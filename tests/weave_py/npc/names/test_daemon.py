@@ -383,3 +383,14 @@ def test_flow_cache_hides_no_response_and_survives_learning() -> None:
                     return bool(read_cache()["Counts"]["hits"] >= hits + 15)
 
                 wait_until("another flow stays cached while addresses are learned", is_cached, 60)
+
+
+@pytest.mark.slow
+def test_learning_continues_after_a_saved_ruleset_is_loaded() -> None:
+    """The rules that queue are left out, since nft cannot load them into a kernel without nft_queue."""
+    with make_site() as made, run_node(*made) as node:
+        address = node.learn_address()
+        saved = "\n".join(line for line in nft(node.place, "list ruleset").split("\n") if f"{QUEUE} bypass" not in line)
+        run("ip", "netns", "exec", node.place.hosts["n1"], "nft", "-f", "-", stdin=f"flush ruleset\n{saved}")
+        wait_until("addresses are learned", lambda: node.reaches(node.learn_address()), _TIMEOUT_S)
+        assert node.reaches(address)
