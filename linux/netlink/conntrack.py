@@ -25,7 +25,7 @@ _CTA_STATUS, _CTA_TIMEOUT, _CTA_TCP_STATE = 3, 7, 1
 _TCP_STATES = dict(
     enumerate(("SYN_SENT", "SYN_RECV", "ESTABLISHED", "FIN_WAIT", "CLOSE_WAIT", "LAST_ACK", "TIME_WAIT", "CLOSE"), 1)
 )
-_BE_LIBERAL = 0x08
+_WINDOW_SCALE, _SACK_PERMITTED, _BE_LIBERAL = 0x01, 0x02, 0x08
 _CTA_STATUS_MASK, _IPS_SEEN_REPLY = 26, 0x02
 _CTA_PROTO_NUM, _CTA_PROTO_SRC_PORT, _CTA_PROTO_DST_PORT = 1, 2, 3
 # The attributes that hold the source and the destination address, by family.
@@ -50,6 +50,8 @@ class ConntrackEntry(NamedTuple):
     selector: bytes
     # The original tuple of the connection whose helper has announced this one.
     master: FiveTuple | None
+    # Whether TCP's tracking began in mid-stream, so that the first packet may have been the server's.
+    is_picked_up: bool = False
 
 
 class Conntrack(Session):
@@ -77,7 +79,8 @@ class Conntrack(Session):
                     selector += codec.attribute(kind, attributes[kind])
                 tuples = _parse_tuple(family, original), _parse_tuple(family, reply)
                 master = attributes.get(_CTA_TUPLE_MASTER)
-                yield ConntrackEntry(*tuples, selector, _parse_tuple(family, master) if master else None)
+                is_picked_up = _is_picked_up(attributes.get(_CTA_PROTOINFO, b""))
+                yield ConntrackEntry(*tuples, selector, _parse_tuple(family, master) if master else None, is_picked_up)
 
     def describe_entries(self) -> Iterator[str]:
         """Yield a line for each IP connection, with its state, timeout and both tuples."""
@@ -129,6 +132,13 @@ def delete_udp_entries(port: int) -> int:
             if (entry.original.protocol, entry.original.destination_port) == (socket.IPPROTO_UDP, port):
                 deleted += conntrack.delete_entry(entry)
     return deleted
+
+
+def _is_picked_up(protocol_state: bytes) -> bool:
+    """Without a SYN, the kernel knows no window scale, assumes SACK, and checks no window (`tcp_new`)."""
+    tcp = codec.parse_attributes(protocol_state).get(_CTA_PROTOINFO_TCP, b"")
+    flags = codec.parse_attributes(tcp).get(_CTA_TCP_FLAGS[0], b"\0")[0]
+    return flags & (_WINDOW_SCALE | _SACK_PERMITTED | _BE_LIBERAL) == _SACK_PERMITTED | _BE_LIBERAL
 
 
 def _format_entry(family: int, attributes: Mapping[int, bytes]) -> str:

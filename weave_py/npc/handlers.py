@@ -22,6 +22,7 @@ from weave_py.npc.extension import Extension
 from weave_py.npc.flows.requests import FLOW_TOPICS, FlowRequests
 from weave_py.npc.kernel import bridge, flows
 from weave_py.npc.kernel.drops import DroppedConnection
+from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.objects import Pod, pack_address
 from weave_py.npc.model.policy import NamePeer, Policy
 from weave_py.npc.model.traffic import Direction
@@ -29,6 +30,7 @@ from weave_py.npc.model.verdict import PolicyConnection, PolicyExemption, Side, 
 from weave_py.npc.names.service import EgressNames
 from weave_py.npc.node import NodeMonitor
 from weave_py.npc.publication import AddressPublisher
+from weave_py.npc.review import orient_flow
 from weave_py.npc.server import Answer, Request, RequestError
 from weave_py.npc.service_lookup import describe_service
 from weave_py.npc.timing import TIMING
@@ -240,7 +242,7 @@ class RequestHandlers:
             document["programmed"] = await self._describe_loaded_rules(connection, explanation.verdict)
             drops = self._node.drops.between(connection.source, connection.destination)
             document["drops"] = [str(drop) for drop in drops[-3:]]
-            document["flows"] = await asyncio.to_thread(_describe_flows, connection)
+            document["flows"] = await _describe_flows(self._controller.model, connection)
             for extension in self.extensions:
                 extension.extend_explanation(request, query, document)
             document["text"] = format_lines(document)
@@ -375,14 +377,15 @@ def _compute_percentiles(seconds: Collection[float]) -> dict[str, float]:
     return {"median": ordered[len(ordered) // 2], "p99": ordered[len(ordered) * 99 // 100]} if ordered else {}
 
 
-def _describe_flows(connection: PolicyConnection) -> list[str]:
-    """Describe the packets between two ends that meet no rule: those of established and ended connections. Blocks."""
+async def _describe_flows(model: Model, connection: PolicyConnection) -> list[str]:
+    """Describe the packets between two ends that meet no rule: those of established and ended connections."""
     ends = (connection.source, connection.destination)
     way = " -> ".join(str(ip_address(end)) for end in ends)
-    ended = flows.list_ended()
-    tracked = [one for one in flows.list_tracked_flows(ends) if one.connection not in ended]
+    ended, entries = await asyncio.to_thread(lambda: (flows.list_ended(), flows.list_tracked_flows(ends)))
+    oriented = (orient_flow(model, one) for one in entries)
+    tracked = [one for one in oriented if one.connection not in ended]
     # A packet that only the other node drops has an entry here too.
-    unanswered = flows.list_unanswered(ends) if tracked else ()
+    unanswered = await asyncio.to_thread(flows.list_unanswered, ends) if tracked else ()
     established = [
         f"{way}, protocol {one.flow.protocol}, port {one.flow.port}, "
         + ("has had no reply" if one.entry.original in unanswered else "is established and passes this node")

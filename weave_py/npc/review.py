@@ -146,6 +146,7 @@ class ConnectionReview:
                 flows.list_ended(),
             )
         )
+        tracked = [orient_flow(self._rules.model, one) async for one in iterate_in_slices(tracked, _REVIEW_SLICE_S)]
         # In this order, every address that a listed connection was allowed by name is known.
         await self._rules.refresh_learned()
         earlier = await self._sweep_ended(self._ended.keys() | in_kernel)
@@ -324,6 +325,23 @@ class ConnectionReview:
         return judge(model, connection, multicast=options.multicast, closed=options.closed, ends=ends)
 
 
+def orient_flow(model: Model, tracked: flows.TrackedFlow) -> flows.TrackedFlow:
+    """Reverse a TCP connection that conntrack has picked up from its server's side, as after a flush.
+
+    Ranges of ports alone do not show that: a client may have the port 20000, and its server 50051.
+    """
+    if not tracked.may_be_reversed:
+        return tracked
+    flow, port = tracked.connection
+    is_reply = flow.port in _EPHEMERAL_PORTS and not _is_server_port(model, flow.destination, flow.port)
+    return tracked.reverse() if is_reply and _is_server_port(model, flow.source, port) else tracked
+
+
+def _is_server_port(model: Model, address: bytes, port: int) -> bool:
+    pod = model.owner(address)
+    return port < _FIRST_UNPRIVILEGED_PORT or (pod is not None and port in (*pod.tcp_ports, *pod.probed_ports))
+
+
 def _covers_ephemeral_ports(ports: PortRange) -> bool:
     """Such a range, as in a rule for all of UDP, names no server's port."""
     return ports.first <= _EPHEMERAL_PORTS[0] and ports.last >= _EPHEMERAL_PORTS[-1]
@@ -332,4 +350,5 @@ def _covers_ephemeral_ports(ports: PortRange) -> bool:
 async def _list_entries(connections: Collection[flows.FlowConnection]) -> list[flows.TrackedFlow]:
     clients = {one.flow.source for one in connections}
     tracked = await asyncio.to_thread(flows.list_tracked_flows, clients) if clients else []
+    tracked += [one.reverse() for one in tracked if one.may_be_reversed]
     return [one for one in tracked if one.connection in connections]

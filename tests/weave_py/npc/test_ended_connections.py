@@ -42,14 +42,16 @@ def scene() -> Iterator[Scene]:
         yield Scene(place, resolver, stack)
 
 
-def connect_tcp(scene: Scene, address: str, service: str = "") -> tuple[socket.socket, socket.socket]:
+def connect_tcp(
+    scene: Scene, address: str, service: str = "", port: int = resolvers.PORT
+) -> tuple[socket.socket, socket.socket]:
     listener, client = (
         scene.clients.enter_context(socket_in(scene.place.pods[pod], socket.SOCK_STREAM)) for pod in (address, FRONT)
     )
-    listener.bind((address, resolvers.PORT))
+    listener.bind((address, port))
     listener.listen()
     client.settimeout(_TIMEOUT_S)
-    client.connect((service or address, resolvers.PORT))
+    client.connect((service or address, port))
     return client, scene.clients.enter_context(listener.accept()[0])
 
 
@@ -319,3 +321,26 @@ def test_client_reopens_a_connection_that_the_rules_allow_without_a_review(scene
     scene.daemons[0].start()
     for connection in connections:
         connection.await_end()
+
+
+def test_tcp_connection_that_is_picked_up_from_its_server_keeps_its_direction(scene: Scene) -> None:
+    db = scene.api.objects.get("pods", "db", "shop")
+    db["spec"]["containers"] = [{"name": "db", "ports": [{"containerPort": 6379}]}]
+    scene.api.objects.put("pods", db)
+    scene.change(Rules(egress=_TO_PODS))
+    pairs = [connect_tcp(scene, CART), connect_tcp(scene, DB, port=6379)]
+
+    def list_entries() -> list[flows.TrackedFlow]:
+        return flows.list_tracked_flows([socket.inet_aton(FRONT)])
+
+    for node in scene.place.hosts:
+        assert not any(one.may_be_reversed for one in scene.place.on_host(node, list_entries))
+        scene.place.on_host(node, lambda: flows.delete_entries(list_entries()))
+    assert all(passes(server, client, _TIMEOUT_S) for client, server in pairs)
+    from_client = Rules([{"from": [{"ipBlock": {"cidr": f"{FRONT}/32"}}]}], _TO_PODS)
+    scene.change(from_client)
+    assert all(passes(server, client, _TIMEOUT_S) and passes(client, server, _TIMEOUT_S) for client, server in pairs)
+    scene.change(Rules([{"from": [{"ipBlock": {"cidr": f"{pod}/32"}} for pod in (CART, DB)]}], _TO_PODS))
+    assert not any(passes(server, client, 0.1) or passes(client, server, 0.1) for client, server in pairs)
+    scene.change(from_client)
+    assert all(passes(client, server, _TIMEOUT_S) for client, server in pairs)

@@ -112,10 +112,23 @@ class TrackedFlow:
     flow: Flow
     entry: ConntrackEntry
     masters: tuple[Flow, ...] = ()
+    # Whether the entry has the server for its client.
+    is_reversed: bool = False
 
     @property
     def connection(self) -> FlowConnection:
-        return FlowConnection(self.flow, _orient_tuples(self.entry)[0].source_port)
+        client = self.entry.reply if self.is_reversed else _orient_tuples(self.entry)[0]
+        return FlowConnection(self.flow, client.source_port)
+
+    @property
+    def may_be_reversed(self) -> bool:
+        """Whether the server may have sent the first tracked segment. No connection with NAT survives that."""
+        entry = self.entry
+        has_nat = (entry.original.source, entry.original.destination) != (entry.reply.destination, entry.reply.source)
+        return entry.is_picked_up and not has_nat and not self.masters
+
+    def reverse(self) -> "TrackedFlow":
+        return replace(self, flow=self.connection.reverse().flow, is_reversed=not self.is_reversed)
 
     @property
     def is_redirected(self) -> bool:

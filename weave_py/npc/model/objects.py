@@ -80,6 +80,8 @@ class Pod:
     is_static: bool = False
     is_terminating: bool = False
     lacks_sandbox: bool = False
+    # All that its containers declare, with or without a name.
+    tcp_ports: tuple[int, ...] = ()
 
     @property
     def namespace(self) -> str:
@@ -202,6 +204,7 @@ def parse_pod(document: Document) -> Pod:
         host_network=bool(spec.get("hostNetwork")),
         finished=status.get("phase") in _FINISHED_PHASES,
         ports=tuple(_parse_named_ports(spec)),
+        tcp_ports=tuple(port["containerPort"] for protocol, port in _list_ports(spec) if protocol is Protocol.TCP),
         host_ports=tuple(_parse_host_ports(spec)),
         probes=tuple(_parse_probes(spec, status)),
         is_terminating=bool(metadata.get("deletionTimestamp")),
