@@ -331,9 +331,10 @@ class LocalContainers(Component):
             # A container that registered a name during this scan may be newer than the scan.
             for ident in gone - dns.watched:
                 dns.container_died(ident)
+            in_use = _format_addresses(live)
             if ipam is None:
-                self._remove_former_names(dns, attached, _format_addresses(live))
-            dns.reconcile(containers, _format_addresses(live))
+                self._remove_previous_names(dns, attached, in_use)
+            dns.reconcile(containers, in_use)
         self._attached = containers
 
     def _scan_ports(self) -> tuple[list[AttachedContainer], bool]:
@@ -388,7 +389,9 @@ class LocalContainers(Component):
         valid = await asyncio.to_thread(list_identifiers, self._proc) if renamed else {}
         return {ident: found for ident, found in renamed.items() if ident in valid.get(found.namespace, ())}
 
-    def _remove_former_names(self, dns: "NameService", attached: Sequence[AttachedContainer], in_use: Set[str]) -> None:
+    def _remove_previous_names(
+        self, dns: "NameService", attached: Sequence[AttachedContainer], in_use: Set[str]
+    ) -> None:
         """Remove the records of interfaces that were replaced since the last scan. Without IPAM, no lease does that."""
         interfaces = {(found.port, found.mac) for found in attached}
         for ident, previous in self._attached.items():

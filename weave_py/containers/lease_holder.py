@@ -12,7 +12,6 @@ A lease covers an IP address with any prefix, and the IPv6 address that is deriv
 
 import contextlib
 from collections.abc import Callable, Collection, Iterator, Sequence
-from functools import cached_property
 from ipaddress import ip_interface
 from typing import NamedTuple
 
@@ -57,11 +56,14 @@ class LeaseHolder:
     def __init__(self, ident: str, list_uses: Callable[[], list[Use]]) -> None:
         self.ident = ident
         self._list_uses = list_uses
+        self._families: Families | None = None
 
-    @cached_property
+    @property
     def families(self) -> Families:
-        """Fetched on first use, since the IPv6 prefix may be unknown until the first lease has created the ring."""
-        return fetch_families()
+        """Fetched until they are complete: the IPv6 prefix may be unknown until a lease has created the ring."""
+        if self._families is None or (self._families.prefix is None and 6 in self._families.order):
+            self._families = fetch_families()
+        return self._families
 
     def list_leases(self) -> list[str]:
         return fetch_leases().get(self.ident, [])
@@ -125,8 +127,7 @@ class LeaseHolder:
         if not any(use.interface == INTERFACE and not use.borrower for use in self._list_uses()):
             requested = {str(request.address.ip) for request in requests if request.address is not None}
             leftovers += [ip for ip in fetch_named_addresses(self.ident) if ip not in requested]
-        # Another object, since ours must not cache the families before there is a ring.
-        LeaseHolder(self.ident, self._list_uses).release(leftovers)
+        self.release(leftovers)
 
     def _choose_prefix(self, lease: str, subnet: str, uses: Sequence[Use]) -> str:
         """A lease keeps its first prefix, but a request for an overlapping subnet adds the address with its own."""
