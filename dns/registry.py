@@ -5,7 +5,7 @@ IPv4 names use Weave Net's channel `nameserver`, IPv6 names a channel of our own
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from functools import partial
 from ipaddress import IPv4Address, IPv6Address, ip_address
 
@@ -58,6 +58,10 @@ class NameRegistry:
         self._unserved: set[Row] = set()
         # The containers whose names must be removed when they end. The container scan takes them from here.
         self.watched: set[str] = set()
+        # The scan sets these: the current identifier for each previous one of a container, and a call that must
+        # precede a client's registration, and removes the names of an ended container with the same identifier.
+        self.renamed: dict[str, str] = {}
+        self.verify_owner: Callable[[str], Awaitable[None]] | None = None
         self._purge_timer: asyncio.TimerHandle | None = None
 
     def attach(self, open_channel: Callable[[str, Gossiper], Gossip]) -> None:

@@ -195,3 +195,43 @@ def test_hide_on_an_ipv6_only_host_removes_earlier_a_records() -> None:
         router.add_name("host.weave.local", "weave:expose", "10.32.0.1")
         router.weave("hide")
         assert hostnames(router) == []
+
+
+def test_commands_find_what_a_namespace_got_before_its_name(unnamed_namespace: str) -> None:
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        router = testbed.start(1, [], *FLAGS)
+        addresses = router.weave("attach", "net:10.33.0.0/24", unnamed_namespace)
+        router.weave("dns-add", unnamed_namespace, "-h", "web.weave.local")
+        name = f"{testbed.underlay.prefix}-c1"
+        run("nsenter", f"--net={unnamed_namespace}", "sh", "-c", f"ip netns attach {name} $$")
+        router.weave("dns-remove", name)
+        assert (hostnames(router), router.weave("detach", "net:10.33.0.0/24", name)) == ([], addresses)
+
+
+@pytest.mark.slow
+def test_running_namespace_keeps_its_records_when_its_name_is_deleted(unnamed_namespace: str) -> None:
+    with cluster(dns=True) as testbed:
+        router = testbed.start(1, [], *FLAGS[2:])
+        name = f"{testbed.underlay.prefix}-c1"
+        run("nsenter", f"--net={unnamed_namespace}", "sh", "-c", f"ip netns attach {name} $$")
+        router.weave("attach", "10.32.0.1/12", name)
+        router.weave("dns-add", name, "-h", "kept.weave.local")
+        # A start scans at once.
+        router.stop()
+        router = testbed.start(1, [], *FLAGS[2:])
+        run("ip", "netns", "del", name)
+        await_scan(router)
+        assert hostnames(router) == ["kept"]
+        router.weave("dns-remove", unnamed_namespace)
+        assert hostnames(router) == []
+
+
+def test_restart_keeps_the_name_of_an_unattached_container_unless_it_was_detached() -> None:
+    with cluster(dns=True) as testbed:
+        router = testbed.start(1, [], *FLAGS[2:])
+        detached, running = testbed.attach(1, "10.32.0.1/12").namespace, testbed.underlay.container(2)
+        router.weave("dns-add", detached, "-h", "detached.weave.local")
+        router.weave("dns-add", "192.0.2.1", running, "-h", "running.weave.local")
+        router.stop()
+        run("ip", "-n", detached, "link", "del", "ethwe")
+        assert hostnames(testbed.start(1, [], *FLAGS[2:])) == ["running"]

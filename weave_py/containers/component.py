@@ -27,7 +27,8 @@ from linux.errors import HostError
 from weave_py.bridge.ports import discovery
 from weave_py.bridge.ports.discovery import EXPOSED, AttachedContainer, list_identifiers, list_undiscovered_ports
 from weave_py.bridge.ports.docker_port import DockerPort
-from weave_py.bridge.ports.pod_port import FIRST_INTERFACE, PodPort, derive_weave_net_port_name, extract_container_id
+from weave_py.bridge.ports.pod_port import FIRST_INTERFACE, PodPort, derive_weave_net_port_name
+from weave_py.containers.name_owners import NameOwners
 from weave_py.containers.problems import ADDRESSES_UNSTORED
 from weave_py.containers.stale_state import (
     RUNTIME_ID,
@@ -53,8 +54,6 @@ if TYPE_CHECKING:
 
 _Leases = Sequence[tuple[str, Address]]
 _Claim = tuple[str, Cidr, bool]
-# An interface for each identifier whose DNS records stay.
-_NameOwners = dict[str, AttachedContainer]
 # A container can give itself any number of addresses, and each claim may split a range of the ring.
 _MAX_ADOPTED_PER_INTERFACE = 16
 # A claim that the owner of the address has refused is repeated after this many scans.
@@ -94,9 +93,7 @@ class LocalContainers(Component):
         self._dns = dns
         self._log = log
         self._unstored = Problem(ADDRESSES_UNSTORED, log, "adopted", threshold=3)
-        # The containers on the bridge at the last scan, and other containers whose records must end with them.
-        self._attached: _NameOwners = {}
-        self._watched: set[str] = set()
+        self._names = None if dns is None else NameOwners(dns, proc, store)
         # On a node, the pods at the last scan. Only DEL ends their leases.
         self._pods: set[str] = set()
         # The holders of adopted addresses, here and in the store, and those addresses that the last scan missed.
@@ -140,6 +137,12 @@ class LocalContainers(Component):
 
     async def stop(self) -> None:
         await self._store_cni_holders()
+        if self._names is not None and self._names.has_new_owners:
+            try:
+                attached = await asyncio.to_thread(discovery.scan_bridge, self._bridge, self._proc)
+                await self._names.store_new_owners(attached)
+            except (HostError, OSError) as error:
+                self._log.warning("%s; the next start removes the new names of unattached containers", error)
 
     def watch_cni_port(self, ident: str) -> None:
         """Record that a lease has got its port, which may be gone before the next scan."""
@@ -169,7 +172,6 @@ class LocalContainers(Component):
         except HostError as error:
             self._log.error("%s; the addresses of containers on this host are not claimed", error)
             return
-        self._attached = _index_name_owners(attached)
         for ident, address in stale_leases:
             self._log.warning("%s no longer holds %s: the stored state is older than the bridge", ident, address)
         if ipam is not None:
@@ -179,9 +181,8 @@ class LocalContainers(Component):
         if dns is not None:
             for hostname, container, text in stale_records:
                 dns.delete(hostname=hostname, container=container, address=text)
-            if complete:
-                live = _index_addresses((found.ident, found.cidrs) for found in attached)
-                dns.reconcile(self._attached, _format_addresses(live))
+        if self._names is not None:
+            await self._names.load(attached, _format_attached(attached), is_complete=complete)
 
     def _find_holders(
         self, attached: Sequence[AttachedContainer], owned: Mapping[str, Lease], universe: Subnet
@@ -308,10 +309,8 @@ class LocalContainers(Component):
 
     async def _scan_containers(self) -> None:
         """Free the addresses and remove the records of containers that are gone, and adapt ports to nested bridges."""
-        dns = self._dns
-        if dns is not None:
-            self._watched |= dns.watched
-            dns.watched.clear()
+        if self._names is not None:
+            self._names.begin_scan()
         ipam = None if self._ipam is None else self._ipam.service
         leased = set() if ipam is None else _list_leased(ipam)
         endpoints = [] if ipam is None else await asyncio.to_thread(discovery.list_endpoints)
@@ -319,23 +318,13 @@ class LocalContainers(Component):
             # A pod that has just been added may get its DEL during the scan. Nothing would end a second lease.
             leased |= _list_leased(ipam)
         attached, is_complete = await asyncio.to_thread(self._scan_ports)
-        live = _index_addresses((container.ident, container.cidrs) for container in attached)
         if ipam is not None:
             self._reconcile_leases(ipam, attached, endpoints, leased, is_complete=is_complete)
-        if not is_complete:
-            return
-        containers = _index_name_owners(attached)
-        if dns is not None:
-            containers |= await self._find_renamed(containers)
-            gone = (self._attached.keys() - containers) | await self._find_ended(dns, live)
-            # A container that registered a name during this scan may be newer than the scan.
-            for ident in gone - dns.watched:
-                dns.container_died(ident)
-            in_use = _format_addresses(live)
+        if is_complete and self._names is not None:
+            in_use = _format_attached(attached)
             if ipam is None:
-                self._remove_previous_names(dns, attached, in_use)
-            dns.reconcile(containers, in_use)
-        self._attached = containers
+                self._names.remove_previous_names(attached, in_use)
+            await self._names.apply_scan(attached, in_use, _list_active_holders(ipam, in_use) if ipam else set())
 
     def _scan_ports(self) -> tuple[list[AttachedContainer], bool]:
         """Return the containers on the bridge, and whether they are all. Blocks."""
@@ -375,48 +364,9 @@ class LocalContainers(Component):
         addresses = map(ip_interface, container.cidrs)
         return tuple(str(cidr) for cidr in addresses if cidr.version == 4 or not self._is_own_address(cidr.ip))
 
-    async def _find_renamed(self, current: _NameOwners) -> _NameOwners:
-        """Return the identifiers of the last scan that still apply, although this scan prefers others.
 
-        That happens when a namespace gets a name, or a container joins it.
-        """
-        interfaces = {(found.port, found.mac): found for found in current.values()}
-        renamed = {
-            ident: found
-            for ident, previous in self._attached.items()
-            if ident not in current and (found := interfaces.get((previous.port, previous.mac)))
-        }
-        valid = await asyncio.to_thread(list_identifiers, self._proc) if renamed else {}
-        return {ident: found for ident, found in renamed.items() if ident in valid.get(found.namespace, ())}
-
-    def _remove_previous_names(
-        self, dns: "NameService", attached: Sequence[AttachedContainer], in_use: Set[str]
-    ) -> None:
-        """Remove the records of interfaces that were replaced since the last scan. Without IPAM, no lease does that."""
-        interfaces = {(found.port, found.mac) for found in attached}
-        for ident, previous in self._attached.items():
-            if (previous.port, previous.mac) not in interfaces and ident not in dns.watched:
-                for address in {cidr.partition("/")[0] for cidr in previous.cidrs} - in_use:
-                    dns.delete(container=ident, address=address)
-
-    async def _find_ended(self, dns: "NameService", live: Mapping[str, list[Address]]) -> set[str]:
-        """Return the watched containers that no longer exist. One that is not on the bridge may still run."""
-        self._watched -= live.keys()
-        if self._watched:
-            self._watched &= {container for _, container, _ in dns.own_names()}
-        if not self._watched:
-            return set()
-        existing = set().union(*(await asyncio.to_thread(list_identifiers, self._proc)).values())
-        # A holder whose address is in use exists, even under an identifier that no scan returns.
-        in_use, owned = _format_addresses(live), {} if self._ipam is None else self._ipam.service.owned()
-        existing.update(ident for ident, lease in owned.items() if any(str(c.addr) in in_use for c in lease.cidrs))
-        return self._watched - existing
-
-
-def _index_name_owners(attached: Iterable[AttachedContainer]) -> _NameOwners:
-    """Return the identifiers whose DNS records stay. A container's records cover its further interfaces too."""
-    containers = (found for found in attached if found.ident != EXPOSED)
-    return {ident: found for found in containers for ident in (found.ident, extract_container_id(found.ident))}
+def _list_active_holders(ipam: "Ipam", in_use: Set[str]) -> set[str]:
+    return {ident for ident, lease in ipam.owned().items() if any(str(cidr.addr) in in_use for cidr in lease.cidrs)}
 
 
 def _list_leased(ipam: "Ipam") -> set[Address]:
@@ -467,3 +417,7 @@ def _index_addresses(interfaces: Iterable[tuple[str, Sequence[str]]]) -> dict[st
 
 def _format_addresses(live: Mapping[str, list[Address]]) -> set[str]:
     return {str(address) for addresses in live.values() for address in addresses}
+
+
+def _format_attached(attached: Iterable[AttachedContainer]) -> set[str]:
+    return _format_addresses(_index_addresses((found.ident, found.cidrs) for found in attached))

@@ -75,7 +75,7 @@ class LeaseHolder:
             if request.address is not None:
                 cidrs.append(str(request.address))
             else:
-                leases = self.find_uses(look_up_leases(self.ident, request.subnet))
+                leases = self.find_uses(look_up_leases(self.ident, request.subnet) or self._look_up_previous(request))
                 cidrs += (self._choose_prefix(lease, request.subnet, uses) for lease, uses in leases.items())
         return list(dict.fromkeys(cidrs))
 
@@ -128,6 +128,14 @@ class LeaseHolder:
             requested = {str(request.address.ip) for request in requests if request.address is not None}
             leftovers += [ip for ip in fetch_named_addresses(self.ident) if ip not in requested]
         self.release(leftovers)
+
+    def _look_up_previous(self, request: AddressRequest) -> list[str]:
+        """Return the interface's leases under other identifiers: a namespace's name may change after the attach."""
+        uses = [use for use in self._list_uses() if use.interface == INTERFACE and not use.borrower]
+        present = {self._derive_lease_ip(use.cidr) for use in uses}
+        holders = (ident for ident, cidrs in fetch_leases().items() if present.intersection(map(_strip_prefix, cidrs)))
+        leases = (cidr for ident in holders for cidr in look_up_leases(ident, request.subnet))
+        return [cidr for cidr in leases if _strip_prefix(cidr) in present]
 
     def _choose_prefix(self, lease: str, subnet: str, uses: Sequence[Use]) -> str:
         """A lease keeps its first prefix, but a request for an overlapping subnet adds the address with its own."""

@@ -85,16 +85,19 @@ def remove_records(*operands: str, fqdn: str = "") -> int:
     if not target:
         delete_names(_EXTERNAL_ID, addresses, **query)
         return 0
+    from weave_py.bridge.ports.discovery import list_target_identifiers
+
     try:
-        container_id = identify_container(target)
+        idents = run_as_root(lambda: list_target_identifiers(target))
     except CliError:
         # The container has exited. Its records are registered under the given ID.
-        container_id = target
-    if addresses:
-        delete_names(container_id, addresses, **query)
-    else:
-        with contextlib.suppress(NotServedError):
-            call_router("DELETE", build_path("name", container_id, **query))
+        idents = [target]
+    for ident in idents:
+        if addresses:
+            delete_names(ident, addresses, **query)
+        else:
+            with contextlib.suppress(NotServedError):
+                call_router("DELETE", build_path("name", ident, **query))
     return 0
 
 

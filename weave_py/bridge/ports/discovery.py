@@ -40,6 +40,8 @@ _PODMAN_PARENT = "/libpod_parent/"
 _GENERATED_NAME = re.compile(r"cni-[0-9a-f-]{36}|[0-9a-f]{12,64}")
 # The index of `starttime`, the 22nd field of /proc/PID/stat, counted from the field after the command's name.
 _START_TIME = 19
+_SO_NETNS_COOKIE = 71
+_BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
 class AttachedContainer(NamedTuple):
@@ -209,6 +211,13 @@ def identify_target(target: str) -> str:
     return _identify_container(_find_namespace(target), "/proc")
 
 
+def list_target_identifiers(target: str) -> list[str]:
+    """Return a container's identifier, then those that its namespace may have had before. Raises HostError."""
+    namespace = _find_namespace(target)
+    idents = _identify_container(namespace, "/proc"), namespace.name, f"{INODE_PREFIX}{namespace.inode}"
+    return list(dict.fromkeys(filter(None, idents)))
+
+
 def list_identifiers(proc: str = "/proc") -> dict[str, set[str]]:
     """Return all that `identify_target` may have returned for each network namespace, including ours, by its path.
 
@@ -218,7 +227,29 @@ def list_identifiers(proc: str = "/proc") -> dict[str, set[str]]:
     for namespace in _list_namespaces(proc):
         container_ids = (ident for pid in namespace.pids for ident in _CGROUP_ID.findall(_read_cgroups(pid, proc)))
         by_path[namespace.path] = {namespace.name, f"{INODE_PREFIX}{namespace.inode}", *container_ids} - {""}
+    for namespace in _list_mounted_namespaces():
+        by_path.setdefault(namespace.path, {f"{INODE_PREFIX}{namespace.inode}"})
     return by_path
+
+
+def read_cookies(idents: Collection[str], proc: str = "/proc") -> dict[str, str]:
+    """Return the cookie of each existing container's network namespace; empty if that cannot be entered."""
+    cookies = {}
+    for path, identifiers in list_identifiers(proc).items():
+        for ident in identifiers.intersection(idents):
+            try:
+                cookies[ident] = netns.run_in_namespace(path, _read_own_cookie)
+            except (HostError, OSError):
+                cookies.setdefault(ident, "")
+    return cookies
+
+
+def _read_own_cookie() -> str:
+    """Return a text that no other namespace ever has. Before Linux 5.14, a later one with the same inode does."""
+    number = ""
+    with socket.socket(socket.AF_UNIX) as sock, contextlib.suppress(OSError):
+        number = sock.getsockopt(socket.SOL_SOCKET, _SO_NETNS_COOKIE, 8).hex()
+    return f"{_BOOT_ID.read_text().strip()} {_read_inode('/proc/thread-self/ns/net')} {number}"
 
 
 def list_pids(target: str) -> list[int]:

@@ -1,0 +1,159 @@
+"""Ends the DNS records of this host's containers with those containers.
+
+A record names its container by an identifier, which may change, and which a later container may get. So an attached
+container is recognised by its interface, and any other by the cookie of its network namespace. The cookie also tells
+namespaces with the same inode apart, which Linux reuses at once.
+"""
+
+import asyncio
+import contextlib
+import json
+from collections.abc import Iterable, Sequence, Set
+from typing import TYPE_CHECKING
+
+from weave_py.bridge.ports.discovery import INODE_PREFIX, AttachedContainer, list_identifiers, read_cookies
+from weave_py.bridge.ports.owners import EXPOSED, is_container_id
+from weave_py.bridge.ports.pod_port import extract_container_id
+from weave_py.store.store import Store, StoreError
+
+if TYPE_CHECKING:
+    from dns.service import NameService
+
+_UNATTACHED_KEY = "unattached containers"
+# An interface for each identifier whose DNS records stay.
+_Interfaces = dict[str, AttachedContainer]
+
+
+class NameOwners:
+    """The containers that have records. `in_use` is always the addresses on the bridge, as text."""
+
+    def __init__(self, dns: "NameService", proc: str, store: Store) -> None:
+        self._dns = dns
+        self._proc = proc
+        self._store = store
+        # The containers on the bridge at the last scan, and other containers whose records must end with them.
+        self._attached: _Interfaces = {}
+        self._watched: set[str] = set()
+        # The cookies of the latter as they are stored, and those of the owners that an inode identifies.
+        self._stored: dict[str, str] = {}
+        self._inode_cookies: dict[str, str] = {}
+        self._inode_lock = asyncio.Lock()
+        dns.renamed = {}
+        dns.verify_owner = self._verify_owner
+
+    async def load(self, attached: Sequence[AttachedContainer], in_use: Set[str], *, is_complete: bool) -> None:
+        """Remove the stored records of containers that have ended while no router ran. Raises StoreError."""
+        self._attached = _index_interfaces(attached)
+        self._stored = json.loads(self._store.flag(_UNATTACHED_KEY) or "{}")
+        inodes = {ident for ident in self._list_owners() if ident.startswith(INODE_PREFIX)}
+        cookies = await self._read_cookies(inodes | self._stored.keys())
+        self._inode_cookies = {ident: cookies[ident] for ident in inodes & cookies.keys()}
+        self._watched = {ident for ident, cookie in self._stored.items() if cookies.get(ident) == cookie}
+        if is_complete:
+            self._dns.reconcile(self._attached.keys() | self._watched, in_use)
+
+    def begin_scan(self) -> None:
+        """A container that registers a name from now on may be newer than the scan, and is judged by the next one."""
+        self._watched |= self._dns.watched
+        self._dns.watched.clear()
+
+    async def apply_scan(self, attached: Sequence[AttachedContainer], in_use: Set[str], holders: Set[str]) -> None:
+        """Remove the records of the containers that a complete scan has missed.
+
+        `holders` have a lease that is in use, so they exist, even under an identifier that no scan returns.
+        """
+        dns, containers = self._dns, _index_interfaces(attached)
+        renamed = await self._find_renamed(containers)
+        # A deleted name may have passed to another namespace, which must not inherit its records.
+        for ident in dns.renamed.keys() & containers.keys() & self._attached.keys():
+            current = _list_addresses(found for found in attached if found.ident == ident)
+            for address in _list_addresses([self._attached[ident]]) - current:
+                dns.delete(container=ident, address=address)
+        dns.renamed = {ident: found.ident for ident, found in renamed.items() if not is_container_id(ident)}
+        containers |= renamed
+        self._watched -= containers.keys()
+        if self._watched:
+            self._watched &= self._list_owners()
+        running = await self._read_cookies(self._watched)
+        gone = (self._attached.keys() - containers) | (self._watched - running.keys() - holders)
+        for ident in gone - dns.watched:
+            dns.container_died(ident)
+        dns.reconcile(containers.keys() | self._watched, in_use)
+        self._attached = containers
+        await self._check_inodes()
+        await self._store_unattached(running)
+
+    @property
+    def has_new_owners(self) -> bool:
+        """Whether a container that no scan has seen has registered a name."""
+        return bool((self._watched | self._dns.watched) - self._attached.keys() - self._stored.keys())
+
+    async def store_new_owners(self, attached: Sequence[AttachedContainer]) -> None:
+        """Store those of them that are not attached, since no further scan will."""
+        unattached = (self._watched | self._dns.watched) - _index_interfaces(attached).keys()
+        await self._store_unattached(await self._read_cookies(unattached))
+
+    def remove_previous_names(self, attached: Sequence[AttachedContainer], in_use: Set[str]) -> None:
+        """Remove the records of interfaces that were replaced since the last scan. Without IPAM, no lease does that."""
+        interfaces = {(found.port, found.mac) for found in attached}
+        for ident, previous in self._attached.items():
+            if (previous.port, previous.mac) not in interfaces and ident not in self._dns.watched:
+                for address in _list_addresses([previous]) - in_use:
+                    self._dns.delete(container=ident, address=address)
+
+    async def _find_renamed(self, current: _Interfaces) -> _Interfaces:
+        """Return the identifiers of the last scan whose interfaces now have others.
+
+        That happens when a namespace gets or loses a name, or a container joins it. A runtime's ID ends with its
+        processes, even if the namespace stays.
+        """
+        interfaces = {(found.port, found.mac): found for found in current.values()}
+        renamed = {
+            ident: found
+            for ident, previous in self._attached.items()
+            if ident not in current and (found := interfaces.get((previous.port, previous.mac)))
+        }
+        valid = await asyncio.to_thread(list_identifiers, self._proc) if renamed else {}
+        return {
+            ident: found
+            for ident, found in renamed.items()
+            if ident in valid.get(found.namespace, ()) or not (is_container_id(ident) or found.has_pod_alias)
+        }
+
+    async def _verify_owner(self, ident: str) -> None:
+        if ident.startswith(INODE_PREFIX):
+            await self._check_inodes(ident)
+
+    async def _check_inodes(self, *new: str) -> None:
+        """Remove the records of inodes that have passed to other namespaces. `new` ones are about to get records."""
+        async with self._inode_lock:
+            previous = self._inode_cookies
+            named = previous.keys() & self._list_owners() if previous else set()
+            self._inode_cookies = await self._read_cookies(named.union(new))
+            for ident, cookie in self._inode_cookies.items():
+                if cookie and previous.get(ident) not in (None, "", cookie):
+                    self._dns.container_died(ident)
+
+    async def _store_unattached(self, cookies: dict[str, str]) -> None:
+        """Without this, the next start could not tell these containers from those that were detached meanwhile."""
+        if cookies != self._stored:
+            # On a full disk the next scan tries again.
+            with contextlib.suppress(StoreError):
+                await asyncio.to_thread(self._store.set_flag, _UNATTACHED_KEY, json.dumps(cookies))
+                self._stored = cookies
+
+    async def _read_cookies(self, idents: Set[str]) -> dict[str, str]:
+        return await asyncio.to_thread(read_cookies, frozenset(idents), self._proc) if idents else {}
+
+    def _list_owners(self) -> set[str]:
+        return {ident for _, ident, _ in self._dns.own_names()}
+
+
+def _list_addresses(attached: Iterable[AttachedContainer]) -> set[str]:
+    return {cidr.partition("/")[0] for found in attached for cidr in found.cidrs}
+
+
+def _index_interfaces(attached: Iterable[AttachedContainer]) -> _Interfaces:
+    """A container's records cover its further interfaces too."""
+    containers = (found for found in attached if found.ident != EXPOSED)
+    return {ident: found for found in containers for ident in (found.ident, extract_container_id(found.ident))}
