@@ -36,10 +36,10 @@ class StateOrigin(Enum):
 class Evidence(NamedTuple):
     """What a start finds. `present`, `present6` and `marked` are addresses of the bridge.
 
-    `leases`: those of `weave:expose`, each with whether it was requested; None without IPAM. `reserved`: the addresses
-    that are known to be other programs'. `masqueraded` and `closed`: networks in the previous router's rules; the
-    former is None if those are gone. `serving_dns`: their DNS address, if its network is exposed, with whether it is
-    exposed itself. `forwarded`: the networks that Weave Net has exposed, with or without NAT.
+    `leases`: those of `weave:expose`, oldest first, each with whether it was requested; None without IPAM. `reserved`:
+    the addresses that are known to be other programs'. `masqueraded` and `closed`: networks in the previous router's
+    rules; the former is None if those are gone. `serving_dns`: their DNS address, if its network is exposed, with
+    whether it is exposed itself. `forwarded`: the networks that Weave Net has exposed, with or without NAT.
     """
 
     origin: StateOrigin
@@ -88,18 +88,20 @@ def _is_proven(address: IPv4Interface, records: HostRecords, found: Evidence) ->
     if address in found.marked or str(address) in found.serving_dns:
         return True
 
-    def is_leased(other: IPv4Interface) -> bool:
-        return (found.leases or {}).get(other.ip, False)
+    newest_first = [ip for ip, is_requested in (found.leases or {}).items() if is_requested][::-1]
+    seniority = {ip: rank for rank, ip in enumerate(newest_first, 1)}
 
-    def weigh_evidence(other: IPv4Interface) -> tuple[bool, bool]:
-        return other in (*records.list_restored(), *found.marked) or str(other) in found.serving_dns, is_leased(other)
+    def weigh_evidence(other: IPv4Interface) -> tuple[bool, int]:
+        is_certain = other in (*records.list_restored(), *found.marked) or str(other) in found.serving_dns
+        return is_certain, seniority.get(other.ip, 0)
 
-    # The rules of a network account for one address. Among equals that is the oldest, which Linux lists first.
+    # The rules of a network account for one address: that of the oldest lease, which `weave expose` returns. Without
+    # leases it is the oldest address, which Linux lists first.
     likeliest = max((other for other in found.present if other.network == address.network), key=weigh_evidence)
     if address != likeliest or address.network.num_addresses == 1:
         return False
     if found.masqueraded is None:
-        return is_leased(address)
+        return address.ip in seniority
     return str(address.network) in (*found.masqueraded, *found.closed, *found.forwarded)
 
 

@@ -142,3 +142,10 @@ def test_only_host_addresses_are_usable():
         assert describe_unusable(IPv4Interface(cidr))
     for cidr in ("10.40.0.0/12", "10.0.0.0/31", "10.0.0.0/32", "240.0.0.1/8"):
         assert not describe_unusable(IPv4Interface(cidr))
+
+
+@pytest.mark.parametrize("kernel", ["intact", "flushed"])
+def test_floating_address_that_is_first_on_the_bridge_loses_against_an_older_lease(kernel):
+    (stored, found), floating = build_start("weave-net", kernel, "nat"), IPv4Interface("10.32.0.99/12")
+    found = found._replace(present=[floating, OWN], leases={OWN.ip: True, floating.ip: True})
+    assert import_records(stored, found).list_presumed() == [floating]
