@@ -235,3 +235,19 @@ def test_floating_address_leaves_and_returns_after_a_rollback():
         wait_until("its lease ends", lambda: not is_leased(), 40)
         run_ip(namespace, f"address replace {floating} dev weave")
         wait_until("it is leased again", is_leased, 30)
+
+
+def test_founder_without_its_state_waits_for_the_ring_of_the_peers_that_dial_it():
+    with cluster(ipam=RANGE) as testbed:
+        founder = testbed.start(1, [])
+        founder.weave("expose")
+        other = testbed.start(2, [1])
+        other.claim("web", "10.32.0.2/12")
+        other.stop()
+        founder.stop()
+        for path in founder.directory.glob("weavedata.*"):
+            path.unlink()
+        other, founder = testbed.start(2, []), testbed.start(1, [])
+        assert not founder.report()["IPAM"]["Entries"]
+        other.request_ok("POST", f"/connect?peer={founder.host.address}")
+        assert founder.allocate("db") == "10.32.0.3/12"

@@ -14,6 +14,8 @@ from weave_py.ipam.paxos import ElectorId, ElectorState, Paxos
 
 # A peer that could create a ring alone waits this long, from its first tick, for the peers that it was given.
 _PEER_WAIT_S = 30.0
+# The same for peers that may dial it. They do so every 5 s at least, which is also the time until the first tick.
+_REDIAL_WAIT_S = 2.0
 
 
 class BootstrapStep(NamedTuple):
@@ -33,8 +35,10 @@ class Bootstrap:
         self.paxos = Paxos(me)
         self.seeds = init.seeds if self.elector else ()
         self._quorum = init.quorum
-        self._wait_until: float | None = None
-        self._wait_left_s = _PEER_WAIT_S
+        # Addresses are in use here without a ring, so this host may have had one, and peers that dial it.
+        self.expects_peers = False
+        self._first_tick: float | None = None
+        self._waited_s = 0.0
         self._was_alone = False
         self._mesh = mesh
         self._log = log
@@ -52,17 +56,18 @@ class Bootstrap:
 
     def tick(self, now: float) -> None:
         """Advance the wait for the given peers. `now` is a monotonic time in seconds."""
-        if self._wait_until is None:
-            self._wait_until = now + _PEER_WAIT_S
-        self._wait_left_s = max(0.0, self._wait_until - now)
+        if self._first_tick is None:
+            self._first_tick = now
+        self._waited_s = now - self._first_tick
 
     def remaining_wait(self) -> float:
         """Seconds left to wait for the given peers before creating a ring alone."""
-        return self._wait_left_s if self.waiting and self._is_alone() else 0.0
+        limit = _PEER_WAIT_S if self._mesh.target_count() else _REDIAL_WAIT_S
+        return max(0.0, limit - self._waited_s) if self.waiting and self._is_alone() else 0.0
 
     def _is_alone(self) -> bool:
-        """Whether our own vote is a quorum although we were given other peers."""
-        if not self.elector or self.paxos.quorum != 1 or not self._mesh.target_count():
+        """Whether our own vote is a quorum although we were given or expect other peers."""
+        if not self.elector or self.paxos.quorum != 1 or not (self._mesh.target_count() or self.expects_peers):
             return False
         return all(name == self.paxos.me.name for name in self._mesh.names())
 
@@ -81,7 +86,7 @@ class Bootstrap:
             self._was_alone = False
             return BootstrapStep(True)
         if self.elector:
-            if alone:
+            if alone and self._mesh.target_count():
                 self._log.warning("None of the given peers is reachable: creating an address ring without them")
             self.paxos.propose()
         return BootstrapStep(True, self._get_consensus())

@@ -320,6 +320,10 @@ class Ipam:
             self._allocator.ledger.release(ident, address)
         self.schedule_commit()
 
+    def expect_peers(self) -> None:
+        """Create no ring alone before the peers of an earlier one have had the time to connect."""
+        self._allocator.bootstrap.expects_peers = True
+
     def withdraw_claim(self, ident: str, address: Address) -> None:
         """Undo `claim_addresses_in_use` for one address."""
         self._allocator.withdraw_claim(ident, address)
