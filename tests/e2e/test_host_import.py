@@ -251,3 +251,17 @@ def test_founder_without_its_state_waits_for_the_ring_of_the_peers_that_dial_it(
         assert not founder.report()["IPAM"]["Entries"]
         other.request_ok("POST", f"/connect?peer={founder.host.address}")
         assert founder.allocate("db") == "10.32.0.3/12"
+
+
+def test_corrected_range_exposes_the_host_again():
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        router = testbed.start(1, [])
+        router.weave("expose", "10.32.0.7/12", "--without-masquerade", "-h", "gateway")
+        for universe, expected in (("10.64.0.0/16", set()), (RANGE, {"10.32.0.7/12"})):
+            router.stop()
+            testbed.ipam = universe
+            router = testbed.start(1, [])
+            assert addresses(router.host.namespace, "weave") == expected
+            router.await_ring()
+        assert router.report()["Exposure"]["Addresses"] == [{"Address": "10.32.0.7/12", "Masquerade": False}]
+        assert "gateway" in router.get("/status/dns")

@@ -39,6 +39,7 @@ from weave_py.daemon.startup import (
     import_host_addresses,
     open_store,
     record_start,
+    restore_range_addresses,
 )
 from weave_py.daemon.takeover import await_port
 from weave_py.features import load_hooks
@@ -85,6 +86,7 @@ def run_router(
         features = _prepare_features(settings, create_cluster)
         discard_reused_addresses(settings, store, log)
         discard_previous_range(settings, store, log)
+        restore_range_addresses(settings, store, log)
         host_records = import_host_addresses(settings, store, log)
         name = choose_peer_name(settings, store, log)
         host = datapath_setup.prepare_host_datapath(settings, name, tap, log, preloaded)

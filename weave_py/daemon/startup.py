@@ -10,9 +10,10 @@ the newline; an empty file is used as it is, and an unreadable one is an error.
 
 import contextlib
 import hashlib
+import json
 import logging
-from collections.abc import Sequence
-from ipaddress import IPv4Address, IPv4Interface, ip_interface
+from collections.abc import Callable, Sequence
+from ipaddress import IPv4Address, IPv4Interface, ip_address, ip_interface
 from pathlib import Path
 from typing import NamedTuple
 
@@ -28,7 +29,7 @@ from weave_py.bridge.host_addresses import select_derived
 from weave_py.bridge.host_import import Evidence, StateOrigin, import_records
 from weave_py.bridge.ports.discovery import EXPOSED
 from weave_py.config.settings import Settings
-from weave_py.ipam.inet6 import ring_cidrs
+from weave_py.ipam.inet6 import extract_ipv4, ring_cidrs
 from weave_py.store import last_start
 from weave_py.store.events import read_last_links
 from weave_py.store.host_records import HostRecords
@@ -37,6 +38,7 @@ from weave_py.store.store import Store, StoreError, default_prefix, read_peer_na
 _SALT = b"9oBJ0Jmip-"
 _LOCAL_BIT = 0x02
 _MULTICAST_BIT = 0x01
+_SET_ASIDE_KEY = "exposed in {}"
 
 
 class SystemIds(NamedTuple):
@@ -152,6 +154,7 @@ def discard_previous_range(settings: Settings, store: Store, log: logging.Logger
     if bounds == universe.range:
         return
     previous, dns_address = wire.format_bounds(bounds), store.dns_address()
+    _set_aside_host_addresses(store, previous, bounds.contains)
     copy = store.forget_addresses(previous.replace("/", "-"), bounds.contains)
     text = "Deleting persisted data for IPAM range %s; our range is %s; a copy of the state is %s"
     log.warning(text, previous, universe, copy)
@@ -165,6 +168,36 @@ def discard_previous_range(settings: Settings, store: Store, log: logging.Logger
     subnet = settings.ipalloc_default_subnet or universe
     if dns_address is not None and subnet.hosts.contains(int(ip := IPv4Interface(dns_address).ip)):
         store.set_dns_address(f"{ip}/{subnet.prefix_len}")
+
+
+def _set_aside_host_addresses(store: Store, universe: str, contains: Callable[[int], bool]) -> None:
+    """Store the host's exposed addresses and names in a range, whose change may be a mistake. Raises StoreError."""
+    exposed = [row for row in store.exposed() if contains(int(IPv4Interface(row.cidr).ip))]
+    ips = {IPv4Interface(row.cidr).ip for row in exposed}
+    names = [row for row in store.names() if row.container == EXPOSED and extract_ipv4(ip_address(row.address)) in ips]
+    if exposed:
+        store.set_flag(_SET_ASIDE_KEY.format(universe), json.dumps({"exposed": exposed, "names": names}))
+
+
+def restore_range_addresses(settings: Settings, store: Store, log: logging.Logger) -> None:
+    """Expose the addresses again that the host had when it last used this range. Raises StoreError.
+
+    Like any stored address, one is given up if a container or another host has got it meanwhile.
+    """
+    key = _SET_ASIDE_KEY.format(settings.ipalloc_range)
+    if (text := store.flag(key)) is None:
+        return
+    # With a ring, an earlier release has returned to the range, and the operator has decided since.
+    if store.ring() is None:
+        saved, records = json.loads(text), store.host_records()
+        for cidr, masquerade in saved["exposed"]:
+            log.info("Exposing %s again, as before the range was changed; 'weave hide' changes that", cidr)
+            records = records.expose(IPv4Interface(cidr), masquerade)
+        store.set_host_records(records)
+        for name in saved["names"]:
+            store.add_name(*name)
+        discard_reused_addresses(settings, store, log)
+    store.remove_flag(key)
 
 
 def discard_reused_addresses(settings: Settings, store: Store, log: logging.Logger) -> None:
