@@ -1,5 +1,8 @@
 """The host's addresses after a loss of the state, an upgrade, and a takeover of its ranges."""
 
+import os
+import re
+
 import pytest
 
 from lab.net import LabError, inside, run, run_ip
@@ -12,6 +15,7 @@ from tests.weave_py.bridge.views import addresses
 
 pytestmark = pytest.mark.slow
 
+KERNEL = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
 DELAY_RESTORATION = """
 import time
 from weave_py.bridge.exposure import Exposure
@@ -265,3 +269,17 @@ def test_corrected_range_exposes_the_host_again():
             router.await_ring()
         assert router.report()["Exposure"]["Addresses"] == [{"Address": "10.32.0.7/12", "Masquerade": False}]
         assert "gateway" in router.get("/status/dns")
+
+
+@pytest.mark.skipif(KERNEL < (6, 4), reason="needs Linux 6.4 to change the protocol of an address")
+def test_address_of_an_earlier_release_is_repaired_after_a_loss_of_the_state():
+    with cluster(ipam=RANGE) as testbed:
+        router = testbed.start(1, [], build=require_release(FAST_PATH_BUILD))
+        router.weave("expose", "10.32.0.7/12", "--without-masquerade")
+        router.stop()
+        testbed.start(1, []).stop()
+        for path in router.directory.glob("weavedata.*"):
+            path.unlink()
+        namespace = testbed.start(1, []).host.namespace
+        run_ip(namespace, "address del 10.32.0.7/12 dev weave")
+        wait_until("it is repaired", lambda: "10.32.0.7/12" in addresses(namespace, "weave"), 20)

@@ -290,6 +290,7 @@ class Exposure(Component):
         finally:
             for address in self.records.list_restored():
                 host_expose.add_address(self.bridge, address)
+        host_expose.mark_addresses(self.bridge, exposed.keys() - self.records.inherited.keys())
 
     # --- changes ---
 

@@ -7,7 +7,16 @@ from collections.abc import Collection, Iterable, Iterator
 from ipaddress import IPv4Address, IPv4Interface, IPv6Address, IPv6Interface, ip_interface
 from typing import NamedTuple
 
-from linux.netlink.codec import NLM_F_CREATE, NLM_F_EXCL, attribute, decode_u32, nested, parse_attributes, u32
+from linux.netlink.codec import (
+    NLM_F_CREATE,
+    NLM_F_EXCL,
+    NLM_F_REPLACE,
+    attribute,
+    decode_u32,
+    nested,
+    parse_attributes,
+    u32,
+)
 from linux.netlink.rtnetlink.link import IFINFOMSG, RTM_NEWLINK
 from linux.netlink.session import NETLINK_GET_STRICT_CHK, Session
 
@@ -88,6 +97,11 @@ class AddressRequests(Session):
         elif address.network.prefixlen < 31:
             payload += attribute(_IFA_BROADCAST, address.network.broadcast_address.packed)
         return self.try_execute(RTM_NEWADDR, payload, NLM_F_CREATE | NLM_F_EXCL, tolerate=errno.EEXIST)
+
+    def set_address_protocol(self, index: int, address: IPv4Interface, protocol: int) -> None:
+        """Say who has added an address, which also resets its lifetime and metric. Older kernels keep the protocol."""
+        payload = _encode_address(index, address) + attribute(_IFA_PROTO, bytes([protocol]))
+        self.execute(RTM_NEWADDR, payload, NLM_F_REPLACE)
 
     def delete_addresses(self, index: int, cidrs: Collection[str]) -> None:
         """Delete addresses, given as `ip/prefix`; a missing one is not an error.
