@@ -136,7 +136,7 @@ class NameService(NameRegistry):
             self.listen_error = format_listen_error(address, failure)
             raise failure
 
-    def listens_at(self, address: tuple[str, int] | None) -> bool:
+    def listens_at(self, address: tuple[str, int]) -> bool:
         return address in self._endpoints
 
     async def _open_endpoint(self, address: tuple[str, int]) -> Listener:

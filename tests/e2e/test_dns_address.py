@@ -309,3 +309,17 @@ def test_doctor_reports_an_upstream_server_in_a_subnet_that_is_not_exposed() -> 
         assert "upstream name server 10.32.0.9:5353" in router.weave("doctor", check=False)
         router.weave("expose")
         assert "upstream name server" not in router.weave("doctor", check=False)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("before", "after"), [("4,6", "6"), ("6", "4,6")])
+def test_running_container_keeps_its_server_when_the_families_change(before: str, after: str) -> None:
+    flags = "--ipalloc-range6", "auto", "--ip-families"
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        router = testbed.start(1, [], *flags, before)
+        router.add_name("web.weave.local", "weave:extern", "192.0.2.1")
+        container, server = testbed.attach(1).namespace, router.await_dns_address()
+        router.stop()
+        assert testbed.start(1, [], *flags, after).await_dns_address() != server
+        assert lookup(container, "web", server) == ["192.0.2.1"]
+        assert not ping(container, server, count=1)

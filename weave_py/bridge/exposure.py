@@ -78,6 +78,8 @@ class Exposure(Component):
         self.on_docker_changed: Callable[[], None] = lambda: None
         # The DNS server replaces this. Its record may date from a start with other settings.
         self.serves_dns_at: Callable[[IPv4Address], bool] = lambda ip: False
+        # It sets this if containers may know its IPv6 address, whichever families new ones get.
+        self.keeps_dns6 = False
         # Held while addresses of the bridge change.
         self.lock = asyncio.Lock()
         # Set by `load`. Until then, neither the bridge nor the plan need have the recorded addresses.
@@ -372,7 +374,8 @@ class Exposure(Component):
     def _apply_records(self, plan: FirewallPlan, named: IPv4Interface | None = None) -> None:
         """Make the bridge and the rules follow the records of a plan. Every change of an address ends here."""
         families = self._get_known_families()
-        plan = host_addresses.derive_ipv6(plan, families, host_expose.list_bridge_addresses6(self.bridge))
+        present = host_expose.list_bridge_addresses6(self.bridge)
+        plan = host_addresses.derive_ipv6(plan, families, present, keeps_dns6=self.keeps_dns6)
         if plan.exposed6 and plan != self._rules.plan and (interfaces := enable_ipv6_forwarding()):
             self._log.info("IPv6 is forwarded; %s still listens to router advertisements", ", ".join(interfaces))
         host_expose.apply_addresses(self._rules, plan, named)

@@ -21,16 +21,19 @@ from weave_py.ipam.inet6 import Families, Interface, extract_ipv4, merge_ipv6_pr
 FIELDS = ("exposed", "dns_only", "local", "exposed6", "dns_only6", "local6")
 
 
-def derive_ipv6(plan: FirewallPlan, families: Families | None, present: Collection[IPv6Interface]) -> FirewallPlan:
+def derive_ipv6(
+    plan: FirewallPlan, families: Families | None, present: Collection[IPv6Interface], *, keeps_dns6: bool = False
+) -> FirewallPlan:
     """Return the plan with the IPv6 counterparts of its records. DNS needs one only if containers have no IPv4.
 
     `families` is None while the prefix is unknown; the addresses that are `present` on the bridge then stay in use.
+    `keeps_dns6`: containers had no IPv4 at an earlier start.
     """
 
     def derive(address: IPv4Interface) -> IPv6Interface | None:
         return _find_counterpart(address, present) if families is None else families.derive_ipv6(address)
 
-    serves_ipv6 = families is None or 4 not in families.order
+    serves_ipv6 = keeps_dns6 or families is None or 4 not in families.order
     return plan._replace(
         exposed6={derived: nat for address, nat in (plan.exposed or {}).items() if (derived := derive(address))},
         dns_only6=derive(plan.dns_only) if plan.dns_only and serves_ipv6 else None,

@@ -7,6 +7,7 @@ and would take the `--ip` of a container that is not running yet.
 """
 
 import asyncio
+import contextlib
 import logging
 import random
 import secrets
@@ -37,9 +38,10 @@ from weave_py.runtime.errors import ExposeError, StartError
 from weave_py.runtime.metrics import MetricFamily
 from weave_py.runtime.reconciler import Reconciler
 from weave_py.runtime.timing import TIMING
-from weave_py.store.store import Store
+from weave_py.store.store import Store, StoreError
 
 _DNS_PORT = 53
+_VERSIONS_KEY = "dns families"
 
 
 class DnsComponent(Component):
@@ -62,7 +64,11 @@ class DnsComponent(Component):
         self._ipam = ipam
         self._log = log
         self._fixed_address = address = settings.dns_address
-        self._bridge_address: tuple[str, int] | None = None
+        self._bridge_addresses: list[tuple[str, int]] = []
+        self._store = store
+        # The IP versions in which containers have been given the bridge's address. They outlast `--ip-families`.
+        self._versions = set(map(int, (store.flag(_VERSIONS_KEY) or "").split()))
+        exposure.keeps_dns6 = 6 in self._versions
         self._vacated: set[IPv4Address] = set()
         # Whether the server uses an address whose claim the owner of its range has not answered yet.
         self._awaits_lease = False
@@ -149,7 +155,8 @@ class DnsComponent(Component):
 
     def _needs_bridge_address(self) -> bool:
         """Whether to begin listening on our bridge: there is no other address, or containers know that one."""
-        if self._exposure.dns_address is not None and not self.service.listens_at(self._bridge_address):
+        listens = bool(self._bridge_addresses) and all(map(self.service.listens_at, self._bridge_addresses))
+        if self._exposure.dns_address is not None and not listens:
             return True
         return self.service.address is None and (not self._awaits_docker or bool(self._exposure.exposed))
 
@@ -198,15 +205,27 @@ class DnsComponent(Component):
 
     async def _move_server(self, ipam: IpamComponent, address: IPv4Interface | None) -> None:
         """Replace the server's address on the bridge, or remove it. Raises ExposeError, HostError."""
-        previous, self._bridge_address = self._exposure.dns_address, None
+        previous, self._bridge_addresses = self._exposure.dns_address, []
         await self._exposure.set_dns_address(address)
         if previous is not None:
             self._vacated.add(previous.ip)
         if address is not None:
+            families = ipam.families()
             # Containers without IPv4 send their queries over IPv6.
-            interface = min(ipam.families().interfaces(address), key=lambda interface: interface.version)
-            self._bridge_address = str(interface.ip), _DNS_PORT
+            current = min(families.interfaces(address), key=lambda interface: interface.version)
+            self._record_version(current.version)
+            interfaces = filter(None, dict.fromkeys((current, address, families.derive_ipv6(address))))
+            self._bridge_addresses = [
+                (str(cidr.ip), _DNS_PORT) for cidr in interfaces if cidr.version in self._versions
+            ]
         await self._update_sockets()
+
+    def _record_version(self, version: int) -> None:
+        if version not in self._versions:
+            self._versions.add(version)
+            # A full disk must not stop the server. The next start tries again.
+            with contextlib.suppress(StoreError):
+                self._store.set_flag(_VERSIONS_KEY, " ".join(map(str, sorted(self._versions))))
 
     async def _free_vacated_leases(self, ipam: IpamComponent) -> None:
         """End the leases of the server's former addresses, unless a record still names them. Raises IpamError."""
@@ -228,7 +247,7 @@ class DnsComponent(Component):
         """Listen on the current addresses. Docker's comes first, since all containers reach it. Raises HostError."""
         async with self._sockets_lock:
             docker = self._exposure.docker_address
-            candidates = [(docker, _DNS_PORT) if docker else None, self._bridge_address]
+            candidates = [(docker, _DNS_PORT) if docker else None, *self._bridge_addresses]
             addresses = [self._fixed_address] if self._fixed_address else list(filter(None, candidates))
             try:
                 await self.service.listen(*addresses)
