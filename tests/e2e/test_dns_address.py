@@ -8,7 +8,7 @@ import socket
 
 import pytest
 
-from lab.net import inside, run, run_ip
+from lab.net import LabError, inside, run, run_ip
 from lab.router import RANGE, peer_name, socket_in, wait_until
 from lab.traffic import lookup, ping
 from tests.clusters import cluster, mesh_links
@@ -323,3 +323,13 @@ def test_running_container_keeps_its_server_when_the_families_change(before: str
         assert testbed.start(1, [], *flags, after).await_dns_address() != server
         assert lookup(container, "web", server) == ["192.0.2.1"]
         assert not ping(container, server, count=1)
+
+
+def test_dns_args_names_a_reachable_address_of_a_server_that_listens_on_all() -> None:
+    with cluster(dns=True) as testbed:
+        router = testbed.start(1, [])
+        with pytest.raises(LabError, match="weave expose"):
+            router.weave("dns-args")
+        router.weave("expose", "10.32.0.9/12", "-h", "gateway")
+        assert router.weave("dns-args").startswith("--dns=10.32.0.9 ")
+        assert lookup(testbed.attach(1, "10.32.0.1/12").namespace, "gateway", "10.32.0.9") == ["10.32.0.9"]

@@ -132,6 +132,8 @@ def show_docker_flags() -> int:
             with contextlib.suppress(CliError):
                 call_router("GET", "/ring", timeout=_DNS_TIMEOUT_S)
             server = await_dns_address()
+        if ip_address(server).is_unspecified:
+            raise CliError(f"DNS listens on {server}, but containers reach no address of this host: run 'weave expose'")
         print(f"--dns={server} --dns-search={domain}", end="")
     return 0
 

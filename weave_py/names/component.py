@@ -133,7 +133,7 @@ class DnsComponent(Component):
         self.service.peer_gone(name)
 
     def add_routes(self, routes: HttpRoutes) -> None:
-        names.add_routes(routes, self.service, self._request_bridge_address)
+        names.add_routes(routes, self.service, self._request_bridge_address, self._find_host_address)
 
     def report(self, detail: Detail) -> Report:
         return {"DNS": self.service.report(entries=detail is Detail.FULL)}
@@ -145,6 +145,11 @@ class DnsComponent(Component):
         return {"names": SubjectDigest(*self.service.digest())}
 
     # --- listening addresses ---
+
+    def _find_host_address(self) -> str:
+        """Return the address to give containers if the server listens on all; empty if they reach none."""
+        exposure = self._exposure
+        return exposure.docker_address or next((str(cidr.ip) for cidr in exposure.list_addresses()), "")
 
     def _may_listen_at(self, ip: IPv4Address) -> bool:
         """Whether the settings let the server use an address of the bridge, or its IPv6 counterpart."""

@@ -1,6 +1,7 @@
 """The routes of the DNS service: /name, /domain and /dns-address. Source: docs/reference/api.md."""
 
 from collections.abc import Callable
+from ipaddress import ip_address
 
 from dns.entries import VALID_TEXT, is_valid_text
 from dns.service import NameService
@@ -9,9 +10,17 @@ from weave_py.http.messages import JSON, HttpError, HttpRoutes, Request, Respons
 from weave_py.runtime.report import to_json
 
 
-def add_routes(routes: HttpRoutes, names: NameService, on_missing_address: Callable[[], None] = lambda: None) -> None:
-    """Add the routes to a listener that permits changes. `on_missing_address`: a client has asked for it in vain."""
-    handlers = _DnsHandlers(names, on_missing_address)
+def add_routes(
+    routes: HttpRoutes,
+    names: NameService,
+    on_missing_address: Callable[[], None] = lambda: None,
+    find_host_address: Callable[[], str] = str,
+) -> None:
+    """Add the routes to a listener that permits changes. `on_missing_address`: a client has asked for it in vain.
+
+    `find_host_address` returns an address at which containers reach this host, or an empty text.
+    """
+    handlers = _DnsHandlers(names, on_missing_address, find_host_address)
     routes.add("GET", "/domain", handlers.domain)
     routes.add("GET", "/dns-address", handlers.address)
     routes.add("GET", "/dns-address-port", handlers.address_and_port)
@@ -24,7 +33,10 @@ def add_routes(routes: HttpRoutes, names: NameService, on_missing_address: Calla
 class _DnsHandlers:
     """The handlers. Changes are stored before the client gets its response."""
 
-    def __init__(self, names: NameService, on_missing_address: Callable[[], None]) -> None:
+    def __init__(
+        self, names: NameService, on_missing_address: Callable[[], None], find_host_address: Callable[[], str]
+    ) -> None:
+        self._find_host_address = find_host_address
         self._names = names
         self._on_missing_address = on_missing_address
 
@@ -32,7 +44,8 @@ class _DnsHandlers:
         return Response(self._names.domain)
 
     async def address(self, request: Request) -> Response:
-        return Response(self._require_address()[0])
+        host = self._require_address()[0]
+        return Response((self._find_host_address() or host) if ip_address(host).is_unspecified else host)
 
     async def address_and_port(self, request: Request) -> Response:
         host, port = self._require_address()
