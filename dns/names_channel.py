@@ -11,7 +11,7 @@ from hashlib import blake2b
 from itertools import islice
 from typing import Any
 
-from dns.entries import MAX_SKEW_S, NameEntry, merge_entries
+from dns.entries import MAX_SKEW_S, NameEntry, is_valid_text, merge_entries
 from dns.gossip_wire import NameFamily, NamesMessage, decode, encode, encode_entries, unwrap_entries, wrap_entries
 from dns.table import MAX_NAMES, MergeResult, NameTable
 from mesh.base.interfaces import Gossip, Gossiper, GossipError
@@ -23,6 +23,9 @@ _SKEW_MEMORY_S = 65.0
 # The limit of entries in one message. Decoded, they take a megabyte, which the process never returns to the system.
 _MAX_ENTRIES = 1024
 _MAX_SEEN = 2 * MAX_NAMES // _MAX_ENTRIES
+# Topology updates are batched, so names can overtake their origin. Such entries are retried this often, if few enough.
+_EARLY_RETRIES = 20
+_MAX_EARLY = 4 * _MAX_ENTRIES
 
 
 class NameChannel(Gossiper):
@@ -43,6 +46,9 @@ class NameChannel(Gossiper):
         self._log = log
         self.sender: Gossip | None = None
         self._pending: list[NameEntry] = []
+        # The entries that wait for their origin, with the retries left. `on_early` must schedule `retry_early`.
+        self._early: dict[NameEntry, int] = {}
+        self.on_early: Callable[[], None] = lambda: None
         # The table's encoded entries, and hashes of payloads without updates, both valid for this generation of it.
         self._generation = -1
         self._encoded: list[bytes] | None = None
@@ -151,7 +157,21 @@ class NameChannel(Gossiper):
     def _merge_message(self, message: NamesMessage) -> MergeResult:
         received = self._table.receive(message.entries, self._now())
         self.announce(received.ours)
+        for entry in received.unknown_origins[: _MAX_EARLY - len(self._early)]:
+            if is_valid_text(entry.hostname) and is_valid_text(entry.container):
+                self._early.setdefault(entry, _EARLY_RETRIES)
+        if self._early:
+            self.on_early()
         return received
+
+    def retry_early(self) -> None:
+        """Merge and pass on the entries whose origin has become known."""
+        ready = {entry for entry in self._early if self._table.knows(entry.origin)}
+        self._early = {entry: left - 1 for entry, left in self._early.items() if left > 1 and entry not in ready}
+        received = self._merge_message(NamesMessage(self._now(), list(ready)))
+        if self.sender is not None:
+            for part in _split_entries(received.updates):
+                self.sender.send_to_neighbours(encode(self._family, NamesMessage(self._now(), part)))
 
 
 def _split_entries(entries: Iterable[NameEntry]) -> Iterator[list[NameEntry]]:

@@ -17,10 +17,12 @@ from dns.names_channel import NameChannel
 from dns.table import NameTable
 from mesh.base.interfaces import Gossip, Gossiper
 from mesh.base.names import PeerName
-from mesh.base.timers import until_aligned_tick
+from mesh.base.timers import CoalescedCall, until_aligned_tick
+from mesh.tcp import LoopScheduler
 
 # Names whose container has this prefix belong to no container, and stay until they are removed.
 _RESERVED_PREFIX = "weave:"
+_EARLY_RETRY_S = 0.25  # the interval at which names that have arrived before their origin are retried
 _PURGE_S = 60.0  # the interval at which expired tombstones are purged
 
 
@@ -51,6 +53,8 @@ class NameRegistry:
         self._channel4 = NameChannel(NameFamily.V4, self._v4, self._now, self._loop.call_soon, log)
         self._channel6 = NameChannel(NameFamily.V6, self._v6, self._now, self._loop.call_soon, log)
         self._channels = {self._v4: self._channel4, self._v6: self._channel6}
+        self._early_retry = CoalescedCall(LoopScheduler(self._loop), _EARLY_RETRY_S, self._retry_early)
+        self._channel4.on_early = self._channel6.on_early = self._early_retry.request
         self._journal = JournalWriter(journal, log)
         # The rows of the journal that were not registered again since the start.
         self._inherited: set[Row] = set()
@@ -87,7 +91,8 @@ class NameRegistry:
         self._purge_periodically()
 
     async def stop(self) -> None:
-        """Stop the timer, and wait until all changes are stored."""
+        """Stop the timers, and wait until all changes are stored."""
+        self._early_retry.cancel()
         if self._purge_timer is not None:
             self._purge_timer.cancel()
         await self._journal.stop()
@@ -215,6 +220,10 @@ class NameRegistry:
 
     def gossip(self) -> bytes | list[bytes] | None:
         return self._channel4.gossip()
+
+    def _retry_early(self) -> None:
+        for channel in self._channels.values():
+            channel.retry_early()
 
     def peer_gone(self, name: PeerName) -> None:
         """Drop the names of a peer that left the mesh."""

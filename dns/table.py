@@ -96,14 +96,13 @@ def _intern_removal(version: int, tombstone: int) -> tuple[int, int]:
 class MergeResult:
     """The result of merging a message: `accepted` is relayed if it was a broadcast, and `updates` if it was gossip.
 
-    `ours`: entries of our own to announce again. `unknown_origins`: the number dropped as their origin is not in the
-    mesh.
+    `ours`: entries of our own to announce again. `unknown_origins`: those whose origin is not in the mesh.
     """
 
     accepted: list[NameEntry] = field(default_factory=list)
     updates: list[NameEntry] = field(default_factory=list)
     ours: list[NameEntry] = field(default_factory=list)
-    unknown_origins: int = 0
+    unknown_origins: list[NameEntry] = field(default_factory=list)
 
 
 class NameTable:
@@ -214,7 +213,7 @@ class NameTable:
                 if entry is not theirs:
                     received.ours.append(entry)
             elif not self.knows(entry.origin):
-                received.unknown_origins += 1
+                received.unknown_origins.append(entry)
                 continue
             known = self._find_entry(entry.identity)
             if known is None and not self._accepts_entry(entry):

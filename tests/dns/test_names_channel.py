@@ -1,4 +1,6 @@
-"""Clock skew on the gossip channel of names: its limit, and how it is resolved."""
+"""The gossip channel of names: clock skew, and names that arrive before their origin."""
+
+from types import SimpleNamespace
 
 import pytest
 
@@ -38,3 +40,17 @@ def test_message_is_refused_only_above_15_minutes_of_clock_skew(skew: int, accep
     message = encode(NameFamily.V4, NamesMessage(NOW + skew, [NameEntry("a.weave.local.", OTHER, "c1", 1)]))
     scenario.channel.on_broadcast(OTHER, message)
     assert scenario.table.has("a.weave.local.") == accepted
+
+
+@pytest.mark.parametrize(("retries", "accepted"), [(3, True), (20, False)])
+def test_name_waits_briefly_for_its_origin_and_is_then_passed_on(retries: int, accepted: bool) -> None:
+    scenario, sent = Scenario(cases("entry_operations.json")[0]), list[bytes]()
+    scenario.channel.sender = SimpleNamespace(send_to_neighbours=sent.append)
+    message = encode(NameFamily.V4, NamesMessage(NOW, [NameEntry("a.weave.local.", OTHER, "c1", 1)]))
+    scenario.known.remove(OTHER)
+    scenario.channel.on_gossip(message)
+    for _ in range(retries):
+        scenario.channel.retry_early()
+    scenario.known.add(OTHER)
+    scenario.channel.retry_early()
+    assert (scenario.table.has("a.weave.local."), sent) == (accepted, [message] * accepted)
