@@ -5,8 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from lab.net import run
+from lab.net import inside, run, run_ip
 from lab.router import RANGE, wait_until
+from lab.traffic import ping
 from tests.clusters import cluster
 
 FLOATING = "10.32.0.77"
@@ -79,3 +80,17 @@ def test_addresses_that_the_first_start_found_stay_exposed():
         for cidr in found:
             testbed.routers[1].weave("hide", cidr)
         assert not testbed.routers[1].report()["Exposure"]["Found"]
+
+
+def test_hide_separates_subnets_that_were_routed_without_nat():
+    with cluster(ipam=RANGE) as testbed:
+        router, gateways = testbed.start(1, [], "--no-masq-local"), ("10.33.0.1/24", "10.34.0.1/24")
+        router.weave("expose", *gateways)
+        run(*inside(router.host.namespace, "sysctl", "net.ipv4.ip_forward=1"))
+        for number in (33, 34):
+            container = testbed.attach(1, f"10.{number}.0.2/24", container=number).namespace
+            run_ip(container, f"route add default via 10.{number}.0.1")
+        # Linux limits the rate of redirects, and obeys one only after it has resolved the new next hop.
+        run(*inside(container, "ping", "-c", "5", "-i", "0.3", "10.33.0.2"))
+        router.weave("hide", *gateways)
+        assert not ping(container, "10.33.0.2", count=1)

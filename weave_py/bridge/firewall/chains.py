@@ -140,6 +140,8 @@ def _build_output(plan: FirewallPlan, *, knows_cgroup: bool) -> Iterator[Planned
 
     A pod that obeyed one would keep using a failed gateway for minutes. The sysctl cannot be cleared for one interface
     alone. IPv6 sends no redirect to a global address (RFC 4861, section 8).
+
+    The same holds between exposed subnets without NAT, whose containers would stay connected after `weave hide`.
     """
     yield from _build_notrack(plan, nf.out_interface(plan.bridge, negate=True))
     yield from socket_rules.refuse_container_sources(plan)
@@ -147,7 +149,7 @@ def _build_output(plan: FirewallPlan, *, knows_cgroup: bool) -> Iterator[Planned
     # IPVS sends what it has translated through this hook. The host itself sends from `::` only to groups.
     unicast = nf.ip_destination(nat_rules.MULTICAST_RANGES[6], negate=True)
     yield from _refuse_on_link_clients(plan, unicast + nf.from_this_host(negate=True))
-    if plan.aliases:
+    if plan.aliases or (plan.no_masq_local and len(plan.list_networks()) > 1):
         redirects = (nf.icmp(4, socket_rules.ICMP_REDIRECT), nf.out_interface(plan.bridge))
         yield PlannedRule("redirects to a gateway", (*redirects, nf.drop()))
     yield from socket_rules.select_datagrams(plan, knows_cgroup=knows_cgroup)
