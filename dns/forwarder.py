@@ -51,6 +51,9 @@ _TICK_S = 0.25
 # How long a server that timed out is queried last, and one that rejected EDNS is queried without it.
 _SLOW_SERVER_S = 10.0
 _NO_EDNS_S = 60.0
+# A server is reported after this many names in a row without a response, since a single name may be slow.
+_SILENT_NAMES = 3
+_SILENT_MEMORY_S = 120.0
 # The interval of loop probes. A detected loop is remembered for two of them, since a probe may be lost.
 _LOOP_PROBE_S = 60.0
 _LOOP_MEMORY_S = 130.0
@@ -149,6 +152,7 @@ class QueryForwarder:
         self._random_ids: list[int] = []
         self.servers: tuple[UpstreamServer, ...] = ()
         self._slow_until: dict[UpstreamServer, float] = {}
+        self._unanswered: dict[UpstreamServer, set[bytes]] = {}
         self._responded_at: dict[UpstreamServer, float] = {}
         self._no_edns_until: dict[UpstreamServer, float] = {}
         self._looped_at: dict[UpstreamServer, float] = {}
@@ -172,6 +176,7 @@ class QueryForwarder:
             self.servers = tuple(servers)
             self._cache.clear()
             self._slow_until.clear()
+            self._unanswered.clear()
             self._responded_at.clear()
             self._no_edns_until.clear()
             self._probe_at = self._now()
@@ -181,6 +186,13 @@ class QueryForwarder:
         """The servers that are not used because they forward our queries back to us."""
         oldest = self._now() - _LOOP_MEMORY_S
         return [server for server in self.servers if self._looped_at.get(server, oldest) > oldest]
+
+    @property
+    def silent(self) -> list[UpstreamServer]:
+        """The servers that have left the last queries unanswered, if those are recent."""
+        oldest, loops = self._now() - _SILENT_MEMORY_S, self.loops
+        failing = (server for server in self.servers if len(self._unanswered.get(server, ())) >= _SILENT_NAMES)
+        return [server for server in failing if self._slow_until[server] > oldest and server not in loops]
 
     @property
     def pending(self) -> int:
@@ -218,7 +230,9 @@ class QueryForwarder:
         servers = [server for server in self.servers if server not in loops]
         return sorted(servers, key=lambda server: self._slow_until.get(server, 0.0) > now)
 
-    def _mark_slow(self, server: UpstreamServer) -> None:
+    def _mark_slow(self, server: UpstreamServer, name: bytes) -> None:
+        if len(names := self._unanswered.setdefault(server, set())) < _SILENT_NAMES:
+            names.add(name)
         if server not in self._slow_until:
             self._log.info("upstream DNS server %s does not answer", server)
         self._slow_until[server] = self._now() + _SLOW_SERVER_S
@@ -335,7 +349,7 @@ class QueryForwarder:
         server = self._release_id(query_id)
         now = self._responded_at[server] = self._now()
         if self._slow_until and server in self._slow_until:
-            del self._slow_until[server]
+            del self._slow_until[server], self._unanswered[server]
             self._log.info("upstream DNS server %s answers again", server)
         if datagram[2] & TRUNCATED >> 8:
             # A truncated response is not used: the missing part may be the essential one (RFC 2181 §9, RFC 7766 §5).
@@ -347,7 +361,7 @@ class QueryForwarder:
         """Handle the error that the query with this ID cannot reach its server."""
         resolution = self._by_id.get(query_id)
         if resolution is not None:
-            self._mark_slow(self._release_id(query_id))
+            self._mark_slow(self._release_id(query_id), resolution.query.name)
             self._fail_over(resolution)
 
     def _retry_over_tcp(self, resolution: _Resolution, server: UpstreamServer, truncated: bytes) -> None:
@@ -457,7 +471,7 @@ class QueryForwarder:
         for server in resolution.outstanding.values():
             # If the server answered other queries meanwhile, the name is slow, not the server.
             if self._responded_at.get(server, -1.0) <= resolution.started_at:
-                self._mark_slow(server)
+                self._mark_slow(server, resolution.query.name)
 
     def stop(self) -> None:
         """Stop the timer, which abandons all resolutions."""

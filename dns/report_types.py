@@ -23,6 +23,8 @@ class DnsReport(TypedDict):
     EntryCount: NotRequired[int]
     ClockSkews: dict[str, int]  # seconds, by peer name
     UpstreamLoops: list[str] | None
+    SilentUpstream: NotRequired[list[str]]  # the servers that have not answered the last queries, if any
+    AddressMissing: NotRequired[bool]  # present if the host no longer has `Address`
     Counts: dict[str, int]
     Error: str | None
     RefusedClients: list[str] | None

@@ -23,7 +23,7 @@ from dns.registry import NameRegistry
 from dns.resolv_conf import PORT, UpstreamServer, parse_servers
 from dns.settings import LISTEN_REMEDY, NameSettings
 from dns.tcp import TcpServer
-from dns.udp import UdpServer
+from dns.udp import UdpServer, is_address_missing
 from dns.upstream import ResolvConf, UpstreamSockets
 from mesh.base.names import PeerName, address_text, format_peer_name
 from mesh.tcp import LoopScheduler
@@ -239,6 +239,10 @@ class NameService(NameRegistry):
             "RefusedClients": self.clients.refused_clients() or None,
             "LimitedClients": self.clients.limited_clients() or None,
         }
+        if silent := self._forwarder.silent:
+            report["SilentUpstream"] = list(map(str, silent))
+        if self.address is not None and is_address_missing(self.address[0]):
+            report["AddressMissing"] = True
         if entries:
             del report["EntryCount"]
         else:

@@ -188,6 +188,15 @@ def open_server_sockets(host: str, port: int) -> tuple[socket.socket, socket.soc
             return udp, tcp
 
 
+def is_address_missing(host: str) -> bool:
+    """Whether this host lacks an address. A socket stays bound to one that was removed, and receives nothing."""
+    try:
+        _bind_socket(host, 0, socket.SOCK_DGRAM).close()
+    except OSError as error:
+        return error.errno == errno.EADDRNOTAVAIL
+    return False
+
+
 def _bind_socket(host: str, port: int, kind: int) -> socket.socket:
     # Only getaddrinfo resolves the scope of an address like `fe80::1%eth0`.
     flags = socket.AI_NUMERICHOST | socket.AI_NUMERICSERV

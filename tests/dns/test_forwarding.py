@@ -364,3 +364,16 @@ def test_response_is_truncated_only_above_the_size_limit(limit: int, edns: dict[
     parsed = parse_response(b"\0\0\x81\x80\0\1\0\1\0\0\0\0" + query.question + answer, start)
     for message in (parsed.encode_for(query, False), build_response(query, False, answers=[answer])):
         assert (bool(message[2] & 2), len(message) == limit) == (bool(excess), not excess)
+
+
+def test_server_counts_as_silent_from_three_unanswered_names_until_it_answers() -> None:
+    net = ForwarderHarness(ONE)
+    for label in "aabc":
+        assert not net.forwarder.silent
+        net.ask(f"{label}.example.com")
+        net.clock.run(10)
+    assert net.forwarder.silent == [ONE]
+    net.sent.clear()
+    net.ask()
+    net.answer("a.example.com 60 A 10.1.2.3")
+    assert not net.forwarder.silent

@@ -333,3 +333,16 @@ def test_dns_args_names_a_reachable_address_of_a_server_that_listens_on_all() ->
         router.weave("expose", "10.32.0.9/12", "-h", "gateway")
         assert router.weave("dns-args").startswith("--dns=10.32.0.9 ")
         assert lookup(testbed.attach(1, "10.32.0.1/12").namespace, "gateway", "10.32.0.9") == ["10.32.0.9"]
+
+
+def test_doctor_reports_a_silent_upstream_server_and_a_lost_listen_address() -> None:
+    with cluster(dns=True) as testbed:
+        namespace = testbed.underlay.host(1).namespace
+        run_ip(namespace, "address add 192.0.2.1/32 dev lo")
+        router = testbed.start(1, [], "--dns-listen-address", "192.0.2.1:53", "--dns-upstream", "127.0.0.1:5353")
+        for label in "abc":
+            router.weave("dns-lookup", f"{label}.example.")
+        run_ip(namespace, "address del 192.0.2.1/32 dev lo")
+        findings = router.weave("doctor", check=False)
+        assert "127.0.0.1:5353 does not answer" in findings
+        assert "listens on 192.0.2.1:53, but" in findings

@@ -23,6 +23,20 @@ DNS_UPSTREAM_UNEXPOSED = ProblemType(
     "responses of the upstream name server {subject} are dropped: this host is not exposed in {subnet}",
     "run 'weave expose', or launch with another --dns-upstream",
 )
+DNS_UPSTREAM_SILENT = ProblemType(
+    "dns-upstream-silent",
+    "names",
+    Severity.WARNING,
+    "the upstream name server {subject} does not answer",
+    "check that this host reaches it, or launch with another --dns-upstream",
+)
+DNS_ADDRESS_MISSING = ProblemType(
+    "dns-address-missing",
+    "names",
+    Severity.ERROR,
+    "the DNS server listens on {subject}, but this host no longer has that address",
+    "restore the address unless another host has got it, or launch with another --dns-listen-address",
+)
 DNS_NOT_STARTED = ProblemType(
     "dns-not-started",
     "names",
@@ -80,12 +94,15 @@ def find_unexposed_upstream(host: CheckedHost) -> Iterator[Finding]:
 
 
 def find_dns_problems(host: CheckedHost) -> Iterator[Finding]:
-    """A DNS server that did not start, refused clients and records, and clients that exceed the rate limit."""
+    """A server without its socket, address or upstream, refused clients and records, and exceeded rate limits."""
     dns = host.sections.get("DNS")
     if dns is None:
         return
     if problem := dns.get("Error"):
         yield DNS_NOT_STARTED.describe(what=problem.removesuffix(f"; {LISTEN_REMEDY}"))
+    if dns.get("AddressMissing"):
+        yield DNS_ADDRESS_MISSING.describe(dns["Address"])
+    yield from map(DNS_UPSTREAM_SILENT.describe, dns.get("SilentUpstream", ()))
     if clients := dns.get("RefusedClients"):
         yield DNS_CLIENTS_REFUSED.describe(clients=", ".join(clients))
     if refused := dns.get("Counts", {}).get("names-refused"):
