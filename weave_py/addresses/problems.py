@@ -37,6 +37,14 @@ RANGE_DISPUTED = ProblemType(
     "{remedy}",
     summary="peers disagree about the owner of addresses",
 )
+RING_REFUSED = ProblemType(
+    "ring-refused",
+    "ring",
+    Severity.WARNING,
+    "peer {subject} was disconnected, since it has another address ring: {error}",
+    "'weave forget' the address on the host that dials; or 'weave reset' the hosts of one ring, and launch them "
+    "with the other's --ipalloc-range",
+)
 ADDRESS_REQUESTS_BLOCKED = ProblemType(
     "address-requests-blocked", "ring", Severity.ERROR, "{requests} blocked: {subject}", "{remedy}"
 )
@@ -89,6 +97,13 @@ def find_ring_problems(host: CheckedHost) -> Iterator[Finding]:
     for reason, count in sorted(waiting.items()):
         remedy = "remove the cause; 'weave status ipam' shows the owners of addresses"
         yield ADDRESS_REQUESTS_BLOCKED.describe(reason, requests=pluralize(count, "address request"), remedy=remedy)
+
+
+def find_refused_rings(host: CheckedHost) -> Iterator[Finding]:
+    """Peers with another ring, unless this host dials them, and so reports the failed connection."""
+    for peer, error in sorted(host.sections.get("IPAM", {}).get("RefusedRings", {}).items()):
+        if not any(error in str(row["Info"]) for row in host.sections["Router"]["Connections"] or ()):
+            yield RING_REFUSED.describe(peer, error=error)
 
 
 def find_orphaned_addresses(host: CheckedHost) -> Iterator[Finding]:

@@ -77,6 +77,7 @@ CHECKS: tuple[Check, ...] = (
     Check("agreement", mesh.find_one_sided_links, router=True),
     Check("agreement", agreement.find_diverged_peers, router=True),
     Check("ring", addresses.find_ring_problems, router=True),
+    Check("ring", addresses.find_refused_rings, router=True),
     Check("ring", addresses.find_duplicate_addresses, router=True),
     Check("pods", cni.find_cni_conflicts),
     Check("password", exposure.find_open_mesh, router=True),

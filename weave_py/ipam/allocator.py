@@ -26,6 +26,7 @@ from weave_py.ipam.paxos import ElectorId
 from weave_py.ipam.ranges import Range, Subnet
 from weave_py.ipam.rebalance import Rebalancer
 from weave_py.ipam.reclaim import TakeoverPolicy
+from weave_py.ipam.refusals import RefusedRings
 from weave_py.ipam.requests import SpaceRequests
 from weave_py.ipam.wire import MessageKind
 
@@ -73,6 +74,7 @@ class Allocator:
         self.allocates: list[Allocate] = []
         self.shutting_down = False
         self.unreachable = UnreachableOwners()
+        self.refused_rings = RefusedRings()
         self.reclaim = TakeoverPolicy(me.name, reclaim)
         self.rebalancer = Rebalancer(me.name)
         self.ledger = Ledger(me.name, universe, saved, log)
@@ -223,6 +225,7 @@ class Allocator:
     def tick(self, now: float) -> None:
         """Do the periodic work. `now` is a monotonic time in seconds."""
         self.bootstrap.tick(now)
+        self.refused_rings.tick(now)
         for ident in self.containers.pop_expired(now):
             self.container_destroyed(ident)
         self.unreachable.update(self.ledger.ring.owners(), self.is_known, now)

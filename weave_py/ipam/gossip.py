@@ -61,10 +61,12 @@ def _merge_ring(allocator: Allocator, copy: RingCopy) -> None:
     except SeedsDifferError as error:
         received, ours = map(allocator.nicknames.format_peers, (copy.seeds, allocator.ledger.ring.seeds))
         text = f"IP allocation was seeded by different peers (received: [{received}], ours: [{ours}])"
+        allocator.refused_rings.record_error(copy.holder, text)
         raise GossipError(text) from error
     except RangeDiffersError as error:
         received = wire.format_bounds(copy.bounds)
         text = f"Incompatible IP allocation ranges (received: {received}, ours: {allocator.universe})"
+        allocator.refused_rings.record_error(copy.holder, text)
         raise GossipError(text) from error
     except RingFullError as error:
         # The neighbour may only have relayed another peer's ring, so the connection is kept.
@@ -72,5 +74,6 @@ def _merge_ring(allocator: Allocator, copy: RingCopy) -> None:
         return
     except RingError as error:
         raise GossipError(str(error)) from error
+    allocator.refused_rings.forget_peer(copy.holder)
     if updated or (allocator.bootstrap.waiting and allocator.ledger.ring):
         allocator.on_ring_changed()

@@ -53,6 +53,7 @@ class IpamReport(TypedDict):
     Disputes: list[str] | None
     Unreachable: list[UnreachablePeer] | None
     Plentiful: NotRequired[bool]  # enough addresses are free at reachable hosts; earlier releases do not report it
+    RefusedRings: NotRequired[dict[str, str]]  # the error by peer name, if rings of peers do not fit ours
     Orphans: list[str] | None
     ShuttingDown: bool
     # The daemon adds these two, since the allocator knows only IPv4.

@@ -42,7 +42,7 @@ def build_report(allocator: Allocator, default_subnet: Subnet) -> "IpamReport":
         "Patience": math.ceil(allocator.bootstrap.remaining_wait()),
     }
     operations: list[Claim | Allocate] = [*allocator.claims, *allocator.allocates]
-    return {
+    report: IpamReport = {
         "Paxos": waiting if allocator.bootstrap.waiting else None,
         "Range": str(ledger.universe),
         "RangeNumIPs": ledger.universe.size,
@@ -67,6 +67,9 @@ def build_report(allocator: Allocator, default_subnet: Subnet) -> "IpamReport":
         "Orphans": allocator.containers.list_orphans() or None,
         "ShuttingDown": allocator.shutting_down,
     }
+    if errors := allocator.refused_rings.list_errors():
+        report["RefusedRings"] = {format_peer_name(peer): error for peer, error in errors.items()}
+    return report
 
 
 # The result is cached, since an idle router reports the same ring several times a minute.

@@ -1,0 +1,28 @@
+"""A host reports the peers that dial it with another ring."""
+
+import pytest
+
+from lab.router import RANGE, wait_until
+from mesh.base.names import PeerName
+from tests.clusters import cluster
+from weave_py.ipam.refusals import RefusedRings
+
+
+def test_refusal_is_remembered_for_longer_as_the_peer_backs_off():
+    rings = RefusedRings()
+    for now, is_remembered in ((1000, False), (1100, True), (2000, False)):
+        rings.record_error(PeerName(2), "other seeds")
+        rings.tick(now)
+        assert rings.list_errors() == {2: "other seeds"}
+        rings.tick(now + 60)
+        assert bool(rings.list_errors()) is is_remembered
+
+
+@pytest.mark.slow
+def test_doctor_reports_separate_rings_on_the_accepting_host():
+    with cluster(ipam=RANGE) as testbed:
+        one, two = testbed.start(1, []), testbed.start(2, [])
+        one.await_ring()
+        two.await_ring()
+        two.weave("connect", one.host.address)
+        wait_until("the finding", lambda: "another address ring" in one.weave("doctor", check=False), 20)
