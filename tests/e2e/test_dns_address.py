@@ -325,6 +325,7 @@ def test_running_container_keeps_its_server_when_the_families_change(before: str
         assert not ping(container, server, count=1)
 
 
+@pytest.mark.slow
 def test_dns_args_names_a_reachable_address_of_a_server_that_listens_on_all() -> None:
     with cluster(dns=True) as testbed:
         router = testbed.start(1, [])
@@ -335,6 +336,7 @@ def test_dns_args_names_a_reachable_address_of_a_server_that_listens_on_all() ->
         assert lookup(testbed.attach(1, "10.32.0.1/12").namespace, "gateway", "10.32.0.9") == ["10.32.0.9"]
 
 
+@pytest.mark.slow
 def test_doctor_reports_a_silent_upstream_server_and_a_lost_listen_address() -> None:
     with cluster(dns=True) as testbed:
         namespace = testbed.underlay.host(1).namespace

@@ -197,6 +197,7 @@ def test_hide_on_an_ipv6_only_host_removes_earlier_a_records() -> None:
         assert hostnames(router) == []
 
 
+@pytest.mark.slow
 def test_commands_find_what_a_namespace_got_before_its_name(unnamed_namespace: str) -> None:
     with cluster(ipam=RANGE, dns=True) as testbed:
         router = testbed.start(1, [], *FLAGS)
@@ -226,6 +227,7 @@ def test_running_namespace_keeps_its_records_when_its_name_is_deleted(unnamed_na
         assert hostnames(router) == []
 
 
+@pytest.mark.slow
 def test_restart_keeps_the_name_of_an_unattached_container_unless_it_was_detached() -> None:
     with cluster(dns=True) as testbed:
         router = testbed.start(1, [], *FLAGS[2:])
