@@ -128,7 +128,9 @@ class HttpPolicyExtension(Extension):
             for name, fields in request["reports"].items()
         }
         was_off, now = self._sessions.is_off, time.monotonic()
-        session = self._sessions.record_request(request["agent"], request["serial"], reports, request["off"], now)
+        session = self._sessions.record_request(
+            request["agent"], request["serial"], reports, request["off"], now, request.get("started", 0.0)
+        )
         self._sessions.forget_reports(set(request["abandoned"]))
         if not request.get("partial"):
             self._has_report.set()

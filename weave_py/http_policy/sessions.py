@@ -22,6 +22,7 @@ class AgentSession:
     peers: PeerAddresses = field(default_factory=dict)
     reports: dict[str, GuardReport] = field(default_factory=dict)
     expires: float = 0.0
+    started: float = 0.0
 
     def is_current(self, guards: Mapping[str, GuardSpec], peers: PeerAddresses) -> bool:
         return bool(self.serial) and (self.guards, self.peers) == (guards, peers)
@@ -40,7 +41,7 @@ class AgentSession:
 
 
 class AgentSessions:
-    """`is_off` holds from a request with `off` until an ordinary weave-http starts."""
+    """`is_off` is the mode of the newest weave-http, and outlasts it. In a rollout its predecessor still asks."""
 
     def __init__(self) -> None:
         self.is_off = False
@@ -51,13 +52,13 @@ class AgentSessions:
         return bool(self._sessions)
 
     def record_request(
-        self, agent: str, serial: int, reports: dict[str, GuardReport], off: bool, now: float
+        self, agent: str, serial: int, reports: dict[str, GuardReport], off: bool, now: float, started: float = 0.0
     ) -> AgentSession:
         session = self._sessions.get(agent)
-        if off or session is None:
+        if all(other.started <= started for other in self._sessions.values()):
             self.is_off = off
         if session is None or session.serial != serial:
-            session = self._sessions[agent] = AgentSession()
+            session = self._sessions[agent] = AgentSession(started=started)
         session.reports, session.expires = reports, now + LEASE_S
         return session
 

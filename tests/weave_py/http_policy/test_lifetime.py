@@ -489,3 +489,12 @@ def test_turning_the_feature_off_leaves_nothing(shop, has_hook):
     if not has_hook:
         restart_npc(shop)
     shop.agent = shop.start_agent()
+
+
+def test_rollback_after_the_hook_enforces_the_policies_again(shop):
+    """As in the DaemonSet's rollout, each process ends only when its successor is ready."""
+    for flags, status in ((["--off"], 200), ([], 403)):
+        previous, shop.agent = shop.agent, shop.start_agent(*flags)
+        previous.terminate()
+        assert previous.wait(120) == 0
+        shop.await_status(status, "GET /admin")

@@ -67,7 +67,7 @@ class Agent:
         self._orphans: set[str] = set()
         # The guards of earlier processes.
         self._leftovers: set[str] = set()
-        self._serial = 0
+        self._serial, self._started = 0, time.monotonic()
         self._failure = ""
         self._is_leaving = False
 
@@ -150,7 +150,7 @@ class Agent:
             one._asdict() for guard in self._guards.values() if not self._failure for one in guard.take_denials()
         ]
         request |= {"hold": hold, "reports": reports, "denials": denials, "abandoned": abandoned}
-        request["partial"] = not reports.keys() >= self._list_directories()
+        request |= {"started": self._started, "partial": not reports.keys() >= self._list_directories()}
         response = await self._send_request(request)
         if (failure := response.get("error", "")) and failure != self._failure:
             self._log.warning("Waiting for a weave-npc with --http-policy at %s: %s", self._socket_path, failure)
