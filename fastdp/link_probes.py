@@ -59,6 +59,7 @@ class FastProber:
         self._activity_reported = False
         # Whether nothing of the full MTU has arrived since our last probe or receipt.
         self._is_mtu_unconfirmed = False
+        self._is_answered = False
         self._replies = TokenBucket(MAX_REPLIES, MAX_REPLIES)
 
     @property
@@ -111,6 +112,11 @@ class FastProber:
             self._activity = Activity(self._activity.sent or sent > 0, self._activity.received + received)
             self.report_activity()
 
+    def take_answered(self) -> bool:
+        """Return whether a probe was answered since the last call."""
+        is_answered, self._is_answered = self._is_answered, False
+        return is_answered
+
     def report_activity(self) -> None:
         if not self._activity_reported and self._events is not None:
             self._activity_reported = True
@@ -133,5 +139,6 @@ class FastProber:
 
     def on_reply(self, serial: int) -> None:
         self._is_mtu_unconfirmed = False
+        self._is_answered = True
         if self._events is not None:
             self._events.on_reply(self, serial)

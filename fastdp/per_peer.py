@@ -206,8 +206,7 @@ class PerPeerDataPath(VxlanDataPath):
                 if device.peer == forwarder.peer:
                     device.expires_at = self.loop.time() + TIMING.grace
 
-    def send_by_device(self, route: KernelRoute, vni: int, probe: bytes, priority: int) -> bool:
-        """Discard the probe if the host would drop it as the device's. Otherwise the link's socket stands in."""
+    def is_device_blocked(self, route: KernelRoute) -> bool:
         device = next((one for one in self._devices.values() if one.ifindex == route.link), None)
         return device is not None and device.drops.is_blocked(self.loop.time())
 
@@ -222,6 +221,9 @@ class PerPeerDataPath(VxlanDataPath):
             return
         counters = _read_counters(device.ifindex)
         device.drops.record_counters(counters.tx_packets, counters.tx_drops, self.loop.time())
+        # A peer without probes gives no such evidence, and sleeve is the safe choice then.
+        if forwarder.prober.take_answered() or not forwarder.prober.can_probe:
+            device.drops.record_answer(self.loop.time())
         # The device counts special frames too. Reading them afterwards ensures that none passes for a container's.
         self._read_heartbeats(device)
         sent = max(0, counters.tx_packets + counters.tx_drops - device.reported_out)

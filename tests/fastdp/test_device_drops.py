@@ -5,10 +5,12 @@ import pytest
 from fastdp.device_drops import RETRY_S, DeviceDrops
 
 
-def replay(readings):
+def replay(readings, unanswered=()):
     drops = DeviceDrops()
     for second, (sent, dropped) in enumerate(readings):
         drops.record_counters(sent, dropped, second)
+        if second not in unanswered:
+            drops.record_answer(second)
     return drops
 
 
@@ -23,6 +25,10 @@ def replay(readings):
 )
 def test_other_drops_do_not_block_the_device(readings):
     assert not replay(readings).is_blocked(9)
+
+
+def test_outage_that_drops_the_probes_too_does_not_block_the_device():
+    assert not replay([(7, 10 * n) for n in range(20)], unanswered=range(3, 19)).is_blocked(20)
 
 
 def test_blocked_device_is_retried_until_it_sends():

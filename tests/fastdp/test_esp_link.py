@@ -181,7 +181,8 @@ class Host:
     def ignore(self, *arguments: object) -> None:
         pass
 
-    on_established = on_health_changed = add_session = end_session = unregister = send_by_device = ignore
+    on_established = on_health_changed = add_session = end_session = unregister = ignore
+    send_by_device = is_device_blocked = ignore
 
 
 @dataclass

@@ -1,4 +1,4 @@
-"""When a link on per-peer VXLAN gets its device. In memory."""
+"""When a link on per-peer VXLAN gets its device, and when it leaves one that drops its frames. In memory."""
 
 import logging
 from types import SimpleNamespace
@@ -8,7 +8,9 @@ import pytest
 
 from fastdp import per_peer
 from fastdp.codec import make_vni
+from fastdp.device_drops import RETRY_S
 from fastdp.kernel import KernelError
+from linux.interface_counters import InterfaceCounters
 from mesh.overlay.interfaces import PeerRoute
 from tests.fastdp.test_table import ONE, SHORTS, TWO, US, route
 
@@ -67,3 +69,27 @@ def test_failed_replacement_of_a_deleted_device_is_retried_and_logged_once(backe
     check_devices()
     assert path.floods_to(US, ONE)
     assert caplog.messages == ["fastdp: out of memory"]
+
+
+@pytest.mark.parametrize("is_answered", [True, False])
+def test_dropped_frames_stop_the_heartbeats_only_if_probes_pass(backend, monkeypatch, is_answered):
+    sock = Mock()
+    monkeypatch.setattr("fastdp.udp.connect_socket", lambda *ends: sock)
+    monkeypatch.setattr(per_peer, "_set_idle", Mock())
+    monkeypatch.setattr(per_peer, "_read_counters", lambda ifindex: InterfaceCounters(0, 0, 0, 0, 0, now))
+    per_peer._open_heartbeat_socket.return_value.recv.side_effect = BlockingIOError
+    path, now = create_path(backend, SHORTS), 0
+    path.loop.time = lambda: now
+    ends = {"local_address": ("192.0.2.1", 6783), "remote_address": ("192.0.2.2", 6783)}
+    features = {**path.features(), "Failover": "1"}
+    link = path.prepare(Mock(remote=ONE, session_key=None, connection_uid=1, features=features, **ends), Mock())
+    path.register(link)
+    for now in range(9):
+        if is_answered:
+            link.prober.on_reply(now)
+        link.poll_frames()
+    link.send_heartbeat(True)
+    assert sock.sendmsg.called != is_answered
+    now += RETRY_S
+    link.send_heartbeat(True)
+    assert sock.sendmsg.called
