@@ -55,6 +55,8 @@ _STREAM_PROTOCOLS = (socket.IPPROTO_TCP, socket.IPPROTO_SCTP)
 _EPHEMERAL_PORTS = range(32768, 61000)
 # Outside the cluster, other systems and NAT gateways give a client any port from this one (RFC 6056, section 3.2).
 _FIRST_UNPRIVILEGED_PORT = 1024
+# Clients of NFS, GlusterFS and other RPC services bind a privileged port from this one (bindresvport(3)).
+_FIRST_CLIENT_PORT = 512
 
 
 class RulesInForce(Protocol):
@@ -339,7 +341,7 @@ def orient_flow(model: Model, tracked: flows.TrackedFlow) -> flows.TrackedFlow:
 
 def _is_server_port(model: Model, address: bytes, port: int) -> bool:
     pod = model.owner(address)
-    return port < _FIRST_UNPRIVILEGED_PORT or (pod is not None and port in (*pod.tcp_ports, *pod.probed_ports))
+    return port < _FIRST_CLIENT_PORT or (pod is not None and port in (*pod.tcp_ports, *pod.probed_ports))
 
 
 def _covers_ephemeral_ports(ports: PortRange) -> bool:

@@ -43,7 +43,7 @@ def scene() -> Iterator[Scene]:
 
 
 def connect_tcp(
-    scene: Scene, address: str, service: str = "", port: int = resolvers.PORT
+    scene: Scene, address: str, service: str = "", port: int = resolvers.PORT, client_port: int = 0
 ) -> tuple[socket.socket, socket.socket]:
     listener, client = (
         scene.clients.enter_context(socket_in(scene.place.pods[pod], socket.SOCK_STREAM)) for pod in (address, FRONT)
@@ -51,6 +51,7 @@ def connect_tcp(
     listener.bind((address, port))
     listener.listen()
     client.settimeout(_TIMEOUT_S)
+    client.bind((FRONT, client_port))
     client.connect((service or address, port))
     return client, scene.clients.enter_context(listener.accept()[0])
 
@@ -329,6 +330,7 @@ def test_tcp_connection_that_is_picked_up_from_its_server_keeps_its_direction(sc
     scene.api.objects.put("pods", db)
     scene.change(Rules(egress=_TO_PODS))
     pairs = [connect_tcp(scene, CART), connect_tcp(scene, DB, port=6379)]
+    rpc = connect_tcp(scene, CART, port=49152, client_port=1023)
 
     def list_entries() -> list[flows.TrackedFlow]:
         return flows.list_tracked_flows([socket.inet_aton(FRONT)])
@@ -337,6 +339,9 @@ def test_tcp_connection_that_is_picked_up_from_its_server_keeps_its_direction(sc
         assert not any(one.may_be_reversed for one in scene.place.on_host(node, list_entries))
         scene.place.on_host(node, lambda: flows.delete_entries(list_entries()))
     assert all(passes(server, client, _TIMEOUT_S) for client, server in pairs)
+    # This client sends first, and its privileged port does not make it the server.
+    assert passes(*rpc, _TIMEOUT_S)
+    pairs.append(rpc)
     from_client = Rules([{"from": [{"ipBlock": {"cidr": f"{FRONT}/32"}}]}], _TO_PODS)
     scene.change(from_client)
     assert all(passes(server, client, _TIMEOUT_S) and passes(client, server, _TIMEOUT_S) for client, server in pairs)
