@@ -235,7 +235,6 @@ class ClusterWatch(Component):
         report_forbidden = partial(self.events.record_node_event, "PolicyForbidden")
         self._cluster_policies = ClusterPolicyWatch(client, self._controller, log, report_forbidden)
         self.publisher = AddressPublisher(client, controller, log)
-        self._sandboxes_checked_until = 0.0
 
     def list_tasks(self) -> Tasks:
         watches = {
@@ -293,17 +292,18 @@ class ClusterWatch(Component):
             else:
                 problem.clear()
             # A watch that stalls silently has no error.
-            self._check_pod_watch()
+            await self._check_pod_watch()
             overdue = self._controller.catch_up.describe_overdue_pods(time.monotonic())
             Problem(problems.PODS_UNCONFIRMED, self._log).set_error(overdue)
             await asyncio.sleep(TIMING.api_check_interval)
 
-    def _check_pod_watch(self) -> None:
-        """Replace a silent watch that lacks the Pod of another plugin's sandbox: once for each, as it may have none."""
-        network, until = self._controller.network, time.monotonic() - TIMING.watch_stalled_after
-        if network and any(self._sandboxes_checked_until < since <= until for since in network.list_waiting_times()):
-            self._informers[POD].abandon_silent_watch(TIMING.watch_stalled_after)
-        self._sandboxes_checked_until = until
+    async def _check_pod_watch(self) -> None:
+        """Replace a silent watch that lacks the Pod of another plugin's sandbox. A sandbox may also have none."""
+        network, watch, patience = self._controller.network, self._informers[POD], TIMING.watch_stalled_after
+        if network is None or watch.age < patience:
+            return
+        if await self._controller.fetched_pods.is_any_missing(network.list_awaited_pods(time.monotonic() - patience)):
+            watch.abandon_silent_watch(patience)
 
     async def _record_refusals(self) -> None:
         refusals = PolicyEvents(self._controller.model, self._controller.node, self.events)

@@ -14,7 +14,7 @@ import contextlib
 import logging
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
 from typing import Any, Protocol
@@ -60,8 +60,8 @@ class ForeignNetwork(Protocol):
     def locate_pods(self) -> dict[PodKey, PodAddresses]:
         """Give the model the addresses and ports of this node's pods, before a commit. Returns the addresses."""
 
-    def list_waiting_times(self) -> Iterable[float]:
-        """Since when each sandbox without a known Pod has waited, in monotonic seconds."""
+    def list_awaited_pods(self, before: float) -> set[PodKey]:
+        """The unknown Pods whose sandboxes began to wait before this monotonic time."""
 
     def notice_table_changes(self, tables: set[str]) -> None:
         """Take the names of changed nftables tables. An empty name stands for any."""

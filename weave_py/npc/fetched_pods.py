@@ -6,7 +6,7 @@ No watch reports the end of a pod that it has never seen. A fetched pod is polle
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from http import HTTPStatus
 
 from weave_py.kube.client import KubeClient
@@ -49,6 +49,15 @@ class FetchedPods:
     def _is_local(self, key: PodKey, uid: str) -> bool:
         pod = self._model.find_pod(key, uid)
         return pod is not None and pod.node == self._node
+
+    async def is_any_missing(self, keys: Iterable[PodKey]) -> bool:
+        """Whether the API server shows one of these pods on this node, and the model does not."""
+        with contextlib.suppress(KubeError, TimeoutError):
+            for key in keys:
+                pod = await _fetch_pod(self._client, key) if self._client else None
+                if pod is not None and pod.node == self._node and not self._is_local(key, pod.uid):
+                    return True
+        return False
 
     async def fetch_if_missing(self, key: PodKey, uid: str) -> None:
         """Raises KubeError if the API server refuses the request."""

@@ -30,7 +30,7 @@ from weave_py.npc.standalone.attachments import AttachmentWatch
 from weave_py.npc.standalone.gate import Gate, GatePlan, GateRules
 from weave_py.npc.standalone.owners import Sandbox, SandboxOwners
 from weave_py.npc.standalone.releases import ReleasedAddresses
-from weave_py.npc.standalone.results import format_pod_id
+from weave_py.npc.standalone.results import extract_pod_key, format_pod_id
 from weave_py.npc.standalone.wiring import (
     ROUTED,
     Wiring,
@@ -120,8 +120,8 @@ class StandaloneNetwork(Extension):
         self._gate.remove()
         borrowed_bridges.restore_bridges()
 
-    def list_waiting_times(self) -> Iterable[float]:
-        return self._owners.waiting.values()
+    def list_awaited_pods(self, before: float) -> set[PodKey]:
+        return {extract_pod_key(one.pod_id) for one, since in self._owners.waiting.items() if since < before}
 
     def notice_table_changes(self, tables: Set[str]) -> None:
         if tables & {"", GATE_TABLE}:

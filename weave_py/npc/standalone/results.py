@@ -34,6 +34,11 @@ def format_pod_id(namespace: str, name: str, uid: str) -> str:
     return f"{namespace}/{name}/{uid}"
 
 
+def extract_pod_key(pod_id: str) -> tuple[str, str]:
+    namespace, name, _ = pod_id.split("/", 2)
+    return namespace, name
+
+
 def parse_result(text: bytes) -> Attachment | None:
     """Return None for a loopback interface, and for anything but a pod's result. Raises ValueError if incomplete."""
     document = json.loads(text)

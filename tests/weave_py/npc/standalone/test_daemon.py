@@ -720,7 +720,11 @@ def test_pod_does_not_answer_what_was_sent_while_it_waited_for_its_policy(bed: B
 def test_new_pod_opens_although_the_watch_of_pods_has_stalled(bed: Bed, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Daemon, "program", make_program(watch_stalled_after=0.2, api_check_interval=0.1))
     bed.start()
+    bed.add_sandbox(FREE, "shop/free")
+    wait_until("its Pod is missed", lambda: sum("/pods/free" in one.path for one in bed.api.requests) > 1, _WAIT_S)
+    assert "the watch has stopped" not in bed.daemon.log
     bed.api.stall_watches("pods")
-    bed.add_pod("shop/free", FREE)
+    bed.api.hang(path="watch=")
+    bed.put_pod("shop/free", FREE)
     bed.await_pod("shop/free")
     bed.expect_open((FREE, REMOTE))
