@@ -7,6 +7,7 @@ renamed into place, and keeps the old one. The ring is copied unchanged, since b
 import contextlib
 import fcntl
 import os
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from ipaddress import IPv4Address, IPv4Interface, ip_interface
 from types import MappingProxyType
@@ -26,6 +27,7 @@ _MAX_FILE_BYTES = 1 << 30
 _NAME_LIMIT = 1 << 48
 # The prefixes of the identifiers of `weave_py.docker.allocation` and `weave_py.docker.reservations`.
 _DOCKER_PREFIXES = ("docker:", "weave:gateway:", "weave:aux:")
+_DOCKER_ID = re.compile("[0-9a-f]{64}")
 
 
 class WeaveNetError(Exception):
@@ -70,15 +72,15 @@ _RING = gob.Struct(
 def convert_docker_owners(owned: Mapping[str, OwnedCidrs]) -> dict[str, OwnedCidrs]:
     """Return the addresses under identifiers that Weave Net will not free.
 
-    At its start it frees the addresses of containers whose identifier Docker does not know. Its own network plugin
-    uses each address as its identifier.
+    At its start it frees the addresses of containers whose identifier Docker does not know, such as the name of a
+    namespace, or an address. Its own network plugin uses each address as its identifier.
     """
     converted: dict[str, OwnedCidrs] = {}
     for ident, allocation in owned.items():
         if ident.startswith(_DOCKER_PREFIXES):
             converted |= {cidr.partition("/")[0]: OwnedCidrs(False, (cidr,)) for cidr in allocation.cidrs}
         else:
-            converted[ident] = allocation
+            converted[ident] = allocation if _DOCKER_ID.fullmatch(ident) else allocation._replace(is_container=False)
     return converted
 
 

@@ -152,7 +152,7 @@ def test_hand_back_and_import_preserve_the_state(tmp_path: Path) -> None:
     store = Store(prefix)
     ring = store.ring()
     store.commit_addresses(
-        None, {"new": OwnedCidrs(True, ("10.38.0.7/12", "fd00::7/64")), "six": OwnedCidrs(True, ("fd00::8/64",))}
+        None, {"1f" * 32: OwnedCidrs(True, ("10.38.0.7/12", "fd00::7/64")), "six": OwnedCidrs(True, ("fd00::8/64",))}
     )
     store.add_name("db.weave.local.", "weave:extern", "10.38.0.7")
     store_exposure(store, "10.38.0.1/12", True)
@@ -166,12 +166,12 @@ def test_hand_back_and_import_preserve_the_state(tmp_path: Path) -> None:
     assert theirs.owned == {
         "ctr2": OwnedCidrs(False, ("10.38.0.0/12",)),
         "weave:expose": OwnedCidrs(False, ("10.38.0.1/12",)),
-        "new": OwnedCidrs(True, ("10.38.0.7/12",)),
+        "1f" * 32: OwnedCidrs(True, ("10.38.0.7/12",)),
     }
     assert list(theirs.direct_peers) == EXPECTED["directPeers"]
 
     # Weave Net runs and changes the file; the next weave_py router imports its new content.
-    later = WeaveNetState(PeerName(2), ring, {"theirs": OwnedCidrs(True, ("10.38.0.9/12",))}, ("192.168.77.14",))
+    later = WeaveNetState(PeerName(2), ring, {"2e" * 32: OwnedCidrs(True, ("10.38.0.9/12",))}, ("192.168.77.14",))
     weave_net.write(f"{prefix}data.db", later)
     store = Store(prefix)
     assert store.imported == f"{prefix}data.db"
@@ -240,6 +240,12 @@ def test_addresses_of_the_docker_plugin_are_their_own_holders_for_weave_net(tmp_
     theirs = weave_net.read(store.hand_back())
     store.close()
     assert theirs.owned == {f"10.38.0.{host}": OwnedCidrs(False, (f"10.38.0.{host}/12",)) for host in (1, 2, 7)}
+
+
+@pytest.mark.parametrize(("holder", "may_end"), [("10.38.0.7", False), ("namespace", False), ("1f" * 32, True)])
+def test_weave_net_may_end_only_the_leases_of_dockers_containers(holder, may_end):
+    cidrs = ("10.38.0.7/12",)
+    assert weave_net.convert_docker_owners({holder: OwnedCidrs(True, cidrs)}) == {holder: OwnedCidrs(may_end, cidrs)}
 
 
 def test_missing_file_after_hand_back_counts_as_lost_state(tmp_path: Path) -> None:
