@@ -1,12 +1,16 @@
 """The chart's hook `weave-kube http-off`."""
 
+import asyncio
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
 from linux.errors import HostError
 from tests.weave_py.kube.api_server import serving
+from tests.weave_py.kube.members import until
 from weave_py.http_policy import turn_off
+from weave_py.http_policy.agent.process import Agent
 
 
 def test_hook_fails_without_a_nodes_answer_and_can_be_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -27,3 +31,16 @@ def test_hook_fails_without_a_nodes_answer_and_can_be_repeated(monkeypatch: pyte
         server.objects.put("daemonsets", patched | {"status": status})
         assert turn_off.run_turn_off([]) == 0
         assert server.objects.get("daemonsets", "weave-http", "kube-system")["spec"] == patched["spec"]
+
+
+async def test_node_without_weave_npc_holds_up_the_hook_only_while_it_has_a_guard(tmp_path: Path) -> None:
+    ready, guard, log = tmp_path / "ready", tmp_path / "http" / "port.0", Mock()
+    guard.mkdir(parents=True)
+    async with asyncio.TaskGroup() as tasks:
+        running = tasks.create_task(Agent(tmp_path / "npc.sock", ready, True, log).run())
+        await until(lambda: log.warning.called)
+        await asyncio.sleep(0.3)
+        assert not ready.exists()
+        guard.rmdir()
+        await until(ready.exists)
+        running.cancel()

@@ -69,7 +69,7 @@ class Agent:
         self._leftovers: set[str] = set()
         self._serial, self._started = 0, time.monotonic()
         self._failure = ""
-        self._is_leaving = False
+        self._has_asked = self._is_leaving = False
 
     async def run(self) -> None:
         """Run until SIGTERM. An unexpected error ends the process, and the proxies with it."""
@@ -112,7 +112,8 @@ class Agent:
     def _is_ready(self) -> bool:
         """A pod that no process can guard must not hold up an upgrade. One that only the predecessor guards must."""
         if self._is_off:
-            return bool(self._serial) and not self._list_directories()
+            # weave-npc may be broken, or never have had the feature.
+            return self._has_asked and not self._list_directories()
         reports = ((guard, guard.get_report()) for guard in self._guards.values())
         return bool(self._serial) and all(one and not (one.error and guard.has_successor()) for guard, one in reports)
 
@@ -154,7 +155,7 @@ class Agent:
         response = await self._send_request(request)
         if (failure := response.get("error", "")) and failure != self._failure:
             self._log.warning("Waiting for a weave-npc with --http-policy at %s: %s", self._socket_path, failure)
-        self._failure = failure
+        self._failure, self._has_asked = failure, True
         if answer := response.get("answer"):
             self._apply_answer(answer)
         self._is_stale = not answer
