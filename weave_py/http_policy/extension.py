@@ -129,7 +129,7 @@ class HttpPolicyExtension(Extension):
         }
         was_off, now = self._sessions.is_off, time.monotonic()
         session = self._sessions.record_request(
-            request["agent"], request["serial"], reports, request["off"], now, request.get("started", 0.0)
+            request["agent"], request["serial"], reports, request["off"], now, tuple(request.get("rank", ()))
         )
         self._sessions.forget_reports(set(request["abandoned"]))
         if not request.get("partial"):

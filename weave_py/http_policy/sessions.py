@@ -22,7 +22,7 @@ class AgentSession:
     peers: PeerAddresses = field(default_factory=dict)
     reports: dict[str, GuardReport] = field(default_factory=dict)
     expires: float = 0.0
-    started: float = 0.0
+    rank: tuple[float, ...] = ()
 
     def is_current(self, guards: Mapping[str, GuardSpec], peers: PeerAddresses) -> bool:
         return bool(self.serial) and (self.guards, self.peers) == (guards, peers)
@@ -41,7 +41,7 @@ class AgentSession:
 
 
 class AgentSessions:
-    """`is_off` is the mode of the newest weave-http, and outlasts it. In a rollout its predecessor still asks."""
+    """`is_off` is the mode of the newest pod, and outlasts it. Its predecessor still asks, and may even restart."""
 
     def __init__(self) -> None:
         self.is_off = False
@@ -52,13 +52,19 @@ class AgentSessions:
         return bool(self._sessions)
 
     def record_request(
-        self, agent: str, serial: int, reports: dict[str, GuardReport], off: bool, now: float, started: float = 0.0
+        self,
+        agent: str,
+        serial: int,
+        reports: dict[str, GuardReport],
+        off: bool,
+        now: float,
+        rank: tuple[float, ...] = (),
     ) -> AgentSession:
         session = self._sessions.get(agent)
-        if all(other.started <= started for other in self._sessions.values()):
+        if all(other.rank <= rank for other in self._sessions.values()):
             self.is_off = off
         if session is None or session.serial != serial:
-            session = self._sessions[agent] = AgentSession(started=started)
+            session = self._sessions[agent] = AgentSession(rank=rank)
         session.reports, session.expires = reports, now + LEASE_S
         return session
 

@@ -1,15 +1,16 @@
 """What weave-http and weave-npc exchange on the control socket of the latter.
 
     {"ask": "http-sync", "agent": ID, "serial": 7, "reports": {GUARD: GuardReport}, "denials": [Denial],
-     "abandoned": [GUARD], "partial": false, "hold": true, "off": false, "started": 5021.7}
+     "abandoned": [GUARD], "partial": false, "hold": true, "off": false, "rank": [3, 5021.7]}
  -> {"serial": 8, "whole": false, "bridge": "weave", "guards": {GUARD: GuardSpec or null},
      "peers": {NAME: [added, removed] or null}, "orphans": [PORT]}
 
 The answer has the changes since the one with the request's `serial`, or else the `whole` state. With `hold` it may be
 held back until there are any. The sender is about to remove the `abandoned` guards. Its reports are `partial` if the
 node has further guards, which a second process may report. With `off`, the feature is being turned off, unless another
-process has `started` later, by the node's monotonic clock. A guard's ID is the name of the pod's port on the bridge, a
-dot, and a hash of its UID. Unknown fields are ignored, since the two programs are upgraded separately.
+process has a higher `rank`: the generation of its pod's template, and then its start by the node's monotonic clock.
+A guard's ID is the name of the pod's port on the bridge, a dot, and a hash of its UID. Unknown fields are ignored,
+since the two programs are upgraded separately.
 
 `orphans` are the ports of sandboxes whose Pod is gone. Their node still reaches them, so their guards stay as they are.
 """

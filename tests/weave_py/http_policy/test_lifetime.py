@@ -498,3 +498,14 @@ def test_rollback_after_the_hook_enforces_the_policies_again(shop):
         previous.terminate()
         assert previous.wait(120) == 0
         shop.await_status(status, "GET /admin")
+
+
+def test_restart_of_the_previous_pod_does_not_undo_the_hook(shop):
+    shop.agent.kill()
+    hook = shop.start_agent("--off", "--generation=2")
+    shop.agent = shop.start_agent("--generation=1")
+    status = shop.fetch(shop.client, "GET /admin")[0]
+    for agent in (hook, shop.agent):
+        agent.kill()
+    shop.agent = shop.start_agent("--generation=")
+    assert status == 200

@@ -30,6 +30,7 @@ from weave_py.runtime.waiting import run_until_first_ends, wait_for_event
 
 _READY_FILE = Option("--ready-file", "create this file once the previous process may end", "path")
 _OFF = Option("--off", "remove all proxies, and have weave-npc open their ports", "")
+_GENERATION = Option("--generation", "of the pod's template; the highest on a node decides on --off", "number")
 _CONCURRENT_STARTS = 4
 _RETRY_S = 0.2
 _MAX_ANSWER_BYTES = 256 << 20
@@ -40,18 +41,23 @@ _SHORT_DRAIN_S, _LAST_REPORT_TIMEOUT_S = 3.0, 20.0
 def run_agent(arguments: Sequence[str]) -> int:
     """Run the sub-command. Raises UsageError, HostError."""
     purpose = "run the proxies of HTTPPolicy on this node"
-    operands, values = parse_subcommand("http", "", purpose, [_READY_FILE, _OFF], arguments)
+    operands, values = parse_subcommand("http", "", purpose, [_READY_FILE, _OFF, _GENERATION], arguments)
     if operands:
         raise UsageError(f"unexpected argument {operands[0]!r}")
+    if not (generation := values[_GENERATION] or "0").isdecimal():
+        raise UsageError(f"--generation: expected a number, got {generation!r}")
     raise_descriptor_limit()
     ready_file = Path(values[_READY_FILE]) if values[_READY_FILE] else None
-    agent = Agent(Path(npc_client.find_socket()), ready_file, bool(values[_OFF]), configure_logging("info"))
+    log = configure_logging("info")
+    agent = Agent(Path(npc_client.find_socket()), ready_file, bool(values[_OFF]), log, int(generation))
     asyncio.run(agent.run())
     return 0
 
 
 class Agent:
-    def __init__(self, socket_path: Path, ready_file: Path | None, is_off: bool, log: logging.Logger) -> None:
+    def __init__(
+        self, socket_path: Path, ready_file: Path | None, is_off: bool, log: logging.Logger, generation: int = 0
+    ) -> None:
         self._socket_path, self._ready_file, self._is_off, self._log = socket_path, ready_file, is_off, log
         self._reported = asyncio.Event()
         starts, directory = asyncio.Semaphore(_CONCURRENT_STARTS), socket_path.parent / "http"
@@ -67,7 +73,7 @@ class Agent:
         self._orphans: set[str] = set()
         # The guards of earlier processes.
         self._leftovers: set[str] = set()
-        self._serial, self._started = 0, time.monotonic()
+        self._serial, self._rank = 0, (generation, time.monotonic())
         self._failure = ""
         self._has_asked = self._is_leaving = False
 
@@ -151,7 +157,7 @@ class Agent:
             one._asdict() for guard in self._guards.values() if not self._failure for one in guard.take_denials()
         ]
         request |= {"hold": hold, "reports": reports, "denials": denials, "abandoned": abandoned}
-        request |= {"started": self._started, "partial": not reports.keys() >= self._list_directories()}
+        request |= {"rank": self._rank, "partial": not reports.keys() >= self._list_directories()}
         response = await self._send_request(request)
         if (failure := response.get("error", "")) and failure != self._failure:
             self._log.warning("Waiting for a weave-npc with --http-policy at %s: %s", self._socket_path, failure)

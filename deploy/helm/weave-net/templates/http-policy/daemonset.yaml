@@ -36,7 +36,10 @@ spec:
       containers:
         - name: weave-http
           {{- include "weave-net.image" . | nindent 10 }}
-          args: [http, --ready-file=/run/weave-http/ready]
+          args: [http, --ready-file=/run/weave-http/ready, --generation=$(GENERATION)]
+          env:
+            - name: GENERATION
+              valueFrom: {fieldRef: {fieldPath: "metadata.labels['pod-template-generation']"}}
           # No port, since two of these pods share the node's network during an upgrade.
           readinessProbe:
             exec: {command: [test, -e, /run/weave-http/ready]}
