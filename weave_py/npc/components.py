@@ -298,11 +298,12 @@ class ClusterWatch(Component):
             await asyncio.sleep(TIMING.api_check_interval)
 
     async def _check_pod_watch(self) -> None:
-        """Replace a silent watch that lacks the Pod of another plugin's sandbox. A sandbox may also have none."""
+        """Replace a silent watch that lacks the Pod of a sandbox. That of another plugin may also have none."""
         network, watch, patience = self._controller.network, self._informers[POD], TIMING.watch_stalled_after
-        if network is None or watch.age < patience:
+        if watch.age < patience:
             return
-        if await self._controller.fetched_pods.is_any_missing(network.list_awaited_pods(time.monotonic() - patience)):
+        awaited = network.list_awaited_pods(time.monotonic() - patience) if network else ()
+        if await self._controller.fetched_pods.is_any_missing(watch.objects, awaited):
             watch.abandon_silent_watch(patience)
 
     async def _record_refusals(self) -> None:

@@ -6,7 +6,7 @@ No watch reports the end of a pod that it has never seen. A fetched pod is polle
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from http import HTTPStatus
 
 from weave_py.kube.client import KubeClient
@@ -50,12 +50,13 @@ class FetchedPods:
         pod = self._model.find_pod(key, uid)
         return pod is not None and pod.node == self._node
 
-    async def is_any_missing(self, keys: Iterable[PodKey]) -> bool:
-        """Whether the API server shows one of these pods on this node, and the model does not."""
+    async def is_any_missing(self, watched: Mapping[PodKey, Pod], awaited: Iterable[PodKey]) -> bool:
+        """Whether the API server shows a fetched or awaited pod on this node, and the watch's cache does not."""
         with contextlib.suppress(KubeError, TimeoutError):
-            for key in keys:
+            for key in {*awaited, *filter(self._is_fetched, self._fetched)}:
                 pod = await _fetch_pod(self._client, key) if self._client else None
-                if pod is not None and pod.node == self._node and not self._is_local(key, pod.uid):
+                seen = watched.get(key)
+                if pod and pod.node == self._node and (seen is None or (seen.uid, seen.node) != (pod.uid, pod.node)):
                     return True
         return False
 

@@ -17,7 +17,7 @@ from tests.weave_py.kube.api_server import ApiServer, serving
 from tests.weave_py.kube.members import until
 from tests.weave_py.kube.resources import CLUSTER_POLICIES
 from tests.weave_py.npc.cluster_policies import cluster_policy, ingress
-from tests.weave_py.npc.daemons import DENIED_CLIENT, SERVER, Daemon, daemons, nft, reaches
+from tests.weave_py.npc.daemons import DENIED_CLIENT, SERVER, Daemon, daemons, make_program, nft, reaches
 from tests.weave_py.npc.site import Site
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
@@ -167,6 +167,18 @@ async def test_stalled_watch_is_replaced_for_a_waiting_pod(monkeypatch: pytest.M
             await asyncio.wait_for(watch.await_objects(client, "shop"), _TIMEOUT_S)
             assert list(watch.objects) == [("shop", "deny")]
             running.cancel()
+
+
+def test_stalled_watch_of_pods_is_replaced_after_a_fetch(
+    place: Site, api: Api, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Daemon, "program", make_program(watch_stalled_after=0.2, api_check_interval=0.1))
+    with daemons(place, api[1], nodes=["n1"]) as (daemon,):
+        api[0].stall_watches("pods")
+        api[0].objects.put("pods", make_pod("n1"))
+        start_pod(daemon)
+        api[0].objects.put("pods", make_pod("n1", "db"))
+        wait_until("its new label isolates it", lambda: "shop/new" in str(daemon.ask({"ask": "policies"})), _TIMEOUT_S)
 
 
 class Lists:
