@@ -94,3 +94,15 @@ def test_hide_separates_subnets_that_were_routed_without_nat():
         run(*inside(container, "ping", "-c", "5", "-i", "0.3", "10.33.0.2"))
         router.weave("hide", *gateways)
         assert not ping(container, "10.33.0.2", count=1)
+
+
+def test_restart_keeps_the_metric_and_lifetime_of_exposed_addresses() -> None:
+    with cluster() as testbed:
+        router = testbed.start(1, [])
+        for cidr, option in (("10.2.0.1/24", "metric 77"), ("10.3.0.1/24", "valid_lft 900 preferred_lft 900")):
+            run_ip(router.host.namespace, f"address add {cidr} dev weave {option}")
+            router.request_ok("POST", f"/expose/{cidr}")
+        router.stop()
+        testbed.start(1, [])
+        listing = run("ip", "-n", router.host.namespace, "address", "show", "weave")
+        assert ("metric 77" in listing, "dynamic" in listing) == (True, True)

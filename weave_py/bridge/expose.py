@@ -82,7 +82,9 @@ def mark_addresses(bridge: str, addresses: Collection[IPv4Interface]) -> None:
     with Rtnetlink() as host:
         link = host.get_link(bridge)
         for entry in () if link is None else host.dump_addresses(link.index, None):
-            if not entry.protocol and isinstance(cidr := entry.cidr, IPv4Interface) and cidr in addresses:
+            # No release has set a metric or a lifetime, and marking would reset those of the operator.
+            is_plain = entry.is_permanent and not (entry.protocol or entry.metric)
+            if is_plain and isinstance(cidr := entry.cidr, IPv4Interface) and cidr in addresses:
                 host.set_address_protocol(entry.ifindex, cidr, _PROTOCOL)
 
 

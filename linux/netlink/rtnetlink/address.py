@@ -27,6 +27,8 @@ IFADDRMSG = struct.Struct("=BBBBi")
 _IFA_ADDRESS, _IFA_LOCAL, IFA_LABEL, _IFA_BROADCAST, _IFA_FLAGS, _IFA_TARGET_NETNSID = 1, 2, 3, 4, 8, 10
 # Says who added an address. Kernels before 5.18 ignore it.
 _IFA_PROTO = 11
+_IFA_RT_PRIORITY = 9
+_IFA_F_PERMANENT = 0x80
 _IFA_F_NODAD, _IFA_F_DEPRECATED, _IFA_F_TENTATIVE, _IFA_F_STABLE_PRIVACY = 0x02, 0x20, 0x40, 0x800
 _IFLA_AF_SPEC, _IFLA_INET_CONF, _IPV4_DEVCONF_PROMOTE_SECONDARIES = 26, 1, 20
 RT_SCOPE_LINK = 253
@@ -42,6 +44,11 @@ class AddressEntry(NamedTuple):
     scope: int
     flags: int
     protocol: int
+    metric: int = 0
+
+    @property
+    def is_permanent(self) -> bool:
+        return bool(self.flags & _IFA_F_PERMANENT)
 
     @property
     def cidr(self) -> Address:
@@ -128,4 +135,5 @@ def _parse_addresses(replies: Iterable[bytes]) -> Iterator[AddressEntry]:
         packed = attributes.get(_IFA_LOCAL) or attributes.get(_IFA_ADDRESS)
         if packed and family in (socket.AF_INET, socket.AF_INET6):
             flags |= decode_u32(attributes.get(_IFA_FLAGS, b""))
-            yield AddressEntry(index, packed, prefixlen, scope, flags, attributes.get(_IFA_PROTO, b"\0")[0])
+            metric = decode_u32(attributes.get(_IFA_RT_PRIORITY, b""))
+            yield AddressEntry(index, packed, prefixlen, scope, flags, attributes.get(_IFA_PROTO, b"\0")[0], metric)
