@@ -348,3 +348,12 @@ def test_doctor_reports_a_silent_upstream_server_and_a_lost_listen_address() -> 
         findings = router.weave("doctor", check=False)
         assert "127.0.0.1:5353 does not answer" in findings
         assert "listens on 192.0.2.1:53, but" in findings
+
+
+@pytest.mark.parametrize(("families", "expected"), [("4,6", "10.32.0.9"), ("6", "fd12::a20:9")])
+def test_server_on_all_addresses_names_one_in_the_subnet_and_family_of_containers(families: str, expected: str) -> None:
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        flags = "--dns-listen-address", "[::]:53", "--ipalloc-range6", "fd12::/64", "--ip-families", families
+        router = testbed.start(1, [], *flags)
+        router.weave("expose", "192.168.9.1/24", "10.32.0.9/12")
+        assert router.await_dns_address() == expected

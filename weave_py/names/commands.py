@@ -133,7 +133,9 @@ def show_docker_flags() -> int:
                 call_router("GET", "/ring", timeout=_DNS_TIMEOUT_S)
             server = await_dns_address()
         if ip_address(server).is_unspecified:
-            raise CliError(f"DNS listens on {server}, but containers reach no address of this host: run 'weave expose'")
+            has_family = ":" in server or 4 in fetch_families().order
+            remedy = "run 'weave expose'" if has_family else "launch with --dns-listen-address [::]:53"
+            raise CliError(f"DNS listens on {server}, but containers reach no address of this host: {remedy}")
         print(f"--dns={server} --dns-search={domain}", end="")
     return 0
 

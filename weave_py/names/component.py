@@ -149,7 +149,13 @@ class DnsComponent(Component):
     def _find_host_address(self) -> str:
         """Return the address to give containers if the server listens on all; empty if they reach none."""
         exposure = self._exposure
-        return exposure.docker_address or next((str(cidr.ip) for cidr in exposure.list_addresses()), "")
+        addresses = [cidr.ip for cidr in exposure.list_addresses()]
+        if self._ipam is not None:
+            subnet, versions = self._ipam.service.default_subnet, self._ipam.families().order
+            usable = (ip for ip in addresses if ip.version in versions)
+            addresses = sorted(usable, key=lambda ip: not subnet.contains(extract_ipv4(ip)))
+        serves_ipv6 = self._fixed_address is not None and ":" in self._fixed_address[0]
+        return exposure.docker_address or next((str(ip) for ip in addresses if ip.version == 4 or serves_ipv6), "")
 
     def _may_listen_at(self, ip: IPv4Address) -> bool:
         """Whether the settings let the server use an address of the bridge, or its IPv6 counterpart."""
