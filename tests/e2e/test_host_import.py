@@ -283,3 +283,21 @@ def test_address_of_an_earlier_release_is_repaired_after_a_loss_of_the_state():
         namespace = testbed.start(1, []).host.namespace
         run_ip(namespace, "address del 10.32.0.7/12 dev weave")
         wait_until("it is repaired", lambda: "10.32.0.7/12" in addresses(namespace, "weave"), 20)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mistake", [("--ipalloc-range", "10.64.0.0/12"), ("--name", "0a:00:00:00:00:09")])
+def test_founder_returns_to_its_ring_after_a_mistyped_flag(mistake: tuple[str, str]):
+    with cluster(ipam=RANGE) as testbed:
+        founder, other = testbed.start(1, []), testbed.start(2, [1])
+        other.allocate("web")
+        founder.weave("expose")
+        other.request_ok("POST", f"/forget?peer={founder.host.address}")
+        for flags in (mistake, ()):
+            founder.stop()
+            founder = testbed.start(1, [], *flags)
+        if mistake[0] == "--ipalloc-range":
+            assert founder.report()["IPAM"]["Paxos"]["Patience"] > 2
+        other.request_ok("POST", f"/connect?peer={founder.host.address}")
+        founder.await_ring()
+        assert len({entry["Peer"] for entry in founder.report()["IPAM"]["Entries"]}) == 2

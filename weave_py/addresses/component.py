@@ -4,6 +4,7 @@ import asyncio
 import logging
 import random
 import secrets
+import time
 from collections.abc import Awaitable, Callable, Iterable
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network, ip_interface, summarize_address_range
@@ -78,6 +79,7 @@ class IpamComponent(Component):
         assert settings.ipalloc_range is not None, "without a range there is no IPAM"
         self._ourself = format_peer_name(router.ourself)
         self._store = store
+        self._left_at = store.range_left_at(str(settings.ipalloc_range))
         self._exposure = exposure
         self._log = log
         self._family_config = settings.ip_families
@@ -116,6 +118,8 @@ class IpamComponent(Component):
     async def restore_ring(self) -> None:
         """Load the ring and the leases; `LocalContainers` calls this. Raises JournalError, IpamError."""
         await self.service.start(self._gossip)
+        if self._left_at is not None:
+            self.service.expect_peers(refused_s=time.time() - self._left_at)
 
     async def run(self) -> None:
         await Reconciler(self.name, self._apply_ring, self._log, interval=self._choose_poll_interval).run()
@@ -195,6 +199,9 @@ class IpamComponent(Component):
         if self.on_prefix_known is not None and (families := self.families()) != self._applied_families:
             await self.on_prefix_known()
             self._applied_families = families
+        if self._left_at is not None:
+            self._store.clear_left_range()
+            self._left_at = None
 
     async def _check_container_prefixes(self) -> None:
         """Report the containers that got their IPv6 address from a router with another prefix. Raises OSError."""

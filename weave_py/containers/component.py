@@ -222,7 +222,7 @@ class LocalContainers(Component):
         if claims:
             self._log.info("Claiming %d addresses that are in use on this host", len(claims))
         allocated = {cidr.addr for _, cidr, _ in claims}.difference(ipam.list_presumed())
-        if self._store.is_new and any(map(ipam.universe.contains, allocated)):
+        if any(map(ipam.universe.contains, allocated)):
             ipam.expect_peers()
         self._submit_claims(ipam, claims, stale)
 

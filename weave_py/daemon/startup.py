@@ -12,6 +12,7 @@ import contextlib
 import hashlib
 import json
 import logging
+import time
 from collections.abc import Callable, Sequence
 from ipaddress import IPv4Address, IPv4Interface, ip_address, ip_interface
 from pathlib import Path
@@ -148,13 +149,16 @@ def discard_previous_range(settings: Settings, store: Store, log: logging.Logger
     from weave_py.ipam import wire
 
     try:
-        bounds = wire.decode_ring(ring).bounds
+        stored = wire.decode_ring(ring)
     except GobError:
         return
-    if bounds == universe.range:
+    if (bounds := stored.bounds) == universe.range:
         return
     previous, dns_address = wire.format_bounds(bounds), store.dns_address()
     _set_aside_host_addresses(store, previous, bounds.contains)
+    if {*stored.seeds, *(entry.peer for entry in stored.entries)} - {store.peer_name()}:
+        # If the change is a mistake, its correction must not create a second ring beside that of these peers.
+        store.set_left_range(previous, int(time.time()))
     copy = store.forget_addresses(previous.replace("/", "-"), bounds.contains)
     text = "Deleting persisted data for IPAM range %s; our range is %s; a copy of the state is %s"
     log.warning(text, previous, universe, copy)

@@ -16,6 +16,9 @@ from weave_py.ipam.paxos import ElectorId, ElectorState, Paxos
 _PEER_WAIT_S = 30.0
 # The same for peers that may dial it. They do so every 5 s at least, which is also the time until the first tick.
 _REDIAL_WAIT_S = 2.0
+# A peer that is refused backs off, for at most this multiple of the time since its first refusal, and at most this
+# long. Source: docs/protocol/handshake.md.
+_BACKOFF_FACTOR, _MAX_BACKOFF_S = 1.5, 540.0
 
 
 class BootstrapStep(NamedTuple):
@@ -35,13 +38,21 @@ class Bootstrap:
         self.paxos = Paxos(me)
         self.seeds = init.seeds if self.elector else ()
         self._quorum = init.quorum
-        # Addresses are in use here without a ring, so this host may have had one, and peers that dial it.
-        self.expects_peers = False
+        self._redial_wait_s = 0.0
         self._first_tick: float | None = None
         self._waited_s = 0.0
         self._was_alone = False
         self._mesh = mesh
         self._log = log
+
+    @property
+    def expects_peers(self) -> bool:
+        return bool(self._redial_wait_s)
+
+    def expect_peers(self, refused_s: float) -> None:
+        """Wait for the peers of an earlier ring to dial us, which we may have refused for `refused_s` seconds."""
+        backoff = min(_BACKOFF_FACTOR * max(0.0, refused_s), _MAX_BACKOFF_S)
+        self._redial_wait_s = max(self._redial_wait_s, _REDIAL_WAIT_S + backoff)
 
     def begin(self) -> BootstrapStep:
         """Start to create a ring, since an operation needs one."""
@@ -62,7 +73,7 @@ class Bootstrap:
 
     def remaining_wait(self) -> float:
         """Seconds left to wait for the given peers before creating a ring alone."""
-        limit = _PEER_WAIT_S if self._mesh.target_count() else _REDIAL_WAIT_S
+        limit = max(_PEER_WAIT_S if self._mesh.target_count() else 0.0, self._redial_wait_s)
         return max(0.0, limit - self._waited_s) if self.waiting and self._is_alone() else 0.0
 
     def _is_alone(self) -> bool:

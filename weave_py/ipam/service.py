@@ -320,9 +320,9 @@ class Ipam:
             self._allocator.ledger.release(ident, address)
         self.schedule_commit()
 
-    def expect_peers(self) -> None:
+    def expect_peers(self, refused_s: float = 0.0) -> None:
         """Create no ring alone before the peers of an earlier one have had the time to connect."""
-        self._allocator.bootstrap.expects_peers = True
+        self._allocator.bootstrap.expect_peers(refused_s)
 
     def withdraw_claim(self, ident: str, address: Address) -> None:
         """Undo `claim_addresses_in_use` for one address."""

@@ -150,7 +150,7 @@ def explain_missing_ring(allocator: Allocator) -> str:
         return "no ring yet: this router is an observer, and has not received the ring from a peer"
     remaining_wait = math.ceil(allocator.bootstrap.remaining_wait())
     if remaining_wait and allocator.bootstrap.expects_peers:
-        return "no ring yet: addresses are in use here, so this router waits briefly for peers that may have the ring"
+        return f"no ring yet: waiting {remaining_wait} s more for peers that may have it; 'weave connect' one of them"
     if remaining_wait:
         return f"no ring yet: waiting {remaining_wait} s more for the given peers before this router creates one alone"
     paxos = allocator.bootstrap.paxos

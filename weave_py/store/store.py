@@ -45,7 +45,7 @@ _REJOINS = "the ring of this host was discarded to join that of others"
 _ADOPTED, _RELEASES, _CNI_HOLDERS = "adopted addresses", "last releases", "cni holders"
 _FLOATING, _CNI_NETWORKS = "floating addresses", "cni networks"
 _HANDED_BACK, _WEAVE_NET = "handed back", "weave net file"
-_INHERITED = "inherited addresses"
+_INHERITED, _LEFT_RANGE = "inherited addresses", "left range"
 
 
 class StoredName(NamedTuple):
@@ -442,6 +442,17 @@ class Store:
         """The last committed ring, a gob value."""
         value = self._read_fact(RING)
         return value if isinstance(value, bytes) else None
+
+    def range_left_at(self, universe: str) -> int | None:
+        """The Unix time at which this host last discarded a ring that had other peers, if it was of this range."""
+        left, _, seconds = (self._read_text_fact(_LEFT_RANGE) or "").partition(" ")
+        return int(seconds) if left == universe else None
+
+    def set_left_range(self, universe: str, now: int) -> None:
+        self._set_fact(_LEFT_RANGE, f"{universe} {now}")
+
+    def clear_left_range(self) -> None:
+        self._remove_fact(_LEFT_RANGE)
 
     def owned(self) -> dict[str, OwnedCidrs]:
         """The owners and their addresses, in the order of allocation."""
