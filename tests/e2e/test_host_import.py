@@ -288,10 +288,11 @@ def test_address_of_an_earlier_release_is_repaired_after_a_loss_of_the_state():
 @pytest.mark.slow
 @pytest.mark.parametrize("mistake", [("--ipalloc-range", "10.64.0.0/12"), ("--name", "0a:00:00:00:00:09")])
 def test_founder_returns_to_its_ring_after_a_mistyped_flag(mistake: tuple[str, str]):
-    with cluster(ipam=RANGE) as testbed:
+    with cluster(ipam=RANGE, dns=True) as testbed:
         founder, other = testbed.start(1, []), testbed.start(2, [1])
         other.allocate("web")
-        founder.weave("expose")
+        container = testbed.attach(1)
+        founder.add_name("database.weave.local", container.namespace, container.address)
         other.request_ok("POST", f"/forget?peer={founder.host.address}")
         for flags in (mistake, ()):
             founder.stop()
@@ -301,3 +302,4 @@ def test_founder_returns_to_its_ring_after_a_mistyped_flag(mistake: tuple[str, s
         other.request_ok("POST", f"/connect?peer={founder.host.address}")
         founder.await_ring()
         assert len({entry["Peer"] for entry in founder.report()["IPAM"]["Entries"]}) == 2
+        assert "database" in founder.get("/status/dns")

@@ -34,6 +34,7 @@ from weave_py.daemon.parts import Parts
 from weave_py.daemon.startup import (
     choose_peer_name,
     choose_peers,
+    discard_leases_without_ring,
     discard_previous_range,
     discard_reused_addresses,
     import_host_addresses,
@@ -88,6 +89,7 @@ def run_router(
         discard_previous_range(settings, store, log)
         restore_range_addresses(settings, store, log)
         host_records = import_host_addresses(settings, store, log)
+        discard_leases_without_ring(settings, store)
         name = choose_peer_name(settings, store, log)
         host = datapath_setup.prepare_host_datapath(settings, name, tap, log, preloaded)
         log.info("Bridge type is bridge")

@@ -204,6 +204,25 @@ def restore_range_addresses(settings: Settings, store: Store, log: logging.Logge
     store.remove_flag(key)
 
 
+def discard_leases_without_ring(settings: Settings, store: Store) -> None:
+    """Delete the leases of our range that a start with another range has stored, but keep their names.
+
+    IPAM would end both. The containers claim their addresses again once there is a ring.
+    """
+    universe = settings.ipalloc_range
+    if universe is None or store.ring() is not None:
+        return
+    changed = {}
+    for ident, lease in store.owned().items():
+        kept = tuple(cidr for cidr in lease.cidrs if not universe.contains(ip_interface(cidr).ip))
+        if kept != lease.cidrs:
+            changed[ident] = lease._replace(cidrs=kept) if kept else None
+    if changed:
+        # A full disk must not prevent the start.
+        with contextlib.suppress(StoreError):
+            store.commit_addresses(None, changed)
+
+
 def discard_reused_addresses(settings: Settings, store: Store, log: logging.Logger) -> None:
     """Forget the host's stored addresses that have passed from the bridge to a container. Raises StoreError."""
     present = {cidr.ip for cidr in list_bridge_addresses(settings.bridge)}
