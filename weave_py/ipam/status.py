@@ -67,7 +67,9 @@ def build_report(allocator: Allocator, default_subnet: Subnet) -> "IpamReport":
         "Orphans": allocator.containers.list_orphans() or None,
         "ShuttingDown": allocator.shutting_down,
     }
-    if errors := allocator.refused_rings.list_errors():
+    # A peer that has joined with our ring need not send it, since the digests are equal.
+    refused = allocator.refused_rings.list_errors()
+    if errors := {peer: error for peer, error in refused.items() if not allocator.is_known(peer)}:
         report["RefusedRings"] = {format_peer_name(peer): error for peer, error in errors.items()}
     return report
 

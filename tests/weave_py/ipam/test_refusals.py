@@ -26,3 +26,8 @@ def test_doctor_reports_separate_rings_on_the_accepting_host():
         two.await_ring()
         two.weave("connect", one.host.address)
         wait_until("the finding", lambda: "another address ring" in one.weave("doctor", check=False), 20)
+        two.stop()
+        two.reset_host()
+        testbed.start(2, [1])
+        testbed.await_links({1: {2}, 2: {1}})
+        assert "RefusedRings" not in one.report()["IPAM"]
