@@ -237,3 +237,20 @@ def test_restart_keeps_the_name_of_an_unattached_container_unless_it_was_detache
         router.stop()
         run("ip", "-n", detached, "link", "del", "ethwe")
         assert hostnames(testbed.start(1, [], *FLAGS[2:])) == ["running"]
+
+
+@pytest.mark.slow
+def test_dns_remove_spares_the_namespace_that_has_got_the_previous_name(unnamed_namespace: str) -> None:
+    with cluster(dns=True) as testbed:
+        router = testbed.start(1, [], *FLAGS[2:])
+        name = f"{testbed.underlay.prefix}-c1"
+        run("nsenter", f"--net={unnamed_namespace}", "sh", "-c", f"ip netns attach {name} $$")
+        router.weave("attach", "10.32.0.1/12", name)
+        router.stop()
+        router = testbed.start(1, [], *FLAGS[2:])
+        run("ip", "netns", "del", name)
+        await_scan(router)
+        testbed.attach(1, "10.32.0.2/12")
+        router.request_ok("PUT", f"/name/{name}/10.32.0.2?fqdn=new.weave.local&check-alive=true")
+        router.request_ok("DELETE", f"/name/netns:{Path(unnamed_namespace).stat().st_ino}")
+        assert hostnames(router) == ["new"]

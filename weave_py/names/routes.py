@@ -97,8 +97,9 @@ class _DnsHandlers:
         if not (name or variables) and not request.flag("all"):
             raise HttpError(400, "which name? give fqdn=NAME, or all=true for every name that was registered here")
         hostname = _qualify_name(name) if name else None
-        previous = [ident for ident, current in self._names.renamed.items() if current == container]
-        for ident in (container, *previous):
+        previous = {ident for ident, current in self._names.renamed.items() if current == container}
+        # An identifier that has registered a name since the last scan may have passed to another container.
+        for ident in (container, *(previous - self._names.watched)):
             self._names.delete(hostname=hostname, container=ident, address=variables.get("ip"))
         return await self._await_stored()
 
