@@ -469,6 +469,8 @@ def test_isolated_subnet_works_beside_a_vpn_and_a_strict_reverse_path_filter() -
         of_default, of_one = attach_by_cni(router, default, ""), attach_by_cni(router, one, "10.41.0.0/24")
         assert ping(one, made.address(2))
 
+        restore_mark = "type filter hook prerouting priority 10; meta mark set ct mark;"
+        run(*inside(host, "nft", f"table inet vpn {{ chain marks {{ {restore_mark} }}; }}"))
         published = ((default, ("192.0.2.1", "2001:db8::1"), of_one), (one, ("192.0.2.2", "2001:db8::2"), of_default))
         for client, addresses, targets in published:
             for program, address, target in zip(("iptables-nft", "ip6tables-nft"), addresses, targets, strict=True):

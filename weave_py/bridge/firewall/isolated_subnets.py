@@ -21,16 +21,18 @@ from linux.netlink.rtnetlink.route import RouteEntry
 from linux.nft import expressions as nf
 from linux.nft import readback
 from linux.nft.elements import Key
-from linux.nft.ruleset import Transaction
+from linux.nft.ruleset import ChainType, Hook, Transaction
 from linux.nft.wire import NftError
-from weave_py.bridge.firewall.chains import FORWARD, HOOKS, INPUT, NAT, UNROUTABLE
+from weave_py.bridge.firewall.chains import FORWARD, HOOKS, INPUT, NAT
 from weave_py.bridge.firewall.plan import PlannedRule
 
 Network = IPv4Network | IPv6Network
 
 _BEFORE_ROUTING, _TO_HOST = "isolated_prerouting", "isolated_input"
 _FORWARD, _NAT = "isolated_forward", "isolated_postrouting"
-_CHAINS = {_BEFORE_ROUTING: HOOKS[UNROUTABLE], _TO_HOST: HOOKS[INPUT], _FORWARD: HOOKS[FORWARD], _NAT: HOOKS[NAT]}
+# After other programs' chains, which may overwrite the whole mark or save it in the connection.
+_END_OF_PREROUTING = (Hook.PREROUTING, 0x7FFFFFFF, ChainType.FILTER)
+_CHAINS = {_BEFORE_ROUTING: _END_OF_PREROUTING, _TO_HOST: HOOKS[INPUT], _FORWARD: HOOKS[FORWARD], _NAT: HOOKS[NAT]}
 _SETS = {4: ("isolated", Key.IPV4), 6: ("isolated6", Key.IPV6)}
 _SOURCES = {4: nf.PacketField.SOURCE4, 6: nf.PacketField.SOURCE6}
 _METRIC = _DEAD_END_TABLE = 678300
