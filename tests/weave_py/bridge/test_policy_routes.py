@@ -110,3 +110,16 @@ def test_further_addresses_of_the_host_are_not_taken_for_diverted_containers(hos
     for cidr in ("10.47.255.254/12", "10.2.0.1/30", "10.2.0.2/30"):
         run("ip", "-n", host, "address", "add", cidr, "dev", "weave")
     assert found(host) == []
+
+
+@pytest.mark.parametrize(("subnet", "part"), [("10.2.0.0/24", "10.2.0.128/25"), ("fd12::/120", "fd12::80/121")])
+def test_diverted_isolated_subnet_is_found_and_corrected(host: str, subnet: str, part: str) -> None:
+    ip = ("ip", "-n", host, "-6" if ":" in subnet else "-4")
+    run(*ip, "route", "add", subnet, "dev", "weave", "proto", "static", "metric", "678300")
+    run(*ip, "route", "add", subnet, "dev", "vpn0", "table", "52")
+    run(*ip, "rule", "add", "lookup", "52", "priority", "5270")
+    (finding,) = found(host)
+    run("ip", "-n", host, *finding.remedy.split()[1:])
+    assert found(host) == []
+    run(*ip, "route", "add", part, "dev", "vpn0")
+    assert found(host) == []

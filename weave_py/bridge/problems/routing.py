@@ -14,6 +14,7 @@ from linux.netlink.rtnetlink.address import FAMILY_BY_VERSION
 from linux.netlink.rtnetlink.route import RT_TABLE_LOCAL, RT_TABLE_MAIN
 from mesh.base.names import host_of
 from weave_py.bridge.expose import list_bridge_addresses, list_bridge_addresses6
+from weave_py.bridge.firewall.isolated_subnets import Network, list_subnets
 from weave_py.config.flags import Flags
 from weave_py.config.values import parse_fwmark
 from weave_py.runtime.check import CheckedHost
@@ -67,34 +68,37 @@ def find_policy_routes(host: CheckedHost) -> Iterator[Finding]:
     diverted = []
     with as_host_error("unable to look up routes"), Rtnetlink() as kernel:
         exposed: tuple[Address, ...] = (*list_bridge_addresses(host.bridge), *list_bridge_addresses6(host.bridge))
-        for address in exposed:
-            if address.network.prefixlen < address.max_prefixlen - 1 and (
-                other := _pick_other_address(address, exposed)
-            ):
-                # The kernel resolves the route, so all rules and tables are taken into account. Source: ip-rule(8).
-                index = kernel.find_output_interface(other)
-                if index == link.index:
-                    continue
-                routes = kernel.list_routes(FAMILY_BY_VERSION[address.version])
-                if not any(
-                    entry.index == link.index and entry.route.destination == address.network for entry in routes
-                ):
-                    yield BRIDGE_ROUTE_MISSING.describe(str(address.network), bridge=host.bridge, source=address.ip)
-                else:
-                    diverted.append((address, interface_name(index or 0), _choose_priority(kernel, address.version)))
-    for address, interface, priority in diverted:
+        for network, source in _list_routed_networks(exposed):
+            # The kernel resolves the route, so all rules and tables are taken into account. Source: ip-rule(8).
+            other = _pick_other_address(network, exposed)
+            if other is None or (index := kernel.find_output_interface(other)) == link.index:
+                continue
+            main_table = kernel.list_routes(FAMILY_BY_VERSION[network.version])
+            routes = [(entry.route.destination, entry.index) for entry in main_table]
+            if source is None and any(other in net and net.prefixlen > network.prefixlen for net, _ in routes):
+                # An isolated subnet is served without its parts that have another route.
+                continue
+            if source is not None and (network, link.index) not in routes:
+                yield BRIDGE_ROUTE_MISSING.describe(str(network), bridge=host.bridge, source=source)
+            else:
+                diverted.append((network, interface_name(index or 0), _choose_priority(kernel, network.version)))
+    for network, interface, priority in diverted:
         where = f"leaves by {interface}" if interface else "is dropped"
-        program = "ip" if address.version == 4 else "ip -6"
-        remedy = f"{program} rule add to {address.network} lookup main priority {priority}"
-        fix = partial(_add_bypass_rule, address, priority, remedy)
-        yield CONTAINERS_DIVERTED.describe(
-            str(address.network), where=where, bridge=host.bridge, remedy=remedy, fix=fix
-        )
+        program = "ip" if network.version == 4 else "ip -6"
+        remedy = f"{program} rule add to {network} lookup main priority {priority}"
+        fix = partial(_add_bypass_rule, network, priority, remedy)
+        yield CONTAINERS_DIVERTED.describe(str(network), where=where, bridge=host.bridge, remedy=remedy, fix=fix)
 
 
-def _pick_other_address(address: Address, own: Sequence[Address]) -> IPv4Address | IPv6Address | None:
+def _list_routed_networks(own: Sequence[Address]) -> list[tuple[Network, IPv4Address | IPv6Address | None]]:
+    """Return the networks on the bridge, each with this host's address there. An isolated subnet has none."""
+    isolated = sorted(list_subnets().difference(cidr.network for cidr in own), key=str)
+    return [*((cidr.network, cidr.ip) for cidr in own), *((subnet, None) for subnet in isolated)]
+
+
+def _pick_other_address(network: Network, own: Sequence[Address]) -> IPv4Address | IPv6Address | None:
     """Return the last address of the subnet that a container could have."""
-    network, taken = address.network, {cidr.ip for cidr in own}
+    taken = {cidr.ip for cidr in own}
     candidates = (network[index] for index in range(network.num_addresses - 2, 0, -1))
     return next((candidate for candidate in candidates if candidate not in taken), None)
 
@@ -109,9 +113,9 @@ def _choose_priority(host: Rtnetlink, version: int) -> int:
     return max(local + 1, min(priority for priority, _ in rules if priority > local) - 1)
 
 
-def _add_bypass_rule(address: Address, priority: int, command: str) -> str:
+def _add_bypass_rule(network: Network, priority: int, command: str) -> str:
     with as_host_error("unable to add a rule"):
-        add_policy_rule(address.network, RT_TABLE_MAIN, priority)
+        add_policy_rule(network, RT_TABLE_MAIN, priority)
     return f"{command} (until the next boot)"
 
 
