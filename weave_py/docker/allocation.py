@@ -11,6 +11,7 @@ is another's; and a lease of an earlier release, or one that was rebuilt from th
 """
 
 import asyncio
+import contextlib
 import logging
 import secrets
 from collections import OrderedDict
@@ -128,6 +129,15 @@ class EndpointAllocator:
                     await self._static.add(address)
                 else:
                     self._dynamic.add(address)
+
+    async def record_static_addresses(self, container: Mapping[str, Any]) -> None:
+        """Learn a stopped container's `--ip`, unless another container has it and would lose it at a restart."""
+        for endpoint in ((container.get("NetworkSettings") or {}).get("Networks") or {}).values():
+            # The engine may validate the text only when the container starts.
+            with contextlib.suppress(ValueError):
+                address = IPv4Address(((endpoint or {}).get("IPAMConfig") or {}).get("IPv4Address", ""))
+                if self._ipam.universe.contains(address) and self._ipam.find_holder(address) is None:
+                    await self._static.add(address)
 
     async def release(self, pool: Pool, address: IPv4Address) -> None:
         """Free the address of an endpoint that the engine has deleted, unless a port still has it."""

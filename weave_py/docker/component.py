@@ -188,7 +188,7 @@ class DockerPlugin(Component):
             dns,
             ipam,
             log,
-            connected=[self._start_failed_containers, self._remove_abandoned_ports, *with_ipam],
+            connected=[self._handle_stopped_containers, self._remove_abandoned_ports, *with_ipam],
             started=self._handle_running_container,
             networks_changed=self._keeper.request_reconcile if self._keeper else lambda: None,
             ended=None if attacher is None else attacher.detach_ended_containers,
@@ -269,20 +269,24 @@ class DockerPlugin(Component):
         except (HostError, OSError) as error:
             self._log.warning("unable to remove the interfaces of ended Docker containers: %s", error)
 
-    async def _start_failed_containers(self, engine: Engine) -> None:
-        """Start the containers that the engine could not restart while the plugin was missing."""
+    async def _handle_stopped_containers(self, engine: Engine) -> None:
+        """Learn their `--ip`, and then start those that the engine could not restart while the plugin was missing."""
+        failed = {}
         for ident in await engine.list_stopped_containers():
             try:
                 container = await engine.inspect_container(ident)
             except (ObjectNotFoundError, ResponseTooLargeError):
                 continue
+            if self._plugin.ipam is not None:
+                await self._plugin.ipam.allocator.record_static_addresses(container)
             if _has_missed_restart(container):
-                name = str(container.get("Name") or "").removeprefix("/")
-                self._log.info("Starting Docker's container %s, which failed without the network plugin", name)
-                try:
-                    await engine.start_container(ident)
-                except EngineError as problem:
-                    self._log.warning("unable to start Docker's container %s: %s", name, problem)
+                failed[ident] = str(container.get("Name") or "").removeprefix("/")
+        for ident, name in failed.items():
+            self._log.info("Starting Docker's container %s, which failed without the network plugin", name)
+            try:
+                await engine.start_container(ident)
+            except EngineError as problem:
+                self._log.warning("unable to start Docker's container %s: %s", name, problem)
 
     def report(self, detail: Detail) -> "Report":
         calls: dict[str, dict[str, int]] = {}

@@ -212,6 +212,13 @@ async def test_static_address_is_given_to_others_last_after_a_reboot(ip_range):
         assert ipam.find_holder(IPv4Address(low)) is None
 
 
+async def test_static_address_of_a_container_that_stopped_under_an_earlier_release_is_avoided():
+    networks = {text: {"IPAMConfig": {"IPv4Address": text}} for text in ("", "invalid", "10.32.0.1")}
+    async with plugin() as (made, _):
+        await made.ipam.allocator.record_static_addresses({"NetworkSettings": {"Networks": networks}})
+        assert (await request_address(made))[1]["Address"] == "10.32.0.2/12"
+
+
 async def test_former_static_address_is_given_out_if_no_other_is_free():
     pool = "weave-10.32.0.0/12-10.32.0.0/30"
     async with plugin() as (made, _):
