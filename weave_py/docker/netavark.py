@@ -163,9 +163,11 @@ def _remove_names(namespace: str, request: Document) -> None:
 
 
 def _await_dns_server() -> list[str]:
-    """The address of the router's DNS server; none on a timeout."""
+    """The address of the router's DNS server; none on a timeout, or if containers reach none."""
     try:
-        return [await_dns_address()]
+        if ip_address(server := await_dns_address()).is_unspecified:
+            raise CliError(f"DNS listens on {server}; 'weave dns-args' shows the remedy")
+        return [server]
     except CliError as error:
         _print_warning(f"the container cannot resolve the mesh's names: {error}")
         return []

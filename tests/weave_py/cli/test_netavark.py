@@ -21,6 +21,7 @@ from tests.clusters import cluster
 from tests.namespaces import namespace
 from weave_py.cni.install import CNI_SHIM
 from weave_py.docker import netavark
+from weave_py.docker.netavark import _await_dns_server
 from weave_py.docker.podman_options import NetavarkError, PodmanOptions, create_network, parse_attachment
 
 MANUAL = Path(__file__).parents[3] / "docs/reference/podman.md"
@@ -497,3 +498,8 @@ def test_default_subnet_has_a_way_out_if_only_another_is_exposed() -> None:
         (address,), _ = attach_by_cni(router, default, ""), attach_by_cni(router, exposed, "10.41.0.0/24")
         assert ping(default, made.address(2)) and ping(router.host.namespace, address)
         assert not ping(exposed, address)
+
+
+def test_container_gets_no_unspecified_address_as_its_name_server(monkeypatch, capsys):
+    monkeypatch.setattr("weave_py.docker.netavark.await_dns_address", lambda: "0.0.0.0")
+    assert _await_dns_server() == [] and "cannot resolve" in capsys.readouterr().err
