@@ -63,7 +63,7 @@ class EndpointAllocator:
         self._allocating: set[str] = set()
         # The addresses in use that are known not to come from `--ip`.
         self._dynamic: set[IPv4Address] = set()
-        self._static = StaticAddresses(store, log)
+        self.static = StaticAddresses(store, log)
         # By pool ID and container name; the name is empty if the engine does not send it.
         self._releases: OrderedDict[tuple[str, str], _Release] = OrderedDict()
 
@@ -86,12 +86,12 @@ class EndpointAllocator:
             raise PluginError(problem)
         address = await self._lease_address(pool, container)
         self._dynamic.add(address)
-        await self._static.discard(address)
+        await self.static.discard(address)
         return address
 
     async def _lease_address(self, pool: Pool, container: str) -> IPv4Address:
         previous = self._find_previous_address(pool, container)
-        if previous is not None and previous not in self._static:
+        if previous is not None and previous not in self.static:
             try:
                 await self._claim_unused(pool, previous, self._make_ident(container))
                 return previous
@@ -105,7 +105,7 @@ class EndpointAllocator:
         self._allocating.add(ident)
         try:
             cidr = await self._ipam.allocate(
-                ident, subnet, is_container=True, avoid=self._static.list_ranges(), timeout=TIMING.ipam_timeout
+                ident, subnet, is_container=True, avoid=self.static.list_ranges(), timeout=TIMING.ipam_timeout
             )
         finally:
             self._allocating.remove(ident)
@@ -117,16 +117,14 @@ class EndpointAllocator:
         """Allocate the address given by `--ip`, unless another container on this host has it."""
         await self._claim_unused(pool, address, self._make_ident(container) + _STATIC_SUFFIX)
         self._dynamic.discard(address)
-        await self._static.add(address)
+        await self.static.add(address)
 
     async def classify_addresses(self, container: Mapping[str, Any]) -> None:
         """Learn from the engine's description of a running container which addresses an earlier router chose."""
         for endpoint in ((container.get("NetworkSettings") or {}).get("Networks") or {}).values():
-            if endpoint.get("IPAddress") and self._ipam.universe.contains(
-                address := IPv4Address(endpoint["IPAddress"])
-            ):
+            if (text := endpoint.get("IPAddress")) and self._ipam.universe.contains(address := IPv4Address(text)):
                 if (endpoint.get("IPAMConfig") or {}).get("IPv4Address"):
-                    await self._static.add(address)
+                    await self.static.add(address)
                 else:
                     self._dynamic.add(address)
 
@@ -137,7 +135,7 @@ class EndpointAllocator:
             with contextlib.suppress(ValueError):
                 address = IPv4Address(((endpoint or {}).get("IPAMConfig") or {}).get("IPv4Address", ""))
                 if self._ipam.universe.contains(address) and self._ipam.find_holder(address) is None:
-                    await self._static.add(address)
+                    await self.static.add(address)
 
     async def release(self, pool: Pool, address: IPv4Address) -> None:
         """Free the address of an endpoint that the engine has deleted, unless a port still has it."""
@@ -172,7 +170,7 @@ class EndpointAllocator:
     async def _claim_any(self, pool: Pool, container: str) -> IPv4Address:
         """Claim the first available address of a small range."""
         reason = ""
-        for address in sorted(pool.range, key=lambda address: address in self._static):
+        for address in sorted(pool.range, key=lambda address: address in self.static):
             try:
                 await self._claim_unused(pool, address, self._make_ident(container))
                 return address

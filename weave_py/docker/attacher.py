@@ -27,7 +27,7 @@ from weave_py.docker.requested_cidrs import MarkError, find_requested_addresses,
 from weave_py.docker.stored import load_rows
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import Cidr, IpamError
-from weave_py.ipam.ranges import Subnet
+from weave_py.ipam.ranges import Range, Subnet
 from weave_py.ipam.service import Ipam
 from weave_py.store.store import StoreError
 
@@ -91,6 +91,7 @@ class Attacher:
         connect: Callable[..., Attachment] = attach,
         read_addresses: Callable[[str], Sequence[str]] = list_addresses,
         families: Callable[[], Families] = Families,
+        list_avoided: Callable[[], tuple[Range, ...]] = tuple,
     ) -> None:
         self._addresses = addresses
         self._served = _ServedRequests(store, log)
@@ -100,6 +101,7 @@ class Attacher:
         self._connect = connect
         self._read_addresses = read_addresses
         self._families = families
+        self._list_avoided = list_avoided
         # A container can block its attach by locking its namespace, and must not exhaust the plugin's threads that way.
         self._threads = ThreadPoolExecutor(_PARALLEL_ATTACHES, "docker-attach")
         # One start causes several events, but its warning is logged only once.
@@ -222,6 +224,8 @@ class Attacher:
     async def _allocate_address(self, ident: str, request: Subnet | Cidr) -> Cidr:
         """Allocate any address of a subnet, or claim a given one. Raises IpamError."""
         if isinstance(request, Subnet):
-            return await self._addresses.allocate(ident, request, is_container=True, timeout=_ATTACH_TIMEOUT_S)
+            return await self._addresses.allocate(
+                ident, request, is_container=True, avoid=self._list_avoided(), timeout=_ATTACH_TIMEOUT_S
+            )
         await self._addresses.claim(ident, request, is_container=True, timeout=_ATTACH_TIMEOUT_S)
         return request

@@ -179,8 +179,11 @@ class DockerPlugin(Component):
                 confirm_holders=ipam.confirm_holders,
                 ipalloc_range=str(ipam.universe),
             )
-        if ipam is not None and config.attach != "none":
-            attacher = Attacher(ipam, store, bridge, log, attach_all=config.attach == "all", families=families)
+            if config.attach != "none":
+                attach_all, static = config.attach == "all", self._plugin.ipam.allocator.static
+                attacher = Attacher(
+                    ipam, store, bridge, log, attach_all=attach_all, families=families, list_avoided=static.list_ranges
+                )
         self._attacher = attacher
         with_ipam = (self._keeper.run, partial(adopt_anonymous_leases, ipam)) if self._keeper and ipam else ()
         self._watcher = ContainerWatcher(

@@ -3,6 +3,7 @@
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from ipaddress import IPv4Address
 
 from tests.weave_py.docker.driver import LOG, plugin
 from tests.weave_py.docker.engine import FakeFlags
@@ -11,6 +12,7 @@ from weave_py.bridge.ports.attach import Attachment
 from weave_py.docker.attacher import Attacher
 from weave_py.docker.engine import Engine
 from weave_py.docker.requested_cidrs import LABEL
+from weave_py.docker.static_addresses import StaticAddresses
 
 ATTACHED = Attachment("port", "ethwe", "", 1376, (), (), True)
 
@@ -28,6 +30,17 @@ async def test_refused_mark_gets_no_address_and_one_line(tmp_path, caplog):
             assert await attacher.attach_container(Engine(engine.path), container) == ()
         assert not ipam.owned()
     assert [caplog.text.count(text) for text in ("the same value", "at most 32", "no such object")] == [1, 1, 1]
+
+
+async def test_marked_container_does_not_get_the_static_address_of_a_stopped_one(tmp_path):
+    async with stand_in(tmp_path) as engine, plugin() as (_, ipam):
+        engine.images["plain"] = {"Config": {}}
+        first, static = IPv4Address("10.32.0.1"), StaticAddresses(None, LOG)
+        await static.add(first)
+        attacher = Attacher(
+            ipam, FakeFlags(), "weave", LOG, connect=lambda *_, bridge: ATTACHED, list_avoided=static.list_ranges
+        )
+        assert await attacher.attach_container(Engine(engine.path), marked(1)) == (str(first + 1),)
 
 
 async def test_blocked_attach_delays_neither_other_attaches_nor_the_plugin(tmp_path):
