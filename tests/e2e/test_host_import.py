@@ -303,3 +303,17 @@ def test_founder_returns_to_its_ring_after_a_mistyped_flag(mistake: tuple[str, s
         founder.await_ring()
         assert len({entry["Peer"] for entry in founder.report()["IPAM"]["Entries"]}) == 2
         assert "database" in founder.get("/status/dns")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mistake", ["10.64.0.0/12", "10.0.0.0/8"])
+def test_dns_server_has_its_address_again_after_a_mistyped_range(mistake: str):
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        router = testbed.start(1, [])
+        router.allocate("ended")
+        server = router.await_dns_address()
+        for flags in (("--ipalloc-range", mistake, "--ipalloc-init", "observer"), ()):
+            router.stop()
+            router = testbed.start(1, [], *flags)
+        assert [cidr for cidr in addresses(router.host.namespace, "weave") if ":" not in cidr] == [f"{server}/12"]
+        assert router.await_dns_address() == server

@@ -31,6 +31,7 @@ from weave_py.bridge.host_import import Evidence, StateOrigin, import_records
 from weave_py.bridge.ports.discovery import EXPOSED
 from weave_py.config.settings import Settings
 from weave_py.ipam.inet6 import extract_ipv4, ring_cidrs
+from weave_py.ipam.ranges import Subnet
 from weave_py.store import last_start
 from weave_py.store.events import read_last_links
 from weave_py.store.host_records import HostRecords
@@ -144,7 +145,10 @@ def discard_previous_range(settings: Settings, store: Store, log: logging.Logger
     Call it before `choose_peer_name`, which may delete the ring that shows the old range. Raises StoreError, HostError.
     """
     universe, ring = settings.ipalloc_range, store.ring()
-    if universe is None or ring is None:
+    if universe is None:
+        return
+    if ring is None:
+        _narrow_dns_address(settings, store, universe)
         return
     from weave_py.ipam import wire
 
@@ -174,17 +178,28 @@ def discard_previous_range(settings: Settings, store: Store, log: logging.Logger
         store.set_dns_address(f"{ip}/{subnet.prefix_len}")
 
 
+def _narrow_dns_address(settings: Settings, store: Store, universe: Subnet) -> None:
+    """Undo the prefix of a wider range that never got a ring, whose route would stay. Raises StoreError, HostError."""
+    exposed, dns, _ = store.host_records()
+    if dns is None or dns in exposed or dns.network.prefixlen >= universe.prefix_len or not universe.contains(dns.ip):
+        return
+    for derived in select_derived(list_bridge_addresses6(settings.bridge), [dns]):
+        remove_address(settings.bridge, derived)
+    remove_address(settings.bridge, dns)
+    store.set_dns_address(f"{dns.ip}/{(settings.ipalloc_default_subnet or universe).prefix_len}")
+
+
 def _set_aside_host_addresses(store: Store, universe: str, contains: Callable[[int], bool]) -> None:
-    """Store the host's exposed addresses and names in a range, whose change may be a mistake. Raises StoreError."""
+    """Store the host's addresses and names in a range, whose change may be a mistake. Raises StoreError."""
     exposed = [row for row in store.exposed() if contains(int(IPv4Interface(row.cidr).ip))]
     ips = {IPv4Interface(row.cidr).ip for row in exposed}
     names = [row for row in store.names() if row.container == EXPOSED and extract_ipv4(ip_address(row.address)) in ips]
-    if exposed:
-        store.set_flag(_SET_ASIDE_KEY.format(universe), json.dumps({"exposed": exposed, "names": names}))
+    if (dns := store.dns_address()) or exposed:
+        store.set_flag(_SET_ASIDE_KEY.format(universe), json.dumps({"exposed": exposed, "names": names, "dns": dns}))
 
 
 def restore_range_addresses(settings: Settings, store: Store, log: logging.Logger) -> None:
-    """Expose the addresses again that the host had when it last used this range. Raises StoreError.
+    """Restore the addresses that the host had when it last used this range. Raises StoreError.
 
     Like any stored address, one is given up if a container or another host has got it meanwhile.
     """
@@ -197,6 +212,9 @@ def restore_range_addresses(settings: Settings, store: Store, log: logging.Logge
         for cidr, masquerade in saved["exposed"]:
             log.info("Exposing %s again, as before the range was changed; 'weave hide' changes that", cidr)
             records = records.expose(IPv4Interface(cidr), masquerade)
+        if records.dns is None and saved.get("dns"):
+            # Running containers still query it.
+            records = records._replace(dns=IPv4Interface(saved["dns"]))
         store.set_host_records(records)
         for name in saved["names"]:
             store.add_name(*name)
