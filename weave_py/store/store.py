@@ -172,6 +172,8 @@ class Store:
         except weave_net.WeaveNetError as error:
             raise StoreError(f"{error}; move it away to start without its state") from error
         handed_back = read_host_leases(connection)
+        # A hand-back hides from Weave Net that these leases end with their containers.
+        marked = set(connection.execute("SELECT ident, cidrs FROM owned WHERE is_container"))
         connection.execute("DELETE FROM facts WHERE name IN (?, ?) OR name LIKE ?", (_PEER_NAME, RING, f"{FLAG}%"))
         connection.execute("DELETE FROM owned")
         connection.execute("DELETE FROM direct_peers")
@@ -180,7 +182,8 @@ class Store:
         if state.ring is not None:
             upsert_row(connection, "facts", RING, state.ring)
         for ident, allocation in state.owned.items():
-            upsert_row(connection, "owned", ident, allocation.is_container, " ".join(allocation.cidrs))
+            cidrs = " ".join(allocation.cidrs)
+            upsert_row(connection, "owned", ident, allocation.is_container or (ident, cidrs) in marked, cidrs)
         for name, value in state.flags.items():
             upsert_row(connection, "facts", FLAG + name, value)
         connection.executemany("INSERT INTO direct_peers VALUES (?, ?)", enumerate(state.direct_peers))

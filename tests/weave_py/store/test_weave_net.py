@@ -295,3 +295,14 @@ def test_addresses_survive_encoding() -> None:
     state = WeaveNetState(owned={"a": OwnedCidrs(True, ("255.255.255.255/32", "0.0.0.0/0"))})
     assert weave_net.decode({b"top": dict(weave_net.encode(state))}).owned == state.owned
     assert all(ip_interface(cidr) for cidr in state.owned["a"].cidrs)
+
+
+def test_lease_of_a_namespace_ends_with_it_again_after_a_hand_back(tmp_path: Path) -> None:
+    owned = {"web": OwnedCidrs(True, ("10.38.0.7/12",)), "reserved": OwnedCidrs(False, ("10.38.0.8/12",))}
+    store = Store(str(tmp_path / "weave"))
+    store.commit_addresses(None, owned)
+    store.hand_back()
+    store.close()
+    store = Store(str(tmp_path / "weave"))
+    assert store.owned() == owned
+    store.close()
