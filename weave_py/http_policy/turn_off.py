@@ -46,7 +46,8 @@ async def _remove_guards(client: KubeClient, log: logging.Logger) -> None:
         if time.monotonic() > deadline:
             raise HostError(
                 f"proxies may remain on the nodes whose {_NAME} is not ready after {_TIMEOUT_S:.0f} s: repeat the helm "
-                "command, or add --no-hooks and recreate the pods whose ports then refuse connections"
+                "command, or add --no-hooks and recreate the pods whose ports then refuse connections; the other "
+                "nodes enforce no HTTPPolicy until 'helm rollback', in Helm 4 with --force-conflicts"
             )
         await asyncio.sleep(_POLL_INTERVAL_S)
     log.info("No pod has a proxy any more")
