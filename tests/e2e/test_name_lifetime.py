@@ -254,3 +254,19 @@ def test_dns_remove_spares_the_namespace_that_has_got_the_previous_name(unnamed_
         router.request_ok("PUT", f"/name/{name}/10.32.0.2?fqdn=new.weave.local&check-alive=true")
         router.request_ok("DELETE", f"/name/netns:{Path(unnamed_namespace).stat().st_ino}")
         assert hostnames(router) == ["new"]
+
+
+@pytest.mark.slow
+def test_restart_keeps_what_a_namespace_got_before_its_name(unnamed_namespace: str) -> None:
+    with cluster(dns=True) as testbed:
+        router = testbed.start(1, [], *FLAGS[2:])
+        router.weave("attach", "10.32.0.1/12", unnamed_namespace)
+        ident, name = f"netns:{Path(unnamed_namespace).stat().st_ino}", f"{testbed.underlay.prefix}-c1"
+        router.add_name("web.weave.local", ident, "10.32.0.1")
+        router.add_name("public.weave.local", ident, "192.0.2.1")
+        router.stop()
+        run("nsenter", f"--net={unnamed_namespace}", "sh", "-c", f"ip netns attach {name} $$")
+        router = testbed.start(1, [], *FLAGS[2:])
+        assert sorted(hostnames(router)) == ["public", "web"]
+        router.weave("detach", "10.32.0.1/12", name)
+        assert "web" not in hostnames(router)

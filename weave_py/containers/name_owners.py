@@ -46,6 +46,9 @@ class NameOwners:
         self._attached = _index_interfaces(attached)
         self._stored = json.loads(self._store.flag(_UNATTACHED_KEY) or "{}")
         inodes = {ident for ident in self._list_owners() if ident.startswith(INODE_PREFIX)}
+        renamed = await self._find_named_inodes(inodes - self._attached.keys())
+        self._dns.renamed = {ident: found.ident for ident, found in renamed.items()}
+        self._attached |= renamed
         cookies = await self._read_cookies(inodes | self._stored.keys())
         self._inode_cookies = {ident: cookies[ident] for ident in inodes & cookies.keys()}
         self._watched = {ident for ident, cookie in self._stored.items() if cookies.get(ident) == cookie}
@@ -118,6 +121,20 @@ class NameOwners:
             ident: found
             for ident, found in renamed.items()
             if ident in valid.get(found.namespace, ()) or not (is_container_id(ident) or found.has_pod_alias)
+        }
+
+    async def _find_named_inodes(self, inodes: Set[str]) -> _Interfaces:
+        """Return the interfaces of these owners whose namespaces got a name before this start.
+
+        The inode may have been reused, so one of the owner's records must have an address of the interface.
+        """
+        valid = await asyncio.to_thread(list_identifiers, self._proc) if inodes else {}
+        records = {(ident, address) for _, ident, address in self._dns.own_names()}
+        return {
+            ident: found
+            for found in self._attached.values()
+            for ident in inodes & valid.get(found.namespace, set())
+            if any((ident, address) in records for address in _list_addresses([found]))
         }
 
     async def _verify_owner(self, ident: str) -> None:
