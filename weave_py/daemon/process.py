@@ -31,16 +31,14 @@ from weave_py.config.settings import Settings, SettingsError
 from weave_py.daemon.assemble import assemble
 from weave_py.daemon.core import ComponentFactory, Prepared, plan_rules
 from weave_py.daemon.parts import Parts
+from weave_py.daemon.range_change import discard_leases_without_ring, discard_previous_range, restore_range_addresses
 from weave_py.daemon.startup import (
     choose_peer_name,
     choose_peers,
-    discard_leases_without_ring,
-    discard_previous_range,
     discard_reused_addresses,
     import_host_addresses,
     open_store,
     record_start,
-    restore_range_addresses,
 )
 from weave_py.daemon.takeover import await_port
 from weave_py.features import load_hooks

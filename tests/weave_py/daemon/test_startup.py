@@ -13,7 +13,7 @@ from tests.weave_py.store.changes import store_exposure
 from weave_py.bridge.device import ensure_bridge
 from weave_py.bridge.expose import add_address
 from weave_py.config.settings import Settings
-from weave_py.daemon.startup import discard_previous_range
+from weave_py.daemon.range_change import discard_previous_range
 from weave_py.ipam import wire
 from weave_py.ipam.ranges import Subnet
 from weave_py.ipam.ring import Ring
