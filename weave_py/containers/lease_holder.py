@@ -11,13 +11,13 @@ A lease covers an IP address with any prefix, and the IPv6 address that is deriv
 """
 
 import contextlib
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from ipaddress import ip_interface
 from typing import NamedTuple
 
 from linux import netns
 from linux.errors import HostError, as_host_error
-from linux.netlink.links import list_addresses, list_links
+from linux.netlink.links import get_link, list_addresses, list_links
 from mesh.base.text import sanitise_text
 from weave_py.bridge.expose import list_bridge_addresses
 from weave_py.bridge.find import find_bridge
@@ -50,12 +50,16 @@ class Use(NamedTuple):
 class LeaseHolder:
     """The leases of one container, or of this host. Methods raise CliError and HostError.
 
-    `list_uses` reads all addresses that may depend on them, the holder's own first.
+    `list_uses` reads all addresses that may depend on them, the holder's own first. `list_attached` reads only those
+    of the interface that `attach` creates.
     """
 
-    def __init__(self, ident: str, list_uses: Callable[[], list[Use]]) -> None:
+    def __init__(
+        self, ident: str, list_uses: Callable[[], list[Use]], list_attached: Callable[[], list[str]] = list
+    ) -> None:
         self.ident = ident
         self._list_uses = list_uses
+        self._list_attached = list_attached
         self._families: Families | None = None
 
     @property
@@ -131,8 +135,7 @@ class LeaseHolder:
 
     def _look_up_previous(self, request: AddressRequest) -> list[str]:
         """Return the interface's leases under other identifiers: a namespace's name may change after the attach."""
-        uses = [use for use in self._list_uses() if use.interface == INTERFACE and not use.borrower]
-        present = {self._derive_lease_ip(use.cidr) for use in uses}
+        present = set(map(self._derive_lease_ip, self._list_attached()))
         holders = (ident for ident, cidrs in fetch_leases().items() if present.intersection(map(_strip_prefix, cidrs)))
         leases = (cidr for ident in holders for cidr in look_up_leases(ident, request.subnet))
         return [cidr for cidr in leases if _strip_prefix(cidr) in present]
@@ -151,12 +154,35 @@ class LeaseHolder:
 
     def _request_leases(self, requests: Sequence[AddressRequest], new: set[str]) -> list[str]:
         """Lease addresses in order, and add those to `new` that the holder did not have."""
-        held, cidrs = set(map(_strip_prefix, self.list_leases())), []
+        leases, cidrs = fetch_leases(), []
+        held = set(map(_strip_prefix, leases.get(self.ident, ())))
         for request in requests:
+            if previous := self._find_previous_address(request, leases):
+                cidrs.append(previous)
+                continue
             cidrs.append(cidr := request_lease(self.ident, request))
             if _strip_prefix(cidr) not in held:
                 new.add(cidr)
         return list(dict.fromkeys(cidrs))
+
+    def _find_previous_address(self, request: AddressRequest, leases: Mapping[str, list[str]]) -> str | None:
+        """Return the address that the interface has got for this request under a previous identifier.
+
+        That identifier holds the interface's oldest address. Other holders may have reserved floating addresses.
+        """
+        holders = {_strip_prefix(cidr): ident for ident, cidrs in leases.items() for cidr in cidrs}
+        present = [ip for ip in map(self._derive_lease_ip, self._list_attached() if holders else ()) if ip in holders]
+        if not present or (previous := holders[present[0]]) in (self.ident, EXPOSED):
+            return None
+        if request.address is not None:
+            candidates = [str(request.address)]
+        elif look_up_leases(self.ident, request.subnet):
+            return None
+        else:
+            bits = ip_interface(request.subnet or fetch_default_subnet()).network.prefixlen
+            candidates = [f"{_strip_prefix(cidr)}/{bits}" for cidr in look_up_leases(previous, request.subnet)]
+        inherited = {ip for ip in present if holders[ip] == previous}
+        return next((cidr for cidr in candidates if _strip_prefix(cidr) in inherited), None)
 
     def _refuse_duplicates(self, cidrs: Sequence[str]) -> None:
         """An earlier lease may serve the runtime's interface, or a previous namespace of the same name."""
@@ -186,8 +212,8 @@ def _strip_prefix(cidr: str) -> str:
 def open_container(target: str) -> Iterator[LeaseHolder]:
     """Yield the holder of a container's leases. Errors of the host, also those of the block, become CliError."""
     with _as_cli_error(), netns.open_namespace(target) as namespace:
-        ident = identify_target(target)
-        yield LeaseHolder(ident, lambda: _list_container_uses(ident, namespace.descriptor))
+        ident, descriptor = identify_target(target), namespace.descriptor
+        yield LeaseHolder(ident, lambda: _list_container_uses(ident, descriptor), lambda: _list_attached(descriptor))
 
 
 @contextlib.contextmanager
@@ -203,6 +229,14 @@ def _as_cli_error() -> Iterator[None]:
         yield
     except HostError as error:
         raise CliError(str(error)) from error
+
+
+def _list_attached(descriptor: int) -> list[str]:
+    def list_inside() -> list[str]:
+        return list_addresses(link.index) if (link := get_link(INTERFACE)) else []
+
+    with as_host_error(f"unable to read the addresses of {INTERFACE}"):
+        return netns.run_in_namespace(descriptor, list_inside)
 
 
 def _list_container_uses(ident: str, descriptor: int) -> list[Use]:
