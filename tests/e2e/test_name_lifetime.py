@@ -11,6 +11,7 @@ import pytest
 from lab.net import run
 from lab.router import RANGE, Router, wait_until
 from tests.clusters import cluster, mesh_links
+from weave_py.store.store import Store
 
 FLAGS = ("--ipalloc-range6", "fd12:3456:789a::/64", "--dns-listen-address", "127.0.0.1:5353")
 
@@ -126,6 +127,12 @@ def test_namespace_with_a_reused_inode_inherits_no_lease_or_name(unnamed_namespa
         assert hostnames(router) == ["floating", "new"]
 
 
+def name_namespace(testbed, path: str) -> str:
+    name = f"{testbed.underlay.prefix}-c1"
+    run("nsenter", f"--net={path}", "sh", "-c", f"ip netns attach {name} $$")
+    return name
+
+
 def await_scan(router: Router) -> None:
     router.request_ok("PUT", "/name/ended/192.0.2.1?fqdn=ended.weave.local&check-alive=true")
     wait_until("a scan removes the name", lambda: "ended" not in hostnames(router), 40)
@@ -138,8 +145,7 @@ def test_container_keeps_its_names_when_it_gets_another_identifier(unnamed_names
         router.weave("attach", "10.32.0.1/12", unnamed_namespace)
         router.weave("dns-add", unnamed_namespace, "-h", "kept.weave.local")
         await_scan(router)
-        name = f"{testbed.underlay.prefix}-c1"
-        run("nsenter", f"--net={unnamed_namespace}", "sh", "-c", f"ip netns attach {name} $$")
+        name = name_namespace(testbed, unnamed_namespace)
         await_scan(router)
         assert hostnames(router) == ["kept"]
         router.weave("detach", name)
@@ -203,28 +209,42 @@ def test_commands_find_what_a_namespace_got_before_its_name(unnamed_namespace: s
         router = testbed.start(1, [], *FLAGS)
         addresses = router.weave("attach", "net:10.33.0.0/24", unnamed_namespace)
         router.weave("dns-add", unnamed_namespace, "-h", "web.weave.local")
-        name = f"{testbed.underlay.prefix}-c1"
-        run("nsenter", f"--net={unnamed_namespace}", "sh", "-c", f"ip netns attach {name} $$")
+        name = name_namespace(testbed, unnamed_namespace)
+        for request in ("net:10.33.0.0/24", "10.33.0.1/24"):
+            assert router.weave("attach", request, name) == addresses
         router.weave("dns-remove", name)
         assert (hostnames(router), router.weave("detach", "net:10.33.0.0/24", name)) == ([], addresses)
 
 
 @pytest.mark.slow
-def test_running_namespace_keeps_its_records_when_its_name_is_deleted(unnamed_namespace: str) -> None:
-    with cluster(dns=True) as testbed:
+@pytest.mark.parametrize(("ipam", "event"), [("", "scan"), (RANGE, "crash")])
+def test_running_namespace_keeps_its_records_when_its_name_is_deleted(unnamed_namespace, ipam, event):
+    with cluster(ipam=ipam, dns=True) as testbed:
         router = testbed.start(1, [], *FLAGS[2:])
-        name = f"{testbed.underlay.prefix}-c1"
-        run("nsenter", f"--net={unnamed_namespace}", "sh", "-c", f"ip netns attach {name} $$")
+        name = name_namespace(testbed, unnamed_namespace)
         router.weave("attach", "10.32.0.1/12", name)
-        router.weave("dns-add", name, "-h", "kept.weave.local")
-        # A start scans at once.
-        router.stop()
-        router = testbed.start(1, [], *FLAGS[2:])
+        router.weave("dns-add", "10.32.0.1", "192.0.2.9", name, "-h", "kept.weave.local")
         run("ip", "netns", "del", name)
+        if event == "crash":
+            router.stop(kill=True)
+            router = testbed.start(1, [], *FLAGS[2:])
         await_scan(router)
-        assert hostnames(router) == ["kept"]
+        assert hostnames(router) == ["kept", "kept"]
         router.weave("dns-remove", unnamed_namespace)
         assert hostnames(router) == []
+
+
+@pytest.mark.slow
+def test_inode_that_is_reused_while_no_router_runs_inherits_no_name(unnamed_namespace):
+    with cluster(dns=True) as testbed:
+        router = testbed.start(1, [], *FLAGS[2:])
+        router.weave("attach", "10.32.0.2/12", unnamed_namespace)
+        router.add_name("ended.weave.local", f"netns:{Path(unnamed_namespace).stat().st_ino}", "10.32.0.1")
+        router.stop(kill=True)
+        # Parallel tests compete for a freed inode, so the state is made to describe an earlier namespace.
+        with closing(Store(f"{router.directory}/weave")) as store:
+            store.set_flag("namespace cookies", store.flag("namespace cookies").replace('"}', '0"}'))
+        assert hostnames(testbed.start(1, [], *FLAGS[2:])) == []
 
 
 @pytest.mark.slow
@@ -243,8 +263,7 @@ def test_restart_keeps_the_name_of_an_unattached_container_unless_it_was_detache
 def test_dns_remove_spares_the_namespace_that_has_got_the_previous_name(unnamed_namespace: str) -> None:
     with cluster(dns=True) as testbed:
         router = testbed.start(1, [], *FLAGS[2:])
-        name = f"{testbed.underlay.prefix}-c1"
-        run("nsenter", f"--net={unnamed_namespace}", "sh", "-c", f"ip netns attach {name} $$")
+        name = name_namespace(testbed, unnamed_namespace)
         router.weave("attach", "10.32.0.1/12", name)
         router.stop()
         router = testbed.start(1, [], *FLAGS[2:])
@@ -261,11 +280,11 @@ def test_restart_keeps_what_a_namespace_got_before_its_name(unnamed_namespace: s
     with cluster(dns=True) as testbed:
         router = testbed.start(1, [], *FLAGS[2:])
         router.weave("attach", "10.32.0.1/12", unnamed_namespace)
-        ident, name = f"netns:{Path(unnamed_namespace).stat().st_ino}", f"{testbed.underlay.prefix}-c1"
+        ident = f"netns:{Path(unnamed_namespace).stat().st_ino}"
         router.add_name("web.weave.local", ident, "10.32.0.1")
         router.add_name("public.weave.local", ident, "192.0.2.1")
         router.stop()
-        run("nsenter", f"--net={unnamed_namespace}", "sh", "-c", f"ip netns attach {name} $$")
+        name = name_namespace(testbed, unnamed_namespace)
         router = testbed.start(1, [], *FLAGS[2:])
         assert sorted(hostnames(router)) == ["public", "web"]
         router.weave("detach", "10.32.0.1/12", name)

@@ -157,11 +157,13 @@ class LocalContainers(Component):
         # Most starts find no mismatch and need not read every process.
         namespaces = functools.cache(lambda: list_identifiers(self._proc))
 
-        def identifiers_at(path: str) -> set[str]:
-            return namespaces().get(path, set())
-
         def compare() -> tuple[list[AttachedContainer], list[AttachedContainer], bool, _Leases, list[Record]]:
             attached = discovery.scan_bridge(self._bridge, self._proc)
+            renamed = {} if self._names is None else self._names.restore_owners(attached)
+
+            def identifiers_at(path: str) -> set[str]:
+                return namespaces().get(path, set()) | {ident for ident in renamed if renamed[ident] == path}
+
             holders = [] if ipam is None else self._find_holders(attached, owned, ipam.service.universe)
             leases = [] if ipam is None else find_stale_leases(owned, holders, ipam.service.universe, identifiers_at)
             complete = bool(records) and not list_undiscovered_ports(self._bridge, attached)
@@ -182,7 +184,7 @@ class LocalContainers(Component):
             for hostname, container, text in stale_records:
                 dns.delete(hostname=hostname, container=container, address=text)
         if self._names is not None:
-            await self._names.load(attached, _format_attached(attached), is_complete=complete)
+            await self._names.remove_ended_owners(_format_attached(attached), is_complete=complete)
 
     def _find_holders(
         self, attached: Sequence[AttachedContainer], owned: Mapping[str, Lease], universe: Subnet

@@ -1,8 +1,8 @@
 """Ends the DNS records of this host's containers with those containers.
 
 A record names its container by an identifier, which may change, and which a later container may get. So an attached
-container is recognised by its interface, and any other by the cookie of its network namespace. The cookie also tells
-namespaces with the same inode apart, which Linux reuses at once.
+container is recognised by its interface, and any other by the cookie of its network namespace. `owner_namespaces`
+covers what no scan has seen: the time before the first one, and that in which no router ran.
 """
 
 import asyncio
@@ -11,9 +11,11 @@ import json
 from collections.abc import Iterable, Sequence, Set
 from typing import TYPE_CHECKING
 
-from weave_py.bridge.ports.discovery import INODE_PREFIX, AttachedContainer, list_identifiers, read_cookies
+from weave_py.bridge.ports.cookies import is_namespace_name, read_cookies
+from weave_py.bridge.ports.discovery import INODE_PREFIX, AttachedContainer, list_identifiers
 from weave_py.bridge.ports.owners import EXPOSED, is_container_id
 from weave_py.bridge.ports.pod_port import extract_container_id
+from weave_py.containers.owner_namespaces import OwnerNamespaces, select_inodes
 from weave_py.store.store import Store, StoreError
 
 if TYPE_CHECKING:
@@ -34,24 +36,39 @@ class NameOwners:
         # The containers on the bridge at the last scan, and other containers whose records must end with them.
         self._attached: _Interfaces = {}
         self._watched: set[str] = set()
-        # The cookies of the latter as they are stored, and those of the owners that an inode identifies.
+        # The cookies of the latter as they are stored.
         self._stored: dict[str, str] = {}
-        self._inode_cookies: dict[str, str] = {}
-        self._inode_lock = asyncio.Lock()
+        self._namespaces = OwnerNamespaces(proc, store)
+        self._cookie_lock = asyncio.Lock()
         dns.renamed = {}
         dns.verify_owner = self._verify_owner
 
-    async def load(self, attached: Sequence[AttachedContainer], in_use: Set[str], *, is_complete: bool) -> None:
-        """Remove the stored records of containers that have ended while no router ran. Raises StoreError."""
-        self._attached = _index_interfaces(attached)
+    def restore_owners(self, attached: Sequence[AttachedContainer]) -> dict[str, str]:
+        """Take the start's scan. Return the previous identifiers of its containers, each with its namespace's path.
+
+        Blocks. Raises StoreError.
+        """
+        self._namespaces.load_cookies()
         self._stored = json.loads(self._store.flag(_UNATTACHED_KEY) or "{}")
-        inodes = {ident for ident in self._list_owners() if ident.startswith(INODE_PREFIX)}
-        renamed = await self._find_named_inodes(inodes - self._attached.keys())
+        self._attached = _index_interfaces(attached)
+        missing = self._list_owners() - self._attached.keys()
+        renamed = self._find_named_inodes(select_inodes(missing)) | self._find_by_cookie(missing, self._attached)
         self._dns.renamed = {ident: found.ident for ident, found in renamed.items()}
         self._attached |= renamed
-        cookies = await self._read_cookies(inodes | self._stored.keys())
-        self._inode_cookies = {ident: cookies[ident] for ident in inodes & cookies.keys()}
+        return {ident: found.namespace for ident, found in renamed.items()}
+
+    async def remove_ended_owners(self, in_use: Set[str], *, is_complete: bool) -> None:
+        """After `restore_owners`, remove the stored records of containers that have ended while no router ran."""
+        cookies = await self._read_cookies(self._stored.keys())
         self._watched = {ident for ident, cookie in self._stored.items() if cookies.get(ident) == cookie}
+        owners = self._list_owners()
+        deleted_names = self._dns.renamed.keys() - select_inodes(owners)
+        reused = await self._namespaces.update_cookies(owners - deleted_names)
+        for _, ident, address in self._dns.own_names():
+            # After a rollback, an earlier release may have registered the new namespace's names without its cookie.
+            if ident in reused and address not in in_use:
+                self._dns.delete(container=ident, address=address)
+        await self._namespaces.store_cookies()
         if is_complete:
             self._dns.reconcile(self._attached.keys() | self._watched, in_use)
 
@@ -67,6 +84,8 @@ class NameOwners:
         """
         dns, containers = self._dns, _index_interfaces(attached)
         renamed = await self._find_renamed(containers)
+        if unseen := self._watched - containers.keys() - renamed.keys():
+            renamed |= await asyncio.to_thread(self._find_by_cookie, unseen, containers)
         # A deleted name may have passed to another namespace, which must not inherit its records.
         for ident in dns.renamed.keys() & containers.keys() & self._attached.keys():
             current = _list_addresses(found for found in attached if found.ident == ident)
@@ -83,7 +102,9 @@ class NameOwners:
             dns.container_died(ident)
         dns.reconcile(containers.keys() | self._watched, in_use)
         self._attached = containers
-        await self._check_inodes()
+        async with self._cookie_lock:
+            self._namespaces.retain_owners(owners := self._list_owners())
+            await self._check_cookies(select_inodes(owners))
         await self._store_unattached(running)
 
     @property
@@ -123,12 +144,18 @@ class NameOwners:
             if ident in valid.get(found.namespace, ()) or not (is_container_id(ident) or found.has_pod_alias)
         }
 
-    async def _find_named_inodes(self, inodes: Set[str]) -> _Interfaces:
-        """Return the interfaces of these owners whose namespaces got a name before this start.
+    def _find_by_cookie(self, idents: Set[str], current: _Interfaces) -> _Interfaces:
+        """Return the interfaces of these owners, whose namespaces have other identifiers now. Blocks."""
+        by_path = {found.namespace: found for found in current.values() if not found.has_pod_alias}
+        paths = self._namespaces.locate_owners(idents)
+        return {ident: by_path[path] for ident, path in paths.items() if path in by_path}
+
+    def _find_named_inodes(self, inodes: Set[str]) -> _Interfaces:
+        """Like `_find_by_cookie`, for the state of an earlier release, which has no cookies. Blocks.
 
         The inode may have been reused, so one of the owner's records must have an address of the interface.
         """
-        valid = await asyncio.to_thread(list_identifiers, self._proc) if inodes else {}
+        valid = list_identifiers(self._proc) if inodes else {}
         records = {(ident, address) for _, ident, address in self._dns.own_names()}
         return {
             ident: found
@@ -138,18 +165,15 @@ class NameOwners:
         }
 
     async def _verify_owner(self, ident: str) -> None:
-        if ident.startswith(INODE_PREFIX):
-            await self._check_inodes(ident)
+        if ident.startswith(INODE_PREFIX) or is_namespace_name(ident):
+            async with self._cookie_lock:
+                await self._check_cookies({ident})
 
-    async def _check_inodes(self, *new: str) -> None:
-        """Remove the records of inodes that have passed to other namespaces. `new` ones are about to get records."""
-        async with self._inode_lock:
-            previous = self._inode_cookies
-            named = previous.keys() & self._list_owners() if previous else set()
-            self._inode_cookies = await self._read_cookies(named.union(new))
-            for ident, cookie in self._inode_cookies.items():
-                if cookie and previous.get(ident) not in (None, "", cookie):
-                    self._dns.container_died(ident)
+    async def _check_cookies(self, idents: Set[str]) -> None:
+        """Store the cookies of these owners, and remove the records of inodes that have passed to other namespaces."""
+        for ident in await self._namespaces.update_cookies(idents):
+            self._dns.container_died(ident)
+        await self._namespaces.store_cookies()
 
     async def _store_unattached(self, cookies: dict[str, str]) -> None:
         """Without this, the next start could not tell these containers from those that were detached meanwhile."""

@@ -150,7 +150,7 @@ async def test_floating_address_stays_leased_while_it_has_a_name(tmp_path, monke
 async def test_names_end_only_with_the_last_interface_of_their_container(tmp_path, monkeypatch):
     async with scanned_host(tmp_path, monkeypatch) as host:
         ended = []
-        dns = SimpleNamespace(watched=set(), container_died=ended.append, reconcile=lambda *found: 0)
+        dns = SimpleNamespace(watched=set(), own_names=list, container_died=ended.append, reconcile=lambda *found: 0)
         host.component._names = containers.NameOwners(dns, "/proc", None)
         host.attached += [make_container("web"), make_container("web@eth1")]
         await host.scan()

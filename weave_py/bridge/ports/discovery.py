@@ -28,7 +28,7 @@ from weave_py.bridge.ports.pod_port import PodPort, extract_container_id, parse_
 
 # The names of containers' ports, both ours and Weave Net's. Docker's plugin uses the second form.
 _PORT_NAME = re.compile(rf"{PORT_PREFIX}.*|{DOCKER_PORT_PREFIX}[0-9a-f]{{5,9}}")
-_NETNS_DIRECTORY = Path("/run/netns")
+NETNS_DIRECTORY = Path("/run/netns")
 # The identifier of a namespace without a name or a runtime's ID is this, followed by its inode.
 INODE_PREFIX = "netns:"
 # The inode and the mount point of a network namespace in proc_pid_mountinfo(5), and an escaped byte of that path.
@@ -40,8 +40,6 @@ _PODMAN_PARENT = "/libpod_parent/"
 _GENERATED_NAME = re.compile(r"cni-[0-9a-f-]{36}|[0-9a-f]{12,64}")
 # The index of `starttime`, the 22nd field of /proc/PID/stat, counted from the field after the command's name.
 _START_TIME = 19
-_SO_NETNS_COOKIE = 71
-_BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
 class AttachedContainer(NamedTuple):
@@ -232,26 +230,6 @@ def list_identifiers(proc: str = "/proc") -> dict[str, set[str]]:
     return by_path
 
 
-def read_cookies(idents: Collection[str], proc: str = "/proc") -> dict[str, str]:
-    """Return the cookie of each existing container's network namespace; empty if that cannot be entered."""
-    cookies = {}
-    for path, identifiers in list_identifiers(proc).items():
-        for ident in identifiers.intersection(idents):
-            try:
-                cookies[ident] = netns.run_in_namespace(path, _read_own_cookie)
-            except (HostError, OSError):
-                cookies.setdefault(ident, "")
-    return cookies
-
-
-def _read_own_cookie() -> str:
-    """Return a text that no other namespace ever has. Before Linux 5.14, a later one with the same inode does."""
-    number = ""
-    with socket.socket(socket.AF_UNIX) as sock, contextlib.suppress(OSError):
-        number = sock.getsockopt(socket.SOL_SOCKET, _SO_NETNS_COOKIE, 8).hex()
-    return f"{_BOOT_ID.read_text().strip()} {_read_inode('/proc/thread-self/ns/net')} {number}"
-
-
 def list_pids(target: str) -> list[int]:
     """Return the visible processes in a container's network namespace, oldest first. Raises HostError."""
     return _sort_by_age(_find_namespace(target).pids, "/proc")
@@ -346,7 +324,7 @@ def _list_namespaces(proc: str) -> list[_NamespaceEntry]:
     """Return every network namespace but our own, those with names first."""
     own = _read_inode(f"/proc/self/task/{threading.get_native_id()}/ns/net")
     by_inode: dict[int, _NamespaceEntry] = {}
-    for named in sorted(_NETNS_DIRECTORY.iterdir()) if _NETNS_DIRECTORY.is_dir() else []:
+    for named in sorted(NETNS_DIRECTORY.iterdir()) if NETNS_DIRECTORY.is_dir() else []:
         inode = _read_inode(str(named))
         if inode is not None and inode != own:
             name = os.fsencode(named.name).decode(errors="backslashreplace")
