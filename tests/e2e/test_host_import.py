@@ -271,6 +271,23 @@ def test_corrected_range_exposes_the_host_again():
         assert "gateway" in router.get("/status/dns")
 
 
+def test_migration_with_a_mistyped_range_keeps_what_weave_net_exposed():
+    with cluster(ipam=RANGE) as testbed:
+        router = testbed.start(1, [])
+        namespace = router.host.namespace
+        # Like Weave Net's `expose`, this leaves a lease and an address, but no record.
+        cidr = router.allocate("weave:expose")
+        router.stop()
+        router.weave("hand-back", "--db-prefix", f"{router.directory}/weave")
+        run(*inside(namespace, "nft", "flush", "ruleset"))
+        for address in (cidr, "10.32.0.99/12"):
+            run_ip(namespace, f"address add {address} dev weave")
+        testbed.start(1, [], "--ipalloc-range", "10.64.0.0/16").stop()
+        assert not addresses(namespace, "weave")
+        testbed.start(1, [])
+        assert addresses(namespace, "weave") == {cidr}, "the other one may have floated to another host"
+
+
 @pytest.mark.skipif(KERNEL < (6, 4), reason="needs Linux 6.4 to change the protocol of an address")
 def test_address_of_an_earlier_release_is_repaired_after_a_loss_of_the_state():
     with cluster(ipam=RANGE) as testbed:

@@ -12,7 +12,7 @@ from weave_py.bridge.expose import list_bridge_addresses, list_bridge_addresses6
 from weave_py.bridge.host_addresses import select_derived
 from weave_py.bridge.ports.discovery import EXPOSED
 from weave_py.config.settings import Settings
-from weave_py.daemon.startup import discard_reused_addresses
+from weave_py.daemon.startup import discard_reused_addresses, import_host_addresses
 from weave_py.ipam.inet6 import extract_ipv4
 from weave_py.ipam.ranges import Subnet
 from weave_py.store.store import Store, StoreError
@@ -40,6 +40,8 @@ def discard_previous_range(settings: Settings, store: Store, log: logging.Logger
         return
     if (bounds := stored.bounds) == universe.range:
         return
+    # Weave Net's state names no exposed addresses, and the evidence for them is about to be removed.
+    import_host_addresses(settings, store, log)
     previous, dns_address = wire.format_bounds(bounds), store.dns_address()
     _set_aside_host_addresses(store, previous, bounds.contains)
     if {*stored.seeds, *(entry.peer for entry in stored.entries)} - {store.peer_name()}:
@@ -73,8 +75,11 @@ def _narrow_dns_address(settings: Settings, store: Store, universe: Subnet) -> N
 
 def _set_aside_host_addresses(store: Store, universe: str, contains: Callable[[int], bool]) -> None:
     """Store the host's addresses and names in a range, whose change may be a mistake. Raises StoreError."""
-    exposed = [row for row in store.exposed() if contains(int(IPv4Interface(row.cidr).ip))]
-    ips = {IPv4Interface(row.cidr).ip for row in exposed}
+    records = store.host_records()
+    own = [
+        address for address in records.exposed if contains(int(address.ip)) and address not in records.list_presumed()
+    ]
+    exposed, ips = [(str(address), records.exposed[address]) for address in own], {address.ip for address in own}
     names = [row for row in store.names() if row.container == EXPOSED and extract_ipv4(ip_address(row.address)) in ips]
     if (dns := store.dns_address()) or exposed:
         store.set_flag(_SET_ASIDE_KEY.format(universe), json.dumps({"exposed": exposed, "names": names, "dns": dns}))
