@@ -57,13 +57,13 @@ class KubeClient:
         # The host and port, for messages.
         self._server = config.url.partition("//")[2].partition("/")[0].rpartition("@")[2] or config.url
         self._credentials = Credentials(config, clock)
-        self._agent = agent
+        self.agent = agent
         self._session: aiohttp.ClientSession | None = None
 
     async def __aenter__(self) -> Self:
         self._session = aiohttp.ClientSession(
             connector=aiohttp.UnixConnector(self._proxy_socket) if self._proxy_socket else None,
-            headers={"User-Agent": self._agent, "Accept": _JSON},
+            headers={"User-Agent": self.agent, "Accept": _JSON},
             cookie_jar=aiohttp.DummyCookieJar(),
             timeout=aiohttp.ClientTimeout(total=TIMING.request_timeout, sock_connect=TIMING.connect_timeout),
             read_bufsize=_CHUNK_BYTES,

@@ -14,8 +14,9 @@ from weave_py.http_policy.agent.process import Agent
 
 
 def test_hook_fails_without_a_nodes_answer_and_can_be_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
+    managers = [{"manager": "helm", "operation": "Apply"}, {"manager": "weave-kube", "operation": "Update"}]
     daemon_set = {
-        "metadata": {"namespace": "kube-system", "name": "weave-http", "generation": 1},
+        "metadata": {"namespace": "kube-system", "name": "weave-http", "generation": 1, "managedFields": managers},
         "spec": {"template": {"spec": {"containers": [{"name": "weave-http", "args": ["http"]}]}}},
         "status": {"desiredNumberScheduled": 2, "updatedNumberScheduled": 2, "numberReady": 1},
     }
@@ -27,6 +28,7 @@ def test_hook_fails_without_a_nodes_answer_and_can_be_repeated(monkeypatch: pyte
         with pytest.raises(HostError, match="proxies may remain"):
             turn_off.run_turn_off([])
         patched = server.objects.get("daemonsets", "weave-http", "kube-system")
+        assert patched["metadata"]["managedFields"] == managers[:1], "a rollback by Helm 4 would conflict"
         status = patched["status"] | {"numberReady": 2, "observedGeneration": patched["metadata"]["generation"]}
         server.objects.put("daemonsets", patched | {"status": status})
         assert turn_off.run_turn_off([]) == 0
