@@ -99,7 +99,7 @@ class VxlanDataPath(ABC):
         """Have a VXLAN device send a probe or a heartbeat. Return False if this data path cannot."""
         return False
 
-    def is_device_blocked(self, route: KernelRoute) -> bool:
+    def is_device_blocked(self, peer: PeerName) -> bool:
         """Whether the host drops the packets of a link's device, so that those of its socket would prove nothing."""
         return False
 
@@ -332,7 +332,7 @@ class FastForwarder:
             self._path.poll_frames(self)
 
     def send_special(self, frame: bytes) -> int | None:
-        if self._path.is_device_blocked(self.route):
+        if self._path.is_device_blocked(self.peer):
             return None
         own_id, peer_id = self._path.short_id(self._path.ourself), self._path.short_id(self.peer)
         if own_id is None or peer_id is None:

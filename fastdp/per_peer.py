@@ -206,8 +206,8 @@ class PerPeerDataPath(VxlanDataPath):
                 if device.peer == forwarder.peer:
                     device.expires_at = self.loop.time() + TIMING.grace
 
-    def is_device_blocked(self, route: KernelRoute) -> bool:
-        device = next((one for one in self._devices.values() if one.ifindex == route.link), None)
+    def is_device_blocked(self, peer: PeerName) -> bool:
+        device = self._find_device(peer)
         return device is not None and device.drops.is_blocked(self.loop.time())
 
     def read_link_counters(self, index: int) -> LinkCounters:
