@@ -2,15 +2,13 @@
 
 It is imported on first use, because the import takes 0.15 s of CPU time and 10 MB. It runs an event loop of its own, so
 these functions cannot be called from a coroutine. Do not use it for dumps: it ignores an error in NLMSG_DONE.
-The functions act in the calling thread's namespace and raise OSError. Source: tc-tbf(8), ip-rule(8).
+The functions act in the calling thread's namespace and raise OSError. Source: tc-tbf(8).
 """
 
 import errno
 import os
-from ipaddress import IPv4Network, IPv6Network
 
 from linux.netlink.links import get_link
-from linux.netlink.rtnetlink.address import FAMILY_BY_VERSION
 
 # The bucket must hold a few frames, or nothing would pass. Kubernetes passes a burst of 2^32 - 1 bits for "no limit",
 # which would leave the first 512 MB unshaped, so the bucket holds at most one second of traffic.
@@ -29,13 +27,6 @@ def limit_rate(interface: str, bits_per_s: int, burst_bits: int) -> None:
     if link is None:
         raise OSError(errno.ENODEV, os.strerror(errno.ENODEV))
     _call_pyroute2("tc", "replace", "tbf", link.index, _ROOT_HANDLE, rate=rate, burst=burst, limit=queue)
-
-
-def add_policy_rule(destination: IPv4Network | IPv6Network, table: int, priority: int) -> None:
-    """Add a policy routing rule that looks up a destination in a table."""
-    selector = {"dst": str(destination.network_address), "dst_len": destination.prefixlen}
-    family = FAMILY_BY_VERSION[destination.version]
-    _call_pyroute2("rule", "add", family=family, table=table, priority=priority, **selector)
 
 
 def _call_pyroute2(method: str, *arguments: object, **options: object) -> None:

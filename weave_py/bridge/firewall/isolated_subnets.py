@@ -127,7 +127,7 @@ def _write_dead_ends(host: RouteTables, bridge: Link | None, isolated: Sequence[
                 host.delete_policy_rules(family, _DEAD_END_TABLE)
                 continue
             # The rule comes first, since a kernel without policy routing would put the routes into the main table.
-            host.add_policy_rule(family, _DEAD_END_TABLE, _RULE_PRIORITY, bridge.name, unless_mark=_ADMITTED_MARK)
+            host.add_interface_rule(family, _DEAD_END_TABLE, _RULE_PRIORITY, bridge.name, unless_mark=_ADMITTED_MARK)
             for route in routes - present:
                 host.add_gateway_route(route, _DEAD_ENDS[version], bridge.index)
         except OSError as error:
