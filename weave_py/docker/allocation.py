@@ -121,19 +121,19 @@ class EndpointAllocator:
 
     async def classify_addresses(self, container: Mapping[str, Any]) -> None:
         """Learn from the engine's description of a running container which addresses an earlier router chose."""
-        for endpoint in ((container.get("NetworkSettings") or {}).get("Networks") or {}).values():
+        for endpoint in _list_endpoints(container):
             if (text := endpoint.get("IPAddress")) and self._ipam.universe.contains(address := IPv4Address(text)):
-                if (endpoint.get("IPAMConfig") or {}).get("IPv4Address"):
+                if _get_static_address(endpoint):
                     await self.static.add(address)
                 else:
                     self._dynamic.add(address)
 
     async def record_static_addresses(self, container: Mapping[str, Any]) -> None:
         """Learn a stopped container's `--ip`, unless another container has it and would lose it at a restart."""
-        for endpoint in ((container.get("NetworkSettings") or {}).get("Networks") or {}).values():
+        for endpoint in _list_endpoints(container):
             # The engine may validate the text only when the container starts.
             with contextlib.suppress(ValueError):
-                address = IPv4Address(((endpoint or {}).get("IPAMConfig") or {}).get("IPv4Address", ""))
+                address = IPv4Address(_get_static_address(endpoint))
                 if self._ipam.universe.contains(address) and self._ipam.find_holder(address) is None:
                     await self.static.add(address)
 
@@ -268,3 +268,12 @@ def _parse_container(ident: str) -> str:
 
 def _loop_time() -> float:
     return asyncio.get_running_loop().time()
+
+
+def _list_endpoints(container: Mapping[str, Any]) -> list[Mapping[str, Any]]:
+    return list(filter(None, ((container.get("NetworkSettings") or {}).get("Networks") or {}).values()))
+
+
+def _get_static_address(endpoint: Mapping[str, Any]) -> str:
+    """Return the value of `--ip`, or an empty text."""
+    return (endpoint.get("IPAMConfig") or {}).get("IPv4Address") or ""
