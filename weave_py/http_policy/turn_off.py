@@ -47,14 +47,15 @@ async def _remove_guards(client: KubeClient, log: logging.Logger) -> None:
             raise HostError(
                 f"proxies may remain on the nodes whose {_NAME} is not ready after {_TIMEOUT_S:.0f} s: repeat the helm "
                 "command, or add --no-hooks and recreate the pods whose ports then refuse connections; the other "
-                "nodes enforce no HTTPPolicy until 'helm rollback'"
+                "nodes enforce no HTTPPolicy until you repeat the upgrade with httpPolicy.enabled=true, or, after an "
+                "uninstall, roll back to the last good revision in 'helm history' by its number"
             )
         await asyncio.sleep(_POLL_INTERVAL_S)
     log.info("No pod has a proxy any more")
 
 
 async def _disown_fields(client: KubeClient, daemon_set: Object) -> None:
-    """Give up the patched fields: Helm 4 rolls back by server-side apply, which changes no other manager's fields."""
+    """Give up the patched fields: Helm 4 uses server-side apply, which changes no other manager's fields."""
     entries = daemon_set["metadata"].get("managedFields", [])
     if (others := [entry for entry in entries if entry.get("manager") != client.agent]) != entries:
         await client.merge(DAEMON_SETS, _NAME, {"metadata": {"managedFields": others}}, namespace=_NAMESPACE)
