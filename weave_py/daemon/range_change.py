@@ -41,7 +41,9 @@ def discard_previous_range(settings: Settings, store: Store, log: logging.Logger
     if (bounds := stored.bounds) == universe.range:
         return
     # Weave Net's state names no exposed addresses, and the evidence for them is about to be removed.
-    import_host_addresses(settings, store, log)
+    for address in import_host_addresses(settings, store, log).list_presumed():
+        if bounds.contains(int(address.ip)):
+            log.warning("%s may be another program's: if its range returns, only 'weave expose' restores it", address)
     previous, dns_address = wire.format_bounds(bounds), store.dns_address()
     _set_aside_host_addresses(store, previous, bounds.contains)
     if {*stored.seeds, *(entry.peer for entry in stored.entries)} - {store.peer_name()}:
