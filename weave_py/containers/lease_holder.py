@@ -12,16 +12,17 @@ A lease covers an IP address with any prefix, and the IPv6 address that is deriv
 
 import contextlib
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from functools import partial
 from ipaddress import ip_interface
 from typing import NamedTuple
 
 from linux import netns
 from linux.errors import HostError, as_host_error
-from linux.netlink.links import get_link, list_addresses, list_links
+from linux.netlink.links import list_addresses, list_links
 from mesh.base.text import sanitise_text
 from weave_py.bridge.expose import list_bridge_addresses
 from weave_py.bridge.find import find_bridge
-from weave_py.bridge.ports.discovery import INODE_PREFIX, identify_target, scan_bridge
+from weave_py.bridge.ports.discovery import INODE_PREFIX, list_target_identifiers, scan_bridge
 from weave_py.bridge.ports.owners import EXPOSED, INTERFACE, shorten_id
 from weave_py.console.address_arguments import AddressRequest
 from weave_py.console.client import CliError, NoRouterError, NotServedError, fetch_report
@@ -50,16 +51,14 @@ class Use(NamedTuple):
 class LeaseHolder:
     """The leases of one container, or of this host. Methods raise CliError and HostError.
 
-    `list_uses` reads all addresses that may depend on them, the holder's own first. `list_attached` reads only those
-    of the interface that `attach` creates.
+    `list_uses` reads all addresses that may depend on them, the holder's own first; with True, also those of other
+    holders. `aliases` are the name and the inode of the container's namespace, under which it may have got leases.
     """
 
-    def __init__(
-        self, ident: str, list_uses: Callable[[], list[Use]], list_attached: Callable[[], list[str]] = list
-    ) -> None:
+    def __init__(self, ident: str, list_uses: Callable[[bool], list[Use]], aliases: Sequence[str] = ()) -> None:
         self.ident = ident
+        self._aliases = aliases
         self._list_uses = list_uses
-        self._list_attached = list_attached
         self._families: Families | None = None
 
     @property
@@ -79,13 +78,14 @@ class LeaseHolder:
             if request.address is not None:
                 cidrs.append(str(request.address))
             else:
-                leases = self.find_uses(look_up_leases(self.ident, request.subnet) or self._look_up_previous(request))
+                own = look_up_leases(self.ident, request.subnet)
+                leases = self.find_uses(own or self._look_up_previous(request, fetch_leases()))
                 cidrs += (self._choose_prefix(lease, request.subnet, uses) for lease, uses in leases.items())
         return list(dict.fromkeys(cidrs))
 
-    def find_uses(self, cidrs: Collection[str]) -> dict[str, list[Use]]:
+    def find_uses(self, cidrs: Collection[str], *, of_all: bool = False) -> dict[str, list[Use]]:
         """Return the uses of each address's lease."""
-        uses = [(self._derive_lease_ip(use.cidr), use) for use in self._list_uses()] if cidrs else []
+        uses = [(self._derive_lease_ip(use.cidr), use) for use in self._list_uses(of_all)] if cidrs else []
         return {cidr: [use for ip, use in uses if ip == self._derive_lease_ip(cidr)] for cidr in cidrs}
 
     @contextlib.contextmanager
@@ -128,16 +128,21 @@ class LeaseHolder:
         # A lease outlasts its container's names, so names without any may be this container's own.
         if not leftovers:
             return
-        if not any(use.interface == INTERFACE and not use.borrower for use in self._list_uses()):
+        if not any(use.interface == INTERFACE and not use.borrower for use in self._list_uses(False)):
             requested = {str(request.address.ip) for request in requests if request.address is not None}
             leftovers += [ip for ip in fetch_named_addresses(self.ident) if ip not in requested]
         self.release(leftovers)
 
-    def _look_up_previous(self, request: AddressRequest) -> list[str]:
-        """Return the interface's leases under other identifiers: a namespace's name may change after the attach."""
-        present = set(map(self._derive_lease_ip, self._list_attached()))
-        holders = (ident for ident, cidrs in fetch_leases().items() if present.intersection(map(_strip_prefix, cidrs)))
-        leases = (cidr for ident in holders for cidr in look_up_leases(ident, request.subnet))
+    def _look_up_previous(self, request: AddressRequest, held: Mapping[str, list[str]]) -> list[str]:
+        """Return the interface's leases among those `held`: a container's identifier may change after the attach."""
+        uses = [use for use in self._list_uses(False) if use.interface == INTERFACE and not use.borrower]
+        present = {self._derive_lease_ip(use.cidr) for use in uses}
+        holders = (ident for ident, cidrs in held.items() if present.intersection(map(_strip_prefix, cidrs)))
+        if request.address is not None:
+            ip = str(request.address.ip)
+            leases = [cidr for ident in holders for cidr in held[ident] if _strip_prefix(cidr) == ip]
+        else:
+            leases = [cidr for ident in holders for cidr in look_up_leases(ident, request.subnet)]
         return [cidr for cidr in leases if _strip_prefix(cidr) in present]
 
     def _choose_prefix(self, lease: str, subnet: str, uses: Sequence[Use]) -> str:
@@ -156,37 +161,20 @@ class LeaseHolder:
         """Lease addresses in order, and add those to `new` that the holder did not have."""
         leases, cidrs = fetch_leases(), []
         held = set(map(_strip_prefix, leases.get(self.ident, ())))
+        of_aliases = {alias: leases[alias] for alias in self._aliases if alias in leases}
         for request in requests:
-            if previous := self._find_previous_address(request, leases):
-                cidrs.append(previous)
+            if of_aliases and (previous := self._look_up_previous(request, of_aliases)):
+                network = ip_interface(request.address or request.subnet or fetch_default_subnet()).network
+                cidrs.append(f"{_strip_prefix(previous[0])}/{network.prefixlen}")
                 continue
             cidrs.append(cidr := request_lease(self.ident, request))
             if _strip_prefix(cidr) not in held:
                 new.add(cidr)
         return list(dict.fromkeys(cidrs))
 
-    def _find_previous_address(self, request: AddressRequest, leases: Mapping[str, list[str]]) -> str | None:
-        """Return the address that the interface has got for this request under a previous identifier.
-
-        That identifier holds the interface's oldest address. Other holders may have reserved floating addresses.
-        """
-        holders = {_strip_prefix(cidr): ident for ident, cidrs in leases.items() for cidr in cidrs}
-        present = [ip for ip in map(self._derive_lease_ip, self._list_attached() if holders else ()) if ip in holders]
-        if not present or (previous := holders[present[0]]) in (self.ident, EXPOSED):
-            return None
-        if request.address is not None:
-            candidates = [str(request.address)]
-        elif look_up_leases(self.ident, request.subnet):
-            return None
-        else:
-            bits = ip_interface(request.subnet or fetch_default_subnet()).network.prefixlen
-            candidates = [f"{_strip_prefix(cidr)}/{bits}" for cidr in look_up_leases(previous, request.subnet)]
-        inherited = {ip for ip in present if holders[ip] == previous}
-        return next((cidr for cidr in candidates if _strip_prefix(cidr) in inherited), None)
-
     def _refuse_duplicates(self, cidrs: Sequence[str]) -> None:
         """An earlier lease may serve the runtime's interface, or a previous namespace of the same name."""
-        for cidr, uses in self.find_uses(cidrs).items():
+        for cidr, uses in self.find_uses(cidrs, of_all=True).items():
             if uses and not any(use.interface == INTERFACE and not use.borrower for use in uses):
                 name = sanitise_text(shorten_id(self.ident))
                 place = f"{uses[0].interface} of {uses[0].borrower or name}"
@@ -195,9 +183,11 @@ class LeaseHolder:
     def _end_unused_leases(self, cidrs: Collection[str]) -> dict[str, Use]:
         kept = {cidr: uses[0] for cidr, uses in self.find_uses(cidrs).items() if uses}
         unused = {self._derive_lease_ip(cidr) for cidr in cidrs if cidr not in kept}
-        for ip in map(_strip_prefix, self.list_leases() if unused else ()):
-            if ip in unused:
-                delete_lease(self.ident, ip)
+        leases = fetch_leases() if unused else {}
+        for ident in (self.ident, *self._aliases):
+            for ip in map(_strip_prefix, leases.get(ident, ())):
+                if ip in unused:
+                    delete_lease(ident, ip)
         return kept
 
     def _derive_lease_ip(self, cidr: str) -> str:
@@ -212,15 +202,15 @@ def _strip_prefix(cidr: str) -> str:
 def open_container(target: str) -> Iterator[LeaseHolder]:
     """Yield the holder of a container's leases. Errors of the host, also those of the block, become CliError."""
     with _as_cli_error(), netns.open_namespace(target) as namespace:
-        ident, descriptor = identify_target(target), namespace.descriptor
-        yield LeaseHolder(ident, lambda: _list_container_uses(ident, descriptor), lambda: _list_attached(descriptor))
+        ident, *aliases = list_target_identifiers(target)
+        yield LeaseHolder(ident, partial(_list_container_uses, ident, namespace.descriptor), aliases)
 
 
 @contextlib.contextmanager
 def open_host() -> Iterator[LeaseHolder]:
     """Like `open_container`, for this host's addresses on the bridge."""
     with _as_cli_error():
-        yield LeaseHolder(EXPOSED, _list_host_uses)
+        yield LeaseHolder(EXPOSED, lambda of_all: _list_host_uses())
 
 
 @contextlib.contextmanager
@@ -231,25 +221,17 @@ def _as_cli_error() -> Iterator[None]:
         raise CliError(str(error)) from error
 
 
-def _list_attached(descriptor: int) -> list[str]:
-    def list_inside() -> list[str]:
-        return list_addresses(link.index) if (link := get_link(INTERFACE)) else []
-
-    with as_host_error(f"unable to read the addresses of {INTERFACE}"):
-        return netns.run_in_namespace(descriptor, list_inside)
-
-
-def _list_container_uses(ident: str, descriptor: int) -> list[Use]:
+def _list_container_uses(ident: str, descriptor: int, of_all: bool) -> list[Use]:
     """List the addresses of all interfaces of a container, and of the containers on the bridge that hold no lease.
 
     One of those may have had this identifier before. The router itself withholds what other holders have on their
-    interfaces (`bound_addresses`).
+    interfaces (`bound_addresses`), but only from new leases; `of_all` includes them.
     """
 
     def list_inside() -> list[Use]:
         return [Use(cidr, sanitise_text(link.name)) for link in list_links() for cidr in list_addresses(link.index)]
 
-    other_holders = fetch_leases().keys() - {ident}
+    other_holders = set() if of_all else fetch_leases().keys() - {ident}
     with as_host_error("unable to read the addresses of containers"):
         return netns.run_in_namespace(descriptor, list_inside) + [
             Use(cidr, sanitise_text(found.interface), sanitise_text(shorten_id(found.ident)))
