@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from lab.net import run
+from lab.net import LabError, run
 from lab.router import RANGE, Router, wait_until
 from tests.clusters import cluster, mesh_links
 from weave_py.store.store import Store
@@ -214,6 +214,26 @@ def test_commands_find_what_a_namespace_got_before_its_name(unnamed_namespace: s
             assert router.weave("attach", request, name) == addresses
         router.weave("dns-remove", name)
         assert (hostnames(router), router.weave("detach", "net:10.33.0.0/24", name)) == ([], addresses)
+        assert router.list_allocations().keys() <= {"weave:expose"}
+
+
+@pytest.mark.slow
+def test_address_of_a_deleted_name_stays_with_its_namespace(unnamed_namespace):
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        router = testbed.start(1, [], *FLAGS)
+        name = name_namespace(testbed, unnamed_namespace)
+        addresses = router.weave("attach", name)
+        run("ip", "netns", "del", name)
+        router.weave("dns-add", unnamed_namespace, "-h", "kept.weave.local")
+        router.add_name("label.weave.local", "label", addresses.split()[0])
+        router.weave("attach", "net:10.33.0.0/24", unnamed_namespace)
+        run("ip", "netns", "add", name)
+        with pytest.raises(LabError, match="is already on"):
+            router.weave("attach", name)
+        router.stop()
+        router = testbed.start(1, [], *FLAGS)
+        assert router.weave("attach", name) != addresses
+        assert hostnames(router) == ["kept", "kept"]
 
 
 @pytest.mark.slow
@@ -228,6 +248,9 @@ def test_running_namespace_keeps_its_records_when_its_name_is_deleted(unnamed_na
         if event == "crash":
             router.stop(kill=True)
             router = testbed.start(1, [], *FLAGS[2:])
+            wait_until("the name holds no lease", lambda: name not in router.list_allocations(), 20)
+            router.stop()
+            router = testbed.start(1, [], *FLAGS[2:])
         await_scan(router)
         assert hostnames(router) == ["kept", "kept"]
         router.weave("dns-remove", unnamed_namespace)
@@ -235,11 +258,13 @@ def test_running_namespace_keeps_its_records_when_its_name_is_deleted(unnamed_na
 
 
 @pytest.mark.slow
-def test_inode_that_is_reused_while_no_router_runs_inherits_no_name(unnamed_namespace):
+@pytest.mark.parametrize("is_named", [False, True])
+def test_identifier_that_is_reused_while_no_router_runs_inherits_no_name(unnamed_namespace, is_named):
     with cluster(dns=True) as testbed:
         router = testbed.start(1, [], *FLAGS[2:])
-        router.weave("attach", "10.32.0.2/12", unnamed_namespace)
-        router.add_name("ended.weave.local", f"netns:{Path(unnamed_namespace).stat().st_ino}", "10.32.0.1")
+        target = name_namespace(testbed, unnamed_namespace) if is_named else unnamed_namespace
+        router.weave("attach", "10.32.0.2/12", target)
+        router.weave("dns-add", "10.32.0.1", target, "-h", "ended.weave.local")
         router.stop(kill=True)
         # Parallel tests compete for a freed inode, so the state is made to describe an earlier namespace.
         with closing(Store(f"{router.directory}/weave")) as store:

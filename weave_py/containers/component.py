@@ -21,7 +21,7 @@ import functools
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
 from ipaddress import IPv6Address, ip_address, ip_interface
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from linux.errors import HostError
 from weave_py.bridge.ports import discovery
@@ -35,6 +35,7 @@ from weave_py.containers.stale_state import (
     Record,
     find_stale_leases,
     find_stale_names,
+    find_transfers,
     list_lease_mismatches,
 )
 from weave_py.ipam.inet6 import extract_ipv4, ring_cidrs
@@ -60,6 +61,17 @@ _MAX_ADOPTED_PER_INTERFACE = 16
 _CLAIM_RETRY_SCANS = 6
 # The number of scans in a row that must miss the port of a CNI lease, which leaves time for DEL.
 _CNI_RELEASE_SCANS = 4
+
+
+class _Comparison(NamedTuple):
+    """What a start finds on the bridge, and the corrections of the stored state that follow from it."""
+
+    attached: list[AttachedContainer]
+    holders: list[AttachedContainer]
+    transfers: dict[Address, str]
+    stale_leases: _Leases
+    stale_records: list[Record]
+    is_complete: bool
 
 
 class LocalContainers(Component):
@@ -153,38 +165,52 @@ class LocalContainers(Component):
     async def _adopt_containers(self) -> None:
         ipam, dns = self._ipam, self._dns
         owned = {} if ipam is None else dict(ipam.service.owned())
-        records = [] if dns is None else dns.own_names()
-        # Most starts find no mismatch and need not read every process.
-        namespaces = functools.cache(lambda: list_identifiers(self._proc))
-
-        def compare() -> tuple[list[AttachedContainer], list[AttachedContainer], bool, _Leases, list[Record]]:
-            attached = discovery.scan_bridge(self._bridge, self._proc)
-            renamed = {} if self._names is None else self._names.restore_owners(attached)
-
-            def identifiers_at(path: str) -> set[str]:
-                return namespaces().get(path, set()) | {ident for ident in renamed if renamed[ident] == path}
-
-            holders = [] if ipam is None else self._find_holders(attached, owned, ipam.service.universe)
-            leases = [] if ipam is None else find_stale_leases(owned, holders, ipam.service.universe, identifiers_at)
-            complete = bool(records) and not list_undiscovered_ports(self._bridge, attached)
-            return attached, holders, complete, leases, find_stale_names(records, owned, attached, identifiers_at)
-
         try:
-            attached, holders, complete, stale_leases, stale_records = await asyncio.to_thread(compare)
+            found = await asyncio.to_thread(self._compare_state, owned, [] if dns is None else dns.own_names())
         except HostError as error:
             self._log.error("%s; the addresses of containers on this host are not claimed", error)
             return
-        for ident, address in stale_leases:
+        for ident, address in found.stale_leases:
             self._log.warning("%s no longer holds %s: the stored state is older than the bridge", ident, address)
         if ipam is not None:
-            self._claim_addresses(ipam.service, holders, stale_leases)
+            for address, ident in found.transfers.items():
+                ipam.service.transfer_lease(address, ident)
+                self._adopted[str(address)] = ident
+            self._claim_addresses(ipam.service, found.holders, found.stale_leases)
             # These records must not wait for a commit, which fails on a full disk.
-            ipam.remove_names(address for _, address in stale_leases)
+            ipam.remove_names(address for _, address in found.stale_leases)
         if dns is not None:
-            for hostname, container, text in stale_records:
+            for hostname, container, text in found.stale_records:
                 dns.delete(hostname=hostname, container=container, address=text)
         if self._names is not None:
-            await self._names.remove_ended_owners(_format_attached(attached), is_complete=complete)
+            await self._names.remove_ended_owners(_format_attached(found.attached), is_complete=found.is_complete)
+
+    def _compare_state(self, owned: Mapping[str, Lease], records: Sequence[Record]) -> _Comparison:
+        """Compare the stored leases and records with the bridge. Blocks. Raises HostError, StoreError."""
+        attached = discovery.scan_bridge(self._bridge, self._proc)
+        renamed = {} if self._names is None else self._names.restore_owners(attached)
+        # Most starts find no mismatch and need not read every process.
+        namespaces = functools.cache(lambda: list_identifiers(self._proc))
+
+        def list_current(path: str) -> set[str]:
+            return namespaces().get(path, set())
+
+        def list_with_previous(path: str) -> set[str]:
+            return list_current(path) | {ident for ident in renamed if renamed[ident] == path}
+
+        universe = None if self._ipam is None else self._ipam.service.universe
+        holders = [] if universe is None else self._find_holders(attached, owned, universe)
+        # A deleted name keeps no lease, since the next namespace of that name would get it too.
+        stale = [] if universe is None else find_stale_leases(owned, holders, universe, list_current)
+        transfers, displaced = find_transfers({ip for _, ip in stale}, records, attached, list_with_previous)
+        return _Comparison(
+            attached,
+            holders,
+            transfers,
+            stale_leases=[(ident, ip) for ident, ip in stale if ip not in transfers],
+            stale_records=displaced + find_stale_names(records, owned, attached, list_with_previous),
+            is_complete=bool(records) and not list_undiscovered_ports(self._bridge, attached),
+        )
 
     def _find_holders(
         self, attached: Sequence[AttachedContainer], owned: Mapping[str, Lease], universe: Subnet

@@ -171,7 +171,7 @@ class NameOwners:
 
     async def _check_cookies(self, idents: Set[str]) -> None:
         """Store the cookies of these owners, and remove the records of inodes that have passed to other namespaces."""
-        for ident in await self._namespaces.update_cookies(idents):
+        for ident in select_inodes(await self._namespaces.update_cookies(idents)):
             self._dns.container_died(ident)
         await self._namespaces.store_cookies()
 

@@ -40,11 +40,11 @@ class OwnerNamespaces:
         self._cookies = {ident: cookie for ident, cookie in self._cookies.items() if ident in owners}
 
     async def update_cookies(self, idents: Set[str]) -> set[str]:
-        """Read these owners' cookies anew, and return the inodes among them that have passed to other namespaces."""
+        """Read these owners' cookies anew, and return the identifiers that have passed to other namespaces."""
         previous, inodes = self._cookies, select_inodes(idents)
         if idents:
             self._cookies = previous | await asyncio.to_thread(self._read_cookies, inodes, idents - inodes)
-        return {ident for ident in inodes & previous.keys() if self._cookies[ident] != previous[ident]}
+        return {ident for ident in idents & previous.keys() if self._cookies[ident] != previous[ident]}
 
     async def store_cookies(self) -> None:
         if (cookies := self._cookies) != self._stored:

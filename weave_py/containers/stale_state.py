@@ -83,6 +83,29 @@ def find_stale_names(
     return [record for record in records if is_stale(record[1], ip_address(record[2]))]
 
 
+def find_transfers(
+    stale: Set[Address], records: Iterable[Record], attached: Sequence[AttachedContainer], identifiers: Identifiers
+) -> tuple[dict[Address, str], list[Record]]:
+    """Return the stale leases that move to the container with their address, and others' records of those addresses.
+
+    They move if that container has registered the address itself, since a release would delete its records.
+    """
+    users = {_parse_ring_ip(text): user for user in attached if user.owner is Owner.ATTACH for text in user.cidrs}
+    transfers: dict[Address, str] = {}
+    others: list[Record] = []
+    for record in records if stale else ():
+        if (address := _parse_ring_ip(record[2])) in stale and address in users:
+            if _is_identifier(record[1], users[address], identifiers):
+                transfers[address] = users[address].ident
+            elif classify_holder(record[1], address) is not HolderKind.HOST:
+                others.append(record)
+    return transfers, [record for record in others if _parse_ring_ip(record[2]) in transfers]
+
+
+def _parse_ring_ip(text: str) -> Address:
+    return extract_ipv4(ip_interface(text).ip)
+
+
 def _index_holders(owned: Mapping[str, Lease]) -> dict[Address, str]:
     return {cidr.addr: ident for ident, lease in owned.items() for cidr in lease.cidrs}
 

@@ -14,6 +14,8 @@ class Leases:
         self._unsaved: set[str] = set()
         # The journal's entry for each identifier that changed since the last commit.
         self._saved: dict[str, Lease | None] = {}
+        # The new holder of each address whose transfer the journal lacks.
+        self._transferred: dict[Address, str] = {}
 
     def holder(self, address: Address) -> str | None:
         return self._by_address.get(address)
@@ -49,6 +51,14 @@ class Leases:
         self._set_lease(ident, Lease(self.is_container(ident), remaining) if remaining else None)
         return True
 
+    def transfer(self, address: Address, ident: str) -> None:
+        """Move a leased address to another identifier of the same container. That does not count as a release."""
+        previous = self._by_address[address]
+        cidr = next(cidr for cidr in self.get(previous) if cidr.addr == address)
+        self.remove(previous, address)
+        self.add(ident, cidr, is_container=True)
+        self._transferred[address] = ident
+
     def drop(self, ident: str) -> tuple[Cidr, ...]:
         """Take all addresses from an identifier."""
         cidrs = self.get(ident)
@@ -65,7 +75,7 @@ class Leases:
         stored = (
             (ident, cidr.addr) for ident, lease in self._saved.items() if lease is not None for cidr in lease.cidrs
         )
-        return frozenset(address for ident, address in stored if self.holder(address) != ident)
+        return frozenset(ip for ident, ip in stored if self.holder(ip) != self._transferred.get(ip, ident))
 
     def take_unsaved(self) -> dict[str, Lease | None]:
         """Take the changes since the last call."""
@@ -80,6 +90,7 @@ class Leases:
                 self._saved[ident] = lease
             else:
                 self._saved.pop(ident, None)
+        self._transferred = {address: ident for address, ident in self._transferred.items() if ident in self._saved}
 
     def restore(self) -> set[str]:
         """Return to the journal's state. Returns the identifiers that had changed."""
@@ -92,6 +103,7 @@ class Leases:
         changed = set(self._saved)
         self._unsaved.clear()
         self._saved.clear()
+        self._transferred.clear()
         return changed
 
     def _set_lease(self, ident: str, lease: Lease | None) -> None:

@@ -347,6 +347,12 @@ class Ipam:
         self._allocator.retry_pending()
         self.schedule_commit()
 
+    def transfer_lease(self, address: Address, ident: str) -> None:
+        """Move a lease to its container's current identifier. The address keeps its DNS records."""
+        if self.find_holder(address) is not None:
+            self._allocator.ledger.leases.transfer(address, ident)
+            self.schedule_commit()
+
     def keep_until_deleted(self, ident: str) -> None:
         """Make an identifier's lease outlast its container."""
         self._allocator.containers.mark_alive(ident)
