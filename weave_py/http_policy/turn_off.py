@@ -40,7 +40,7 @@ async def _remove_guards(client: KubeClient, log: logging.Logger) -> None:
         arguments.append("--off")
     template = {"spec": {"containers": [{"name": _NAME, "args": arguments}]}}
     patch = {"spec": {"updateStrategy": {"rollingUpdate": {"maxSurge": "100%"}}, "template": template}}
-    await _disown_fields(client, await client.patch(DAEMON_SETS, _NAME, patch, namespace=_NAMESPACE))
+    await client.patch_unowned(DAEMON_SETS, _NAME, patch, namespace=_NAMESPACE)
     deadline = time.monotonic() + _TIMEOUT_S
     while not _is_rolled_out(await client.get(DAEMON_SETS, _NAME, _NAMESPACE)):
         if time.monotonic() > deadline:
@@ -52,13 +52,6 @@ async def _remove_guards(client: KubeClient, log: logging.Logger) -> None:
             )
         await asyncio.sleep(_POLL_INTERVAL_S)
     log.info("No pod has a proxy any more")
-
-
-async def _disown_fields(client: KubeClient, daemon_set: Object) -> None:
-    """Give up the patched fields: Helm 4 uses server-side apply, which changes no other manager's fields."""
-    entries = daemon_set["metadata"].get("managedFields", [])
-    if (others := [entry for entry in entries if entry.get("manager") != client.agent]) != entries:
-        await client.merge(DAEMON_SETS, _NAME, {"metadata": {"managedFields": others}}, namespace=_NAMESPACE)
 
 
 def _is_rolled_out(daemon_set: Object) -> bool:

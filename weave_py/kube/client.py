@@ -147,6 +147,12 @@ class KubeClient:
         path = resource.path(namespace, name, subresource)
         return await self._request_object("PATCH", path, patch, content_type=_MERGE_PATCH)
 
+    async def patch_unowned(self, resource: Resource, name: str, patch: Object, *, namespace: str = "") -> None:
+        """Patch, then give up the fields: server-side apply, as by Helm 4, changes no other manager's fields."""
+        entries = (await self.patch(resource, name, patch, namespace=namespace))["metadata"].get("managedFields", [])
+        if (others := [entry for entry in entries if entry.get("manager") != self.agent]) != entries:
+            await self.merge(resource, name, {"metadata": {"managedFields": others}}, namespace=namespace)
+
     async def delete(self, resource: Resource, name: str, namespace: str = "", *, uid: str = "") -> None:
         """Delete an object. Raises ApiError 404 if it does not exist, and 409 if it has another `uid`."""
         options = {"preconditions": {"uid": uid}} if uid else None
