@@ -48,7 +48,8 @@ async def _remove_guards(client: KubeClient, log: logging.Logger) -> None:
                 f"proxies may remain on the nodes whose {_NAME} is not ready after {_TIMEOUT_S:.0f} s: repeat the helm "
                 "command, or add --no-hooks and recreate the pods whose ports then refuse connections; the other "
                 "nodes enforce no HTTPPolicy until you repeat the upgrade with httpPolicy.enabled=true, or, after an "
-                "uninstall, roll back to the last good revision in 'helm history' by its number"
+                "uninstall, run 'helm rollback' with the number of the newest revision, which 'helm history' shows as "
+                "uninstalling"
             )
         await asyncio.sleep(_POLL_INTERVAL_S)
     log.info("No pod has a proxy any more")

@@ -25,7 +25,7 @@ def test_hook_fails_without_a_nodes_answer_and_can_be_repeated(monkeypatch: pyte
     with serving() as server:
         monkeypatch.setenv("WEAVE_KUBE_API", server.url)
         server.objects.put("daemonsets", daemon_set)
-        with pytest.raises(HostError, match=r"proxies may remain.* httpPolicy\.enabled=true"):
+        with pytest.raises(HostError, match=r"proxies may remain.* httpPolicy\.enabled=true.* newest revision"):
             turn_off.run_turn_off([])
         patched = server.objects.get("daemonsets", "weave-http", "kube-system")
         assert patched["metadata"]["managedFields"] == managers[:1], "a rollback by Helm 4 would conflict"
