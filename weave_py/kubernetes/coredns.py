@@ -111,7 +111,7 @@ class StubDomain:
         if main is None or _COREFILE_KEY not in _get_files(main):
             raise CorefileError(
                 f"there is no ConfigMap {NAMESPACE}/{self._config_map} with a {_COREFILE_KEY}: "
-                f"name CoreDNS' ConfigMap with {_CONFIG_MAP.name}, or {remedy}"
+                f"name CoreDNS' ConfigMap with {_CONFIG_MAP.name} (in the chart, dns.configMap), or {remedy}"
             )
         corefile = _parse_file(main, _COREFILE_KEY)
         add_block = partial(Corefile.add_block, domain=self._domain, address=address, importer=corefile)
