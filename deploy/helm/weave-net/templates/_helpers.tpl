@@ -92,6 +92,18 @@ A variable at its default is left out, so that applying the manifest again keeps
 {{ lookup "apps/v1" "DaemonSet" "kube-system" "weave-net" | toJson }}
 {{- end }}
 
+{{/*
+Not empty if this release owns an object. Arguments: the root, and the result of `lookup`.
+A kept CRD stays in the manifest while its feature is off: Helm 3 cannot roll back over an object that has left it.
+*/}}
+{{- define "weave-net.owns" -}}
+{{- $release := (first .).Release }}
+{{- $annotations := dig "metadata" "annotations" (dict) (last .) }}
+{{- if and (eq (get $annotations "meta.helm.sh/release-name") $release.Name)
+      (eq (get $annotations "meta.helm.sh/release-namespace") $release.Namespace)
+      (eq (dig "metadata" "labels" "app.kubernetes.io/managed-by" "" (last .)) $release.Service) }}true{{ end }}
+{{- end }}
+
 {{/* The range of the mesh's ring. It is empty in the same cases, but outlasts `helm uninstall`. */}}
 {{- define "weave-net.recordedRange" -}}
 {{ dig "metadata" "annotations" "weave-py/range" "" (lookup "v1" "ConfigMap" "kube-system" "weave-net") }}

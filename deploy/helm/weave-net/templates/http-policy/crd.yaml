@@ -1,4 +1,5 @@
-{{- if (.Values.httpPolicy).enabled -}}
+{{- $found := lookup "apiextensions.k8s.io/v1" "CustomResourceDefinition" "" "httppolicies.weave.works" }}
+{{- if or (.Values.httpPolicy).enabled (include "weave-net.owns" (list . $found)) -}}
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
