@@ -36,3 +36,8 @@ def test_kept_crds_stay_in_the_release_that_owns_them(chart: Path, release: str,
     }
     _stub_lookup(chart, "CustomResourceDefinition", {"metadata": metadata})
     assert sum(kind == "CustomResourceDefinition" for kind, _ in render({})) == count
+
+
+def test_uninstall_after_a_failed_turn_off_removes_the_proxies(chart: Path) -> None:
+    _stub_lookup(chart, "DaemonSet", {"metadata": {"name": "weave-http"}})
+    assert render({})["Job", "weave-http-off"]["metadata"]["annotations"]["helm.sh/hook"] == "pre-upgrade,pre-delete"
