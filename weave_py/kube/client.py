@@ -57,13 +57,13 @@ class KubeClient:
         # The host and port, for messages.
         self._server = config.url.partition("//")[2].partition("/")[0].rpartition("@")[2] or config.url
         self._credentials = Credentials(config, clock)
-        self.agent = agent
+        self._agent = agent
         self._session: aiohttp.ClientSession | None = None
 
     async def __aenter__(self) -> Self:
         self._session = aiohttp.ClientSession(
             connector=aiohttp.UnixConnector(self._proxy_socket) if self._proxy_socket else None,
-            headers={"User-Agent": self.agent, "Accept": _JSON},
+            headers={"User-Agent": self._agent, "Accept": _JSON},
             cookie_jar=aiohttp.DummyCookieJar(),
             timeout=aiohttp.ClientTimeout(total=TIMING.request_timeout, sock_connect=TIMING.connect_timeout),
             read_bufsize=_CHUNK_BYTES,
@@ -150,7 +150,7 @@ class KubeClient:
     async def patch_unowned(self, resource: Resource, name: str, patch: Object, *, namespace: str = "") -> None:
         """Patch, then give up the fields: server-side apply, as by Helm 4, changes no other manager's fields."""
         entries = (await self.patch(resource, name, patch, namespace=namespace))["metadata"].get("managedFields", [])
-        if (others := [entry for entry in entries if entry.get("manager") != self.agent]) != entries:
+        if (others := [entry for entry in entries if entry.get("manager") != self._agent]) != entries:
             await self.merge(resource, name, {"metadata": {"managedFields": others}}, namespace=namespace)
 
     async def delete(self, resource: Resource, name: str, namespace: str = "", *, uid: str = "") -> None:
