@@ -112,6 +112,8 @@ class LocalContainers(Component):
         self._adopted: dict[str, str] = {}
         self._stored_adopted: dict[str, str] = {}
         self._unused: set[str] = set()
+        # The leases that this start has moved, each with its previous and its current holder.
+        self._transfers: list[tuple[Address, str | None, str]] = []
         # For each address that is in use without a lease, the number of scans that have found it so.
         self._unleased: dict[Address, int] = {}
         # For each CNI lease that has had a port, the number of scans that have missed it since; and the stored holders.
@@ -173,9 +175,8 @@ class LocalContainers(Component):
         for ident, address in found.stale_leases:
             self._log.warning("%s no longer holds %s: the stored state is older than the bridge", ident, address)
         if ipam is not None:
-            for address, ident in found.transfers.items():
-                ipam.service.transfer_lease(address, ident)
-                self._adopted[str(address)] = ident
+            self._transfers = [(ip, ipam.service.find_holder(ip), ident) for ip, ident in found.transfers.items()]
+            self._transfer_leases(ipam.service, _index_addresses((one.ident, one.cidrs) for one in found.attached))
             self._claim_addresses(ipam.service, found.holders, found.stale_leases)
             # These records must not wait for a commit, which fails on a full disk.
             ipam.remove_names(address for _, address in found.stale_leases)
@@ -211,6 +212,14 @@ class LocalContainers(Component):
             stale_records=displaced + find_stale_names(records, owned, attached, list_with_previous),
             is_complete=bool(records) and not list_undiscovered_ports(self._bridge, attached),
         )
+
+    def _transfer_leases(self, ipam: "Ipam", in_use: Mapping[str, list[Address]]) -> None:
+        """Each scan repeats this, since a commit that fails on a full disk undoes it."""
+        self._transfers = [(ip, old, new) for ip, old, new in self._transfers if ip in in_use.get(new, ())]
+        for address, previous, ident in self._transfers:
+            if ipam.find_holder(address) == previous:
+                ipam.transfer_lease(address, ident)
+                self._adopted[str(address)] = ident
 
     def _find_holders(
         self, attached: Sequence[AttachedContainer], owned: Mapping[str, Lease], universe: Subnet
@@ -379,6 +388,7 @@ class LocalContainers(Component):
         pods = _index_pod_cidrs(endpoints) if self._is_node else {}
         self._pods = set(pods)
         in_use = _index_addresses([*interfaces, *pods.items()])
+        self._transfer_leases(ipam, in_use)
         self._claim_unleased(ipam, [(ident, pods.get(ident, cidrs)) for ident, cidrs in interfaces], leased)
         if not is_complete:
             ipam.confirm_holders(in_use)
