@@ -11,6 +11,7 @@ import pytest
 from lab.net import LabError, run
 from lab.router import RANGE, Router, wait_until
 from tests.clusters import cluster, mesh_links
+from tests.disks import fill, small_disk
 from weave_py.store.store import Store
 
 FLAGS = ("--ipalloc-range6", "fd12:3456:789a::/64", "--dns-listen-address", "127.0.0.1:5353")
@@ -218,9 +219,10 @@ def test_commands_find_what_a_namespace_got_before_its_name(unnamed_namespace: s
 
 
 @pytest.mark.slow
-def test_address_of_a_deleted_name_stays_with_its_namespace(unnamed_namespace):
-    with cluster(ipam=RANGE, dns=True) as testbed:
-        router = testbed.start(1, [], *FLAGS)
+def test_address_of_a_deleted_name_stays_with_its_namespace(unnamed_namespace, tmp_path):
+    with small_disk(tmp_path / "small") as disk, cluster(ipam=RANGE, dns=True) as testbed:
+        flags = *FLAGS, "--db-prefix", f"{disk}/weave"
+        router = testbed.start(1, [], *flags)
         name = name_namespace(testbed, unnamed_namespace)
         addresses = router.weave("attach", name)
         run("ip", "netns", "del", name)
@@ -231,7 +233,11 @@ def test_address_of_a_deleted_name_stays_with_its_namespace(unnamed_namespace):
         with pytest.raises(LabError, match="is already on"):
             router.weave("attach", name)
         router.stop()
-        router = testbed.start(1, [], *FLAGS)
+        fill(disk / "ballast")
+        router = testbed.start(1, [], *flags)
+        assert router.request("POST", "/ip/refused").status != 200
+        (disk / "ballast").unlink()
+        wait_until("the name holds no lease", lambda: name not in router.list_allocations(), 40)
         assert router.weave("attach", name) != addresses
         assert hostnames(router) == ["kept", "kept"]
 
@@ -290,6 +296,7 @@ def test_dns_remove_spares_the_namespace_that_has_got_the_previous_name(unnamed_
         router = testbed.start(1, [], *FLAGS[2:])
         name = name_namespace(testbed, unnamed_namespace)
         router.weave("attach", "10.32.0.1/12", name)
+        router.weave("dns-add", "192.0.2.9", name, "-h", "old.weave.local")
         router.stop()
         router = testbed.start(1, [], *FLAGS[2:])
         run("ip", "netns", "del", name)

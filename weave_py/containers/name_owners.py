@@ -64,10 +64,10 @@ class NameOwners:
         owners = self._list_owners()
         deleted_names = self._dns.renamed.keys() - select_inodes(owners)
         reused = await self._namespaces.update_cookies(owners - deleted_names)
-        for _, ident, address in self._dns.own_names():
-            # After a rollback, an earlier release may have registered the new namespace's names without its cookie.
-            if ident in reused and address not in in_use:
-                self._dns.delete(container=ident, address=address)
+        # After a rollback, an earlier release may have registered the new namespace's names without its cookie.
+        confirmed = {ident for _, ident, address in self._dns.own_names() if self._has_address(ident, address)}
+        for ident in reused - confirmed:
+            self._dns.container_died(ident)
         await self._namespaces.store_cookies()
         if is_complete:
             self._dns.reconcile(self._attached.keys() | self._watched, in_use)
@@ -87,6 +87,8 @@ class NameOwners:
         if unseen := self._watched - containers.keys() - renamed.keys():
             renamed |= await asyncio.to_thread(self._find_by_cookie, unseen, containers)
         # A deleted name may have passed to another namespace, which must not inherit its records.
+        async with self._cookie_lock:
+            await self._check_cookies(dns.renamed.keys() & containers.keys())
         for ident in dns.renamed.keys() & containers.keys() & self._attached.keys():
             current = _list_addresses(found for found in attached if found.ident == ident)
             for address in _list_addresses([self._attached[ident]]) - current:
@@ -170,8 +172,9 @@ class NameOwners:
                 await self._check_cookies({ident})
 
     async def _check_cookies(self, idents: Set[str]) -> None:
-        """Store the cookies of these owners, and remove the records of inodes that have passed to other namespaces."""
-        for ident in select_inodes(await self._namespaces.update_cookies(idents)):
+        """Store the cookies of these owners, and remove the records of reused inodes and of reused deleted names."""
+        reused = await self._namespaces.update_cookies(idents)
+        for ident in select_inodes(reused) | (reused & self._dns.renamed.keys()):
             self._dns.container_died(ident)
         await self._namespaces.store_cookies()
 
@@ -185,6 +188,9 @@ class NameOwners:
 
     async def _read_cookies(self, idents: Set[str]) -> dict[str, str]:
         return await asyncio.to_thread(read_cookies, frozenset(idents), self._proc) if idents else {}
+
+    def _has_address(self, ident: str, address: str) -> bool:
+        return ident in self._attached and address in _list_addresses([self._attached[ident]])
 
     def _list_owners(self) -> set[str]:
         return {ident for _, ident, _ in self._dns.own_names()}
