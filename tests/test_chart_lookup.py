@@ -27,9 +27,11 @@ def _stub_lookup(chart: Path, kind: str, found: Object) -> None:
 
 @pytest.mark.parametrize(
     ("release", "namespace", "count"),
-    [("release-name", "kube-system", 3), ("other", "kube-system", 0), ("release-name", "other", 0)],
+    [("release-name", "kube-system", 1), ("other", "kube-system", 0), ("release-name", "other", 0)],
 )
-def test_kept_crds_stay_in_the_release_that_owns_them(chart: Path, release: str, namespace: str, count: int) -> None:
+def test_only_our_own_crd_stays_in_the_release_that_owns_it(
+    chart: Path, release: str, namespace: str, count: int
+) -> None:
     metadata = {
         "annotations": {"meta.helm.sh/release-name": release, "meta.helm.sh/release-namespace": namespace},
         "labels": {"app.kubernetes.io/managed-by": "Helm", "app.kubernetes.io/part-of": "weave-clusters"},

@@ -1,12 +1,11 @@
 {{- /* Outlines of the CRDs of SIG Multicluster, with the same names and versions. The full ones are left alone. */}}
-{{- if dig "crds" true (.Values.clusters | default dict) }}
+{{- if and (.Values.clusters).name (dig "crds" true (.Values.clusters | default dict)) }}
 {{- range $kind, $shortName := dict "ServiceExport" "svcex" "ServiceImport" "svcim" }}
 {{- $name := print (lower $kind) "s.multicluster.x-k8s.io" }}
 {{- $found := lookup "apiextensions.k8s.io/v1" "CustomResourceDefinition" "" $name }}
 {{- $labels := dig "metadata" "labels" (dict) $found }}
 {{- $isOurs := eq (get $labels "app.kubernetes.io/part-of") "weave-clusters" }}
-{{- $isWanted := or ($.Values.clusters).name (include "weave-net.owns" (list $ $found)) }}
-{{- if and $isWanted (or (not $found) (and $isOurs (not (hasKey $labels "multicluster.x-k8s.io/release-version")))) }}
+{{- if or (not $found) (and $isOurs (not (hasKey $labels "multicluster.x-k8s.io/release-version"))) }}
 {{- $isExport := eq $kind "ServiceExport" }}
 {{ include "weave-net.gatewayObject" (list "apiextensions.k8s.io/v1" "CustomResourceDefinition" $name) }}
 spec:
