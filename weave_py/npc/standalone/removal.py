@@ -29,6 +29,14 @@ async def clean_nodes(client: KubeClient, log: logging.Logger) -> bool:
     if _LABEL not in daemonset["spec"]["selector"]["matchLabels"]:
         log.info("the DaemonSet %s runs routers, and is left as it is", _NAME)
         return True
+    if count := daemonset["status"].get("numberMisscheduled"):
+        log.error(
+            "a taint would keep the cleaning pod from %d of the nodes that run %s: remove it, or add a toleration to "
+            "that DaemonSet, and repeat 'helm uninstall'",
+            count,
+            _NAME,
+        )
+        return False
     await client.patch_unowned(DAEMON_SETS, _NAME, _build_patch(), namespace=_NAMESPACE)
     deadline = time.monotonic() + _TIMEOUT_S
     while True:

@@ -52,3 +52,13 @@ async def test_hook_patches_what_a_rollback_restores_and_waits_for_exit_code_0(
         status = patched["status"] | {"observedGeneration": patched["metadata"]["generation"]}
         server.objects.put("daemonsets", patched | {"status": status})
         assert await removal.clean_nodes(client, log) == is_clean
+
+
+async def test_hook_changes_nothing_while_a_taint_would_keep_the_cleaner_from_a_node() -> None:
+    spec, log = {"selector": {"matchLabels": {"weave.works/standalone": "true"}}}, Mock()
+    metadata = {"namespace": "kube-system", "name": "weave-net"}
+    async with ApiServer() as server, KubeClient(ApiConfig(server.url)) as client:
+        server.objects.put("daemonsets", {"metadata": metadata, "spec": spec, "status": {"numberMisscheduled": 1}})
+        assert not await removal.clean_nodes(client, log)
+        assert "taint" in log.error.call_args.args[0]
+        assert server.objects.get("daemonsets", "weave-net", "kube-system")["spec"] == spec
