@@ -37,7 +37,7 @@ TURNED_OFF = ProblemType(
     "policy",
     Severity.ERROR,
     "HTTPPolicies are not enforced, since the feature is being turned off",
-    "finish the chart's upgrade, or repeat it with httpPolicy.enabled=true; after a failed uninstall, run "
+    "finish the chart's upgrade, or upgrade with httpPolicy.enabled=true; after a failed uninstall, first run "
     "'helm rollback' with the number of the newest revision, which 'helm history' shows as uninstalling",
     event_reason="PolicyNotEnforced",
 )

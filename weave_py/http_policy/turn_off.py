@@ -47,8 +47,8 @@ async def _remove_guards(client: KubeClient, log: logging.Logger) -> None:
             raise HostError(
                 f"proxies may remain on the nodes whose {_NAME} is not ready after {_TIMEOUT_S:.0f} s: repeat the helm "
                 "command, or add --no-hooks and recreate the pods whose ports then refuse connections; the other "
-                "nodes enforce no HTTPPolicy until you repeat the upgrade with httpPolicy.enabled=true, or, after an "
-                "uninstall, run 'helm rollback' with the number of the newest revision, which 'helm history' shows as "
+                "nodes enforce no HTTPPolicy until you upgrade with httpPolicy.enabled=true; after an uninstall, "
+                "first run 'helm rollback' with the number of the newest revision, which 'helm history' shows as "
                 "uninstalling"
             )
         await asyncio.sleep(_POLL_INTERVAL_S)
