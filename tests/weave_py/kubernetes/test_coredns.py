@@ -83,7 +83,8 @@ async def test_reconciled_config_map_gets_a_warning(server: ApiServer, caplog: p
 
 
 async def test_missing_config_map_fails_add_with_the_address_but_not_remove(server: ApiServer) -> None:
-    with pytest.raises(CorefileError, match=f"kube-system/coredns .*dns.configMap.* forward {DOMAIN} to {ADDRESS}"):
+    message = f"no ConfigMap kube-system/coredns .*dns.configMap.* forward {DOMAIN} to {ADDRESS}"
+    with pytest.raises(CorefileError, match=message):
         await run("add")
     await run("add", "")
     await run("remove")
