@@ -30,10 +30,10 @@ from weave_py.bridge.tap import lock_host
 from weave_py.config.settings import Settings, SettingsError
 from weave_py.daemon.assemble import assemble
 from weave_py.daemon.core import ComponentFactory, Prepared, plan_rules
+from weave_py.daemon.identity import choose_peer_name
 from weave_py.daemon.parts import Parts
 from weave_py.daemon.range_change import discard_leases_without_ring, discard_previous_range, restore_range_addresses
 from weave_py.daemon.startup import (
-    choose_peer_name,
     choose_peers,
     discard_reused_addresses,
     import_host_addresses,

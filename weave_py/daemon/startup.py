@@ -1,25 +1,13 @@
-"""Determines from the stored state how a router starts: its name, its addresses and the peers to dial.
+"""Determines from the stored state how a router starts: its addresses and the peers to dial.
 
 Without its state a router would allocate used addresses again, so it does not start if the state cannot be opened.
-
-The peer name is derived in the same way as Weave Net 2.8, so that a host keeps its name when it migrates. The name is
-the first of these that exists: the configured name, the stored name, the MAC address of the bridge, a hash of the
-machine's IDs. A changed name would orphan the host's addresses. So the hash uses the files' bytes unchanged, including
-the newline; an empty file is used as it is, and an unreadable one is an error.
 """
 
-import contextlib
-import hashlib
 import logging
 from collections.abc import Sequence
 from ipaddress import IPv4Address, IPv4Interface, ip_interface
-from pathlib import Path
-from typing import NamedTuple
 
-from linux.errors import HostError
 from linux.netlink.peer_addresses import list_peer_addresses
-from mesh.base.names import PeerName, format_peer_name, parse_peer_name
-from weave_py.bridge.device import get_bridge_mac
 from weave_py.bridge.expose import list_bridge_addresses, list_bridge_addresses6, list_marked_addresses, remove_address
 from weave_py.bridge.firewall import rules
 from weave_py.bridge.firewall.iptables import list_weave_net_forwarded, list_weave_net_masqueraded
@@ -31,51 +19,7 @@ from weave_py.ipam.inet6 import ring_cidrs
 from weave_py.store import last_start
 from weave_py.store.events import read_last_links
 from weave_py.store.host_records import HostRecords
-from weave_py.store.store import Store, StoreError, default_prefix, read_peer_name
-
-_SALT = b"9oBJ0Jmip-"
-_LOCAL_BIT = 0x02
-_MULTICAST_BIT = 0x01
-
-
-class SystemIds(NamedTuple):
-    """The contents of the files that identify a machine; empty if missing."""
-
-    machine_id: bytes
-    product_uuid: bytes
-
-
-def hashed_name(ids: SystemIds) -> str:
-    """Hash the machine's IDs into a peer name. Raises HostError if both are blank."""
-    if not ids.machine_id and not ids.product_uuid:
-        raise HostError("All system IDs are blank: run 'systemd-machine-id-setup', or give the router a unique --name")
-    digest = bytearray(hashlib.sha256(_SALT + ids.machine_id + ids.product_uuid).digest()[:6])
-    digest[0] = digest[0] & ~_MULTICAST_BIT | _LOCAL_BIT
-    return bytes(digest).hex(":")
-
-
-def read_ids(host_root: str = "", sys_root: str = "/sys") -> SystemIds:
-    """Read this machine's IDs; `host_root` is the host's root directory. Raises HostError for an unreadable file."""
-    root, system = Path(host_root or "/"), Path(sys_root)
-    machine_id = _read_first_existing(root / "etc/machine-id", root / "var/lib/dbus/machine-id")
-    return SystemIds(machine_id, _read_first_existing(system / "class/dmi/id/product_uuid", system / "hypervisor/uuid"))
-
-
-def derive_peer_name(host_root: str = "", sys_root: str = "/sys") -> str:
-    """Derive the peer name from this machine's IDs alone. Raises HostError."""
-    return hashed_name(read_ids(host_root, sys_root))
-
-
-def _read_first_existing(*paths: Path) -> bytes:
-    """Return the content of the first file that exists."""
-    for path in paths:
-        try:
-            return path.read_bytes()
-        except (FileNotFoundError, NotADirectoryError):
-            continue
-        except OSError as error:
-            raise HostError(f"unable to read {path}: {error.strerror}; the peer name depends on it") from error
-    return b""
+from weave_py.store.store import Store, StoreError, default_prefix
 
 
 def open_store(settings: Settings, log: logging.Logger) -> Store:
@@ -90,47 +34,6 @@ def open_store(settings: Settings, log: logging.Logger) -> Store:
     if store.weave_net_wrote:
         log.error("Weave Net wrote %s after %s was created; run 'weave doctor'", store.weave_net_wrote, store.path)
     return store
-
-
-def predict_peer_name(settings: Settings) -> PeerName:
-    """Return the peer name under which a router would start here. Raises HostError."""
-    if settings.name is not None:
-        return settings.name
-    stored = read_peer_name(settings.db_prefix or default_prefix())
-    return _derive_name(settings) if stored is None else stored
-
-
-def _derive_name(settings: Settings) -> PeerName:
-    return parse_peer_name(get_bridge_mac(settings.bridge) or derive_peer_name(settings.host_root))
-
-
-def choose_peer_name(settings: Settings, store: Store, log: logging.Logger) -> PeerName:
-    """Choose the peer name: the given one, else that of the state, the existing bridge, or the machine.
-
-    The ring and the addresses belong to a name, so a chosen name stays even if the bridge or the machine ID changes.
-    Raises HostError.
-    """
-    stored = store.peer_name()
-    if settings.name is not None:
-        name = settings.name
-    elif stored is None:
-        name = _derive_name(settings)
-    else:
-        name = derived = stored
-        with contextlib.suppress(HostError):
-            derived = _derive_name(settings)
-        if name != derived:
-            log.warning(
-                "keeping the peer name %s from the state in %s, though this host's would be %s; if it is a clone of "
-                "another host, run 'weave reset'",
-                *(format_peer_name(name), store.path, format_peer_name(derived)),
-            )
-    if name != stored:
-        copy = store.set_peer_name(name)
-        if copy is not None and stored is not None:
-            previous = format_peer_name(stored)
-            log.warning("Deleting persisted data for peername %s; a copy of the state is %s", previous, copy)
-    return name
 
 
 def discard_reused_addresses(settings: Settings, store: Store, log: logging.Logger) -> None:

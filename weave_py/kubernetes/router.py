@@ -25,7 +25,8 @@ from weave_py.bridge.tap import lock_host
 from weave_py.config.passwords import PasswordError
 from weave_py.config.settings import Settings, SettingsError
 from weave_py.daemon import process
-from weave_py.daemon.startup import choose_peer_name, open_store
+from weave_py.daemon.identity import choose_peer_name
+from weave_py.daemon.startup import open_store
 from weave_py.daemon.takeover import await_previous_router, lock_weave_net_state
 from weave_py.features import load_hooks
 from weave_py.http.listeners import listen

@@ -70,7 +70,7 @@ def _run_command(arguments: list[str]) -> int:
     # Imported late, so that --help and errors in flags are shown at once.
     from linux.errors import HostError
     from mesh.base.names import format_peer_name
-    from weave_py.daemon import process, startup
+    from weave_py.daemon import identity, process
     from weave_py.daemon.earlier_start import find_encrypted_weave_net, find_previous_start
     from weave_py.store import last_start
     from weave_py.store.store import default_prefix
@@ -80,7 +80,7 @@ def _run_command(arguments: list[str]) -> int:
     gc.enable()
     if flags.print_peer_name:
         try:
-            print(format_peer_name(startup.predict_peer_name(settings)))
+            print(format_peer_name(identity.predict_peer_name(settings)))
         except HostError as error:
             log.critical("%s", error)
             return 1

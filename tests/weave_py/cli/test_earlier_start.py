@@ -13,7 +13,7 @@ import pytest
 from linux.errors import HostError
 from tests.disks import fill, small_disk
 from weave_py.config.settings import Settings
-from weave_py.daemon import startup
+from weave_py.daemon import identity, startup
 from weave_py.daemon.earlier_start import find_previous_start
 from weave_py.store import weave_net
 from weave_py.store.events import EventTable, StoredEvent
@@ -74,11 +74,11 @@ def test_stored_name_needs_no_machine_id(store, monkeypatch):
     def fail(settings):
         raise HostError("no machine ID")
 
-    monkeypatch.setattr(startup, "_derive_name", fail)
+    monkeypatch.setattr(identity, "_derive_name", fail)
     with pytest.raises(HostError):
-        startup.choose_peer_name(Settings([], {}), store, LOG)
+        identity.choose_peer_name(Settings([], {}), store, LOG)
     store.set_peer_name(7)
-    assert startup.choose_peer_name(Settings([], {}), store, LOG) == 7
+    assert identity.choose_peer_name(Settings([], {}), store, LOG) == 7
 
 
 @pytest.mark.root
@@ -113,7 +113,7 @@ def test_predicting_the_peer_name_does_not_count_as_a_start(store, tmp_path, is_
         with contextlib.closing(Store(prefix)) as imported:
             imported.set_peer_name(8)
         lock.unlink()
-    assert startup.predict_peer_name(Settings([f"--db-prefix={prefix}"], {})) == (8 if is_imported else 7)
+    assert identity.predict_peer_name(Settings([f"--db-prefix={prefix}"], {})) == (8 if is_imported else 7)
     assert not lock.exists()
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from linux.errors import HostError
-from weave_py.daemon.startup import SystemIds, derive_peer_name, hashed_name, read_ids
+from weave_py.daemon.identity import SystemIds, derive_peer_name, hashed_name, read_ids
 
 MACHINE_ID = b"0123456789abcdef0123456789abcdef\n"
 UUID = b"4C4C4544-0042-3510-8054-B4C04F4D3332\n"
