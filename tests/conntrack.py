@@ -1,15 +1,50 @@
-"""Reads the timeouts and states of TCP connections in conntrack. Source: linux/netfilter/nfnetlink_conntrack.h."""
+"""Fills conntrack, counts what is read from it, and reads TCP's states. Source: nfnetlink_conntrack.h."""
 
+import contextlib
 import socket
+from collections.abc import Iterator
+from ipaddress import ip_address
+from unittest.mock import patch
 
 from linux.netlink import codec
 from linux.netlink.conntrack import Conntrack
+from linux.netlink.session import Session
 from tests.namespaces import within
 
 ESTABLISHED, CLOSE_WAIT, TIME_WAIT, CLOSE = 3, 5, 7, 8
-_CT_GET, _CTA_TUPLE_ORIG, _CTA_PROTOINFO, _CTA_TIMEOUT = 0x101, 1, 4, 7
-_CTA_TUPLE_PROTO, _CTA_PROTO_NUM, _CTA_PROTO_SRC_PORT = 2, 1, 2
+_CT_NEW, _CTA_TUPLE_ORIG, _CTA_TUPLE_REPLY, _CTA_PROTOINFO, _CTA_TIMEOUT = 0x100, 1, 2, 4, 7
+_CTA_TUPLE_IP, _CTA_TUPLE_PROTO, _CTA_PROTO_NUM, _CTA_PROTO_SRC_PORT, _CTA_PROTO_DST_PORT = 1, 2, 1, 2, 3
 _CTA_PROTOINFO_TCP, _CTA_PROTOINFO_TCP_STATE = 1, 1
+
+
+def add_entries(conntrack: Conntrack, client: str, server: str, count: int = 1, *, service: str = "") -> None:
+    """Add TCP entries to a server's port 80. With a `service`, the client has connected to that address."""
+    header = codec.encode_nfgenmsg(socket.AF_INET6 if ":" in client else socket.AF_INET)
+    for port in range(32768, 32768 + count):
+        original = codec.nested(_CTA_TUPLE_ORIG, _encode_tuple(client, service or server, port, 80))
+        reply = codec.nested(_CTA_TUPLE_REPLY, _encode_tuple(server, client, 80, port))
+        conntrack.execute(_CT_NEW, header + original + reply + codec.be32(_CTA_TIMEOUT, 600), codec.NLM_F_CREATE)
+
+
+def _encode_tuple(source: str, destination: str, source_port: int, destination_port: int) -> bytes:
+    ends = enumerate((source, destination), 3 if ":" in source else 1)
+    addresses = codec.nested(_CTA_TUPLE_IP, *(codec.attribute(kind, ip_address(end).packed) for kind, end in ends))
+    ports = codec.be16(_CTA_PROTO_SRC_PORT, source_port) + codec.be16(_CTA_PROTO_DST_PORT, destination_port)
+    return addresses + codec.nested(_CTA_TUPLE_PROTO, codec.u8(_CTA_PROTO_NUM, socket.IPPROTO_TCP), ports)
+
+
+@contextlib.contextmanager
+def record_dumped() -> Iterator[list[bytes]]:
+    """Yield a list that receives every entry that the kernel sends to this process."""
+    messages, stream_dump = [], Session.stream_dump
+
+    def record(session: Session, kind: int, payload: bytes) -> Iterator[bytes]:
+        for message in stream_dump(session, kind, payload):
+            messages.append(message)
+            yield message
+
+    with patch.object(Session, "stream_dump", record):
+        yield messages
 
 
 def read_timeouts(namespace: str) -> dict[int, int]:
@@ -29,7 +64,7 @@ def read_states(namespace: str) -> dict[int, int]:
 def _list_entries(namespace: str) -> dict[int, codec.Attributes]:
     entries = {}
     with within(namespace, Conntrack) as conntrack:
-        for payload in conntrack.dump(_CT_GET, codec.encode_nfgenmsg(socket.AF_UNSPEC)):
+        for payload in conntrack.list_messages():
             entry = codec.parse_attributes(payload, codec.NFGENMSG_SIZE)
             transport = codec.parse_attributes(codec.parse_attributes(entry[_CTA_TUPLE_ORIG])[_CTA_TUPLE_PROTO])
             if transport[_CTA_PROTO_NUM][0] == socket.IPPROTO_TCP:

@@ -6,7 +6,8 @@ Source: linux/netfilter/nfnetlink_conntrack.h.
 import contextlib
 import errno
 import socket
-from collections.abc import Callable, Iterator, Mapping
+import sys
+from collections.abc import Collection, Container, Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
@@ -30,6 +31,13 @@ _CTA_STATUS_MASK, _IPS_SEEN_REPLY = 26, 0x02
 _CTA_PROTO_NUM, _CTA_PROTO_SRC_PORT, _CTA_PROTO_DST_PORT = 1, 2, 3
 # The attributes that hold the source and the destination address, by family.
 _CTA_IP: dict[int, tuple[int, int]] = {socket.AF_INET: (1, 2), socket.AF_INET6: (3, 4)}
+_ADDRESS_SIZES: dict[int, int] = {socket.AF_INET: 4, socket.AF_INET6: 16}
+# A message begins with its two tuples, and a tuple with its source. These are the offsets of the first one's length,
+# which fits into one byte, and of its source.
+_TUPLE_LENGTH, _SOURCE = 4 if sys.byteorder == "little" else 5, 16
+_CTA_FILTER, _FILTER_BY_SOURCE = 25, 0x01
+# The kernel walks its table twice for each address. Beyond this number, one dump of all entries is faster.
+_MAX_FILTERED_ADDRESSES = 3
 
 
 class FiveTuple(NamedTuple):
@@ -59,35 +67,48 @@ class Conntrack(Session):
 
     def __init__(self) -> None:
         super().__init__(codec.NETLINK_NETFILTER)
+        # Dumps have a socket of their own, so that entries can be changed while they are listed.
+        try:
+            self._dumps = Session(codec.NETLINK_NETFILTER)
+        except OSError:
+            super().close()
+            raise
+
+    def close(self) -> None:
+        self._dumps.close()
+        super().close()
 
     def list_entries(
-        self, keep: Callable[[bytes], bool] | None = None, *, only_unanswered: bool = False
+        self, addresses: Container[bytes] | None = None, *, only_unanswered: bool = False
     ) -> Iterator[ConntrackEntry]:
-        """Yield the IP connections. `keep` can reject a raw message, which is much cheaper than parsing it."""
-        request = codec.encode_nfgenmsg(socket.AF_UNSPEC)
-        if only_unanswered:
-            request += codec.be32(_CTA_STATUS, 0) + codec.be32(_CTA_STATUS_MASK, _IPS_SEEN_REPLY)
-        for payload in self.dump(_CT_GET, request, keep):
-            family, attributes = payload[0], codec.parse_attributes(payload, codec.NFGENMSG_SIZE)
-            # Before 5.15, Linux ignores the status in the request.
-            if only_unanswered and codec.decode_be(attributes.get(_CTA_STATUS)) & _IPS_SEEN_REPLY:
-                continue
-            if family in _CTA_IP and _CTA_TUPLE_REPLY in attributes:
-                original, reply = attributes[_CTA_TUPLE_ORIG], attributes[_CTA_TUPLE_REPLY]
-                selector = codec.encode_nfgenmsg(family) + codec.nested(_CTA_TUPLE_ORIG, original)
-                for kind in attributes.keys() & (_CTA_ID, _CTA_ZONE):
-                    selector += codec.attribute(kind, attributes[kind])
-                tuples = _parse_tuple(family, original), _parse_tuple(family, reply)
-                master = attributes.get(_CTA_TUPLE_MASTER)
-                is_picked_up = _is_picked_up(attributes.get(_CTA_PROTOINFO, b""))
-                yield ConntrackEntry(*tuples, selector, _parse_tuple(family, master) if master else None, is_picked_up)
+        """Yield the IP connections whose client, or whose server after DNAT, has one of the packed `addresses`, or all.
+
+        Other entries are not parsed. A session can run one listing at a time.
+        """
+        return map(parse_entry, self.list_messages(addresses, only_unanswered=only_unanswered))
+
+    def list_messages(
+        self, addresses: Container[bytes] | None = None, *, only_unanswered: bool = False
+    ) -> Iterator[bytes]:
+        """Like `list_entries`, but leave `parse_entry` to the caller, since it costs ten times as much as the dump."""
+        status = codec.be32(_CTA_STATUS, 0) + codec.be32(_CTA_STATUS_MASK, _IPS_SEEN_REPLY) if only_unanswered else b""
+        for request, clients, servers in _plan_dumps(addresses):
+            for message in self._dumps.stream_dump(_CT_GET, request + status):
+                if not (size := _ADDRESS_SIZES.get(message[0])):
+                    continue
+                if addresses is not None:
+                    client, reply = message[_SOURCE : _SOURCE + size], _SOURCE + message[_TUPLE_LENGTH]
+                    # An entry between two of the addresses is taken from its client's dump.
+                    if not (client in clients if client in addresses else message[reply : reply + size] in servers):
+                        continue
+                # Before 5.15, Linux ignores the status in the request.
+                if not (only_unanswered and _is_answered(message)):
+                    yield message
 
     def describe_entries(self) -> Iterator[str]:
         """Yield a line for each IP connection, with its state, timeout and both tuples."""
-        for payload in self.dump(_CT_GET, codec.encode_nfgenmsg(socket.AF_UNSPEC)):
-            family, attributes = payload[0], codec.parse_attributes(payload, codec.NFGENMSG_SIZE)
-            if family in _CTA_IP and _CTA_TUPLE_REPLY in attributes:
-                yield _format_entry(family, attributes)
+        for message in self.list_messages():
+            yield _format_entry(message[0], codec.parse_attributes(message, codec.NFGENMSG_SIZE))
 
     def delete_entry(self, entry: ConntrackEntry) -> bool:
         """Delete an entry; return whether it still existed."""
@@ -132,6 +153,43 @@ def delete_udp_entries(port: int) -> int:
             if (entry.original.protocol, entry.original.destination_port) == (socket.IPPROTO_UDP, port):
                 deleted += conntrack.delete_entry(entry)
     return deleted
+
+
+def parse_entry(message: bytes) -> ConntrackEntry:
+    family, attributes = message[0], codec.parse_attributes(message, codec.NFGENMSG_SIZE)
+    original, reply = attributes[_CTA_TUPLE_ORIG], attributes[_CTA_TUPLE_REPLY]
+    selector = codec.encode_nfgenmsg(family) + codec.nested(_CTA_TUPLE_ORIG, original)
+    for kind in attributes.keys() & (_CTA_ID, _CTA_ZONE):
+        selector += codec.attribute(kind, attributes[kind])
+    tuples = _parse_tuple(family, original), _parse_tuple(family, reply)
+    master = attributes.get(_CTA_TUPLE_MASTER)
+    is_picked_up = _is_picked_up(attributes.get(_CTA_PROTOINFO, b""))
+    return ConntrackEntry(*tuples, selector, _parse_tuple(family, master) if master else None, is_picked_up)
+
+
+def _plan_dumps(addresses: Container[bytes] | None) -> Iterator[tuple[bytes, Container[bytes], Container[bytes]]]:
+    """Yield the requests that cover these addresses, each with the clients and the servers that it stands for."""
+    if not isinstance(addresses, Collection) or sum(len(one) == 4 for one in addresses) > _MAX_FILTERED_ADDRESSES:
+        yield codec.encode_nfgenmsg(socket.AF_UNSPEC), addresses or (), addresses or ()
+        return
+    for address in {one for one in addresses if len(one) == 4}:
+        yield _encode_source_filter(_CTA_TUPLE_ORIG, address), (address,), ()
+        yield _encode_source_filter(_CTA_TUPLE_REPLY, address), (), (address,)
+    # For IPv6, most kernels invert the filter's comparison (`ctnetlink_filter_match_tuple`).
+    if any(len(one) == 16 for one in addresses):
+        yield codec.encode_nfgenmsg(socket.AF_INET6), addresses, addresses
+
+
+def _encode_source_filter(direction: int, address: bytes) -> bytes:
+    """Request the entries whose tuple of one direction has this IPv4 source. Before 5.8, Linux sends all entries."""
+    source = codec.nested(direction, codec.nested(_CTA_TUPLE_IP, codec.attribute(_CTA_IP[socket.AF_INET][0], address)))
+    flags = codec.nested(_CTA_FILTER, codec.u32(direction, _FILTER_BY_SOURCE))
+    return codec.encode_nfgenmsg(socket.AF_INET) + source + flags
+
+
+def _is_answered(message: bytes) -> bool:
+    status = codec.parse_attributes(message, codec.NFGENMSG_SIZE).get(_CTA_STATUS)
+    return bool(codec.decode_be(status) & _IPS_SEEN_REPLY)
 
 
 def _is_picked_up(protocol_state: bytes) -> bool:

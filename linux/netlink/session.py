@@ -145,6 +145,16 @@ class Session:
             if time.monotonic() > deadline:
                 raise OSError(errno.EINTR, "concurrent changes kept interrupting the netlink dump")
 
+    def stream_dump(self, kind: int, payload: bytes) -> Iterator[bytes]:
+        """Yield the payloads of a dump as they arrive, without repeating it. Send no other request meanwhile."""
+        # The kernel starts no dump before an abandoned one has been read.
+        self.drain()
+        for reply_kind, _, _, reply in self._exchange_messages([(kind, NLM_F_DUMP, payload)]):
+            if reply_kind in (NLMSG_DONE, NLMSG_ERROR):
+                _raise_on_error(reply)
+                return
+            yield reply
+
     def _exchange_messages(self, requests: Sequence[Request]) -> Iterator[tuple[int, int, int, bytes]]:
         """Send requests, then yield type, flags, position of the request, and payload of each reply."""
         first = 1 if self._sequence + len(requests) > _MAX_SEQUENCE else self._sequence + 1

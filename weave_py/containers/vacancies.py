@@ -41,8 +41,6 @@ from weave_py.runtime.reconciler import Reconciler
 from weave_py.runtime.waiting import wait_for_event
 
 _KUBE_PROXY_DEVICE = "kube-ipvs0"
-# Up to this many addresses, searching each message for their bytes is faster than parsing it.
-_MAX_SEARCHED_ADDRESSES = 64
 
 _VACANCY_S = 600.0  # a router that returns within this time still deletes their conntrack entries
 _VACANCY_CHECK_S = 60.0  # between expiries, each of which makes every host dump its conntrack table
@@ -81,10 +79,6 @@ def delete_entries(endpoints: Set[bytes], targets: Set[bytes]) -> int:
 
     Addresses are packed. Returns the number of entries. Blocks for a dump of the table. Raises OSError.
     """
-    addresses = endpoints | targets
-
-    def may_match(payload: bytes) -> bool:
-        return len(addresses) > _MAX_SEARCHED_ADDRESSES or any(address in payload for address in addresses)
 
     def is_stale(entry: ConntrackEntry) -> bool:
         client, server = entry.original.source, entry.reply.source
@@ -95,7 +89,7 @@ def delete_entries(endpoints: Set[bytes], targets: Set[bytes]) -> int:
     if not is_active():
         return 0
     with Conntrack() as conntrack:
-        return sum(map(conntrack.delete_entry, list(filter(is_stale, conntrack.list_entries(may_match)))))
+        return sum(map(conntrack.delete_entry, filter(is_stale, conntrack.list_entries(endpoints | targets))))
 
 
 class _Vacancy(NamedTuple):

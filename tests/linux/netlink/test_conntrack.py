@@ -1,9 +1,12 @@
-"""Conntrack entries are deleted."""
+"""Conntrack entries are listed by address, and deleted."""
 
 import socket
-from ipaddress import IPv4Interface
+from ipaddress import IPv4Interface, ip_address
 
-from linux.netlink.conntrack import delete_udp_entries
+import pytest
+
+from linux.netlink.conntrack import Conntrack, delete_udp_entries
+from tests.conntrack import add_entries, record_dumped
 from tests.namespaces import namespace, run, within
 from weave_py.bridge.device import ensure_bridge
 from weave_py.bridge.firewall.plan import FirewallPlan
@@ -38,3 +41,32 @@ def test_entry_in_another_zone_is_deleted() -> None:
         run("ip", "netns", "exec", host, "nft", rules)
         within(host, talk)
         assert [within(host, lambda: delete_udp_entries(9)) for _ in range(2)] == [1, 0]
+
+
+@pytest.mark.parametrize("prefixes", [["10.0.0."], ["fd00::"], ["10.0.0.", "fd00::"]])
+@pytest.mark.parametrize("hosts", [(), (1,), (1, 2), (1, 2, *range(50, 90))])
+def test_entries_are_listed_once_by_client_or_server(prefixes: list[str], hosts: tuple[int, ...]) -> None:
+    wanted = {ip_address(f"{prefix}{host}").packed for prefix in prefixes for host in hosts}
+    with namespace() as host, within(host, Conntrack) as conntrack:
+        for prefix in ("10.0.0.", "fd00::"):
+            for client, service, server in ((1, 2, 2), (1, 1, 1), (3, 9, 1), (4, 1, 5), (2, 6, 6), (7, 8, 8)):
+                add_entries(conntrack, f"{prefix}{client}", f"{prefix}{server}", service=f"{prefix}{service}")
+        everything = list(conntrack.list_entries())
+        assert len(everything) == 12
+        expected = [one for one in everything if wanted & {one.original.source, one.reply.source}]
+        assert sorted(conntrack.list_entries(wanted)) == sorted(expected)
+
+
+@pytest.mark.parametrize("others", [10, 500])
+def test_kernel_sends_only_the_entries_of_a_wanted_ipv4_address(others: int) -> None:
+    with namespace() as host, within(host, Conntrack) as conntrack, record_dumped() as dumped:
+        add_entries(conntrack, "10.0.0.1", "10.0.0.2", 3)
+        add_entries(conntrack, "10.0.0.3", "10.0.0.2", others)
+        assert len(list(conntrack.list_entries({ip_address("10.0.0.1").packed}))) == len(dumped) == 3
+
+
+def test_entries_can_be_deleted_during_a_listing_that_follows_an_abandoned_one() -> None:
+    with namespace() as host, within(host, Conntrack) as conntrack:
+        add_entries(conntrack, "10.0.0.1", "10.0.0.2", 600)
+        next(conntrack.list_entries())
+        assert sum(map(conntrack.delete_entry, conntrack.list_entries())) == 600

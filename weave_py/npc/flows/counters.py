@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator
 from typing import NamedTuple
 
-from linux.netlink.conntrack import Conntrack
+from linux.netlink.conntrack import Conntrack, parse_entry
 from linux.nft.readback import list_counted_elements, list_rules
 from linux.nft.wire import NftSession, as_nft_error
 from weave_py.npc.compiler import flow_counters
@@ -144,27 +144,22 @@ def list_tracked_flows(addresses: Collection[bytes], ages: ConnectionAges | None
 
     def add_flow(source: bytes, destination: bytes, protocol: int, port: int, message: bytes = b"") -> None:
         flow = source, destination, protocol, port
-        is_new = (source in addresses or destination in addresses) and flow not in flows
-        if is_new and per_source[source] < _MAX_TRACKED_PER_SOURCE and len(flows) < _MAX_TRACKED_FLOWS:
+        if flow not in flows and per_source[source] < _MAX_TRACKED_PER_SOURCE and len(flows) < _MAX_TRACKED_FLOWS:
             per_source[source] += 1
             flows[flow] = 0.0
         if ages and destination in addresses and flow in flows:
             flows[flow] = max(flows[flow], ages.measure_age(source, message))
 
-    def needs_parsing(message: bytes) -> bool:
-        """Most messages are read by offset and not kept, since a busy node has hundreds of thousands."""
-        fields = _TUPLE_FIELDS.get(int.from_bytes(message[_TUPLE_LENGTH], sys.byteorder))
-        if fields is None or message[_TUPLE_LENGTH] + _MASTER_TYPE in message:
-            return True
-        source, destination, protocol, port = fields
-        add_flow(
-            message[source], message[destination], message[protocol], int.from_bytes(message[port], "big"), message
-        )
-        return False
-
     with as_nft_error("unable to read the tracked connections"), Conntrack() as conntrack:
-        for entry in conntrack.list_entries(needs_parsing):
-            if entry.master is None:
+        for message in conntrack.list_messages(addresses):
+            # Most messages are read by offset, since a busy node has hundreds of thousands.
+            fields = _TUPLE_FIELDS.get(int.from_bytes(message[_TUPLE_LENGTH], sys.byteorder))
+            if fields and message[_TUPLE_LENGTH] + _MASTER_TYPE not in message:
+                source, destination, protocol, port = fields
+                add_flow(
+                    message[source], message[destination], message[protocol], int.from_bytes(message[port]), message
+                )
+            elif (entry := parse_entry(message)).master is None:
                 add_flow(entry.original.source, entry.reply.source, entry.reply.protocol, entry.reply.source_port)
     now = time.time()
     return [Sighting(*flow, False, 0, now, age) for flow, age in flows.items()]

@@ -13,7 +13,6 @@ import contextlib
 import struct
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
 from socket import IPPROTO_UDP, PACKET_HOST
 from typing import NamedTuple
@@ -71,8 +70,6 @@ _REMOTE = "{}-remote"
 _UDP_TIMEOUT = Path("/proc/sys/net/netfilter/nf_conntrack_udp_timeout_stream")
 # The sets of 0.2.0 and earlier, whose elements have the same format.
 _OLDER_SETS = ("ended4", "ended6")
-# Up to this many addresses, searching each message for their bytes is faster than parsing it.
-_MAX_SEARCHED_ADDRESSES = 16
 # Among the addresses of `list_tracked_flows`, this prefix stands for all link-local ones.
 ANY_LINK_LOCAL = b"\xfe\x80"
 
@@ -136,31 +133,29 @@ class TrackedFlow:
         return not self.masters and self.entry.original.destination != self.entry.reply.source
 
 
+@dataclass(frozen=True, slots=True)
+class _WithLinkLocal:
+    """Some addresses, and all link-local ones."""
+
+    addresses: frozenset[bytes]
+
+    def __contains__(self, address: object) -> bool:
+        return address in self.addresses or (isinstance(address, bytes) and is_link_local(address))
+
+
 def list_tracked_flows(addresses: Collection[bytes]) -> list[TrackedFlow]:
     """Return the tracked connections that have one of these addresses at either end. Raises NftError.
 
     Blocks for some microseconds for each connection in the calling thread's namespace.
     """
     endpoints = frozenset(addresses)
-
-    def is_wanted(address: bytes) -> bool:
-        return address in endpoints or (ANY_LINK_LOCAL in endpoints and is_link_local(address))
-
     with as_nft_error("unable to read the tracked connections"), Conntrack() as conntrack:
-        entries = [
-            entry
-            for entry in conntrack.list_entries(partial(_may_contain, endpoints))
-            if is_wanted(entry.reply.source) or is_wanted(entry.original.source)
-        ]
+        entries = list(conntrack.list_entries(_WithLinkLocal(endpoints) if ANY_LINK_LOCAL in endpoints else endpoints))
         clients = {entry.master.source for entry in entries if entry.master}
-        candidates = entries if clients <= endpoints else conntrack.list_entries(partial(_may_contain, clients))
+        candidates = entries if clients <= endpoints else conntrack.list_entries(clients)
         masters = {entry.original: entry for entry in candidates if entry.original.source in clients}
     ports = _read_control_ports() if clients else {}
     return [TrackedFlow(_describe_flow(entry), entry, _describe_masters(entry, masters, ports)) for entry in entries]
-
-
-def _may_contain(addresses: Collection[bytes], payload: bytes) -> bool:
-    return len(addresses) > _MAX_SEARCHED_ADDRESSES or any(address in payload for address in addresses)
 
 
 def _orient_tuples(entry: ConntrackEntry) -> tuple[FiveTuple, FiveTuple]:
@@ -207,13 +202,13 @@ def delete_entries(denied: Iterable[TrackedFlow]) -> None:
 def list_unanswered(addresses: Collection[bytes]) -> set[FiveTuple]:
     """Return the original tuples of these addresses' entries that have had no reply. Blocks. Raises NftError."""
     with as_nft_error("unable to read the tracked connections"), Conntrack() as conntrack:
-        return {one.original for one in conntrack.list_entries(partial(_may_contain, addresses), only_unanswered=True)}
+        return {one.original for one in conntrack.list_entries(addresses, only_unanswered=True)}
 
 
 def delete_unanswered(servers: Collection[bytes]) -> None:
     """Delete the entries of the packets to these addresses that have had no reply. Blocks. Raises NftError."""
     with as_nft_error("unable to delete unanswered connections"), Conntrack() as conntrack:
-        for entry in conntrack.list_entries(partial(_may_contain, servers), only_unanswered=True):
+        for entry in conntrack.list_entries(servers, only_unanswered=True):
             if entry.reply.source in servers:
                 conntrack.delete_entry(entry)
 
