@@ -1,27 +1,29 @@
 """A simulated peer that sends the router whatever the router sends to it, in its own name.
 
 A full mesh is symmetric, so this gives the router the heartbeats, probes, digests and updates of a real peer, at the
-rates of its own release. Only topology entries and the addresses of pods are made up.
+rates of its own release. Its topology entry is made up, and so is what `remote_node` says about its pods.
 """
 
 import asyncio
 import logging
 import socket
-from collections.abc import Callable, Collection
+from collections import Counter
+from collections.abc import Collection
 from dataclasses import dataclass, field
-from ipaddress import IPv4Address
 from random import Random
 from typing import cast
 
-from fastdp.codec import DEFAULT_MTU, encode_packet, split_vni
+from bench.node.layout import REAL_NODE, locate_node, make_short_id, name_node
+from bench.node.remote_kernels import ROUTER_VXLAN
+from fastdp.codec import DEFAULT_MTU, encode_packet
 from lab.router import peer_name
 from mesh.base.config import DEFAULT_PORT, LIMITS, MeshConfig
 from mesh.base.context import Context
 from mesh.base.names import PeerName, parse_peer_name
 from mesh.base.timing import TIMING
-from mesh.gossip.replication import Update, Updates, Version, VersionDigest
+from mesh.gossip.replication import VersionDigest
 from mesh.handshakes import HandshakeFactory
-from mesh.overlay.bindings_wire import BindingCodec, Macs
+from mesh.overlay.bindings_wire import BindingCodec
 from mesh.overlay.frames import is_special
 from mesh.peering.address_book import LostConnection
 from mesh.session import messages
@@ -36,24 +38,20 @@ from mesh.topology.peers import Topology
 from sleeve.datagram import PlainSession, decode_frames, frame_header
 from sleeve.link import build_heartbeat
 from weave_py.ipam.wire import decode_state, encode_state
-from weave_py.monitor import wire as monitor
 from weave_py.monitor.codec import MonitorCodec
 
-NETWORK = "10.100.0.0/16"
-PODS = 30
+_ROUTER_NAME, _ROUTER_ADDRESS = parse_peer_name(peer_name(REAL_NODE)), locate_node(REAL_NODE)
 _FEATURES = {"Overlays": "fastdp sleeve", "FastdpHealth": "1", "FloodMark": "1", "BridgeMTU": str(DEFAULT_MTU)}
-_VXLAN_HEADER_BYTES = 8
+_CONNECT_TIMEOUT_S = 120
 
 
 @dataclass
 class MirroredMesh:
-    """What all mirrors share. `state` has the fields that the router has published in the mesh monitor."""
+    """What all mirrors share. `ring_versions` counts the changes of each peer's free addresses."""
 
-    router_name: PeerName
-    router_address: str
     router_short_id: int
     mirrors: dict[PeerName, "Mirror"] = field(default_factory=dict)
-    state: dict[str, monitor.FieldValue] = field(default_factory=dict)
+    ring_versions: Counter[PeerName] = field(default_factory=Counter)
     rng: Random = field(default_factory=lambda: Random(1))
 
 
@@ -61,68 +59,65 @@ class Mirror(asyncio.Protocol):
     """The peer with this `number`, which dials the router."""
 
     def __init__(self, mesh: MirroredMesh, number: int, version: int = 0) -> None:
-        self._mesh, self.number, self.version = mesh, number, version
-        self.name, self.host = parse_peer_name(peer_name(number)), str(IPv4Address("10.100.0.0") + number)
-        self._uid, self._short_id = mesh.rng.getrandbits(63), (mesh.router_short_id + number) % 4096
+        self.mesh, self.number, self.version = mesh, number, version
+        self.name, self.host = parse_peer_name(peer_name(number)), locate_node(number)
+        self.uid, self._short_id = mesh.rng.getrandbits(63), make_short_id(mesh.router_short_id, number)
         self._loop = asyncio.get_running_loop()
         self._connected = asyncio.Event()
-        self._state_version = 0
-        self._sleeve = self._open_socket(DEFAULT_PORT, self._reflect_sleeve)
-        self._vxlan = self._open_socket(DEFAULT_PORT + 1, self._reflect_vxlan)
-        config = MeshConfig(self.name, f"host{number}")
-        topology = Topology(self.name, config.nickname, self._uid, rng=mesh.rng, short_id=self._short_id)
+        self._sleeve = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+        self._sleeve.bind((self.host, DEFAULT_PORT))
+        self._loop.add_reader(self._sleeve, lambda: self._reflect_sleeve(self._sleeve.recv(65536)))
+        config = MeshConfig(self.name, name_node(number))
+        topology = Topology(self.name, config.nickname, self.uid, rng=mesh.rng, short_id=self._short_id)
         context = Context(LoopScheduler(self._loop), mesh.rng, TIMING, LIMITS, logging.getLogger())
         factory = HandshakeFactory(config, topology, mesh.rng.randbytes, context)
-        self._handshake = factory.create(mesh.router_address, 1, (), _FEATURES, LostConnection(), optional=False)
+        self._handshake = factory.create(_ROUTER_ADDRESS, 1, (), _FEATURES, LostConnection(), optional=False)
         mesh.mirrors[self.name] = self
 
     async def connect(self) -> None:
-        await self._loop.create_connection(
-            lambda: self, self._mesh.router_address, DEFAULT_PORT, local_addr=(self.host, 0)
-        )
-        while not self._connected.is_set():
-            await asyncio.sleep(0.05)
-            if self._handshake.result is not None:
-                self._send_frame(build_heartbeat(self._handshake.result.connection_uid))
+        await self._loop.create_connection(lambda: self, _ROUTER_ADDRESS, DEFAULT_PORT, local_addr=(self.host, 0))
+        async with asyncio.timeout(_CONNECT_TIMEOUT_S):
+            while not self._connected.is_set():
+                await asyncio.sleep(0.05)
+                if self._handshake.result is not None:
+                    self._send_frame(build_heartbeat(self._handshake.result.connection_uid))
 
     def close(self) -> None:
-        del self._mesh.mirrors[self.name]
+        del self.mesh.mirrors[self.name]
         self._transport.abort()
-        for sock in (self._sleeve, self._vxlan):
-            self._loop.remove_reader(sock)
-            sock.close()
+        self._loop.remove_reader(self._sleeve)
+        self._sleeve.close()
 
     # --- what is made up ---
 
     def announce_entry(self, changed: PeerName | None = None) -> None:
         """Announce links to all others. If only one has `changed`, a router that supports deltas gets one."""
         self.version += 1
-        mirrors = self._mesh.mirrors
+        mirrors = self.mesh.mirrors
         if changed is not None and has_extension(self._session.features, DELTA_EXTENSION):
             listed, removed = ([changed], []) if changed in mirrors else ([], [changed])
             delta = Delta(self.version - 1, removed, self._describe_entry(listed))
             self._send_message(ExtensionTag.DELTA, encode_delta(delta))
             return
-        entry = self._describe_entry([self._mesh.router_name, *mirrors.keys() - {self.name}])
+        entry = self._describe_entry([_ROUTER_NAME, *mirrors.keys() - {self.name}])
         self._send_gossip(Tag.GOSSIP, "topology", wire.encode_stream([wire.encode_messages(wire.encode_entry(entry))]))
 
     def _describe_entry(self, names: Collection[PeerName]) -> wire.DecodedEntry:
         links = {}
         for name in names:
-            other = self._mesh.mirrors.get(name)
-            host, outbound = (other.host, self.name < name) if other else (self._mesh.router_address, True)
+            other = self.mesh.mirrors.get(name)
+            host, outbound = (other.host, self.name < name) if other else (_ROUTER_ADDRESS, True)
             links[name] = ListedLink(
                 name, f"{host}:{DEFAULT_PORT if outbound else 32768 + self.number}", outbound, True
             )
-        return wire.DecodedEntry(self.name, f"host{self.number}", self._uid, self.version, self._short_id, True, links)
+        return wire.DecodedEntry(self.name, name_node(self.number), self.uid, self.version, self._short_id, True, links)
 
-    def announce_pods(self) -> None:
-        macs: Macs = {address.packed: b"\2\0" + address.packed for address in self._list_pods()}
-        update = Update(Version(self.name, self._uid, 1), 0, macs)
-        self._send_gossip(Tag.GOSSIP_BROADCAST, "bindings", BindingCodec().encode(Updates([update])))
+    def broadcast(self, channel: str, message: bytes) -> None:
+        self._send_gossip(Tag.GOSSIP_BROADCAST, channel, message)
 
-    def _list_pods(self) -> list[IPv4Address]:
-        return [IPv4Address("10.40.0.0") + self.number * PODS + pod for pod in range(PODS)]
+    def flood_frame(self, frame: bytes) -> None:
+        if not self._transport.is_closing():
+            self._sleeve.sendto(encode_packet(self._short_id, self.mesh.router_short_id, frame), ROUTER_VXLAN)
 
     # --- the control connection ---
 
@@ -148,51 +143,34 @@ class Mirror(asyncio.Protocol):
             self._send_message(tag, messages.encode_gossip_unicast(channel, destination, origin, data))
         elif tag in (Tag.GOSSIP, Tag.GOSSIP_BROADCAST):
             channel, source, data = messages.decode_gossip(payload)
-            if source == self._mesh.router_name and (reflected := self._reflect_gossip(channel, data)):
+            if source == _ROUTER_NAME and (reflected := self._reflect_gossip(channel, data)):
                 self._send_gossip(tag, channel, reflected)
 
     def _reflect_gossip(self, channel: str, data: bytes) -> bytes | None:
         if channel == "IPallocation":
-            state = decode_state(data)
-            nicknames = {name: f"host{mirror.number}" for name, mirror in self._mesh.mirrors.items()}
-            ring = state.ring and state.ring._replace(holder=self.name)
-            return encode_state(state._replace(nicknames={**state.nicknames, **nicknames}, ring=ring))
-        if channel == "view" and isinstance(update := monitor.decode(data), monitor.StateUpdate):
-            return monitor.encode(self._reflect_state(update))
-        if channel in ("view", "bindings"):
+            return self._reflect_ring(data)
+        if channel in ("view", "bindings", "vacancies"):
             codec = MonitorCodec(self.name) if channel == "view" else BindingCodec()
             digest = codec.decode(self.name, data)
             return codec.encode(digest._replace(sender=self.name)) if isinstance(digest, VersionDigest) else None
         return None if channel == "topology" else data
 
-    def _reflect_state(self, update: monitor.StateUpdate) -> monitor.StateUpdate:
-        state = self._mesh.state
-        state.update(update.changed)
-        for key in update.removed:
-            state.pop(key, None)
-        if not update.base or update.base != self._state_version:
-            pods = {f"pod:{int(address):064x}": (f"{address}/12",) for address in self._list_pods()}
-            names = {f"called:{address}": (f"shop/web-{int(address):x}",) for address in self._list_pods()}
-            update = update._replace(base=0, changed=state | pods | names, removed=())
-        self._state_version = update.version
-        # The router shares equal fields between nodes, but the half of all links that is inbound has its own ports.
-        links = [(key, value) for key, value in update.changed.items() if key.startswith("link:")]
-        inbound = {key: (*value[:5], f"{value[5]}{self.number}", *value[6:]) for key, value in links[::2]}
-        return update._replace(incarnation=self._uid, changed={**update.changed, **inbound})
+    def _reflect_ring(self, message: bytes) -> bytes:
+        state, versions = decode_state(message), self.mesh.ring_versions
+        nicknames = {name: name_node(mirror.number) for name, mirror in self.mesh.mirrors.items()}
+        if ring := state.ring:
+            entries = tuple(entry._replace(version=versions[entry.peer] or entry.version) for entry in ring.entries)
+            ring = ring._replace(holder=self.name, entries=entries)
+        return encode_state(state._replace(nicknames={**state.nicknames, **nicknames}, ring=ring))
 
     def _send_gossip(self, tag: int, channel: str, data: bytes) -> None:
         self._send_message(tag, messages.encode_gossip(channel, self.name, data))
 
     def _send_message(self, tag: int, payload: bytes) -> None:
-        self._transport.write(self._session.codec.encode(bytes((tag,)) + payload))
+        if not self._transport.is_closing():
+            self._transport.write(self._session.codec.encode(bytes((tag,)) + payload))
 
-    # --- the data paths ---
-
-    def _open_socket(self, port: int, reflect: Callable[[bytes], None]) -> socket.socket:
-        sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-        sock.bind((self.host, port))
-        self._loop.add_reader(sock, lambda: reflect(sock.recv(65536)))
-        return sock
+    # --- sleeve; `remote_kernels` answers VXLAN ---
 
     def _reflect_sleeve(self, datagram: bytes) -> None:
         self._connected.set()
@@ -201,10 +179,5 @@ class Mirror(asyncio.Protocol):
                 self._send_frame(frame)
 
     def _send_frame(self, frame: bytes) -> None:
-        body = frame_header(self.name, self._mesh.router_name, len(frame)) + frame
-        self._sleeve.sendto(PlainSession(self.name).seal(body, df=True), (self._mesh.router_address, DEFAULT_PORT))
-
-    def _reflect_vxlan(self, packet: bytes) -> None:
-        if is_special(frame := packet[_VXLAN_HEADER_BYTES:]):
-            source, destination = split_vni(int.from_bytes(packet[4:7]))
-            self._vxlan.sendto(encode_packet(destination, source, frame), (self._mesh.router_address, DEFAULT_PORT + 1))
+        body = frame_header(self.name, _ROUTER_NAME, len(frame)) + frame
+        self._sleeve.sendto(PlainSession(self.name).seal(body, df=True), (_ROUTER_ADDRESS, DEFAULT_PORT))

@@ -1,1 +1,0 @@
-"""One real router in a full mesh of hundreds of simulated peers."""

@@ -1,0 +1,141 @@
+"""Measures the DaemonSet's programs on a busy Kubernetes node, beside those of release 0.3.0.
+
+    script/bench node                                        50 and 500 nodes; about ten minutes
+    script/bench node --sizes large --alone --profile DIR
+    script/bench node --sizes large --alone --cpu-limit 0.25 --dual-stack --proxy-mode nftables
+    script/bench node --sizes usual --alone --churn 10 --seconds 7200 --watch 300 --restarts 600
+
+One node is real, with the manifest's settings, readiness probes, and a scrape of its metrics. The other nodes, their
+pods, kube-proxy and the API server are simulated. Pods are replaced, a Service changes every second, and connections
+carry 1,000 exchanges a second. CNI ADD is timed after the CPU time has been read, under the same load.
+"""
+
+import argparse
+import json
+import os
+import pickle
+import subprocess
+import sys
+import tempfile
+import traceback
+from pathlib import Path
+from typing import NoReturn
+
+import uvloop
+
+from bench.machine import ROOT
+from bench.node.layout import LOADS
+from bench.node.scenario import ADD_TIME, Case, Scenario
+from bench.tables import Table, Value, report_tables
+from lab.net import ISOLATE, LabError, require_root, run
+from lab.releases import VERSIONS, build_release
+from weave_py.runtime.limits import raise_descriptor_limit
+
+_OLD_RELEASE = "903ec068"
+_ISOLATED = "--isolated"
+
+
+def run_isolated_case(case: Case) -> NoReturn:
+    """Run a case as the first process of its namespaces. It exits abruptly, since the kernel cleans up."""
+
+    def report(results: dict[str, float]) -> None:
+        (case.directory / "results.json").write_text(json.dumps(results))
+        os._exit(0)
+
+    run("mount", "-t", "tmpfs", "-o", "mode=755", "bench", "/run")
+    raise_descriptor_limit()
+    try:
+        uvloop.new_event_loop().run_until_complete(Scenario(case).run(report))
+    finally:
+        traceback.print_exc()
+        os._exit(1)
+
+
+def measure_case(case: Case) -> dict[str, float]:
+    print(case.directory.name, flush=True)
+    case.directory.mkdir(parents=True, exist_ok=True)
+    command = [*ISOLATE, sys.executable, "-m", "bench.node", _ISOLATED]
+    if subprocess.run(command, input=pickle.dumps(case), check=False).returncode:
+        raise LabError(f"the case {case.directory.name} has failed")
+    return dict(json.loads((case.directory / "results.json").read_text()))
+
+
+def measure_build(options: argparse.Namespace, build: Path, directory: Path) -> dict[str, dict[str, float]]:
+    """Return the results for each size."""
+    results, is_old = {}, build != ROOT
+    for size in ("empty", *options.sizes):
+        case = Case(
+            load=LOADS[size]._replace(churn=LOADS[size].churn * options.churn),
+            build=build,
+            is_old=is_old,
+            directory=directory / (f"{size}-{VERSIONS[_OLD_RELEASE]}" if is_old else size),
+            seconds=options.seconds,
+            cpu_limit=options.cpu_limit,
+            dual_stack=options.dual_stack,
+            proxy_mode=options.proxy_mode,
+            restart_interval=options.restarts,
+            watch_interval=options.watch,
+            profiles=bool(options.profile),
+        )
+        if options.connections is not None:
+            case = case._replace(load=case.load._replace(connections=options.connections))
+        if size == "empty":
+            case = case._replace(seconds=0, restart_interval=0, watch_interval=0)
+        results[size] = measure_case(case)
+        results[size]["CNI ADD, ratio to an empty node"] = results[size][ADD_TIME] / results["empty"][ADD_TIME]
+    return results
+
+
+def build_table(sizes: list[str], ours: dict[str, dict[str, float]], old: dict[str, dict[str, float]]) -> Table:
+    header = ["measurement"]
+    rows: dict[str, list[Value]] = {label: [label] for label in ours[sizes[0]]}
+    for size in sizes:
+        header += [f"{LOADS[size].nodes:,} nodes", *([VERSIONS[_OLD_RELEASE], "ratio"] if old else [])]
+        for label, row in rows.items():
+            row.append(value := ours[size][label])
+            if old:
+                other = old[size][label]
+                row += [other, value / other if other and isinstance(other, float) else None]
+    return Table("node", header, list(rows.values()))
+
+
+def parse_options() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    add = parser.add_argument
+    add("--sizes", nargs="+", choices=list(LOADS)[1:], default=["usual", "large"], help="50, 500 or 1,000 nodes")
+    add("--alone", action="store_true", help="leave out release 0.3.0")
+    add("--seconds", type=float, default=60.0, help="duration of the measurement (default 60)")
+    add("--churn", type=float, default=1.0, metavar="FACTOR", help="replace pods this many times as often")
+    add("--connections", type=int, metavar="N", help="open this many; the other conntrack entries are idle")
+    add("--cpu-limit", type=float, default=0.0, metavar="CORES", help="limit each program during the measurement")
+    add("--dual-stack", action="store_true", help="give pods and Services IPv6 addresses, too")
+    add("--proxy-mode", choices=("iptables", "nftables"), default="iptables", help="kube-proxy's mode")
+    add("--restarts", type=float, default=0.0, metavar="SECONDS", help="restart another router at this interval")
+    add("--watch", type=float, default=0.0, metavar="SECONDS", help="print the resources in use at this interval")
+    add("--profile", type=Path, metavar="DIR", help="write profiles and logs there; this adds some CPU time")
+    options = parser.parse_args()
+    if options.churn <= 0:
+        parser.error(f"--churn {options.churn:g} replaces no pods: give a factor above 0")
+    return options
+
+
+def main() -> None:
+    if sys.argv[1:] == [_ISOLATED]:
+        run_isolated_case(pickle.load(sys.stdin.buffer))
+    options = parse_options()
+    require_root()
+    with tempfile.TemporaryDirectory(prefix="weave-bench-") as temporary:
+        directory = (options.profile or Path(temporary)).resolve()
+        ours, old = measure_build(options, ROOT, directory), {}
+        if not options.alone:
+            # weave-npc imports modules after it has become another user.
+            (build := Path(temporary)).chmod(0o755)
+            build_release(_OLD_RELEASE, build)
+            run(sys.executable, str(build / "weave_py/cni/build_shim.py"), str(build / "weave_py"))
+            run(sys.executable, "-m", "compileall", "-q", str(build))
+            old = measure_build(options, build, directory)
+    report_tables(build_table(options.sizes, ours, old))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,69 @@
+"""Runs a program of any release, and observes it from within: `python -P meter.py MODULE OUTPUT stalls|profile`.
+
+The first SIGPROF starts the observation. OUTPUT gets lines with the monotonic time, CPU seconds, and a subject:
+
+    stall            the event loop's thread used this much between two calls of a timer, which bounds a stall
+    THREAD;FRAME;…   a thread used this much since the previous sample, and is now in this stack
+"""
+
+import asyncio
+import importlib
+import os
+import signal
+import sys
+import threading
+import time
+import traceback
+from types import FrameType
+
+STALL = "stall"
+_TIMER_S, _SAMPLE_S = 0.025, 0.004
+
+
+class Meter:
+    def __init__(self, output: str, *, profiles: bool) -> None:
+        self._output = os.open(output, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
+        self._profiles = profiles
+        self._cpu_by_thread: dict[threading.Thread, float] = {}
+
+    def start(self, number: int, frame: FrameType | None) -> None:
+        loop = asyncio.get_running_loop()
+        loop.call_soon_threadsafe(self._measure_stall, loop, time.thread_time())
+        if self._profiles:
+            signal.signal(signal.SIGPROF, self._sample_stacks)
+            signal.setitimer(signal.ITIMER_PROF, _SAMPLE_S)
+
+    def _measure_stall(self, loop: asyncio.AbstractEventLoop, before: float) -> None:
+        now = time.thread_time()
+        if now - before > _SAMPLE_S:
+            self._write_line(now - before, STALL)
+        loop.call_later(_TIMER_S, self._measure_stall, loop, now)
+
+    def _sample_stacks(self, number: int, interrupted: FrameType | None) -> None:
+        frames = sys._current_frames() | {threading.get_ident(): interrupted}
+        for thread in threading.enumerate():
+            if thread.ident and thread.is_alive() and (frame := frames.get(thread.ident)):
+                now = time.clock_gettime(time.pthread_getcpuclockid(thread.ident))
+                used, self._cpu_by_thread[thread] = now - self._cpu_by_thread.get(thread, now), now
+                if used:
+                    stack = [_name_function(caller) for caller, _ in traceback.walk_stack(frame)]
+                    self._write_line(used, ";".join(["loop" if frame is interrupted else "thread", *stack[::-1]]))
+        signal.setitimer(signal.ITIMER_PROF, _SAMPLE_S)
+
+    def _write_line(self, seconds: float, subject: str) -> None:
+        os.write(self._output, f"{time.monotonic():.3f} {seconds:.5f} {subject}\n".encode())
+
+
+def _name_function(frame: FrameType) -> str:
+    return f"{frame.f_globals.get('__name__')}:{frame.f_code.co_qualname}"
+
+
+def main() -> None:
+    module, output, mode = sys.argv[1:]
+    del sys.argv[1:]
+    signal.signal(signal.SIGPROF, Meter(output, profiles=mode == "profile").start)
+    importlib.import_module(module).main()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,138 @@
+"""A simulated node: what its router, its weave-npc and its kubelet tell the cluster about its pods."""
+
+import time
+from collections import Counter
+from collections.abc import Iterator
+from ipaddress import IPv4Address
+
+from bench.node import api
+from bench.node.layout import POD_RANGE6, Pod, make_mac
+from bench.node.mirror import Mirror
+from bench.node.remote_kernels import encode_arp_request
+from fastdp.codec import DEFAULT_MTU
+from lab.router import RANGE, peer_name
+from mesh.base.config import DEFAULT_PORT
+from mesh.gossip.replication import Update, Updates, Version
+from mesh.overlay.bindings_wire import WITHDRAWN, BindingCodec, Macs
+from weave_py.ipam.ranges import Range
+from weave_py.kube.resource import BRIDGE_ADDRESSES
+from weave_py.monitor import wire as monitor
+
+_ARP_FLOODS = 3
+_VACANCY_S = 600.0
+# All nodes together report this many links to the mesh monitor.
+_REPORTED_LINKS = 150_000
+# Release 0.3.0 announces momentary vacancies for this many addresses at once, with this serial number.
+_CLEARED_AHEAD, _PRECAUTION = 64, bytes.fromhex("feffffffffff")
+
+
+class RemoteNode:
+    """The node with this `number`, which owns the addresses of `span`. One that `is_old` runs release 0.3.0."""
+
+    mirror: Mirror
+
+    def __init__(
+        self, number: int, span: Range, objects: api.ClusterObjects, *, is_old: bool, dual_stack: bool
+    ) -> None:
+        self.number = number
+        self.pods: set[Pod] = set()
+        self._span = span
+        self._objects = objects
+        self._is_old = is_old
+        self._dual_stack = dual_stack
+        self._allocated = 0
+        self._versions = Counter[str]()
+        self._vacant_since: dict[bytes, float] = {}
+        self._monitored: set[Pod] = set()
+
+    def allocate_pod(self, serial: int, team: int) -> Pod:
+        """Return a pod with the next free address. The first address of the span is the bridge's."""
+        used = {int(pod.addresses[0]) for pod in self.pods}
+        while (address := self._span.start + 1 + self._allocated % (self._span.size - 2)) in used:
+            self._allocated += 1
+        self._allocated += 1
+        return Pod(serial, self.number, team, (IPv4Address(address), POD_RANGE6[address])[: 1 + self._dual_stack])
+
+    def write_node(self) -> None:
+        pods = api.annotate_pods(self.pods) if self._is_old else {}
+        self._objects.write_node(self.number, {BRIDGE_ADDRESSES: str(IPv4Address(self._span.start)), **pods})
+
+    def announce_state(self) -> None:
+        """Send everything, as a router does that has just connected."""
+        self._versions.clear()
+        self._vacant_since.clear()
+        self._monitored.clear()
+        self.mirror.announce_entry()
+        self._publish("bindings", {one.packed: make_mac(one.packed) for pod in self.pods for one in pod.addresses})
+        self.report_to_monitor()
+
+    def attach_pod(self, pod: Pod) -> None:
+        """Do what follows CNI ADD."""
+        self.pods.add(pod)
+        address = pod.addresses[0]
+        if self._is_old and pod.serial % _CLEARED_AHEAD == 0:
+            ahead = [(address + offset).packed for offset in range(_CLEARED_AHEAD)]
+            self._publish("vacancies", dict.fromkeys(ahead, _PRECAUTION))
+            self._publish("vacancies", dict.fromkeys(ahead, WITHDRAWN))
+        if self._vacant_since.pop(address.packed, None):
+            self._publish("vacancies", {address.packed: WITHDRAWN})
+        self._publish("bindings", {one.packed: make_mac(one.packed) for one in pod.addresses})
+        for _ in range(_ARP_FLOODS):
+            self.mirror.flood_frame(encode_arp_request(address.packed, address.packed))
+        self._on_pods_changed()
+
+    def detach_pod(self, pod: Pod) -> None:
+        """Do what follows CNI DEL."""
+        self.pods.remove(pod)
+        self._publish("bindings", {one.packed: WITHDRAWN for one in pod.addresses})
+        self._publish("vacancies", {pod.addresses[0].packed: pod.serial.to_bytes(6)})
+        self._vacant_since[pod.addresses[0].packed] = time.monotonic()
+        self._on_pods_changed()
+
+    def expire_vacancies(self) -> None:
+        before = time.monotonic() - _VACANCY_S
+        if expired := {address: WITHDRAWN for address, since in self._vacant_since.items() if since < before}:
+            self._vacant_since = {address: since for address, since in self._vacant_since.items() if since >= before}
+            self._publish("vacancies", expired)
+
+    def _on_pods_changed(self) -> None:
+        self.mirror.mesh.ring_versions[self.mirror.name] += 1
+        if self._is_old:
+            self.write_node()
+
+    def _publish(self, channel: str, changes: Macs) -> None:
+        base = self._versions[channel]
+        self._versions[channel] += 1
+        update = Update(Version(self.mirror.name, self.mirror.uid, base + 1), base, changes)
+        self.mirror.broadcast(channel, BindingCodec().encode(Updates([update])))
+
+    # --- the mesh monitor ---
+
+    def report_to_monitor(self) -> None:
+        """Publish the pods that have changed. The first update also has the links."""
+        if self._monitored == self.pods:
+            return
+        base = self._versions[monitor.CHANNEL]
+        self._versions[monitor.CHANNEL] += 1
+        changed = dict(_describe_pods(self.pods - self._monitored)) | ({} if base else dict(self._describe_links()))
+        changed["space"] = RANGE, self._span.size, len(self.pods), ""
+        removed = tuple(key for key, _ in _describe_pods(self._monitored - self.pods))
+        self._monitored = set(self.pods)
+        update = monitor.StateUpdate(self.mirror.uid, base, base + 1, time.time(), changed, removed)
+        self.mirror.broadcast(monitor.CHANNEL, monitor.encode(update))
+
+    def _describe_links(self) -> Iterator[tuple[str, monitor.FieldValue]]:
+        others = [other for other in self.mirror.mesh.mirrors.values() if other is not self.mirror]
+        for other in others[: _REPORTED_LINKS // (len(others) + 2)]:
+            name, port = (
+                peer_name(other.number),
+                DEFAULT_PORT if (self.number + other.number) % 2 else 32768 + self.number,
+            )
+            yield f"link:{name}", ("established", "fastdp", "", DEFAULT_MTU, "", f"{other.host}:{port}")
+            yield f"rate:{name}", (0.0005, 0, 0.0, 0.0)
+
+
+def _describe_pods(pods: set[Pod]) -> Iterator[tuple[str, monitor.FieldValue]]:
+    for pod in pods:
+        yield f"pod:{pod.container_id}", tuple(f"{one}/{one.max_prefixlen - 20}" for one in pod.addresses)
+        yield from ((f"called:{one}", (f"{pod.namespace}/{pod.name}",)) for one in pod.addresses)
