@@ -7,7 +7,7 @@ from weave_py.npc.compiler import groups, plan
 from weave_py.npc.model.cluster_policy import Tier
 from weave_py.npc.model.link_local import ANONYMOUS_SOURCES, LINK_LOCAL, NO_FILTER, LinkLocalFilter
 from weave_py.npc.model.ranges import Network
-from weave_py.npc.model.traffic import Direction
+from weave_py.npc.model.traffic import Direction, Protocol
 from weave_py.npc.model.verdict import MLD_HOP_LIMIT, MLD_TYPES, MULTICAST, ND_HOP_LIMIT, ND_TYPES
 
 # The names of the verdict maps of isolated addresses, by direction and address size in bytes.
@@ -42,6 +42,11 @@ _BEFORE_CONNTRACK = -300
 TO_NODE, _AFTER_IPVS = "to-node", 101
 # For POSTROUTING. The source alone proves nothing: Linux routes IPv6 packets that arrive with one of its own addresses.
 ACCEPT_OWN_NODE = plan.Rule((plan.NotRouted(), plan.FromOwnNode()), (plan.Accept(),), "own node")
+# These come before any test for a simultaneous open, so that the packets of running connections meet no other rule.
+ACCEPT_RUNNING = tuple(
+    plan.Rule((plan.Established(), kind), (plan.Accept(),))
+    for kind in (plan.LaterSegment(), plan.IpProtocol(Protocol.UDP))
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,10 +115,10 @@ def make_policy_chain(
     `tiers` are those that have a chain for this direction. With `has_receivers`, it judges group traffic (`groups`).
     With `has_remote_pods`, it takes no SYN of theirs for a reply (`remote_ingress`).
     """
-    established, *rules = _make_base_rules(direction, options, tiers, link_local, has_receivers)
+    rules = tuple(_make_base_rules(direction, options, tiers, link_local, has_receivers))
     if has_remote_pods:
-        established = plan.Rule(established.matches, (plan.Jump(ESTABLISHED),))
-    return plan.Chain(_CHAINS[direction], (established, *rules), make_base(direction, options))
+        rules = (*ACCEPT_RUNNING, plan.Rule((plan.Established(),), (plan.Jump(ESTABLISHED),)), *rules[1:])
+    return plan.Chain(_CHAINS[direction], rules, make_base(direction, options))
 
 
 def make_forwarded_egress_chain(options: Options, tiers: Sequence[Tier]) -> plan.Chain:

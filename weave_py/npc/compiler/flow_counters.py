@@ -22,6 +22,7 @@ ELEMENT_TIMEOUT_S = 300.0
 _TO_NODE, _TO_NODE_PRIORITY = "allowed-to-node", 102
 # The one for the flows from this node to pods. It runs after DNAT.
 _FROM_NODE, _FROM_NODE_PRIORITY = "allowed-from-node", 102
+NOT_NEW = nf.ct_state(nf.ConntrackState(sum(nf.ConntrackState) - nf.ConntrackState.NEW))
 _MAX_PORTLESS_FLOWS = 4096
 _ADDRESS_KEYS = {4: Key.IPV4, 6: Key.IPV6}
 _ADDRESS_FIELDS = {
@@ -105,11 +106,10 @@ def _add_input_chain(transaction: Transaction, bridge: str) -> None:
 def _add_output_chain(transaction: Transaction, bridge: str) -> None:
     """No policy applies to a node's flows to its own pods, but one will as soon as such a pod moves."""
     transaction.add_chain(_FROM_NODE, Hook.OUTPUT, _FROM_NODE_PRIORITY)
+    transaction.add_rule(_FROM_NODE, NOT_NEW, nf.accept())
     # After DNAT, this hook still shows the interface of the original destination. IPVS passes it with others' packets.
     for to_pod in (nf.out_interface(bridge), nf.ct_has_dnat()):
-        transaction.add_rule(
-            _FROM_NODE, nf.ct_state(nf.ConntrackState.NEW), to_pod, nf.from_this_host(), nf.jump(ALLOWED)
-        )
+        transaction.add_rule(_FROM_NODE, to_pod, nf.from_this_host(), nf.jump(ALLOWED))
 
 
 def _add_counting_rules(transaction: Transaction, verdict: str, statement: nf.Expression) -> None:

@@ -120,5 +120,6 @@ def make_receivers_chain(link_local_drops: str, *, multicast: bool) -> Chain:
 
 def make_restore_chain(ingress: plan.Base) -> Chain:
     """Only new packets were given another destination. For a reply, conntrack's would be the source."""
-    rules = tuple(Rule((IS_TAGGED, plan.New()), (plan.RestoreDestination(version),)) for version in (4, 6))
-    return Chain(_RESTORE, rules, plan.Base(ingress.hook, ingress.priority + 1))
+    untagged = Rule((plan.HasPriority(_TAG, _TAG_MASK, negate=True),), (plan.Accept(),))
+    rules = (Rule((plan.New(),), (plan.RestoreDestination(version),)) for version in (4, 6))
+    return Chain(_RESTORE, (untagged, *rules), plan.Base(ingress.hook, ingress.priority + 1))

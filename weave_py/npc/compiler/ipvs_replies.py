@@ -8,7 +8,7 @@ at FORWARD too. The ingress rules cannot, since they count what they allow: this
 from collections.abc import Iterator, Set
 
 from weave_py.npc.compiler import plan
-from weave_py.npc.compiler.base_chains import OWN_ADDRESS
+from weave_py.npc.compiler.base_chains import ACCEPT_RUNNING, OWN_ADDRESS
 from weave_py.npc.compiler.plan import Base, Chain, ElementSet, Hook, InSet, Rule
 from weave_py.npc.compiler.plan_edit import PlanEditor
 from weave_py.npc.compiler.pod_sets import ADDRESS_KEYS
@@ -34,7 +34,7 @@ def _add_objects(editor: PlanEditor) -> None:
     for size, name in _SETS.items():
         editor.add_set(ElementSet(name, ADDRESS_KEYS[size], comment="local pods with ingress rules"))
     established = Rule((plan.Established(),), (plan.Accept(),))
-    rules = (*_make_drops(plan.SimultaneousOpen()), established, *_make_drops())
+    rules = (*ACCEPT_RUNNING, *_make_drops(plan.SimultaneousOpen()), established, *_make_drops())
     editor.put_chain(Chain(IPVS_REPLIES, rules, Base(Hook.FORWARD, _AFTER_IPVS)))
 
 

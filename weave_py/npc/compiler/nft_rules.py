@@ -232,12 +232,14 @@ def _translate_plain_match(match: plan.Match) -> nf.Expression:
             return nf.ct_source_in(name, 4 if size == 4 else 6)
         case plan.SimultaneousOpen():
             return nf.tcp_flags(nf.TcpFlag.SYN, nf.TcpFlag.SYN | nf.TcpFlag.ACK) + nf.ct_is_reply()
-        case plan.New():
-            return nf.ct_state(nf.ConntrackState.NEW)
+        case plan.LaterSegment():
+            return nf.tcp_flags(nf.TcpFlag.SYN, nf.TcpFlag.SYN | nf.TcpFlag.ACK, negate=True)
+        case plan.New(negate):
+            return flow_counters.NOT_NEW if negate else nf.ct_state(nf.ConntrackState.NEW)
         case plan.Untracked():
             return nf.ct_state(nf.ConntrackState.INVALID | nf.ConntrackState.UNTRACKED)
-        case plan.HasPriority(value, mask):
-            return nf.priority(value, mask)
+        case plan.HasPriority(value, mask, negate):
+            return nf.priority(value, mask, negate=negate)
         case plan.IpProtocol(number):
             return nf.protocol(number)
         case plan.InSet(fields, name, negate):

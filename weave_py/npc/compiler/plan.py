@@ -151,15 +151,18 @@ class IpProtocol:
 
 @dataclass(frozen=True, slots=True)
 class HasPriority:
-    """The tc priority has this value under the mask."""
+    """The tc priority has this value under the mask or, with `negate`, another one."""
 
     value: int
     mask: int = 0xFFFFFFFF
+    negate: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class New:
-    """`ct state new`."""
+    """`ct state new` or, with `negate`, any other state."""
+
+    negate: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -188,9 +191,14 @@ class SimultaneousOpen:
     """A TCP SYN without ACK that conntrack takes for a reply."""
 
 
+@dataclass(frozen=True, slots=True)
+class LaterSegment:
+    """Any TCP segment but a SYN without ACK."""
+
+
 _ConntrackMatch = Established | TrackedFromSet | SimultaneousOpen
 _GroupMatch = HasPriority | New | Untracked | TrackedToNetwork
-_HeaderMatch = Icmp6Types | ToNetwork | FromNetwork | InSet | PortsIn | IpProtocol
+_HeaderMatch = Icmp6Types | ToNetwork | FromNetwork | InSet | PortsIn | IpProtocol | LaterSegment
 Match = _ConntrackMatch | FromOwnNode | NotRouted | InInterface | OutInterface | _HeaderMatch | _GroupMatch
 
 

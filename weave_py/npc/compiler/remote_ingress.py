@@ -252,15 +252,10 @@ class RemoteIngress:
             self._editor.replace_elements(self._get_set(name), addresses)
 
     def _add_objects(self) -> None:
-        rules = [Rule((plan.Established(),), _ACCEPT)]
-        rules += (Rule((plan.IpProtocol(number),), _ACCEPT) for number in _LEFT_TO_DESTINATION)
         for size, key in ADDRESS_KEYS.items():
             self._editor.add_set(ElementSet(_REMOTE[size], key, comment="other nodes' pods with ingress rules"))
             self._editor.add_set(ElementSet(_UNISOLATED[size], key, comment="those with only cluster policies"))
-            is_remote = InSet((base.OWN_ADDRESS[_INGRESS][size],), _REMOTE[size])
-            covered = is_remote, plan.TrackedFromSet(size, SENDERS[size])
-            rules += Rule(covered, (plan.Jump(_POLICIES),)), Rule(covered, (plan.Goto(DENIED),))
-        self._editor.put_chain(Chain(REMOTE_INGRESS, tuple(rules), plan.Base(plan.Hook.POSTROUTING, _AFTER_SNAT)))
+        self._editor.put_chain(_make_base_chain())
         self._editor.add_counter(REMOTE_INGRESS)
         self._editor.put_chain(make_denied_chain(DENIED, plan.Log(f"wnpc:{_INGRESS.value}:{REMOTE_INGRESS}")))
         self._editor.put_chain(self._make_established_chain())
@@ -282,6 +277,18 @@ class RemoteIngress:
         self._sets.hold(_NODES_USER, set())
         for name in (*_REMOTE.values(), *_UNISOLATED.values()):
             self._editor.drop_set(name)
+
+
+def _make_base_chain() -> Chain:
+    """All packets of the node pass it, so the commonest leave first. One without a conntrack entry has no sender."""
+    tcp, *icmp = map(plan.IpProtocol, _LEFT_TO_DESTINATION)
+    elsewhere = (InSet((end,), _REMOTE[size], negate=True) for size, end in base.OWN_ADDRESS[_INGRESS].items())
+    exempt: tuple[plan.Match, ...] = (plan.New(negate=True), tcp, *elsewhere, *icmp)
+    rules = [Rule((match,), _ACCEPT) for match in exempt]
+    for size, name in SENDERS.items():
+        from_sender = (plan.TrackedFromSet(size, name),)
+        rules += Rule(from_sender, (plan.Jump(_POLICIES),)), Rule(from_sender, (plan.Goto(DENIED),))
+    return Chain(REMOTE_INGRESS, tuple(rules), plan.Base(plan.Hook.POSTROUTING, _AFTER_SNAT))
 
 
 def _find_deniable_subject(policy: ClusterPolicy) -> PodPeer | None:

@@ -67,7 +67,7 @@ def _evaluate_match(plan: Plan, match: Match, connection: PolicyConnection, lear
             return all(parts) and _in_set(plan, name, element(*parts), learned) != negate
         case nft.TrackedFromSet(size, name):
             return len(connection.source) == size and _in_set(plan, name, connection.source, learned)
-        case nft.SimultaneousOpen():
+        case nft.SimultaneousOpen() | nft.LaterSegment():
             return False
         case nft.PortsIn(ranges):
             candidates = (ports for ports in ranges if ports.protocol == connection.protocol)
@@ -85,10 +85,15 @@ def _evaluate_match(plan: Plan, match: Match, connection: PolicyConnection, lear
             return True
         case nft.IpProtocol(number):
             return connection.protocol == number
-        case nft.New() | nft.NotRouted():
+        case nft.New(negate):
+            return not negate
+        case nft.HasPriority(negate=negate):
+            # The packet is not one port's copy of group traffic.
+            return negate
+        case nft.NotRouted():
             return True
-        case nft.Established() | nft.Untracked() | nft.FromOwnNode() | nft.HasPriority() | nft.TrackedToNetwork():
-            # The packet is new, has no address of this node as its source, and is not one port's copy of group traffic.
+        case nft.Established() | nft.Untracked() | nft.FromOwnNode() | nft.TrackedToNetwork():
+            # The packet is new, has no address of this node as its source, and is not for a group.
             return False
 
 

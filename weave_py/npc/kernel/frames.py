@@ -65,7 +65,7 @@ _UNSPECIFIED, _BROADCAST = ip_network("0.0.0.0/32"), ip_network("255.255.255.255
 _ABOVE_UNICAST = ip_network("224.0.0.0/3")
 _ANY_GROUP = (*map(ip_network, MULTICAST), _BROADCAST, _UNSPECIFIED)
 # The group bit of a MAC address, and its mask.
-_GROUP_MACS = ("010000000000", "010000000000")
+_GROUP_MACS, _UNICAST_MACS = ("010000000000", "010000000000"), ("000000000000", "010000000000")
 _SOURCE, _DESTINATION = {4: 12, 16: 8}, {4: 16, 16: 24}
 _NEXT_HEADER, _HOP_LIMIT, _IPV6_HEADER = 6, 7, 40
 
@@ -157,9 +157,7 @@ def _build_table(plan: FramePlan) -> Transaction:
 
 
 def _fill_table(change: Transaction, plan: FramePlan) -> None:
-    rules = [*_list_tag_rules(plan.closed), *_list_flood_rules(plan)]
-    if plan.filtered and not plan.unknown_ports:
-        rules += _list_unicast_rules()
+    rules = [*_list_unicast_rules(plan), *_list_tag_rules(plan.closed), *_list_flood_rules(plan)]
     if plan.filtered:
         rules += _list_container_rules(knows_ports=plan.has_all_ports)
         rules += _list_group_rules()
@@ -235,13 +233,21 @@ def _list_tag_rules(closed: Collection[Network]) -> Iterator[tuple[str, nf.Expre
     yield TAG_DROPS, nf.counter() + nf.drop()
 
 
-def _list_unicast_rules() -> Iterator[tuple[str, nf.Expression]]:
-    """Spare most packets the rest of `forward`, which concerns only IPv6, groups and the source 0.0.0.0."""
-    is_unicast = _match_type(_ETHERTYPES[4], 1)
-    for offset, network in ((_SOURCE, _UNSPECIFIED), (_DESTINATION, _UNSPECIFIED), (_DESTINATION, _ABOVE_UNICAST)):
-        is_unicast += nf.network_bytes(offset[4], network.network_address.packed, network.netmask.packed, negate=True)
-    yield "forward", nf.protocol(socket.IPPROTO_TCP) + is_unicast + nf.accept()
-    yield "forward", is_unicast + nf.out_interface_and_destination_in(_BROADCASTS, negate=True) + nf.accept()
+def _list_unicast_rules(plan: FramePlan) -> Iterator[tuple[str, nf.Expression]]:
+    """Spare most packets all other rules, which concern only tags, IPv6, groups and the source 0.0.0.0."""
+
+    def exclude(offsets: dict[int, int], network: Network) -> nf.Expression:
+        return nf.network_bytes(offsets[4], network.network_address.packed, network.netmask.packed, negate=True)
+
+    has_source = _match_type(_ETHERTYPES[4], 1) + exclude(_SOURCE, _UNSPECIFIED)
+    yield "input", has_source + nf.to_macs(*_UNICAST_MACS) + nf.accept()
+    if plan.unknown_ports:
+        return
+    is_unicast = has_source + exclude(_DESTINATION, _UNSPECIFIED) + exclude(_DESTINATION, _ABOVE_UNICAST)
+    # This match comes last, since nft would otherwise take it for implied, and omit it from a saved ruleset.
+    accept_untagged = nf.ethertype(_ETHERTYPES[4]) + nf.accept()
+    yield "forward", nf.protocol(socket.IPPROTO_TCP) + is_unicast + accept_untagged
+    yield "forward", is_unicast + nf.out_interface_and_destination_in(_BROADCASTS, negate=True) + accept_untagged
 
 
 def _list_container_rules(*, knows_ports: bool) -> Iterator[tuple[str, nf.Expression]]:
