@@ -1,6 +1,7 @@
 """The error type for faults of this host, and the conversion of the kernel's errors into it."""
 
 import contextlib
+import errno
 import os
 from collections.abc import Iterator
 
@@ -13,6 +14,13 @@ def describe_error(error: Exception) -> str:
     """Return the strerror(3) text of an error, or its own message if it has no error number."""
     code = getattr(error, "errno", None)
     return os.strerror(code) if code else str(error)
+
+
+def is_interruption(error: BaseException | None) -> bool:
+    """Return whether an error, or its cause, says only that the kernel was too busy to answer."""
+    if error is None:
+        return False
+    return getattr(error, "errno", None) in (errno.EINTR, errno.ETIMEDOUT) or is_interruption(error.__cause__)
 
 
 @contextlib.contextmanager

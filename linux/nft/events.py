@@ -5,7 +5,7 @@ buffer space. Source: linux/netfilter/nf_tables.h, linux/filter.h.
 """
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 from linux.bpf import socket_filter
 from linux.netlink.codec import NETLINK_NETFILTER, NFGENMSG_SIZE, NLMSG_OVERRUN, decode_string, parse_attributes
@@ -16,9 +16,10 @@ _NFNLGRP_NFTABLES, _NEWGEN = 7, 15
 # All other messages have the name of the table in this attribute.
 _TABLE_NAME = 1
 _BUFFER_BYTES = 1 << 20
-_NLMSG_PID_OFFSET = 12
+_NLMSG_TYPE_OFFSET, _NLMSG_PID_OFFSET = 4, 12
 # After the headers of message, netfilter and attribute.
 _TABLE_NAME_OFFSET = 24
+_ATTRIBUTE_HEADER_BYTES = 4
 _LOAD_WORD, _AND, _JUMP_IF_EQUAL, _RETURN = 0x20, 0x54, 0x15, 0x06
 _DROP, _ACCEPT = (_RETURN, 0, 0, 0), (_RETURN, 0, 0, 0xFFFFFFFF)
 
@@ -48,6 +49,39 @@ def watch_tables(prefix: str, *, include_unwatched: bool = False) -> Session:
     socket_filter.attach(session.socket, program if include_unwatched else (*_DROP_UNWATCHED, *program))
     session.subscribe(_NFNLGRP_NFTABLES)
     return session
+
+
+def watch_other_tables(ignored: Mapping[str, str]) -> Session:
+    """Open a session that is notified of changed objects, except in the `ignored` tables. Raises OSError.
+
+    If a table's value is not empty, only its chains that begin with these four characters are ignored. The first
+    notification of a bundle decides for all, and some kernels order a chain's attributes so that it passes.
+    """
+    generation = (NFNL_SUBSYS_NFTABLES << 8 | _NEWGEN).to_bytes(2, sys.byteorder) + bytes(2)
+    program = [*_DROP_UNWATCHED, *_drop_matching({_NLMSG_TYPE_OFFSET: generation})]
+    for table, prefix in ignored.items():
+        name = table.encode() + bytes(4 - len(table) % 4)
+        words = {_TABLE_NAME_OFFSET + at: name[at : at + 4] for at in range(0, len(name), 4)}
+        if prefix:
+            words[_TABLE_NAME_OFFSET + len(name) + _ATTRIBUTE_HEADER_BYTES] = prefix.encode()
+        program += _drop_matching(words)
+    session = Session(NETLINK_NETFILTER)
+    try:
+        session.reserve_buffers(4 * _BUFFER_BYTES)
+        socket_filter.attach(session.socket, (*program, _ACCEPT))
+        session.subscribe(_NFNLGRP_NFTABLES)
+    except OSError:
+        session.close()
+        raise
+    return session
+
+
+def _drop_matching(words: Mapping[int, bytes]) -> Iterator[tuple[int, int, int, int]]:
+    """Yield the instructions that drop a message which has all these words at their offsets."""
+    for position, (offset, word) in enumerate(words.items()):
+        yield _LOAD_WORD, 0, 0, offset
+        yield _JUMP_IF_EQUAL, 0, 2 * (len(words) - position) - 1, int.from_bytes(word, "big")
+    yield _DROP
 
 
 class RulesetMonitor(Session):

@@ -62,6 +62,27 @@ class BaseChain(NamedTuple):
     policy: ChainPolicy
 
 
+class TableRecord(NamedTuple):
+    """A table of any family. One that is created again gets another `handle`."""
+
+    family: int
+    name: str
+    handle: int
+    is_dormant: bool
+
+
+class ChainRecord(NamedTuple):
+    """A chain of any family. `hook` has the attributes NFTA_HOOK_*, and is empty for a regular chain."""
+
+    family: int
+    table: str
+    handle: int
+    name: str
+    hook: Attributes
+    drops: bool
+    is_nat: bool
+
+
 class Element(NamedTuple):
     """A set element with its encoded key. `interval_end`: the key is the first value after an interval."""
 
@@ -86,6 +107,16 @@ def list_tables(family: Family = Family.INET, channel: NftSession | None = None)
     return tuple(decode_string(table[1]) for table in dump_objects(GETTABLE, family, b"", "the tables"))
 
 
+def list_all_tables() -> list[TableRecord]:
+    with NftSession() as session:
+        return [
+            TableRecord(
+                family, decode_string(table[1]), decode_be(table[4]), bool(decode_be(table[2]) & _TABLE_DORMANT)
+            )
+            for family, table in session.dump_families(GETTABLE, "the tables")
+        ]
+
+
 def is_dormant(table: str, family: Family = Family.INET, channel: NftSession | None = None) -> bool:
     """Return whether a table has the flag `dormant`, with which no packet passes its chains."""
     tables = (dump if channel is None else channel.dump)(GETTABLE, family, b"", "the tables")
@@ -97,19 +128,46 @@ def has_ct_helpers() -> bool:
     return bool(dump(GETOBJ, 0, be32(3, CT_HELPER_OBJECT), "the conntrack helpers"))
 
 
+def find_chain(table: str, name: str, family: int = Family.INET) -> ChainRecord | None:
+    with NftSession() as session:
+        found = session.find(GETCHAIN, family, string(1, table) + string(3, name), f"chain {table} {name}")
+    return None if found is None else parse_chain(family, found)
+
+
+def parse_chain(family: int, chain: Attributes) -> ChainRecord:
+    """Parse a reply or a notification."""
+    hook = parse_attributes(chain[4]) if 4 in chain else {}
+    drops, is_nat = 5 in chain and decode_be(chain[5]) == ChainPolicy.DROP, chain.get(7) == b"nat\0"
+    return ChainRecord(
+        family, decode_string(chain[1]), decode_be(chain[2]), decode_string(chain[3]), hook, drops, is_nat
+    )
+
+
+def list_all_chains(session: NftSession) -> Iterator[ChainRecord]:
+    """Yield the chains of all families. If others are deleted meanwhile, some may be missing."""
+    return (parse_chain(*reply) for reply in session.dump_families(GETCHAIN, "the chains"))
+
+
 def list_chains(table: str, family: Family = Family.INET) -> tuple[str, ...]:
+    """The kernel sends the chains of all tables of the family, so prefer `find_chain`."""
     replies = dump(GETCHAIN, family, string(1, table), f"the chains of table {family.name.lower()} {table}")
     return tuple(decode_string(chain[3]) for chain in replies if decode_string(chain[1]) == table)
 
 
 def list_base_chains(hook: Hook) -> tuple[BaseChain, ...]:
     """Return the chains at a hook, from all tables that IP packets pass."""
+    with NftSession() as session:
+        return select_base_chains(list_all_chains(session), hook)
+
+
+def select_base_chains(chains: Iterable[ChainRecord], hook: Hook) -> tuple[BaseChain, ...]:
+    dormant = {table[:2] for table in list_all_tables() if table.is_dormant}
+    hooked = [chain for chain in chains if chain.hook and decode_be(chain.hook[1]) == hook and chain[:2] not in dormant]
     return tuple(
-        BaseChain(family, decode_string(chain[1]), decode_string(chain[3]), hook, ChainPolicy(decode_be(chain[5])))
+        BaseChain(family, chain.table, chain.name, hook, ChainPolicy.DROP if chain.drops else ChainPolicy.ACCEPT)
         for family in (Family.INET, Family.IP, Family.IP6)
-        for chain in dump(GETCHAIN, family, b"", f"the chains of family {family.name.lower()}")
-        if 4 in chain and decode_be(parse_attributes(chain[4])[1]) == hook
-        if not is_dormant(decode_string(chain[1]), family)
+        for chain in hooked
+        if chain.family == family
     )
 
 

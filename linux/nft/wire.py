@@ -101,6 +101,19 @@ class NftSession:
                 if error.errno not in _TRANSIENT_ERRORS or time.monotonic() > deadline:
                     raise
 
+    def dump_families(self, kind: int, description: str) -> Iterator[tuple[int, codec.Attributes]]:
+        """Yield family and attributes of all objects of a kind. A concurrent transaction can make it miss some."""
+        with as_nft_error(f"unable to read {description}"):
+            for reply in self._session.stream_dump(NFNL_SUBSYS_NFTABLES << 8 | kind, codec.encode_nfgenmsg(0)):
+                yield reply[0], codec.parse_attributes(reply, codec.NFGENMSG_SIZE)
+
+    def find(self, kind: int, family: int, body: bytes, description: str) -> codec.Attributes | None:
+        """Return the attributes of one object, if it exists. No transaction can interrupt this. Raises NftError."""
+        with as_nft_error(f"unable to read {description}"), contextlib.suppress(FileNotFoundError):
+            reply = self._session.query(NFNL_SUBSYS_NFTABLES << 8 | kind, codec.encode_nfgenmsg(family) + body)
+            return codec.parse_attributes(reply, codec.NFGENMSG_SIZE)
+        return None
+
     def get_generation(self) -> int:
         """Return the generation ID, which grows with every change to this namespace's ruleset. Raises NftError."""
         with as_nft_error("unable to read the generation of the rules"):

@@ -40,6 +40,7 @@ from weave_py.store.host_records import HostRecords
 from weave_py.store.store import Store, StoreError
 
 _RULES_CHECK_PAUSE_S = 0.5  # rate limit, for programs that add many addresses
+_RULES_RETRY_S = 2.0
 _ALIASES_KEY = "cluster-aliases"
 
 
@@ -73,8 +74,9 @@ class Exposure(Component):
         self._find_underlay = find_underlay
         self._peers: Collection[str] = frozenset()
         self._obstacles = Notices(log, logging.WARNING)
-        self._legacy_sizes = forward_chain.measure_legacy_tables()
-        self._checked_version: object = None
+        # The versions of the host and of the rules at the last check.
+        self._checked_host: object = None
+        self._checked_rules: object = None
         self.on_docker_changed: Callable[[], None] = lambda: None
         # The DNS server replaces this. Its record may date from a start with other settings.
         self.serves_dns_at: Callable[[IPv4Address], bool] = lambda ip: False
@@ -191,9 +193,11 @@ class Exposure(Component):
         that keeps other machines out of the mesh.
         """
         tables: list[Session] = []
-        poll = Poll(lambda: bool(self._legacy_sizes), self._poll_legacy_tables)
+        poll = Poll(forward_chain.is_legacy_in_use, lambda: self._host.read_rule_versions() != self._checked_rules)
         step = partial(self._check_if_changed, tables)
-        reconciler = Reconciler(self.name, step, self._log, interval=TIMING.rules_check, poll=poll)
+        reconciler = Reconciler(
+            self.name, step, self._log, interval=TIMING.rules_check, retry=_RULES_RETRY_S, poll=poll
+        )
         with contextlib.ExitStack() as stack:
             # A kernel without nftables is reported when the rules are written.
             with contextlib.suppress(OSError):
@@ -207,37 +211,28 @@ class Exposure(Component):
             has_docker_changed = self._find_docker_bridge() != self._rules.plan.docker
             await reconciler.run([session.fileno() for session in tables], at_once=has_docker_changed)
 
-    def _poll_legacy_tables(self) -> bool:
-        """Return whether a table of legacy iptables, which announces no changes, has changed its size."""
-        previous, self._legacy_sizes = self._legacy_sizes, forward_chain.measure_legacy_tables()
-        return previous != self._legacy_sizes
-
     async def _check_if_changed(self, tables: Sequence[Session]) -> None:
+        """Only a failed write makes the router unready. A failed read is raised, so that it is reported and retried."""
         for session in tables:
             session.drain()
-        self._poll_legacy_tables()
         self._peers = self._list_peers()
-        version = self._host.read_version(rules=True), self._peers
-        if version != self._checked_version or self.failure.is_set or self._has_conntrack_begun():
-            previous_address = self.docker_address
-            await self._check_rules()
-            self._checked_version = version
+        host, rules = (self._host.read_version(), self._peers), self._host.read_rule_versions()
+        is_suspect = rules != self._checked_rules or self.failure.is_set
+        if not is_suspect and host == self._checked_host and not self._has_conntrack_begun():
+            return
+        previous_address = self.docker_address
+        try:
+            with self.failure.catch_errors(forward_chain.RulesWriteError):
+                await asyncio.to_thread(self._adapt_rules)
+                if is_suspect and (missing := await asyncio.to_thread(self._rules.restore_missing)):
+                    self._log.info("Reloading after iptables flush: %s", ", ".join(missing))
+        finally:
             if self.docker_address != previous_address:
                 self.on_docker_changed()
-            await asyncio.sleep(_RULES_CHECK_PAUSE_S)
-
-    async def _check_rules(self) -> None:
-        """Restore missing rules, and find other programs' rules that block ours."""
-
-        def check() -> tuple[tuple[str, ...], list[str]]:
-            self._adapt_rules()
-            return self._rules.restore_missing(), self._rules.describe_blocking_chains()
-
-        with self.failure.catch_errors(HostError, OSError):
-            missing, obstacles = await asyncio.to_thread(check)
-            if missing:
-                self._log.info("Reloading after iptables flush: %s", ", ".join(missing))
-            self._obstacles.replace(*obstacles)
+        if is_suspect and not self.failure.is_set:
+            self._obstacles.replace(*await asyncio.to_thread(self._rules.describe_blocking_chains))
+        self._checked_host, self._checked_rules = host, rules
+        await asyncio.sleep(_RULES_CHECK_PAUSE_S)
 
     def _has_conntrack_begun(self) -> bool:
         plan = self._rules.plan

@@ -19,8 +19,8 @@ from linux.netlink.codec import NLMSG_OVERRUN
 from linux.netlink.rtnetlink import events
 from linux.netlink.rtnetlink.neighbour import FDB_DELETION_FILTER
 from linux.netlink.session import Notification, Session
-from linux.nft.wire import NftError, NftSession
-from weave_py.bridge.firewall import forward_chain
+from linux.nft.wire import NftError
+from weave_py.bridge.packet_rules.index import RuleIndex, RuleVersions
 from weave_py.runtime.component import Component
 
 _BATCH_S = 0.02  # about the time of one attach, which causes a dozen notifications while its runtime waits
@@ -48,18 +48,24 @@ class HostModel(Component):
     def __init__(self) -> None:
         self._interfaces: Session | None = None
         self._routes: Session | None = None
-        self._nftables: NftSession | None = None
+        self._rules: RuleIndex | None = None
+        self._sharing = contextlib.ExitStack()
         self._interface_version = self._route_version = 0
         self._observers: list[_Observer] = []
         # Set while notifications collect in the socket, which is not watched meanwhile.
         self._batch_timer: asyncio.TimerHandle | None = None
+
+    async def load(self) -> None:
+        """Share the index of the rules before any component lists chains."""
+        self.read_rule_versions()
 
     async def stop(self) -> None:
         if self._batch_timer is not None:
             self._batch_timer.cancel()
         if self._interfaces is not None:
             asyncio.get_running_loop().remove_reader(self._interfaces.fileno())
-        for session in (self._interfaces, self._routes, self._nftables):
+        self._sharing.close()
+        for session in (self._interfaces, self._routes):
             if session is not None:
                 session.close()
 
@@ -82,7 +88,15 @@ class HostModel(Component):
     def read_version(self, *, routes: bool = False, rules: bool = False) -> object:
         """Return a value that stays equal only while interfaces and addresses, and the named parts, are unchanged."""
         self._read_notifications()
-        return self._interface_version, routes and self._read_route_version(), rules and self._read_rules_version()
+        return self._interface_version, routes and self._read_route_version(), rules and self.read_rule_versions()
+
+    def read_rule_versions(self) -> RuleVersions:
+        """Return the versions of the packet rules. While they cannot be read, every call finds a change."""
+        try:
+            self._rules = self._rules or self._sharing.enter_context(RuleIndex().share())
+            return self._rules.read_versions()
+        except (NftError, OSError):
+            return RuleVersions(object(), object())
 
     def _read_route_version(self) -> int:
         if self._routes is None:
@@ -90,14 +104,6 @@ class HostModel(Component):
             self._routes.subscribe(*events.ROUTE_GROUPS)
         self._route_version += self._routes.drain()
         return self._route_version
-
-    def _read_rules_version(self) -> object:
-        """Return the ruleset's generation ID. With legacy iptables or without nf_tables, every call finds a change."""
-        if not forward_chain.is_legacy_in_use():
-            with contextlib.suppress(NftError, OSError):
-                self._nftables = self._nftables or NftSession()
-                return self._nftables.get_generation()
-        return object()
 
     def _on_readable(self, descriptor: int) -> None:
         if any(observer.prompt for observer in self._observers):

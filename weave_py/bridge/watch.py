@@ -14,7 +14,7 @@ from collections.abc import Callable, Container, Iterable, Sequence
 from functools import partial
 
 from fastdp.kernel import KernelError
-from linux.errors import HostError
+from linux.errors import HostError, is_interruption
 from linux.netlink.codec import NLMSG_OVERRUN
 from linux.netlink.rtnetlink.address import RTM_DELADDR, RTM_NEWADDR
 from linux.netlink.session import Notification
@@ -109,7 +109,12 @@ class BridgeWatch(Component):
         # The lock keeps this from restoring an address that is being removed on purpose.
         async with self._exposure.lock:
             restore_bridge = partial(self._bridge.reconcile, self._exposure.list_addresses(), finished)
-            repairs, failures = await asyncio.to_thread(_run_restorers, (restore_bridge, *self._restorers))
+            repairs, errors = await asyncio.to_thread(_run_restorers, (restore_bridge, *self._restorers))
+        failures = [str(error) for error in errors if not is_interruption(error)]
+        if len(failures) < len(errors):
+            # Nothing is known about these objects, so readiness stays as it is until the next check.
+            self._damage = max(Damage.LIKELY, self._damage or Damage.LIKELY)
+            failures += self._failures.keys() - failures
         for repair in repairs:
             # A recurring repair is logged only twice; the doctor reports it.
             if sum(repair == previous for _, previous in self._repairs) < 2:
@@ -133,13 +138,13 @@ class BridgeWatch(Component):
         }
 
 
-def _run_restorers(restorers: Iterable[Restorer]) -> tuple[list[str], list[str]]:
+def _run_restorers(restorers: Iterable[Restorer]) -> tuple[list[str], list[Exception]]:
     """Run all restorers, even if some fail. Returns the repairs and the failures."""
     repairs: list[str] = []
-    failures = []
+    failures: list[Exception] = []
     for restore in restorers:
         try:
             repairs.extend(restore())
         except (HostError, KernelError, OSError) as error:
-            failures.append(str(error))
+            failures.append(error)
     return repairs, failures

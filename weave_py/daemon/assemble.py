@@ -54,7 +54,7 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
         Forwarding(datapaths, settings, core.host, log),
         core.raw_sockets,
         core.exposure,
-        TunnelGuard(router, datapaths, core.peers.list_ips, log),
+        TunnelGuard(router, datapaths, core.peers.list_ips, core.host_model.read_rule_versions, log),
         core.peers,
         MeshComponent(core.mesh, core.peers, datapaths, supervisor.start_tasks, log),
         addresses or WithoutIpam(datapaths.drop_peer),

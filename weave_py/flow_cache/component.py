@@ -233,8 +233,14 @@ class FlowCache(Component):
         await Reconciler("flow-cache-lease", renew, self._log, interval=_OBSERVER_POLL_S).run()
 
     async def _watch_rules(self) -> None:
+        version = self._host.read_rule_versions().filters
+
         async def scan() -> None:
-            if await self._observers.scan_rules():
+            nonlocal version
+            previous, version = version, self._host.read_rule_versions().filters
+            if version != previous:
+                self._offload.invalidate_flows()
+            if await self._observers.scan_rules(version):
                 with contextlib.suppress(KernelError):
                     self._choose_protocols()
 

@@ -18,6 +18,7 @@ from linux.netlink.links import list_host_addresses
 from linux.nft import expressions as nf
 from linux.nft import readback
 from linux.nft.ruleset import Family, Hook, Transaction
+from weave_py.bridge.packet_rules import index
 
 TABLE = "weave_flow_cache"
 _CHECKPOINTS, _HELPERS = "checkpoints", "helpers"
@@ -70,7 +71,7 @@ def _may_assign_helpers() -> bool:
 
 def remove_rules(keep: Collection[str] = ()) -> None:
     """Delete chains. The timeout policies of weave_py 0.2.0 stay, because the connections that it cached need them."""
-    chains = set(readback.list_chains(TABLE) if TABLE in readback.list_tables() else ()) - set(keep)
+    chains = set(index.list_chains(TABLE) if TABLE in readback.list_tables() else ()) - set(keep)
     if _OLDER_CHAIN in chains:
         _release_older_connections()
     with Transaction(TABLE) as change:

@@ -10,7 +10,7 @@ from linux.errors import HostError
 from linux.netlink.links import get_link, get_link_by_index
 from weave_py.bridge.packet_rules.model import Findings
 from weave_py.bridge.tunnels import TRANSMIT_PREFIX
-from weave_py.flow_cache.rule_scan import CachedTraffic, find_packet_rules, read_revision
+from weave_py.flow_cache.rule_scan import CachedTraffic, find_packet_rules
 from weave_py.runtime.timing import TIMING
 
 # The packet sockets, such as tcpdump's. Source: packet(7), proc_net(5).
@@ -47,7 +47,7 @@ class PacketObservers:
     def __init__(self, bridge: str, describe_traffic: Callable[[], CachedTraffic]) -> None:
         self._bridge = bridge
         self._describe_traffic = describe_traffic
-        self._scanned: tuple[int | None, CachedTraffic] | None = None
+        self._scanned: tuple[object, CachedTraffic] | None = None
         self._next_scan = 0.0
         self.has_scanned = False
         self.captured = ""
@@ -59,14 +59,14 @@ class PacketObservers:
         """This takes microseconds. Raises OSError."""
         self.captured = find_captured_interface(self._bridge)
 
-    async def scan_rules(self) -> bool:
-        """Read the rules if they may have changed. Return whether the result has."""
+    async def scan_rules(self, version: object) -> bool:
+        """Read the rules if their version has changed. Return whether the result has."""
         if time.monotonic() < self._next_scan:
             return False
         previous = self.rules, self.problem
         try:
-            current = read_revision(), self._describe_traffic()
-            if current != self._scanned or current[0] is None:
+            current = version, self._describe_traffic()
+            if current != self._scanned:
                 self.rules, cpu_time = await asyncio.to_thread(_time_scan, current[1])
                 self._next_scan = time.monotonic() + cpu_time * _PAUSE_PER_SCAN_SECOND
             self._scanned, self.problem = current, ""

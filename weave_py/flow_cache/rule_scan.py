@@ -10,13 +10,12 @@ from typing import NamedTuple
 
 from linux import legacy_tables
 from linux.errors import HostError, as_host_error
-from linux.netlink.codec import Attributes, decode_be, decode_string, parse_attributes
+from linux.netlink.codec import Attributes, decode_be
 from linux.netlink.links import get_link
-from linux.nft import readback
 from linux.nft.ruleset import Family, Hook
 from linux.nft.wire import NftError, NftSession
-from weave_py.bridge.firewall.own_tables import is_own_table
-from weave_py.bridge.packet_rules import xtables
+from weave_py.bridge.packet_rules import legacy, xtables
+from weave_py.bridge.packet_rules.index import list_all_chains
 from weave_py.bridge.packet_rules.model import (
     ESTABLISHED,
     INVALID,
@@ -30,17 +29,14 @@ from weave_py.bridge.packet_rules.model import (
     find_diverting_rules,
 )
 from weave_py.bridge.packet_rules.nft_table import BRIDGE, FAMILY_NAMES, NETDEV, PARSER_ERRORS, NftTable
-from weave_py.bridge.programs import WAIT_FOR_LOCK, find_legacy_iptables, run_iptables
+from weave_py.bridge.packet_rules.own_tables import is_own_table
+from weave_py.bridge.programs import find_legacy_iptables
 
 _INET_INGRESS = 5
 _NETDEV_INGRESS, _CONNTRACK_PRIORITY = 0, -200
 _VERSIONS: dict[int, tuple[int, ...]] = {Family.IP: (4,), Family.IP6: (6,)}
 _BRIDGED_HOOKS = (Hook.PREROUTING, Hook.FORWARD, Hook.POSTROUTING)
 _HOST_HOOKS = (Hook.PREROUTING, Hook.INPUT, Hook.OUTPUT, Hook.POSTROUTING)
-_LEGACY_NAMES = {
-    Family.IP: Path("/proc/thread-self/net/ip_tables_names"),
-    Family.IP6: Path("/proc/thread-self/net/ip6_tables_names"),
-}
 _PROTOCOLS = {socket.IPPROTO_TCP: "tcp", socket.IPPROTO_UDP: "udp"}
 _FLOW_KINDS = ((socket.IPPROTO_TCP, ESTABLISHED), (socket.IPPROTO_UDP, ESTABLISHED), (socket.IPPROTO_UDP, NEW))
 _UNREADABLE = "unable to read the host's packet rules"
@@ -121,13 +117,6 @@ def _escape_names(names: frozenset[str]) -> frozenset[str]:
     return frozenset("".join(char if char.isprintable() else ascii(char)[1:-1] for char in name) for name in names)
 
 
-def read_revision() -> int | None:
-    """Return a number that changes with the rules, or None if legacy tables hide their changes. Raises HostError."""
-    with as_host_error(_UNREADABLE, NftError), NftSession() as session:
-        has_legacy_tables = legacy_tables.list_ebtables() or any(map(_list_legacy_names, _LEGACY_NAMES))
-        return None if has_legacy_tables else session.get_generation()
-
-
 def _list_traffic(
     cached: CachedTraffic, bridge_index: int | None, family: int, hook: int
 ) -> Iterator[tuple[Traffic, Collection[str]]]:
@@ -155,19 +144,16 @@ def _list_nft_tables(session: NftSession) -> Iterator[_Table]:
     entries: dict[tuple[int, str], dict[int, dict[str, Verdict]]] = defaultdict(lambda: defaultdict(dict))
     early: dict[tuple[int, str], dict[str, Verdict]] = defaultdict(dict)
     stateless: dict[tuple[int, str], set[str]] = defaultdict(set)
-    for family in FAMILY_NAMES:
-        for chain in session.dump(readback.GETCHAIN, family, b"", "the chains"):
-            table = decode_string(chain[1])
-            # A chain of the type nat sees only the first packet of a flow.
-            if 4 in chain and decode_string(chain.get(7, b"")) != "nat" and not is_own_table(family, table):
-                policy = Verdict.ACCEPT if decode_be(chain.get(5)) else Verdict.DROP
-                hook = parse_attributes(chain[4])
-                entries[family, table][decode_be(hook[1])][decode_string(chain[3])] = policy
-                is_at_device = family in (NETDEV, BRIDGE) or decode_be(hook[1]) == _INET_INGRESS
-                if is_at_device or _read_priority(hook) <= _CONNTRACK_PRIORITY:
-                    stateless[family, table].add(decode_string(chain[3]))
-                if _precedes_conntrack(family, hook):
-                    early[family, table][decode_string(chain[3])] = policy
+    for family, table, _, name, hook, drops, is_nat in list_all_chains():
+        # A chain of the type nat sees only the first packet of a flow.
+        if hook and not is_nat and family in FAMILY_NAMES and not is_own_table(family, table):
+            policy = Verdict.DROP if drops else Verdict.ACCEPT
+            entries[family, table][decode_be(hook[1])][name] = policy
+            is_at_device = family in (NETDEV, BRIDGE) or decode_be(hook[1]) == _INET_INGRESS
+            if is_at_device or _read_priority(hook) <= _CONNTRACK_PRIORITY:
+                stateless[family, table].add(name)
+            if _precedes_conntrack(family, hook):
+                early[family, table][name] = policy
     for (family, table), hooks in entries.items():
         read_chain = cache(NftTable(session, family, table).read_chain)
         yield _Table(family, hooks, read_chain, early[family, table], stateless[family, table])
@@ -185,18 +171,12 @@ def _precedes_conntrack(family: int, hook: Attributes) -> bool:
     return family != NETDEV and decode_be(hook[1]) == Hook.PREROUTING and is_early
 
 
-def _list_legacy_names(family: Family) -> list[str]:
-    path = _LEGACY_NAMES[family]
-    return [name for name in (path.read_text().split() if path.exists() else ()) if name != "nat"]
-
-
 def _list_legacy_tables() -> Iterator[_Table]:
-    for family in _LEGACY_NAMES:
-        for name in _list_legacy_names(family):
-            if (program := find_legacy_iptables(family)) is None:
-                raise HostError(f"unable to read the legacy table {name}: install iptables")
-            listing = run_iptables(program, *WAIT_FOR_LOCK, "-t", name, "-S")
-            policies, chains = xtables.parse_table(listing, f"the rule {Path(program).name} -t {name}")
-            hooks: dict[int, Mapping[str, Verdict]] = {Hook[chain]: {chain: policies[chain]} for chain in policies}
-            early, stateless = (hooks[Hook.PREROUTING], policies) if name == "raw" else ({}, {})
-            yield _Table(family, hooks, chains.__getitem__, early, stateless)
+    for family, name in legacy.list_filtering_tables():
+        if (program := find_legacy_iptables(family)) is None:
+            raise HostError(f"unable to read the legacy table {name}: install iptables")
+        listing = legacy.list_rules(program, name)
+        policies, chains = xtables.parse_table(listing, f"the rule {Path(program).name} -t {name}")
+        hooks: dict[int, Mapping[str, Verdict]] = {Hook[chain]: {chain: policies[chain]} for chain in policies}
+        early, stateless = (hooks[Hook.PREROUTING], policies) if name == "raw" else ({}, {})
+        yield _Table(family, hooks, chains.__getitem__, early, stateless)

@@ -9,11 +9,10 @@ from collections.abc import AsyncIterator, Iterator, Sequence
 from ipaddress import ip_network
 from typing import Any, NamedTuple
 
-from linux.errors import HostError
 from linux.nft import readback
 from linux.nft.ruleset import Family
 from linux.nft.wire import NftError
-from weave_py.bridge.firewall.iptables import list_legacy_chains
+from weave_py.bridge.packet_rules import legacy
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
 from weave_py.kube.errors import KubeError
@@ -74,11 +73,14 @@ def _flatten_fields(section: Object) -> Iterator[tuple[str, Any]]:
 def may_have_proxy_rules() -> bool:
     """Return False if this node has no rules of kube-proxy, in any mode, as with another proxy. Blocks."""
     try:
-        return any(
-            "kube-proxy" in readback.list_tables(family) or "KUBE-SERVICES" in readback.list_chains("nat", family)
-            for family in (Family.IP, Family.IP6)
-        ) or any(chain == "KUBE-SERVICES" for _, _, chain in list_legacy_chains())
-    except (HostError, NftError, OSError):
+        return (
+            any(
+                "kube-proxy" in readback.list_tables(family) or readback.find_chain("nat", "KUBE-SERVICES", family)
+                for family in (Family.IP, Family.IP6)
+            )
+            or "KUBE-SERVICES" in legacy.list_chains()
+        )
+    except (NftError, OSError):
         return True
 
 

@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator
 
 from fastdp.forwarder import PORT_FEATURE
+from linux.errors import is_interruption
 from linux.nft.wire import NftError, NftSession
 from mesh.base.names import PeerName
 from mesh.overlay.datapath_selection import FLOOD_MARK_FEATURE
@@ -49,11 +50,17 @@ class TunnelGuard(Component):
     name = "tunnel-guard"
 
     def __init__(
-        self, router: Router, datapaths: DataPaths, list_peers: Callable[[], Collection[str]], log: logging.Logger
+        self,
+        router: Router,
+        datapaths: DataPaths,
+        list_peers: Callable[[], Collection[str]],
+        read_version: Callable[[], object],
+        log: logging.Logger,
     ) -> None:
         self._router = router
         self._datapaths = datapaths
         self._list_peers = list_peers
+        self._read_version = read_version
         self._log = log
         # It stays open, since closing a session waits for the kernel to free what it has deleted. It is unwatched, or
         # every new peer would empty the flow cache.
@@ -63,8 +70,8 @@ class TunnelGuard(Component):
         # The elements that the last check needed, and what they follow from. Any call from the mesh outdates them.
         self._needed: set[SetElement] = set()
         self._inputs: object = None
-        # The generation of the ruleset in which the sets were last compared with that.
-        self._generation: int | None = None
+        # The version of the rules in which the sets were last compared with that.
+        self._version: object = None
         # The peers whose sleeve has moved since the last check. A further move waits for the next one.
         self._moved: set[PeerName] = set()
         self._failure = Problem(_TUNNEL_OPEN, log, threshold=3)
@@ -100,7 +107,7 @@ class TunnelGuard(Component):
             key for key in self._needed_at.keys() - self._needed if now - self._needed_at[key] >= _get_linger(key)
         ]
         if expired or self._needed.difference(self._needed_at):
-            self._generation = None
+            self._version = None
         self._needed_at.update(dict.fromkeys(self._needed, now))
         for key in expired:
             del self._needed_at[key]
@@ -209,11 +216,18 @@ class TunnelGuard(Component):
         self._needed_at.update(dict.fromkeys(sets.read_elements(session, TABLE), time.monotonic()))
 
     def _repair_sets(self, session: NftSession) -> None:
-        if (generation := session.get_generation()) != self._generation:
-            present, needed = sets.read_elements(session, TABLE), set(self._needed_at)
+        if (version := self._read_version()) != self._version:
+            try:
+                present, needed = sets.read_elements(session, TABLE), set(self._needed_at)
+            except NftError as error:
+                if not is_interruption(error):
+                    raise
+                # That is no sign of a fault. The next check compares again.
+                sets.change_elements(session, TABLE, set(self._needed_at), ())
+                return
             if present != needed:
                 sets.change_elements(session, TABLE, needed - present, present - needed)
-            self._generation = generation
+            self._version = version
             self._failure.clear()
 
     def _run_logged(self, use_kernel: Callable[[NftSession], None]) -> None:
@@ -221,5 +235,5 @@ class TunnelGuard(Component):
             self._session = self._session or NftSession(unwatched=True)
             use_kernel(self._session)
         except (NftError, OSError) as error:
-            self._generation = None
+            self._version = None
             self._failure.set(error=str(error))

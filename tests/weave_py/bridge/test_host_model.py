@@ -9,7 +9,6 @@ from linux.netlink.codec import NLMSG_OVERRUN
 from tests.namespaces import namespace, run, within
 from tests.weave_py.bridge.iptables import NATIVE, works
 from weave_py.bridge import host_model
-from weave_py.bridge.firewall import forward_chain
 from weave_py.bridge.repair import BridgeSpec
 from weave_py.bridge.watch import BridgeWatch
 
@@ -53,18 +52,6 @@ def test_every_change_gives_one_new_version():
             assert previous != version == model.read_version(routes=True, rules=True), command
 
     run_on_host(scenario, NATIVE)
-
-
-def test_legacy_rules_may_always_have_changed(tmp_path, monkeypatch):
-    """The kernel has neither notifications nor a generation ID for them."""
-    names = tmp_path / "ip_tables_names"
-    names.write_text("filter\n")
-    monkeypatch.setattr(forward_chain, "LEGACY_TABLES", names)
-
-    async def scenario(model, execute):
-        assert model.read_version(rules=True) != model.read_version(rules=True)
-
-    run_on_host(scenario)
 
 
 def test_prompt_observer_ends_a_batch_and_gets_only_later_changes(monkeypatch):

@@ -8,6 +8,7 @@ import pytest
 
 from tests.namespaces import namespace, within
 from tests.weave_py.bridge.iptables import LEGACY, iptables, works
+from tests.weave_py.docker.stand_in import running, until
 from weave_py.bridge import exposure
 from weave_py.bridge.firewall.plan import FirewallPlan
 from weave_py.bridge.host_model import HostModel
@@ -18,17 +19,18 @@ from weave_py.store.store import Store
 @pytest.mark.parametrize("program", [LEGACY, "ip6tables-legacy"])
 def test_appended_rule_ends_the_wait_for_the_next_check(program, tmp_path, monkeypatch):
     monkeypatch.setattr(reconciler, "until_aligned_tick", lambda interval, now: 3600 if interval > 1 else 0.01)
+    monkeypatch.setattr(exposure, "_RULES_CHECK_PAUSE_S", 0)
 
     async def append_and_wait():
-        component = exposure.Exposure(FirewallPlan("weave"), HostModel(), store, logging.getLogger(__name__))
-        iptables(host, program, "-A", "FORWARD", "-i", "weave", "-j", "DROP")
-        checked = asyncio.Queue()
-        monkeypatch.setattr(component, "_check_if_changed", checked.put)
-        task = asyncio.create_task(component.run())
-        await asyncio.wait_for(checked.get(), 60)
-        return task.cancel()
+        model = HostModel()
+        component = exposure.Exposure(FirewallPlan("weave"), model, store, logging.getLogger(__name__))
+        async with running(component.run()):
+            for _ in range(3):
+                iptables(host, program, "-A", "FORWARD", "-i", "weave", "-j", "DROP")
+                await until(lambda: "weave: " in iptables(host, program, "-S", "FORWARD").splitlines()[-1])
+        await model.stop()
 
     with namespace() as host, contextlib.closing(Store(f"{tmp_path}/")) as store:
         works(host, program)
         iptables(host, program, "-P", "FORWARD", "DROP")
-        assert within(host, lambda: asyncio.run(append_and_wait()))
+        within(host, lambda: asyncio.run(append_and_wait()))

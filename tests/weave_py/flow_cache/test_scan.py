@@ -8,18 +8,17 @@ import pytest
 from fastdp import esp_rules
 from lab.net import inside
 from lab.net import run as run_with_input
-from linux import legacy_tables
 from linux.errors import HostError
 from tests.namespaces import namespace, run, within
 from tests.weave_py.bridge.iptables import LEGACY, NATIVE, iptables, needs, restore, works
 from tests.weave_py.flow_cache import rulesets
 from weave_py.bridge.firewall import rules
-from weave_py.bridge.firewall.own_tables import OWN_TABLES
 from weave_py.bridge.packet_rules import xtables
 from weave_py.bridge.packet_rules.model import Traffic, examine_chains
+from weave_py.bridge.packet_rules.own_tables import OWN_TABLES
 from weave_py.clusters.gateway import rules as gateway_rules
 from weave_py.flow_cache import conntrack_rules
-from weave_py.flow_cache.rule_scan import CachedTraffic, find_packet_rules, read_revision
+from weave_py.flow_cache.rule_scan import CachedTraffic, find_packet_rules
 from weave_py.http_policy.agent import hairpin
 
 # A result names the protocols with a judging rule, and then those with a counting one.
@@ -380,21 +379,11 @@ def test_legacy_chains_that_are_nested_too_deep_raise_host_error(host: str) -> N
         scan(host)
 
 
-def test_revision_changes_with_a_map_and_is_unknown_with_legacy_tables(host: str, monkeypatch) -> None:
-    monkeypatch.setattr(legacy_tables, "list_ebtables", list)  # their modules serve the whole machine
-    load_chain(host, "inet", "forward", "ip saddr vmap @by_address")
-    before = within(host, read_revision)
-    load(host, "add element inet t by_address { 10.32.0.2 : drop }")
-    assert within(host, read_revision) not in (before, None)
-    works(host, LEGACY)
-    assert within(host, read_revision) is None
-
-
 @pytest.mark.parametrize(("table", "chain"), [("filter", "FORWARD"), ("nat", "PREROUTING"), ("broute", "BROUTING")])
 def test_rules_of_legacy_ebtables_count_as_judging(host: str, table: str, chain: str) -> None:
     command = inside(host, "ebtables-legacy", "-t", table)
     if not shutil.which("ebtables-legacy") or "entries: 0" not in run_with_input(*command, "-L", check=False):
         pytest.skip("no legacy ebtables: script/test-guest tests/weave_py/flow_cache")
-    assert summarize(host) == NOTHING and within(host, read_revision) is None
+    assert summarize(host) == NOTHING
     run(*command, "-A", chain, "--limit", "10/second", "-j", "ACCEPT")
     assert scan(host)["udp"].judging == {f"the rules of ebtables-legacy -t {table} (unknown)"}

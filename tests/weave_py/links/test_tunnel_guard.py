@@ -18,7 +18,7 @@ def start_guard(served: set[str], direct: set[str]) -> tuple[TunnelGuard, Simple
     datapaths = SimpleNamespace(
         has_fastdp=True, has_per_peer_devices=False, list_vxlan_ports=lambda: {7001}, list_vxlan_hosts=lambda: served
     )
-    guard = TunnelGuard(router, datapaths, lambda: direct, logging.getLogger("test"))
+    guard = TunnelGuard(router, datapaths, lambda: direct, object, logging.getLogger("test"))
     asyncio.run(guard.start())
     return guard, router
 

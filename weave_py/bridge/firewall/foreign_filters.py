@@ -9,6 +9,8 @@ from collections.abc import Iterator
 from linux.nft import readback
 from linux.nft.readback import BaseChain, RuleSummary
 from linux.nft.ruleset import ChainPolicy, Family, Hook
+from weave_py.bridge.packet_rules import index
+from weave_py.bridge.packet_rules.services import is_service_chain
 
 _NON_JUMP_VERDICTS = ("", "accept", "drop", "return")
 _STATEMENTS = frozenset(("counter", "log", "reject", "immediate"))
@@ -16,7 +18,7 @@ _STATEMENTS = frozenset(("counter", "log", "reject", "immediate"))
 
 def list_dropping_chains(hook: Hook) -> Iterator[BaseChain]:
     """Yield the chains at a hook that drop IPv4 packets by default, except those of iptables and firewalld."""
-    for chain in readback.list_base_chains(hook):
+    for chain in index.list_base_chains(hook):
         is_iptables = chain.family is Family.IP and chain.table == "filter" and chain.name == hook.name
         has_own_check = is_iptables or chain.table == "firewalld"
         if chain.family is not Family.IP6 and not has_own_check and drops_by_default(chain):
@@ -64,7 +66,7 @@ def _walk_rules(chain: BaseChain) -> Iterator[RuleSummary]:
     pending, visited = [chain.name], set()
     while pending:
         name = pending.pop()
-        if name not in visited:
+        if name not in visited and not is_service_chain(chain.table, name):
             visited.add(name)
             for rule in readback.list_rules(chain.table, name, chain.family):
                 yield rule

@@ -20,13 +20,12 @@ from pathlib import Path
 from typing import NamedTuple
 
 from linux.errors import HostError, as_host_error
-from linux.legacy_tables import measure_table
+from linux.legacy_tables import list_tables
 from linux.nft import expressions as nf
 from linux.nft import readback
-from linux.nft.ruleset import ChainPolicy, Family, Hook, Transaction
+from linux.nft.ruleset import Family, Hook, Transaction
 from linux.nft.wire import NftError, NftSession
 from weave_py.bridge.firewall import foreign_filters
-from weave_py.bridge.firewall.own_tables import is_own_table
 from weave_py.bridge.firewall.remedies import (
     Blockage,
     Drop,
@@ -36,10 +35,12 @@ from weave_py.bridge.firewall.remedies import (
     list_range_ends,
 )
 from weave_py.bridge.firewall.underlay_bridges import find_default_interface
-from weave_py.bridge.packet_rules import xtables
+from weave_py.bridge.packet_rules import legacy, xtables
 from weave_py.bridge.packet_rules.forwarding import OTHER_INTERFACE, Entry, ForwardRules, SuspectedRules
+from weave_py.bridge.packet_rules.index import list_base_chains
 from weave_py.bridge.packet_rules.model import ESTABLISHED, NEW, Rule, Traffic, Verdict
 from weave_py.bridge.packet_rules.nft_table import PARSER_ERRORS, NftTable
+from weave_py.bridge.packet_rules.own_tables import is_own_table
 from weave_py.bridge.programs import IPTABLES, WAIT_FOR_LOCK, find_legacy_iptables, run_iptables
 
 TABLE, CHAIN = "filter", "FORWARD"
@@ -48,15 +49,15 @@ COMMENT_PREFIX = "weave: "
 _OWN_COMMENT = re.compile(
     rf"{COMMENT_PREFIX}(?:(?:between|from|answers to) containers|what network policy let pass|to [0-9a-f.:]+/\d+)"
 )
-LEGACY_TABLES = Path("/proc/thread-self/net/ip_tables_names")
-_LEGACY_TABLES6 = Path("/proc/thread-self/net/ip6_tables_names")
 _VERSIONS = {Family.IP: 4, Family.IP6: 6}
 _NEVER_PASSED = ("KUBE-", "DOCKER-USER")
-# These have rules for each Service, so they can be long, and never decide on other traffic.
-_SERVICE_CHAINS = ("KUBE-SERVICES", "KUBE-EXTERNAL-SERVICES", "KUBE-PROXY-FIREWALL")
 _UFW_REJECT_CHAINS = ("ufw-reject-forward", "ufw6-reject-forward")
 _UNREADABLE = f"unable to read the {CHAIN} chain"
 _ATTEMPTS = 3
+
+
+class RulesWriteError(HostError):
+    """Rules that are known to be missing or outdated could not be written."""
 
 
 class AcceptRule(NamedTuple):
@@ -137,9 +138,7 @@ class _Chain(NamedTuple):
     read_chain: Callable[[str], Sequence[Rule]]
 
     def create_model(self, bridge: str, kind: type[ForwardRules] = ForwardRules) -> ForwardRules:
-        return kind(
-            lambda name: () if name in _SERVICE_CHAINS else self.read_chain(name), self.version, bridge, self.policy
-        )
+        return kind(self.read_chain, self.version, bridge, self.policy)
 
 
 def ensure_accepts(accepts: Sequence[AcceptRule], *, ipv6: bool = False, is_node: bool = False) -> bool:
@@ -196,7 +195,7 @@ def describe_blocking_chains(
         if program := _find_active_legacy_program(family):
             with _open_legacy_chain(program, family, "-v") as forward:
                 problems += describe(forward, Path(program).name, bridge)
-    for chain in readback.list_base_chains(Hook.FORWARD):
+    for chain in list_base_chains(Hook.FORWARD):
         handled = chain.family in (Family.IP, Family.IP6) and (chain.table, chain.name) == (TABLE, CHAIN)
         # firewalld has a check of its own, and discards rules that others add.
         if not handled and chain.table not in (*own_tables, "firewalld") and (ipv6 or chain.family is not Family.IP6):
@@ -269,7 +268,7 @@ def _describe_node_rules(chain: _Chain, program: str, bridge: str) -> Iterator[B
 
 def _describe_native_node_rules(chain: readback.BaseChain, bridge: str, ipv6: bool) -> Iterator[Blockage]:
     """Describe the first rule of a chain of nftables that may cut off all pods."""
-    if chain.table == "kube-proxy" or is_own_table(chain.family, chain.table):
+    if is_own_table(chain.family, chain.table):
         return
     name = foreign_filters.format_chain(chain)
     with as_host_error(f"unable to read chain {name}", *PARSER_ERRORS), NftSession() as session:
@@ -311,7 +310,7 @@ def _list_pod_traffic(bridge: str, version: int) -> Iterator[tuple[str, str, lis
 
 
 def _has_nft_chain(family: Family) -> bool:
-    return CHAIN in readback.list_chains(TABLE, family)
+    return readback.find_chain(TABLE, CHAIN, family) is not None
 
 
 def _ensure_nft_rules(accepts: Sequence[AcceptRule], family: Family, is_node: bool) -> bool:
@@ -333,7 +332,7 @@ def _ensure_nft_rules(accepts: Sequence[AcceptRule], family: Family, is_node: bo
         except NftError as error:
             # ENOENT: another program changed the chain between our read and our write.
             if error.errno != errno.ENOENT or attempt == _ATTEMPTS - 1:
-                raise HostError(str(error)) from error
+                raise RulesWriteError(str(error)) from error
             if not _has_nft_chain(family):
                 break
     return True
@@ -348,7 +347,11 @@ def _open_nft_chain(family: Family) -> Iterator[_Chain]:
             _InstalledRule(rule.comment, entries.get(rule.handle, ()), rule.handle, expressions=rule.expressions)
             for rule in listed
         ]
-        drops = (family, TABLE, CHAIN, Hook.FORWARD, ChainPolicy.DROP) in readback.list_base_chains(Hook.FORWARD)
+        drops = (
+            (found := readback.find_chain(TABLE, CHAIN, family))
+            and found.drops
+            and not readback.is_dormant(TABLE, family)
+        )
         yield _Chain(_VERSIONS[family], rules, Verdict.DROP if drops else Verdict.ACCEPT, table.read_chain)
 
 
@@ -360,22 +363,8 @@ def is_legacy_in_use() -> bool:
     return any(map(_has_legacy_table, IPTABLES))
 
 
-def measure_legacy_tables() -> dict[Family, int]:
-    """Return the size of each legacy filter table that can be read. Unlike a listing, this takes microseconds."""
-    sizes = {}
-    for family in filter(_has_legacy_table, IPTABLES):
-        with contextlib.suppress(OSError):
-            sizes[family] = measure_table(TABLE, ipv6=family is Family.IP6)
-    return sizes
-
-
 def _has_legacy_table(family: Family) -> bool:
-    """Running iptables to find out would create the table."""
-    try:
-        with open(LEGACY_TABLES if family is Family.IP else _LEGACY_TABLES6, "rb", buffering=0) as names:
-            return TABLE.encode() in names.read().split()
-    except OSError:
-        return False
+    return TABLE in list_tables(ipv6=family is Family.IP6)
 
 
 def _find_active_legacy_program(family: Family) -> str | None:
@@ -399,16 +388,16 @@ def _ensure_legacy_rules(accepts: Sequence[AcceptRule], program: str, family: Fa
         try:
             run_iptables(f"{program}-restore", *WAIT_FOR_LOCK, "--noflush", stdin=script)
             break
-        except HostError:
+        except HostError as error:
             # Another program may have changed the chain between our read and our write.
             if attempt == _ATTEMPTS - 1:
-                raise
+                raise RulesWriteError(str(error)) from error
     return True
 
 
 @contextlib.contextmanager
 def _open_legacy_chain(program: str, family: Family, *options: str) -> Iterator[_Chain]:
-    listing = run_iptables(program, *WAIT_FOR_LOCK, "-S", *options)
+    listing = legacy.list_rules(program, TABLE, *options)
     with as_host_error(_UNREADABLE, *PARSER_ERRORS):
         policies, chains = xtables.parse_table(listing, program)
         commands = (words for words in xtables.split_commands(listing) if words[:2] == ["-A", CHAIN])

@@ -9,10 +9,11 @@ import shlex
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
 
+from linux import legacy_tables
 from linux.errors import HostError
 from linux.nft import readback
 from linux.nft.ruleset import Family, Transaction
-from weave_py.bridge.firewall.forward_chain import COMMENT_PREFIX, LEGACY_TABLES, quote_arguments
+from weave_py.bridge.firewall.forward_chain import COMMENT_PREFIX, quote_arguments
 from weave_py.bridge.programs import WAIT_FOR_LOCK, find_legacy_iptables, find_program, run_iptables
 
 _TABLES = ("mangle", "nat", "filter")
@@ -40,11 +41,11 @@ _WEAVE_NET_IPSET = r"weave-[^-]{20,25}|weave-local-pods|weaver-no-masq-local"
 def list_weave_net_chains() -> list[str]:
     """Return 2.8's chains, as `table chain`. Raises HostError, NftError."""
     chains = [(table, chain) for table in _TABLES for chain in readback.list_chains(table, Family.IP)]
-    chains += [(table, chain) for _, table, chain in list_legacy_chains()]
+    chains += [(table, chain) for _, table, chain in _list_legacy_chains()]
     return [f"{table} {chain}" for table, chain in chains if re.fullmatch(_WEAVE_NET_CHAIN, chain)]
 
 
-def list_legacy_chains() -> Iterator[tuple[str, str, str]]:
+def _list_legacy_chains() -> Iterator[tuple[str, str, str]]:
     """Yield program, table and name of each user-defined chain in the legacy tables. Raises HostError."""
     for program, table in list_legacy_tables():
         for arguments in map(str.split, run_iptables(program, *WAIT_FOR_LOCK, "-t", table, "-S").splitlines()):
@@ -84,8 +85,8 @@ def remove_weave_net_rules(bridge: str) -> list[str]:
 def list_legacy_tables() -> Iterator[tuple[str, str]]:
     """Yield the program and the name of each legacy table that is in use."""
     program = find_legacy_iptables()
-    if program is not None and LEGACY_TABLES.exists():
-        loaded = LEGACY_TABLES.read_text().split()
+    if program is not None:
+        loaded = legacy_tables.list_tables()
         yield from ((program, table) for table in _TABLES if table in loaded)
 
 

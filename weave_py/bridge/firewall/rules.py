@@ -16,8 +16,8 @@ from linux.nft.elements import Key, SetMember, encode_key
 from linux.nft.ruleset import ChainType, Family, Transaction
 from linux.nft.wire import NftError, NftSession
 from weave_py.bridge.firewall import chains, dns_rules, forward_chain, isolated_subnets, nat_rules, tunnel_guard
-from weave_py.bridge.firewall.own_tables import wake_own_tables
 from weave_py.bridge.firewall.plan import FirewallPlan
+from weave_py.bridge.packet_rules.own_tables import wake_own_tables
 
 TABLE = "weave"
 POLICY_TABLE = "weave_npc"
@@ -28,15 +28,15 @@ _MESH_PORTS_KEY = (Key.PROTOCOL, Key.PORT)
 
 
 @contextlib.contextmanager
-def _as_rules_error(action: str) -> Iterator[None]:
+def _as_rules_error(action: str, kind: type[HostError] = HostError) -> Iterator[None]:
     try:
         yield
     except (NftError, OSError) as error:
-        raise HostError(f"unable to {action} the firewall rules: {error}") from error
+        raise kind(f"unable to {action} the firewall rules: {error}") from error
 
 
 def _write_table(plan: FirewallPlan) -> None:
-    with Transaction(TABLE) as change:
+    with _as_rules_error("write", forward_chain.RulesWriteError), Transaction(TABLE) as change:
         change.ensure_table()
         if plan.mesh_port is not None:
             tunnel_guard.add_sets(change)
@@ -57,8 +57,9 @@ def _write_table(plan: FirewallPlan) -> None:
             change.add_members(chains.MESH_PORTS, _MESH_PORTS_KEY, _encode_mesh_ports(plan.mesh_port))
         # An unused chain is not added only to be deleted: removing a hook drops all packets that wait in an NFQUEUE.
         # The exception is a new table's NAT chain, which loads nf_conntrack, whose sysctls the flow cache needs.
-        rewritten = readback.list_chains(TABLE) or (chains.NAT,)
-        planned = {name: rules for name, rules in chains.build_chains(plan).items() if rules or name in rewritten}
+        built = chains.build_chains(plan)
+        rewritten = [name for name in built if readback.find_chain(TABLE, name)] or (chains.NAT,)
+        planned = {name: rules for name, rules in built.items() if rules or name in rewritten}
         # All chains are emptied first, since one that a rule jumps to cannot be deleted.
         for name in planned:
             hook, priority, kind = chains.HOOKS.get(name, (None, 0, ChainType.FILTER))
@@ -109,6 +110,7 @@ class Firewall:
     def __init__(self, plan: FirewallPlan) -> None:
         self.plan = plan
         self._lock = threading.Lock()
+        self._has_write_failed = False
         # What earlier routers refused, perhaps with other networks.
         self._unrouted_before = 0
 
@@ -126,8 +128,13 @@ class Firewall:
             self.plan = plan
 
     def restore_missing(self) -> tuple[str, ...]:
-        """Restore missing rules, and return the names of their chains. Raises HostError."""
+        """Restore missing rules, and return the names of their chains.
+
+        Raises RulesWriteError, or another HostError if the rules cannot be read.
+        """
         with self._lock, _as_rules_error("check"):
+            if self._has_write_failed:
+                self._apply_plan(self.plan)
             missing = wake_own_tables() + _find_drifted_chains(self.plan)
             if missing:
                 _write_table(self.plan)
@@ -158,8 +165,11 @@ class Firewall:
 
     def _apply_plan(self, plan: FirewallPlan) -> None:
         with _as_rules_error("write"):
-            wake_own_tables()
+            self._has_write_failed = True
+            with _as_rules_error("write", forward_chain.RulesWriteError):
+                wake_own_tables()
             _write_table(plan)
+            self._has_write_failed = False
             _ensure_accepts(plan)
 
 

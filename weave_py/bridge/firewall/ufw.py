@@ -9,6 +9,7 @@ from linux.nft import readback
 from linux.nft.ruleset import ChainPolicy, Family, Hook
 from linux.nft.wire import NftSession
 from weave_py.bridge.firewall.remedies import list_range_ends
+from weave_py.bridge.packet_rules import index
 from weave_py.bridge.packet_rules.forwarding import OTHER_INTERFACE
 from weave_py.bridge.packet_rules.model import NEW, Rule, Traffic, Verdict
 from weave_py.bridge.packet_rules.nft_table import PARSER_ERRORS, NftTable
@@ -24,7 +25,7 @@ class Obstacle(Enum):
 
 
 def is_active() -> bool:
-    return _USER_CHAIN in readback.list_chains(_TABLE, Family.IP)
+    return readback.find_chain(_TABLE, _USER_CHAIN, Family.IP) is not None
 
 
 def find_container_obstacle(bridge: str, port: int) -> Obstacle | None:
@@ -56,5 +57,5 @@ def _find_obstacle(rules: Iterable[Rule], traffic: Traffic) -> Obstacle | None:
             return None
         if all(results) and rule.verdict is Verdict.DROP:
             return Obstacle.RULE
-    drops = (Family.IP, _TABLE, "INPUT", Hook.INPUT, ChainPolicy.DROP) in readback.list_base_chains(Hook.INPUT)
+    drops = (Family.IP, _TABLE, "INPUT", Hook.INPUT, ChainPolicy.DROP) in index.list_base_chains(Hook.INPUT)
     return Obstacle.POLICY if drops else None

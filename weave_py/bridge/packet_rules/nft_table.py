@@ -9,6 +9,7 @@ from linux.nft.ruleset import Family
 from linux.nft.wire import NftSession
 from weave_py.bridge.packet_rules import nftables
 from weave_py.bridge.packet_rules.model import Rule
+from weave_py.bridge.packet_rules.services import is_service_chain
 
 NETDEV, BRIDGE = 5, 7
 FAMILY_NAMES = {Family.INET: "inet", Family.IP: "ip", Family.IP6: "ip6", NETDEV: "netdev", BRIDGE: "bridge"}
@@ -33,6 +34,9 @@ class NftTable:
         return self._declared.get(name) or self._of_elements(name)
 
     def read_chain(self, chain: str) -> list[Rule]:
+        """Return a chain's rules, unless they are those of Services."""
+        if is_service_chain(self._name, chain):
+            return []
         return [rule for rules in self.read_by_handle(chain).values() for rule in rules]
 
     def read_by_handle(self, chain: str) -> dict[int, list[Rule]]:

@@ -16,6 +16,7 @@ from weave_py.bridge.firewall.forward_chain import describe_blocking_chains
 from weave_py.bridge.firewall.remedies import Drop, Remedy, find_input_drop
 from weave_py.bridge.firewall.rules import POLICY_TABLE, TABLE
 from weave_py.bridge.firewall.underlay_bridges import OpenReason
+from weave_py.bridge.packet_rules import index
 from weave_py.runtime.check import CheckedHost
 from weave_py.runtime.finding import Finding, Severity
 from weave_py.runtime.problems import ProblemType
@@ -122,7 +123,7 @@ def find_unzoned_bridge(host: CheckedHost) -> Iterator[Finding]:
     """firewalld rejects traffic of interfaces that are in no zone, also between containers of this host."""
     if "firewalld" not in readback.list_tables(Family.INET):
         return
-    chains = [name for name in readback.list_chains("firewalld", Family.INET) if name.startswith("filter_INPUT")]
+    chains = [name for name in index.list_chains("firewalld", Family.INET) if name.startswith("filter_INPUT")]
     if any(_matches_bridge(host.bridge, "firewalld", chain, Family.INET) for chain in chains):
         return
     add = f"--zone=trusted --add-interface={host.bridge}"
@@ -135,7 +136,7 @@ def find_unzoned_bridge(host: CheckedHost) -> Iterator[Finding]:
 
 def find_dropped_dns(host: CheckedHost) -> Iterator[Finding]:
     """ufw, or rules of iptables, drop containers' DNS queries."""
-    by_name = {foreign_filters.format_chain(chain): chain for chain in readback.list_base_chains(Hook.INPUT)}
+    by_name = {foreign_filters.format_chain(chain): chain for chain in index.list_base_chains(Hook.INPUT)}
     chain = by_name.get("ip filter INPUT")
     if chain is None or (host.report is not None and not host.sections.get("DNS")):
         return
@@ -199,7 +200,7 @@ def _firewalld_admits(host: CheckedHost) -> bool:
         if rule.verdict == "filter_IN_trusted" and f"in {host.bridge}" not in rule.interfaces:
             return True
     chains = [
-        name for name in readback.list_chains("firewalld") if name.startswith("filter_IN_") and name.endswith("_allow")
+        name for name in index.list_chains("firewalld") if name.startswith("filter_IN_") and name.endswith("_allow")
     ]
     return any(_rule_admits(host, rule) for chain in chains for rule in readback.list_rules("firewalld", chain))
 

@@ -16,7 +16,8 @@ from linux.netlink.routes import find_route_overlap
 from linux.nft import readback
 from linux.nft.ruleset import Family
 from linux.nft.wire import NftError
-from weave_py.bridge.firewall.iptables import list_legacy_chains
+from weave_py.bridge.packet_rules import index, legacy
+from weave_py.bridge.programs import find_legacy_iptables
 from weave_py.runtime.check import CheckedHost
 from weave_py.runtime.finding import Finding, Severity
 from weave_py.runtime.problems import ProblemType
@@ -106,11 +107,13 @@ def find_other_networks(host: CheckedHost) -> Iterator[Finding]:
 
 def _list_chains() -> set[tuple[str, str]]:
     """List the program and the name of every iptables chain, of both the nftables and the legacy backend."""
-    chains = {(Path(program).name, chain) for program, _, chain in list_legacy_chains()}
-    for table in _TABLES:
-        # Without nftables, or without such a table, there are none.
-        with contextlib.suppress(NftError):
-            chains.update(("iptables", chain) for chain in readback.list_chains(table, Family.IP))
+    program = find_legacy_iptables()
+    chains = {(Path(program).name, chain) for chain in legacy.list_chains()} if program else set()
+    # Without nftables, there are none.
+    with contextlib.suppress(NftError):
+        for chain in index.list_all_chains():
+            if chain.family == Family.IP and chain.table in _TABLES:
+                chains.add(("iptables", chain.name))
     return chains
 
 

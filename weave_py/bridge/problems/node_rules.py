@@ -14,18 +14,18 @@ from typing import NamedTuple
 from linux.errors import as_host_error
 from linux.netlink.links import interface_name
 from linux.netlink.rtnetlink import Rtnetlink
-from linux.nft import readback
 from linux.nft.ruleset import ChainPolicy, Family, Hook
 from linux.nft.wire import NftSession
 from mesh.base.names import host_of
 from weave_py.bridge.firewall.foreign_filters import format_chain
 from weave_py.bridge.firewall.iptables import list_legacy_tables
-from weave_py.bridge.firewall.own_tables import is_own_table
 from weave_py.bridge.firewall.remedies import find_link_index
 from weave_py.bridge.packet_rules import xtables
 from weave_py.bridge.packet_rules.forwarding import Entry
+from weave_py.bridge.packet_rules.index import list_base_chains
 from weave_py.bridge.packet_rules.model import NEW, Rule, Traffic, Verdict
 from weave_py.bridge.packet_rules.nft_table import PARSER_ERRORS, NftTable
+from weave_py.bridge.packet_rules.own_tables import is_own_table
 from weave_py.bridge.packet_rules.tracing import find_certain_match, is_drop, is_source_nat
 from weave_py.bridge.programs import WAIT_FOR_LOCK, run_iptables
 from weave_py.runtime.check import CheckedHost
@@ -33,8 +33,8 @@ from weave_py.runtime.finding import Finding, Severity, abbreviate_names
 from weave_py.runtime.problems import ProblemType
 
 _IPTABLES_TABLES = ("filter", "nat", "mangle", "raw")
-# firewalld discards rules that others add. Both have checks of their own.
-_SKIPPED_TABLES = ("firewalld", "kube-proxy")
+# firewalld discards rules that others add, and has a check of its own.
+_SKIPPED_TABLES = ("firewalld",)
 # By these marks, kube-proxy and portmap ask later rules of the chain to masquerade a pod's connection to itself.
 _HAIRPIN_MARKS = 0x6000
 _ADVICE = "unless that is intended, run this, and add it to the firewall's configuration: {command}"
@@ -151,7 +151,7 @@ def find_masquerading_rules(host: CheckedHost) -> Iterator[Finding]:
 
 def _list_chains(session: NftSession, hook: Hook, iptables_table: str) -> Iterator[_Chain]:
     """Yield the other programs' chains that IPv4 packets pass at a hook, in nftables and in a table of iptables."""
-    for base in readback.list_base_chains(hook):
+    for base in list_base_chains(hook):
         if base.family is Family.IP6 or base.table in _SKIPPED_TABLES or is_own_table(base.family, base.table):
             continue
         is_iptables = base.family is Family.IP and base.table in _IPTABLES_TABLES and base.name == hook.name

@@ -17,10 +17,9 @@ def is_own_table(family: int, name: str) -> bool:
 def wake_own_tables() -> tuple[str, ...]:
     """Clear the flag `dormant`, and return the names of the tables that had it. Raises NftError, OSError."""
     woken = []
-    for family in (Family.INET, Family.BRIDGE):
-        for name in readback.list_tables(family):
-            if is_own_table(family, name) and readback.is_dormant(name, family):
-                with Transaction(name, family) as change:
-                    change.wake_table()
-                woken.append(f"table {family.name.lower()} {name}")
+    for table in readback.list_all_tables():
+        if table.is_dormant and is_own_table(table.family, table.name):
+            with Transaction(table.name, family := Family(table.family)) as change:
+                change.wake_table()
+            woken.append(f"table {family.name.lower()} {table.name}")
     return tuple(woken)
