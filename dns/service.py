@@ -105,6 +105,8 @@ class NameService(NameRegistry):
         self.address: tuple[str, int] | None = None
         # The reason why the server does not listen although it should; else empty.
         self.listen_error = ""
+        # Servers that are asked before those of resolv.conf.
+        self._preferred: Sequence[UpstreamServer] = []
 
     # --- start and stop ---
 
@@ -114,9 +116,10 @@ class NameService(NameRegistry):
         if address is not None:
             await self.listen(address)
 
-    async def listen(self, *addresses: tuple[str, int]) -> None:
+    async def listen(self, *addresses: tuple[str, int], bound_port: int | None = None) -> None:
         """Listen at exactly these (ip, port), on UDP and TCP. The first one that works becomes `address`.
 
+        With `bound_port`, new sockets bind that port instead, and the caller leads the queries to it.
         Raises OSError, after all were tried, if one cannot be used.
         """
         for unwanted in self._endpoints.keys() - addresses:
@@ -124,7 +127,8 @@ class NameService(NameRegistry):
         errors = {}
         for address in addresses:
             try:
-                self._endpoints[address] = self._endpoints.get(address) or await self._open_endpoint(address)
+                if address not in self._endpoints:
+                    self._endpoints[address] = await self._open_endpoint(address, bound_port)
             except OSError as error:
                 errors[address] = error
         first = next((self._endpoints[address].address for address in addresses if address not in errors), None)
@@ -133,14 +137,16 @@ class NameService(NameRegistry):
             self._choose_upstream(first[0] if first[1] == PORT else "")
         self.address, self.listen_error = first, ""
         for address, failure in errors.items():
-            self.listen_error = format_listen_error(address, failure)
+            self.listen_error = format_listen_error((address[0], bound_port or address[1]), failure)
             raise failure
 
     def listens_at(self, address: tuple[str, int]) -> bool:
         return address in self._endpoints
 
-    async def _open_endpoint(self, address: tuple[str, int]) -> Listener:
-        return await open_listener(address, self.zone.try_fast_path, self._handle_message, self.clients, self.counts)
+    async def _open_endpoint(self, address: tuple[str, int], bound_port: int | None) -> Listener:
+        bound = address[0], bound_port or address[1]
+        listener = await open_listener(bound, self.zone.try_fast_path, self._handle_message, self.clients, self.counts)
+        return listener._replace(address=address) if bound_port else listener
 
     async def serve_isolated(self, udp: socket.socket, tcp: socket.socket, client: IPv4Address) -> Callable[[], None]:
         """Serve one container on sockets in its namespace, without forwarding. Returns the call that closes them."""
@@ -168,6 +174,12 @@ class NameService(NameRegistry):
         """Use these upstream servers from now on."""
         self._forwarder.set_servers(servers)
 
+    def prefer_upstream(self, servers: Sequence[UpstreamServer]) -> None:
+        """Ask these servers before those of resolv.conf. The settings' own upstream servers replace both."""
+        previous, self._preferred = self._preferred, servers
+        if servers != previous and self._resolv_conf is not None:
+            self.set_upstream([*servers, *self._resolv_conf.servers])
+
     def _choose_upstream(self, own_host: str) -> None:
         if self._settings.upstream:
             self.set_upstream(parse_servers(self._settings.upstream))
@@ -177,7 +189,7 @@ class NameService(NameRegistry):
 
     def _reload_resolv_conf(self) -> None:
         if self._resolv_conf is not None and self._resolv_conf.reload_if_changed(self._loop.time()):
-            self.set_upstream(self._resolv_conf.servers)
+            self.set_upstream([*self._preferred, *self._resolv_conf.servers])
 
     # --- queries ---
 

@@ -12,6 +12,7 @@ import logging
 import os
 import select
 import socket
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
@@ -35,7 +36,7 @@ _MAX_FILE_BYTES = 64 << 10
 
 @dataclass(slots=True, eq=False, repr=False)
 class _QuerySocket:
-    """A UDP socket, the pool of idle sockets of its address family, and its query's ID (None while it has no query)."""
+    """A UDP socket, the pool to which it returns when idle, and its query's ID (None while it has no query)."""
 
     sock: socket.socket
     pool: list["_QuerySocket"]
@@ -54,7 +55,8 @@ class UpstreamSockets:
         self._epoll: select.epoll | None = None
         self._by_descriptor: dict[int, _QuerySocket] = {}
         self._by_id: dict[int, _QuerySocket] = {}
-        self._pools: dict[int, list[_QuerySocket]] = {socket.AF_INET: [], socket.AF_INET6: []}
+        # The idle sockets, by address family and source address.
+        self._pools = defaultdict[tuple[int, str], list[_QuerySocket]](list)
         self._outbox: list[tuple[UpstreamServer, int, bytes]] = []
         # The sockets that were released while responses are handled; None at other times.
         self._released: list[_QuerySocket] | None = None
@@ -75,8 +77,8 @@ class UpstreamSockets:
                 entry = self._by_id.get(query_id)
                 if entry is None:
                     family, address = _resolve_scope(server) if "%" in server.host else _resolve_cached(server)
-                    pool = self._pools[family]
-                    entry = self._by_id[query_id] = pool.pop() if pool else self._open_socket(family)
+                    pool = self._pools[family, server.source]
+                    entry = self._by_id[query_id] = pool.pop() if pool else self._open_socket(family, server.source)
                     entry.query_id = query_id
                     entry.sock.connect(address)
                 entry.sock.send(message)
@@ -110,19 +112,22 @@ class UpstreamSockets:
             task.cancel()
         for entry in list(self._by_descriptor.values()):
             self._close_socket(entry)
-        self._outbox, self._by_id, self._pools = [], {}, {family: [] for family in self._pools}
+        self._outbox, self._by_id = [], {}
+        self._pools.clear()
         if self._epoll is not None:
             self._loop.remove_reader(self._epoll.fileno())
             self._epoll.close()
             self._epoll = None
 
-    def _open_socket(self, family: int) -> _QuerySocket:
+    def _open_socket(self, family: int, source: str) -> _QuerySocket:
         if self._epoll is None:
             self._epoll = select.epoll()
             self._loop.add_reader(self._epoll.fileno(), self._read_responses, self._epoll)
         sock = socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+        if source:
+            sock.bind((source, 0))
         self._epoll.register(sock, select.EPOLLIN)
-        entry = self._by_descriptor[sock.fileno()] = _QuerySocket(sock, self._pools[family])
+        entry = self._by_descriptor[sock.fileno()] = _QuerySocket(sock, self._pools[family, source])
         return entry
 
     def _close_socket(self, entry: _QuerySocket) -> None:
@@ -167,6 +172,8 @@ class UpstreamSockets:
         sock = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         connected = asyncio.Event()
         try:
+            if server.source:
+                sock.bind((server.source, 0))
             sock.connect_ex(address)
             self._loop.add_writer(sock.fileno(), connected.set)
             try:

@@ -26,6 +26,7 @@ _META_NFPROTO, _META_L4PROTO, _META_PKTTYPE, _META_SECPATH = 15, 16, 19, 25
 _META_IIFKIND, _META_OIFKIND = 26, 27
 _RT_XFRM = 4
 _SOCKET_CGROUP, _CGROUP_ID_BYTES, _ROOT_CGROUP_ID = 3, 8, 1
+_SOCKET_TRANSPARENT = 0
 _NAT_SOURCE, _NAT_DESTINATION = 0, 1
 _NFPROTO = {4: 2, 6: 10}
 _ICMPV6 = 58
@@ -60,6 +61,7 @@ _TCP_FLAGS_WORD = 12
 _UDP_HEADER_BYTES = 8
 _UPDATE_TRANSPORT_CHECKSUM = 1
 _INTERNET_CHECKSUM = 1
+_TCP_CHECKSUM, _UDP_CHECKSUM = 16, 6
 _ICMP_PROTOCOL = {4: 1, 6: _ICMPV6}
 _ICMP_HEADER_BYTES, _ICMP_CHECKSUM, _IPV4_CHECKSUM = 8, 2, 10
 _MAC_SOURCE, _ETHERTYPE = (6, 6), (12, 2)
@@ -197,6 +199,12 @@ def out_interface_and_destination_in(name: str, *, negate: bool = False) -> Expr
 def has_socket() -> Expression:
     """Packets that a process of this namespace has sent. A tunnel's packet keeps the socket of the inner one."""
     return _load_meta(_META_SKUID) + _compare_register(_pack_native(_NO_UID), negate=True)
+
+
+def finds_bound_socket() -> Expression:
+    """Arriving packets for which this host has a socket."""
+    load = _encode_expression("socket", be32(1, _SOCKET_TRANSPARENT), be32(2, _REGISTER))
+    return load + _compare_register(b"\0")
 
 
 def socket_of_other_user(uid: int) -> Expression:
@@ -431,6 +439,11 @@ def port(number: int, *, negate: bool = False) -> Expression:
     return _load_payload(_TRANSPORT_HEADER, 2, 2) + _compare_register(number.to_bytes(2, "big"), negate)
 
 
+def from_port(number: int) -> Expression:
+    """Packets from this port, if their protocol has ports."""
+    return _load_payload(_TRANSPORT_HEADER, 0, 2) + _compare_register(number.to_bytes(2, "big"))
+
+
 def port_range(first: int, last: int) -> Expression:
     """Packets to a port from `first` to `last`. The rule must already have matched a protocol with ports."""
     comparisons = (
@@ -601,6 +614,23 @@ def set_dscp(version: int, dscp: int) -> Expression:
     checksum = (be32(6, _INTERNET_CHECKSUM), be32(7, _IPV4_CHECKSUM)) if version == 4 else ()
     location = (be32(2, _NETWORK_HEADER), be32(3, 0), be32(4, 2))
     return load + _encode_expression("payload", be32(5, _REGISTER), *location, *checksum)
+
+
+def set_source_port(transport: TransportProtocol, number: int) -> Expression:
+    """Rewrite the source port without conntrack, in a packet that has a checksum."""
+    return _set_port(transport, 0, number)
+
+
+def set_destination_port(transport: TransportProtocol, number: int) -> Expression:
+    """Rewrite the destination port of an arriving packet without conntrack."""
+    return set_udp_port(number) if transport is TransportProtocol.UDP else _set_port(transport, 2, number)
+
+
+def _set_port(transport: TransportProtocol, offset: int, number: int) -> Expression:
+    field = (be32(5, _REGISTER), be32(2, _TRANSPORT_HEADER), be32(3, offset), be32(4, 2))
+    checksum = be32(7, _TCP_CHECKSUM if transport is TransportProtocol.TCP else _UDP_CHECKSUM)
+    store = _encode_expression("payload", *field, be32(6, _INTERNET_CHECKSUM), checksum)
+    return _load_value(number.to_bytes(2, "big")) + store
 
 
 def set_prefix(field: AddressField, network: IPv4Network | IPv6Network) -> Expression:

@@ -190,7 +190,7 @@ class Exposure(Component):
 
         A change of Docker's address is applied at once, since the engine then starts its containers. So is one of
         iptables-nft, since an appended rule has no effect until ours have moved behind it, and one of our own table if
-        that keeps other machines out of the mesh.
+        that keeps other machines out of the mesh, or leads queries to a host's DNS server.
         """
         tables: list[Session] = []
         poll = Poll(forward_chain.is_legacy_in_use, lambda: self._host.read_rule_versions() != self._checked_rules)
@@ -202,7 +202,7 @@ class Exposure(Component):
             # A kernel without nftables is reported when the rules are written.
             with contextlib.suppress(OSError):
                 tables.append(stack.enter_context(watch_tables(forward_chain.TABLE)))
-                if self._rules.plan.route_from is not None:
+                if self._rules.plan.route_from is not None or not self._rules.plan.is_node:
                     tables.append(stack.enter_context(watch_tables(TABLE)))
             if self.docker_bridge or self._rules.plan.route_from is not None:
                 stack.enter_context(self._host.observe(lambda events: reconciler.wake(), is_ipv4_address_change))
@@ -314,6 +314,11 @@ class Exposure(Component):
         """Replace the DNS server's address; None removes it."""
         action = "remove the DNS address" if address is None else "set the DNS address"
         await self._apply_change(action, lambda: self._set_records(self.records._replace(dns=address)))
+
+    async def set_dns_servers(self, addresses: tuple[str, ...]) -> None:
+        """Lead the queries for port 53 of these addresses to the DNS server's own port."""
+        if addresses != self._rules.plan.dns_servers:
+            await self._apply_change("redirect DNS queries", lambda: self._rules.update_plan(dns_servers=addresses))
 
     async def set_local_networks(self, networks: Sequence[IPv4Network]) -> None:
         """Set this host's ranges of the ring, for `--no-masq-local`."""

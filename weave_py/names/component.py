@@ -4,6 +4,8 @@ Unless an address is configured, it listens on Docker's bridge, or else on ours.
 ring only once a ring exists, because a lone router must not create one before the operator wants it.
 Where Docker's bridge is expected, it is leased only once a client asks for it: the router starts before the engine,
 and would take the `--ip` of a container that is not running yet.
+
+At these addresses, the server leaves port 53 free for others; see `weave_py.bridge.firewall.dns_port`.
 """
 
 import asyncio
@@ -16,12 +18,15 @@ from collections.abc import Iterable
 from functools import partial
 from ipaddress import IPv4Address, IPv4Interface, ip_address
 
+from dns.resolv_conf import UpstreamServer
 from dns.service import NameService
 from linux.errors import HostError
+from linux.sockets import list_ip_listeners
 from mesh.base.names import PeerName, format_peer_name
 from mesh.router import Router
 from weave_py.addresses.component import IpamComponent
 from weave_py.bridge.exposure import Exposure
+from weave_py.bridge.firewall.dns_port import DNS_PORT, EXEMPT_SOURCE, SERVER_PORT
 from weave_py.bridge.host_model import HostModel
 from weave_py.bridge.ports.discovery import EXPOSED
 from weave_py.config.settings import Settings
@@ -30,6 +35,7 @@ from weave_py.ipam.inet6 import extract_ipv4
 from weave_py.log import create_prefixed_logger
 from weave_py.names import routes as names
 from weave_py.names.clients import list_mesh_hosts, scan_client_networks
+from weave_py.names.firewalld import FirewalldRules
 from weave_py.names.host_names import renumber_host_names
 from weave_py.names.networks import ContainerNetworks
 from weave_py.names.report import list_dns_families
@@ -40,7 +46,6 @@ from weave_py.runtime.reconciler import Reconciler
 from weave_py.runtime.timing import TIMING
 from weave_py.store.store import Store, StoreError
 
-_DNS_PORT = 53
 _VERSIONS_KEY = "dns families"
 
 
@@ -76,10 +81,12 @@ class DnsComponent(Component):
         self._bridge_listener: Reconciler | None = None
         self._listening: list[tuple[str, int]] = []
         self._sockets_lock = asyncio.Lock()
+        self._shares_port = True
+        self._firewalld = FirewalldRules(log)
         bridge, universe = exposure.bridge, None if ipam is None else ipam.service.universe
         dns_log = create_prefixed_logger(log, f"[nameserver {format_peer_name(router.ourself)}]")
         # On another port the clients are resolvers, such as CoreDNS, which share their responses with others.
-        networks = ContainerNetworks(bridge, host, dns_log) if address is None or address[1] == _DNS_PORT else None
+        networks = ContainerNetworks(bridge, host, dns_log) if address is None or address[1] == DNS_PORT else None
         self.service = NameService(
             router.ourself,
             settings.names,
@@ -103,7 +110,7 @@ class DnsComponent(Component):
 
     async def start(self) -> None:
         if self._fixed_address is None and self._ipam is None and not self._exposure.docker_address:
-            self._fixed_address = "0.0.0.0", _DNS_PORT
+            self._fixed_address = "0.0.0.0", DNS_PORT
         try:
             if self._fixed_address is not None and ":" in self._fixed_address[0]:
                 # It may be one of the bridge's, which are missing after a reboot until they are derived again.
@@ -116,8 +123,13 @@ class DnsComponent(Component):
 
     def list_tasks(self) -> Tasks:
         tasks = dict(self._watchers)
+        if self._fixed_address is None:
+            tasks["dns-firewalld"] = self._firewalld.run
         if self._fixed_address is None and self._exposure.docker_bridge:
-            docker = Reconciler("dns-docker-bridge", self._update_sockets, self._log, retry=TIMING.dns_retry)
+            step = self._follow_docker_bridge
+            docker = Reconciler(
+                "dns-docker-bridge", step, self._log, interval=TIMING.rules_check, retry=TIMING.dns_retry
+            )
             self._exposure.on_docker_changed = docker.wake
             tasks["dns-docker-bridge"] = docker.run
         if self._fixed_address is None and self._ipam is not None:
@@ -226,9 +238,7 @@ class DnsComponent(Component):
             current = min(families.interfaces(address), key=lambda interface: interface.version)
             self._record_version(current.version)
             interfaces = filter(None, dict.fromkeys((current, address, families.derive_ipv6(address))))
-            self._bridge_addresses = [
-                (str(cidr.ip), _DNS_PORT) for cidr in interfaces if cidr.version in self._versions
-            ]
+            self._bridge_addresses = [(str(cidr.ip), DNS_PORT) for cidr in interfaces if cidr.version in self._versions]
         await self._update_sockets()
 
     def _record_version(self, version: int) -> None:
@@ -254,14 +264,35 @@ class DnsComponent(Component):
         # The leases have ended with the ring.
         self._vacated.clear()
 
+    async def _follow_docker_bridge(self) -> None:
+        """Listen on Docker's bridge. If another server has bound that very address, forward other domains to it."""
+        await self._update_sockets()
+        docker = self._exposure.docker_address
+        is_shared = docker and self._shares_port and ip_address(docker) in list_ip_listeners("udp", DNS_PORT).values()
+        self.service.prefer_upstream([UpstreamServer(docker, source=EXEMPT_SOURCE)] if is_shared else [])
+
+    async def _redirect_queries(self, hosts: tuple[str, ...]) -> int | None:
+        """Return the port to which rules lead the queries; None if the kernel refuses them. Raises ExposeError."""
+        self._firewalld.set_addresses(hosts)
+        try:
+            if self._shares_port:
+                await self._exposure.set_dns_servers(hosts)
+        except ExposeError as error:
+            if self._listening:
+                raise
+            self._shares_port = False
+            self._log.warning("DNS binds port %d itself: %s", DNS_PORT, error)
+        return SERVER_PORT if self._shares_port else None
+
     async def _update_sockets(self) -> None:
         """Listen on the current addresses. Docker's comes first, since all containers reach it. Raises HostError."""
         async with self._sockets_lock:
             docker = self._exposure.docker_address
-            candidates = [(docker, _DNS_PORT) if docker else None, *self._bridge_addresses]
+            candidates = [(docker, DNS_PORT) if docker else None, *self._bridge_addresses]
             addresses = [self._fixed_address] if self._fixed_address else list(filter(None, candidates))
+            port = None if self._fixed_address else await self._redirect_queries(tuple(ip for ip, _ in addresses))
             try:
-                await self.service.listen(*addresses)
+                await self.service.listen(*addresses, bound_port=port)
             except OSError as error:
                 raise HostError(self.service.listen_error) from error
             for address in addresses:

@@ -20,7 +20,7 @@ from itertools import product
 
 from linux.nft import expressions as nf
 from linux.nft.ruleset import ChainType, Hook
-from weave_py.bridge.firewall import dns_rules, nat_rules, router_cgroup, socket_rules, tunnel_guard
+from weave_py.bridge.firewall import dns_port, dns_rules, nat_rules, router_cgroup, socket_rules, tunnel_guard
 from weave_py.bridge.firewall.forward_chain import AcceptRule
 from weave_py.bridge.firewall.plan import FirewallPlan, PlannedRule
 
@@ -32,6 +32,8 @@ FROM_BRIDGES = "from_bridges"
 INTO_MESH = "into_mesh"
 # The regular chain for packets with a pod's source that arrive on another interface than the bridge.
 OFF_BRIDGE = "off_bridge"
+# The regular chain for packets that this host routes from Docker's further bridges into the overlay.
+FROM_DOCKER = "from_docker"
 FROM_CLUSTERS, FROM_SOCKETS = "from_clusters", "from_sockets"
 _RAW_PRIORITY, _MANGLE_PRIORITY = -300, -150
 HOOKS = {
@@ -46,10 +48,13 @@ HOOKS = {
     NAT: (Hook.POSTROUTING, 100, ChainType.NAT),
     # Before other programs' rules that set a priority.
     FROM_SOCKETS: (Hook.POSTROUTING, _RAW_PRIORITY, ChainType.FILTER),
+    **dns_port.HOOKS,
 }
 MESH_PORTS = "mesh_ports"
 DROP_COUNTER, ROUTING_COUNTER = "to_mesh_ports", "not_routed"
 _LOOPBACK = "127.0.0.1"
+# The bridges of user-defined networks, and `docker_gwbridge`, which has the default route of the mesh's containers.
+_DOCKER_BRIDGE_PREFIXES = ("br-", "docker_gw")
 # MAC addresses and masks: those that IEEE 802.1D reserves, and all group addresses.
 _BRIDGE_GROUPS, _GROUPS = ("0180c2000000", "fffffffffff0"), ("010000000000", "010000000000")
 
@@ -59,7 +64,9 @@ def build_chains(plan: FirewallPlan) -> dict[str, tuple[PlannedRule, ...]]:
     return {
         FROM_BRIDGES: tuple(_filter_bridges(plan)),
         **socket_rules.build_regular_chains(plan, cgroups),
+        **dns_port.build_chains(plan),
         INTO_MESH: tuple(_filter_routed(plan)),
+        FROM_DOCKER: tuple(_filter_docker_networks(plan)),
         OFF_BRIDGE: tuple(_filter_pod_sources(plan)),
         PREROUTING: tuple(_build_prerouting(plan)),
         OUTPUT: tuple(_build_output(plan, knows_cgroup=bool(cgroups))),
@@ -143,6 +150,7 @@ def _build_output(plan: FirewallPlan, *, knows_cgroup: bool) -> Iterator[Planned
 
     The same holds between exposed subnets without NAT, whose containers would stay connected after `weave hide`.
     """
+    yield from dns_port.select_responses(plan)
     yield from _build_notrack(plan, nf.out_interface(plan.bridge, negate=True))
     yield from socket_rules.refuse_container_sources(plan)
     yield from _set_tunnel_dscp(plan)
@@ -253,6 +261,7 @@ def _build_forward(plan: FirewallPlan) -> Iterator[PlannedRule]:
         yield PlannedRule(f"from bridges {packets}", (match, nf.jump(FROM_BRIDGES)))
     yield from _refuse_on_link_clients(plan, nf.ct_state(nf.ConntrackState.NEW) + nf.ct_has_dnat())
     yield from _isolate_docker_bridge(plan)
+    yield from _select_docker_networks(plan)
     if plan.restricts_routing:
         routed = (nf.in_interface(plan.bridge, negate=True), nf.out_interface(plan.bridge))
         yield PlannedRule("routed into the overlay", (*routed, nf.jump(INTO_MESH)))
@@ -271,6 +280,31 @@ def _isolate_docker_bridge(plan: FirewallPlan) -> Iterator[PlannedRule]:
             f"published ports, {name} to {net}", (crosses, nf.ip_destination(net), published, nf.accept())
         )
     yield PlannedRule(f"{name} to the overlay", (crosses, nf.drop()))
+
+
+def _has_docker_networks(plan: FirewallPlan) -> bool:
+    """Whether the containers on Docker's further bridges have a route into the overlay."""
+    return plan.docker is not None and not plan.is_node and bool(plan.list_routed())
+
+
+def _select_docker_networks(plan: FirewallPlan) -> Iterator[PlannedRule]:
+    if _has_docker_networks(plan):
+        routed = (nf.in_interface(plan.bridge, negate=True), nf.out_interface(plan.bridge))
+        yield PlannedRule("from Docker's networks", (*routed, nf.in_interface_kind("bridge"), nf.jump(FROM_DOCKER)))
+
+
+def _filter_docker_networks(plan: FirewallPlan) -> Iterator[PlannedRule]:
+    """Keep the containers of other Docker networks out of the exposed ones, unless `route_from` names them."""
+    if not _has_docker_networks(plan):
+        return
+    yield PlannedRule("replies", (nf.ct_is_reply(), nf.return_to_caller()))
+    yield PlannedRule("published ports", (nf.ct_has_dnat(), nf.return_to_caller()))
+    for net in map(str, plan.route_from or ()):
+        yield PlannedRule(f"from {net}", (nf.ip_source(net), nf.return_to_caller()))
+    for bridge in plan.underlay.bridges:
+        yield PlannedRule(f"from machines on {bridge.name!a}", (nf.in_interface(bridge.name), nf.return_to_caller()))
+    for prefix, net in product(_DOCKER_BRIDGE_PREFIXES, plan.list_routed()):
+        yield PlannedRule(f"{prefix}* to {net}", (nf.in_interface_prefix(prefix), nf.ip_destination(net), nf.drop()))
 
 
 def _filter_routed(plan: FirewallPlan) -> Iterator[PlannedRule]:

@@ -61,6 +61,8 @@ class FirewallPlan(NamedTuple):
     # Another program's address on the bridge gives this host a route into the overlay too.
     has_foreign_address: bool = False
     router_uid: int = 0
+    # The addresses at which the DNS server answers on port 53 without binding it.
+    dns_servers: tuple[str, ...] = ()
     # The subnets that are routed but not exposed; `isolated_subnets` has their filter.
     isolated: frozenset[IPv4Network | IPv6Network] = frozenset()
 

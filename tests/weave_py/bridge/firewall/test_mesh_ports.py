@@ -5,7 +5,7 @@ import socket
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from ipaddress import IPv4Interface, IPv6Interface
+from ipaddress import IPv4Interface, IPv4Network, IPv6Interface
 
 import pytest
 
@@ -282,9 +282,18 @@ def test_rules_of_an_earlier_release_are_replaced_and_all_are_removed() -> None:
         assert "weave" not in run("ip", "netns", "exec", upgraded, "nft", "list", "ruleset")
 
 
-def test_only_published_ports_connect_dockers_bridge_and_the_overlay(site: Site) -> None:
+def test_route_from_admits_a_network_of_docker(site: Site) -> None:
+    with bridged(site, "br-04a0d5769ff9") as docker, contextlib.ExitStack() as undo:
+        undo.callback(within, site.host, lambda: site.rules.update_plan(docker=None, route_from=None))
+        changes = {"docker": DockerBridge("docker0", "172.17.0.1"), "route_from": (IPv4Network("172.30.1.0/24"),)}
+        within(site.host, lambda: site.rules.update_plan(**changes))
+        assert find_reachable_ports(docker, site.container, "10.32.0.9", socket.SOCK_STREAM, (81,)) == {81}
+
+
+@pytest.mark.parametrize("bridge", ["docker0", "docker_gwbridge", "br-04a0d5769ff9"])
+def test_only_published_ports_connect_dockers_bridges_and_the_overlay(site: Site, bridge: str) -> None:
     nft, stream = ("ip", "netns", "exec", site.host, "nft"), socket.SOCK_STREAM
-    with bridged(site, "docker0") as docker, contextlib.ExitStack() as undo:
+    with bridged(site, bridge) as docker, contextlib.ExitStack() as undo:
         undo.callback(within, site.host, lambda: site.rules.update_plan(docker=None))
         within(site.host, lambda: site.rules.update_plan(docker=DockerBridge("docker0", "172.30.1.1")))
         run(*nft, "add table ip ports; add chain ip ports pre { type nat hook prerouting priority dstnat ; }")
