@@ -105,7 +105,7 @@ class EndpointAllocator:
         self._allocating.add(ident)
         try:
             cidr = await self._ipam.allocate(
-                ident, subnet, is_container=True, avoid=self.static.list_ranges(), timeout=TIMING.ipam_timeout
+                ident, subnet, is_container=True, avoid=self.static.list_ranges(subnet), timeout=TIMING.ipam_timeout
             )
         finally:
             self._allocating.remove(ident)

@@ -91,7 +91,7 @@ class Attacher:
         connect: Callable[..., Attachment] = attach,
         read_addresses: Callable[[str], Sequence[str]] = list_addresses,
         families: Callable[[], Families] = Families,
-        list_avoided: Callable[[], tuple[Range, ...]] = tuple,
+        list_avoided: Callable[[Subnet], tuple[Range, ...]] = lambda subnet: (),
     ) -> None:
         self._addresses = addresses
         self._served = _ServedRequests(store, log)
@@ -225,7 +225,7 @@ class Attacher:
         """Allocate any address of a subnet, or claim a given one. Raises IpamError."""
         if isinstance(request, Subnet):
             return await self._addresses.allocate(
-                ident, request, is_container=True, avoid=self._list_avoided(), timeout=_ATTACH_TIMEOUT_S
+                ident, request, is_container=True, avoid=self._list_avoided(request), timeout=_ATTACH_TIMEOUT_S
             )
         await self._addresses.claim(ident, request, is_container=True, timeout=_ATTACH_TIMEOUT_S)
         return request

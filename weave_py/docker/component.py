@@ -178,6 +178,7 @@ class DockerPlugin(Component):
                 prefix_pending=family_config.automatic,
                 confirm_holders=ipam.confirm_holders,
                 ipalloc_range=str(ipam.universe),
+                static=self._plugin.ipam.allocator.static,
             )
             if config.attach != "none":
                 attach_all, static = config.attach == "all", self._plugin.ipam.allocator.static

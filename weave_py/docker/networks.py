@@ -9,8 +9,10 @@ import contextlib
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_interface, ip_network
+from itertools import permutations
 from typing import TYPE_CHECKING, Any
 
+from mesh.base.notices import Notices
 from weave_py.docker.engine import Engine, EngineError, ObjectNotFoundError
 from weave_py.docker.errors import PluginError
 from weave_py.docker.interfaces import EngineState, NetworkStore
@@ -18,6 +20,7 @@ from weave_py.docker.options import MULTICAST, NetworkOptions, escape_text, pars
 from weave_py.docker.plugin import DRIVERS, MESH_DRIVER
 from weave_py.docker.problems import DOCKER_NETWORK_REFUSED
 from weave_py.docker.reservations import AUXILIARY, GATEWAY, Reservation, Reservations
+from weave_py.docker.static_addresses import StaticAddresses
 from weave_py.docker.timing import TIMING
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import Address, IpamError
@@ -29,6 +32,10 @@ if TYPE_CHECKING:
     from weave_py.docker.report_types import DockerNetworksReport
 
 NETWORK = "weave"
+_OVERLAP = (
+    "Docker's subnet {} lies within {}, so no container can join both networks: "
+    "choose subnets that do not overlap, and set that of the network weave with --ipalloc-default-subnet"
+)
 
 _Network = Mapping[str, Any]
 
@@ -37,7 +44,7 @@ class NetworkReconciler:
     """`subnet` is the default subnet. `prefix` returns the IPv6 prefix, which may appear later if `prefix_pending`.
 
     `confirm_holders` gets the mesh's addresses in networks of other drivers, which no scan of the bridge finds.
-    `ipalloc_range` is the range from which the routers allocate.
+    `ipalloc_range` is the range from which the routers allocate. `static` is told the subnets that lie within others.
     """
 
     _engine: Engine
@@ -53,7 +60,10 @@ class NetworkReconciler:
         prefix_pending: bool = False,
         confirm_holders: Callable[[Mapping[str, Sequence[Address]]], None] = lambda holders: None,
         ipalloc_range: str = "0.0.0.0/0",
+        static: StaticAddresses | None = None,
     ) -> None:
+        self._static = static
+        self._overlaps = Notices(log, logging.WARNING)
         self._range = IPv4Network(ipalloc_range)
         self._subnet = subnet
         self._reservations = reservations
@@ -73,7 +83,7 @@ class NetworkReconciler:
         self._reconciler = Reconciler(
             "docker-networks", self._reconcile, log, interval=self._choose_interval, poll=poll
         )
-        self._has_converged = False
+        self._has_converged = self._has_checked_range = False
         self._networks: Sequence[_Network] = ()
         self._inspected: set[str] = set()
         # Whether this process created the network before the IPv6 prefix was known.
@@ -87,12 +97,11 @@ class NetworkReconciler:
     def report(self) -> "DockerNetworksReport":
         """Report for `weave doctor`: why the network is missing or unusable, and misconfigured networks."""
         default = self._find_default()
-        subnets = [] if default is None else list(_list_ipv4_subnets(default))
         lacks_ipv6 = default is not None and default.get("Driver") in DRIVERS and not default.get("EnableIPv6")
         return {
             "NetworkRefusal": self._refusal.error,
             "NetworkLacksIPv6": lacks_ipv6 and self._prefix() is not None,
-            "NetworkOutsideRange": bool(subnets) and not any(map(self._range.overlaps, subnets)),
+            "NetworkOutsideRange": default is not None and self._is_outside_range(default),
             "NetworksOfOtherDrivers": [escape_text(str(network.get("Name"))) for network in self._list_foreign()],
         }
 
@@ -110,6 +119,7 @@ class NetworkReconciler:
             self._reconciler.wake()
             return
         await self._ensure_default(engine)
+        await self._record_inner_subnets()
         await self._log_ignored_options()
         self._has_converged = await self._reserve_addresses() and not self._refusal.is_set
         await self._read_foreign_endpoints(engine)
@@ -148,13 +158,27 @@ class NetworkReconciler:
     def _find_default(self) -> _Network | None:
         return next((network for network in self._networks if network.get("Name") == NETWORK), None)
 
+    def _is_outside_range(self, network: _Network) -> bool:
+        subnets = list(_list_ipv4_subnets(network))
+        return bool(subnets) and not any(map(self._range.overlaps, subnets))
+
+    async def _record_inner_subnets(self) -> None:
+        subnets = {IPv4Network(self._subnet), *(net for each in self._networks for net in _list_ipv4_subnets(each))}
+        nested = {net: outer for net, outer in permutations(subnets, 2) if outer.prefixlen and net.subnet_of(outer)}
+        self._overlaps.replace(*(_OVERLAP.format(*pair) for pair in sorted(nested.items())))
+        if self._static is not None:
+            await self._static.set_subnets(nested)
+
     async def _ensure_default(self, engine: Engine) -> None:
-        """Create the network, or replace a provisional one that no container uses yet."""
+        """Create the network. Replace an unused one that is provisional, or has the subnet of a former range."""
         default, prefix = self._find_default(), self._prefix()
+        # The range changes only at a start. A network that appears later is the operator's choice.
+        is_first_pass, self._has_checked_range = not self._has_checked_range, True
         with self._refusal.catch_errors(EngineError):
-            if default is not None and self._provisional and prefix is not None:
+            is_outdated = is_first_pass and default is not None and self._is_outside_range(default)
+            if default is not None and (is_outdated or (self._provisional and prefix is not None)):
                 self._provisional = False
-                # The removal fails if a container has just joined; `weave doctor` then reports the missing IPv6.
+                # The removal fails if a container has just joined; `weave doctor` then reports the network.
                 with contextlib.suppress(EngineError):
                     if not await engine.list_network_containers(NETWORK):
                         await engine.remove_network(str(default.get("Id")))

@@ -18,6 +18,8 @@ from weave_py.docker import problems as doctor
 from weave_py.docker.component import DockerPlugin, Listeners, StoredNetworks
 from weave_py.docker.networks import NetworkReconciler
 from weave_py.docker.options import MTU, MULTICAST, NetworkOptions
+from weave_py.docker.pools import make_pool
+from weave_py.docker.static_addresses import StaticAddresses
 from weave_py.docker.watcher import ContainerWatcher
 from weave_py.http.listeners import open_unix_listener
 from weave_py.http.request_policy import RequestPolicy
@@ -105,11 +107,30 @@ async def test_used_network_without_ipv6_stays_and_is_a_finding(engine):
 
 
 @pytest.mark.parametrize(("ipalloc_range", "is_finding"), [("10.32.0.0/12", False), ("10.64.0.0/12", True)])
-async def test_network_of_a_previous_range_is_a_finding(engine, ipalloc_range, is_finding):
+async def test_used_network_of_a_previous_range_is_a_finding(engine, ipalloc_range, is_finding):
+    engine.start(1, "10.40.0.2")
     engine.networks.append(network("weave", Gateway="10.40.0.1"))
     async with keeping(engine, ipalloc_range=ipalloc_range) as (keeper, ipam):
         await until(ipam.owned)
         assert ("outside --ipalloc-range" in findings(keeper)) == is_finding
+
+
+async def test_unused_network_of_a_previous_range_is_created_again(engine):
+    engine.networks.append(network("weave", Subnet="10.64.0.0/12"))
+    async with keeping(engine, ipalloc_range="10.32.0.0/12"):
+        await until(lambda: [each["IPAM"]["Config"] for each in engine.networks] == [[{"Subnet": "10.32.0.0/12"}]])
+
+
+async def test_outer_network_avoids_an_inner_one_also_before_the_engine_answers(engine, tmp_path, caplog):
+    engine.networks.append(network("shop", Subnet="10.32.0.0/24"))
+    with contextlib.closing(Store(str(tmp_path / "weave"))) as store:
+        async with keeping(engine, static=StaticAddresses(store, LOG)):
+            await until(lambda: store.flag("docker subnets"))
+        async with plugin(store=store) as (restarted, _):
+            pools = (make_pool(subnet, "", "") for subnet in ("10.32.0.0/12", "10.32.0.0/24"))
+            addresses = [str(await restarted.ipam.allocator.allocate(pool, "")) for pool in pools]
+    assert addresses == ["10.32.1.0", "10.32.0.1"]
+    assert caplog.text.count("10.32.0.0/24 lies within 10.32.0.0/12") == 1
 
 
 async def test_reservations_follow_networks_of_which_the_plugin_saw_no_call(engine):
