@@ -48,10 +48,11 @@ class RouteOverlap(NamedTuple):
         return " && ".join(dict.fromkeys(map(_format_removal, self.routes)))
 
 
-def find_route_overlap(cidr: IPv4Interface, bridge: str) -> RouteOverlap | None:
+def find_route_overlap(cidr: IPv4Interface, bridge: str, *, ignore_wider: bool = False) -> RouteOverlap | None:
     """Find the routes that collide with a network or, if `cidr` has host bits, with an address.
 
-    The default route is ignored, and so are routes through the bridge, which are the overlay's own.
+    The default route is ignored, and so are routes through the bridge, which are the overlay's own. With
+    `ignore_wider`, so are routes to larger networks, unless this host's address on their interface is in `cidr`.
     """
     with Rtnetlink() as host:
         link, entries = host.get_link(bridge), host.list_routes()
@@ -63,6 +64,8 @@ def find_route_overlap(cidr: IPv4Interface, bridge: str) -> RouteOverlap | None:
             and (link is None or entry.index != link.index)
         ]
         colliding = [(network, entry) for network, entry in routes if _collides_with(cidr, network)]
+        if ignore_wider:
+            colliding = [(net, entry) for net, entry in colliding if not _is_overridden(host, entry, cidr.network)]
         if not colliding:
             return None
         uplinks = {entry.index or entry.first_hop_index for entry in entries if not entry.route.destination.prefixlen}
@@ -70,6 +73,12 @@ def find_route_overlap(cidr: IPv4Interface, bridge: str) -> RouteOverlap | None:
     free = (candidate for candidate in _SUGGESTIONS if not any(_collides_with(candidate, used) for used, _ in routes))
     texts = tuple(_format_route(entry) for _, entry in colliding)
     return RouteOverlap(cidr, colliding[0][0], texts, str(next(free, "")), is_underlay)
+
+
+def _is_overridden(host: Rtnetlink, entry: RouteEntry, network: IPv4Network) -> bool:
+    own = () if entry.index is None else host.list_addresses(entry.index)
+    is_wider = entry.route.destination.prefixlen < network.prefixlen
+    return is_wider and not any(ip_interface(cidr).ip in network for cidr in own)
 
 
 def _is_underlay_route(host: Rtnetlink, entry: RouteEntry, uplinks: Container[int | None]) -> bool:

@@ -125,6 +125,13 @@ def test_remedy_never_removes_the_route_to_the_underlay(host: str, report: objec
     assert ("ip route del" in finding.remedy, "host's own address" in finding.remedy) == (removed, not removed)
 
 
+@pytest.mark.parametrize(("address", "count"), [("10.1.2.3/8", 0), ("10.33.2.3/8", 1)])
+def test_wider_route_is_reported_only_if_the_hosts_address_is_in_the_range(host: str, address: str, count: int) -> None:
+    run("ip", "-n", host, "addr", "add", address, "dev", "eth0")
+    running = CheckedHost({"IPAM": {"Range": "10.32.0.0/12"}})
+    assert len(within(host, lambda: [*leftovers.find_overlapping_routes(running)])) == count
+
+
 def test_foreign_route_in_the_range_is_reported(host: str) -> None:
     run("ip", "-n", host, "route", "add", "10.40.0.0/16", "dev", "eth0")
     report = {"IPAM": {"Range": "10.40.0.0/13"}}

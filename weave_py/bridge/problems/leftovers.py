@@ -139,7 +139,7 @@ def _is_running(program: str) -> bool:
 def find_overlapping_routes(host: CheckedHost) -> Iterator[Finding]:
     """Routes of other programs within our address range."""
     mesh_range = host.sections.get("IPAM", {}).get("Range") or _DEFAULT_RANGE
-    conflict = find_route_overlap(IPv4Interface(mesh_range), host.bridge)
+    conflict = find_route_overlap(IPv4Interface(mesh_range), host.bridge, ignore_wider=host.report is not None)
     if conflict is None:
         return
     if host.report is None:
