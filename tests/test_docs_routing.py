@@ -102,6 +102,9 @@ def test_subnet_router_connects_mesh_and_lan(tmp_path: Path) -> None:
         await_success(shells["office1"], "weave doctor | grep 'no findings'")
         recreate_bridge(shells["laptop"], page, "ip route replace")
         await_success(shells["laptop"], "ping -c 1 -W 1 192.168.7.11")
+        # NetworkManager gives a Wi-Fi's route this metric.
+        run_ok(shells["laptop"], "ip link add wifi up type bridge && ip route add 192.168.7.0/24 dev wifi metric 600")
+        assert "dev wifi" in run_ok(shells["laptop"], "ip route get 192.168.7.11")
 
 
 def test_exit_node_carries_traffic_but_not_the_routers_own(tmp_path: Path) -> None:
@@ -114,8 +117,12 @@ def test_exit_node_carries_traffic_but_not_the_routers_own(tmp_path: Path) -> No
         # With the rules in force, a new router has to dial and punch its links.
         run_ok(laptop, "weave launch --replace")
         await_success(laptop, "weave ping office1 | grep 'link: hole-punched'")
-        recreate_bridge(laptop, page, "ip route replace|ip rule")
+        recreate_bridge(laptop, page, "ip route replace|for rule|ip rule")
         await_success(laptop, f"ping -c 1 -W 1 {INTERNET}")
+        # systemd-networkd deletes the rules of every other protocol.
+        assert run_ok(laptop, "ip -details rule | grep -c '^870.* proto kernel'").strip() == "5"
+        run_ok(laptop, re.findall(r"To stop using the exit node, run `(.*?)`", page)[0])
+        assert "dev weave" not in run_ok(laptop, f"ip route get {INTERNET}")
 
 
 def test_rules_of_the_exit_node_keep_a_link_in_the_kernel(tmp_path: Path) -> None:
@@ -127,7 +134,7 @@ def test_rules_of_the_exit_node_keep_a_link_in_the_kernel(tmp_path: Path) -> Non
             run_ip(wan.core, f"rule add from {INTERNET} to {client.public} blackhole")
             run_ok(office, "weave launch && weave expose -h office1 && sysctl -w net.ipv4.ip_forward=1")
             run_ok(laptop, f"weave launch --fwmark 0x57 {wan.hosts[0].public} && weave expose")
-            recreate_bridge(laptop, read_section("hosts/routing.md", "Exit node"), "ip route replace|ip rule")
+            recreate_bridge(laptop, read_section("hosts/routing.md", "Exit node"), "ip route replace|for rule|ip rule")
             run_ok(laptop, f"weave launch --replace --fwmark 0x57 {wan.hosts[0].public}")
             await_success(laptop, "weave status connections | grep 'established.*fastdp'")
             await_success(laptop, f"ping -c 1 -W 1 -s 1400 {INTERNET}")

@@ -5,7 +5,7 @@
 #
 # From a container on any host:
 #
-#     docker run --rm --network weave $(weave dns-args) busybox wget -qO- http://db.weave.local:8080/hostname
+#     docker run --rm --network weave --dns 172.17.0.1 busybox wget -qO- http://db.weave.local:8080/hostname
 services:
   web: &service
     image: busybox
@@ -17,7 +17,6 @@ services:
     # The router, on Docker's bridge: Docker's own resolver knows the services of one host only.
     # With "dns": ["172.17.0.1"] in /etc/docker/daemon.json, no service needs this.
     dns: 172.17.0.1
-    dns_search: weave.local
   db: *service
 
 networks:
