@@ -67,6 +67,8 @@ class Zone:
         self._scoped: dict[bytes, dict[Scope | None, _CachedResponse]] = {}
         # A client's networks by its packed address; None if they are not known yet.
         self.get_scope: Callable[[bytes], Scope | None] = lambda client: UNKNOWN_SCOPE
+        # Whether other hosts' names may still be missing. Clients would cache NXDOMAIN, so they get SERVFAIL.
+        self.is_incomplete: Callable[[], bool] = lambda: False
         self._heads: dict[tuple[int, int, int], dict[bytes, bytes]] = {}
         self._ns = b"\x02ns" + wire
         # The lower-cased names below the apex that have an address, in wire format.
@@ -159,7 +161,7 @@ class Zone:
     def _respond_nxdomain(self, datagram: bytes, question: bytes) -> bytes | None:
         """NXDOMAIN for an A or AAAA query in the zone. Stub resolvers cause many with their search lists."""
         head = self._nxdomain_heads.get(datagram[2:12])
-        if head is None or len(question) > self._nxdomain_max_bytes:
+        if head is None or len(question) > self._nxdomain_max_bytes or self.is_incomplete():
             return None
         name = question[:-4]
         if name in self._names or name in self._ancestors or not name.isascii() or not self._has_zone_at_label(name):
@@ -218,6 +220,8 @@ class Zone:
         if not v4 and not v6 and not apex:
             if short:
                 return NotAuthoritative(message.NXDOMAIN)
+            if self.is_incomplete():
+                return build_response(query, tcp, rcode=message.SERVFAIL)
             rcode = message.NOERROR if name in self._ancestors else message.NXDOMAIN
             return build_response(
                 query, tcp, rcode=rcode, authoritative=True, authority=[self._build_soa_record(query.name)]

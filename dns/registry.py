@@ -230,10 +230,11 @@ class NameRegistry:
         for channel in self._channels.values():
             channel.peer_gone(name)
 
-    def digest(self) -> tuple[int, int]:
+    def digest(self, without: Collection[PeerName] = ()) -> tuple[int, int]:
         """A 64-bit digest of the live entries, and their number. Tombstones are left out: peers purge them apart."""
+        (digest4, live4), (digest6, live6) = (table.summarize(without) for table in self._tables)
         # IPv6 has another weight, since an address of either family may be the same number.
-        return (self._v4.digest + 3 * self._v6.digest) % (1 << 64), self._v4.live + self._v6.live
+        return (digest4 + 3 * digest6) % (1 << 64), live4 + live6
 
     def purge(self) -> None:
         """Drop expired tombstones."""

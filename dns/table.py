@@ -5,7 +5,8 @@ an entry of a previous incarnation that we no longer have, we delete it. Every c
 that cached responses can be invalidated. Source: docs/protocol/dns.md, "Merge".
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import TypeVar
@@ -124,6 +125,7 @@ class NameTable:
         self.generation = 0
         # The sum of the live entries' fingerprints, which does not depend on their order.
         self.digest = 0
+        self._origin_digests: Counter[PeerName] = Counter()
 
     def __len__(self) -> int:
         return len(self._entries) + len(self._tombstones)
@@ -132,6 +134,11 @@ class NameTable:
     def live(self) -> int:
         """The number of live entries."""
         return len(self._entries)
+
+    def summarize(self, without: Collection[PeerName]) -> tuple[int, int]:
+        """The digest and the number of the live entries, without those of some peers."""
+        digest = self.digest - sum(self._origin_digests[name] for name in without)
+        return digest & _MASK, self.live - sum(len(self._by_origin.get(name, ())) for name in without)
 
     # --- lookups ---
 
@@ -249,6 +256,7 @@ class NameTable:
         for identity in list(self._by_origin.get(name, ())):
             self._remove_live(identity)
         self._tombstones.drop_origin(name)
+        del self._origin_digests[name]
         self.generation += len(self) != before
 
     def purge(self, now: int) -> None:
@@ -278,6 +286,7 @@ class NameTable:
         self._by_address.setdefault(identity.address, {})[identity] = None
         self._by_origin.setdefault(identity.origin, {})[identity] = None
         self.digest = (self.digest + entry.fingerprint) & _MASK
+        self._origin_digests[identity.origin] += entry.fingerprint
         self._on_change(name, identity.address)
 
     def _remove_live(self, identity: Identity) -> None:
@@ -287,6 +296,7 @@ class NameTable:
         _remove_from_index(self._by_address, identity.address, identity)
         _remove_from_index(self._by_origin, identity.origin, identity)
         self.digest = (self.digest - entry.fingerprint) & _MASK
+        self._origin_digests[identity.origin] -= entry.fingerprint
         self._on_change(name, identity.address)
 
 

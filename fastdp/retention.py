@@ -5,6 +5,7 @@ is probed once a round along its own path, and stays while the peer's kernel ans
 router that was itself suspended expires nobody. Source: docs/protocol/vxlan.md, "Kernel probes".
 """
 
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from fastdp.timing import TIMING
@@ -21,8 +22,11 @@ _DETOUR_ROUNDS = 3
 class RetainedEntry:
     name: PeerName | None  # None for an inherited entry whose kernel has not answered yet
     trees: frozenset[int]  # the short ids of the sources whose floods we pass on to the peer
+    is_neighbour: bool = False
     renewable: bool = True  # whether answers prolong the entry
     has_detour: bool = False  # whether the topology offers another route
+    is_answered: bool = False  # whether an answer has prolonged it in this round
+    has_left: bool = False  # whether the neighbour's router runs, and yet is not connecting to ours
     silent_rounds: int = 0
     detour_rounds: int = 0
 
@@ -35,6 +39,8 @@ class Retention:
         self._removed: set[PeerName] = set()
         # Peers that lose their connections for a withdrawn password leave the topology within these rounds.
         self._refusing_rounds = 0
+        # Receives each round's result (`mesh.topology.states.PeerStates.on_probe_round`).
+        self.on_round: Callable[[Mapping[PeerName | None, bool]], None] = lambda retained: None
 
     def is_revoked(self, entry: RetainedEntry) -> bool:
         """Return whether the peer may have been excluded from the mesh."""
@@ -53,8 +59,13 @@ class Retention:
         if entry is None:
             return
         entry.name = entry.name or name
-        if entry.renewable and entry.name is not None and name in (None, entry.name):
-            entry.silent_rounds = 0
+        if entry.name is None or name not in (None, entry.name):
+            return
+        if name is not None:
+            # The router of a peer behind an absent relay runs, too, but cannot connect.
+            entry.has_left = entry.is_neighbour and not awaits_router
+        if entry.renewable and not entry.has_left:
+            entry.silent_rounds, entry.is_answered = 0, True
             if awaits_router:
                 # No other route can be better: it ends at the same absent router, or is about to be replaced.
                 entry.detour_rounds = 0
@@ -62,7 +73,9 @@ class Retention:
     def count_round(self) -> bool:
         """Finish a round of probes. Return whether an entry has expired."""
         self._refusing_rounds = max(0, self._refusing_rounds - 1)
+        self.on_round({entry.name: entry.is_answered for entry in self.entries.values() if not self.is_revoked(entry)})
         for entry in self.entries.values():
+            entry.is_answered = False
             entry.silent_rounds += 1
             entry.detour_rounds = entry.detour_rounds + 1 if entry.has_detour else 0
         return any(map(self.is_expired, self.entries.values()))

@@ -102,7 +102,8 @@ class KernelTable:
         self._unlearned = set(self._routes)
         for short_id, route in self._routes.items():
             if route.kind is KernelPathKind.FAST:
-                self.retention.entries[short_id] = RetainedEntry(None, _find_trees_with(short_id, self._trees))
+                trees = _find_trees_with(short_id, self._trees)
+                self.retention.entries[short_id] = RetainedEntry(None, trees, route.is_neighbour)
         self._clear_tx_devices(lambda route: route.tx_ifindex not in self._list_tx_ifindexes())
         for address in self._maps["sources"].list_keys():
             if may_inherit(address):
@@ -387,7 +388,8 @@ class KernelTable:
         for short_id, route in self._routes.items():
             if short_id not in entries and (last := self._find_last_route(short_id, route, desired.get(short_id))):
                 trees = _find_trees_with(short_id, self._trees)
-                entries[short_id], retained[short_id] = RetainedEntry(previous_owners.get(short_id), trees), last
+                entries[short_id] = RetainedEntry(previous_owners.get(short_id), trees, last.is_neighbour)
+                retained[short_id] = last
         # Neighbours come first, since the entries behind a retained one wait for it.
         for short_id, entry in sorted(entries.items(), key=lambda item: not retained[item[0]].is_neighbour):
             route, entry.has_detour = retained[short_id], short_id in desired

@@ -42,6 +42,7 @@ from mesh.topology.gossip import EARLY_ENTRY_EXTENSION, SUMMARY_EXTENSION, Topol
 from mesh.topology.peers import PeerEntry, Topology, TopologyMerge
 from mesh.topology.removal import PeerRemoval
 from mesh.topology.routes import Routes
+from mesh.topology.states import SERVER_FEATURE, PeerStates
 
 
 class _OverlayEvents:
@@ -95,6 +96,7 @@ class Router:
         self._entropy = entropy
         self.topology = topology or Topology(config.name, config.nickname, uid, rng=rng)
         self.routes = Routes(self.topology)
+        self.states = PeerStates(self.topology, context)
         # Look-ups for each forwarded frame (`mesh.overlay.interfaces.ForwardingTopology`).
         self.knows, self.names = self.topology.knows, self.topology.names
         self.nickname, self.short_id = self.topology.nickname, self.topology.short_id
@@ -157,6 +159,7 @@ class Router:
         self.nat.stop()
         self._recalculation.cancel()
         self._removal.cancel()
+        self.states.stop()
         self._topology_gossip.stop()
         self.failover.stop()
         self._heartbeats.stop()
@@ -302,6 +305,8 @@ class Router:
             optional = all(map(self.failover.is_stalled, others))
         replaced = self.connection_maker.book.lost_connection(address_text(remote)) if attempt else LostConnection()
         features = {**self.overlay.features(), **(PUNCHED_FEATURES if punched else {})}
+        if self.config.is_server:
+            features[SERVER_FEATURE] = "1"
         passwords = self.choose_passwords(address_text(remote), attempt) if attempt else self.passwords
         return self._handshakes.create(remote[0], attempt, passwords, features, replaced, optional=optional)
 
@@ -351,6 +356,7 @@ class Router:
         self._handshaking.discard(connection)
         self.connections[name] = connection
         connection.activate()
+        self.states.on_connected(name, is_server=SERVER_FEATURE in features.raw)
         # Peers dial the address of an outbound link, but nothing accepts TCP at that of a punched one.
         self.topology.add_link(name, connection.address, connection.outbound and not connection.punched)
         remark = " (new peer)" if entry is None else " (restarted peer)" if restarted else ""
@@ -484,6 +490,7 @@ class Router:
             self._topology_gossip.add_tombstone(entry.name, entry.uid, entry.version)
             if self._overlay is not None:
                 self._overlay.on_peer_removed(entry.name)
+            self.states.on_left(entry.name)
         self._recalculation.request()
         self.connection_maker.request_search()
         if self.topology.lacks_short_id:

@@ -18,7 +18,7 @@ class Symptom(NamedTuple):
 
 
 _PEER_AWAY = "no connection to|cannot be reached|carries no frames|is away"
-_NODE_GONE = re.compile(r"\d+ nodes? gone")
+_NODE_GONE = re.compile(r"\d+ (nodes? gone|routers? away)")
 _SYMPTOMS = {
     Kind.DISK_FULL: Symptom(0, True, "free on the disk"),
     Kind.CLOCK: Symptom(20, True, "the clock of"),

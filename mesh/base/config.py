@@ -41,6 +41,8 @@ class MeshConfig(NamedTuple):
     trusted_subnets: tuple[IPv4Network | IPv6Network, ...] = ()
     mesh_degree: int | None = None
     nat_traversal: bool = True
+    # Whether peers should report the absence of this host as a fault.
+    is_server: bool = False
     # Whether peers listen on `port` at the addresses from which they connect. Those behind a proxy or node port do not.
     peers_listen_at_source: bool = True
     # The containers' address ranges, in which no peer is looked for.

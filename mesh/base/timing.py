@@ -101,6 +101,8 @@ class Timing(NamedTuple):
     prompt_delay: float = 0.01
     # The wait after an update before unreachable peers are removed.
     removal_delay: float = 1.0
+    # How long a peer that has left the topology counts as restarting, even if the kernel does not forward to it.
+    restart_grace: float = 10.0
     # How long to keep a new peer that no link leads to, since the entries that list its links may come later.
     unlinked_peer_grace: float = 5.0
     # How long to wait for an entry from one neighbour before requesting it from another.

@@ -64,6 +64,18 @@ async def test_names_are_dropped_when_their_peer_leaves() -> None:
     assert len(one.names()) == 2
 
 
+async def test_digest_without_a_peer_equals_that_of_a_router_that_has_dropped_it() -> None:
+    one, two = Node(1), Node(2)
+    one.service.add("web.weave.local", "c1", "10.32.0.1")
+    alone = one.service.digest()
+    for address in ("10.32.0.2", "10.32.0.3", "fd00::2"):
+        two.service.add("db.weave.local", address, address)
+    await exchange(one, two)
+    two.service.container_died("10.32.0.3")
+    await exchange(one, two)
+    assert one.service.digest()[1] == 3 and one.service.digest(without=[PeerName(2)]) == alone
+
+
 async def test_names_survive_a_restart() -> None:
     rows = Rows()
     other = Node(2)

@@ -35,3 +35,15 @@ def test_withdrawn_password_revokes_entries_for_exactly_the_grace_period():
         revoked.append(retention.is_revoked(RetainedEntry(PEER, frozenset())))
         retention.count_round()
     assert revoked == [True] * 30 + [False]
+
+
+@pytest.mark.parametrize(
+    ("is_neighbour", "awaits_router", "expires"), [(True, False, True), (True, True, False), (False, False, False)]
+)
+def test_answers_and_traffic_do_not_keep_a_neighbour_whose_router_runs(is_neighbour, awaits_router, expires):
+    retention = retain(is_neighbour=is_neighbour)
+    for _ in range(30):
+        retention.record_answer(SHORT_ID, PEER, awaits_router=awaits_router)
+        retention.record_answer(SHORT_ID, None, awaits_router=False)
+        expired = retention.count_round()
+    assert expired is expires

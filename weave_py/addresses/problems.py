@@ -30,6 +30,21 @@ RANGE_OWNER_UNREACHABLE = ProblemType(
     "{share:.1%} of the range belongs to {subject}({nickname}), which cannot be reached",
     "start it again; if it has left permanently, run {removal}",
 )
+SERVER_GONE = ProblemType(
+    "server-gone",
+    "connections",
+    Severity.WARNING,
+    "the host {nickname} ({subject}) cannot be reached",
+    "start it again; if it has left permanently, run 'weave rmpeer {subject}' on one host only; if it may sleep, give "
+    "it --ipalloc-init observer",
+)
+SERVER_ROUTER_AWAY = ProblemType(
+    "server-router-away",
+    "connections",
+    Severity.WARNING,
+    "the router of {nickname} ({subject}) does not answer",
+    "unless it is restarting, run 'weave doctor' on that host",
+)
 RANGE_DISPUTED = ProblemType(
     "range-disputed",
     "ring",
@@ -102,6 +117,17 @@ def find_ring_problems(host: CheckedHost) -> Iterator[Finding]:
     for reason, count in sorted(waiting.items()):
         remedy = "remove the cause; 'weave status ipam' shows the owners of addresses"
         yield ADDRESS_REQUESTS_BLOCKED.describe(reason, requests=pluralize(count, "address request"), remedy=remedy)
+
+
+def find_absent_servers(host: CheckedHost) -> Iterator[Finding]:
+    """Servers that are not connected, unless `find_ring_problems` misses their ranges, or this host is cut off."""
+    ipam = host.sections.get("IPAM")
+    if ipam is None or "CutOff" in host.sections or is_absence_a_fault(ipam, on_kubernetes="Cluster" in host.sections):
+        return
+    for peer in host.sections.get("Absent", ()):
+        if peer["Missed"]:
+            problem = SERVER_GONE if peer["State"] == "gone" else SERVER_ROUTER_AWAY
+            yield problem.describe(peer["Name"], nickname=peer["NickName"])
 
 
 def find_refused_rings(host: CheckedHost) -> Iterator[Finding]:

@@ -13,7 +13,9 @@ from weave_py.daemon.takeover import OldRulesCleanup
 from weave_py.links.component import MeshComponent
 from weave_py.links.forwarding import Forwarding, WithoutIpam
 from weave_py.links.groups import GroupGossip
+from weave_py.links.known_servers import KnownServers
 from weave_py.links.tunnel_guard import TunnelGuard
+from weave_py.runtime.component import Component
 from weave_py.runtime.daemon import Daemon
 from weave_py.runtime.heap import Heap
 from weave_py.runtime.supervisor import Supervisor
@@ -56,10 +58,11 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
         core.exposure,
         TunnelGuard(router, datapaths, core.peers.list_ips, core.host_model.read_rule_versions, log),
         core.peers,
+        KnownServers(router.states, core.store, log),
         MeshComponent(core.mesh, core.peers, datapaths, supervisor.start_tasks, log),
         addresses or WithoutIpam(datapaths.drop_peer),
         bound,
-        core.names,
+        core.names or _create_name_retraction(core),
         containers,
         core.bindings,
         vacancies,
@@ -80,6 +83,14 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
     # The control API's first response means that the router is ready, so nothing that can fail follows it.
     daemon.add(pods, api, lifecycle)
     return daemon
+
+
+def _create_name_retraction(core: Core) -> Component | None:
+    if not core.store.names():
+        return None
+    from weave_py.names.retraction import NameRetraction
+
+    return NameRetraction(core.router, core.log)
 
 
 def _create_containers(core: Core) -> LocalContainers:

@@ -63,6 +63,7 @@ CHECKS: tuple[Check, ...] = (
     Check("names", names.find_unexposed_upstream, router=True),
     Check("names", names.find_dns_problems, router=True),
     Check("connections", mesh.find_failed_connections, router=True),
+    Check("connections", addresses.find_absent_servers, router=True),
     Check("connections", paths.find_blocked_udp, router=True),
     Check("connections", paths.find_nat_relays, router=True),
     Check("connections", paths.find_lossy_links, router=True),

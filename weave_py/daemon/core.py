@@ -131,6 +131,7 @@ def create_core(
         mesh = _create_mesh(settings, prepared, prepared.passwords.current(), log)
         router = mesh.router
         daemon = Daemon(router.open_channel, supervisor)
+        router.states.on_gone = daemon.on_peer_gone
         bindings = Bindings(bridge, router, log)
         raw_sockets = RawSocketGuard(settings, prepared.host, log, is_node=plan.is_node)
         datapaths = build_datapaths(
@@ -140,7 +141,6 @@ def create_core(
             log,
             bindings=bindings.table,
             tap_guards=[raw_sockets.restore_programs],
-            on_peer_gone=daemon.on_peer_gone,
         )
         peers = DirectPeers(prepared.peers, mesh, store, log)
         underlay = partial(find_underlay, bridge, settings.peer_bridges, settings.host)
@@ -218,6 +218,8 @@ def _create_mesh(
         trusted_subnets=settings.trusted_subnets,
         mesh_degree=settings.mesh_degree,
         nat_traversal=settings.nat_traversal,
+        # Kubernetes itself says which nodes are expected.
+        is_server=not prepared.on_kubernetes and settings.ipalloc_init.elector,
         overlay_subnets=() if settings.ipalloc_range is None else (ip_network(str(settings.ipalloc_range)),),
     )
     uid, rng = secrets.randbits(64) or 1, random.Random(secrets.randbits(256))

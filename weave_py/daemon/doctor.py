@@ -77,7 +77,7 @@ class Doctor(Component):
 
         def read_symptoms() -> object:
             own = router.termination_count, router.connection_maker.direct_peers, dict(router.refusals)
-            return own, [read() for read in symptoms]
+            return own, router.states.list_away(), [read() for read in symptoms]
 
         self.watch = DoctorWatch(describe_host, lambda: (topology.digest, len(topology)), read_symptoms, log)
 

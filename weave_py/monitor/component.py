@@ -52,6 +52,8 @@ class MonitorComponent(Component):
         report: Report = {}
         if silent := self.monitor.report_silent_peers():
             report["Silent"] = silent
+        if absent := self.monitor.report_absent_peers():
+            report["Absent"] = absent
         if self.monitor.check_cut_off():
             report["CutOff"] = True
         return report

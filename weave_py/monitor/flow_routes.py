@@ -48,7 +48,7 @@ def _may_have_pods(node: MeshNode) -> bool:
 
 
 async def _read_pages(monitor: "MeshMonitor", node: MeshNode, pages: NodePages) -> None:
-    if node.gone:
+    if node.is_absent:
         pages.fail("it has left the mesh")
     elif node.fields is None:
         pages.fail("it runs Weave Net 2.8, or its router has just started")

@@ -11,6 +11,7 @@ from functools import lru_cache
 from typing import Any
 
 from mesh.base.names import PeerName, format_peer_name
+from mesh.topology.states import PeerState
 from weave_py.monitor import mesh
 from weave_py.monitor.mesh import LinkStatistics, MeshNode, ReportedLink
 from weave_py.monitor.store import select_fields
@@ -47,7 +48,7 @@ class UpdateFeed:
         self._numbers: dict[PeerName, int] = {}
         self._link_states: dict[ReportedLink, int] = {}
         self._sent: dict[PeerName, object] = {}
-        self._absent: set[PeerName] = set()
+        self._absent: dict[PeerName, PeerState] = {}
         self._ring: object = None
         self._started = False
 
@@ -64,7 +65,7 @@ class UpdateFeed:
         for name in sorted(nodes, key=lambda name: (nodes[name].label, name)):
             self._numbers.setdefault(name, len(self._numbers))
         known = len(self._link_states)
-        before, self._absent = self._absent, {name for name, node in nodes.items() if node.gone}
+        before, self._absent = self._absent, {name: node.state for name, node in nodes.items() if node.is_absent}
         if before != self._absent:
             # Any node may list a link to one that has fallen silent, or that answers again.
             self._sent = dict.fromkeys(self._sent)
@@ -105,7 +106,9 @@ class UpdateFeed:
             "nick": node.nickname,
             "tells": node.fields is not None,
             "health": int(node.health),
-            "gone": node.gone,
+            "gone": node.is_absent,
+            "state": node.state.value,
+            "addresses": node.addresses,
             "problems": [list(problem) for problem in node.problems],
             "about": node.read_field("about", "", "", 0, ""),
             "space": node.read_field("space", "", 0, 0, ""),

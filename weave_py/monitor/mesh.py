@@ -16,6 +16,7 @@ from mesh.base.names import InvalidPeerNameError, PeerName, format_peer_name, pa
 from mesh.nat.status import explain_translated_path
 from mesh.topology.links import ListedLink
 from mesh.topology.peers import PeerEntry
+from mesh.topology.states import PeerState
 from weave_py.bridge.ports.pod_port import MAX_POD_NAME
 from weave_py.monitor.store import select_fields
 from weave_py.monitor.wire import Fields, FieldValue
@@ -119,8 +120,8 @@ class NodeFinding(NamedTuple):
 class MeshNode:
     """One node. `fields` is None for a router that does not use the channel, such as Weave Net's.
 
-    `revision` changes whenever the fields change. `skew` is the seconds by which the node's clock is ahead. A node is
-    `gone` if it is silent, or has left and owns addresses. It then has no links.
+    `revision` changes whenever the fields change. `skew` is the seconds by which the node's clock is ahead. Only a
+    connected node has links.
     """
 
     name: PeerName
@@ -130,7 +131,16 @@ class MeshNode:
     revision: tuple[int, int] = (0, 0)
     skew: float = 0.0
     problems: list[NodeFinding] = field(default_factory=list)
-    gone: bool = False
+    state: PeerState = PeerState.CONNECTED
+
+    @property
+    def is_absent(self) -> bool:
+        return self.state is not PeerState.CONNECTED
+
+    @property
+    def addresses(self) -> list[str]:
+        """The host's own addresses in the mesh, without prefix length."""
+        return [str(cidr).partition("/")[0] for cidr in (self.fields or _NO_FIELDS).get("exposed", ())]
 
     @property
     def label(self) -> str:
@@ -144,7 +154,7 @@ class MeshNode:
     @property
     def links(self) -> Mapping[PeerName, ListedLink]:
         """The links that the node lists. The entry of a silent node is outdated."""
-        return {} if self.gone else self.topology.links
+        return {} if self.is_absent else self.topology.links
 
     @property
     def health(self) -> Health:
@@ -178,13 +188,16 @@ def build_node(
     return node
 
 
-def build_gone_node(entry: PeerEntry, *, is_fault: bool, on_kubernetes: bool = False) -> MeshNode:
-    """Build a node that is silent, or that left the mesh but still owns addresses."""
-    node = MeshNode(entry.name, entry.nickname, None, entry, revision=(0, is_fault), gone=True)
+def build_absent_node(entry: PeerEntry, state: PeerState, *, is_fault: bool, on_kubernetes: bool = False) -> MeshNode:
+    """Build a node that is gone, or whose router is away."""
+    node = MeshNode(entry.name, entry.nickname, None, entry, revision=(0, is_fault), state=state)
     if is_fault:
         removal = "delete its Node" if on_kubernetes else f"weave rmpeer {format_peer_name(entry.name)}"
         remedy = f"start it again; if it is gone for good: {removal}"
-        node.problems.append(NodeFinding("error", "mesh", "cannot be reached", remedy))
+        severity, what = (
+            ("error", "cannot be reached") if state is PeerState.GONE else ("warning", "its router does not answer")
+        )
+        node.problems.append(NodeFinding(severity, "mesh", what, remedy))
     return node
 
 
@@ -194,7 +207,7 @@ def blame_own_node(
     """The nodes as a host that is cut off shows them: the others are gone without a fault, and it has the finding."""
     own = nodes[ourself]
     problems = [finding, *(problem for problem in own.problems if problem.what != finding.what)]
-    others = {name: build_gone_node(node.topology, is_fault=False) for name, node in nodes.items()}
+    others = {name: build_absent_node(node.topology, PeerState.GONE, is_fault=False) for name, node in nodes.items()}
     return others | {ourself: replace(own, problems=problems, revision=(-1, own.revision[1]))}
 
 
@@ -301,7 +314,7 @@ def list_links(nodes: Mapping[PeerName, MeshNode]) -> list[MergedLink]:
     merged: dict[tuple[PeerName, PeerName], tuple[ReportedLink, LinkStatistics]] = {}
 
     def merge_link(source: PeerName, peer: PeerName, state: ReportedLink, statistics: LinkStatistics) -> None:
-        if peer not in nodes or nodes[peer].gone:
+        if peer not in nodes or nodes[peer].is_absent:
             return
         mirrored = source > peer
         pair = (peer, source) if mirrored else (source, peer)

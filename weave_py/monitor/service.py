@@ -31,7 +31,7 @@ from weave_py.monitor.changes import diff_membership, diff_states
 from weave_py.monitor.codec import MonitorCodec
 from weave_py.monitor.collect import MonitorSources, StateCollector
 from weave_py.monitor.journal import EventJournal
-from weave_py.monitor.mesh import MeshNode, NodeFinding, blame_own_node, build_gone_node, build_node
+from weave_py.monitor.mesh import MeshNode, NodeFinding, blame_own_node, build_absent_node, build_node
 from weave_py.monitor.readers import ReaderLimits
 from weave_py.monitor.relay_metrics import RelayMetrics
 from weave_py.monitor.silence import SilentPeers
@@ -43,7 +43,7 @@ from weave_py.store.events import StoredEvent
 if TYPE_CHECKING:
     from weave_py.monitor.probe import PingReflector
     from weave_py.monitor.search import DnsRecord, OwnedRange
-    from weave_py.runtime.report_types import SilentPeer
+    from weave_py.runtime.report_types import AbsentPeer, SilentPeer
 
 # Between two collections of this node's state. From `_LONG_TICK_S` on, it is rounded to coincide with other timers.
 _TICK = ScaledWait(1.0, 1 / 10)
@@ -91,6 +91,7 @@ class MeshMonitor:
         self.ourself = sources.service.router.ourself
         self.bridge = sources.bridge
         self.store = StateStore(self.ourself, sources.service.topology.ourself.uid, clock, self._wake_readers)
+        self._states = sources.service.router.states
         self._silent = SilentPeers(sources.service.router, self._read_fields)
         self.collector = StateCollector(sources, clock())
         self.replica: Replica[AnyUpdate] | None = None
@@ -112,7 +113,7 @@ class MeshMonitor:
         self._nicknames: dict[PeerName, str] = {}
         # The reasons why links went down since the last tick, by peer name.
         self._link_errors: dict[str, str] = {}
-        self._gone_entries: dict[PeerName, PeerEntry] = {}
+        self._absent_entries: dict[PeerName, PeerEntry] = {}
         self._echoes: dict[int, tuple[PeerName, float]] = {}
         self._echoed_at: dict[PeerName, float] = {}
         self._rtts: dict[PeerName, list[float]] = {}
@@ -195,35 +196,52 @@ class MeshMonitor:
             else:
                 nodes[name] = build_node(entry, None)
         # The entries are kept, since readers compare them by identity.
-        self._gone_entries = {
-            name: self._gone_entries.get(name) or PeerEntry(name, self.collector.owners[name])
-            for name in self._list_absent_owners()
+        self._absent_entries = {
+            name: self._absent_entries.get(name) or PeerEntry(name, self._find_nickname(name))
+            for name in self._list_departed()
         }
-        for name, entry in self._gone_entries.items():
-            nodes[name] = build_gone_node(
-                entry, is_fault=self.collector.is_absence_a_fault, on_kubernetes=self._sources.on_kubernetes
-            )
-        return nodes
+        return nodes | {name: self._build_absent_node(entry) for name, entry in self._absent_entries.items()}
+
+    def _build_absent_node(self, entry: PeerEntry) -> MeshNode:
+        state, on_kubernetes = self._states.read_state(entry.name), self._sources.on_kubernetes
+        return build_absent_node(entry, state, is_fault=self._is_missed(entry.name), on_kubernetes=on_kubernetes)
+
+    def _is_missed(self, name: PeerName) -> bool:
+        """Whether a peer's absence is a fault. Removing a host takes its addresses, and so ends that."""
+        if name not in self.collector.owners:
+            return self._sources.on_kubernetes and name in self._states.silent
+        return self.collector.is_absence_a_fault or name in self._states.servers
+
+    def _list_departed(self) -> set[PeerName]:
+        """The peers outside the topology that are still shown."""
+        return self._list_absent_owners().union(self._states.list_away())
 
     def _list_absent_owners(self) -> set[PeerName]:
         return self.collector.owners.keys() - self._service.topology.names()
 
     def list_shown_nodes(self) -> dict[PeerName, MeshNode]:
         """Like `list_nodes`, but silent peers are gone already, as they will be when their connections time out."""
-        nodes, sources = self.list_nodes(), self._sources
-        silent = self._silent.list_names()
-        for name in silent & nodes.keys():
-            is_missed = name in self.collector.owners and self.collector.is_absence_a_fault
-            nodes[name] = build_gone_node(
-                nodes[name].topology, is_fault=is_missed or sources.on_kubernetes, on_kubernetes=sources.on_kubernetes
-            )
+        nodes = self.list_nodes()
+        nodes |= {name: self._build_absent_node(nodes[name].topology) for name in self._silent.refresh() & nodes.keys()}
         return blame_own_node(nodes, self.ourself, _CUT_OFF) if self.check_cut_off() else nodes
 
     def report_silent_peers(self) -> "list[SilentPeer]":
         """The report's section `Silent`."""
         return [
             {"Name": format_peer_name(name), "GivenAddress": self._silent.find_given_address(name)}
-            for name in sorted(self._silent.list_names())
+            for name in sorted(self._silent.refresh())
+        ]
+
+    def report_absent_peers(self) -> "list[AbsentPeer]":
+        """The report's section `Absent`. It has the silent peers as `report_silent_peers` has last found them."""
+        return [
+            {
+                "Name": format_peer_name(name),
+                "NickName": self._find_nickname(name),
+                "State": self._states.read_state(name).value,
+                "Missed": self._is_missed(name),
+            }
+            for name in sorted(self._list_departed().union(self._states.silent))
         ]
 
     def check_cut_off(self) -> bool:
@@ -304,9 +322,11 @@ class MeshMonitor:
     def find_nickname(self, name: str) -> str:
         """The nickname for a formatted peer name, even if the peer has left; empty if it is unknown."""
         try:
-            peer = parse_peer_name(name)
+            return self._find_nickname(parse_peer_name(name))
         except InvalidPeerNameError:
             return ""
+
+    def _find_nickname(self, peer: PeerName) -> str:
         nickname = self._service.topology.nickname(peer)
         return nickname or self._nicknames.get(peer) or self.collector.owners.get(peer, "")
 

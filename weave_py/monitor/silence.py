@@ -53,11 +53,15 @@ class SilentPeers:
         self._stalled_at: dict[PeerName, float] = {}
         self._reached_at = -inf
 
-    def list_names(self) -> set[PeerName]:
+    def refresh(self) -> set[PeerName]:
+        """Find the silent peers, record them in the peers' states, and return them."""
         router = self._router
         # Our own published fields are late, and limited in number.
         own: Fields = {format_stalled_key(peer): (1,) for peer in list_stalled_neighbours(router)}
-        return _find_unreached(router.topology, lambda name: own if name == router.ourself else self._read_fields(name))
+        router.states.silent = silent = _find_unreached(
+            router.topology, lambda name: own if name == router.ourself else self._read_fields(name)
+        )
+        return silent
 
     def find_given_address(self, name: PeerName) -> str:
         """The address by which the operator has named a peer; empty if it was discovered, or has only dialled us."""
@@ -74,7 +78,7 @@ class SilentPeers:
         """
         router = self._router
         stalled = dict.fromkeys(list_stalled_neighbours(router), now)
-        silent = self.list_names() if stalled or self._stalled_at else set()
+        silent = self.refresh() if stalled or self._stalled_at or router.states.silent else set()
         # A peer stays silent after our connection has timed out, while another one lists a link to it.
         kept = {name: at for name, at in self._stalled_at.items() if name in stalled or name in silent}
         self._stalled_at = stalled | kept

@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from mesh.base.names import PeerName, format_peer_name
+from mesh.topology.states import PeerState
 from weave_py.log import escape_unprintable
 from weave_py.monitor.mesh import Health, LinkStatistics, MergedLink, MeshNode, list_links, list_reported_pods
 from weave_py.monitor.store import select_fields
@@ -51,7 +52,9 @@ def _describe_node(node: MeshNode, nodes: Mapping[PeerName, MeshNode], now: floa
     return {
         "Name": format_peer_name(node.name),
         "NickName": node.nickname,
-        "State": "gone" if node.gone else STATES[node.health],
+        "State": "gone" if node.is_absent else STATES[node.health],
+        "PeerState": node.state.value,
+        "Addresses": node.addresses,
         "Tells": node.fields is not None,
         "Version": version or None,
         "Kernel": kernel or None,
@@ -82,7 +85,7 @@ def _describe_node(node: MeshNode, nodes: Mapping[PeerName, MeshNode], now: floa
 
 def _count_links(node: MeshNode, nodes: Mapping[PeerName, MeshNode]) -> int:
     """A link to a silent node is not shown, although the topology still lists it."""
-    return sum(peer not in nodes or not nodes[peer].gone for peer in node.links)
+    return sum(peer not in nodes or not nodes[peer].is_absent for peer in node.links)
 
 
 def sort_nodes(nodes: Mapping[PeerName, MeshNode]) -> list[MeshNode]:
@@ -94,10 +97,12 @@ def summarize_mesh(nodes: Mapping[PeerName, MeshNode], links: Sequence[MergedLin
     """Summarize the health of the mesh in one line."""
     broken = sum(link.state.health is Health.BROKEN for link in links)
     poor = sum(link.state.health is Health.POOR for link in links)
-    gone = sum(node.gone for node in nodes.values())
-    unhealthy = sum(node.health > Health.WELL and not node.gone for node in nodes.values())
-    totals = [pluralize(len(nodes) - gone, "node"), pluralize(len(links), "link")]
+    gone = sum(node.state is PeerState.GONE for node in nodes.values())
+    away = sum(node.state is PeerState.ROUTER_AWAY for node in nodes.values())
+    unhealthy = sum(node.health > Health.WELL and not node.is_absent for node in nodes.values())
+    totals = [pluralize(len(nodes) - gone - away, "node"), pluralize(len(links), "link")]
     faults = [f"{pluralize(gone, 'node')} gone"] if gone else []
+    faults += [f"{pluralize(away, 'router')} away"] if away else []
     faults += [f"{broken} broken"] if broken else []
     faults += [f"{poor} not on the best path"] if poor else []
     faults += [f"{pluralize(unhealthy, 'node')} with findings"] if unhealthy else []
@@ -115,7 +120,7 @@ def format_overview(nodes: Mapping[PeerName, MeshNode], now: float) -> str:
         reports = node.fields is not None
         space = f"{used} of {owned}" if owned else "-"
         up = format_duration(now + node.skew - float(started)) if started else "-"
-        state = "gone" if node.gone else STATES[node.health] if reports else "tells nothing"
+        state = node.state.value if node.is_absent else STATES[node.health] if reports else "tells nothing"
         rows.append((node.label, state, str(_count_links(node, nodes)),
                      str(pods) if reports else "-", space, str(version) or "-", str(kernel) or "-", up))  # fmt: skip
     text = [summarize_mesh(nodes, links), "", *format_table(rows)]

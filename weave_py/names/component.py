@@ -90,7 +90,7 @@ class DnsComponent(Component):
         self.service = NameService(
             router.ourself,
             settings.names,
-            known=router.knows,
+            known=router.states.is_kept,
             clock=time.time,
             rng=random.Random(secrets.randbits(256)),
             journal=store,
@@ -98,6 +98,8 @@ class DnsComponent(Component):
             networks=networks,
             scan_networks=lambda: scan_client_networks(bridge, universe, list_mesh_hosts(router.topology)),
         )
+        self.service.zone.is_incomplete = router.states.is_resuming
+        self._list_away = router.states.list_away
         self._watchers = {} if networks is None else {"dns-scopes": networks.run}
         exposure.serves_dns_at = self._may_listen_at
         if ipam is not None:
@@ -154,7 +156,8 @@ class DnsComponent(Component):
         return list_dns_families(self.service.metrics())
 
     def digests(self) -> dict[str, SubjectDigest]:
-        return {"names": SubjectDigest(*self.service.digest())}
+        # Routers keep the names of an absent peer for different times, which is no disagreement.
+        return {"names": SubjectDigest(*self.service.digest(without=self._list_away()))}
 
     # --- listening addresses ---
 

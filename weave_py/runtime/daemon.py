@@ -18,7 +18,7 @@ SECTION_ORDER = (
     *("Ready", "Version", "VersionCheck", "Router", "IPAM", "DNS", "Exposure", "Agreement", "Multicast", "Bindings"),
     *("State", "HTTP", "Problems", "Log", "FailedTasks", "Findings"),
     *("Bridge", "Remarks", "Listener", "RawSocketGuard", "CNI"),
-    *("Plugin", "Cluster", "ClusterSet", "FlowCache", "RouteExport", "Silent", "CutOff"),
+    *("Plugin", "Cluster", "ClusterSet", "FlowCache", "RouteExport", "Silent", "Absent", "CutOff"),
 )
 T = TypeVar("T")
 

@@ -165,6 +165,15 @@ class SilentPeer(TypedDict):
     GivenAddress: str  # empty unless the operator has named it as a peer of this host
 
 
+class AbsentPeer(TypedDict):
+    """A peer that is not connected (`mesh.topology.states`). One that is gone is listed while it owns addresses."""
+
+    Name: str
+    NickName: str
+    State: str  # "router away" or "gone"
+    Missed: bool  # whether that is a fault: it is a server or a Kubernetes node, or its addresses are needed
+
+
 class RouterReport(MeshReport, ForwardingReport):
     pass
 
@@ -438,4 +447,5 @@ class Report(TypedDict, total=False):
     FlowCache: FlowCacheReport
     RouteExport: RouteExportReport
     Silent: list[SilentPeer]  # absent while there are none
+    Absent: list[AbsentPeer]  # omitted while all peers are connected
     CutOff: bool  # present only if all peers have fallen silent together

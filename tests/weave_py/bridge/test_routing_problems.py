@@ -38,3 +38,5 @@ def test_route_through_an_absent_peer_is_reported(laptop, size, is_known, count)
     findings = within(laptop, lambda: list(find_absent_gateways(CheckedHost({"IPAM": {"Entries": [entry]}}))))
     what = "the route to 0.0.0.0/0 leads through 10.32.0.2, an address of a(office1), which cannot be reached"
     assert [finding.what for finding in findings] == [what] * count
+    forwarding = CheckedHost({"IPAM": {"Entries": [entry]}, "Absent": [{"Name": "a", "State": "router away"}]})
+    assert not within(laptop, lambda: list(find_absent_gateways(forwarding)))

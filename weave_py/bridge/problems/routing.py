@@ -133,8 +133,10 @@ def find_peers_behind_bridge(host: CheckedHost) -> Iterator[Finding]:
 
 
 def find_absent_gateways(host: CheckedHost) -> Iterator[Finding]:
-    """Routes through an address of a peer that is not in the mesh, such as a stopped exit node."""
-    absent = [entry for entry in host.sections.get("IPAM", {}).get("Entries") or () if not entry["IsKnownPeer"]]
+    """Routes through an address of a peer that is gone, such as a stopped exit node."""
+    away = {peer["Name"] for peer in host.sections.get("Absent", ()) if peer["State"] == "router away"}
+    entries = host.sections.get("IPAM", {}).get("Entries") or ()
+    absent = [entry for entry in entries if not entry["IsKnownPeer"] and entry["Peer"] not in away]
     # On Kubernetes, the router itself moves such routes to another gateway.
     if not absent or "Cluster" in host.sections or (link := get_link(host.bridge)) is None:
         return

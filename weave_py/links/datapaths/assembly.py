@@ -101,7 +101,6 @@ class DataPaths:
         context: BuildContext,
         service: MeshService,
         tap: SleevePort,
-        on_peer_gone: Callable[[PeerName], None],
     ) -> None:
         self._paths = paths
         self._context = context
@@ -109,7 +108,6 @@ class DataPaths:
         self._tap = tap
         # The functions that repair the data paths' kernel objects, for `BridgeWatch`.
         self.restorers = context.restorers
-        self._on_peer_gone = on_peer_gone
         # Called when sleeve has learned a neighbour's address.
         self.on_sleeve_moved: Callable[[PeerName], None] = lambda name: None
         self._vxlan = [path for path in paths if isinstance(path, VxlanDataPath)]
@@ -123,10 +121,10 @@ class DataPaths:
         self._selection = DataPathSelection(
             self._offered,
             log=context.log,
-            peer_gone=self._forget_peer,
+            peer_gone=lambda name: self.frames.macs.forget_peer(name),
             unavailable_reason=f"no fastdp: {problem}" if (problem := context.host.fastdp_problem) else "",
         )
-        self.frames = self._build_frame_router()
+        self.frames: FrameRouter = self._build_frame_router()
         for path in paths:
             path.attach(self.frames)
             if isinstance(path, DatagramPort):
@@ -170,10 +168,6 @@ class DataPaths:
             mtu=context.host.mtu,
         )
 
-    def _forget_peer(self, name: PeerName) -> None:
-        self.frames.macs.forget_peer(name)
-        self._on_peer_gone(name)
-
     @property
     def bridge_shape(self) -> BridgeSpec:
         """The configuration of the bridge that these data paths need."""
@@ -194,6 +188,7 @@ class DataPaths:
         """Stop forwarding to a peer that was removed from the mesh (`weave rmpeer`)."""
         for path in self._paths:
             path.drop_peer(name)
+        self._service.router.states.on_removed(name)
 
     def close(self) -> None:
         """Close all sockets and the TAP port. The kernel continues to forward."""
@@ -266,7 +261,6 @@ def build_datapaths(
     *,
     bindings: BindingTable | None = None,
     tap_guards: Sequence[TapGuard] = (),
-    on_peer_gone: Callable[[PeerName], None] = lambda name: None,
 ) -> DataPaths:
     """Build every data path that this host can run, and start forwarding. Call it before the mesh starts.
 
@@ -288,7 +282,7 @@ def build_datapaths(
         partial(restore_sleeve_tap, loop, _describe_bridge(context), tap, host, tap_index, context.tap_guards)
     )
     paths = [path for build in builders if (path := build(context)) is not None]
-    return DataPaths(paths, context, service, tap, on_peer_gone)
+    return DataPaths(paths, context, service, tap)
 
 
 def _describe_bridge(context: BuildContext) -> BridgeSpec:

@@ -78,6 +78,7 @@ def _build_ebpf_vxlan(context: BuildContext) -> DataPath | None:
         context.loop, context.topology, kernel, port=settings.port, mtu=host.mtu, encryption=host.encryption,
         log=context.log, tx_backend=tx_backend, underlay=read_underlay_options(settings),
     )  # fmt: skip
+    path.table.retention.on_round = context.service.router.states.on_probe_round
     restore_tap = partial(restore_control_tap, path, context.tap_guards)
     context.restorers.extend(
         (restore_tap, kernel.restore_programs, kernel.check_devices, path.tx_devices.check_devices)

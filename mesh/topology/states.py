@@ -1,0 +1,122 @@
+"""The state of each peer: connected, router away, or gone. Sans-IO.
+
+    state        event                                                            next state
+    any          the peer is in the topology, and some path to it answers         connected
+    connected    no path answers, as when its host loses power or sleeps          gone
+    connected    it leaves the topology, as when its router stops                 router away
+    router away  the restart grace has passed, and our kernel has no entry for it gone
+    router away  it is removed from the mesh                                      gone
+    gone         its kernel answers a probe                                       router away
+
+`fastdp.retention` decides how long the kernel keeps an entry. What a peer has announced, such as its names, is kept
+while it is in the topology or its router is away. The work of a change depends only on the number of absent peers.
+"""
+
+from collections.abc import Callable, Collection, Mapping
+from enum import StrEnum
+
+from mesh.base.context import Context
+from mesh.base.names import PeerName
+from mesh.base.timers import CoalescedCall
+from mesh.topology.peers import Topology
+
+# The handshake feature of a host that is meant to run at all times.
+SERVER_FEATURE = "Server"
+
+
+class PeerState(StrEnum):
+    CONNECTED = "connected"
+    ROUTER_AWAY = "router away"
+    GONE = "gone"
+
+
+class PeerStates:
+    """The states as one router sees them."""
+
+    def __init__(self, topology: Topology, context: Context) -> None:
+        self._topology = topology
+        self._scheduler, self._timing, self._limits = context.scheduler, context.timing, context.limits
+        # The peers of the topology to which no path answers. The mesh monitor sets them.
+        self.silent: Collection[PeerName] = ()
+        # The neighbours, present and former, whose last handshake had `SERVER_FEATURE`.
+        self.servers: set[PeerName] = set()
+        # The peers that have left the topology and are not gone, each with the end of its restart grace.
+        self._away: dict[PeerName, float] = {}
+        self._retained: Collection[PeerName | None] = ()
+        self._removed: set[PeerName] = set()
+        self._started_at = self._scheduler.now()
+        self._expiry = CoalescedCall(self._scheduler, self._timing.removal_delay, self._expire_peers)
+        # Called when what a peer has announced must be dropped, and after a change of `servers`.
+        self.on_gone: Callable[[PeerName], None] = lambda name: None
+        self.on_servers_changed: Callable[[], None] = lambda: None
+
+    def stop(self) -> None:
+        self._expiry.cancel()
+
+    def read_state(self, name: PeerName) -> PeerState:
+        if self._topology.knows(name):
+            return PeerState.GONE if name in self.silent else PeerState.CONNECTED
+        return PeerState.ROUTER_AWAY if name in self._away else PeerState.GONE
+
+    def is_kept(self, name: PeerName) -> bool:
+        """Whether a peer's announcements are valid. A silent peer would not repeat them if it answered again."""
+        return self._topology.knows(name) or name in self._away
+
+    def list_away(self) -> list[PeerName]:
+        return [name for name in self._away if not self._topology.knows(name)]
+
+    def is_resuming(self) -> bool:
+        """Whether this router has just restarted, and its kernel forwards to peers that it has not reached yet."""
+        return bool(self._retained) and self._scheduler.now() < self._started_at + self._timing.restart_grace
+
+    # --- events ---
+
+    def on_connected(self, name: PeerName, *, is_server: bool) -> None:
+        self._removed.discard(name)
+        self._set_server(name, is_server)
+
+    def on_left(self, name: PeerName) -> None:
+        """A peer has left the topology."""
+        if name in self.silent or name in self._removed:
+            self._drop_peer(name)
+        else:
+            self._away[name] = self._scheduler.now() + self._timing.restart_grace
+            self._expiry.request()
+
+    def on_removed(self, name: PeerName) -> None:
+        """A peer was removed by `weave rmpeer`, or is leaving by `weave reset`."""
+        if self._topology.knows(name):
+            self._removed.add(name)
+        else:
+            self._drop_peer(name)
+            self._set_server(name, False)
+
+    def on_probe_round(self, retained: Mapping[PeerName | None, bool]) -> None:
+        """Take the kernel's retained entries, each with whether it was answered. None is a peer of unknown name."""
+        self._retained = retained
+        for name, is_answered in retained.items():
+            if name is not None and is_answered and not self.is_kept(name):
+                self._away[name] = self._scheduler.now()
+                self._expiry.request()
+
+    def _set_server(self, name: PeerName, is_server: bool) -> None:
+        if name in self.servers and not is_server:
+            self.servers.remove(name)
+            self.on_servers_changed()
+        elif name not in self.servers and is_server and len(self.servers) < self._limits.peers:
+            self.servers.add(name)
+            self.on_servers_changed()
+
+    def _expire_peers(self) -> None:
+        for name, grace_end in list(self._away.items()):
+            if self._topology.knows(name):
+                del self._away[name]
+            elif name not in self._retained and self._scheduler.now() >= grace_end:
+                self._drop_peer(name)
+        if self._away:
+            self._expiry.request()
+
+    def _drop_peer(self, name: PeerName) -> None:
+        self._away.pop(name, None)
+        self._removed.discard(name)
+        self.on_gone(name)
