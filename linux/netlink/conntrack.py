@@ -92,7 +92,8 @@ class Conntrack(Session):
     ) -> Iterator[bytes]:
         """Like `list_entries`, but leave `parse_entry` to the caller, since it costs ten times as much as the dump."""
         status = codec.be32(_CTA_STATUS, 0) + codec.be32(_CTA_STATUS_MASK, _IPS_SEEN_REPLY) if only_unanswered else b""
-        for request, clients, servers in _plan_dumps(addresses):
+        # Few entries are unanswered, so further walks of the table would cost more than they save.
+        for request, clients, servers in _plan_dumps(addresses, may_filter=not only_unanswered):
             for message in self._dumps.stream_dump(_CT_GET, request + status):
                 if not (size := _ADDRESS_SIZES.get(message[0])):
                     continue
@@ -167,9 +168,15 @@ def parse_entry(message: bytes) -> ConntrackEntry:
     return ConntrackEntry(*tuples, selector, _parse_tuple(family, master) if master else None, is_picked_up)
 
 
-def _plan_dumps(addresses: Container[bytes] | None) -> Iterator[tuple[bytes, Container[bytes], Container[bytes]]]:
+def _plan_dumps(
+    addresses: Container[bytes] | None, *, may_filter: bool
+) -> Iterator[tuple[bytes, Container[bytes], Container[bytes]]]:
     """Yield the requests that cover these addresses, each with the clients and the servers that it stands for."""
-    if not isinstance(addresses, Collection) or sum(len(one) == 4 for one in addresses) > _MAX_FILTERED_ADDRESSES:
+    if (
+        not may_filter
+        or not isinstance(addresses, Collection)
+        or sum(len(one) == 4 for one in addresses) > _MAX_FILTERED_ADDRESSES
+    ):
         yield codec.encode_nfgenmsg(socket.AF_UNSPEC), addresses or (), addresses or ()
         return
     for address in {one for one in addresses if len(one) == 4}:

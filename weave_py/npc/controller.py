@@ -26,7 +26,7 @@ from weave_py.npc.admission import PodAdmission
 from weave_py.npc.admitted import AdmittedPods
 from weave_py.npc.catch_up import CatchUp
 from weave_py.npc.compiler.base_chains import Options
-from weave_py.npc.compiler.plan import Change
+from weave_py.npc.compiler.plan import Change, Plan
 from weave_py.npc.compiler.planner import Planner
 from weave_py.npc.fetched_pods import FetchedPods
 from weave_py.npc.kernel import flows
@@ -280,7 +280,10 @@ class Controller:
                 if first_event_at is not None and not full:
                     self.statistics.latency.append(finished - first_event_at)
             await self.admission.forget_early_packets(starting)
-            self.review.schedule(change.review)
+            if full:
+                self.review.schedule(change.review)
+            else:
+                self.review.follow_commit(dirty, change)
             if self.planner.link_local.unicast and (full or self.planner.link_local != link_local):
                 self.review.schedule((flows.ANY_LINK_LOCAL,))
             self._failed_commits = 0
@@ -310,8 +313,7 @@ class Controller:
 
     async def _write_table(self) -> None:
         planner, plan = self.planner, self.planner.plan
-        adopted = not self.synced and not await asyncio.to_thread(self.table.audit, plan)
-        if adopted:
+        if not self.synced and await self._is_in_kernel(plan):
             self._log.info("the table of the previous process is correct and is kept")
         else:
             await asyncio.to_thread(self.before_table_replaced)
@@ -323,6 +325,14 @@ class Controller:
             self._log.error("refused by the kernel, its pods stay isolated: %s: %s", name, text)
         Problem(problems.RULES_REFUSED, self._log).set_error("; ".join(self.table.refused.values()))
         self.review.schedule(self.planner.list_filtered_addresses())
+
+    async def _is_in_kernel(self, plan: Plan) -> bool:
+        """Other programs' transactions can keep interrupting this read, but not the write that replaces it."""
+        try:
+            return not await asyncio.to_thread(self.table.audit, plan)
+        except (NftError, OSError) as error:
+            self._log.warning("%s; replacing the table of the previous process", error)
+            return False
 
     def _on_commit_refused(self, error: Exception) -> None:
         self.statistics.count_failure(error)

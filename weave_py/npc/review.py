@@ -20,7 +20,9 @@ then opens a connection of its own, which the rules judge.
 
 import asyncio
 import contextlib
+import itertools
 import logging
+import math
 import socket
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
@@ -30,13 +32,15 @@ from typing import Protocol
 
 from linux.nft.wire import NftError
 from weave_py.npc.compiler.base_chains import Options
-from weave_py.npc.compiler.plan import Hook
+from weave_py.npc.compiler.plan import Change, Hook
 from weave_py.npc.compiler.planner import Planner
 from weave_py.npc.kernel import bridge, flows
 from weave_py.npc.kernel.expectations import delete_expectations
 from weave_py.npc.model.cluster import Model
+from weave_py.npc.model.pods import DirtyKeys
 from weave_py.npc.model.traffic import PortRange
 from weave_py.npc.model.verdict import Ends, PolicyConnection, Verdict, judge, list_egress_ports
+from weave_py.npc.review_queue import ReviewQueue
 from weave_py.npc.slices import iterate_in_slices
 from weave_py.npc.statistics import Statistics
 
@@ -44,6 +48,8 @@ from weave_py.npc.statistics import Statistics
 _REVIEW_INTERVAL_S = 1.0
 # A review gives way to commits after this many seconds, since a connection may have to be tried against many rules.
 _REVIEW_SLICE_S = 0.01
+# So many conntrack entries are in memory at a time, apart from those that may be denied.
+_BATCH_SIZE = 500
 # Ended connections are judged this often, since a DNS response can allow one without a commit.
 _RECHECK_INTERVAL_S = 10.0
 # An ended connection is forgotten when two sweeps in a row find no entry. TCP gives up on a silent peer sooner.
@@ -81,7 +87,11 @@ class ConnectionReview:
         self._log = log
         self._keep_established = keep_established
         self._due = asyncio.Event()
-        self._to_review: set[bytes] = set()
+        self._queue = ReviewQueue()
+        self._round_timer: asyncio.TimerHandle | None = None
+        # The addresses of the ended connections, and those of the pods that have changed since a review began.
+        self._ended_addresses: set[bytes] = set()
+        self._changed_addresses: set[bytes] = set()
         # Each with the UIDs that its client and its server had when it was ended.
         self._ended: dict[flows.FlowConnection, tuple[str, str]] = {}
         # The control connections of those that a helper had admitted.
@@ -99,11 +109,32 @@ class ConnectionReview:
         self._sweep_at = 0.0
 
     def schedule(self, addresses: Iterable[bytes]) -> None:
-        """Review the connections of these addresses, and the ended ones. Call this after every commit."""
+        """Review the connections of these addresses, and the ended ones."""
         if not self._keep_established:
-            self._to_review.update(addresses)
-        if self._to_review or not self._is_idle:
+            self._queue.urgent.update(addresses)
+        if self._queue.urgent or not self._is_idle:
             self._due.set()
+
+    def follow_commit(self, dirty: DirtyKeys, change: Change) -> None:
+        """Review the connections that a commit may have denied, or allowed again."""
+        model, node = self._rules.model, self._rules.node
+        if not self._keep_established:
+            started = {one for one in change.assigned if (pod := model.owner(one)) and pod.node != node}
+            self._queue.notice_owners(change.assigned)
+            self._queue.add(change.review, started, change.vacated, time.monotonic())
+        if not self._is_idle:
+            self._changed_addresses.update(change.vacated, *map(model.addresses, dirty.pods))
+        if dirty != DirtyKeys(dirty.pods):
+            self.schedule(())
+        self._plan_next_review()
+
+    def _plan_next_review(self) -> None:
+        if self._queue.urgent or not self._ended_addresses.isdisjoint(self._changed_addresses):
+            self._due.set()
+        if self._round_timer:
+            self._round_timer.cancel()
+        if (delay := self._queue.next_round - time.monotonic()) < math.inf:
+            self._round_timer = asyncio.get_running_loop().call_later(delay, self._due.set)
 
     async def run(self) -> None:
         """Review connections until cancelled."""
@@ -127,31 +158,33 @@ class ConnectionReview:
                 async with asyncio.timeout(_RECHECK_INTERVAL_S if self._ended else None):
                     await self._due.wait()
             self._due.clear()
-            addresses, self._to_review = self._to_review, set()
+            self._changed_addresses.clear()
+            addresses = self._queue.take_due(time.monotonic())
             try:
                 await self._review_flows(addresses)
             except (NftError, OSError) as error:
                 self._rules.statistics.count_failure(error)
                 self._log.error("%s; connections that policy no longer allows may continue", error)
-                self._to_review |= addresses
-                self._due.set()
+                self.schedule(addresses)
+            self._ended_addresses = {end for flow, _ in self._ended for end in (flow.source, flow.destination)}
+            self._plan_next_review()
             await asyncio.sleep(_REVIEW_INTERVAL_S)
 
     async def _review_flows(self, addresses: set[bytes]) -> None:
         """End the connections of these addresses that are now denied, and release the ended ones that are not."""
         self._is_idle = False
-        node_addresses, bridge_addresses, tracked, in_kernel = await asyncio.to_thread(
+        node_addresses, bridge_addresses, in_kernel = await asyncio.to_thread(
             lambda: (
                 bridge.list_node_addresses(),
                 bridge.list_bridge_addresses(self._rules.options.bridge),
-                flows.list_tracked_flows(addresses) if addresses else [],
                 flows.list_ended(),
             )
         )
-        tracked = [orient_flow(self._rules.model, one) async for one in iterate_in_slices(tracked, _REVIEW_SLICE_S)]
+        earlier = self._ended.keys() | in_kernel
+        tracked = await self._list_suspects(addresses, earlier, node_addresses, bridge_addresses) if addresses else []
         # In this order, every address that a listed connection was allowed by name is known.
         await self._rules.refresh_learned()
-        earlier = await self._sweep_ended(self._ended.keys() | in_kernel)
+        earlier = await self._sweep_ended(earlier)
         connections = earlier | {one.connection for one in tracked}
         masters = self._masters | {one.connection: one.masters for one in tracked if one.masters}
         candidates = {one.flow for one in connections}.union(*masters.values())
@@ -202,6 +235,25 @@ class ConnectionReview:
         if cut := len(connections - earlier):
             self._rules.statistics.flows_cut += cut
             self._log.info("%d connections that policy no longer allows were ended", cut)
+
+    async def _list_suspects(
+        self,
+        addresses: set[bytes],
+        ended: set[flows.FlowConnection],
+        node_addresses: Collection[bytes],
+        bridge_addresses: Collection[bytes],
+    ) -> list[flows.TrackedFlow]:
+        """Return those connections of these addresses that are ended or seem to be denied. The others are not kept."""
+        await self._rules.refresh_learned()
+        entries, suspects = flows.stream_tracked_flows(addresses), list[flows.TrackedFlow]()
+        while batch := await asyncio.to_thread(lambda: list(itertools.islice(entries, _BATCH_SIZE))):
+            batch = [orient_flow(self._rules.model, one) for one in batch]
+            denied = await self._select_denied({one.flow for one in batch}, node_addresses, bridge_addresses, {})
+            remote = await self._select_denied_by_server({one.connection: one.entry.reply.destination for one in batch})
+            suspects += (
+                one for one in batch if one.flow in denied or one.connection in remote or one.connection in ended
+            )
+        return suspects
 
     async def _sweep_ended(self, ended: set[flows.FlowConnection]) -> set[flows.FlowConnection]:
         """Return the ended connections that may still exist."""
@@ -358,7 +410,12 @@ def _covers_ephemeral_ports(ports: PortRange) -> bool:
 
 
 async def _list_entries(connections: Collection[flows.FlowConnection]) -> list[flows.TrackedFlow]:
-    clients = {one.flow.source for one in connections}
-    tracked = await asyncio.to_thread(flows.list_tracked_flows, clients) if clients else []
-    tracked += [one.reverse() for one in tracked if one.may_be_reversed]
-    return [one for one in tracked if one.connection in connections]
+    def select_entries() -> list[flows.TrackedFlow]:
+        return [
+            one
+            for tracked in flows.stream_tracked_flows({one.flow.source for one in connections})
+            for one in ((tracked, tracked.reverse()) if tracked.may_be_reversed else (tracked,))
+            if one.connection in connections
+        ]
+
+    return await asyncio.to_thread(select_entries) if connections else []

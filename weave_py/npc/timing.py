@@ -21,6 +21,10 @@ class Timing(NamedTuple):
     linger_limit: float = 300.0
     # The same while its node has not confirmed that the sandbox still runs, which takes one write to the Node.
     unconfirmed_linger_limit: float = 10.0
+    # Between two reviews of the connections of pods that have started or ended.
+    review_round: float = 30.0
+    # By this time after the end of a sandbox, its conntrack entries should have been deleted.
+    vacancy_review_delay: float = 90.0
     # For a client of the control socket to send its request, and to read a response.
     client_timeout: float = 300.0
     # A failing watch makes weave-npc unready after this much silence, which is checked at the interval below.

@@ -139,7 +139,7 @@ async def test_review_keeps_connections_that_a_dns_name_may_have_allowed(
         for source, target in ends
     ]
     ended: list[flows.TrackedFlow] = []
-    monkeypatch.setattr(flows, "list_tracked_flows", lambda addresses: tracked)
+    monkeypatch.setattr(flows, "stream_tracked_flows", lambda addresses: iter(tracked))
     monkeypatch.setattr(flows, "delete_entries", ended.extend)
     monkeypatch.setattr(flows, "replace_ended", Mock())
     monkeypatch.setattr("weave_py.npc.kernel.bridge.list_node_addresses", frozenset)
@@ -174,7 +174,7 @@ async def test_prepared_pod_gets_the_rules_of_an_unprepared_one(
     )
     monkeypatch.setattr(ports, "list_ports", dict)
     monkeypatch.setattr(ports, "list_pod_networks", lambda bridge: (ip_network("10.32.0.0/12"),))
-    monkeypatch.setattr(flows, "list_tracked_flows", lambda addresses: [])
+    monkeypatch.setattr(flows, "stream_tracked_flows", lambda addresses: iter(()))
     results = []
     for is_prepared in (False, True):
         admitted, table.apply = AdmittedPods(None), Mock()
@@ -208,3 +208,14 @@ async def test_prepared_pod_gets_the_rules_of_an_unprepared_one(
         results.append(may_start and controller.planner.plan)
         running.cancel()
     assert results[0] == results[1] and bool(results[0]) == (event != "pod deleted")
+
+
+async def test_table_that_cannot_be_read_at_the_start_is_replaced(table: MemoryTable) -> None:
+    table.audit = Mock(side_effect=InterruptedError("concurrent changes kept interrupting the netlink dump"))
+    controller = make_controller(table)
+    running = await start(controller)
+    try:
+        assert await controller.commit()
+        assert (table.writes, controller.ready) == (1, True)
+    finally:
+        running.cancel()

@@ -421,7 +421,8 @@ class Change:
     Objects are created before they are referenced, and deleted after their last reference. `added` and `mapped` include
     the elements of new sets and maps, and `rules` the rules of new chains. An existing chain in `rules` is flushed
     first. A key that moves to another chain is in both `unmapped` and `mapped`. `review` does not affect the table: it
-    holds the addresses whose connections may have lost a permission, and must be evaluated again.
+    holds the addresses whose connections may have lost a permission, and must be evaluated again. Neither do
+    `assigned`, the addresses that had no pod before, and `vacated`, those whose sandbox has ended without a successor.
     `has_new_frames`: the plan's `frames` have changed, which needs a commit even if this table stays as it is.
     """
 
@@ -438,11 +439,13 @@ class Change:
     gone_sets: set[str] = field(default_factory=set)
     gone_counters: set[str] = field(default_factory=set)
     review: set[bytes] = field(default_factory=set)
+    assigned: set[bytes] = field(default_factory=set)
+    vacated: set[bytes] = field(default_factory=set)
     has_new_frames: bool = False
 
     def __bool__(self) -> bool:
         """Whether the table changes."""
-        return any(getattr(self, name) for name in self.__slots__ if name != "review")
+        return any(getattr(self, name) for name in self.__slots__ if name not in ("review", "assigned", "vacated"))
 
     def size(self) -> int:
         """The number of changed elements and rules, which determines the cost of the transaction."""

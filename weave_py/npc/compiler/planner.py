@@ -125,7 +125,9 @@ class Planner:
         self._name_sets = NameSets(model, self._editor)
         self.remote_ingress = RemoteIngress(model, node, self._editor, self._sets)
         self._base_layout: object = None
+        self._node_state: object = None
         self._port_inputs: object = None
+        self._ingress_filtered: dict[PodKey, tuple[bytes, ...]] = {}
         self.link_local = NO_FILTER
         for verdict_map in base.make_maps():
             self._editor.add_map(verdict_map)
@@ -156,13 +158,12 @@ class Planner:
         pods = set(dirty.pods)
         for namespace in dirty.namespaces:
             pods |= self._model.pods_in.get(namespace, set())
-        self._sets.update_pods(pods)
+        assigned, vacated = self._sets.update_pods(pods)
         if dirty.nodes:
             self._sets.update_nodes()
         if self._known_addresses is not None:
             self._known_addresses.update(dirty)
-        pods |= self._classes.list_affected_pods(dirty.policies)
-        changed_locals = self._classes.update(pods, dirty.policies)
+        changed_locals = self._classes.update(pods | self._classes.list_affected_pods(dirty.policies), dirty.policies)
         affected = changed_locals | self._locals.keys() if dirty.cluster_policies else changed_locals
         for pod in affected:
             local = self._locals.get(pod) or LocalPod()
@@ -170,18 +171,21 @@ class Planner:
             self._tiers.place_pod(pod, local.addresses, local.classes, only)
         self._tiers.update(dirty.cluster_policies)
         self._name_sets.update(affected, self._locals)
-        ingress_filtered = self._list_ingress_filtered_pods()
-        self.remote_ingress.update(dirty, pods, ingress_filtered)
-        if self._uses_ipvs:
-            closed = {one.address for one in self._model.closed_ports}
-            update_ipvs_replies(self._editor, closed.union(*ingress_filtered.values()))
-        self._classes.remove_unused()
+        if affected:
+            self._ingress_filtered = self._list_ingress_filtered_pods()
+            self._classes.remove_unused()
+        self.remote_ingress.update(dirty, pods, self._ingress_filtered)
         self._sets.remove_unused()
-        update_closed_ports(self._editor, self._model.closed_ports)
         earlier_frames = self.plan.frames
-        self._update_ports()
+        # Most updates are about the pods of other nodes.
+        node_state = dict(self._model.ports), self._model.pod_networks, self._model.closed_ports
+        if affected or node_state != self._node_state:
+            self._node_state = node_state
+            self._update_closed_ports()
+            self._update_ports()
         self._update_base_chains()
         change = self._editor.take_change()
+        change.assigned, change.vacated = assigned, vacated - dirty.expired
         change.has_new_frames = self.plan.frames != earlier_frames
         self._classes.record_review(change)
         self._tiers.record_review(change)
@@ -196,6 +200,12 @@ class Planner:
             if Direction.INGRESS in local.classes or local.addresses[0] in deniable
         }
 
+    def _update_closed_ports(self) -> None:
+        update_closed_ports(self._editor, self._model.closed_ports)
+        if self._uses_ipvs:
+            closed = {one.address for one in self._model.closed_ports}
+            update_ipvs_replies(self._editor, closed.union(*self._ingress_filtered.values()))
+
     def _update_ports(self) -> None:
         """Plan what depends on the ports of filtered pods: the bridge's table, and the chain for group traffic."""
         model, options = self._model, self._options
@@ -203,7 +213,7 @@ class Planner:
         isolated = {key for name in base.ISOLATED[Direction.INGRESS].values() for key in self.plan.maps[name].chains}
         deniable = self._tiers.list_deniable_receivers()
         pods = [local.addresses for local in self._locals.values()]
-        # Most updates are about the pods of other nodes.
+        # Most changes of labels and policies leave the same pods filtered.
         inputs = dict(model.ports), model.pod_networks, pods, filtered, isolated, deniable
         if inputs == self._port_inputs:
             return

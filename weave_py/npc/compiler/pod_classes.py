@@ -240,12 +240,10 @@ class PodClasses:
     # --- look-ups ---
 
     def record_review(self, change: Change) -> None:
-        """Record the isolated addresses that may have lost a permission because their class, rules or peers changed."""
-        for name in change.removed:
-            for user in self._sets.users(name):
-                active = self._active.get(user)
-                if active is not None:
-                    self._review.update(pod for pod_class in active.classes for pod in pod_class.pods)
+        """Record the addresses that may have lost a permission: former peers, and pods whose class or rules changed."""
+        for name, elements in change.removed.items():
+            if any(user in self._active for user in self._sets.users(name)):
+                change.review.update(self._sets.list_addresses(name, elements))
         for key in self._review:
             local = self.local_pods.get(key)
             if local is not None and local.classes:

@@ -77,10 +77,11 @@ _Member = tuple[_SharedSet, tuple[bytes, ...]]
 
 @dataclass(slots=True)
 class _Membership:
-    """A pod's addresses, and what it contributes to each set."""
+    """A pod's addresses, and what it contributes to each set. `has_sandbox`: its node vouches for the addresses."""
 
     addresses: tuple[bytes, ...]
     members: tuple[_Member, ...]
+    has_sandbox: bool
 
     def elements(self) -> Iterator[tuple[ElementSet, bytes]]:
         """The pod's elements, each with its set."""
@@ -128,6 +129,11 @@ class PodSets:
     def users(self, name: str) -> Iterable[SetUser]:
         shared = self._by_name.get(name)
         return () if shared is None else shared.users
+
+    def list_addresses(self, name: str, elements: Iterable[bytes]) -> Iterator[bytes]:
+        """The addresses with which these elements of a set begin."""
+        size = 4 if self._by_name[name].names[4] == name else 16
+        return (one[:size] for one in elements)
 
     def remove_unused(self) -> None:
         for identity in self._unused:
@@ -221,16 +227,22 @@ class PodSets:
 
     # --- pods ---
 
-    def update_pods(self, keys: Iterable[PodKey]) -> None:
+    def update_pods(self, keys: Iterable[PodKey]) -> tuple[set[bytes], set[bytes]]:
         """Update the memberships of pods: first remove all old elements, then add the new ones.
 
         Pods that changed together must be passed together, since one may have taken over the address of another.
+        Returns the addresses that have got a pod, and those that have lost one with a sandbox.
         """
         entered: list[tuple[ElementSet, bytes]] = []
+        had_sandbox: dict[bytes, bool] = {}
+        owned: set[bytes] = set()
         for key in keys:
             before = self._memberships.pop(key, None)
             after = self._compute_membership(key)
+            if before is not None:
+                had_sandbox |= dict.fromkeys(before.addresses, before.has_sandbox)
             if after is not None:
+                owned.update(after.addresses)
                 self._memberships[key] = after
             old = set() if before is None else {(target.name, member) for target, member in before.elements()}
             new = {} if after is None else {(target.name, member): target for target, member in after.elements()}
@@ -239,6 +251,7 @@ class PodSets:
             entered += [(target, member) for (name, member), target in new.items() if (name, member) not in old]
         for target, member in entered:
             self._editor.add_element(target, member)
+        return owned.difference(had_sandbox), {one for one, has in had_sandbox.items() if has and one not in owned}
 
     def _remove_element(self, name: str, member: bytes) -> None:
         shared = self._by_name[name]
@@ -257,7 +270,7 @@ class PodSets:
         for named, _ in pod.ports:
             matching += [shared for shared in self._declaring.get(named, ()) if self._resolves_on(shared, pod)]
         members = (member for shared in dict.fromkeys(matching) for member in shared.members(pod))
-        return _Membership(addresses, tuple(members))
+        return _Membership(addresses, tuple(members), self._model.is_running(key))
 
     def _resolves_on(self, shared: _SharedSet, pod: Pod) -> bool:
         assert isinstance(shared.identity, NamedPorts)

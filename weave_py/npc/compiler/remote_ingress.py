@@ -15,6 +15,7 @@ it sees the source that the destination's node will. Without senders nothing is 
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from weave_py.npc.compiler import base_chains as base
 from weave_py.npc.compiler import plan
@@ -29,7 +30,7 @@ from weave_py.npc.model.cluster_policy import Action, ClusterPolicy, Tier
 from weave_py.npc.model.objects import PodKey
 from weave_py.npc.model.pods import DirtyKeys
 from weave_py.npc.model.policy import NodePeer, PodPeer, Policy, PolicyKey
-from weave_py.npc.model.selector import EVERYTHING, Selector
+from weave_py.npc.model.selector import EVERYTHING, Labels, Selector
 from weave_py.npc.model.traffic import Direction, Protocol
 from weave_py.npc.model.verdict import ICMP, ICMP6
 
@@ -55,6 +56,16 @@ class _RemoteClass:
     chain: Chain | None = None
 
 
+class _Placement(NamedTuple):
+    """A remote pod, as far as its verdicts depend on it. Other labels may select other cluster policies."""
+
+    remote_class: _RemoteClass
+    addresses: tuple[bytes, ...]
+    uid: str
+    labels: Labels
+    namespace_labels: Labels | None
+
+
 class RemoteIngress:
     """Call `update`, and then `record_review` with the resulting change."""
 
@@ -70,7 +81,9 @@ class RemoteIngress:
         self._deniable: set[PodPeer] = set()
         self._classes: dict[_ClassKey, _RemoteClass] = {}
         self._classes_of: dict[PolicyKey, set[_RemoteClass]] = {}
-        self._placed: dict[PodKey, tuple[_RemoteClass, tuple[bytes, ...]]] = {}
+        self._placed: dict[PodKey, _Placement] = {}
+        # The selector of each NetworkPolicy that isolates pods for ingress, as of the last update.
+        self._targets: dict[PolicyKey, Selector] = {}
         self._review: set[bytes] = set()
 
     @property
@@ -110,16 +123,13 @@ class RemoteIngress:
         if changed_senders or not was_active:
             self._write_senders(senders)
         self._editor.put_chain(Chain(_POLICIES, tuple(self._make_policy_rules())))
-        self._schedule_reviews(dirty, pods, changed_senders)
+        self._schedule_reviews(dirty, changed_senders)
 
-    def _schedule_reviews(self, dirty: DirtyKeys, pods: set[PodKey], changed_senders: set[PodKey]) -> None:
+    def _schedule_reviews(self, dirty: DirtyKeys, changed_senders: set[PodKey]) -> None:
         for key in dirty.policies:
             self._review.update(*(one.addresses for one in self._classes_of.get(key, ())))
         senders = self._senders.keys() if dirty.cluster_policies else changed_senders & self._senders.keys()
         self._review.update(*(self._senders[key] for key in senders))
-        if any(map(self._rules.get_tier_chain, Tier)):
-            # New labels may select other cluster policies, and leave the class as it is.
-            self._review.update(*(self._placed[key][1] for key in pods if key in self._placed))
 
     def record_review(self, change: plan.Change) -> None:
         """Record the addresses whose connections may have lost a permission."""
@@ -134,10 +144,22 @@ class RemoteIngress:
         if dirty.cluster_policies or not self._senders:
             self._deniable = set(filter(None, map(_find_deniable_subject, model.cluster_policies.values())))
         if not self._senders:
+            self._targets = {key: one.target for key, one in model.policies.items() if _isolates_ingress(one)}
             return set(model.pods)
-        pods = {key for namespace in {key[0] for key in dirty.policies} for key in model.pods_in.get(namespace, ())}
+        pods = {pod for key in dirty.policies for pod in self._update_target(key)}
         subjects = before ^ self._deniable if dirty.cluster_policies else ()
         return pods.union(pod.key for subject in subjects for pod in model.peers(subject))
+
+    def _update_target(self, key: PolicyKey) -> set[PodKey]:
+        """Return the pods that a changed policy begins or ceases to isolate."""
+        before, after = self._targets.pop(key, None), None
+        if (policy := self._model.policies.get(key)) and _isolates_ingress(policy):
+            after = self._targets[key] = policy.target
+        pods: set[PodKey] = set()
+        for target in (before, after) if before != after else ():
+            if target is not None:
+                pods ^= {pod.key for pod in self._model.peers(PodPeer(key[0], None, target))}
+        return pods
 
     def _classify_pods(self, keys: Iterable[PodKey]) -> Iterator[tuple[PodKey, _ClassKey]]:
         """Yield the remote pods to which ingress rules can deny something."""
@@ -156,30 +178,34 @@ class RemoteIngress:
 
     def _place_pods(self, keys: Iterable[PodKey], desired: Mapping[PodKey, _ClassKey]) -> set[_RemoteClass]:
         """Move pods between classes, and return the classes that are new or empty."""
-        left, new = set(), set()
-        for key in keys:
-            if key not in self._placed:
-                continue
-            remote_class, addresses = self._placed[key]
-            if (remote_class.policies, addresses) != (desired.get(key), self._model.addresses(key)):
-                del self._placed[key]
-                left.add(remote_class)
-                remote_class.addresses.difference_update(addresses)
-                self._map_addresses(addresses, None)
-                for target, address in self._list_elements(remote_class, addresses):
-                    self._editor.remove_element(target, address)
-        # The difference of two key views would visit every placed pod.
-        for key in set(desired).difference(self._placed):
-            if (class_key := desired[key]) not in self._classes:
+        model, new = self._model, set()
+        before = {one.addresses: one for key in keys if (one := self._placed.pop(key, None))}
+        entered = []
+        for key, class_key in desired.items():
+            if class_key not in self._classes:
                 self._classes[class_key] = _RemoteClass(class_key, self._names.allocate(repr(class_key)))
                 new.add(self._classes[class_key])
-            remote_class, addresses = self._placed[key] = self._classes[class_key], self._model.addresses(key)
+            pod, addresses = model.pods[key], model.addresses(key)
+            placement = _Placement(
+                self._classes[class_key], addresses, pod.uid, pod.labels, model.namespaces.get(key[0])
+            )
+            self._placed[key] = placement
+            if before.get(addresses) == placement:
+                del before[addresses]
+            else:
+                entered.append(placement)
+        for remote_class, addresses, *_ in before.values():
+            remote_class.addresses.difference_update(addresses)
+            self._map_addresses(addresses, None)
+            for target, address in self._list_elements(remote_class, addresses):
+                self._editor.remove_element(target, address)
+        for remote_class, addresses, *_ in entered:
             remote_class.addresses.update(addresses)
             self._map_addresses(addresses, remote_class.chain)
             for target, address in self._list_elements(remote_class, addresses):
                 self._editor.add_element(target, address)
             self._review.update(addresses)
-        empty = {one for one in left if not one.addresses}
+        empty = {one.remote_class for one in before.values() if not one.remote_class.addresses}
         for remote_class in empty:
             del self._classes[remote_class.policies]
             self._names.free(remote_class.stem)
@@ -289,6 +315,11 @@ def _make_base_chain() -> Chain:
         from_sender = (plan.TrackedFromSet(size, name),)
         rules += Rule(from_sender, (plan.Jump(_POLICIES),)), Rule(from_sender, (plan.Goto(DENIED),))
     return Chain(REMOTE_INGRESS, tuple(rules), plan.Base(plan.Hook.POSTROUTING, _AFTER_SNAT))
+
+
+def _isolates_ingress(policy: Policy) -> bool:
+    """A deleted policy is kept only for local pods."""
+    return _INGRESS in policy.rules and not (policy.audit or policy.kept_for)
 
 
 def _find_deniable_subject(policy: ClusterPolicy) -> PodPeer | None:

@@ -29,7 +29,6 @@ from weave_py.npc.model.policy import PodPeer
 from weave_py.npc.model.traffic import Direction
 
 _SUBJECT_PREFIXES = {4: "s4", 16: "s6"}
-_IPV4_KEYS = (plan.Key.ADDRESS4, plan.Key.ADDRESS4_PROTOCOL_PORT)
 # The kernel's limit, without the final NUL.
 _MAX_LOG_PREFIX = 127
 _MAX_INLINE_RULES = 4
@@ -268,8 +267,7 @@ class Tiers:
         for edits in (change.added, change.removed) if self._active else ():
             for name, elements in edits.items():
                 if name not in change.new_sets and any(not key[0] for key, _ in self._sets.users(name)):
-                    size = 4 if self._editor.plan.sets[name].key in _IPV4_KEYS else 16
-                    change.review.update(element[:size] for element in elements)
+                    change.review.update(self._sets.list_addresses(name, elements))
 
     def list_tiers(self, direction: Direction) -> tuple[Tier, ...]:
         """The tiers that have a chain for this direction."""

@@ -5,7 +5,6 @@ one bridge instead of the whole host, and checked regularly.
 """
 
 from collections.abc import Iterable
-from ipaddress import ip_interface
 from pathlib import Path
 
 from linux.netlink.links import link_exists
@@ -63,7 +62,7 @@ def uses_ipvs() -> bool:
 def list_node_addresses() -> frozenset[bytes]:
     """Return all addresses of this node, packed."""
     with Rtnetlink() as host:
-        return frozenset(ip_interface(cidr).packed for cidr in host.list_addresses())
+        return frozenset(entry.packed for entry in host.dump_addresses(0, None))
 
 
 def list_bridge_addresses(name: str) -> frozenset[bytes]:

@@ -70,7 +70,7 @@ _REMOTE = "{}-remote"
 _UDP_TIMEOUT = Path("/proc/sys/net/netfilter/nf_conntrack_udp_timeout_stream")
 # The sets of 0.2.0 and earlier, whose elements have the same format.
 _OLDER_SETS = ("ended4", "ended6")
-# Among the addresses of `list_tracked_flows`, this prefix stands for all link-local ones.
+# Among the addresses of `stream_tracked_flows`, this prefix stands for all link-local ones.
 ANY_LINK_LOCAL = b"\xfe\x80"
 
 # By server and protocol.
@@ -144,18 +144,27 @@ class _WithLinkLocal:
 
 
 def list_tracked_flows(addresses: Collection[bytes]) -> list[TrackedFlow]:
-    """Return the tracked connections that have one of these addresses at either end. Raises NftError.
+    return list(stream_tracked_flows(addresses))
 
-    Blocks for some microseconds for each connection in the calling thread's namespace.
+
+def stream_tracked_flows(addresses: Collection[bytes]) -> Iterator[TrackedFlow]:
+    """Yield the tracked connections that have one of these addresses at either end. Raises NftError.
+
+    Blocks for up to some microseconds for each connection in the calling thread's namespace.
     """
-    endpoints = frozenset(addresses)
+    endpoints, announced, originals = frozenset(addresses), [], set()
     with as_nft_error("unable to read the tracked connections"), Conntrack() as conntrack:
-        entries = list(conntrack.list_entries(_WithLinkLocal(endpoints) if ANY_LINK_LOCAL in endpoints else endpoints))
-        clients = {entry.master.source for entry in entries if entry.master}
-        candidates = entries if clients <= endpoints else conntrack.list_entries(clients)
-        masters = {entry.original: entry for entry in candidates if entry.original.source in clients}
-    ports = _read_control_ports() if clients else {}
-    return [TrackedFlow(_describe_flow(entry), entry, _describe_masters(entry, masters, ports)) for entry in entries]
+        for entry in conntrack.list_entries(_WithLinkLocal(endpoints) if ANY_LINK_LOCAL in endpoints else endpoints):
+            if entry.master:
+                announced.append(entry)
+                originals.add(entry.master)
+            else:
+                yield TrackedFlow(_describe_flow(entry), entry)
+        candidates = conntrack.list_entries({original.source for original in originals})
+        masters = {entry.original: entry for entry in candidates if entry.original in originals}
+    ports = _read_control_ports() if announced else {}
+    for entry in announced:
+        yield TrackedFlow(_describe_flow(entry), entry, _describe_masters(entry, masters, ports))
 
 
 def _orient_tuples(entry: ConntrackEntry) -> tuple[FiveTuple, FiveTuple]:
@@ -240,7 +249,7 @@ def read_udp_timeout() -> int:
 def replace_ended(
     ended: Collection[FlowConnection], remote: Collection[FlowConnection] = (), *, filters_node: bool = False
 ) -> None:
-    """Drop the packets of exactly these connections, and make the router empty its flow cache. Raises NftError.
+    """Drop the packets of exactly these connections, and end their leases in the flow cache. Raises NftError.
 
     `remote` are those of them that only the server's node denies.
     `filters_node` is for connections that pass INPUT and OUTPUT: those to this node, and those through IPVS.

@@ -34,6 +34,8 @@ class DirtyKeys:
     policies: set[PolicyKey] = field(default_factory=set)
     nodes: set[str] = field(default_factory=set)
     cluster_policies: set[str] = field(default_factory=set)
+    # The addresses of the pods that were removed although their sandboxes may still run.
+    expired: set[bytes] = field(default_factory=set)
 
 
 class PodModel:
@@ -111,6 +113,7 @@ class PodModel:
                 since = self._lingering_since[key] = now
             deadline = since + (limit if key in self._published.get(pod.node, ()) else unconfirmed_limit)
             if deadline <= now or any(address in self._nodes_at for address in self._claimed_addresses(pod)):
+                self._dirty.expired.update(self._claimed_addresses(pod))
                 self._remove_pod(pod)
             else:
                 deadlines.append(deadline)
@@ -235,6 +238,10 @@ class PodModel:
         is_published = self._find_published(pod) is not None
         # A node that is down never withdraws its lingering pods.
         return key in self._admitted, not pod.is_lingering, is_published, pod.created, pod.uid, key
+
+    def is_running(self, key: PodKey) -> bool:
+        """Whether the pod's node reports its sandbox, and so will report the end of that."""
+        return self._has_sandbox(self.pods[key])
 
     def owner(self, address: bytes) -> Pod | None:
         claimants = self._claims.get(address)
