@@ -42,6 +42,8 @@ _TCP_RESET = 1
 # struct xt_conntrack_mtinfo3: the fields to compare, which are inverted, and the states; the rest means "any".
 _XT_CONNTRACK = struct.Struct("=146xHHH16x")
 _XT_CONNTRACK_REVISION, _XT_CONNTRACK_STATE = 3, 1
+# struct xt_tcp and struct xt_udp: the ranges of source and destination ports; the rest means "any".
+_XT_PORTS = struct.Struct("=4H8x")
 _LOOKUP_INVERTED = 1
 _DYNSET_UPDATE, _DYNSET_DELETE = 1, 2
 _ATTRIBUTE_HEADER_BYTES = 4
@@ -358,6 +360,13 @@ def xt_established_or_related() -> Expression:
     return _encode_expression(
         "match", string(1, "conntrack"), be32(2, _XT_CONNTRACK_REVISION), attribute(3, match_data)
     )
+
+
+def xt_destination_port(transport: TransportProtocol, number: int) -> Expression:
+    """Packets to this port, as an xtables match: iptables-nft before 1.8.8 cannot read the native form."""
+    match_data = _XT_PORTS.pack(0, 0xFFFF, number, number)
+    match = _encode_expression("match", string(1, transport.name.lower()), be32(2, 0), attribute(3, match_data))
+    return protocol(transport) + match
 
 
 def source_port(protocol: TransportProtocol, port: int) -> Expression:

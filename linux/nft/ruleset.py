@@ -155,12 +155,23 @@ class Transaction:
     # --- rules ---
 
     def add_rule(
-        self, chain: str, *expressions: Expression, comment: str = "", first: bool = False, after: int | None = None
+        self,
+        chain: str,
+        *expressions: Expression,
+        comment: str = "",
+        first: bool = False,
+        after: int | None = None,
+        xt_protocol: int | None = None,
     ) -> None:
-        """Append a rule to a chain; or insert it at the top (`first`), or else `after` the rule with that handle."""
+        """Append a rule to a chain; or insert it at the top (`first`), or else `after` the rule with that handle.
+
+        An xtables match of a transport protocol needs that protocol's number as `xt_protocol`.
+        """
         body = string(2, chain) + nested(4, *expressions) + encode_comment(7, comment)
         if after is not None:
             body += be64(6, after)
+        if xt_protocol is not None:
+            body += nested(5, be32(1, xt_protocol), be32(2, 0))
         flags = NLM_F_CREATE | (0 if first else NLM_F_APPEND)
         self._add_message(NEWRULE, flags, body, "a rule of chain", chain)
 

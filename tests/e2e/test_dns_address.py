@@ -14,6 +14,7 @@ from lab.traffic import lookup, ping
 from tests.clusters import cluster, mesh_links
 from tests.namespaces import within
 from weave_py.bridge.expose import list_bridge_addresses
+from weave_py.bridge.firewall.dns_port import SERVER_PORT
 from weave_py.store.store import Store
 
 
@@ -245,7 +246,7 @@ def test_dropped_ring_leaves_the_hosts_name_outside_the_range() -> None:
 def test_missing_address_is_explained_by_a_port_in_use() -> None:
     with cluster(ipam=RANGE, dns=True) as testbed:
         with socket_in(testbed.underlay.host(1).namespace, socket.SOCK_DGRAM) as rival:
-            rival.bind(("0.0.0.0", 53))
+            rival.bind(("0.0.0.0", SERVER_PORT))
             router = testbed.start(1, [])
             router.await_ring()
             wait_until("the reason", lambda: "already in use" in router.get("/dns-address"), 30)
@@ -286,7 +287,7 @@ def test_server_on_dockers_bridge_also_takes_its_former_address_once_the_port_is
         router.stop()
         run_ip(router.host.namespace, "link add docker0 type bridge", "address add 172.17.0.1/16 dev docker0")
         with socket_in(router.host.namespace, socket.SOCK_DGRAM) as rival:
-            rival.bind((server, 53))
+            rival.bind((server, SERVER_PORT))
             router = testbed.start(1, [], "--docker-bridge", "docker0")
             wait_until("the server fails", lambda: bool(router.report()["DNS"]["Error"]), 30)
         wait_until("the server listens", lambda: not router.report()["DNS"]["Error"], 30)

@@ -11,6 +11,7 @@ from lab.net import inside, run, run_ip
 from lab.router import RANGE, socket_in, wait_until
 from tests.clusters import cluster
 from tests.namespaces import namespace, within
+from weave_py.bridge.firewall.rules import remove_rules
 
 SERVER, MESH_NAME = "172.17.0.1", "web.weave.local"
 OF_MESH, OF_HOST = ["192.0.2.1"], ["192.0.2.2"]
@@ -129,3 +130,18 @@ def test_names_survive_a_reload_of_nftables(site, reload):
     site.start()
     site.run(reload)
     wait_until("names resolve", lambda: site.query() == site.query(tcp=True) == OF_MESH, 30)
+
+
+@pytest.mark.parametrize("iptables", ["iptables-nft", "iptables-legacy"])
+def test_queries_pass_the_policy_of_iptables_but_not_a_rule(site, iptables):
+    site.run(f"{iptables} -A INPUT -i lo -j ACCEPT")
+    router = site.start()
+    assert "weave" not in site.run(f"{iptables} -S INPUT")
+    site.run(f"{iptables} -P INPUT DROP; {iptables} -A INPUT -p icmp -j ACCEPT")
+    wait_until("names resolve", lambda: site.query() == site.query(tcp=True) == OF_MESH, 30)
+    site.run(f"{iptables} -A INPUT -p udp --dport 53 -j REJECT")
+    wait_until("the rule applies", lambda: site.query() is ConnectionRefusedError, 30)
+    assert site.query(tcp=True) == OF_MESH
+    router.stop()
+    within(site.host, remove_rules)
+    assert "weave" not in site.run(f"{iptables} -S INPUT")

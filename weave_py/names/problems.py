@@ -42,7 +42,7 @@ DNS_NOT_STARTED = ProblemType(
     "names",
     Severity.ERROR,
     "{what}",
-    f"{LISTEN_REMEDY}; 'ss -lnp sport = 53' shows it",
+    f"{LISTEN_REMEDY}; 'ss -lntup' shows it",
     summary="the DNS server cannot listen",
 )
 DNS_CLIENTS_REFUSED = ProblemType(

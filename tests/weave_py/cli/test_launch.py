@@ -97,7 +97,7 @@ def test_launch_serves_dns_on_dockers_bridge(site: Site) -> None:
     code, _, errors = site.launch("--proxy", "--no-dns=false")
     assert code == 0
     assert errors.count("\n") == 1 and "use 'docker run --network weave'" in errors
-    assert "172.17.0.1:53" in run("ip", "netns", "exec", site.host, "ss", "-Hlun")
+    assert "172.17.0.1:335" in run("ip", "netns", "exec", site.host, "ss", "-Hlun")
     assert 'iifname "docker0" oifname "weave" drop' in run("ip", "netns", "exec", site.host, "nft", "list", "ruleset")
 
 

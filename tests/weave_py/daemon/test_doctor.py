@@ -396,16 +396,16 @@ def test_firewall_that_drops_dns_is_reported_until_it_is_configured() -> None:
     with namespace() as place:
         works(place, NATIVE)
         iptables(place, NATIVE, *["-P", "INPUT", "DROP"])
-        (finding,) = within(place, lambda: [*firewall.find_dropped_dns(CheckedHost())])
+        (finding,) = within(place, lambda: [*firewall.find_dropped_dns(CheckedHost({"DNS": {"TTL": 1}}))])
         run("ip", "netns", "exec", place, "sh", "-c", finding.remedy.replace("iptables ", f"{NATIVE} "))
-        assert within(place, lambda: [*firewall.find_dropped_dns(CheckedHost())]) == []
+        assert within(place, lambda: [*firewall.find_dropped_dns(CheckedHost({"DNS": {"TTL": 1}}))]) == []
         iptables(place, NATIVE, "-F", "INPUT")
         for words in ("-N ufw-user-input", "-A INPUT -j ufw-user-input"):
             iptables(place, NATIVE, *words.split())
-        (finding,) = within(place, lambda: [*firewall.find_dropped_dns(CheckedHost())])
+        (finding,) = within(place, lambda: [*firewall.find_dropped_dns(CheckedHost({"DNS": {"TTL": 1}}))])
         assert finding.remedy == "ufw allow in on weave to any port 53"
         iptables(place, NATIVE, *["-A", "ufw-user-input", "-i", "weave", "-p", "udp", "--dport", "53", "-j", "ACCEPT"])
-        assert within(place, lambda: [*firewall.find_dropped_dns(CheckedHost())]) == []
+        assert within(place, lambda: [*firewall.find_dropped_dns(CheckedHost({"DNS": {"TTL": 1}}))]) == []
 
         nft = ("ip", "netns", "exec", place, "nft")
         run(*nft, "add table inet firewalld; add chain inet firewalld filter_INPUT_ZONES")

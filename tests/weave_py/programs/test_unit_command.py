@@ -12,6 +12,7 @@ from lab.net import inside, run
 from lab.router import RANGE, Router, socket_in, wait_until
 from lab.traffic import lookup
 from tests.clusters import cluster
+from weave_py.bridge.firewall.dns_port import SERVER_PORT
 
 pytestmark = pytest.mark.release
 
@@ -51,8 +52,8 @@ def ip(router: Router, *commands: str) -> None:
 
 
 def list_dns_sockets(router: Router) -> set[str]:
-    lines = run(*inside(router.host.namespace, "ss", "-Hlun", "sport", "=", "53")).splitlines()
-    return {line.split()[3].removesuffix(":53") for line in lines}
+    lines = run(*inside(router.host.namespace, "ss", "-Hlun", "sport", "=", str(SERVER_PORT))).splitlines()
+    return {line.split()[3].rpartition(":")[0] for line in lines}
 
 
 def await_dns_sockets(router: Router, first: str, *others: str) -> None:
@@ -87,11 +88,11 @@ def test_address_on_our_bridge_stays_served_beside_dockers(router: Router, start
 def test_another_server_on_dockers_bridge_does_not_stop_the_router(router: Router, start: Callable[[], None]) -> None:
     ip(router, "link add docker0 up type bridge", "addr add 172.17.0.1/16 dev docker0")
     with socket_in(router.host.namespace, socket.SOCK_DGRAM) as other:
-        other.bind(("172.17.0.1", 53))
+        other.bind(("172.17.0.1", SERVER_PORT))
         start()
         router.await_ring()
         wait_until("names are served on our bridge", lambda: "10.32.0.1" in list_dns_sockets(router), SOON)
-        assert "172.17.0.1:53" in router.report()["DNS"]["Error"]
+        assert f"172.17.0.1:{SERVER_PORT}" in router.report()["DNS"]["Error"]
 
 
 def test_unit_keeps_its_state_private() -> None:

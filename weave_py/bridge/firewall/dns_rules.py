@@ -6,13 +6,13 @@ They accept what is exposed or has the filter of `isolated_subnets`, so they com
 from collections.abc import Iterator
 
 from linux.nft import expressions as nf
+from weave_py.bridge.firewall.dns_port import DNS_PORT
 from weave_py.bridge.firewall.plan import FirewallPlan, PlannedRule
 
 # The comment of the rule that closes the host to a network.
 UNEXPOSED = "{} is not exposed"
 # The comment of the rule that names the DNS server's address in an exposed network, by whether it is exposed itself.
 SERVES_DNS = {True: "{} serves DNS", False: "{} is held for DNS"}
-_DNS_PORT = 53
 _LINK_LOCAL = "fe80::/10"
 # Unlike ARP, neighbour discovery passes the input hook (RFC 4861). IPv6 also depends on path MTU discovery (RFC 8201).
 _REQUIRED_ICMPV6 = {"packet too big": 2, "neighbour solicitations": 135, "neighbour advertisements": 136}
@@ -24,7 +24,7 @@ def filter_input(plan: FirewallPlan) -> Iterator[PlannedRule]:
     closed = list(plan.iter_unexposed())
     if plan.dns_only is not None and plan.dns_only not in dict(closed):
         # It changes no verdict, but tells a start without the state which address containers query.
-        to_port = (nf.ip_destination(str(plan.dns_only.ip)), nf.destination_port(nf.TransportProtocol.UDP, _DNS_PORT))
+        to_port = (nf.ip_destination(str(plan.dns_only.ip)), nf.destination_port(nf.TransportProtocol.UDP, DNS_PORT))
         comment = SERVES_DNS[plan.dns_only in (plan.exposed or {})].format(plan.dns_only)
         yield PlannedRule(comment, (from_bridge, *to_port, nf.accept()))
     for name, kind in _REQUIRED_ICMPV6.items() if closed else ():
@@ -32,7 +32,7 @@ def filter_input(plan: FirewallPlan) -> Iterator[PlannedRule]:
     for address, exposed in closed:
         to_server, unexposed = (from_bridge, nf.ip_destination(str(address.ip))), str(address.network)
         for protocol in nf.TransportProtocol:
-            query = (*to_server, nf.destination_port(protocol, _DNS_PORT))
+            query = (*to_server, nf.destination_port(protocol, DNS_PORT))
             yield PlannedRule(f"DNS at {address.ip}, {protocol.name.lower()}", (*query, nf.accept()))
         if address.version == 6:
             yield PlannedRule(f"link-local to {address.ip}", (*to_server, nf.ip_source(_LINK_LOCAL), nf.drop()))

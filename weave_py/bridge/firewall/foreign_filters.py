@@ -45,8 +45,9 @@ def has_bridge_in_set(chain: BaseChain, bridge: str) -> bool:
 
 
 def accepts_bridge_traffic(chain: BaseChain, bridge: str, port: int) -> bool:
-    """Return whether a rule accepts packets from the bridge to this port."""
-    return any(_accepts_from_bridge(chain, rule, bridge, port) for rule in _walk_rules(chain))
+    """Return whether a rule of the operator accepts packets from the bridge to this port."""
+    rules = (rule for rule in _walk_rules(chain) if not rule.comment.startswith("weave: DNS at "))
+    return any(_accepts_from_bridge(chain, rule, bridge, port) for rule in rules)
 
 
 def accepts_peer_traffic(chain: BaseChain, bridge: str, port: int) -> bool:

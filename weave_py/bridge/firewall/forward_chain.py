@@ -9,6 +9,8 @@ new connection then stops containers too, and is reported.
 
 Images of Kubernetes nodes have a closing rule (see `packet_rules.forwarding`) in place of a policy. There ours go
 directly before it, but never before a jump to `DOCKER-USER` or to a chain of kube-proxy.
+
+In the same way, the rules that accept DNS queries are the last ones of the INPUT chain, while its policy is to drop.
 """
 
 import contextlib
@@ -26,6 +28,7 @@ from linux.nft import readback
 from linux.nft.ruleset import Family, Hook, Transaction
 from linux.nft.wire import NftError, NftSession
 from weave_py.bridge.firewall import foreign_filters
+from weave_py.bridge.firewall.dns_port import DNS_PORT
 from weave_py.bridge.firewall.remedies import (
     Blockage,
     Drop,
@@ -44,15 +47,16 @@ from weave_py.bridge.packet_rules.own_tables import is_own_table
 from weave_py.bridge.programs import IPTABLES, WAIT_FOR_LOCK, find_legacy_iptables, run_iptables
 
 TABLE, CHAIN = "filter", "FORWARD"
+INPUT_CHAIN = "INPUT"
 COMMENT_PREFIX = "weave: "
 # The comments of all releases. An operator's comment may begin with the prefix too.
 _OWN_COMMENT = re.compile(
-    rf"{COMMENT_PREFIX}(?:(?:between|from|answers to) containers|what network policy let pass|to [0-9a-f.:]+/\d+)"
+    rf"{COMMENT_PREFIX}(?:(?:between|from|answers to) containers|what network policy let pass|to [0-9a-f.:]+/\d+"
+    r"|DNS at [0-9a-f.:]+, (?:tcp|udp))"
 )
 _VERSIONS = {Family.IP: 4, Family.IP6: 6}
 _NEVER_PASSED = ("KUBE-", "DOCKER-USER")
 _UFW_REJECT_CHAINS = ("ufw-reject-forward", "ufw6-reject-forward")
-_UNREADABLE = f"unable to read the {CHAIN} chain"
 _ATTEMPTS = 3
 
 
@@ -61,7 +65,10 @@ class RulesWriteError(HostError):
 
 
 class AcceptRule(NamedTuple):
-    """Accepts packets that enter the bridge, leave it, or stay `within` it; `established` includes related ones."""
+    """Accepts packets that enter the bridge, leave it, or stay `within` it; `established` includes related ones.
+
+    With `dns`, it accepts only the queries of that transport protocol.
+    """
 
     purpose: str
     bridge: str
@@ -70,6 +77,7 @@ class AcceptRule(NamedTuple):
     within: bool = False
     destination: str = ""
     established: bool = False
+    dns: nf.TransportProtocol | None = None
 
     @property
     def version(self) -> int:
@@ -90,6 +98,8 @@ class AcceptRule(NamedTuple):
             matches.append(nf.out_interface(self.bridge, negate=self.leaves))
         if self.destination:
             matches.append(nf.ip_destination(self.destination, bare=True))
+        if self.dns:
+            matches.append(nf.xt_destination_port(self.dns, DNS_PORT))
         if self.established:
             matches.append(nf.xt_established_or_related())
         return (*matches, nf.counter(), nf.accept())
@@ -103,6 +113,8 @@ class AcceptRule(NamedTuple):
             arguments += [*(["!"] if self.leaves else []), "-o", self.bridge]
         if self.destination:
             arguments += ["-d", self.destination]
+        if self.dns:
+            arguments += ["-p", self.dns.name.lower(), "--dport", str(DNS_PORT)]
         if self.established:
             arguments += ["-m", "conntrack", "--ctstate", "RELATED,ESTABLISHED"]
         return [*arguments, "-m", "comment", "--comment", self.comment, "-j", "ACCEPT"]
@@ -130,7 +142,7 @@ class _InstalledRule(NamedTuple):
 
 
 class _Chain(NamedTuple):
-    """A FORWARD chain. `read_chain` returns the rules of another chain of its table."""
+    """A base chain. `read_chain` returns the rules of another chain of its table."""
 
     version: int
     rules: Sequence[_InstalledRule]
@@ -150,11 +162,37 @@ def ensure_accepts(accepts: Sequence[AcceptRule], *, ipv6: bool = False, is_node
     written = False
     for family, version in _VERSIONS.items():
         of_family = [rule for rule in accepts if rule.version in (0, version) and (version == 4 or ipv6 or rule.within)]
-        if _has_nft_chain(family):
-            written |= _ensure_nft_rules(of_family, family, is_node)
-        if (program := _find_active_legacy_program(family)) is not None:
-            written |= _ensure_legacy_rules(of_family, program, family, is_node)
+        written |= _ensure_rules(of_family, family, CHAIN, is_node)
     return written
+
+
+def ensure_dns_accepts(servers: Sequence[str]) -> bool:
+    """Accept queries to these addresses in place of INPUT's policy; return whether rules changed. Raises HostError."""
+    accepts = [
+        AcceptRule(f"DNS at {server}, {protocol.name.lower()}", "", destination=server, dns=protocol)
+        for server in servers
+        for protocol in nf.TransportProtocol
+    ]
+    written = False
+    for family, version in _VERSIONS.items():
+        written |= _ensure_rules([rule for rule in accepts if rule.version == version], family, INPUT_CHAIN, False)
+    return written
+
+
+def has_dns_accepts() -> bool:
+    """Return whether rules of ours replace the policy of iptables-nft's INPUT chain."""
+    return any(_OWN_COMMENT.fullmatch(rule.comment) for rule in readback.list_rules(TABLE, INPUT_CHAIN, Family.IP))
+
+
+def _ensure_rules(accepts: Sequence[AcceptRule], family: Family, name: str, is_node: bool) -> bool:
+    written = _has_nft_chain(family, name) and _ensure_nft_rules(accepts, family, name, is_node)
+    if (program := _find_active_legacy_program(family)) is not None:
+        written |= _ensure_legacy_rules(accepts, program, family, name, is_node)
+    return written
+
+
+def _select_needed(accepts: Sequence[AcceptRule], chain: _Chain) -> Sequence[AcceptRule]:
+    return [rule for rule in accepts if not rule.dns or chain.policy is Verdict.DROP]
 
 
 def _count_following(chain: _Chain, accepts: Sequence[AcceptRule], is_node: bool) -> int:
@@ -189,11 +227,11 @@ def describe_blocking_chains(
     ]
     describe = _describe_node_rules if is_node else _describe_closing_rule
     for family in IPTABLES if ipv6 else (Family.IP,):
-        if _has_nft_chain(family):
-            with _open_nft_chain(family) as forward:
+        if _has_nft_chain(family, CHAIN):
+            with _open_nft_chain(family, CHAIN) as forward:
                 problems += describe(forward, IPTABLES[family], bridge)
         if program := _find_active_legacy_program(family):
-            with _open_legacy_chain(program, family, "-v") as forward:
+            with _open_legacy_chain(program, family, CHAIN, "-v") as forward:
                 problems += describe(forward, Path(program).name, bridge)
     for chain in list_base_chains(Hook.FORWARD):
         handled = chain.family in (Family.IP, Family.IP6) and (chain.table, chain.name) == (TABLE, CHAIN)
@@ -309,13 +347,14 @@ def _list_pod_traffic(bridge: str, version: int) -> Iterator[tuple[str, str, lis
 # --- iptables-nft ---
 
 
-def _has_nft_chain(family: Family) -> bool:
-    return readback.find_chain(TABLE, CHAIN, family) is not None
+def _has_nft_chain(family: Family, name: str) -> bool:
+    return readback.find_chain(TABLE, name, family) is not None
 
 
-def _ensure_nft_rules(accepts: Sequence[AcceptRule], family: Family, is_node: bool) -> bool:
+def _ensure_nft_rules(accepts: Sequence[AcceptRule], family: Family, name: str, is_node: bool) -> bool:
     for attempt in range(_ATTEMPTS):
-        with _open_nft_chain(family) as chain:
+        with _open_nft_chain(family, name) as chain:
+            accepts = _select_needed(accepts, chain)
             following = _count_following(chain, accepts, is_node)
         if _are_in_place(accepts, chain, following):
             return False
@@ -325,30 +364,37 @@ def _ensure_nft_rules(accepts: Sequence[AcceptRule], family: Family, is_node: bo
             with Transaction(TABLE, family) as change:
                 for rule in chain.rules:
                     if rule.is_ours:
-                        change.delete_rule(CHAIN, rule.handle)
+                        change.delete_rule(name, rule.handle)
                 for accept in reversed(accepts) if following else accepts:
-                    change.add_rule(CHAIN, *accept.expressions(), comment=accept.comment, first=first, after=after)
+                    change.add_rule(
+                        name,
+                        *accept.expressions(),
+                        comment=accept.comment,
+                        first=first,
+                        after=after,
+                        xt_protocol=accept.dns,
+                    )
             break
         except NftError as error:
             # ENOENT: another program changed the chain between our read and our write.
             if error.errno != errno.ENOENT or attempt == _ATTEMPTS - 1:
                 raise RulesWriteError(str(error)) from error
-            if not _has_nft_chain(family):
+            if not _has_nft_chain(family, name):
                 break
     return True
 
 
 @contextlib.contextmanager
-def _open_nft_chain(family: Family) -> Iterator[_Chain]:
-    with as_host_error(_UNREADABLE, *PARSER_ERRORS), NftSession() as session:
-        listed, table = readback.list_rules(TABLE, CHAIN, family), NftTable(session, family, TABLE)
-        entries = table.read_by_handle(CHAIN)
+def _open_nft_chain(family: Family, name: str) -> Iterator[_Chain]:
+    with as_host_error(f"unable to read the {name} chain", *PARSER_ERRORS), NftSession() as session:
+        listed, table = readback.list_rules(TABLE, name, family), NftTable(session, family, TABLE)
+        entries = table.read_by_handle(name)
         rules = [
             _InstalledRule(rule.comment, entries.get(rule.handle, ()), rule.handle, expressions=rule.expressions)
             for rule in listed
         ]
         drops = (
-            (found := readback.find_chain(TABLE, CHAIN, family))
+            (found := readback.find_chain(TABLE, name, family))
             and found.drops
             and not readback.is_dormant(TABLE, family)
         )
@@ -372,9 +418,10 @@ def _find_active_legacy_program(family: Family) -> str | None:
     return find_legacy_iptables(family) if _has_legacy_table(family) else None
 
 
-def _ensure_legacy_rules(accepts: Sequence[AcceptRule], program: str, family: Family, is_node: bool) -> bool:
+def _ensure_legacy_rules(accepts: Sequence[AcceptRule], program: str, family: Family, name: str, is_node: bool) -> bool:
     for attempt in range(_ATTEMPTS):
-        with _open_legacy_chain(program, family) as chain:
+        with _open_legacy_chain(program, family, name) as chain:
+            accepts = _select_needed(accepts, chain)
             following = _count_following(chain, accepts, is_node)
         if _are_in_place(accepts, chain, following):
             return False
@@ -382,7 +429,7 @@ def _ensure_legacy_rules(accepts: Sequence[AcceptRule], program: str, family: Fa
         preceding = len(chain.rules) - len(commands) - following
         for number, accept in enumerate(accepts, preceding + 1):
             # Appending needs no position, which another program's deletion could invalidate.
-            place = ["-I", CHAIN, str(number)] if following else ["-A", CHAIN]
+            place = ["-I", name, str(number)] if following else ["-A", name]
             commands.append([*place, *accept.format_arguments()])
         script = "\n".join([f"*{TABLE}", *map(quote_arguments, commands), "COMMIT", ""])
         try:
@@ -396,16 +443,16 @@ def _ensure_legacy_rules(accepts: Sequence[AcceptRule], program: str, family: Fa
 
 
 @contextlib.contextmanager
-def _open_legacy_chain(program: str, family: Family, *options: str) -> Iterator[_Chain]:
+def _open_legacy_chain(program: str, family: Family, name: str, *options: str) -> Iterator[_Chain]:
     listing = legacy.list_rules(program, TABLE, *options)
-    with as_host_error(_UNREADABLE, *PARSER_ERRORS):
+    with as_host_error(f"unable to read the {name} chain", *PARSER_ERRORS):
         policies, chains = xtables.parse_table(listing, program)
-        commands = (words for words in xtables.split_commands(listing) if words[:2] == ["-A", CHAIN])
+        commands = (words for words in xtables.split_commands(listing) if words[:2] == ["-A", name])
         rules = []
-        for words, rule in zip(commands, chains[CHAIN], strict=True):
+        for words, rule in zip(commands, chains[name], strict=True):
             arguments = [word.removeprefix('"').removesuffix('"') for word in words]
             rules.append(_InstalledRule(dict(pairwise(arguments)).get("--comment", ""), [rule], arguments=arguments))
-        yield _Chain(_VERSIONS[family], rules, policies[CHAIN], chains.__getitem__)
+        yield _Chain(_VERSIONS[family], rules, policies[name], chains.__getitem__)
 
 
 def quote_arguments(arguments: Sequence[str]) -> str:

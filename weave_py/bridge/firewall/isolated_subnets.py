@@ -27,6 +27,7 @@ from linux.nft.elements import Key
 from linux.nft.ruleset import ChainType, Hook, Transaction
 from linux.nft.wire import NftError
 from weave_py.bridge.firewall.chains import FORWARD, HOOKS, INPUT, NAT
+from weave_py.bridge.firewall.dns_port import DNS_PORT
 from weave_py.bridge.firewall.plan import PlannedRule
 
 Network = IPv4Network | IPv6Network
@@ -47,7 +48,6 @@ _ADMITTED_MARK = 0x01000000
 _DEAD_ENDS = {4: ip_address("192.0.0.8"), 6: ip_address("fe80::dead")}
 _RTPROT_STATIC = 4
 _ANY_INTERFACE = 0
-_DNS_PORT = 53
 _ICMP_PROTOCOLS = {4: 1, 6: 58}
 # The errors of a kernel that was built without these.
 _NO_NFTABLES, _NO_POLICY_ROUTING = (errno.EPROTONOSUPPORT, errno.EINVAL), (errno.EOPNOTSUPP, errno.EAFNOSUPPORT)
@@ -156,7 +156,7 @@ def _build_rules(bridge: Link, version: int, no_masq_to: Sequence[Network]) -> I
         yield _BEFORE_ROUTING, "to nowhere", outbound + is_routed + nf.no_route() + nf.reset()
 
     for protocol in nf.TransportProtocol:
-        yield _TO_HOST, "DNS", outbound + nf.destination_port(protocol, _DNS_PORT) + nf.accept()
+        yield _TO_HOST, "DNS", outbound + nf.destination_port(protocol, DNS_PORT) + nf.accept()
     yield _TO_HOST, "ICMP", outbound + nf.protocol(_ICMP_PROTOCOLS[version]) + nf.accept()
     yield _TO_HOST, "replies", outbound + nf.ct_is_reply() + nf.accept()
     yield _TO_HOST, "to this host", outbound + nf.drop()

@@ -92,8 +92,14 @@ def _find_drifted_chains(plan: FirewallPlan) -> tuple[str, ...]:
     )
 
 
-def _ensure_accepts(plan: FirewallPlan) -> bool:
-    return forward_chain.ensure_accepts(chains.build_accepts(plan), ipv6=bool(plan.exposed6), is_node=plan.is_node)
+def _ensure_accepts(plan: FirewallPlan) -> tuple[str, ...]:
+    """Put our rules into the chains of iptables, and return the names of those that were changed."""
+    changed = []
+    if forward_chain.ensure_accepts(chains.build_accepts(plan), ipv6=bool(plan.exposed6), is_node=plan.is_node):
+        changed.append(forward_chain.CHAIN)
+    if not plan.is_node and forward_chain.ensure_dns_accepts(plan.dns_servers):
+        changed.append(forward_chain.INPUT_CHAIN)
+    return tuple(f"chain ip {forward_chain.TABLE} {name}" for name in changed)
 
 
 def _read_counter(name: str) -> int:
@@ -139,9 +145,7 @@ class Firewall:
             if missing:
                 _write_table(self.plan)
                 self._unrouted_before = min(self._unrouted_before, _read_counter(chains.ROUTING_COUNTER))
-            if _ensure_accepts(self.plan):
-                missing += (f"chain ip {forward_chain.TABLE} {forward_chain.CHAIN}",)
-        return missing
+            return missing + _ensure_accepts(self.plan)
 
     def describe_blocking_chains(self) -> list[str]:
         """Describe, with a remedy, each foreign chain that drops the overlay's packets. Raises HostError."""
@@ -220,4 +224,6 @@ def remove_rules() -> list[str]:
                 removed.append(f"table {family.name.lower()} {name}")
         if forward_chain.ensure_accepts(()):
             removed.append(f"rules of {forward_chain.TABLE} {forward_chain.CHAIN}")
+        if forward_chain.ensure_dns_accepts(()):
+            removed.append(f"rules of {forward_chain.TABLE} {forward_chain.INPUT_CHAIN}")
     return removed

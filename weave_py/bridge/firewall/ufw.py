@@ -28,6 +28,11 @@ def is_active() -> bool:
     return readback.find_chain(_TABLE, _USER_CHAIN, Family.IP) is not None
 
 
+def rejects_by_default() -> bool:
+    """Whether a rule takes the place of the chain's policy, as after `ufw default reject incoming`."""
+    return bool(readback.list_rules(_TABLE, "ufw-reject-input", Family.IP))
+
+
 def find_container_obstacle(bridge: str, port: int) -> Obstacle | None:
     """Return what closes a UDP port to the containers. Raises HostError."""
     # If their network is unknown, no rule for a particular source counts.

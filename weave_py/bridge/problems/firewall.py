@@ -8,11 +8,15 @@ from collections.abc import Callable, Iterator
 from functools import partial
 
 from linux.errors import HostError
+from linux.netlink.links import link_exists
 from linux.nft import readback
 from linux.nft.ruleset import Family, Hook
 from linux.nft.wire import NftError
+from mesh.base.names import host_of
+from weave_py.bridge.expose import list_bridge_addresses
 from weave_py.bridge.firewall import foreign_filters, ufw
-from weave_py.bridge.firewall.forward_chain import describe_blocking_chains
+from weave_py.bridge.firewall.dns_port import DNS_PORT
+from weave_py.bridge.firewall.forward_chain import describe_blocking_chains, has_dns_accepts
 from weave_py.bridge.firewall.remedies import Drop, Remedy, find_input_drop
 from weave_py.bridge.firewall.rules import POLICY_TABLE, TABLE
 from weave_py.bridge.firewall.underlay_bridges import OpenReason
@@ -21,7 +25,7 @@ from weave_py.runtime.check import CheckedHost
 from weave_py.runtime.finding import Finding, Severity
 from weave_py.runtime.problems import ProblemType
 
-_DNS_PORT = 53
+_DOCKER_GATEWAY = "docker_gwbridge"
 _PERSIST = "add the rule to /etc/nftables.conf as well"
 _DELETE_UFW_RULE = "unless that is intended, find the rule with ufw status numbered, and run ufw delete NUMBER"
 
@@ -44,7 +48,7 @@ BRIDGE_WITHOUT_ZONE = ProblemType(
     "bridge-without-zone",
     "firewall",
     Severity.ERROR,
-    "firewalld has {bridge} in no zone: containers reach neither each other nor this host's DNS server",
+    "firewalld has {bridge} in no zone: containers reach neither each other nor this host's services",
     "firewall-cmd {add} && firewall-cmd --permanent {add}",
 )
 UFW_POLICY_DROPS_DNS = ProblemType(
@@ -140,16 +144,25 @@ def find_dropped_dns(host: CheckedHost) -> Iterator[Finding]:
     chain = by_name.get("ip filter INPUT")
     if chain is None or (host.report is not None and not host.sections.get("DNS")):
         return
+    is_policy_replaced = host.report is None or has_dns_accepts()
+    bridge = _find_query_bridge(host)
     if ufw.is_active():
-        obstacle = ufw.find_container_obstacle(host.bridge, _DNS_PORT)
-        if obstacle is ufw.Obstacle.POLICY:
-            command = f"ufw allow in on {host.bridge} to any port 53"
-            yield UFW_POLICY_DROPS_DNS.describe(bridge=host.bridge, remedy=command, fix=partial(_run_commands, command))
-        elif obstacle:
-            yield UFW_RULE_DROPS_DNS.describe(bridge=host.bridge)
-    elif drop := _find_dns_drop(chain, host.bridge):
-        remedy = drop.build_iptables_remedy(*(f"-i {host.bridge} -p {name} --dport 53" for name in ("udp", "tcp")))
-        yield IPTABLES_DROPS_DNS.describe(bridge=host.bridge, remedy=remedy.text, fix=_build_fix(remedy))
+        obstacle = ufw.find_container_obstacle(bridge, DNS_PORT)
+        if obstacle is ufw.Obstacle.RULE:
+            yield UFW_RULE_DROPS_DNS.describe(bridge=bridge)
+        elif obstacle and (ufw.rejects_by_default() or not is_policy_replaced):
+            command = f"ufw allow in on {bridge} to any port 53"
+            yield UFW_POLICY_DROPS_DNS.describe(bridge=bridge, remedy=command, fix=partial(_run_commands, command))
+    elif (drop := _find_dns_drop(chain, bridge)) and not (drop.is_policy and is_policy_replaced):
+        remedy = drop.build_iptables_remedy(*(f"-i {bridge} -p {name} --dport 53" for name in ("udp", "tcp")))
+        yield IPTABLES_DROPS_DNS.describe(bridge=bridge, remedy=remedy.text, fix=_build_fix(remedy))
+
+
+def _find_query_bridge(host: CheckedHost) -> str:
+    """Return the bridge on which containers' queries arrive: Docker's, unless the server's address is on ours."""
+    server = host_of(host.sections.get("DNS", {}).get("Address") or "")
+    is_on_ours = any(str(address.ip) == server for address in list_bridge_addresses(host.bridge))
+    return _DOCKER_GATEWAY if not is_on_ours and link_exists(_DOCKER_GATEWAY) else host.bridge
 
 
 def find_dropping_input_chains(host: CheckedHost) -> Iterator[Finding]:
@@ -157,8 +170,8 @@ def find_dropping_input_chains(host: CheckedHost) -> Iterator[Finding]:
     unproven = host.report is not None and not _has_inbound(host)
     for chain in foreign_filters.list_dropping_chains(Hook.INPUT):
         name = foreign_filters.format_chain(chain)
-        if host.sections.get("DNS") and (drop := _find_dns_drop(chain, host.bridge)):
-            remedy = drop.build_nft_remedy(f"iifname {host.bridge} meta l4proto {{ tcp, udp }} th dport 53")
+        if host.sections.get("DNS") and (drop := _find_dns_drop(chain, bridge := _find_query_bridge(host))):
+            remedy = drop.build_nft_remedy(f"iifname {bridge} meta l4proto {{ tcp, udp }} th dport 53")
             yield CHAIN_DROPS_DNS.describe(name, remedy=remedy.text, fix=_build_fix(remedy))
         may_block = unproven and not foreign_filters.accepts_peer_traffic(chain, host.bridge, host.port)
         if may_block and (drop := find_input_drop(chain, host.bridge, host.port, from_bridge=False)):
@@ -183,9 +196,9 @@ def find_closed_mesh_ports(host: CheckedHost) -> Iterator[Finding]:
 
 def _find_dns_drop(chain: readback.BaseChain, bridge: str) -> Drop | None:
     """Return what drops containers' queries, unless a rule seems meant for them, for example through a named set."""
-    if foreign_filters.accepts_bridge_traffic(chain, bridge, _DNS_PORT):
+    if foreign_filters.accepts_bridge_traffic(chain, bridge, DNS_PORT):
         return None
-    return find_input_drop(chain, bridge, _DNS_PORT, from_bridge=True)
+    return find_input_drop(chain, bridge, DNS_PORT, from_bridge=True)
 
 
 def _has_inbound(host: CheckedHost) -> bool:
