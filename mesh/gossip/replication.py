@@ -20,7 +20,6 @@ Source: docs/protocol/extensions.md, "Replication".
 import contextlib
 import math
 import struct
-from collections import deque
 from collections.abc import Callable, Collection, Iterable
 from hashlib import blake2b
 from typing import Generic, NamedTuple, Protocol, TypeVar
@@ -42,8 +41,6 @@ UPDATES_PER_MESSAGE, _SPLIT_BYTES = 32, MAX_MESSAGE_BYTES // 2
 _MAX_DEFERRED = 64
 # If more peers differ at once, they get our digest instead of a request.
 _MAX_REQUESTS = 4
-# While routes change, a broadcast can arrive twice. Its copy is recognised among this many broadcasts.
-_RECENT_BROADCASTS = 1024
 
 
 class Version(NamedTuple):
@@ -151,9 +148,6 @@ class Replica(Generic[Content]):
     """One router's copy of a channel's state, and the channel's gossiper (`mesh.base.interfaces.Gossiper`).
 
     `open_channel` is `Router.open_channel`. `other_unicast(sender, message)` gets the unicasts that `codec` declines.
-
-    A store need not see every version: a repair skips those in between, and can overtake their broadcasts. For a
-    channel on which each change matters, `on_skipped(changes)` gets the broadcasts that the store does not, once.
     """
 
     def __init__(
@@ -163,13 +157,10 @@ class Replica(Generic[Content]):
         codec: Codec[Content],
         store: ReplicaStore[Content],
         other_unicast: Callable[[PeerName, bytes], None] = lambda sender, message: None,
-        on_skipped: Callable[[Content], None] | None = None,
     ) -> None:
         self._codec = codec
         self._store = store
         self._other_unicast = other_unicast
-        self._on_skipped = on_skipped
-        self._recent: deque[Version] = deque(maxlen=_RECENT_BROADCASTS)
         self.channel = open_channel(name, self, digest=True)
         self._membership = membership = self.channel.membership
         self._ourself = membership.ourself
@@ -220,11 +211,7 @@ class Replica(Generic[Content]):
         """Merge an origin's update. Messages of later formats are relayed, too."""
         match self._decode_message(source, message):
             case Updates([update]) if update.version.origin == source != self._ourself:
-                is_merged = self._merge_update(source, update)
-                if self._on_skipped is not None:
-                    if not is_merged and update.version not in self._recent:
-                        self._on_skipped(update.content)
-                    self._recent.append(update.version)
+                self._merge_update(source, update)
         return message
 
     def on_gossip(self, message: bytes) -> None:
@@ -261,17 +248,15 @@ class Replica(Generic[Content]):
         except ProtocolError as error:
             raise GossipError(f"{self.channel.name}: {error}") from error
 
-    def _merge_update(self, sender: PeerName, update: Update[Content]) -> bool:
-        """Return whether the store has got the update."""
+    def _merge_update(self, sender: PeerName, update: Update[Content]) -> None:
         version = update.version
         if not self._is_newer(version):
-            return False
-        if update.base not in (0, self._held_number(version)):
+            return
+        if update.base in (0, self._held_number(version)):
+            self._store.apply(update)
+            self._set_version(version)
+        else:
             self._note_missing(version, sender)
-            return False
-        self._store.apply(update)
-        self._set_version(version)
-        return True
 
     def _answer_request(self, peer: PeerName, versions: list[Version] | None) -> None:
         now = self._membership.scheduler.now()

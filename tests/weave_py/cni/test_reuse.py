@@ -119,8 +119,7 @@ def test_conntrack_entries_of_an_address_end_on_every_host_when_its_owner_change
             hosts.route_service(host, "")
         assert hosts.count_entries(2, *old) == 1
         assert hosts.add(1, "heir", old[0]) == old
-        assert hosts.count_entries(1, *old) == 0
-        wait_until("the other host's entry is gone", lambda: not hosts.count_entries(2, *old), TIMEOUT_S)
+        assert [hosts.count_entries(host, *old) for host in (1, 2)] == [0, 0]
         heir = hosts.stack.enter_context(socket_in(hosts.netns["heir"], socket.SOCK_DGRAM))
         heir.bind(("", PORT))
         received = set()
@@ -221,11 +220,8 @@ def test_unused_addresses_are_cleared_again_for_a_router_that_was_away() -> None
         hosts.open_flow(2, SERVICE)
         hosts.made.routers[2].stop()
         hosts.add(1, "first")
-        hosts.start_router(2, 1)
-        hosts.made.await_links(mesh_links(2))
-        hosts.made.await_routes()
         assert hosts.count_entries(2, "10.32.0.9") == 1
-        hosts.add(1, "heir", "10.32.0.9")
+        hosts.start_router(2, 1)
         wait_until("the other host's entry is gone", lambda: not hosts.count_entries(2, "10.32.0.9"), TIMEOUT_S)
 
 

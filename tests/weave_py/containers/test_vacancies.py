@@ -1,79 +1,167 @@
-"""The addresses that are cleared before a pod gets one."""
+"""Which conntrack entries two routers delete, and when, between the owners of an address."""
 
+import asyncio
 import errno
 import logging
-from types import SimpleNamespace
-from unittest.mock import MagicMock
+from collections import defaultdict
+from functools import partial
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
+from mesh.base.interfaces import GossipError
 from mesh.base.names import PeerName
 from mesh.base.timing import TIMING
-from mesh.gossip.replication import Update, Updates, Version
+from mesh.gossip.replication import Update, Version
 from mesh.overlay.bindings import BindingTable
-from mesh.overlay.bindings_wire import WITHDRAWN, BindingCodec
+from mesh.overlay.bindings_wire import WITHDRAWN
 from tests.weave_py.ipam.hub import hub
-from weave_py.containers import vacancies
-from weave_py.ipam.inet6 import Families
+from tests.weave_py.kube.members import until
+from weave_py.containers import sweeps, vacancies
+
+HOST, PEER = PeerName(1), PeerName(2)
 
 
-async def test_floating_address_keeps_its_connections_while_its_router_is_away(monkeypatch):
-    cleared = set()
-    monkeypatch.setattr(vacancies, "delete_connections", lambda begun, ended: cleared.update(begun | ended) or 0)
+class Pair:
+    """The pods run on HOST. The `tracked` addresses have entries on PEER, whose messages wait while it `is_slow`."""
+
+    def __init__(self, ipam):
+        self.ipam, self.tracked, self.listings = ipam, set(), defaultdict(int)
+        self.is_slow, self.backlog = False, []
+        self.host, self.peer = self._create(HOST, PEER, ipam), self._create(PEER, HOST, Mock(universe=ipam.universe))
+
+    def _create(self, name, other, ipam):
+        membership = MagicMock(ourself=name, timing=TIMING, peers={other}, incarnation_of=lambda name: 7)
+        channel = Mock(membership=membership, broadcast=partial(self._send, "on_broadcast", name, other))
+        channel.unicast = partial(self._send, "on_unicast", name)
+        # In the place of the address families, `find_entries` learns which router calls it.
+        router = vacancies.Vacancies(name, ipam, lambda: name, BindingTable(name), logging.getLogger("test"))
+        router.open_channels(lambda *arguments, digest: channel)
+        return router
+
+    def _send(self, method, sender, receiver, message):
+        deliver = partial(getattr((self.host if receiver == HOST else self.peer)._replica, method), sender, message)
+        self.backlog.append(deliver) if self.is_slow else asyncio.get_running_loop().call_soon(deliver)
+
+    def find_entries(self, numbers, router):
+        self.listings[router] += 1
+        return {one: [] for one in set(self.tracked) if router == PEER and int.from_bytes(one) in numbers}
+
+    async def add(self, pod, cidr=None):
+        await self.ipam.claim(pod, cidr) if cidr else (cidr := await self.ipam.allocate(pod))
+        await self.host.clear_address(cidr.addr)
+        return cidr
+
+
+@pytest.fixture
+async def pair(monkeypatch):
     async with hub("consensus=1") as made:
-        ipam, ourself = made.peers[1], PeerName(1)
-        component = vacancies.Vacancies(ourself, ipam, Families, BindingTable(ourself), logging.getLogger("test"))
-        component._replica = SimpleNamespace(publish=lambda changes: None)
-        first = (await ipam.allocate("pod")).addr
-        ipam.is_bound = lambda address, requester: address == first + 1
-        await component.clear_address(first)
-        assert [(first + offset).packed in cleared for offset in range(3)] == [True, False, True]
+        pair = Pair(made.peers[1])
+        monkeypatch.setattr(sweeps, "find_entries", pair.find_entries)
+        monkeypatch.setattr(sweeps, "delete_entries", lambda found: pair.tracked.difference_update(found) or 0)
+        monkeypatch.setattr(sweeps, "_PAUSE_FACTOR", 0)
+        tasks = [asyncio.create_task(one._sweeper.reconciler.run()) for one in (pair.host, pair.peer)]
+        yield pair
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
 
 
-async def test_failed_dump_refuses_only_an_address_that_was_released(monkeypatch, caplog):
-    def fail(begun, ended):
-        raise OSError(errno.EINVAL, "no dump")
-
-    monkeypatch.setattr(vacancies, "delete_connections", fail)
-    async with hub("consensus=1") as made:
-        ipam, ourself = made.peers[1], PeerName(1)
-        component = vacancies.Vacancies(ourself, ipam, Families, BindingTable(ourself), logging.getLogger("test"))
-        component._replica = SimpleNamespace(publish=lambda changes: None)
-        for pod in ("first", "second"):
-            cidr = await ipam.allocate(pod)
-            await component.clear_address(cidr.addr)
-            assert f"{cidr.addr} before its first use: [Errno 22] no dump" in caplog.text
-        await ipam.delete("second")
-        await ipam.claim("heir", cidr)
-        with pytest.raises(OSError, match="no dump"):
-            await component.clear_address(cidr.addr)
+@pytest.mark.parametrize("count", [2, 70])
+async def test_only_the_first_pods_make_hosts_read_their_tables(pair, count):
+    await asyncio.gather(*(pair.add(f"first{number}") for number in range(count)))
+    for number in range(count):
+        await pair.add(f"pod{number}")
+    # The pods that come during a sweep share the next one.
+    assert pair.listings[HOST] == pair.listings[PEER] <= 2
 
 
-@pytest.mark.parametrize(
-    ("repaired_to", "known_uid"),
-    [(2, 7), (4, 7), (1, 7), (2, None)],
-    ids=["in order", "overtaken by a repair", "after a gap", "ahead of the topology"],
-)
-async def test_short_vacancy_is_cleared_once_whichever_version_the_receiver_holds(monkeypatch, repaired_to, known_uid):
-    cleared = set()
-    monkeypatch.setattr(vacancies, "delete_connections", lambda begun, ended: cleared.update(begun) or 0)
-    ourself, origin = PeerName(1), PeerName(2)
-    membership = MagicMock(ourself=ourself, timing=TIMING, convergence_time=1.0, congestion_delay=lambda: 0.0)
-    membership.incarnation_of.return_value, membership.scheduler.now.return_value = known_uid, 0.0
+@pytest.mark.parametrize("count", [2, 20])
+async def test_releases_during_a_pause_share_the_sweep_that_an_heir_waits_for(pair, monkeypatch, count):
+    monkeypatch.setattr(sweeps, "_PAUSE_FACTOR", 1e12)
+    cidrs = [await pair.add(f"pod{number}") for number in range(count)]
+    pair.tracked |= {cidr.addr.packed for cidr in cidrs}
+    for number in range(count):
+        await pair.ipam.delete(f"pod{number}")
+    await pair.add("heir", cidrs[0])
+    assert (pair.tracked, pair.listings[PEER]) == (set(), 2)
 
-    def encode_update(number, base, changes):
-        return BindingCodec().encode(Updates([Update(Version(origin, 7, number), base, changes)]))
 
-    async with hub("consensus=1") as made:
-        ipam = made.peers[1]
-        address = ((await ipam.allocate("pod")).addr + 1).packed
-        component = vacancies.Vacancies(ourself, ipam, Families, BindingTable(ourself), logging.getLogger("test"))
-        component.open_channels(lambda name, gossiper, digest: MagicMock(membership=membership))
-        component._replica.on_unicast(origin, encode_update(repaired_to, 0, {}))
-        # Copies of the broadcasts would hit the connections of the address's new owner.
-        for expected in ({address}, set()):
-            cleared.clear()
-            component._replica.on_broadcast(origin, encode_update(3, 2, {address: (1).to_bytes(6, "big")}))
-            component._replica.on_broadcast(origin, encode_update(4, 3, {address: WITHDRAWN}))
-            await component._delete_pending()
-            assert cleared == expected
+async def test_entry_from_a_services_late_rules_is_deleted_before_a_later_heir_needs_it(pair, monkeypatch):
+    cidr = await pair.add("old")
+    pair.peer._loop = Mock()
+    pair.tracked.add(cidr.addr.packed)
+    await pair.ipam.delete("old")
+    await until(lambda: not pair.tracked)
+    pair.tracked.add(cidr.addr.packed)
+    _, sweep_again, *arguments = pair.peer._loop.call_later.call_args.args
+    sweep_again(*arguments)
+    await until(lambda: not pair.tracked)
+    monkeypatch.setattr(vacancies, "_RECENT_S", 0)
+    await pair.add("heir", cidr)
+    assert pair.listings[PEER] == 3
+
+
+async def test_slow_router_spares_the_entries_of_the_next_owner(pair, monkeypatch):
+    reused, vacant = await pair.add("old"), await pair.add("other")
+    pair.is_slow = True
+    await pair.ipam.delete("old")
+    await pair.ipam.delete("other")
+    releases = list(pair.backlog)
+    with monkeypatch.context() as patch:
+        patch.setattr(sweeps, "_REPLY_TIMEOUT_S", 0)
+        await pair.add("heir", reused)
+    pair.tracked |= {reused.addr.packed, vacant.addr.packed}
+    pair.is_slow = False
+    for deliver in releases:
+        deliver()
+    await until(lambda: vacant.addr.packed not in pair.tracked)
+    assert pair.tracked == {reused.addr.packed}
+
+
+async def test_only_one_pod_waits_for_a_peer_that_never_replies(pair, monkeypatch):
+    pair.is_slow = True
+    monkeypatch.setattr(sweeps, "_REPLY_TIMEOUT_S", 0)
+    cidr = await pair.add("old")
+    await pair.ipam.delete("old")
+    monkeypatch.setattr(sweeps, "_REPLY_TIMEOUT_S", 3600)
+    assert await asyncio.wait_for(pair.add("heir", cidr), 60) == cidr
+
+
+async def test_vacancy_of_0_3_0_is_swept_only_while_it_lasts(pair):
+    first = (await pair.ipam.allocate("pod")).addr
+    lasting, ended, momentary = ((first + offset).packed for offset in range(3))
+    pair.is_slow, pair.tracked = True, {lasting, ended, momentary}
+    serials = {lasting: (1).to_bytes(6), ended: (2).to_bytes(6), momentary: bytes.fromhex("feffffffffff")}
+    pair.peer._table.apply(Update(Version(HOST, 7, 1), 0, serials))
+    pair.peer._table.apply(Update(Version(HOST, 7, 2), 1, {ended: WITHDRAWN}))
+    await until(lambda: lasting not in pair.tracked)
+    assert pair.tracked == {ended, momentary}
+
+
+async def test_floating_address_keeps_its_connections_until_a_pod_gets_it(pair):
+    cidr = await pair.ipam.allocate("pod")
+    floating = cidr._replace(addr=cidr.addr + 1)
+    pair.tracked |= {(cidr.addr + offset).packed for offset in range(3)}
+    pair.ipam.is_bound = lambda address, requester: address == floating.addr
+    await pair.host.clear_address(cidr.addr)
+    assert pair.tracked == {floating.addr.packed}
+    await pair.add("heir", floating)
+    assert not pair.tracked
+
+
+async def test_failed_dump_refuses_only_an_address_that_was_released(pair, monkeypatch, caplog):
+    monkeypatch.setattr(sweeps, "find_entries", Mock(side_effect=OSError(errno.EINVAL, "no dump")))
+    monkeypatch.setattr(sweeps, "_REPLY_TIMEOUT_S", 0)
+    for pod in ("first", "second"):
+        cidr = await pair.add(pod)
+        assert f"{cidr.addr} before its first use: [Errno 22] no dump" in caplog.text
+    await pair.ipam.delete("second")
+    with pytest.raises(OSError, match="no dump"):
+        await pair.add("heir", cidr)
+
+
+@pytest.mark.parametrize("size", [0, 5, 4 + 8 * 8193])
+async def test_malformed_request_is_refused(pair, size):
+    with pytest.raises(GossipError, match="no list of up to 8192 ranges"):
+        pair.host._replica.on_unicast(PEER, b"\1\4" + bytes(size))

@@ -30,9 +30,12 @@ from tests.weave_py.npc.site import BRIDGE, Probe, Site
 from tests.weave_py.npc.test_ended_connections import passes
 from tests.weave_py.npc.test_remote_ingress import connect_simultaneously, enforce, isolate, open_pair
 from tests.weave_py.npc.test_running_connections import CART
-from weave_py.containers.vacancies import delete_connections, delete_entries
+from weave_py.containers.stale_entries import delete_entries, find_entries
+from weave_py.containers.sweeps import collect_ranges
+from weave_py.ipam.inet6 import Families
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import Hook
+from weave_py.npc.kernel import flows
 from weave_py.npc.kernel.bridge import IPVS_DEVICE
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.node import choose_hook
@@ -207,7 +210,10 @@ def set_weight(weight: int, command: str = "set") -> None:
 def test_connection_to_a_former_endpoint_ends_when_its_address_is_released(place: Site) -> None:
     """The server's socket stays, to show what the next owner of its address would get."""
     released = {socket.inet_aton(SERVER)}
-    release = partial(delete_connections, released, set())
+
+    def release() -> None:
+        delete_entries(find_entries(collect_ranges(map(int.from_bytes, released)), Families()))
+
     listen, connect = (
         partial(socket.create_server, (SERVER, 5432)),
         partial(socket.create_connection, (SERVICE, 80), 60),
@@ -222,7 +228,7 @@ def test_connection_to_a_former_endpoint_ends_when_its_address_is_released(place
         assert select.select([server], [], [], 60)[0] and server.recv(99)
         place.on_host("n1", partial(set_weight, 0))
         try:
-            place.on_host("n1", partial(delete_entries, released, set()))
+            place.on_host("n1", lambda: flows.delete_entries(flows.list_tracked_flows(released)))
             client.sendall(b"IPVS needs no conntrack entry")
             assert select.select([server], [], [], 60)[0] and server.recv(99)
             place.on_host("n1", release)

@@ -1,0 +1,203 @@
+"""Deletes the conntrack entries of vacant addresses, and never one of an address's next owner.
+
+An entry does not show its age, and the news of a vacancy may be old when a slow router reads it. A *sweep* therefore
+has three steps, whose order makes it safe at any speed:
+
+1. It lists the entries of all addresses that are due, in one walk of the table.
+2. For the addresses that have entries, it asks their hosts whether they are still vacant.
+3. It deletes the listed entries of those that are.
+
+Source: docs/protocol/extensions.md, "Vacancies".
+"""
+
+import asyncio
+import contextlib
+import itertools
+import logging
+import struct
+import time
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable
+from enum import IntEnum
+
+from mesh.base.interfaces import GossipError
+from mesh.base.names import PeerName
+from mesh.gossip.channels import GossipChannel
+from weave_py.containers.stale_entries import Entries, delete_entries, extract_number, find_entries
+from weave_py.ipam.inet6 import Families
+from weave_py.ipam.ranges import Range, RangeSet
+from weave_py.runtime.reconciler import Reconciler
+from weave_py.runtime.waiting import wait_for_event
+
+# Unless a pod waits, a sweep follows the previous one after this many times its CPU time, or after the maximum.
+_PAUSE_FACTOR, MAX_PAUSE_S = 200, 30.0
+_REPLY_TIMEOUT_S = 3.0
+_FORMAT = 1
+_HEADER, _RUN = struct.Struct(">BBI"), struct.Struct(">II")
+_MAX_RUNS = 8192
+
+
+class _Kind(IntEnum):
+    """Replication uses the lower numbers."""
+
+    SWEEP = 4
+    REPLY = 5
+    QUERY = 6
+
+
+def collect_ranges(numbers: Iterable[int]) -> RangeSet:
+    return RangeSet(Range(number, number + 1) for number in numbers)
+
+
+class Sweeper:
+    """`select_vacant(host, addresses)` returns those that are vacant, or None if the host must be asked."""
+
+    channel: GossipChannel
+
+    def __init__(
+        self,
+        ourself: PeerName,
+        universe: Range,
+        families: Callable[[], Families],
+        select_vacant: Callable[[PeerName, Collection[int]], RangeSet | None],
+        log: logging.Logger,
+    ) -> None:
+        self._ourself = ourself
+        self._universe = universe
+        self._families = families
+        self._select_vacant = select_vacant
+        self._log = log
+        self._due: defaultdict[PeerName, RangeSet] = defaultdict(RangeSet)
+        # The number of each request that a peer's pod waits for.
+        self._requests: dict[PeerName, int] = {}
+        self._is_requested = asyncio.Event()
+        self._numbers = itertools.count(1)
+        self._replies: dict[tuple[PeerName, int], asyncio.Future[RangeSet]] = {}
+        # No pod waits for the peers that have missed a reply, such as those of earlier releases.
+        self._silent: set[PeerName] = set()
+        self.reconciler = Reconciler("conntrack-deletion", self._sweep_and_pause, log)
+
+    def schedule(self, host: PeerName, addresses: Iterable[Range]) -> None:
+        """Include a host's vacant addresses in the next sweep."""
+        for run in addresses:
+            self._due[host].add(run.clip(self._universe))
+        self.reconciler.wake()
+
+    def schedule_at(self, peer: PeerName, addresses: RangeSet) -> None:
+        """Have a peer include vacant addresses of ours in its next sweep."""
+        self._send(peer, _encode_message(_Kind.SWEEP, 0, addresses))
+
+    def is_due(self, number: int) -> bool:
+        """Whether one of our addresses still waits for a sweep on this host."""
+        return number in self._due.get(self._ourself, ())
+
+    async def sweep_everywhere(self, addresses: RangeSet) -> None:
+        """Have all hosts sweep addresses of ours now. Raises OSError if that fails here."""
+        number = next(self._numbers)
+        peers = set(self.channel.membership.peers)
+        message, awaited = _encode_message(_Kind.SWEEP, number, addresses), peers - self._silent
+        for peer in peers - awaited:
+            self._send(peer, message)
+        calls = asyncio.gather(*(self._call(peer, number, message) for peer in awaited))
+        try:
+            await self._sweep({self._ourself: addresses}, {})
+        finally:
+            await calls
+
+    def forget_peers(self, peers: Collection[PeerName]) -> None:
+        self._silent.difference_update(peers)
+
+    # --- sweeps ---
+
+    async def _sweep_and_pause(self) -> None:
+        self._is_requested.clear()
+        due, requests, self._due, self._requests = self._due, self._requests, defaultdict(RangeSet), {}
+        try:
+            pause = min(_PAUSE_FACTOR * await self._sweep(due, requests), MAX_PAUSE_S) if due else 0.0
+        except OSError as error:
+            self._log.warning("unable to delete the conntrack entries of released addresses: %s", error)
+            for host, addresses in due.items():
+                self.schedule(host, addresses)
+            pause = MAX_PAUSE_S
+        await wait_for_event(self._is_requested, pause)
+
+    async def _sweep(self, due: dict[PeerName, RangeSet], requests: dict[PeerName, int]) -> float:
+        """Return the CPU seconds that the listing has taken. Raises OSError."""
+        addresses = RangeSet(itertools.chain.from_iterable(due.values()))
+        found, seconds = await asyncio.to_thread(_measure_listing, addresses, self._families())
+        tracked = collect_ranges(map(extract_number, found))
+
+        async def finish(host: PeerName) -> None:
+            if numbers := [number for run in tracked.intersection(due[host]) for number in range(*run)]:
+                await self._delete_if_vacant(host, numbers, found)
+            if host in requests:
+                self._send(host, _encode_message(_Kind.REPLY, requests[host], ()))
+
+        await asyncio.gather(*map(finish, due))
+        return seconds
+
+    async def _delete_if_vacant(self, host: PeerName, numbers: list[int], found: Entries) -> None:
+        vacant = self._select_vacant(host, numbers)
+        if vacant is None and host in self.channel.membership.peers:
+            number = next(self._numbers)
+            vacant = await self._call(host, number, _encode_message(_Kind.QUERY, number, collect_ranges(numbers)))
+            if vacant is None:
+                self.schedule(host, collect_ranges(numbers))
+        if vacant:
+            stale = {address: entries for address, entries in found.items() if extract_number(address) in vacant}
+            count = await asyncio.to_thread(delete_entries, stale)
+            self._log.debug("deleted %d conntrack entries of %d addresses", count, len(stale))
+
+    # --- messages ---
+
+    def on_unicast(self, sender: PeerName, message: bytes) -> None:
+        """Raises GossipError."""
+        if message[0] != _FORMAT or message[1] not in tuple(_Kind) or sender not in self.channel.membership.peers:
+            return
+        kind, number, addresses = _decode_message(message, self._universe)
+        self._silent.discard(sender)
+        if kind is _Kind.QUERY:
+            numbers = list(itertools.islice((one for run in addresses for one in range(*run)), _MAX_RUNS))
+            self._send(sender, _encode_message(_Kind.REPLY, number, self._select_vacant(self._ourself, numbers) or ()))
+        elif kind is _Kind.SWEEP:
+            self.schedule(sender, addresses)
+            if number:
+                self._requests[sender] = number
+                self._is_requested.set()
+        elif (reply := self._replies.get((sender, number))) and not reply.done():
+            reply.set_result(addresses)
+
+    async def _call(self, peer: PeerName, number: int, message: bytes) -> RangeSet | None:
+        """Send a message, and return the addresses of its reply; None if there is none in time."""
+        reply = self._replies[peer, number] = asyncio.Future[RangeSet]()
+        try:
+            self._send(peer, message)
+            return await asyncio.wait_for(reply, _REPLY_TIMEOUT_S)
+        except TimeoutError:
+            self._silent.add(peer)
+            return None
+        finally:
+            del self._replies[peer, number]
+
+    def _send(self, peer: PeerName, message: bytes) -> None:
+        with contextlib.suppress(GossipError):
+            self.channel.unicast(peer, message)
+
+
+def _measure_listing(addresses: RangeSet, families: Families) -> tuple[Entries, float]:
+    started = time.thread_time()
+    return find_entries(addresses, families), time.thread_time() - started
+
+
+def _encode_message(kind: _Kind, number: int, addresses: Iterable[Range]) -> bytes:
+    runs = (_RUN.pack(run.start, run.end - 1) for run in itertools.islice(addresses, _MAX_RUNS))
+    return _HEADER.pack(_FORMAT, kind, number) + b"".join(runs)
+
+
+def _decode_message(message: bytes, universe: Range) -> tuple[_Kind, int, RangeSet]:
+    count, rest = divmod(len(message) - _HEADER.size, _RUN.size)
+    if rest or not 0 <= count <= _MAX_RUNS:
+        raise GossipError(f"vacancies: a message of {len(message)} bytes is no list of up to {_MAX_RUNS} ranges")
+    _, kind, number = _HEADER.unpack_from(message)
+    runs = _RUN.iter_unpack(message[_HEADER.size :])
+    return _Kind(kind), number, RangeSet(Range(first, last + 1).clip(universe) for first, last in runs)
