@@ -8,11 +8,11 @@ import asyncio
 import logging
 import os
 import sys
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from math import inf
 
 from fastdp import maps
-from fastdp.codec import make_vni, parse_probe_reply, split_vni
+from fastdp.codec import parse_probe_reply, split_vni
 from fastdp.esp import UDP_FEATURE
 from fastdp.forwarder import BATCH_FRAMES, MAX_FRAME_BYTES, PER_PEER_FEATURE, FastForwarder, VxlanDataPath, is_weave_py
 from fastdp.ipsec import EncryptionPlan, EspSession, Ipsec, IpsecError, TrafficSelector, find_esp_problem
@@ -21,7 +21,6 @@ from fastdp.maps import KernelPathKind, KernelRoute, LinkCounters, UpcallReason,
 from fastdp.probes import KernelProbes
 from fastdp.table import KernelTable
 from fastdp.timing import TIMING
-from fastdp.transmit_devices import TransmitBackend, TransmitPool, Tunnel
 from fastdp.underlay import UnderlayLinks, UnderlayOptions
 from mesh.base.interfaces import ConnectionParams, OverlayError
 from mesh.base.names import PeerName
@@ -46,7 +45,6 @@ class EbpfDataPath(VxlanDataPath):
         port: int,
         mtu: int,
         encryption: EncryptionPlan,
-        tx_backend: TransmitBackend,
         underlay: UnderlayOptions,
         log: logging.Logger,
     ) -> None:
@@ -61,17 +59,11 @@ class EbpfDataPath(VxlanDataPath):
         self._counted_links = 0
         # All counters, and the turn of the event loop in which they were read.
         self._counters, self._counters_read_at = b"", -inf
-        # The transmit devices that links want and those that routes use, at a revision of the table.
-        self._tx_needs: tuple[Collection[Tunnel], Collection[int]] = (), ()
-        self._tx_revision = -1
         self._encryption = encryption
         if encryption.required:
             kernel.offload.clear_links()
         self.underlay = UnderlayLinks(loop, kernel.offload, underlay, self.ourself, self.short_id, mtu, log)
         self._ipsec, self._ipsec_problem = self._start_ipsec()
-        self.tx_devices = TransmitPool(
-            loop, tx_backend, kernel.activate_tx_device, lambda: self.table.on_tx_devices_changed(), log
-        )
         self.table: KernelTable = KernelTable(
             kernel.maps,
             topology,
@@ -79,8 +71,6 @@ class EbpfDataPath(VxlanDataPath):
             clock=loop.time,
             later=loop.call_later,
             may_inherit=self._may_inherit,
-            find_tx_ifindex=self._find_tx_ifindex,
-            list_tx_ifindexes=self.tx_devices.list_ifindexes,
         )
         self.table.write_config(kernel.sleeve_ifindex, kernel.control_ifindex, kernel.vxlan_ifindex)
         self._probes = KernelProbes(loop, self.ourself, kernel, self.table, self.links, mtu)
@@ -109,12 +99,6 @@ class EbpfDataPath(VxlanDataPath):
 
     def _allows_cleartext(self, remote: str) -> bool:
         return not self._encryption.required or self._encryption.is_trusted(remote)
-
-    def _find_tx_ifindex(self, forwarder: Forwarder, vni: int) -> int:
-        tunnel = forwarder.describe_tunnel(vni) if isinstance(forwarder, FastForwarder) else None
-        if tunnel is None or (self._ipsec is not None and self._ipsec.protects(tunnel.remote)):
-            return 0
-        return self.tx_devices.find_ifindex(tunnel)
 
     # --- the interface of a data path ---
 
@@ -160,8 +144,6 @@ class EbpfDataPath(VxlanDataPath):
         selector = TrafficSelector(params.local_address[0], params.remote_address[0], port)
         if key is None:
             return None
-        # The entry of an earlier, unencrypted link may still be in use, and ESP refuses its device's packets.
-        self.table.avoid_tx_devices(pack_host(selector.remote))
         supports_udp = params.features.get(UDP_FEATURE) == "1"
         return EspSession(self._ipsec, selector, key, key, self.ourself, params.remote, supports_udp)
 
@@ -169,7 +151,7 @@ class EbpfDataPath(VxlanDataPath):
         from fastdp.diagnostics import describe_path, describe_programs
 
         section = describe_path(self, "programs", "", self.kernel.ports, self.kernel.adopted)
-        describe_programs(section, self, self.kernel, self.table, self.tx_devices, encrypted=self._ipsec is not None)
+        describe_programs(section, self, self.kernel, self.table, encrypted=self._ipsec is not None)
         section["DirectRouting"] = self.underlay.describe_links() or None
         if section["DirectRouting"] and (forged := self.kernel.offload.read_counts()["forged"]):
             section["Drops"] = {**section["Drops"], "routed-by-host": forged}
@@ -195,7 +177,6 @@ class EbpfDataPath(VxlanDataPath):
         self.loop.remove_reader(self.kernel.control_fd)
         self._probes.stop()
         self.underlay.close()
-        self.tx_devices.close()
         self.kernel.close()
 
     def list_hosts(self) -> list[str]:
@@ -289,7 +270,6 @@ class EbpfDataPath(VxlanDataPath):
         self._timer = self.loop.call_later(TIMING.kernel_poll, self._poll_kernel)
         for port in self.kernel.list_lost_ports():
             self._recreate_device(port)
-        self._reconcile_tx_devices()
         self.underlay.tick()
         self._count_frames()
         self._read_learned_macs()
@@ -323,19 +303,6 @@ class EbpfDataPath(VxlanDataPath):
         peer = self.ourself if short_id == maps.NO_SHORT_ID else self.table.owners.get(short_id)
         if peer is not None:
             self._sink.on_mac_learned(mac, peer)
-
-    def _reconcile_tx_devices(self) -> None:
-        """Give every neighbour on an established, unencrypted link a transmit device."""
-        if self._tx_revision != self.table.revision:
-            self._tx_revision = self.table.revision
-            self._tx_needs = dict.fromkeys(filter(None, self._describe_tunnels())), self.table.list_used_tx_ifindexes()
-        self.tx_devices.reconcile(*self._tx_needs)
-
-    def _describe_tunnels(self) -> Iterator[Tunnel | None]:
-        own_id = self.short_id(self.ourself)
-        for link in self._links.values():
-            if link.link.established and own_id is not None and (peer_id := self.short_id(link.peer)) is not None:
-                yield link.describe_tunnel(make_vni(own_id, peer_id))
 
     def _recreate_device(self, port: int) -> None:
         """Replace a VXLAN device that another program has removed."""

@@ -9,8 +9,6 @@ from fastdp.ipsec import IpsecError
 from fastdp.kernel import AttachedPrograms
 from fastdp.maps import DROPS, NO_SHORT_ID, format_host, unpack_address
 from fastdp.table import KernelTable
-from fastdp.transmit_devices import MAX_DEVICES, TransmitPool
-from linux.netlink.links import interface_name
 from linux.netlink.xfrm import XfrmState
 from mesh.base.names import format_peer_name
 from mesh.overlay.bridge_mtu import MTU_FEATURE
@@ -46,7 +44,6 @@ def describe_programs(
     path: VxlanDataPath,
     kernel: AttachedPrograms,
     table: KernelTable,
-    pool: TransmitPool,
     *,
     encrypted: bool,
 ) -> None:
@@ -58,13 +55,13 @@ def describe_programs(
             "Name": "" if owner is None else format_peer_name(owner),
             "Path": route.kind.name.lower(),
             "Hop": format_host(route.next_hop) if any(route.next_hop) else "",
-            "Device": interface_name(route.tx_ifindex) if route.tx_ifindex else "",
+            "Device": "",
             "Retained": route.retained,
         }
         for short_id, owner, route in table.list_entries()
     ] or None
     report["MACs"] = list(_describe_macs(path, kernel, table)) or None
-    report["Transmit"] = {"Devices": len(pool.list_ifindexes()), "Limit": MAX_DEVICES, "Problem": pool.problem}
+    report["Transmit"] = {"Devices": 0, "Limit": 0, "Problem": ""}
     report["Bypass"] = kernel.list_bypass_ports() or None
     report["Counts"] = dict(sorted((counts + path.counts).items()))
     report["Drops"] = {name: counts[name] for name in DROPS} | (count_cleartext_drops() if encrypted else {})

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from linux.bpf import tc
 from linux.bpf.elf import ObjectError
 from linux.bpf.syscall import BpfError
+from linux.errors import HostError
 
 
 class KernelError(Exception):
@@ -22,4 +23,13 @@ def translate_errors() -> Iterator[None]:
     except BpfError as error:
         raise KernelError(f"no BPF: {error.strerror}") from error
     except (ObjectError, OSError) as error:
+        raise KernelError(str(error)) from error
+
+
+@contextlib.contextmanager
+def as_kernel_error() -> Iterator[None]:
+    """Convert a HostError into the KernelError that fastdp expects."""
+    try:
+        yield
+    except HostError as error:
         raise KernelError(str(error)) from error

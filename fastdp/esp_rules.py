@@ -43,7 +43,7 @@ _ICMP_CHAIN = "icmp_errors"
 # By IP version: ICMP's type "destination unreachable", the size of the IP header, and the offset of its protocol.
 _UNREACHABLE = {4: (3, 20, 9), 6: (1, 40, 6)}
 _ICMP_HEADER_BYTES, _VXLAN_FLAGS = 8, b"\x08"
-# Only this kind of VXLAN device checks who wrote a frame. A transmit device may remain from an unencrypted link.
+# Only this kind of VXLAN device checks who wrote a frame.
 _EXTERNAL_DEVICE = "vxlan-{}"
 
 

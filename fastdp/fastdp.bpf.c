@@ -13,9 +13,7 @@
 //   ingress         VXLAN to bridge: check the sender; relay a frame for another peer; otherwise learn its source MAC,
 //                   pass a flood on along the tree of the peer that captured it, and deliver it
 //   bypass          on a container's port: forward known unicast without the bridge; ingress_bypass is the reverse
-//   refuse          on a transmit device (fastdp/transmit_devices.py): drop whatever arrives
 //   send_probe      never attached: the daemon runs it to send a probe as a VXLAN device sends a container's frame
-//   weave_transmit  on its egress, while senders are checked: drop what a packet socket writes to it
 //
 // Loops are prevented in two ways. A frame is flooded or relayed only if it comes from our parent in its source's tree
 // (reverse path forwarding, RPF), and each relay decrements the outer TTL.
@@ -35,6 +33,9 @@ struct map DATA("maps") checks_senders = { BPF_MAP_TYPE_ARRAY, 4, sizeof(__u32),
 #define ANNOUNCEMENT_KEY 42
 #define ALL_NODES 0x010000003333ULL  // 33:33:00:00:00:01, as `mac_to_u64` returns it
 struct map DATA("maps") announcements = { BPF_MAP_TYPE_LRU_HASH, ANNOUNCEMENT_KEY, sizeof(__u64), 4096, 0 };
+
+// In `input` of a cached decision. The programs of 0.3.0 share the cache during an upgrade, and would take a VNI for a device.
+#define CACHES_VNI (1U << 31)
 
 // Returns whether the cached decision applies to this frame. A miss replaces the flow; `cache_store` makes it valid.
 INLINE int cache_hit(struct last_frame *cache, __u64 destination, __u64 source, __u32 input, const struct host *remote)
@@ -58,24 +59,23 @@ INLINE void cache_store(struct last_frame *cache, __u32 device, __u32 link)
     cache->tick = jiffies();
 }
 
-// Sends through the cached transmit device. It caches its route, while a tunnel key costs a route look-up per frame.
-INLINE int send_cached(struct __sk_buff *skb, struct cpu *cpu)
-{
-    count_sent(skb, cpu, cpu->out.link, OUT_UNICAST);
-    return redirect(cpu->out.device, 0);
-}
-
 // Sends a frame that we captured to the next hop towards its peer.
-INLINE int send_unicast(struct __sk_buff *skb, struct cpu *cpu, const struct peer *route, __u32 vni, int needs_key)
+INLINE int send_unicast(struct __sk_buff *skb, struct cpu *cpu, const struct peer *route, __u32 vni)
 {
-    if (route->tx_ifindex && !needs_key) {
-        cache_store(&cpu->out, route->tx_ifindex, route->link);
-        return send_cached(skb, cpu);
-    }
     count_sent(skb, cpu, route->link, OUT_UNICAST);
     if (set_tunnel_key(skb, route, vni, ORIGIN_TTL))
         return drop(NO_KEY);
     return route->device == skb->ifindex ? TC_ACT_OK : redirect(route->device, 0);
+}
+
+// Returns the route of the last frame that we captured, if this one is like it. `device` in the cache then has the VNI.
+INLINE const struct peer *find_last_route(struct cpu *cpu, __u64 destination, __u64 source, __u32 port)
+{
+    if (!cache_hit(&cpu->out, destination, source, port | CACHES_VNI, 0))
+        return 0;
+    __u32 peer = cpu->out.device >> 12;
+    const struct peer *route = map_lookup(&peers, &peer);
+    return route && route->kind == FAST ? route : 0;
 }
 
 // Sends a copy to a next hop on fastdp. Returns the index of the link's counters, or -1.
@@ -177,17 +177,16 @@ SECTION("egress") int frame_out(struct __sk_buff *skb)
     // The flow cache drops its copies itself, except while its filter is missing from this device.
     if (skb->tc_index == RENEWAL)
         return TC_ACT_SHOT;
-    // Transmit devices then send nothing for this host's sockets; see senders.bpf.c.
-    int needs_key = is_of_host(skb) && refuses_injected_frames();
-    if (needs_key && is_injected(skb))
+    if (is_injected(skb) && refuses_injected_frames())
         return drop(REFUSED);
     struct cpu *cpu = this_cpu();
     if (!cpu)
         return TC_ACT_OK;
     if (read_macs(skb, &destination, &source))
         return drop(MALFORMED);
-    if (!needs_key && cache_hit(&cpu->out, destination, source, skb->ingress_ifindex, 0))
-        return send_cached(skb, cpu);
+    const struct peer *last = find_last_route(cpu, destination, source, skb->ingress_ifindex);
+    if (last)
+        return send_unicast(skb, cpu, last, cpu->out.device);
     struct config *settings = get_config();
     if (!settings)
         return TC_ACT_OK;
@@ -216,7 +215,8 @@ SECTION("egress") int frame_out(struct __sk_buff *skb)
             }
             if (route->kind != FAST)
                 return drop(NO_ROUTE);
-            return send_unicast(skb, cpu, route, ourself | peer << 12, needs_key);
+            cache_store(&cpu->out, ourself | peer << 12, route->link);
+            return send_unicast(skb, cpu, route, cpu->out.device);
         }
         if (map_lookup(&locals, &destination))
             return drop(LOCAL);
@@ -420,8 +420,9 @@ SECTION("bypass") int frame_past(struct __sk_buff *skb)
     struct cpu *cpu = this_cpu();
     if (!settings || !cpu || read_macs(skb, &destination, &source) || (destination | source) & GROUP)
         return TC_ACT_OK;
-    if (cache_hit(&cpu->out, destination, source, skb->ifindex, 0))
-        return send_cached(skb, cpu);
+    const struct peer *last = find_last_route(cpu, destination, source, skb->ifindex);
+    if (last)
+        return send_unicast(skb, cpu, last, cpu->out.device);
     struct address *sender = map_lookup(&locals, &source);
     if (!sender)
         return TC_ACT_OK;  // `egress` learns the address when the frame has crossed the bridge.
@@ -437,12 +438,10 @@ SECTION("bypass") int frame_past(struct __sk_buff *skb)
     }
     __u32 peer = entry->peer;
     struct peer *route = map_lookup(&peers, &peer);
-    return route && route->kind == FAST ? send_unicast(skb, cpu, route, settings->ourself | peer << 12, 0) : TC_ACT_OK;
-}
-
-SECTION("weave_transmit") int frame_to_transmit(struct __sk_buff *skb)
-{
-    return is_injected(skb) && refuses_injected_frames() ? drop(REFUSED) : TC_ACT_UNSPEC;
+    if (!route || route->kind != FAST)
+        return TC_ACT_OK;
+    cache_store(&cpu->out, settings->ourself | peer << 12, route->link);
+    return send_unicast(skb, cpu, route, cpu->out.device);
 }
 
 #define PROBE_HEAD 64
@@ -460,11 +459,4 @@ SECTION("send_probe") int order_from_daemon(struct __sk_buff *skb)
     clone_redirect(skb, order.route.device, 0);
     // The kernel returns the frame to the daemon, whose buffer is small.
     return change_tail(skb, PROBE_HEAD, 0);
-}
-
-// Drops everything that arrives at a transmit device, since its UDP port is open to any sender.
-SECTION("refuse") int frame_refused(struct __sk_buff *skb)
-{
-    (void)skb;
-    return drop(REFUSED);
 }

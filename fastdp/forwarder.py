@@ -21,8 +21,7 @@ from fastdp.ipsec import EspSession, IpsecError
 from fastdp.kernel import KernelError
 from fastdp.link import FastLink
 from fastdp.link_probes import FastProber
-from fastdp.maps import KernelRoute, LinkCounters, format_host
-from fastdp.transmit_devices import Tunnel
+from fastdp.maps import KernelRoute, LinkCounters
 from mesh.base.config import ROUTER_PRIORITY
 from mesh.base.interfaces import AttrValue, ConnectionParams, OverlayError
 from mesh.base.names import PeerName, address_text, peer_label
@@ -287,12 +286,6 @@ class FastForwarder:
         """Return frames, bytes and errors since the link began. Links to the same address are counted together."""
         counters = self._path.read_link_counters(self.route.link).since(self._counters_at_start)
         return self.counts + Counter({name.replace("_", "-"): count for name, count in counters._asdict().items()})
-
-    def describe_tunnel(self, vni: int) -> Tunnel | None:
-        """Return the parameters of this link's transmit device for a VNI, or None if the link cannot have one."""
-        if self._v6 or self.esp is not None:
-            return None
-        return Tunnel(format_host(self.route.local), format_host(self.route.next_hop), self.port, vni)
 
     def on_heartbeat(self, frame: bytes) -> bool:
         """Handle a special frame from the peer. Return whether it was a heartbeat of this connection."""

@@ -16,30 +16,23 @@ from fastdp.errors import KernelError as KernelError
 from fastdp.errors import translate_errors
 from fastdp.maps import KEY, LEARNED, OFFLOAD_LAYOUT, LinkCounters, ProgramConfig, slice_traffic, unpack_counts
 from fastdp.offload import OFFLOAD_MAPS, Offload
-from fastdp.offload_filters import FILTER_NAME, ensure_program
+from fastdp.offload_filters import FILTER_NAME
 from linux.bpf import tc
 from linux.bpf.elf import BpfObject, parse_object
 from linux.bpf.loader import LoadedObject, check_bpf_support, load_object, open_program_maps
 from linux.bpf.syscall import BpfError, BpfMap, get_program_info, run_program
-from linux.netlink.links import get_link_by_index, interface_exists, interface_name
-from linux.netlink.rtnetlink import Rtnetlink
+from linux.netlink.links import interface_exists, interface_name
 
 _OBJECT, _PLAIN_OBJECT = "fastdp.bpf.o", "fastdp-plain.bpf.o"
-_REFUSE, _BYPASS, _INGRESS_BYPASS, _TRANSMIT = "refuse", "bypass", "ingress_bypass", "weave_transmit"
-_SEND_PROBE = "send_probe"
+_BYPASS, _INGRESS_BYPASS, _SEND_PROBE = "bypass", "ingress_bypass", "send_probe"
 
 
-def _set_link_up(index: int) -> None:
-    with Rtnetlink() as netlink:
-        netlink.set_up(index)
-
-
-def _find_missing_programs(index: int, programs: Mapping[str, int], position: int) -> list[str]:
+def _find_missing_programs(index: int, programs: Mapping[str, int]) -> list[str]:
     """Return the directions in which an interface does not run these programs. Raises OSError."""
     return [
         direction
         for direction, program in programs.items()
-        if tc.get_program_id(index, direction, position) != get_program_info(program).id
+        if tc.get_program_id(index, direction, tc.SECOND_PRIORITY) != get_program_info(program).id
     ]
 
 
@@ -56,7 +49,7 @@ class LoadedPrograms:
     """The programs, verified but not attached, with the `existing` maps that fit. Raises BpfError, ObjectError."""
 
     def __init__(self, existing: Mapping[str, BpfMap]) -> None:
-        self.forwarding, self.maps = load_programs((*tc.PARENTS, _REFUSE, _TRANSMIT, _SEND_PROBE), existing)
+        self.forwarding, self.maps = load_programs((*tc.PARENTS, _SEND_PROBE), existing)
         for name, unused in existing.items():
             if self.maps.get(name) is not unused:
                 unused.close()
@@ -102,11 +95,8 @@ class AttachedPrograms:
             offload_maps = {name: inherited_maps.pop(name) for name in OFFLOAD_MAPS if name in inherited_maps}
             self.loaded = LoadedPrograms(inherited_maps) if inherited_maps or preloaded is None else preloaded
             self._programs: Mapping[str, int] = {name: self.loaded.forwarding[name] for name in tc.PARENTS}
-            self._refuse = self.loaded.forwarding[_REFUSE]
             self._bypass: int | None = None
             self._bypass_ports: set[int] = set()
-            self._tx_devices: set[int] = set()
-            self._checks_senders = False
             self.maps = self.loaded.maps
             self.offload = Offload(self.maps, offload_maps, self._list_devices)
             # The device of the router's own UDP port, which is the bridge's flooding port.
@@ -168,21 +158,6 @@ class AttachedPrograms:
             self.vxlan_ifindex = index
         return old_index, index
 
-    def activate_tx_device(self, index: int) -> None:
-        """Make a transmit device drop all incoming packets, and set it up. Raises KernelError."""
-        with translate_errors():
-            tc.attach(index, {"ingress": self._refuse})
-            self._guard_tx_device(index)
-            try:
-                _set_link_up(index)
-            except OSError as error:
-                raise KernelError(f"it cannot be set up: {error.strerror}") from error
-            self._tx_devices.add(index)
-
-    def _guard_tx_device(self, index: int) -> None:
-        if self._checks_senders:
-            ensure_program(index, "egress", self.loaded.forwarding[_TRANSMIT])
-
     def check_devices(self) -> tuple[()]:
         """Raise KernelError if `recreate_device` has failed. As a restorer, it repairs nothing."""
         for port, reason in tuple(self._failures.items()):
@@ -196,20 +171,16 @@ class AttachedPrograms:
         """
         repairs, failures = [], []
         with self._lock:
-            expected = [(index, self._programs, tc.SECOND_PRIORITY) for index in tuple(self._devices.values())]
-            expected += [(index, {"ingress": self._refuse}, tc.FIRST_PRIORITY) for index in tuple(self._tx_devices)]
+            expected = [(index, self._programs) for index in tuple(self._devices.values())]
             if self._bypass is not None:
-                expected += [
-                    (index, {"ingress": self._bypass}, tc.SECOND_PRIORITY) for index in tuple(self._bypass_ports)
-                ]
-            for index, programs, position in expected:
+                expected += [(index, {"ingress": self._bypass}) for index in tuple(self._bypass_ports)]
+            for index, programs in expected:
                 name = interface_name(index)
                 if not name:
-                    self._tx_devices.discard(index)
                     self._bypass_ports.discard(index)
                     continue
                 try:
-                    repairs += [f"{name} {fault}" for fault in self._restore_interface(index, programs, position)]
+                    repairs += [f"{name} {fault}" for fault in self._restore_interface(index, programs)]
                 except (KernelError, OSError) as error:
                     if interface_exists(index):
                         failures.append(f"{name} lacks its BPF program: {getattr(error, 'strerror', error)}")
@@ -217,21 +188,18 @@ class AttachedPrograms:
         if failures:
             raise KernelError("; ".join(failures))
 
-    def _restore_interface(self, index: int, programs: Mapping[str, int], position: int) -> Iterator[str]:
-        if missing := _find_missing_programs(index, programs, position):
+    def _restore_interface(self, index: int, programs: Mapping[str, int]) -> Iterator[str]:
+        if missing := _find_missing_programs(index, programs):
             with contextlib.suppress(tc.AttachError):
-                tc.attach(index, programs, position)
-            if _find_missing_programs(index, programs, position):
+                tc.attach(index, programs, tc.SECOND_PRIORITY)
+            if _find_missing_programs(index, programs):
                 # A foreign qdisc or filter is in the way. A container's port is not ours to clear.
                 if index not in self._bypass_ports:
                     tc.delete_qdisc(index)
-                tc.attach(index, programs, position)
+                tc.attach(index, programs, tc.SECOND_PRIORITY)
             yield f"had lost its BPF program for {' and '.join(missing)}"
         if index in self._devices.values() and self.offload.attach_tunnel(index) and not missing:
             yield "had lost a BPF program of the flow cache and direct routing"
-        if index in self._tx_devices and not ((link := get_link_by_index(index)) and link.up):
-            _set_link_up(index)
-            yield "was down"
 
     def enable_bypass(self, index: int) -> None:
         """Let the container at the bridge port with this ifindex bypass the bridge. Raises KernelError.
@@ -254,15 +222,8 @@ class AttachedPrograms:
             self._bypass_ports.add(index)
 
     def set_injection_check(self, *, enabled: bool) -> None:
-        """Set whether the VXLAN and transmit devices drop what senders.bpf.c finds injected. Raises OSError."""
+        """Set whether the VXLAN devices drop what senders.bpf.c finds injected. Raises OSError."""
         self.maps["checks_senders"].set(KEY.pack(0), KEY.pack(enabled))
-        self._checks_senders = enabled
-        for index in tuple(self._tx_devices):
-            try:
-                self._guard_tx_device(index)
-            except OSError:
-                if interface_exists(index):
-                    raise
 
     def send_probe(self, order: bytes) -> bool:
         """Send the probe of `pack_probe_order`. Return False if the kernel cannot, as for one of more than 16 KB."""

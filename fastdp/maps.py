@@ -115,7 +115,7 @@ class KernelRoute(NamedTuple):
     device: int = 0  # the ifindex of the external VXLAN device
     link: int = 0  # the index of the link's traffic counters
     per_peer: bool = False  # the next hop uses per-peer VXLAN, and accepts only frames that we captured for it
-    tx_ifindex: int = 0  # the transmit device for frames that we capture for this peer, or 0
+    tx_ifindex: int = 0  # the programs of 0.3.0 and earlier send through this device unless it is 0
     is_neighbour: bool = False  # the peer is its own next hop
     # The link to our parent in the peer's tree, for RPF; NO_LINK if it is not on fastdp. Earlier releases left 0, which
     # stands for `link`.

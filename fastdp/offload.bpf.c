@@ -7,10 +7,10 @@
 //   weave_plain_in  a port that is not cached: follow the connections that were cached before
 //   weave_tap_in    sleeve's TAP: deliver a cached flow that the router has received, or trace the packet
 //   weave_tap_out   the same device's egress: learn the flow of a traced packet
-//   tunnel_in       a VXLAN device, before fastdp.bpf.c: deliver a cached flow, or trace the packet. Directly routed packets,
-//                   the copies that renew flows from peers, and checkpoints enter the bridge here too
+//   tunnel_in       a VXLAN device, before fastdp.bpf.c: deliver a cached flow, or trace the packet. Decapsulated and directly
+//                   routed packets, the copies that renew flows from peers, and checkpoints enter the bridge here too
 //   tunnel_out      the same device's egress: learn the flow of a traced packet; route directly or encapsulate
-//   weave_link_in   the underlay's interface: decapsulate a cached flow; receive direct routing and its probes
+//   weave_link_in   the underlay's interface: decapsulate; receive direct routing and its probes
 //   weave_link_out  the same interface's egress: learn how the host sends VXLAN packets
 //   weave_sink      every other way out of the bridge: drop the copies that renew leases
 //   hand_back       never attached: requests a checkpoint when the router ends the cache
@@ -49,18 +49,13 @@ INLINE int send_flow(struct __sk_buff *skb, const struct context *context, const
     if (link) {
         if (choose_direct(skb, context, packet, &action->addresses, action->ports, action->routable, route, link))
             return send_direct(skb, context, link);
-        struct tunnel *tunnel = &match->flow->tunnel, *shared;
-        if (RARELY(!tunnel->remote) && (shared = find_shared_tunnel(peer, route)))
-            *tunnel = *shared;
-        int verdict = encapsulate(skb, context, packet, &action->macs_after, tunnel, link, vni);
+        int verdict = encapsulate(skb, context, packet, &action->macs_after, link, peer);
         if (verdict != NEXT)
             return verdict;
-        context->cpu->sample = match->hash;
+        context->cpu->sample = identify_sample(peer, action->ports);
     }
     if (write_macs(skb, &action->macs_after))
         return TC_ACT_SHOT;
-    if (route->tx_ifindex)
-        return redirect(route->tx_ifindex, 0);
     return set_tunnel_key(skb, route, vni, ORIGIN_TTL) ? drop(NO_KEY) : redirect(route->device, 0);
 }
 
@@ -71,15 +66,14 @@ INLINE int is_hit_from(const struct __sk_buff *skb, const struct context *contex
            same_macs(&match->flow->action.macs_before, &packet->macs);
 }
 
-// Delivers a packet of a cached flow from a peer. With `renewed`, the copy that renews its lease is on its way.
+// Delivers a packet of a cached flow from a peer.
 INLINE int receive_flow(struct __sk_buff *skb, const struct context *context, const struct packet *packet,
-                        const struct match *match, int renewed, int tracked)
+                        const struct match *match, int tracked)
 {
     struct flow *flow = match->flow;
-    if (claim_renewal(context, packet, flow)) {
+    int renewed = claim_renewal(context, packet, flow);
+    if (renewed)
         send_renewal(skb, flow, context->config->vxlan_ifindex, RENEWAL_FROM | (flow->action.from_peer & SHORT_MASK));
-        renewed = 1;
-    }
     return apply_flow(skb, context, packet, match, renewed) ? TC_ACT_SHOT : deliver_flow(skb, context, flow, tracked);
 }
 
@@ -231,7 +225,7 @@ SECTION("tunnel_in") int packet_from_tunnel(struct __sk_buff *skb)
     struct host remote;
     const struct peer *route = 0;
     // The next router finds the maps through this program, so it must refer to all of them.
-    asm volatile("" : : "r"(&senders), "r"(&sightings), "r"(&bindings));
+    asm volatile("" : : "r"(&senders), "r"(&bulk_flows), "r"(&bindings));
     // Every packet from the network has a tunnel key, so no sender can forge the tags.
     int is_ours = read_tunnel_key(skb, &key, &remote) != 0;
     __u32 tag = READ_CONTEXT(skb, tc_index), kind = tag & ~SHORT_MASK;
@@ -254,19 +248,17 @@ SECTION("tunnel_in") int packet_from_tunnel(struct __sk_buff *skb)
             route = 0;
         }
         if (route)
-            record_admission(skb, &context, peer);
+            record_admission(skb, &context, &packet, peer);
         record_received(&packet, map_lookup(&links, &peer), 0);
     }
+    if (RARELY(get_source_mac(&packet.macs) & GROUP))
+        return TC_ACT_SHOT;
     find_match(&context, &packet, &match);
-    if (RARELY(get_source_mac(&packet.macs) & GROUP)) {
-        packet.macs.word[1] &= ~(GROUP << 16);
-        if (!route || !match.flow || !same_macs(&match.flow->action.macs_before, &packet.macs) || write_macs(skb, &packet.macs))
-            return TC_ACT_SHOT;
-        return enter_bridge(skb, &context, &packet, peer, 1);
-    }
-    if (route && match.flow && is_hit_from(skb, &context, &packet, &match, peer)) {
-        count_frame_in(skb, route);
-        return receive_flow(skb, &context, &packet, &match, 0, 0);
+    // While a packet of ours has waited in the backlog, the one before it may have begun a lease.
+    if ((route || is_ours) && match.flow && is_hit_from(skb, &context, &packet, &match, peer)) {
+        if (route)
+            count_frame_in(skb, route);
+        return receive_flow(skb, &context, &packet, &match, 0);
     }
     enum miss miss = follow_miss(skb, &context, &packet, &match);
     if (miss == DROP)
@@ -307,22 +299,20 @@ SECTION("tunnel_out") int packet_to_tunnel(struct __sk_buff *skb)
     const struct link *link = route ? find_link(peer, route) : 0;
     // A mark may select the route of the VXLAN packet.
     int routable = link && link->accept && !READ_CONTEXT(skb, mark) && is_routable(&context, &packet, link);
-    __u64 hash = 0;
     if (route && tag && context.cpu->trace.packet.key.port && matches_trace(skb, &context.cpu->trace, &packet, tag))
-        hash = learn_flow(skb, &context, &packet, 0, peer, routable);
+        learn_flow(skb, &context, &packet, 0, peer, routable);
     if (drop_if_copy(skb, tag) != NEXT)
         return TC_ACT_SHOT;
     if (!route || !link)
         return NEXT;
     __u32 frames = count_segments(skb), bytes = READ_CONTEXT(skb, len);
-    const struct tunnel *shared = find_shared_tunnel(peer, route);
     int verdict = NEXT;
     if (choose_direct(skb, &context, &packet, &packet.key.addresses, packet.key.ports, routable, route, link))
         verdict = send_direct(skb, &context, link);
-    else if (shared && is_cacheable(&context, &packet) && !READ_CONTEXT(skb, mark) && !READ_CONTEXT(skb, priority))
-        verdict = encapsulate(skb, &context, &packet, &packet.macs, shared, link, context.config->ourself | peer << 12);
+    else if (may_skip_device(&context, &packet) && !READ_CONTEXT(skb, mark) && !READ_CONTEXT(skb, priority))
+        verdict = encapsulate(skb, &context, &packet, &packet.macs, link, peer);
     if (verdict == NEXT)
-        context.cpu->sample = hash;
+        context.cpu->sample = identify_sample(peer, packet.key.ports);
     else
         count_frames_out(route, frames, bytes);
     return verdict;
@@ -334,7 +324,7 @@ SECTION("weave_link_in") int packet_from_underlay(struct __sk_buff *skb)
     struct packet packet;
     struct match match;
     struct neighbour sender;
-    int verdict, renewed = 0;
+    int verdict;
     if (RARELY(READ_CONTEXT(skb, pkt_type) != HOST) || !is_untagged(skb) || !load_context(&context) ||
         RARELY(context.cpu->now >= context.settings->accept_until))
         return NEXT;
@@ -342,26 +332,22 @@ SECTION("weave_link_in") int packet_from_underlay(struct __sk_buff *skb)
     const struct outer *outer = find_outer(skb);
     __u32 peer = outer ? NET32(outer->vni) >> 8 & SHORT_MASK : 0;
     if (outer && NET32(outer->vni) >> 20 == context.config->ourself && (sender.route = find_route(peer)) &&
-        (sender.link = find_link(peer, sender.route)) && is_from_link(skb, &context, outer, sender.link, peer)) {
+        (sender.link = find_link(peer, sender.route)) && is_from_link(outer, sender.link)) {
         if (marks_flood(outer->ttl) || !parse_packet(skb, VXLAN_OVERHEAD, 0, &packet) || !is_plain(skb, outer, &packet) ||
-            !can_decapsulate(skb, &context, &packet))
+            RARELY(get_source_mac(&packet.macs) & GROUP) || !may_skip_device(&context, &packet) ||
+            !can_decapsulate(skb, &context, &packet) || !check_admission(skb, &context, &packet, peer))
             return NEXT;
         find_match(&context, &packet, &match);
-        if (!match.flow || !is_hit_from(skb, &context, &packet, &match, peer)) {
-            if (!is_admitted_handshake(skb, &context, &packet, &match, peer) || decapsulate(skb, &context, &packet))
-                return NEXT;
-            record_received(&packet, sender.link, 0);
-            count_frame_in(skb, sender.route);
-            return redirect_to_bridge(skb, &context, &packet.macs, peer);
-        }
-        if ((renewed = claim_renewal(&context, &packet, match.flow)))
-            send_outer_renewal(skb, &packet);
-        if (decapsulate(skb, &context, &packet))
+        if (!is_hit_from(skb, &context, &packet, &match, peer))
+            match.flow = 0;
+        if ((!match.flow && !is_for_bridge(skb, &context, &packet)) || decapsulate(skb, &context, &packet))
             return NEXT;
         record_received(&packet, sender.link, 0);
         count_frame_in(skb, sender.route);
+        if (!match.flow)
+            return redirect_to_bridge(skb, &context, &packet.macs, peer);
     } else {
-        if (!parse_packet(skb, 0, 0, &packet))
+        if (LIKELY(!context.settings->routes_directly) || !parse_packet(skb, 0, 0, &packet))
             return NEXT;
         if (!admit_direct(skb, &context, &packet, &sender, &verdict))
             return verdict;
@@ -370,7 +356,7 @@ SECTION("weave_link_in") int packet_from_underlay(struct __sk_buff *skb)
         if (!match.flow || !is_hit_from(skb, &context, &packet, &match, sender.short_id))
             return receive_direct(skb, &context, &packet, &sender);
     }
-    return receive_flow(skb, &context, &packet, &match, renewed, context.settings->bridged_underlay);
+    return receive_flow(skb, &context, &packet, &match, context.settings->bridged_underlay);
 }
 
 SECTION("weave_link_out") int packet_to_underlay(struct __sk_buff *skb)

@@ -48,9 +48,11 @@ from linux.bpf.syscall import BpfMap, get_program_info, run_program
 from linux.netlink.links import get_link_by_index, interface_name
 from linux.netlink.traffic_control import TrafficControl
 
-OFFLOAD_MAPS = (
+# The maps that weave_py 0.3.0 has too. The others are created if they are missing.
+_ESSENTIAL_MAPS = (
     "settings", "links", "sightings", "senders", "bindings", "flows", "connections", "direct_tcp", "offload_cpus",
 )  # fmt: skip
+OFFLOAD_MAPS = (*_ESSENTIAL_MAPS, "tunnels", "bulk_flows")
 _TUNNEL_PROGRAMS = {"egress": "tunnel_out", "ingress": "tunnel_in"}
 # For how many seconds after `renew` the programs encapsulate, return probes, and accept packets from the underlay.
 # Peers stop routing directly once their probes fail, so accepting ends last.
@@ -65,7 +67,7 @@ _PORT_RANGE = Path("/proc/sys/net/ipv4/ip_local_port_range")
 _FEATURES_FRAME = (bytes(12) + b"\x08\x00\x45").ljust(256, b"\0")
 _LIMITS = {
     KernelFeature.ENCAPSULATE: "the VXLAN device encapsulates all packets: eBPF needs Linux 5.13 for that",
-    KernelFeature.DECAPSULATE_GSO: "the VXLAN device decapsulates TCP: the kernel lacks BPF_F_ADJ_ROOM_DECAP_L4_UDP",
+    KernelFeature.DECAPSULATE_GSO: "the VXLAN device decapsulates bulk TCP: Linux lacks BPF_F_ADJ_ROOM_DECAP_L4_UDP",
     KernelFeature.DECAPSULATE_IPV6: "the VXLAN device decapsulates IPv6: eBPF needs Linux 6.3 for that",
 }
 
@@ -76,8 +78,8 @@ def _read_object() -> BpfObject:
 
 
 def _fit_programs(maps: Mapping[str, BpfMap]) -> bool:
-    """Return whether these are the maps of this release."""
-    return all(name in maps and fits_map(_read_object().maps[name], maps[name]) for name in OFFLOAD_MAPS)
+    """Return whether the programs of this release can take these maps over."""
+    return all(name in maps and fits_map(_read_object().maps[name], maps[name]) for name in _ESSENTIAL_MAPS)
 
 
 def end_caching(maps: Mapping[str, BpfMap]) -> None:
@@ -148,13 +150,17 @@ class Offload:
         if not _fit_programs(inherited):
             self._retire_maps(inherited)
             return
-        self._maps = dict(inherited)
+        self._complete_maps(inherited)
         self._links = self._maps["links"].read_nonzero()
         for short_id, link in self._links.items():
             if key := offload_maps.find_sender_key(link):
                 self._senders.setdefault(key, set()).add(short_id)
         for short_id, link in tuple(self._links.items()):
             self._write_link(short_id, offload_maps.restrict_to_accepting(link))
+
+    def _complete_maps(self, inherited: Mapping[str, BpfMap]) -> None:
+        maps = load_object(_read_object(), existing={**self._shared, **inherited}, only=()).maps
+        self._maps = {name: maps[name] for name in OFFLOAD_MAPS}
 
     def _retire_maps(self, inherited: Mapping[str, BpfMap]) -> None:
         """Stop another release's programs from caching and sending. Peers may still be routing directly to them."""
@@ -184,8 +190,7 @@ class Offload:
         if self._closed:
             raise KernelError("the data path is closed")
         if not self._maps:
-            maps = load_object(_read_object(), existing=self._shared, only=()).maps
-            self._maps = {name: maps[name] for name in OFFLOAD_MAPS}
+            self._complete_maps({})
             release = [int(number) for number in re.findall(r"\d+", os.uname().release)[:2]]
             self._change_settings(lambda old: old._replace(peer_counts=release >= _PEER_COUNTS_RELEASE))
         return self._maps[name]

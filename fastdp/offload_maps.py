@@ -104,7 +104,7 @@ class KernelLink(NamedTuple):
     remote: str
     port: int
     token: int = 0  # what the probes of this link carry
-    encapsulate: bool = False  # the programs add and remove the VXLAN headers of cached flows, over IPv4 only
+    encapsulate: bool = False  # the programs add and remove the VXLAN headers, over IPv4 only
     accept: Acceptance = Acceptance.NOTHING
     routed: bool = False  # the next hop is a gateway
     direct_until: tuple[float, float] = (0, 0)  # until when IPv4 and IPv6 packets are routed directly

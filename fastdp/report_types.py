@@ -56,7 +56,7 @@ class FastdpPeer(TypedDict):
     Name: str
     Path: str
     Hop: str
-    Device: str
+    Device: str  # always empty since 0.4.0
     Retained: bool
 
 
@@ -84,7 +84,7 @@ class FastdpReport(TypedDict):
     Limits: list[str] | None  # what this kernel leaves to the VXLAN device
     Peers: list[FastdpPeer] | None
     MACs: list[FastdpMac] | None
-    Transmit: TransmitReport | None
+    Transmit: TransmitReport | None  # has no devices since 0.4.0
     Bypass: list[str] | None
     Counts: dict[str, int]
     Drops: dict[str, int]

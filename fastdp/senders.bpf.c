@@ -10,13 +10,9 @@
 //   the bridge      weave_label labels it               the table `bridge weave` labels what weave_label has not seen
 //   a TAP device    weave_label labels it               it keeps its socket, since the kernel does not segment it
 //   VXLAN           it still has its socket             it has no tunnel key, so the device drops it
-//   transmit device weave_transmit drops it             the table `inet weave` drops the VXLAN packet, which keeps its socket
 //
 // weave_tap drops such frames at the TAP devices, and the program `egress` of fastdp.bpf.c at the VXLAN devices. A rollback
 // replaces both, and what it leaves behind does no harm.
-//
-// Packet rules see that a socket belongs to this host, but not its family. So the frames of the host's IP sockets avoid the
-// transmit devices, and use a tunnel key. The table `bridge weave` labels those that come through a port.
 #include "include/senders.h"
 
 // The cookies of the router's open packet sockets. The kernel never uses a cookie twice.

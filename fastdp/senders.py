@@ -17,12 +17,13 @@ from linux.nft import expressions as nf
 from linux.nft import readback
 from linux.nft.ruleset import Family, Hook, Transaction
 
-# In the family `bridge` the table is ours. In `inet` it is the firewall's, which leaves our chain alone.
-_TABLE, _TRANSMIT_CHAIN = "weave", "transmit_devices"
-# Other programs' rules may set a priority, so ours read one before them, and write one after them.
-_FIRST, _LAST = -300, 10000
+_TABLE, _CHAIN = "weave", "output"
+# Other programs' rules may set a priority, so ours write one after them.
+_LAST = 10000
+# With these chains, weave_py 0.3.0 guarded its transmit devices.
+_OLDER_CHAINS = {Family.INET: "transmit_devices", Family.BRIDGE: "forward"}
 _LABEL, _TAP_FILTER = "weave_label", "weave_tap"
-_INJECTED, _OF_HOST = 0x7E210000, 0x7E220000
+_INJECTED = 0x7E210000
 _TUNSETFILTEREBPF, _NO_PROGRAM = 0x800454E1, -1
 
 
@@ -36,14 +37,11 @@ class SenderPrograms:
         self._tap_filter = load_object(content, SOCKET_FILTER, maps, (_TAP_FILTER,)).programs[_TAP_FILTER]
         self.own_sockets = maps["own_sockets"]
 
-    def label_bridge(self, bridge: str, flood_ports: Sequence[str], to_vxlan: nf.Expression) -> None:
+    def label_bridge(self, bridge: str, flood_ports: Sequence[str]) -> None:
         """Label what is written to the bridge. `flood_ports` take its floods to peers. Raises NftError, OSError."""
         self._attach_label(bridge)
         is_unchecked, label = nf.packet_type(socket.PACKET_HOST), nf.set_priority(_INJECTED)
-        output = {f"past tc, to {port}": is_unchecked + nf.out_interface(port) + label for port in flood_ports}
-        forward = {"of this host's sockets": nf.has_socket() + to_vxlan + nf.set_priority(_OF_HOST)}
-        _ensure_chain(Family.BRIDGE, "output", Hook.OUTPUT, _LAST, output)
-        _ensure_chain(Family.BRIDGE, "forward", Hook.FORWARD, _LAST, forward)
+        _ensure_chain({f"past tc, to {port}": is_unchecked + nf.out_interface(port) + label for port in flood_ports})
 
     def filter_taps(self, taps: Mapping[str, int]) -> None:
         """Drop injected frames at TAP devices, given by name and descriptor. Raises OSError."""
@@ -65,22 +63,24 @@ class SenderPrograms:
         return True
 
 
-def drop_outer_packets(match: nf.Expression) -> None:
-    """Drop the packets that transmit devices make for this host's sockets. Raises NftError, OSError."""
-    rules = {"of sockets, by a transmit device": match + nf.counter() + nf.drop()}
-    _ensure_chain(Family.INET, _TRANSMIT_CHAIN, Hook.POSTROUTING, _FIRST, rules)
-
-
-def _ensure_chain(family: Family, name: str, hook: Hook, priority: int, rules: Mapping[str, nf.Expression]) -> None:
-    """Write a base chain, unless its rules have these comments."""
-    if [rule.comment for rule in readback.list_rules(_TABLE, name, family)] == list(rules):
+def _ensure_chain(rules: Mapping[str, nf.Expression]) -> None:
+    """Write the chain, unless its rules have these comments."""
+    if [rule.comment for rule in readback.list_rules(_TABLE, _CHAIN, Family.BRIDGE)] == list(rules):
         return
-    with Transaction(_TABLE, family) as change:
+    with Transaction(_TABLE, Family.BRIDGE) as change:
         change.ensure_table()
-        change.add_chain(name, hook, priority)
-        change.flush_chain(name)
+        change.add_chain(_CHAIN, Hook.OUTPUT, _LAST)
+        change.flush_chain(_CHAIN)
         for comment, rule in rules.items():
-            change.add_rule(name, rule, comment=comment)
+            change.add_rule(_CHAIN, rule, comment=comment)
+
+
+def remove_older_chains() -> None:
+    """Raises NftError, OSError."""
+    for family, chain in _OLDER_CHAINS.items():
+        if readback.list_rules(_TABLE, chain, family):
+            with Transaction(_TABLE, family) as change:
+                change.delete_chain(chain)
 
 
 def remove_tap_filter(descriptor: int) -> None:
@@ -89,11 +89,9 @@ def remove_tap_filter(descriptor: int) -> None:
 
 
 def remove_labels(bridge: str) -> list[str]:
-    """Undo `drop_outer_packets` and `label_bridge`, and return the removed table. Raises NftError, OSError."""
+    """Undo `label_bridge`, and return the removed table. Raises NftError, OSError."""
     removed = []
-    if readback.list_rules(_TABLE, _TRANSMIT_CHAIN):
-        with Transaction(_TABLE) as change:
-            change.delete_chain(_TRANSMIT_CHAIN)
+    remove_older_chains()
     if _TABLE in readback.list_tables(Family.BRIDGE):
         with Transaction(_TABLE, Family.BRIDGE) as change:
             change.delete_table()

@@ -9,7 +9,6 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 
 from fastdp import maps
-from fastdp.codec import make_vni
 from fastdp.maps import (
     KEY,
     NO_LINK,
@@ -39,7 +38,7 @@ class KernelTable:
     """The maps of one host. `clock` is monotonic, and `later` calls a function after some seconds.
 
     `resolve_link` returns the peer and route of a fastdp link, and None for any other. `may_inherit` decides whether
-    inherited entries for a next hop stay. `find_tx_ifindex` returns a link's transmit device for a VNI, or 0.
+    inherited entries for a next hop stay.
     """
 
     def __init__(
@@ -51,16 +50,12 @@ class KernelTable:
         clock: Callable[[], float],
         later: Callable[[float, Callable[[], None]], object],
         may_inherit: Callable[[bytes], bool] = lambda hop: True,
-        find_tx_ifindex: Callable[[Forwarder, int], int] = lambda forwarder, vni: 0,
-        list_tx_ifindexes: Callable[[], Collection[int]] = tuple,
     ) -> None:
         self._maps = kernel_maps
         self._topology = topology
         self._resolve_link = resolve_link
         self._clock = clock
         self._later = later
-        self._find_tx_ifindex = find_tx_ifindex
-        self._list_tx_ifindexes = list_tx_ifindexes
         self._short_ids: dict[PeerName, int] = {}
         self.owners: dict[int, PeerName] = {}
         self._mac_owners: dict[bytes, PeerName] = {}
@@ -74,8 +69,6 @@ class KernelTable:
         self._ended: set[bytes] = set()
         self._hold_downs: dict[int, float] = {}
         self.retention = Retention()
-        # Grows whenever routes or short ids may have changed.
-        self.revision = 0
         # Routes and trees from before the latest change of the topology, and when routes were last written.
         self._settled: tuple[dict[int, KernelRoute], dict[int, FloodTree]] = {}, {}
         self._written_at = self._settled_at = clock()
@@ -104,7 +97,8 @@ class KernelTable:
             if route.kind is KernelPathKind.FAST:
                 trees = _find_trees_with(short_id, self._trees)
                 self.retention.entries[short_id] = RetainedEntry(None, trees, route.is_neighbour)
-        self._clear_tx_devices(lambda route: route.tx_ifindex not in self._list_tx_ifindexes())
+            if route.tx_ifindex:
+                self._write_route(short_id, route._replace(tx_ifindex=0))
         for address in self._maps["sources"].list_keys():
             if may_inherit(address):
                 self._link_counts[address] = 0
@@ -116,7 +110,7 @@ class KernelTable:
     def _mark_inherited_neighbours(self) -> None:
         """Set the flag `is_neighbour`, which b939ac1 lacks. Sleeve accepts only neighbours before routes are known.
 
-        Only neighbours have a transmit device, and a relayed peer shares its next hop with the entry of its relay.
+        Only neighbours had a transmit device, and a relayed peer shares its next hop with the entry of its relay.
         """
         if any(route.is_neighbour for route in self._routes.values()):
             return
@@ -201,32 +195,12 @@ class KernelTable:
             if route.device == device:
                 self._write_route(short_id, route._replace(device=new_device))
 
-    def on_tx_devices_changed(self) -> None:
-        ifindexes = self._list_tx_ifindexes()
-        self._clear_tx_devices(lambda route: route.tx_ifindex not in ifindexes)
-        self.on_outdated()
-
-    def avoid_tx_devices(self, next_hop: bytes) -> None:
-        """Take the transmit devices to a host out of the present entries."""
-        self._clear_tx_devices(lambda route: route.next_hop == next_hop)
-
-    def list_used_tx_ifindexes(self) -> Collection[int]:
-        """Return the transmit devices that entries refer to."""
-        return {route.tx_ifindex for route in self._routes.values()}
-
-    def _clear_tx_devices(self, matches: Callable[[KernelRoute], bool]) -> None:
-        """Remove the transmit device from the matching routes."""
-        for short_id, route in self._routes.items():
-            if route.tx_ifindex and matches(route):
-                self._write_route(short_id, route._replace(tx_ifindex=0))
-
     def _set_config(self, config: ProgramConfig) -> None:
         if config != self._config:
             self._config = config
             self._maps["config"].set(KEY.pack(0), config.pack())
 
     def set_routes(self, peers: Sequence[PeerRoute]) -> Collection[PeerName]:
-        self.revision += 1
         self._remember_settled()
         previous_owners = self.owners
         self._update_short_ids([peer.name for peer in peers])
@@ -282,8 +256,7 @@ class KernelTable:
             return KernelRoute(KernelPathKind.SLEEVE)
         hop, route = resolved
         if hop == name:
-            tx_ifindex = self._find_tx_ifindex(forwarder, make_vni(self._config.ourself, short_id))
-            return route._replace(tx_ifindex=tx_ifindex, is_neighbour=True)
+            return route._replace(is_neighbour=True)
         return KernelRoute(KernelPathKind.SLEEVE) if route.per_peer else route
 
     def _update_short_ids(self, names: Sequence[PeerName]) -> None:
@@ -297,7 +270,6 @@ class KernelTable:
         before, self._short_ids = self._short_ids, {name: short_id for short_id, name in owners.items()}
         ourself = self._short_ids.get(self._topology.ourself)
         if ourself is not None and ourself != self._config.ourself:
-            self._clear_tx_devices(lambda route: True)  # These devices send with the old short id.
             self._settled = {}, {}
             self._set_config(self._config._replace(ourself=ourself, previous=self._config.ourself))
         if self._config.previous in owners:
@@ -357,7 +329,6 @@ class KernelTable:
         """Write an entry and our copy of it together, since any change of its flood tree may write the copy again."""
         self._maps["peers"].set(KEY.pack(short_id), route.pack(leaf=self._trees.get(short_id) == _LEAF))
         self._routes[short_id] = route
-        self.revision += 1
 
     def _delete_route(self, short_id: int) -> None:
         self._maps["peers"].set(KEY.pack(short_id), NO_ROUTE.pack())

@@ -13,11 +13,6 @@ class Timing(NamedTuple):
     grace: float = 30.0
     # How often learned MAC addresses are read from the kernel, and the eBPF data path's devices are checked.
     kernel_poll: float = 0.25
-    # The wait after a failure to create a transmit device. It is short after another program has removed one.
-    tx_device_retry: float = 30.0
-    lost_tx_device_retry: float = 1.0
-    # Inherited transmit devices are kept this long even if unused: their neighbours may connect over sleeve first.
-    inherited_tx_device: float = 30.0
     # Direct routing: the interval of rounds on a link in use, and how long a round lets the kernel send directly. The
     # lease bounds the loss when a filter appears.
     direct_round: float = 1.0

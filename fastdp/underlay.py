@@ -43,7 +43,7 @@ _IN_USE_S = 30.0  # how long after its last packet a link counts as in use
 
 
 class UnderlayOptions(NamedTuple):
-    """`direct_routing` is the flag's value. `encapsulate` lets cached flows get their VXLAN header in eBPF."""
+    """`direct_routing` is the flag's value. `encapsulate` lets packets get their VXLAN header in eBPF."""
 
     direct_routing: str
     encapsulate: bool
@@ -267,7 +267,9 @@ class UnderlayLinks:
 
     def _renew_entries(self) -> None:
         if self.programs.attached:
-            self._offload.renew_links(self._loop.time(), routes_directly=self._options.direct_routing != "off")
+            # After a restart without direct routing, peers go on sending until their leases end.
+            routes_directly = self._options.direct_routing != "off" or bool(self._lingering)
+            self._offload.renew_links(self._loop.time(), routes_directly=routes_directly)
 
     def _open_sockets(self) -> None:
         if not self._options.needs_program:

@@ -476,7 +476,7 @@ RUNS = {
         "remove-sleeve-tap,reset-port-flags,nat-reboot"
     ),
     "--seed 2 --topology chain --no-password --data-paths fastdp --direct-routing auto": (
-        "kill,stop,suspend,reboot,disk-full,remove-qdisc,remove-control-tap,remove-transmit,cut-inbound,cut-tcp,loss"
+        "kill,stop,suspend,reboot,disk-full,remove-qdisc,remove-control-tap,cut-inbound,cut-tcp,loss"
     ),
     "--seed 3 --topology full --password": "state-lost,state-old,rmpeer,rotate-password,cut-outbound,nat,forget",
     "--seed 4 --topology degree --no-password --data-paths fastdp": (

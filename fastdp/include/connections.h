@@ -14,7 +14,7 @@
 //   RESET       a RST with the expected sequence number passes          the same, and then it sees a replica of the RST
 //
 // Both directions are cached or neither is. A FIN ends caching for good: conntrack sees every segment from then on, though
-// of a bare FIN and the last ACK only a copy. After any other segment on the full path, such as a retransmission after the
+// of a FIN and the last ACK only a copy. After any other segment on the full path, such as a retransmission after the
 // lease, caching resumes with the next burst. If the handshake was not seen, the window scales
 // are known only within bounds: the upper one judges segments, and the lower one spaces the checkpoints.
 //
@@ -264,15 +264,15 @@ INLINE void stop_caching(struct tcp_side *sender, struct tcp_side *receiver)
         sender->cached = receiver->cached = sender->burst = receiver->burst = 0;
 }
 
-// Returns whether a segment is a bare FIN or the last ACK, while conntrack waits for no acknowledgement. The states that
+// Returns whether a segment is a FIN or the last ACK, while conntrack waits for no acknowledgement. The states that
 // these lead to do not depend on sequence numbers, so they need no checkpoint.
 INLINE int closes_quietly(const struct __sk_buff *skb, const struct packet *packet, const struct tcp_side *sender,
                           const struct tcp_side *receiver)
 {
     __u8 flags = packet->tcp_flags & (SYN | FIN | RST | ACK);
     return (flags == (FIN | ACK) || (flags == ACK && sender->finished && receiver->finished)) &&
-           NET32(packet->sequence) == sender->end && !get_payload_size(skb, packet) && !sender->unsettled &&
-           !receiver->unsettled && !sender->reopened && !sender->ending;
+           NET32(packet->sequence) == sender->end && (flags & FIN || !get_payload_size(skb, packet)) &&
+           !sender->unsettled && !receiver->unsettled && !sender->reopened && !sender->ending;
 }
 
 // Records such a segment of a connection that has leases, and shows conntrack a copy of it.

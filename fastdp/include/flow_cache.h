@@ -34,15 +34,10 @@ INLINE int is_followed(const struct context *context, const struct flow_key *key
     return key->protocol == TCP && context->settings->follow_tcp;
 }
 
-INLINE struct flow *lookup_hash(const struct context *context, const struct flow_key *key, const __u64 *hash)
-{
-    return is_followed(context, key) ? map_lookup(&connections, hash) : map_lookup(&flows, hash);
-}
-
 INLINE struct flow *lookup_flow(const struct context *context, const struct flow_key *key, __u64 *hash)
 {
     *hash = hash_key(key);
-    struct flow *flow = lookup_hash(context, key, hash);
+    struct flow *flow = is_followed(context, key) ? map_lookup(&connections, hash) : map_lookup(&flows, hash);
     return LIKELY(flow && !differ(&flow->key, key, sizeof(*key))) ? flow : 0;
 }
 
@@ -200,9 +195,9 @@ INLINE void shorten_for_stream(const struct context *context, struct flow *flow,
         flow->stream_at = fresh->stream_at;
 }
 
-// Gives the traced packet's flow a new lease, and returns its hash. The arguments are those of `describe_flow`.
-INLINE __u64 learn_flow(struct __sk_buff *skb, const struct context *context, const struct packet *packet, __u32 port,
-                        __u16 to_peer, __u8 routable)
+// Gives the traced packet's flow a new lease. The arguments are those of `describe_flow`.
+INLINE void learn_flow(struct __sk_buff *skb, const struct context *context, const struct packet *packet, __u32 port,
+                       __u16 to_peer, __u8 routable)
 {
     struct flow *fresh = describe_flow(skb, context, packet, port, to_peer, routable);
     int followed = is_followed(context, &fresh->key);
@@ -210,7 +205,7 @@ INLINE __u64 learn_flow(struct __sk_buff *skb, const struct context *context, co
     struct flow *flow = lookup_flow(context, &fresh->key, &hash);
     if (followed && (!flow || packet->tcp_flags & SYN)) {
         begin_connection(skb, context, packet, fresh, hash);
-        return hash;
+        return;
     }
     if (flow && fresh->key.protocol == UDP)
         shorten_for_stream(context, flow, fresh);
@@ -221,15 +216,15 @@ INLINE __u64 learn_flow(struct __sk_buff *skb, const struct context *context, co
             fresh->is_reply = request && !request->is_reply && context->cpu->now < request->expires;
             context->cpu->counts[LEARNED]++;
             map_update(&flows, &hash, fresh, BPF_ANY);
-            return hash;
+            return;
         }
         // With another translation, it is no longer the connection that was followed.
         if (flow->action.ports != fresh->action.ports ||
             differ(&flow->action.addresses, &fresh->action.addresses, sizeof(fresh->action.addresses))) {
             delete_connection(flow, hash);
-            return 0;
+            return;
         }
-        flow->expires = flow->tunnel.expires = 0;
+        flow->expires = 0;
         flow->action = fresh->action;
     }
     context->cpu->counts[LEARNED]++;
@@ -237,7 +232,6 @@ INLINE __u64 learn_flow(struct __sk_buff *skb, const struct context *context, co
     flow->header = fresh->header;
     if (fresh->queued_until)
         flow->queued_until = fresh->queued_until;
-    return hash;
 }
 
 // Returns whether the caller must now send the copy that renews a flow's lease.

@@ -2,7 +2,8 @@
 #pragma once
 #include "packet.h"
 
-// Raise this with every change to the maps or tags, here and in fastdp/maps.py. Programs with another number are inert.
+// Programs with another number are inert. Those with the same one share the maps during an upgrade, so raise it, here and in
+// fastdp/maps.py, if they would misread a map or a tag. Members named `older` are used only by the programs of 0.3.0.
 #define OFFLOAD_LAYOUT 4
 #define NEXT TC_ACT_UNSPEC
 #define THIS_HOST 0                     // as the `host` of a binding
@@ -48,11 +49,20 @@ struct link {
     struct macs macs;
     __u16 mtu, udp_port;
 };
-// How the host has sent a VXLAN packet to the address `remote`. `source_port` is 0 if that was another flow's packet.
-struct tunnel { __u64 expires; struct exit exit; __u32 remote; __u16 source_port, spare; };
-// What the programs have seen of a link: how its last heartbeat left and when, when they last reflected a probe and by
-// which way, how the last packet of its transmit device left, and when the host's input path last admitted a packet.
-struct sighting { struct exit exit; __u64 sent, reflected; struct exit probed; struct tunnel tunnel; __u64 admitted; };
+// What the programs have seen of a link: how its last heartbeat left and when, and when they last reflected a probe and by
+// which way.
+struct sighting { struct exit exit; __u64 sent, reflected; struct exit probed; __u64 older[5]; };
+// Until `expires`, the host's input path is taken to admit a link's packets. No copy asks it again before `next_copy`.
+struct admission { __u64 expires, next_copy; };
+// The leases of a link's outer header; see vxlan.h. Until `expires`, packets to the address `remote` leave by `exit`, which
+// last changed at `moved`. Packets arrive from the MAC address of the next hop, or from `other_mac`.
+struct tunnel {
+    __u64 expires, moved;
+    struct exit exit;
+    __u32 remote, uses_last_port;
+    __u64 other_mac;
+    struct admission from_next_hop, from_other;
+};
 // `host` is THIS_HOST or a peer's name with NAME_FLAG. `port` is the ifindex of a local container's bridge port.
 // By the second `known_at`, peers have this binding too.
 struct binding { __u64 mac, host; __u32 port, known_at; };
@@ -96,7 +106,7 @@ struct flow {
     __u16 header;
     __u32 stream_at;
     struct action action;
-    struct tunnel tunnel;
+    __u64 older[4];
     __u64 reverse, used;
     struct tcp_side tcp;
     __u64 queued_until;
@@ -106,7 +116,7 @@ struct trace { struct packet packet; __u32 tag, generation, mark, from_peer; };
 // `missed` counts frames that could have been routed directly, had the path been proven.
 struct direct_traffic { __u64 sent, received, missed; };
 // All per-CPU data. The daemon reads `counts` and `links`. `now` is the time at the first packet of jiffy `tick`.
-// `sample` is the hash of the flow whose packet is on its way through a VXLAN device. `fresh` is too large for the stack.
+// `sample` identifies the packet that is on its way through a VXLAN device. `fresh` is too large for the stack.
 struct offload_cpu {
     __u64 counts[16];
     struct direct_traffic links[MAX_LINKS];
@@ -118,6 +128,10 @@ struct offload_cpu {
 struct map DATA("maps") settings = { BPF_MAP_TYPE_ARRAY, 4, sizeof(struct settings), 1, 0 };
 struct map DATA("maps") links = { BPF_MAP_TYPE_ARRAY, 4, sizeof(struct link), 4096, 0 };
 struct map DATA("maps") sightings = { BPF_MAP_TYPE_ARRAY, 4, sizeof(struct sighting), 4096, 0 };
+struct map DATA("maps") tunnels = { BPF_MAP_TYPE_ARRAY, 4, sizeof(struct tunnel), 4096, 0 };
+// By some bits of a flow's hash, until when it is left to the VXLAN device; see `can_decapsulate`.
+#define BULK_BITS 10
+struct map DATA("maps") bulk_flows = { BPF_MAP_TYPE_ARRAY, 4, 8, 1 << BULK_BITS, 0 };
 // The short ids of the links that accept direct routing, by the peer's name.
 struct map DATA("maps") senders = { BPF_MAP_TYPE_HASH, 8, 4, 8192, BPF_F_NO_PREALLOC };
 struct map DATA("maps") bindings = { BPF_MAP_TYPE_HASH, sizeof(struct ip), sizeof(struct binding), 65536, BPF_F_NO_PREALLOC };

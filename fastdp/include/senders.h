@@ -6,7 +6,6 @@
 #define AF_INET6 10
 #define CHECKED 3             // PACKET_OTHERHOST, the type of bridged unicast. No socket can choose a type
 #define INJECTED 0x7e210000   // a priority; fastdp/senders.py has the same
-#define OF_HOST 0x7e220000    // likewise: the frame has entered the bridge at a port, with a socket of this host
 
 // Returns whether a frame comes from a packet socket, an XDP socket or a tap device, instead of an IP stack.
 INLINE int is_built_by_sender(const struct __sk_buff *skb)
@@ -19,10 +18,4 @@ INLINE int is_built_by_sender(const struct __sk_buff *skb)
 INLINE int is_injected(const struct __sk_buff *skb)
 {
     return RARELY(!skb->ingress_ifindex) && (skb->priority == INJECTED || (skb->pkt_type == HOST && is_built_by_sender(skb)));
-}
-
-// Returns whether a frame that leaves the bridge may have a socket of this host's network namespace.
-INLINE int is_of_host(const struct __sk_buff *skb)
-{
-    return !skb->ingress_ifindex || skb->priority == OF_HOST;
 }

@@ -1,10 +1,9 @@
 // Adds and removes the VXLAN header over IPv4 without a VXLAN device. The packets are the same as a device's.
 //
-// The programs know no routes. A flow's packet first goes through a device, the host's routing, IPsec policies and packet
-// rules. If it reaches the underlay as plain VXLAN, its outer headers serve the flow for a lease, and then the next packet
-// goes that way. A transmit device has one route for all flows, so its last packet also serves those that are new or not
-// cached. Likewise, the copy that renews a decapsulated flow passes the host's input path, and a handshake is
-// decapsulated only just after that path has admitted a packet of its link.
+// The programs know no routes. A link's packet first goes through the device, the host's routing, IPsec policies and packet
+// rules. If it reaches the underlay as plain VXLAN, its outer headers serve all flows of the link for a lease, whether they
+// are cached or not, and then the next packet goes that way. Likewise, a link's packets are decapsulated for a lease after
+// the host's input path has admitted one. A copy renews that lease, since the device would queue the packet itself.
 //
 // Whatever is unusual is left to the device, as is a packet for which the kernel refuses `adjust_room`.
 // Source: RFC 7348, RFC 6040, docs/protocol/vxlan.md.
@@ -14,6 +13,7 @@
 #define HEARTBEAT_LEASE (12 * SECOND)    // longer than the interval towards Weave Net 2.8
 #define ROUTER_PRIORITY 0x7e300000      // of heartbeats; mesh/base/config.py has the same
 #define TUNNEL_LEASE (SECOND / 2)
+#define ADMISSION_LEASE SECOND
 #define VXLAN_OVERHEAD 50
 #define HAS_VNI NET32(0x08000000)
 #define DONT_FRAGMENT NET16(0x4000)
@@ -45,30 +45,40 @@ INLINE __u16 sum_ip_header(const struct outer *outer)
     return fold_sum((__u64)word[0] + word[1] + word[2] + word[3] + word[4]);
 }
 
-// Returns how the host sends a new flow's packets to a peer, or 0 if that may depend on the flow.
-INLINE struct tunnel *find_shared_tunnel(__u32 peer, const struct peer *route)
+// Returns whether a packet may skip the VXLAN device. Whatever must see the outer packets suspends the cache for UDP.
+INLINE int may_skip_device(const struct context *context, const struct packet *packet)
 {
-    struct sighting *sighting = route && route->tx_ifindex ? map_lookup(&sightings, &peer) : 0;
-    return sighting ? &sighting->tunnel : 0;
+    return LIKELY(context->settings->cache_udp && context->cpu->now < context->settings->cache_until) ||
+           is_cacheable(context, packet);
+}
+
+// Returns the value of `sample` for a packet with these ports, which is never 0.
+INLINE __u64 identify_sample(__u32 peer, __u32 ports)
+{
+    return (peer + 1ULL) << 32 | ports;
+}
+
+// Returns the source port that the device gives to a flow, which therefore keeps its path through the underlay. Only some
+// kernels use the last port of the range.
+INLINE __u16 derive_port(const struct settings *options, __u32 hash, __u32 uses_last_port)
+{
+    return NET16(options->first_port + ((__u64)(hash ^ hash << 16) * (options->port_count + uses_last_port) >> 32));
 }
 
 // Returns the verdict for a frame with these MAC addresses, or NEXT if it is unchanged and a device must send it.
 INLINE int encapsulate(struct __sk_buff *skb, const struct context *context, const struct packet *packet,
-                       const struct macs *macs, const struct tunnel *tunnel, const struct link *link, __u32 vni)
+                       const struct macs *macs, const struct link *link, __u32 peer)
 {
+    __u32 vni = context->config->ourself | peer << 12;
+    const struct tunnel *tunnel = map_lookup(&tunnels, &peer);
     const struct settings *options = context->settings;
     __u64 now = context->cpu->now;
     __u32 length = READ_CONTEXT(skb, len) - ETHERNET + VXLAN_OVERHEAD;
-    if (!link->encapsulate || now >= options->encapsulate_until || now >= tunnel->expires ||
+    if (!tunnel || !link->encapsulate || now >= options->encapsulate_until || now >= tunnel->expires ||
         tunnel->remote != link->remote.word[0] || length > MAX_IP_LENGTH ||
         get_wire_size(skb, packet) + VXLAN_OVERHEAD > link->mtu)
         return NEXT;
-    __u16 port = tunnel->source_port;
-    if (RARELY(!port)) {
-        // The device derives its source port in the same way, so a flow keeps its path through the underlay.
-        __u32 hash = get_hash(skb);
-        port = NET16(options->first_port + ((__u64)(hash ^ hash << 16) * options->port_count >> 32));
-    }
+    __u16 port = derive_port(options, get_hash(skb), tunnel->uses_last_port);
     __u32 id = context->cpu->next_id, ecn = packet->tos & ECN_MASK;
     context->cpu->next_id += count_segments(skb);
     if (adjust_room(skb, VXLAN_OVERHEAD, BPF_ADJ_ROOM_MAC, ENCAP_FLAGS))
@@ -103,11 +113,11 @@ INLINE const struct outer *find_outer(struct __sk_buff *skb)
     return outer;
 }
 
-// Learns the outer headers of the flow `sample`, if this is its packet and `encapsulate` could have made it.
+// Learns a link's outer headers, if this is the packet `sample` and `encapsulate` could have made it.
 INLINE void learn_tunnel(struct __sk_buff *skb, const struct context *context, const struct outer *outer)
 {
     struct packet inner;
-    __u64 hash = context->cpu->sample;
+    __u64 now = context->cpu->now;
     __u32 peer = NET32(outer->vni) >> 20;
     const struct link *link = map_lookup(&links, &peer);
     if (!link || outer->source != NET32(link->local.word[0]) || outer->destination != NET32(link->remote.word[0]) ||
@@ -115,34 +125,25 @@ INLINE void learn_tunnel(struct __sk_buff *skb, const struct context *context, c
         outer->udp_checksum || READ_CONTEXT(skb, mark) || READ_CONTEXT(skb, priority) ||
         !parse_packet(skb, VXLAN_OVERHEAD, 0, &inner))
         return;
-    struct flow *flow = lookup_hash(context, &inner.key, &hash);
-    const __u8 *frame = (const __u8 *)outer - ETHERNET;
-    if (!flow || flow->action.to_peer != peer || flow->action.ports != inner.key.ports ||
-        differ(&flow->action.addresses, &inner.key.addresses, sizeof(inner.key.addresses)))
+    struct tunnel *tunnel = map_lookup(&tunnels, &peer);
+    if (!tunnel || context->cpu->sample != identify_sample(peer, inner.key.ports))
         return;
-    struct tunnel *tunnel = &flow->tunnel;
-    tunnel->exit = (struct exit){ READ_CONTEXT(skb, ifindex), *(const struct macs *)frame };
-    tunnel->remote = link->remote.word[0], tunnel->source_port = outer->source_port;
-    tunnel->expires = context->cpu->now + TUNNEL_LEASE;
     context->cpu->sample = 0;
-    struct tunnel *shared = find_shared_tunnel(peer, find_route(peer));
-    if (shared)
-        *shared = (struct tunnel){ tunnel->expires, tunnel->exit, tunnel->remote, 0, 0 };
+    if (outer->source_port != derive_port(context->settings, READ_CONTEXT(skb, hash), tunnel->uses_last_port))
+        tunnel->uses_last_port = outer->source_port == derive_port(context->settings, READ_CONTEXT(skb, hash), 1);
+    struct exit exit = { READ_CONTEXT(skb, ifindex), *(const struct macs *)((const __u8 *)outer - ETHERNET) };
+    // With a multipath route the exit depends on the flow, and keeps changing. The device then sends all packets.
+    if (tunnel->remote && (exit.ifindex != tunnel->exit.ifindex || !same_macs(&exit.macs, &tunnel->exit.macs)))
+        tunnel->moved = now, tunnel->expires = 0;
+    tunnel->exit = exit, tunnel->remote = link->remote.word[0];
+    if (now >= tunnel->moved + TUNNEL_LEASE)
+        tunnel->expires = now + TUNNEL_LEASE;
 }
 
-// Returns whether a packet has the link's addresses, and has come the way by which its heartbeats leave in the clear. The
-// host's rules, reverse path filter and IPsec policies may refuse any other one, while they pass those that renew leases.
-INLINE int is_from_link(struct __sk_buff *skb, const struct context *context, const struct outer *outer,
-                        const struct link *link, __u32 peer)
+INLINE int is_from_link(const struct outer *outer, const struct link *link)
 {
-    if (!link->encapsulate || outer->source != NET32(link->remote.word[0]) ||
-        outer->destination != NET32(link->local.word[0]) || outer->destination_port != link->udp_port)
-        return 0;
-    const struct sighting *sighting = map_lookup(&sightings, &peer);
-    const __u8 *frame = FRAME(skb);
-    return LIKELY(sighting && frame + ETHERNET <= (const __u8 *)FRAME_END(skb) &&
-                  context->cpu->now < sighting->sent + HEARTBEAT_LEASE && sighting->exit.ifindex == READ_CONTEXT(skb, ifindex) &&
-                  get_destination_mac(&sighting->exit.macs) == get_source_mac((const struct macs *)frame));
+    return link->encapsulate && outer->source == NET32(link->remote.word[0]) &&
+           outer->destination == NET32(link->local.word[0]) && outer->destination_port == link->udp_port;
 }
 
 // Returns whether the outer headers are valid, and hold nothing that the device would check or pass on.
@@ -153,48 +154,84 @@ INLINE int is_plain(struct __sk_buff *skb, const struct outer *outer, const stru
            !(outer->vni >> 24) && (!ecn || ecn == (inner->tos & ECN_MASK)) && sum_ip_header(outer) == 0xffff;
 }
 
-// Without BPF_F_ADJ_ROOM_DECAP_L4_UDP a GSO packet would remain marked as a tunnel's. The other packets would overtake it,
-// which TCP takes for a loss unless they are mere acknowledgements.
+// Without BPF_F_ADJ_ROOM_DECAP_L4_UDP a GSO packet would remain marked as a tunnel's, so the device gets those, and the full
+// segments that it can merge. The data that follows them would overtake them, and therefore goes the same way.
 INLINE int can_decapsulate(struct __sk_buff *skb, const struct context *context, const struct packet *inner)
 {
-    __u32 headers = VXLAN_OVERHEAD + ETHERNET + inner->header_size;
-    return LIKELY(context->settings->decapsulate_gso) ||
-           (!READ_CONTEXT(skb, gso_size) && (inner->key.protocol != TCP || READ_CONTEXT(skb, len) == headers));
-}
-
-// Notes that the host's input path has passed a packet of a link to the VXLAN device. A packet that it has marked counts
-// against the link, since the bridge's rules see that mark.
-INLINE void record_admission(struct __sk_buff *skb, const struct context *context, __u32 peer)
-{
-    struct sighting *sighting = map_lookup(&sightings, &peer);
-    __u64 admitted = READ_CONTEXT(skb, mark) ? 0 : context->cpu->now;
-    if (sighting && sighting->admitted != admitted)
-        sighting->admitted = admitted;
-}
-
-// Returns whether a packet belongs to a handshake that the VXLAN device would pass to the bridge, and do nothing else with.
-INLINE int is_admitted_handshake(struct __sk_buff *skb, const struct context *context, const struct packet *inner,
-                                 const struct match *match, __u32 peer)
-{
-    if (!(inner->tcp_flags & SYN || (match->flow && match->flow->tcp.opening)) || !is_cacheable(context, inner) ||
-        !fits_bridge(skb, context, inner))
+    if (context->settings->decapsulate_gso)
+        return 1;
+    __u32 slot = hash_key(&inner->key) * HASH_FACTOR >> (64 - BULK_BITS), length = get_ip_length(inner);
+    __u64 *until = map_lookup(&bulk_flows, &slot), now = context->cpu->now;
+    if (!until)
         return 0;
-    __u64 destination = get_destination_mac(&inner->macs);
-    const struct address *local = map_lookup(&locals, &destination);
-    const struct sighting *sighting = map_lookup(&sightings, &peer);
-    return local && !local->port && sighting && context->cpu->now < sighting->admitted + TUNNEL_LEASE;
+    if (READ_CONTEXT(skb, gso_size) || (inner->key.protocol == TCP && length >= context->settings->bridge_mtu)) {
+        *until = now + BACKLOG_TIME;
+        return 0;
+    }
+    return now >= *until || (inner->tcp_flags == ACK && length == inner->header_size);
 }
 
-// Sends the copy that renews a lease to the host's IP stack, which passes it to the VXLAN device. The group bit in its
-// inner source marks it: no tag would be safe from other filters and GRO, and every bridge drops such a frame.
-INLINE void send_outer_renewal(struct __sk_buff *skb, const struct packet *inner)
+// Sends a copy to the host's IP stack, which passes it to the VXLAN device. Its inner source is the outer one with the group
+// bit: no tag would be safe from other filters and GRO, and every bridge drops such a frame.
+INLINE void send_outer_copy(struct __sk_buff *skb, const struct packet *inner, __u64 outer_source)
 {
-    const __u32 offset = VXLAN_OVERHEAD + sizeof(__u32);
-    __u32 marked = inner->macs.word[1] | GROUP << 16;
-    if (store_bytes(skb, offset, &marked, sizeof(marked), BPF_F_RECOMPUTE_CSUM))
+    struct macs marked = join_macs(get_destination_mac(&inner->macs), outer_source | GROUP);
+    if (store_bytes(skb, VXLAN_OVERHEAD, &marked, sizeof(marked), BPF_F_RECOMPUTE_CSUM))
         return;
     clone_redirect(skb, READ_CONTEXT(skb, ifindex), BPF_F_INGRESS);
-    store_bytes(skb, offset, &inner->macs.word[1], sizeof(marked), BPF_F_RECOMPUTE_CSUM);
+    store_bytes(skb, VXLAN_OVERHEAD, &inner->macs, sizeof(marked), BPF_F_RECOMPUTE_CSUM);
+}
+
+// Returns whether the host's input path would admit a link's packet, and renews that lease. The host's rules, reverse path
+// filter and IPsec policies may refuse one that has not come by the interface through which heartbeats leave in the clear.
+INLINE int check_admission(struct __sk_buff *skb, const struct context *context, const struct packet *inner, __u32 peer)
+{
+    const struct sighting *sighting = map_lookup(&sightings, &peer);
+    struct tunnel *tunnel = map_lookup(&tunnels, &peer);
+    const __u8 *frame = FRAME(skb);
+    __u64 now = context->cpu->now;
+    if (RARELY(!sighting || !tunnel || frame + ETHERNET > (const __u8 *)FRAME_END(skb) ||
+               now >= sighting->sent + HEARTBEAT_LEASE || sighting->exit.ifindex != READ_CONTEXT(skb, ifindex)))
+        return 0;
+    __u64 source = get_source_mac((const struct macs *)frame);
+    struct admission *admission = &tunnel->from_next_hop;
+    if (RARELY(source != get_destination_mac(&sighting->exit.macs))) {
+        // A gateway with VRRP sends from another address than it receives at. Only a copy can prove that one.
+        admission = &tunnel->from_other;
+        if (source != tunnel->other_mac && now < admission->expires)
+            return 0;
+    } else if (RARELY(now >= admission->expires)) {
+        return 0;
+    }
+    int is_admitted = now < admission->expires;
+    if (RARELY(now + ADMISSION_LEASE / 4 >= admission->expires) && now >= admission->next_copy) {
+        admission->next_copy = now + ADMISSION_LEASE / 2;
+        send_outer_copy(skb, inner, source);
+    }
+    return is_admitted;
+}
+
+// Notes that the host's input path has passed a link's packet, or the copy of one, to the VXLAN device. A packet that it has
+// marked counts against the link, since the bridge's rules see that mark.
+INLINE void record_admission(struct __sk_buff *skb, const struct context *context, const struct packet *inner, __u32 peer)
+{
+    const struct sighting *sighting = map_lookup(&sightings, &peer);
+    struct tunnel *tunnel = map_lookup(&tunnels, &peer);
+    if (!sighting || !tunnel)
+        return;
+    __u64 source = get_source_mac(&inner->macs), expires = READ_CONTEXT(skb, mark) ? 0 : context->cpu->now + ADMISSION_LEASE;
+    if (RARELY(source & GROUP) && (source ^ GROUP) != get_destination_mac(&sighting->exit.macs))
+        tunnel->other_mac = source ^ GROUP, tunnel->from_other.expires = expires;
+    else if (tunnel->from_next_hop.expires != expires)
+        tunnel->from_next_hop.expires = expires;
+}
+
+// Returns whether the VXLAN device would pass a packet to the bridge, and do nothing else with it.
+INLINE int is_for_bridge(struct __sk_buff *skb, const struct context *context, const struct packet *inner)
+{
+    __u64 destination = get_destination_mac(&inner->macs);
+    const struct address *local = map_lookup(&locals, &destination);
+    return local && !local->port && fits_bridge(skb, context, inner);
 }
 
 // Removes the outer headers, and leaves the MAC addresses to the caller. Returns non-zero if a device must do it.

@@ -320,7 +320,6 @@ INJECTORS: dict[Kind, Callable[[Site], Phases]] = {
     Kind.REMOVE_QDISC: _make_removal("vxlan-6784", "tc", "qdisc", "del", "dev", "{}", "clsact"),
     Kind.REMOVE_CONTROL_TAP: _make_removal("vethwe-ctl", *_DELETE),
     Kind.REMOVE_SLEEVE_TAP: _make_removal("vethwe-sleeve", *_DELETE),
-    Kind.REMOVE_TRANSMIT: _make_removal("vethwe-w", *_DELETE),
     Kind.RESET_PORT_FLAGS: _reset_port_flags,
     Kind.FORGET: _forget_peer,
     Kind.RMPEER: _remove_peer,

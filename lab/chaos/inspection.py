@@ -91,18 +91,14 @@ class Inspector:
         # With a password and without ESP, the programs run for the flow cache alone.
         fast = snapshot.has_fastdp(host) or "Ports" in snapshot.reports[host].get("FlowCache", {})
         ports = {name for name in interfaces if name.startswith("vethwepl")}
-        transmit = {name for name in interfaces if name.startswith("vethwe-w")}
         # If tunnel modules are loaded, every namespace has their fallback devices, which are down.
         others = {name for name, link in interfaces.items() if "UP" in link["flags"] or name.startswith(("v", "weave"))}
         expected = _PERMANENT_INTERFACES | (_FAST_INTERFACES if fast else set())
-        if wrong := expected ^ (others - ports - transmit):
+        if wrong := expected ^ (others - ports):
             yield f"the interfaces {sorted(wrong)} are missing or left over"
             return
         if len(ports) != len(self._workload.list_containers(host)):
             yield f"{len(ports)} ports for {len(self._workload.list_containers(host))} containers"
-        neighbours = sum(map(snapshot.has_fastdp, snapshot.list_links(host))) if fast else 0
-        if not snapshot.variant.password and not neighbours <= len(transmit) < (len(snapshot.reports) if fast else 1):
-            yield f"{len(transmit)} transmit devices for {neighbours} fast neighbours"
         if "table inet weave" not in run(*inside(node.host.namespace, "nft", "list", "tables")):
             yield "the packet rules are missing"
         if fast:

@@ -43,7 +43,6 @@ class Kind(StrEnum):
     REMOVE_QDISC = "remove-qdisc"
     REMOVE_CONTROL_TAP = "remove-control-tap"
     REMOVE_SLEEVE_TAP = "remove-sleeve-tap"
-    REMOVE_TRANSMIT = "remove-transmit"
     RESET_PORT_FLAGS = "reset-port-flags"
     FORGET = "forget"
     RMPEER = "rmpeer"
@@ -88,9 +87,7 @@ ROUTER_AWAY = frozenset((
 # These faults leave the kernel's data path and the underlay intact.
 ONLY_THE_PROCESS = frozenset((Kind.KILL, Kind.STOP, Kind.SUSPEND, Kind.REPLACE))
 PATH_MTU = frozenset((Kind.DROP_LARGE, Kind.LOWER_MTU))
-_NEED_FASTDP = frozenset(
-    (Kind.REMOVE_VXLAN, Kind.REMOVE_QDISC, Kind.REMOVE_CONTROL_TAP, Kind.REMOVE_TRANSMIT, Kind.CUT_VXLAN)
-)
+_NEED_FASTDP = frozenset((Kind.REMOVE_VXLAN, Kind.REMOVE_QDISC, Kind.REMOVE_CONTROL_TAP, Kind.CUT_VXLAN))
 # The router has to repair these faults by itself.
 REMOVALS = _NEED_FASTDP - {Kind.CUT_VXLAN} | {Kind.FLUSH_RULES, Kind.REMOVE_SLEEVE_TAP, Kind.RESET_PORT_FLAGS}
 _ON_A_LINK = frozenset((Kind.FORGET, Kind.ISOLATE_PAIR, Kind.CUT_LINK, Kind.CUT_UDP_ONE_WAY))
@@ -341,10 +338,6 @@ def _list_placements(variant: Variant, fast: set[int], kind: Kind) -> list[tuple
         return []
     hosts = [host for host in variant.hosts if kind in _ON_ANY_RELEASE or variant.release(host) is Release.CURRENT]
     hosts = [host for host in hosts if kind not in _NEED_FASTDP or host in fast]
-    if kind is Kind.REMOVE_TRANSMIT:
-        # Only a link between two hosts with fastdp has such a device.
-        links = [(host, other) for host in fast for other in variant.targets(host) if other in fast]
-        hosts = [host for host in hosts if any(host in link for link in links)]
     if kind in _ON_A_LINK:
         links = [(host, other) for host in hosts for other in variant.targets(host)]
         return links + [(other, host) for host, other in links]

@@ -1,15 +1,10 @@
 """Single look-ups of interfaces and addresses in the calling thread's namespace, each in a session of its own."""
 
-import contextlib
-import fcntl
 import socket
-import struct
-from collections.abc import Iterable
 
 from linux.netlink.rtnetlink import Link, Rtnetlink
 
 # The ioctl for the name of an interface, and its `struct ifreq`. Source: netdevice(7).
-_SIOCGIFNAME, _INDEX_REQUEST = 0x8910, struct.Struct("=16xi20x")
 
 
 def list_links() -> tuple[Link, ...]:
@@ -41,18 +36,6 @@ def interface_name(index: int) -> str:
 
 def interface_exists(index: int) -> bool:
     return bool(interface_name(index))
-
-
-def find_missing_interfaces(indexes: Iterable[int]) -> set[int]:
-    """Return those that do not exist. `interface_exists` would open a socket for each."""
-    missing = set()
-    with contextlib.suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
-        for index in indexes:
-            try:
-                fcntl.ioctl(sock, _SIOCGIFNAME, _INDEX_REQUEST.pack(index))
-            except OSError:
-                missing.add(index)
-    return missing
 
 
 def list_addresses(index: int) -> list[str]:

@@ -212,7 +212,7 @@ def test_tcp_is_not_cached_beside_a_rule_that_would_drop_its_checkpoints() -> No
         assert "chain inet early c (port or MAC address)" in mesh.testbed.routers[1].weave("doctor", check=False)
 
 
-@pytest.mark.parametrize("device", ["vxlan-6784", "vethwe-w0", "port"])
+@pytest.mark.parametrize("device", ["vxlan-6784", "port"])
 @pytest.mark.parametrize(
     ("change", "undo", "reason"),
     [
@@ -233,10 +233,10 @@ def test_interface_that_works_on_each_packet_gets_all_of_them(mesh: Mesh, device
     mesh.await_cached(flow)
 
 
-@pytest.mark.parametrize("place", ["dev vethwe-w0 egress prio 9", "dev weave ingress prio 9"])
-def test_filter_of_a_transmit_device_or_the_bridge_sees_every_packet(mesh: Mesh, place: str) -> None:
+def test_filter_of_the_bridge_sees_every_packet(mesh: Mesh) -> None:
+    place = "dev weave ingress prio 9"
     flow, *_ = open_cached_flow(mesh, 2)
-    mesh.execute(1, "sh", "-c", f"tc qdisc add dev {place.split()[1]} clsact || true")
+    mesh.execute(1, "sh", "-c", "tc qdisc add dev weave clsact || true")
     mesh.execute(1, *f"tc filter add {place} protocol all u32 match u32 0 0xffffffff at 12".split())
     try:
         wait_until("the cache stands back", lambda: "tc filter u32" in mesh.report(1)["Suspended"], TIMEOUT_S)

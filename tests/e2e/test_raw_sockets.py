@@ -24,7 +24,7 @@ from tests.clusters import Cluster, cluster
 from tests.e2e.fast_links import NO_BPF, all_fast, fastdp
 from tests.namespaces import within
 from tests.weave_py.npc.frames import PORT, get_mac, make_datagram
-from weave_py.bridge.vxlan import transmit
+from weave_py.bridge.vxlan import plain
 
 NODE, PLAIN_HOST = 1, 2
 BROADCAST = b"\xff" * 6
@@ -137,23 +137,7 @@ def test_source_of_a_pod_is_not_routed_from_the_loopback_interface(mesh):
 @pytest.fixture(scope="module")
 def open_mesh():
     with start_mesh("flow cache") as made:
-        for host in map(made.get_host, (1, 2)):
-            list_links = partial(run, "ip", "-n", host, "link", "show", "up")
-            wait_until("a transmit device", lambda list_links=list_links: "vethwe-w0" in list_links(), TIMEOUT_S)
         yield made
-
-
-@pytest.mark.parametrize("send", SENDERS)
-def test_frame_that_is_written_to_a_transmit_device_is_dropped(open_mesh, send):
-    def count_drops():
-        rules = run(*inside(open_mesh.get_host(NODE), "nft", "list chain inet weave transmit_devices"))
-        return int(rules.partition("packets ")[2].split()[0]) + open_mesh.count_drops(open_mesh.tunnel)
-
-    if send is not raw_senders.send_by_xdp:
-        open_mesh.await_delivery(PLAIN_HOST, send, "vethwe-w0")
-    before = count_drops()
-    assert not open_mesh.delivers(NODE, send, "vethwe-w0")
-    assert count_drops() > before
 
 
 def test_node_still_sends_through_a_port_of_the_bridge(open_mesh):
@@ -187,13 +171,13 @@ def test_fast_path_serves_a_pod_but_no_frame_that_imitates_it(kind):
 def test_filter_of_the_guard_does_not_suspend_the_flow_cache():
     """Without CAP_SYS_ADMIN the router uses tc in place of tcx, as it does before Linux 6.6."""
     with start_mesh("flow cache", without=["sys_admin"]) as mesh:
-        list_filters = inside(mesh.get_host(NODE), "tc", "filter", "show", "dev", "vethwe-w0", "egress")
+        list_filters = inside(mesh.get_host(NODE), "tc", "filter", "show", "dev", "weave", "egress")
         wait_until("the guard has its filter", lambda: "bpf" in run(*list_filters, check=False), TIMEOUT_S)
 
         def read_cache():
             return mesh.testbed.routers[NODE].report()["FlowCache"]
 
-        # The router examines the transmit device no later than this port.
+        # The router examines the bridge no later than this port.
         mesh.testbed.attach(NODE, "10.32.0.3/12", container=3)
         wait_until("both ports are examined", lambda: len(read_cache()["Ports"]) == 2, TIMEOUT_S)
         wait_until("the cache has decided", lambda: read_cache()["Protocols"] or read_cache()["Suspended"], TIMEOUT_S)
@@ -270,18 +254,14 @@ def test_guard_outlives_the_router_is_repaired_and_is_removed_from_a_plain_host(
 
 
 @_NEEDS_ESP
-def test_transmit_device_of_an_earlier_unencrypted_link_has_nothing_encrypted():
+def test_another_vxlan_device_has_nothing_encrypted():
     with start_mesh("ESP") as mesh:
         testbed, peers = mesh.testbed, mesh.testbed.routers[NODE].report()["Router"]["Peers"]
         short_ids = {peer["Name"]: peer["ShortID"] for peer in peers}
         vni = make_vni(short_ids[peer_name(NODE)], short_ids[peer_name(PLAIN_HOST)])
-        target = transmit.TunnelTarget(testbed.address(NODE), testbed.address(PLAIN_HOST), 6784, vni)
-        within(mesh.get_host(NODE), lambda: transmit.create_device(0, "left", target, transmit.find_free_port(), 1376))
-        run("ip", "-n", mesh.get_host(NODE), "link", "set", "vethwe-w0", "up")
-        # The guard's chain would drop the packet first. Without its tag, the packet reaches the rules of ESP.
-        untag = "table inet test { chain c { type filter hook output priority 0; meta priority 7e20:0 "
-        run(*inside(mesh.get_host(NODE), "nft", untag + "meta priority set 0; }; }"))
-        assert not mesh.delivers(NODE, raw_senders.send_plainly, "vethwe-w0")
+        ends = plain.TunnelEndpoints(testbed.address(NODE), 6999, 1, testbed.address(PLAIN_HOST), 6784, vni)
+        within(mesh.get_host(NODE), lambda: plain.create_device("other", "", ends, 1376))
+        assert not mesh.delivers(NODE, raw_senders.send_plainly, "other")
         rules = run(*inside(mesh.get_host(NODE), "nft", "list chain inet weave_esp senders"))
         assert rules.count("packets 0 ") < rules.count("packets ")
 

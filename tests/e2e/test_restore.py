@@ -73,7 +73,6 @@ def test_the_objects_of_the_fast_data_path_are_restored() -> None:
         attached, router = started(testbed, 2), testbed.routers[1]
         bypassing = attach_bypassing(testbed, 1, 5)
         (port,) = router.report()["Router"]["Fastdp"]["Bypass"]
-        wait_until("a transmit device", lambda: "vethwe-w0" in execute(router, "ip link show up"), RECOVERED_S)
         lost = "had lost its BPF program for"
         for command, repair in (
             ("tc qdisc del dev vxlan-6784 clsact", f"vxlan-6784 {lost} ingress and egress"),
@@ -85,14 +84,11 @@ def test_the_objects_of_the_fast_data_path_are_restored() -> None:
             ("ip link set vxlan-6784 type bridge_slave isolated off", "vxlan-6784 had isolated off"),
             ("ip link set vxlan-6784 nomaster", "vxlan-6784 was off the bridge"),
             ("ip link set vxlan-6784 down", "vxlan-6784 was down"),
-            ("tc qdisc del dev vethwe-w0 clsact", f"vethwe-w0 {lost} ingress"),
-            ("ip link set vethwe-w0 down", "vethwe-w0 was down"),
             (f"tc qdisc del dev {port} clsact", f"{port} {lost} ingress"),
             (f"ip link set {port} down", f"{port} was down"),
         ):
             damage(router, command, repair)
             wait_until(f"frames pass after '{command}'", lambda: ping(attached[2], "10.32.0.1"), RECOVERED_S)
-        assert "bpf" in execute(router, "tc filter show dev vethwe-w0 ingress")
         assert "bpf" in execute(router, f"tc filter show dev {port} ingress")
         # A new link becomes fast only by heartbeats, which pass both programs and vethwe-ctl.
         testbed.start(3, [1])

@@ -312,3 +312,34 @@ def test_upgrade_moves_directly_routed_flows_to_vxlan_and_rollback_keeps_them(gr
             "the reset closes the entry", lambda: read_states(testbed.underlay.host(1).namespace)[port] == CLOSE, 9
         )
         change_release(earlier, may_lose=True)
+
+
+@pytest.mark.parametrize("flags", [(), ("--expect-npc",)], ids=["host", "node"])
+def test_upgrade_removes_transmit_devices_and_loses_no_datagram_nor_does_rollback(flags: tuple[str, ...]) -> None:
+    earlier = require_release(LATEST_RELEASE)
+    with cached_mesh("on", *flags, build=earlier) as mesh:
+        client, server = mesh.add_container(1), mesh.add_container(2)
+        stream, datagrams = (mesh.connect(client, server, kind, nat=True) for kind in (SOCK_STREAM, SOCK_DGRAM))
+
+        def has_transmit_device(number: int) -> bool:
+            return "vethwe-w0" in mesh.execute(number, "ip", "link", "show", "up")
+
+        wait_until("both hosts have one", lambda: has_transmit_device(1) and has_transmit_device(2), TIMEOUT_S)
+        with (
+            repeat_in_background(stream.echo, 0.01) as await_exchanges,
+            expect_each_datagram_once(datagrams) as await_datagrams,
+        ):
+            for build, number in ((None, 1), (None, 2), (earlier, 1), (earlier, 2)):
+                await_datagrams()
+                mesh.testbed.routers[number].stop()
+                assert "Traceback" not in mesh.testbed.routers[number].log
+                mesh.start(number, "on", *flags, build=build)
+                mesh.await_links()
+                if build:
+                    wait_until("the device is back", partial(has_transmit_device, number), TIMEOUT_S)
+                else:
+                    assert not has_transmit_device(number)
+                    assert "transmit" not in mesh.execute(number, "nft", "list chains")
+                await_exchanges(5)
+            await_datagrams()
+        mesh.await_cached(stream)

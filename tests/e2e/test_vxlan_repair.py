@@ -1,7 +1,5 @@
 """Another program changes a point-to-point VXLAN device in a way that heartbeats may not reveal."""
 
-import pytest
-
 from lab.net import inside, run
 from lab.router import wait_until
 from lab.traffic import send_tcp_stream
@@ -12,8 +10,8 @@ from tests.weave_py.bridge.views import links
 CHANGES = ("bridge fdb del 00:00:00:00:00:00 dev {} self", "ip link set {} mtu 600", "ip link set {} down")
 
 
-def list_active_devices(host, prefix):
-    return [name for name, link in links(host).items() if name.startswith(prefix) and "UP" in link["flags"]]
+def list_active_devices(host):
+    return [name for name, link in links(host).items() if name.startswith("vxlan-p") and "UP" in link["flags"]]
 
 
 def describe_device(host, name):
@@ -29,14 +27,13 @@ def count_unread_bytes(host, name):
     return sum(int(row[6]) for row in rows if row[4] == index)
 
 
-@pytest.mark.parametrize(("prefix", "without"), [("vethwe-w", ()), ("vxlan-p", NO_BPF)], ids=["transmit", "per-peer"])
-def test_changed_device_is_restored(prefix, without):
+def test_changed_device_is_restored():
     with cluster(fastdp=True) as testbed:
         for number in (1, 2):
-            testbed.start(number, range(1, number), "--direct-routing", "off", "--flow-cache", "off", without=without)
+            testbed.start(number, range(1, number), "--direct-routing", "off", "--flow-cache", "off", without=NO_BPF)
         attached, host = containers(testbed), testbed.underlay.host(1).namespace
-        wait_until("the link has a device", lambda: all_fast(testbed) and list_active_devices(host, prefix), 30)
-        (name,) = list_active_devices(host, prefix)
+        wait_until("the link has a device", lambda: all_fast(testbed) and list_active_devices(host), 30)
+        (name,) = list_active_devices(host)
         before = describe_device(host, name)
         # The first change may be found by a check that was due anyway.
         for change in (*CHANGES, CHANGES[0]):

@@ -8,7 +8,6 @@ import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from fastdp.codec import make_vni
 from fastdp.kernel import AttachedPrograms
 from fastdp.maps import (
     KEY,
@@ -31,12 +30,10 @@ from tests.namespaces import within
 from tests.taps import open_tap
 from weave_py.bridge.device import ensure_bridge
 from weave_py.bridge.tap import CONTROL_NAME, TAP_NAME, open_control
-from weave_py.bridge.vxlan import transmit
 from weave_py.bridge.vxlan.external import ensure_vxlan
 
 RELAY = "02:00:00:00:00:02"
 PORT = 6784
-LISTENS = 6999
 ONE, OURSELF, THREE, FOUR = 2911, 4026, 2217, 2639
 LOCAL = bytes.fromhex("02aa00000200")
 _ALL = 3
@@ -92,18 +89,7 @@ class Lab:
     def write(self, name: str, key: int, value: bytes) -> None:
         self.kernel.maps[name].set(KEY.pack(key), value)
 
-    def tunnel(self, number: int, hop: str, short: int) -> int:
-        """A transmit device of the second host, for what it captured for a peer; its index."""
-        aim = transmit.TunnelTarget("10.99.0.2", hop, PORT, make_vni(OURSELF, short))
-
-        def make() -> int:
-            index = transmit.create_device(number, "a test", aim, LISTENS, 1376)
-            self.kernel.activate_tx_device(index)
-            return index
-
-        return within(self.underlay.host(2).namespace, make)
-
-    def route(self, short: int, kind: KernelPathKind, hop: str = "0.0.0.0", tx_ifindex: int = 0) -> None:
+    def route(self, short: int, kind: KernelPathKind, hop: str = "0.0.0.0") -> None:
         # Traffic with a host is counted under its number.
         route = KernelRoute(
             kind,
@@ -111,7 +97,6 @@ class Lab:
             pack_host("10.99.0.2"),
             self.kernel.vxlan_ifindex,
             int(hop.rpartition(".")[2]),
-            tx_ifindex=tx_ifindex,
         )
         self.write("peers", short, route.pack())
 

@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from ipaddress import ip_address
 
-from fastdp.codec import make_vni
 from fastdp.kernel import AttachedPrograms
 from fastdp.maps import KEY, FloodTree, KernelPathKind, KernelRoute, ProgramConfig, pack_host
 from fastdp.offload import Offload
@@ -25,7 +24,6 @@ from tests.namespaces import within
 from tests.taps import open_tap
 from weave_py.bridge.device import ensure_bridge
 from weave_py.bridge.tap import CONTROL_NAME, TAP_NAME, open_control
-from weave_py.bridge.vxlan import transmit
 from weave_py.bridge.vxlan.external import ensure_vxlan
 
 PORT, MTU, TOKEN = 6784, 1376, 0x0123456789ABCDEF
@@ -38,7 +36,9 @@ HOMES = {1: 1, 2: 2, 3: 1}
 SERVICES = {4: "10.96.0.10", 6: "fd96::10"}
 FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
 _ALL_PROTOCOLS = 3
-_TUNNEL_LEASE_OFFSET, _QUEUED_UNTIL_OFFSET = 144, 248
+_QUEUED_UNTIL_OFFSET = 248
+# In `struct tunnel`: the leases for sending, and for receiving from the next hop and from another MAC address.
+_TUNNEL_SIZE, _TUNNEL_LEASE_OFFSETS = 80, (0, 48, 64)
 DIRECT = {"accept": Acceptance.PROBES_TOO, "direct_until": (FOREVER, FOREVER)}
 
 
@@ -196,6 +196,7 @@ class Node:
         self.kernel.maps["trees"].set(KEY.pack(short_id_of(self.number)), own_tree.pack())
         self.kernel.maps["trees"].set(KEY.pack(short_id_of(self.other)), FloodTree((), False).pack())
         self.offload.clear_links()
+        self.end_tunnel_leases()
         self.offload.renew_links(FOREVER, routes_directly=True)
         self.offload.renew_cache(FOREVER)
         self.offload.configure_cache(tcp=True, udp=True, follow_tcp=True)
@@ -215,9 +216,17 @@ class Node:
             for key, flow in list(flows.items()):
                 flows.set(key, flow[:offset] + expires + flow[offset + len(expires) :])
 
+    def set_tunnel_leases(self, seconds: float) -> None:
+        """Let those leases that the link has had end after this time."""
+        tunnels, key = self.offload._maps["tunnels"], KEY.pack(short_id_of(self.other))
+        tunnel = bytearray(tunnels.get(key))
+        for offset in _TUNNEL_LEASE_OFFSETS:
+            if any(tunnel[offset : offset + 8]):
+                struct.pack_into("=2Q", tunnel, offset, int((time.monotonic() + seconds) * 1e9), 0)
+        tunnels.set(key, bytes(tunnel))
+
     def end_tunnel_leases(self) -> None:
-        self.set_leases(-1, _TUNNEL_LEASE_OFFSET)
-        self.set_last_probe(FOREVER)
+        self.offload._maps["tunnels"].set(KEY.pack(short_id_of(self.other)), bytes(_TUNNEL_SIZE))
 
     def set_rules(self, rules: str) -> None:
         run(*inside(self.namespace, "nft", "-f", "-"), stdin=f"table inet test {{\n{rules}\n}}")
@@ -257,11 +266,6 @@ class OffloadLab:
                 *(f"route add default via {address_of(gateway, version)}" for version in FAMILIES),
             ]
             run("ip", "-n", self.containers[container], "-batch", "-", stdin="\n".join(commands))
-        target = transmit.TunnelTarget(
-            f"10.99.0.{node.number}", f"10.99.0.{node.other}", PORT,
-            make_vni(short_id_of(node.number), short_id_of(node.other)),
-        )  # fmt: skip
-        within(node.namespace, lambda: node.kernel.activate_tx_device(transmit.create_device(0, "", target, 6999, MTU)))
         node.attach_programs()
 
     def reset(self) -> None:
@@ -275,7 +279,7 @@ class OffloadLab:
     def choose_path(self, path: str) -> None:
         for node in self.nodes.values():
             node.offload.clear_links()
-            node.write_route(tx_ifindex=0 if path == "tunnel key" else node.indexes["vethwe-w0"])
+            node.write_route()
             if path == "encapsulation":
                 node.write_link(encapsulate=True)
             elif path == "direct":
@@ -284,7 +288,7 @@ class OffloadLab:
     def hold_leases(self) -> None:
         for node in self.nodes.values():
             node.set_leases(FOREVER)
-            node.set_leases(FOREVER, _TUNNEL_LEASE_OFFSET)
+            node.set_tunnel_leases(FOREVER)
             node.set_leases(-1, _QUEUED_UNTIL_OFFSET)
 
     @contextlib.contextmanager

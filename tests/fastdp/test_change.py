@@ -5,8 +5,6 @@ import time
 from collections.abc import Callable
 from typing import cast
 
-import pytest
-
 from fastdp.maps import KernelPathKind, KernelRoute, pack_host
 from fastdp.table import KernelTable
 from lab.net import run
@@ -38,7 +36,7 @@ def address(number: int) -> bytes:
 Hops = list[PeerRoute]
 
 
-def tables(made: Lab, tunnels: dict[str, int]) -> tuple[KernelTable, Callable[[str], Hops]]:
+def tables(made: Lab) -> tuple[KernelTable, Callable[[str], Hops]]:
     """A table over the programs' maps that knows a peer's addresses, and a function that returns its routes."""
     hops = {
         one: KernelRoute(KernelPathKind.FAST, pack_host(one), pack_host("10.99.0.2"), made.kernel.vxlan_ifindex)
@@ -50,8 +48,6 @@ def tables(made: Lab, tunnels: dict[str, int]) -> tuple[KernelTable, Callable[[s
 
     table = KernelTable(
         made.kernel.maps, cast(ForwardingTopology, World()), neighbour, clock=time.monotonic, later=lambda *rest: None,
-        find_tx_ifindex=lambda forwarder, number: tunnels.get(cast(str, forwarder), 0),
-        list_tx_ifindexes=lambda: set(tunnels.values()),
     )  # fmt: skip
     table.write_config(made.kernel.sleeve_ifindex, made.kernel.control_ifindex, made.kernel.vxlan_ifindex)
 
@@ -65,10 +61,8 @@ def tables(made: Lab, tunnels: dict[str, int]) -> tuple[KernelTable, Callable[[s
     return table, towards
 
 
-@pytest.mark.parametrize("use_tx_devices", [False, True], ids=["by keys", "by transmit devices"])
-def test_change_of_the_next_hop_loses_no_frame(lab: Lab, use_tx_devices: bool, monkeypatch) -> None:
-    tunnels = {hop: lab.tunnel(one, hop, int(FAR)) for one, hop in enumerate(lab.listeners)} if use_tx_devices else {}
-    table, towards = tables(lab, tunnels)
+def test_change_of_the_next_hop_loses_no_frame(lab: Lab, monkeypatch) -> None:
+    table, towards = tables(lab)
     name = lab.underlay.host(2).namespace
     run("ip", "-n", name, "link", "add", "c0", "master", "weave", "type", "veth", "peer", "name", "c1")
     for link in ("c0", "c1", "weave"):
@@ -92,8 +86,6 @@ def test_change_of_the_next_hop_loses_no_frame(lab: Lab, use_tx_devices: bool, m
     for receiver, _ in lab.read_sent():
         arrived[receiver] += 1
     assert sum(arrived.values()) == FRAMES and all(arrived.values())
-    sent_by = run("ip", "-n", name, "-s", "link", "show", "vethwe-w0") if use_tx_devices else ""
-    assert not use_tx_devices or int(sent_by.splitlines()[-1].split()[1]) > FRAMES / 3
     # The work does not depend on the number of addresses. Counted, since times depend on the machine.
     assert 0 < len(calls) <= len(took)
     print(f"median {sorted(took)[len(took) // 2] * 1e3:.2f} ms, worst {max(took) * 1e3:.2f} ms")

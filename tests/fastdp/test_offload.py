@@ -19,11 +19,13 @@ from fastdp.anti_spoofing import attach_filter
 from fastdp.codec import encode_packet, make_vni
 from fastdp.errors import KernelError
 from fastdp.maps import (
+    KEY,
     UPCALL_SIZE,
     KernelPathKind,
     UpcallReason,
     mac_key,
     pack_address,
+    pack_deadline,
     pack_host,
     unpack_address,
     unpack_upcall,
@@ -81,7 +83,7 @@ PROBE_REQUEST, PROBE_REPLY = b"\0\1\0\0", b"\0\0\0\1"
 UDP, TCP = socket.SOCK_DGRAM, socket.SOCK_STREAM
 IP_MTU_DISCOVER, PMTU_DONT, PMTU_DO = 10, 0, 2
 UDP_SEGMENT = 103
-PATHS = ("tunnel key", "transmit device", "encapsulation", "direct")
+PATHS = ("tunnel key", "encapsulation", "direct")
 FORWARD = "chain forward {{ type filter hook forward priority 0; {}; }}"
 DROP_UDP = FORWARD.format("meta l4proto udp drop")
 both_families = pytest.mark.parametrize("version", [4, 6])
@@ -222,24 +224,27 @@ def test_segments_that_the_underlay_splits_and_merges_arrive_intact(lab):
     for command in ((*sender, "tx-udp_tnl-segmentation", "on"), (*switch, "tso", "on"), (*receiver, "gro", "off")):
         run(*command)
     empty = count_empty_segments(client) - before
-    assert (counts["decapsulated"] > empty) == has_feature(lab, KernelFeature.DECAPSULATE_GSO)
+    assert counts["decapsulated"] > empty or not has_feature(lab, KernelFeature.DECAPSULATE_GSO)
 
 
-def test_kernel_that_cannot_decapsulate_gso_decapsulates_only_the_acknowledgements_of_tcp(lab):
+def test_kernel_that_cannot_decapsulate_gso_leaves_only_bulk_and_what_follows_it_to_the_device(lab):
     lab.choose_path("encapsulation")
     client, server = lab.connect(TCP)
-    for node in lab.nodes.values():
-        node.offload._change_settings(lambda old: old._replace(decapsulate_gso=False))
-    before = count_empty_segments(client)
-    with lab.count(1) as sender, lab.count(2) as receiver:
-        transfer(client, server, 200_000)
-        transfer(client, server, 1)
-        client.shutdown(socket.SHUT_WR)
-        assert server.recv(1) == b""
-    for node in lab.nodes.values():
-        node.attach_programs()
-    assert sender["decapsulated"] > 1
-    assert receiver["decapsulated"] <= count_empty_segments(client) - before
+    node, bulk_flows = lab.nodes[2], lab.nodes[2].offload._maps["bulk_flows"]
+    node.offload._change_settings(lambda old: old._replace(decapsulate_gso=False))
+    lab.sockets.callback(node.attach_programs)
+
+    def is_decapsulated(size, bulk_until):
+        for slot in bulk_flows.read_nonzero():
+            bulk_flows.set(KEY.pack(slot), pack_deadline(bulk_until))
+        lab.hold_leases()
+        device = lab.capture(node.namespace, "vxlan-6784")
+        transfer(client, server, size)
+        lab.open_socket(lab.containers[1], UDP).sendto(b"last", (address_of(2), 9))
+        return not any(random.Random(size).randbytes(size)[:50] in frame for frame in read_until(device, b"last"))
+
+    steps = (100, 0), (4000, 0), (100, FOREVER), (100, 0)
+    assert [is_decapsulated(*step) for step in steps] == [True, False, False, True]
 
 
 def run_with_complete_checksum(node, program, interface, frame):
@@ -768,7 +773,7 @@ def test_next_router_keeps_flows_and_bindings_and_accepts_direct_routing(lab):
 @both_families
 @pytest.mark.parametrize("tos", [0, 0xB9, 3])
 def test_encapsulation_gives_the_same_bytes_as_the_device(lab, version, tos):
-    lab.choose_path("transmit device")
+    lab.choose_path("tunnel key")
     client, server = lab.connect(UDP, version=version)
     option = (socket.IPPROTO_IP, socket.IP_TOS) if version == 4 else (socket.IPPROTO_IPV6, socket.IPV6_TCLASS)
     client.setsockopt(*option, tos)
@@ -826,34 +831,61 @@ def test_outer_headers_are_not_learned_if_a_rule_changes_the_packet(lab, change)
     assert counts["hits"] and not counts["encapsulated"]
 
 
-def test_lease_of_a_decapsulated_flow_is_not_renewed_if_an_input_rule_drops_vxlan(lab):
+@both_families
+def test_uncached_packets_meet_the_inner_rules_and_skip_the_outer_ones_unless_udp_is_suspended(lab, version):
     lab.choose_path("encapsulation")
-    client, _ = lab.connect(UDP)
-    lab.nodes[2].set_rules(f"chain in {{ type filter hook input priority 0; udp dport {PORT} drop; }}")
-    with lab.count(2) as counts:
-        force_renewal(lab, 2, lambda: client.send(b"message"))
-    assert not counts["learned"]
+    for node in lab.nodes.values():
+        node.offload.configure_cache(tcp=False, udp=True, follow_tcp=True)
+    client, server = lab.connect(TCP, version=version)
+    lab.nodes[1].set_rules(FORWARD.format("tcp flags psh counter"))
+    with lab.count(1) as leased:
+        exchange(client, server)
+    assert "packets 0 " not in run(*inside(lab.nodes[1].namespace, "nft", "list chain inet test forward"))
+    assert bool(leased["encapsulated"]) == has_feature(lab, KernelFeature.ENCAPSULATE)
+    assert bool(leased["decapsulated"]) == (version == 4 or has_feature(lab, KernelFeature.DECAPSULATE_IPV6))
+    lab.nodes[1].offload.configure_cache(tcp=False, udp=False, follow_tcp=True)
+    with lab.count(1) as suspended:
+        exchange(client, server)
+    assert not leased["hits"] and not suspended
 
 
-def test_handshake_is_decapsulated_only_while_the_input_path_admits_its_link(lab):
+@pytest.mark.parametrize("sender", [1, 9], ids=["next hop", "VRRP"])
+def test_link_is_decapsulated_only_while_the_input_path_admits_it(lab, sender):
     lab.choose_path("encapsulation")
-    node, datagrams = lab.nodes[2], lab.connect(UDP)
-    listener = lab.open_socket(lab.containers[2], TCP)
-    listener.bind((address_of(2), 0))
-    listener.listen()
+    client, server = lab.connect(UDP)
+    node, frame = lab.nodes[2], send_and_capture(lab, client, server)
+    # The capture has a partial checksum, and UDP needs none.
+    frame = frame[:6] + underlay_mac(sender) + frame[12:90] + bytes(2) + frame[92:]
+    switch = lab.capture(lab.underlay.switch, "p2")
 
-    def count_decapsulated_syns():
+    def is_decapsulated():
         with lab.count(2) as counts:
-            client = lab.open_socket(lab.containers[1], TCP)
-            client.setblocking(False)
-            client.connect_ex(listener.getsockname())
-            client.close()
+            switch.send(frame)
+        sent.append(frame)
         return counts["decapsulated"]
 
-    repeat_until(lambda: force_renewal(lab, 2, lambda: exchange(*datagrams)), count_decapsulated_syns)
+    sent = []
+    repeat_until(lambda: None, is_decapsulated)
+    node.set_tunnel_leases(0.2)
+    is_decapsulated()
+    client.send(b"last")
+    assert len(read_until(server, b"last")) == len(sent) + 1, "no copy is delivered"
     node.set_rules(f"chain in {{ type filter hook input priority 0; udp dport {PORT} drop; }}")
-    node.set_last_probe(FOREVER)
-    assert not count_decapsulated_syns()
+    repeat_until(lambda: None, lambda: not any(is_decapsulated() for _ in range(10)))
+
+
+def test_link_whose_exit_has_just_changed_gets_no_lease(lab):
+    """With a multipath route, a lease would move all flows to the path of one."""
+    lab.choose_path("encapsulation")
+    client, _ = lab.connect(UDP)
+    node = lab.nodes[1]
+    lab.sockets.callback(run, "ip", "-n", node.namespace, "neigh", "del", "10.99.0.2", "dev", "eth0")
+    run("ip", "-n", node.namespace, "neigh", "replace", "10.99.0.2", "lladdr", underlay_mac(9).hex(":"), "dev", "eth0")
+    node.set_tunnel_leases(-1)
+    with lab.count(1) as counts:
+        for _ in range(2):
+            client.send(b"message")
+    assert not counts["encapsulated"]
 
 
 def test_syn_has_the_mark_that_the_host_gives_to_its_vxlan_packet(lab):
@@ -1136,11 +1168,11 @@ def test_foreign_qdisc_and_filters_are_left_alone_without_tcx(lab, monkeypatch):
         with pytest.raises(KernelError, match="it has an ingress qdisc"):
             node.offload.attach_port(first)
         assert not has_offload(first)
-        tc.attach(second, {"egress": node.kernel.loaded.forwarding["refuse"]}, 3, "foreign")
+        tc.attach(second, {"egress": node.kernel.loaded.forwarding["egress"]}, 3, "foreign")
         with pytest.raises(KernelError, match="another tc filter has priority 3"):
             node.offload.attach_plain_port(second)
         tc.detach(second, "egress", 3)
-        tc.attach(second, {"egress": node.kernel.loaded.forwarding["refuse"]}, 4, "foreign")
+        tc.attach(second, {"egress": node.kernel.loaded.forwarding["egress"]}, 4, "foreign")
         assert [node.offload.attach_underlay(second) for _ in range(2)] == [True, False]
         assert list_underlays() == [node.indexes["eth0"], second]
         assert [detach_offload(second) for _ in range(2)] == [True, False]

@@ -5,7 +5,6 @@ from typing import cast
 
 import pytest
 
-from fastdp.codec import make_vni
 from fastdp.maps import (
     KEY,
     NO_LINK,
@@ -71,8 +70,6 @@ class World:
         self.slow = object()
         self.neighbours: set[PeerName] = set()
         self.direct: set[PeerName] = set()
-        # Transmit devices by peer, for the identifiers they send under.
-        self.tunnels: dict[PeerName, tuple[int, int]] = {}
         self.hops, self.relearned = {}, {}
         # Peers whose kernels answer probes, and whether their routers are away.
         self.answering: dict[PeerName, bool] = {}
@@ -85,18 +82,11 @@ class World:
             self.fast,
             clock=lambda: self.now,
             later=self.call_later,
-            find_tx_ifindex=self.find_tx_ifindex,
-            list_tx_ifindexes=lambda: {index for index, _ in self.tunnels.values()},
         )
         table.write_config(5, 6, 7)
         table.on_outdated = lambda: self.write(self.hops)
         table.on_relearned = self.relearned.__setitem__
         return table
-
-    def find_tx_ifindex(self, forwarder: Forwarder, number: int) -> int:
-        peer = next(peer for peer, link in self.links.items() if link is forwarder)
-        index, under = self.tunnels.get(peer, (0, 0))
-        return index if under == number else 0
 
     def short_id(self, name: PeerName) -> int | None:
         return self.shorts.get(name)
@@ -555,15 +545,15 @@ def test_inherited_tree_floods_to_a_peer_before_routes_are_written(world: World)
 
 def test_neighbours_inherited_from_b939ac1_are_accepted_before_routes_are_known(world: World) -> None:
     """That release did not mark neighbours. TWO is the relay of THREE."""
-    relay = tunnel(world, TWO, 40)
     connect(world, ONE, TWO)
     world.write({**world.hops, THREE: world.links[TWO]})
-    for peer in (ONE, TWO):
-        world.maps["peers"].set(KEY.pack(SHORTS[peer]), world.peer(peer)._replace(is_neighbour=False).pack())
+    for peer, device in ((ONE, 0), (TWO, 40)):
+        older = world.peer(peer)._replace(is_neighbour=False, tx_ifindex=device)
+        world.maps["peers"].set(KEY.pack(SHORTS[peer]), older.pack())
     world.table = world.start()
     world.write({ONE: None, TWO: None, THREE: None})
     assert world.accepted == {ONE, TWO}
-    assert [world.peer(peer) for peer in (ONE, TWO, THREE)] == [route(ONE), relay, through(TWO)]
+    assert [world.peer(peer) for peer in (ONE, TWO, THREE)] == [route(ONE), route(TWO), through(TWO)]
 
 
 def test_recreated_vxlan_device_replaces_the_old_one_in_routes(world: World) -> None:
@@ -572,72 +562,12 @@ def test_recreated_vxlan_device_replaces_the_old_one_in_routes(world: World) -> 
     assert world.peer(ONE) == route(ONE)._replace(device=9) and world.peer(TWO).kind is KernelPathKind.SLEEVE
 
 
-def tunnel(world: World, peer: PeerName, index: int) -> KernelRoute:
-    """Give a peer a transmit device; its route then."""
-    world.tunnels[peer] = index, make_vni(cast(int, world.shorts[US]), cast(int, world.shorts[peer]))
-    return route(peer)._replace(tx_ifindex=index)
-
-
-def test_neighbours_are_reached_by_transmit_devices(world: World) -> None:
-    """Peers behind them are not, since their frames have other VNIs."""
-    world.write({ONE: world.links[ONE], TWO: world.links[ONE], THREE: world.slow})
-    wired = tunnel(world, ONE, 40)
-    world.table.on_tx_devices_changed()
-    assert (
-        world.peer(ONE) == wired and world.peer(TWO) == through(ONE) and world.peer(THREE).kind is KernelPathKind.SLEEVE
-    )
-    assert 40 in world.table.list_used_tx_ifindexes()
-    world.tunnels.clear()
-    world.table.on_tx_devices_changed()
-    assert world.peer(ONE) == route(ONE) and 40 not in world.table.list_used_tx_ifindexes()
-
-
-def test_a_link_that_ended_keeps_its_transmit_device(world: World) -> None:
-    hop = route(ONE).next_hop
-    wired = tunnel(world, ONE, 40)
-    world.table.admit_source(hop, ONE)
+def test_inherited_route_loses_the_transmit_device_of_an_earlier_release(world: World) -> None:
+    world.table.admit_source(route(ONE).next_hop, ONE)
     world.write({ONE: world.links[ONE]})
-    world.table.release_source(hop)
-    world.write({})
-    assert world.peer(ONE) == wired and 40 in world.table.list_used_tx_ifindexes()
-    world.tunnels.clear()
-    world.table.on_tx_devices_changed()
-    assert world.peer(ONE) == route(ONE), "somebody removed the device"
-    world.wait(TIMING.grace + 1)
-    assert world.peer(ONE).kind is KernelPathKind.NONE
-
-
-def test_change_of_a_short_id_detaches_transmit_devices(world: World) -> None:
-    """Until there are new devices, the program sets the outer header."""
-    tunnel(world, ONE, 40)
-    tunnel(world, TWO, 41)
-    world.table.admit_source(route(TWO).next_hop, TWO)
-    world.write({ONE: world.links[ONE], TWO: world.links[TWO]})
-    world.table.release_source(route(TWO).next_hop)
-    world.write({ONE: world.links[ONE]})
-    world.shorts[US] = 0x999
-    world.write({ONE: world.links[ONE]})
-    assert world.peer(ONE) == route(ONE) and world.peer(TWO) == route(TWO)
-    wired = tunnel(world, ONE, 42)
-    world.table.on_tx_devices_changed()
-    assert world.peer(ONE) == wired
-    world.shorts[ONE] = SHORTS[ONE] = 0x555
-    try:
-        world.write({ONE: world.links[ONE]})
-        assert world.peer(ONE) == route(ONE)
-    finally:
-        SHORTS[ONE] = 0x222
-
-
-def test_inherited_routes_keep_only_transmit_devices_that_exist(world: World) -> None:
-    for peer, index in ((ONE, 40), (TWO, 41)):
-        world.table.admit_source(route(peer).next_hop, peer)
-        tunnel(world, peer, index)
-    world.write({ONE: world.links[ONE], TWO: world.links[TWO]})
-    del world.tunnels[TWO]
+    world.maps["peers"].set(KEY.pack(SHORTS[ONE]), route(ONE)._replace(tx_ifindex=40).pack())
     world.table = world.start()
-    world.write({})
-    assert world.peer(ONE) == route(ONE)._replace(tx_ifindex=40) and world.peer(TWO) == route(TWO)
+    assert world.peer(ONE) == route(ONE)
 
 
 def test_former_neighbour_leaves_the_flood_trees_before_it_is_routed_through_a_relay(monkeypatch) -> None:

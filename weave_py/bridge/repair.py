@@ -26,7 +26,7 @@ from weave_py.bridge.vxlan import external, per_peer
 # A restorer runs in a thread. It repairs kernel objects, and returns a description of each fault that it repaired.
 Restorer = Callable[[], Iterable[str]]
 
-# The prefixes of the names of the TAP, transmit and VXLAN devices.
+# The prefixes of the names of the TAP and VXLAN devices.
 _DATA_PATH_PREFIXES = ("vethwe-", "vxlan-")
 
 

@@ -20,7 +20,6 @@ from linux.netlink.traffic_control import EGRESS, INGRESS, TrafficControl
 from linux.nft.wire import NftError
 from weave_py.bridge import bypass
 from weave_py.bridge.ports.multicast_filter import is_port_filter
-from weave_py.bridge.tunnels import is_tunnel
 from weave_py.flow_cache import conntrack_rules
 
 # The root qdisc of a veth, the same while it is down, and the qdisc of our filters.
@@ -45,17 +44,10 @@ def find_transmit_setting(link: Link, qdiscs: Set[str]) -> str:
 
 def find_shared_setting(filters: TrafficControl, link: Link, bridge: int, qdiscs: Set[str]) -> str:
     """Return what the bridge or one of its VXLAN devices does to the packets of all ports, or "". Raises OSError."""
-    if link.index == bridge:
-        # A mirror on a promiscuous bridge gets all of its frames.
-        entries = filters.list_filters(bridge, INGRESS)
-    elif not is_tunnel(link, bridge):
-        return ""
-    elif setting := find_transmit_setting(link, qdiscs):
-        return setting
-    else:
-        # The device on the bridge has filters of our own.
-        entries = [] if link.master == bridge else filters.list_filters(link.index, EGRESS)
-    foreign = [entry for entry in entries if entry.name != FILTER_NAME]
+    if link.index != bridge:
+        return find_transmit_setting(link, qdiscs) if link.kind == "vxlan" and link.master == bridge else ""
+    # A mirror on a promiscuous bridge gets all of its frames.
+    foreign = [entry for entry in filters.list_filters(bridge, INGRESS) if entry.name != FILTER_NAME]
     return f"the tc filter {foreign[0].name or foreign[0].kind}" if foreign else ""
 
 

@@ -9,7 +9,6 @@ from pathlib import Path
 from linux.errors import HostError
 from linux.netlink.links import get_link, get_link_by_index
 from weave_py.bridge.packet_rules.model import Findings
-from weave_py.bridge.tunnels import TRANSMIT_PREFIX
 from weave_py.flow_cache.rule_scan import CachedTraffic, find_packet_rules
 from weave_py.runtime.timing import TIMING
 
@@ -23,7 +22,7 @@ _PAUSE_PER_SCAN_SECOND = 50
 
 
 def find_captured_interface(bridge: str) -> str:
-    """Return the bridge, port or transmit device that is captured, `any` for all interfaces, or "". Raises OSError."""
+    """Return the bridge or port that is captured, `any` for all interfaces, or "". Raises OSError."""
     # A kernel without packet sockets lacks the file.
     rows = [line.split() for line in _SOCKETS.read_text().splitlines()[1:]] if _SOCKETS.exists() else []
     bound = {(row[3], int(row[4])) for row in rows if row[5] == "1"}
@@ -32,7 +31,7 @@ def find_captured_interface(bridge: str) -> str:
             return "any"
         if (link := get_link_by_index(index)) is not None:
             master = get_link_by_index(link.master) if link.master else None
-            if bridge in (link.name, master and master.name) or link.name.startswith(TRANSMIT_PREFIX):
+            if bridge in (link.name, master and master.name):
                 return link.name
     # A socket for one protocol gets only what the host receives, which includes all frames of a promiscuous bridge.
     listened = {index for protocol, index in bound if protocol in _IP_PROTOCOLS}

@@ -12,13 +12,11 @@ from functools import partial
 
 from fastdp import senders
 from linux.bpf.elf import ObjectError
-from linux.nft import expressions as nf
 from linux.nft.wire import NftError
 from mesh.base.notices import Notices
 from weave_py.bridge import packet_socket
-from weave_py.bridge.firewall import router_cgroup, socket_rules
+from weave_py.bridge.firewall import router_cgroup
 from weave_py.bridge.tap import CONTROL_NAME, TAP_NAME
-from weave_py.bridge.tunnels import TRANSMIT_PREFIX
 from weave_py.bridge.vxlan.external import PREFIX
 from weave_py.config.settings import Settings
 from weave_py.links.datapaths.setup import HostDatapath
@@ -77,14 +75,13 @@ class RawSocketGuard(Component):
         if self._programs is None:
             self._programs = senders.SenderPrograms()
             packet_socket.register_sockets_in(self._programs.own_sockets)
-        self._programs.label_bridge(self._bridge, self._flood_ports, nf.out_interface_prefix(PREFIX))
+            senders.remove_older_chains()
+        self._programs.label_bridge(self._bridge, self._flood_ports)
         self._programs.filter_taps(self._taps)
         if self._kernel is not None:
             self._kernel.set_injection_check(enabled=True)
-            senders.drop_outer_packets(socket_rules.HAS_FOREIGN_TAG + nf.in_interface_prefix(TRANSMIT_PREFIX))
 
     def _turn_off(self) -> None:
-        # The rules go first, since the host's frames are about to use transmit devices.
         with contextlib.suppress(NftError, OSError):
             senders.remove_labels(self._bridge)
         if self._kernel is not None:

@@ -81,9 +81,9 @@ def test_plain_object_is_loaded_if_btf_is_refused() -> None:
     content = parse_object(OBJECT.read_bytes())
     refused = content._replace(types=b"\x9f\xeb" + bytes(22))
     with pytest.raises(BpfError):
-        load_object(refused, only=("refuse",))
-    loaded = load_object(refused, only=("refuse", "egress"), plain=lambda: parse_object(PLAIN.read_bytes()))
-    assert set(loaded.programs) == {"refuse", "egress"} and set(loaded.maps) == set(content.maps)
+        load_object(refused, only=("send_probe",))
+    loaded = load_object(refused, only=("send_probe", "egress"), plain=lambda: parse_object(PLAIN.read_bytes()))
+    assert set(loaded.programs) == {"send_probe", "egress"} and set(loaded.maps) == set(content.maps)
 
 
 def select_interface_programs(programs: Mapping[str, int]) -> dict[str, int]:

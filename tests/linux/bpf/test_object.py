@@ -60,8 +60,6 @@ def test_object_contains_the_expected_programs_and_maps(path: Path) -> None:
         "ingress",
         "ingress_bypass",
         "bypass",
-        "refuse",
-        "weave_transmit",
         "send_probe",
     }
     assert match.licence == "Dual MIT/GPL"
@@ -104,7 +102,7 @@ def test_offload_object_matches_its_python_definitions() -> None:
 def test_called_functions_are_appended_to_the_program() -> None:
     match = parse_object(OBJECT.read_bytes())
     assert not parse_object(PLAIN.read_bytes()).types
-    assert match.types and len(match.programs["refuse"].functions) == 1
+    assert match.types and len(match.programs["send_probe"].functions) == 1
     egress = match.programs["egress"]
     (first, _), (second, _), (third, _) = egress.functions
     calls = [

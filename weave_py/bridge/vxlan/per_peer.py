@@ -48,7 +48,7 @@ def create_device(name: str, label: str, ends: tuple[str, str], port: int, vnis:
     """
     (local, remote), (local_vni, remote_vni) = ends, vnis
     tunnel = plain.TunnelEndpoints(local, port, local_vni, remote, port, remote_vni)
-    return plain.create_device(name, _ALIAS_PREFIX + label, tunnel, mtu, up=True)
+    return plain.create_device(name, _ALIAS_PREFIX + label, tunnel, mtu)
 
 
 def join_bridge(bridge: str, name: str) -> None:

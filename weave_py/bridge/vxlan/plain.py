@@ -1,4 +1,4 @@
-"""Creates point-to-point VXLAN devices, which send everything to one VTEP with one VNI, for `per_peer` and `transmit`.
+"""Creates point-to-point VXLAN devices, which send everything to one VTEP with one VNI, for `per_peer`.
 
 They do not learn addresses, and their alias holds their parameters.
 """
@@ -26,7 +26,7 @@ class TunnelEndpoints(NamedTuple):
     remote_vni: int
 
 
-def create_device(name: str, alias: str, tunnel: TunnelEndpoints, mtu: int, *, up: bool) -> int:
+def create_device(name: str, alias: str, tunnel: TunnelEndpoints, mtu: int) -> int:
     """Create a device on no bridge, replacing one with this name; return its index. Raises HostError."""
     with as_host_error(f"unable to create {name}"), Rtnetlink() as host:
         if previous := host.get_link(name):
@@ -38,8 +38,7 @@ def create_device(name: str, alias: str, tunnel: TunnelEndpoints, mtu: int, *, u
         host.add_default_vtep(index, ip_address(tunnel.remote), tunnel.remote_port, tunnel.remote_vni)
         host.set_mtu(index, mtu)
         host.set_alias(index, alias)
-        if up:
-            host.set_up(index)
+        host.set_up(index)
         return index
 
 

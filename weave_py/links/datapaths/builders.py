@@ -21,10 +21,10 @@ from mesh.tcp import LoopScheduler, MeshService
 from sleeve.datapath import SleeveDataPath
 from sleeve.path import PacketPath
 from weave_py.bridge.repair import Restorer
+from weave_py.bridge.vxlan.external import remove_transmit_devices
 from weave_py.config.settings import Settings
 from weave_py.links.datapaths.restorers import TapGuard, restore_control_tap
 from weave_py.links.datapaths.setup import HostDatapath, read_underlay_options
-from weave_py.links.datapaths.transmit_devices import TransmitDevices
 
 # Without this limit the kernel would queue megabytes of frames ahead of gossip and heartbeats.
 _KERNEL_BACKLOG = 32 << 10
@@ -73,17 +73,18 @@ def _build_ebpf_vxlan(context: BuildContext) -> DataPath | None:
     host, kernel = context.host, context.host.kernel
     if kernel is None:
         return None
-    settings, tx_backend = context.settings, TransmitDevices(host.mtu)
+    settings = context.settings
     path = EbpfDataPath(
         context.loop, context.topology, kernel, port=settings.port, mtu=host.mtu, encryption=host.encryption,
-        log=context.log, tx_backend=tx_backend, underlay=read_underlay_options(settings),
+        log=context.log, underlay=read_underlay_options(settings),
     )  # fmt: skip
     path.table.retention.on_round = context.service.router.states.on_probe_round
+    # The data path has taken them out of the inherited routes.
+    remove_transmit_devices()
     restore_tap = partial(restore_control_tap, path, context.tap_guards)
     context.restorers.extend(
-        (restore_tap, kernel.restore_programs, kernel.check_devices, path.tx_devices.check_devices)
+        (restore_tap, kernel.restore_programs, kernel.check_devices, path.underlay.programs.restore)
     )
-    context.restorers.extend((tx_backend.repair_devices, path.underlay.programs.restore))
     if context.bindings is not None:
         path.underlay.set_bindings(context.bindings)
     return path

@@ -5,10 +5,10 @@ import threading
 from collections.abc import Iterator, Sequence
 
 from fastdp.codec import make_vni
+from fastdp.errors import as_kernel_error
 from fastdp.per_peer import TunnelEnds
 from weave_py.bridge.vxlan import per_peer as peer_vxlan
 from weave_py.bridge.vxlan import plain as plain_vxlan
-from weave_py.links.datapaths.transmit_devices import as_kernel_error
 
 
 class PerPeerDevices:

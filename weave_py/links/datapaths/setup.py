@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from fastdp.codec import DEFAULT_MTU, IPV6_EXTRA_BYTES, OVERHEAD_BYTES
+from fastdp.errors import as_kernel_error
 from fastdp.esp import MAX_OVERHEAD_BYTES
 from fastdp.inherited import InheritedPrograms, find_inherited
 from fastdp.ipsec import EncryptionPlan
@@ -34,7 +35,6 @@ from weave_py.bridge.vxlan.external import PREFIX, ensure_vxlan, is_external_vxl
 from weave_py.config.settings import Settings
 from weave_py.links.datapaths.encryption import discard_ipsec_state, has_ipsec_state, plan_encryption
 from weave_py.links.datapaths.inherited import has_orphaned_device, remove_devices
-from weave_py.links.datapaths.transmit_devices import as_kernel_error
 from weave_py.runtime.limits import raise_memory_lock
 
 if TYPE_CHECKING:
