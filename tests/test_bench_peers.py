@@ -75,3 +75,11 @@ def test_short_run_fills_every_cell_on_the_named_paths() -> None:
     assert done.returncode == 0, done.stdout + done.stderr
     times, ratios = 4 * len(COLUMNS), 3 * (len(COLUMNS) + 1)
     assert len(re.findall(r"\| +[\d.,]+ (?=\|)", done.stdout)) == times + ratios
+
+
+@pytest.mark.release
+def test_cases_are_measured_on_their_paths() -> None:
+    command = [sys.executable, "-m", "bench.peers", "--cases", "pool,udp-socket,docker,host-udp", "--rounds", "20"]
+    done = subprocess.run(command, capture_output=True, text=True, cwd=Path(__file__).parents[1], check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert re.findall(r"\| (VXLAN|plain IP) +(?:\| +[\d.,]+ ){5}", done.stdout) == [*["VXLAN"] * 3, "plain IP"]

@@ -1,12 +1,16 @@
 """Measures the CPU time of traffic between pods, beside the data paths of Flannel, Calico and Cilium.
 
-    script/bench peers                                                   all rows and columns
+    script/bench peers                                                   all rows, columns and cases
     script/bench peers --rows cilium,direct --columns udp,rr --rounds 100    a short run
+    script/bench peers --cases nginx,pool --rounds 100                   two loads of applications
 
 Each row has two nodes on a veth pair, and three pods. The other networks are wired by hand; weave_py runs as on
 Kubernetes, with anti-spoofing, a network policy and kube-proxy's chains. One thread holds the sockets of both ends. In
 each round it runs a batch of under a millisecond on every row, in random order, so that changes in the machine's speed
 affect all rows alike. The tables show the median of the rounds, and the median of their ratios to the reference.
+
+A case is the load of an ordinary application, beside Flannel vxlan. Unless it is encrypted or runs on Docker hosts, the
+routers do without BPF_F_ADJ_ROOM_DECAP_L4_UDP, which distributions' kernels lack.
 
 A capture and the kernel's counters verify the path of each cell. If a path is not the one that its row names, the cell
 shows "!" instead of a figure, and the exit status is 1.
@@ -16,14 +20,16 @@ import argparse
 import contextlib
 import os
 import random
+import resource
 import statistics
 import sys
 import tempfile
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from bench.peers.cell import Cell
+from bench.peers.cases import CASES, NETWORKS, build_table
+from bench.peers.cell import Cell, create_cell
 from bench.peers.estimates import MIN_ROUNDS, estimate_ratio
 from bench.peers.evidence import WireFormat
 from bench.peers.loads import COLUMNS, Column
@@ -43,6 +49,8 @@ Results = Mapping[str, Mapping[str, Cell]]
 def _parse_options() -> argparse.Namespace:
     def parse_names(known: Collection[str]) -> Callable[[str], list[str]]:
         def parse(text: str) -> list[str]:
+            if text == "all":
+                return list(known)
             if unknown := [name for name in text.split(",") if name not in known]:
                 raise argparse.ArgumentTypeError(f"{unknown[0]!r} is unknown; choose from {','.join(known)}")
             return [name for name in known if name in text.split(",")]
@@ -52,8 +60,9 @@ def _parse_options() -> argparse.Namespace:
     formatter = argparse.RawDescriptionHelpFormatter
     parser = argparse.ArgumentParser(prog="script/bench peers", description=__doc__, formatter_class=formatter)
     add = parser.add_argument
-    add("--rows", type=parse_names(ROWS), default=list(ROWS), help=f"some of {', '.join(ROWS)}")
-    add("--columns", type=parse_names(COLUMNS), default=list(COLUMNS), help=f"some of {', '.join(COLUMNS)}")
+    add("--rows", type=parse_names(ROWS), help=f"some of {', '.join(ROWS)}")
+    add("--columns", type=parse_names(COLUMNS), help=f"some of {', '.join(COLUMNS)}")
+    add("--cases", type=parse_names(CASES), default=[], help=f"all, or some of {', '.join(CASES)}")
     add("--reference", choices=ROWS, default="host-gw", metavar="ROW", help="divide by this row (default host-gw)")
     add("--rounds", type=int, default=400, help="batches for each cell (default 400)")
     add("--patience", type=float, default=60, metavar="S", help="seconds to wait for a row's path (default 60)")
@@ -61,6 +70,10 @@ def _parse_options() -> argparse.Namespace:
     options = parser.parse_args()
     if options.rounds < MIN_ROUNDS:
         parser.error(f"--rounds {options.rounds} gives no confidence interval; use at least {MIN_ROUNDS}")
+    if not (options.rows or options.columns or options.cases):
+        options.rows, options.cases = list(ROWS), list(CASES)
+    if options.rows or options.columns:
+        options.rows, options.columns = options.rows or list(ROWS), options.columns or list(COLUMNS)
     return options
 
 
@@ -77,16 +90,16 @@ def _set_up_row(name: str, testbed: Testbed, options: argparse.Namespace) -> Non
 
     def has_path() -> bool:
         with contextlib.suppress(OSError), contextlib.ExitStack() as sockets:
-            cell = Cell(ROWS[name], COLUMNS["rr"], testbed, sockets)
+            cell = Cell(NETWORKS[name], COLUMNS["rr"], testbed, sockets)
             with cell.verify_path():
                 cell.measure_round()
             return not cell.faults
         return False
 
-    with _name_failure(ROWS[name].title):
+    with _name_failure(NETWORKS[name].title):
         if options.no_tso:
             testbed.disable_segmentation_offload()
-        ROWS[name].set_up(testbed)
+        NETWORKS[name].set_up(testbed)
     with contextlib.suppress(LabError):
         wait_until("the row's data path", has_path, options.patience, interval=0.5)
 
@@ -96,7 +109,7 @@ def _pin_to_one_cpu(testbeds: Mapping[str, Testbed]) -> None:
     cpu = {max(os.sched_getaffinity(0))}
     os.sched_setaffinity(0, cpu)
     for router in (
-        router for name, testbed in testbeds.items() if ROWS[name].is_encrypted for router in testbed.routers
+        router for name, testbed in testbeds.items() if NETWORKS[name].is_encrypted for router in testbed.routers
     ):
         for thread in Path(f"/proc/{router.pid}/task").iterdir():
             with contextlib.suppress(ProcessLookupError):
@@ -108,20 +121,21 @@ def _measure_column(column: Column, testbeds: Mapping[str, Testbed], rounds: int
     cells = {}
     with contextlib.ExitStack() as stack:
         for name, testbed in testbeds.items():
-            if (column.through_service and not testbed.service) or (column.same_node and ROWS[name].is_encrypted):
+            if (column.through_service and not testbed.service) or (column.same_node and NETWORKS[name].is_encrypted):
                 continue
-            with _name_failure(f"{ROWS[name].title}, {column.title}"):
-                cells[name] = Cell(ROWS[name], column, testbed, stack)
+            with _name_failure(f"{NETWORKS[name].title}, {column.title}"):
+                cells[name] = create_cell(NETWORKS[name], column, testbed, stack)
                 cells[name].warm_up()
                 stack.enter_context(cells[name].verify_path())
-        for _ in range(rounds):
+        for _ in range(max((cell.scale_rounds(rounds) for cell in cells.values()), default=0)):
             for cell in random.sample(list(cells.values()), len(cells)):
                 with _name_failure(f"{cell.row.title}, {column.title}"):
                     cell.measure_round()
     return cells
 
 
-def _measure_rows(names: list[str], options: argparse.Namespace) -> Results:
+@contextlib.contextmanager
+def _open_testbeds(names: Collection[str], options: argparse.Namespace) -> Iterator[Mapping[str, Testbed]]:
     with contextlib.ExitStack() as cleanup:
         directory = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="weave-bench-")))
         testbeds = {
@@ -129,12 +143,12 @@ def _measure_rows(names: list[str], options: argparse.Namespace) -> Results:
         }
         with ThreadPoolExecutor(len(names)) as threads:
             list(threads.map(lambda name: _set_up_row(name, testbeds[name], options), names))
+        cleanup.callback(os.sched_setaffinity, 0, os.sched_getaffinity(0))
         _pin_to_one_cpu(testbeds)
-        results = {name: _measure_column(COLUMNS[name], testbeds, options.rounds) for name in options.columns}
+        yield testbeds
         for name, testbed in testbeds.items():
-            if testbed.routers and not is_protected(testbed):
-                raise LabError(f"{ROWS[name].title}: the policy or the anti-spoofing filter is no longer in force")
-        return results
+            if testbed.routers and testbed.service and not is_protected(testbed):
+                raise LabError(f"{NETWORKS[name].title}: the policy or the anti-spoofing filter is no longer in force")
 
 
 def _list_notes(cell: Cell) -> Iterator[str]:
@@ -165,7 +179,7 @@ def _build_tables(names: list[str], results: Results, reference: str) -> tuple[T
         return ratio
 
     def list_values(name: str, compute: Callable[[Mapping[str, Cell], str], Value]) -> list[Value]:
-        return [ROWS[name].title, *(compute(cells, name) if name in cells else None for cells in results.values())]
+        return [NETWORKS[name].title, *(compute(cells, name) if name in cells else None for cells in results.values())]
 
     titles = [COLUMNS[column].title for column in results]
     times = [list_values(name, compute_time) for name in names]
@@ -174,24 +188,48 @@ def _build_tables(names: list[str], results: Results, reference: str) -> tuple[T
     notes = [note for cell in cells for note in _list_notes(cell)]
     return (
         Table("pods", ["CPU time, µs", *titles], times),
-        Table("pods-ratios", [f"ratio to {ROWS[reference].title}", *titles, "largest error, %"], ratios, notes),
+        Table("pods-ratios", [f"ratio to {NETWORKS[reference].title}", *titles, "largest error, %"], ratios, notes),
     )
 
 
-def _run_benchmark(options: argparse.Namespace) -> bool:
-    """Print the tables, and return whether all cells took their rows' paths. Raises LabError."""
+def _measure_rows(options: argparse.Namespace) -> Sequence[Table]:
     others = [name for name in options.rows if name != options.reference]
     problems = {name: ROWS[name].find_problem() for name in (options.reference, *others)}
     if problems[options.reference]:
         raise LabError(f"--reference {options.reference}: {problems[options.reference]}; choose another row")
-    names = [name for name, problem in problems.items() if not problem]
-    results = _measure_rows(names, options)
-    print("Flannel, Calico, Cilium and kube-proxy are wired by hand; their programs do not run.")
-    report_tables(*_build_tables(names, results, options.reference))
     for name, problem in problems.items():
         if problem:
             print(f"Not run: {ROWS[name].title}: {problem}.")
-    return not any(cell.faults for cells in results.values() for cell in cells.values())
+    names = [name for name, problem in problems.items() if not problem]
+    with _open_testbeds(names, options) as testbeds:
+        results = {name: _measure_column(COLUMNS[name], testbeds, options.rounds) for name in options.columns}
+    return _build_tables(names, results, options.reference)
+
+
+def _measure_cases(options: argparse.Namespace) -> Table:
+    # A pool has thousands of sockets.
+    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    pairs = {name: (CASES[name].choose_network(), CASES[name].reference) for name in options.cases}
+    results = {}
+    with _open_testbeds({network for pair in pairs.values() for network in pair}, options) as testbeds:
+        for name, pair in pairs.items():
+            cells = _measure_column(
+                CASES[name].column, {network: testbeds[network] for network in pair}, options.rounds
+            )
+            results[name] = cells[pair[0]], cells[pair[1]]
+    return build_table(results)
+
+
+def _run_benchmark(options: argparse.Namespace) -> bool:
+    """Print the tables, and return whether all cells took their rows' paths. Raises LabError."""
+    for programs in filter(None, (CASES[name].column.programs for name in options.cases)):
+        programs.require()
+    tables = list(_measure_rows(options)) if options.rows else []
+    if options.cases:
+        tables.append(_measure_cases(options))
+    print("Flannel, Calico, Cilium, kube-proxy and Docker are wired by hand; their programs do not run.")
+    report_tables(*tables)
+    return not any("!" in row for table in tables for row in table.rows)
 
 
 def main() -> None:

@@ -5,7 +5,7 @@ import json
 import os
 import socket
 import struct
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from nacl.public import PrivateKey
 from pyroute2 import WireGuard
@@ -94,7 +94,7 @@ def wire_flannel_host_gw(testbed: Testbed) -> None:
     _wire_flannel_pods(testbed, mtu=1500)
 
 
-def wire_flannel_vxlan(testbed: Testbed) -> None:
+def wire_flannel_vxlan(testbed: Testbed, add_host_rules: Callable[[Testbed], None] = add_kube_proxy) -> None:
     for node in testbed.nodes:
         other = testbed.get_other_node(node)
         mac, other_mac = (f"02:00:00:00:00:0{host.number}" for host in (node, other))
@@ -107,7 +107,7 @@ def wire_flannel_vxlan(testbed: Testbed) -> None:
             f"route add {_format_subnet(other)} via {_format_address(other, 0)} dev flannel.1 onlink",
         )
         run_in(node.namespace, "bridge", "fdb", "add", other_mac, "dev", "flannel.1", "dst", other.address)
-    _wire_flannel_pods(testbed, mtu=1450)
+    _wire_flannel_pods(testbed, mtu=1450, add_host_rules=add_host_rules)
 
 
 def find_wireguard_problem() -> str:
@@ -137,7 +137,7 @@ def wire_flannel_wireguard(testbed: Testbed) -> None:
     _wire_flannel_pods(testbed, mtu=1420)
 
 
-def _wire_flannel_pods(testbed: Testbed, mtu: int) -> None:
+def _wire_flannel_pods(testbed: Testbed, mtu: int, add_host_rules: Callable[[Testbed], None] = add_kube_proxy) -> None:
     """Give each node a bridge for its subnet, as the CNI plugin `bridge` does, and the rules."""
     for node in testbed.nodes:
         gateway = _format_address(node, 1)
@@ -148,7 +148,7 @@ def _wire_flannel_pods(testbed: Testbed, mtu: int) -> None:
         run_ip(pod.node.namespace, f"link set {port} master cni0", f"link set {port} type bridge_slave hairpin on")
         gateway = _format_address(pod.node, 1)
         run_ip(pod.namespace, f"addr add {pod.address}/24 dev eth0", f"route add default via {gateway}")
-    add_kube_proxy(testbed)
+    add_host_rules(testbed)
 
 
 # --- Calico and Cilium ---

@@ -2,12 +2,15 @@
 
 import contextlib
 import resource
+import statistics
 import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from bench.peers.evidence import capture_formats, count_forwarded, count_vxlan_packets
+from bench.peers.estimates import MIN_ROUNDS
+from bench.peers.evidence import WireFormat, capture_formats, count_forwarded, count_vxlan_packets
 from bench.peers.loads import Column, Load
+from bench.peers.programs import ProgramLoad
 from bench.peers.rows import Row
 from bench.peers.testbed import Testbed
 
@@ -18,6 +21,9 @@ _TOLERANCE = 0.1
 _RENEWALS_PER_S = 4
 _WARM_UP_BATCHES = 8
 _CPU_CLOCK = 2
+# With 400 rounds, a pool runs for longer than a lease, and programs for some seconds.
+_POOL_BATCHES_PER_ROUND, _ROUNDS_PER_PROGRAM_BATCH = 4, 15
+_POOL_SAMPLES = 12
 
 
 class Cell:
@@ -34,12 +40,23 @@ class Cell:
         # The packets that VXLAN devices sent and received, for each operation.
         self.vxlan_packets = (0.0, 0.0)
         self._operations = 0
-        self._load = Load(testbed, column, cleanup)
+        self.wire_format = WireFormat.PLAIN if column.between_nodes else row.wire_format
+        self._start_load(cleanup)
+
+    def _start_load(self, cleanup: contextlib.ExitStack) -> None:
+        self._load = Load(self._testbed, self.column, cleanup)
+
+    def scale_rounds(self, rounds: int) -> int:
+        """Return how often `measure_round` is to be called."""
+        return rounds
 
     def warm_up(self) -> None:
         """Let TCP's window open, and the flow be cached."""
+        self._send_untimed(_WARM_UP_BATCHES * self.column.batch_size)
+
+    def _send_untimed(self, count: int) -> None:
         with self._load.enter_client():
-            self._run_operations(_WARM_UP_BATCHES * self.column.batch_size)
+            self._run_operations(count)
 
     def measure_round(self) -> None:
         """Add a sample."""
@@ -60,12 +77,15 @@ class Cell:
         return elapsed
 
     def _time_all_tasks(self, count: int) -> float:
-        """Add the time of the routers and of kernel threads, in which sleeve and WireGuard encrypt."""
-        pids = [*(router.pid for router in self._testbed.routers), *_list_kernel_threads()]
+        pids = self._list_encrypting_tasks()
         self._refill_cpu_caches()
         before = _read_cpu_times(pids)
         elapsed = self._run_operations(count)
-        return elapsed + sum(after - before[pid] for pid, after in _read_cpu_times(list(before)).items())
+        return elapsed + _sum_cpu_times_since(before)
+
+    def _list_encrypting_tasks(self) -> list[int]:
+        """Return the routers and the kernel's threads, in which sleeve and WireGuard encrypt."""
+        return [*(router.pid for router in self._testbed.routers), *_list_kernel_threads()]
 
     def _refill_cpu_caches(self) -> None:
         self._run_operations(self.column.batch_size // 4 + 1)
@@ -76,10 +96,11 @@ class Cell:
 
     def _find_wire_fault(self) -> str:
         """Capture some operations, and describe its packets on the cable unless they have the row's format."""
-        count = max(4 * self.column.batch_size, 20)
-        with capture_formats(self._testbed) as formats, self._load.enter_client():
-            self._run_operations(count)
-        expected = 0 if self.column.same_node else formats[self.row.wire_format]
+        # Programs send many requests at once, which sleeve combines.
+        count = 20 if self.column.programs else max(4 * self.column.batch_size, 20)
+        with capture_formats(self._testbed) as formats:
+            self._send_untimed(count)
+        expected = 0 if self.column.same_node else formats[self.wire_format]
         has_few_others = formats.total() - expected < max(count / 2, _TOLERANCE * expected)
         as_expected = has_few_others and (self.column.same_node or expected >= count)
         seen = ", ".join(f"{number} packets of {wire_format}" for wire_format, number in formats.most_common())
@@ -104,6 +125,9 @@ class Cell:
             self.faults.append(wire_fault)
 
     def _check_forwarded(self, node: int, packets: int, seconds: float) -> None:
+        # How much of these loads is cached is a part of the result.
+        if self.column.between_nodes or self.column.pool or self.column.programs:
+            return
         # An uncached flow has at least one packet for each operation, so renewals never excuse it.
         renewals = min(_RENEWALS_PER_S * seconds, self._operations / 2) if self.row.bypasses_stack else 0
         per_operation = (packets - renewals) / self._operations
@@ -113,6 +137,64 @@ class Cell:
         # The flow cache leaves the handshake of a connection to netfilter.
         if self.row.bypasses_stack and share > _TOLERANCE and not self.column.opens_connections:
             self.faults.append(f"packets passed the stack of node {node} (counted {per_operation:.2f} per operation)")
+
+
+class PoolCell(Cell):
+    """Each sample is a mean over the whole run, since a median of batches would hide renewals and invalidations."""
+
+    def _start_load(self, cleanup: contextlib.ExitStack) -> None:
+        super()._start_load(cleanup)
+        self._batches: list[float] = []
+        self._started, self._changes = 0.0, 0
+
+    def scale_rounds(self, rounds: int) -> int:
+        return rounds * _POOL_BATCHES_PER_ROUND
+
+    def measure_round(self) -> None:
+        self._started = self._started or time.monotonic()
+        due = self._operations / self.column.pool
+        if self._changes <= due:
+            for change in self._testbed.changes:
+                change(self._changes)
+            self._changes += 1
+        time.sleep(max(0, self._started + due - time.monotonic()))
+        super().measure_round()
+        self._batches.append(self.samples.pop())
+
+    @contextlib.contextmanager
+    def verify_path(self) -> Iterator[None]:
+        with super().verify_path():
+            yield
+        self.samples = [statistics.fmean(self._batches[first::_POOL_SAMPLES]) for first in range(_POOL_SAMPLES)]
+
+
+class ProgramCell(Cell):
+    """The CPU time is that of the client and the server, which includes the kernel's work for their packets."""
+
+    def _start_load(self, cleanup: contextlib.ExitStack) -> None:
+        assert self.column.programs is not None
+        self._programs = ProgramLoad(self._testbed, self.column.programs, cleanup)
+
+    def scale_rounds(self, rounds: int) -> int:
+        return max(MIN_ROUNDS, rounds // _ROUNDS_PER_PROGRAM_BATCH)
+
+    def _send_untimed(self, count: int) -> None:
+        self._programs.run_requests(count)
+
+    def measure_round(self) -> None:
+        pids = [process.pid for process in self._programs.processes]
+        before = _read_cpu_times(pids + self._list_encrypting_tasks() if self.row.is_encrypted else pids)
+        count = self._programs.run_requests(self.column.batch_size)
+        self.samples.append(_sum_cpu_times_since(before) / count)
+        self._operations += count
+
+
+def create_cell(row: Row, column: Column, testbed: Testbed, cleanup: contextlib.ExitStack) -> Cell:
+    return (ProgramCell if column.programs else PoolCell if column.pool else Cell)(row, column, testbed, cleanup)
+
+
+def _sum_cpu_times_since(before: dict[int, int]) -> int:
+    return sum(after - before[pid] for pid, after in _read_cpu_times(list(before)).items())
 
 
 def _count_context_switches() -> int:

@@ -1,5 +1,7 @@
 """The chains of kube-proxy's iptables mode that a pod's packets pass, written by hand."""
 
+from functools import partial
+
 from bench.peers.testbed import Testbed, add_iptables_rules
 
 _SERVICE = "10.96.0.100"
@@ -58,3 +60,12 @@ def add_kube_proxy(testbed: Testbed) -> None:
     for node in testbed.nodes:
         add_iptables_rules(node.namespace, rules)
     testbed.service = _SERVICE
+    testbed.changes.append(partial(_change_endpoint, testbed, rules))
+
+
+def _change_endpoint(testbed: Testbed, rules: str, serial: int) -> None:
+    """kube-proxy then rewrites the chains that Services share too, but not the jumps from the built-in ones."""
+    *lines, commit = (line for line in rules.splitlines() if not line.startswith("-I"))
+    endpoint = f"-A KUBE-SVC-OTHER -j DNAT --to-destination 10.97.0.{serial % 250 + 1}"
+    for node in testbed.nodes:
+        add_iptables_rules(node.namespace, "\n".join([*lines, endpoint, commit, ""]))

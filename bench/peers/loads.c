@@ -78,6 +78,20 @@ static bool exchange_on_new_connection(int unused, int listener)
     return done;
 }
 
+static bool exchange_from_new_socket(int unused, int server)
+{
+    (void)unused;
+    struct sockaddr source;
+    socklen_t size = sizeof(source);
+    int client = socket(AF_INET, SOCK_DGRAM, 0);
+    bool done = !setsockopt(client, SOL_SOCKET, SO_RCVTIMEO, &timeout, sizeof(timeout))
+        && !connect(client, (struct sockaddr *)&listener_address, sizeof(listener_address))
+        && send(client, payload, DATAGRAM_SIZE, 0) > 0 && recvfrom(server, payload, DATAGRAM_SIZE, 0, &source, &size) > 0
+        && sendto(server, payload, DATAGRAM_SIZE, 0, &source, size) > 0 && recv(client, payload, DATAGRAM_SIZE, 0) > 0;
+    close(client);
+    return done;
+}
+
 long time_datagrams(int client, int server, int count)
 {
     return time_operation(transfer_datagram, client, server, count);
@@ -88,17 +102,38 @@ long time_exchanges(int client, int server, int count)
     return time_operation(exchange_byte, client, server, count);
 }
 
+// `pairs` has the sockets of a client and its server for each exchange.
+long time_pool(const int (*pairs)[2], int count)
+{
+    errno = 0;
+    long started = read_cpu_ns();
+    while (count--)
+        if (!exchange_byte(pairs[count][0], pairs[count][1]))
+            return errno ? -errno : -ECONNRESET;
+    return read_cpu_ns() - started;
+}
+
 long time_blocks(int client, int server, int count)
 {
     return time_operation(transfer_block, client, server, count);
 }
 
 // The calling thread must be in the client's network namespace. The clients get the listener's timeout.
-long time_connections(int unused, int listener, int count)
+static long time_new_clients(bool (*operation)(int, int), int unused, int listener, int count)
 {
     socklen_t address_size = sizeof(listener_address), timeout_size = sizeof(timeout);
     if (getsockname(listener, (struct sockaddr *)&listener_address, &address_size)
         || getsockopt(listener, SOL_SOCKET, SO_RCVTIMEO, &timeout, &timeout_size))
         return -errno;
-    return time_operation(exchange_on_new_connection, unused, listener, count);
+    return time_operation(operation, unused, listener, count);
+}
+
+long time_connections(int unused, int listener, int count)
+{
+    return time_new_clients(exchange_on_new_connection, unused, listener, count);
+}
+
+long time_queries(int unused, int server, int count)
+{
+    return time_new_clients(exchange_from_new_socket, unused, server, count);
 }

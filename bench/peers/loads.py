@@ -3,6 +3,7 @@
 import contextlib
 import ctypes
 import os
+import random
 import socket
 import struct
 from dataclasses import dataclass
@@ -10,6 +11,7 @@ from functools import cache
 
 from bench.namespaces import enter_namespace
 from bench.peers.compiled import compile_loads
+from bench.peers.programs import Programs
 from bench.peers.testbed import ALLOWED_PORT, Pod, Testbed
 
 _TIMEOUT = struct.pack("@ll", 10, 0)
@@ -27,10 +29,15 @@ class Column:
     same_node: bool = False
     # The fewest packets of an operation. With segmentation offload, one has at most 64 KiB.
     min_packets: int = 1
+    between_nodes: bool = False
+    # So many connections share as many operations a second, while pods and Services change.
+    pool: int = 0
+    # These run instead of a function.
+    programs: Programs | None = None
 
     @property
     def opens_connections(self) -> bool:
-        return self.function == "time_connections"
+        return self.function in ("time_connections", "time_queries")
 
 
 COLUMNS = {
@@ -47,16 +54,19 @@ class Load:
     """A column's sockets on a testbed, which `cleanup` closes. Raises OSError if the pods do not reach each other."""
 
     def __init__(self, testbed: Testbed, column: Column, cleanup: contextlib.ExitStack) -> None:
-        self._namespace = testbed.client.namespace
+        source, target = testbed.client, testbed.neighbour if column.same_node else testbed.server
+        if column.between_nodes:
+            source, target = (Pod("node", node.namespace, node, node.address) for node in testbed.nodes)
+        self._namespace = source.namespace
         self._function = getattr(_open_library(), column.function)
         self._function.restype = ctypes.c_long
-        target = testbed.neighbour if column.same_node else testbed.server
-        self._client = cleanup.enter_context(_open_socket(testbed.client, column.kind))
+        self._client = cleanup.enter_context(_open_socket(source, column.kind))
         self._server = cleanup.enter_context(_open_socket(target, column.kind))
         self._server.bind((target.address, ALLOWED_PORT))
         if column.kind == socket.SOCK_STREAM:
             self._server.listen()
-        if column.opens_connections:
+        self._pool = [self._open_connection(source, cleanup) for _ in range(column.pool)]
+        if column.opens_connections or column.pool:
             return
         self._client.connect((testbed.service if column.through_service else target.address, ALLOWED_PORT))
         if column.kind == socket.SOCK_STREAM:
@@ -67,13 +77,21 @@ class Load:
             self._server.sendto(*self._server.recvfrom(1))
             self._client.recv(1)
 
+    def _open_connection(self, source: Pod, cleanup: contextlib.ExitStack) -> tuple[int, int]:
+        client = cleanup.enter_context(_open_socket(source, socket.SOCK_STREAM))
+        client.connect(self._server.getsockname())
+        return client.fileno(), cleanup.enter_context(self._server.accept()[0]).fileno()
+
     def enter_client(self) -> contextlib.AbstractContextManager[None]:
         """Enter the client's namespace, in which `time_operations` must be called."""
         return enter_namespace(self._namespace)
 
     def time_operations(self, count: int) -> int:
         """Run `count` operations, and return this thread's CPU time in nanoseconds. Raises OSError."""
-        result: int = self._function(self._client.fileno(), self._server.fileno(), count)
+        if self._pool:
+            result: int = self._function((ctypes.c_int * 2 * count)(*random.choices(self._pool, k=count)), count)
+        else:
+            result = self._function(self._client.fileno(), self._server.fileno(), count)
         if result < 0:
             raise OSError(-result, os.strerror(-result))
         return result

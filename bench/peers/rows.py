@@ -7,7 +7,7 @@ from functools import partial
 from bench.peers import by_hand
 from bench.peers.evidence import WireFormat
 from bench.peers.testbed import Testbed
-from bench.peers.weave_nodes import start_weave
+from bench.peers.weave_nodes import ROUTER_MODULE, start_weave
 from fastdp.ipsec import find_esp_problem
 from linux.netns import run_in_new_namespace
 
@@ -30,12 +30,17 @@ class Row:
         return self.wire_format not in (WireFormat.PLAIN, WireFormat.VXLAN)
 
 
-def _configure_weave(
-    flow_cache: str = "on", direct_routing: str = "off", *, block_esp: bool = False, **variables: str
+def configure_weave(
+    flow_cache: str = "on",
+    direct_routing: str = "off",
+    *,
+    block_esp: bool = False,
+    module: str = ROUTER_MODULE,
+    **variables: str,
 ) -> Callable[[Testbed], None]:
     """The defaults are those of the manifest."""
     variables |= {"WEAVE_FLOW_CACHE": flow_cache, "WEAVE_DIRECT_ROUTING": direct_routing}
-    return partial(start_weave, variables=variables, block_esp=block_esp)
+    return partial(start_weave, variables=variables, block_esp=block_esp, module=module)
 
 
 def _find_esp_problem() -> str:
@@ -43,7 +48,7 @@ def _find_esp_problem() -> str:
     return problem and f"the kernel has no ESP ({problem})"
 
 
-_configure_encrypted = partial(_configure_weave, WEAVE_PASSWORD="password of the benchmark")
+_configure_encrypted = partial(configure_weave, WEAVE_PASSWORD="password of the benchmark")
 
 
 def _set_up_fallback(testbed: Testbed) -> None:
@@ -59,9 +64,9 @@ ROWS = {
     "flannel-vxlan": Row("Flannel vxlan", by_hand.wire_flannel_vxlan, WireFormat.VXLAN),
     "calico": Row("Calico, iptables", by_hand.wire_calico, WireFormat.PLAIN),
     "cilium": Row("Cilium, a lower bound", by_hand.wire_cilium_bound, WireFormat.PLAIN, bypasses_stack=True),
-    "off": Row("weave_py, VXLAN, no flow cache", _configure_weave("off"), WireFormat.VXLAN),
-    "vxlan": Row("weave_py, VXLAN", _configure_weave(), WireFormat.VXLAN, bypasses_stack=True),
-    "direct": Row("weave_py, direct routing", _configure_weave("on", "auto"), WireFormat.PLAIN, bypasses_stack=True),
+    "off": Row("weave_py, VXLAN, no flow cache", configure_weave("off"), WireFormat.VXLAN),
+    "vxlan": Row("weave_py, VXLAN", configure_weave(), WireFormat.VXLAN, bypasses_stack=True),
+    "direct": Row("weave_py, direct routing", configure_weave("on", "auto"), WireFormat.PLAIN, bypasses_stack=True),
     "wireguard": Row(
         "Flannel wireguard",
         by_hand.wire_flannel_wireguard,

@@ -1,6 +1,7 @@
 """The namespaces of one row: two nodes on a cable, and three pods that a network has yet to connect."""
 
 import contextlib
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -41,7 +42,7 @@ class Testbed:
     """`client` and `neighbour` run on the first node, and `server` on the second.
 
     `service` is the address that the client dials to reach the server through a Service; empty if there is none.
-    `cleanup` ends the processes that a network has started.
+    `cleanup` ends the processes that a network has started. Each of `changes` replaces a pod or an endpoint.
     """
 
     def __init__(self, prefix: str, directory: Path, cleanup: contextlib.ExitStack) -> None:
@@ -55,6 +56,7 @@ class Testbed:
         self.pods = (self.client, self.server, self.neighbour)
         self.service = ""
         self.routers: list[Router] = []
+        self.changes: list[Callable[[int], None]] = []
 
     def get_other_node(self, node: Host) -> Host:
         return self.cable.host(3 - node.number)

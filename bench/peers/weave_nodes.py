@@ -7,6 +7,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 
 from bench.namespaces import enter_namespace
@@ -17,10 +18,11 @@ from lab.router import RANGE, Router, peer_name, socket_in, wait_until
 from tests.clusters import Cluster
 from tests.kube_nodes import node as format_node_name
 from tests.kube_nodes import start_node
-from tests.weave_py.cni.plugin import Plugin
+from tests.weave_py.cni.plugin import Outcome, Plugin
 from tests.weave_py.kube.api_server import ApiServer, serving
 from weave_py.cni.errors import TRY_AGAIN_LATER
 
+ROUTER_MODULE = "weave_py.programs.kube"
 # Long enough for an emulated machine.
 _START_TIMEOUT_S = 300
 _NAMESPACE = "bench"
@@ -37,20 +39,23 @@ _POLICY = {
 }
 
 
-def start_weave(testbed: Testbed, variables: Mapping[str, str], *, block_esp: bool = False) -> None:
+def start_weave(
+    testbed: Testbed, variables: Mapping[str, str], *, block_esp: bool = False, module: str = ROUTER_MODULE
+) -> None:
     """Start both nodes with these variables of the router's container, and connect the pods. Raises LabError."""
     if block_esp:
         testbed.cable.block(1, 2, "esp")
     api = start_api_server(testbed)
     for node in testbed.nodes:
         write_sysctl(node.namespace, "bridge/bridge-nf-call-iptables", 1)
-        testbed.routers.append(start_router(testbed, node, api, variables))
+        testbed.routers.append(start_router(testbed, node, api, variables, module))
         _start_npc(testbed, node, api)
     for router in testbed.routers:
         await_ready(router)
     for pod in testbed.pods:
         _add_pod(testbed, pod, api)
     add_kube_proxy(testbed)
+    testbed.changes.append(partial(_replace_pod, testbed, api))
     wait_until("the policy and the anti-spoofing filter are in force", lambda: is_protected(testbed), 60)
 
 
@@ -69,7 +74,9 @@ def _get_directory(testbed: Testbed, node: Host) -> Path:
     return testbed.directory / f"h{node.number}"
 
 
-def start_router(testbed: Testbed, node: Host, api: ApiServer, variables: Mapping[str, str]) -> Router:
+def start_router(
+    testbed: Testbed, node: Host, api: ApiServer, variables: Mapping[str, str], module: str = ROUTER_MODULE
+) -> Router:
     directory = _get_directory(testbed, node)
     environment = {
         "WEAVE_KUBE_API": api.url,
@@ -80,7 +87,13 @@ def start_router(testbed: Testbed, node: Host, api: ApiServer, variables: Mappin
         **variables,
         "EXTRA_ARGS": f"--name {peer_name(node.number)} {variables.get('EXTRA_ARGS', '')}",
     }
-    router = start_node(Cluster(testbed.cable, testbed.directory, ipam=RANGE), node.number, wait=False, **environment)
+    router = start_node(
+        Cluster(testbed.cable, testbed.directory, ipam=RANGE),
+        node.number,
+        wait=False,
+        program=(sys.executable, "-m", module),
+        **environment,
+    )
     testbed.cleanup.callback(router.stop, kill=True)
     return router
 
@@ -112,13 +125,9 @@ def _add_pod(testbed: Testbed, pod: Pod, api: ApiServer) -> None:
     metadata = {"name": pod.name, "namespace": _NAMESPACE, "uid": pod.name, "labels": _LABELS}
     document = {"metadata": metadata, "spec": {"nodeName": format_node_name(pod.node.number)}}
     api.objects.put("pods", {**document, "status": {"phase": "Pending"}})
-    directory = _get_directory(testbed, pod.node)
-    plugin = Plugin(directory, directory / "weaver.sock", directory / "cni")
-    arguments = f"K8S_POD_NAMESPACE={_NAMESPACE};K8S_POD_NAME={pod.name};K8S_POD_UID={pod.name}"
 
     def call_add() -> bool:
-        with enter_namespace(pod.node.namespace):
-            outcome = plugin.call("ADD", pod.name.encode().hex().ljust(64, "0"), pod.namespace, arguments=arguments)
+        outcome = _call_plugin(testbed, pod, "ADD")
         if not outcome.status:
             pod.address = outcome.document["ips"][0]["address"].partition("/")[0]
         elif outcome.document["code"] != TRY_AGAIN_LATER:
@@ -128,6 +137,24 @@ def _add_pod(testbed: Testbed, pod: Pod, api: ApiServer) -> None:
     wait_until(f"CNI ADD of the {pod.name} succeeds", call_add, _START_TIMEOUT_S)
     status = {"phase": "Running", "podIP": pod.address, "podIPs": [{"ip": pod.address}]}
     api.objects.put("pods", {**document, "status": status})
+
+
+def _replace_pod(testbed: Testbed, api: ApiServer, serial: int) -> None:
+    """Start a pod that the policy admits, on each node in turn, and delete the previous one."""
+    old, new = (Pod(f"job{n}", testbed.cable.container(4 + n % 2), testbed.nodes[n % 2]) for n in (serial - 1, serial))
+    _add_pod(testbed, new, api)
+    if serial:
+        if (outcome := _call_plugin(testbed, old, "DEL")).status:
+            raise LabError(f"CNI DEL of {old.name} failed: {outcome.text.strip()}")
+        api.objects.remove("pods", old.name, _NAMESPACE)
+
+
+def _call_plugin(testbed: Testbed, pod: Pod, command: str) -> Outcome:
+    directory = _get_directory(testbed, pod.node)
+    plugin = Plugin(directory, directory / "weaver.sock", directory / "cni")
+    arguments = f"K8S_POD_NAMESPACE={_NAMESPACE};K8S_POD_NAME={pod.name};K8S_POD_UID={pod.name}"
+    with enter_namespace(pod.node.namespace):
+        return plugin.call(command, pod.name.encode().hex().ljust(64, "0"), pod.namespace, arguments=arguments)
 
 
 def is_protected(testbed: Testbed) -> bool:
