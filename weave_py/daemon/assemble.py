@@ -66,6 +66,7 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
         containers,
         core.bindings,
         vacancies,
+        parts.owner_relay(router.ourself) if parts.owner_relay else None,
         GroupGossip(router),
         core.anti_entropy,
         core.passwords,

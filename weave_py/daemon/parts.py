@@ -7,6 +7,7 @@ from weave_py.config.settings import Settings
 if TYPE_CHECKING:
     from weave_py.addresses.component import IpamComponent
     from weave_py.cni.component import Pods
+    from weave_py.cni.owner_relay import OwnerRelay
     from weave_py.containers.bound_addresses import BoundAddresses
     from weave_py.containers.vacancies import Vacancies
     from weave_py.names.component import DnsComponent
@@ -20,6 +21,7 @@ class Parts:
     vacancies: "type[Vacancies] | None" = None
     names: "type[DnsComponent] | None" = None
     pods: "type[Pods] | None" = None
+    owner_relay: "type[OwnerRelay] | None" = None
 
     def __init__(self, settings: Settings) -> None:
         if settings.ipalloc_range is not None:
@@ -36,3 +38,7 @@ class Parts:
             from weave_py.cni.component import Pods
 
             self.pods = Pods
+        if settings.expect_npc:
+            from weave_py.cni.owner_relay import OwnerRelay
+
+            self.owner_relay = OwnerRelay

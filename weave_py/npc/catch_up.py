@@ -39,6 +39,10 @@ class PolicyWatch(Informer):
     # Whether the resource has been readable, and is not known to be removed or forbidden since.
     is_expected = False
 
+    @property
+    def has_policies(self) -> bool:
+        return self._resource != NAMESPACES and bool(self.objects)
+
     def on_watch_opened(self, now: float) -> None:
         super().on_watch_opened(now)
         self.is_expected = True

@@ -141,7 +141,9 @@ def assemble(
     )
     parts = NpcParts(settings, controller, node, client, cluster.events, log)
     handlers.extensions += filter(None, (create(parts) for create in resources.extensions))
-    server = ControlServer(resources.control_socket, handlers.answer, handlers.follow, log)
+    server = ControlServer(
+        resources.control_socket, handlers.answer, handlers.follow, log, cluster.publisher.serve_router
+    )
     daemon.add(
         PolicyRules(controller, node, names, log),
         *handlers.extensions,

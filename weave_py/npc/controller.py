@@ -33,7 +33,7 @@ from weave_py.npc.kernel import flows
 from weave_py.npc.kernel.table import PolicyTable
 from weave_py.npc.kinds import KINDS, NODE, Kind
 from weave_py.npc.model.cluster import Model
-from weave_py.npc.model.objects import Node, PodAddresses, PodKey
+from weave_py.npc.model.objects import Carrier, Node, PodAddresses, PodKey
 from weave_py.npc.model.pods import DirtyKeys
 from weave_py.npc.names.patterns import is_name_set
 from weave_py.npc.review import ConnectionReview
@@ -108,6 +108,7 @@ class Controller:
         self.admitted = admitted or AdmittedPods(None)
         self.admission: PodAdmission = PodAdmission(self, self.admitted, log)
         self.before_commit: list[Callable[[DirtyKeys], None]] = [lambda dirty: self.admission.track_pods(dirty.pods)]
+        self.before_first_commit: Callable[[], Awaitable[None]] | None = None
         self.before_table_replaced: Callable[[], None] = lambda: None
         self.after_commit: list[Callable[[], Awaitable[None]]] = []
         self.network: ForeignNetwork | None = None
@@ -146,6 +147,13 @@ class Controller:
         return self.synced and (self.network is None or self.network.has_synced) and not self.degraded
 
     @property
+    def has_policies(self) -> bool:
+        """Whether any verdict in the cluster can depend on the owner of an address."""
+        return bool(self.options.closed or self.model.policies) or any(
+            one.has_policies for one in self.catch_up.watches
+        )
+
+    @property
     def is_settled(self) -> bool:
         """Whether no commit is due or running."""
         return not (self._changed.is_set() or self._needs_rebuild or self._table_lock.locked())
@@ -155,7 +163,10 @@ class Controller:
         parsed = kind.parse(trimmed)
         if isinstance(parsed, Node) and parsed.name == self.node:
             # What this node has published is never newer than what it knows.
-            self.own_node, parsed = parsed, replace(parsed, pod_addresses=None if parsed.pod_addresses is None else {})
+            self.own_node, parsed = (
+                parsed,
+                replace(parsed, pod_addresses=None if parsed.carrier is Carrier.NONE else {}),
+            )
         if isinstance(parsed, Node) and self.network:
             parsed = self.network.complete_node(parsed)
         kind.put(self.model, parsed)
@@ -249,6 +260,9 @@ class Controller:
                 return True
             if not self.synced and self.network is None:
                 await self.admission.read_bridge()
+                if prepare_first := self.before_first_commit:
+                    self.before_first_commit, self.pod_addresses = None, self.admitted.apply_to(self.model, self.node)
+                    await prepare_first()
             self._expire_remote_pods()
             self.pod_addresses = (
                 self.network.locate_pods() if self.network else self.admitted.apply_to(self.model, self.node)

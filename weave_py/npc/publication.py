@@ -1,12 +1,24 @@
-"""Publishes the addresses of this node's pods in an annotation of its Node, which every weave-npc watches.
+"""Tells the other nodes which pod has which address, and learns the same from them.
 
-Other nodes then know a pod from CNI ADD until CNI DEL, without waiting for its status. The annotation outlasts restarts
-on both sides. A pod does not wait for the write, unless other nodes would take it for its address's previous owner.
+They then know a pod from CNI ADD until CNI DEL, without waiting for its status. The router carries this through the
+mesh (`weave_py.cni.owner_relay`), and an annotation of the Node merely says so. Since every node receives each write of
+a Node, the annotation lists the pods only while somebody may miss them otherwise:
+
+- a node runs 0.3.0;
+- a policy exists, and some node's weave-npc has no router;
+- a policy exists, and the pods change just after a router has left. Its node still forwards packets, and its weave-npc
+  says that it has no router only after a restart would have ended;
+- a policy exists, and a Pod's status shows an address that has passed on, which would mislead a node after a rollback.
+
+A pod does not wait for such a write, unless other nodes would take it for its address's previous owner.
 """
 
 import asyncio
+import json
 import logging
-from collections.abc import Collection, Mapping
+import time
+from collections.abc import Collection
+from typing import NamedTuple
 
 from mesh.base.timers import Backoff
 from weave_py.kube.client import KubeClient
@@ -14,48 +26,135 @@ from weave_py.kube.errors import KubeError
 from weave_py.kube.resource import NODES, POD_ADDRESSES
 from weave_py.npc import problems
 from weave_py.npc.controller import Controller
-from weave_py.npc.model.objects import Node, PodAddresses, PodKey, format_pod_addresses_annotation
+from weave_py.npc.model.objects import Carrier, Node, PodKey, format_pod_addresses_annotation
+from weave_py.npc.model.publications import Pods, Publication
+from weave_py.npc.timing import TIMING
+from weave_py.runtime.finding import abbreviate_names
 from weave_py.runtime.problems import Problem
+from weave_py.runtime.waiting import wait_for_event
 
 # Changes of the pods' addresses within this time share a write to the Node, which follows the response to ADD.
 _PUBLICATION_WINDOW_S = 0.05
 _PUBLICATION_RETRY = Backoff(0.5, 10.0)
 
 
+class _Annotation(NamedTuple):
+    carrier: Carrier
+    pods: Pods | None
+
+
 class AddressPublisher:
-    """Keeps the annotation equal to `Controller.pod_addresses`."""
+    """Publishes `Controller.pod_addresses`."""
 
     def __init__(self, client: KubeClient, controller: Controller, log: logging.Logger) -> None:
         self._client = client
         self._controller = controller
+        self._others = controller.model.publications
+        self._log = log
         self._problem = Problem(problems.OWN_PODS_UNPUBLISHED, log)
+        self._own = Publication()
+        # The addresses of our pods, and the other pods whose status has shown one of them.
+        self._addresses: set[bytes] = set()
+        self._previous_owners: list[PodKey] = []
+        self._router: asyncio.StreamWriter | None = None
+        # What the router has got on this connection, and what has last gone into a mesh that no router had just left.
+        self._sent = self._delivered = Publication()
+        self._router_due_at = time.monotonic() + TIMING.router_absent_after
+        self._mesh_settles_at = time.monotonic() + TIMING.mesh_settles_after
         # The content of the annotation according to our last write or the last event, whichever came later.
-        self._published: Mapping[PodKey, PodAddresses] | None = None
+        self._annotation = _Annotation(Carrier.NONE, None)
         self._observed: Node | None = None
         self._check_due, self._checked = asyncio.Event(), asyncio.Condition()
-        controller.after_commit.append(self._schedule_check)
+        controller.before_first_commit = self._await_other_nodes
+        controller.after_commit.append(self._follow_commit)
 
-    async def _schedule_check(self) -> None:
-        self._check_due.set()
+    async def _await_other_nodes(self) -> None:
+        """The previous process's rules know owners that no status shows, so they stay until we know those too."""
+        # The others may be waiting for us.
+        await self._follow_commit()
+        deadline = time.monotonic() + TIMING.mesh_settles_after
+        while self._controller.has_policies and (awaited := self._others.list_awaited_nodes()):
+            if time.monotonic() >= deadline:
+                self._log.warning("the pods on %s are known only by their status", abbreviate_names(awaited))
+                return
+            await asyncio.sleep(_PUBLICATION_WINDOW_S)
+
+    async def _follow_commit(self) -> None:
+        node, pods = self._controller.own_node, self._controller.pod_addresses
+        if node and (node.name, node.boot_id, pods) != (self._own.node, self._own.boot_id, self._own.pods):
+            # This clock counts from the boot, so the next process continues our versions.
+            self._own = Publication(node.name, node.boot_id, time.monotonic_ns(), pods)
+            self._addresses = {address for pod in pods.values() for address in pod.addresses}
+            self._previous_owners = [key for key, pod in pods.items() if not self._addresses.isdisjoint(pod.outdated)]
+        self._send_changes()
+        if not self._is_current():
+            self._check_due.set()
 
     async def wait_until_replaced(self, key: PodKey, addresses: Collection[bytes]) -> None:
-        """Wait until a starting pod is published, if another pod is still known by one of its addresses."""
+        """Wait until a starting pod is published, if another pod may still be known by one of its addresses."""
+        if self._is_current() or self._plan_annotation().pods is None:
+            return
         node = self._controller.own_node
-        # What other nodes may know: our last write, the last that we have seen, and the statuses of this node's pods.
-        sources = (self._published, node.pod_addresses if node else None, self._controller.pod_addresses)
+        # What other nodes may know: our last write, the last that we have seen, the mesh's copy, and the statuses.
+        sources = (self._annotation.pods, node.pod_addresses if node else None, self._delivered.pods, self._own.pods)
         others = (entry for pods in sources if pods for other, entry in pods.items() if other != key)
         is_listed = any(address in entry.addresses + entry.outdated for entry in others for address in addresses)
-        if is_listed or any(map(self._controller.model.is_contested, addresses)):
+        # We do not know what the mesh had before our start, or before the router's.
+        is_unknown = self._annotation == (Carrier.MESH, None) and not self._delivered.version
+        if is_listed or is_unknown or any(map(self._controller.model.is_contested, addresses)):
+            self._check_due.set()
             async with self._checked:
-                await self._checked.wait_for(self._is_current)
+                await self._checked.wait_for(lambda: self._is_current() or self._plan_annotation().pods is None)
+
+    # --- the mesh ---
+
+    async def serve_router(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Exchange publications until the connection ends. Raises ConnectionError, ValueError."""
+        if self._router is not None:
+            # The end of the previous connection has not been read yet, and the router tries again.
+            return
+        self._set_router(writer)
+        try:
+            async for line in reader:
+                if self._controller.model.apply_publication(*json.loads(line)):
+                    self._controller.schedule_commit()
+                else:
+                    self._unsettle_mesh()
+        finally:
+            self._set_router(None)
+
+    def _set_router(self, writer: asyncio.StreamWriter | None) -> None:
+        self._router, self._sent, self._delivered = writer, Publication(), Publication()
+        self._router_due_at = time.monotonic() + TIMING.router_absent_after
+        self._others.forget_peers()
+        self._unsettle_mesh()
+        self._send_changes()
+
+    def _unsettle_mesh(self) -> None:
+        self._mesh_settles_at = time.monotonic() + TIMING.mesh_settles_after
+        self._check_due.set()
+
+    def _send_changes(self) -> None:
+        if self._router is None or self._router.is_closing():
+            return
+        if self._sent.version != self._own.version:
+            self._router.write(json.dumps(self._own.encode_changes(self._sent.pods)).encode() + b"\n")
+            self._sent = self._own
+        if time.monotonic() >= self._mesh_settles_at:
+            self._delivered = self._own
+
+    # --- the annotation ---
 
     async def run(self) -> None:
-        """Write the annotation after each change, until cancelled."""
-        failures = 0
+        """Write the annotation whenever it must change, until cancelled."""
+        failures, checked_at = 0, 0.0
         while True:
-            await self._check_due.wait()
+            deadlines = (at for at in (self._router_due_at, self._mesh_settles_at) if at > checked_at)
+            await wait_for_event(self._check_due, min((at - time.monotonic() for at in deadlines), default=None))
             await asyncio.sleep(_PUBLICATION_WINDOW_S)
             self._check_due.clear()
+            checked_at = time.monotonic()
+            self._send_changes()
             try:
                 await self._write_annotation()
             except KubeError as error:
@@ -69,22 +168,40 @@ class AddressPublisher:
             async with self._checked:
                 self._checked.notify_all()
 
+    def _plan_annotation(self) -> _Annotation:
+        controller, nodes_using = self._controller, self._others.nodes_using
+        has_mesh = self._router is not None or (controller.network is None and time.monotonic() < self._router_due_at)
+        statuses = (pod.addresses for pod in map(controller.model.pods.get, self._previous_owners) if pod)
+        may_be_missed = (
+            nodes_using[Carrier.ANNOTATION]
+            or self._delivered.version != self._own.version
+            or not all(map(self._addresses.isdisjoint, statuses))
+        )
+        lists_pods = nodes_using[Carrier.LEGACY] or (may_be_missed and controller.has_policies)
+        return _Annotation(Carrier.MESH if has_mesh else Carrier.ANNOTATION, self._own.pods if lists_pods else None)
+
     def _is_current(self) -> bool:
         """Whether no write is needed. The entry of a pod that has ended can wait for the next one."""
-        if self._controller.node not in self._controller.model.nodes:
+        node = self._controller.own_node
+        if node is None or node.name not in self._controller.model.nodes or not self._own.version:
             return True
-        pods, published = self._controller.pod_addresses, self._published
-        if published is None or not pods.items() <= published.items():
-            return False
-        return not any(published[key].addresses for key in published.keys() - pods.keys())
+        if node is not self._observed:
+            self._observed, self._annotation = node, _Annotation(node.carrier, node.pod_addresses)
+        planned = self._plan_annotation()
+        pods, written = planned.pods, self._annotation.pods
+        if pods is None or written is None or planned.carrier is not self._annotation.carrier:
+            return planned == self._annotation
+        return pods.items() <= written.items() and not any(written[key].addresses for key in written.keys() - pods)
 
     async def _write_annotation(self) -> None:
-        node, pods = self._controller.own_node, self._controller.pod_addresses
-        if node is not self._observed:
-            self._observed, self._published = node, node.pod_addresses if node else None
-        if node is None or self._is_current():
+        if self._is_current():
             return
-        patch = {"metadata": {"annotations": {POD_ADDRESSES: format_pod_addresses_annotation(pods, node.boot_id)}}}
+        planned, own = self._plan_annotation(), self._own
+        text = format_pod_addresses_annotation(planned.pods, own.boot_id, planned.carrier, own.version)
         # The status subresource accepts annotations, so the right to change a whole Node is not needed.
-        await self._client.patch(NODES, node.name, patch, subresource="status")
-        self._published = pods
+        await self._client.patch(
+            NODES, own.node, {"metadata": {"annotations": {POD_ADDRESSES: text}}}, subresource="status"
+        )
+        self._annotation = planned
+        # The pods may have changed back during the write.
+        self._check_due.set()

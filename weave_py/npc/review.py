@@ -327,11 +327,11 @@ class ConnectionReview:
 
     async def _select_unidentified(self, denied: set[flows.FlowConnection]) -> set[flows.FlowConnection]:
         """Return those whose remote pod may still run, with labels that are forgotten. Only a Deny rule ends them."""
-        addresses = self._rules.model.list_unidentified_addresses() if denied else set()
+        is_unidentified = self._rules.model.is_unidentified
         verdicts = {
             one: self._judge_flow(one.flow, ())
             async for one in iterate_in_slices(denied, _REVIEW_SLICE_S)
-            if one.flow.source in addresses or one.flow.destination in addresses
+            if is_unidentified(one.flow.source) or is_unidentified(one.flow.destination)
         }
         return {one for one, verdict in verdicts.items() if not verdict.denied_by_tier}
 

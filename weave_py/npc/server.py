@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from weave_py.npc.timing import TIMING
+from weave_py.runtime.npc_client import RELAY_GREETING
 
 Request = Mapping[str, Any]
 Answer = Mapping[str, object]
@@ -46,7 +47,8 @@ def bind_control_socket(path: Path) -> socket.socket:
 class ControlServer:
     """Serves the control socket.
 
-    `answer` handles a request. `follow` yields responses until the client closes the connection.
+    `answer` handles a request. `follow` yields responses until the client closes the connection. `relay` takes
+    over the connection on which the router exchanges the owners of addresses.
     """
 
     def __init__(
@@ -55,11 +57,13 @@ class ControlServer:
         answer: Callable[[Request], Awaitable[Answer]],
         follow: Callable[[Request], AsyncIterator[Answer]],
         log: logging.Logger,
+        relay: Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]] | None = None,
     ) -> None:
         self._listener = listener
         self._path = Path(listener.getsockname())
         self._answer = answer
         self._follow = follow
+        self._relay = relay
         self._log = log
         self._server: asyncio.Server | None = None
 
@@ -78,6 +82,10 @@ class ControlServer:
     async def _serve_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
             while line := await asyncio.wait_for(reader.readline(), TIMING.client_timeout):
+                if line == RELAY_GREETING and self._relay:
+                    writer.write(RELAY_GREETING)
+                    await self._relay(reader, writer)
+                    return
                 async for answer in self._handle_line(line):
                     writer.write(json.dumps(answer).encode() + b"\n")
                     await asyncio.wait_for(writer.drain(), TIMING.client_timeout)

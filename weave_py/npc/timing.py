@@ -19,12 +19,16 @@ class Timing(NamedTuple):
     watch_stalled_after: float = 5.0
     # Another node's pod keeps its permissions this long after the end of its Pod: ten default grace periods.
     linger_limit: float = 300.0
-    # The same while its node has not confirmed that the sandbox still runs, which takes one write to the Node.
+    # The same while its node has not confirmed that the sandbox still runs.
     unconfirmed_linger_limit: float = 10.0
     # Between two reviews of the connections of pods that have started or ended.
     review_round: float = 30.0
     # By this time after the end of a sandbox, its conntrack entries should have been deleted.
     vacancy_review_delay: float = 90.0
+    # After this long without its router, weave-npc asks the other nodes to list their pods in their Nodes.
+    router_absent_after: float = 10.0
+    # By this time after a router has left or started, its node has either said so or got the mesh's publications.
+    mesh_settles_after: float = 15.0
     # For a client of the control socket to send its request, and to read a response.
     client_timeout: float = 300.0
     # A failing watch makes weave-npc unready after this much silence, which is checked at the interval below.

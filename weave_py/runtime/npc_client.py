@@ -7,6 +7,8 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 SOCKET = "/run/weave/npc.sock"
+# The router sends this line to begin the exchange of `weave_py.cni.owner_relay`, and weave-npc repeats it.
+RELAY_GREETING = b'{"relay": "owners"}\n'
 
 _MAX_LINE_BYTES = 16 << 20
 

@@ -207,7 +207,7 @@ def test_pod_that_is_never_withdrawn_expires_only_on_other_nodes(
     assert expire(deadline) == [None, None]
     assert scene.list_open_ports() == (set(), {81})
     assert [owner(node.model) for node in scene.nodes.values()] == ["a", None]
-    assert scene.nodes["n2"].model.list_unidentified_addresses() == {ADDRESS}
+    assert scene.nodes["n2"].model.is_unidentified(ADDRESS)
 
 
 def test_node_inherits_nothing_with_the_address_of_a_lingering_pod(scene: Scene) -> None:
@@ -215,7 +215,7 @@ def test_node_inherits_nothing_with_the_address_of_a_lingering_pod(scene: Scene)
     scene.delete("Pod", "a", "shop")
     scene.put("Node", {"metadata": {"name": "n3", "annotations": {BRIDGE_ADDRESSES: str(ip_address(ADDRESS))}}})
     model.expire_remote_pods(0, 300, 10)
-    assert owner(model) is None and not model.list_unidentified_addresses()
+    assert owner(model) is None and not model.is_unidentified(ADDRESS)
 
 
 @pytest.mark.parametrize("fields", [{}, {"bound": True}], ids=["0.2.0", "0.3.0"])

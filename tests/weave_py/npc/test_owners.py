@@ -24,9 +24,10 @@ from tests.weave_py.cni.plugin import Plugin
 from tests.weave_py.kube.api_server import ApiServer, serving
 from tests.weave_py.kube.resources import CLUSTER_POLICIES
 from tests.weave_py.npc.cluster_policies import EVERYWHERE, cluster_policy, egress, ingress, namespace
-from tests.weave_py.npc.daemons import Daemon
+from tests.weave_py.npc.daemons import Daemon, make_program
 from tests.weave_py.npc.frames import PORT, get_mac, make_datagram
 from tests.weave_py.npc.site import Probe, Site
+from weave_py.kube.resource import POD_ADDRESSES
 from weave_py.npc.problems import find_unenforced_policy
 
 Document = dict[str, Any]
@@ -90,7 +91,32 @@ class Place:
     def force_deletion(self, pod: str, node: int) -> None:
         """Delete a Pod, and wait for the commit of its node, which precedes the publication."""
         self.server.objects.remove("pods", *reversed(pod.split("/")))
-        wait_until("it lingers", lambda: f"{pod}~" in str(self.server.objects.get("nodes", f"n{node}")), TIMEOUT_S)
+        self.daemons[node].await_lingering(pod)
+        self.daemons[node].ask({"ask": "check"})
+
+    def await_annotations(self, *, with_pods: bool, nodes: tuple[int, ...] = (1, 2)) -> None:
+        def matches(node: int) -> bool:
+            text = self.server.objects.get("nodes", f"n{node}")["metadata"].get("annotations", {}).get(POD_ADDRESSES)
+            return bool(text) and ("pods" in json.loads(text)) == with_pods
+
+        wait_until(f"the Nodes list {'their' if with_pods else 'no'} pods", lambda: all(map(matches, nodes)), TIMEOUT_S)
+
+    def disconnect_daemon(self, node: int) -> None:
+        """Restart weave-npc where its router does not find it, so that only the API server can tell it about pods."""
+        daemon = self.daemons[node]
+        daemon.stop()
+        # The state files keep their names, which do not include the socket's suffix.
+        daemon.socket += "et"
+        daemon._flags += ["--socket", daemon.socket]
+        daemon.program = make_program(router_absent_after=0.0)
+        daemon.start()
+        read = partial(self.server.objects.get, "nodes", f"n{node}")
+        wait_until("its Node says so", lambda: '"mesh":false' in str(read()), TIMEOUT_S)
+        self.await_annotations(with_pods=True)
+
+    def add_node_of_0_3_0(self) -> None:
+        annotations = {POD_ADDRESSES: '{"boot":"","outdated":{},"pods":{}}'}
+        self.server.objects.put("nodes", {"metadata": {"name": "n3", "annotations": annotations}})
 
     def restart_daemons(self) -> None:
         for daemon in self.daemons.values():
@@ -211,11 +237,44 @@ def test_other_nodes_know_a_pod_without_its_status(place: Place) -> None:
 
 
 @pytest.mark.release
+def test_life_of_a_pod_writes_to_its_node_only_beside_0_3_0(place: Place) -> None:
+    def count_writes() -> int:
+        return sum(one.method == "PATCH" and "/nodes/" in one.path for one in place.server.requests)
+
+    put_policy(place, ingress("Deny", namespace("yard")))
+    db = place.start_pod("shop/db", 2)
+    place.add_node_of_0_3_0()
+    place.await_annotations(with_pods=True)
+    place.server.objects.remove("nodes", "n3")
+    place.await_annotations(with_pods=False)
+    before = count_writes()
+    client = place.start_pod("town/client", 1)
+    place.await_result(client, db, True)
+    place.force_deletion("town/client", 1)
+    assert place.probe(client, db.addresses, True)
+    place.delete_sandbox(client)
+    heir = place.start_pod("yard/heir", 1, address=client.addresses[0])
+    place.await_result(heir, db, False)
+    without_status = place.start_pod("town/other", 1)
+    assert count_writes() == before
+    place.daemons[2].stop(signal.SIGKILL)
+    place.daemons[2].start()
+    assert place.probe(without_status, db.addresses, True) and place.probe(heir, db.addresses, False)
+    # Until the other node's weave-npc says that its router is gone, it would miss what goes through the mesh.
+    place.daemons[2].stop()
+    place.made.routers[2].stop(kill=True)
+    place.made.await_links({1: set()})
+    place.delete_sandbox(heir)
+    place.await_annotations(with_pods=True, nodes=(1,))
+
+
+@pytest.mark.release
 def test_unpublished_pod_is_denied_and_cannot_take_a_published_address(place: Place) -> None:
     put_policy(place, ingress("Deny", namespace("yard")), egress("Deny", namespace("yard")))
     db, previous = place.start_pod("shop/db", 2), place.start_pod("town/previous", 1)
     wait_until("the policy is in force", lambda: place.count_rules(2, "Admin/shop") > 0, TIMEOUT_S)
     place.await_result(previous, db, True)
+    place.disconnect_daemon(2)
     place.server.fail(403, method="PATCH", times=1000)
     hook = place.start_pod("yard/hook", 1)
     assert place.probe(hook, previous.addresses, True)
@@ -252,6 +311,8 @@ def test_doctor_names_the_nodes_that_publish_no_addresses(place: Place) -> None:
 @pytest.mark.release
 @pytest.mark.parametrize("known_by", ["annotation", "status"])
 def test_heir_of_an_address_waits_for_its_publication_after_a_restart_too(place: Place, known_by: str) -> None:
+    place.add_node_of_0_3_0()
+    place.await_annotations(with_pods=True)
     place.start_pod("town/first", 1)
     if known_by == "status":
         place.server.fail(503, method="PATCH", times=1000)
@@ -277,6 +338,7 @@ def test_status_overtakes_the_annotation_of_a_node_that_no_longer_publishes(plac
     db, first = place.start_pod("shop/db", 2), place.start_pod("town/a", 1)
     wait_until("the policy is in force", lambda: place.count_rules(2, "Admin/shop") > 0, TIMEOUT_S)
     place.await_result(first, db, True)
+    place.disconnect_daemon(2)
     place.server.fail(403, method="PATCH", times=1000)
     place.delete_sandbox(first)
     second = place.start_pod("town/a", 1)

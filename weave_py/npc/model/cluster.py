@@ -13,7 +13,7 @@ from ipaddress import ip_address
 from typing import NamedTuple
 
 from weave_py.npc.model.cluster_policy import ClusterPolicy
-from weave_py.npc.model.objects import Node, Pod, PodKey
+from weave_py.npc.model.objects import Carrier, Node, Pod, PodKey
 from weave_py.npc.model.pods import DirtyKeys, PodModel, remove_from_index
 from weave_py.npc.model.policy import NodePeer, PodPeer, Policy, PolicyKey
 from weave_py.npc.model.ranges import Network
@@ -106,8 +106,10 @@ class Model(PodModel):
         self.policy_version += 1
 
     def put_node(self, new: Node) -> None:
-        self._set_published(new.name, new.pod_addresses)
-        new = replace(new, pod_addresses=None)
+        self.publications.put_node(new)
+        self._update_published(new.name)
+        # No rule depends on these fields.
+        new = replace(new, pod_addresses=None, carrier=Carrier.NONE, pods_version=0, is_ready=True)
         if self._node_objects.get(new.name) == new:
             return
         self._remove_node(new.name)
@@ -119,7 +121,8 @@ class Model(PodModel):
 
     def delete_node(self, name: str) -> None:
         """Delete a node, if it exists."""
-        self._set_published(name, None)
+        self.publications.delete_node(name)
+        self._update_published(name)
         self._remove_node(name)
 
     def _remove_node(self, name: str) -> None:
@@ -286,7 +289,8 @@ class Model(PodModel):
         if pod.node not in self.nodes or not pod.runs_on(pod.node):
             return False
         if pod.node not in self._published:
-            return True
+            # Without a mesh, a node lists its pods only while a policy exists.
+            return pod.node not in self.publications.nodes_using[Carrier.ANNOTATION]
         if (entry := self._find_entry(pod)) is None:
             # This node's own entries are not in the model.
             return pod.key not in self._admitted and any(map(self.in_pod_networks, pod.addresses))

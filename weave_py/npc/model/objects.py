@@ -4,9 +4,10 @@ import contextlib
 import json
 import math
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import datetime
+from enum import Enum, auto
 from functools import lru_cache
 from ipaddress import ip_address, ip_network
 from sys import intern
@@ -130,11 +131,20 @@ class PodAddresses(NamedTuple):
         return set(status).issubset(self.addresses + self.outdated)
 
 
+class Carrier(Enum):
+    """How a node's weave-npc exchanges the addresses of pods, according to its annotation."""
+
+    NONE = auto()  # it has not run since the boot, or is older than 0.3.0
+    LEGACY = auto()  # 0.3.0, which knows only annotations
+    ANNOTATION = auto()  # it has no router
+    MESH = auto()
+
+
 @dataclass(frozen=True, slots=True)
 class Node:
     """A node, with the addresses in its status and those on the pods' bridge.
 
-    `pod_addresses` are those that it has published since its last boot; None if it has not.
+    `pod_addresses` are those in its annotation, at `pods_version`; None if that lists none since the last boot.
     `external_addresses` are those that it lists only as an ExternalIP. In most clouds a NAT gateway has them.
     `source_addresses` are those by which the pods of other nodes see it, if these are not the `bridge_addresses`.
     """
@@ -148,6 +158,9 @@ class Node:
     external_addresses: frozenset[bytes] = frozenset()
     pod_cidrs: tuple[Network, ...] = ()
     source_addresses: frozenset[bytes] = frozenset()
+    carrier: Carrier = Carrier.NONE
+    pods_version: int = 0
+    is_ready: bool = True
 
 
 def make_lingering_key(key: PodKey, uid: str) -> PodKey:
@@ -167,11 +180,14 @@ def parse_node(document: Document) -> Node:
     texts = str(annotations.get(BRIDGE_ADDRESSES) or "").replace(",", " ").split()
     on_bridge = frozenset(filter(None, map(pack_address, texts)))
     boot_id = ((document.get("status") or {}).get("nodeInfo") or {}).get("bootID") or ""
-    published = _parse_pod_addresses_annotation(annotations.get(POD_ADDRESSES) or "", boot_id)
+    carrier, version, published = _parse_pod_addresses_annotation(annotations.get(POD_ADDRESSES) or "", boot_id)
     addresses = parse_node_addresses(document)
     external = parse_node_addresses(document, "ExternalIP") - parse_node_addresses(document, "InternalIP")
     cidrs = tuple(_parse_pod_cidrs(document.get("spec") or {}))
-    return Node(metadata["name"], parse_labels(document), addresses, on_bridge, boot_id, published, external, cidrs)
+    conditions = (document.get("status") or {}).get("conditions") or ()
+    is_ready = all(one.get("status") == "True" for one in conditions if one.get("type") == "Ready")
+    fields = metadata["name"], parse_labels(document), addresses, on_bridge, boot_id, published, external, cidrs
+    return Node(*fields, carrier=carrier, pods_version=version, is_ready=is_ready)
 
 
 def _parse_pod_cidrs(spec: Document) -> Iterator[Network]:
@@ -182,32 +198,39 @@ def _parse_pod_cidrs(spec: Document) -> Iterator[Network]:
                 yield network
 
 
-def format_pod_addresses_annotation(pods: Mapping[PodKey, PodAddresses], boot_id: str) -> str:
-    """Encode a node's pods: `{"boot": ID, "pods": {"NAMESPACE/NAME": [UID, ADDRESS, ...]}, "outdated": {...}}`."""
-    rows = {"/".join(key): [pod.uid, *_format_addresses(pod.addresses)] for key, pod in pods.items()}
-    outdated = {"/".join(key): _format_addresses(pod.outdated) for key, pod in pods.items() if pod.outdated}
-    return json.dumps({"boot": boot_id, "pods": rows, "outdated": outdated}, separators=(",", ":"), sort_keys=True)
+def format_pod_addresses_annotation(
+    pods: Mapping[PodKey, PodAddresses] | None, boot_id: str, carrier: Carrier = Carrier.ANNOTATION, version: int = 0
+) -> str:
+    """Source: docs/protocol/extensions.md, "Owners"."""
+    document: dict[str, object] = {"boot": boot_id, "mesh": carrier is Carrier.MESH}
+    if pods is not None:
+        rows = {"/".join(key): [pod.uid, *format_addresses(pod.addresses)] for key, pod in pods.items()}
+        outdated = {"/".join(key): format_addresses(pod.outdated) for key, pod in pods.items() if pod.outdated}
+        document |= {"version": version, "pods": rows, "outdated": outdated}
+    return json.dumps(document, separators=(",", ":"), sort_keys=True)
 
 
-def _format_addresses(addresses: tuple[bytes, ...]) -> list[str]:
+def format_addresses(addresses: tuple[bytes, ...]) -> list[str]:
     return [str(ip_address(address)) for address in addresses]
 
 
-def _parse_addresses(texts: list[object]) -> tuple[bytes, ...]:
+def parse_addresses(texts: Iterable[object]) -> tuple[bytes, ...]:
+    """Raises ValueError."""
     return tuple(dict.fromkeys(ip_address(str(text)).packed for text in texts))
 
 
-def _parse_pod_addresses_annotation(text: str, boot_id: str) -> dict[PodKey, PodAddresses] | None:
-    """None if it is missing, malformed, or of an earlier boot, whose sandboxes are gone."""
-    try:
+def _parse_pod_addresses_annotation(text: str, boot_id: str) -> tuple[Carrier, int, dict[PodKey, PodAddresses] | None]:
+    """Return the carrier, the version and the pods. A malformed annotation, or one of an earlier boot, is ignored."""
+    with contextlib.suppress(ValueError, TypeError, KeyError, AttributeError, RecursionError, OverflowError):
         document, pods = json.loads(text), {}
-        for pod, (uid, *texts) in document["pods"].items():
+        for pod, (uid, *texts) in document.get("pods", {}).items():
             namespace, name = pod.split("/")
-            outdated = _parse_addresses(document.get("outdated", {}).get(pod, []))
-            pods[intern(namespace), name] = PodAddresses(str(uid), _parse_addresses(texts), outdated)
-        return pods if document["boot"] == boot_id else None
-    except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
-        return None
+            outdated = parse_addresses(document.get("outdated", {}).get(pod, []))
+            pods[intern(namespace), name] = PodAddresses(str(uid), parse_addresses(texts), outdated)
+        carrier = {None: Carrier.LEGACY, False: Carrier.ANNOTATION, True: Carrier.MESH}[document.get("mesh")]
+        if document["boot"] == boot_id:
+            return carrier, int(document.get("version", 0)), pods if "pods" in document else None
+    return Carrier.NONE, 0, None
 
 
 def parse_pod(document: Document) -> Pod:

@@ -19,6 +19,7 @@ from typing import TypeVar
 
 from weave_py.npc.model.objects import Pod, PodAddresses, PodKey, make_lingering_key, strip_lingering_key
 from weave_py.npc.model.policy import NamedPort, PolicyKey
+from weave_py.npc.model.publications import Publications
 from weave_py.npc.model.selector import Label
 
 T = TypeVar("T")
@@ -49,6 +50,9 @@ class PodModel:
         # The pods that claim each address, the owner first.
         self._claims: dict[bytes, tuple[PodKey, ...]] = {}
         self._admitted: dict[PodKey, tuple[bytes, ...]] = {}
+        self.publications = Publications()
+        # The number of published pods that have each address.
+        self._published_counts: dict[bytes, int] = {}
         # By node; only those that publish have an entry.
         self._published: dict[str, Mapping[PodKey, PodAddresses]] = {}
         # Each lingering pod, with the time at which `expire_remote_pods` first saw it.
@@ -196,8 +200,19 @@ class PodModel:
                 return entry
         return None
 
-    def _set_published(self, node: str, pods: Mapping[PodKey, PodAddresses] | None) -> None:
-        entries = self._published.get(node, {}).items() ^ (pods or {}).items()
+    def apply_publication(self, peer: int, rows: Mapping[str, str]) -> bool:
+        """Take the changed rows of a peer of the mesh. Returns False if it has left."""
+        if node := self.publications.apply_changes(peer, rows):
+            self._update_published(node)
+        return bool(node)
+
+    def _update_published(self, node: str) -> None:
+        previous, pods = self._published.get(node, {}), self.publications.get_pods(node)
+        entries = previous.items() ^ (pods or {}).items()
+        for key, entry in entries:
+            for address in entry.addresses:
+                if count := self._published_counts.pop(address, 0) + (-1 if previous.get(key) == entry else 1):
+                    self._published_counts[address] = count
         changed = {key for listed, entry in entries for key in _list_keys(listed, entry.uid) if key in self.pods}
         before = {key: self._claimed_addresses(self.pods[key]) for key in changed}
         if pods is None:
@@ -209,10 +224,9 @@ class PodModel:
             self._update_claims(key, addresses, self._claimed_addresses(self.pods[key]))
             self._remove_if_ended(self.pods[key])
 
-    def list_unidentified_addresses(self) -> set[bytes]:
-        """The published addresses without a known owner, as after a pod's expiry or a restart of this process."""
-        entries = (entry for pods in self._published.values() for entry in pods.values())
-        return {address for entry in entries for address in entry.addresses}.difference(self._claims, self._nodes_at)
+    def is_unidentified(self, address: bytes) -> bool:
+        """Whether an address is published without a known owner, as after a pod's expiry or a restart."""
+        return address in self._published_counts and address not in self._claims and address not in self._nodes_at
 
     def is_contested(self, address: bytes) -> bool:
         """Whether several pods claim an address."""
