@@ -83,6 +83,16 @@ def _measure_dead_hub(wan: Wan) -> Cell:
     return Cell({"outage, s": outage}, outage == 0)
 
 
+def _measure_silent_relay(wan: Wan, nat: Nat | None = Nat.SYMMETRIC) -> Cell:
+    outage = scenarios.silence_relay(wan, nat, limit=_LIMIT_S, watch=_WATCH_S)
+    return Cell({"outage, s": outage}, outage <= 3)
+
+
+def _measure_lossy_relay(wan: Wan, seconds: float) -> Cell:
+    failovers = stress.lose_packets(wan, scenarios.build_two_relays(wan)[0], seconds)
+    return Cell({"false failovers": failovers}, not failovers)
+
+
 def _measure_blocked_udp(wan: Wan) -> Cell:
     first_frames, back = scenarios.block_udp(wan, limit=_START_LIMIT_S, hold=_WATCH_S)
     return Cell({"first frames after, s": first_frames, "on UDP after it is allowed, s": back}, first_frames <= 5)
@@ -161,9 +171,14 @@ def list_rows(older: Mapping[str, Program], loss_s: float) -> list[Row]:
         Row("nat-pairs", pairs, "17, within 8 s", _measure_nat_pairs, direct_only, is_heavy=True),
         Row("same-lan", lan, "direct, in the kernel", _measure_shared_gateway, NebulaWan, password=None),
         Row("hub-dies", "the hub of two hosts behind NAT dies", "none", _measure_dead_hub, direct_only),
+        Row("silent-relay", "one of two relays drops everything", "3 s", _measure_silent_relay),
+        Row("silent-relay-vxlan", "the same, VXLAN", "3 s", partial(_measure_silent_relay, nat=None), password=None),
         Row("only-tcp", only_tcp, "5 s; any", _measure_blocked_udp, NebulaWan),
         Row("relays", relays, "via near", _measure_relay, NebulaWan),
         Row("idle-3", f"{idle} three", "20 MB", partial(_measure_idle_host, hosts=3, limit_mb=20), direct_only),
         Row("idle-7", f"{idle} seven", "50 MB", partial(_measure_idle_host, hosts=7, limit_mb=50), direct_only),
         *_list_stress_rows(loss_s),
+        Row(
+            "loss-relay", f"two relays, {loss_s:.0f} s at 5 % loss", "0", partial(_measure_lossy_relay, seconds=loss_s)
+        ),
     ]

@@ -161,6 +161,36 @@ def kill_hub(wan: Wan, triangle: Triangle, *, limit: float, watch: float) -> flo
         return pinger.measure_outage(killed)
 
 
+def build_two_relays(wan: Wan, nat: Nat | None = Nat.SYMMETRIC) -> tuple[Triangle, SiteHost]:
+    """Start two hosts that reach each other only through either of two hubs. The triangle has the hub in use."""
+    hub, spare = wan.add_host("hub"), wan.add_host("spare")
+    sender, receiver = (wan.add_host(name, *filter(None, [nat])) for name in ("sender", "receiver"))
+    wan.drop(sender, receiver)
+    for host in (sender, receiver):
+        wan.set_round_trip(host, spare, 20)
+    wan.start_star([hub, spare])
+    for pair in itertools.product((sender, receiver), (hub, spare)):
+        wan.await_way(*pair, "direct", timeout=_START_LIMIT_S)
+    time.sleep(_SETTLE_S)
+    wan.await_way(sender, receiver, "via hub", timeout=_START_LIMIT_S)
+    return Triangle(hub, sender, receiver), spare
+
+
+def silence_relay(wan: Wan, nat: Nat | None = Nat.SYMMETRIC, *, limit: float, watch: float) -> float:
+    """Drop all packets of the hub that relays, while another one could. Returns the longest outage."""
+    triangle, spare = build_two_relays(wan, nat)
+    with wan.ping(triangle.sender, triangle.receiver) as pinger:
+        _await_replies(pinger, 0.0, limit)
+        wan.drop(triangle.hub, spare)
+        silenced = time.monotonic()
+        for host in (triangle.sender, triangle.receiver):
+            wan.drop(triangle.hub, host)
+        _await_replies(pinger, time.monotonic(), limit)
+        time.sleep(watch)
+        _await_replies(pinger, time.monotonic(), limit)
+        return pinger.measure_outage(silenced)
+
+
 def block_udp(wan: Wan, *, limit: float, hold: float) -> tuple[float, float]:
     """Start a host behind a gateway that passes only TCP, and let UDP pass after `hold` seconds of traffic.
 

@@ -38,7 +38,7 @@ def count_silent_links(wan: Wan) -> int:
 
 
 def lose_packets(wan: Wan, triangle: Triangle, seconds: float) -> int:
-    """Ping while all three links have a round-trip time of 150 ms, and lose 5 % in each direction."""
+    """Ping while all links have a round-trip time of 150 ms, and lose 5 % in each direction."""
     before = _count_failovers(wan)
     for link in itertools.combinations(wan.hosts, 2):
         wan.set_round_trip(*link, 150)

@@ -134,6 +134,8 @@ class Timing(NamedTuple):
     # How much longer than `silence` a reply may wait in a full queue. Before that, a link is not dialled again,
     # and is declared silent only if an echo has returned.
     queue_allowance: float = 1.7
+    # How long a probe to a relay in use is overdue before another way replaces it. It outlasts a queue of 2 s.
+    relay_silence: float = 2.03
     # How long a link that was listed again for want of another route stays so, if relayed echoes cannot reach its peer.
     relisting_hold: float = 10.0
     # The pauses between the broadcasts of a withdrawal. Other releases relay it only once they have new routes.

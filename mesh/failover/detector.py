@@ -17,8 +17,9 @@ The echo distinguishes a silent path from a peer that is only slow:
     is not acknowledged, but something arrives      the link is congested: wait
     is overtaken by an echo through a relay         everything is silent, if nothing arrives
     is not acknowledged, and nothing arrives        either end's uplink may have a full queue: wait `queue_allowance`
+    the same, but a way around this relay works     only the relay's uplink may have one: wait for `relay_silence`
 
-Only the last case is slow, and in it no other way is known to work.
+Only the last two cases are slow, and in them no other way to the peer is known to work.
 
 Time is counted in ticks, and a late tick concludes nothing, since this router was then starved itself. A silent path is
 probed once a second, and works again after a series of replies. A reply to a probe from before the verdict revokes that
@@ -56,6 +57,7 @@ class EchoState(Enum):
     ACKNOWLEDGED = auto()
     UNACKNOWLEDGED = auto()
     OVERTAKEN = auto()  # it is unacknowledged, and one through a relay has returned
+    DETOURED = auto()  # it is unacknowledged, and a neighbour has answered that can relay in the peer's place
 
 
 class DetectorEffects(Protocol):
@@ -206,7 +208,7 @@ class LinkDetector:
         later = self._probers[self._probers.index(current) + 1 :]
         standby = [prober for prober in later if prober.works and prober.can_probe and prober not in self._silent]
         excess = overdue - timing.silence - round_trip
-        if self._suspected_ticks and excess > 0 and not late and self._is_conclusive(now, excess):
+        if self._suspected_ticks and excess > 0 and not late and self._is_conclusive(now, overdue, excess):
             self.has_waited = excess >= timing.queue_allowance
             self._declare_silent(current, standby, now)
             return
@@ -225,8 +227,8 @@ class LinkDetector:
         for prober in probers:
             self._send_probe(prober, ProbePurpose.RETRY, now)
 
-    def _is_conclusive(self, now: float, excess: float) -> bool:
-        """Whether the verdict may fall, `excess` seconds after its earliest time."""
+    def _is_conclusive(self, now: float, overdue: float, excess: float) -> bool:
+        """Whether the verdict may fall, `excess` seconds after its earliest time, with the first probe `overdue`."""
         loss = min(self.history.estimate_loss(now, _LOSS_SAMPLES) or 0.0, _MAX_LOSS)
         if loss ** (_RETRIES * (self._misses - 1) - 1) > _FALSE_VERDICT:
             return False
@@ -234,6 +236,8 @@ class LinkDetector:
         if echo in (EchoState.RETURNED, EchoState.ACKNOWLEDGED):
             return echo is EchoState.RETURNED
         may_be_queued = excess < self._timing.queue_allowance + self._timing.probe_tick
+        if echo is EchoState.DETOURED and now - self.used_at < self._timing.relay_silence:
+            may_be_queued = overdue < self._timing.relay_silence
         return self._quiet_ticks >= _QUIET_TICKS and (echo is EchoState.OVERTAKEN or not may_be_queued)
 
     def _declare_silent(self, current: Prober, standby: Sequence[Prober], now: float) -> None:

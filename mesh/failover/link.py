@@ -3,13 +3,17 @@
     state       event                                                        next state
     up          the detector finds all data paths silent                     silent
     silent      an echo has returned through a relay                         withdrawn
+    silent      the peer relays, is stalled, and a detour has answered       withdrawn
     silent      a data path works again                                      up
     withdrawn   a data path works again, and a direct echo has returned      up
     withdrawn   no route leads to the peer, or TCP carries the frames        silent
 
 The echo through a relay shows that withdrawing the link helps: that neither our own uplink nor the peer is what failed.
 It reaches the peer only if that has the extension and the relay is its neighbour. Otherwise it returns from the relay,
-and the topology has to vouch for the rest of the way. Source: docs/protocol/failover.md.
+and the topology has to vouch for the rest of the way.
+
+A relay that has failed answers no echo at all. Its link is withdrawn for the sake of the peers behind it, and stays so
+while it is stalled, even if no route leads to the relay any more. Source: docs/protocol/failover.md.
 """
 
 from collections.abc import Callable, Sequence
@@ -45,6 +49,8 @@ class LinkOwner(Protocol):
 
     def find_relays(self, name: PeerName) -> Relays: ...
 
+    def find_detours(self, relay: PeerName) -> Sequence[Connection]: ...
+
     def set_state(self, link: "MonitoredLink", state: LinkState) -> None: ...
 
     def redial(self, link: "MonitoredLink") -> None: ...
@@ -68,7 +74,9 @@ class MonitoredLink:
         # The connection's `bytes_out` after the last direct echo, and when that returned.
         self._echo_end = 0
         self._echo_returned_at = -inf
-        self._relay_confirmed_at = -inf
+        self._relay_confirmed_at = self._detour_confirmed_at = -inf
+        # Whether routes could avoid the peer as a relay, at the last echoes; and whether no route leads to it.
+        self._has_detour = self._is_last_way = False
         # Whether the last relayed echoes went all the way to the peer.
         self._end_to_end = False
         # The rounds of echoes since the link became silent, and the earliest times for the next actions.
@@ -118,7 +126,7 @@ class MonitoredLink:
         if is_new:
             self._record_miss()
             # An earlier echo does not show that our uplink passes packets now.
-            self._relay_confirmed_at = -inf
+            self._relay_confirmed_at = self._detour_confirmed_at = -inf
             self._owner.on_suspected(self.connection.name)
         self._send_direct_echo()
         self._send_relayed_echoes()
@@ -134,7 +142,9 @@ class MonitoredLink:
             return EchoState.RETURNED
         if self._echo_returned_at < inf or self.connection.is_acknowledged(self._echo_end):
             return EchoState.ACKNOWLEDGED
-        return EchoState.OVERTAKEN if self._relay_confirmed_at > -inf else EchoState.UNACKNOWLEDGED
+        if self._relay_confirmed_at > -inf:
+            return EchoState.OVERTAKEN
+        return EchoState.DETOURED if self._detour_confirmed_at > -inf else EchoState.UNACKNOWLEDGED
 
     # --- keeping a NAT's mappings ---
 
@@ -149,9 +159,12 @@ class MonitoredLink:
 
     # --- echoes ---
 
-    def on_echo_returned(self, *, direct: bool) -> None:
+    def on_echo_returned(self, *, direct: bool, looped: bool) -> None:
+        """An echo that is `looped` has turned back at the first hop."""
         if direct:
             self._echo_returned_at = min(self._echo_returned_at, self._scheduler.now())
+        elif looped and self._end_to_end:
+            self._detour_confirmed_at = self._scheduler.now()
         else:
             self._relay_confirmed_at = self._scheduler.now()
 
@@ -167,12 +180,19 @@ class MonitoredLink:
             self._echo_end, self._echo_returned_at = self.connection.bytes_out, inf
 
     def _send_relayed_echoes(self) -> None:
-        """Ask the relay that the routes would choose, and a random one in case that is cut off too."""
         hops, adjacent = self._owner.find_relays(self.connection.name)
         self._end_to_end = self.peer_detects and adjacent
+        self._ask_hops(hops, to_peer=self._end_to_end)
+        detours = self._owner.find_detours(self.connection.name) if hops else ()
+        self._has_detour = bool(detours)
+        if self._end_to_end:
+            self._ask_hops(detours, to_peer=False)
+
+    def _ask_hops(self, hops: Sequence[Connection], *, to_peer: bool) -> None:
+        """Ask the hop that the routes would choose, and a random one in case that is cut off too."""
         for hop in (*hops[:1], *self._rng.sample(hops[1:], len(hops) > 1)):
             self._owner.check_link(hop.name)
-            self._send_echo(hop, to_peer=self._end_to_end)
+            self._send_echo(hop, to_peer=to_peer)
 
     def _send_echo(self, hop: Connection, *, to_peer: bool) -> None:
         ourself, peer = self._owner.ourself, self.connection.name
@@ -194,14 +214,17 @@ class MonitoredLink:
             self._owner.set_state(self, LinkState.SILENT)
         elif self.state is not LinkState.UP and not silent and not (self.connection.withdrawn and self.is_stalled):
             self._owner.set_state(self, LinkState.UP)
+        self._is_last_way &= self.state is LinkState.WITHDRAWN
         if self.state is LinkState.UP:
             return busy
+        self._relist_last_way()
         self._work_around_silence(now)
         return True
 
     def _work_around_silence(self, now: float) -> None:
         may_withdraw = self.state is LinkState.SILENT and not self.has_tcp_carrier and now >= self._listed_until
-        confirmed = now - self._relay_confirmed_at <= self._timing.relay_confirmation
+        confirmed_at = max(self._relay_confirmed_at, self._detour_confirmed_at if self._is_failed_relay else -inf)
+        confirmed = now - confirmed_at <= self._timing.relay_confirmation
         if may_withdraw and confirmed and not self.detector.is_recovering and self._has_relay():
             self._owner.set_state(self, LinkState.WITHDRAWN)
         elif now >= self._next_round_at:
@@ -215,19 +238,27 @@ class MonitoredLink:
             self._next_dial_at = now + self._timing.dial_timeout + self._timing.probe_tick
             self._owner.redial(self)
 
+    @property
+    def _is_failed_relay(self) -> bool:
+        return self._has_detour and self.is_stalled
+
     def _has_relay(self) -> bool:
         return bool(self._owner.find_relays(self.connection.name).hops)
 
     def on_routes_changed(self, *, reachable: bool) -> None:
         """Search for a relay again; or list the withdrawn link, if it is the last way to the peer."""
-        if self.state is LinkState.WITHDRAWN and not reachable:
+        self._is_last_way = self.state is LinkState.WITHDRAWN and not reachable
+        if self.state is LinkState.SILENT:
+            self._rounds, self._next_round_at = 0, -inf
+        self._relist_last_way()
+
+    def _relist_last_way(self) -> None:
+        if self.state is LinkState.WITHDRAWN and self._is_last_way and not self._is_failed_relay:
             if not self._end_to_end:
                 # The peer may have failed. All its neighbours would then withdraw their links again at once.
                 self._listed_until = self._scheduler.now() + self._timing.relisting_hold
             self._relay_confirmed_at = -inf
             self._owner.set_state(self, LinkState.SILENT)
-        elif self.state is LinkState.SILENT:
-            self._rounds, self._next_round_at = 0, -inf
 
     def set_tcp_carrier(self, carries: bool) -> None:
         self.has_tcp_carrier = carries

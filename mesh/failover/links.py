@@ -6,7 +6,7 @@ through NAT, where only this host can renew a mapping. Source: docs/protocol/fai
 """
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from mesh.base.context import Context
 from mesh.base.names import PeerName
@@ -101,7 +101,14 @@ class Failover:
 
     def find_relays(self, name: PeerName) -> Relays:
         """The neighbours with working links from which the fewest usable links lead to a peer, without our own."""
-        seen, level, adjacent = {self.ourself, name}, {name}, True
+        return self._search_hops({name}, without=name)
+
+    def find_detours(self, relay: PeerName) -> Sequence[Connection]:
+        """The neighbours with working links that lead around a relay, to any of the peers that we reach through it."""
+        return self._search_hops(self._router.routes.list_relayed_by(relay), without=relay).hops
+
+    def _search_hops(self, level: set[PeerName], *, without: PeerName) -> Relays:
+        seen, adjacent = {self.ourself, without, *level}, True
         while level:
             level = {other for peer in level for other in self._router.routes.list_neighbours(peer)} - seen
             links = filter(None, map(self._links.get, sorted(level)))
@@ -152,7 +159,7 @@ class Failover:
             # Our gossip leaves a link only when we withdraw it ourselves.
             self.check_link(origin)
         elif origin in (peer, self.ourself) and (link := self._links.get(peer)) is not None:
-            link.on_echo_returned(direct=connection is link.connection)
+            link.on_echo_returned(direct=connection is link.connection, looped=origin == self.ourself)
         elif origin == peer == connection.name:
             self.on_pending_echo(peer)
 

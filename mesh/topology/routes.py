@@ -107,6 +107,13 @@ class Routes:
             self._upstream = self._find_parents(self._topology.ourself.name)
         return self._upstream.get(source)
 
+    def list_relayed_by(self, hop: PeerName) -> set[PeerName]:
+        """The other peers to which our frames or gossip go through a neighbour. In a full mesh, this costs nothing."""
+        if self.weights[hop] <= 1 and self.unicast is self.unicast_all:
+            return set()
+        tables = self.unicast, self.unicast_all
+        return {name for table in tables for name, via in table.items() if via == hop and name != hop}
+
     def cached_broadcasts(self) -> list[PeerName]:
         """Sources whose broadcast table was computed since the last recalculation."""
         return list(self._broadcast)

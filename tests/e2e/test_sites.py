@@ -45,6 +45,16 @@ def test_dead_link_with_direct_routing_is_left_for_a_relay() -> None:
         scenarios.break_link(wan, triangle, limit=LIMIT_S, hold=0, watch=0)
 
 
+@pytest.mark.parametrize(("password", "nat"), [(PASSWORD, Nat.SYMMETRIC), (None, None)], ids=["sleeve", "vxlan"])
+def test_silent_relay_is_left_for_another_until_it_answers(password: str | None, nat: Nat | None) -> None:
+    with create_wan(password=password) as wan:
+        scenarios.silence_relay(wan, nat, limit=LIMIT_S, watch=0)
+        assert any(router.count_failovers() for router in wan.routers.values())
+        wan.heal()
+        hub, _, sender, _ = wan.hosts
+        wan.await_way(sender, hub, "direct", timeout=LIMIT_S)
+
+
 def test_names_and_address_requests_avoid_a_dead_link() -> None:
     with create_wan() as wan:
         hub, owner, asker = map(wan.add_host, ("hub", "owner", "asker"))
