@@ -57,16 +57,15 @@ def is_socket_activated() -> bool:
     return os.environ.get("LISTEN_PID") == str(os.getpid())
 
 
-def take_passed_sockets() -> dict[str, socket.socket]:
-    """Return the unix sockets that a socket unit opened for this process, by path. Call this only once."""
-    passed, count = is_socket_activated(), os.environ.pop("LISTEN_FDS", "")
-    os.environ.pop("LISTEN_PID", None)
-    if not passed or not count.isdecimal():
+def open_passed_sockets() -> dict[str, socket.socket]:
+    """Return duplicates of the unix sockets that a socket unit opened for this process, by path."""
+    count = os.environ.get("LISTEN_FDS", "")
+    if not is_socket_activated() or not count.isdecimal():
         return {}
     listeners = {}
     for descriptor in range(_FIRST_DESCRIPTOR, _FIRST_DESCRIPTOR + int(count)):
-        listener = socket.socket(fileno=descriptor)
-        listener.set_inheritable(False)
+        os.set_inheritable(descriptor, False)
+        listener = socket.socket(fileno=os.dup(descriptor))
         if listener.family == socket.AF_UNIX:
             listeners[str(listener.getsockname())] = listener
     return listeners

@@ -34,7 +34,7 @@ complete -c weave -n '__fish_seen_subcommand_from launch' -l no-masq-local -d 'k
 complete -c weave -n '__fish_seen_subcommand_from launch' -l no-masq-to -d 'keep containers" source addresses in traffic to these networks, comma-separated'
 complete -c weave -n '__fish_seen_subcommand_from launch' -l route-from -d 'once exposed, route into the mesh for machines in these networks, comma-separated'
 complete -c weave -n '__fish_seen_subcommand_from launch' -l export-routes -d 'list this host"s container addresses in this routing table, for a BGP daemon'
-complete -c weave -n '__fish_seen_subcommand_from launch' -l ipalloc-range -d 'network for container addresses, the same on all hosts; empty: allocate none'
+complete -c weave -n '__fish_seen_subcommand_from launch' -l ipalloc-range -d 'network for container addresses, the same on all hosts; a host keeps it; empty: allocate none'
 complete -c weave -n '__fish_seen_subcommand_from launch' -l ipalloc-default-subnet -d 'subnet of the range for containers that request no other'
 complete -c weave -n '__fish_seen_subcommand_from launch' -l ipalloc-range6 -d 'IPv6 prefix of 48 to 96 bits, the same on all hosts; auto: a unique local prefix'
 complete -c weave -n '__fish_seen_subcommand_from launch' -l ip-families -d 'address families of containers, the preferred first: 4,6 or 6,4 or 6'

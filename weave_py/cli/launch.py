@@ -104,7 +104,7 @@ def _start_router(flags: "Flags", environment: dict[str, str], log_path: Path, *
     if replacing:
         environment["WEAVE_REPLACE"] = "1"
     else:
-        _forget_previous_peers(db_prefix)
+        _clear_restart_marker(db_prefix)
     keep_record(db_prefix, previous_start)
     resume = ["--resume"] if replacing and not flags.operands else []
     process, log_offset = _spawn_router([*flags.arguments, *resume], environment, log_path)
@@ -175,7 +175,6 @@ def _check_route_overlap(command: "RouterCommand") -> None:
     """Raise CliError if a route of this host overlaps the IPv6 prefix or the default range; warn for a given range."""
     from linux.netlink.routes import find_route_overlap
     from linux.netlink.routes6 import describe_route_overlap6
-    from weave_py.config.flags import Flags
     from weave_py.ipam.inet6 import parse_prefix
     from weave_py.ipam.interfaces import IpamError
 
@@ -184,7 +183,7 @@ def _check_route_overlap(command: "RouterCommand") -> None:
     with contextlib.suppress(IpamError):
         if conflict6 := describe_route_overlap6(parse_prefix(flags.ipalloc_range6), flags.bridge):
             raise CliError(conflict6)
-    range_is_given = Flags.ipalloc_range in command.chosen
+    range_is_given = not command.has_default_range
     for subnet in (flags.ipalloc_range, flags.ipalloc_default_subnet if range_is_given else None):
         if subnet is not None and (conflict := find_route_overlap(IPv4Interface(str(subnet)), flags.bridge)):
             if not range_is_given:
@@ -205,8 +204,8 @@ def _check_features(flags: "Flags") -> None:
         raise CliError(f"weave launch: {error}") from error
 
 
-def _forget_previous_peers(db_prefix: str) -> None:
-    """Mark the state as cleanly stopped, so that the router connects only to the peers that it is given."""
+def _clear_restart_marker(db_prefix: str) -> None:
+    """Mark the state as cleanly stopped, since after a crash the router would ignore the given peers."""
     from weave_py.store.store import Store, StoreError
 
     if os.path.exists(f"{db_prefix}data.sqlite"):

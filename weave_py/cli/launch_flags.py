@@ -1,6 +1,7 @@
 """Composes and checks the command line and the environment that `weave launch` gives the router.
 
-A later source overrides an earlier one: the defaults, the host's configuration, variables, the command line.
+A later source overrides an earlier one: the defaults, the stored range, the host's configuration, variables, the
+command line.
 """
 
 import contextlib
@@ -12,8 +13,9 @@ from pathlib import Path
 from weave_py.arguments.fields import RefusedValueError
 from weave_py.config.flags import CUMULATIVE_FLAGS, FLAGS, ConfigError, FlagError, Flags
 from weave_py.config.host_config import FLAGS_VARIABLE, HostConfig, read_host_config, rename_old_flag
-from weave_py.config.settings import Settings, SettingsError
+from weave_py.config.settings import KEEP_PEERS_VARIABLE, Settings, SettingsError
 from weave_py.console.client import CliError
+from weave_py.store.stored_range import find_stored_range
 
 _PROGRAM = "weave launch"
 # The flags whose relative paths begin at the user's directory, each with the end of a name that shows that it exists.
@@ -27,8 +29,8 @@ _COMMAND_VARIABLES = ("WEAVE_RUN_DIR", "HAIRPIN_MODE")
 class RouterCommand:
     """The `flags` and the `environment` of a router, validated as it will do. Raises CliError.
 
-    `chosen` has the flags that the user gave, on the command line or in the configuration. `log_file` is the
-    configured log, or empty.
+    `has_default_range` means that neither the user nor the state names a range. `log_file` is the configured log, or
+    empty.
     """
 
     def __init__(self, arguments: Sequence[str], environment: Mapping[str, str], socket_path: Path) -> None:
@@ -41,16 +43,20 @@ class RouterCommand:
             if path := given.texts.get(flag):
                 given.texts[flag] = _resolve_path(path, suffix)
         given.texts.pop(Flags.host_config, None)
-        self.chosen = configured.texts.keys() | given.texts.keys()
+        chosen = Flags([*_format_flags(configured), *_format_flags(given)])
+        if Flags.ipalloc_range not in chosen.texts and (stored := find_stored_range(chosen)) is not None:
+            configured.texts[Flags.ipalloc_range] = stored
+        self.has_default_range = Flags.ipalloc_range not in configured.texts | given.texts
         self.log_file = config.find_log_file(environment)
         self.environment = {**environment, **config.select_unset(environment)}
+        self.environment[KEEP_PEERS_VARIABLE] = "" if given.operands else "1"
         if _overrides_password(given, environment):
             self.environment[Flags.password.variable] = environment[Flags.password.variable]
         words = [*_build_defaults(socket_path), *_format_flags(configured), *_translate_variables(environment)]
         words += [*_format_flags(given), *configured.operands, *given.operands]
         self.flags = _check_settings(words, self.environment)
         with _report_config_error():
-            _print_remarks(config, configured, config.check_password(self.flags, self.environment))
+            _print_remarks(config, config.check_password(self.flags, self.environment))
 
 
 @contextlib.contextmanager
@@ -72,7 +78,7 @@ def _parse_flags(arguments: Sequence[str], source: str) -> Flags:
     return flags
 
 
-def _print_remarks(config: HostConfig, configured: Flags, of_file: list[str]) -> None:
+def _print_remarks(config: HostConfig, of_file: list[str]) -> None:
     remarks = of_file + [
         f"{flag.variable} has no effect in {config.path}: add {flag.name} to {FLAGS_VARIABLE}"
         for flag in _TRANSLATED
@@ -83,10 +89,6 @@ def _print_remarks(config: HostConfig, configured: Flags, of_file: list[str]) ->
         for name in _COMMAND_VARIABLES
         if name in config.variables
     ]
-    if FLAGS_VARIABLE in config.variables and Flags.ipalloc_range not in configured.texts:
-        remarks.append(
-            f"{FLAGS_VARIABLE} in {config.path} lacks --ipalloc-range, without which the service has no range"
-        )
     for remark in remarks:
         print(f"WARNING: {remark}.", file=sys.stderr)
 

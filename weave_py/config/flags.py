@@ -97,7 +97,7 @@ class FrameFlags(FlagSet):
 
 class AddressFlags(FlagSet):
     ipalloc_range = Flag("--ipalloc-range", values.parse_subnet,
-        "network for container addresses, the same on all hosts; empty: allocate none", "network",
+        "network for container addresses, the same on all hosts; a host keeps it; empty: allocate none", "network",
         example="10.40.0.0/16", launch_default="10.32.0.0/12")
     ipalloc_default_subnet = Flag("--ipalloc-default-subnet", values.parse_subnet,
         "subnet of the range for containers that request no other", "network",

@@ -23,6 +23,7 @@ _PATH_VARIABLE = "WEAVE_CONFIG"
 # An assignment in the second file replaces one in the first.
 _PATHS = ("/etc/sysconfig/weave", "/etc/default/weave")
 _TAKES_VALUE = {name for flag in FLAGS if flag.value for name in (flag.name, flag.name[1:])}
+# The units of releases up to 0.3.0 set this default.
 _UNIT_FLAGS = f"{Flags.ipalloc_range.name} {Flags.ipalloc_range.launch_default}"
 # A switch of Weave Net's `weave launch` that has no effect.
 _IGNORED_FLAG = "--no-restart"

@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 
 # Weave Net's exit code for a FlagError.
 EXIT_USAGE = 125
+# `weave launch` sets this for its router if the peers are not from its own command line.
+KEEP_PEERS_VARIABLE = "WEAVE_KEEP_PEERS"
 # Characters that word processors and web pages substitute for '--'.
 _TYPOGRAPHIC_DASHES = ("\u2013", "\u2014", "\u2212")
 _DEFAULT_DOCKER_BRIDGE = "docker0"
@@ -61,6 +63,7 @@ class Settings(Flags):
         if password_file is not None:
             self.password_file = password_file
         self.peers = tuple(normalize_peers(self.operands))
+        self.keeps_peers = self.host_config or bool(environment.get(KEEP_PEERS_VARIABLE))
         try:
             self._check_combinations()
             self._derive_values(environment)

@@ -24,6 +24,7 @@ VARIABLES = (
     Variable("WEAVE_NO_BRIDGED_FASTDP", "weave launch", "accepted without effect, like --no-bridged-fastdp"),
     Variable("WEAVE_LOG_FILE", "weaver", "file that standard output and error go to; the router rotates it",
              "set by weave launch", "/var/log/weaver.log"),
+    Variable("WEAVE_KEEP_PEERS", "weaver", "1: keep the peers of 'weave connect' beside the given ones"),
     Variable("WEAVE_REPLACE", "weaver", "1: replace the running router, almost without interruption"),
     Variable("WEAVE_SLEEVE", "weaver", "python or native: use this implementation of sleeve, or fail",
              "native, if it was built", "python"),

@@ -100,7 +100,7 @@ def run_router(
             log.warning("not available in this version, going on without: %s", ", ".join(settings.missing))
         for remark in settings.remarks:
             log.warning("%s", remark)
-        peers = choose_peers(settings, store, log)
+        peers = choose_peers(settings, store, log, previous)
         await_port(settings.host, settings.port)
         if create_cluster is None:
             record_start(settings, store, log, previous, is_unverified=is_unverified)

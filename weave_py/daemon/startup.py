@@ -3,6 +3,7 @@
 Without its state a router would allocate used addresses again, so it does not start if the state cannot be opened.
 """
 
+import contextlib
 import logging
 from collections.abc import Sequence
 from ipaddress import IPv4Address, IPv4Interface, ip_interface
@@ -142,12 +143,34 @@ def record_start(
         log.error("unable to record the settings beside %s: %s", store.path, error.strerror)
 
 
-def choose_peers(settings: Settings, store: Store, log: logging.Logger) -> Sequence[str]:
-    """Choose the peers to dial: the stored ones after a crash or with `--resume`, else the given ones."""
-    if settings.resume or store.was_running():
+def choose_peers(
+    settings: Settings, store: Store, log: logging.Logger, previous: last_start.StartRecord | None
+) -> Sequence[str]:
+    """Choose the peers to dial: the stored ones with `--resume` or after a crash, else the given ones.
+
+    The service, and `weave launch` without peers on its command line, combine both.
+    """
+    if settings.resume or (store.was_running() and not settings.keeps_peers):
         peers: Sequence[str] = store.direct_peers()
         log.info("Restart/resume detected - using persisted peer list: [%s]", " ".join(peers))
-    else:
-        peers = settings.peers
-        log.info("Launch detected - using supplied peer list: [%s]", " ".join(peers))
+        return peers
+    peers = settings.peers
+    if settings.keeps_peers:
+        peers = _merge_peers(settings, store, previous)
+        # Once this start is recorded, a dropped peer would pass for one of `weave connect`. DirectPeers reports errors.
+        with contextlib.suppress(StoreError):
+            store.set_direct_peers(peers)
+    log.info("Launch detected - using supplied peer list: [%s]", " ".join(peers))
     return peers
+
+
+def _merge_peers(settings: Settings, store: Store, previous: last_start.StartRecord | None) -> list[str]:
+    """Return the stored peers, with the given ones in place of those that the previous start was given."""
+    # The service has no command line on which the peers of `weave launch` could be repeated.
+    replaces = previous is not None and (previous.is_service or not settings.host_config)
+    earlier = set((previous.peers or "").split()) if previous and replaces else set()
+    stored = store.direct_peers()
+    # A crash does not undo `weave forget`.
+    forgotten = earlier.difference(stored) if store.was_running() else set()
+    dropped = earlier.difference(settings.peers) | forgotten
+    return [peer for peer in dict.fromkeys([*settings.peers, *stored]) if peer not in dropped]

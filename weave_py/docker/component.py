@@ -42,7 +42,7 @@ from weave_py.runtime.component import Component, Detail, Tasks
 from weave_py.runtime.errors import StartError
 from weave_py.runtime.timing import TIMING
 from weave_py.store.store import Store
-from weave_py.systemd import SOCKET_UNIT, UNIT, take_passed_sockets, would_start_service
+from weave_py.systemd import SOCKET_UNIT, UNIT, open_passed_sockets, would_start_service
 
 if TYPE_CHECKING:
     from weave_py.docker.report_types import DockerNetworksReport
@@ -61,7 +61,7 @@ class Listeners(NamedTuple):
 
 def open_listeners(paths: Iterable[str]) -> Listeners:
     """Open the sockets for the engine and for Swarm, which only root can use. Raises OSError."""
-    passed = take_passed_sockets()
+    passed = open_passed_sockets()
     sockets = {path: passed.get(path) or _open_own_listener(path) for path in (*paths, SWARM_SOCKET)}
     return Listeners(sockets, frozenset(passed))
 

@@ -9,21 +9,43 @@ def main() -> None:
     """Run the router until it receives SIGTERM or SIGINT."""
     # Imports create no garbage, and collecting would take a tenth of the start-up time.
     gc.disable()
-    sys.exit(_run_command(sys.argv[1:]))
+    try:
+        sys.exit(_run_command(sys.argv[1:]))
+    finally:
+        # A router that has started ends the process itself.
+        _refuse_plugin_calls()
+
+
+def _refuse_plugin_calls() -> None:
+    from weave_py.systemd import open_passed_sockets
+
+    if listeners := open_passed_sockets():
+        from weave_py.docker.refusal import refuse_calls
+
+        refuse_calls(listeners.values())
 
 
 def _apply_host_config(arguments: list[str]) -> list[str]:
     """Set the configuration's unset variables, and return the whole command line. Raises ConfigError, FlagError."""
     from weave_py.config.flags import Flags
-    from weave_py.config.host_config import read_host_config
+    from weave_py.config.host_config import FLAGS_VARIABLE, read_host_config
     from weave_py.log import configure_logging
+    from weave_py.store.stored_range import find_stored_range, has_started_before
 
     config = read_host_config(os.environ)
     os.environ.update(config.select_unset(os.environ))
     arguments = [*arguments, *config.list_arguments(os.environ)]
-    for remark in config.check_password(Flags(arguments), os.environ):
-        configure_logging("info").warning("%s", remark)
-    return arguments
+    flags, log = Flags(arguments), configure_logging("info")
+    for remark in config.check_password(flags, os.environ):
+        log.warning("%s", remark)
+    if Flags.ipalloc_range in flags.texts:
+        return arguments
+    stored = find_stored_range(flags)
+    # Up to 0.3.0, flags without a range turned allocation off. The default may conflict with such a host's network.
+    if stored is None and FLAGS_VARIABLE in os.environ and has_started_before(flags):
+        log.warning("this host has run without a range: to allocate addresses, add --ipalloc-range to WEAVE_FLAGS")
+        return arguments
+    return [Flags.ipalloc_range.name, Flags.ipalloc_range.launch_default if stored is None else stored, *arguments]
 
 
 def _run_command(arguments: list[str]) -> int:

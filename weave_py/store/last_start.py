@@ -37,6 +37,7 @@ class StartRecord(NamedTuple):
     `dismissed_link` identifies, by its time, the last event of an encrypted link before a start without a password.
     `is_unverified` means that this start had no password, and that the one before it is unknown.
     `was_encrypted` means that this start was an earlier release's, and followed an encrypted one.
+    `is_service` means that it had `--host-config`, so that `peers` are those of the configuration.
     """
 
     flags: Mapping[str, str] | None
@@ -46,6 +47,7 @@ class StartRecord(NamedTuple):
     dismissed_link: float | None = None
     is_unverified: bool = False
     was_encrypted: bool = False
+    is_service: bool = False
 
     @property
     def has_password(self) -> bool:
@@ -65,7 +67,7 @@ def describe_flags(flags: Flags, *, has_password: bool) -> StartRecord:
     """Return the record of a start of which only the flags are known."""
     texts = {flag.name: flags.texts[flag] for flag in FLAGS if flag in flags.texts and flag not in _UNRECORDED}
     encryption = Encryption.OPTIONAL if flags.password_optional else Encryption.ON
-    return StartRecord(texts, encryption if has_password else Encryption.OFF)
+    return StartRecord(texts, encryption if has_password else Encryption.OFF, is_service=flags.host_config)
 
 
 def describe_start(settings: Settings, previous: StartRecord | None) -> StartRecord:
@@ -87,7 +89,8 @@ def list_differences(previous: StartRecord, current: StartRecord) -> Iterator[st
         yield from _compare_flags(previous.flags, current.flags)
     elif current.flags is not None:
         yield "the flags of the previous start are unknown, and may differ"
-    if current.peers is not None and previous.peers != current.peers:
+    # The service keeps the peers of `weave launch`.
+    if current.peers not in (None, previous.peers) and (previous.is_service or not current.is_service):
         old = "unknown" if previous.peers is None else previous.peers
         yield f"the list of peers was {old or 'empty'} and is now {current.peers or 'empty'}"
 
@@ -132,7 +135,9 @@ def read_record(prefix: str) -> StartRecord | None:
         fields = json.loads(_get_path(prefix).read_bytes())
         record = StartRecord(**{name: fields[name] for name in StartRecord._fields if name in fields})
         flags = None if record.flags is None else dict(record.flags)
-        return record._replace(flags=flags, encryption=Encryption(record.encryption))
+        # 0.3.0 lacks the field, but its unit gives a flag that its `weave launch` does not.
+        is_service = fields.get("is_service", Flags.http_users.name in (flags or ()))
+        return record._replace(flags=flags, encryption=Encryption(record.encryption), is_service=is_service)
     except FileNotFoundError:
         return None
     except (OSError, ValueError, KeyError, TypeError):

@@ -94,6 +94,14 @@ def read_direct_peers(prefix: str) -> list[str]:
     return [str(row[0]) for row in query_read_only(f"{prefix}data.sqlite", "SELECT peer FROM direct_peers")]
 
 
+def predates_host_records(prefix: str) -> bool:
+    """Return whether only releases up to 0.2.0 have run on a state, without opening a `Store`."""
+    with contextlib.suppress(StoreError):
+        query = "SELECT name FROM facts WHERE name IN (?, ?)"
+        return query_read_only(f"{prefix}data.sqlite", query, _PEER_NAME, _INHERITED) == [(_PEER_NAME,)]
+    return False
+
+
 class Store:
     """The state at `prefix` + `data.sqlite`, created if missing. All methods raise StoreError.
 

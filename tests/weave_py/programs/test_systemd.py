@@ -31,17 +31,20 @@ def values(key: str) -> list[str]:
 
 def test_unit_has_flags_that_the_router_accepts(tmp_path: Path) -> None:
     """With the example of peers from the environment file."""
-    (line,), (default,) = values("ExecStart"), values("Environment")
+    (line,) = values("ExecStart")
     (tmp_path / "weave").write_text((UNIT.parent / "weave.env").read_text().replace("#PEERS=", "PEERS="))
     config = read_host_config({"WEAVE_CONFIG": str(tmp_path / "weave")})
-    program, *words = *shlex.split(line), *config.list_arguments(dict([default.strip('"').split("=", 1)]))
+    program, *words = *shlex.split(line), *config.list_arguments({})
     assert "--host-config" in words and not config.remarks
     assert Path(program).name == "weaver"
     settings = Settings(words, {})
     assert settings.peers == ("192.168.1.11", "192.168.1.12")
-    assert settings.given["ipalloc-range"] == "10.32.0.0/12"
     assert (settings.socket_path, settings.http_users) == ("/run/weave/weaver.sock", "root")
     assert (values("Type"), values("KillMode"), values("Restart")) == (["notify"], ["mixed"], ["always"])
+
+
+def test_router_starts_before_and_stops_after_the_containers() -> None:
+    assert values("Before") == ["docker.service podman-restart.service"]
 
 
 @pytest.fixture

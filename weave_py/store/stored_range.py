@@ -1,0 +1,53 @@
+"""Finds the address range of a host whose command line and configuration name none.
+
+It takes no lock, because the router that is being replaced may still run.
+"""
+
+import contextlib
+import os
+
+from mesh.gob import GobError
+from weave_py.config.flags import Flags
+from weave_py.ipam import wire
+from weave_py.store.file import StoreError, query_read_only
+from weave_py.store.last_start import read_record
+from weave_py.store.rows import RING
+from weave_py.store.store import default_prefix, predates_host_records
+
+
+def find_stored_range(flags: Flags) -> str | None:
+    """Return the range as a value of its flag, which is empty if allocation was turned off; None if none is stored."""
+    record = read_record(_get_prefix(flags))
+    recorded = record.flags.get(Flags.ipalloc_range.name) if record and record.flags else None
+    # The ring exists only since the first allocation, but the record may be older than a rollback.
+    return "" if recorded == "" else _read_ring_range(_get_prefix(flags)) or recorded
+
+
+def has_started_before(flags: Flags) -> bool:
+    """Return whether a router has run on this state. Releases up to 0.2.0 left no record of that."""
+    prefix = _get_prefix(flags)
+    return read_record(prefix) is not None or predates_host_records(prefix)
+
+
+def _get_prefix(flags: Flags) -> str:
+    # The router runs in `/`.
+    return os.path.join("/", flags.db_prefix or default_prefix())
+
+
+def _read_ring_range(prefix: str) -> str | None:
+    # The router reports a state that cannot be read.
+    with contextlib.suppress(StoreError, GobError):
+        if isinstance(ring := _read_ring(prefix), bytes):
+            return wire.format_bounds(wire.decode_ring(ring).bounds)
+    return None
+
+
+def _read_ring(prefix: str) -> object:
+    if os.path.exists(path := f"{prefix}data.sqlite"):
+        return next((ring for (ring,) in query_read_only(path, "SELECT value FROM facts WHERE name = ?", RING)), None)
+    if os.path.exists(path := f"{prefix}data.db"):
+        from weave_py.store import weave_net
+
+        with contextlib.suppress(weave_net.WeaveNetError):
+            return weave_net.read(path).ring
+    return None
