@@ -19,8 +19,9 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
-from tests.matrix.machine import PLACE, ROOT, disk, run
+from tests.matrix.machine import ROOT, disk, run
 
+PLACE = Path(os.environ.get("WEAVE_MATRIX", "/var/tmp/weave-matrix"))
 _LIMIT_S = 3000
 _LINE = "{:<26} {:<36} {}"
 # Tests of what differs between Python versions (language, standard library, extensions), and of a router's start.

@@ -1,38 +1,54 @@
 """A Debian system with systemd as process 1 in its own namespaces, which can be rebooted.
 
-Its disk is a directory that mmdebstrap filled once, below WEAVE_MATRIX (/var/tmp/weave-matrix); each machine writes to
-a layer of its own above it. Its kernel is this host's. The router is installed in /opt/weave. Source:
-the container interface of systemd (systemd.io/CONTAINER_INTERFACE), unshare(1).
+Its disk is a directory that mmdebstrap filled once (`python -m tests.matrix.machine`); each machine writes to a layer
+of its own above it. It shares this host's kernel, but has none of its disks, and the kernel's global settings are
+read-only. The router is installed in /opt/weave. Source: the container interface of systemd
+(systemd.io/CONTAINER_INTERFACE), unshare(1).
 """
 
 import contextlib
-import itertools
 import os
 import shutil
 import signal
 import subprocess
-import sys
+import sysconfig
+import tempfile
 import time
-from collections.abc import Iterator
-from dataclasses import dataclass, field
+import tomllib
+import uuid
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+from lab.kubernetes.cache import compute_digest, ensure_entry, open_section
+from lab.kubernetes.images import CONFINED
+from lab.net import NETNS, Underlay
+from tests.cgroups import create_cgroup
+from tests.weave_py.docker.docker_host import COMPOSE
+
 ROOT = Path(__file__).parents[2]
-PLACE = Path(os.environ.get("WEAVE_MATRIX", "/var/tmp/weave-matrix"))
-PACKAGES = (
+_PACKAGES = (
     "systemd", "systemd-sysv", "dbus", "python3", "iproute2", "iputils-ping", "nftables", "procps", "kmod", "iptables",
-    "libsodium23", "bind9-dnsutils", "firewalld", "ufw",
+    "libsodium23", "bind9-dnsutils", "firewalld", "ufw", "docker.io", "busybox-static",
 )  # fmt: skip
+# The tests that are about one of these services enable it.
+_DISK_RECIPE = f"""
+mmdebstrap --quiet --variant=minbase --include={",".join(_PACKAGES)} --dpkgopt=force-unsafe-io \\
+    --dpkgopt='path-exclude=/usr/share/locale/*' bookworm "$0" http://deb.debian.org/debian
+chroot "$0" systemctl --quiet disable firewalld ufw nftables docker docker.socket containerd
+rm -r "$0/etc/systemd/system/timers.target.wants"
+echo nameserver 127.0.0.1 > "$0/etc/resolv.conf"
+"""
 # Packages of the development environment that a router does not need.
 _LEFT_OUT = (
     "mypy*", "*mypyc*", "ruff*", "*fuzzer*", "atheris*", "__editable__*", "pip", "*.pth", "grpc*",
-    "kubernetes_validate*", "hypothesis*", "*pytest*", "kubectl*", "numpy*",
+    "kubernetes_validate*", "hypothesis*", "*pytest*", "kubectl*", "numpy*", "material", "babel", "selenium", "mkdocs*",
 )  # fmt: skip
 _SITE_PACKAGES = "lib/python3.11/site-packages"
-_CGROUPS = (Path("/sys/fs/cgroup"), Path("/sys/fs/cgroup/unified"))
-_START_S, _STOP_S = 120.0, 60.0
-_numbers = itertools.count(1)
+_START_S, _STOP_S = 300.0, 120.0
+_ENVIRONMENT = ("env", "-i", "HOME=/root", "LANG=C.UTF-8", "PATH=/opt/weave/bin:/usr/sbin:/usr/bin")
+_UNPRIVILEGED = ("setpriv", "--bounding-set=-sys_module,-sys_time,-sys_rawio,-syslog,-mac_admin,-audit_control")
 
 # What a container manager does before it starts an init.
 _BOOT = r"""
@@ -41,40 +57,45 @@ root=$1
 mount --make-rprivate /
 mount --bind "$root" "$root"
 mount -t proc proc "$root/proc"
+mount --bind "$root/proc/sys" "$root/proc/sys"
+mount --bind "$root/proc/sys/net" "$root/proc/sys/net"
+mount -o remount,bind,ro "$root/proc/sys"
 mount -t sysfs sysfs "$root/sys"
+mount -o remount,bind,ro "$root/sys"
 mount -t tmpfs tmpfs "$root/run"
 mount -t tmpfs tmpfs "$root/dev"
 mkdir -p "$root/dev/net" "$root/dev/pts" "$root/dev/shm"
 for node in null zero full random urandom tty net/tun; do
     touch "$root/dev/$node"; mount --bind "/dev/$node" "$root/dev/$node"
 done
+mount -t devpts -o newinstance,ptmxmode=666 devpts "$root/dev/pts"
+ln -s pts/ptmx "$root/dev/ptmx"
+cat /proc/sys/kernel/random/uuid > "$root/dev/.boot_id"
+mount --bind "$root/dev/.boot_id" "$root/proc/sys/kernel/random/boot_id"
 ln -s /proc/self/fd "$root/dev/fd"
 mount -t cgroup2 cgroup2 "$root/sys/fs/cgroup"
 ip link set lo up
 cd "$root"; pivot_root . mnt; umount -l /mnt
+mount --make-rshared /
 exec env -i container=weave-matrix PATH=/usr/sbin:/usr/bin:/sbin:/bin /sbin/init --log-target=journal --show-status=no
 """
+_IMPORT_BUSYBOX = """
+cd "$(mktemp -d)"; mkdir bin; cp /bin/busybox bin; chroot . /bin/busybox --install -s /bin
+tar -c . | docker import - busybox
+"""
 _PROGRAM = """#!/opt/weave/bin/python
-from {module} import main
-raise SystemExit(main())
+from {module} import {function}
+raise SystemExit({function}())
 """
 
 
 def disk() -> Path:
-    """Return the base root file system of all machines. Creating it takes several minutes the first time."""
-    stamp, root = PLACE / "made", PLACE / "root"
-    wanted = " ".join(PACKAGES)
-    if not stamp.exists() or stamp.read_text() != wanted:
-        PLACE.mkdir(parents=True, exist_ok=True)
-        stamp.unlink(missing_ok=True)
-        shutil.rmtree(root, ignore_errors=True)
-        print(f"matrix: making a Debian 12 in {root}", file=sys.stderr)
-        run("mmdebstrap", "--variant=minbase", f"--include={','.join(PACKAGES)}", "bookworm", str(root), timeout=900)
-        # They are enabled by the tests that are about them.
-        for unit in ("firewalld", "ufw", "nftables"):
-            run("systemctl", f"--root={root}", "disable", unit)
-        stamp.write_text(wanted)
-    return root
+    """Return the base root file system of all machines, and build it if the lab's cache lacks it."""
+
+    def build(directory: Path) -> None:
+        run(*CONFINED, "sh", "-ec", _DISK_RECIPE, str(directory / "root"), timeout=900)
+
+    return ensure_entry(open_section("systems") / compute_digest(_DISK_RECIPE), "a Debian system", build) / "root"
 
 
 def run(*command: str, timeout: float = 60, check: bool = True) -> str:
@@ -87,14 +108,13 @@ def run(*command: str, timeout: float = 60, check: bool = True) -> str:
 
 @dataclass(slots=True)
 class Machine:
-    """One machine. `root` is its disk as it sees it."""
+    """One machine. `root` is its disk as it sees it. `create_network` names a new network namespace for each boot."""
 
     directory: Path
     cgroup: Path
-    name: str
+    create_network: Callable[[], str] | None
     process: "subprocess.Popen[bytes] | None" = None
     init: int = 0
-    peers: list[str] = field(default_factory=list)
 
     @property
     def root(self) -> Path:
@@ -102,10 +122,11 @@ class Machine:
 
     def boot(self) -> None:
         """Start the machine, and wait until systemd has finished booting."""
-        self.cgroup.mkdir(exist_ok=True)
-        join = f'echo $$ > {self.cgroup}/cgroup.procs; exec "$@"'
-        spaces = ("unshare", "--mount", "--pid", "--fork", "--uts", "--ipc", "--net", "--cgroup")
-        command = ("sh", "-c", join, "sh", *spaces, "sh", "-c", _BOOT, "sh", str(self.root))
+        (self.cgroup / "system").mkdir()
+        join = ("sh", "-c", 'echo $$ > "$0" && exec "$@"', str(self.cgroup / "system/cgroup.procs"))
+        network = ("nsenter", f"--net={NETNS / self.create_network()}") if self.create_network else ("unshare", "--net")
+        spaces = ("unshare", "--mount", "--pid", "--kill-child", "--uts", "--ipc", "--cgroup")
+        command = (*join, *network, *_UNPRIVILEGED, "--pdeathsig=KILL", *spaces, "sh", "-c", _BOOT, "sh", self.root)
         self.process = subprocess.Popen(command, stdin=subprocess.DEVNULL)
         deadline = time.monotonic() + _START_S
         while self.run("systemctl", "is-system-running", check=False).strip() not in ("running", "degraded"):
@@ -122,7 +143,18 @@ class Machine:
                 return ""
             self.init = int(children[0])
         spaces = ("--mount", "--uts", "--ipc", "--net", "--pid", "--cgroup")
-        return run("nsenter", "--target", str(self.init), *spaces, "--", *command, check=check, timeout=timeout)
+        enter = ("nsenter", "--target", str(self.init), *spaces, "--", *_UNPRIVILEGED, *_ENVIRONMENT)
+        return run(*enter, *command, check=check, timeout=timeout)
+
+    def write(self, path: str, text: str) -> None:
+        """Write a file on the machine's disk."""
+        target = self.root / path.removeprefix("/")
+        target.parent.mkdir(parents=True, exist_ok=True)
+        target.write_text(text)
+
+    def reboot(self) -> None:
+        self.shut_down()
+        self.boot()
 
     def shut_down(self, *, orderly: bool = True) -> None:
         """Power the machine off, by an orderly shutdown or by killing it."""
@@ -141,58 +173,70 @@ class Machine:
             raise
         finally:
             self.process, self.init = None, 0
-            for group in sorted(self.cgroup.rglob("*/"), reverse=True):
+            for group in sorted((self.cgroup / "system").glob("**"), reverse=True):
                 group.rmdir()
 
-    def install(self, version: str = "") -> None:
-        """Install this checkout's router in the virtual environment /opt/weave, and run `weave setup-systemd`."""
+    def install(self, version: str = "", build: Path = ROOT) -> None:
+        """Install this checkout or a built release in the environment /opt/weave, and run `weave setup-systemd`."""
         place = self.root / "opt/weave"
-        shutil.rmtree(place, ignore_errors=True)
-        execute = self.run if self.process else partial(run, "chroot", str(self.root))
-        execute("/usr/bin/python3", "-m", "venv", "--without-pip", "/opt/weave")
-        packages = place / _SITE_PACKAGES
-        files = run("git", "-C", str(ROOT), "ls-files", "*.py", "*.o", "weave_py/cli/units").splitlines()
-        native = [
-            str(path.relative_to(ROOT))
-            for path in (*ROOT.glob("sleeve/_sleeve*.so"), *ROOT.glob("weave_py/cni/*_shim"))
-        ]
-        for name in [*files, *native]:
-            target = place / "tree" / name
-            target.parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy(ROOT / name, target)
+        execute = self.run if self.process else partial(run, "chroot", str(self.root), *_ENVIRONMENT)
+        if not place.exists():
+            execute("/usr/bin/python3", "-m", "venv", "--without-pip", "/opt/weave")
+            unneeded = shutil.ignore_patterns(*_LEFT_OUT)
+            shutil.copytree(sysconfig.get_path("purelib"), place / _SITE_PACKAGES, ignore=unneeded, dirs_exist_ok=True)
+            (place / _SITE_PACKAGES / "tree.pth").write_text("/opt/weave/tree\n")
+        shutil.rmtree(place / "tree", ignore_errors=True)
+        for package in {path.parent.name for path in build.glob("*/__init__.py")} - {"bench", "lab", "tests"}:
+            shutil.copytree(build / package, place / "tree" / package)
         if version:
             about = place / "tree/weave_py/__init__.py"
             about.write_text(f'{about.read_text()}\n__version__ = "{version}"\n')
-        unneeded = shutil.ignore_patterns(*_LEFT_OUT)
-        shutil.copytree(ROOT / ".venv" / _SITE_PACKAGES, packages, ignore=unneeded, dirs_exist_ok=True)
-        (packages / "tree.pth").write_text("/opt/weave/tree\n")
-        for program, module in (("weaver", "weave_py.programs.weaver"), ("weave", "weave_py.cli.main")):
-            path = place / "bin" / program
-            path.write_text(_PROGRAM.format(module=module))
-            path.chmod(0o755)
-        execute("/opt/weave/bin/weave", "setup-systemd")
+        for program, entry_point in tomllib.loads((build / "pyproject.toml").read_text())["project"]["scripts"].items():
+            module, function = entry_point.split(":")
+            (place / "bin" / program).write_text(_PROGRAM.format(module=module, function=function))
+            (place / "bin" / program).chmod(0o755)
+        execute("weave", "setup-systemd")
+
+    def start_docker(self) -> None:
+        """Enable and start Docker, with Compose and an image `busybox`."""
+        self.write("/etc/docker/daemon.json", '{"storage-driver": "vfs"}')
+        (plugins := self.root / "usr/local/lib/docker/cli-plugins").mkdir(parents=True)
+        shutil.copy(COMPOSE, plugins)
+        self.run("systemctl", "enable", "--now", "docker", timeout=_START_S)
+        self.run("sh", "-ec", _IMPORT_BUSYBOX)
 
     def weave(self, *words: str, check: bool = True) -> str:
         """The command line on the machine."""
         return self.run("/opt/weave/bin/weave", *words, check=check)
 
 
+def renew_host(underlay: Underlay, number: int) -> str:
+    """Replace a host's network namespace with one that has only its uplink, as after a reboot, and return its name."""
+    namespace = underlay.host(number).namespace
+    run("ip", "-n", namespace, "link", "delete", "eth0")
+    run("ip", "netns", "delete", namespace)
+    del underlay.hosts[number]
+    run("ip", "-n", underlay.host(number).namespace, "link", "set", "eth0", "address", f"02:99:00:00:00:{number:02x}")
+    return namespace
+
+
 @contextlib.contextmanager
-def machine() -> Iterator[Machine]:
-    """Yield a machine that is powered off, and delete it afterwards."""
-    base, name = disk(), f"m{os.getpid()}-{next(_numbers)}"
-    directory = PLACE / name
-    for part in ("layer", "work", "root"):
-        (directory / part).mkdir(parents=True)
-    layers = f"lowerdir={base},upperdir={directory}/layer,workdir={directory}/work"
-    run("mount", "-t", "overlay", "overlay", "-o", layers, str(directory / "root"))
-    unified = next(place for place in reversed(_CGROUPS) if (place / "cgroup.procs").exists())
-    instance = Machine(directory, unified / f"weave-matrix-{name}", name)
-    try:
+def machine(hostname: str = "machine", create_network: Callable[[], str] | None = None) -> Iterator[Machine]:
+    """Yield a machine that is powered off, and delete it afterwards. By default it has no network."""
+    with contextlib.ExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=open_section("machines"))))
+        for part in ("layer", "work", "root"):
+            (directory / part).mkdir()
+        layers = f"lowerdir={disk()},upperdir={directory}/layer,workdir={directory}/work"
+        run("mount", "-t", "overlay", "overlay", "-o", layers, str(directory / "root"))
+        stack.callback(run, "umount", str(directory / "root"))
+        instance = Machine(directory, stack.enter_context(create_cgroup()), create_network)
+        stack.callback(instance.shut_down, orderly=False)
+        instance.write("/etc/machine-id", f"{uuid.uuid4().hex}\n")
+        instance.write("/etc/hostname", f"{hostname}\n")
+        instance.write("/etc/hosts", f"127.0.0.1 localhost {hostname}\n")
         yield instance
-    finally:
-        instance.shut_down(orderly=False)
-        with contextlib.suppress(FileNotFoundError):
-            instance.cgroup.rmdir()
-        run("umount", str(directory / "root"))
-        shutil.rmtree(directory)
+
+
+if __name__ == "__main__":
+    disk()
