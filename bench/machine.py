@@ -8,7 +8,7 @@ from pathlib import Path
 from lab.net import run
 
 ROOT = Path(__file__).resolve().parents[1]
-_PRODUCT = ("dns", "fastdp", "linux", "mesh", "sleeve", "weave_py")
+PRODUCT = ("dns", "fastdp", "linux", "mesh", "sleeve", "weave_py")
 
 
 def describe_machine() -> str:
@@ -24,12 +24,12 @@ def describe_machine() -> str:
 
 def read_product_commit() -> str:
     """Return the last commit that changed the product's source. Raises LabError."""
-    return _run_git("log", "-1", "--format=%H", "--", *_PRODUCT)[:8]
+    return _run_git("log", "-1", "--format=%H", "--", *PRODUCT)[:8]
 
 
 def list_product_changes() -> list[str]:
     """Return the files of the product's source that differ from the last commit. Raises LabError."""
-    return [line.split(maxsplit=1)[1] for line in _run_git("status", "--porcelain", "--", *_PRODUCT).splitlines()]
+    return [line.split(maxsplit=1)[1] for line in _run_git("status", "--porcelain", "--", *PRODUCT).splitlines()]
 
 
 def _run_git(*arguments: str) -> str:

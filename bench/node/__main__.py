@@ -23,7 +23,7 @@ from typing import NoReturn
 
 import uvloop
 
-from bench.machine import ROOT
+from bench.machine import PRODUCT, ROOT
 from bench.node.layout import LOADS
 from bench.node.scenario import ADD_TIME, Case, Scenario
 from bench.tables import Table, Value, report_tables
@@ -62,10 +62,13 @@ def measure_case(case: Case) -> dict[str, float]:
 
 def measure_build(options: argparse.Namespace, build: Path, directory: Path) -> dict[str, dict[str, float]]:
     """Return the results for each size."""
+    # The image has compiled modules too.
+    run(sys.executable, "-m", "compileall", "-q", *(str(build / package) for package in PRODUCT))
     results, is_old = {}, build != ROOT
+    overrides = {name: value for name in ("connections", "partners") if (value := getattr(options, name))}
     for size in ("empty", *options.sizes):
         case = Case(
-            load=LOADS[size]._replace(churn=LOADS[size].churn * options.churn),
+            load=LOADS[size]._replace(churn=LOADS[size].churn * options.churn, **overrides),
             build=build,
             is_old=is_old,
             directory=directory / (f"{size}-{VERSIONS[_OLD_RELEASE]}" if is_old else size),
@@ -77,8 +80,6 @@ def measure_build(options: argparse.Namespace, build: Path, directory: Path) -> 
             watch_interval=options.watch,
             profiles=bool(options.profile),
         )
-        if options.connections is not None:
-            case = case._replace(load=case.load._replace(connections=options.connections))
         if size == "empty":
             case = case._replace(seconds=0, restart_interval=0, watch_interval=0)
         results[size] = measure_case(case)
@@ -107,6 +108,7 @@ def parse_options() -> argparse.Namespace:
     add("--seconds", type=float, default=60.0, help="duration of the measurement (default 60)")
     add("--churn", type=float, default=1.0, metavar="FACTOR", help="replace pods this many times as often")
     add("--connections", type=int, metavar="N", help="open this many; the other conntrack entries are idle")
+    add("--partners", type=int, metavar="N", help="spread them over this many nodes (default: one in 50)")
     add("--cpu-limit", type=float, default=0.0, metavar="CORES", help="limit each program during the measurement")
     add("--dual-stack", action="store_true", help="give pods and Services IPv6 addresses, too")
     add("--proxy-mode", choices=("iptables", "nftables"), default="iptables", help="kube-proxy's mode")
@@ -132,7 +134,6 @@ def main() -> None:
             (build := Path(temporary)).chmod(0o755)
             build_release(_OLD_RELEASE, build)
             run(sys.executable, str(build / "weave_py/cni/build_shim.py"), str(build / "weave_py"))
-            run(sys.executable, "-m", "compileall", "-q", str(build))
             old = measure_build(options, build, directory)
     report_tables(build_table(options.sizes, ours, old))
 

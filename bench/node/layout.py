@@ -16,7 +16,10 @@ PODS_PER_NODE = 30
 
 
 class Load(NamedTuple):
-    """A cluster. `churn` is the number of pods replaced in a second. `entries` in conntrack include `connections`."""
+    """A cluster. `churn` is the number of pods replaced in a second.
+
+    The `entries` in conntrack include the open `connections`, which come from as many nodes as `partners` says.
+    """
 
     nodes: int
     local_pods: int
@@ -24,14 +27,15 @@ class Load(NamedTuple):
     services: int
     entries: int
     connections: int
+    partners: int
     churn: float
 
 
 LOADS = {
-    "empty": Load(1, 0, 1, 0, 0, 0, 0.0),
-    "usual": Load(50, 11, 10, 500, 10_000, 1_000, 1.0),
-    "large": Load(500, 110, 100, 5_000, 100_000, 50_000, 10.0),
-    "huge": Load(1_000, 250, 200, 10_000, 200_000, 50_000, 20.0),
+    "empty": Load(1, 0, 1, 0, 0, 0, 0, 0.0),
+    "usual": Load(50, 11, 10, 500, 10_000, 1_000, 1, 1.0),
+    "large": Load(500, 110, 100, 5_000, 100_000, 50_000, 10, 10.0),
+    "huge": Load(1_000, 250, 200, 10_000, 200_000, 50_000, 20, 20.0),
 }
 
 

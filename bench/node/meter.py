@@ -1,12 +1,13 @@
 """Runs a program of any release, and observes it from within: `python -P meter.py MODULE OUTPUT stalls|profile`.
 
-The first SIGPROF starts the observation. OUTPUT gets lines with the monotonic time, CPU seconds, and a subject:
+SIGUSR2 starts the observation. OUTPUT gets lines with the monotonic time, CPU seconds, and a subject:
 
-    stall            the event loop's thread used this much between two calls of a timer, which bounds a stall
+    stall            the event loop's thread used this much between two callbacks, which are due every 10 ms of CPU time
     THREAD;FRAME;…   a thread used this much since the previous sample, and is now in this stack
 """
 
 import asyncio
+import ctypes
 import importlib
 import os
 import signal
@@ -17,7 +18,7 @@ import traceback
 from types import FrameType
 
 STALL = "stall"
-_TIMER_S, _SAMPLE_S = 0.025, 0.004
+_CHECK_S, _SAMPLE_S = 0.01, 0.004
 
 
 class Meter:
@@ -25,19 +26,28 @@ class Meter:
         self._output = os.open(output, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
         self._profiles = profiles
         self._cpu_by_thread: dict[threading.Thread, float] = {}
+        self._checked_at = 0.0
+        # A timer in real time would wake an idle process, and a handler would interrupt its system calls.
+        signal.pthread_sigmask(signal.SIG_BLOCK, () if profiles else (signal.SIGPROF,))
 
     def start(self, number: int, frame: FrameType | None) -> None:
-        loop = asyncio.get_running_loop()
-        loop.call_soon_threadsafe(self._measure_stall, loop, time.thread_time())
+        loop, self._checked_at = asyncio.get_running_loop(), time.thread_time()
         if self._profiles:
             signal.signal(signal.SIGPROF, self._sample_stacks)
             signal.setitimer(signal.ITIMER_PROF, _SAMPLE_S)
+            return
+        signals = ctypes.CDLL(None).signalfd(-1, (ctypes.c_uint64 * 16)(1 << signal.SIGPROF - 1), os.O_CLOEXEC)
+        loop.call_soon_threadsafe(loop.add_reader, signals, self._read_signal, signals)
+        signal.setitimer(signal.ITIMER_PROF, _CHECK_S, _CHECK_S)
 
-    def _measure_stall(self, loop: asyncio.AbstractEventLoop, before: float) -> None:
-        now = time.thread_time()
-        if now - before > _SAMPLE_S:
-            self._write_line(now - before, STALL)
-        loop.call_later(_TIMER_S, self._measure_stall, loop, now)
+    def _read_signal(self, signals: int) -> None:
+        os.read(signals, 1024)
+        self._measure_stall()
+
+    def _measure_stall(self) -> None:
+        before, self._checked_at = self._checked_at, time.thread_time()
+        if self._checked_at - before > _CHECK_S:
+            self._write_line(self._checked_at - before, STALL)
 
     def _sample_stacks(self, number: int, interrupted: FrameType | None) -> None:
         frames = sys._current_frames() | {threading.get_ident(): interrupted}
@@ -48,6 +58,7 @@ class Meter:
                 if used:
                     stack = [_name_function(caller) for caller, _ in traceback.walk_stack(frame)]
                     self._write_line(used, ";".join(["loop" if frame is interrupted else "thread", *stack[::-1]]))
+        asyncio.get_running_loop().call_soon_threadsafe(self._measure_stall)
         signal.setitimer(signal.ITIMER_PROF, _SAMPLE_S)
 
     def _write_line(self, seconds: float, subject: str) -> None:
@@ -61,7 +72,7 @@ def _name_function(frame: FrameType) -> str:
 def main() -> None:
     module, output, mode = sys.argv[1:]
     del sys.argv[1:]
-    signal.signal(signal.SIGPROF, Meter(output, profiles=mode == "profile").start)
+    signal.signal(signal.SIGUSR2, Meter(output, profiles=mode == "profile").start)
     importlib.import_module(module).main()
 
 

@@ -148,7 +148,8 @@ class Mirror(asyncio.Protocol):
 
     def _reflect_gossip(self, channel: str, data: bytes) -> bytes | None:
         if channel == "IPallocation":
-            return self._reflect_ring(data)
+            # The ring of each new connection would only make the benchmark's start long.
+            return self._reflect_ring(data) if self.version else None
         if channel in ("view", "bindings", "vacancies"):
             codec = MonitorCodec(self.name) if channel == "view" else BindingCodec()
             digest = codec.decode(self.name, data)
@@ -170,13 +171,15 @@ class Mirror(asyncio.Protocol):
         if not self._transport.is_closing():
             self._transport.write(self._session.codec.encode(bytes((tag,)) + payload))
 
-    # --- sleeve; `remote_kernels` answers VXLAN ---
+    # --- sleeve; `remote_kernels` answers VXLAN and the pods' frames ---
 
     def _reflect_sleeve(self, datagram: bytes) -> None:
         self._connected.set()
         for _, _, frame in decode_frames(datagram[PlainSession.overhead :]):
             if is_special(frame):
                 self._send_frame(frame)
+            else:
+                self._sleeve.sendto(encode_packet(0, 0, frame), (self.host, DEFAULT_PORT + 1))
 
     def _send_frame(self, frame: bytes) -> None:
         body = frame_header(self.name, _ROUTER_NAME, len(frame)) + frame

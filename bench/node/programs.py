@@ -41,7 +41,7 @@ class Program:
         return [pid, *map(int, Path(f"/proc/{pid}/task/{pid}/children").read_text().split())]
 
     def start_meter(self) -> None:
-        self._process.send_signal(signal.SIGPROF)
+        self._process.send_signal(signal.SIGUSR2)
 
     @contextlib.contextmanager
     def limit_cpu(self, cores: float) -> Iterator[None]:

@@ -40,7 +40,7 @@ _STATE = Path("/run/state")
 _CNI_CONFIGURATION = json.dumps({"cniVersion": "1.0.0", "name": "weave", "type": "weave-net", "hairpinMode": True})
 _HTTP_PORT, _METRICS_PORT, _NPC_PORT = 6784, 6782, 6781
 _PROBE_TIMEOUT_S, _TIMEOUT_S = 5.0, 120.0
-_LOST_LINK = re.compile("link withdrawn|on hold: probes are not answered|connection shutting down")
+_LOST_LINK = re.compile("link withdrawn|on hold: |connection shutting down")
 
 
 def create_underlay() -> None:
@@ -86,8 +86,10 @@ class RealNode:
         report = await self._await_response(_HTTP_PORT, "/report")
         return int(json.loads(report)["Router"]["Peers"][0]["ShortID"])
 
-    async def await_readiness(self) -> None:
+    async def await_policy(self) -> None:
         await self._await_response(_NPC_PORT, "/readyz")
+
+    async def await_readiness(self) -> None:
         await self._await_response(_HTTP_PORT, "/ready")
 
     async def _await_response(self, port: int, path: str) -> str:

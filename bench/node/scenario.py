@@ -10,7 +10,7 @@ import math
 import multiprocessing
 import statistics
 import time
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from multiprocessing.connection import Connection
@@ -31,15 +31,14 @@ from tests.weave_py.kube.api_server import ApiServer
 
 ADD_TIME = "CNI ADD, ms"
 _PROCESSES = multiprocessing.get_context("spawn")
-# So many pods of each namespace are never replaced, since they have the long connections.
-_LASTING_PODS = 15
+_ENDPOINTS = 3
 _EXCHANGES_PER_S, _SERVICE_CONNECTIONS = 1000, 4
-_CONCURRENT_DIALS, _CONCURRENT_ADDS = 16, 16
+_CONCURRENT_DIALS, _CONCURRENT_ADDS = 50, 16
 # A runtime takes this long to prepare a sandbox, and a container to end.
 _SANDBOX_S, _TERMINATION_S = 0.5, 2.0
 _PROBE_S, _SCRAPE_S, _NODE_STATUS_S, _VACANCY_CHECK_S, _DOWNTIME_S = 10.0, 30.0, 300.0, 60.0, 5.0
 _WARM_UP_S = 10.0
-_TIMED_ADDS, _MAX_ADD_PHASE_S = 15, 20.0
+_TIMED_ADDS, _MAX_ADD_PHASE_S = 11, 15.0
 
 
 class Case(NamedTuple):
@@ -72,6 +71,7 @@ class Scenario:
             if number != REAL_NODE
         }
         self._local_pods: list[Pod] = []
+        # By team, the simulated pods that are never replaced, since they have the long connections.
         self._lasting_pods: defaultdict[int, list[Pod]] = defaultdict(list)
         # The other simulated pods, in the order in which they are replaced.
         self._passing_pods: deque[Pod] = deque()
@@ -97,11 +97,13 @@ class Scenario:
                 dual_stack=case.dual_stack,
                 profiles=case.profiles,
             )
+            # In this order, release 0.3.0 is not overloaded before the load begins.
+            short_id = await self._node.read_short_id()
+            await self._node.await_policy()
             if self._remotes:
-                await self._form_mesh()
-            await self._node.await_readiness()
-            if self._remotes:
-                await self._fill_node()
+                await self._start_local_pods()
+                await self._form_mesh(short_id)
+                await self._fill_tables()
                 self._start_loads()
                 await asyncio.sleep(_WARM_UP_S)
             with contextlib.ExitStack() as limits:
@@ -118,26 +120,24 @@ class Scenario:
     def _create_objects(self) -> None:
         for team in range(self._load.policies):
             self._objects.add_team(team)
-        places = [*self._remotes.values()] * PODS_PER_NODE
-        self._rng.shuffle(places)
-        for remote, team in zip(places, itertools.cycle(range(self._load.policies))):
-            pod, lasting = remote.allocate_pod(next(self._serials), team), self._lasting_pods[team]
+        remotes, lasting = list(self._remotes.values()), max(_ENDPOINTS * self._load.policies, self._load.partners)
+        places = list(itertools.islice(itertools.cycle(remotes[: self._load.partners]), lasting))
+        others = list((Counter(remotes * PODS_PER_NODE) - Counter(places)).elements())
+        self._rng.shuffle(others)
+        for index, remote in enumerate(places + others):
+            pod = remote.allocate_pod(next(self._serials), index % self._load.policies)
             remote.pods.add(pod)
             self._objects.write_pod(pod, api.RUNNING)
-            (lasting if len(lasting) < _LASTING_PODS else self._passing_pods).append(pod)
+            (self._lasting_pods[pod.team] if index < lasting else self._passing_pods).append(pod)
         self._objects.write_node(REAL_NODE, {})
         for remote in self._remotes.values():
             remote.write_node()
-        if self._load.services:
-            teams = itertools.cycle(self._lasting_pods.values())
-            endpoints = {number: self._rng.sample(next(teams), 3) for number in range(self._load.services)}
-            services.write_services(self._case.proxy_mode, endpoints, creates=True)
 
-    async def _form_mesh(self) -> None:
+    async def _form_mesh(self, short_id: int) -> None:
         self._print("connecting the nodes")
-        mesh, remotes = MirroredMesh(await self._node.read_short_id()), list(self._remotes.values())
+        mesh, remotes = MirroredMesh(short_id), list(self._remotes.values())
         route_pods(self._load.nodes)
-        _PROCESSES.Process(target=RemoteKernels(self._load.nodes, mesh.router_short_id, self._node.macs).run).start()
+        _PROCESSES.Process(target=RemoteKernels(self._load.nodes, short_id, self._node.macs).run).start()
         for remote in remotes:
             remote.mirror = Mirror(mesh, remote.number)
         for start in range(0, len(remotes), _CONCURRENT_DIALS):
@@ -145,20 +145,29 @@ class Scenario:
         for remote in remotes:
             remote.announce_state()
             await asyncio.sleep(0)
+        await self._node.await_readiness()
 
-    async def _fill_node(self) -> None:
+    async def _start_local_pods(self) -> None:
         load = self._load
         self._print("starting the local pods")
         pods = [Pod(next(self._serials), REAL_NODE, number % load.policies) for number in range(load.local_pods)]
         for start in range(0, len(pods), _CONCURRENT_ADDS):
             started = await asyncio.gather(*map(self._node.start_pod, pods[start : start + _CONCURRENT_ADDS]))
             self._local_pods += [pod for pod, _ in started]
+
+    async def _fill_tables(self) -> None:
+        load = self._load
         self._print("opening the connections")
         await asyncio.start_server(connections.serve_echo, port=services.PORT)
         holders = await self._open_connections()
         self._entries_per_pod = math.ceil((load.entries - load.connections) / len(self._passing_pods))
         pairs = [(self._local_pods[pod.team], pod) for pod in self._passing_pods]
-        await asyncio.to_thread(connections.add_idle_entries, pairs, self._entries_per_pod)
+        teams = itertools.cycle(self._lasting_pods.values())
+        endpoints = {number: next(teams)[:_ENDPOINTS] for number in range(load.services)}
+        await asyncio.gather(
+            asyncio.to_thread(connections.add_idle_entries, pairs, self._entries_per_pod),
+            asyncio.to_thread(services.write_services, self._case.proxy_mode, endpoints, creates=True),
+        )
         for holder in holders:
             holder.send("start")
             self._tasks.create_task(self._collect_resets(holder))
@@ -239,7 +248,7 @@ class Scenario:
         """Make the newest pod an endpoint each second, and connect to its Service."""
         while True:
             pod, number = self._passing_pods[-1], next(self._service_numbers)
-            endpoints = {number: [pod, *self._lasting_pods[pod.team][:2]]}
+            endpoints = {number: [pod, *self._lasting_pods[pod.team][1:_ENDPOINTS]]}
             await asyncio.gather(
                 asyncio.to_thread(services.write_services, self._case.proxy_mode, endpoints), asyncio.sleep(1)
             )

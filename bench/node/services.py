@@ -13,8 +13,8 @@ _IPTABLES_HOOKS = """\
 *filter
 :KUBE-FORWARD -
 :KUBE-SERVICES -
--A FORWARD -j KUBE-FORWARD
--A FORWARD -m conntrack --ctstate NEW -j KUBE-SERVICES
+-I FORWARD -j KUBE-FORWARD
+-I FORWARD -m conntrack --ctstate NEW -j KUBE-SERVICES
 -A KUBE-FORWARD -m conntrack --ctstate INVALID -j DROP
 -A KUBE-FORWARD -m mark --mark 0x4000/0x4000 -j ACCEPT
 -A KUBE-FORWARD -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT
@@ -22,9 +22,9 @@ COMMIT
 *nat
 :KUBE-POSTROUTING -
 :KUBE-SERVICES -
--A PREROUTING -j KUBE-SERVICES
--A OUTPUT -j KUBE-SERVICES
--A POSTROUTING -j KUBE-POSTROUTING
+-I PREROUTING -j KUBE-SERVICES
+-I OUTPUT -j KUBE-SERVICES
+-I POSTROUTING -j KUBE-POSTROUTING
 -A KUBE-POSTROUTING -m mark ! --mark 0x4000/0x4000 -j RETURN
 -A KUBE-POSTROUTING -j MASQUERADE --random-fully"""
 _NFT_TABLE = """\
@@ -48,7 +48,7 @@ def write_services(mode: str, services: Endpoints, *, creates: bool = False) -> 
         if mode == "nftables":
             command, lines = ["nft", "-f", "-"], _format_nftables(services, family, creates)
         else:
-            command = ["ip6tables-restore" if family else "iptables-restore", *([] if creates else ["--noflush"])]
+            command = ["ip6tables-restore" if family else "iptables-restore", "--noflush"]
             lines = _format_iptables(services, family, creates)
         run(*inside(NODE_NAMESPACE, *command), stdin="\n".join(lines) + "\n")
 
