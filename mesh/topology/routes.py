@@ -168,6 +168,13 @@ class Routes:
         index = self._index
         return one in index and other in index and bool(self._links_of(index[one], symmetric=True) >> index[other] & 1)
 
+    def list_one_sided_links(self, name: PeerName) -> list[PeerName]:
+        """The peers that this one lists, but that do not list it."""
+        if (number := self._index.get(name)) is None:
+            return []
+        unconfirmed = _set_bits(self._listed[number] & ~self._established_to[number])
+        return [self._names[other] for other in unconfirmed if not self._listed[other] >> number & 1]
+
     def label_components(self, without: Iterable[tuple[PeerName, PeerName]]) -> dict[PeerName, int]:
         """A number for each peer, which it shares with those that it would reach without these links."""
         index, removed = self._index, [0] * len(self._names)

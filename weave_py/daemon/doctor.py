@@ -2,12 +2,13 @@
 
 import logging
 from collections.abc import Callable, Sequence
-from functools import lru_cache, partial
+from functools import partial
 from typing import TYPE_CHECKING
 
-from mesh.base.names import PeerName, format_peer_name
+from mesh.base.names import format_peer_name
 from mesh.router import Router
 from mesh.topology.peers import Topology
+from mesh.topology.routes import Routes
 from weave_py.bridge.host_model import HostModel
 from weave_py.daemon.doctor_watch import DoctorWatch
 from weave_py.runtime.check import CheckedHost
@@ -17,9 +18,8 @@ if TYPE_CHECKING:
     from weave_py.runtime.report_types import PeerReport
 
 
-def list_abridged_peers(topology: Topology) -> "list[PeerReport]":
+def list_abridged_peers(topology: Topology, routes: Routes) -> "list[PeerReport]":
     """The report's `Peers` without the links that both ends list. Values that no check reads are zero or empty."""
-    one_sided = _one_sided_links(topology, topology.digest)
     return [
         {
             "Name": format_peer_name(entry.name),
@@ -35,22 +35,11 @@ def list_abridged_peers(topology: Topology) -> "list[PeerReport]":
                     "Outbound": False,
                     "Established": False,
                 }
-                for other in one_sided.get(entry.name, ())
+                for other in routes.list_one_sided_links(entry.name)
             ],
         }
         for entry in topology.entries()
     ]
-
-
-@lru_cache(maxsize=1)
-def _one_sided_links(topology: Topology, digest: int) -> dict[PeerName, list[PeerName]]:
-    """The links that only one end lists, by that end. The result is cached while the topology has this `digest`."""
-    listed = {entry.name: set(entry.links) for entry in topology.entries()}
-    return {
-        entry.name: others
-        for entry in topology.entries()
-        if (others := [other for other in entry.links if entry.name not in listed.get(other, ())])
-    }
 
 
 class Doctor(Component):
@@ -72,7 +61,7 @@ class Doctor(Component):
 
         def describe_host() -> CheckedHost:
             report = build_report(Detail.BRIEF)
-            report["Router"]["Peers"] = list_abridged_peers(topology)
+            report["Router"]["Peers"] = list_abridged_peers(topology, router.fresh_routes())
             return host._replace(report=report)
 
         def read_symptoms() -> object:
