@@ -167,6 +167,8 @@ class Informer(Reflector):
                         self._last_message_at = self._clock()
                         for event in self.on_page(page):
                             yield event
+                        # Its megabytes would stay for as long as the watch runs.
+                        del page
                     case WatchRequest() as request:
                         async with contextlib.aclosing(self._run_watch(client, request)) as events:
                             async for event in events:

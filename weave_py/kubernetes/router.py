@@ -14,6 +14,7 @@ Rolling Update on a DaemonSet".
 
 import asyncio
 import contextlib
+import gc
 import logging
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -82,6 +83,8 @@ def run_router(
     initial_settings = Settings(environment.build_arguments((), 1, arguments))
     preloaded = process.preload(initial_settings)
     load_hooks("node", "create_components")
+    # Modules never become garbage, and each full collection would visit them.
+    gc.freeze()
     init.remount_sysctls_writable(log)
     with contextlib.ExitStack() as locks:
         with answer_probes(environment.status_address):

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, field
 from random import Random
@@ -10,6 +11,7 @@ import pytest
 
 from lab.net import load_factor
 from tests.weave_py.kube.api_server import ApiServer
+from tests.weave_py.kube.members import until
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
 from weave_py.kube.errors import KubeError
@@ -283,3 +285,21 @@ async def test_long_list_is_read_completely() -> None:
             server.objects.put("nodes", {"metadata": {"name": f"n{number}"}})
         assert len(await client.list_all(NODES)) == 1203
         assert [asked.query["limit"] for asked in server.requests] == ["500"] * 3
+
+
+async def test_page_of_a_list_is_freed_before_the_watch() -> None:
+    class Page(dict):
+        pass
+
+    class Client(KubeClient):
+        async def list(self, *arguments, **options):
+            page = Page(await super().list(*arguments, **options))
+            pages.append(weakref.ref(page))
+            return page
+
+    pages, model = [], Model()
+    async with ApiServer() as server, Client(ApiConfig(server.url)) as client, asyncio.TaskGroup() as tasks:
+        running = tasks.create_task(model.informer.run(client, model.on_change))
+        await until(lambda: bool(server.watching))
+        assert [page() for page in pages] == [None]
+        running.cancel()
