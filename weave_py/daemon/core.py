@@ -164,6 +164,7 @@ def create_core(
         lambda: ipam is None or ipam.service.ready,
         daemon.list_failures,
         stays_ready=prepared.on_kubernetes,
+        is_connected=lambda: any(connection.established for connection in router.connections.values()),
     )
     start_check = StartCheck(readiness.has_ring, PolicyClient() if settings.expect_npc else None)
     list_members = dict if ipam is None else ipam.list_owners

@@ -49,7 +49,8 @@ class ReadinessProbe:
     """Gathers the inputs of `Readiness`.
 
     `has_ring` is true without IPAM, too. `failures` lists the kernel objects that cannot be restored, and
-    `list_down_hosts` the IP addresses of peers that are known to be down.
+    `list_down_hosts` the IP addresses of peers that are known to be down. `is_connected` says whether a connection is
+    established, which spares a healthy router the `status` of all.
     """
 
     readiness: Readiness
@@ -58,6 +59,7 @@ class ReadinessProbe:
     failures: Callable[[], Sequence[str]]
     stays_ready: bool = False
     list_down_hosts: Callable[[], Collection[str]] = tuple
+    is_connected: Callable[[], bool] = bool
     has_joined: bool = False
 
     def list_expected_connections(self) -> list[ConnectionRow]:
@@ -68,9 +70,9 @@ class ReadinessProbe:
 
     def describe_isolation(self, now: float) -> str:
         """Why the router is no working member of its mesh, or empty if it is. `now` is a monotonic time."""
-        rows = self.list_expected_connections()
-        established = sum(row.state == "established" for row in rows)
-        reason = self.readiness.find_unready_reason(len(rows), established, addresses=self.has_ring(), now=now)
+        states = ["established"] if self.is_connected() else [row.state for row in self.list_expected_connections()]
+        established = states.count("established")
+        reason = self.readiness.find_unready_reason(len(states), established, addresses=self.has_ring(), now=now)
         self.has_joined |= not reason
         return reason
 

@@ -405,9 +405,9 @@ class Ipam:
         """The identifiers that wait for an address."""
         return [operation.ident for operation in self._allocator.allocates]
 
-    def count_free_addresses(self) -> tuple[int, int]:
-        """The free addresses of the default subnet that this router can get, and those of unreachable peers."""
-        return status.count_free_addresses(self._allocator, self.default_subnet)
+    def count_free_addresses(self, enough: int) -> tuple[int, int]:
+        """The free addresses of the default subnet that this router can get, until `enough`, and unreachable ones."""
+        return status.count_free_addresses(self._allocator, self.default_subnet, enough)
 
     def explain_missing_ring(self) -> str:
         """Explain in one line why there is no ring yet."""

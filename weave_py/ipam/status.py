@@ -105,14 +105,17 @@ def collect_metrics(allocator: Allocator) -> dict[str, float]:
     }
 
 
-def count_free_addresses(allocator: Allocator, subnet: Subnet) -> tuple[int, int]:
+def count_free_addresses(allocator: Allocator, subnet: Subnet, enough: float = math.inf) -> tuple[int, int]:
     """The free addresses of a subnet here and at reachable peers, and those at unreachable ones.
 
     The counts of peers are their hints in the ring, which are upper bounds if the subnet is smaller than the range.
+    Counting ends when `enough` are reachable, so that most routers need not visit the ring.
     """
     ledger = allocator.ledger
     reachable, unreachable = ledger.space.free.count(subnet.hosts), 0
     for index, entry in enumerate(ledger.ring.entries):
+        if reachable >= enough:
+            break
         if entry.peer != allocator.ourself:
             spans = ledger.ring.spans(index)
             # A hint includes the range's first and last address, which are never allocated.
@@ -127,9 +130,7 @@ def count_free_addresses(allocator: Allocator, subnet: Subnet) -> tuple[int, int
 
 def _has_plentiful_addresses(allocator: Allocator, subnet: Subnet) -> bool:
     wanted = min(_PLENTIFUL_ADDRESSES, _PLENTIFUL_SHARE * subnet.hosts.size)
-    # Most routers have enough themselves, and need not visit the ring for each report.
-    own = allocator.ledger.space.free.count(subnet.hosts)
-    return own >= wanted or count_free_addresses(allocator, subnet)[0] >= wanted
+    return count_free_addresses(allocator, subnet, wanted)[0] >= wanted
 
 
 def explain_wait(allocator: Allocator, operation: Operation) -> str:

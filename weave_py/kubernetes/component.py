@@ -27,7 +27,7 @@ from weave_py.kubernetes.manual_targets import ManualTargets
 from weave_py.kubernetes.membership import Membership
 from weave_py.kubernetes.networks import RangeMonitor
 from weave_py.kubernetes.node_status import NodeProblem
-from weave_py.kubernetes.peers import map_addresses, map_down_nodes, name_of
+from weave_py.kubernetes.peers import map_addresses, name_of
 from weave_py.kubernetes.pods import LocalPods
 from weave_py.kubernetes.port_names import name_existing_ports
 from weave_py.kubernetes.reclaim import PeerRegistry
@@ -72,7 +72,7 @@ class ClusterMember(Component):
         self._manual = manual
         self._awaits_targets = awaits_targets and config is not None
         core.peers.on_stored = manual.on_targets_changed
-        core.readiness.list_down_hosts = lambda: map_down_nodes(self.list_nodes()).values()
+        core.readiness.list_down_hosts = lambda: self._membership.down_nodes.values() if self._membership else ()
         self._health = NodeHealth(environment.node, core.ipam, core.start_check, core.readiness, self.list_nodes)
         self._quorum = 0
         monitoring = core.daemon.get_component(MonitorComponent)
@@ -121,8 +121,8 @@ class ClusterMember(Component):
             report["Cluster"]["ServiceRanges"] = self.ranges.service_ranges
         if self._pods.detached.confirmed:
             report["Cluster"]["DetachedPods"] = sorted(self._pods.detached.confirmed)
-        if down := map_down_nodes(self.list_nodes()):
-            report["Cluster"]["DownNodes"] = down
+        if down := self._membership.down_nodes:
+            report["Cluster"]["DownNodes"] = dict(sorted(down.items()))
         rings = self._ipam.map_conflicting_rings()
         if rings and (names := choose_nodes_to_reset(self.list_nodes(), rings)):
             ours = rings.get(self.environment.node)

@@ -83,7 +83,7 @@ class NodeHealth:
     def _find_address_problem(self) -> NodeProblem | None:
         if not self._ipam.ready:
             return self._explain_missing_ring()
-        reachable, unreachable = self._ipam.count_free_addresses()
+        reachable, unreachable = self._ipam.count_free_addresses(enough=1)
         subnet = self._ipam.default_subnet
         if reachable:
             return None

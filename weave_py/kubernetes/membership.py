@@ -19,13 +19,13 @@ from weave_py.kube.bridge_addresses import publish_bridge_addresses
 from weave_py.kube.client import KubeClient
 from weave_py.kube.errors import ApiError, KubeError, UnknownNodeError
 from weave_py.kube.events import EventRecorder
-from weave_py.kube.informer import Change, Deleted, Informer
+from weave_py.kube.informer import Applied, Change, Deleted, Informer
 from weave_py.kube.resource import NODES, Object
 from weave_py.kube.timing import TIMING, retry_delay
 from weave_py.kubernetes import node_status
 from weave_py.kubernetes.founding import FoundingPlan, plan_founding
 from weave_py.kubernetes.node_status import STARTING, Condition, NodeProblem, NodeStatus
-from weave_py.kubernetes.peers import DialTargets, name_of, trim_node
+from weave_py.kubernetes.peers import DialTargets, map_down_nodes, name_of, trim_node
 from weave_py.kubernetes.reclaim import PeerRegistry
 from weave_py.kubernetes.registry import listed_peers
 from weave_py.kubernetes.subcommand import find_object
@@ -101,6 +101,8 @@ class Membership:
         self._targets = DialTargets(registry.own.node, own_addresses, initial_targets)
         self._status = NodeStatus()
         self.nodes = Informer(NODES, trim_node, clock=clock, sleep=sleep)
+        # The addresses of the nodes whose kubelet is not alive, by their names.
+        self.down_nodes: dict[str, str] = {}
         self._departed = asyncio.Event()
         self._nodes_listed = asyncio.Event()
         # The operations that are being retried, each with its last error.
@@ -129,16 +131,29 @@ class Membership:
 
     async def _on_node_changed(self, change: Change) -> None:
         """Dial new nodes at once, and signal deletions to `_reclaim_addresses`."""
+        if isinstance(change, Applied | Deleted):
+            self.down_nodes.pop(name_of(change.object), None)
         if isinstance(change, Deleted):
             self._departed.set()
-        elif self.nodes.synced:
+        elif isinstance(change, Applied):
+            self.down_nodes |= map_down_nodes([change.object])
+            if self.nodes.synced and self._follow_nodes:
+                await self._dial_node(change.object)
+        else:
             self._nodes_listed.set()
-            await self._update_targets(dropping=not self._departed.is_set())
+            await self._update_targets()
 
-    async def _update_targets(self, *, dropping: bool) -> None:
+    async def _dial_node(self, node: Object) -> None:
+        if (added := self._targets.add(node)) is None:
+            await self._update_targets()
+        elif added:
+            await self._router.connect(added, replace=False)
+
+    async def _update_targets(self) -> None:
         if not self._follow_nodes:
             return
-        change = self._targets.update(list(self.nodes.objects.values()), dropping=dropping)
+        # A deleted node is dialled until its addresses have been reclaimed.
+        change = self._targets.update(list(self.nodes.objects.values()), dropping=not self._departed.is_set())
         if change is not None:
             addresses, replace = change
             await self._router.connect(addresses, replace)
@@ -150,8 +165,7 @@ class Membership:
             self._departed.clear()
             incomplete = not await self._retry_operation("removing peers of nodes that are gone", self._reclaim_once)
             if self.nodes.synced:
-                # If another node was deleted meanwhile, keep dialling it until its addresses have been reclaimed.
-                await self._update_targets(dropping=not self._departed.is_set())
+                await self._update_targets()
             with contextlib.suppress(TimeoutError):
                 retry = _RECLAIM_RETRY_S * (1 + self._rng.random()) if incomplete else None
                 async with asyncio.timeout(retry):
@@ -188,7 +202,8 @@ class Membership:
         return nodes
 
     async def _reclaim_once(self) -> bool:
-        return await self._registry.reclaim(self._router.remove_peer)
+        watched = [name for _, name in self.nodes.objects] if self.nodes.synced else []
+        return await self._registry.reclaim(self._router.remove_peer, watched)
 
     async def _maintain_condition(self) -> None:
         failures = 0

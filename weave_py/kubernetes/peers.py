@@ -7,6 +7,7 @@ router.
 
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
+from functools import lru_cache
 from ipaddress import ip_address
 
 from weave_py.kube.resource import Object
@@ -56,15 +57,18 @@ def address_of(node: Object) -> str:
 
 
 def _list_addresses(node: Object, kind: str, family: int) -> list[str]:
-    addresses = []
-    for address in (node.get("status") or {}).get("addresses") or []:
-        try:
-            if address.get("type") == kind and ip_address(address.get("address", "")).version == family:
-                addresses.append(str(address["address"]))
-        except ValueError:
-            # A host name, which is not resolved here.
-            continue
-    return addresses
+    entries = (node.get("status") or {}).get("addresses") or []
+    texts = (str(entry.get("address")) for entry in entries if entry.get("type") == kind)
+    return [text for text in texts if _parse_family(text) == family]
+
+
+@lru_cache(maxsize=4096)
+def _parse_family(text: str) -> int | None:
+    """None for a host name, which is not resolved here."""
+    try:
+        return ip_address(text).version
+    except ValueError:
+        return None
 
 
 def is_own(node: Object, own_node: str, own_addresses: Collection[str]) -> bool:
@@ -113,6 +117,22 @@ class DialTargets:
     own_addresses: Collection[str]
     initial: Collection[str] = ()
     _current: dict[str, None] = field(default_factory=dict)
+    # The address of each node, by its name; empty for one that is not dialled.
+    _by_node: dict[str, str] = field(default_factory=dict)
+
+    def add(self, node: Object) -> list[str] | None:
+        """Return the addresses to dial for a new or changed node; None if targets may go, which needs an `update`."""
+        name, address = name_of(node), self._find_address(node)
+        if self._by_node.get(name, None if name == self.own_node else address) != address:
+            return None
+        self._by_node[name] = address
+        if not address or address in self._current:
+            return []
+        self._current[address] = None
+        return [address]
+
+    def _find_address(self, node: Object) -> str:
+        return "".join(peer_addresses([node], self.own_node, self.own_addresses))
 
     def update(self, nodes: Sequence[Object], *, dropping: bool) -> tuple[list[str], bool] | None:
         """Return the addresses to dial, and whether they replace the previous ones; None if nothing changes.
@@ -120,7 +140,8 @@ class DialTargets:
         Targets are removed only if `dropping` is set. A node list without our own node may be wrong, and never causes
         a removal.
         """
-        desired = dict.fromkeys(peer_addresses(nodes, self.own_node, self.own_addresses))
+        self._by_node = {name_of(node): self._find_address(node) for node in nodes}
+        desired = dict.fromkeys(filter(None, self._by_node.values()))
         added = [address for address in desired if address not in self._current]
         gone = any(address not in desired for address in (*self._current, *self.initial))
         if gone and dropping and any(is_own(node, self.own_node, self.own_addresses) for node in nodes):

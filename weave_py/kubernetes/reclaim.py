@@ -7,7 +7,7 @@ missing ConfigMap is created. All calls raise KubeError.
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from random import Random
 
 from weave_py.kube.client import KubeClient
@@ -17,6 +17,7 @@ from weave_py.kube.resource import CONFIG_MAPS, NODES, Object
 from weave_py.kubernetes import registry
 from weave_py.kubernetes.peers import name_of
 from weave_py.kubernetes.registry import RegistryEntry, RingRecord
+from weave_py.kubernetes.subcommand import find_object
 
 _LOG = logging.getLogger("weave.kube")
 _MAX_PASSES = 3
@@ -135,14 +136,15 @@ class PeerRegistry:
         elif self.own not in registry.listed_peers(document):
             self._listed_in = None
 
-    async def reclaim(self, remove_peer: Callable[[str], Awaitable[None]]) -> bool:
+    async def reclaim(self, remove_peer: Callable[[str], Awaitable[None]], watched: Collection[str] = ()) -> bool:
         """Have the router take over the addresses of departed peers, and remove these from the list.
 
+        `watched` has the names of the nodes that a watch shows, if there is one.
         Returns False if some remain, because another node holds their lock or they are still connected. Retry later.
         """
         for _ in range(_MAX_PASSES):
             document = await self._read_config_map()
-            nodes = {name_of(node) for node in await self._client.list_all(NODES)}
+            nodes = await self._find_nodes(document, watched)
             if self.own.node not in nodes:
                 self._log.warning("[kube] the cluster has no node %r: no peers are removed", self.own.node)
                 return False
@@ -156,6 +158,14 @@ class PeerRegistry:
             if not any(removed):
                 return False
         return False
+
+    async def _find_nodes(self, document: Object, watched: Collection[str]) -> set[str]:
+        """Return the names of the existing nodes. A watch may lack a new one, so each absence is confirmed."""
+        if not watched:
+            return set(map(name_of, await self._client.list_all(NODES)))
+        others = set(watched) - {self.own.node}
+        doubtful = {self.own.node, *(entry.node for entry in registry.listed_peers(document))} - others
+        return others | {name for name in doubtful if name and await find_object(self._client, NODES, name)}
 
     # --- changes ---
 

@@ -50,3 +50,11 @@ def test_only_a_router_on_kubernetes_stays_ready_without_its_peers(on_kubernetes
     assert probe.find_unready_reason(500) == ("" if on_kubernetes else isolation)
     failures.append("the bridge is gone")
     assert probe.find_unready_reason(500) == "the bridge is gone"
+
+
+def test_connected_router_lists_no_connections_and_keeps_its_grace_period() -> None:
+    probe = ReadinessProbe(Readiness(60), pytest.fail, lambda: True, list, is_connected=lambda: True)
+    assert probe.find_unready_reason(100) == ""
+    status = SimpleNamespace(connections=[SimpleNamespace(address="10.0.0.2:6783", state="failed", info="")])
+    probe.status, probe.is_connected = lambda: status, lambda: False
+    assert [bool(probe.find_unready_reason(now)) for now in (150, 170)] == [False, True]

@@ -44,6 +44,7 @@ def test_free_addresses_are_counted_apart_for_reachable_and_unreachable_peers() 
     world.settle()
     allocator = world.core(world.peers[1])
     assert count_free_addresses(allocator, UNIVERSE) == (62, 0)
+    assert count_free_addresses(allocator, UNIVERSE, enough=1) == (31, 0)
     world.die(world.peers[2])
     assert count_free_addresses(allocator, UNIVERSE) == (31, 31)
 

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 
@@ -14,6 +15,7 @@ from tests.weave_py.kube.resources import StatusError
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
 from weave_py.kube.pod_subnet import PEERS_ANNOTATION, RANGE_ANNOTATION
+from weave_py.kubernetes import peers
 from weave_py.kubernetes.membership import Membership
 from weave_py.kubernetes.peers import NETWORK_UNAVAILABLE, condition_of
 from weave_py.kubernetes.reclaim import PeerRegistry
@@ -219,3 +221,34 @@ async def test_running_router_restores_a_deleted_config_map() -> None:
             for _ in range(2):
                 await until(is_recorded)
                 server.objects.remove("configmaps", "weave-net", "kube-system")
+
+
+@pytest.mark.parametrize("count", [3, 60])
+async def test_node_that_changes_or_joins_is_the_only_one_examined(count: int, monkeypatch) -> None:
+    async with ApiServer() as server:
+        for number in range(1, count):
+            put(server, number)
+        # Without a ring, no removal of peers examines the nodes meanwhile.
+        async with member(server, router := Router(ring=False, problem="starting"), fast=1) as membership:
+            await until(lambda: bool(router.calls))
+            monkeypatch.setattr(peers, "address_of", address_of := Mock(wraps=peers.address_of))
+            server.objects.put("nodes", node("n2", ("InternalIP", "10.0.0.2"), ready="Unknown"))
+            put(server, count)
+            await until(lambda: router.calls[-1] == ((f"10.0.0.{count}",), False))
+            assert address_of.call_count == 3
+            assert membership.down_nodes == {"n2": "10.0.0.2"}
+            put(server, 2)
+            await until(lambda: not membership.down_nodes)
+
+
+@pytest.mark.parametrize("count", [4, 60])
+async def test_reclaiming_reads_only_our_node_and_those_that_the_watch_lacks(count: int) -> None:
+    async with ApiServer() as server, KubeClient(ApiConfig(server.url)) as client:
+        for number in (1, *range(3, count)):
+            put(server, number)
+        for entry in (OWN, OTHER, OTHER._replace(peer="00:00:00:00:00:03", node="n3")):
+            await PeerRegistry(client, entry).register_own_peer()
+        router, watched = Router(), [f"n{number}" for number in (1, *range(4, count))]
+        assert await PeerRegistry(client, OWN).reclaim(router.remove_peer, watched)
+        assert router.calls == [OTHER.peer]
+        assert {request.name for request in server.requests if request.resource == "nodes"} == {"n1", "n2", "n3"}

@@ -77,3 +77,10 @@ def test_node_list_without_our_node_removes_no_target() -> None:
 @pytest.mark.parametrize(("system", "expected"), [("linux", True), ("windows", False)])
 def test_trimmed_node_still_shows_whether_it_runs_a_router(system: str, expected: bool) -> None:
     assert runs_router(trim_node({"metadata": {"name": "n1", "labels": {"kubernetes.io/os": system}}})) == expected
+
+
+def test_only_a_changed_address_or_our_own_new_node_needs_all_nodes() -> None:
+    targets, (own, second, third) = DialTargets("n1", ()), cluster(1, 2, 3)
+    targets.update([second], dropping=True)
+    assert [targets.add(one) for one in (second, third, third, own)] == [[], ["10.0.0.3"], [], None]
+    assert targets.add(node("n3", ("InternalIP", "10.0.0.9"))) is None
