@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
 from weave_py.config.settings import Settings
@@ -16,9 +17,18 @@ from weave_py.http.server import HttpConnection, HttpServer
 from weave_py.links.direct_peers import DirectPeers
 from weave_py.runtime.component import Component, Detail, Report
 from weave_py.runtime.errors import StartError
-from weave_py.runtime.metrics import MetricFamily
+from weave_py.runtime.metrics import MetricFamily, list_families
 
 _HTTP_STOP_TIMEOUT_S = 2.0
+# A large mesh has thousands of series. With one thread, the counters get their readings in order.
+_RENDERER = ThreadPoolExecutor(1)
+
+
+def _render_families(families: Iterable[MetricFamily]) -> bytes:
+    # Imported late: prometheus_client is slow to load, and few routers are scraped.
+    from weave_py.runtime.exposition import render_families
+
+    return render_families(families)
 
 
 class ApiBackend(NamedTuple):
@@ -32,11 +42,9 @@ class ApiBackend(NamedTuple):
     def report(self, *, lists: bool = True) -> Report:
         return self.build_report(Detail.FULL if lists else Detail.COUNTERS)
 
-    def metrics(self) -> bytes:
-        # Imported late: prometheus_client is slow to load, and few routers are scraped.
-        from weave_py.runtime.exposition import render_metrics
-
-        return render_metrics(self.report(lists=False), self.list_metrics())
+    async def metrics(self) -> bytes:
+        families = list(list_families(self.report(lists=False), self.list_metrics()))
+        return await asyncio.get_running_loop().run_in_executor(_RENDERER, _render_families, families)
 
     async def connect(self, peers: list[str], replace: bool) -> list[str]:
         # Scripts repeat their whole list with `replace`, which must not disturb the links.

@@ -47,7 +47,7 @@ class Control(Protocol):
 
     def forget(self, peers: list[str]) -> None: ...
 
-    def metrics(self) -> bytes:
+    async def metrics(self) -> bytes:
         """The body of `/metrics`."""
 
 
@@ -103,7 +103,7 @@ class StatusApi:
             raise HttpError(500, "error during template execution") from error
 
     async def _show_metrics(self, request: Request) -> Response:
-        return Response(self._control.metrics(), kind=METRICS_TYPE)
+        return Response(await self._control.metrics(), kind=METRICS_TYPE)
 
     async def _connect_peers(self, request: Request) -> Response:
         errors = await self._control.connect(request.form().get("peer", []), request.flag("replace"))

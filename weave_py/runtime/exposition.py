@@ -1,17 +1,13 @@
 """Writes metrics in Prometheus's text format. Import it late: prometheus_client is slow to load."""
 
-from collections import Counter, OrderedDict
+from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING
 
 from prometheus_client import CollectorRegistry, GCCollector, PlatformCollector, ProcessCollector, generate_latest
 from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
-from weave_py.runtime.metrics import MetricFamily, list_families
-
-if TYPE_CHECKING:
-    from weave_py.runtime.report_types import Report
+from weave_py.runtime.metrics import MetricFamily
 
 # Above this many series, the least recently seen ones are evicted. They restart at zero if they return.
 _MAX_SERIES = 100_000
@@ -28,33 +24,29 @@ class MonotonicCounters:
 
     def __init__(self) -> None:
         # The last reading of each family's series.
-        self._readings: dict[str, Counter[Labels]] = {}
+        self._readings: dict[str, dict[Labels, float]] = {}
         self._totals: OrderedDict[tuple[str, Labels], float] = OrderedDict()
 
-    def accumulate(self, family: Metric) -> Metric:
+    def accumulate(self, family: MetricFamily) -> MetricFamily:
         """Replace a counter's readings by totals. Readings with equal labels are added; other types pass unchanged."""
-        if family.type != "counter":
+        if family.kind != "counter":
             return family
-        readings: Counter[Labels] = Counter()
-        for sample in family.samples:
-            readings.update({tuple(sample.labels.items()): sample.value})
-        before, self._readings[family.name] = self._readings.get(family.name, Counter()), readings
-        family.samples = []
+        readings: dict[Labels, float] = {}
+        for _, pairs, value in family.samples:
+            labels = tuple(pairs.items())
+            readings[labels] = readings.get(labels, 0) + value
+        before, self._readings[family.name] = self._readings.get(family.name, {}), readings
+        samples = []
         for labels, reading in readings.items():
-            total = self._totals.pop((family.name, labels), 0.0) + max(0, reading - before[labels])
+            total = self._totals.pop((family.name, labels), 0.0) + max(0, reading - before.get(labels, 0))
             self._totals[family.name, labels] = total
-            family.add_sample(f"{family.name}_total", dict(labels), total)
+            samples.append(("_total", dict(labels), total))
         while len(self._totals) > _MAX_SERIES:
             self._totals.popitem(last=False)
-        return family
+        return family._replace(samples=samples)
 
 
 _TOTALS = MonotonicCounters()
-
-
-def render_metrics(report: "Report", contributed: Iterable[MetricFamily] = ()) -> bytes:
-    """The body of `/metrics`: the metrics of the report, of the components (`contributed`) and of the process."""
-    return render_families(list_families(report, contributed))
 
 
 def render_families(families: Iterable[MetricFamily]) -> bytes:
@@ -71,8 +63,8 @@ class FamilyCollector(Collector):
         self._list_families = list_families
 
     def collect(self) -> Iterator[Metric]:
-        for family in self._list_families():
+        for family in map(_TOTALS.accumulate, self._list_families()):
             metric = Metric(family.name, family.help, family.kind)
             for suffix, labels, value in family.samples:
                 metric.add_sample(family.name + suffix, labels, value)
-            yield _TOTALS.accumulate(metric)
+            yield metric

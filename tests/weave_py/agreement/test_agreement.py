@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from mesh.base.config import LIMITS
 from mesh.base.names import PeerName
+from tests.prometheus import render_metrics
 from tests.weave_py.runtime import captures
 from weave_py.addresses.component import compute_ring_digest, digest_gossiped_ring
 from weave_py.agreement import component as agreement_gossip
@@ -28,7 +29,6 @@ from weave_py.ipam.ranges import Range, Subnet
 from weave_py.ipam.ring import Ring, RingCopy, TokenEntry
 from weave_py.ipam.wire import IpamState, encode_state
 from weave_py.runtime.component import SubjectDigest
-from weave_py.runtime.exposition import render_metrics
 
 U64 = st.integers(0, 2**64 - 1)
 DIGESTS = st.builds(SubjectDigest, U64, st.integers(0, 2**32 - 1))

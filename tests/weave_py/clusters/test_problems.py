@@ -14,13 +14,13 @@ import yaml
 from dns.clusterset import ClusterSetZone, ImportedService
 from dns.resolv_conf import UpstreamServer
 from tests import prometheus
+from tests.prometheus import render_metrics
 from tests.weave_py.monitor import browser
 from tests.weave_py.monitor.served import Served
 from tests.weave_py.runtime import captures
 from weave_py.daemon.checks import CHECKS
 from weave_py.daemon.examine import build_document, format_document, run_checks
 from weave_py.runtime.check import CheckedHost
-from weave_py.runtime.exposition import render_metrics
 
 pytestmark = pytest.mark.release
 

@@ -8,9 +8,9 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 from mesh.tcp import split_peer
+from tests.prometheus import render_metrics
 from tests.weave_py.runtime import captures
 from weave_py.daemon import routes as server
-from weave_py.runtime.exposition import render_metrics
 from weave_py.runtime.report import VersionCheck
 
 LOG = logging.getLogger("test")
@@ -47,7 +47,7 @@ class Captured:
     def forget(self, peers: list[str]) -> None:
         self.targets = [target for target in self.targets if target not in peers]
 
-    def metrics(self) -> bytes:
+    async def metrics(self) -> bytes:
         return render_metrics(self.report())
 
 

@@ -4,6 +4,7 @@ from typing import Any
 
 import pytest
 
+from tests.prometheus import render_metrics
 from tests.weave_py.runtime import captures
 from weave_py.containers import problems as containers
 from weave_py.daemon.checks import CHECKS
@@ -11,7 +12,6 @@ from weave_py.daemon.problems import http
 from weave_py.links.problems import mesh
 from weave_py.names.problems import find_dns_problems
 from weave_py.runtime.check import CheckedHost
-from weave_py.runtime.exposition import render_metrics
 
 
 def host(**parts: Any) -> CheckedHost:

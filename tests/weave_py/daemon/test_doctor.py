@@ -20,6 +20,7 @@ import pytest
 from dns.settings import LISTEN_REMEDY
 from linux.errors import HostError
 from tests.namespaces import namespace, run, within
+from tests.prometheus import render_metrics
 from tests.weave_py.bridge.iptables import NATIVE, iptables, works
 from tests.weave_py.runtime import captures
 from weave_py.addresses.problems import find_ring_problems
@@ -34,7 +35,6 @@ from weave_py.kubernetes import problems as cluster
 from weave_py.npc import problems as policy
 from weave_py.runtime import status_text
 from weave_py.runtime.check import Check, CheckedHost
-from weave_py.runtime.exposition import render_metrics
 from weave_py.runtime.finding import Finding, Severity
 from weave_py.runtime.problems import Problem, ProblemType, list_problems
 from weave_py.runtime.report import format_time

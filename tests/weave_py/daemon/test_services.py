@@ -15,7 +15,7 @@ import pytest
 from dns.service import DnsMetrics, NameService
 from dns.settings import NameSettings
 from mesh.base.names import PeerName
-from tests.prometheus import PROGRAMS, needed
+from tests.prometheus import PROGRAMS, needed, render_metrics
 from tests.weave_py.daemon.control import LOG, Captured, ask, free_port, parts, raw
 from tests.weave_py.ipam.hub import Hub, hub
 from tests.weave_py.runtime import captures
@@ -28,7 +28,6 @@ from weave_py.links.forwarding import WithoutIpam
 from weave_py.names import routes as name_routes
 from weave_py.names.report import list_dns_families
 from weave_py.runtime import status_text
-from weave_py.runtime.exposition import render_metrics
 
 NOW = 1_795_469_000
 
