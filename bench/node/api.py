@@ -10,6 +10,8 @@ from weave_py.kube.resource import POD_ADDRESSES, Object
 
 _VECTORS = ROOT / "tests/vectors/kube-api"
 _NODE = json.loads((_VECTORS / "06-nodes-list.json").read_text())["response"]["body"]["items"][0]
+BOOT_ID = _NODE["status"]["nodeInfo"]["bootID"]
+PODS_IN_MESH = {POD_ADDRESSES: json.dumps({"boot": BOOT_ID, "mesh": True})}
 _EVENTS = json.loads((_VECTORS / "43-watch-pods-from-rv.json").read_text())["lines"]
 # The states of one pod, from its creation to the last one before its removal.
 _POD_STATES = [event["object"] for _, event in _EVENTS if event["object"]["metadata"].get("name") == "p1"][:-1]
@@ -27,12 +29,14 @@ class ClusterObjects(Objects):
         spec: Object = {"podSelector": {}, "ingress": [{"from": [{"podSelector": {}}]}]}
         self.put("networkpolicies", {"metadata": {"namespace": f"team-{team}", "name": "own"}, "spec": spec})
 
-    def write_node(self, number: int, annotations: dict[str, str]) -> None:
+    def write_node(self, number: int, annotations: dict[str, str], *, is_ready: bool = True) -> None:
         name = name_node(number)
         annotations = _NODE["metadata"]["annotations"] | annotations
         labels = _NODE["metadata"]["labels"] | {"kubernetes.io/hostname": name}
         metadata = _NODE["metadata"] | {"name": name, "uid": name, "labels": labels, "annotations": annotations}
         status = _NODE["status"] | {"addresses": [{"type": "InternalIP", "address": locate_node(number)}]}
+        if not is_ready:
+            status["conditions"] = [{"type": "Ready", "status": "False"}]
         self._write_document("nodes", {"metadata": metadata, "spec": {}, "status": status})
 
     def write_pod(self, pod: Pod, states: Iterable[int]) -> None:
@@ -61,5 +65,5 @@ class ClusterObjects(Objects):
 def annotate_pods(pods: Iterable[Pod]) -> dict[str, str]:
     """Return the annotation in which a node of release 0.3.0 lists its pods."""
     rows = {f"{pod.namespace}/{pod.name}": [pod.uid, *map(str, pod.addresses)] for pod in pods}
-    document = {"boot": _NODE["status"]["nodeInfo"]["bootID"], "outdated": {}, "pods": rows}
+    document = {"boot": BOOT_ID, "outdated": {}, "pods": rows}
     return {POD_ADDRESSES: json.dumps(document, separators=(",", ":"))}

@@ -43,6 +43,8 @@ from weave_py.monitor.codec import MonitorCodec
 _ROUTER_NAME, _ROUTER_ADDRESS = parse_peer_name(peer_name(REAL_NODE)), locate_node(REAL_NODE)
 _FEATURES = {"Overlays": "fastdp sleeve", "FastdpHealth": "1", "FloodMark": "1", "BridgeMTU": str(DEFAULT_MTU)}
 _CONNECT_TIMEOUT_S = 120
+# Source: docs/protocol/extensions.md, "Vacancies". A reply confirms all addresses, since none is reused soon.
+_SWEEP, _REPLY, _QUERY = b"\1\4", b"\1\5", b"\1\6"
 
 
 @dataclass
@@ -140,6 +142,8 @@ class Mirror(asyncio.Protocol):
             self._send_message(tag, payload)
         elif tag == Tag.GOSSIP_UNICAST:
             channel, origin, destination, data = messages.decode_gossip_unicast(payload)
+            if channel == "vacancies" and data.startswith((_SWEEP, _QUERY)):
+                data = _REPLY + data[len(_REPLY) :]
             self._send_message(tag, messages.encode_gossip_unicast(channel, destination, origin, data))
         elif tag in (Tag.GOSSIP, Tag.GOSSIP_BROADCAST):
             channel, source, data = messages.decode_gossip(payload)
@@ -150,7 +154,7 @@ class Mirror(asyncio.Protocol):
         if channel == "IPallocation":
             # The ring of each new connection would only make the benchmark's start long.
             return self._reflect_ring(data) if self.version else None
-        if channel in ("view", "bindings", "vacancies"):
+        if channel in ("view", "bindings", "vacancies", "owners"):
             codec = MonitorCodec(self.name) if channel == "view" else BindingCodec()
             digest = codec.decode(self.name, data)
             return codec.encode(digest._replace(sender=self.name)) if isinstance(digest, VersionDigest) else None

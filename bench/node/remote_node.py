@@ -2,23 +2,27 @@
 
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from ipaddress import IPv4Address
+from typing import Any
 
 from bench.node import api
-from bench.node.layout import POD_RANGE6, Pod, make_mac
+from bench.node.layout import POD_RANGE6, Pod, make_mac, name_node
 from bench.node.mirror import Mirror
 from bench.node.remote_kernels import encode_arp_request
 from fastdp.codec import DEFAULT_MTU
 from lab.router import RANGE, peer_name
 from mesh.base.config import DEFAULT_PORT
-from mesh.gossip.replication import Update, Updates, Version
+from mesh.gossip.replication import Codec, Update, Updates, Version
 from mesh.overlay.bindings_wire import WITHDRAWN, BindingCodec, Macs
+from mesh.overlay.owners import OwnerCodec, Rows
 from weave_py.ipam.ranges import Range
 from weave_py.kube.resource import BRIDGE_ADDRESSES
 from weave_py.monitor import wire as monitor
 
 _ARP_FLOODS = 3
+# A pod's row in the channel `owners`, with its UID and its addresses.
+_ATTACHED, _DETACHED = "{} {} ", "{}  {}"
 _VACANCY_S = 600.0
 # All nodes together report this many links to the mesh monitor.
 _REPORTED_LINKS = 150_000
@@ -54,8 +58,10 @@ class RemoteNode:
         return Pod(serial, self.number, team, (IPv4Address(address), POD_RANGE6[address])[: 1 + self._dual_stack])
 
     def write_node(self) -> None:
-        pods = api.annotate_pods(self.pods) if self._is_old else {}
-        self._objects.write_node(self.number, {BRIDGE_ADDRESSES: str(IPv4Address(self._span.start)), **pods})
+        pods = api.annotate_pods(self.pods) if self._is_old else api.PODS_IN_MESH
+        self._objects.write_node(
+            self.number, {BRIDGE_ADDRESSES: str(IPv4Address(self._span.start)), **pods}, is_ready=bool(self._versions)
+        )
 
     def announce_state(self) -> None:
         """Send everything, as a router does that has just connected."""
@@ -64,7 +70,9 @@ class RemoteNode:
         self._monitored.clear()
         self.mirror.announce_entry()
         self._publish("bindings", {one.packed: make_mac(one.packed) for pod in self.pods for one in pod.addresses})
+        self._publish_owners(self.pods, _ATTACHED)
         self.report_to_monitor()
+        self.write_node()
 
     def attach_pod(self, pod: Pod) -> None:
         """Do what follows CNI ADD."""
@@ -77,6 +85,7 @@ class RemoteNode:
         if self._vacant_since.pop(address.packed, None):
             self._publish("vacancies", {address.packed: WITHDRAWN})
         self._publish("bindings", {one.packed: make_mac(one.packed) for one in pod.addresses})
+        self._publish_owners([pod], _ATTACHED)
         for _ in range(_ARP_FLOODS):
             self.mirror.flood_frame(encode_arp_request(address.packed, address.packed))
         self._on_pods_changed()
@@ -85,9 +94,15 @@ class RemoteNode:
         """Do what follows CNI DEL."""
         self.pods.remove(pod)
         self._publish("bindings", {one.packed: WITHDRAWN for one in pod.addresses})
-        self._publish("vacancies", {pod.addresses[0].packed: pod.serial.to_bytes(6)})
+        self._publish_owners([pod], _DETACHED)
+        serial = (b"\0" if self._is_old else b"\2") + pod.serial.to_bytes(5)
+        self._publish("vacancies", {pod.addresses[0].packed: serial})
         self._vacant_since[pod.addresses[0].packed] = time.monotonic()
         self._on_pods_changed()
+
+    def remove_pod(self, pod: Pod) -> None:
+        self._objects.remove("pods", pod.name, pod.namespace)
+        self._publish_owners([pod], "")
 
     def expire_vacancies(self) -> None:
         before = time.monotonic() - _VACANCY_S
@@ -100,11 +115,19 @@ class RemoteNode:
         if self._is_old:
             self.write_node()
 
-    def _publish(self, channel: str, changes: Macs) -> None:
+    def _publish_owners(self, pods: Iterable[Pod], row: str) -> None:
+        if not self._is_old:
+            rows = {
+                f"{pod.namespace}/{pod.name}": row.format(pod.uid, ",".join(map(str, pod.addresses))) for pod in pods
+            }
+            self._publish("owners", {"": f"{name_node(self.number)} {api.BOOT_ID} {time.monotonic_ns()}", **rows})
+
+    def _publish(self, channel: str, changes: Macs | Rows) -> None:
+        codec: Codec[Any] = OwnerCodec() if channel == "owners" else BindingCodec()
         base = self._versions[channel]
         self._versions[channel] += 1
         update = Update(Version(self.mirror.name, self.mirror.uid, base + 1), base, changes)
-        self.mirror.broadcast(channel, BindingCodec().encode(Updates([update])))
+        self.mirror.broadcast(channel, codec.encode(Updates([update])))
 
     # --- the mesh monitor ---
 

@@ -238,7 +238,7 @@ class Scenario:
         connections.add_idle_entries([(self._local_pods[new.team], new)], self._entries_per_pod)
         await self._pause(_SANDBOX_S)
         self._objects.write_pod(old, api.ENDED)
-        self._objects.remove("pods", old.name, old.namespace)
+        remote.remove_pod(old)
 
     async def _pause(self, seconds: float) -> None:
         """Wait about this long. Events that coincided would share their cost."""
