@@ -14,6 +14,7 @@ they last saw an address. Source: docs/protocol/sleeve.md, "Forwarding".
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from enum import Enum, auto
+from itertools import islice
 
 from mesh.base.names import PeerName
 from mesh.overlay.frames import ETHERTYPE_IPV6
@@ -29,6 +30,8 @@ MAX_AGE_S = 600.0
 REFLECTION_WINDOW_S = 0.5
 MAX_PER_PEER = 8192
 MAX_REMOTE = 65536
+# The addresses that are looked up in the kernel at a time. After a restart, all of them are due together.
+EXPIRY_BATCH = 1000
 
 
 class LearnResult(Enum):
@@ -144,13 +147,15 @@ class MacTable:
             del self._addresses[mac]
             self._changed(mac, None)
 
-    def expire(self, now: float) -> None:
-        """Age out the addresses that were not seen for `MAX_AGE_S` seconds."""
-        old = [mac for mac, entry in self._addresses.items() if now - self._last_seen(mac, entry) > MAX_AGE_S]
-        for mac in old:
-            entry = self._addresses.pop(mac)
-            del self._by_peer[entry.owner][mac]
-            self._changed(mac, None)
+    def expire(self, now: float) -> bool:
+        """Age out addresses that were not seen for `MAX_AGE_S` seconds. Return whether another call has more to do."""
+        due = (item for item in self._addresses.items() if now - item[1].last_seen > MAX_AGE_S)
+        batch = list(islice(due, EXPIRY_BATCH))
+        for mac, entry in batch:
+            if now - self._last_seen(mac, entry) > MAX_AGE_S:
+                del self._addresses[mac], self._by_peer[entry.owner][mac]
+                self._changed(mac, None)
+        return len(batch) == EXPIRY_BATCH
 
     def list_entries(self) -> Iterator[tuple[bytes, PeerName, float]]:
         """Yield each address with its peer and the time when it was last seen."""

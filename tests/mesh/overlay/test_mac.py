@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from mesh.base.names import PeerName
-from mesh.overlay.mac import MAX_AGE_S, REFLECTION_WINDOW_S, LearnResult, MacTable
+from mesh.overlay.mac import EXPIRY_BATCH, MAX_AGE_S, REFLECTION_WINDOW_S, LearnResult, MacTable
 from tests.mesh.overlay.fakes import document, mac
 
 US, A, B = PeerName(1), PeerName(10), PeerName(11)
@@ -163,3 +163,16 @@ class Histories(RuleBasedStateMachine):
 
 TestHistories = Histories.TestCase
 TestHistories.settings = settings(max_examples=60, stateful_step_count=40)
+
+
+@pytest.mark.parametrize("count", [1500, 7500])
+def test_ageing_looks_up_only_due_addresses_and_in_batches(count):
+    looked_up = []
+    table = MacTable(US, seen=lambda address: looked_up.append(address) or address[-1] % 2 * MAX_AGE_S)
+    for number in range(count):
+        table.learn_remote(number.to_bytes(6), A, 0.0)
+    assert not table.expire(MAX_AGE_S) and not looked_up
+    assert table.expire(MAX_AGE_S + 1) and len(looked_up) == EXPIRY_BATCH
+    while table.expire(MAX_AGE_S + 1):
+        pass
+    assert (len(looked_up), len(table)) == (count, count // 2)

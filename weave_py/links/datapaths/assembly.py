@@ -199,11 +199,12 @@ class DataPaths:
     # --- background tasks ---
 
     async def maintain_tables(self) -> None:
-        """Age out MAC addresses, and fit the kernel's neighbour tables to the mesh, until cancelled."""
+        """Enlarge the kernel's neighbour tables, then age out MAC addresses until cancelled."""
+        enlarge_neighbour_tables(self._context.log)
 
         async def maintain() -> None:
-            self.frames.macs.expire(self._context.loop.time())
-            enlarge_neighbour_tables(len(self._service.topology), self._context.log)
+            while self.frames.macs.expire(self._context.loop.time()):
+                await asyncio.sleep(0)
 
         await Reconciler("mac-expiry", maintain, self._context.log, interval=_MAC_EXPIRY_S).run()
 
