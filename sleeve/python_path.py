@@ -137,7 +137,7 @@ class PythonChannel:
         if self._closed:
             self.counts["closed"] += 1
             return
-        if not self._sent:
+        if not self._sent and frame and not frame[0] & 1:
             self._sent = True
             self._report_activity()
         entry_size = FRAME_OVERHEAD + len(frame)
@@ -248,7 +248,7 @@ class PythonChannel:
             if (source, destination) != (self._peer, self._path.ourself) or not self._answer_probe(frame):
                 self._events.on_special_frame(source, destination, frame, sender)
             return
-        if not self._received:
+        if not self._received and frame and not frame[0] & 1:
             self._received = True
             self._report_activity()
         sink.on_received(source, destination, frame, self._peer)

@@ -299,7 +299,9 @@ static uint8_t *reserve_frame(
 uint8_t *outbox_reserve(
     outbox *out, session *s, uint64_t source, uint64_t destination, const uint8_t *head, uint32_t size, int df)
 {
-    note_activity(out, s, FRAME_SENT);
+    /* Frames to a group do not count, or each ARP request would have all links probed. */
+    if (size && !(head[0] & 1))
+        note_activity(out, s, FRAME_SENT);
     return reserve_frame(out, s, source, destination, size, df, s->copies_ecn ? ecn_read(head, size) : NOT_ECT);
 }
 

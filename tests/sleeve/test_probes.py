@@ -85,3 +85,12 @@ def test_only_the_first_frame_after_an_idle_period_is_reported(stack):
     assert prober.take_activity() == Activity()
     send_frame()
     assert events.on_activity.call_count == 2
+
+
+def test_broadcasts_are_no_activity(stack):
+    prober, events = attach_events(stack, ENCRYPTED)
+    stack.tap.send(Vnet().to_bytes() + b"\xff" * 6 + LOCAL + bytes(50))
+    stack.neighbours[ENCRYPTED].send(pack(ENCRYPTED, OURSELF, b"\xff" * 6 + REMOTE + bytes(50)))
+    stack.settle()
+    assert ENCRYPTED in {sent[0] for sent in stack.read_sent()} and stack.injected()
+    assert (events.mock_calls, prober.take_activity()) == ([], Activity())
