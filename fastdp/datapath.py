@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from math import inf
 
 from fastdp import maps
-from fastdp.codec import parse_probe_reply, split_vni
+from fastdp.codec import parse_probe_reply, parse_probe_serial, split_vni
 from fastdp.esp import UDP_FEATURE
 from fastdp.forwarder import BATCH_FRAMES, MAX_FRAME_BYTES, PER_PEER_FEATURE, FastForwarder, VxlanDataPath, is_weave_py
 from fastdp.ipsec import EncryptionPlan, EspSession, Ipsec, IpsecError, TrafficSelector, find_esp_problem
@@ -58,7 +58,7 @@ class EbpfDataPath(VxlanDataPath):
         self._traffic_read_at = -inf
         self._counted_links = 0
         # All counters, and the turn of the event loop in which they were read.
-        self._counters, self._counters_read_at = b"", -inf
+        self._counters, self._counters_read_at = (b"", b""), -inf
         self._encryption = encryption
         if encryption.required:
             kernel.offload.clear_links()
@@ -73,7 +73,7 @@ class EbpfDataPath(VxlanDataPath):
             may_inherit=self._may_inherit,
         )
         self.table.write_config(kernel.sleeve_ifindex, kernel.control_ifindex, kernel.vxlan_ifindex)
-        self._probes = KernelProbes(loop, self.ourself, kernel, self.table, self.links, mtu)
+        self._probes = KernelProbes(loop, self.ourself, kernel, self.table, self._links, mtu)
 
     def _start_ipsec(self) -> tuple[Ipsec | None, str]:
         """Set up encryption if it is required. Return it, or None and the reason why it is impossible."""
@@ -209,8 +209,13 @@ class EbpfDataPath(VxlanDataPath):
     def read_link_counters(self, index: int) -> LinkCounters:
         # A report asks for every link, and each reading copies the counters of all links and CPUs.
         if self._counters_read_at != (now := self.loop.time()):
-            self._counters, self._counters_read_at = self.kernel.read_cpus(), now
-        return LinkCounters.unpack(self._counters, index)
+            self._counters, self._counters_read_at = (self.kernel.read_cpus(), self.kernel.read_floods()), now
+        return LinkCounters.unpack(*self._counters, index)
+
+    def read_last_reply(self, peer: PeerName) -> maps.RecordedReply | None:
+        if (short_id := self.short_id(peer)) is None:
+            return None
+        return maps.RecordedReply.unpack(self.kernel.maps["replies"].get(maps.KEY.pack(short_id)))
 
     def poll_frames(self, forwarder: FastForwarder) -> None:
         if self.loop.time() - self._traffic_read_at > _TRAFFIC_AGE_S:
@@ -246,7 +251,7 @@ class EbpfDataPath(VxlanDataPath):
         if reason == UpcallReason.HEARTBEAT and (reply := parse_probe_reply(frame)) is not None:
             self._probes.on_reply(source_id, sender, *reply)
             if (link := self._links.get(reply[0])) is not None and link.route.next_hop == sender:
-                link.prober.on_kernel_reply(frame)
+                link.prober.on_kernel_reply(parse_probe_serial(frame))
         elif reason == UpcallReason.HEARTBEAT and (serial := parse_looped_probe(frame)) is not None:
             # It left by sleeve, and the peer has returned it on its own choice of data path.
             for link in self._links.values():
@@ -303,6 +308,8 @@ class EbpfDataPath(VxlanDataPath):
         peer = self.ourself if short_id == maps.NO_SHORT_ID else self.table.owners.get(short_id)
         if peer is not None:
             self._sink.on_mac_learned(mac, peer)
+        else:
+            self.table.add_unlearned(mac, short_id)
 
     def _recreate_device(self, port: int) -> None:
         """Replace a VXLAN device that another program has removed."""

@@ -33,6 +33,19 @@ struct map DATA("maps") checks_senders = { BPF_MAP_TYPE_ARRAY, 4, sizeof(__u32),
 #define ANNOUNCEMENT_KEY 42
 #define ALL_NODES 0x010000003333ULL  // 33:33:00:00:00:01, as `mac_to_u64` returns it
 struct map DATA("maps") announcements = { BPF_MAP_TYPE_LRU_HASH, ANNOUNCEMENT_KEY, sizeof(__u64), 4096, 0 };
+// The floods of each link. They are counted apart from other frames, so that they do not make the daemon probe all links.
+// `size` is the IP packet's in the current flood, and `is_too_long` is set if that has exceeded the MTU of a link.
+struct floods { struct traffic links[MAX_LINKS]; __u32 size, is_too_long; };
+struct map DATA("maps") floods = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, sizeof(struct floods), 1, 0 };
+// Each peer's last reply to a kernel probe. The upcall may wait in the control TAP of a slow daemon, or find it full.
+struct reply { __u64 seen; __u16 link; __u8 serial[2]; __u32 size; };
+struct map DATA("maps") replies = { BPF_MAP_TYPE_ARRAY, 4, sizeof(struct reply), 4096, 0 };
+
+INLINE struct floods *get_floods(void)
+{
+    __u32 zero = 0;
+    return map_lookup(&floods, &zero);
+}
 
 // In `input` of a cached decision. The programs of 0.3.0 share the cache during an upgrade, and would take a VNI for a device.
 #define CACHES_VNI (1U << 31)
@@ -75,60 +88,62 @@ INLINE const struct peer *find_last_route(struct cpu *cpu, __u64 destination, __
         return 0;
     __u32 peer = cpu->out.device >> 12;
     const struct peer *route = map_lookup(&peers, &peer);
-    return route && route->kind == FAST ? route : 0;
+    return route && route->kind == FAST && !get_link_mtu(route->link) ? route : 0;
 }
 
-// Sends a copy to a next hop on fastdp. Returns the index of the link's counters, or -1.
+// Sends a copy to a next hop on fastdp, if it fits that link. A global function must return a number.
 GLOBAL int send_copy(struct __sk_buff *skb, __u32 hop, __u32 source, __u32 ttl)
 {
     struct peer *route = map_lookup(&peers, &hop);
-    if (!route || route->kind != FAST)
-        return -1;
-    __u32 link = route->link;
-    if (!set_tunnel_key(skb, route, source | hop << 12, ttl))
-        clone_redirect(skb, route->device, 0);
-    return link;
+    struct floods *flood = get_floods();
+    if (!route || route->kind != FAST || !flood)
+        return 0;
+    __u32 mtu = get_link_mtu(route->link);
+    if (mtu && flood->size > mtu) {
+        flood->is_too_long = 1;
+        return 0;
+    }
+    struct traffic *traffic = &flood->links[route->link % MAX_LINKS];
+    traffic->frames_out += count_segments(skb);
+    traffic->bytes_out += skb->len;
+    return set_tunnel_key(skb, route, source | hop << 12, ttl) || clone_redirect(skb, route->device, 0);
 }
 
 // Sends copies to SLICE_HOPS next hops of a source's tree, from the one at `first` on. Returns whether more may follow.
 // The verifier follows every iteration of a loop, so two short ones load much faster than a long one.
 GLOBAL int flood_slice(struct __sk_buff *skb, __u32 source, __u32 ttl, __u32 first)
 {
-    __u32 key = source | (first >= TREE_HOPS ? TREE_CONTINUATION : 0), frames = count_segments(skb), bytes = skb->len;
+    __u32 key = source | (first >= TREE_HOPS ? TREE_CONTINUATION : 0);
     struct tree *tree = map_lookup(&trees, &key);
-    struct cpu *cpu = this_cpu();
-    if (!tree || !cpu)
+    if (!tree)
         return 0;
     first &= TREE_HOPS - SLICE_HOPS;
-    // All paths through an iteration must end in the same state. Skipping an inlined `send_copy` does that. After a
-    // real call, a skipped next hop is counted with a zero mask instead.
 #pragma nounroll
     for (__u32 i = 0; i < SLICE_HOPS; i++) {
         if (first + i >= tree->count)
             return 0;
-        int link = send_copy(skb, tree->hops[first + i], source, ttl);
-#ifdef WITH_BTF
-        __u32 mask = ~(link >> 31);
-#else
-        const __u32 mask = ~0U;
-        if (link < 0)
-            continue;
-#endif
-        add_sent(cpu, link, frames & mask, bytes & mask);
+        send_copy(skb, tree->hops[first + i], source, ttl);
     }
     return 1;
 }
 
-// Sends copies to all next hops on fastdp, counted as one flood. Returns whether there are next hops on sleeve.
+enum unserved { SLEEVE_HOPS = 1, NARROW_HOPS = 2 };
+
+// Sends copies to all next hops on fastdp, counted as one flood. Returns the kinds of next hops that are left to the daemon.
 INLINE int flood_tree(struct __sk_buff *skb, struct cpu *cpu, const struct tree *tree, __u32 source, __u32 ttl,
                       __u32 counter)
 {
+    struct floods *flood = get_floods();
+    if (!flood)
+        return 0;
+    flood->size = measure_packet(skb);
+    flood->is_too_long = 0;
     cpu->counts[counter]++;
 #pragma nounroll
     for (__u32 first = 0; first < 2 * TREE_HOPS; first += SLICE_HOPS)
         if (!flood_slice(skb, source, ttl, first))
             break;
-    return tree->sleeve;
+    return (tree->sleeve ? SLEEVE_HOPS : 0) | (flood->is_too_long ? NARROW_HOPS : 0);
 }
 
 // Learns the source MAC of a frame from the local bridge. Returns 0, or the counter under which to drop the frame.
@@ -209,7 +224,7 @@ SECTION("egress") int frame_out(struct __sk_buff *skb)
         if (entry) {
             __u32 peer = entry->peer;
             struct peer *route = map_lookup(&peers, &peer);
-            if (!route || route->kind == SLEEVE) {
+            if (!route || route->kind == SLEEVE || exceeds_link_mtu(skb, route->link)) {
                 increment(OUT_TO_SLEEVE);
                 return redirect(settings->sleeve_ifindex, 0);
             }
@@ -223,13 +238,14 @@ SECTION("egress") int frame_out(struct __sk_buff *skb)
     }
     struct tree *tree = map_lookup(&trees, &ourself);
     __u32 ttl = destination & GROUP ? ORIGIN_TTL : FLOOD_TTL;
-    int sleeve = tree ? flood_tree(skb, cpu, tree, ourself, ttl, OUT_FLOOD) : 1;
+    int unserved = tree ? flood_tree(skb, cpu, tree, ourself, ttl, OUT_FLOOD) : SLEEVE_HOPS;
     // The bridge floods multicast to sleeve's port itself, but not unicast whose destination only we do not know.
-    if (sleeve && !(destination & GROUP)) {
+    if ((unserved & SLEEVE_HOPS) && !(destination & GROUP)) {
         increment(OUT_TO_SLEEVE);
-        return redirect(settings->sleeve_ifindex, 0);
+        clone_redirect(skb, settings->sleeve_ifindex, 0);
     }
-    return TC_ACT_SHOT;
+    struct host no_sender = { 0 };
+    return unserved & NARROW_HOPS ? send_upcall(skb, settings, FLOOD_NARROW, ourself, &no_sender) : TC_ACT_SHOT;
 }
 
 // Delivers to a container that bypasses the bridge. The kernel has marked the frame as PACKET_OTHERHOST.
@@ -272,6 +288,23 @@ INLINE int answer_probe(struct __sk_buff *skb, const struct peer *sender, __u32 
     if (store_bytes(skb, ETHERNET, &reply, sizeof(reply), 0) || set_tunnel_key(skb, sender, vni, ORIGIN_TTL))
         return drop(NO_KEY);
     return redirect(sender->device, 0);
+}
+
+INLINE void record_reply(struct __sk_buff *skb, __u32 source, __u32 link)
+{
+    struct reply reply = { .seen = now_ns(), .link = link, .size = skb->len };
+    if (!load_bytes(skb, ETHERNET + sizeof(struct probe), reply.serial, sizeof(reply.serial)))
+        map_update(&replies, &source, &reply, BPF_ANY);
+}
+
+INLINE void count_flood_received(const struct __sk_buff *skb, __u32 link)
+{
+    struct floods *flood = get_floods();
+    if (!flood)
+        return;
+    struct traffic *traffic = &flood->links[link % MAX_LINKS];
+    traffic->frames_in += count_segments(skb);
+    traffic->bytes_in += skb->len;
 }
 
 // Returns whether the parent of this source has just changed, so that the previous one may have delivered a flood.
@@ -338,10 +371,14 @@ INLINE int receive_frame(struct __sk_buff *skb, int bypass)
     int special = !destination && !source, for_us = to == settings->ourself || to == settings->previous;
     if (special) {
         enum probe_kind probe = read_probe(skb);
+        if (probe == REPLY && for_us)
+            record_reply(skb, from, link);
         if (probe == NO_PROBE || (for_us && probe != REQUEST))
             return send_upcall(skb, settings, HEARTBEAT, vni, &remote);
         if (for_us)
             return sender ? answer_probe(skb, sender, to | from << 12) : TC_ACT_SHOT;
+    } else if (for_us && ((destination & GROUP) || marks_flood(key.tunnel_ttl))) {
+        count_flood_received(skb, link);
     } else {
         count_received(skb, cpu, link);
     }
@@ -360,7 +397,8 @@ INLINE int receive_frame(struct __sk_buff *skb, int bypass)
             return drop(REVERSE_PATH);
         if (!ttl)
             return drop(TTL_EXPIRED);
-        if (route->kind == SLEEVE || route->per_peer || (!special && exceeds_bridge_mtu(skb)))
+        if (route->kind == SLEEVE || route->per_peer ||
+            (!special && (exceeds_bridge_mtu(skb) || exceeds_link_mtu(skb, route->link))))
             return special ? TC_ACT_SHOT : send_upcall(skb, settings, RELAY, vni, &remote);
         if (same_host(&route->next_hop, &remote))
             return drop(HAIRPIN);
@@ -395,8 +433,7 @@ INLINE int receive_frame(struct __sk_buff *skb, int bypass)
     if (!(destination & GROUP) && !marks_flood(ttl))
         ttl = FLOOD_TTL;
     struct tree *tree = map_lookup(&trees, &from);
-    int sleeve = tree ? flood_tree(skb, cpu, tree, from, ttl, FLOODED_ON) : 1;
-    if (!sleeve)
+    if (tree && !flood_tree(skb, cpu, tree, from, ttl, FLOODED_ON))
         return TC_ACT_OK;
     clone_redirect(skb, settings->vxlan_ifindex, BPF_F_INGRESS);
     return send_upcall(skb, settings, tree ? FLOOD_SLEEVE : FLOOD_ALL, vni, &remote);
@@ -438,7 +475,7 @@ SECTION("bypass") int frame_past(struct __sk_buff *skb)
     }
     __u32 peer = entry->peer;
     struct peer *route = map_lookup(&peers, &peer);
-    if (!route || route->kind != FAST)
+    if (!route || route->kind != FAST || exceeds_link_mtu(skb, route->link))
         return TC_ACT_OK;
     cache_store(&cpu->out, settings->ourself | peer << 12, route->link);
     return send_unicast(skb, cpu, route, cpu->out.device);

@@ -21,7 +21,8 @@ from fastdp.ipsec import EspSession, IpsecError
 from fastdp.kernel import KernelError
 from fastdp.link import FastLink
 from fastdp.link_probes import FastProber
-from fastdp.maps import KernelRoute, LinkCounters
+from fastdp.maps import KernelRoute, LinkCounters, RecordedReply
+from fastdp.timing import TIMING
 from mesh.base.config import ROUTER_PRIORITY
 from mesh.base.interfaces import AttrValue, ConnectionParams, OverlayError
 from mesh.base.names import PeerName, address_text, peer_label
@@ -102,6 +103,10 @@ class VxlanDataPath(ABC):
         """Whether the host drops the packets of a link's device, so that those of its socket would prove nothing."""
         return False
 
+    def read_last_reply(self, peer: PeerName) -> RecordedReply | None:
+        """Return the peer's last reply to a kernel probe, if this data path records it."""
+        return None
+
     @abstractmethod
     def read_link_counters(self, index: int) -> LinkCounters: ...
 
@@ -158,6 +163,7 @@ class FastForwarder:
         self.counts: Counter[str] = Counter()
         self.esp_link: EspLink | None = None
         self._counters_at_start = LinkCounters()
+        self._reply_polled_at = path.loop.time()
         self._socket = udp.connect_socket(params.local_address[0], remote, port)
         # Only heartbeats prove the path to a peer that answers no probes. Weave Net sends its frames to their source,
         # which a device takes from the route before Linux 6.0.
@@ -255,7 +261,7 @@ class FastForwarder:
         elif self._send_packet(encode_packet(source_id, destination_id, frame), flooded_unicast) is None:
             self.counts["frames-out"] += 1
             self.counts["bytes-out"] += len(frame)
-            self.prober.add_frames(sent=1, received=0)
+            self.prober.add_frames(sent=0 if broadcast else 1, received=0)
         else:
             self.counts["over-path-mtu"] += 1
 
@@ -299,7 +305,8 @@ class FastForwarder:
         return valid
 
     def on_probe_reply(self) -> None:
-        if not self._stopped:
+        """The peer's kernel has answered a probe, which makes up for an overdue heartbeat."""
+        if not self._stopped and self.link.is_overdue(self._path.loop.time()):
             self.link.on_probe_reply(self._path.loop.time())
             self._timer.arm()
             if self.esp_link is not None:
@@ -323,6 +330,16 @@ class FastForwarder:
     def poll_frames(self) -> None:
         if not self._stopped:
             self._path.poll_frames(self)
+
+    def poll_reply(self) -> None:
+        reply = self._path.read_last_reply(self.peer)
+        if reply is None or reply.seen <= self._reply_polled_at:
+            return
+        self._reply_polled_at = reply.seen
+        if reply.link == self.route.link and reply.size >= self._path.mtu + ETHERNET_HEADER:
+            self.prober.on_kernel_reply(reply.serial)
+            if self._path.loop.time() - reply.seen < TIMING.heartbeat:
+                self.on_probe_reply()
 
     def send_special(self, frame: bytes) -> int | None:
         if self._path.is_device_blocked(self.peer):

@@ -246,14 +246,17 @@ class AttachedPrograms:
 
     def read_link_counters(self, link: int) -> LinkCounters:
         """Return the traffic that was counted under a link's index."""
-        return LinkCounters.unpack(self.read_cpus(), link)
+        return LinkCounters.unpack(self.read_cpus(), self.read_floods(), link)
 
     def read_traffic(self, links: int) -> list[bytes]:
-        """Return each CPU's counters of the links with an index below `links`."""
+        """Return each CPU's counters of the links with an index below `links`, without floods."""
         return slice_traffic(self.read_cpus(), links)
 
     def read_cpus(self) -> bytes:
         return self.maps["cpus"].get(KEY.pack(0)) or b""
+
+    def read_floods(self) -> bytes:
+        return self.maps["floods"].get(KEY.pack(0)) or b""
 
     def pop_learned_macs(self) -> Iterator[tuple[bytes, int]]:
         """Yield the MAC addresses that the programs learned since the last call, with their peers' short ids."""

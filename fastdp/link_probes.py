@@ -2,13 +2,15 @@
 
 The peer's kernel answers a kernel probe, but along its own route to us, and only if that is on fastdp. Its router
 answers a heartbeat that is marked as a probe, whatever the routes. Retries therefore alternate between the two. Both
-have the full MTU. Other releases answer neither. Source: docs/protocol/failover.md.
+have the full MTU. Other releases answer neither.
+
+Floods do not count as frames, or each ARP request would have all links probed. Source: docs/protocol/failover.md.
 """
 
 from math import inf
 from typing import Protocol
 
-from fastdp.codec import encode_heartbeat_probe, encode_probe_request, parse_heartbeat_probe, parse_probe_serial
+from fastdp.codec import encode_heartbeat_probe, encode_probe_request, parse_heartbeat_probe
 from fastdp.link import FastLink
 from mesh.base.probing import MAX_REPLIES, RECEIPT, Activity, ProbeEvents, ProbeKind, ProbePurpose
 from mesh.base.rate_limit import TokenBucket
@@ -31,6 +33,9 @@ class ProberEffects(Protocol):
 
     def poll_frames(self) -> None:
         """Have `add_frames` called with the frames that the kernel has counted."""
+
+    def poll_reply(self) -> None:
+        """Have `on_kernel_reply` called if the kernel has recorded a new reply, whose upcall may be queued or lost."""
 
 
 class FastProber:
@@ -60,6 +65,8 @@ class FastProber:
         # Whether nothing of the full MTU has arrived since our last probe or receipt.
         self._is_mtu_unconfirmed = False
         self._is_answered = False
+        # The serial numbers of the last kernel probe, and of the last reply to one.
+        self._sent_serial = self._answered_serial = 0
         self._replies = TokenBucket(MAX_REPLIES, MAX_REPLIES)
 
     @property
@@ -75,6 +82,8 @@ class FastProber:
 
     def take_activity(self) -> Activity:
         self._effects.poll_frames()
+        if self._sent_serial != self._answered_serial:
+            self._effects.poll_reply()
         activity, self._activity = self._activity, Activity()
         self._activity_reported = any(activity)
         return activity
@@ -83,6 +92,7 @@ class FastProber:
         self._check_mtu_confirmed()
         for_kernel = purpose is ProbePurpose.FIRST or (purpose is ProbePurpose.RETRY and serial % 2)
         if for_kernel and self._kernel_answers:
+            self._sent_serial = serial
             self._link.on_too_long(self._effects.send_probe_frame(encode_probe_request(self._mtu, serial)))
         else:
             self._send_heartbeat(ProbeKind.REQUEST, serial)
@@ -132,9 +142,10 @@ class FastProber:
             elif self._replies.take(now):
                 self._send_heartbeat(ProbeKind.REPLY, serial)
 
-    def on_kernel_reply(self, frame: bytes) -> None:
+    def on_kernel_reply(self, serial: int) -> None:
         # The probes of `fastdp.probes` have no serial number.
-        if serial := parse_probe_serial(frame):
+        if serial and serial != self._answered_serial:
+            self._answered_serial = serial
             self.on_reply(serial)
 
     def on_reply(self, serial: int) -> None:

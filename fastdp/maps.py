@@ -52,6 +52,8 @@ UPCALL_SIZE = _UPCALL.size
 # four pages less struct skb_shared_info.
 MAX_MTU = 4 * mmap.PAGESIZE - 320 - UPCALL_SIZE - ETHERNET_HEADER
 CPU_SIZE = _LINKS + MAX_LINKS * _TRAFFIC.size
+FLOODS_SIZE = MAX_LINKS * _TRAFFIC.size + 8
+_REPLY = struct.Struct("=QH2sI")
 TREE_SIZE = _TREE.size + 2 * TREE_HOPS
 
 # Names of the counters, in the order of `enum count`.
@@ -84,6 +86,7 @@ class UpcallReason(IntEnum):
     FLOOD_SLEEVE = 3
     FLOOD_ALL = 4
     PROBE_REPLY = 5
+    FLOOD_NARROW = 6
 
 
 class ProgramConfig(NamedTuple):
@@ -178,13 +181,31 @@ class LinkCounters(NamedTuple):
     bytes_in: int = 0
 
     @classmethod
-    def unpack(cls, values: bytes, link: int) -> "LinkCounters":
-        """Return a link's counters, summed over the per-CPU `values`."""
-        offsets = range(_LINKS + link * _TRAFFIC.size, len(values), CPU_SIZE)
-        return cls(*map(sum, zip(*(_TRAFFIC.unpack_from(values, offset) for offset in offsets), strict=True)))
+    def unpack(cls, cpus: bytes, floods: bytes, link: int) -> "LinkCounters":
+        """Return a link's counters, summed over the per-CPU values of the maps `cpus` and `floods`."""
+        rows = (
+            _TRAFFIC.unpack_from(values, offset)
+            for values, first, size in ((cpus, _LINKS, CPU_SIZE), (floods, 0, FLOODS_SIZE))
+            for offset in range(first + link * _TRAFFIC.size, len(values), size)
+        )
+        return cls(*map(sum, zip(*rows, strict=True)))
 
     def since(self, earlier: "LinkCounters") -> "LinkCounters":
         return LinkCounters(*(now - then for now, then in zip(self, earlier, strict=True)))
+
+
+class RecordedReply(NamedTuple):
+    """A peer's last reply to a kernel probe (`struct reply`). `seen` is in seconds, and `size` the frame's."""
+
+    seen: float
+    link: int
+    serial: int
+    size: int
+
+    @classmethod
+    def unpack(cls, value: bytes | None) -> "RecordedReply":
+        seen, link, serial, size = _REPLY.unpack(value or bytes(_REPLY.size))
+        return cls(seen / 1e9, link, int.from_bytes(serial, "big"), size)
 
 
 def unpack_counts(values: bytes) -> Counter[str]:

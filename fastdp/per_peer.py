@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
-from fastdp.codec import HoldCause, make_vni, parse_probe_reply
+from fastdp.codec import HoldCause, make_vni, parse_probe_reply, parse_probe_serial
 from fastdp.device_drops import DeviceDrops
 from fastdp.diagnostics import describe_path
 from fastdp.forwarder import BATCH_FRAMES, MAX_FRAME_BYTES, PER_PEER_FEATURE, FastForwarder, VxlanDataPath, is_weave_py
@@ -346,7 +346,7 @@ class PerPeerDataPath(VxlanDataPath):
                 continue
             device.specials += 1
             if link is not None and parse_probe_reply(frame) is not None:
-                link.prober.on_kernel_reply(frame)
+                link.prober.on_kernel_reply(parse_probe_serial(frame))
             elif link is None or not link.on_heartbeat(frame):
                 self.counts["foreign-heartbeat"] += 1
 

@@ -7,13 +7,13 @@ suspended. Source: docs/protocol/vxlan.md, "Kernel probes".
 import asyncio
 import contextlib
 import hashlib
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Mapping
 
 from fastdp import udp
 from fastdp.codec import encode_packet, encode_probe_request
 from fastdp.forwarder import FastForwarder
 from fastdp.kernel import AttachedPrograms
-from fastdp.maps import KEY, ROUTER, KernelRoute, format_host
+from fastdp.maps import KEY, ROUTER, KernelRoute, LinkCounters, format_host
 from fastdp.table import KernelTable
 from fastdp.timing import TIMING
 from linux.netlink.links import interface_name
@@ -21,7 +21,7 @@ from mesh.base.names import PeerName
 
 
 class KernelProbes:
-    """Runs the rounds of probes. `links` returns the current fastdp links, and `mtu` is the bridge's, in bytes."""
+    """Runs the rounds of probes. `links` has the current fastdp links, and `mtu` is the bridge's, in bytes."""
 
     def __init__(
         self,
@@ -29,7 +29,7 @@ class KernelProbes:
         ourself: PeerName,
         kernel: AttachedPrograms,
         table: KernelTable,
-        links: Callable[[], Sequence[FastForwarder]],
+        links: Mapping[PeerName, FastForwarder],
         mtu: int,
     ) -> None:
         self._loop = loop
@@ -65,12 +65,13 @@ class KernelProbes:
 
     def on_reply(self, short_id: int, next_hop: bytes, name: PeerName, router_away: bool) -> None:
         """The kernel of the peer with this short id has answered, through the neighbour at `next_hop`."""
-        links = [link for link in self._links() if link.peer == name and link.route.next_hop == next_hop]
-        awaits_router = router_away or any(link.link.is_pending for link in links)
+        link = self._links.get(name)
+        if link is not None and link.route.next_hop != next_hop:
+            link = None
+        awaits_router = router_away or (link is not None and link.link.is_pending)
         self._table.retention.record_answer(short_id, name, awaits_router=awaits_router)
-        for link in links:
-            if link.link.is_overdue(self._loop.time()):
-                link.on_probe_reply()
+        if link is not None:
+            link.on_probe_reply()
 
     def run_round(self) -> None:
         """Refresh our liveness record, age the retained entries, send the probes, and schedule the next round."""
@@ -82,8 +83,9 @@ class KernelProbes:
             table.on_outdated()
         targets = table.list_retained()
         self._count_traffic(targets)
-        for link in self._links():
+        for link in self._links.values():
             if link.link.is_overdue(now) and (short_id := table.short_id(link.peer)) is not None:
+                link.poll_reply()
                 targets[short_id] = link.route
         for short_id, route in targets.items():
             self._send_probe(short_id, route)
@@ -92,8 +94,9 @@ class KernelProbes:
         """Count frames from a neighbour as an answer: kernels of earlier releases, or without eBPF, give no other."""
         previous = self._frames_in
         neighbours = {short_id: route for short_id, route in retained.items() if route.is_neighbour}
+        counters = (self._kernel.read_cpus(), self._kernel.read_floods()) if neighbours else (b"", b"")
         self._frames_in = {
-            short_id: self._kernel.read_link_counters(route.link).frames_in for short_id, route in neighbours.items()
+            short_id: LinkCounters.unpack(*counters, route.link).frames_in for short_id, route in neighbours.items()
         }
         for short_id, frames in self._frames_in.items():
             if frames > previous.get(short_id, frames):

@@ -27,6 +27,7 @@ from fastdp.retention import RetainedEntry, Retention
 from fastdp.timing import TIMING
 from mesh.base.names import PeerName
 from mesh.overlay.interfaces import Forwarder, ForwardingTopology, PeerRoute
+from mesh.overlay.mac import MAX_PER_PEER
 
 # Route changes with shorter pauses between them belong to one change of the topology.
 _TOPOLOGY_QUIET_S = 3.0
@@ -72,8 +73,8 @@ class KernelTable:
         # Routes and trees from before the latest change of the topology, and when routes were last written.
         self._settled: tuple[dict[int, KernelRoute], dict[int, FloodTree]] = {}, {}
         self._written_at = self._settled_at = clock()
-        # The short ids of peers with MAC addresses that only the kernel knows.
-        self._unlearned: set[int] = set()
+        # The MAC addresses that only the kernel knows, by the short id of their peer.
+        self._unlearned: dict[int, set[bytes]] = {}
         # Called when `routes` must be called again, and for each MAC in the kernel's table whose peer has come back.
         self.on_outdated: Callable[[], None] = lambda: None
         self.on_relearned: Callable[[bytes, PeerName], None] = lambda mac, owner: None
@@ -92,7 +93,9 @@ class KernelTable:
                 self._delete_route(short_id)
         self._trees = adopt_trees(self._maps["trees"])
         self._mark_inherited_neighbours()
-        self._unlearned = set(self._routes)
+        for key in self._maps["remotes"].list_keys():
+            if (value := self._maps["remotes"].get(key)) is not None:
+                self.add_unlearned(key[:6], maps.unpack_address(value)[1])
         for short_id, route in self._routes.items():
             if route.kind is KernelPathKind.FAST:
                 trees = _find_trees_with(short_id, self._trees)
@@ -368,7 +371,6 @@ class KernelTable:
                 if self.retention.is_revoked(entry) and route.is_neighbour and route.next_hop in self._held_until:
                     self._held_until[route.next_hop] = self._clock()
                 del entries[short_id], retained[short_id]
-                self._unlearned.add(short_id)
             elif entry.has_detour and not route.is_neighbour:
                 # Sleeve accepts this peer's floods from its parent in the topology, so the kernel needs the same.
                 retained[short_id] = route._replace(upstream=desired[short_id].upstream)
@@ -408,7 +410,7 @@ class KernelTable:
             previous = self._mac_owners.pop(mac, None)
             if previous in self._short_ids and not self._topology.knows(previous):
                 # The next call of `routes` decides whether its peer is retained.
-                self._unlearned.add(self._short_ids[previous])
+                self.add_unlearned(mac, self._short_ids[previous])
             else:
                 for name in ("remotes", "locals"):
                     self._maps[name].delete(mac_key(mac))
@@ -427,18 +429,22 @@ class KernelTable:
         short_id = self._short_ids.get(owner, NO_SHORT_ID)
         self._maps["remotes"].set(mac_key(mac), maps.pack_address(self._clock(), short_id))
 
+    def add_unlearned(self, mac: bytes, short_id: int) -> None:
+        """Note an address in the kernel's table whose peer is not in the topology."""
+        if len(macs := self._unlearned.setdefault(short_id, set())) < MAX_PER_PEER:
+            macs.add(mac)
+
     def _reconcile_addresses(self) -> None:
         """Hand over the addresses of peers that are back, and delete those of peers that are gone."""
-        decided = self._unlearned - self.retention.entries.keys()
-        self._unlearned -= decided
         remotes = self._maps["remotes"]
-        for key in remotes.list_keys() if decided else ():
-            value = remotes.get(key)
-            short_id = NO_SHORT_ID if value is None else maps.unpack_address(value)[1]
-            if short_id in decided and short_id in self._routes:
-                self.on_relearned(key[:6], self.owners[short_id])
-            elif short_id in decided and key[:6] not in self._mac_owners:
-                remotes.delete(key)
+        for short_id in self._unlearned.keys() - self.retention.entries.keys():
+            for mac in self._unlearned.pop(short_id):
+                if (value := remotes.get(mac_key(mac))) is None or maps.unpack_address(value)[1] != short_id:
+                    continue
+                if short_id in self._routes:
+                    self.on_relearned(mac, self.owners[short_id])
+                elif mac not in self._mac_owners:
+                    remotes.delete(mac_key(mac))
 
     def read_last_seen(self, mac: bytes) -> float:
         # Only a frame from the known owner's side counts, or a move to this host would pass for a reflection.

@@ -30,7 +30,7 @@
 
 enum kind { NONE, FAST, SLEEVE };
 enum probe_kind { NO_PROBE, REQUEST, REPLY };
-enum reason { HEARTBEAT = 1, RELAY = 2, FLOOD_SLEEVE = 3, FLOOD_ALL = 4, PROBE_REPLY = 5 };
+enum reason { HEARTBEAT = 1, RELAY = 2, FLOOD_SLEEVE = 3, FLOOD_ALL = 4, PROBE_REPLY = 5, FLOOD_NARROW = 6 };
 // fastdp/maps.py has the names of these counters, in the same order.
 enum count {
     OUT_UNICAST, OUT_FLOOD, OUT_TO_SLEEVE, IN_UNICAST, IN_FLOOD, RELAYED, FLOODED_ON, TO_DAEMON, HEARTBEATS, MOVED,
@@ -82,6 +82,8 @@ struct map DATA("maps") remotes = { BPF_MAP_TYPE_LRU_HASH, 8, sizeof(struct addr
 struct map DATA("maps") locals = { BPF_MAP_TYPE_HASH, 8, sizeof(struct address), 16384, BPF_F_NO_PREALLOC };
 struct map DATA("maps") events = { BPF_MAP_TYPE_QUEUE, 0, sizeof(struct learned), 4096, 0 };
 struct map DATA("maps") cpus = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, sizeof(struct cpu), 1, 0 };
+// For each link whose path is too narrow for the bridge's MTU, the largest IP packet that it carries; otherwise 0.
+struct map DATA("maps") link_mtus = { BPF_MAP_TYPE_ARRAY, 4, sizeof(__u32), MAX_LINKS, 0 };
 
 INLINE struct config *get_config(void)
 {
@@ -120,6 +122,33 @@ INLINE void count_received(const struct __sk_buff *skb, struct cpu *cpu, __u32 l
     struct traffic *traffic = &cpu->links[link % MAX_LINKS];
     traffic->frames_in += count_segments(skb);
     traffic->bytes_in += skb->len;
+}
+
+// Returns the size of a frame's IP packet on the wire; for a GSO frame, that of a full TCP or UDP segment.
+INLINE __u32 measure_packet(struct __sk_buff *skb)
+{
+    __u8 ip[10], tcp_offset;
+    if (!skb->gso_size || load_bytes(skb, ETHERNET, ip, sizeof(ip)))
+        return skb->len - ETHERNET;
+    int is_ipv6 = ip[0] >> 4 == 6, is_tcp = (is_ipv6 ? ip[6] : ip[9]) == 6;
+    __u32 ip_header = is_ipv6 ? 40 : (ip[0] & 15) * 4;
+    if (!is_tcp || load_bytes(skb, ETHERNET + ip_header + 12, &tcp_offset, 1))
+        return ip_header + 8 + skb->gso_size;
+    return ip_header + (tcp_offset >> 4) * 4 + skb->gso_size;
+}
+
+// Returns a link's entry in `link_mtus`.
+INLINE __u32 get_link_mtu(__u32 link)
+{
+    const __u32 *mtu = map_lookup(&link_mtus, &link);
+    return mtu ? *mtu : 0;
+}
+
+// Returns whether a frame is too long for a link. The daemon then fragments it, or answers with an ICMP error.
+INLINE int exceeds_link_mtu(struct __sk_buff *skb, __u32 link)
+{
+    __u32 mtu = get_link_mtu(link);
+    return RARELY(mtu) && measure_packet(skb) > mtu;
 }
 
 INLINE int drop(__u32 counter)

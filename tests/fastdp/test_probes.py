@@ -26,17 +26,17 @@ def build_link(state):
     elif state == "silent":
         for second in range(2 * int(TIMING.hold_time)):
             link.tick(second)
-    return SimpleNamespace(peer=PEER, route=KernelRoute(KernelPathKind.FAST, ADDRESS), link=link)
+    return SimpleNamespace(peer=PEER, route=KernelRoute(KernelPathKind.FAST, ADDRESS), link=link, on_probe_reply=Mock())
 
 
 @pytest.mark.parametrize(
     ("state", "stays"), [("pending", True), ("established", False), ("silent", False), ("", False)]
 )
 def test_entry_gives_way_to_another_route_unless_its_link_is_being_established(state, stays):
-    retention, links = Retention(), [build_link(state)] if state else []
+    retention, links = Retention(), {PEER: build_link(state)} if state else {}
     retention.entries[SHORT_ID] = RetainedEntry(PEER, frozenset(), has_detour=True)
     kernel, table = SimpleNamespace(maps={"router": {}}), SimpleNamespace(retention=retention)
-    probes = KernelProbes(Mock(time=lambda: 0.0), PeerName(1), kernel, table, lambda: links, MTU)
+    probes = KernelProbes(Mock(time=lambda: 0.0), PeerName(1), kernel, table, links, MTU)
     expired = []
     for _ in range(10):
         expired.append(retention.count_round())
@@ -46,3 +46,12 @@ def test_entry_gives_way_to_another_route_unless_its_link_is_being_established(s
 
 def test_probe_request_is_not_taken_for_a_reply() -> None:
     assert parse_probe_reply(encode_probe_request(1376)) is None
+
+
+@pytest.mark.parametrize("count", [5, 500])
+def test_reply_visits_only_the_link_of_its_peer(count):
+    # Any attribute of another link would raise an error.
+    links = {PeerName(10 + number): object() for number in range(count)} | {PEER: build_link("established")}
+    kernel, table = SimpleNamespace(maps={"router": {}}), SimpleNamespace(retention=Retention())
+    KernelProbes(Mock(), PeerName(1), kernel, table, links, MTU).on_reply(SHORT_ID, ADDRESS, PEER, router_away=False)
+    links[PEER].on_probe_reply.assert_called_once_with()

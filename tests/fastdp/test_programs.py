@@ -25,6 +25,7 @@ from fastdp.maps import (
     replace_tree,
 )
 from lab.net import run
+from lab.router import wait_until
 from linux.bpf import tc
 from linux.netlink.rtnetlink import Rtnetlink
 from tests.fastdp.hosts import FOUR, LOCAL, ONE, OURSELF, RELAY, THREE, Lab, unicast
@@ -267,3 +268,11 @@ def test_further_vxlan_device_has_its_programs_before_it_is_up(lab, monkeypatch)
     monkeypatch.setattr(Rtnetlink, "set_up", count_programs)
     within(lab.underlay.host(2).namespace, lambda: lab.kernel.ensure_device(7001))
     assert programs == [2]
+
+
+def test_floods_count_as_traffic_of_links_but_not_for_failure_detection(lab: Lab) -> None:
+    before = lab.kernel.read_traffic(4)
+    lab.send("10.99.0.1", encode_packet(ONE, OURSELF, unicast("ffffffffffff", "02aa00000100")))
+    wait_until("the flood is passed on", lambda: lab.kernel.read_counts()["flooded-on"] == 1, 10)
+    assert lab.kernel.read_link_counters(1).frames_in == 1 and lab.kernel.read_link_counters(3).frames_out
+    assert lab.kernel.read_traffic(4) == before

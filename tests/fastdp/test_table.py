@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from typing import cast
+from unittest.mock import Mock
 
 import pytest
 
@@ -362,6 +363,7 @@ def test_a_peer_is_retained_while_its_kernel_answers(world, restart):
     world.flood(THREE, world.links[ONE])
     world.maps["remotes"].set(mac_key(MAC), pack_address(1.0, SHORTS[ONE]))
     stop_router(world, ONE)
+    world.table.add_unlearned(MAC, SHORTS[ONE])
     if restart:
         world.timers.clear()
         world.table = world.start()
@@ -392,6 +394,7 @@ def test_a_restart_does_not_move_frames_to_sleeve_and_back(world):
     connect(world, ONE)
     world.maps["remotes"].set(mac_key(MAC), pack_address(1.0, SHORTS[ONE]))
     stop_router(world, ONE)
+    world.table.add_unlearned(MAC, SHORTS[ONE])
     world.table.admit_source(route(ONE).next_hop, ONE)
     world.neighbours.add(ONE)
     world.write({ONE: world.slow})
@@ -658,3 +661,17 @@ def test_local_mac_stays_local_when_our_short_id_changes() -> None:
     world.shorts[US] = 0x999
     world.write(world.hops)
     assert (world.maps["locals"].list_keys(), world.maps["remotes"].list_keys()) == ([mac_key(MAC)], [])
+
+
+@pytest.mark.parametrize("others", [15, 1500])
+def test_return_of_a_peer_reads_only_its_own_addresses(world, others):
+    connect(world, ONE, THREE)
+    world.table.set_mac_owner(MAC, ONE)
+    for number in range(others):
+        world.table.set_mac_owner(number.to_bytes(6), THREE)
+    remotes = world.maps["remotes"] = Mock(wraps=world.maps["remotes"])
+    del world.hops[ONE]
+    world.table.set_mac_owner(MAC, None)
+    stop_router(world, ONE)
+    connect(world, ONE, THREE)
+    assert (world.relearned, remotes.get.call_count, remotes.list_keys.call_count) == ({MAC: ONE}, 1, 0)

@@ -10,6 +10,7 @@ import pytest
 from fastdp.maps import (
     COUNTS,
     CPU_SIZE,
+    FLOODS_SIZE,
     OFFLOAD_LAYOUT,
     ROUTER,
     TREE_SIZE,
@@ -78,6 +79,9 @@ def test_object_contains_the_expected_programs_and_maps(path: Path) -> None:
         "locals": (8, len(pack_address(0, 0))),
         "events": (0, 8),
         "cpus": (4, CPU_SIZE),
+        "floods": (4, FLOODS_SIZE),
+        "link_mtus": (4, 4),
+        "replies": (4, 16),
     }
     assert len(FloodTree((1,), False).pack()) == TREE_SIZE
     assert all(name in match.maps for program in match.programs.values() for _, name in program.references)
