@@ -61,7 +61,7 @@ class MeshComponent(Component):
         status = self._peers.status() if detail is Detail.FULL else self._peers.overview()
         if detail is Detail.OVERVIEW:
             return build_report(status, {}, __version__)
-        report = build_report(status, router_report.build_fields(self._service, self._datapaths), __version__)
+        report = build_report(status, router_report.build_fields(self._service, self._datapaths, detail), __version__)
         if detail >= Detail.COUNTERS:
             router_report.add_traffic(report["Router"]["Connections"], status, self._datapaths)
         return report

@@ -12,12 +12,13 @@ from mesh.tcp import MeshService
 from weave_py.bridge.tap import TAP_NAME
 from weave_py.links.datapaths.assembly import DataPaths
 from weave_py.runtime import report
+from weave_py.runtime.component import Detail
 
 if TYPE_CHECKING:
     from weave_py.runtime.report_types import ConnectionReport, ForwardingReport, LearnedMac
 
 
-def build_fields(service: MeshService, datapaths: DataPaths) -> "ForwardingReport":
+def build_fields(service: MeshService, datapaths: DataPaths, detail: Detail) -> "ForwardingReport":
     """Return `Interface`, `CaptureStats` and `MACs` as in Weave Net's report, followed by weave_py's additions."""
     wall_clock_offset = time.time() - asyncio.get_running_loop().time()
     macs: list[LearnedMac] = [
@@ -27,12 +28,13 @@ def build_fields(service: MeshService, datapaths: DataPaths) -> "ForwardingRepor
             "NickName": service.topology.nickname(peer),
             "LastSeen": report.format_time(last_seen + wall_clock_offset),
         }
-        for mac, peer, last_seen in datapaths.frames.macs.list_entries()
+        for mac, peer, last_seen in (datapaths.frames.macs.list_entries() if detail is Detail.FULL else ())
     ]
     fields: ForwardingReport = {
         "Interface": f"{TAP_NAME} (via tap)",
         "CaptureStats": _read_capture_stats(),
         "MACs": macs or None,
+        "MACCount": len(datapaths.frames.macs),
         "Frames": dict(sorted(datapaths.frames.counts.items())),
         "Namesakes": [
             {"Name": format_peer_name(name), "Addresses": list(hosts)}

@@ -59,7 +59,7 @@ def list_families(report: "Report", contributed: Iterable[MetricFamily]) -> Iter
         verbs = report["CNI"]["Calls"].items()
         calls = {(verb, outcome): count for verb, outcomes in verbs for outcome, count in outcomes.items()}
         yield counter("weave_cni_calls", "Number of calls of the CNI plugin.", calls, "verb", "outcome")
-    yield gauge("weave_flows", "Number of forwarding entries in use.", len(router.get("MACs") or ()))
+    yield gauge("weave_flows", "Number of forwarding entries in use.", router.get("MACCount", 0))
     yield from contributed
     yield from _count_traffic(router)
     yield from _count_paths(router)

@@ -143,6 +143,7 @@ class ForwardingReport(TypedDict, total=False):
     Interface: str
     CaptureStats: dict[str, int]
     MACs: list[LearnedMac] | None
+    MACCount: int
     Frames: dict[str, int]
     Namesakes: list[NameCollision] | None
     Guards: dict[str, int]  # the mesh's refusal counters

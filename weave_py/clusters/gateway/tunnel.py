@@ -107,7 +107,7 @@ class GatewayTunnel(Component):
                     connection.send_heartbeat()
 
     def report(self, detail: Detail) -> Report:
-        fields = router_report.build_fields(self.service, self._datapaths)
+        fields = router_report.build_fields(self.service, self._datapaths, detail)
         return build_report(self.service.status(), fields, __version__)
 
     def metrics(self) -> Iterable[MetricFamily]:
