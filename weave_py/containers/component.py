@@ -61,6 +61,9 @@ _MAX_ADOPTED_PER_INTERFACE = 16
 _CLAIM_RETRY_SCANS = 6
 # The number of scans in a row that must miss the port of a CNI lease, which leaves time for DEL.
 _CNI_RELEASE_SCANS = 4
+# A node skips up to this many scans in a row. It needs some, since not every address has a binding.
+_MAX_SKIPPED_SCANS = 11
+_LINK_LOCAL_PREFIX = b"\xfe\x80"
 
 
 class _Comparison(NamedTuple):
@@ -78,6 +81,7 @@ class LocalContainers(Component):
     """The containers on `bridge`. `ipam` and `dns` are None if they are switched off. `is_node` means Kubernetes.
 
     `is_own_address` tells the host's addresses on the bridge from those of other programs, once `host_restored` is set.
+    `list_bound` returns the packed addresses of this host's bindings.
     """
 
     name = "containers"
@@ -94,7 +98,10 @@ class LocalContainers(Component):
         is_node: bool = False,
         is_own_address: Callable[[Address], bool] = lambda address: False,
         host_restored: asyncio.Event | None = None,
+        list_bound: Callable[[], Iterable[bytes]] = tuple,
     ) -> None:
+        self._list_bound = list_bound
+        self._skippable_scans = 0
         self._host_restored = host_restored
         self._is_own_address = is_own_address
         self._is_node = is_node
@@ -144,7 +151,7 @@ class LocalContainers(Component):
 
     async def run(self) -> None:
         await asyncio.sleep(TIMING.startup_deferral)
-        await Reconciler(self.name, self._scan_containers, self._log, interval=TIMING.container_scan).run()
+        await Reconciler(self.name, self._scan_if_needed, self._log, interval=TIMING.container_scan).run()
 
     def list_tasks(self) -> Tasks:
         return {self.name: self.run, "cni-holders": self._cni_writer.run}
@@ -347,6 +354,23 @@ class LocalContainers(Component):
                 self._store.set_adopted_addresses(self._adopted)
                 self._stored_adopted = dict(self._adopted)
 
+    async def _scan_if_needed(self) -> None:
+        if self._skippable_scans and self._has_only_bound_pods():
+            self._skippable_scans -= 1
+        else:
+            self._skippable_scans = 0
+            await self._scan_containers()
+
+    def _has_only_bound_pods(self) -> bool:
+        """Whether the bindings, which follow notifications, show that a scan would correct nothing."""
+        if self._ipam is None or (self._dns is not None and self._dns.watched):
+            return False
+        ipam = self._ipam.service
+        # An IPv6 address ends with the ring's address from which it is derived.
+        bound = {address[-4:] for address in self._list_bound() if not address.startswith(_LINK_LOCAL_PREFIX)}
+        has_containers = any(lease.is_container for lease in ipam.owned().values())
+        return not has_containers and bound == {address.packed for address in _list_leased(ipam)}
+
     async def _scan_containers(self) -> None:
         """Free the addresses and remove the records of containers that are gone, and adapt ports to nested bridges."""
         if self._names is not None:
@@ -397,6 +421,8 @@ class LocalContainers(Component):
         self._release_unused(ipam, in_use)
         if not self._is_node:
             self._release_ended_pods(ipam, {port.ident for port in endpoints if isinstance(port, PodPort)}, missing)
+        elif not (missing or self._unleased or self._unused) and in_use.keys() <= {EXPOSED, *pods}:
+            self._skippable_scans = _MAX_SKIPPED_SCANS
 
     def _list_used_cidrs(self, container: AttachedContainer) -> tuple[str, ...]:
         """The host's IPv6 addresses keep no lease: the router derived them, perhaps from an address that has left."""

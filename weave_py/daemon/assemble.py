@@ -105,4 +105,5 @@ def _create_containers(core: Core) -> LocalContainers:
         is_node=core.is_node,
         is_own_address=core.exposure.is_own,
         host_restored=core.exposure.restored,
+        list_bound=core.bindings.table.own,
     )

@@ -81,7 +81,7 @@ class Ring(NamedTuple):
 
     def ranges_of(self, peer: PeerName) -> list[Range]:
         """A peer's ranges, in order."""
-        return sorted(span for entry, span in self.iter_ranges() if entry.peer == peer)
+        return sorted(span for at, entry in enumerate(self.entries) if entry.peer == peer for span in self.spans(at))
 
     def owner(self, number: int) -> PeerName:
         """The owner of an address. The ring must not be empty."""

@@ -64,7 +64,7 @@ class PodAdmission:
             return
         name = ports.propose_port_name(interface)
         if ports.is_port_id(interface) and name not in self._model.ports:
-            self._add_interface(key, uid, interface, addresses).port_names[interface] = name
+            self._admitted.set_port_name(self._add_interface(key, uid, interface, addresses), interface, name)
             await self._rules.commit()
 
     async def admit(self, namespace: str, name: str, uid: str, addresses: Iterable[bytes], interface: str = "") -> bool:
@@ -81,7 +81,7 @@ class PodAdmission:
         admitted = self._add_interface(key, uid, interface, addresses)
         if ports.is_port_id(interface):
             try:
-                admitted.port_names[interface] = ports.find_port_name(interface)
+                self._admitted.set_port_name(admitted, interface, ports.find_port_name(interface))
             except OSError as error:
                 self._log.error("unable to find the port of %s/%s: %s", namespace, name, error)
         if not all(map(self._model.in_pod_networks, admitted.all_addresses())):

@@ -57,6 +57,9 @@ class AdmittedPods:
         self.changed = False
         # The interfaces of the current check of ports that have had no ADD since it began.
         self._checked: set[str] = set()
+        # The result of `apply_to`, and the model's `policy_version` at that time.
+        self._owners: dict[PodKey, PodAddresses] = {}
+        self._applied_version: int | None = None
         # A missing or truncated file counts as empty.
         if path is not None:
             with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
@@ -126,8 +129,11 @@ class AdmittedPods:
                     break
         for admitted in self._pods:
             for interface in admitted.addresses.keys() & ports.keys():
-                if admitted.port_names.get(interface) != ports[interface].name:
-                    admitted.port_names[interface], self.changed = ports[interface].name, True
+                self.set_port_name(admitted, interface, ports[interface].name)
+
+    def set_port_name(self, admitted: AdmittedPod, interface: str, name: str) -> None:
+        if admitted.port_names.get(interface) != name:
+            admitted.port_names[interface], self.changed = name, True
 
     def bind(self, admitted: AdmittedPod, pod: Pod, model: Model) -> None:
         """Record what the rules of a sandbox follow from. The model must have the pod's namespace."""
@@ -137,6 +143,16 @@ class AdmittedPods:
 
     def apply_to(self, model: Model, node: str) -> dict[PodKey, PodAddresses]:
         """Give the addresses to their pods in the model, and return them by the model's keys."""
+        dirty = model.peek_dirty().pods
+        is_local = (key in self._owners or (key in model.pods and model.pods[key].node == node) for key in dirty)
+        if self.changed or self._applied_version != model.policy_version or any(is_local):
+            self._owners = self._apply_records(model, node)
+        model.release_kept_objects()
+        confine_unidentified_pods(model)
+        return self._owners
+
+    def _apply_records(self, model: Model, node: str) -> dict[PodKey, PodAddresses]:
+        self._applied_version = model.policy_version
         owners: dict[PodKey, PodAddresses] = {}
         for admitted in list(self._pods):
             pod = _ensure_pod(admitted, model, node)
@@ -153,8 +169,6 @@ class AdmittedPods:
                 self.changed = True
         for key, owner in owners.items():
             model.admit(*key, owner.uid, owner.addresses)
-        model.release_kept_objects()
-        confine_unidentified_pods(model)
         model.ports = {
             name: addresses
             for admitted in self._pods
@@ -165,6 +179,9 @@ class AdmittedPods:
 
     def save(self) -> None:
         """Replace the file atomically if `changed` is set. Raises OSError."""
+        if self.changed:
+            # A commit can save a change without having applied it.
+            self._applied_version = None
         if self._path is None or not self.changed:
             self.changed = False
             return

@@ -13,8 +13,10 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
+from functools import cached_property
 from http import HTTPStatus
 from random import Random
+from typing import Any
 
 from mesh.base.timers import Backoff
 from weave_py.kube.client import KubeClient
@@ -23,6 +25,7 @@ from weave_py.kube.informer import Informer
 from weave_py.kube.reflector import Event, Key, parse_key
 from weave_py.kube.resource import NAMESPACES, Object
 from weave_py.npc.model.objects import Pod, PodKey, make_lingering_key
+from weave_py.npc.model.pods import remove_from_index
 from weave_py.npc.timing import TIMING
 from weave_py.runtime.finding import abbreviate_names
 
@@ -80,15 +83,26 @@ class PolicyWatch(Informer):
         return page
 
     def _agrees_with(self, page: Object, namespace: str) -> bool:
-        is_namespace = self._resource == NAMESPACES
-
-        def applies(key: Key) -> bool:
-            return key[1] == namespace if is_namespace else key[0] in ("", namespace)
-
+        scope = namespace if self._resource.namespaced else ""
+        keys = {("", namespace)} if self._resource == NAMESPACES else self._keys_in.get(scope, set())
         listed = {parse_key(one): self.trim(one) for one in page.get("items") or ()}
-        cached = {key: one for key, one in self.objects.items() if applies(key)}
+        cached = {key: self.objects[key] for key in keys if key in self.objects}
         # A relist caches each page at once, but reports its changes after the last one.
-        return cached == listed and not any(map(applies, self._listing.changed))
+        return cached == listed and keys.isdisjoint(self._listing.changed)
+
+    @cached_property
+    def _keys_in(self) -> dict[str, set[Key]]:
+        """The keys of `objects`, by namespace."""
+        return {}
+
+    def _cache_object(self, key: Key, item: Object, trimmed: Any) -> bool:
+        self._keys_in.setdefault(key[0], set()).add(key)
+        return super()._cache_object(key, item, trimmed)
+
+    def _delete_object(self, key: Key) -> Iterator[Event]:
+        if key in self.objects:
+            remove_from_index(self._keys_in, key[0], key)
+        return super()._delete_object(key)
 
 
 @dataclass(slots=True)

@@ -1,4 +1,4 @@
-"""Fuzz targets for the replicated tables: the mesh monitor and the bindings."""
+"""Fuzz targets for the replicated tables: the mesh monitor, the bindings and the owners."""
 
 import json
 import zlib
@@ -7,6 +7,7 @@ from mesh.base.names import PeerName
 from mesh.gossip.replication import RepairRequest, Update, Updates, Version, VersionDigest
 from mesh.overlay.bindings import BindingTable
 from mesh.overlay.bindings_wire import BindingCodec
+from mesh.overlay.owners import OwnerCodec, OwnerTable
 from mesh.topology.links import ListedLink
 from mesh.topology.peers import PeerEntry
 from tests.fuzz.target import Target
@@ -15,6 +16,7 @@ from weave_py.monitor.codec import MonitorCodec
 from weave_py.monitor.live import UpdateFeed
 from weave_py.monitor.mesh import build_node
 from weave_py.monitor.store import StateStore
+from weave_py.npc.model.cluster import Model
 
 _ONE, _TWO = PeerName(1), PeerName(2)
 
@@ -60,6 +62,15 @@ def _merge_event_reply(data: bytes) -> None:
         json.dumps(journal.merge_events(str, [(_TWO, reply.answer, 0.0)], []), allow_nan=False)
 
 
+def _apply_owners(data: bytes) -> None:
+    table, message = OwnerTable(Model().apply_publication), OwnerCodec().decode(PeerName(2), data)
+    for update in message.updates if isinstance(message, Updates) else ():
+        update.version.pack()
+        table.apply(update)
+    for host in list(table.hosts):
+        table.drop(host)
+
+
 def _apply_bindings(data: bytes) -> None:
     table, codec = BindingTable(PeerName(1)), BindingCodec()
     message = codec.decode(PeerName(2), data)
@@ -88,9 +99,11 @@ _BINDINGS = [
     BindingCodec().encode(RepairRequest([_VERSION])),
     BindingCodec().encode(Updates([Update(_VERSION, 0, {bytes(4): b"\2" * 6, bytes(16): bytes(6)})])),
 ]
+_OWNERS = [OwnerCodec().encode(Updates([Update(_VERSION, 0, {"": "n1 boot 1", "a/b": "uid 10.32.0.1,fd00::1 "})]))]
 
 TARGETS = {
     "view": Target(_apply_monitor_update, seeds=_VIEWS),
     "answer": Target(_merge_event_reply, seeds=[b'[[1.5,"link","00:00:00:00:00:01","up","",""]]']),
     "bindings": Target(_apply_bindings, seeds=_BINDINGS),
+    "owners": Target(_apply_owners, seeds=_OWNERS),
 }

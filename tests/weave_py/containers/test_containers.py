@@ -351,3 +351,19 @@ async def test_pod_of_weave_net_is_recognised_without_its_processes(is_container
         await host.scan(3)
         host.attached.clear()
         assert await host.scan(5) == {"a" * 64: [str(own)], "b" * 64: [str(taken)]}
+
+
+@pytest.mark.parametrize("count", [1, 20])
+@pytest.mark.parametrize("fault", ["lost port", "unleased address"])
+async def test_node_reads_no_port_while_its_bindings_match_its_leases(tmp_path, monkeypatch, count, fault):
+    bound, scans = [], []
+    async with scanned_host(tmp_path, monkeypatch) as host:
+        await host.start(is_node=True, list_bound=lambda: bound)
+        await host.scan()
+        monkeypatch.setattr(discovery, "scan_bridge", lambda bridge, proc: scans.append(bridge) or [])
+        bound += [(await host.ipam.allocate(f"pod{number}")).addr.packed for number in range(count)]
+        await host.component._scan_if_needed()
+        assert not scans
+        bound.pop() if fault == "lost port" else bound.append(bytes((10, 32, 0, 99)))
+        await host.component._scan_if_needed()
+        assert scans

@@ -2,6 +2,7 @@
 
 from ipaddress import ip_address, ip_network
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -130,3 +131,25 @@ def test_check_of_ports_spares_an_interface_whose_port_was_created_meanwhile() -
     assert admitted.list_interfaces() == {"c1/eth0"}
     admitted.reconcile_ports({}, admitted.begin_port_check(), [])
     assert not admitted.list_interfaces()
+
+
+@pytest.mark.parametrize("count", [1, 30])
+def test_event_of_a_remote_pod_reads_no_local_record(count: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    def commit() -> int:
+        bind.reset_mock()
+        admitted.apply_to(model, "n1")
+        model.take_dirty()
+        admitted.save()
+        return bind.call_count
+
+    model, admitted = admit_pod()
+    monkeypatch.setattr(admitted, "bind", bind := Mock(wraps=admitted.bind))
+    for number in range(count):
+        apply_object(model, "Pod", a_pod(f"p{number}", ""))
+        admitted.add_interface(("shop", f"p{number}"), f"p{number}", f"p{number}/eth0", [bytes((10, 33, 0, number))])
+    commit()
+    commit()
+    apply_object(model, "Pod", a_pod("far", "10.32.0.6", nodeName="n2"))
+    assert commit() == 0
+    delete_object(model, "Pod", "a", "shop")
+    assert LINGERING in admitted.apply_to(model, "n1")

@@ -283,10 +283,10 @@ class Model(PodModel):
 
     def list_unpublished_nodes(self) -> list[str]:
         """The nodes that have pods, and do not publish their addresses, or no longer do."""
-        return sorted({pod.node for pod in self.pods.values() if self._is_unpublished(pod)})
+        return sorted({pod.node for pod in map(self.pods.__getitem__, self._unpublished) if self._is_unpublished(pod)})
 
     def _is_unpublished(self, pod: Pod) -> bool:
-        if pod.node not in self.nodes or not pod.runs_on(pod.node):
+        if pod.node not in self.nodes:
             return False
         if pod.node not in self._published:
             # Without a mesh, a node lists its pods only while a policy exists.

@@ -55,6 +55,8 @@ class PodModel:
         self._published_counts: dict[bytes, int] = {}
         # By node; only those that publish have an entry.
         self._published: dict[str, Mapping[PodKey, PodAddresses]] = {}
+        # The pods that may have a sandbox, but no publication that agrees with their status.
+        self._unpublished: set[PodKey] = set()
         # Each lingering pod, with the time at which `expire_remote_pods` first saw it.
         self._lingering_since: dict[PodKey, float | None] = {}
         self._nodes_at: dict[bytes, set[str]] = {}
@@ -234,6 +236,10 @@ class PodModel:
 
     def _update_claims(self, key: PodKey, before: tuple[bytes, ...], after: tuple[bytes, ...]) -> None:
         """Choose the owners again after a change of a pod's addresses, or of its rank among their claimants."""
+        if (pod := self.pods.get(key)) and pod.runs_on(pod.node) and self._find_published(pod) is None:
+            self._unpublished.add(key)
+        else:
+            self._unpublished.discard(key)
         for address in dict.fromkeys((*before, *after)):
             claimants = self._claims.get(address, ())
             rivals = [claimant for claimant in claimants if claimant != key]
