@@ -76,7 +76,7 @@ class UnenforcedPolicies(Component):
             return []
         # Releases up to 0.2.0 do not publish their pods' addresses.
         unconfirmed, found = set(model.list_unpublished_nodes()) - {self._controller.node}, []
-        for pod in pods:
+        for pod in pods if unconfirmed else ():
             if pod.node in unconfirmed and (
                 model.cluster_policies_selecting(pod)
                 or any(one.audit or one.name_patterns for one in model.policies_selecting(pod, audit=True))

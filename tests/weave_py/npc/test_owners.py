@@ -89,10 +89,15 @@ class Place:
         wait_until(what, lambda: self.probe(source, destination.addresses, expected), TIMEOUT_S)
 
     def force_deletion(self, pod: str, node: int) -> None:
-        """Delete a Pod, and wait for the commit of its node, which precedes the publication."""
+        """Delete a Pod, and wait for its node to notice."""
         self.server.objects.remove("pods", *reversed(pod.split("/")))
-        self.daemons[node].await_lingering(pod)
-        self.daemons[node].ask({"ask": "check"})
+        ask = self.daemons[node].ask
+
+        def lingers() -> bool:
+            return any(one["pod"] == pod and one.get("lingering") for one in ask({"ask": "pods"})["answer"])
+
+        wait_until("it lingers", lingers, TIMEOUT_S)
+        ask({"ask": "check"})
 
     def await_annotations(self, *, with_pods: bool, nodes: tuple[int, ...] = (1, 2)) -> None:
         def matches(node: int) -> bool:

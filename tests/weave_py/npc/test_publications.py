@@ -8,7 +8,8 @@ from mesh.base.errors import ProtocolError
 from mesh.base.names import PeerName
 from mesh.gossip.replication import Update, Updates, Version
 from mesh.overlay.owners import OwnerCodec, OwnerTable
-from tests.weave_py.npc.test_model import ADDRESS, a_pod, apply_object, owner, publish
+from tests.weave_py.npc.models import apply_object
+from tests.weave_py.npc.test_model import ADDRESS, a_pod, owner, publish
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.objects import Carrier, PodAddresses, format_pod_addresses_annotation
 from weave_py.npc.model.publications import Publication
@@ -65,6 +66,14 @@ def test_node_is_awaited_until_a_publication_of_its_present_boot_arrives():
     assert (owner(node.model), node.model.publications.list_awaited_nodes()) == (None, ["n1"])
     node.receive(1, give_to("a"))
     assert (owner(node.model), node.model.publications.list_awaited_nodes()) == ("a", [])
+
+
+def test_ended_pod_does_not_regain_its_address_while_its_deletion_is_on_the_way():
+    node = Receiver()
+    apply_object(node.model, "Pod", a_pod("a"))
+    node.receive(1, {("shop", "a"): PodAddresses("a", (), (ADDRESS,))})
+    node.receive(2, give_to("unknown-heir"))
+    assert owner(node.model) is None
 
 
 def test_address_is_unidentified_while_any_unknown_pod_has_it():

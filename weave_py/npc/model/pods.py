@@ -57,6 +57,8 @@ class PodModel:
         self._published: dict[str, Mapping[PodKey, PodAddresses]] = {}
         # The pods that may have a sandbox, but no publication that agrees with their status.
         self._unpublished: set[PodKey] = set()
+        # The last entries of ended pods. Their node may see a Pod go before we do, and its status must not count again.
+        self._withdrawn: dict[PodKey, PodAddresses] = {}
         # Each lingering pod, with the time at which `expire_remote_pods` first saw it.
         self._lingering_since: dict[PodKey, float | None] = {}
         self._nodes_at: dict[bytes, set[str]] = {}
@@ -136,6 +138,7 @@ class PodModel:
         before = self._claimed_addresses(pod)
         del self.pods[pod.key]
         self._admitted.pop(pod.key, None)
+        self._withdrawn.pop(pod.key, None)
         self._lingering_since.pop(pod.key, None)
         self._unindex_pod(pod)
         self._dirty.pods.add(pod.key)
@@ -200,7 +203,7 @@ class PodModel:
         for key in _list_keys(pod.key, pod.uid) if pods else ():
             if (entry := pods.get(key)) and entry.uid == pod.uid:
                 return entry
-        return None
+        return self._withdrawn.get(pod.key)
 
     def apply_publication(self, peer: int, rows: Mapping[str, str]) -> bool:
         """Take the changed rows of a peer of the mesh. Returns False if it has left."""
@@ -217,6 +220,11 @@ class PodModel:
                     self._published_counts[address] = count
         changed = {key for listed, entry in entries for key in _list_keys(listed, entry.uid) if key in self.pods}
         before = {key: self._claimed_addresses(self.pods[key]) for key in changed}
+        for key in changed:
+            last = self._find_entry(self.pods[key])
+            self._withdrawn.pop(key, None)
+            if pods is not None and last and not last.addresses:
+                self._withdrawn[key] = last
         if pods is None:
             self._published.pop(node, None)
         else:
