@@ -6,16 +6,20 @@ import select
 import socket
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from ipaddress import ip_address
+from pathlib import Path
 
 import pytest
 
 from lab.net import run
+from lab.releases import LATEST_RELEASE
 from lab.router import socket_in, wait_until
 from linux.netlink.conntrack import Conntrack
 from linux.netns import run_in_namespace
 from tests.clusters import Cluster, cluster, mesh_links
 from tests.namespaces import namespace
+from tests.releases import require_release
 from tests.weave_py.cni.plugin import CONFLIST, Plugin
 
 pytestmark = pytest.mark.release
@@ -32,9 +36,9 @@ class Hosts:
     netns: dict[str, str] = field(default_factory=dict)
     numbers: Iterator[int] = field(default_factory=itertools.count)
 
-    def start_router(self, host: int, *peers: int) -> None:
+    def start_router(self, host: int, *peers: int, build: Path | None = None) -> None:
         home = self.made.directory / f"h{host}"
-        self.made.start(host, peers, f"--socket={home}/weaver.sock", "--ipalloc-range6=fd00:7::/64")
+        self.made.start(host, peers, f"--socket={home}/weaver.sock", "--ipalloc-range6=fd00:7::/64", build=build)
         self.plugins[host] = Plugin(home, home / "weaver.sock", home / "cni")
 
     def add(self, host: int, pod: str, address: str = "") -> list[str]:
@@ -135,6 +139,23 @@ def test_conntrack_entries_of_an_address_end_on_every_host_when_its_owner_change
         wait_until("the heir hears both hosts", has_heard_both, TIMEOUT_S)
         assert b"for the Service" not in received
         assert [hosts.count_entries(host, *staying) for host in (1, 2)] == [2, 2]
+
+
+def test_routers_of_this_and_the_latest_release_clear_each_others_addresses() -> None:
+    with start_hosts(1, "10.32.0.0/12") as hosts:
+        pods = {1: hosts.add(1, "pod1")}
+        hosts.start_router(2, 1, build=require_release(LATEST_RELEASE))
+        hosts.made.await_links(mesh_links(2))
+        hosts.made.await_routes()
+        pods[2] = hosts.add(2, "pod2")
+        for host, other in ((1, 2), (2, 1)):
+            count = partial(hosts.count_entries, other, *pods[host])
+            hosts.route_service(other, pods[host][0])
+            hosts.open_flow(other, SERVICE)
+            assert count() == 1
+            hosts.delete(host, f"pod{host}")
+            wait_until("the entry is gone", lambda count=count: not count(), TIMEOUT_S)
+            assert hosts.add(host, f"heir{host}", pods[host][0]) == pods[host]
 
 
 def test_address_that_was_released_before_a_restart_is_cleared_for_its_next_owner() -> None:
