@@ -59,8 +59,8 @@ def _require_space(db_prefix: str) -> None:
 def _write_state(db_prefix: str, schema: str = "") -> None:
     try:
         with contextlib.closing(Store(db_prefix)) as store:
-            if schema:
-                store.downgrade_schema(int(schema))
+            if schema and (backup := store.downgrade_schema(int(schema))):
+                print(f"schema {schema} holds only a part of the state; the whole is kept as {backup}", file=sys.stderr)
             print(store.path if schema else store.hand_back())
     except StoreError as error:
         raise CliError(str(error)) from error

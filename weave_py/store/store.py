@@ -228,12 +228,14 @@ class Store:
             raise StoreError(str(error)) from error
         return self._weave_net_path
 
-    def downgrade_schema(self, schema: int) -> None:
-        """Downgrade the file to an earlier schema and close it. Data that the schema cannot hold is deleted."""
+    def downgrade_schema(self, schema: int) -> str | None:
+        """Downgrade the file, which deletes what an earlier schema cannot hold. Returns the path of a backup then."""
         if not 1 <= schema <= LATEST:
             raise StoreError(f"there is no schema {schema}: {self.path} has {LATEST}, the first is 1")
+        backup = self.file.copy(f"schema-{LATEST}") if schema < LATEST else None
         with self.file.transaction() as connection:
             migrate(connection, schema)
+        return backup
 
     # --- facts ---
 

@@ -1,5 +1,6 @@
 """`weave hand-back`."""
 
+import contextlib
 import shutil
 from pathlib import Path
 
@@ -23,13 +24,18 @@ def test_hand_back_writes_weave_nets_state_file(tmp_path: Path, capsys: pytest.C
     assert weave_net.read(f"{prefix}data.db") == weave_net.read(str(SAMPLE))
 
 
-def test_hand_back_with_schema_downgrades_the_state(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_hand_back_with_schema_makes_a_backup_first(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     prefix = str(tmp_path / "weave")
     store = Store(prefix)
     store.set_direct_peers(["10.0.0.2"])
+    store.add_name("db.weave.local.", "db", "10.32.0.2")
     store.close()
     assert main.run(["hand-back", f"--db-prefix={prefix}", "--schema", "1"]) == 0
-    assert capsys.readouterr().out == f"{prefix}data.sqlite\n"
+    output, errors = capsys.readouterr()
+    assert output == f"{prefix}data.sqlite\n" and errors.endswith(f" is kept as {prefix}data.sqlite.schema-2\n")
+    shutil.copy(errors.split()[-1], tmp_path / "restoreddata.sqlite")
+    with contextlib.closing(Store(f"{tmp_path}/restored")) as restored:
+        assert restored.names() == [("db.weave.local.", "db", "10.32.0.2")]
     assert main.run(["hand-back", f"--db-prefix={prefix}", "--schema", "9"]) == 1
     assert capsys.readouterr().err == f"there is no schema 9: {prefix}data.sqlite has 2, the first is 1\n"
 
