@@ -2,6 +2,7 @@
 
 import contextlib
 import fcntl
+import json
 import os
 import re
 import subprocess
@@ -24,7 +25,9 @@ from weave_py.cli.lifecycle import (
 )
 from weave_py.config.hide_argv import hide_argument
 from weave_py.console.client import (
+    JSON_TYPE,
     CliError,
+    call_router,
     get_run_directory,
     is_router_running,
 )
@@ -125,6 +128,7 @@ def _start_router(flags: "Flags", environment: dict[str, str], log_path: Path, *
     finally:
         _print_differences(previous_start, db_prefix)
     _print_blocking_chains(flags.bridge)
+    _print_failed_join(address)
     for feature in flags.missing:
         print(f"not available in this version, going on without: {feature}", file=sys.stderr)
     print(process.pid, flush=True)
@@ -169,6 +173,23 @@ def _print_blocking_chains(bridge: str) -> None:
     with contextlib.suppress(HostError, NftError, OSError):
         for blockage in describe_blocking_chains(bridge, (TABLE, POLICY_TABLE)):
             print(f"WARNING: {blockage}", file=sys.stderr)
+
+
+def _print_failed_join(address: str) -> None:
+    """Wait briefly for a connection, and say why there is none. It is no error, since the router keeps dialling."""
+    from weave_py.links.problems.failures import explain_targets
+
+    deadline = time.monotonic() + TIMING.join_timeout
+    while True:
+        rows = json.loads(call_router("GET", "/status/connections", accept=JSON_TYPE, address=address))
+        states = {row["State"] for row in rows}
+        if "established" in states:
+            return
+        if states <= {"failed", "retrying"} or time.monotonic() > deadline:
+            break
+        time.sleep(TIMING.start_poll_interval)
+    for line in explain_targets((row["Address"], row["State"], row["Info"]) for row in rows)[:_MAX_REASON_LINES]:
+        print(f"WARNING: {line}.", file=sys.stderr)
 
 
 def _check_route_overlap(command: "RouterCommand") -> None:

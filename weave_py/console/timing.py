@@ -15,6 +15,8 @@ class Timing(NamedTuple):
     # For slow operations: `weave ping` tests every data path, and systemctl waits for the unit to stop.
     operation_timeout: float = 60.0
     start_timeout: float = 30.0
+    # For the first connection after a launch. Scripts also launch routers whose peers start later.
+    join_timeout: float = 2.0
     # While waiting for the router, or its DNS server, to come up.
     start_poll_interval: float = 0.1
     # After this time, a command that waits for an address prints why.

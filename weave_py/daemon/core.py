@@ -150,6 +150,9 @@ def create_core(
         ipam = None
         if parts.ipam:
             ipam = parts.ipam(settings, router, store, exposure, peers.count_unresolved, datapaths.drop_peer, log)
+            # A Node has a condition that explains its connections.
+            if not prepared.on_kubernetes:
+                ipam.service.explain_unreached = peers.explain_unreached
     except UdpBindError as error:
         raise explain_bind_error("udp", settings.host, settings.port, error) from error
     except (PasswordError, SettingsError, IpamError) as error:

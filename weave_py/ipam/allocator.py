@@ -73,6 +73,8 @@ class Allocator:
         self.claims: list[Claim] = []
         self.allocates: list[Allocate] = []
         self.shutting_down = False
+        # Returns why a peer that this router dials is not connected; empty if all are.
+        self.explain_unreached: Callable[[], str] = str
         self.unreachable = UnreachableOwners()
         self.refused_rings = RefusedRings()
         self.reclaim = TakeoverPolicy(me.name, reclaim)

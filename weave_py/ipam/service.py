@@ -92,6 +92,8 @@ class Ipam:
         self.find_yielding_holder: Callable[[str, Address], str | None] = lambda ident, address: None
         # Returns the addresses that the host may hold for another program. It never chooses one of these.
         self.list_presumed: Callable[[], Collection[Address]] = tuple
+        # Set before `start`; see `Allocator`.
+        self.explain_unreached: Callable[[], str] = str
         self._ourself = name
         self._peer_removed = peer_removed
         self._released = released
@@ -119,6 +121,7 @@ class Ipam:
         self._allocator = self._make_allocator(saved=saved)
         self._sender = Sender(self._allocator, gossip, time.time, self._loop.call_later, self.schedule_commit)
         self._allocator.ledger.is_bound = self.is_bound
+        self._allocator.explain_unreached = self.explain_unreached
         self._update_owners()
         self._tick_timer = self._loop.call_later(_TICK_S, self._on_tick)
         self.schedule_commit()

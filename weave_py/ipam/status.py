@@ -149,13 +149,18 @@ def explain_wait(allocator: Allocator, operation: Operation) -> str:
 
 def explain_missing_ring(allocator: Allocator) -> str:
     """Explain in one line why there is no ring yet, and what would help."""
+    cause, remaining_wait = allocator.explain_unreached(), math.ceil(allocator.bootstrap.remaining_wait())
     if not allocator.bootstrap.elector:
-        return "no ring yet: this router is an observer, and has not received the ring from a peer"
-    remaining_wait = math.ceil(allocator.bootstrap.remaining_wait())
+        return f"no ring yet: {cause or 'this router is an observer, and has not received the ring from a peer'}"
     if remaining_wait and allocator.bootstrap.expects_peers:
-        return f"no ring yet: waiting {remaining_wait} s more for peers that may have it; 'weave connect' one of them"
+        remedy = cause or "'weave connect' one of them"
+        return f"no ring yet: waiting {remaining_wait} s more for peers that may have it; {remedy}"
     if remaining_wait:
-        return f"no ring yet: waiting {remaining_wait} s more for the given peers before this router creates one alone"
+        text = f"no ring yet: waiting {remaining_wait} s more for the given peers before this router creates one alone"
+        return f"{text}; {cause}" if cause else text
+    # The advice below would create a second ring beside that of the peer.
+    if cause:
+        return f"no ring yet: {cause}"
     paxos = allocator.bootstrap.paxos
     return (
         f"no ring yet: {paxos.quorum} peers must agree and {len(paxos.list_electors())} are known;"
@@ -172,6 +177,8 @@ def _explain_missing_address(allocator: Allocator, subnet: Subnet) -> str:
         return f"no free address in {subnet} here; waiting for some from {format_peers([asked])}"
     names = ", ".join(format_peers([peer]) for peer in sorted(owners) if not allocator.is_known(peer))
     remedy = f"; {names} cannot be reached: 'weave rmpeer' if dead for good" if names else ""
+    if names and (cause := allocator.explain_unreached()):
+        remedy += f"; {cause}"
     withheld = allocator.ledger.space.withheld.count(bounds)
     if withheld:
         remedy += f"; {withheld} addresses are disputed: see 'weave report'"

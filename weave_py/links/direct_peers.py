@@ -14,6 +14,7 @@ from mesh.base.status import ConnectionRow, MeshStatus
 from mesh.base.timers import Backoff
 from mesh.tcp import MeshService, is_address, split_peer
 from weave_py.config.settings import SettingsError, normalize_peers
+from weave_py.links.problems.failures import explain_targets
 from weave_py.runtime.component import Component
 from weave_py.runtime.finding import Severity
 from weave_py.runtime.problems import Problem, ProblemType
@@ -125,6 +126,11 @@ class DirectPeers(Component):
     def overview(self) -> MeshStatus:
         """Return the status with the numbers of peers and links in place of their lists."""
         return self._add_unresolved(self._service.overview())
+
+    def explain_unreached(self) -> str:
+        """Return why a dialled peer is not connected, with the remedy; empty if all are."""
+        rows = ((row.address, row.state, row.info) for row in self.overview().connections)
+        return next(iter(explain_targets(rows)), "")
 
     def _add_unresolved(self, status: MeshStatus) -> MeshStatus:
         if not self._unresolved:

@@ -26,12 +26,19 @@ def read_status(site):
     return router["Encryption"], router["NickName"], site.weave("status", "targets")[1].split()
 
 
+def list_setting_warnings(result):
+    """The peers of these tests do not exist, which a successful launch also reports."""
+    code, _, errors = result
+    assert code == 0, errors
+    return [line for line in errors.splitlines() if not line.startswith("WARNING: no connection to ")]
+
+
 def test_launch_replace_and_the_unit_share_the_configuration(site):
     config = site.directory / "config"
     lines = ("WEAVE_PASSWORD='s3cret'", 'PEERS="192.0.2.9" # hub', "WEAVE_FLAGS=--ipalloc-range 10.50.0.0/16 \\")
     config.write_bytes("\r\n".join((*lines, "--nickname 'rack 3'")).encode("utf-8-sig"))
     for flags in ((), ("--replace",)):
-        assert site.launch(*flags, WEAVE_CONFIG=str(config))[::2] == (0, "")
+        assert not list_setting_warnings(site.launch(*flags, WEAVE_CONFIG=str(config)))
         assert read_status(site) == (True, "rack 3", ["192.0.2.9"])
     site.weave("stop")
     weaver = [sys.executable, "-m", "weave_py.programs.weaver", "--host-config", "--http-addr=127.0.0.1:6784"]
@@ -81,8 +88,10 @@ def test_encrypted_host_starts_unencrypted_only_with_a_flag(site):
 
 
 def test_launch_prints_every_setting_that_differs(site):
-    assert site.launch("--export-routes", "200", "--port=6783", "192.0.2.9", WEAVE_PASSWORD="one")[::2] == (0, "")
-    assert site.launch("--replace", "--no-discovery", "192.0.2.8", WEAVE_PASSWORD="two")[2].splitlines() == [
+    assert not list_setting_warnings(
+        site.launch("--export-routes", "200", "--port=6783", "192.0.2.9", WEAVE_PASSWORD="one")
+    )
+    assert list_setting_warnings(site.launch("--replace", "--no-discovery", "192.0.2.8", WEAVE_PASSWORD="two")) == [
         "WARNING: the password differs from that of the previous start.",
         "WARNING: --no-discovery was false and is now true.",
         "WARNING: --export-routes was 200 and is now not set.",
@@ -263,8 +272,8 @@ def test_upgrade_names_the_peers_that_it_drops(site, commit, keeps_peers):
     peers = ("127.0.0.9:9", "127.0.0.8")
     assert site.launch(*peers, **earlier)[0] == 0
     site.weave("stop")
-    warning = "" if keeps_peers else "WARNING: the list of peers was 127.0.0.8 127.0.0.9:9 and is now empty.\n"
-    assert site.launch(*(peers if keeps_peers else ()))[::2] == (0, warning)
+    warnings = [] if keeps_peers else ["WARNING: the list of peers was 127.0.0.8 127.0.0.9:9 and is now empty."]
+    assert list_setting_warnings(site.launch(*(peers if keeps_peers else ()))) == warnings
 
 
 @pytest.mark.parametrize("assignment", ["WEAVE_RUN_DIR=/run/other", "HAIRPIN_MODE=false"])

@@ -51,7 +51,7 @@ def test_doctor_reports_a_killed_router_until_it_is_stopped(site: Site, command:
 def test_launch_stop_and_reset(site: Site) -> None:
     before = ruleset(site.host)
     code, output, errors = site.launch("--password", "hunter2x", "192.0.2.9")
-    assert (code, errors) == (0, "")
+    assert code == 0 and errors.startswith("WARNING: no connection to 192.0.2.9:6783: ") and errors.count("\n") == 1
     command = Path(f"/proc/{output.strip()}/cmdline").read_text()
     assert "hunter2x" not in command
     assert "--ipalloc-range\x0010.32.0.0/12" in command

@@ -1,8 +1,10 @@
 """Gives a code to the error of a connection. Those texts are Weave Net's interface, and equal in every release."""
 
+from collections.abc import Iterable
 from typing import NamedTuple
 
 from mesh.base.status import NOT_DIALLED
+from weave_py.log import escape_unprintable
 from weave_py.runtime.finding import DEFAULT_EVENT_REASON, Severity
 from weave_py.runtime.problems import ProblemType
 
@@ -112,3 +114,18 @@ def classify_failure(info: str, *, on_kubernetes: bool = False) -> ConnectionFai
     if on_kubernetes and problem is SEPARATE_RINGS:
         problem = SEPARATE_CLUSTERS
     return ConnectionFailure(problem, info.partition(", retry: ")[0], "dial tcp" in info)
+
+
+def explain_targets(rows: Iterable[tuple[str, str, str]]) -> list[str]:
+    """Return cause and remedy for each target without a connection. A row has its address, state and text.
+
+    Peers that have answered come first, since their errors do not pass by themselves.
+    """
+    lines = []
+    for address, state, info in rows:
+        if state == "connecting":
+            lines.append((True, f"no answer from {address} yet; check the address, and that its TCP port is open"))
+        elif state in ("failed", "retrying") and (failure := classify_failure(info)).type:
+            finding = failure.type.describe(address, error=failure.error)
+            lines.append((failure.while_dialling, f"{finding.what}; {finding.remedy}"))
+    return [escape_unprintable(line) for _, line in sorted(lines)]
