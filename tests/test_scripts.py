@@ -19,7 +19,8 @@ mount -t overlay overlay -o "lowerdir=$1:/etc" /etc
 export WEAVE_MTU=invalid
 "$0" -m lab.demo --nodes 2 2>&1 | cat
 echo "== files"; find /run/docker -type s
-echo "== doctor"; "$0" -c 'from lab import demo; print(demo._find_routers()[0].weave("doctor", check=False))'
+echo "== doctor"
+"$0" -c 'from lab import demo; print(demo._find_routers()[0].weave("doctor", "--verbose", check=False))'
 "$0" -m lab.demo --down
 """
 # An ordinary user on a machine where, as usual, everybody may open the TUN device. The checkout may be root's alone.

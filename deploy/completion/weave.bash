@@ -27,7 +27,7 @@ _weave() {
         status) words="connections peers targets dns ipam fastdp flow-cache mesh agree --json --watch" ;;
         events) words="--since --node -f --json" ;;
         ping) words="--json" ;;
-        doctor) words="--fix --db-prefix --port --json" ;;
+        doctor) words="--fix --verbose --db-prefix --port --json" ;;
         report) words="-f --bundle --output" ;;
         npc) words="status list drops explain flows try learn check clear --json -f -n --since --denied --why-not --request --header" ;;
         completion) words="bash zsh fish" ;;

@@ -40,7 +40,7 @@ def test_router_without_a_feature_starts_and_passes_traffic(feature, tmp_path, m
         assert_all_traffic_passes(containers, 100_000)
         weave = inside(routers[0].host.namespace, sys.executable, "-m", "weave_py.cli")
         assert "1 established" in run(*weave, "status")
-        assert "checked: " in run(*weave, "doctor", check=False)
+        assert "checked: " in run(*weave, "doctor", "--verbose", check=False)
         report = routers[0].report()
         assert report["Problems"] == []
         assert ("FlowCache" in report) == (feature != "flow_cache")

@@ -70,7 +70,7 @@ IPV6_PREFIX_CHANGED = ProblemType(
     Severity.WARNING,
     "{containers} with an IPv6 address such as {example}, but the router has {setting}: such an address reaches "
     "neither hosts nor new containers",
-    "restore --ipalloc-range6 (Helm: ipam.range6); or recreate these pods, and detach and attach other containers",
+    "restore the previous IPv6 range; or recreate these containers, or detach and attach them",
 )
 ORPHANED_ADDRESSES = ProblemType(
     "orphaned-addresses",

@@ -105,11 +105,11 @@ _ROUTER = (
         examples=("weave reset",),
     ),
     Command(
-        "hand-back", "convert a stopped router's state for Weave Net 2.8, or for an earlier release of weave_py",
+        "hand-back", "convert a stopped router's state for Weave Net 2.8",
         "cli.hand_back:convert_state",
         options=(
             CommandOption("--db-prefix", _STATE_FILE, "prefix", "the configured one, or /var/lib/weave/weave"),
-            CommandOption("--schema", "schema of the earlier release, which that release reports", "n",
+            CommandOption("--schema", "convert to this earlier schema, after a backup; no release needs that", "n",
                           "Weave Net's file"),
         ),
         examples=("weave hand-back",),
@@ -124,10 +124,10 @@ _ROUTER = (
         notes=("It starts nothing, and never overwrites the environment file. Run it again after an upgrade.",),
     ),
     Command(
-        "setup-cni", "install the CNI plugin and its configuration on this node", "cni.commands:setup_cni",
+        "setup-cni", "install the CNI plugin and its configuration on this host", "cni.commands:setup_cni",
         options=(
             CommandOption("--replace", "disable configurations of other networks that the runtime would prefer"),
-            CommandOption("--restore", "enable those again and remove ours; running pods keep their network"),
+            CommandOption("--restore", "enable those again and remove ours; running containers keep their network"),
         ),
         examples=("weave setup-cni",),
         notes=("WEAVE_CNI_PLUGIN_DIR and WEAVE_CNI_CONF_DIR select other directories.",),
@@ -287,7 +287,10 @@ _NAMES = (
     Command(
         "dns-args", "print the Docker flags that make a container use the mesh's DNS server",
         "names.commands:show_docker_flags",
+        # As in Weave Net, scripts may pass the arguments of `docker run`, in which -h does not ask for help.
+        options=(CommandOption("-h", value="name", keyword="hostname"),),
         examples=("docker run $(weave dns-args) -ti debian",),
+        passes_through=True,
     ),
 )
 _DIAGNOSIS = (
@@ -296,13 +299,13 @@ _DIAGNOSIS = (
         options=(_JSON, CommandOption("--watch", "refresh it every second")),
         subcommands={
             "connections": "connections to other peers, and errors of failed ones",
-            "peers": "all peers of the mesh and their connections",
+            "peers": "all hosts with their addresses and paths; in a pipe, with their connections",
             "targets": "the peers that the router is configured to connect to",
             "dns": "DNS records",
             "ipam": "which peer owns how many addresses",
             "fastdp": "the kernel's data path",
             "flow-cache": "which flows skip the bridge, and why others do not",
-            "mesh": "all nodes and links of the mesh, the worst first; 'mesh <node> <node>': the path between two",
+            "mesh": "all hosts and links of the mesh, the worst first; 'mesh <host> <host>': the path between two",
             "agree": "whether all peers have the same topology, addresses and names; exits with 1 if not",
         },
         examples=("weave status connections",),
@@ -313,19 +316,19 @@ _DIAGNOSIS = (
         "monitor.commands:show_events",
         options=(
             CommandOption("--since", "how far back", "duration", "24h"),
-            CommandOption("--node", "only events of this node", "node", repeated=True, keyword="nodes"),
+            CommandOption("--node", "only events of this host", "host", repeated=True, keyword="nodes"),
             CommandOption("-f", "follow new events", aliases=["--follow"], keyword="follow"),
             _JSON,
         ),
         examples=("weave events --since 2h",),
     ),
     Command(
-        "ping", "test each data path to a node or pod, and show where it fails",
-        "monitor.commands:ping", "<node or pod>",
+        "ping", "test each data path to a host or container, and show where it fails",
+        "monitor.commands:ping", "<host or container>",
         options=(_JSON,),
         examples=("weave ping host2", "weave ping 10.32.0.5", "weave ping default/web"),
         notes=(
-            "Identify a pod by <namespace>/<name>, its address, its DNS name, or its container's ID.",
+            "Identify a container by its address, its DNS name, its ID, or <namespace>/<name> if it has that.",
             "Exits with 1 if a test fails.",
         ),
     ),
@@ -337,6 +340,7 @@ _DIAGNOSIS = (
         "doctor", "find problems of this host and of the mesh, with remedies", "cli.doctor:diagnose",
         options=(
             CommandOption("--fix", "repair what is safe to repair, and report it"),
+            CommandOption("--verbose", "also show what was checked, and notes on NAT, Docker and the flow cache"),
             _DB_PREFIX,
             CommandOption("--port", "port of the mesh", "n", "6783"),
             _JSON,

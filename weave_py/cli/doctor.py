@@ -15,8 +15,12 @@ from weave_py.daemon import examine
 from weave_py.runtime.check import CheckedHost
 from weave_py.runtime.finding import choose_exit_code
 
+_KUBERNETES_SUBJECTS = ("pods", "cluster", "policy")
 
-def diagnose(*, fix: bool = False, db_prefix: str = "", port: str = "", as_json: bool = False) -> int:
+
+def diagnose(
+    *, fix: bool = False, verbose: bool = False, db_prefix: str = "", port: str = "", as_json: bool = False
+) -> int:
     """Run all checks. Returns 1 if a problem remains, else 3 if a check could not run. Raises CliError."""
     if port and not port.isdecimal():
         raise SynopsisError(f"--port: expected a number, got {port!r}")
@@ -48,13 +52,15 @@ def diagnose(*, fix: bool = False, db_prefix: str = "", port: str = "", as_json:
                 status=os.environ.get("WEAVE_STATUS_ADDR", CheckedHost().status),
                 router_died=report is None and (service_fails or has_router_died()),
                 service_fails=service_fails,
+                verbose=verbose or as_json,
             )
         )
 
     result = run_checks()
     repairs = examine.apply_fixes(result.findings) if fix else []
     document = examine.build_document(run_checks() if repairs else result, repairs)
-    print_result(examine.format_document(document), document, as_json)
+    hidden = () if result.on_kubernetes else _KUBERNETES_SUBJECTS
+    print_result(examine.format_document(document, verbose=verbose, hidden=hidden), document, as_json)
     if document["Findings"] and not as_json:
         print_hint("Next: apply the remedies above, then run 'weave doctor' again.")
     # Before a launch there is no router to check. One that has died or does not answer is a finding.

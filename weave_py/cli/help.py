@@ -37,7 +37,8 @@ def _format_command_help(command: Command) -> str:
     legend = [f"  {name} = {text}" for name, text in PLACEHOLDERS.items() if name in f"{usage}{command.subcommands}"]
     sections = [format_rows(command.subcommands.items()), format_options("Options", command.options)]
     if command.name == "launch":
-        sections += _format_router_flags(launched=True)
+        usual, *others = _format_router_flags(launched=True)
+        sections = [usual, *sections, *others]
     examples = ["Example:", *(f"  {example}" for example in command.examples)]
     return format_help(f"weave {command.name}", command.help, [usage, *legend], *sections, command.notes, examples)
 
@@ -85,11 +86,12 @@ def weaver_help() -> str:
 
 
 def _format_router_flags(*, launched: bool) -> list[list[str]]:
-    """One section for each group of flags, with the defaults of `weave launch` or of `weaver`."""
+    """The usual flags, then a section for each group, with the defaults of `weave launch` or of `weaver`."""
     from weave_py.config import flags
 
     sections = []
-    for title, group in flags.GROUPS.items():
+    others = {title: [flag for flag in group if flag not in flags.USUAL] for title, group in flags.GROUPS.items()}
+    for title, group in {"Usual flags": list(flags.USUAL), **others}.items():
         defaults = [(launched and flag.launch_default) or flag.default_text for flag in group]
         options = (Option(flag.name, flag.help, flag.value, text) for flag, text in zip(group, defaults, strict=True))
         sections.append(format_options(title, options))

@@ -67,7 +67,8 @@ def stop_router() -> None:
         _check_started_here()
         remove_stale_pid_file()
         if not stop_units():
-            print("Weave is not running (ignore on Kubernetes).", file=sys.stderr)
+            # Scripts know Weave Net's line.
+            print(f"Weave is not running{'' if sys.stderr.isatty() else ' (ignore on Kubernetes)'}.", file=sys.stderr)
             return
     delete_udp_entries(port)
 

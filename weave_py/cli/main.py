@@ -49,13 +49,11 @@ def run(arguments: list[str]) -> int:
         sys.stderr.write(format_usage_error(error, command, arguments if command else [name]))
         return 1
     except CliError as error:
-        from weave_py.console.terminal import print_hint
-
-        if str(error):
-            print(error, file=sys.stderr)
-        if isinstance(error, NoRouterError):
+        if isinstance(error, NoRouterError) and sys.stderr.isatty():
             remedy = "'weave launch' or 'systemctl start weave' starts one, and WEAVE_HTTP_ADDR selects another address"
-            print_hint(f"No router runs on this host at {find_api_address()}: {remedy}.")
+            print(f"No router runs on this host at {find_api_address()}: {remedy}.", file=sys.stderr)
+        elif str(error):
+            print(error, file=sys.stderr)
         return error.code
 
 
@@ -94,7 +92,8 @@ def load_function(command: Command) -> Callable[..., int]:
 
 def _asks_for_help(command: Command, arguments: Sequence[str]) -> bool:
     """Whether the arguments ask for help. In commands that register a DNS name, `-h` gives that name instead."""
-    return "--help" in arguments or ("-h" in arguments and all(option.name != "-h" for option in command.options))
+    takes_name = any(option.name == "-h" and (option.help or len(arguments) > 1) for option in command.options)
+    return "--help" in arguments or ("-h" in arguments and not takes_name)
 
 
 def main() -> None:

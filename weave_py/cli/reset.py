@@ -9,6 +9,7 @@ from ipaddress import IPv4Interface, IPv6Interface, ip_interface
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from linux.netlink.links import link_exists
 from weave_py.bridge.expose import remove_address
 from weave_py.bridge.find import find_bridge
 from weave_py.cli import lifecycle
@@ -57,6 +58,9 @@ def reset(*, force: bool = False, db_prefix: str = "") -> int:
         lifecycle.stop_router()
     elif is_locked(derive_lock_path(db_prefix)):
         raise CliError(f"a router uses {db_prefix}data.sqlite, but does not answer: stop it first")
+    elif not force and _is_reset(db_prefix, bridge):
+        print(f"nothing to reset: this host has no router, no bridge and no {db_prefix}data.sqlite", file=sys.stderr)
+        return 0
     elif not force:
         raise CliError(
             "ERROR: weave is not running; unable to remove from cluster.\n"
@@ -73,6 +77,12 @@ def reset(*, force: bool = False, db_prefix: str = "") -> int:
     run_as_root(encryption.remove_encryption)
     _remove_state(db_prefix)
     return 0
+
+
+def _is_reset(db_prefix: str, bridge: str) -> bool:
+    """Return whether the host has neither state nor bridge. Only root can see the state."""
+    states = (f"{db_prefix}data.sqlite", f"{db_prefix}data.db", *_WEAVE_NET_STATE_FILES)
+    return os.geteuid() == 0 and not any(map(os.path.lexists, states)) and not link_exists(bridge)
 
 
 def _fetch_optional_report() -> "Report":

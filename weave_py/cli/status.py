@@ -16,6 +16,9 @@ from weave_py.console.client import (
 )
 from weave_py.console.timing import TIMING
 
+# More hosts would push the overview off the screen.
+_MAX_OVERVIEW_HOSTS = 20
+
 
 def show_version() -> int:
     try:
@@ -44,6 +47,8 @@ def show_status(subcommand: str = "", *nodes: str, as_json: bool = False, watch:
     if as_json:
         print(call_router("GET", path, accept=JSON_TYPE))
         return 0
+    if subcommand == "peers" and sys.stdout.isatty() and _show_hosts():
+        return 0
     text = call_router("GET", path)
     if subcommand and sys.stdout.isatty():
         from weave_py.console.terminal import print_status_table
@@ -51,7 +56,21 @@ def show_status(subcommand: str = "", *nodes: str, as_json: bool = False, watch:
         if print_status_table(subcommand, fetch_report(), text):
             return 0
     sys.stdout.write(text if subcommand else f"\n{text}\n")
+    if not subcommand and sys.stdout.isatty():
+        _show_hosts(_MAX_OVERVIEW_HOSTS)
     return 0
+
+
+def _show_hosts(limit: int = sys.maxsize) -> bool:
+    """Print the table of hosts. Returns False if the router has none."""
+    from weave_py.console.hosts_table import fetch_hosts, print_hosts
+
+    hosts = fetch_hosts()
+    if len(hosts) > limit:
+        print(f"'weave status peers' lists the {len(hosts)} hosts.")
+    elif hosts:
+        print_hosts(hosts, fetch_report())
+    return bool(hosts)
 
 
 def _show_agreement(response: str, as_json: bool) -> int:

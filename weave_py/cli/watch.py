@@ -8,7 +8,7 @@ import contextlib
 import sys
 import time
 
-from weave_py.console.client import JSON_TYPE, CliError, call_router
+from weave_py.console.client import JSON_TYPE, CliError, NoRouterError, call_router
 from weave_py.console.terminal import STATE_COLOURS
 from weave_py.console.timing import TIMING
 
@@ -42,6 +42,8 @@ def _await_next_status(path: str) -> str:
     time.sleep(TIMING.watch_interval)
     try:
         return call_router("GET", path)
+    except NoRouterError as error:
+        return "No router runs on this host.\n" if sys.stdout.isatty() else f"{error}\n"
     except CliError as error:
         return f"{error}\n"
 

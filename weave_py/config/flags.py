@@ -230,6 +230,11 @@ GROUPS: Mapping[str, tuple[Flag[Any], ...]] = {
     "State and host": HostFlags.list_flags(),
 }
 FLAGS = tuple(flag for group in GROUPS.values() for flag in group)
+# The help shows these first.
+USUAL: tuple[Flag[Any], ...] = (
+    MeshFlags.password_file, AddressFlags.ipalloc_range, AddressFlags.ipalloc_init, MeshFlags.nickname, FrameFlags.mtu,
+    MeshFlags.resume,
+)  # fmt: skip
 # The lists of a repeated flag add up. Of the flags that Weave Net or 0.2.0 had, the last value counts.
 CUMULATIVE_FLAGS = frozenset((MeshFlags.excluded_underlay, FrameFlags.route_from))
 

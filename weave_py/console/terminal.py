@@ -98,17 +98,6 @@ def _format_value(value: object) -> str:
     return {True: "yes", False: "no"}[value] if isinstance(value, bool) else str(value)
 
 
-def _list_peers(report: "Report") -> Iterable[Row]:
-    for peer in report["Router"]["Peers"]:
-        name = f"{peer['Name']}({peer['NickName']})"
-        for link in peer["Connections"] or ():
-            state = "established" if link["Established"] else "pending"
-            yield name, f"{link['Name']}({link['NickName']})", link["Address"], state
-            name = ""
-        if name:
-            yield name, "no connections", "", ""
-
-
 def _list_dns_records(report: "Report") -> Iterable[Row]:
     dns = report.get("DNS")
     for entry in sorted((dns and dns["Entries"]) or (), key=lambda entry: entry["Hostname"].lower()):
@@ -128,7 +117,6 @@ def _explain_no_records(report: "Report") -> str:
 _NO_TARGETS = "no peers were given; 'weave connect <peer>' adds one"
 _TABLES: Mapping[str, tuple[Row, Callable[["Report"], Iterable[Row]]]] = {
     "connections": (("", "ADDRESS", "STATE", "PEER OR ERROR", "DETAILS"), _list_connections),
-    "peers": (("PEER", "CONNECTED TO", "ADDRESS", "STATE"), _list_peers),
     "dns": (("NAME", "ADDRESS", "CONTAINER", "REGISTERED BY"), _list_dns_records),
 }
 _EMPTY_HINTS: Mapping[str, Callable[["Report"], str]] = {

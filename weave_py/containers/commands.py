@@ -226,7 +226,7 @@ def list_containers(*targets: str, as_json: bool = False) -> int:
     rows = [(shorten_id(container.ident), container.mac, " ".join(container.cidrs)) for container in selected]
     if sys.stdout.isatty() and not as_json:
         if rows:
-            named = [(container.pod or row[0], *row[1:]) for container, row in zip(selected, rows, strict=True)]
+            named = [(name, *row[1:]) for name, row in zip(_name_containers(selected), rows, strict=True)]
             print_table(("CONTAINER", "MAC", "ADDRESSES"), named)
         else:
             print_hint(f"no containers on bridge {bridge}; 'weave attach <target>' connects one")
@@ -244,6 +244,14 @@ def list_containers(*targets: str, as_json: bool = False) -> int:
         for container in selected
     ]
     return print_result("".join(" ".join(row).removesuffix(" ") + "\n" for row in rows), document, as_json)
+
+
+def _name_containers(containers: "Sequence[AttachedContainer]") -> list[str]:
+    from weave_py.containers.runtime_names import fetch_container_names
+
+    has_unnamed = any(is_container_id(entry.container_id) and not entry.pod for entry in containers)
+    names = fetch_container_names() if has_unnamed else {}
+    return [entry.pod or names.get(entry.container_id) or shorten_id(entry.ident) for entry in containers]
 
 
 def _find_container(containers: "Sequence[AttachedContainer]", target: str) -> "list[AttachedContainer]":

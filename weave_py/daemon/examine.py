@@ -1,7 +1,7 @@
 """Runs the checks and applies their fixes, and formats the results as text and as JSON."""
 
 import errno
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NotRequired, TypedDict
 
@@ -29,6 +29,8 @@ class CheckResult:
     clusters: Sequence[str] = ()
     # The same for how the flow cache differs from the plain bridge on this host.
     flow_cache: Sequence[str] = ()
+    docker: Sequence[str] = ()
+    on_kubernetes: bool = False
 
 
 class DoctorDocument(TypedDict):
@@ -42,6 +44,7 @@ class DoctorDocument(TypedDict):
     Network: NotRequired[list[str]]
     Clusters: NotRequired[list[str]]
     FlowCache: NotRequired[list[str]]
+    Docker: NotRequired[list[str]]
 
 
 def run_checks(host: CheckedHost, checks: Sequence[Check] = CHECKS) -> CheckResult:
@@ -72,7 +75,13 @@ def run_checks(host: CheckedHost, checks: Sequence[Check] = CHECKS) -> CheckResu
     not_checked = {subject: skipped[subject] for subject in SUBJECTS if subject in gaps}
     notes = {key: lines for read in load_hooks("problems", "list_notes") for key, lines in read(host).items()}
     return CheckResult(
-        tuple(findings), not_checked, describe_nat(host), notes.get("Clusters", ()), notes.get("FlowCache", ())
+        tuple(findings),
+        not_checked,
+        describe_nat(host),
+        notes.get("Clusters", ()),
+        notes.get("FlowCache", ()),
+        notes.get("Docker", ()),
+        on_kubernetes="Cluster" in (host.report or ()),
     )
 
 
@@ -108,24 +117,37 @@ def build_document(result: CheckResult, repaired: Sequence[str] = ()) -> DoctorD
         document["Clusters"] = list(result.clusters)
     if result.flow_cache:
         document["FlowCache"] = list(result.flow_cache)
+    if result.docker:
+        document["Docker"] = list(result.docker)
     return document
 
 
-def format_document(document: DoctorDocument) -> str:
-    """Format the document as text: the fixes, two lines for each finding, and the subjects that were checked."""
+def format_document(document: DoctorDocument, *, verbose: bool = False, hidden: Collection[str] = ()) -> str:
+    """Format the document as text: the fixes, two lines for each finding, the total, and what was not checked.
+
+    `hidden` subjects do not concern this host, and are named only if a check of them alone has failed.
+    """
     lines = [escape_unprintable(line) for line in document["Repaired"]]
     for finding in document["Findings"]:
         lines.append(f"{finding['Severity']:<7} {finding['Check']}: {escape_unprintable(finding['What'])}")
         lines.append(f"        remedy: {escape_unprintable(finding['Remedy'])}")
         if finding["Fixable"]:
             lines.append("        or: weave doctor --fix")
-    lines += [f"network: {escape_unprintable(line)}" for line in document.get("Network", ())]
-    lines += [f"flow cache: {escape_unprintable(line)}" for line in document.get("FlowCache", ())]
+    # The kind of NAT helps to understand a finding.
+    if verbose or document["Findings"]:
+        lines += [f"network: {escape_unprintable(line)}" for line in document.get("Network", ())]
+    if verbose:
+        lines += [f"flow cache: {escape_unprintable(line)}" for line in document.get("FlowCache", ())]
+        lines += [f"docker: {escape_unprintable(line)}" for line in document.get("Docker", ())]
     lines += [f"cluster {escape_unprintable(line)}" for line in document.get("Clusters", ())]
     total = pluralize(len(document["Findings"]), "finding") if document["Findings"] else "no findings"
-    lines.append(f"checked: {', '.join(document['Checked'])}; {total}")
+    lines.append(f"checked: {_join_subjects(document['Checked'], hidden)}; {total}" if verbose else total)
     reasons: dict[str, list[str]] = {}
     for subject, reason in document["NotChecked"].items():
         reasons.setdefault(reason, []).append(subject)
-    lines += [f"not checked: {', '.join(subjects)} ({reason})" for reason, subjects in reasons.items()]
+    lines += [f"not checked: {_join_subjects(subjects, hidden)} ({reason})" for reason, subjects in reasons.items()]
     return "".join(f"{line}\n" for line in lines)
+
+
+def _join_subjects(subjects: Sequence[str], hidden: Collection[str]) -> str:
+    return ", ".join([subject for subject in subjects if subject not in hidden] or subjects)

@@ -2,7 +2,7 @@
 
 import asyncio
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from ipaddress import IPv4Network, ip_network
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -78,13 +78,6 @@ DOCKER_POOL_OVERLAP = ProblemType(
     f"Docker creates networks from {{subject}} ({{name}} in /{_SETTINGS}), which overlaps the mesh's {{mesh_range}}",
     "configure other networks there, and restart Docker; the mesh's range is --ipalloc-range {mesh_range}",
 )
-DOCKER_NO_LIVE_RESTORE = ProblemType(
-    "docker-no-live-restore",
-    "docker",
-    Severity.WARNING,
-    "Docker {version} runs without live-restore: when it restarts, containers may get other addresses",
-    f'add "live-restore": true to /{_SETTINGS}, then: systemctl reload docker',
-)
 
 
 def find_plugin_problems(host: CheckedHost) -> Iterator[Finding]:
@@ -137,8 +130,15 @@ def find_overlapping_pools(host: CheckedHost) -> Iterator[Finding]:
             yield DOCKER_POOL_OVERLAP.describe(str(pool), name=name, mesh_range=mesh_range)
 
 
-def find_missing_live_restore(host: CheckedHost) -> Iterator[Finding]:
-    """An engine whose restart may change the addresses of the mesh's containers."""
+def list_notes(host: CheckedHost) -> Mapping[str, Sequence[str]]:
+    try:
+        return {"Docker": list(_describe_live_restore(host))} if host.verbose and host.root and host.report else {}
+    except HostError as error:
+        return {"Docker": [str(error)]}
+
+
+def _describe_live_restore(host: CheckedHost) -> Iterator[str]:
+    """An engine whose restart may change the addresses of the mesh's containers. Their names follow them."""
     section = host.sections.get("Plugin")
     path = section["EngineSocket"] if section and section.get("EngineAnswers") else ""
     if not path or not any(classify_port(port.name) is Owner.DOCKER for port in list_bridge_ports(host.bridge)):
@@ -149,7 +149,10 @@ def find_missing_live_restore(host: CheckedHost) -> Iterator[Finding]:
     # An engine refuses live-restore in a Swarm.
     in_swarm = (info.get("Swarm") or {}).get("LocalNodeState") == "active"
     if release.isdecimal() and int(release) < _NAMING_RELEASE and not (info.get("LiveRestoreEnabled") or in_swarm):
-        yield DOCKER_NO_LIVE_RESTORE.describe(version=version)
+        yield (
+            f"when Docker {version} restarts, containers may get other addresses; "
+            f'"live-restore": true in /{_SETTINGS} avoids this'
+        )
 
 
 async def _query_engine(path: str) -> Mapping[str, Any]:
@@ -184,5 +187,4 @@ CHECKS = (
     Check("docker", find_plugin_problems, router=True),
     Check("docker", find_wrong_unit_order, router=True),
     Check("docker", find_overlapping_pools, router=True),
-    Check("docker", find_missing_live_restore, router=True, root=True, watched=False),
 )

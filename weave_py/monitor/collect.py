@@ -277,7 +277,7 @@ def _cap_findings(findings: "list[FindingReport]") -> "Iterator[FindingReport]":
         if counts[check] <= MAX_FINDINGS_PER_CHECK:
             yield finding
         elif counts[check] == MAX_FINDINGS_PER_CHECK + 1:
-            yield {**finding, "What": "there are more findings", "Remedy": "run 'weave doctor' on this node"}
+            yield {**finding, "What": "there are more findings", "Remedy": "run 'weave doctor' on this host"}
 
 
 @lru_cache(maxsize=2 * _MAX_PODS)

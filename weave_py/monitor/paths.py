@@ -32,8 +32,8 @@ def resolve_node(nodes: Mapping[PeerName, MeshNode], target_name: str) -> PeerNa
         return matches[0]
     if matches:
         names = ", ".join(map(format_peer_name, matches))
-        raise AmbiguousTargetError(f"{len(matches)} nodes are called {target_name!r}: use a name: {names}")
-    raise UnknownTargetError(f"no node is called {target_name!r}: 'weave status mesh' lists them")
+        raise AmbiguousTargetError(f"{len(matches)} hosts are called {target_name!r}: use a name: {names}")
+    raise UnknownTargetError(f"no host is called {target_name!r}: 'weave status mesh' lists them")
 
 
 def find_next_hop(nodes: Mapping[PeerName, MeshNode], start: PeerName, target: PeerName) -> PeerName | None:
@@ -85,7 +85,7 @@ def describe_route(nodes: Mapping[PeerName, MeshNode], route: Sequence[PeerName]
     start = route[0]
     ends = f"{nodes[start].label} to {nodes[target].label}"
     if start == target:
-        return f"{nodes[start].label}: that is one node\n"
+        return f"{nodes[start].label}: that is one host\n"
     if len(route) == 1:
         return f"{ends}: no path; 'weave status mesh' shows what is broken\n"
     lines = [f"{ends}: {'direct' if len(route) == 2 else f'{len(route) - 1} hops'}"]

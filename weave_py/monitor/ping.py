@@ -8,7 +8,7 @@ from functools import cache, partial
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import TypeVar
 
-from mesh.base.names import PeerName, peer_name_to_bytes
+from mesh.base.names import PeerName, format_peer_name, peer_name_to_bytes
 from mesh.overlay.interfaces import Forwarder
 from mesh.overlay.peer_paths import PathKind, PeerPath
 from weave_py.log import escape_unprintable
@@ -35,6 +35,8 @@ _KINDS = {
     PathKind.TCP: "over TCP",
     PathKind.RELAYED: "relayed",
 }
+_UNKNOWN_POD = "neither a node nor a pod is called {!r}: give a node, or a pod's address, name, NAMESPACE/NAME or ID"
+_UNKNOWN_CONTAINER = "neither a host nor a container is called {!r}: give a host, or an address, a DNS name or an ID"
 T = TypeVar("T")
 
 
@@ -52,12 +54,11 @@ async def ping_target(monitor: MeshMonitor, target_name: str, *, for_root: bool)
     """Test the route to a node or pod. Returns whether everything works, and the text. Raises UnknownTargetError."""
     resolved = _resolve_target(monitor, target_name) or await _find_new_pod(monitor, target_name, for_root)
     if resolved is None:
-        hint = "give a node, or a pod's address, name, NAMESPACE/NAME or container id"
-        raise UnknownTargetError(f"neither a node nor a pod is called {target_name!r}: {hint}")
+        raise UnknownTargetError((_UNKNOWN_POD if monitor.on_kubernetes else _UNKNOWN_CONTAINER).format(target_name))
     target, address = resolved
     nodes = monitor.list_nodes()
     if target not in nodes:
-        raise UnknownTargetError(f"the node of {target_name!r} has left the mesh")
+        raise UnknownTargetError(f"the host of {target_name!r} has left the mesh")
     lines = [_describe_target(target_name, nodes[target], address)]
     try:
         pod = ip_address(address) if address else None
@@ -72,7 +73,7 @@ async def ping_target(monitor: MeshMonitor, target_name: str, *, for_root: bool)
         if pod is not None:
             works = await _ping_pod(monitor, pod, lines, for_root) and works
         elif target == monitor.ourself:
-            lines.append("that is this node")
+            lines.append("that is this host")
     except OSError as error:
         works = False
         lines.append(f"BROKEN: unable to send on the bridge {monitor.bridge}: {error}; run 'weave doctor'")
@@ -107,7 +108,7 @@ async def _find_new_pod(monitor: MeshMonitor, target_name: str, for_root: bool) 
 
 def _describe_target(target_name: str, node: MeshNode, address: str) -> str:
     if not address:
-        return f"{target_name} is {node.label}"
+        return f"{node.label} is the peer {format_peer_name(node.name)}"
     name = next((pod.name for pod in list_reported_pods(node) if address in pod.addresses), "")
     details = [text for text in (name, address) if text not in ("", target_name)]
     return " ".join([target_name, "is", *details, "on", node.label])
@@ -202,7 +203,9 @@ async def _ping_pod(monitor: MeshMonitor, address: IPv4Address | IPv6Address, li
     small, large = await _run_probe(partial(probe.probe_address, *arguments), for_root)
     protocol = "ARP" if address.version == 4 else "neighbour discovery"
     if not small:
-        lines.append(f"  BROKEN: nobody answers for {address} ({protocol}): does the pod run, and is its interface up?")
+        lines.append(
+            f"  BROKEN: nobody answers for {address} ({protocol}): does the container run, and is its interface up?"
+        )
         return False
     lines.append(f"  {address} answers ({protocol}): {len(small)} of {probe.COUNT}, {min(small) * 1000:.2f} ms")
     if not large:

@@ -78,9 +78,11 @@ async def _show_mesh(monitor: "MeshMonitor", request: Request) -> Response:
     from weave_py.monitor import text
 
     def render() -> Response:
+        if _wants_json(request) and request.flag("no-links"):
+            return _json_response({"Nodes": text.describe_nodes(nodes, now)})
         if _wants_json(request):
             return _json_response(text.build_document(nodes, monitor.ourself, now))
-        return Response(text.format_overview(nodes, now))
+        return Response(text.format_overview(nodes, now, on_kubernetes=monitor.on_kubernetes))
 
     nodes, now = monitor.list_shown_nodes(), time.time()
     return await request.client.run_in_thread(render)

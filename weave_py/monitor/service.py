@@ -219,6 +219,10 @@ class MeshMonitor:
     def _list_absent_owners(self) -> set[PeerName]:
         return self.collector.owners.keys() - self._service.topology.names()
 
+    @property
+    def on_kubernetes(self) -> bool:
+        return self._sources.on_kubernetes
+
     def list_shown_nodes(self) -> dict[PeerName, MeshNode]:
         """Like `list_nodes`, but silent peers are gone already, as they will be when their connections time out."""
         nodes = self.list_nodes()

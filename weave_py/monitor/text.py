@@ -21,7 +21,7 @@ def build_document(nodes: Mapping[PeerName, MeshNode], ourself: PeerName, now: f
     return {
         "Self": format_peer_name(ourself),
         "Summary": summarize_mesh(nodes, links),
-        "Nodes": [_describe_node(node, nodes, now) for node in sort_nodes(nodes)],
+        "Nodes": describe_nodes(nodes, now),
         "Links": [
             {
                 "One": format_peer_name(link.one.name),
@@ -43,6 +43,10 @@ def build_document(nodes: Mapping[PeerName, MeshNode], ourself: PeerName, now: f
             for link in links
         ],
     }
+
+
+def describe_nodes(nodes: Mapping[PeerName, MeshNode], now: float) -> list[dict[str, Any]]:
+    return [_describe_node(node, nodes, now) for node in sort_nodes(nodes)]
 
 
 def _describe_node(node: MeshNode, nodes: Mapping[PeerName, MeshNode], now: float) -> dict[str, Any]:
@@ -109,10 +113,11 @@ def summarize_mesh(nodes: Mapping[PeerName, MeshNode], links: Sequence[MergedLin
     return f"{', '.join(totals)}: {', '.join(faults) or 'all well'}"
 
 
-def format_overview(nodes: Mapping[PeerName, MeshNode], now: float) -> str:
+def format_overview(nodes: Mapping[PeerName, MeshNode], now: float, *, on_kubernetes: bool = False) -> str:
     """The text: a summary, then tables of nodes and links, the worst first."""
     links = list_links(nodes)
-    rows = [("NODE", "STATE", "LINKS", "PODS", "ADDRESSES", "VERSION", "KERNEL", "UP")]
+    machine, workloads = ("NODE", "PODS") if on_kubernetes else ("HOST", "CONTAINERS")
+    rows = [(machine, "STATE", "LINKS", workloads, "ADDRESSES", "VERSION", "KERNEL", "UP")]
     for node in sort_nodes(nodes):
         version, kernel, started = node.read_field("about", "", "", 0)
         _, owned, used = node.read_field("space", "", 0, 0)
@@ -120,7 +125,7 @@ def format_overview(nodes: Mapping[PeerName, MeshNode], now: float) -> str:
         reports = node.fields is not None
         space = f"{used} of {owned}" if owned else "-"
         up = format_duration(now + node.skew - float(started)) if started else "-"
-        state = node.state.value if node.is_absent else STATES[node.health] if reports else "tells nothing"
+        state = node.state.value if node.is_absent else STATES[node.health] if reports else "no report"
         rows.append((node.label, state, str(_count_links(node, nodes)),
                      str(pods) if reports else "-", space, str(version) or "-", str(kernel) or "-", up))  # fmt: skip
     text = [summarize_mesh(nodes, links), "", *format_table(rows)]

@@ -121,8 +121,8 @@ def await_dns_address(path: str = "/dns-address") -> str:
         time.sleep(TIMING.start_poll_interval)
 
 
-def show_docker_flags() -> int:
-    """`weave dns-args`."""
+def show_docker_flags(*docker_arguments: str, hostname: str = "") -> int:
+    """`weave dns-args`. The flags are the same for any arguments of `docker run`."""
     with contextlib.suppress(NotServedError):
         domain = call_router("GET", "/domain").strip()
         try:

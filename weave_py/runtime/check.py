@@ -29,6 +29,8 @@ class CheckedHost(NamedTuple):
     router_died: bool = False
     # Whether systemd keeps restarting the router.
     service_fails: bool = False
+    # Whether notes are wanted that take a request to another program.
+    verbose: bool = False
 
     @property
     def sections(self) -> "Report":

@@ -143,7 +143,6 @@ WITHOUT_ROUTER = [
     (["attach", "10.32.0.5/12", "nobody"], 1, "no container, namespace or process 'nobody'"),
     (["attach"], 1, "Usage:"),
     ([], 1, "Usage:"),
-    (["reset"], 1, "ERROR: weave is not running; unable to remove from cluster.\nRe-launch weave before reset or use"),
 ]
 CASE_IDS = [" ".join(arguments) or "-" for arguments, _, _ in WITHOUT_ROUTER]
 

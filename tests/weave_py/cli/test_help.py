@@ -142,7 +142,7 @@ def test_table_of_connections_names_direct_routing(
 
 def test_missing_router_gives_a_hint_on_a_terminal() -> None:
     output = run_on_terminal("status")
-    assert output.startswith("weave container is not present. Have you launched it?\nNo router runs on this host")
+    assert output.startswith("No router runs on this host")
     assert "on this host at 127.0.0.1:" in output
 
 

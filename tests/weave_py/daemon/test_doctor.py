@@ -3,7 +3,6 @@
 import json
 import logging
 import os
-import re
 import socket
 import subprocess
 import sys
@@ -94,12 +93,17 @@ def found(document: dict[str, Any]) -> list[tuple[str, str, str]]:
 def test_healthy_report_has_no_findings() -> None:
     assert examined(report()) == ()
     assert examined(report(Agreement=agreement(peer(0.4), peer(-1.0, "00:00:00:00:00:03")))) == ()
-    assert format_document(build_document(CheckResult((), {}))) == f"checked: {', '.join(SUBJECTS)}; no findings\n"
+    healthy = CheckResult((), {}, network=["behind NAT"], flow_cache=["late"], docker=["no live-restore"])
+    assert format_document(build_document(healthy)) == "no findings\n"
+    assert (
+        format_document(build_document(CheckResult((), {})), verbose=True)
+        == f"checked: {', '.join(SUBJECTS)}; no findings\n"
+    )
 
 
 @pytest.mark.parametrize(("count", "total"), [(1, "1 finding"), (2, "2 findings")])
 def test_text_ends_with_the_number_of_findings(count: int, total: str) -> None:
-    assert format_document(build_document(CheckResult((warning("a", "x"),) * count, {}))).endswith(f"; {total}\n")
+    assert format_document(build_document(CheckResult((warning("a", "x"),) * count, {}))).endswith(f"\n{total}\n")
 
 
 def test_checks_without_router_or_root_are_listed_as_not_checked() -> None:
@@ -547,7 +551,7 @@ def test_doctor_on_a_real_host_reports_a_used_port_and_a_damaged_file(tmp_path: 
         flags = ["--db-prefix", str(tmp_path / "weave")]
         done = subprocess.run([*command, *flags], capture_output=True, text=True, check=False)
         assert (done.returncode, done.stderr) == (0, ""), done.stdout
-        assert re.match("checked: kernel, ports, .*state; no findings\n", done.stdout)
+        assert done.stdout.startswith("no findings\nnot checked: bridge, ")
         run("ip", "-n", place, "link", "set", "lo", "up")
         holder = "import socket,time;s=socket.socket(2,2);s.bind(('',6783));print('held',flush=True);time.sleep(60)"
         with subprocess.Popen(

@@ -1,6 +1,5 @@
 """A compose application on two hosts, whose services find each other by name whatever restarts."""
 
-import json
 import re
 
 import pytest
@@ -52,9 +51,8 @@ def application():
         yield Application(*hosts)
 
 
-def remedies(host):
-    found = json.loads(host.weave("doctor", "--json", check=False))["Findings"]
-    return " ".join(finding["Remedy"] for finding in found)
+def read_notes(host):
+    return host.weave("doctor", "--verbose", check=False)
 
 
 @pytest.mark.gate
@@ -68,13 +66,13 @@ def test_addresses_and_names_outlive_engine_and_router(application):
     assert application.works("a killed router") == before
 
     # Earlier engines do not name the container when they request an address.
-    assert ("live-restore" in remedies(host)) == (host.engine_release < 29)
+    assert ("live-restore" in read_notes(host)) == (host.engine_release < 29)
     if host.engine_release < 29:
         host.stop_engine(kill=True)
         host.start_engine()
         before = application.works("a killed engine without live-restore")
         host.reload_engine({"live-restore": True})
-        wait_until("the doctor is content", lambda: "live-restore" not in remedies(host), 30)
+        wait_until("the doctor is content", lambda: "live-restore" not in read_notes(host), 30)
     for kill in (True, False):
         host.stop_engine(kill=kill)
         host.start_engine()

@@ -12,7 +12,7 @@ LIBERAL = "net.netfilter.nf_conntrack_tcp_be_liberal"
 
 def format_doctor(**cache) -> str:
     lines = describe_differences(SimpleNamespace(sections={"FlowCache": {"Mode": "on", "Protocols": [], **cache}}))
-    return format_document(build_document(CheckResult((), {}, flow_cache=lines)))
+    return format_document(build_document(CheckResult((), {}, flow_cache=lines)), verbose=True)
 
 
 def test_changed_sysctl_is_named_without_a_finding():

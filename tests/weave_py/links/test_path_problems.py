@@ -79,7 +79,7 @@ def test_peer_that_is_dialled_through_the_overlay_has_its_own_remedy(containers,
 )
 def test_forwarded_tcp_port_gets_advice_only_if_udp_does_not_arrive(state, path, is_advised):
     caller = ConnectionRow(ESTABLISHED.address, False, state, ESTABLISHED.info, None)
-    text = format_document(examine(make_report(caller, path, AcceptsConnections=True)))
+    text = format_document(examine(make_report(caller, path, AcceptsConnections=True)), verbose=True)
     assert "public address 203.0.113.7, behind cone NAT" in text
     assert ("it has to forward UDP 6783 too" in text) == is_advised
 
@@ -115,7 +115,7 @@ def test_hosts_behind_one_nat_are_not_advised_to_forward_a_port():
 )
 def test_public_address_kind_of_nat_and_ports_are_shown_without_a_finding(nat, kind, advice):
     document = examine(make_report(ESTABLISHED, **nat))
-    first, second, _ = format_document(document).splitlines()
+    first, second, _ = format_document(document, verbose=True).splitlines()
     assert first.startswith(f"network: public address 203.0.113.7, {kind}") and advice in second
     assert not document["Findings"]
 

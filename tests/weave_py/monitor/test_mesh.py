@@ -64,7 +64,7 @@ def test_ping_reaches_nodes_and_pods_and_events_survive_a_restart() -> None:
             fresh = made.attach(2, container=number)
             assert "answers (ARP)" in first.request_ok("POST", f"/ping/{fresh.namespace}"), "not yet published"
         assert first.weave("status", "mesh", "host3", "host2").startswith("host3 to host2: direct\n")
-        assert "no node is called" in first.request("GET", "/status/mesh/host1/host9").text
+        assert "no host is called" in first.request("GET", "/status/mesh/host1/host9").text
         # Two routers can agree on a ring without the third.
         made.attach(3)
         wait_until("host 1 knows that host 3 owns addresses", lambda: "(host3)" in first.get("/status/ipam"), 30)

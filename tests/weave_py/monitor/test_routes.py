@@ -55,4 +55,4 @@ async def test_invalid_parameters_get_status_400() -> None:
     assert (await answer("/events?seconds=long"))[0] == 400
     status, text = await answer("/status/mesh/node1/nobody")
     assert status == 400
-    assert "no node is called 'nobody'" in text
+    assert "no host is called 'nobody'" in text

@@ -27,7 +27,7 @@ NO_IPV6_DEFAULT_ROUTE = ProblemType(
     "no-ipv6-default-route",
     "routes",
     Severity.WARNING,
-    "this host has no IPv6 default route: its pods reach IPv6 services, but the host itself does not",
+    "this host has no IPv6 default route: its containers reach IPv6 services, but the host itself does not",
     "ip -6 route add {subject} dev lo{hint}",
 )
 PUBLIC_IPV6_PREFIX = ProblemType(
@@ -50,7 +50,7 @@ CONTAINERS_WITHOUT_IPV6 = ProblemType(
     "state",
     Severity.WARNING,
     "{containers} without IPv6, such as {example}: IPv6 was enabled after they were attached",
-    "run 'weave attach CONTAINER' again; restart podman's containers; recreate pods",
+    "run 'weave attach CONTAINER' again; restart podman's containers; recreate those of CNI",
 )
 
 
