@@ -89,6 +89,15 @@ raise SystemExit({function}())
 """
 
 
+def find_missing_prerequisite() -> str | None:
+    """Return why this host cannot run machines with Docker, in the form `what is missing: remedy`; None if it can."""
+    if not (shutil.which("mmdebstrap") and COMPOSE.exists()):
+        return "mmdebstrap or Compose 2 is missing: script/bootstrap --all"
+    if not sysconfig.get_path("purelib").endswith(_SITE_PACKAGES):
+        return "the machines need this environment's packages for Python 3.11: create .venv with that version"
+    return None
+
+
 def disk() -> Path:
     """Return the base root file system of all machines, and build it if the lab's cache lacks it."""
 

@@ -15,6 +15,7 @@ _WORKERS = 3 * len(os.sched_getaffinity(0))
 _CHECKS = ("ruff check --quiet .", "ruff format --quiet --check .", "mypy --no-error-summary", "lint-imports --no-logo")
 # A cluster starves beside other tests, and chaos has fixed time limits.
 CLUSTER_TESTS, _CHAOS_TESTS = "tests/kubernetes", "tests/e2e/test_chaos.py"
+_SYSTEM_TESTS = "tests/e2e/test_reboots.py"
 _GATE = ("--tier=gate", "--strict-skips")
 _ESP_TEST = "tests/e2e/test_esp.py::test_encrypted_link_carries_traffic_in_the_kernel"
 
@@ -33,6 +34,11 @@ def _prepare_cluster(*options: str, variables: Mapping[str, str] | None = None) 
     return _run(_PYTHON, "-m", "lab.kubernetes", "--prepare", *options, variables=variables)
 
 
+def _prepare_system() -> bool:
+    """The same for the Debian system with systemd."""
+    return _run(_PYTHON, "-m", "tests.matrix.machine")
+
+
 def install_packages(option: str) -> bool:
     """Run script/bootstrap."""
     return _run("script/bootstrap", option)
@@ -44,6 +50,8 @@ def run_tests(arguments: Sequence[str], variables: Mapping[str, str] | None = No
         return _prepare_cluster(variables=variables) and _run_pytest(*arguments, workers=0, variables=variables)
     if any(_CHAOS_TESTS in argument for argument in arguments):
         return _run_pytest(*arguments, workers=0, variables=variables)
+    if any(_SYSTEM_TESTS in argument for argument in arguments) and not _prepare_system():
+        return False
     alone = (f"--ignore={CLUSTER_TESTS}", f"--ignore={_CHAOS_TESTS}")
     return _run_pytest(*alone, *arguments, workers=_WORKERS, variables=variables)
 
@@ -72,9 +80,9 @@ def _run_check(command: str) -> str:
 
 
 def _prepare_gate() -> bool:
-    with ThreadPoolExecutor(1) as pool:
-        guest = pool.submit(_run, "script/test-guest", "--prepare")
-        return _prepare_cluster("--without-previous") and guest.result()
+    with ThreadPoolExecutor(2) as pool:
+        guest, system = pool.submit(_run, "script/test-guest", "--prepare"), pool.submit(_prepare_system)
+        return _prepare_cluster("--without-previous") and guest.result() and system.result()
 
 
 GATE: dict[str, Stage] = {
