@@ -280,10 +280,10 @@ class Testbed:
         return dict(self.routers[number].report()["FlowCache"])
 
     def run_doctor(self, number: int) -> str:
-        """Return the findings of the `weave doctor` that belongs to the routers."""
+        """Return the findings and notes of the `weave doctor` that belongs to the routers."""
         router = self.routers[number]
         variables = *list_build_variables(router.build), *router.list_command_variables()
-        command = sys.executable, "-m", "weave_py.cli", "doctor"
+        command = sys.executable, "-m", "weave_py.cli", "doctor", "--json"
         return run(*inside(router.host.namespace, "env", *variables, *command), check=False)
 
     def count_hits(self, number: int) -> int:

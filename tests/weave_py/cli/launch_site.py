@@ -13,10 +13,11 @@ class Site:
 
     host: str
     directory: Path
+    program: tuple[str, ...] = ("-m", "weave_py.cli")
 
     def weave(self, *arguments: str, **environment: str) -> tuple[int, str, str]:
         """(exit code, output, errors) of a command on the host."""
-        command = ["ip", "netns", "exec", self.host, sys.executable, "-m", "weave_py.cli", *arguments]
+        command = ["ip", "netns", "exec", self.host, sys.executable, *self.program, *arguments]
         own = {"WEAVE_RUN_DIR": str(self.directory / "run"), "WEAVE_LOG_DIR": str(self.directory / "log")}
         env = {**os.environ, **own, **environment}
         process = subprocess.run(command, capture_output=True, text=True, timeout=300, env=env, check=False)

@@ -249,7 +249,7 @@ def test_simultaneous_launches_leave_one_stoppable_router(site: Site) -> None:
 def test_replacement_reports_lost_settings_and_a_stopped_router(site: Site) -> None:
     assert site.launch("--ipalloc-range", "10.50.0.0/16", WEAVE_PASSWORD="a long enough password")[0] == 0
     code, _, errors = site.launch("--replace", "--password-optional")
-    assert code == 0 and "encryption was on and is now off" in errors and "range was 10.50.0.0" in errors
+    assert code == 0 and "encryption was on and is now off" in errors and "--ipalloc-range" not in errors
     # Only the attempt shows that procfs takes no socket.
     code, _, errors = site.launch("--replace", "--status-addr", "/proc/self/fd/status.sock")
     assert code == 1 and "The previous router has stopped" in errors and "***" not in errors

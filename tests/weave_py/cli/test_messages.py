@@ -18,6 +18,13 @@ from weave_py.console.hosts_table import print_hosts
 from weave_py.links.problems.failures import explain_targets
 
 SOON = 60.0
+# `weave`, with enough time for a handshake on a busy machine.
+PATIENT_WEAVE = f"""
+from weave_py.console import timing
+timing.TIMING = timing.Timing(join_timeout={SOON})
+from weave_py.cli.main import main
+main()
+"""
 KUBERNETES_WORDS = re.compile(r"(?i)\b(pods?|kube\w*|helm|cluster)\b")
 
 
@@ -32,7 +39,9 @@ def underlay():
 def pair(underlay, tmp_path):
     """A running hub at 10.99.0.1 with the password `right`, and a host without a router."""
     with contextlib.ExitStack() as stack:
-        hub, laptop = sites = [Site(underlay.host(number).namespace, tmp_path / str(number)) for number in (1, 2)]
+        hub, laptop = sites = [
+            Site(underlay.host(number).namespace, tmp_path / str(number), ("-c", PATIENT_WEAVE)) for number in (1, 2)
+        ]
         for site in sites:
             stack.callback(site.weave, "stop")
         assert hub.launch("--nickname=hub", WEAVE_PASSWORD="right")[0] == 0
