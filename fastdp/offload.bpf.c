@@ -13,6 +13,7 @@
 //   weave_link_in   the underlay's interface: decapsulate; receive direct routing and its probes
 //   weave_link_out  the same interface's egress: learn how the host sends VXLAN packets
 //   weave_sink      every other way out of the bridge: drop the copies that renew leases
+//   weave_conntrack a netlink socket of the daemon: forget the connections whose conntrack entries end
 //   hand_back       never attached: requests a checkpoint when the router ends the cache
 //   features        never attached: shows which flags this kernel has
 //
@@ -20,6 +21,7 @@
 // so their packets always meet IPsec or sleeve.
 // Without the daemon, all packets return to the full path within seconds.
 #include "include/checksum_offload.h"
+#include "include/conntrack_events.h"
 #include "include/direct_routing.h"
 #include "include/senders.h"
 #include "include/vxlan.h"
@@ -77,10 +79,12 @@ INLINE int receive_flow(struct __sk_buff *skb, const struct context *context, co
     return apply_flow(skb, context, packet, match, renewed) ? TC_ACT_SHOT : deliver_flow(skb, context, flow, tracked);
 }
 
-// Returns whether the way that an action names is still in use, and sets `route` if that is fastdp.
-INLINE int find_exit(const struct action *action, const struct peer **route)
+// Returns whether the way that an action names is still in use and fits the packet, and sets `route` if that is fastdp.
+INLINE int find_exit(struct __sk_buff *skb, const struct action *action, const struct peer **route)
 {
-    return action->port || (*route = find_route(action->to_peer)) || leads_to_sleeve(action->to_peer);
+    if (action->port)
+        return 1;
+    return (*route = find_route(action->to_peer)) ? !exceeds_link_mtu(skb, (*route)->link) : leads_to_sleeve(action->to_peer);
 }
 
 // Handles a packet at the ingress of a container's port or of sleeve's TAP.
@@ -99,9 +103,11 @@ INLINE int forward_from_port(struct __sk_buff *skb, const int is_tap)
     find_match(&context, &packet, &match);
     struct flow *flow = match.flow;
     const struct peer *route = 0;
-    // Flows from peers end at a port, and only the router writes to the TAP.
+    // Flows from peers end at a port, and only the router writes to the TAP. A capture would show the copy that renews a
+    // lease, so the packet then does that itself.
     if (!flow || !is_hit_from(skb, &context, &packet, &match, from_peer) ||
-        (!is_tap && (!find_exit(&flow->action, &route) || has_untrusted_checksum(skb)))) {
+        (RARELY(context.terms->ports_captured) && is_renewal_due(&context, flow)) ||
+        (!is_tap && (!find_exit(skb, &flow->action, &route) || has_untrusted_checksum(skb)))) {
         enum miss miss = follow_miss(skb, &context, &packet, &match);
         if (miss == TRACE)
             trace_packet(skb, &context, &packet, from_peer, 0);
@@ -160,7 +166,7 @@ SECTION("weave_port_out") int packet_to_port(struct __sk_buff *skb)
         // The bridge floods some frames to all ports, so only the port of the destination's owner counts.
         const struct binding *owner = map_lookup(&bindings, &packet.key.addresses.destination);
         if (owner && owner->port == port && owner->mac == get_destination_mac(&packet.macs))
-            learn_flow(skb, &context, &packet, port, NO_SHORT, 0);
+            learn_flow(skb, &context, &packet, tag, port, NO_SHORT, 0);
     }
     return drop_if_copy(skb, tag);
 }
@@ -175,7 +181,7 @@ SECTION("weave_tap_out") int packet_to_tap(struct __sk_buff *skb)
         __u64 destination = get_destination_mac(&packet.macs);
         const struct address *owner = map_lookup(&remotes, &destination);
         if (owner && leads_to_sleeve(VIA_SLEEVE | owner->peer))
-            learn_flow(skb, &context, &packet, 0, VIA_SLEEVE | owner->peer, 0);
+            learn_flow(skb, &context, &packet, tag, 0, VIA_SLEEVE | owner->peer, 0);
     }
     return drop_if_copy(skb, tag);
 }
@@ -300,10 +306,10 @@ SECTION("tunnel_out") int packet_to_tunnel(struct __sk_buff *skb)
     // A mark may select the route of the VXLAN packet.
     int routable = link && link->accept && !READ_CONTEXT(skb, mark) && is_routable(&context, &packet, link);
     if (route && tag && context.cpu->trace.packet.key.port && matches_trace(skb, &context.cpu->trace, &packet, tag))
-        learn_flow(skb, &context, &packet, 0, peer, routable);
+        learn_flow(skb, &context, &packet, tag, 0, peer, routable);
     if (drop_if_copy(skb, tag) != NEXT)
         return TC_ACT_SHOT;
-    if (!route || !link)
+    if (!route || !link || exceeds_link_mtu(skb, route->link))
         return NEXT;
     __u32 frames = count_segments(skb), bytes = READ_CONTEXT(skb, len);
     int verdict = NEXT;
@@ -325,11 +331,13 @@ SECTION("weave_link_in") int packet_from_underlay(struct __sk_buff *skb)
     struct match match;
     struct neighbour sender;
     int verdict;
+    pull_headers(skb);
+    const struct outer *outer = find_outer(skb);
+    if (!outer && !routes_directly())
+        return NEXT;
     if (RARELY(READ_CONTEXT(skb, pkt_type) != HOST) || !is_untagged(skb) || !load_context(&context) ||
         RARELY(context.cpu->now >= context.settings->accept_until))
         return NEXT;
-    pull_headers(skb);
-    const struct outer *outer = find_outer(skb);
     __u32 peer = outer ? NET32(outer->vni) >> 8 & SHORT_MASK : 0;
     if (outer && NET32(outer->vni) >> 20 == context.config->ourself && (sender.route = find_route(peer)) &&
         (sender.link = find_link(peer, sender.route)) && is_from_link(outer, sender.link)) {
@@ -347,7 +355,7 @@ SECTION("weave_link_in") int packet_from_underlay(struct __sk_buff *skb)
         if (!match.flow)
             return redirect_to_bridge(skb, &context, &packet.macs, peer);
     } else {
-        if (LIKELY(!context.settings->routes_directly) || !parse_packet(skb, 0, 0, &packet))
+        if (!parse_packet(skb, 0, 0, &packet))
             return NEXT;
         if (!admit_direct(skb, &context, &packet, &sender, &verdict))
             return verdict;
@@ -363,11 +371,13 @@ SECTION("weave_link_out") int packet_to_underlay(struct __sk_buff *skb)
 {
     struct context context;
     struct packet packet;
+    const struct outer *outer = READ_CONTEXT(skb, tc_index) == SENT_BY_US ? 0 : find_outer(skb);
+    if (LIKELY(!outer && READ_CONTEXT(skb, priority) != ROUTER_PRIORITY && !routes_directly()))
+        return NEXT;
     if (!load_context(&context) || LIKELY(is_sent_by_us(skb, &context)) || !is_untagged(skb) ||
         RARELY(context.cpu->now >= context.settings->accept_until))
         return NEXT;
-    const struct outer *outer = context.cpu->sample ? find_outer(skb) : 0;
-    if (outer)
+    if (outer && context.cpu->sample)
         learn_tunnel(skb, &context, outer);
     int is_direct = context.settings->routes_directly;
     if (LIKELY(!is_direct && READ_CONTEXT(skb, priority) != ROUTER_PRIORITY))
@@ -385,6 +395,13 @@ SECTION("weave_link_out") int packet_to_underlay(struct __sk_buff *skb)
 SECTION("weave_sink") int packet_to_sink(struct __sk_buff *skb)
 {
     return drop_if_copy(skb, take_tag(skb));
+}
+
+// A socket filter: it returns the number of bytes that pass.
+SECTION("weave_conntrack") int filter_event(struct __sk_buff *skb)
+{
+    forget_entry(skb);
+    return 0;
 }
 
 // It is run on a frame that has the form of a checkpoint's request.

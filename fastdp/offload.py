@@ -9,10 +9,12 @@ import contextlib
 import math
 import os
 import re
+import socket
 import threading
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import cache
+from itertools import islice
 from pathlib import Path
 
 from fastdp import offload_maps
@@ -39,11 +41,13 @@ from fastdp.offload_maps import (
     KernelConnection,
     KernelFeature,
     KernelLink,
+    LeaseTerms,
     OffloadSettings,
+    Subject,
 )
-from linux.bpf import tc
+from linux.bpf import socket_filter, tc
 from linux.bpf.elf import BpfObject, parse_object
-from linux.bpf.loader import fits_map, load_object
+from linux.bpf.loader import SCHED_CLS, SOCKET_FILTER, fits_map, load_object
 from linux.bpf.syscall import BpfMap, get_program_info, run_program
 from linux.netlink.links import get_link_by_index, interface_name
 from linux.netlink.traffic_control import TrafficControl
@@ -52,7 +56,7 @@ from linux.netlink.traffic_control import TrafficControl
 _ESSENTIAL_MAPS = (
     "settings", "links", "sightings", "senders", "bindings", "flows", "connections", "direct_tcp", "offload_cpus",
 )  # fmt: skip
-OFFLOAD_MAPS = (*_ESSENTIAL_MAPS, "tunnels", "bulk_flows")
+OFFLOAD_MAPS = (*_ESSENTIAL_MAPS, "tunnels", "bulk_flows", "terms", "revocations")
 _TUNNEL_PROGRAMS = {"egress": "tunnel_out", "ingress": "tunnel_in"}
 # For how many seconds after `renew` the programs encapsulate, return probes, and accept packets from the underlay.
 # Peers stop routing directly once their probes fail, so accepting ends last.
@@ -63,6 +67,7 @@ _CACHE_S = 3
 _BINDING_SPREAD_S = 2
 # From this release on, a veth counts the packets of `bpf_redirect_peer`.
 _PEER_COUNTS_RELEASE = [6, 7]
+_EXPIRY_BATCH = 1024
 _PORT_RANGE = Path("/proc/sys/net/ipv4/ip_local_port_range")
 _FEATURES_FRAME = (bytes(12) + b"\x08\x00\x45").ljust(256, b"\0")
 _LIMITS = {
@@ -136,6 +141,8 @@ class Offload:
         self._older_links: BpfMap | None = None
         # For each key of the map `senders`, the short ids of the links that have it.
         self._senders: dict[bytes, set[int]] = {}
+        # The rest of the current pass through the map `connections`.
+        self._unexamined: Iterator[tuple[bytes, bytes]] = iter(())
         self._closed = False
         # Why a VXLAN device lacks its programs, by its index.
         self.tunnel_problems: dict[int, str] = {}
@@ -280,6 +287,11 @@ class Offload:
             finally:
                 self.tunnel_problems = problems
 
+    def attach_conntrack(self, deletions: socket.socket) -> None:
+        """Forget each connection whose entry's end is announced to a netlink socket, which then receives nothing."""
+        with self._attach_lock, translate_errors():
+            socket_filter.attach_ebpf(deletions, self._load_program("weave_conntrack", SOCKET_FILTER))
+
     def _attach_new_tunnels(self) -> None:
         for index in set(self._list_tunnels()) - self._tunnels:
             self._attach_tunnel(index)
@@ -295,11 +307,11 @@ class Offload:
         self._tunnels.add(index)
         return changed
 
-    def _load_program(self, name: str) -> int:
+    def _load_program(self, name: str, kind: int = SCHED_CLS) -> int:
         if name not in self._programs:
             with self._map_lock:
                 maps = {**self._shared, **{own: self._get_map(own) for own in OFFLOAD_MAPS}}
-            self._programs[name] = load_object(_read_object(), existing=maps, only=(name,)).programs[name]
+            self._programs[name] = load_object(_read_object(), kind, maps, (name,)).programs[name]
         return self._programs[name]
 
     def _find_features(self) -> KernelFeature:
@@ -342,6 +354,29 @@ class Offload:
         if self._maps:
             self._change_settings(_advance_generation)
 
+    def configure_leases(self, long_lease: float, *, ports_captured: bool) -> None:
+        """Set the seconds of established TCP connections' leases, and whether a packet socket listens on a port."""
+        with self._map_lock, translate_errors():
+            old = LeaseTerms.unpack(self._get_map("terms").get(KEY.pack(0)))
+            new = old._replace(long_lease=int(long_lease * 1e9), ports_captured=ports_captured)
+            self._maps["terms"].set(KEY.pack(0), new.pack())
+            if new.long_lease < old.long_lease:
+                self.invalidate_flows()
+
+    def revoke_leases(self, subjects: Iterable[Subject], *, short: bool = False) -> None:
+        """End the leases of these subjects' flows, and with `short` all short ones. Call it after the change."""
+        slots = set(map(offload_maps.find_revocation_slot, subjects))
+        with self._map_lock, translate_errors():
+            if self._maps and (slots or short):
+                terms = LeaseTerms.unpack(self._maps["terms"].get(KEY.pack(0)))
+                number = terms.revocation + 1
+                for slot in slots:
+                    self._maps["revocations"].set(KEY.pack(slot), KEY.pack(number))
+                # The programs may see a part of a write, so the number that makes them look comes alone.
+                if short:
+                    self._maps["terms"].set(KEY.pack(0), (terms := terms._replace(short_revocation=number)).pack())
+                self._maps["terms"].set(KEY.pack(0), terms._replace(revocation=number).pack())
+
     def renew_links(self, now: float, *, routes_directly: bool) -> None:
         """Keep the links in use. Call it every second, with the time of the monotonic clock."""
         encapsulate, reflect, accept = (int((now + hold) * 1e9) for hold in (_ENCAPSULATE_S, _REFLECT_S, _ACCEPT_S))
@@ -368,21 +403,23 @@ class Offload:
             flows = self._maps["flows"].items() if self._maps else ()
             return {KernelConnection.unpack(value).ends for _, value in flows}
 
-    def expire_connections(self, idle_since: float, list_tracked: Callable[[], Collection[ConnectionEnds]]) -> None:
-        """Forget the idle connections that conntrack no longer has, whose end the programs have not seen. Blocks."""
+    def expire_connections(self, idle_since: float, is_tracked: Callable[[ConnectionEnds], bool]) -> bool:
+        """Forget the idle connections of the next batch that have ended unseen. Return whether many had. Blocks."""
         with self._attach_lock, translate_errors():
             if (connections := self._maps.get("connections")) is None:
-                return
+                return False
             # Reading shares no buffer with other threads, so the event loop need not wait for it.
-            flows = ((key, KernelConnection.unpack(value)) for key, value in connections.items())
-            idle = {key: flow for key, flow in flows if flow.used_at < idle_since}
-            tracked = list_tracked() if idle else ()
-            for key, flow in idle.items():
-                if flow.ends not in tracked:
-                    with self._map_lock:
-                        # A new connection may have taken the ports meanwhile.
-                        if (value := connections.get(key)) and KernelConnection.unpack(value).used_at < idle_since:
-                            connections.delete(key)
+            if not (batch := list(islice(self._unexamined, _EXPIRY_BATCH))):
+                self._unexamined = connections.items()
+                batch = list(islice(self._unexamined, _EXPIRY_BATCH))
+            flows = ((key, KernelConnection.unpack(value)) for key, value in batch)
+            ended = [key for key, flow in flows if flow.used_at < idle_since and not is_tracked(flow.ends)]
+            for key in ended:
+                with self._map_lock:
+                    # A new connection may have taken the ports meanwhile.
+                    if (value := connections.get(key)) and KernelConnection.unpack(value).used_at < idle_since:
+                        connections.delete(key)
+            return len(ended) > len(batch) / 8
 
     # --- bindings ---
 
@@ -398,9 +435,8 @@ class Offload:
 
     def list_bindings(self) -> dict[bytes, KernelBinding]:
         with self._map_lock, translate_errors():
-            bindings = self._get_map("bindings")
-            values = {offload_maps.unpack_binding_key(key): bindings.get(key) for key in bindings.list_keys()}
-        return {address: KernelBinding.unpack(value) for address, value in values.items() if value is not None}
+            entries = list(self._get_map("bindings").items())
+        return {offload_maps.unpack_binding_key(key): KernelBinding.unpack(value) for key, value in entries}
 
     # --- links ---
 

@@ -18,6 +18,8 @@ OFFLOAD_COUNTS = (
 )  # fmt: skip
 
 _SETTINGS = struct.Struct("=4Q4H7?x")
+_TERMS = struct.Struct("=4Q")
+_HASH_FACTOR, _REVOCATION_BITS = 0x9E3779B97F4A7C15, 16
 _LINK = struct.Struct("=?B?BI2Q8s8s16s16s6s6sH2s")
 _SIGHTING = struct.Struct("=I6s6sQ64x")
 _BINDING = struct.Struct("=6s2x8s2I")
@@ -70,6 +72,39 @@ class OffloadSettings(NamedTuple):
     def unpack(cls, value: bytes | None) -> "OffloadSettings":
         """Decode the map's value. A missing one gives zeros."""
         return cls(*_SETTINGS.unpack(value or bytes(_SETTINGS.size)))
+
+
+class LeaseTerms(NamedTuple):
+    """`struct terms`. Revocations are numbered from 1."""
+
+    revocation: int  # the number of the last revocation
+    short_revocation: int  # that of the last one that has ended all short leases
+    long_lease: int  # in nanoseconds; with 0, all leases are short
+    ports_captured: int  # whether a packet socket must see each packet of a port, and only once
+
+    def pack(self) -> bytes:
+        return _TERMS.pack(*self)
+
+    @classmethod
+    def unpack(cls, value: bytes | None) -> "LeaseTerms":
+        return cls(*_TERMS.unpack(value or bytes(_TERMS.size)))
+
+
+# What the flows of a revocation have: a bridge port's index, a packed address at either end, or those of both ends.
+Subject = int | bytes | tuple[bytes, bytes]
+
+
+def find_revocation_slot(subject: Subject) -> int:
+    """Return the index in the map `revocations`. Subjects that share one end each other's leases, which costs time."""
+    if isinstance(subject, tuple):
+        subject = _fold_address(subject[0]) * _fold_address(subject[1])
+    elif isinstance(subject, bytes):
+        subject = _fold_address(subject)
+    return subject * _HASH_FACTOR % (1 << 64) >> (64 - _REVOCATION_BITS)
+
+
+def _fold_address(address: bytes) -> int:
+    return sum(divmod(int.from_bytes(pack_binding_key(address), "big"), 1 << 64))
 
 
 class Acceptance(IntEnum):

@@ -8,8 +8,10 @@ import sys
 from pathlib import Path
 
 from linux.bpf.elf import parse_object
-from linux.bpf.loader import load_object
+from linux.bpf.loader import SCHED_CLS, SOCKET_FILTER, load_object
 from linux.bpf.syscall import BpfError
+
+_SOCKET_FILTERS = ("weave_tap", "weave_conntrack")
 
 
 def load_programs(path: Path) -> bool:
@@ -19,7 +21,7 @@ def load_programs(path: Path) -> bool:
     loaded = 0
     for name in content.programs:
         try:
-            load_object(content, existing=maps, only=(name,))
+            load_object(content, SOCKET_FILTER if name in _SOCKET_FILTERS else SCHED_CLS, maps, (name,))
             loaded += 1
         except BpfError as error:
             print(f"Linux {os.uname().release} refuses {name} of {path.name}: {error.strerror}")

@@ -14,9 +14,9 @@
 //   RESET       a RST with the expected sequence number passes          the same, and then it sees a replica of the RST
 //
 // Both directions are cached or neither is. A FIN ends caching for good: conntrack sees every segment from then on, though
-// of a FIN and the last ACK only a copy. After any other segment on the full path, such as a retransmission after the
-// lease, caching resumes with the next burst. If the handshake was not seen, the window scales
-// are known only within bounds: the upper one judges segments, and the lower one spaces the checkpoints.
+// of a FIN and the last ACK only a copy. After any other segment on the full path, such as a retransmission, caching
+// resumes after MIN_BURST segments. If the handshake was not seen, the window scales are known only within bounds: the
+// upper one judges segments, and the lower one spaces the checkpoints.
 //
 // Checkpoints and copies wait in the CPU's backlog. A connection is therefore kept until its last one has passed, and a SYN
 // that reuses its ports goes to the back of that queue meanwhile.
@@ -34,8 +34,8 @@
 #define NO_SCALE 0xff
 #define MAX_OPTIONS 12
 #define MAX_FLIGHT (1 << 26)
-// A connection with shorter bursts would spend more on checkpoints than it saves.
-#define MIN_BURST 16
+// A connection that sends fewer segments within a lease would spend more on checkpoints than it saves.
+#define MIN_BURST 4
 // After so many segments in a row outside the window, or a retransmission of one, it is our view that is wrong. They pass,
 // and the connection is learned anew unless conntrack depends on it.
 #define MAX_STRAYS 8
@@ -45,9 +45,6 @@
 #define REQUEST_MARK (GROUP << 16)
 // The source and destination of a checkpoint's frames, which the bridge therefore never forwards.
 #define CHECKPOINT_MAC 0x6b6863657702ULL
-// A RST's checksum is summed in so many words at a time, for at most so many bytes.
-#define SUM_WORDS 8
-#define MAX_RESET_SIZE 1536
 
 enum tcp_option { END_OF_OPTIONS, NO_OPERATION, WINDOW_SCALE = 3 };
 enum checkpoint { SETTLE, HAND_BACK, RESET };
@@ -467,8 +464,21 @@ INLINE void update_conntrack(struct __sk_buff *skb, struct flow *flow, struct fl
     show_segment(skb, &flow->key, ACK, near->end, far->shown, near->window);
 }
 
+// Returns the one's complement sum of as many of the frame's bytes from `start` to `end` as fit into a buffer.
+INLINE __u16 sum_part(struct __sk_buff *skb, struct flow *buffer, __u32 start, __u32 end)
+{
+    if (start >= end)
+        return 0;
+    __u64 last = end - start - 1;
+    __builtin_memset(buffer, 0, sizeof(*buffer));
+    // Otherwise the compiler would compare another register than the one that it passes.
+    asm volatile("" : "+r"(last));
+    load_bytes(skb, start, buffer, (last < sizeof(*buffer) ? last : sizeof(*buffer) - 1) + 1);
+    return fold_sum((__u32)csum_diff(0, 0, buffer, sizeof(*buffer), 0));
+}
+
 // Returns whether the endpoint and conntrack would accept the checksum of this flow's segment.
-INLINE int has_valid_checksum(struct __sk_buff *skb, const struct flow_key *key)
+INLINE int has_valid_checksum(struct __sk_buff *skb, const struct context *context, const struct flow_key *key)
 {
     __u16 length;
     if (has_pending_checksum(skb))
@@ -478,16 +488,9 @@ INLINE int has_valid_checksum(struct __sk_buff *skb, const struct flow_key *key)
     __u32 start = ETHERNET + (key->is_ipv6 ? IPV6_HEADER : IPV4_HEADER), size = NET16(length) - (key->is_ipv6 ? 0 : IPV4_HEADER);
     // The prefix of an IPv4-mapped address adds 0xffff, which changes no one's complement sum.
     __u32 sum = csum_diff(0, 0, &key->addresses, sizeof(key->addresses), NET16(TCP + size));
-#pragma nounroll
-    for (__u32 done = 0; done < MAX_RESET_SIZE && done < size; done += SUM_WORDS * 4) {
-        __u32 words[SUM_WORDS] = { 0 };
-        __u64 last = size - done - 1;
-        // Otherwise the compiler would compare another register than the one that it passes.
-        asm volatile("" : "+r"(last));
-        if (load_bytes(skb, start + done, words, (last < sizeof(words) ? last : sizeof(words) - 1) + 1))
-            return 0;
-        sum = csum_diff(0, 0, words, sizeof(words), sum);
-    }
+    // The verifier of Linux 5.10 may take a loop for endless. These parts cover a full frame of Ethernet.
+#define PART(number) sum_part(skb, &context->cpu->fresh, start + number * sizeof(struct flow), start + size)
+    sum = fold_sum(sum) + PART(0) + PART(1) + PART(2) + PART(3) + PART(4) + PART(5);
     return fold_sum(sum) == 0xffff;
 }
 
@@ -501,7 +504,7 @@ INLINE void send_checkpoint(struct __sk_buff *skb, const struct context *context
         return;
     context->cpu->counts[CHECKPOINTS]++;
     // A damaged RST ends nothing, while its replica would have a good checksum.
-    if (kind == RESET && !has_valid_checksum(skb, &flow->key)) {
+    if (kind == RESET && !has_valid_checksum(skb, context, &flow->key)) {
         flow->tcp.ending = reverse->tcp.ending = 0;
         kind = HAND_BACK;
     }

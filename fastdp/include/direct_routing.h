@@ -29,6 +29,14 @@ struct direct_probe { __u64 magic; __u32 state, short_ids; __u64 token; };
 // The host to which an address is bound, if its link accepts direct routing.
 struct neighbour { const struct link *link; const struct peer *route; __u32 short_id; };
 
+// Unless this holds, the host's own packets leave the underlay's programs before these load their context.
+INLINE int routes_directly(void)
+{
+    __u32 zero = 0;
+    const struct settings *options = map_lookup(&settings, &zero);
+    return RARELY(options && options->routes_directly);
+}
+
 // Looks up the neighbour that a binding names. Returns whether there is one.
 INLINE int find_neighbour(const struct binding *binding, struct neighbour *neighbour)
 {

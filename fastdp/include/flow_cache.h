@@ -3,14 +3,14 @@
 // `trace_packet` records a packet before the bridge and tags it. The kernel carries it through the bridge on the same
 // CPU, so `learn_flow` finds the record when the packet leaves. A packet that is dropped or queued teaches nothing.
 //
-// After half of the lease, a copy of a packet takes the full path, renews the lease and is dropped. It also refreshes
+// Before the lease ends, a copy of a packet takes the full path, renews the lease and is dropped. It also refreshes
 // connection tracking and the bridge's FDB. The packet itself cannot do that, since the following ones would overtake it.
 //
 // Where conntrack sees the bridge's packets, TCP needs more than that: see connections.h.
 #pragma once
 #include "connections.h"
+#include "leases.h"
 
-#define LEASE SECOND
 // For how long a packet may wait in the CPU's backlog, plus a jiffy by which the time may be behind.
 #define BACKLOG_TIME (SECOND / 50)
 #define ANSWER_TIME (LEASE / 4)
@@ -41,18 +41,17 @@ INLINE struct flow *lookup_flow(const struct context *context, const struct flow
     return LIKELY(flow && !differ(&flow->key, key, sizeof(*key))) ? flow : 0;
 }
 
-// Looks up a packet's flow, and changes nothing: the packet's sender may not have been checked yet.
+// Looks up a packet's flow, and records nothing about the packet, whose sender may not have been checked yet.
 INLINE void find_match(const struct context *context, const struct packet *packet, struct match *match)
 {
     match->reverse = 0;
     match->flow = lookup_flow(context, &packet->key, &match->hash);
     if (match->flow && is_followed(context, &packet->key) && !(match->reverse = find_reverse(match->flow, match->hash)))
         match->flow = 0;
-}
-
-INLINE int has_lease(const struct context *context, const struct flow *flow)
-{
-    return LIKELY(context->cpu->now < flow->expires && flow->generation == context->settings->generation);
+    if (match->flow)
+        apply_revocations(context, match->flow);
+    if (match->reverse)
+        apply_revocations(context, match->reverse);
 }
 
 // The bridge forwards a GSO frame whatever its size.
@@ -80,6 +79,14 @@ INLINE int covers_answer(const struct context *context, const struct flow *flow,
     return LIKELY(!reverse || !reverse->renewing || later - reverse->expires >= LEASE);
 }
 
+// Conntrack shortens its timeout while data is unacknowledged, so it must see a retransmission now and then.
+INLINE int must_show_retransmission(const struct __sk_buff *skb, const struct context *context, const struct packet *packet,
+                                    const struct flow *flow)
+{
+    return RARELY(is_after(flow->tcp.end, NET32(packet->sequence))) && get_payload_size(skb, packet) &&
+           context->cpu->now >= flow->used + LEASE;
+}
+
 // Returns whether the packet may skip the full path.
 INLINE int is_hit(const struct __sk_buff *skb, const struct context *context, const struct packet *packet,
                   const struct match *match)
@@ -91,6 +98,7 @@ INLINE int is_hit(const struct __sk_buff *skb, const struct context *context, co
     if (!reverse)
         return LIKELY(packet->key.protocol != TCP || is_ordinary(packet));
     return LIKELY(has_lease(context, reverse) && is_in_window(packet, &flow->tcp, &reverse->tcp)) &&
+           !must_show_retransmission(skb, context, packet, flow) &&
            (LIKELY(flow->tcp.cached && is_ordinary(packet)) || closes_quietly(skb, packet, &flow->tcp, &reverse->tcp));
 }
 
@@ -130,8 +138,9 @@ INLINE void trace_packet(struct __sk_buff *skb, const struct context *context, c
     trace->packet = *packet;
     trace->from_peer = from_peer;
     trace->mark = READ_CONTEXT(skb, mark);
-    // A change of the rules may overlap the packet's way, so the generation from before it counts.
+    // A change of the rules may overlap the packet's way, so the generation and the revocations from before it count.
     trace->generation = context->settings->generation;
+    context->cpu->checked = context->terms->revocation;
     __u32 serial = (trace->tag + SERIAL_STEP) & SERIAL_MASK ?: SERIAL_STEP;
     skb->priority = trace->tag = TRACED | (is_copy ? TRACED_COPY : 0) | serial;
 }
@@ -140,7 +149,7 @@ INLINE void trace_packet(struct __sk_buff *skb, const struct context *context, c
 INLINE __u32 take_tag(struct __sk_buff *skb)
 {
     __u32 tag = READ_CONTEXT(skb, priority);
-    if ((tag & ~(TRACED_COPY | SERIAL_MASK)) != TRACED)
+    if ((tag & ~(TRACED_COPY | UNTRACKED | SERIAL_MASK)) != TRACED)
         return 0;
     skb->priority = 0;
     return tag;
@@ -150,23 +159,25 @@ INLINE __u32 take_tag(struct __sk_buff *skb)
 INLINE int matches_trace(struct __sk_buff *skb, const struct trace *trace, const struct packet *packet, __u32 tag)
 {
     const struct packet *traced = &trace->packet;
-    return trace->tag == tag && trace->mark == READ_CONTEXT(skb, mark) && traced->fingerprint == packet->fingerprint &&
-           traced->key.protocol == packet->key.protocol && traced->key.is_ipv6 == packet->key.is_ipv6 &&
-           traced->sequence == packet->sequence && traced->ack == packet->ack;
+    return trace->tag == (tag & ~UNTRACKED) && trace->mark == READ_CONTEXT(skb, mark) &&
+           traced->fingerprint == packet->fingerprint && traced->key.protocol == packet->key.protocol &&
+           traced->key.is_ipv6 == packet->key.is_ipv6 && traced->sequence == packet->sequence && traced->ack == packet->ack;
 }
 
-// Describes in `fresh` the flow of the traced packet. `packet` is that packet as it leaves for `port` or `to_peer`.
+// Describes in `fresh` the flow of the traced packet. `packet` is that packet as it leaves, with `tag`, for `port` or `to_peer`.
 INLINE struct flow *describe_flow(const struct __sk_buff *skb, const struct context *context, const struct packet *packet,
-                                  __u32 port, __u16 to_peer, __u8 routable)
+                                  __u32 tag, __u32 port, __u16 to_peer, __u8 routable)
 {
     const struct trace *trace = &context->cpu->trace;
     const struct flow_key *key = &trace->packet.key;
     struct flow *fresh = &context->cpu->fresh;
     __builtin_memset(fresh, 0, sizeof(*fresh));
     fresh->key = *key, fresh->generation = trace->generation, fresh->used = context->cpu->now;
+    fresh->checked = context->cpu->checked;
+    fresh->is_long = key->protocol == TCP && !(tag & UNTRACKED) && context->terms->long_lease > 2 * LEASE;
     // Rules often treat a SYN differently, so its verdict earns no lease.
     if ((packet->tcp_flags & (SYN | ACK)) != SYN)
-        fresh->expires = context->cpu->now + LEASE;
+        fresh->expires = context->cpu->now + (fresh->is_long ? context->terms->long_lease : LEASE);
     if (port && !(trace->tag & TRACED_COPY) && (packet->key.protocol == UDP || get_payload_size(skb, packet)))
         fresh->queued_until = context->cpu->now + BACKLOG_TIME;
     fresh->header = summarize_header(&trace->packet), fresh->stream_at = (context->cpu->now + STREAM_AGE) >> COARSE_SHIFT;
@@ -196,10 +207,10 @@ INLINE void shorten_for_stream(const struct context *context, struct flow *flow,
 }
 
 // Gives the traced packet's flow a new lease. The arguments are those of `describe_flow`.
-INLINE void learn_flow(struct __sk_buff *skb, const struct context *context, const struct packet *packet, __u32 port,
-                       __u16 to_peer, __u8 routable)
+INLINE void learn_flow(struct __sk_buff *skb, const struct context *context, const struct packet *packet, __u32 tag,
+                       __u32 port, __u16 to_peer, __u8 routable)
 {
-    struct flow *fresh = describe_flow(skb, context, packet, port, to_peer, routable);
+    struct flow *fresh = describe_flow(skb, context, packet, tag, port, to_peer, routable);
     int followed = is_followed(context, &fresh->key);
     __u64 hash;
     struct flow *flow = lookup_flow(context, &fresh->key, &hash);
@@ -228,8 +239,8 @@ INLINE void learn_flow(struct __sk_buff *skb, const struct context *context, con
         flow->action = fresh->action;
     }
     context->cpu->counts[LEARNED]++;
+    flow->header = fresh->header, flow->is_long = fresh->is_long, flow->checked = fresh->checked;
     flow->generation = fresh->generation, flow->expires = fresh->expires, flow->used = fresh->used, flow->renewing = 0;
-    flow->header = fresh->header;
     if (fresh->queued_until)
         flow->queued_until = fresh->queued_until;
 }
@@ -238,9 +249,10 @@ INLINE void learn_flow(struct __sk_buff *skb, const struct context *context, con
 INLINE int claim_renewal(const struct context *context, const struct packet *packet, struct flow *flow)
 {
     // Conntrack would take a second copy of a FIN for that of the other side.
-    if (LIKELY(context->cpu->now + LEASE / 2 < flow->expires) || flow->renewing || packet->tcp_flags & FIN ||
-        flow->tcp.finished)
+    if (!is_renewal_due(context, flow) || flow->renewing || packet->tcp_flags & FIN || flow->tcp.finished)
         return 0;
+    // If a rule drops the copy, a long lease ends as soon as a short one.
+    shorten_lease(context, flow);
     flow->renewing = 1;
     context->cpu->counts[RENEWALS]++;
     return 1;
@@ -259,14 +271,11 @@ INLINE void send_renewal(struct __sk_buff *skb, const struct flow *flow, __u32 i
 // drop checkpoints too, and conntrack cannot catch up with a connection that is more than a window ahead.
 INLINE void confirm_leases(const struct context *context, struct flow *flow, struct flow *reverse, int renewed)
 {
-    __u64 soon = context->cpu->now + LEASE / 2;
     reverse->tcp.due = flow->tcp.ack + get_shown_window(&flow->tcp) / 4;
     if (reverse->renewing || (flow->renewing && !renewed))
         flow->expires = 0;
-    if (flow->expires > soon)
-        flow->expires = soon;
-    if (reverse->expires > soon)
-        reverse->expires = soon;
+    shorten_lease(context, flow);
+    shorten_lease(context, reverse);
 }
 
 // Does to a packet what the packet rules did to its flow. With `renewed`, conntrack sees a copy of it. Returns non-zero on

@@ -20,7 +20,8 @@
 // The tags in `priority`, which a veth clears, so no container can set them. The lowest bits would select a qdisc's band.
 #define TRACED 0x7e400000
 #define TRACED_COPY 0x00100000          // repeats RENEWAL, which a foreign tc filter would overwrite
-#define SERIAL_MASK 0x000ffff0
+#define UNTRACKED 0x00080000            // set by weave_py/flow_cache/conntrack_rules.py: policy judges each packet of this flow
+#define SERIAL_MASK 0x0007fff0
 #define SERIAL_STEP 0x10
 #define FOR_CONNTRACK (TRACED | TRACED_COPY)  // no trace has the serial number 0; weave_py/flow_cache/conntrack_rules.py drops it
 
@@ -37,6 +38,8 @@ struct settings {
     __u16 generation, bridge_mtu, first_port, port_count;
     __u8 cache_tcp, cache_udp, decapsulate_gso, bridged_underlay, follow_tcp, peer_counts, routes_directly, padding;
 };
+// `LeaseTerms` in fastdp/offload_maps.py describes the fields.
+struct terms { __u64 revocation, short_revocation, long_lease, ports_captured; };
 // A way out to the underlay: an interface, and the MAC addresses of a frame to the next hop.
 struct exit { __u32 ifindex; struct macs macs; };
 // An unencrypted link to a neighbour; `KernelLink` in fastdp/offload_maps.py describes it. `udp_port` and `token` are in
@@ -98,6 +101,7 @@ struct tcp_side {
 // `renewing` is set once the copy has been sent. `is_reply`: the other direction came first. `reverse` is its hash, and
 // `used` the time of the last packet on the full path, which `header` summarizes. Only UDP has `stream_at`, and only
 // TCP under conntrack has `tcp`. Until `queued_until`, that packet may still wait behind the veth of its container.
+// No revocation up to the number `checked` concerns the flow. The programs of 0.3.0 take that for a time long past.
 struct flow {
     __u64 expires;
     __u32 generation, sum_difference;
@@ -106,7 +110,8 @@ struct flow {
     __u16 header;
     __u32 stream_at;
     struct action action;
-    __u64 older[4];
+    __u64 checked;
+    __u8 older[23], is_long;
     __u64 reverse, used;
     struct tcp_side tcp;
     __u64 queued_until;
@@ -117,8 +122,9 @@ struct trace { struct packet packet; __u32 tag, generation, mark, from_peer; };
 struct direct_traffic { __u64 sent, received, missed; };
 // All per-CPU data. The daemon reads `counts` and `links`. `now` is the time at the first packet of jiffy `tick`.
 // `sample` identifies the packet that is on its way through a VXLAN device. `fresh` is too large for the stack.
+// `checked` is the number of the last revocation before `trace`.
 struct offload_cpu {
-    __u64 counts[16];
+    __u64 counts[15], checked;
     struct direct_traffic links[MAX_LINKS];
     __u64 tick, now, next_id, sample, sent_from;
     struct trace trace;
@@ -126,6 +132,10 @@ struct offload_cpu {
 };
 
 struct map DATA("maps") settings = { BPF_MAP_TYPE_ARRAY, 4, sizeof(struct settings), 1, 0 };
+struct map DATA("maps") terms = { BPF_MAP_TYPE_ARRAY, 4, sizeof(struct terms), 1, 0 };
+// The number of the last revocation for an address, a pair of addresses or a bridge port, by some bits of its hash.
+#define REVOCATION_BITS 16
+struct map DATA("maps") revocations = { BPF_MAP_TYPE_ARRAY, 4, 4, 1 << REVOCATION_BITS, 0 };
 struct map DATA("maps") links = { BPF_MAP_TYPE_ARRAY, 4, sizeof(struct link), 4096, 0 };
 struct map DATA("maps") sightings = { BPF_MAP_TYPE_ARRAY, 4, sizeof(struct sighting), 4096, 0 };
 struct map DATA("maps") tunnels = { BPF_MAP_TYPE_ARRAY, 4, sizeof(struct tunnel), 4096, 0 };
@@ -144,7 +154,7 @@ struct map DATA("maps") direct_tcp = { BPF_MAP_TYPE_LRU_HASH, 8, 8, 16384, 0 };
 struct map DATA("maps") offload_cpus = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, sizeof(struct offload_cpu), 1, 0 };
 
 // What every program needs.
-struct context { const struct config *config; const struct settings *settings; struct offload_cpu *cpu; };
+struct context { const struct config *config; const struct settings *settings; const struct terms *terms; struct offload_cpu *cpu; };
 
 // Returns whether two values differ, which have a size that is a multiple of 8.
 INLINE int differ(const void *left, const void *right, const int size)
@@ -174,7 +184,7 @@ INLINE int load_context(struct context *context)
     if (RARELY(!shared || shared->offload_layout != OFFLOAD_LAYOUT || !(context->settings = map_lookup(&settings, &zero))))
         return 0;
     struct offload_cpu *cpu = context->cpu = map_lookup(&offload_cpus, &zero);
-    if (RARELY(!cpu))
+    if (RARELY(!cpu || !(context->terms = map_lookup(&terms, &zero))))
         return 0;
     // Reading the clock costs more than a map look-up, and a jiffy is precise enough.
     __u64 tick = jiffies();
@@ -248,10 +258,11 @@ INLINE int is_sent_by_us(struct __sk_buff *skb, const struct context *context)
 }
 
 // Puts a frame into a container's namespace, past the host's end of its veth unless it `needs_veth`. One that has crossed
-// a bridge does, since it can have a conntrack entry, which only the veth removes before Linux 6.15.
+// a bridge does, since it can have a conntrack entry, which only the veth removes before Linux 6.15. So does one that a
+// capture on the port must see.
 INLINE int redirect_to_container(struct __sk_buff *skb, const struct context *context, __u32 port, int needs_veth)
 {
-    if (RARELY(needs_veth || !context->settings->peer_counts))
+    if (RARELY(needs_veth || !context->settings->peer_counts || context->terms->ports_captured))
         return redirect(port, 0);
     if (READ_CONTEXT(skb, pkt_type) != HOST)
         change_type(skb, HOST);

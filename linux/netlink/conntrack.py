@@ -15,6 +15,8 @@ from linux.netlink import codec
 from linux.netlink.session import Session
 
 _COUNT_SYSCTL = Path("/proc/sys/net/netfilter/nf_conntrack_count")
+# The multicast group that announces each entry that expires or is deleted.
+NFNLGRP_CONNTRACK_DESTROY = 3
 _CT_NEW, _CT_GET, _CT_DELETE = 0x100, 0x101, 0x102
 _CTA_TUPLE_ORIG, _CTA_TUPLE_REPLY, _CTA_ID, _CTA_TUPLE_MASTER, _CTA_ZONE = 1, 2, 12, 14, 18
 _CTA_MARK, _CTA_MARK_MASK = 8, 21
@@ -110,6 +112,18 @@ class Conntrack(Session):
         """Yield a line for each IP connection, with its state, timeout and both tuples."""
         for message in self.list_messages():
             yield _format_entry(message[0], codec.parse_attributes(message, codec.NFGENMSG_SIZE))
+
+    def has_entry(self, flow: FiveTuple) -> bool:
+        """Return whether an entry of the default zone has this tuple for either direction."""
+        family = socket.AF_INET if len(flow.source) == 4 else socket.AF_INET6
+        addresses = codec.nested(_CTA_TUPLE_IP, *map(codec.attribute, _CTA_IP[family], flow[:2]))
+        ports = map(codec.be16, (_CTA_PROTO_SRC_PORT, _CTA_PROTO_DST_PORT), flow[2:4])
+        transport = codec.nested(_CTA_TUPLE_PROTO, codec.attribute(_CTA_PROTO_NUM, bytes((flow.protocol,))), *ports)
+        try:
+            self.query(_CT_GET, codec.encode_nfgenmsg(family) + codec.nested(_CTA_TUPLE_ORIG, addresses, transport))
+        except FileNotFoundError:
+            return False
+        return True
 
     def delete_entry(self, entry: ConntrackEntry) -> bool:
         """Delete an entry; return whether it still existed."""

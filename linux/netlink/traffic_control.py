@@ -37,6 +37,11 @@ class Filter(NamedTuple):
     program_id: int = 0
 
 
+def parse_qdisc(message: bytes) -> tuple[int, str]:
+    """Return the interface index and the kind of the qdisc in a reply or a notification."""
+    return _TCMSG.unpack_from(message)[1], codec.decode_string(codec.parse_attributes(message, _TCMSG.size)[_TCA_KIND])
+
+
 class TrafficControl(Session):
     """A session in the namespace of the thread that creates it. A `parent` is INGRESS or EGRESS."""
 
@@ -46,9 +51,8 @@ class TrafficControl(Session):
     def list_qdiscs(self) -> dict[int, set[str]]:
         """Return the kinds of qdiscs by interface index."""
         kinds: dict[int, set[str]] = {}
-        for reply in self.dump(_RTM_GETQDISC, _TCMSG.pack(0, 0, 0, 0, 0)):
-            kind = codec.decode_string(codec.parse_attributes(reply, _TCMSG.size)[_TCA_KIND])
-            kinds.setdefault(_TCMSG.unpack_from(reply)[1], set()).add(kind)
+        for index, kind in map(parse_qdisc, self.dump(_RTM_GETQDISC, _TCMSG.pack(0, 0, 0, 0, 0))):
+            kinds.setdefault(index, set()).add(kind)
         return kinds
 
     def add_clsact(self, index: int, flags: int = 0) -> None:

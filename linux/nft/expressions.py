@@ -577,6 +577,12 @@ def set_priority(value: int) -> Expression:
     return _load_value(_pack_native(value)) + _encode_expression("meta", be32(2, _META_PRIORITY), be32(3, _REGISTER))
 
 
+def add_priority_bits(bits: int) -> Expression:
+    """Set these bits in the packet's tc priority."""
+    changed = _load_meta(_META_PRIORITY) + _mask_register(_pack_native(bits ^ 0xFFFFFFFF), _pack_native(bits))
+    return changed + _encode_expression("meta", be32(2, _META_PRIORITY), be32(3, _REGISTER))
+
+
 def set_priority_to_cgroup(level: int) -> Expression:
     """Set the tc priority to the hash that `socket_cgroup` compares. Sockets above this level do not match."""
     return _load_cgroup_digest(level) + _encode_expression("meta", be32(2, _META_PRIORITY), be32(3, _REGISTER))

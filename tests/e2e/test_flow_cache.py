@@ -133,6 +133,33 @@ def test_pod_cannot_send_into_the_cached_flow_of_another(site: Site) -> None:
     assert [port["Dropped"]["ipv4"] for port in ports if port["Port"] == intruder.port] == [5]
 
 
+def test_pool_keeps_its_leases_while_pods_policies_and_services_change() -> None:
+    with cached_mesh() as mesh:
+        client, server = add_pod(mesh), mesh.add_container(2)
+        pool = [mesh.connect(client, server, SOCK_STREAM) for _ in range(20)]
+        mesh.execute(1, "iptables-nft", "-t", "nat", "-A", "PREROUTING", "-d", "10.96.0.9", "-j", "ACCEPT")
+
+        def count_misses() -> int:
+            return sum(mesh.report(host)["Counts"]["misses"] for host in (1, 2))
+
+        def stays_cached() -> bool:
+            for flow in pool:
+                flow.echo(5)
+            before, pod = count_misses(), add_pod(mesh)
+            wait_until("the pod is served", lambda: pod.port in mesh.report(1)["Ports"], TIMEOUT_S)
+            mesh.execute(1, "nft", f"add table inet weave_npc; add chain inet weave_npc {pod.port}")
+            mesh.execute(1, "iptables-nft", "-t", "nat", "-A", "PREROUTING", "-d", "10.96.0.9", "-j", "ACCEPT")
+            mesh.execute(1, "ip", "link", "del", pod.port)
+            wait_until("the pod is forgotten", lambda: pod.port not in mesh.report(1)["Ports"], TIMEOUT_S)
+            time.sleep(2)  # longer than a short lease
+            for flow in pool:
+                flow.echo()
+            return count_misses() == before
+
+        # The routers' own start still ends leases.
+        wait_until("no segment takes the full path", stays_cached, TIMEOUT_S)
+
+
 # --- when the cache lets go ---
 
 

@@ -107,7 +107,10 @@ def test_capture_sees_every_packet_and_caching_resumes(mesh: Mesh, place: str, p
                 if frame.endswith(message) and name in (port, "weave"):
                     seen.add(number)
         assert len(seen) == 50
-        assert mesh.report(1)["Suspended"] == f"a program captures the packets of {interface}"
+        if place == "port":
+            mesh.await_cached(flow)
+        else:
+            assert mesh.report(1)["Suspended"] == f"a program captures the packets of {interface}"
     mesh.execute(1, "ip", "link", "set", "weave", "promisc", "off")
     mesh.await_cached(flow)
 

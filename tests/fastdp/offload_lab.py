@@ -29,7 +29,7 @@ from weave_py.bridge.vxlan.external import ensure_vxlan
 PORT, MTU, TOKEN = 6784, 1376, 0x0123456789ABCDEF
 PATIENCE_S = 60
 FOREVER = 1e9
-MIN_BURST = 16
+MIN_BURST = 4
 KERNEL = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
 # The host of each container.
 HOMES = {1: 1, 2: 2, 3: 1}
@@ -199,6 +199,7 @@ class Node:
         self.end_tunnel_leases()
         self.offload.renew_links(FOREVER, routes_directly=True)
         self.offload.renew_cache(FOREVER)
+        self.offload.configure_leases(30, ports_captured=False)
         self.offload.configure_cache(tcp=True, udp=True, follow_tcp=True)
         for flows in (self.flows, self.connections):
             for key in flows.list_keys():

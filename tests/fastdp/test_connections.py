@@ -29,7 +29,7 @@ from tests.fastdp.test_offload import FORWARD, TCP, both_families, force_renewal
 from tests.namespaces import within
 from weave_py.flow_cache import conntrack_rules
 from weave_py.flow_cache.cached_ports import remove_flow_cache
-from weave_py.flow_cache.component import list_tracked_connections
+from weave_py.flow_cache.component import expire_connections
 
 pytestmark = pytest.mark.release
 
@@ -326,7 +326,7 @@ def test_stray_segment_changes_neither_the_entry_nor_its_mark(lab, flags, offset
     assert counts["out-of-window"] == (flags != SYN and offset not in (0, 100))
     if offset == 100:
         # Conntrack waits for the acknowledgement of that sequence number, also without the cache.
-        for _ in range(2 * MIN_BURST):
+        for _ in range(offset // 3):
             exchange(client, server)
     await_entry(lab, client.getsockname()[1], ESTABLISHED)
     entries = run(*inside(lab.nodes[1].namespace, "cat", "/proc/net/nf_conntrack")).splitlines()
@@ -466,7 +466,7 @@ def test_idle_connection_is_forgotten_once_conntrack_no_longer_has_it(lab, versi
     port = client.getsockname()[1]
 
     def count_flows_after_expiry(idle_since):
-        within(node.namespace, lambda: node.offload.expire_connections(idle_since, list_tracked_connections))
+        within(node.namespace, lambda: expire_connections(node.offload, idle_since))
         return len(node.connections.list_keys())
 
     assert count_flows_after_expiry(FOREVER) == 2

@@ -7,6 +7,7 @@ docs/internals/data-paths.md has the differences from a plain bridge that operat
 
 - TCP segments with IP options are not followed, so a later one may count as `out-of-window` and be retransmitted.
 - A SYN that reuses the ports of a connection which has just ended on another CPU can get the previous translation.
-- When a conntrack entry is deleted, a Service's answer that takes more than 0.25 s can be lost.
-- Another tool's tcx program, and a host's first rule with a conntrack helper, are noticed only within 10 s.
+- When a UDP flow's conntrack entry is deleted, a Service's answer that takes more than 0.25 s can be lost.
+- A host's first rule with a conntrack helper is noticed only within 10 s, and another tool's tcx program within 10 s
+  for every four ports.
 """

@@ -23,7 +23,7 @@ from weave_py.bridge.ports.multicast_filter import is_port_filter
 from weave_py.flow_cache import conntrack_rules
 
 # The root qdisc of a veth, the same while it is down, and the qdisc of our filters.
-_OWN_QDISCS = frozenset(("noqueue", "noop", "clsact"))
+OWN_QDISCS = frozenset(("noqueue", "noop", "clsact"))
 
 
 def leads_to_container(link: Link, bridge: int) -> bool:
@@ -33,7 +33,7 @@ def leads_to_container(link: Link, bridge: int) -> bool:
 
 def find_transmit_setting(link: Link, qdiscs: Set[str]) -> str:
     """Return what an interface with these kinds of qdiscs does to each packet that it sends, or ""."""
-    if foreign := sorted(qdiscs - _OWN_QDISCS):
+    if foreign := sorted(qdiscs - OWN_QDISCS):
         return f"the qdisc {foreign[0]}"
     # This fails if the interface has just gone.
     with contextlib.suppress(OSError):

@@ -1,10 +1,9 @@
 """The control plane of the flow cache, whose eBPF programs repeat what the bridge and netfilter did to a flow.
 
 It attaches the programs to containers' ports (`port_programs`), enables TCP while conntrack tolerates that
-(`weave_py.flow_cache.conntrack_settings`), and stands back for whatever must see every packet (`packet_observers`). It
-invalidates all flows when network policy or our own rules change, and so do changes of addresses (`kernel_bindings`).
-The rules of other programs take effect when a flow's lease ends: kube-proxy changes them constantly, and each
-invalidation can reorder packets. Source: docs/internals/data-paths.md.
+(`weave_py.flow_cache.conntrack_settings`), and stands back for whatever must see every packet (`packet_observers`). A
+change ends the leases that it concerns: see `changes` for our own rules and for routes, `kernel_bindings` for
+addresses, and fastdp/include/conntrack_events.h for conntrack. Source: docs/internals/data-paths.md.
 """
 
 import asyncio
@@ -17,9 +16,9 @@ from typing import TYPE_CHECKING
 
 from fastdp.errors import KernelError
 from fastdp.offload import Offload
-from fastdp.offload_maps import ConnectionEnds
 from linux.errors import HostError
-from linux.netlink.conntrack import Conntrack
+from linux.netlink.codec import NLMSG_OVERRUN
+from linux.netlink.conntrack import NFNLGRP_CONNTRACK_DESTROY, Conntrack, FiveTuple
 from linux.netlink.rtnetlink.events import watch_peer_interfaces
 from linux.netlink.rtnetlink.neighbour import RTM_DELNEIGH
 from linux.netlink.session import Notification, Session
@@ -29,6 +28,7 @@ from weave_py.bridge.host_model import HostModel
 from weave_py.daemon.core import Core
 from weave_py.flow_cache import conntrack_rules
 from weave_py.flow_cache.cached_ports import remove_flow_cache
+from weave_py.flow_cache.changes import follow_route_changes, follow_rule_changes, watch_routes
 from weave_py.flow_cache.conntrack_settings import ConntrackSettings, Obstacle
 from weave_py.flow_cache.kernel_bindings import KernelBindings
 from weave_py.flow_cache.packet_observers import PacketObservers
@@ -48,6 +48,7 @@ if TYPE_CHECKING:
 _FLOW_CACHE_SETTLE_S = 0.1  # a container's start causes dozens of notifications; also a rate limit
 _OBSERVER_POLL_S = 1.0  # the kernel reports no new capture, which must see all packets after 2 s
 _IDLE_CONNECTION_S = 120.0  # then the flow cache asks whether conntrack still has the connection
+_RULE_EVENTS_BYTES = 4 << 20  # holds a large transaction of weave-npc; a lost notification ends all leases
 _COUNTERS = ("hits", "misses", "learned", "renewals", "checkpoints", "out-of-window", "table-full")
 _MAX_REPORTED_RULES = 10
 
@@ -66,11 +67,23 @@ def create_components(core: Core) -> Iterator[Component]:
         )
 
 
-def list_tracked_connections() -> set[ConnectionEnds]:
-    """Return both directions of each TCP connection that conntrack has. Blocks, and raises OSError."""
+def expire_connections(offload: Offload, idle_since: float) -> None:
+    """Forget connections whose entries have ended unannounced, for as long as many are found. Blocks."""
     with Conntrack() as conntrack:
-        directions = (direction for entry in conntrack.list_entries() for direction in (entry.original, entry.reply))
-        return {direction[:4] for direction in directions if direction.protocol == socket.IPPROTO_TCP}
+        while offload.expire_connections(
+            idle_since, lambda ends: conntrack.has_entry(FiveTuple(*ends, socket.IPPROTO_TCP))
+        ):
+            pass
+
+
+def watch_conntrack(offload: Offload) -> Conntrack:
+    """Open a session with which a connection leaves the cache when its entry ends. Raises KernelError, OSError."""
+    with contextlib.ExitStack() as on_error:
+        session = on_error.enter_context(Conntrack())
+        offload.attach_conntrack(session.socket)
+        session.subscribe(NFNLGRP_CONNTRACK_DESTROY)
+        on_error.pop_all()
+    return session
 
 
 class FlowCache(Component):
@@ -95,6 +108,7 @@ class FlowCache(Component):
         self._observers = PacketObservers(
             bridge, lambda: CachedTraffic(bridge, self._conntrack.has_br_netfilter, list_vxlan_ports())
         )
+        self._deletions: Conntrack | None = None
         self._is_prepared = asyncio.Event()
         self._next_review = 0.0
         self._suspension = ""
@@ -124,6 +138,10 @@ class FlowCache(Component):
             "idle-connections": self._expire_connections,
         }
 
+    async def stop(self) -> None:
+        if self._deletions is not None:
+            self._deletions.close()
+
     async def _maintain_cache(self) -> None:
         # Flows that the previous router cached are still in use, so rules are watched from the start.
         with (
@@ -133,8 +151,9 @@ class FlowCache(Component):
             watch_readable(peers.fileno(), lambda: self._on_peers_changed(peers)),
             self._host.observe(self._on_host_changed, lambda event: event.kind != RTM_DELNEIGH),
         ):
-            # After a restart of this task, changes have been missed.
-            self._next_review = 0.0
+            tables.reserve_buffers(_RULE_EVENTS_BYTES)
+            # Changes have been missed before this task has started.
+            self._programs.record_changes([Notification(NLMSG_OVERRUN, b"")])
             await asyncio.sleep(TIMING.startup_deferral)
             await self._reconciler.run()
 
@@ -157,7 +176,7 @@ class FlowCache(Component):
 
     def _on_rules_changed(self, tables: Session) -> None:
         changes = list(tables.read_notifications())
-        self._offload.invalidate_flows()
+        follow_rule_changes(self._offload, changes)
         if any(conntrack_rules.TABLE.encode() in change.payload for change in changes):
             self._reconciler.wake()
 
@@ -167,6 +186,9 @@ class FlowCache(Component):
             obstacle = self._conntrack.reconcile()
         except HostError as error:
             obstacle = Obstacle(str(error), "correct that; the router tries again every ten seconds")
+        # The kernel builds these notifications only while somebody listens.
+        if self._deletions is None and obstacle is None and self._conntrack.is_tracked:
+            self._deletions = watch_conntrack(self._offload)
         if review := time.monotonic() >= self._next_review:
             self._next_review = time.monotonic() + TIMING.rules_check / 2
         self._programs.reconcile(review=review)
@@ -179,7 +201,7 @@ class FlowCache(Component):
         """
         if cached := self._offload.list_unfollowed_flows():
             with Conntrack() as conntrack:
-                for entry in list(conntrack.list_entries()):
+                for entry in conntrack.list_entries({ends[0] for ends in cached}):
                     if entry.original.protocol == socket.IPPROTO_TCP and entry.original[:4] in cached:
                         conntrack.make_liberal(entry)
 
@@ -215,6 +237,7 @@ class FlowCache(Component):
         # Checkpoints need the programs of the VXLAN device.
         works = not self._offload.tunnel_problems
         tcp, udp = works and self._find_tcp_obstacle() is None and not reasons["tcp"], works and not reasons["udp"]
+        self._offload.configure_leases(self._conntrack.long_lease, ports_captured=self._observers.ports_captured)
         self._offload.configure_cache(tcp=tcp, udp=udp, follow_tcp=self._conntrack.is_tracked)
         self._offload.renew_cache(time.monotonic())
         suspension = reasons["udp"] or reasons["tcp"]
@@ -225,12 +248,14 @@ class FlowCache(Component):
 
     async def _renew_cache(self) -> None:
         async def renew() -> None:
-            self._observers.find_captures()
+            self._observers.find_captures(self._programs.ports)
             with contextlib.suppress(KernelError):
+                follow_route_changes(self._offload, routes.read_notifications())
                 self._choose_protocols()
 
-        await self._is_prepared.wait()
-        await Reconciler("flow-cache-lease", renew, self._log, interval=_OBSERVER_POLL_S).run()
+        with watch_routes() as routes:
+            await self._is_prepared.wait()
+            await Reconciler("flow-cache-lease", renew, self._log, interval=_OBSERVER_POLL_S).run()
 
     async def _watch_rules(self) -> None:
         version = self._host.read_rule_versions().filters
@@ -251,7 +276,7 @@ class FlowCache(Component):
         async def expire() -> None:
             idle_since = time.monotonic() - _IDLE_CONNECTION_S
             with contextlib.suppress(KernelError):
-                await asyncio.to_thread(self._offload.expire_connections, idle_since, list_tracked_connections)
+                await asyncio.to_thread(expire_connections, self._offload, idle_since)
 
         await asyncio.sleep(_IDLE_CONNECTION_S)
         await Reconciler("idle-connections", expire, self._log, interval=_IDLE_CONNECTION_S).run()

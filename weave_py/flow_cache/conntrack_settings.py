@@ -26,6 +26,9 @@ from weave_py.flow_cache import conntrack_rules
 
 _PREFIX = "netfilter/nf_conntrack_"
 _LIBERAL = "tcp_be_liberal"
+_LONG_LEASE_S = 30.0
+# An entry can expire a lease earlier than without the cache, so that must be a small part of these timeouts.
+_TIMEOUTS, _LEASES_PER_TIMEOUT = ("established", "unacknowledged", "max_retrans"), 10
 _BR_NETFILTER = ("bridge/bridge-nf-call-iptables", "bridge/bridge-nf-call-ip6tables")
 _SAVED_VALUE = re.compile(r" ?\bwas:(tcp_\w+)=(\d+)")
 _USE_ON = "start the router with --flow-cache on, which changes this setting for the whole host"
@@ -50,6 +53,8 @@ class ConntrackSettings:
         self._saved: dict[str, str] = {}
         # Whether the IP hooks see the bridge's packets, and whether conntrack may.
         self.has_br_netfilter = self.is_tracked = True
+        # The seconds for which an established TCP connection may be cached.
+        self.long_lease = 0.0
 
     def describe_saved(self) -> dict[str, int]:
         """Return the previous values of the changed sysctls, by their full names."""
@@ -69,6 +74,7 @@ class ConntrackSettings:
             self.has_br_netfilter = _has_br_netfilter(host, bridge)
             # Rules of the family `bridge` can enable conntrack without br_netfilter.
             self.is_tracked = self.has_br_netfilter or bool(readback.list_tables(Family.BRIDGE))
+            self.long_lease = _fit_lease_to_timeouts() if self.is_tracked else _LONG_LEASE_S
             obstacle = self._require_liberal(host, bridge) if self.is_tracked else None
             if self.has_br_netfilter:
                 conntrack_rules.ensure_rules(self._bridge, follows_tcp=obstacle is None)
@@ -126,6 +132,11 @@ def restore_settings(bridge: str) -> list[str]:
         if conntrack_rules.remove_table():
             removed.append(f"table inet {conntrack_rules.TABLE}")
     return removed
+
+
+def _fit_lease_to_timeouts() -> float:
+    timeouts = (int(sysctl.read(f"{_PREFIX}tcp_timeout_{name}") or 0) for name in _TIMEOUTS)
+    return min(_LONG_LEASE_S, min(timeouts) / _LEASES_PER_TIMEOUT)
 
 
 def _has_br_netfilter(host: Rtnetlink, bridge: Link) -> bool:

@@ -1,12 +1,13 @@
 """Copies the mesh's IP-to-MAC bindings into the eBPF map that the flow cache and direct routing read.
 
-The map has each address that exactly one host claims. When an entry changes or goes, cached flows are invalidated.
+The map has each address that exactly one host claims. When an entry changes or goes, the leases of its flows end.
 A router that stops loses its bindings at once, while its kernel goes on sending for some seconds. Its entries are
 therefore retained for a while, and so are those that this router inherits.
 """
 
 import asyncio
 import logging
+from itertools import islice, takewhile
 
 from fastdp.offload import Offload
 from fastdp.offload_maps import KernelBinding
@@ -17,6 +18,8 @@ from weave_py.runtime.problems import ProblemType
 from weave_py.runtime.reconciler import Reconciler
 from weave_py.runtime.timing import TIMING
 
+# So many entries are written in one turn of the event loop.
+_BATCH = 1000
 _UNWRITTEN = ProblemType(
     "kernel-bindings-unwritten",
     "kernel",
@@ -35,7 +38,7 @@ class KernelBindings(Component):
         self._bindings = bindings
         self._offload = offload
         self._entries: dict[bytes, KernelBinding] = {}
-        # When each retained entry is deleted.
+        # When each retained entry is deleted, the earliest first.
         self._retained_until: dict[bytes, float] = {}
         self._changed: set[bytes] = set()
         self._is_in_sync = False
@@ -59,29 +62,33 @@ class KernelBindings(Component):
         self._is_in_sync = False
         self._write_changes(loop.time())
         self._is_in_sync = True
-        if self._retained_until:
-            self._reconciler.wake(min(self._retained_until.values()) - loop.time())
+        if self._changed:
+            self._reconciler.wake()
+        elif self._retained_until:
+            self._reconciler.wake(next(iter(self._retained_until.values())) - loop.time())
 
     def _write_changes(self, now: float) -> None:
-        """Update the entries that have changed or expired. After an error, the next call does so again."""
-        outdated = False
-        for address in self._changed | {address for address, until in self._retained_until.items() if until <= now}:
-            previous, entry = self._entries.get(address), self._build_entry(address)
-            if previous is not None and self._is_retained(address, previous, now):
-                continue
-            self._retained_until.pop(address, None)
-            if entry == previous:
-                continue
-            if entry is None:
-                self._offload.delete_binding(address)
-                del self._entries[address]
-            else:
-                self._offload.set_binding(address, entry, now)
-                self._entries[address] = entry
-            outdated |= previous is not None
-        self._changed.clear()
-        if outdated:
-            self._offload.invalidate_flows()
+        """Update a batch of the entries that have changed or expired. After an error, the next call does so again."""
+        expired = takewhile(lambda address: self._retained_until[address] <= now, self._retained_until)
+        for address in {*islice(self._changed, _BATCH), *islice(expired, _BATCH)}:
+            self._write_entry(address, now)
+            self._changed.discard(address)
+
+    def _write_entry(self, address: bytes, now: float) -> None:
+        previous, entry = self._entries.get(address), self._build_entry(address)
+        if previous is not None and self._is_retained(address, previous, now):
+            return
+        self._retained_until.pop(address, None)
+        if entry == previous:
+            return
+        if entry is None:
+            self._offload.delete_binding(address)
+            del self._entries[address]
+        else:
+            self._offload.set_binding(address, entry, now)
+            self._entries[address] = entry
+        if previous is not None:
+            self._offload.revoke_leases((address,))
 
     def _build_entry(self, address: bytes) -> KernelBinding | None:
         table = self._bindings.table

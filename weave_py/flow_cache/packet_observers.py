@@ -3,11 +3,11 @@
 import asyncio
 import resource
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Container
 from pathlib import Path
 
 from linux.errors import HostError
-from linux.netlink.links import get_link, get_link_by_index
+from linux.netlink.links import get_link, get_link_by_index, interface_name
 from weave_py.bridge.packet_rules.model import Findings
 from weave_py.flow_cache.rule_scan import CachedTraffic, find_packet_rules
 from weave_py.runtime.timing import TIMING
@@ -21,23 +21,30 @@ PROTOCOLS = ("tcp", "udp")
 _PAUSE_PER_SCAN_SECOND = 50
 
 
-def find_captured_interface(bridge: str) -> str:
-    """Return the bridge or port that is captured, `any` for all interfaces, or "". Raises OSError."""
+def find_captures(bridge: str, ports: Container[int]) -> tuple[str, bool]:
+    """Return the captured interface that cached packets skip, `any` or "", and whether another port is captured.
+
+    Cached packets can cross the containers' `ports` and the TAP device, on all of which lldpd listens. Raises OSError.
+    """
     # A kernel without packet sockets lacks the file.
     rows = [line.split() for line in _SOCKETS.read_text().splitlines()[1:]] if _SOCKETS.exists() else []
     bound = {(row[3], int(row[4])) for row in rows if row[5] == "1"}
+    has_port = False
     for index in sorted(index for protocol, index in bound if protocol == _ALL_PROTOCOLS):
         if index == _ALL_INTERFACES:
-            return "any"
-        if (link := get_link_by_index(index)) is not None:
-            master = get_link_by_index(link.master) if link.master else None
-            if bridge in (link.name, master and master.name):
-                return link.name
+            return "any", True
+        if index in ports:
+            has_port = True
+        elif (link := get_link_by_index(index)) is not None:
+            is_port = link.master is not None and interface_name(link.master) == bridge
+            if link.name == bridge or (is_port and link.kind == "vxlan"):
+                return link.name, True
+            has_port |= is_port
     # A socket for one protocol gets only what the host receives, which includes all frames of a promiscuous bridge.
     listened = {index for protocol, index in bound if protocol in _IP_PROTOCOLS}
     if listened and (link := get_link(bridge)) and link.is_promiscuous and listened & {_ALL_INTERFACES, link.index}:
-        return bridge
-    return ""
+        return bridge, True
+    return "", has_port
 
 
 class PacketObservers:
@@ -49,14 +56,14 @@ class PacketObservers:
         self._scanned: tuple[object, CachedTraffic] | None = None
         self._next_scan = 0.0
         self.has_scanned = False
-        self.captured = ""
+        self.captured, self.ports_captured = "", False
         self.rules = dict.fromkeys(PROTOCOLS, Findings())
         # Why the rules are unknown.
         self.problem = "the host's packet rules have not been read yet"
 
-    def find_captures(self) -> None:
+    def find_captures(self, ports: Container[int]) -> None:
         """This takes microseconds. Raises OSError."""
-        self.captured = find_captured_interface(self._bridge)
+        self.captured, self.ports_captured = find_captures(self._bridge, ports)
 
     async def scan_rules(self, version: object) -> bool:
         """Read the rules if their version has changed. Return whether the result has."""

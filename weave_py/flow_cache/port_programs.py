@@ -10,12 +10,20 @@ from fastdp.offload_filters import detach_offload
 from linux.netlink.codec import NLMSG_OVERRUN
 from linux.netlink.links import interface_exists
 from linux.netlink.rtnetlink import Link, Rtnetlink
-from linux.netlink.rtnetlink.events import SHARED_BLOCK, parse_ifindex
+from linux.netlink.rtnetlink.events import RTM_NEWQDISC, SHARED_BLOCK, parse_ifindex
 from linux.netlink.session import Notification
-from linux.netlink.traffic_control import TrafficControl
+from linux.netlink.traffic_control import TrafficControl, parse_qdisc
 from weave_py.bridge import bypass
 from weave_py.bridge.tap import TAP_NAME
-from weave_py.flow_cache.cached_ports import find_obstacle, find_shared_setting, has_foreign_ingress, leads_to_container
+from weave_py.flow_cache.cached_ports import (
+    OWN_QDISCS,
+    find_obstacle,
+    find_shared_setting,
+    has_foreign_ingress,
+    leads_to_container,
+)
+
+_PORTS_PER_REVIEW = 4
 
 
 class PortPrograms:
@@ -26,8 +34,13 @@ class PortPrograms:
         self._offload = offload
         # The interfaces that have changed; SHARED_BLOCK stands for any.
         self._changed: set[int] = set()
+        # The interfaces that may have a foreign qdisc. The kernel lists qdiscs only for all interfaces at once.
+        self._shaped: set[int] = set()
+        # The ports that the next reviews examine.
+        self._unreviewed: list[int] = []
         # The index of the bridge; None while all ports must be examined again.
         self._index: int | None = None
+        self._bridge_link: Link | None = None
         # The index of each container's port, by the nsid and the index of its veth peer.
         self._port_by_peer: dict[tuple[int | None, int | None], int] = {}
         # By index, the name of each container's port and why it keeps the full path. Replaced, since others read it.
@@ -40,6 +53,8 @@ class PortPrograms:
     def record_changes(self, events: Iterable[Notification]) -> None:
         """Note the interfaces that notifications concern. Another thread may reconcile meanwhile."""
         for event in events:
+            if event.kind == RTM_NEWQDISC and parse_qdisc(event.payload)[1] not in OWN_QDISCS:
+                self._shaped.add(parse_ifindex(event))
             self._changed.add(SHARED_BLOCK if event.kind == NLMSG_OVERRUN else parse_ifindex(event))
 
     def record_peer_changes(self, events: Iterable[Notification]) -> bool:
@@ -56,7 +71,7 @@ class PortPrograms:
     def reconcile(self, *, review: bool = False) -> None:
         """Examine the ports that may have changed since the last call. Blocks for milliseconds. Raises OSError.
 
-        A `review` examines all of them, since the kernel reports no tcx program.
+        A `review` also examines a few others in turn, since the kernel reports no tcx program.
         """
         changed = {self._changed.pop() for _ in range(len(self._changed))}
         if not (changed or self.failures or review) and self._index is not None:
@@ -65,15 +80,17 @@ class PortPrograms:
         with Rtnetlink() as host, TrafficControl() as filters:
             bridge = host.get_link(self._bridge)
             master, mtu = (-1, 0) if bridge is None else (bridge.index, bridge.mtu)
-            if review or master != previous or SHARED_BLOCK in changed:
+            if examines_all := master != previous or SHARED_BLOCK in changed:
                 stale = dict.fromkeys((*self.ports, *self.shared_obstacles))
                 stale |= {link.index: link for link in host.list_links()}
             else:
-                indices = changed - {0}
+                indices = changed.union(self._choose_reviewed() if review else ()) - {0}
                 # One attempt at a time, since each may run the verifier.
                 indices.update(list(self.failures)[:1])
                 stale = {index: host.get_link_by_index(index) for index in indices}
-            ports, qdiscs = dict(self.ports), filters.list_qdiscs()
+            ports = dict(self.ports)
+            qdiscs = self._read_qdiscs(filters, stale) if examines_all or not self._shaped.isdisjoint(stale) else {}
+            self._revoke_leases(bridge, {index: stale.get(index) for index in changed}, everything=examines_all)
             self.failures = {index: reason for index, reason in self.failures.items() if index not in stale}
             self._examine_shared(filters, stale, master, qdiscs)
             for index, link in stale.items():
@@ -83,12 +100,31 @@ class PortPrograms:
                     obstacle = find_obstacle(host, filters, link, qdiscs.get(index, set()), mtu)
                     ports[index] = link.name, self._update_port(link, obstacle)
                 elif ports.pop(index, None) is not None:
-                    self._offload.invalidate_flows()
                     detach_offload(index)
+                    self._offload.revoke_leases((index,))
             if ports:
                 self._attach_shared(filters, master)
         self.ports, self._index = ports, master
         self._port_by_peer = {peer: index for peer, index in self._port_by_peer.items() if index in ports}
+
+    def _revoke_leases(self, bridge: Link | None, changed: Mapping[int, Link | None], *, everything: bool) -> None:
+        """The bridge may now treat the frames of these interfaces differently, as when a port has been isolated."""
+        # Linux also announces the bridge itself whenever it gains or loses a port.
+        previous, self._bridge_link = self._bridge_link, bridge
+        if everything or bridge != previous or any(_leads_to_peers(link, bridge) for link in changed.values()):
+            self._offload.invalidate_flows()
+        self._offload.revoke_leases(changed.keys() & self.ports.keys())
+
+    def _choose_reviewed(self) -> list[int]:
+        waiting = self._unreviewed or list(self.ports)
+        self._unreviewed = waiting[_PORTS_PER_REVIEW:]
+        return waiting[:_PORTS_PER_REVIEW]
+
+    def _read_qdiscs(self, filters: TrafficControl, stale: Iterable[int]) -> dict[int, set[str]]:
+        self._shaped.difference_update(stale)
+        qdiscs = filters.list_qdiscs()
+        self._shaped.update(index for index, kinds in qdiscs.items() if kinds - OWN_QDISCS)
+        return qdiscs
 
     def _examine_shared(
         self, filters: TrafficControl, stale: Mapping[int, Link | None], bridge: int, qdiscs: Mapping[int, Set[str]]
@@ -115,7 +151,7 @@ class PortPrograms:
 
     def _stop_caching(self, port: Link) -> None:
         """End a port's flows. Its new programs drop the copies that are on their way, and update conntrack."""
-        self._offload.invalidate_flows()
+        self._offload.revoke_leases((port.index,))
         try:
             if port.alias != bypass.MARK:
                 self._offload.attach_plain_port(port.index)
@@ -123,7 +159,7 @@ class PortPrograms:
                 detach_offload(port.index)
         except KernelError:
             detach_offload(port.index)
-        self._offload.invalidate_flows()
+        self._offload.revoke_leases((port.index,))
 
     def _attach_shared(self, filters: TrafficControl, bridge: int) -> None:
         """Attach the programs of the bridge and of sleeve's TAP, unless a qdisc is in the way."""
@@ -136,3 +172,7 @@ class PortPrograms:
                 self._offload.attach_plain_port(tap)
             else:
                 self._offload.attach_tap(tap)
+
+
+def _leads_to_peers(link: Link | None, bridge: Link | None) -> bool:
+    return bool(link and bridge and link.master == bridge.index and (link.kind == "vxlan" or link.name == TAP_NAME))

@@ -9,9 +9,9 @@ from weave_py.runtime.problems import ProblemType
 # With `auto`, uncached TCP is expected on most hosts, and worth a finding only once it has cost some CPU seconds.
 _MIN_FRAMES = 1_000_000
 _FASTDP_COUNTERS, _SLEEVE_COUNTERS = ("out-unicast", "in-unicast"), ("frames-out", "frames-in")
-_LEASE_DIFFERENCE = "cached flows notice a changed rule, route, next hop or conntrack entry up to 1.5 s late"
+_LEASE_DIFFERENCE = "cached flows notice a changed rule, route, next hop or conntrack entry up to 2 s late"
 _PROTOCOL_DIFFERENCES = {
-    "tcp": "TCP may retransmit after segments with IP options",
+    "tcp": "TCP notices unannounced changes up to 30 s late, and may retransmit after segments with IP options",
     "udp": "a datagram can overtake a fragmented one",
 }
 

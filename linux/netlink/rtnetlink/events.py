@@ -15,7 +15,7 @@ RTNLGRP_LINK, RTNLGRP_NEIGH, RTNLGRP_TC, RTNLGRP_IPV4_IFADDR, RTNLGRP_IPV6_IFADD
 SHARED_BLOCK = -1
 # The groups for the routes and policy routing rules of both families.
 ROUTE_GROUPS = (7, 8, 11, 19)
-RTM_DELQDISC, RTM_DELTFILTER = 37, 45
+RTM_NEWQDISC, RTM_DELQDISC, RTM_DELTFILTER = 36, 37, 45
 # When an interface is created, the mask of changed flags has all bits set.
 _ALL_FLAGS = 0xFFFFFFFF
 

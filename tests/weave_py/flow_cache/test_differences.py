@@ -24,7 +24,7 @@ def test_changed_sysctl_is_named_without_a_finding():
 @pytest.mark.parametrize("protocols", [["udp"], ["tcp"], ["tcp", "udp"]])
 def test_differences_are_those_of_the_cached_protocols(protocols):
     first, last = format_doctor(Protocols=protocols, Ports=["vethwepl1"]).splitlines()
-    assert "1.5 s late" in first and last.endswith("no findings")
+    assert "2 s late" in first and last.endswith("no findings")
     assert ("overtake" in first, "IP options" in first) == ("udp" in protocols, "tcp" in protocols)
 
 

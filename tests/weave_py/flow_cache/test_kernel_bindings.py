@@ -37,8 +37,8 @@ class Host:
     def list_bindings(self) -> dict[bytes, KernelBinding]:
         return dict(self.entries)
 
-    def invalidate_flows(self) -> None:
-        self.invalidations += 1
+    def revoke_leases(self, addresses: tuple[bytes, ...]) -> None:
+        self.invalidations += len(addresses)
 
     def advertise(self, host: PeerName, macs: dict[bytes, bytes]) -> None:
         update: Any = SimpleNamespace(version=SimpleNamespace(origin=host), base=0, content=macs)
@@ -70,7 +70,7 @@ async def test_own_addresses_have_their_port_and_a_new_port_invalidates(monkeypa
             host.bindings._publish_claims({_Claim(port, ONE, MAC), _Claim(BRIDGE, TWO, NEW_MAC)}, BRIDGE)
             await host.expect({ONE: KernelBinding(MAC, None, port), TWO: KernelBinding(NEW_MAC, None)}, invalidations)
         host.bindings._publish_claims(set(), BRIDGE)
-        await host.expect({}, 2)
+        await host.expect({}, 3)
 
 
 async def test_contested_moved_and_withdrawn_addresses_invalidate(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -114,3 +114,16 @@ async def test_entries_of_absent_routers_are_retained_for_a_while(
         host.advertise(OTHER, {marker: MAC})
         retained = {} if expires else {ONE: own, TWO: remote}
         await host.expect({**retained, marker: KernelBinding(MAC, OTHER)}, 2 * expires)
+
+
+@pytest.mark.parametrize("size", [10, 2500])
+async def test_withdrawn_address_costs_the_same_among_many(monkeypatch: pytest.MonkeyPatch, size: int) -> None:
+    others = {number.to_bytes(4, "big"): KernelBinding(MAC, OTHER) for number in range(size)}
+    async with running(monkeypatch, {}) as host:
+        host.advertise(OTHER, dict.fromkeys((*others, ONE), MAC))
+        await host.expect({**others, ONE: KernelBinding(MAC, OTHER)}, 0)
+        examined: list[bytes] = []
+        monkeypatch.setattr(KernelBindings, "_build_entry", staticmethod(examined.append))
+        host.advertise(OTHER, dict.fromkeys(others, MAC))
+        await host.expect(others, 1)
+    assert examined == [ONE]
