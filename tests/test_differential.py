@@ -12,7 +12,7 @@ from lab.differential.conditions import CONDITIONS, Trait
 from lab.differential.flows import format_numbers
 from lab.differential.magic import PAYLOAD_SIZE, list_magic_values, make_payloads
 from lab.differential.rounds import BURST_SUBJECT, COUNTER_SUBJECT, Outcome
-from lab.differential.scenarios import ROUND_SIZE, Action, Opening, make_scenario
+from lab.differential.scenarios import ROUND_SIZE, Action, Opening, PoolEvent, make_scenario
 from lab.differential.testbed import VARIANTS
 
 ROOT = Path(__file__).parents[1]
@@ -42,6 +42,7 @@ def test_generator_draws_every_condition_opening_and_action():
     assert {placement.name for scenario in scenarios for placement in scenario.placements} == set(CONDITIONS)
     assert {scenario.opening for scenario in scenarios} == set(Opening)
     assert {step.action for scenario in scenarios for step in scenario.steps} == set(Action)
+    assert {scenario.pool for scenario in scenarios} == {*PoolEvent, None}
     assert not [scenario for scenario in scenarios if scenario.tcp and scenario.has_trait(Trait.UDP_ONLY)]
 
 

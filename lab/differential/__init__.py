@@ -7,7 +7,8 @@ neither the flow cache nor direct routing, in:
 
 - what the sockets receive: content, order, copies, sender and endpoint;
 - the interface by which a burst leaves, its headers, and what filters and captures see of it;
-- conntrack on both hosts after each step, with the timeout to within 2.5 s plus the age of the last exchange;
+- conntrack on both hosts after each step, with the timeout to within a lease plus the age of the last exchange;
+- which connections of a pool still work after a pause, and 2 s after a rule, a route or the deletion of entries;
 - the counters of a rule and of the containers.
 
 Where no condition forbids the cache, the routers' counters must show that it carries the flow. A stray segment is

@@ -201,7 +201,7 @@ CONDITIONS: dict[str, Condition] = {
         Scope.HOST, "eth0", "ingress", "protocol ip u32 match ip dport 16384 0xc000 flowid 1"
     ),
     "bridge-capture": Condition(Scope.HOST, ("capture bridge",), ("capture nothing",), _FORBIDS),
-    "port-capture": Condition(Scope.HOST, ("capture ports",), ("capture nothing",), _FORBIDS),
+    "port-capture": Condition(Scope.HOST, ("capture ports",), ("capture nothing",)),
     "switch-established-only": replace(_STATELESS, times=(Time.ALWAYS,)),
     # Its end is a restart of the router, and the firewall stays.
     "switch-stateful-restart": Condition(

@@ -11,7 +11,7 @@ import socket
 import struct
 import termios
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 
 from lab.differential.flows import BURST, LEASE_S, Flow, format_numbers
 from lab.differential.packets import ACK, FIN, RST, SYN, encode_tcp, send_packets
@@ -76,6 +76,10 @@ def _await(what: str, holds: Callable[[], bool]) -> None:
         time.sleep(0.02)
 
 
+def await_acknowledgements(sockets: Collection[socket.socket]) -> None:
+    _await("all is acknowledged", lambda: all(map(_is_acknowledged, sockets)))
+
+
 def _tune(sock: socket.socket) -> socket.socket:
     sock.settimeout(_STALL_S * load_factor())
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -124,6 +128,14 @@ class TcpFlow(Flow):
         self.echo(3)
         self.record_settled(when)
 
+    def open_further(self, port: int) -> tuple[socket.socket, socket.socket]:
+        """Return the client's and the server's end of a connection from another port, which `close` resets."""
+        near = _tune(self.open_socket(self.client, port))
+        self.sockets.callback(_reset, near)
+        near.connect(self.target)
+        self.sockets.callback(_reset, far := self._accept())
+        return near, far
+
     def _accept(self) -> socket.socket:
         listeners = {listener.fileno(): listener for listener in self._listeners.values()}
         poller = select.poll()
@@ -171,7 +183,7 @@ class TcpFlow(Flow):
             self._send_bulk(by_client, 16384)
 
     def record_settled(self, when: str) -> None:
-        _await("all is acknowledged", lambda: all(map(_is_acknowledged, self._ends.values())))
+        await_acknowledgements(self._ends.values())
         self.record_conntrack(when)
 
     def take_step(self, step: Step) -> None:

@@ -22,7 +22,7 @@ from lab.router import socket_in
 
 Record = dict[str, str | tuple[float, float]]
 
-LEASE_S = 1.5
+LEASE_S, LONG_LEASE_S = 1.5, 30
 BURST = 48
 _MTU = 1376
 # A datagram is delivered within the call that sends it, unless it waits in a qdisc.
@@ -130,7 +130,9 @@ class Flow(ABC):
             reply = " to ".join(f"{address} port {port}" for address, port in entry.reply)
             self.record[subject] = f"{entry.state} {flags}mark {entry.mark:#x}, replies from {reply}".strip()
             if timed:
-                age = time.monotonic() - self.refreshed + LEASE_S + 1
+                age = (
+                    time.monotonic() - self.refreshed + (LONG_LEASE_S if entry.state == "ESTABLISHED" else LEASE_S) + 1
+                )
                 self.record[f"{subject}, timeout in s"] = entry.timeout_s, round(entry.timeout_s + age)
 
     def record_settled(self, when: str) -> None:

@@ -54,7 +54,7 @@ class Connection(NamedTuple):
     reply: tuple[Endpoint, Endpoint]
 
 
-def _call_in(namespace: str, work: Callable[[], T]) -> T:
+def call_within(namespace: str, work: Callable[[], T]) -> T:
     return run_in_namespace(str(NETNS / namespace), work)
 
 
@@ -64,7 +64,7 @@ def find_connection(namespace: str, protocol: int, source: Endpoint, target: End
     addresses = (codec.attribute(first + n, ip_address(end[0]).packed) for n, end in enumerate((source, target)))
     ports = codec.u8(1, protocol), codec.be16(2, source[1]), codec.be16(3, target[1])
     selector = codec.nested(_CTA_TUPLE_ORIG, codec.nested(1, *addresses), codec.nested(2, *ports))
-    with _call_in(namespace, lambda: Session(codec.NETLINK_NETFILTER)) as session:
+    with call_within(namespace, lambda: Session(codec.NETLINK_NETFILTER)) as session:
         try:
             payload = session.query(_CT_GET, codec.encode_nfgenmsg(family) + selector)
         except FileNotFoundError:
@@ -90,24 +90,26 @@ def set_xdp(namespace: str, mode: str, attached: bool) -> None:
         with Session(socket.NETLINK_ROUTE) as session:
             session.execute(_RTM_SETLINK, header + codec.nested(_IFLA_XDP, *settings))
 
-    _call_in(namespace, attach)
+    call_within(namespace, attach)
     if attached:
         os.close(program)
 
 
 def await_netlink_lock(namespace: str) -> None:
     """Change nothing in `lo`, which takes the lock that all changes of interfaces on this machine share."""
-    with _call_in(namespace, lambda: Session(socket.NETLINK_ROUTE)) as session:
+    with call_within(namespace, lambda: Session(socket.NETLINK_ROUTE)) as session:
         session.execute(_RTM_SETLINK, struct.pack("4xi8x", 1))
 
 
 def write_sysctls(namespace: str, values: Mapping[str, int]) -> None:
     """Set sysctls, which are named by their paths below /proc/sys/net."""
-    _call_in(namespace, lambda: [Path("/proc/sys/net", name).write_text(str(value)) for name, value in values.items()])
+    call_within(
+        namespace, lambda: [Path("/proc/sys/net", name).write_text(str(value)) for name, value in values.items()]
+    )
 
 
 def read_receive_counters(namespace: str) -> tuple[int, int]:
     """Return the frames and the bytes that a container's interface has received."""
-    table = _call_in(namespace, Path("/proc/thread-self/net/dev").read_text)
+    table = call_within(namespace, Path("/proc/thread-self/net/dev").read_text)
     size, frames = table.partition("ethwe:")[2].split()[:2]
     return int(frames), int(size)

@@ -5,6 +5,7 @@
 3. The conditions change while the flows go on.
 4. Each flow sends a burst, which is observed in its containers, at the switch, and by filters, rules and captures.
 5. Each flow takes its steps, and closes.
+6. The pools, which have been open since the first phase, prove that they stay cached in a pause, and meet their event.
 """
 
 import contextlib
@@ -18,12 +19,12 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 
-from lab.differential import kernel
+from lab.differential import kernel, pools
 from lab.differential.conditions import BLOCKS, LIMIT_BURST, LIMIT_PER_S, Scope, Time, Trait
 from lab.differential.connections import TcpFlow
-from lab.differential.flows import BURST, Flow, Record, UdpFlow
+from lab.differential.flows import BURST, LEASE_S, LONG_LEASE_S, Flow, Record, UdpFlow
 from lab.differential.packets import SLEEVE_PORT, SYN, VXLAN_PORT, Capture, Sighting, encode_tcp
-from lab.differential.scenarios import Action, Placement, Scenario, Step
+from lab.differential.scenarios import Action, Placement, PoolEvent, Scenario, Step
 from lab.differential.testbed import SWITCH_PORTS, TIMEOUT_S, Testbed, execute, make_underlay_mac
 from lab.net import LabError
 from lab.router import socket_in, wait_until
@@ -37,7 +38,7 @@ _FALLBACK_S = 3.25
 # Conntrack takes a UDP flow for a stream once it has seen a packet after 2 s, and the cache may hide a lease of them.
 _STREAM_S = 3.6
 _TICK_S = 0.1
-_PROOF_MESSAGES = 32
+_PROOF_MESSAGES, _POOL_ATTEMPTS = 32, 4
 _RETRIES, _RETRY_S = 40, 0.25
 _SERIES = {True: "from-client", False: "from-server"}
 
@@ -139,6 +140,9 @@ class Round:
         self._testbed = testbed
         self._flows: list[Flow] = [(TcpFlow if each.tcp else UdpFlow)(each, testbed, magic) for each in scenarios]
         self._brief = {flow: TcpFlow(flow.scenario, testbed, magic, 1) for flow in self._flows if flow.scenario.brief}
+        self._pools: dict[Flow, pools.Pool] = {
+            flow: pools.Pool(flow) for flow in self._flows if flow.scenario.pool and isinstance(flow, TcpFlow)
+        }
         self._outcomes = {flow: Outcome(flow.scenario.seed, flow.record) for flow in self._flows}
         self._patience = _RETRIES
         self._doctors: dict[int, str] = {}
@@ -162,6 +166,7 @@ class Round:
             self._write_rules()
             self._switch_sites({site: True for site in self._sites if site.placement.holds(False)})
             self._run_phase("opening", lambda flow: flow.open())
+            self._run_phase("opening the pool", lambda flow: self._pools[flow].open(), self._pools)
             stream_time = time.monotonic() + _STREAM_S
             self._prove_cache(self._flows)
             with self._keep_flowing():
@@ -175,6 +180,7 @@ class Round:
             # A TCP connection that has begun on the full path may stay there.
             self._prove_cache(flow for flow in self._flows if not (flow.scenario.tcp or self._outcomes[flow].cached))
             self._run_phase("steps", self._take_steps)
+            self._exercise_pools()
             # A router may have changed the sysctl since its doctor was asked, because of a new rule.
             self._doctors.clear()
             for flow, outcome in self._outcomes.items():
@@ -419,6 +425,36 @@ class Round:
                     yield from (f"{step}: conntrack of host {host}", f"{step}, ")
                 if host == 1 and _reopens_after_stray_fin(later):
                     yield from (f"{step}: " for step in flow.scenario.steps if step.action is Action.REUSE)
+
+    # --- the pools ---
+
+    def _exercise_pools(self) -> None:
+        if (event := next((flow.scenario.pool for flow in self._pools), None)) is None:
+            return
+        self._prove_pools()
+        with pools.cause_event(event, list(self._pools.values()), self._testbed.hosts[1].namespace):
+            self._testbed.pause(LONG_LEASE_S if event is PoolEvent.EXPIRY else _REACTION_S)
+            self._run_phase("the pool's event", lambda flow: self._pools[flow].record_requests(), self._pools)
+
+    def _prove_pools(self) -> None:
+        """The last change of the rules may still end leases, so there are several attempts."""
+        allowed = (flow for flow in self._pools if not any(site.forbids_cache(flow) for site in self._sites))
+        cached = [flow for flow in allowed if self._outcomes[flow].cached and flow not in self._broken]
+
+        def exchange(flows: Iterable[Flow]) -> None:
+            self._run_phase("the pool's requests", lambda flow: self._pools[flow].exchange(), flows)
+
+        for _ in range(_POOL_ATTEMPTS):
+            for _ in range(4):
+                exchange(self._pools)
+            self._testbed.pause(LEASE_S)
+            before = self._testbed.count_hits(1) if cached else 0
+            exchange(cached)
+            if not cached or self._testbed.count_hits(1) - before >= 2 * pools.SIZE * len(cached):
+                break
+        else:
+            self._outcomes[cached[0]].problems.append("the pools of its round leave the cache in a pause")
+        self._run_phase("the pool's requests", lambda flow: self._pools[flow].settle(), self._pools)
 
     # --- the steps ---
 

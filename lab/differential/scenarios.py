@@ -47,6 +47,19 @@ class Action(StrEnum):
     REUSE = "reuse-port"
 
 
+class PoolEvent(StrEnum):
+    """What happens to a pool of connections during its second pause."""
+
+    NOTHING = "nothing"
+    DROP_RULE = "drop-rule"
+    SET_ELEMENT = "set-element"
+    DELETED_ENTRY = "deleted-entry"
+    ENDED_BY_POLICY = "ended-by-policy"
+    BLACKHOLE_ROUTE = "blackhole-route"
+    ISOLATED_PORT = "isolated-port"
+    EXPIRY = "expiry"
+
+
 STRAYS = (Action.RESET_OUTSIDE, Action.RESET_INSIDE, Action.SYN, Action.FIN, Action.OLD_DATA)
 _TCP_ACTIONS = (Action.MAGIC, Action.BULK, Action.BULK, Action.IDLE, Action.UNACKNOWLEDGED, *STRAYS)
 _UDP_ACTIONS = (Action.MAGIC, Action.IDLE, Action.FRAGMENTS, Action.OUTSIDER)
@@ -87,7 +100,8 @@ class Scenario:
     """`shared` is the condition of the round. With `forged_syns`, the underlay sends SYNs with the flow's addresses.
 
     `steps` follow the change of the conditions. A `brief` connection is a further one, which is closed in the same way
-    right after its first messages.
+    right after its first messages. With `pool`, further connections between the same containers meet that event, which
+    is the same for a whole round, since one that ends all leases would hide the others.
     """
 
     seed: int
@@ -106,6 +120,7 @@ class Scenario:
     opening: Opening
     steps: tuple[Step, ...]
     brief: tuple[Step, ...]
+    pool: PoolEvent | None
 
     @property
     def slot(self) -> int:
@@ -135,6 +150,7 @@ class Scenario:
             f"traffic class {self.traffic_class:#x}": self.traffic_class,
             "forged SYNs": self.forged_syns,
             f"opening {self.opening}": self.tcp,
+            f"a pool with {self.pool}": self.pool,
         }
         parts = [word for word, applies in words.items() if applies] + list(map(str, self.placements))
         steps = "".join(f"; {step}" for step in self.steps)
@@ -197,4 +213,7 @@ def make_scenario(seed: int) -> Scenario:
     forged_syns = tcp and remote and not (dnat or snat) and rng.random() < 0.3
     brief = closing if tcp and rng.random() < 0.5 else ()
     flow = tcp, rng.choice((4, 6)), remote, dnat, snat, one_way, mark, traffic_class, forged_syns, opening
-    return Scenario(seed, br_netfilter, shared, own, *flow, steps + closing, brief)
+    # To wait for the end of a long lease takes as long as two rounds.
+    event = common.choices(list(PoolEvent), [1 if event is PoolEvent.EXPIRY else 3 for event in PoolEvent])[0]
+    pool = event if tcp and rng.random() < 0.5 else None
+    return Scenario(seed, br_netfilter, shared, own, *flow, steps + closing, brief, pool)

@@ -41,6 +41,15 @@ _RULES = """table inet cluster {
         iifname "eth0" ip6 daddr fd00:32::/64 drop
     }
 }
+table inet pools {
+    set banned { type inet_service; }
+    chain added { type filter hook forward priority 0; }
+    chain forward {
+        type filter hook forward priority 0
+        tcp sport @banned drop
+        tcp sport >= 61000 ct state new tcp flags & syn == 0 drop
+    }
+}
 # A redirect quotes a message, and would be taken for a copy of it. Only IPv4 has a sysctl for this.
 table ip6 cluster {
     chain output { type filter hook output priority 0; icmpv6 type nd-redirect drop; }
