@@ -10,7 +10,8 @@ from collections.abc import Iterator, Mapping
 from linux.bpf import socket_filter
 from linux.netlink.codec import NETLINK_NETFILTER, NFGENMSG_SIZE, NLMSG_OVERRUN, decode_string, parse_attributes
 from linux.netlink.session import Session
-from linux.nft.wire import NFNL_SUBSYS_NFTABLES, UNWATCHED_PORTS
+from linux.nft.readback import list_all_tables
+from linux.nft.wire import NFNL_SUBSYS_NFTABLES, UNWATCHED_PORTS, NftError, NftSession
 
 _NFNLGRP_NFTABLES, _NEWGEN = 7, 15
 # All other messages have the name of the table in this attribute.
@@ -58,13 +59,7 @@ def watch_other_tables(ignored: Mapping[str, str]) -> Session:
     notification of a bundle decides for all, and some kernels order a chain's attributes so that it passes.
     """
     generation = (NFNL_SUBSYS_NFTABLES << 8 | _NEWGEN).to_bytes(2, sys.byteorder) + bytes(2)
-    program = [*_DROP_UNWATCHED, *_drop_matching({_NLMSG_TYPE_OFFSET: generation})]
-    for table, prefix in ignored.items():
-        name = table.encode() + bytes(4 - len(table) % 4)
-        words = {_TABLE_NAME_OFFSET + at: name[at : at + 4] for at in range(0, len(name), 4)}
-        if prefix:
-            words[_TABLE_NAME_OFFSET + len(name) + _ATTRIBUTE_HEADER_BYTES] = prefix.encode()
-        program += _drop_matching(words)
+    program = (*_DROP_UNWATCHED, *_drop_matching({_NLMSG_TYPE_OFFSET: generation}), *_drop_tables(ignored))
     session = Session(NETLINK_NETFILTER)
     try:
         session.reserve_buffers(4 * _BUFFER_BYTES)
@@ -74,6 +69,15 @@ def watch_other_tables(ignored: Mapping[str, str]) -> Session:
         session.close()
         raise
     return session
+
+
+def _drop_tables(ignored: Mapping[str, str]) -> Iterator[tuple[int, int, int, int]]:
+    for table, prefix in ignored.items():
+        name = table.encode() + bytes(4 - len(table) % 4)
+        words = {_TABLE_NAME_OFFSET + at: name[at : at + 4] for at in range(0, len(name), 4)}
+        if prefix:
+            words[_TABLE_NAME_OFFSET + len(name) + _ATTRIBUTE_HEADER_BYTES] = prefix.encode()
+        yield from _drop_matching(words)
 
 
 def _drop_matching(words: Mapping[int, bytes]) -> Iterator[tuple[int, int, int, int]]:
@@ -87,13 +91,26 @@ def _drop_matching(words: Mapping[int, bytes]) -> Iterator[tuple[int, int, int, 
 class RulesetMonitor(Session):
     """A monitor in the namespace of the creating thread. Its descriptor is readable when there are changes."""
 
-    def __init__(self, own_port: int) -> None:
-        """`own_port` is the netlink port whose changes are ignored. Raises OSError."""
+    def __init__(self, own_port: int, ignored: Mapping[str, str] | None = None) -> None:
+        """Ignore the changes of `own_port`, and the tables as in `watch_other_tables`. Raises OSError."""
         super().__init__(NETLINK_NETFILTER)
         self.reserve_buffers(_BUFFER_BYTES)
         program = ((_LOAD_WORD, 0, 0, _NLMSG_PID_OFFSET), (_JUMP_IF_EQUAL, 0, 1, _swap_port(own_port)), _DROP, _ACCEPT)
-        socket_filter.attach(self.socket, (*_DROP_UNWATCHED, *program))
+        socket_filter.attach(self.socket, (*_DROP_UNWATCHED, *_drop_tables(ignored or {}), *program))
         self.subscribe(_NFNLGRP_NFTABLES)
+        self._ignored, self._queries = ignored or {}, NftSession() if ignored else None
+        self._ignored_tables = self._list_ignored_tables()
+
+    def close(self) -> None:
+        super().close()
+        if self._queries is not None:
+            self._queries.close()
+
+    def _list_ignored_tables(self) -> object:
+        try:
+            return self._queries and [table for table in list_all_tables(self._queries) if table.name in self._ignored]
+        except NftError:
+            return object()
 
     def read_changes(self) -> Iterator[str]:
         """Yield the name of the changed table for each notification since the last call, without blocking.
@@ -107,3 +124,7 @@ class RulesetMonitor(Session):
                 name = parse_attributes(payload, NFGENMSG_SIZE).get(_TABLE_NAME)
                 if name is not None:
                     yield decode_string(name)
+        # When a whole ruleset is flushed or loaded, the ignored tables share bundles with the others.
+        previous, self._ignored_tables = self._ignored_tables, self._list_ignored_tables()
+        if previous != self._ignored_tables:
+            yield ""

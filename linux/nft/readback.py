@@ -3,6 +3,7 @@
 A missing table, chain or set reads as empty. Errors are raised as NftError. Source: linux/netfilter/nf_tables.h.
 """
 
+import contextlib
 import errno
 import re
 import struct
@@ -107,8 +108,8 @@ def list_tables(family: Family = Family.INET, channel: NftSession | None = None)
     return tuple(decode_string(table[1]) for table in dump_objects(GETTABLE, family, b"", "the tables"))
 
 
-def list_all_tables() -> list[TableRecord]:
-    with NftSession() as session:
+def list_all_tables(channel: NftSession | None = None) -> list[TableRecord]:
+    with NftSession() if channel is None else contextlib.nullcontext(channel) as session:
         return [
             TableRecord(
                 family, decode_string(table[1]), decode_be(table[4]), bool(decode_be(table[2]) & _TABLE_DORMANT)

@@ -11,6 +11,7 @@ from lab.net import run
 from linux.errors import HostError, as_host_error
 from linux.netlink import codec
 from linux.nft import readback
+from linux.nft.events import RulesetMonitor
 from linux.nft.ruleset import Family, Transaction
 from linux.nft.wire import NftError
 from tests.weave_py.bridge.iptables import LEGACY, NATIVE
@@ -18,6 +19,7 @@ from tests.weave_py.bridge.test_host_model import run_on_host
 from weave_py.bridge import exposure, watch
 from weave_py.bridge.firewall.plan import FirewallPlan
 from weave_py.bridge.packet_rules import index, xtables
+from weave_py.bridge.packet_rules.services import SERVICE_TABLES
 from weave_py.bridge.problems import firewall, leftovers
 from weave_py.bridge.repair import BridgeSpec
 from weave_py.flow_cache.rule_scan import CachedTraffic, find_packet_rules
@@ -134,6 +136,19 @@ def test_index_agrees_with_a_dump_after_each_change():
             before = index.list_all_chains()
             execute(f"nft {command}")
             assert before != index.list_all_chains() == list(index._dump_chains().values()), command
+
+    run_on_host(scenario)
+
+
+def test_monitor_skips_services_but_not_a_flush_that_begins_with_them():
+    async def scenario(model, execute):
+        add_services("nft", 3)
+        execute("nft add table inet weave_npc")
+        with RulesetMonitor(1, SERVICE_TABLES) as monitor:
+            sync_services("nft", 3, [0])
+            assert not list(monitor.read_changes())
+            execute("nft flush ruleset")
+            assert "" in monitor.read_changes()
 
     run_on_host(scenario)
 

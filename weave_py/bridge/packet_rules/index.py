@@ -23,10 +23,10 @@ from linux.nft.ruleset import DELCHAIN, DELRULE, DELTABLE, NEWCHAIN, NEWRULE, NE
 from linux.nft.wire import NftError, NftSession
 from weave_py.bridge.packet_rules.legacy import LegacyVersion
 from weave_py.bridge.packet_rules.own_tables import is_own_table
-from weave_py.bridge.packet_rules.services import NAT_PREFIX, NAT_TABLE, PROXY_TABLE, REWRITTEN_CHAINS, is_service_chain
+from weave_py.bridge.packet_rules.services import REWRITTEN_CHAINS, SERVICE_TABLES, is_service_chain
 
 _POLICY_TABLES = ("weave_npc", "weave_npc_ended")
-_IGNORED = {NAT_TABLE: NAT_PREFIX, PROXY_TABLE: ""} | dict.fromkeys(_POLICY_TABLES, "")
+_IGNORED = SERVICE_TABLES | dict.fromkeys(_POLICY_TABLES, "")
 # The attribute with the chain's name, by the type of the message.
 _CHAIN_NAME = {NEWCHAIN: 3, DELCHAIN: 3, NEWRULE: 2, DELRULE: 2}
 _DUMP_ATTEMPTS = 5

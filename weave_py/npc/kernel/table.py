@@ -17,6 +17,7 @@ from linux.nft.grace import wait_for_grace_period
 from linux.nft.readback import list_elements, list_tables, read_counters
 from linux.nft.ruleset import Transaction
 from linux.nft.wire import NftError, NftSession
+from weave_py.bridge.packet_rules.services import SERVICE_TABLES
 from weave_py.npc.compiler import nft_rules as rules
 from weave_py.npc.compiler.control_ports import CONTROL_SETS
 from weave_py.npc.compiler.plan import (
@@ -57,7 +58,7 @@ class PolicyTable:
         self._channel = NftSession()
         # Counters have their own socket, since they may be read while another thread writes the table.
         self._counter_channel = NftSession()
-        self.events = RulesetMonitor(self._channel.port)
+        self.events = RulesetMonitor(self._channel.port, SERVICE_TABLES)
         self._frames = FrameTable(self._channel)
         self.refused: dict[str, str] = {}
         # Base chains that have left the plan. They stay, empty, while DNS responses may be queued, since the kernel
