@@ -89,7 +89,8 @@ class Load:
     def time_operations(self, count: int) -> int:
         """Run `count` operations, and return this thread's CPU time in nanoseconds. Raises OSError."""
         if self._pool:
-            result: int = self._function((ctypes.c_int * 2 * count)(*random.choices(self._pool, k=count)), count)
+            sockets = (end for pair in random.choices(self._pool, k=count) for end in pair)
+            result: int = self._function((ctypes.c_int * (2 * count))(*sockets), count)
         else:
             result = self._function(self._client.fileno(), self._server.fileno(), count)
         if result < 0:

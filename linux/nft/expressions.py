@@ -257,6 +257,15 @@ def packet_type(number: int) -> Expression:
     return _load_meta(_META_PKTTYPE) + _compare_register(bytes((number,)))
 
 
+def ip_version(version: int) -> Expression:
+    return _match_family(version)
+
+
+def to_group_mac() -> Expression:
+    """Packets whose link-layer header has Ethernet's group bit. This is much cheaper than `to_macs`."""
+    return _load_payload(_LINK_HEADER, 0, 1) + _mask_register(b"\1") + _compare_register(b"\1")
+
+
 def ip_source(network: str, *, negate: bool = False) -> Expression:
     """Packets from an address or network, IPv4 or IPv6. Negated: packets of the same IP version from elsewhere."""
     return _match_address(network, _SOURCE, negate)

@@ -286,7 +286,7 @@ def test_peer_with_another_port_is_guarded_also_while_the_router_is_stopped() ->
                 sock.sendto(PAYLOAD, ("192.0.2.1", 9))
         # Host 2 does not guard the port that host 1 has for its own `--port`, so host 1 refuses it there.
         assert not is_refused(two.namespace, one.address, VXLAN_PORT)
-        off_link = inside(one.namespace, "nft", "list chain inet weave input")
+        off_link = inside(one.namespace, "nft", "list chain inet weave to_vxlan")
         wait_until("it is dropped", lambda: re.search(r"packets [1-9].*off its link", run(*off_link)), TIMEOUT_S)
 
         container = testbed.container(1)

@@ -6,6 +6,10 @@ If conntrack is active, VXLAN is exempted (notrack): its source port is a hash o
 time for every frame and fill the conntrack table with flows that never get a reply. An accept in our table does not
 overrule a drop in another table; `weave_py.bridge.firewall.forward_chain` handles those.
 
+All packets of the host pass the base chains, so those only select: by one cheap test, they jump to a guard or accept
+what no further rule concerns. A port is the cheapest test, since the kernel makes it without a function call. After a
+rollback, an earlier release leaves the chains that it does not know, so they must not jump to one that it may delete.
+
 The mesh's ports are closed to containers, both on this host and, as their packets leave it, on other hosts. Peers trust
 a frame because of the host that it comes from, and with source NAT a container could spoof its host. The rule matches
 the kind of the input interface, so it covers bridges that do not exist yet; `weave_py.bridge.firewall.underlay_bridges`
@@ -22,7 +26,7 @@ from linux.nft import expressions as nf
 from linux.nft.ruleset import ChainType, Hook
 from weave_py.bridge.firewall import dns_port, dns_rules, nat_rules, router_cgroup, socket_rules, tunnel_guard
 from weave_py.bridge.firewall.forward_chain import AcceptRule
-from weave_py.bridge.firewall.plan import FirewallPlan, PlannedRule
+from weave_py.bridge.firewall.plan import FirewallPlan, PlannedRule, select_chain
 
 INPUT, FORWARD, NAT = "input", "forward", "postrouting"
 PREROUTING, OUTPUT, UNROUTABLE = "prerouting", "output", "nowhere"
@@ -34,6 +38,8 @@ INTO_MESH = "into_mesh"
 OFF_BRIDGE = "off_bridge"
 # The regular chain for packets that this host routes from Docker's further bridges into the overlay.
 FROM_DOCKER = "from_docker"
+# The regular chains for packets to this host's ports of the tunnel, for VXLAN among them, and for IPv6 at two hooks.
+TO_TUNNEL, TO_VXLAN, OUTPUT6, FORWARD6 = "to_tunnel", "to_vxlan", "output6", "forward6"
 FROM_CLUSTERS, FROM_SOCKETS = "from_clusters", "from_sockets"
 _RAW_PRIORITY, _MANGLE_PRIORITY = -300, -150
 HOOKS = {
@@ -55,8 +61,8 @@ DROP_COUNTER, ROUTING_COUNTER = "to_mesh_ports", "not_routed"
 _LOOPBACK = "127.0.0.1"
 # The bridges of user-defined networks, and `docker_gwbridge`, which has the default route of the mesh's containers.
 _DOCKER_BRIDGE_PREFIXES = ("br-", "docker_gw")
-# MAC addresses and masks: those that IEEE 802.1D reserves, and all group addresses.
-_BRIDGE_GROUPS, _GROUPS = ("0180c2000000", "fffffffffff0"), ("010000000000", "010000000000")
+# The MAC addresses that IEEE 802.1D reserves, and their mask.
+_BRIDGE_GROUPS = "0180c2000000", "fffffffffff0"
 
 
 def build_chains(plan: FirewallPlan) -> dict[str, tuple[PlannedRule, ...]]:
@@ -68,6 +74,10 @@ def build_chains(plan: FirewallPlan) -> dict[str, tuple[PlannedRule, ...]]:
         INTO_MESH: tuple(_filter_routed(plan)),
         FROM_DOCKER: tuple(_filter_docker_networks(plan)),
         OFF_BRIDGE: tuple(_filter_pod_sources(plan)),
+        TO_TUNNEL: tuple(_filter_tunnel_ports(plan)),
+        TO_VXLAN: tuple(_filter_vxlan(plan)),
+        OUTPUT6: tuple(_filter_output6(plan)),
+        FORWARD6: tuple(_filter_forward6(plan)),
         PREROUTING: tuple(_build_prerouting(plan)),
         OUTPUT: tuple(_build_output(plan, knows_cgroup=bool(cgroups))),
         FROM_SOCKETS: tuple(socket_rules.filter_sockets(plan)),
@@ -93,7 +103,7 @@ def build_accepts(plan: FirewallPlan) -> tuple[AcceptRule, ...]:
 
 def _build_notrack(plan: FirewallPlan, between_hosts: nf.Expression) -> Iterator[PlannedRule]:
     if plan.vxlan_port is not None and plan.tracking:
-        vxlan = nf.destination_port(nf.TransportProtocol.UDP, plan.vxlan_port)
+        vxlan = nf.port(plan.vxlan_port) + nf.protocol(nf.TransportProtocol.UDP)
         yield PlannedRule(f"untracked VXLAN, port {plan.vxlan_port}", (vxlan, between_hosts, nf.notrack()))
 
 
@@ -101,7 +111,7 @@ def _build_prerouting(plan: FirewallPlan) -> Iterator[PlannedRule]:
     off_bridge = nf.in_interface(plan.bridge, negate=True)
     yield from _refuse_flooded_unicast(plan)
     for net in _list_confined_networks(plan):
-        yield PlannedRule(f"{net} off the bridge", (off_bridge, nf.ip_source(net), nf.jump(OFF_BRIDGE)))
+        yield PlannedRule(f"{net} off the bridge", (nf.ip_source(net), off_bridge, nf.jump(OFF_BRIDGE)))
     # This comes last, since it gives a packet the state by which OFF_BRIDGE recognises the host's own.
     yield from _build_notrack(plan, off_bridge)
 
@@ -138,7 +148,7 @@ def _filter_pod_sources(plan: FirewallPlan) -> Iterator[PlannedRule]:
 def _refuse_flooded_unicast(plan: FirewallPlan) -> Iterator[PlannedRule]:
     """The host's copy of a frame to a group confirms its conntrack entry before a policy can deny the pod its node."""
     if plan.expect_npc:
-        flooded = (nf.to_macs(*_GROUPS), nf.in_interface(plan.bridge))
+        flooded = (nf.to_group_mac(), nf.in_interface(plan.bridge))
         yield PlannedRule("unicast to this host in a flood", (*flooded, nf.to_this_host(), nf.drop()))
 
 
@@ -152,15 +162,19 @@ def _build_output(plan: FirewallPlan, *, knows_cgroup: bool) -> Iterator[Planned
     """
     yield from dns_port.select_responses(plan)
     yield from _build_notrack(plan, nf.out_interface(plan.bridge, negate=True))
-    yield from socket_rules.refuse_container_sources(plan)
+    yield from select_chain("IPv6", nf.ip_version(6), OUTPUT6, _filter_output6(plan))
     yield from _set_tunnel_dscp(plan)
-    # IPVS sends what it has translated through this hook. The host itself sends from `::` only to groups.
-    unicast = nf.ip_destination(nat_rules.MULTICAST_RANGES[6], negate=True)
-    yield from _refuse_on_link_clients(plan, unicast + nf.from_this_host(negate=True))
     if plan.aliases or (plan.no_masq_local and len(plan.list_networks()) > 1):
         redirects = (nf.icmp(4, socket_rules.ICMP_REDIRECT), nf.out_interface(plan.bridge))
         yield PlannedRule("redirects to a gateway", (*redirects, nf.drop()))
     yield from socket_rules.select_datagrams(plan, knows_cgroup=knows_cgroup)
+
+
+def _filter_output6(plan: FirewallPlan) -> Iterator[PlannedRule]:
+    yield from socket_rules.refuse_container_sources(plan)
+    # IPVS sends what it has translated through this hook. The host itself sends from `::` only to groups.
+    unicast = nf.ip_destination(nat_rules.MULTICAST_RANGES[6], negate=True)
+    yield from _refuse_on_link_clients(plan, unicast + nf.from_this_host(negate=True))
 
 
 def _set_tunnel_dscp(plan: FirewallPlan) -> Iterator[PlannedRule]:
@@ -200,12 +214,10 @@ def _filter_clusters(plan: FirewallPlan) -> Iterator[PlannedRule]:
 
 
 def _match_mesh_ports(plan: FirewallPlan) -> Iterator[PlannedRule]:
-    """Each rule begins with its cheapest test, the port number, since every bridged packet meets it."""
     if plan.mesh_port is not None:
         in_set = nf.in_set((nf.PacketField.PROTOCOL, nf.PacketField.DESTINATION_PORT), MESH_PORTS)
-        for port in (plan.mesh_port, plan.mesh_port + 1):
-            matches = (nf.port(port), nf.in_interface_kind("bridge"), in_set)
-            yield PlannedRule(f"mesh port {port}, from bridges", (*matches, nf.jump(FROM_BRIDGES)))
+        matches = (nf.port_range(plan.mesh_port, plan.mesh_port + 1), nf.in_interface_kind("bridge"), in_set)
+        yield PlannedRule(f"mesh ports from {plan.mesh_port}, from bridges", (*matches, nf.jump(FROM_BRIDGES)))
 
 
 def _filter_bridges(plan: FirewallPlan) -> Iterator[PlannedRule]:
@@ -236,30 +248,51 @@ def _filter_bridges(plan: FirewallPlan) -> Iterator[PlannedRule]:
     yield PlannedRule("to this host and others", refuse)
 
 
-def _build_input(plan: FirewallPlan) -> Iterator[PlannedRule]:
+def _filter_tunnel_ports(plan: FirewallPlan) -> Iterator[PlannedRule]:
+    yield from select_chain("VXLAN", tunnel_guard.IS_VXLAN, TO_VXLAN, _filter_vxlan(plan))
+    yield from _match_mesh_ports(plan)
+
+
+def _filter_vxlan(plan: FirewallPlan) -> Iterator[PlannedRule]:
     if plan.mesh_port is not None:
-        # A bridge leaves such a frame to its port, where no rule that names the bridge sees it. No IP packet needs one.
-        yield PlannedRule("past the bridge", (nf.to_macs(*_BRIDGE_GROUPS), nf.drop()))
         for packets, match in tunnel_guard.match_arrivals_off_link(plan.mesh_port):
             yield PlannedRule(packets, (match, nf.counter(), nf.drop()))
         packets, match = tunnel_guard.match_containers_to_other_ports(plan.mesh_port)
         yield PlannedRule(f"from bridges {packets}", (match, nf.jump(FROM_BRIDGES)))
-    yield from _match_mesh_ports(plan)
+
+
+def _build_input(plan: FirewallPlan) -> Iterator[PlannedRule]:
+    if plan.mesh_port is not None:
+        # A bridge leaves such a frame to its port, where no rule that names the bridge sees it. No IP packet needs one.
+        yield PlannedRule("past the bridge", (nf.to_group_mac(), nf.to_macs(*_BRIDGE_GROUPS), nf.drop()))
+        yield PlannedRule("to a port of the tunnel", (tunnel_guard.TO_TUNNEL_PORT, nf.jump(TO_TUNNEL)))
     if plan.control_port is not None:
-        control_port = (
-            nf.ip_destination(_LOOPBACK),
-            nf.destination_port(nf.TransportProtocol.TCP, plan.control_port),
-        )
+        control_port = (nf.port(plan.control_port), nf.protocol(nf.TransportProtocol.TCP), nf.ip_destination(_LOOPBACK))
         from_elsewhere = (*control_port, nf.from_this_host(negate=True))
         yield PlannedRule(f"control port {plan.control_port}, from elsewhere", (*from_elsewhere, nf.drop()))
-    yield from dns_rules.filter_input(plan)
+    # Earlier releases look for these rules in this chain.
+    if from_containers := tuple(dns_rules.filter_input(plan)):
+        yield PlannedRule(f"not from {plan.bridge!a}", (nf.in_interface(plan.bridge, negate=True), nf.accept()))
+        yield from from_containers
+
+
+def _filter_forward6(plan: FirewallPlan) -> Iterator[PlannedRule]:
+    return _refuse_on_link_clients(plan, nf.ct_state(nf.ConntrackState.NEW) + nf.ct_has_dnat())
 
 
 def _build_forward(plan: FirewallPlan) -> Iterator[PlannedRule]:
+    yield from select_chain("IPv6", nf.ip_version(6), FORWARD6, _filter_forward6(plan))
+    if crossing := tuple(_filter_crossing(plan)):
+        within = (nf.in_interface(plan.bridge), nf.out_interface(plan.bridge))
+        yield PlannedRule(f"within {plan.bridge!a}", (*within, nf.accept()))
+        yield from crossing
+
+
+def _filter_crossing(plan: FirewallPlan) -> Iterator[PlannedRule]:
+    """Yield the rules for forwarded packets that do not stay on our bridge."""
     yield from _match_mesh_ports(plan)
     for packets, match in tunnel_guard.match_containers_to_peers(plan.bridge) if plan.mesh_port is not None else ():
         yield PlannedRule(f"from bridges {packets}", (match, nf.jump(FROM_BRIDGES)))
-    yield from _refuse_on_link_clients(plan, nf.ct_state(nf.ConntrackState.NEW) + nf.ct_has_dnat())
     yield from _isolate_docker_bridge(plan)
     yield from _select_docker_networks(plan)
     if plan.restricts_routing:

@@ -1,6 +1,6 @@
 """The inputs and the output of the functions that build the rules of the table `inet weave`."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from ipaddress import IPv4Interface, IPv4Network, IPv6Interface, IPv6Network
 from typing import NamedTuple
 
@@ -13,6 +13,12 @@ class PlannedRule(NamedTuple):
 
     comment: str
     expressions: tuple[nf.Expression, ...]
+
+
+def select_chain(comment: str, match: nf.Expression, chain: str, rules: Iterable[PlannedRule]) -> Iterator[PlannedRule]:
+    """Yield the jump to a regular chain, which exists only if it has rules."""
+    if any(rules):
+        yield PlannedRule(comment, (match, nf.jump(chain)))
 
 
 class DockerBridge(NamedTuple):

@@ -5,7 +5,7 @@
 
 import contextlib
 import threading
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from ipaddress import collapse_addresses
 from typing import NamedTuple
 
@@ -35,11 +35,15 @@ def _as_rules_error(action: str, kind: type[HostError] = HostError) -> Iterator[
         raise kind(f"unable to {action} the firewall rules: {error}") from error
 
 
-def _write_table(plan: FirewallPlan) -> None:
+def _write_table(plan: FirewallPlan, ports: Collection[int] = (), *, prune: bool = False) -> None:
+    """`ports` are added to those of the tunnel, or replace them with `prune`."""
     with _as_rules_error("write", forward_chain.RulesWriteError), Transaction(TABLE) as change:
         change.ensure_table()
         if plan.mesh_port is not None:
             tunnel_guard.add_sets(change)
+            if prune:
+                change.flush_set(tunnel_guard.ALL_PORTS)
+            tunnel_guard.add_ports(change, {plan.mesh_port, plan.mesh_port + 1, *ports})
         if plan.no_masq_local:
             change.add_set(nat_rules.LOCAL, Key.IPV4, interval=True)
             change.flush_set(nat_rules.LOCAL)
@@ -92,6 +96,10 @@ def _find_drifted_chains(plan: FirewallPlan) -> tuple[str, ...]:
     )
 
 
+def _read_ports(plan: FirewallPlan) -> tuple[set[int], set[int]]:
+    return (set(), set()) if plan.mesh_port is None else tunnel_guard.read_ports(TABLE, plan.mesh_port)
+
+
 def _ensure_accepts(plan: FirewallPlan) -> tuple[str, ...]:
     """Put our rules into the chains of iptables, and return the names of those that were changed."""
     changed = []
@@ -121,9 +129,9 @@ class Firewall:
         self._unrouted_before = 0
 
     def apply(self) -> None:
-        """Write all rules, replacing what exists. Raises HostError."""
+        """Write all rules, replacing what exists. No peer may be added meanwhile. Raises HostError."""
         with self._lock:
-            self._apply_plan(self.plan)
+            self._apply_plan(self.plan, is_start=True)
             self._unrouted_before = _read_counter(chains.ROUTING_COUNTER)
 
     def update_plan(self, **changes: object) -> None:
@@ -142,8 +150,11 @@ class Firewall:
             if self._has_write_failed:
                 self._apply_plan(self.plan)
             missing = wake_own_tables() + _find_drifted_chains(self.plan)
+            needed, present = _read_ports(self.plan)
+            if needed - present:
+                missing = missing or (f"set inet {TABLE} {tunnel_guard.ALL_PORTS}",)
             if missing:
-                _write_table(self.plan)
+                _write_table(self.plan, needed)
                 self._unrouted_before = min(self._unrouted_before, _read_counter(chains.ROUTING_COUNTER))
             return missing + _ensure_accepts(self.plan)
 
@@ -167,12 +178,13 @@ class Firewall:
             max(0, _read_counter(chains.ROUTING_COUNTER) - self._unrouted_before) if self.plan.restricts_routing else 0
         )
 
-    def _apply_plan(self, plan: FirewallPlan) -> None:
+    def _apply_plan(self, plan: FirewallPlan, *, is_start: bool = False) -> None:
         with _as_rules_error("write"):
-            self._has_write_failed = True
+            is_unknown, self._has_write_failed = is_start or self._has_write_failed, True
             with _as_rules_error("write", forward_chain.RulesWriteError):
                 wake_own_tables()
-            _write_table(plan)
+            # An earlier release has added peers without their ports.
+            _write_table(plan, _read_ports(plan)[0] if is_unknown else (), prune=is_start)
             self._has_write_failed = False
             _ensure_accepts(plan)
 

@@ -1,7 +1,7 @@
 """The rules and sets that keep other senders than the router out of the tunnel.
 
 A peer knows this host by its address, which all local processes share. The rules, which are part of `inet weave`, never
-change with the peers: they look the peers up in sets, and a packet of the data path meets one look-up at most.
+change with the peers: they look the peers up in sets. One more set has all their ports, so other packets skip them.
 `weave_py.links.tunnel_guard` decides on the elements. They outlive the router, as its data path does.
 
 Two senders may reach a peer's VXLAN port: a VXLAN device, known by the input interface at the hook `postrouting`, and
@@ -25,6 +25,8 @@ from mesh.base.config import ROUTER_PRIORITY
 # Sets by IP version: the peers' addresses, their endpoints that accept our address, and the links by which they send.
 _HOSTS, _ENDPOINTS, _LINKS = ({4: name, 6: f"{name}6"} for name in ("peer_hosts", "peer_ports", "peer_links"))
 _VXLAN_PORTS, _VXLAN_DEVICES = "vxlan_ports", "vxlan_devices"
+# A port too many changes no verdict, so ports leave this set only when the router starts.
+ALL_PORTS = "tunnel_ports"
 # The prefixes of the devices in `weave_py.bridge.vxlan`.
 _VXLAN_PREFIX, _PER_PEER_PREFIX = "vxlan-", "vxlan-p"
 # Parsing addresses would otherwise be most of the work for each peer.
@@ -42,6 +44,8 @@ _DESTINATION = {4: PacketField.DESTINATION4, 6: PacketField.DESTINATION6}
 _PORT = PacketField.DESTINATION_PORT
 _IS_UDP = nf.protocol(TransportProtocol.UDP)
 _TO_VXLAN_PORT = nf.in_set((_PORT,), _VXLAN_PORTS)
+TO_TUNNEL_PORT = nf.in_set((_PORT,), ALL_PORTS)
+IS_VXLAN = _IS_UDP + _TO_VXLAN_PORT
 # A tunnel's packet keeps the socket of the inner one, so only the hook POSTROUTING can finish this test.
 OF_SOCKET = _IS_UDP + nf.has_socket()
 OF_OTHER_SOCKET = _IS_UDP + nf.priority(ROUTER_PRIORITY, negate=True) + nf.has_socket()
@@ -63,14 +67,14 @@ class SetElement(NamedTuple):
 
 
 def match_tunnel(bridge: str, mesh_port: int, *, reserves_port: bool) -> Iterator[Match]:
-    """Yield the datagrams of this host that a peer, or this host itself, would take for the tunnel's.
+    """Of this host's UDP datagrams, yield those that a peer, or this host itself, would take for the tunnel's.
 
     `reserves_port` includes all from sleeve's port, since a peer accepts them also at addresses that we do not know.
     """
     for version, name in _ENDPOINTS.items():
         yield f"to a peer, IPv{version}", nf.in_set((_DESTINATION[version], _PORT), name)
     # A raw socket, or one at another address with IP_PKTINFO, can send from the router's address and port.
-    from_sleeve = nf.source_port(TransportProtocol.UDP, mesh_port)
+    from_sleeve = nf.from_port(mesh_port)
     if reserves_port:
         yield f"from port {mesh_port}", from_sleeve
     else:
@@ -78,21 +82,21 @@ def match_tunnel(bridge: str, mesh_port: int, *, reserves_port: bool) -> Iterato
             yield f"from port {mesh_port}, IPv{version}", from_sleeve + nf.in_set((_DESTINATION[version],), name)
     # With IP_FREEBIND, a socket can send to this host from a peer's IPv6 address.
     to_no_other_host = nf.out_interface(bridge, negate=True) + nf.to_other_host(negate=True)
-    yield "to VXLAN here or at a group", _IS_UDP + _TO_VXLAN_PORT + to_no_other_host
+    yield "to VXLAN here or at a group", _TO_VXLAN_PORT + to_no_other_host
     to_group = to_no_other_host + nf.to_this_host(negate=True)
-    yield f"to port {mesh_port} at a group", nf.destination_port(TransportProtocol.UDP, mesh_port) + to_group
+    yield f"to port {mesh_port} at a group", nf.port(mesh_port) + to_group
 
 
 def match_own_datagrams(bridge: str, mesh_port: int) -> Iterator[Match]:
     """Yield the datagrams of sleeve and of fastdp, in the hook OUTPUT, which precedes ESP."""
     yield f"sleeve from port {mesh_port}", nf.source_port(TransportProtocol.UDP, mesh_port)
-    yield "VXLAN", _IS_UDP + _TO_VXLAN_PORT + nf.out_interface(bridge, negate=True)
+    yield "VXLAN", IS_VXLAN + nf.out_interface(bridge, negate=True)
 
 
 def match_containers_to_other_ports(mesh_port: int) -> Match:
-    """Return the datagrams from a bridge to the VXLAN ports that this host has for peers with another `--port`."""
-    to_other_port = _IS_UDP + nf.port(mesh_port, negate=True) + nf.port(mesh_port + 1, negate=True)
-    return f"to VXLAN beside port {mesh_port + 1}", to_other_port + nf.in_interface_kind("bridge") + _TO_VXLAN_PORT
+    """Of VXLAN packets, return those from a bridge to the ports that this host has for peers with another `--port`."""
+    to_other_port = nf.port(mesh_port, negate=True) + nf.port(mesh_port + 1, negate=True)
+    return f"to VXLAN beside port {mesh_port + 1}", to_other_port + nf.in_interface_kind("bridge")
 
 
 def match_containers_to_peers(bridge: str) -> Iterator[Match]:
@@ -103,13 +107,13 @@ def match_containers_to_peers(bridge: str) -> Iterator[Match]:
 
 
 def match_arrivals_off_link(mesh_port: int) -> Iterator[Match]:
-    """Yield the VXLAN of a peer that has another destination than its link.
+    """Of VXLAN packets, yield those of a peer that have another destination than its link.
 
     A peer guards only the address and port of its link, while our devices listen at all addresses.
     """
     for version, name in _LINKS.items():
         off_link = nf.in_set((_SOURCE[version], _DESTINATION[version], _PORT), name, negate=True)
-        is_vxlan = _IS_UDP + nf.port(mesh_port, negate=True) + off_link + _TO_VXLAN_PORT
+        is_vxlan = nf.port(mesh_port, negate=True) + off_link
         from_peer = nf.in_set((_SOURCE[version],), _HOSTS[version])
         yield f"VXLAN of a peer off its link, port {mesh_port}, IPv{version}", is_vxlan + from_peer
 
@@ -171,13 +175,33 @@ def add_sets(change: Transaction) -> None:
     """Create the sets; existing ones keep their elements. As the table's first, they are always listed in one order."""
     for name, key in _KEYS.items():
         change.add_set(name, key)
+    change.add_set(ALL_PORTS, Key.PORT)
 
 
-def read_elements(session: NftSession, table: str) -> set[SetElement]:
+def add_ports(change: Transaction, ports: Iterable[int]) -> None:
+    change.add_members(ALL_PORTS, Key.PORT, [SetMember(encode_key(Key.PORT, str(port))) for port in sorted(ports)])
+
+
+def _list_ports(elements: Iterable[SetElement]) -> set[int]:
+    ports = (
+        int.from_bytes(element.key) if element.name in (_VXLAN_PORTS, ALL_PORTS) else decode_peer(element)[1]
+        for element in elements
+    )
+    return {port for port in ports if port is not None}
+
+
+def read_ports(table: str, mesh_port: int) -> tuple[set[int], set[int]]:
+    """Return the ports that `ALL_PORTS` needs, and those that it has. Raises NftError, OSError."""
+    with NftSession() as session:
+        needed = {mesh_port, mesh_port + 1, *_list_ports(read_elements(session, table))}
+        return needed, _list_ports(read_elements(session, table, [ALL_PORTS]))
+
+
+def read_elements(session: NftSession, table: str, names: Iterable[str] = _KEYS) -> set[SetElement]:
     """Raises NftError, OSError."""
     return {
         SetElement(name, element.key)
-        for name in _KEYS
+        for name in names
         for element in readback.list_elements(table, name, channel=session)
     }
 
@@ -187,6 +211,7 @@ def change_elements(
 ) -> None:
     """Add and remove elements in one transaction, whichever of them exist. Raises NftError, OSError."""
     change = Transaction(table)
+    add_ports(change, _list_ports(added))
     for name in sorted({element.name for element in (*added, *removed)}):
         old = [SetMember(element.key) for element in removed if element.name == name]
         # The kernel refuses to delete an element that is missing.

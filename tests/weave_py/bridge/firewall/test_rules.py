@@ -132,17 +132,21 @@ def test_listed_networks_are_exempt_only_from_outbound_nat(host: str) -> None:
 
 def test_the_control_port_is_for_this_host_only(host: str) -> None:
     applied(host, FirewallPlan("weave", control_port=6784))
-    assert listed(host, "input") == ["ip daddr 127.0.0.1 tcp dport 6784 fib saddr type != local drop"]
+    assert listed(host, "input") == ["th dport 6784 meta l4proto tcp ip daddr 127.0.0.1 fib saddr type != local drop"]
 
 
 def test_docker_bridge_cannot_reach_the_overlay(host: str) -> None:
     applied(host, FirewallPlan("weave", docker=DockerBridge("docker0", "172.17.0.1")))
-    assert listed(host, "forward") == ['iifname "docker0" oifname "weave" drop']
+    assert listed(host, "forward") == [
+        'iifname "weave" oifname "weave" accept',
+        'iifname "docker0" oifname "weave" drop',
+    ]
 
 
 def test_dns_only_address_accepts_only_dns_queries(host: str) -> None:
     rules = applied(host, FirewallPlan("weave", dns_only=ONE, exposed={OTHER: True}))
     assert listed(host, "input") == [
+        'iifname != "weave" accept',
         'iifname "weave" icmpv6 type packet-too-big accept',
         'iifname "weave" icmpv6 type nd-neighbor-solicit accept',
         'iifname "weave" icmpv6 type nd-neighbor-advert accept',
@@ -165,7 +169,7 @@ def test_vxlan_is_exempt_from_conntrack(host: str) -> None:
     rules = applied(host, FirewallPlan("weave", vxlan_port=6784, exposed={ONE: True}))
     assert "notrack" not in ruleset(host) and not within(host, conntrack.is_active)
     within(host, lambda: rules.update_plan(tracking=True))
-    assert listed(host, "prerouting") == ['udp dport 6784 iifname != "weave" notrack']
+    assert listed(host, "prerouting") == ['th dport 6784 meta l4proto udp iifname != "weave" notrack']
     assert listed(host, "output")[0] == 'udp dport 6784 oifname != "weave" notrack'
     run("ip", "-n", host, "link", "set", "lo", "up")
 
