@@ -7,7 +7,7 @@ import contextlib
 import errno
 import re
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from linux.netlink.codec import Attributes, be32, decode_be, decode_string, parse_attributes, split_attributes, string
@@ -144,9 +144,18 @@ def parse_chain(family: int, chain: Attributes) -> ChainRecord:
     )
 
 
-def list_all_chains(session: NftSession) -> Iterator[ChainRecord]:
-    """Yield the chains of all families. If others are deleted meanwhile, some may be missing."""
-    return (parse_chain(*reply) for reply in session.dump_families(GETCHAIN, "the chains"))
+def list_all_chains(session: NftSession, ignored: Mapping[str, str] | None = None) -> Iterator[ChainRecord]:
+    """Yield the chains of all families. If others are deleted meanwhile, some may be missing.
+
+    `ignored` has the prefix of the chains to omit, by table.
+    """
+    # The table comes first. A chain passes if the kernel puts its handle before its name.
+    patterns = [
+        b".{4}" + re.escape(string(1, table)) + b".{4}" + re.escape(prefix.encode())
+        for table, prefix in (ignored or {}).items()
+    ]
+    skip = re.compile(b"|".join(patterns), re.DOTALL).match if patterns else None
+    return (parse_chain(*reply) for reply in session.dump_families(GETCHAIN, "the chains", skip))
 
 
 def list_chains(table: str, family: Family = Family.INET) -> tuple[str, ...]:

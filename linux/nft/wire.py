@@ -8,7 +8,7 @@ commit itself failed. Source: linux/netfilter/nf_tables.h.
 import contextlib
 import errno
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 from linux.netlink import codec
@@ -101,11 +101,17 @@ class NftSession:
                 if error.errno not in _TRANSIENT_ERRORS or time.monotonic() > deadline:
                     raise
 
-    def dump_families(self, kind: int, description: str) -> Iterator[tuple[int, codec.Attributes]]:
-        """Yield family and attributes of all objects of a kind. A concurrent transaction can make it miss some."""
+    def dump_families(
+        self, kind: int, description: str, skip: Callable[[bytes], object] | None = None
+    ) -> Iterator[tuple[int, codec.Attributes]]:
+        """Yield family and attributes of all objects of a kind. A concurrent transaction can make it miss some.
+
+        `skip` can reject a raw message, which is much cheaper than parsing it.
+        """
         with as_nft_error(f"unable to read {description}"):
             for reply in self._session.stream_dump(NFNL_SUBSYS_NFTABLES << 8 | kind, codec.encode_nfgenmsg(0)):
-                yield reply[0], codec.parse_attributes(reply, codec.NFGENMSG_SIZE)
+                if not (skip and skip(reply)):
+                    yield reply[0], codec.parse_attributes(reply, codec.NFGENMSG_SIZE)
 
     def find(self, kind: int, family: int, body: bytes, description: str) -> codec.Attributes | None:
         """Return the attributes of one object, if it exists. No transaction can interrupt this. Raises NftError."""

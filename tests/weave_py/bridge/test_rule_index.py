@@ -154,7 +154,7 @@ def test_monitor_skips_services_but_not_a_flush_that_begins_with_them():
 
 
 def test_chains_are_found_although_every_dump_is_interrupted(monkeypatch):
-    def list_during_commit(session, list_chains=readback.list_all_chains):
+    def list_during_commit(session, ignored, list_chains=readback.list_all_chains):
         yield next(chains := list_chains(session))
         with Transaction("kube-proxy", Family.IP) as change:
             change.add_rule("forward")

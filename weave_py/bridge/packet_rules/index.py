@@ -176,7 +176,7 @@ def _dump_chains() -> dict[_ChainKey, ChainRecord]:
     with NftSession() as session:
         for _ in range(_DUMP_ATTEMPTS):
             generation = session.get_generation()
-            listed = readback.list_all_chains(session)
+            listed = readback.list_all_chains(session, _IGNORED)
             chains = {chain[:3]: chain for chain in listed if not _is_ignored(chain.table, chain.name)}
             if chains == previous or generation == session.get_generation():
                 return chains
