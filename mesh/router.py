@@ -30,7 +30,7 @@ from mesh.nat.wire import NAT_CHANNEL, PUNCHED_FEATURES
 from mesh.peering import admission
 from mesh.peering.address_book import LostConnection
 from mesh.peering.connection_maker import ConnectionMaker
-from mesh.peering.name_collisions import NameCollisions
+from mesh.peering.name_collisions import MOVED_FEATURE, NameCollisions
 from mesh.peering.pending_handshakes import PendingHandshakes
 from mesh.session.connection import Connection, Wire
 from mesh.session.features import has_extension
@@ -108,7 +108,6 @@ class Router:
         self._pending_handshakes = PendingHandshakes(limits)
         self._congestion = Congestion(timing)
         self.refusals = zeroed_counters()
-        self.name_collisions = NameCollisions(config, self.refusals, context)
         self._overlay: Overlay | None = None
         self.termination_count = 0
         self._refused_last_peer = False
@@ -121,6 +120,7 @@ class Router:
         self.nat = NatTraversal(self, entropy, context)
         self.connection_maker.on_unreached = self.nat.request_review
         self.failover = Failover(self, self._topology_gossip, self.connection_maker, self.nat.is_translated, context)
+        self.name_collisions = NameCollisions(self, self.failover, self._admit_peer, self.refusals, context)
         self._channels = Channels(self, self._topology_gossip, self.failover, context)
         self._channels.open(NAT_CHANNEL, self.nat)
         self._recalculation = CoalescedCall(
@@ -307,6 +307,8 @@ class Router:
         features = {**self.overlay.features(), **(PUNCHED_FEATURES if punched else {})}
         if self.config.is_server:
             features[SERVER_FEATURE] = "1"
+        if self.name_collisions.is_moved:
+            features[MOVED_FEATURE] = "1"
         passwords = self.choose_passwords(address_text(remote), attempt) if attempt else self.passwords
         return self._handshakes.create(remote[0], attempt, passwords, features, replaced, optional=optional)
 
@@ -331,10 +333,15 @@ class Router:
         self.authenticate_peer(connection)
         self.connection_maker.on_identified(connection)
         admission.check_identity(connection, self.topology.ourself)
-        name = connection.name
-        entry = self.topology.get(name)
-        if entry is None and connection.outbound and not self.connection_maker.book.expects_peer(connection):
+        is_known = self.topology.knows(connection.name)
+        if not is_known and connection.outbound and not self.connection_maker.book.expects_peer(connection):
             raise MeshError(f"Found unknown remote name: {connection.label} at {connection.address}")
+        self.name_collisions.request_admission(connection)
+
+    def _admit_peer(self, connection: Connection) -> None:
+        name, features = connection.name, connection.features
+        assert features is not None
+        entry = self.topology.get(name)
         restarted = entry is not None and entry.uid not in (0, features.uid)
         # The routes may still have a peer that was removed a moment ago.
         reachable = entry is not None and name in self.routes.unicast_all
@@ -377,7 +384,7 @@ class Router:
         replaced = self.connection_maker.book.lost_connection(connection.address)
         if existing is not None and connection.outbound and existing.uid == replaced.uid:
             existing.close(MeshError(replaced.reason))
-        elif existing is not None and not self.name_collisions.replace_if_restarted(existing, connection):
+        elif existing is not None:
             silent_since = self.now() - self._context.timing.setup_timeout
             stalled = self.failover.is_stalled(existing) or admission.is_abandoned(existing, connection, silent_since)
             admission.check_duplicate(connection, existing, self.topology.ourself, stalled=stalled)
@@ -418,6 +425,7 @@ class Router:
         """Update the topology, and schedule the next attempt at the connection's target."""
         self._handshaking.discard(connection)
         self._pending_handshakes.remove(connection)
+        self.name_collisions.on_closed(connection)
         self.refusals[RefusalReason.VERSIONS_LOWERED] += isinstance(error, errors.DowngradeError)
         if connection.features is not None and self.connections.get(connection.name) is connection:
             name = connection.name
@@ -467,6 +475,7 @@ class Router:
         """
         self.refusals[RefusalReason.PEERS_REFUSED] = self.topology.refused
         if merge.our_version_bumped:
+            self.name_collisions.on_entry_superseded()
             # Neighbours that still had the entry of our previous incarnation have ignored ours so far.
             established = (name for name, connection in self.connections.items() if connection.established)
             self._topology_gossip.send_early_entry(established)

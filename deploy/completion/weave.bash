@@ -31,10 +31,10 @@ _weave() {
         report) words="-f --bundle --output" ;;
         npc) words="status list drops explain flows try learn check clear --json -f -n --since --denied --why-not --request --header" ;;
         completion) words="bash zsh fish" ;;
-        help) words="$(printf '%s\n' launch stop reset hand-back setup setup-systemd setup-cni setup-podman setup-swarm version connect forget rmpeer password prime rejoin attach detach ps expose hide bgp-config attach-bridge bridge-type docker-bridge-ip dns-add dns-remove dns-lookup dns-args status events ping ui doctor report npc completion help)" ;;
+        help) words="$(printf '%s\n' launch stop reset hand-back setup setup-systemd setup-cni setup-podman setup-swarm version connect forget rmpeer password prime rejoin confirm-move attach detach ps expose hide bgp-config attach-bridge bridge-type docker-bridge-ip dns-add dns-remove dns-lookup dns-args status events ping ui doctor report npc completion help)" ;;
     esac
     if [ "$COMP_CWORD" = 1 ]; then
-        words="launch stop reset hand-back setup setup-systemd setup-cni setup-podman setup-swarm version connect forget rmpeer password prime rejoin attach detach ps expose hide bgp-config attach-bridge bridge-type docker-bridge-ip dns-add dns-remove dns-lookup dns-args status events ping ui doctor report npc completion help --help --version"
+        words="launch stop reset hand-back setup setup-systemd setup-cni setup-podman setup-swarm version connect forget rmpeer password prime rejoin confirm-move attach detach ps expose hide bgp-config attach-bridge bridge-type docker-bridge-ip dns-add dns-remove dns-lookup dns-args status events ping ui doctor report npc completion help --help --version"
     fi
     mapfile -t COMPREPLY < <(compgen -W "$words" -- "$word")
 }

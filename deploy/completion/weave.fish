@@ -113,6 +113,7 @@ complete -c weave -n '__fish_seen_subcommand_from password' -l force -d 'with fi
 complete -c weave -n '__fish_seen_subcommand_from password' -l json -d 'print JSON, for programs'
 complete -c weave -n __fish_use_subcommand -a prime -d 'wait until the router can allocate addresses'
 complete -c weave -n __fish_use_subcommand -a rejoin -d 'discard this host"s unused address ring and adopt that of its peers'
+complete -c weave -n __fish_use_subcommand -a confirm-move -d 'confirm that this machine replaces the one whose state it has'
 complete -c weave -n __fish_use_subcommand -a attach -d 'connect a container to the mesh and print its addresses'
 complete -c weave -n '__fish_seen_subcommand_from attach' -l without-dns -d 'do not register the container"s host name'
 complete -c weave -n '__fish_seen_subcommand_from attach' -l rewrite-hosts -d 'write name and addresses into the container"s /etc/hosts'
@@ -209,4 +210,4 @@ complete -c weave -n '__fish_seen_subcommand_from completion' -a bash -d 'for ba
 complete -c weave -n '__fish_seen_subcommand_from completion' -a zsh -d 'for zsh'
 complete -c weave -n '__fish_seen_subcommand_from completion' -a fish -d 'for fish'
 complete -c weave -n __fish_use_subcommand -a help -d 'show this list, or the help of a command'
-complete -c weave -n '__fish_seen_subcommand_from help' -a '(printf "%s\\n" launch stop reset hand-back setup setup-systemd setup-cni setup-podman setup-swarm version connect forget rmpeer password prime rejoin attach detach ps expose hide bgp-config attach-bridge bridge-type docker-bridge-ip dns-add dns-remove dns-lookup dns-args status events ping ui doctor report npc completion help)'
+complete -c weave -n '__fish_seen_subcommand_from help' -a '(printf "%s\\n" launch stop reset hand-back setup setup-systemd setup-cni setup-podman setup-swarm version connect forget rmpeer password prime rejoin confirm-move attach detach ps expose hide bgp-config attach-bridge bridge-type docker-bridge-ip dns-add dns-remove dns-lookup dns-args status events ping ui doctor report npc completion help)'

@@ -81,6 +81,8 @@ class Timing(NamedTuple):
     retry_silent_min: float = 1.0
     retry_silent_max: float = 5.0
     retry_spacing: float = 0.05
+    # How long a connected peer has to answer when another router arrives under its name.
+    incumbent_timeout: float = 2.0
     # A name collision counts as resolved after this time without a recurrence. It exceeds the longest retry delay.
     collision_memory: float = 720.0
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 
 from mesh.base.context import Context
 from mesh.base.names import PeerName
-from mesh.base.probing import Probed, ProbeKind
+from mesh.base.probing import Probed, ProbeKind, has_failover
 from mesh.base.timers import CoalescedCall, Timer
 from mesh.failover.echo import ECHO_CHANNEL, decode_echo, encode_echo
 from mesh.failover.link import MonitoredLink, Relays
@@ -67,6 +67,8 @@ class Failover:
         self.on_suspected: Callable[[PeerName], None] = lambda name: None
         # Called with the peer's name when a connection that is not established has answered `request_echo`.
         self.on_pending_echo: Callable[[PeerName], None] = lambda name: None
+        # Called with the name of any peer whose own router has returned an echo.
+        self.on_peer_echo: Callable[[PeerName], None] = lambda name: None
 
     def stop(self) -> None:
         """Cancel all timers."""
@@ -153,6 +155,8 @@ class Failover:
     def on_echo(self, connection: Connection, origin: PeerName, message: bytes) -> None:
         """Handle a message of the echo channel. Raises ProtocolError."""
         kind, peer = decode_echo(message)
+        if kind is ProbeKind.REPLY and peer in (origin, connection.name):
+            self.on_peer_echo(peer)
         if kind is ProbeKind.REQUEST:
             reply = encode_echo(ProbeKind.REPLY, self.ourself)
             connection.send(Tag.GOSSIP_UNICAST, encode_gossip_unicast(ECHO_CHANNEL, self.ourself, origin, reply))
@@ -163,9 +167,14 @@ class Failover:
         elif origin == peer == connection.name:
             self.on_pending_echo(peer)
 
-    def request_echo(self, connection: Connection) -> None:
-        request = encode_echo(ProbeKind.REQUEST, connection.name)
-        connection.send(Tag.GOSSIP_UNICAST, encode_gossip_unicast(ECHO_CHANNEL, self.ourself, connection.name, request))
+    def request_echo(self, hop: Connection, peer: PeerName) -> None:
+        """Ask a peer's router for a sign of life, on its own connection or that of a relay."""
+        assert hop.features is not None
+        is_looped = hop.name == peer and not has_failover(hop.features.raw)
+        kind, destination = (ProbeKind.REPLY, self.ourself) if is_looped else (ProbeKind.REQUEST, peer)
+        hop.send(
+            Tag.GOSSIP_UNICAST, encode_gossip_unicast(ECHO_CHANNEL, self.ourself, destination, encode_echo(kind, peer))
+        )
 
     def on_gossip_sent(self, connection: Connection) -> None:
         """Probe the link if TCP does not acknowledge this message soon; it may carry no frames that show a fault."""

@@ -6,7 +6,7 @@ other connection; its owner (`mesh/router.py`) admits the peer and handles its m
     HANDSHAKE  --peer identified-->  ADMISSION  --`activate`-->  ACTIVE       any state  --`close`-->  CLOSED
 
 - HANDSHAKE: all bytes go to a `Handshake`, under a timeout. It yields the peer's features and a codec for messages.
-- ADMISSION: lasts for one call to the owner, which refuses the peer by raising an error.
+- ADMISSION: the owner refuses the peer by raising an error. If it defers its decision, messages wait for it.
 - ACTIVE: the owner calls `send_heartbeat`, which also detects a silent peer and starts rekeying. `established` is a
   separate flag, set once the overlay carries frames; gossip does not wait for it.
 
@@ -95,12 +95,12 @@ class Connection:
     """A connection to one peer. `address` is the peer's, as text (`ip:port`, IPv6 in brackets)."""
 
     __slots__ = (
-        "_codec", "_handshake", "_has_keepalive", "_limits", "_log", "_offers_slow", "_owner", "_peer_offers_slow",
-        "_scheduler", "_timer", "_timing", "_unverified", "address", "announced_version", "bytes_in", "bytes_out",
-        "encrypted_overlay", "ended_by_peer", "error", "established", "features", "has_slow_heartbeats",
-        "last_received_at", "local", "opened_at", "outbound", "outbox", "overlay", "password", "paused", "punched",
-        "rekeying", "remote", "session_key", "state", "supports_deltas", "supports_digests", "supports_early_entries",
-        "uid", "version", "was_sent_full_state", "wire", "withdrawn",
+        "_codec", "_deferred", "_handshake", "_has_keepalive", "_limits", "_log", "_offers_slow", "_owner",
+        "_peer_offers_slow", "_scheduler", "_timer", "_timing", "_unverified", "address", "announced_version",
+        "bytes_in", "bytes_out", "encrypted_overlay", "ended_by_peer", "error", "established", "features",
+        "has_slow_heartbeats", "last_received_at", "local", "opened_at", "outbound", "outbox", "overlay", "password",
+        "paused", "punched", "rekeying", "remote", "session_key", "state", "supports_deltas", "supports_digests",
+        "supports_early_entries", "uid", "version", "was_sent_full_state", "wire", "withdrawn",
     )  # fmt: skip
 
     def __init__(
@@ -120,6 +120,7 @@ class Connection:
         self._codec: MessageCodec | None = None
         # The result of a version 1 handshake, until the peer's first encrypted message proves its password.
         self._unverified: HandshakeResult | None = None
+        self._deferred: list[bytes] = []
         self._scheduler, _, self._timing, self._limits, self._log = context
         self._timer: Timer | None = None
         self.local = local
@@ -258,6 +259,17 @@ class Connection:
         self.last_received_at = self._scheduler.now()
         self._cancel_timeout()
 
+    def resume_admission(self, admit: Callable[["Connection"], None]) -> None:
+        """Make the owner's deferred decision, and handle the messages that have waited for it."""
+        messages, self._deferred = self._deferred, []
+        try:
+            admit(self)
+            for plaintext in messages:
+                if not self.closed:
+                    self._handle_message(plaintext)
+        except MeshError as error:
+            self.close(error)
+
     def _write_bytes(self, data: bytes) -> None:
         if not data or self.state is ConnectionState.CLOSED:
             return
@@ -286,19 +298,26 @@ class Connection:
                 self._verify_v1_peer(self._unverified, plaintext)
                 if self.closed:
                     return False
-            if not plaintext:
-                self._log.debug("->[%s] ignored an empty message", self.address)
-            elif plaintext[0] == ExtensionTag.KEY:
-                self._on_rekey_message(plaintext[1:])
-                rekeyed = True
-            elif plaintext[0] == Tag.HEARTBEAT:
-                self._peer_offers_slow = plaintext[1:] == _SLOW_OFFER
-                self._apply_offers()
-            else:
-                self._owner.on_message(self, plaintext[0], plaintext[1:])
+            self._handle_message(plaintext)
+            rekeyed |= bool(plaintext) and plaintext[0] == ExtensionTag.KEY
             if self.closed:
                 return False
         return rekeyed
+
+    def _handle_message(self, plaintext: bytes) -> None:
+        if not plaintext:
+            self._log.debug("->[%s] ignored an empty message", self.address)
+        elif self.state is ConnectionState.ADMISSION:
+            if self.bytes_in > self._limits.pending_bytes:
+                raise MeshError(f"the peer sent {self.bytes_in} bytes before it was admitted")
+            self._deferred.append(plaintext)
+        elif plaintext[0] == ExtensionTag.KEY:
+            self._on_rekey_message(plaintext[1:])
+        elif plaintext[0] == Tag.HEARTBEAT:
+            self._peer_offers_slow = plaintext[1:] == _SLOW_OFFER
+            self._apply_offers()
+        else:
+            self._owner.on_message(self, plaintext[0], plaintext[1:])
 
     def renew_key(self) -> None:
         """Start rekeying, if this end dialled and the peer supports it."""

@@ -77,7 +77,9 @@ class PeerStates:
 
     def on_left(self, name: PeerName) -> None:
         """A peer has left the topology."""
-        if name in self.silent or name in self._removed:
+        if name in self._removed:
+            self.on_removed(name)
+        elif name in self.silent:
             self._drop_peer(name)
         else:
             self._away[name] = self._scheduler.now() + self._timing.restart_grace

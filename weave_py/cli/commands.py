@@ -197,6 +197,11 @@ _MESH = (
         "rejoin", "discard this host's unused address ring and adopt that of its peers", "cli.peers:rejoin_ring",
         examples=("weave rejoin",),
     ),
+    Command(
+        "confirm-move", "confirm that this machine replaces the one whose state it has", "cli.peers:confirm_move",
+        examples=("weave confirm-move",),
+        notes=("The other machine must never start with that state again.",),
+    ),
 )
 _CONTAINERS = (
     Command(

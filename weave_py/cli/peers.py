@@ -1,4 +1,4 @@
-"""`weave connect, forget, rmpeer, prime, rejoin`: manages peers and the address ring that they share."""
+"""`weave connect, forget, rmpeer, prime, rejoin, confirm-move`: manages peers and the address ring that they share."""
 
 import json
 import sys
@@ -31,6 +31,14 @@ def await_ring() -> int:
 
 def rejoin_ring() -> int:
     return _request_ring("DELETE", TIMING.request_timeout)
+
+
+def confirm_move() -> int:
+    try:
+        call_router("POST", "/confirm-move")
+    except NotServedError:
+        print_hint("there is nothing to confirm: the state belongs to this machine")
+    return 0
 
 
 def _request_ring(method: str, timeout: float | None) -> int:

@@ -1,4 +1,4 @@
-"""Chooses the peer name.
+"""Chooses the peer name, and detects a state that comes from another machine.
 
 The peer name is derived in the same way as Weave Net 2.8, so that a host keeps its name when it migrates. The name is
 the first of these that exists: the configured name, the stored name, the MAC address of the bridge, a hash of the
@@ -9,6 +9,7 @@ the newline; an empty file is used as it is, and an unreadable one is an error.
 import contextlib
 import hashlib
 import logging
+import os
 from pathlib import Path
 from typing import NamedTuple
 
@@ -16,7 +17,8 @@ from linux.errors import HostError
 from mesh.base.names import PeerName, format_peer_name, parse_peer_name
 from weave_py.bridge.device import get_bridge_mac
 from weave_py.config.settings import Settings
-from weave_py.store.store import Store, default_prefix, read_peer_name
+from weave_py.store.machine import Machine, read_home, record_home
+from weave_py.store.store import Store, StoreError, default_prefix, read_peer_name
 
 _SALT = b"9oBJ0Jmip-"
 _LOCAL_BIT = 0x02
@@ -82,23 +84,56 @@ def choose_peer_name(settings: Settings, store: Store, log: logging.Logger) -> P
     Raises HostError.
     """
     stored = store.peer_name()
-    if settings.name is not None:
-        name = settings.name
-    elif stored is None:
+    name = stored if settings.name is None else settings.name
+    if name is None:
         name = _derive_name(settings)
-    else:
-        name = derived = stored
-        with contextlib.suppress(HostError):
-            derived = _derive_name(settings)
-        if name != derived:
-            log.warning(
-                "keeping the peer name %s from the state in %s, though this host's would be %s; if it is a clone of "
-                "another host, run 'weave reset'",
-                *(format_peer_name(name), store.path, format_peer_name(derived)),
-            )
     if name != stored:
         copy = store.set_peer_name(name)
         if copy is not None and stored is not None:
             previous = format_peer_name(stored)
             log.warning("Deleting persisted data for peername %s; a copy of the state is %s", previous, copy)
     return name
+
+
+def choose_new_name(settings: Settings, taken: PeerName) -> PeerName:
+    """Return a name for a copy of the host with the name `taken`. Raises HostError."""
+    ids = read_ids(settings.host_root)
+    name = parse_peer_name(hashed_name(ids))
+    # The original may once have moved away from this machine.
+    return (
+        name if name != taken else parse_peer_name(hashed_name(ids._replace(product_uuid=b"copy" + ids.product_uuid)))
+    )
+
+
+def read_machine(host_root: str = "", sys_root: str = "/sys") -> Machine:
+    """Return those IDs of this machine that outlast a reboot, and the replacement of the router's container."""
+    root = Path(host_root or "/")
+    is_container = any(os.path.exists(root / marker) for marker in (".dockerenv", "run/.containerenv"))
+    is_of_image = is_container and not os.path.exists(root / "run/systemd/system")
+    machine_id = _hash_id(root / "etc/machine-id")
+    # With a read-only /etc, systemd creates an ID in /run at each boot (machine-id(5)).
+    is_transient = os.path.exists(root / "run/machine-id") and os.path.ismount(root / "etc/machine-id")
+    return Machine(
+        "" if is_of_image or is_transient else machine_id, _hash_id(Path(sys_root, "class/dmi/id/product_uuid"))
+    )
+
+
+def _hash_id(path: Path) -> str:
+    """An ID is confidential, so only its hash is stored. Kernels differ in the case of the product UUID."""
+    try:
+        text = path.read_bytes().strip().lower()
+    except OSError:
+        return ""
+    return hashlib.sha256(_SALT + text).hexdigest()[:32] if text else ""
+
+
+def detect_move(store: Store, machine: Machine) -> bool:
+    """Return whether the state belongs to another machine. Otherwise record that it belongs to this one."""
+    home = read_home(store)
+    if machine.differs_from(home):
+        return True
+    if (known := Machine(*(now or before for now, before in zip(machine, home, strict=True)))) != home:
+        # A full disk must not prevent the start. The next one tries again.
+        with contextlib.suppress(StoreError):
+            record_home(store, known)
+    return False

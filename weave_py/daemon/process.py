@@ -12,7 +12,7 @@ import os
 import signal
 import sys
 from importlib import import_module
-from typing import NoReturn
+from typing import TYPE_CHECKING, NoReturn
 
 import uvloop
 
@@ -30,7 +30,7 @@ from weave_py.bridge.tap import lock_host
 from weave_py.config.settings import Settings, SettingsError
 from weave_py.daemon.assemble import assemble
 from weave_py.daemon.core import ComponentFactory, Prepared, plan_rules
-from weave_py.daemon.identity import choose_peer_name
+from weave_py.daemon.identity import choose_peer_name, detect_move, read_machine
 from weave_py.daemon.parts import Parts
 from weave_py.daemon.range_change import discard_leases_without_ring, discard_previous_range, restore_range_addresses
 from weave_py.daemon.startup import (
@@ -50,6 +50,9 @@ from weave_py.runtime.supervisor import Supervisor
 from weave_py.store.last_start import StartRecord, keep_record
 from weave_py.store.passwords import PasswordFile
 from weave_py.store.store import Store, StoreError
+
+if TYPE_CHECKING:
+    from weave_py.daemon.move import UnconfirmedMove
 
 # Python's default is 700. Few of a router's objects are in cycles, and a large mesh makes many.
 _OBJECTS_PER_COLLECTION = 5000
@@ -89,6 +92,9 @@ def run_router(
         host_records = import_host_addresses(settings, store, log)
         discard_leases_without_ring(settings, store)
         name = choose_peer_name(settings, store, log)
+        # Nobody would confirm the move of a Kubernetes node, whose identity is its Node.
+        if move := None if create_cluster else _find_move(settings, store, log):
+            features.append(move.create_components)
         host = datapath_setup.prepare_host_datapath(settings, name, tap, log, preloaded)
         log.info("Bridge type is bridge")
         if settings.passwords:
@@ -106,7 +112,7 @@ def run_router(
             record_start(settings, store, log, previous, is_unverified=is_unverified)
         passwords = passwords or PasswordFile(store.path, settings.passwords)
         prepared = Prepared(name, store, passwords, peers, host, create_cluster is not None, features, host_records)
-        uvloop.run(_run_daemon(settings, prepared, log))
+        uvloop.run(_run_daemon(settings, prepared, move, log))
     except (HostError, SettingsError, StoreError, StartError) as error:
         log.critical("%s", error)
     except Exception:
@@ -114,7 +120,17 @@ def run_router(
     return 1
 
 
-async def _run_daemon(settings: Settings, prepared: Prepared, log: logging.Logger) -> NoReturn:
+def _find_move(settings: Settings, store: Store, log: logging.Logger) -> "UnconfirmedMove | None":
+    if not detect_move(store, read_machine(settings.host_root)):
+        return None
+    from weave_py.daemon.move import UnconfirmedMove
+
+    return UnconfirmedMove(settings, store, log)
+
+
+async def _run_daemon(
+    settings: Settings, prepared: Prepared, move: "UnconfirmedMove | None", log: logging.Logger
+) -> NoReturn:
     loop, stopping = asyncio.get_running_loop(), asyncio.Event()
     supervisor = Supervisor(stopping.set, log)
     supervisor.observe_loop(loop)
@@ -128,6 +144,8 @@ async def _run_daemon(settings: Settings, prepared: Prepared, log: logging.Logge
         await stopping.wait()
         if not supervisor.fatal_failures:
             log.info("=== received SIGINT/SIGTERM ===\n*** exiting")
+    if move is not None and move.is_copy:
+        move.restart_as_new_peer()
     try:
         prepared.store.file.merge_log()
     except StoreError as error:
@@ -135,7 +153,7 @@ async def _run_daemon(settings: Settings, prepared: Prepared, log: logging.Logge
     # Everything is closed. A normal exit would wait for name look-ups in threads, as long as the resolver is silent.
     logging.shutdown()
     sys.stderr.flush()
-    os._exit(1 if supervisor.fatal_failures else 0)
+    os._exit(1 if supervisor.fatal_failures or (move and move.is_copy) else 0)
 
 
 def _dump_tasks() -> None:

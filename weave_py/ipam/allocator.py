@@ -16,7 +16,7 @@ from random import Random
 
 from mesh.base.names import PeerName, format_peer_name
 from weave_py.ipam import operations, wire
-from weave_py.ipam.attempts import Attempts, DeadContainers, Done, Missing
+from weave_py.ipam.attempts import FROZEN, Attempts, DeadContainers, Done, Missing
 from weave_py.ipam.bootstrap import Bootstrap, BootstrapStep
 from weave_py.ipam.interfaces import Address, BootstrapMode, Cidr, IpamError, Mesh, StoredState, Unavailable
 from weave_py.ipam.ledger import Ledger, Transaction
@@ -231,8 +231,9 @@ class Allocator:
         for ident in self.containers.pop_expired(now):
             self.container_destroyed(ident)
         self.unreachable.update(self.ledger.ring.owners(), self.is_known, now)
-        self._reclaim_ranges(now)
-        self._rebalance_ranges(now)
+        if not self.ledger.is_frozen:
+            self._reclaim_ranges(now)
+            self._rebalance_ranges(now)
         self.ledger.report_free()
         for peer, number in self.ledger.addresses_to_claim_back():
             self.effects.append(Unicast(peer, MessageKind.SPACE_REQUEST, Range(number, number + 1)))
@@ -368,6 +369,8 @@ class Allocator:
             return 0
         if self.shutting_down:
             raise Unavailable(f"this router left the ring: remove {peer} on another host")
+        if self.ledger.is_frozen:
+            raise IpamError(FROZEN)
         if self._mesh.knows(name) and not force:
             label = self.nicknames.format_peers([name])
             raise IpamError(f"{label} is reachable: two peers would own its addresses; stop it first, or --force")
@@ -405,7 +408,8 @@ class Allocator:
         self.log.info("Shutdown")
         self.shutting_down = True
         self._cancel_pending("this router left the ring")
-        heir = self.nicknames.heir([entry.peer for entry in self.ledger.ring.entries])
+        owners = [entry.peer for entry in self.ledger.ring.entries]
+        heir = None if self.ledger.is_frozen else self.nicknames.heir(owners)
         self.ledger.leave(heir)
         if heir is not None:
             self.effects.append(Broadcast())

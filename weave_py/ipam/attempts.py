@@ -16,6 +16,10 @@ from weave_py.ipam.ranges import Subnet
 
 # The addresses of a container that ended stay reserved this long, since it may be restarted.
 RELEASE_DELAY_S = 30.0
+FROZEN = (
+    "this host's state comes from another machine: if this machine replaces that one, run 'weave confirm-move'; "
+    "if it is a copy, run 'weave reset'"
+)
 
 
 class DeadContainers:
@@ -129,6 +133,8 @@ class Attempts:
                 return Done(Cidr(cidr.addr, subnet.prefix_len))
         if not subnet.overlaps(self._universe):
             return Done(error=IpamError(f"range {subnet} out of bounds: {self._universe}"))
+        if ledger.is_frozen:
+            return Done(error=IpamError(FROZEN))
         if not ledger.ring:
             return Missing.RING
         if ledger.awaits_bindings:
@@ -152,6 +158,8 @@ class Attempts:
         if holder is not None:
             return Done(error=self._claim_held_address(operation, holder, inside))
         if inside:
+            if ledger.is_frozen and not operation.in_use:
+                return Done(error=IpamError(FROZEN))
             if not ledger.ring:
                 return Missing.RING
             number = int(cidr.addr)

@@ -58,6 +58,8 @@ class Ledger:
         self.space = AddressSpace()
         self.is_bound: IsBound = lambda address, requester: False
         self.awaits_bindings = False
+        # The state may be a copy of another host's. Its leases are served, but none is added, and our entries stay.
+        self.is_frozen = False
         self.recent = RecentReleases(() if saved is None else saved.released)
         # Each dispute with the copy of the ring that caused it, by the token of our entry.
         self._disputes: dict[int, tuple[Dispute, RingCopy]] = {}
@@ -200,6 +202,8 @@ class Ledger:
         A subnet's first and last address alone are not granted: they are no host addresses, so two peers that own
         nothing else would send them back and forth. The same holds for bound addresses, unless one is claimed.
         """
+        if self.is_frozen:
+            return False
         if requested.size == 1 and self._is_claimed(requested.start, peer):
             self.space.settle(requested.start)
         beside = self.ring.ranges_of(peer)
@@ -328,7 +332,8 @@ class Ledger:
         moved = self.ring is not self.committed and _get_owners(self.ring) != _get_owners(self.committed)
         ring = self.committed
         if report_counts or moved or stale_idents is not None:
-            self.ring = self.ring.reporting(self._ourself, self.space.free.count)
+            if not self.is_frozen:
+                self.ring = self.ring.reporting(self._ourself, self.space.free.count)
             ring = self.ring if self.ring != self.committed else self.committed
         changed = ring is not self.committed or stale_idents is not None
         stored = wire.encode_ring(ring, self._ourself) if changed else None

@@ -95,6 +95,7 @@ class Ipam:
         # Set before `start`; see `Allocator`.
         self.explain_unreached: Callable[[], str] = str
         self._ourself = name
+        self._is_frozen = False
         self._peer_removed = peer_removed
         self._released = released
         self._journal = journal
@@ -122,6 +123,7 @@ class Ipam:
         self._sender = Sender(self._allocator, gossip, time.time, self._loop.call_later, self.schedule_commit)
         self._allocator.ledger.is_bound = self.is_bound
         self._allocator.explain_unreached = self.explain_unreached
+        self._allocator.ledger.is_frozen = self._is_frozen
         self._update_owners()
         self._tick_timer = self._loop.call_later(_TICK_S, self._on_tick)
         self.schedule_commit()
@@ -343,6 +345,12 @@ class Ipam:
         """Whether an identifier holds an address, or waits for it."""
         waits = any((claim.ident, claim.cidr.addr) == (ident, address) for claim in self._allocator.claims)
         return waits or self._allocator.ledger.leases.holder(address) == ident
+
+    def set_frozen(self, is_frozen: bool) -> None:
+        """Give no address to a new holder or another peer, or do so again. It may precede `start`."""
+        self._is_frozen = is_frozen
+        if self._sender is not None:
+            self._allocator.ledger.is_frozen = is_frozen
 
     def await_bindings(self) -> None:
         """After a restart, make allocations wait for `resume_allocations`. Leases and claims are still served."""

@@ -40,12 +40,13 @@ __all__ = ["Store", "StoreError", "StoredExposure", "StoredName", "StoredNetwork
 _IMAGE_PREFIX = Path("/weavedb/weave")
 _HOST_PREFIX = Path("/var/lib/weave/weave")
 _DOCKER_NETWORK, _NO_HAIRPIN = "docker network ", "no hairpin in docker network "
-_PEER_NAME, _RUNNING, _LOST = "peer name", "running", "lost"
+PEER_NAME, _RUNNING, LOST = "peer name", "running", "lost"
 _REJOINS = "the ring of this host was discarded to join that of others"
 _ADOPTED, _RELEASES, _CNI_HOLDERS = "adopted addresses", "last releases", "cni holders"
 _FLOATING, _CNI_NETWORKS = "floating addresses", "cni networks"
 _HANDED_BACK, _WEAVE_NET = "handed back", "weave net file"
 _INHERITED, _LEFT_RANGE = "inherited addresses", "left range"
+ADDRESS_FACTS = _ADOPTED, _RELEASES, _CNI_HOLDERS, _FLOATING, _CNI_NETWORKS, _INHERITED
 
 
 class StoredName(NamedTuple):
@@ -82,8 +83,8 @@ def read_peer_name(prefix: str) -> PeerName | None:
     path, query = f"{prefix}data.sqlite", "SELECT name, value FROM facts WHERE name IN (?, ?)"
     name = None
     with contextlib.suppress(StoreError, weave_net.WeaveNetError):
-        facts = dict(query_read_only(path, query, _PEER_NAME, _HANDED_BACK)) if os.path.exists(path) else None
-        name = facts and facts.get(_PEER_NAME)
+        facts = dict(query_read_only(path, query, PEER_NAME, _HANDED_BACK)) if os.path.exists(path) else None
+        name = facts and facts.get(PEER_NAME)
         if facts is None or _HANDED_BACK in facts:
             name = weave_net.read(f"{prefix}data.db").peer_name
     return PeerName(name) if isinstance(name, int) else None
@@ -98,7 +99,7 @@ def predates_host_records(prefix: str) -> bool:
     """Return whether only releases up to 0.2.0 have run on a state, without opening a `Store`."""
     with contextlib.suppress(StoreError):
         query = "SELECT name FROM facts WHERE name IN (?, ?)"
-        return query_read_only(f"{prefix}data.sqlite", query, _PEER_NAME, _INHERITED) == [(_PEER_NAME,)]
+        return query_read_only(f"{prefix}data.sqlite", query, PEER_NAME, _INHERITED) == [(PEER_NAME,)]
     return False
 
 
@@ -120,7 +121,7 @@ class Store:
         try:
             self._import_after_hand_back()
             self.is_new = self.peer_name() is None
-            self.lost = self._read_text_fact(_LOST)
+            self.lost = self._read_text_fact(LOST)
             fingerprint = self._read_text_fact(_WEAVE_NET)
             changed = fingerprint is not None and self._fingerprint_weave_net() not in ("", fingerprint)
             self.weave_net_wrote = self._weave_net_path if changed else ""
@@ -136,7 +137,7 @@ class Store:
     def _fill_new_file(self, connection: sqlite3.Connection, lost: str | None) -> None:
         if lost is not None:
             # Weave Net's file is older than the lost state: importing it would allocate used addresses again.
-            upsert_row(connection, "facts", _LOST, lost)
+            upsert_row(connection, "facts", LOST, lost)
         elif os.path.exists(self._weave_net_path):
             self._import_weave_net(connection, self._weave_net_path)
         upsert_row(connection, "facts", _WEAVE_NET, self._fingerprint_weave_net())
@@ -163,7 +164,7 @@ class Store:
                 self._import_weave_net(connection, self._weave_net_path)
             else:
                 upsert_row(
-                    connection, "facts", _LOST, f"the state was handed back to {self._weave_net_path}, which is gone"
+                    connection, "facts", LOST, f"the state was handed back to {self._weave_net_path}, which is gone"
                 )
             connection.execute("DELETE FROM facts WHERE name = ?", (_HANDED_BACK,))
             upsert_row(connection, "facts", _WEAVE_NET, self._fingerprint_weave_net())
@@ -182,11 +183,11 @@ class Store:
         handed_back = read_host_leases(connection)
         # A hand-back hides from Weave Net that these leases end with their containers.
         marked = set(connection.execute("SELECT ident, cidrs FROM owned WHERE is_container"))
-        connection.execute("DELETE FROM facts WHERE name IN (?, ?) OR name LIKE ?", (_PEER_NAME, RING, f"{FLAG}%"))
+        connection.execute("DELETE FROM facts WHERE name IN (?, ?) OR name LIKE ?", (PEER_NAME, RING, f"{FLAG}%"))
         connection.execute("DELETE FROM owned")
         connection.execute("DELETE FROM direct_peers")
         if state.peer_name is not None:
-            upsert_row(connection, "facts", _PEER_NAME, state.peer_name)
+            upsert_row(connection, "facts", PEER_NAME, state.peer_name)
         if state.ring is not None:
             upsert_row(connection, "facts", RING, state.ring)
         for ident, allocation in state.owned.items():
@@ -241,12 +242,12 @@ class Store:
 
     def clear_lost(self) -> None:
         """Record that the lost state has been recovered from the peers."""
-        self._remove_fact(_LOST)
+        self._remove_fact(LOST)
         self.lost = None
 
     def peer_name(self) -> PeerName | None:
         """The peer name that owns the stored ring and addresses."""
-        value = self._read_fact(_PEER_NAME)
+        value = self._read_fact(PEER_NAME)
         return PeerName(value) if isinstance(value, int) else None
 
     def set_peer_name(self, name: PeerName) -> str | None:
@@ -259,7 +260,7 @@ class Store:
         with self.file.transaction() as connection:
             if previous not in (None, name):
                 delete_addresses(connection)
-            upsert_row(connection, "facts", _PEER_NAME, name)
+            upsert_row(connection, "facts", PEER_NAME, name)
         return copy
 
     def forget_addresses(self, suffix: str, has_ended: Callable[[int], bool] = lambda number: False) -> str:
@@ -504,6 +505,6 @@ class Store:
             rows = ((address, STATIC_CONTAINER) for address in released)
             connection.executemany("DELETE FROM names WHERE address = ? AND container != ?", rows)
             if rejoins:
-                upsert_row(connection, "facts", _LOST, _REJOINS)
+                upsert_row(connection, "facts", LOST, _REJOINS)
         if rejoins:
             self.lost = _REJOINS

@@ -1,11 +1,14 @@
 """Peer names from machine ids, equal to Weave Net's (`weaver --print-peer-name --host-root`)."""
 
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from linux.errors import HostError
-from weave_py.daemon.identity import SystemIds, derive_peer_name, hashed_name, read_ids
+from mesh.base.names import PeerName
+from weave_py.daemon.identity import SystemIds, derive_peer_name, detect_move, hashed_name, read_ids, read_machine
+from weave_py.store.store import Store
 
 MACHINE_ID = b"0123456789abcdef0123456789abcdef\n"
 UUID = b"4C4C4544-0042-3510-8054-B4C04F4D3332\n"
@@ -57,3 +60,31 @@ def test_an_unreadable_id_is_an_error(tmp_path: Path) -> None:
     (tmp_path / "etc/machine-id").mkdir(parents=True)
     with pytest.raises(HostError, match="machine-id: Is a directory; the peer name depends on it"):
         derive_peer_name(str(tmp_path), str(tmp_path))
+
+
+@pytest.mark.parametrize(
+    ("files", "is_move"),
+    [
+        ({}, False),
+        ({"etc/machine-id": b"other"}, True),
+        ({"class/dmi/id/product_uuid": b"other"}, True),
+        ({"class/dmi/id/product_uuid": UUID.lower()}, False),
+        ({"etc/machine-id": b"", "class/dmi/id/product_uuid": b""}, False),
+        ({"etc/machine-id": b"other", ".dockerenv": b""}, False),
+        ({"etc/machine-id": b"other", "run/.containerenv": b""}, False),
+        ({"etc/machine-id": b"other", ".dockerenv": b"", "run/systemd/system/unit": b""}, True),
+    ],
+)
+def test_state_has_moved_only_if_a_lasting_id_differs(tmp_path: Path, files: dict[str, bytes], is_move: bool) -> None:
+    def start(changes: dict[str, bytes]) -> bool:
+        for name, content in changes.items():
+            (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+            (tmp_path / name).write_bytes(content)
+        return detect_move(store, read_machine(str(tmp_path), str(tmp_path)))
+
+    with closing(Store(f"{tmp_path}/")) as store:
+        store.set_peer_name(PeerName(1))
+        assert not start({"etc/machine-id": MACHINE_ID, "class/dmi/id/product_uuid": UUID})
+        assert [start(files), start({})] == [is_move, is_move]
+        store.set_peer_name(PeerName(2))
+        assert not start({}), "a new name has no other machine"

@@ -65,6 +65,13 @@ WEAVE_NET_STATE_NEWER = ProblemType(
     "if Weave Net has run on this host since, 'weave stop', move our file away and launch to import its state; "
     "otherwise move its file away",
 )
+MOVE_UNCONFIRMED = ProblemType(
+    "move-unconfirmed",
+    "state",
+    Severity.ERROR,
+    "the state of the peer {name} comes from another machine, so this host allocates no address",
+    "if this machine replaces that one, run 'weave confirm-move'; if it is a copy, run 'weave reset' and start again",
+)
 
 
 def find_disk_problems(host: CheckedHost) -> Iterator[Finding]:
