@@ -43,8 +43,8 @@ def _encode_statistics(statistics: LinkStatistics) -> tuple[str, ...]:
 class UpdateFeed:
     """The event stream to one browser, which remembers what that browser has received."""
 
-    def __init__(self, ourself: PeerName) -> None:
-        self._ourself = ourself
+    def __init__(self, ourself: PeerName, *, on_kubernetes: bool = False) -> None:
+        self._header = {"self": format_peer_name(ourself), "kubernetes": on_kubernetes}
         self._numbers: dict[PeerName, int] = {}
         self._link_states: dict[ReportedLink, int] = {}
         self._sent: dict[PeerName, object] = {}
@@ -76,7 +76,7 @@ class UpdateFeed:
         rows = [self._encode_node(node, peers_by_host) for node in changed]
         for node in changed:
             self._sent[node.name] = (node.topology, node.revision)
-        update: dict[str, Any] = {} if self._started else {"self": format_peer_name(self._ourself)}
+        update: dict[str, Any] = {} if self._started else dict(self._header)
         self._started = True
         if rows:
             update["nodes"] = rows

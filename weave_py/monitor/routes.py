@@ -273,7 +273,7 @@ async def _generate_events(monitor: "MeshMonitor", client: Client) -> AsyncGener
     """Server-sent events: the whole mesh, then its changes. When the stream ends, the browser reconnects."""
     from weave_py.monitor.live import UpdateFeed
 
-    feed = UpdateFeed(monitor.ourself)
+    feed = UpdateFeed(monitor.ourself, on_kubernetes=monitor.on_kubernetes)
     while not feed.is_full:
         serial = monitor.serial
         update = await client.run_in_thread(

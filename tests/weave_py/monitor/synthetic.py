@@ -38,6 +38,7 @@ class SyntheticMesh:
         self.nicknames = {name: f"node{place + 1}" for place, name in enumerate(self.peers)}
         self._known: tuple[int, dict[PeerName, MeshNode]] = (-1, {})
         self.parts: dict[PeerName, dict[str, tuple]] = {}
+        self.on_kubernetes = True
         # By how many seconds clocks are ahead, and what network policy refused on this node.
         self.ahead: dict[PeerName, float] = {}
         self.refused: list[dict[str, str]] = []

@@ -1,5 +1,6 @@
 """The web UI in a real browser: the map, faults, search, slider, keyboard, colours, accessibility."""
 
+import re
 from collections.abc import Iterator
 
 import pytest
@@ -144,6 +145,21 @@ def test_refused_connections_are_listed(page: Page, served: Served) -> None:
         page.wait(words, lambda words=words: words in page.text("#stage"))
 
 
+def test_plain_hosts_have_mesh_addresses_and_no_words_of_kubernetes(page: Page, served: Served) -> None:
+    served.mesh.on_kubernetes = False
+    served.do(lambda: served.mesh.parts[served.mesh.peers[5]].update(exposed=("10.32.5.99/12",)))
+    page.open(served.address)
+    page.press("Nodes")
+    page.wait("the table has the address", lambda: re.search("node6.*10.32.5.99", page.text("#stage")))
+    page.driver.find_element(By.ID, "query").send_keys("10.32.5.3")
+    page.wait("the container is found", lambda: "Container on node6" in page.text("#side"))
+    page.press("node6")
+    page.wait("its host is shown", lambda: "Mesh address\n10.32.5.99" in page.text("#side"))
+    page.wait("with its containers", lambda: "10.32.5.3" in page.text("#side"))
+    assert not re.findall(r"(?i)\bpods?\b|services|refused|policy|cluster", page.text("body"))
+    assert page.complaints() == []
+
+
 def test_markup_in_names_is_shown_as_text(page: Page, served: Served) -> None:
     mean = "<img src=x onerror=document.title='taken'>"
 
@@ -205,5 +221,6 @@ def test_running_router_serves_the_web_ui(page: Page) -> None:
                 if port == 6782:
                     made.routers[2].stop()
                     page.wait("host 2 went", lambda: page.text("#facts").startswith("1 node,"))
+                    assert "1 router away" in page.text("#verdict") and "Services" not in page.text("#views")
                 # The page that was open before misses its router.
                 assert [line for line in page.complaints() if f":{here}/" in line] == []

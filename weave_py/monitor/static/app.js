@@ -10,6 +10,7 @@ import { renderRing } from "./ring.js";
 import { renderDrops, renderLinks, renderNodes } from "./tables.js";
 
 const VIEWS = { map: "Map", nodes: "Nodes", links: "Links", addresses: "Addresses", events: "Events", refused: "Refused", services: "Services", clusters: "Clusters" };
+const KUBERNETES_VIEWS = ["refused", "services"];
 const CLUSTERS_POLL_MS = 5000;
 // `now` is the live mesh. `mesh` is the displayed one: the live one, or its state at the past `time`.
 const state = {
@@ -72,18 +73,20 @@ function scheduleSearch(text) {
     state.results = { query: text, hits };
     state.selected = index === null ? null : { node: index };
     state.route = best && best.way.length > 1 ? best.way.map((name) => state.mesh.byName(name)) : [];
-    byId("announcement").textContent = best ? `${best.kind} ${best.text} on ${state.mesh.label(index)}` : "Nothing found";
+    byId("announcement").textContent = best ? `${state.mesh.nameKind(best.kind)} ${best.text} on ${state.mesh.label(index)}` : "Nothing found";
     scheduleDraw();
   }, 150);
 }
 
 function summarizeHealth(mesh) {
   const scan = mesh.scan(), nodes = [...mesh.nodes.values()];
-  const gone = nodes.filter((node) => node.gone).length, unhealthy = nodes.filter((node) => node.health && !node.gone).length;
+  const [gone, away] = ["gone", "router away"].map((peerState) => nodes.filter((node) => node.gone && node.state === peerState).length);
+  const unhealthy = nodes.filter((node) => node.health && !node.gone).length;
   const unreachable = state.clusters && !state.time ? countUnreachable(state.clusters) : 0;
   const faults = [
     unreachable && `${formatCount(unreachable, "cluster")} unreachable`,
     gone && `${formatCount(gone, "node")} gone`,
+    away && `${formatCount(away, "router")} away`,
     scan.counts[2] && `${formatCount(scan.counts[2], "link")} broken`,
     scan.counts[1] && (scan.counts[2] ? `${scan.counts[1].toLocaleString("en")} poor` : `${formatCount(scan.counts[1], "link")} poor`),
     unhealthy && `${formatCount(unhealthy, "node")} with findings`,
@@ -168,12 +171,14 @@ byId("now").addEventListener("click", () => {
 });
 byId("query").addEventListener("input", (event) => scheduleSearch(event.target.value));
 byId("views").append(...Object.entries(VIEWS).map(([view, name]) =>
-  create("button", { type: "button", "data-key": view, hidden: view === "clusters", "aria-pressed": view === state.view, onclick: () => navigate(view) }, name)));
+  create("button", { type: "button", "data-key": view, hidden: view === "clusters" || KUBERNETES_VIEWS.includes(view), "aria-pressed": view === state.view, onclick: () => navigate(view) }, name)));
 pollClusters();
 setInterval(() => document.hidden || pollClusters(), CLUSTERS_POLL_MS);
 byId("search").addEventListener("submit", (event) => event.preventDefault());
 subscribeToMesh((mesh) => {
   state.now = mesh;
+  byId("workload").textContent = mesh.workload.toLowerCase();
+  for (const view of KUBERNETES_VIEWS) byId("views").querySelector(`[data-key="${view}"]`).hidden = !mesh.kubernetes;
   sampleTraffic(mesh);
   document.body.dataset.live = "yes";
   refresh();

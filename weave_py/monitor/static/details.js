@@ -1,6 +1,6 @@
 // The panel next to the map: the problems of the whole mesh, or details of the selected node or link.
 
-import { HEALTH, PATH_LOCATIONS, describeKind, renderBadge, formatCount, formatDuration, create, formatRtt, formatRate, createSvg, renderTable } from "./dom.js";
+import { HEALTH, PATH_LOCATIONS, describeKind, renderBadge, renderNodeState, formatCount, formatDuration, create, formatRtt, formatRate, createSvg, renderTable } from "./dom.js";
 import { renderHistory } from "./past.js";
 
 const renderHeading = (text) => create("h2", { tabindex: -1 }, text);
@@ -17,14 +17,14 @@ export function renderDetails(state, select) {
 
 function renderResults(mesh, { query, hits }, select) {
   if (!hits) return [renderHeading("Searching …")];
-  if (!hits.length) return [renderHeading("Nothing found"), create("p", {}, `No node, pod, name or address matches “${query}”.`)];
+  if (!hits.length) return [renderHeading("Nothing found"), create("p", {}, `No node, ${mesh.workload.toLowerCase()}, name or address matches “${query}”.`)];
   return [
     renderHeading(hits.length === 1 ? "Found" : `${hits.length} found`),
     create("ul", { class: "problems" }, hits.map((hit, position) => {
       const index = mesh.byName(hit.node), route = hit.way.map((name) => mesh.label(mesh.byName(name)));
       return create("li", {},
         create("p", {}, create("strong", {}, hit.text), hit.address && !hit.text.startsWith(hit.address) ? ` ${hit.address}` : ""),
-        create("p", {}, hit.kind === "node" ? "Node " : `${hit.kind[0].toUpperCase()}${hit.kind.slice(1)} on `,
+        create("p", {}, hit.kind === "node" ? "Node " : `${mesh.nameKind(hit.kind)} on `,
           create("button", { type: "button", class: "link", "data-key": `hit${position}`, onclick: () => select({ node: index }) }, mesh.label(index))),
         route.length > 1 ? create("p", {}, `Route from this node: ${route.join(" → ")}`) : null);
     })),
@@ -121,20 +121,21 @@ function renderNode(mesh, index, select, { pods, past }) {
   others.sort((a, b) => b.health - a.health || b.in + b.out - a.in - a.out);
   return [
     renderHeading(mesh.label(index)),
-    create("p", {}, node.tells || node.gone ? renderBadge(node.health, node.gone ? "gone" : undefined) : "This router does not report its state; Weave Net 2.8 never does."),
+    create("p", {}, node.tells || node.gone ? renderNodeState(node) : "This router does not report its state; Weave Net 2.8 never does."),
     node.problems.map(([, check, what, remedy]) => create("div", { class: "finding" }, create("p", {}, create("strong", {}, `${check}: `), what), create("p", {}, "Remedy: ", create("code", {}, remedy)))),
     renderFacts([
       ["Name", node.name],
+      ["Mesh address", node.addresses.join(" ")],
       ["Public address", node.nat?.[1] && `${node.nat[1]}${node.nat[0] ? `, behind NAT (mapping: ${node.nat[2]})` : ""}`],
       ["Version", version],
       ["Kernel", kernel && `${kernel} ${machine}`],
       ["Uptime", started ? formatDuration(mesh.now + node.ahead - started) : ""],
-      ["Pods", node.tells ? String(node.pods) : ""],
+      [`${mesh.workload}s`, node.tells ? String(node.pods) : ""],
       ["Addresses", owned ? `${used} of ${owned.toLocaleString("en")} in use, from ${range}` : ""],
       ["IPAM", ipamProblem],
       ["Network policy", node.policy],
     ]),
-    pods?.node === node.name && pods.rows.length ? renderTable("Pods", ["Pod", "Addresses", "Names"], pods.rows.map((row) => ({
+    pods?.node === node.name && pods.rows.length ? renderTable(`${mesh.workload}s`, [mesh.workload, "Addresses", "Names"], pods.rows.map((row) => ({
       cells: [row.pod, row.addresses.join(" "), row.names.join(" ") || "–"],
     }))) : null,
     renderTable(`${formatCount(others.length, "link")} of ${mesh.label(index)}`, ["To", "State", "Round trip", "Traffic"],

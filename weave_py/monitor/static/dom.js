@@ -62,6 +62,12 @@ const SYMBOLS = ["✓", "▲", "✕"];
 export const renderBadge = (health, word = HEALTH[health]) =>
   create("span", { class: `badge ${HEALTH[health]}` }, create("span", { "aria-hidden": "true" }, SYMBOLS[health]), ` ${word}`);
 
+/** A node that may be absent, such as a sleeping laptop, is neither well nor at fault. */
+export function renderNodeState(node) {
+  if (!node.gone) return renderBadge(node.health);
+  return node.health ? renderBadge(node.health, node.state) : node.state;
+}
+
 export const formatCount = (number, noun) => `${number.toLocaleString("en")} ${noun}${number === 1 ? "" : "s"}`;
 
 export function formatDuration(seconds) {

@@ -18,6 +18,7 @@ export class Mesh {
   ring = [];
   now = 0;
   self = "";
+  kubernetes = false;
   #size = 0;
   #stateMatrix = new Int32Array(0);
   #levels = {};
@@ -27,6 +28,8 @@ export class Mesh {
   apply(update) {
     this.now = update.now;
     this.self = update.self ?? this.self;
+    // A plain host may be the peer of a cluster's nodes.
+    this.kubernetes ||= Boolean(update.kubernetes || update.nodes?.some((node) => node.policy));
     this.linkStates.push(...(update.ways ?? []).map(([health, path, reason, mtu, encryption, direct, directReason, nat, via]) =>
       ({ health, path, reason, mtu, encryption, direct, directReason, nat, via })));
     if (update.ring) this.ring = update.ring;
@@ -130,7 +133,7 @@ export class Mesh {
   /** A copy that can be changed. It has no statistics, since those are only known for the live mesh. */
   copy() {
     const other = new Mesh();
-    Object.assign(other, { linkStates: [...this.linkStates], ring: this.ring, now: this.now, self: this.self });
+    Object.assign(other, { linkStates: [...this.linkStates], ring: this.ring, now: this.now, self: this.self, kubernetes: this.kubernetes });
     other.nodes = new Map([...this.nodes].map(([index, node]) => [index, { ...node, problems: [...node.problems] }]));
     other.#size = this.#size;
     other.#stateMatrix = this.#stateMatrix.slice();
@@ -149,9 +152,19 @@ export class Mesh {
   addNode(name, nick) {
     const index = Math.max(-1, ...this.nodes.keys()) + 1;
     this.nodes.set(index, {
-      i: index, name, nick, tells: false, health: 0, problems: [], about: [], space: [], pods: 0, ahead: 0, policy: "",
+      i: index, name, nick, tells: false, health: 0, problems: [], addresses: [], about: [], space: [], pods: 0, ahead: 0, policy: "",
     });
     return index;
+  }
+
+  /** The capitalised word for what is attached to a node. */
+  get workload() {
+    return this.kubernetes ? "Pod" : "Container";
+  }
+
+  /** The capitalised word for the kind of a search result. */
+  nameKind(kind) {
+    return kind === "pod" ? this.workload : `${kind[0].toUpperCase()}${kind.slice(1)}`;
   }
 
   label(index) {

@@ -1,16 +1,16 @@
 // The map's contents as tables, for keyboards, screen readers and phones.
 
-import { HEALTH, describeKind, renderBadge, formatCount, formatDuration, create, formatRtt, formatRate, renderTable } from "./dom.js";
+import { HEALTH, describeKind, renderBadge, renderNodeState, formatCount, formatDuration, create, formatRtt, formatRate, renderTable } from "./dom.js";
 
 const MAX_ROWS = 300;
 
 export function renderNodes(mesh, select) {
   const rows = [...mesh.nodes.values()].sort((a, b) => b.health - a.health || mesh.label(a.i).localeCompare(mesh.label(b.i), "en", { numeric: true }));
-  return renderTable(formatCount(rows.length, "node"), ["Node", "State", "Public address", "Pods", "Addresses", "Version", "Kernel", "Uptime"],
+  return renderTable(formatCount(rows.length, "node"), ["Node", "State", "Mesh address", "Public address", `${mesh.workload}s`, "Addresses", "Version", "Kernel", "Uptime"],
     rows.map((node) => ({
       key: `node${node.i}`, action: () => select({ node: node.i }),
       cells: [
-        mesh.label(node.i), node.gone ? renderBadge(node.health, "gone") : node.tells ? renderBadge(node.health) : "not reporting",
+        mesh.label(node.i), node.gone || node.tells ? renderNodeState(node) : "not reporting", node.addresses.join(" ") || "–",
         node.nat?.[1] ? `${node.nat[1]}${node.nat[0] ? " (NAT)" : ""}` : "–", node.tells ? String(node.pods) : "–",
         node.space[1] ? `${node.space[2]} of ${node.space[1].toLocaleString("en")}` : "–",
         node.about[0] || "–", node.about[1] || "–", node.about[2] ? formatDuration(mesh.now + node.ahead - node.about[2]) : "–",
