@@ -41,7 +41,9 @@ async def call(view: Any, target: str, source: ClientSource = ROOT, method: str 
 
 def make_view() -> tuple[service.MeshMonitor, RecordingChannel]:
     log, channel = logging.getLogger("test"), RecordingChannel()
-    mesh = SimpleNamespace(router=SimpleNamespace(ourself=1), topology=SimpleNamespace(ourself=SimpleNamespace(uid=1)))
+    mesh = SimpleNamespace(
+        router=SimpleNamespace(ourself=1, states=None), topology=SimpleNamespace(ourself=SimpleNamespace(uid=1))
+    )
     source: Any = SimpleNamespace(service=mesh, bridge="none", policy=PolicyPoller(expected=False))
     view = service.MeshMonitor(source, EventJournal(None, log), log)
     replica: Any = SimpleNamespace(channel=channel)
