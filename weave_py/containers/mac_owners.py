@@ -1,11 +1,18 @@
 """Finds the hosts that have a MAC address, from the mesh's bindings. Times are seconds of a monotonic clock."""
 
 from collections.abc import Iterable, Mapping
+from functools import lru_cache
 
 from mesh.base.names import PeerName
 
 _FDB_MEMORY_S = 330.0  # a bridge remembers a MAC address for 300 s after its last frame
 _MAX_WITHDRAWN = 1 << 16
+
+
+@lru_cache(4096)
+def _share_counts(*counts: tuple[PeerName, int]) -> Mapping[PeerName, int]:
+    """Nearly all MAC addresses of a host have the same counts, and a dict for each would take megabytes."""
+    return {host: count for host, count in counts if count}
 
 
 class MacOwners:
@@ -30,7 +37,7 @@ class MacOwners:
             for host, mac in pairs:
                 counts = dict(self._hosts.get(mac, {}))
                 counts[host] = counts.get(host, 0) + change
-                self._hosts[mac] = {name: count for name, count in counts.items() if count}
+                self._hosts[mac] = _share_counts(*counts.items())
         for mac, host in {mac: host for host, mac in (*new, *old)}.items():
             self._withdrawn.pop(mac, None)
             if not self._hosts[mac]:

@@ -27,7 +27,7 @@ from weave_py.containers.stale_entries import Entries, delete_entries, extract_n
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.ranges import Range, RangeSet
 from weave_py.runtime.reconciler import Reconciler
-from weave_py.runtime.waiting import wait_for_event
+from weave_py.runtime.waiting import run_until_first_ends, wait_for_event
 
 # Unless a pod waits, a sweep follows the previous one after this many times its CPU time, or after the maximum.
 _PAUSE_FACTOR, MAX_PAUSE_S = 200, 30.0
@@ -126,24 +126,33 @@ class Sweeper:
         addresses = RangeSet(itertools.chain.from_iterable(due.values()))
         found, seconds = await asyncio.to_thread(_measure_listing, addresses, self._families())
         tracked = collect_ranges(map(extract_number, found))
+        suspects = {host: tracked.intersection(addresses) for host, addresses in due.items()}
 
-        async def finish(host: PeerName) -> None:
-            if numbers := [number for run in tracked.intersection(due[host]) for number in range(*run)]:
-                await self._delete_if_vacant(host, numbers, found)
-            if host in requests:
-                self._send(host, _encode_message(_Kind.REPLY, requests[host], ()))
+        async def serve_request(host: PeerName, number: int) -> None:
+            await self._delete_confirmed({host: suspects.pop(host)}, found, asyncio.Event())
+            self._send(host, _encode_message(_Kind.REPLY, number, ()))
 
-        await asyncio.gather(*map(finish, due))
+        # A host that is slow to reply must not keep another one's pod waiting.
+        await asyncio.gather(*itertools.starmap(serve_request, requests.items()))
+        await self._delete_confirmed(suspects, found, self._is_requested)
         return seconds
 
-    async def _delete_if_vacant(self, host: PeerName, numbers: list[int], found: Entries) -> None:
-        vacant = self._select_vacant(host, numbers)
-        if vacant is None and host in self.channel.membership.peers:
-            number = next(self._numbers)
-            vacant = await self._call(host, number, _encode_message(_Kind.QUERY, number, collect_ranges(numbers)))
-            if vacant is None:
-                self.schedule(host, collect_ranges(numbers))
-        if vacant:
+    async def _delete_confirmed(self, suspects: dict[PeerName, RangeSet], found: Entries, stop: asyncio.Event) -> None:
+        """Delete the entries of the addresses that are vacant. Hosts that do not say so before `stop` stay due."""
+        answers = {host: self._select_vacant(host, _list_numbers(runs)) for host, runs in suspects.items() if runs}
+        asked = [host for host in answers if answers[host] is None and host in self.channel.membership.peers]
+
+        async def ask(host: PeerName, number: int) -> None:
+            answers[host] = await self._call(host, number, _encode_message(_Kind.QUERY, number, suspects[host]))
+
+        async def ask_all() -> None:
+            await asyncio.gather(*map(ask, asked, self._numbers))
+
+        await run_until_first_ends(ask_all(), stop.wait())
+        for host in asked:
+            if answers[host] is None:
+                self.schedule(host, suspects[host])
+        if vacant := RangeSet(run for runs in answers.values() for run in runs or ()):
             stale = {address: entries for address, entries in found.items() if extract_number(address) in vacant}
             count = await asyncio.to_thread(delete_entries, stale)
             self._log.debug("deleted %d conntrack entries of %d addresses", count, len(stale))
@@ -157,8 +166,8 @@ class Sweeper:
         kind, number, addresses = _decode_message(message, self._universe)
         self._silent.discard(sender)
         if kind is _Kind.QUERY:
-            numbers = list(itertools.islice((one for run in addresses for one in range(*run)), _MAX_RUNS))
-            self._send(sender, _encode_message(_Kind.REPLY, number, self._select_vacant(self._ourself, numbers) or ()))
+            vacant = self._select_vacant(self._ourself, _list_numbers(addresses))
+            self._send(sender, _encode_message(_Kind.REPLY, number, vacant or ()))
         elif kind is _Kind.SWEEP:
             self.schedule(sender, addresses)
             if number:
@@ -182,6 +191,10 @@ class Sweeper:
     def _send(self, peer: PeerName, message: bytes) -> None:
         with contextlib.suppress(GossipError):
             self.channel.unicast(peer, message)
+
+
+def _list_numbers(addresses: RangeSet) -> list[int]:
+    return list(itertools.islice((number for run in addresses for number in range(*run)), _MAX_RUNS))
 
 
 def _measure_listing(addresses: RangeSet, families: Families) -> tuple[Entries, float]:

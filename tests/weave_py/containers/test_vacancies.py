@@ -128,6 +128,19 @@ async def test_only_one_pod_waits_for_a_peer_that_never_replies(pair, monkeypatc
     assert await asyncio.wait_for(pair.add("heir", cidr), 60) == cidr
 
 
+async def test_heir_does_not_wait_for_a_query_to_a_third_host(pair, monkeypatch):
+    monkeypatch.setattr(sweeps, "_REPLY_TIMEOUT_S", 3600)
+    cidr, third = await pair.add("old"), PeerName(3)
+    pair.is_slow, pair.tracked = True, {cidr.addr.packed, (cidr.addr + 1).packed}
+    pair.peer._sweeper.channel.membership.peers.add(third)
+    pair.peer._sweeper.schedule(third, sweeps.collect_ranges([int(cidr.addr + 1)]))
+    await until(lambda: bool(pair.backlog))
+    pair.is_slow = False
+    await pair.ipam.delete("old")
+    await asyncio.wait_for(pair.add("heir", cidr), 60)
+    assert pair.tracked == {(cidr.addr + 1).packed}
+
+
 async def test_vacancy_of_0_3_0_is_swept_only_while_it_lasts(pair):
     first = (await pair.ipam.allocate("pod")).addr
     lasting, ended, momentary = ((first + offset).packed for offset in range(3))
