@@ -1,6 +1,7 @@
 """Which owners a node believes, when another one's publications come through the mesh and through its Node."""
 
-from unittest.mock import Mock
+import math
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -11,8 +12,9 @@ from mesh.overlay.owners import OwnerCodec, OwnerTable
 from tests.weave_py.npc.models import apply_object
 from tests.weave_py.npc.test_model import ADDRESS, a_pod, owner, publish
 from weave_py.npc.model.cluster import Model
-from weave_py.npc.model.objects import Carrier, PodAddresses, format_pod_addresses_annotation
+from weave_py.npc.model.objects import Carrier, Node, PodAddresses, format_pod_addresses_annotation
 from weave_py.npc.model.publications import Publication
+from weave_py.npc.publication import AddressPublisher
 
 PEER = PeerName(2)
 IN_MESH = '{"boot":"now","mesh":true}'
@@ -109,3 +111,24 @@ def test_row_beyond_the_limit_withdraws_its_pod():
 def test_malformed_update_is_refused(body):
     with pytest.raises(ProtocolError, match="invalid update"):
         OwnerCodec().decode(PEER, b"\1\4" + body)
+
+
+@pytest.mark.parametrize("has_policies", [False, True])
+@pytest.mark.parametrize("cause", ["none", "0.3.0", "other without router", "no router", "departure", "stale status"])
+async def test_node_lists_its_pods_only_while_another_may_miss_them(cause, has_policies):
+    model, client, pods = Model(), AsyncMock(), give_to("b")
+    publish(model, IN_MESH)
+    others = {"0.3.0": '{"boot":"now","pods":{}}', "other without router": '{"boot":"now","mesh":false}'}
+    publish(model, others.get(cause, IN_MESH), "n2")
+    if cause == "stale status":
+        apply_object(model, "Pod", a_pod("a"))
+        pods["shop", "a"] = PodAddresses("a", (), (ADDRESS,))
+    own = Node("n1", {}, frozenset(), frozenset(), "now", carrier=Carrier.MESH)
+    controller = Mock(model=model, own_node=own, pod_addresses=pods, has_policies=has_policies, network=None)
+    publisher = AddressPublisher(client, controller, Mock())
+    publisher._set_router(None if cause == "no router" else Mock(is_closing=lambda: False))
+    publisher._router_due_at, publisher._mesh_settles_at = math.inf, math.inf if cause == "departure" else 0.0
+    await publisher._follow_commit()
+    await publisher._write_annotation()
+    is_needed = cause == "0.3.0" or (has_policies and cause != "none")
+    assert ["shop/b" in str(call) for call in client.patch.call_args_list] == [True] * is_needed
