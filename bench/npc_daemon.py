@@ -1,22 +1,24 @@
-"""Measures weave-npc as a process in a large cluster: start, memory, a burst of changes, idle time.
+"""Measures weave-npc as a process in a large cluster: start, changes, a burst of them, idle time, memory.
 
     python -m bench.npc_daemon              10,000 pods, 100 of them ours, 1,000 policies, 100 namespaces
 
-The API server is a fake in a separate process. Both run in a temporary network namespace.
+Release 0.2.0 runs beside it, and gets each change in turn. Each has a fake API server and a network namespace.
 """
 
 import argparse
 import contextlib
 import json
 import os
-import socket
+import statistics
 import subprocess
 import sys
 import tempfile
 import time
 import urllib.request
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
+from random import Random
 from typing import Any
 
 from bench import npc_objects
@@ -24,12 +26,44 @@ from bench.npc_objects import NODE
 from bench.references import OURS
 from bench.tables import Table, report_tables
 from bench.tunnels import read_cpu_seconds
-from lab.net import run
+from lab.net import inside, run
+from lab.releases import FAST_PATH_BUILD, VERSIONS, choose_tested_build, extract_source, make_program_command
 from lab.router import wait_until
 from linux.netns import run_in_namespace
+from weave_py.runtime import npc_client
 
 _IDLE_S = 10.0
-_CHANGE_INTERVAL_S = 0.06
+_CHANGE_INTERVAL_S = 0.04
+_POLICY_CHANGES = 60
+
+
+class Node:
+    """The weave-npc of one build. It is ready when this returns, and ends with the `stack`."""
+
+    def __init__(self, stack: contextlib.ExitStack, build: Path, objects_file: Path, number: int) -> None:
+        name = f"bench-npc{os.getpid()}-{number}"
+        run("ip", "netns", "add", name)
+        stack.callback(run, "ip", "netns", "del", name)
+        run("ip", "-n", name, "link", "set", "lo", "up")
+        run("ip", "-n", name, "link", "add", "weave", "type", "bridge")
+        self._call = partial(run_in_namespace, f"/run/netns/{name}")
+        self._url = stack.enter_context(run_api_server(name, objects_file))
+        self._socket = str(objects_file.with_name(f"{number}.sock"))
+        flags = "--node-name", NODE, "--api-server", self._url, "--socket", self._socket, "--log-level", "error"
+        started = time.monotonic()
+        command = inside(name, *make_program_command(build, "weave-npc"), *flags)
+        self.process = stack.enter_context(subprocess.Popen(command))
+        stack.callback(self.process.terminate)
+        self._call(wait_until_ready)
+        self.start_seconds = time.monotonic() - started
+
+    def patch_object(self, path: str, patch: npc_objects.Document) -> None:
+        request = urllib.request.Request(self._url + path, json.dumps(patch).encode(), method="PATCH")
+        request.add_header("Content-Type", "application/merge-patch+json")
+        self._call(lambda: urllib.request.urlopen(request).close())
+
+    def read_status(self) -> dict[str, Any]:
+        return dict(next(npc_client.stream_responses(self._socket, {"ask": "status"}, 60))["answer"])
 
 
 def main() -> None:
@@ -38,99 +72,89 @@ def main() -> None:
     for name, count in sizes.items():
         parser.add_argument(f"--{name}", type=int, default=count)
     options = parser.parse_args()
-    name = f"bench-npc{os.getpid()}"
-    run("ip", "netns", "add", name)
-    try:
-        run("ip", "-n", name, "link", "set", "lo", "up")
-        run("ip", "-n", name, "link", "add", "weave", "type", "bridge")
-        with tempfile.TemporaryDirectory(prefix="bench-npc-") as directory:
-            run_in_namespace(f"/run/netns/{name}", lambda: measure(options, Path(directory)))
-    finally:
-        run("ip", "netns", "del", name)
-
-
-def measure(options: argparse.Namespace, directory: Path) -> None:
-    """Run all measurements in the namespace of the calling thread."""
     objects = {
         "nodes": [{"metadata": {"name": NODE}, "status": {"addresses": []}}],
         "namespaces": list(npc_objects.namespaces(options.namespaces)),
         "networkpolicies": list(npc_objects.policies(options.policies, options.namespaces)),
         "pods": list(npc_objects.pods(options.pods, options.namespaces, options.local)),
     }
-    objects_file = directory / "objects.json"
-    objects_file.write_text(json.dumps(objects))
-    path = str(directory / "npc.sock")
-    with run_api_server(objects_file) as url, (directory / "log").open("wb") as log:
-        command = [
-            sys.executable,
-            "-m",
-            "weave_py.programs.npc",
-            "--node-name",
-            NODE,
-            "--api-server",
-            url,
-            "--socket",
-            path,
-        ]
-        started = time.monotonic()
-        with subprocess.Popen(command, stdout=log, stderr=log) as daemon:
-            try:
-                wait_until_ready()
-                took = time.monotonic() - started
-                latency = measure_latency(options, url, path)
-                measure_burst(options, url, path)
-                before = read_cpu_seconds(daemon.pid)
-                time.sleep(_IDLE_S)
-                used, memory = read_cpu_seconds(daemon.pid) - before, read_rss(daemon.pid)
-            finally:
-                daemon.terminate()
-    rows = [
-        ("from the start of `weave-npc` until the rules are in force, s", took),
-        ("from a pod's change until its rules are in force: median, ms", latency["median"] * 1e3),
-        ("the same, 99th percentile, ms", latency["p99"] * 1e3),
-        ("CPU time while idle, % of a core", 100 * used / _IDLE_S),
-        ("resident memory, MB", memory),
-    ]
+    with tempfile.TemporaryDirectory(prefix="bench-npc-") as directory, contextlib.ExitStack() as stack:
+        objects_file, release = Path(directory, "objects.json"), Path(directory, "release")
+        objects_file.write_text(json.dumps(objects))
+        release.mkdir()
+        extract_source(FAST_PATH_BUILD, release)
+        builds = enumerate((choose_tested_build(), release))
+        results = measure(options, [Node(stack, build, objects_file, number) for number, build in builds])
     title = f"{options.pods:,} pods, {options.local:,} of them on this node; {options.policies:,} policies"
-    report_tables(Table("policy", (title, OURS), rows))
+    rows = [(label, ours, theirs, ours / theirs if theirs else None) for label, (ours, theirs) in results.items()]
+    report_tables(Table("policy", (title, OURS, f"release {VERSIONS[FAST_PATH_BUILD]}", "ratio"), rows))
 
 
-def measure_burst(options: argparse.Namespace, url: str, path: str) -> None:
-    """Measure a burst in which many pods change their labels at once."""
-    before = read_status(path)["commits"]
-    last, started = 0, time.monotonic()
-    for number in range(options.burst):
-        relabel_pod(options, url, number, "burst")
-    sent = time.monotonic()
-
-    def settled() -> bool:
-        nonlocal last
-        previous, last = last, read_status(path)["commits"]
-        return bool(last == previous != before)
-
-    wait_until("all changes are committed", settled, 30, 0.1)
-    print(f"  {options.burst} changes, sent in {sent - started:.2f} s, make {last - before} commits, "
-          f"over {time.monotonic() - sent:.2f} s after the last")  # fmt: skip
-
-
-def measure_latency(options: argparse.Namespace, url: str, path: str) -> dict[str, float]:
-    """Return the median and p99 of the seconds from an isolated pod change until its rules are in force."""
+def measure(options: argparse.Namespace, nodes: list[Node]) -> dict[str, list[float]]:
+    """Return the values of each row, in the order of the nodes."""
     for number in range(options.changes):
-        relabel_pod(options, url, number, f"app-{number % 7}")
-        time.sleep(_CHANGE_INTERVAL_S)
-    return dict(read_status(path)["latencySeconds"])
+        for node in nodes:
+            relabel_pod(options, node, number, f"app-{number % 7}")
+            time.sleep(_CHANGE_INTERVAL_S)
+    latencies = [node.read_status()["latencySeconds"] for node in nodes]
+    return {
+        "from the start of `weave-npc` until the rules are in force, s": [node.start_seconds for node in nodes],
+        "from a pod's change until its rules are in force: median, ms": [one["median"] * 1e3 for one in latencies],
+        "the same, 99th percentile, ms": [one["p99"] * 1e3 for one in latencies],
+        "computing and writing a policy's change: median, ms": measure_policy_changes(options, nodes),
+        f"commits for a burst of {options.burst} changes": [measure_burst(options, node) for node in nodes],
+        "CPU time while idle, % of a core": measure_idle_time([node.process.pid for node in nodes]),
+        "resident memory, MB": [read_rss(node.process.pid) for node in nodes],
+    }
 
 
-def relabel_pod(options: argparse.Namespace, url: str, number: int, app: str) -> None:
-    """Change a pod's label through the API server."""
-    node = NODE if number < options.local else "node-1"
-    metadata = npc_objects.pod(number, options.namespaces, node, app=app)["metadata"]
-    patch = json.dumps({"metadata": {"labels": metadata["labels"]}}).encode()
-    path = f"{url}/api/v1/namespaces/{metadata['namespace']}/pods/{metadata['name']}"
-    request = urllib.request.Request(path, patch, method="PATCH")
-    request.add_header("Content-Type", "application/merge-patch+json")
-    with urllib.request.urlopen(request) as response:
-        response.read()
+def measure_policy_changes(options: argparse.Namespace, nodes: list[Node]) -> list[float]:
+    """Give policies of every kind the spec of the next kind. Only changes that concern both builds' rules count."""
+    commits, samples = {node: node.read_status()["commits"] for node in nodes}, []
+    for number in Random(1).sample(range(options.policies), min(_POLICY_CHANGES, options.changes, options.policies)):
+        policy = npc_objects.policy(number, options.namespaces, number // options.namespaces + 1)
+        path = "/apis/networking.k8s.io/v1/namespaces/{namespace}/networkpolicies/{name}".format_map(policy["metadata"])
+        # A merge patch keeps the fields that it does not name.
+        spec = dict.fromkeys(("ingress", "egress", "policyTypes")) | policy["spec"]
+        spec["podSelector"] = {"matchLabels": None} | spec["podSelector"]
+        durations = []
+        for node in nodes:
+            node.patch_object(path, {"spec": spec})
+            time.sleep(3 * _CHANGE_INTERVAL_S)
+            status = node.read_status()
+            if status["commits"] > commits[node]:
+                durations.append(status["lastCommitSeconds"] * 1e3)
+            commits[node] = status["commits"]
+        if len(durations) == len(nodes):
+            samples.append(durations)
+    return [statistics.median(column) for column in zip(*samples, strict=True)]
+
+
+def measure_burst(options: argparse.Namespace, node: Node) -> int:
+    """Return the number of commits when many pods change their labels at once."""
+    before = last = int(node.read_status()["commits"])
+    for number in range(options.burst):
+        relabel_pod(options, node, number, "burst")
+
+    def is_settled() -> bool:
+        nonlocal last
+        previous, last = last, node.read_status()["commits"]
+        return last == previous != before
+
+    wait_until("all changes are committed", is_settled, 30, 0.5)
+    return last - before
+
+
+def measure_idle_time(pids: list[int]) -> list[float]:
+    before = {pid: read_cpu_seconds(pid) for pid in pids}
+    time.sleep(_IDLE_S)
+    return [100 * (read_cpu_seconds(pid) - before[pid]) / _IDLE_S for pid in pids]
+
+
+def relabel_pod(options: argparse.Namespace, node: Node, number: int, app: str) -> None:
+    metadata = npc_objects.pod(number, options.namespaces, "", app=app)["metadata"]
+    path = "/api/v1/namespaces/{namespace}/pods/{name}".format_map(metadata)
+    node.patch_object(path, {"metadata": {"labels": metadata["labels"]}})
 
 
 def wait_until_ready() -> None:
@@ -144,22 +168,11 @@ def wait_until_ready() -> None:
     wait_until("weave-npc is ready", is_ready, 120, 0.02)
 
 
-def read_status(path: str) -> dict[str, Any]:
-    """Return the status of weave-npc, or {} if it does not respond yet."""
-    with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as sock:
-        sock.connect(path)
-        sock.sendall(b'{"ask": "status"}\n')
-        with sock.makefile("rb") as lines:
-            status: dict[str, Any] = json.loads(lines.readline())["answer"]
-            return status
-    return {}
-
-
 @contextlib.contextmanager
-def run_api_server(objects_file: Path) -> Iterator[str]:
+def run_api_server(namespace: str, objects_file: Path) -> Iterator[str]:
     """Run the fake API server with these objects, and yield its URL."""
     command = [sys.executable, "-m", "tests.weave_py.kube.api_server", "--load", str(objects_file)]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+    with subprocess.Popen(inside(namespace, *command), stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         try:
             yield process.stdout.readline().strip()
