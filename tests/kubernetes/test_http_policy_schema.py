@@ -97,6 +97,8 @@ def test_api_server_refuses_new_faults_and_keeps_stored_ones(start_cluster):
     cluster.kubectl("apply", "-f", "-", stdin=crd)
     wait_until("the chart's CRD is served", try_wildcard, TIMEOUT_S, 1)
     assert "there are no wildcards" in try_wildcard()
+    tunnel = make_policy({"matches": [{"method": "CONNECT"}]})
+    assert "needs a rule without matches" in _create_policies(cluster, "default", [tunnel], "--dry-run=server")
 
     _create_policies(cluster, "default", policies.values())
     accepted, stored = read_policies("default"), read_policies("kube-public")

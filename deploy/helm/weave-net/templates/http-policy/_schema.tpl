@@ -86,6 +86,9 @@ properties:
 
 {{- define "weave-net.http.match" -}}
 {{ include "weave-net.http.object" (list "method" "path" "headers") }}
+  {{- /* The model accepts such a match, which allows nothing, so that the others of a stored rule stay in force. */}}
+  - rule: "!has(self.method) || self.method != 'CONNECT'"
+    message: no match allows the method CONNECT; a tunnel needs a rule without matches
   {{- if include "weave-net.http.hasRecentCel" . }}
   - rule: >-
       !has(self.headers) ||
