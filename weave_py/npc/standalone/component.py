@@ -76,7 +76,7 @@ class StandaloneNetwork(Extension):
         self._confirmed: set[Sandbox] = set()
         self._purged: set[Sandbox] = set()
         self._open: set[Sandbox] = set()
-        self._released = ReleasedAddresses(controller.schedule_commit, log)
+        self._released = ReleasedAddresses(self._model, controller.schedule_commit, log)
         self._events = watch_interfaces()
         self._nodes: dict[str, Node] = {}
         self._pods: dict[PodKey, Pod] = {}
@@ -84,6 +84,8 @@ class StandaloneNetwork(Extension):
         self._wiring = Wiring()
         self._borrowed: set[str] = set()
         self._is_survey_due = self._has_new_nodes = True
+        # Whether the gate may have to change. It does not for the pods of other nodes, unless a sandbox is closed.
+        self._is_gate_due = True
         self._has_policies = False
         # Whether a tested plugin has connected a pod since the start; and whether pods run here although none has.
         self._is_recognised = self._is_unrecognised = False
@@ -131,7 +133,7 @@ class StandaloneNetwork(Extension):
             self._check_due.set()
 
     def list_rule_faults(self) -> Iterable[str]:
-        lines = self._controller.degraded
+        lines = self._controller.degraded | self._controller.warnings
         return (lines[one.group] for one in problems.RULE_FAULTS if one.group in lines)
 
     def extend_status(self, status: dict[str, Any]) -> None:
@@ -185,16 +187,18 @@ class StandaloneNetwork(Extension):
         # The first policy must find every running sandbox, or its gate would close one.
         may_add_gate = not self._has_policies and (dirty.policies or dirty.cluster_policies)
         self._is_survey_due |= bool(dirty.nodes or may_add_gate)
+        self._is_gate_due |= self._is_survey_due or bool(dirty.policies or dirty.cluster_policies)
         with Problem(problems.PORTS_UNREAD, self._log).catch_errors(NftError, OSError):
             if self._is_survey_due:
                 self._survey_node(time.monotonic())
                 self._is_survey_due = self._has_new_nodes = False
             self._addresses = self._controller.admitted.apply_to(model, self._controller.node)
-            self._find_owners(time.monotonic())
+            if self._is_gate_due:
+                self._find_owners(time.monotonic())
         if dirty.policies or dirty.cluster_policies:
             kinds = model.policies, model.cluster_policies
             self._has_policies = any(not policy.audit for policies in kinds for policy in policies.values())
-        released = self._released.track_pods(model, dirty.pods)
+        released = self._released.track_pods(dirty.pods)
         if self._has_policies:
             self._released.add(released)
         return self._addresses
@@ -236,9 +240,8 @@ class StandaloneNetwork(Extension):
             if taken.isdisjoint(one.addresses):
                 taken.update(one.addresses)
                 self._sandboxes.append(one)
-                admitted.add_interface(*parse_pod_id(one.pod_id), one.port, one.addresses).port_names[one.port] = (
-                    one.port
-                )
+                record = admitted.add_interface(*parse_pod_id(one.pod_id), one.port, one.addresses)
+                record.port_names[one.port] = one.port
         interfaces, connected = [one.port for one in self._sandboxes], {one.pod_id for one in self._sandboxes}
         # A pod whose port is unknown keeps the addresses of its status, for those packets that meet the rules. Any
         # other status without a sandbox is stale. The pod's ID stands for the interface.
@@ -290,8 +293,8 @@ class StandaloneNetwork(Extension):
         return self._closes_new_pods and self._has_gate
 
     async def _write_gate(self) -> None:
-        if self._owners is None:
-            # No port is known yet, so this would close them all.
+        # Before any port is known, this would close them all.
+        if self._owners is None or not self._is_gate_due:
             return
         # The plugin may have created its bridge just now.
         await self._node.ensure_bridge_filtering()
@@ -303,6 +306,7 @@ class StandaloneNetwork(Extension):
                 self._open.update(self._owners)
             self._gate.write(self._plan_gate() if self._has_gate else None)
             self.has_synced = True
+            self._is_gate_due = not self._open.issuperset(self._sandboxes)
 
     def _purge_new_sandboxes(self) -> None:
         """Packets to a vacant address leave conntrack entries, by which its next pod's packets would be replies."""
@@ -310,7 +314,7 @@ class StandaloneNetwork(Extension):
         closed = self._confirmed - self._open
         if addresses := [address for one in closed - self._purged for address in one.addresses]:
             drop_queued_packets(self._node.options.bridge, addresses)
-            self._released.add(addresses, is_urgent=True)
+            self._released.purge(addresses)
         self._purged = closed
 
     def _can_open(self, sandbox: Sandbox, pod: Pod) -> bool:

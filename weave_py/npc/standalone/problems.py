@@ -20,7 +20,8 @@ RESULTS_MISSING = declare_failure(
     "the container runtime has recorded no pod for the ports {error}",
     "use containerd or CRI-O, and cniVersion 0.3.0 or later; if /var/lib/cni was deleted, recreate the node's pods",
 )
-PORTS_UNREAD = declare_failure("ports", "the pods' ports cannot be read: {error}")
+# The rules stay as they are, and new ports closed.
+PORTS_UNREAD = declare_failure("ports", "the pods' ports cannot be read: {error}")._replace(fails_ready=False)
 GATE_REFUSED = declare_failure("gate", "new pods are not closed and opened: {error}")
 PODS_MASQUERADED = declare_failure(
     "masquerade",

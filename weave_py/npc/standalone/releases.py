@@ -1,8 +1,14 @@
-"""Deletes the conntrack entries of the addresses that pods of any node have lost, so that no new pod inherits them."""
+"""Deletes the conntrack entries of the addresses that pods of any node have lost, so that no new pod inherits them.
+
+An entry does not show its age. If an address has its next pod before its round, its TCP entries therefore stay, and
+`weave_py.npc.review` ends the connections that are denied. A closed pod of this node has no connections yet.
+"""
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable
+import socket
+import time
+from collections.abc import Callable, Collection, Iterable
 
 from linux.nft.wire import NftError
 from weave_py.npc.kernel import flows
@@ -12,53 +18,76 @@ from weave_py.npc.standalone import problems
 from weave_py.runtime.problems import Problem
 from weave_py.runtime.waiting import wait_for_event
 
-# Each round reads the whole conntrack table. Only a new pod of this node, which waits for it, shortens the pause.
-_MIN_INTERVAL_S = 1.0
+# Each round reads the whole conntrack table, so the next one waits for a multiple of its CPU time.
+_PAUSE_FACTOR, _MIN_INTERVAL_S, _MAX_INTERVAL_S = 100, 1.0, 30.0
 
 
 class ReleasedAddresses:
-    """`pending` are those whose entries still exist. `on_deleted` is called after each round."""
+    """`pending` are those of closed pods whose entries still exist. `on_purged` is called when some have gone."""
 
-    def __init__(self, on_deleted: Callable[[], None], log: logging.Logger) -> None:
+    def __init__(self, model: Model, on_purged: Callable[[], None], log: logging.Logger) -> None:
         self.pending: set[bytes] = set()
-        # Those for the next round. A running one misses the entries that appear after it has read the table.
-        self._queued: set[bytes] = set()
-        self._on_deleted = on_deleted
+        self._model = model
+        # Those for the next round, and those that cannot wait for it.
+        self._released: set[bytes] = set()
+        self._urgent: set[bytes] = set()
+        self._on_purged = on_purged
         self._problem = Problem(problems.CONNECTIONS_KEPT, log)
         self._holdings: dict[PodKey, tuple[str, tuple[bytes, ...]]] = {}
-        self._due, self._urgent = asyncio.Event(), asyncio.Event()
+        self._changed = asyncio.Event()
 
-    def track_pods(self, model: Model, changed: Iterable[PodKey]) -> list[bytes]:
+    def track_pods(self, changed: Iterable[PodKey]) -> list[bytes]:
         """Return the addresses that these pods have lost."""
-        released: list[bytes] = []
+        model, released = self._model, list[bytes]()
         for key in changed:
             uid, before = self._holdings.pop(key, ("", ()))
             if after := model.addresses(key):
                 self._holdings[key] = model.pods[key].uid, after
+                self._expedite(self._released.intersection(after))
             lost = (address for address in before if not ((owner := model.owner(address)) and owner.uid == uid))
             released += filter(model.in_pod_networks, lost)
         return released
 
-    def add(self, addresses: Iterable[bytes], *, is_urgent: bool = False) -> None:
-        if is_urgent:
-            self._urgent.set()
+    def add(self, addresses: Iterable[bytes]) -> None:
         for address in addresses:
-            self.pending.add(address)
-            self._queued.add(address)
-            self._due.set()
+            (self._urgent if self._model.owner(address) else self._released).add(address)
+            self._changed.set()
+
+    def purge(self, addresses: Collection[bytes]) -> None:
+        """Delete all entries of a closed pod's addresses at once."""
+        self.pending.update(addresses)
+        self._expedite(addresses)
+
+    def _expedite(self, addresses: Iterable[bytes]) -> None:
+        for address in addresses:
+            self._released.discard(address)
+            self._urgent.add(address)
+            self._changed.set()
 
     async def run(self) -> None:
+        next_round = 0.0
         while True:
-            await self._due.wait()
-            self._due.clear()
-            self._urgent.clear()
-            addresses, self._queued = self._queued, set()
-            with self._problem.catch_errors(NftError, OSError):
-                await asyncio.to_thread(_delete_entries, addresses)
-            self.pending = set(self._queued)
-            self._on_deleted()
-            await wait_for_event(self._urgent, _MIN_INTERVAL_S)
+            await wait_for_event(self._changed, max(0.0, next_round - time.monotonic()) if self._released else None)
+            self._changed.clear()
+            if self._urgent:
+                addresses, self._urgent = self._urgent, set()
+                await self._delete_entries(addresses)
+                # A listing misses the entries that appear after it.
+                self.pending &= self._urgent
+                self._on_purged()
+            if self._released and time.monotonic() >= next_round:
+                addresses, self._released, started = self._released, set(), time.process_time()
+                await self._delete_entries(addresses)
+                pause = _PAUSE_FACTOR * (time.process_time() - started)
+                next_round = time.monotonic() + max(_MIN_INTERVAL_S, min(pause, _MAX_INTERVAL_S))
 
-
-def _delete_entries(addresses: set[bytes]) -> None:
-    flows.delete_entries(flows.list_tracked_flows(addresses))
+    async def _delete_entries(self, addresses: set[bytes]) -> None:
+        with self._problem.catch_errors(NftError, OSError):
+            tracked = await asyncio.to_thread(flows.list_tracked_flows, addresses)
+            unused = {one for one in addresses if one in self.pending or not self._model.owner(one)}
+            stale = [
+                one
+                for one in tracked
+                if one.flow.protocol != socket.IPPROTO_TCP or unused & {one.flow.source, one.flow.destination}
+            ]
+            await asyncio.to_thread(flows.delete_entries, stale)

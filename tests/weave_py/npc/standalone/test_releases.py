@@ -2,38 +2,88 @@
 
 import asyncio
 import logging
+from collections.abc import AsyncIterator, Callable
+from socket import IPPROTO_TCP, IPPROTO_UDP
+from unittest.mock import Mock
 
 import pytest
 
+from tests.weave_py.kube.members import until
+from weave_py.npc.kernel import flows
+from weave_py.npc.model.cluster import Model
+from weave_py.npc.model.objects import Pod
 from weave_py.npc.standalone import releases
 
-_ADDRESS = bytes((10, 244, 1, 3))
+_ADDRESS, _FIRST, _OTHER = (bytes((10, 244, 1, number)) for number in (3, 4, 5))
 
 
-@pytest.mark.parametrize("is_urgent", [False, True], ids=["after-the-pause", "new-pod-without-a-pause"])
-async def test_address_that_is_added_during_its_round_gets_another(
-    monkeypatch: pytest.MonkeyPatch, is_urgent: bool
+class Table:
+    """A conntrack table in which every address has one entry of TCP and one of UDP."""
+
+    def __init__(self) -> None:
+        self.model = Model()
+        self.released = releases.ReleasedAddresses(self.model, Mock(), logging.getLogger(__name__))
+        self.listings: list[set[bytes]] = []
+        self.deletions: list[set[int]] = []
+        self.during_listing: list[Callable[[], None]] = []
+        self._loop = asyncio.get_running_loop()
+
+    def list_flows(self, addresses: set[bytes]) -> list[flows.TrackedFlow]:
+        self.listings.append(addresses)
+        if self.during_listing:
+            self._loop.call_soon_threadsafe(self.during_listing.pop())
+        found = (flows.Flow(bytes(4), one, number, 80) for one in addresses for number in (IPPROTO_TCP, IPPROTO_UDP))
+        return [flows.TrackedFlow(flow, Mock()) for flow in found]
+
+    def delete_entries(self, stale: list[flows.TrackedFlow]) -> None:
+        self.deletions.append({one.flow.protocol for one in stale})
+
+    def start_pod(self) -> None:
+        self.model.put_pod(Pod(("shop", "new"), "1", "", {}, (_ADDRESS,), "n2", False, False, ()))
+        self.released.track_pods([("shop", "new")])
+
+
+@pytest.fixture
+async def table(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Table]:
+    made = Table()
+    monkeypatch.setattr(flows, "list_tracked_flows", made.list_flows)
+    monkeypatch.setattr(flows, "delete_entries", made.delete_entries)
+    monkeypatch.setattr(releases, "_MIN_INTERVAL_S", 3600)
+    task = asyncio.create_task(made.released.run())
+    yield made
+    task.cancel()
+
+
+async def test_pod_that_is_closed_again_during_its_listing_waits_for_another(table: Table) -> None:
+    table.start_pod()
+    table.during_listing.append(lambda: table.released.purge([_ADDRESS]))
+    table.released.purge([_ADDRESS])
+    await until(lambda: not table.released.pending)
+    assert table.deletions == [{IPPROTO_TCP, IPPROTO_UDP}] * 2
+
+
+async def test_address_that_is_released_during_a_round_gets_the_next(
+    table: Table, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def add_again() -> None:
-        released.add([_ADDRESS], is_urgent=is_urgent)
+    monkeypatch.setattr(releases, "_MIN_INTERVAL_S", 0.01)
+    monkeypatch.setattr(releases, "_PAUSE_FACTOR", 0)
+    table.during_listing.append(lambda: table.released.add([_ADDRESS]))
+    table.released.add([_ADDRESS])
+    await until(lambda: table.deletions == [{IPPROTO_TCP, IPPROTO_UDP}] * 2)
 
-    def delete_entries(addresses: set[bytes]) -> None:
-        if not rounds:
-            asyncio.run_coroutine_threadsafe(add_again(), loop).result()
-        rounds.append((set(addresses), set(released.pending)))
 
-    def record_pending() -> None:
-        remaining.put_nowait(set(released.pending))
+@pytest.mark.parametrize("is_closed", [False, True])
+async def test_new_pod_has_only_its_own_address_listed_during_a_pause(table: Table, is_closed: bool) -> None:
+    table.released.add([_FIRST])
+    await until(lambda: bool(table.deletions))
+    table.released.add([_ADDRESS, _OTHER])
+    table.released.purge([_ADDRESS]) if is_closed else table.start_pod()
+    await until(lambda: len(table.deletions) == 2)
+    assert table.listings == [{_FIRST}, {_ADDRESS}]
 
-    rounds: list[tuple[set[bytes], set[bytes]]] = []
-    loop, remaining = asyncio.get_running_loop(), asyncio.Queue[set[bytes]]()
-    monkeypatch.setattr(releases, "_delete_entries", delete_entries)
-    monkeypatch.setattr(releases, "_MIN_INTERVAL_S", 3600 if is_urgent else 0)
-    released = releases.ReleasedAddresses(record_pending, logging.getLogger(__name__))
-    released.add([_ADDRESS])
-    task = asyncio.create_task(released.run())
-    try:
-        assert [await remaining.get(), await remaining.get()] == [{_ADDRESS}, set()]
-        assert rounds == [({_ADDRESS}, {_ADDRESS})] * 2
-    finally:
-        task.cancel()
+
+async def test_pod_that_starts_during_a_slow_round_keeps_its_connections(table: Table) -> None:
+    table.during_listing.append(table.start_pod)
+    table.released.add([_ADDRESS])
+    await until(lambda: bool(table.deletions))
+    assert table.deletions == [{IPPROTO_UDP}]
