@@ -31,6 +31,7 @@ from weave_py.npc.timing import TIMING
 
 _SERVER, _OTHER_CLIENT, _CLIENT = "10.32.1.0", "10.32.2.0", "10.32.3.1"
 _PACKED = ip_address(_CLIENT).packed
+_ALL_PODS = {"matchLabels": {}}
 
 
 class Team:
@@ -39,7 +40,7 @@ class Team:
     def __init__(self, size: int) -> None:
         self.model = Model()
         self.model.set_namespace("shop", {})
-        self.allow_port(80)
+        apply_object(self.model, "NetworkPolicy", policy("p", app("web"), target=_ALL_PODS))
         for node in (1, 2):
             for number in range(size):
                 self._put_pod(f"web-{node}-{number}", f"n{node}", "web", ip_address(f"10.32.{node}.{number}").packed)
@@ -51,10 +52,6 @@ class Team:
 
     def _put_pod(self, name: str, node: str, label: str, *addresses: bytes) -> None:
         self.model.put_pod(Pod(("shop", name), name, "", {"app": label}, addresses, node, False, False, ()))
-
-    def allow_port(self, port: int) -> None:
-        ports = [{"port": port, "protocol": protocol} for protocol in ("TCP", "UDP")]
-        apply_object(self.model, "NetworkPolicy", policy("p", app("web"), target={"matchLabels": {}}, ports=ports))
 
     def run_client(self, label: str = "web") -> None:
         self._put_pod("client", "n3", label)
@@ -89,13 +86,21 @@ def test_remote_pods_life_takes_the_same_calls_among_more_pods() -> None:
     assert measure(3) == measure(30)
 
 
-def test_new_rules_of_a_policy_take_the_same_calls_among_more_remote_pods() -> None:
+def test_remote_pod_adds_no_verdict_for_the_kernel_to_validate() -> None:
+    team = Team(3)
+    team.run_client()
+    change = team.plan()
+    assert change.added and not (change.mapped or change.rules)
+    assert sum(len(one.chains) for one in team.planner.plan.maps.values()) == 3
+
+
+def test_policy_for_tcp_takes_the_same_calls_among_more_remote_pods() -> None:
     def measure(has_client: bool) -> int:
         team = Team(3)
         if has_client:
             team.run_client()
         team.plan()
-        team.allow_port(81)
+        apply_object(team.model, "NetworkPolicy", policy("q", app("web"), target=_ALL_PODS, ports=[{"port": 81}]))
         return count_calls(team.plan)
 
     assert measure(False) == measure(True)

@@ -71,7 +71,7 @@ def test_remote_peer_costs_one_element_and_an_unselected_pod_nothing() -> None:
 
 def test_remote_pod_that_allows_no_local_pod_a_datagram_costs_one_element_and_no_chain() -> None:
     shop = Shop(policy("p", app("front")), policy("q", app("front"), target={"matchLabels": {"app": "cart"}}))
-    assert not any(name.startswith(("rc-", "rp-")) for name in shop.nodes.kernels["n1"].chains)
+    assert not any(name.startswith(("remote-bucket", "rp-")) for name in shop.nodes.kernels["n1"].chains)
     change = shop.pod("cart-2", "10.32.1.9", app="cart", node="n2")
     assert change.added.keys() == {"remote4"} and change.size() == 1
 

@@ -48,8 +48,10 @@ def test_incremental_plan_equals_a_new_plan_and_agrees_with_the_model(
     world.model.set_pod_networks(RANGES if has_networks else ())
     nodes = Nodes(world.model, "n1", "n2", options=options)
     nodes.update()
+    datagrams = [replace(pair, protocol=Protocol.UDP, port=53) for pair in PAIRS]
     for batch in history:
         passed = {probe for probe in probes if nodes.passes(probe)}
+        sent = [probe for probe in datagrams if plan_accepts(nodes.kernels["n1"], probe, world.model.learned)]
         for change in batch:
             world.change(change)
         made = nodes.update()
@@ -69,7 +71,10 @@ def test_incremental_plan_equals_a_new_plan_and_agrees_with_the_model(
                 assert verdict.closed or any(
                     {probe.source, probe.destination} & change.review for change in made.values()
                 )
-        for probe in (*probes, *(replace(pair, protocol=Protocol.UDP, port=53) for pair in PAIRS)):
+        for probe in () if options.closed else sent:
+            is_reviewed = {probe.source, probe.destination} & made["n1"].review
+            assert is_reviewed or plan_accepts(nodes.kernels["n1"], probe, world.model.learned)
+        for probe in (*probes, *datagrams):
             check_senders_node(nodes, probe, options)
 
 

@@ -21,10 +21,9 @@ KNOWN = {4: "known4", 16: "known6"}
 UNKNOWN = "unknown"
 # The chain and the counter for the packets that a `LinkLocalFilter` drops.
 LINK_LOCAL_DROPS = "link-local"
-# For `remote_ingress`: its base chain and counter, its chain for established connections, and the maps of its classes.
+# For `remote_ingress`: its base chain and counter, and its chain for established connections.
 REMOTE_INGRESS, ESTABLISHED = "remote-ingress", "accept-established"
-REMOTE_CLASSES = {4: "remote-classes4", 16: "remote-classes6"}
-# These sets always exist, so that they switch that base chain on and off in the transaction that changes its maps.
+# These sets always exist, so that they switch that base chain on and off together with the other rules.
 SENDERS = {4: "senders4", 16: "senders6"}
 OWN_ADDRESS = {
     Direction.INGRESS: {4: plan.Field.DESTINATION4, 16: plan.Field.DESTINATION6},
@@ -65,7 +64,7 @@ class Options:
 
 def make_maps() -> Iterator[plan.VerdictMap]:
     """Create the empty verdict maps of isolated addresses."""
-    for names in (*ISOLATED.values(), REMOTE_CLASSES):
+    for names in ISOLATED.values():
         yield plan.VerdictMap(names[4], plan.Key.ADDRESS4)
         yield plan.VerdictMap(names[16], plan.Key.ADDRESS6)
 

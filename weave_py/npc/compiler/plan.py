@@ -24,8 +24,8 @@ STAND_IN = "weave_npc_stand_in"
 # Prefixes of chain names; the letter of the direction and a dash follow. A cluster policy has chains for long runs
 # of rules, and one for the packets that they deny.
 CLASS, POLICY, CLUSTER_POLICY, DENIED = "c", "p", "t", "d"
-# The whole prefixes for a class of other nodes' pods, and for one of their NetworkPolicies.
-REMOTE_CLASS, REMOTE_POLICY = "rc-", "rp-"
+# The whole prefix for a NetworkPolicy as it applies to other nodes' pods.
+REMOTE_POLICY = "rp-"
 
 
 # --- matches ---

@@ -2,8 +2,13 @@
 
 TCP is left out, and so is a peer that selects no sender. A NetworkPolicy has a chain if a rule remains. The rules of
 cluster policies form a tree for each tier as in `tiers`, where the subject is a set of the whole cluster's pods.
+
+A packet reaches the chains of NetworkPolicies in two steps: through the *bucket* of its destination's namespace, and
+then through the set of each policy's pods. A verdict map would need one step, but the kernel validates all its
+elements whenever one is added, and for every new rule.
 """
 
+import zlib
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
@@ -24,6 +29,7 @@ from weave_py.npc.model.policy import PodPeer, Policy, PolicyKey, PolicyRule
 from weave_py.npc.model.traffic import Direction, Protocol
 
 DENIED = "remote-denied"
+BUCKETS = tuple(f"remote-bucket{number}" for number in range(16))
 _INGRESS = Direction.INGRESS
 
 
@@ -37,14 +43,17 @@ class _Clause(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class _RemotePolicy:
-    """`chain` has the rules of a NetworkPolicy, or drops what a cluster policy denies."""
+    """`chain` has the rules of a NetworkPolicy, or drops what a cluster policy denies.
+
+    `entry_rules` are its part of its bucket's chain, or of its tier's tree.
+    """
 
     source: Policy | ClusterPolicy
     stem: str
     clauses: tuple[_Clause, ...] = ()
     peers: set[PodPeer] = field(default_factory=set)
     chain: Chain | None = None
-    tier_rules: tuple[Rule, ...] = ()
+    entry_rules: tuple[Rule, ...] = ()
 
 
 class _Selection(NamedTuple):
@@ -65,26 +74,31 @@ class RemoteRules:
         self._policies: dict[PolicyKey, _RemotePolicy] = {}
         self._peers: dict[PodPeer, _Selection] = {}
         self._trees: dict[Tier, tuple[Chain, ...]] = {}
+        # The NetworkPolicies that have a chain.
+        self._buckets: dict[str, set[PolicyKey]] = {name: set() for name in BUCKETS}
 
-    def get_chain(self, key: PolicyKey) -> str:
-        """The name of a NetworkPolicy's chain; empty if it allows the senders nothing."""
-        chain = self._policies[key].chain
-        return chain.name if chain else ""
+    def has_chain(self, key: PolicyKey) -> bool:
+        """Whether a NetworkPolicy allows the senders anything."""
+        return key in self._buckets[choose_bucket(key[0])]
+
+    def list_used_buckets(self) -> tuple[str, ...]:
+        """Each has a chain of its name."""
+        return tuple(name for name, policies in self._buckets.items() if policies)
 
     def get_tier_chain(self, tier: Tier) -> str:
         """Empty if no rule of the tier could match a sender."""
         return _name_tier_chain(tier) if self._trees.get(tier) else ""
 
-    def list_cluster_policies(self) -> list[str]:
-        return [name for namespace, name in self._policies if not namespace]
+    def list_policies(self) -> list[PolicyKey]:
+        return list(self._policies)
 
     def update(
         self,
         changed: Mapping[PolicyKey, Policy | ClusterPolicy | None],
         senders: Collection[PodKey],
         changed_senders: set[PodKey],
-    ) -> set[PolicyKey]:
-        """Add, replace or, for None, remove policies. Returns those whose chain has appeared or gone."""
+    ) -> None:
+        """Add, replace or, for None, remove policies."""
         for key, source in changed.items():
             if source is not None and key not in self._policies:
                 self._policies[key] = _RemotePolicy(source, self._names.allocate([*key]))
@@ -92,13 +106,12 @@ class RemoteRules:
                 policy.source, policy.clauses = source or policy.source, tuple(_list_clauses(source))
                 self._hold_peers(key, senders)
         stale = {key for key in changed if key in self._policies}.union(self._select_senders(changed_senders, senders))
-        toggled = {key for key in stale if self._compile_policy(self._policies[key])}
+        self._write_buckets([key for key in stale if self._compile_policy(self._policies[key]) and key[0]])
         for key in stale:
             if key in changed and changed[key] is None:
                 self._names.free(self._policies.pop(key).stem)
         if any(not namespace for namespace, _ in stale):
             self._write_trees()
-        return toggled
 
     def _hold_peers(self, key: PolicyKey, senders: Iterable[PodKey]) -> None:
         policy, model = self._policies[key], self._model
@@ -124,7 +137,7 @@ class RemoteRules:
                 yield from policies
 
     def _compile_policy(self, policy: _RemotePolicy) -> bool:
-        """Returns whether its chain has appeared or gone."""
+        """Returns whether its entry rules have changed."""
         held: set[SetIdentity] = set()
 
         def set_name(identity: SetIdentity, size: int) -> str:
@@ -132,10 +145,10 @@ class RemoteRules:
             held.add(identity)
             return self._sets.ensure_set(identity, size)
 
-        before, clauses = policy.chain, list(self._select_clauses(policy))
+        before, earlier_entry, clauses = policy.chain, policy.entry_rules, list(self._select_clauses(policy))
         if isinstance(source := policy.source, ClusterPolicy):
             denied = make_denied_chain(f"{DENIED}-{policy.stem}", make_denial_log(source, _INGRESS))
-            policy.tier_rules = tuple(_compile_tier_rules(source, clauses, denied.name, set_name))
+            policy.entry_rules = tuple(_compile_tier_rules(source, clauses, denied.name, set_name))
             policy.chain = denied if any(clause.action is Action.DENY for clause in clauses) else None
         else:
             rules = tuple(
@@ -144,9 +157,12 @@ class RemoteRules:
                 for matches in combine_conditions(clause.traffic, _INGRESS, set_name)
             )
             policy.chain = Chain(f"{plan.REMOTE_POLICY}{policy.stem}", rules) if rules else None
+            policy.entry_rules = (
+                tuple(_compile_entry_rules(source, policy.chain.name, set_name)) if policy.chain else ()
+            )
         self._sets.hold((("remote/", policy.stem), _INGRESS), held)
         self._editor.replace_chains(filter(None, [before]), filter(None, [policy.chain]))
-        return bool(before) != bool(policy.chain)
+        return earlier_entry != policy.entry_rules
 
     def _select_clauses(self, policy: _RemotePolicy) -> Iterator[_Clause]:
         for clause in policy.clauses:
@@ -155,14 +171,26 @@ class RemoteRules:
             if peers or not listed:
                 yield clause._replace(traffic=replace(clause.traffic, peers=peers))
 
+    def _write_buckets(self, changed: Collection[PolicyKey]) -> None:
+        for key in changed:
+            bucket = self._buckets[choose_bucket(key[0])]
+            bucket.add(key) if self._policies[key].entry_rules else bucket.remove(key)
+        for name in {choose_bucket(namespace) for namespace, _ in changed}:
+            rules = tuple(rule for key in sorted(self._buckets[name]) for rule in self._policies[key].entry_rules)
+            self._editor.put_chain(Chain(name, rules)) if rules else self._editor.drop_chain(name)
+
     def _write_trees(self) -> None:
         ranked = self._model.rank_cluster_policies()
         for tier in Tier:
             policies = filter(None, (self._policies.get(("", one.name)) for one in ranked if one.tier is tier))
-            rules = [rule for policy in policies for rule in policy.tier_rules]
+            rules = [rule for policy in policies for rule in policy.entry_rules]
             tree = tuple(build_index(_name_tier_chain(tier), rules)) if rules else ()
             self._editor.replace_chains(self._trees.get(tier, ()), tree)
             self._trees[tier] = tree
+
+
+def choose_bucket(namespace: str) -> str:
+    return BUCKETS[zlib.crc32(namespace.encode()) % len(BUCKETS)]
 
 
 def make_denied_chain(name: str, log: plan.Log) -> Chain:
@@ -185,6 +213,12 @@ def _list_clauses(policy: Policy | ClusterPolicy | None) -> Iterator[_Clause]:
             named = tuple(port for port in rule.named if port.protocol is not Protocol.TCP)
             if ports or named or rule.portless:
                 yield _Clause(PolicyRule(rule.peers, ports, named), action, f"{policy}#{number}")
+
+
+def _compile_entry_rules(policy: Policy, chain: str, set_name: SetName) -> Iterator[Rule]:
+    for size, destination in OWN_ADDRESS[_INGRESS].items():
+        pods = set_name(PodPeer(policy.namespace, None, policy.target), size)
+        yield Rule((InSet((destination,), pods),), (plan.Jump(chain),))
 
 
 def _compile_tier_rules(

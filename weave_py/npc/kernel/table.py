@@ -26,11 +26,13 @@ from weave_py.npc.compiler.plan import (
     STAND_IN,
     TABLE,
     Accept,
+    Action,
     Base,
     Chain,
     Change,
     ElementSet,
     InSet,
+    Jump,
     Plan,
     SetDestination,
     TrackedFromSet,
@@ -208,9 +210,13 @@ def _is_dispensable(name: str, plan: Plan, refused: Collection[str]) -> bool:
     if name not in plan.sets:
         return name in plan.chains and name.startswith((POLICY, REMOTE_POLICY))
     return all(
-        isinstance(rule.actions[-1], Accept)
+        _only_allows(rule.actions[-1])
         for chain in plan.chains.values()
         for rule in chain.rules
         for part in rule.matches + rule.actions
         if isinstance(part, InSet | TrackedFromSet | SetDestination) and part.name == name
     )
+
+
+def _only_allows(action: Action) -> bool:
+    return isinstance(action, Accept) or (isinstance(action, Jump) and action.chain.startswith(REMOTE_POLICY))
