@@ -83,8 +83,11 @@ class PodClasses:
     def update(self, pods: set[PodKey], policies: Iterable[PolicyKey]) -> set[PodKey]:
         """Apply the changes of these pods and policies. Returns those of the pods that are or were local."""
         to_compile: set[SetUser] = {(key, direction) for key in policies for direction in Direction}
+        known = (self._model.pods.get(key) for key in pods)
         previous_locals = pods & self.local_pods.keys()
-        self._reclassify_pods(pods, to_compile)
+        self._reclassify_pods(
+            previous_locals.union(pod.key for pod in known if pod and pod.node == self._node), to_compile
+        )
         for user in to_compile:
             self._compile_policy(user)
         return previous_locals | (pods & self.local_pods.keys())

@@ -26,6 +26,8 @@ PodKey = tuple[str, str]
 NAMESPACE_LABEL = "kubernetes.io/metadata.name"
 # Separates name and UID in the key of a lingering pod (`weave_py.npc.model.pods`). No name contains it.
 _LINGERING_MARK = "~"
+# The replicas of a workload have equal labels and ports, and share one copy.
+_SHARED_VALUES = 512
 _FINISHED_PHASES = ("Succeeded", "Failed")
 _PROTOCOLS = {protocol.name: protocol for protocol in Protocol}
 # This annotation holds the UID of a static pod. The API server shows a mirror pod, which has another UID.
@@ -244,7 +246,7 @@ def parse_pod(document: Document) -> Pod:
         node=intern(spec.get("nodeName") or ""),
         host_network=bool(spec.get("hostNetwork")),
         finished=status.get("phase") in _FINISHED_PHASES,
-        ports=tuple(_parse_named_ports(spec)),
+        ports=_share_ports(*_parse_named_ports(spec)),
         tcp_ports=tuple(port["containerPort"] for protocol, port in _list_ports(spec) if protocol is Protocol.TCP),
         host_ports=tuple(_parse_host_ports(spec)),
         probes=tuple(_parse_probes(spec, status)),
@@ -264,7 +266,17 @@ def _runtime_uid(metadata: Document) -> str:
 
 def parse_labels(document: Document) -> Labels:
     """The labels of any object."""
-    return {intern(key): intern(value) for key, value in (document["metadata"].get("labels") or {}).items()}
+    return _share_labels(*(document["metadata"].get("labels") or {}).items())
+
+
+@lru_cache(_SHARED_VALUES)
+def _share_labels(*pairs: tuple[str, str]) -> Labels:
+    return {intern(key): intern(value) for key, value in pairs}
+
+
+@lru_cache(_SHARED_VALUES)
+def _share_ports(*ports: tuple[NamedPort, int]) -> tuple[tuple[NamedPort, int], ...]:
+    return ports
 
 
 @lru_cache(maxsize=1024)

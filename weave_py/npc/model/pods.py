@@ -278,7 +278,9 @@ class PodModel:
     def addresses(self, key: PodKey) -> tuple[bytes, ...]:
         """The addresses that a pod owns. A finished or hostNetwork pod owns none."""
         claimed = self._claimed_addresses(self.pods.get(key))
-        return tuple(address for address in claimed if self._claims[address][0] == key)
+        owned = tuple(address for address in claimed if self._claims[address][0] == key)
+        # Several indexes keep the result for each pod of the cluster.
+        return claimed if owned == claimed else owned
 
 
 def _list_keys(key: PodKey, uid: str) -> Iterator[PodKey]:
