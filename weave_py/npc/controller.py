@@ -16,7 +16,6 @@ import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
-from functools import partial
 from typing import Any, Protocol
 
 from linux.nft.wire import NftError
@@ -35,7 +34,6 @@ from weave_py.npc.kinds import KINDS, NODE, Kind
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.objects import Carrier, Node, PodAddresses, PodKey
 from weave_py.npc.model.pods import DirtyKeys
-from weave_py.npc.names.patterns import is_name_set
 from weave_py.npc.review import ConnectionReview
 from weave_py.npc.statistics import Statistics
 from weave_py.npc.timing import TIMING
@@ -45,8 +43,6 @@ from weave_py.runtime.problems import Problem
 _BATCH_WINDOW_S = 0.03
 # The table is audited this often even without an nftables event, and refused objects are tried again.
 _AUDIT_INTERVAL_S = 600.0
-# A change of up to this many elements is written on the event loop, since starting a thread would cost more.
-_INLINE_COMMIT_MAX = 500
 
 
 class ForeignNetwork(Protocol):
@@ -314,11 +310,9 @@ class Controller:
 
     async def _write_change(self, change: Change) -> bool:
         """Commit a change; returns whether the kernel accepted it."""
-        write = partial(self.table.apply, change, self.planner.plan)
         try:
-            # A new set of a DNS name is filled from all others.
-            is_large = change.size() > _INLINE_COMMIT_MAX or any(map(is_name_set, change.new_sets))
-            await asyncio.to_thread(write) if is_large else write()
+            # Even a small one waits for other programs' transactions, of which kube-proxy's can take seconds.
+            await asyncio.to_thread(self.table.apply, change, self.planner.plan)
         except NftError as error:
             self.statistics.count_failure(error)
             self._log.warning("%s; rewriting the whole table", error)
@@ -375,7 +369,7 @@ class Controller:
             self._audit_due.set()
         if self.network:
             self.network.notice_table_changes(tables)
-        if flows.TABLE in tables and self.synced:
+        if tables & {"", flows.TABLE} and self.synced:
             self.review.schedule(())
 
     async def _run_audits(self) -> None:
