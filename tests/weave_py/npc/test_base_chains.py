@@ -40,10 +40,11 @@ def test_established_segments_leave_each_base_chain_in_its_first_rule(place: Sit
         receiver = stack.enter_context(listener.accept()[0])
         chains = set()
         for table in ("inet weave_npc", "bridge weave_npc"):
-            for chain in re.findall(r"chain (\S+) {\s+type", nft(place, f"list table {table}")):
+            # Other chains see only first packets, or have a single rule.
+            for chain in re.findall(r"chain (\S+) {\s+type filter .*\n.*\n\t\t", nft(place, f"list table {table}")):
                 nft(place, f'add rule {table} {chain} index 0 meta l4proto tcp counter comment "after {chain}"')
                 chains.add(chain)
-        assert chains >= {"ingress", "restore-group", "remote-ingress", "allowed-from-node", "forward"}
+        assert chains == {"ingress", "restore-group", "remote-ingress", "forward", "input"}
         for source, destination in ((sender, receiver), (receiver, sender)):
             source.sendall(b"x")
             assert destination.recv(1) == b"x"

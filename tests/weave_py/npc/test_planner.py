@@ -118,7 +118,7 @@ def test_policy_that_selects_no_local_pod_adds_nothing_to_the_plan() -> None:
     shop = Shop(away)
     assert shop.nodes.kernels["n1"] == Shop().nodes.kernels["n1"]
     shop.pod("cart-2", "10.32.1.9", app="cart")
-    assert len(shop.nodes.kernels["n1"].chains) == 8
+    assert len(shop.nodes.kernels["n1"].chains) == 9
     shop.cluster.delete("Pod", "shop", "cart-2")
     shop.change()
     assert shop.nodes.kernels["n1"] == Shop().nodes.kernels["n1"]

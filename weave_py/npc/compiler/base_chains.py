@@ -35,12 +35,14 @@ _PRIORITIES = {
     plan.Hook.POSTROUTING: {Direction.EGRESS: 94, Direction.INGRESS: 95},
 }
 _CHAINS = {Direction.INGRESS: "ingress", Direction.EGRESS: "egress"}
+_INGRESS_IPV6 = "ingress-ipv6"
 # The anti-spoofing chain runs before conntrack, so that spoofed packets create no conntrack entry.
 _BEFORE_CONNTRACK = -300
 # The chain for packets from pods to this node runs after IPVS, which takes those for Services away before.
 TO_NODE, _AFTER_IPVS = "to-node", 101
 # For POSTROUTING. The source alone proves nothing: Linux routes IPv6 packets that arrive with one of its own addresses.
 ACCEPT_OWN_NODE = plan.Rule((plan.NotRouted(), plan.FromOwnNode()), (plan.Accept(),), "own node")
+_ACCEPT_ESTABLISHED = plan.Rule((plan.Established(),), (plan.Accept(),))
 # These come before any test for a simultaneous open, so that the packets of running connections meet no other rule.
 ACCEPT_RUNNING = tuple(
     plan.Rule((plan.Established(), kind), (plan.Accept(),))
@@ -92,7 +94,8 @@ def counter_names(options: Options) -> Iterator[str]:
 
 
 def make_chains(options: Options) -> Iterator[plan.Chain]:
-    """Create the base chains that the table always has."""
+    """Create the chains that the table always has."""
+    yield make_ipv6_chain(options, NO_FILTER)
     yield make_policy_chain(Direction.INGRESS, options)
     if options.hook is plan.Hook.POSTROUTING:
         # Anti-spoofing: at POSTROUTING the node's packets are recognised by a source address that a pod could forge.
@@ -104,7 +107,6 @@ def make_policy_chain(
     direction: Direction,
     options: Options,
     tiers: Sequence[Tier] = (),
-    link_local: LinkLocalFilter = NO_FILTER,
     *,
     has_receivers: bool = False,
     has_remote_pods: bool = False,
@@ -114,10 +116,15 @@ def make_policy_chain(
     `tiers` are those that have a chain for this direction. With `has_receivers`, it judges group traffic (`groups`).
     With `has_remote_pods`, it takes no SYN of theirs for a reply (`remote_ingress`).
     """
-    rules = tuple(_make_base_rules(direction, options, tiers, link_local, has_receivers))
+    rules = tuple(_make_base_rules(direction, options, tiers, has_receivers))
     if has_remote_pods:
         rules = (*ACCEPT_RUNNING, plan.Rule((plan.Established(),), (plan.Jump(ESTABLISHED),)), *rules[1:])
     return plan.Chain(_CHAINS[direction], rules, make_base(direction, options))
+
+
+def make_ipv6_chain(options: Options, link_local: LinkLocalFilter) -> plan.Chain:
+    """Create the part of the ingress chain that IPv4 skips."""
+    return plan.Chain(_INGRESS_IPV6, tuple(_make_ipv6_rules(_match_link_local(options, link_local))))
 
 
 def make_forwarded_egress_chain(options: Options, tiers: Sequence[Tier]) -> plan.Chain:
@@ -134,7 +141,7 @@ def make_node_chain(options: Options, tiers: Sequence[Tier]) -> plan.Chain:
     """Create the base chain for packets to this node, to which only the egress rules of cluster policies apply."""
     ends: list[plan.Match] = [plan.ToNetwork(LINK_LOCAL), *map(plan.FromNetwork, ANONYMOUS_SOURCES)]
     link_local = ((end, plan.InInterface(options.bridge)) for end in ends)
-    rules = (*_make_first_rules(plan.Hook.INPUT, link_local), *_jump_to_tiers(Direction.EGRESS, tiers))
+    rules = (_ACCEPT_ESTABLISHED, *_make_ipv6_rules(link_local), *_jump_to_tiers(Direction.EGRESS, tiers))
     return plan.Chain(TO_NODE, rules, plan.Base(plan.Hook.INPUT, _AFTER_IPVS))
 
 
@@ -154,12 +161,9 @@ def name_tier_chain(tier: Tier, direction: Direction) -> str:
     return f"{tier.value.lower()}-{_CHAINS[direction]}"
 
 
-def _make_first_rules(hook: plan.Hook, link_local: Iterable[tuple[plan.Match, ...]]) -> Iterator[plan.Rule]:
+def _make_ipv6_rules(link_local: Iterable[tuple[plan.Match, ...]]) -> Iterator[plan.Rule]:
     """What no policy can deny, and the `link_local` packets that none can allow."""
     accept = (plan.Accept(),)
-    yield plan.Rule((plan.Established(),), accept)
-    if hook is plan.Hook.POSTROUTING:
-        yield ACCEPT_OWN_NODE
     yield plan.Rule((plan.Icmp6Types(ND_TYPES, ND_HOP_LIMIT),), accept, "neighbour discovery")
     yield plan.Rule((plan.Icmp6Types(MLD_TYPES, MLD_HOP_LIMIT), plan.ToNetwork(MULTICAST[1])), accept, "MLD")
     for matches in link_local:
@@ -186,10 +190,16 @@ def _match_link_local(options: Options, link_local: LinkLocalFilter) -> Iterator
 
 
 def _make_base_rules(
-    direction: Direction, options: Options, tiers: Sequence[Tier], link_local: LinkLocalFilter, has_receivers: bool
+    direction: Direction, options: Options, tiers: Sequence[Tier], has_receivers: bool
 ) -> Iterator[plan.Rule]:
     accept = (plan.Accept(),)
-    yield from _make_first_rules(options.hook, _match_link_local(options, link_local))
+    yield _ACCEPT_ESTABLISHED
+    if options.hook is plan.Hook.POSTROUTING:
+        yield ACCEPT_OWN_NODE
+    if direction is Direction.INGRESS:
+        yield plan.Rule((plan.FromNetwork("::/0"),), (plan.Jump(_INGRESS_IPV6),))
+    else:
+        yield from _make_ipv6_rules(())
     if has_receivers:
         yield plan.Rule((groups.IS_TAGGED,), (plan.Jump(groups.RECEIVERS),), "broadcast and multicast")
     yield from _jump_to_tiers(direction, tiers)

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from linux.nft import expressions as nf
 from linux.nft.elements import Key, SetMember
-from linux.nft.ruleset import Hook, Transaction
+from linux.nft.ruleset import ChainType, Hook, Transaction
 from weave_py.npc.model.traffic import Protocol
 
 ALLOWED, DENIED = "allowed", "denied"
@@ -20,9 +20,9 @@ ALLOWED, DENIED = "allowed", "denied"
 ELEMENT_TIMEOUT_S = 300.0
 # The base chain that counts the flows from pods to this node. It runs after `to-node`, which may deny them.
 _TO_NODE, _TO_NODE_PRIORITY = "allowed-to-node", 102
-# The one for the flows from this node to pods. It runs after DNAT.
-_FROM_NODE, _FROM_NODE_PRIORITY = "allowed-from-node", 102
-NOT_NEW = nf.ct_state(nf.ConntrackState(sum(nf.ConntrackState) - nf.ConntrackState.NEW))
+_FROM_BRIDGE = "allowed-from-bridge"
+# The one for the flows from this node to pods. It must precede all chains that masquerade, since these end the hook.
+_FROM_NODE, _FROM_NODE_PRIORITY = "allowed-from-node", -199
 _MAX_PORTLESS_FLOWS = 4096
 _ADDRESS_KEYS = {4: Key.IPV4, 6: Key.IPV6}
 _ADDRESS_FIELDS = {
@@ -92,24 +92,24 @@ def add_flow_counters(transaction: Transaction, bridge: str, *, enabled: bool) -
 
 def _add_input_chain(transaction: Transaction, bridge: str) -> None:
     """Conntrack would miss short connections, and NodeLocal DNS exempts its packets from it."""
-    untracked = nf.ct_state(nf.ConntrackState.UNTRACKED)
+    may_be_first = nf.ct_state(nf.ConntrackState.NEW | nf.ConntrackState.UNTRACKED)
+    transaction.add_chain(_FROM_BRIDGE)
     transaction.add_chain(_TO_NODE, Hook.INPUT, _TO_NODE_PRIORITY)
-    transaction.add_rule(_TO_NODE, nf.in_interface(bridge, negate=True), nf.accept())
+    transaction.add_rule(_TO_NODE, may_be_first, nf.in_interface(bridge), nf.jump(_FROM_BRIDGE))
     for is_first in (
         nf.ct_state(nf.ConntrackState.NEW),
-        untracked + nf.protocol(Protocol.UDP),
-        untracked + nf.tcp_flags(nf.TcpFlag.SYN, nf.TcpFlag.SYN),
+        nf.protocol(Protocol.UDP),
+        nf.tcp_flags(nf.TcpFlag.SYN, nf.TcpFlag.SYN),
     ):
-        transaction.add_rule(_TO_NODE, is_first, nf.to_this_host(), nf.jump(ALLOWED))
+        transaction.add_rule(_FROM_BRIDGE, is_first, nf.jump(ALLOWED))
 
 
 def _add_output_chain(transaction: Transaction, bridge: str) -> None:
     """No policy applies to a node's flows to its own pods, but one will as soon as such a pod moves."""
-    transaction.add_chain(_FROM_NODE, Hook.OUTPUT, _FROM_NODE_PRIORITY)
-    transaction.add_rule(_FROM_NODE, NOT_NEW, nf.accept())
-    # After DNAT, this hook still shows the interface of the original destination. IPVS passes it with others' packets.
-    for to_pod in (nf.out_interface(bridge), nf.ct_has_dnat()):
-        transaction.add_rule(_FROM_NODE, to_pod, nf.from_this_host(), nf.jump(ALLOWED))
+    # A chain of this type sees only the first packet of each connection.
+    transaction.add_chain(_FROM_NODE, Hook.POSTROUTING, _FROM_NODE_PRIORITY, kind=ChainType.NAT)
+    is_own = nf.has_socket() + nf.out_interface(bridge) + nf.from_this_host()
+    transaction.add_rule(_FROM_NODE, is_own, nf.ct_state(nf.ConntrackState.NEW), nf.jump(ALLOWED))
 
 
 def _add_counting_rules(transaction: Transaction, verdict: str, statement: nf.Expression) -> None:

@@ -38,6 +38,7 @@ _HOOKS = {
     plan.Hook.FORWARD: Hook.FORWARD,
     plan.Hook.POSTROUTING: Hook.POSTROUTING,
 }
+_NOT_NEW = nf.ConntrackState(sum(nf.ConntrackState) - nf.ConntrackState.NEW)
 # Thousands of rules are made of far fewer matches and actions, and encoding one takes longer than its look-up.
 _CACHED_EXPRESSIONS = 8192
 
@@ -235,7 +236,7 @@ def _translate_plain_match(match: plan.Match) -> nf.Expression:
         case plan.LaterSegment():
             return nf.tcp_flags(nf.TcpFlag.SYN, nf.TcpFlag.SYN | nf.TcpFlag.ACK, negate=True)
         case plan.New(negate):
-            return flow_counters.NOT_NEW if negate else nf.ct_state(nf.ConntrackState.NEW)
+            return nf.ct_state(_NOT_NEW if negate else nf.ConntrackState.NEW)
         case plan.Untracked():
             return nf.ct_state(nf.ConntrackState.INVALID | nf.ConntrackState.UNTRACKED)
         case plan.HasPriority(value, mask, negate):

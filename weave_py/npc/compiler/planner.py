@@ -252,12 +252,12 @@ class Planner:
             Direction.INGRESS,
             self._options,
             ingress_tiers,
-            link_local,
             has_receivers=has_receivers,
             has_remote_pods=has_remote,
         )
         for chain, is_needed in (
             (ingress, True),
+            (base.make_ipv6_chain(self._options, link_local), True),
             (base.make_policy_chain(Direction.EGRESS, self._options, egress_tiers), filters_egress),
             (base.make_forwarded_egress_chain(self._options, egress_tiers), filters_egress and self._uses_ipvs),
             (base.make_node_chain(self._options, egress_tiers), link_local.to_node),

@@ -1,6 +1,6 @@
 """Reads from the kernel which flows were active: the growth of the sets' counters, and the conntrack table.
 
-The counters are never reset and the elements never deleted, since every transaction empties the router's flow cache.
+The counters are never reset and the elements never deleted, since every transaction ends leases in the flow cache.
 Instead, each reading is compared with the previous one. The methods block, and may be called from any thread.
 """
 
