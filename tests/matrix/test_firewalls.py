@@ -1,4 +1,4 @@
-"""With a distribution's firewall, containers communicate and resolve names, or the doctor names the command."""
+"""With a distribution's firewall, containers resolve names. They communicate, or the doctor names the command."""
 
 from collections.abc import Iterator
 
@@ -19,16 +19,26 @@ ON = {
         "ufw allow 6783:6784/udp",
     ),
 }
+RELOAD = {"firewalld": "firewall-cmd --reload", "ufw": "ufw reload"}
+DENY_DNS = {
+    "firewalld": "firewall-cmd --add-rich-rule 'rule service name=dns reject'",
+    "ufw": "ufw reject in on weave to any port 53",
+}
 SOON = 60.0
 
 
 @pytest.fixture(params=ON)
-def host(request: pytest.FixtureRequest) -> Iterator[Machine]:
+def firewall(request: pytest.FixtureRequest) -> str:
+    return request.param
+
+
+@pytest.fixture
+def host(firewall: str) -> Iterator[Machine]:
     """A machine on which the firewall, the router and two containers are started in that order."""
     with machine() as instance:
         instance.install()
         instance.boot()
-        for line in ON[request.param]:
+        for line in ON[firewall]:
             instance.run(*line.split(), timeout=120)
         instance.run("systemctl", "start", "weave", timeout=120)
         for name in ("web", "db"):
@@ -37,6 +47,21 @@ def host(request: pytest.FixtureRequest) -> Iterator[Machine]:
         instance.weave("expose")
         instance.weave("dns-add", "db", "-h", "db.weave.local")
         yield instance
+
+
+def test_names_resolve_under_the_default_policy_until_a_rule_forbids_it(host: Machine, firewall: str) -> None:
+    address, server = host.weave("dns-lookup", "db").strip(), host.weave("expose").strip()
+
+    def resolves() -> bool:
+        dig = ("dig", "+short", "+time=2", "+tries=1", f"@{server}", "db.weave.local")
+        return host.run("ip", "netns", "exec", "web", *dig, check=False).strip() == address
+
+    wait_until("names resolve", resolves, SOON)
+    host.run("sh", "-c", RELOAD[firewall], timeout=120)
+    wait_until("they do after a reload", resolves, SOON)
+    assert "DNS" not in host.weave("doctor", check=False)
+    host.run("sh", "-c", DENY_DNS[firewall])
+    wait_until("the operator's rule applies", lambda: not resolves(), SOON)
 
 
 def test_containers_communicate_and_resolve_names_behind_a_firewall(host: Machine) -> None:
