@@ -22,6 +22,7 @@ import json
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from random import Random
+from sys import intern
 from typing import Any
 
 from weave_py.kube.errors import ApiError, KubeError, LimitError, TransportError
@@ -36,7 +37,8 @@ Key = tuple[str, str]
 
 _RETRY_STATUSES = (401, 403, 429)
 _BAD_RESPONSES_BEFORE_RELIST = 3
-_PAGE_OBJECTS = 500
+# A decoded Pod or Node takes 30 kB or more, and a page is decoded at once.
+_PAGE_OBJECTS = 200
 _MIN_PAGE_OBJECTS, _MAX_PAGE_OBJECTS = 30, 32000
 _PAGE_FACTOR = 4
 
@@ -308,7 +310,7 @@ def parse_key(item: Object) -> Key:
     if isinstance(meta, dict):
         namespace, name = meta.get("namespace") or "", meta.get("name")
         if isinstance(namespace, str) and isinstance(name, str):
-            return namespace, name
+            return intern(namespace), name
     raise KubeError("an object has no name")
 
 

@@ -255,14 +255,14 @@ async def no_pause(seconds: float) -> None:
 async def test_first_list_is_paginated() -> None:
     async with many_nodes() as (server, client):
         assert await list_by_watch(client) == 700
-        assert ["continue" in asked.query for asked in server.requests] == [False, True]
+        assert ["continue" in asked.query for asked in server.requests] == [False, True, True, True]
 
 
 async def test_list_completes_although_a_full_page_exceeds_the_size_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("weave_py.kube.client._MAX_RESPONSE_BYTES", 40_000)
+    monkeypatch.setattr("weave_py.kube.client._MAX_RESPONSE_BYTES", 16_000)
     async with many_nodes() as (server, client):
         assert await list_by_watch(client) == 700
-        assert [asked.query["limit"] for asked in server.requests] == ["500", *["125"] * 6]
+        assert [asked.query["limit"] for asked in server.requests] == ["200", *["50"] * 14]
 
 
 @pytest.mark.parametrize("count_nodes", [list_by_watch, list_at_once])

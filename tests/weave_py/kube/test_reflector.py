@@ -55,9 +55,9 @@ def reflector() -> Reflector:
 
 
 def test_paged_list_is_followed_by_a_watch_from_its_version(reflector: Reflector) -> None:
-    assert reflector.next_action() == ListRequest(500, "")
+    assert reflector.next_action() == ListRequest(200, "")
     assert summarise(reflector.on_page(page(7, item("a", 1, "x"), item("n", 2, "no"), token="t"))) == ["+a=x"]
-    assert reflector.next_action() == ListRequest(500, "t")
+    assert reflector.next_action() == ListRequest(200, "t")
     assert summarise(reflector.on_page(page(7, item("b", 3)))) == ["+b=", "."]
     step = reflector.next_action()
     assert isinstance(step, WatchRequest)
@@ -68,7 +68,7 @@ def test_paged_list_is_followed_by_a_watch_from_its_version(reflector: Reflector
 
 def test_page_beyond_a_limit_is_requested_again_with_fewer_objects(reflector: Reflector) -> None:
     list(reflector.on_page(page(7, item("a", 1, "x"), token="t")))
-    for limit in (125, 31, 30, 30):
+    for limit in (50, 30, 30):
         reflector.on_error(LimitError("the response is too large"))
         assert isinstance(reflector.next_action(), Pause)
         assert reflector.next_action() == ListRequest(limit, "t")
@@ -141,7 +141,7 @@ def test_expired_watch_causes_a_relist_that_reports_differences(reflector: Refle
     reflector.on_watch_opened(0.0)
     gone_in_watch(reflector)
     assert isinstance(reflector.next_action(), Pause)
-    assert reflector.next_action() == ListRequest(500, "")
+    assert reflector.next_action() == ListRequest(200, "")
     fresh = page(30, item("b", 2, "y"), item("c", 9, "new"), token="t")
     assert summarise(reflector.on_page(fresh)) == []
     rest = page(30, item("d", 20, "v", "new"), item("e", 21, "w"))
@@ -153,19 +153,19 @@ def test_expired_continue_token_restarts_the_list_with_larger_pages(reflector: R
     assert summarise(reflector.on_page(page(7, item("a", 1, "x"), token="t"))) == ["+a=x"]
     reflector.on_error(ApiError(410, "Expired", "too old"))
     assert isinstance(reflector.next_action(), Pause)
-    assert reflector.next_action() == ListRequest(2000, "")
+    assert reflector.next_action() == ListRequest(800, "")
     assert summarise(reflector.on_page(page(9, item("b", 8, "y")))) == ["+b=y", "-a=x", "."]
     list(reflector.on_watch_line(line("BOOKMARK", item("", 9))))
     reflector.on_error(ApiError(410, "Expired", "too old"))
     reflector.next_action()
-    assert reflector.next_action() == ListRequest(500, "")
+    assert reflector.next_action() == ListRequest(200, "")
 
 
 def test_list_resumes_after_a_transport_error(reflector: Reflector) -> None:
     list(reflector.on_page(page(7, item("a", 1, "x"), token="t")))
     reflector.on_error(KubeError("reset"))
     assert isinstance(reflector.next_action(), Pause)
-    assert reflector.next_action() == ListRequest(500, "t")
+    assert reflector.next_action() == ListRequest(200, "t")
     assert summarise(reflector.on_page(page(7, item("b", 2, "y")))) == ["+b=y", "."]
 
 
