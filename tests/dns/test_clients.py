@@ -151,6 +151,9 @@ def test_hosts_of_the_mesh_are_served() -> None:
     for number, text in enumerate(("", "no address:1", "10.0.0.0/8:6783", "::/0:1", "0.0.0.0/0"), 4):
         topology.add_link(PeerName(number), text, outbound=True)
     assert list_mesh_hosts(topology) == {ip_network("10.99.0.2"), ip_network("fd99::3")}
+    assert list_mesh_hosts(topology) is list_mesh_hosts(topology)
+    topology.add_link(PeerName(20), "10.99.0.20:6783", outbound=True)
+    assert ip_network("10.99.0.20") in list_mesh_hosts(topology)
 
 
 def test_ipv4_clients_of_a_dual_stack_socket_are_judged_by_their_ipv4_address() -> None:

@@ -7,6 +7,7 @@ overlay's. `--dns-clients` adds networks.
 
 import contextlib
 from collections.abc import Iterable, Sequence
+from functools import lru_cache
 from ipaddress import ip_address, ip_interface, ip_network
 
 from dns.clients import HostNetworks, Network
@@ -22,6 +23,12 @@ _INNER_PORTS = ("veth", "tun", "dummy")
 
 def list_mesh_hosts(topology: Topology) -> frozenset[Network]:
     """Return the addresses at which the mesh's hosts are connected. Peers supply them, so they may be any text."""
+    return _read_mesh_hosts(topology, topology.digest)
+
+
+@lru_cache(maxsize=1)
+def _read_mesh_hosts(topology: Topology, digest: int) -> frozenset[Network]:
+    """The result is cached while the topology has this `digest`, since a mesh has up to N² links."""
     networks = set()
     for host in {host_of(link.address) for entry in topology.entries() for link in entry.links.values()}:
         with contextlib.suppress(ValueError):
