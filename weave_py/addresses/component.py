@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from linux.netlink.peer_addresses import list_peer_addresses
 from mesh.base.interfaces import Gossip
-from mesh.base.names import PeerName, format_peer_name
+from mesh.base.names import PeerName, format_peer_name, parse_peer_name
 from mesh.router import Router
 from weave_py.addresses import routes as addresses
 from weave_py.addresses.problems import IPV6_PREFIX_CHANGED
@@ -270,10 +270,8 @@ class IpamComponent(Component):
 
     async def _update_local_networks(self) -> None:
         networks: list[IPv4Network] = []
-        for entry in self.service.report()["Entries"] or ():
-            if entry["Peer"] == self._ourself and entry["Size"]:
-                first = IPv4Address(entry["Token"])
-                networks += summarize_address_range(first, first + entry["Size"] - 1)
+        for span in self.service.latest_ring.ranges_of(parse_peer_name(self._ourself)):
+            networks += summarize_address_range(IPv4Address(span.start), IPv4Address(span.end - 1))
         if networks != self._local_networks:
             await self._exposure.set_local_networks(networks)
             self._local_networks = networks
