@@ -187,7 +187,8 @@ class StateCollector:
         self.links = {f"link:{name}": value for _, name, value, _ in rows}
         self._reported = {}
         for _, name, value, statistics in rows[:limit]:
-            self._reported[f"link:{name}"] = value
+            # The topology has the address. Without it most links are equal, and receivers store them once.
+            self._reported[f"link:{name}"] = (*value[:5], "", *value[6:])
             if any(statistics):
                 self._reported[f"rate:{name}"] = statistics
 

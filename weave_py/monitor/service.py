@@ -67,6 +67,11 @@ _MAX_SKIPPED = 10
 QueryHandler = Callable[[Mapping[str, Any]], Awaitable[Any]]
 
 
+def until_tick(uid: int, interval: float, now: float) -> float:
+    """The wait for a router's next tick. Routers take turns in a long interval, or all updates would arrive at once."""
+    return until_aligned_tick(interval, now - 10 * (uid % max(1, int(interval // 10))))
+
+
 def _call_later(delay: float, call: Callable[[], None]) -> None:
     asyncio.get_running_loop().call_later(delay, call)
 
@@ -145,7 +150,7 @@ class MeshMonitor:
                 self.tick()
             except Exception:
                 self._log.exception("unexpected error while collecting this node's state")
-            await asyncio.sleep(until_aligned_tick(self.tick_interval, time.time()))
+            await asyncio.sleep(until_tick(self._service.topology.ourself.uid, self.tick_interval, time.time()))
             # The state of an overloaded mesh is outdated before it is published.
             for _ in range(_MAX_POSTPONEMENTS):
                 if delay := self._service.router.congestion_delay():

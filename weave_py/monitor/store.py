@@ -112,10 +112,10 @@ class NodeState:
 
 def _merge_fields(fields: Fields, update: StateUpdate) -> Fields:
     """Apply an update to a copy of the map, since a thread may be reading the original."""
-    if not update.removed:
-        return {**fields, **update.changed}
-    removed = set(update.removed)
-    return {**{key: value for key, value in fields.items() if key not in removed}, **update.changed}
+    kept = dict(fields)
+    for key in update.removed:
+        kept.pop(key, None)
+    return {**kept, **update.changed}
 
 
 class StateStore:

@@ -225,10 +225,7 @@ class _UncachedError(Exception):
     """A field is too large to intern, or had to be escaped. Raising keeps it out of the cache."""
 
 
-_intern_word = lru_cache(maxsize=64)(str)
-
-
-@lru_cache(maxsize=8192)
+@lru_cache(maxsize=32768)
 def _intern_field(items: tuple[Any, ...], *kinds: type) -> FieldValue:
     """Validate a field, and return one shared object for equal fields. Raises ValueError or _UncachedError.
 
@@ -238,8 +235,7 @@ def _intern_field(items: tuple[Any, ...], *kinds: type) -> FieldValue:
     value = tuple(map(_read_scalar, items))
     if sum(map(getsizeof, value)) > _MAX_INTERNED_BYTES or value != items:
         raise _UncachedError
-    # Fields that differ only in a port still share their words.
-    return tuple(_intern_word(item) if isinstance(item, str) and item.isalpha() else item for item in items)
+    return items
 
 
 def limit_interned_fields(nodes: int) -> None:
