@@ -6,6 +6,7 @@ import itertools
 import socket
 import time
 from collections.abc import Iterable, Sequence
+from functools import lru_cache
 from multiprocessing.connection import Connection
 from random import Random
 
@@ -80,16 +81,24 @@ async def use_service(client: Pod, service: int, family: int) -> None:
 def add_idle_entries(pairs: Iterable[Pair], count: int) -> None:
     """Write `count` established connections for each pair into the real node's conntrack table."""
     with enter_namespace(NODE_NAMESPACE), Conntrack() as conntrack:
-        for (local, remote), number in itertools.product(pairs, range(count)):
-            family = number % len(local.addresses)
-            client, server = (remote.addresses[family].packed, 20000 + number), (local.addresses[family].packed, PORT)
-            header = codec.encode_nfgenmsg(socket.AF_INET6 if family else socket.AF_INET)
-            tuples = _encode_tuple(1, client, server) + _encode_tuple(2, server, client)
-            conntrack.execute(_CT_NEW, header + tuples + _ESTABLISHED, codec.NLM_F_CREATE)
+        for local, remote in pairs:
+            requests = []
+            for number in range(count):
+                client, server = (pod.addresses[number % len(pod.addresses)].packed for pod in (remote, local))
+                header = codec.encode_nfgenmsg(socket.AF_INET if len(client) == 4 else socket.AF_INET6)
+                original = codec.nested(1, _encode_addresses(client, server), _encode_ports(20000 + number, PORT))
+                reply = codec.nested(2, _encode_addresses(server, client), _encode_ports(PORT, 20000 + number))
+                flags = codec.NLM_F_CREATE | (codec.NLM_F_ACK if number == count - 1 else 0)
+                requests.append((_CT_NEW, flags, header + original + reply + _ESTABLISHED))
+            conntrack.execute_batch(requests)
 
 
-def _encode_tuple(direction: int, source: tuple[bytes, int], destination: tuple[bytes, int]) -> bytes:
-    kind = 1 if len(source[0]) == 4 else 3
-    addresses = codec.nested(1, codec.attribute(kind, source[0]), codec.attribute(kind + 1, destination[0]))
-    ports = codec.nested(2, codec.u8(1, socket.IPPROTO_TCP), codec.be16(2, source[1]), codec.be16(3, destination[1]))
-    return codec.nested(direction, addresses, ports)
+@lru_cache
+def _encode_addresses(source: bytes, destination: bytes) -> bytes:
+    kind = 1 if len(source) == 4 else 3
+    return codec.nested(1, codec.attribute(kind, source), codec.attribute(kind + 1, destination))
+
+
+@lru_cache
+def _encode_ports(source: int, destination: int) -> bytes:
+    return codec.nested(2, codec.u8(1, socket.IPPROTO_TCP), codec.be16(2, source), codec.be16(3, destination))

@@ -7,6 +7,7 @@ SIGUSR2 starts the observation. OUTPUT gets lines with the monotonic time, CPU s
 """
 
 import asyncio
+import contextlib
 import ctypes
 import importlib
 import os
@@ -52,8 +53,9 @@ class Meter:
     def _sample_stacks(self, number: int, interrupted: FrameType | None) -> None:
         frames = sys._current_frames() | {threading.get_ident(): interrupted}
         for thread in threading.enumerate():
-            if thread.ident and thread.is_alive() and (frame := frames.get(thread.ident)):
-                now = time.clock_gettime(time.pthread_getcpuclockid(thread.ident))
+            # The thread may have ended. Source of its clock's ID: pthread_getcpuclockid(3) in glibc.
+            with contextlib.suppress(KeyError, OSError):
+                frame, now = frames[thread.ident or 0], time.clock_gettime(~(thread.native_id or 0) << 3 | 6)
                 used, self._cpu_by_thread[thread] = now - self._cpu_by_thread.get(thread, now), now
                 if used:
                     stack = [_name_function(caller) for caller, _ in traceback.walk_stack(frame)]

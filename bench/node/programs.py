@@ -31,7 +31,9 @@ class Program:
         command = [*inside(NODE_NAMESPACE), sys.executable, "-P", meter.__file__]
         command += [f"weave_py.programs.{name}", str(self._samples), "profile" if profiles else "stalls"]
         with self.log.open("wb") as log:
-            self._process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment)
+            self._process = subprocess.Popen(
+                command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment, start_new_session=True
+            )
 
     def list_pids(self) -> list[int]:
         """Raises LabError if the program has ended."""
@@ -62,9 +64,13 @@ class Program:
         return sum(time.clock_gettime(~pid << 3 | _CPU_CLOCK) for pid in self.list_pids())
 
     def read_memory(self, field: str) -> float:
-        """Return VmRSS or VmHWM in MiB. Pages that the processes share count for each."""
-        texts = (Path(f"/proc/{pid}/status").read_text() for pid in self.list_pids())
-        return sum(int(text.partition(f"{field}:")[2].split()[0]) for text in texts) / 1024
+        """Return VmRSS or VmHWM in MiB, plus the pages that child processes do not share with their parent."""
+        parent, *children = self.list_pids()
+        sources = [
+            (f"/proc/{parent}/status", field),
+            *((f"/proc/{pid}/smaps_rollup", "Private_Dirty") for pid in children),
+        ]
+        return sum(int(Path(path).read_text().partition(f"{key}:")[2].split()[0]) for path, key in sources) / 1024
 
     def count_descriptors(self) -> int:
         return sum(len(os.listdir(f"/proc/{pid}/fd")) for pid in self.list_pids())

@@ -85,6 +85,7 @@ class RemoteKernels:
     def run(self) -> None:
         """Run until killed."""
         # A kernel does not wait for other processes either.
+        os.setsid()
         with contextlib.suppress(PermissionError):
             os.nice(-10)
         tun = os.open("/dev/net/tun", os.O_RDWR)

@@ -1,5 +1,6 @@
 """A simulated node: what its router, its weave-npc and its kubelet tell the cluster about its pods."""
 
+import asyncio
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator
@@ -19,6 +20,7 @@ from mesh.overlay.owners import OwnerCodec, Rows
 from weave_py.ipam.ranges import Range
 from weave_py.kube.resource import BRIDGE_ADDRESSES
 from weave_py.monitor import wire as monitor
+from weave_py.monitor.service import until_tick
 
 _ARP_FLOODS = 3
 # A pod's row in the channel `owners`, with its UID and its addresses.
@@ -71,7 +73,7 @@ class RemoteNode:
         self.mirror.announce_entry()
         self._publish("bindings", {one.packed: make_mac(one.packed) for pod in self.pods for one in pod.addresses})
         self._publish_owners(self.pods, _ATTACHED)
-        self.report_to_monitor()
+        self._report_to_monitor()
         self.write_node()
 
     def attach_pod(self, pod: Pod) -> None:
@@ -131,7 +133,14 @@ class RemoteNode:
 
     # --- the mesh monitor ---
 
-    def report_to_monitor(self) -> None:
+    async def run_monitor(self, nodes: int) -> None:
+        """Tick as often as `MeshMonitor.tick_interval` says. In release 0.3.0, all routers do so at the same time."""
+        while True:
+            uid = 0 if self._is_old else self.mirror.uid
+            await asyncio.sleep(until_tick(uid, 10 * max(1, round(nodes / 100)), time.time()))
+            self._report_to_monitor()
+
+    def _report_to_monitor(self) -> None:
         """Publish the pods that have changed. The first update also has the links."""
         if self._monitored == self.pods:
             return
@@ -147,11 +156,9 @@ class RemoteNode:
     def _describe_links(self) -> Iterator[tuple[str, monitor.FieldValue]]:
         others = [other for other in self.mirror.mesh.mirrors.values() if other is not self.mirror]
         for other in others[: _REPORTED_LINKS // (len(others) + 2)]:
-            name, port = (
-                peer_name(other.number),
-                DEFAULT_PORT if (self.number + other.number) % 2 else 32768 + self.number,
-            )
-            yield f"link:{name}", ("established", "fastdp", "", DEFAULT_MTU, "", f"{other.host}:{port}")
+            port = DEFAULT_PORT if (self.number + other.number) % 2 else 32768 + self.number
+            name, address = peer_name(other.number), f"{other.host}:{port}" if self._is_old else ""
+            yield f"link:{name}", ("established", "fastdp", "", DEFAULT_MTU, "", address)
             yield f"rate:{name}", (0.0005, 0, 0.0, 0.0)
 
 

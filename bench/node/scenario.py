@@ -24,9 +24,9 @@ from bench.node.mirror import Mirror, MirroredMesh
 from bench.node.real_node import RealNode, create_underlay
 from bench.node.remote_kernels import RemoteKernels, route_pods
 from bench.node.remote_node import RemoteNode
+from fastdp.maps import MAX_LINKS
 from lab.net import LabError
 from lab.router import peer_name
-from mesh.base.timers import until_aligned_tick
 from tests.weave_py.kube.api_server import ApiServer
 
 ADD_TIME = "CNI ADD, ms"
@@ -160,7 +160,8 @@ class Scenario:
         self._print("opening the connections")
         await asyncio.start_server(connections.serve_echo, port=services.PORT)
         holders = await self._open_connections()
-        self._entries_per_pod = math.ceil((load.entries - load.connections) / len(self._passing_pods))
+        self._print("writing Services and conntrack entries")
+        self._entries_per_pod = max(1, math.ceil((load.entries - load.connections) / len(self._passing_pods)))
         pairs = [(self._local_pods[pod.team], pod) for pod in self._passing_pods]
         teams = itertools.cycle(self._lasting_pods.values())
         endpoints = {number: next(teams)[:_ENDPOINTS] for number in range(load.services)}
@@ -205,7 +206,8 @@ class Scenario:
         self._repeat(_SCRAPE_S, self._node.scrape)
         self._repeat(_SCRAPE_S, self._server.requests.clear)
         self._tasks.create_task(self._change_services())
-        self._tasks.create_task(self._tick_monitors())
+        for remote in self._remotes.values():
+            self._tasks.create_task(remote.run_monitor(load.nodes))
 
     def _repeat(self, interval: float, step: Callable[[], Awaitable[object] | None]) -> None:
         """Begin a step at a fixed rate, however long the earlier ones take, so that a slow node gets the same load."""
@@ -276,13 +278,6 @@ class Scenario:
             return time.monotonic() - started
         return seconds
 
-    async def _tick_monitors(self) -> None:
-        """The monitors of all routers publish at the same time, as often as `MeshMonitor.tick_interval` says."""
-        while True:
-            await asyncio.sleep(until_aligned_tick(10 * max(1, round(self._load.nodes / 100)), time.time()))
-            for remote in self._remotes.values():
-                remote.report_to_monitor()
-
     async def _restart_router(self) -> None:
         *others, remote = self._remotes.values()
         old = remote.mirror
@@ -332,7 +327,10 @@ class Scenario:
         return results | await self._count_faults(earlier_failures)
 
     async def _count_faults(self, earlier_link_failures: int) -> dict[str, float]:
-        failures, expected = self._node.list_link_failures()[earlier_link_failures:], len(self._remotes)
+        failures, expected = (
+            self._node.list_link_failures()[earlier_link_failures:],
+            min(len(self._remotes), MAX_LINKS - 1),
+        )
         if self._case.restart_interval:
             failures, expected = [line for line in failures if peer_name(self._load.nodes) not in line], expected - 1
         failures = failures or ["not in the kernel at the end"] * (expected - await self._node.count_fast_links())

@@ -48,7 +48,7 @@ def write_services(mode: str, services: Endpoints, *, creates: bool = False) -> 
         if mode == "nftables":
             command, lines = ["nft", "-f", "-"], _format_nftables(services, family, creates)
         else:
-            command = ["ip6tables-restore" if family else "iptables-restore", "--noflush"]
+            command = ["ip6tables-restore" if family else "iptables-restore", *([] if creates else ["--noflush"])]
             lines = _format_iptables(services, family, creates)
         run(*inside(NODE_NAMESPACE, *command), stdin="\n".join(lines) + "\n")
 
