@@ -10,7 +10,7 @@ import os
 import socket
 import struct
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple, Self
 
 from linux.netlink import codec
@@ -125,8 +125,8 @@ class Session:
             self.drain()
             raise BatchError(code, codec.decode_extended_ack(flags, reply), position)
 
-    def dump(self, kind: int, payload: bytes, keep: Callable[[bytes], bool] | None = None) -> list[bytes]:
-        """List all objects of a kind and return their payloads, or only those that `keep` selects.
+    def dump(self, kind: int, payload: bytes) -> list[bytes]:
+        """List all objects of a kind and return their payloads.
 
         The kernel marks a dump as inconsistent if objects change meanwhile; it is then repeated for a while.
         """
@@ -138,8 +138,7 @@ class Session:
                 if reply_kind in (NLMSG_DONE, NLMSG_ERROR):
                     _raise_on_error(reply)
                     break
-                if keep is None or keep(reply):
-                    replies.append(reply)
+                replies.append(reply)
             if not interrupted:
                 return replies
             if time.monotonic() > deadline:
