@@ -25,8 +25,8 @@ _KEY_HEADERS = struct.Struct("<HBxH" if sys.byteorder == "little" else ">HxBH")
 # The attributes of an expression that hold a value or a verdict.
 _DATA_ATTRIBUTES = {"cmp": (3,), "immediate": (2,), "bitwise": (4, 5), "range": (3, 4)}
 
-# Key, last key of a concatenated interval, flags and verdict.
-NormalElement = tuple[bytes, bytes, int, object]
+# Key, last key of a concatenated interval, flags and verdict; or only the key, if it has nothing else.
+NormalElement = bytes | tuple[bytes, bytes, int, object]
 # Name and contents.
 NormalExpression = tuple[str, object]
 
@@ -69,7 +69,7 @@ def replay_messages(messages: Iterable[NftMessage]) -> TableContents:
             elements.setdefault(name, set()).update(_normalize_elements(attributes))
         elif message.kind == NEWOBJ:
             counters.add(decode_string(attributes[2]))
-    contents.elements = {name: frozenset(elements.get(name, ())) for name in contents.sets}
+    contents.elements = {name: frozenset(elements.pop(name, ())) for name in contents.sets}
     contents.counters = frozenset(counters)
     return contents
 
@@ -108,7 +108,7 @@ def read_table(
         _record_rule(contents, rule, elements)
     for name, attributes in sets.items():
         if not decode_be(attributes.get(3)) & _SET_ANONYMOUS:
-            contents.sets[name], contents.elements[name] = _normalize_set(attributes), frozenset(elements[name])
+            contents.sets[name], contents.elements[name] = _normalize_set(attributes), frozenset(elements.pop(name))
     contents.counters = frozenset(decode_string(counter[2]) for counter in counters)
     return contents
 
@@ -179,12 +179,13 @@ def _normalize_elements(message: Attributes) -> Iterator[NormalElement]:
     for _, encoded in split_attributes(message.get(3, b"")):
         # Most elements have nothing but a key: two nested headers, the inner one with the size of the rest.
         if len(encoded) > 8 and _KEY_HEADERS.unpack_from(encoded) == (len(encoded), 1, len(encoded) - 4):
-            yield encoded[8:], encoded[8:], 0, b""
+            yield encoded[8:]
             continue
         element = parse_attributes(encoded)
         key, last = (parse_attributes(element.get(kind, b"")).get(1, b"") for kind in (1, 10))
         # The kernel returns a single value in a set of ranges either as a value or as a range.
-        yield key, last or key, decode_be(element.get(3)), _normalize_data(element.get(2, b""))
+        normal = key, last or key, decode_be(element.get(3)), _normalize_data(element.get(2, b""))
+        yield key if normal == (key, key, 0, b"") else normal
 
 
 def _normalize_data(encoded: bytes) -> object:

@@ -5,17 +5,18 @@ from enum import IntEnum
 from typing import TYPE_CHECKING, NamedTuple
 
 from mesh.base.names import PeerName
-from mesh.gossip.channels import GossipChannel
 from weave_py.http.messages import HttpRoutes
 from weave_py.runtime.metrics import MetricFamily
 
 if TYPE_CHECKING:
+    # weave-npc has components too, and needs none of the mesh.
+    from mesh.gossip.channels import GossipChannel
     from weave_py.runtime.report_types import Report as Report
 else:
     # Creating the report's types would add milliseconds to every start.
     Report = dict
 # `mesh.router.Router.open_channel`: registers the receiver of a gossip channel, and returns the sending side.
-OpenChannel = Callable[..., GossipChannel]
+OpenChannel = Callable[..., "GossipChannel"]
 # Long-running coroutine functions, by their names in the log and in `weave_task_failures_total`.
 Tasks = Mapping[str, Callable[[], Awaitable[object]]]
 
