@@ -51,6 +51,8 @@ class PodAdmission:
         self._log = log
         # The addresses of new interfaces, until a commit has given them to their confirmed pods.
         self._starting: set[bytes] = set()
+        # Those whose rules are being written before their sandbox runs.
+        self.preparing: set[bytes] = set()
 
     async def prepare_pod(self, key: PodKey, uid: str, addresses: Sequence[bytes], interface: str) -> None:
         """Commit the rules that `admit` will need, while the pod's port is created. Anything unusual is left to it."""
@@ -65,7 +67,11 @@ class PodAdmission:
         name = ports.propose_port_name(interface)
         if ports.is_port_id(interface) and name not in self._model.ports:
             self._admitted.set_port_name(self._add_interface(key, uid, interface, addresses), interface, name)
-            await self._rules.commit()
+            self.preparing.update(addresses)
+            try:
+                await self._rules.commit()
+            finally:
+                self.preparing.difference_update(addresses)
 
     async def admit(self, namespace: str, name: str, uid: str, addresses: Iterable[bytes], interface: str = "") -> bool:
         """Commit the rules for a starting pod, and return once they are in the kernel. False if the pod is unknown.

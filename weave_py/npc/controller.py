@@ -293,7 +293,7 @@ class Controller:
             if full:
                 self.review.schedule(change.review)
             else:
-                self.review.follow_commit(dirty, change)
+                self.review.follow_commit(dirty, change, self.admission.preparing)
             if self.planner.link_local.unicast and (full or self.planner.link_local != link_local):
                 self.review.schedule((flows.ANY_LINK_LOCAL,))
             self._failed_commits = 0

@@ -115,13 +115,13 @@ class ConnectionReview:
         if self._queue.urgent or not self._is_idle:
             self._due.set()
 
-    def follow_commit(self, dirty: DirtyKeys, change: Change) -> None:
-        """Review the connections that a commit may have denied, or allowed again."""
+    def follow_commit(self, dirty: DirtyKeys, change: Change, unstarted: Collection[bytes] = ()) -> None:
+        """Review the connections that a commit may have denied, or allowed again. `unstarted` pods have none yet."""
         model, node = self._rules.model, self._rules.node
         if not self._keep_established:
             started = {one for one in change.assigned if (pod := model.owner(one)) and pod.node != node}
             self._queue.notice_owners(change.assigned)
-            self._queue.add(change.review, started, change.vacated, time.monotonic())
+            self._queue.add(change.review, started.union(unstarted), change.vacated, time.monotonic())
         if not self._is_idle:
             self._changed_addresses.update(change.vacated, *map(model.addresses, dirty.pods))
         if dirty != DirtyKeys(dirty.pods):

@@ -3,8 +3,8 @@
 Each review makes the kernel walk its whole conntrack table. A running pod that loses a permission is reviewed at once.
 But pods start and end all the time, and that hardly ever leaves a connection to be ended, so they share rounds:
 
-    a pod starts on another node    it can have only what passed before this node knew it; the next round
-    a sandbox ends                  nobody can use its entries; a round after their deletion, or at once on reuse
+    a pod starts      it can have only what passed before this node knew it; the next round
+    a sandbox ends    nobody can use its entries; a round after their deletion, or at once on reuse
 """
 
 import math

@@ -219,3 +219,24 @@ async def test_table_that_cannot_be_read_at_the_start_is_replaced(table: MemoryT
         assert (table.writes, controller.ready) == (1, True)
     finally:
         running.cancel()
+
+
+@pytest.mark.parametrize("is_prepared", [False, True])
+async def test_only_a_pod_that_may_have_run_without_rules_is_reviewed_at_once(
+    table: MemoryTable, monkeypatch: pytest.MonkeyPatch, is_prepared: bool
+) -> None:
+    monkeypatch.setattr(flows, "delete_unanswered", Mock())
+    controller, table.apply = make_controller(table), Mock()
+    controller.review.run = AsyncMock()
+    controller.model.set_namespace("shop", {})
+    controller.apply(NETWORK_POLICY, {"metadata": {"namespace": "shop", "name": "deny"}, "spec": {"podSelector": {}}})
+    running = await start(controller)
+    try:
+        assert await controller.commit()
+        if is_prepared:
+            await controller.admission.prepare_pod(("shop", "db"), "1", [ADDRESS], "c1/eth0")
+        controller.apply(POD, POD.trim({**DB, "status": {"podIP": str(ip_address(ADDRESS))}}))
+        assert await controller.commit()
+        assert (ADDRESS in controller.review._queue.urgent) != is_prepared
+    finally:
+        running.cancel()

@@ -7,11 +7,12 @@ import math
 from collections.abc import Callable
 from ipaddress import ip_address
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from linux.netlink.conntrack import Conntrack
+from linux.nft.wire import NftSession
 from tests.conntrack import add_entries, record_dumped
 from tests.namespaces import namespace, within
 from tests.weave_py.kube.members import until
@@ -19,9 +20,9 @@ from tests.weave_py.npc.models import apply_object
 from tests.weave_py.npc.test_planner import app, policy
 from weave_py.npc import review_queue
 from weave_py.npc.compiler.base_chains import Options
-from weave_py.npc.compiler.plan import Change
+from weave_py.npc.compiler.plan import Change, FilteredPodPort, FramePlan
 from weave_py.npc.compiler.planner import Planner
-from weave_py.npc.kernel import flows
+from weave_py.npc.kernel import flows, frames
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.objects import Node, Pod, PodAddresses
 from weave_py.npc.review import ConnectionReview
@@ -104,6 +105,20 @@ def test_policy_for_tcp_takes_the_same_calls_among_more_remote_pods() -> None:
         return count_calls(team.plan)
 
     assert measure(False) == measure(True)
+
+
+def test_local_pods_end_encodes_only_its_own_broadcast_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
+    def plan_frames(count: int) -> FramePlan:
+        ports = frozenset(FilteredPodPort(f"veth{number}", (bytes((10, 32, 1, number)),)) for number in range(count))
+        return FramePlan(frozenset(port.addresses[0] for port in ports), ports)
+
+    with namespace() as host, within(host, NftSession) as channel:
+        table = frames.FrameTable(channel)
+        table.replace(plan_frames(10))
+        monkeypatch.setattr(frames, "list_broadcast_addresses", listed := Mock(wraps=frames.list_broadcast_addresses))
+        table.update(plan_frames(9))
+        assert listed.call_count == 1
+        assert not table.audit(plan_frames(9))
 
 
 def test_only_the_end_of_a_sandbox_vacates_an_address() -> None:

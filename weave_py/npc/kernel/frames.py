@@ -14,7 +14,7 @@ or to those of all containers while one of these is unknown. Source: IEEE 802.1Q
 """
 
 import socket
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Set
 from functools import lru_cache
 from ipaddress import ip_network
 
@@ -102,9 +102,10 @@ class FrameTable:
             # The chains stay, since the kernel drops queued DNS responses when a base chain is deleted.
             for chain in (*_BASE_CHAINS, *_CHAINS):
                 change.flush_chain(chain)
-            for name in _KEYS:
+            for name in _KEYS.keys() - {_BROADCASTS}:
                 change.flush_set(name)
             _fill_table(change, after)
+        _update_broadcasts(change, before.ports, after.ports)
         self._channel.commit(change.messages)
         self._written = after
 
@@ -153,6 +154,7 @@ def _build_table(plan: FramePlan) -> Transaction:
     for chain in _CHAINS:
         change.add_chain(chain)
     _fill_table(change, plan)
+    _update_broadcasts(change, frozenset(), plan.ports)
     return change
 
 
@@ -177,16 +179,19 @@ def _add_pods(change: Transaction, addresses: Collection[bytes], ports: Collecti
         for rule in _encode_pod_rules(address):
             change.add_rule(_TWO_TAGS_PODS, rule)
     change.add_members(_PORTS, Key.INTERFACE, (SetMember(nf.encode_ifname(port.name)) for port in ports))
-    change.add_members(_BROADCASTS, _KEYS[_BROADCASTS], (one for port in ports for one in _encode_broadcasts(port)))
     for port in ports:
         if port.tag:
             change.add_rule(RECEIVERS, nf.out_interface(port.name), nf.set_priority(port.tag), nf.return_to_caller())
 
 
-@lru_cache(_CACHED_ADDRESSES)
-def _encode_broadcasts(port: FilteredPodPort) -> tuple[SetMember, ...]:
-    name = nf.encode_ifname(port.name)
-    return tuple(SetMember(name + address) for address in list_broadcast_addresses(port))
+def _update_broadcasts(change: Transaction, before: Set[FilteredPodPort], after: Set[FilteredPodPort]) -> None:
+    """Each port has dozens of elements, so only the difference is written."""
+    old, new = (
+        {nf.encode_ifname(port.name) + address for port in ports for address in list_broadcast_addresses(port)}
+        for ports in (before - after, after - before)
+    )
+    change.delete_members(_BROADCASTS, _KEYS[_BROADCASTS], map(SetMember, old - new))
+    change.add_keys(_BROADCASTS, new - old)
 
 
 @lru_cache(_CACHED_ADDRESSES)
