@@ -259,9 +259,13 @@ SECTION("tunnel_in") int packet_from_tunnel(struct __sk_buff *skb)
     }
     if (RARELY(get_source_mac(&packet.macs) & GROUP))
         return TC_ACT_SHOT;
+    // The compiler would otherwise combine the pointer and the flag with a bitwise OR, which most verifiers refuse.
+    int may_cache = route != 0;
+    asm volatile("" : "+r"(may_cache));
+    may_cache |= is_ours;
     find_match(&context, &packet, &match);
     // While a packet of ours has waited in the backlog, the one before it may have begun a lease.
-    if ((route || is_ours) && match.flow && is_hit_from(skb, &context, &packet, &match, peer)) {
+    if (may_cache && match.flow && is_hit_from(skb, &context, &packet, &match, peer)) {
         if (route)
             count_frame_in(skb, route);
         return receive_flow(skb, &context, &packet, &match, 0);
@@ -271,7 +275,7 @@ SECTION("tunnel_in") int packet_from_tunnel(struct __sk_buff *skb)
         return TC_ACT_SHOT;
     if (miss == DEFER)
         return redirect_to_bridge(skb, &context, &packet.macs, peer);
-    if (miss == TRACE && (is_ours || route))
+    if (miss == TRACE && may_cache)
         trace_packet(skb, &context, &packet, peer, 0);
     return is_ours ? enter_bridge(skb, &context, &packet, peer, 0) : NEXT;
 }
