@@ -7,7 +7,6 @@ import contextlib
 import select
 import socket
 from collections.abc import Iterator, Sequence
-from ipaddress import ip_address
 
 from lab.differential.connections import TcpFlow, await_acknowledgements
 from lab.differential.flows import format_numbers
@@ -16,7 +15,6 @@ from lab.differential.scenarios import PoolEvent
 from lab.differential.testbed import execute
 from lab.net import load_factor
 from linux.netlink.conntrack import Conntrack
-from weave_py.npc.kernel import flows
 
 SIZE = 8
 # The table `pools` of the testbed has the same.
@@ -86,10 +84,8 @@ def cause_event(event: PoolEvent, pools: Sequence[Pool], namespace: str) -> Iter
                         if entry.original.source_port in ports:
                             conntrack.delete_entry(entry)
             case PoolEvent.ENDED_BY_POLICY:
-                call_within(
-                    namespace, lambda: flows.replace_ended([one for pool in pools for one in _list_ended(pool)])
-                )
-                undo.callback(call_within, namespace, lambda: flows.replace_ended(()))
+                execute(namespace, "nft -f -", stdin="".join(map(_format_ended, pools)))
+                undo.callback(execute, namespace, "nft delete table inet weave_npc_ended")
             case PoolEvent.BLACKHOLE_ROUTE:
                 for address in (pool.server.addresses[pool.flow.scenario.version] for pool in pools):
                     change(f"ip route add blackhole {address}", f"ip route del blackhole {address}")
@@ -99,12 +95,18 @@ def cause_event(event: PoolEvent, pools: Sequence[Pool], namespace: str) -> Iter
         yield
 
 
-def _list_ended(pool: Pool) -> list[flows.FlowConnection]:
-    """The client takes the server's part, since only a server's packets are dropped without any policy."""
-    client, server = (
-        ip_address(end.addresses[pool.flow.scenario.version]).packed for end in (pool.flow.client, pool.server)
-    )
-    return [
-        flows.FlowConnection(flows.Flow(server, client, socket.IPPROTO_TCP, port), pool.flow.port)
-        for port in pool.ports[::2]
-    ]
+def _format_ended(pool: Pool) -> str:
+    """Return the part of weave-npc's table that drops the packets of ended connections."""
+    version, name = pool.flow.scenario.version, f"denied{pool.flow.scenario.slot}"
+    ends, ip = f"{pool.server.addresses[version]} . {pool.flow.source[0]}", "ip" if version == 4 else "ip6"
+    elements = ", ".join(f"{ends} . tcp . {pool.flow.port} . {port}" for port in pool.ports[::2])
+    return f"""table inet weave_npc_ended {{
+        set {name} {{
+            type ipv{version}_addr . ipv{version}_addr . inet_proto . inet_service . inet_service
+            elements = {{ {elements} }}
+        }}
+        chain {name} {{
+            type filter hook forward priority 0
+            {ip} daddr . {ip} saddr . meta l4proto . th dport . th sport @{name} drop
+        }}
+    }}\n"""
