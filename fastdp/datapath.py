@@ -147,11 +147,13 @@ class EbpfDataPath(VxlanDataPath):
         supports_udp = params.features.get(UDP_FEATURE) == "1"
         return EspSession(self._ipsec, selector, key, key, self.ourself, params.remote, supports_udp)
 
-    def report(self) -> Mapping[str, object]:
-        from fastdp.diagnostics import describe_path, describe_programs
+    def report(self, *, lists: bool = False) -> Mapping[str, object]:
+        from fastdp.diagnostics import describe_path, describe_programs, describe_tables
 
         section = describe_path(self, "programs", "", self.kernel.ports, self.kernel.adopted)
-        describe_programs(section, self, self.kernel, self.table, encrypted=self._ipsec is not None)
+        describe_programs(section, self, self.kernel, encrypted=self._ipsec is not None)
+        if lists:
+            describe_tables(section, self, self.kernel, self.table)
         section["DirectRouting"] = self.underlay.describe_links() or None
         if section["DirectRouting"] and (forged := self.kernel.offload.read_counts()["forged"]):
             section["Drops"] = {**section["Drops"], "routed-by-host": forged}

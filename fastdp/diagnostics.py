@@ -39,16 +39,8 @@ def describe_path(path: VxlanDataPath, mode: str, problem: str, ports: list[int]
     }
 
 
-def describe_programs(
-    report: "FastdpReport",
-    path: VxlanDataPath,
-    kernel: AttachedPrograms,
-    table: KernelTable,
-    *,
-    encrypted: bool,
-) -> None:
-    """Fill in the fields of the eBPF programs."""
-    counts = kernel.read_counts()
+def describe_tables(report: "FastdpReport", path: VxlanDataPath, kernel: AttachedPrograms, table: KernelTable) -> None:
+    """Fill in the lists of the eBPF programs, which take thousands of system calls in a large mesh."""
     report["Peers"] = [
         {
             "ShortID": short_id,
@@ -61,8 +53,15 @@ def describe_programs(
         for short_id, owner, route in table.list_entries()
     ] or None
     report["MACs"] = list(_describe_macs(path, kernel, table)) or None
-    report["Transmit"] = {"Devices": 0, "Limit": 0, "Problem": ""}
     report["Bypass"] = kernel.list_bypass_ports() or None
+
+
+def describe_programs(
+    report: "FastdpReport", path: VxlanDataPath, kernel: AttachedPrograms, *, encrypted: bool
+) -> None:
+    """Fill in the counters of the eBPF programs."""
+    counts = kernel.read_counts()
+    report["Transmit"] = {"Devices": 0, "Limit": 0, "Problem": ""}
     report["Counts"] = dict(sorted((counts + path.counts).items()))
     report["Drops"] = {name: counts[name] for name in DROPS} | (count_cleartext_drops() if encrypted else {})
 

@@ -45,7 +45,7 @@ def build_fields(service: MeshService, datapaths: DataPaths, detail: Detail) -> 
         "Guards": {str(refusal): count for refusal, count in service.router.refusals.items()},
     }
     # Each data path checks its own section against the section's type.
-    return cast("ForwardingReport", fields | datapaths.report())
+    return cast("ForwardingReport", fields | datapaths.report(lists=detail is Detail.FULL))
 
 
 def add_traffic(rows: "list[ConnectionReport] | None", status: MeshStatus, datapaths: DataPaths) -> None:

@@ -23,5 +23,5 @@ def test_only_the_full_report_looks_up_mac_addresses(count, detail):
         return build_fields(MagicMock(), datapaths, detail)
 
     fields = asyncio.run(build())
-    assert fields["MACCount"] == count
+    assert fields["MACCount"] == count and fields["lists"] == (detail is Detail.FULL)
     assert len(fields["MACs"] or ()) == look_up.call_count == (count if detail is Detail.FULL else 0)

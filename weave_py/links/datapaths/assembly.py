@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
+from fastdp.datapath import EbpfDataPath
 from fastdp.forwarder import VxlanDataPath
 from fastdp.inherited import stop_flooding
 from mesh.base.names import PeerName, format_peer_name
@@ -243,12 +244,12 @@ class DataPaths:
         """A value that compares unequal to its predecessor when the `attrs` of a connection may have changed."""
         return [path.revision for path in self._paths]
 
-    def report(self) -> dict[str, object]:
-        """Return the data paths' sections of the report's `Router`."""
+    def report(self, *, lists: bool = True) -> dict[str, object]:
+        """Return the data paths' sections of the report's `Router`; with `lists`, also the kernel's tables."""
         sections: dict[str, object] = {"Fastdp": None, "FastdpProblem": self._context.host.fastdp_problem}
         sections["ESPProblem"] = self._context.host.encryption.problem
         for path in self._offered:
-            sections.update(path.report())
+            sections.update(path.report(lists=lists) if isinstance(path, EbpfDataPath) else path.report())
         sections.update(build_sections(self._service.router))
         return sections
 
