@@ -25,6 +25,8 @@ from fastdp.underlay import UnderlayLinks, UnderlayOptions
 from mesh.base.interfaces import ConnectionParams, OverlayError
 from mesh.base.names import PeerName
 from mesh.base.probing import parse_looped_probe
+from mesh.overlay.bridge_mtu import MIN_MTU
+from mesh.overlay.frames import ETHERNET_HEADER
 from mesh.overlay.interfaces import Forwarder, ForwarderEvents, ForwardingTopology, KernelSink
 
 # One reading of the kernel's traffic counters serves all links for this long.
@@ -34,7 +36,7 @@ _TRAFFIC_AGE_S = 0.02
 class EbpfDataPath(VxlanDataPath):
     """All links that the eBPF programs serve (`mesh.overlay.interfaces.DataPath`)."""
 
-    _sink: KernelSink
+    has_link_mtus = True
 
     def __init__(
         self,
@@ -106,7 +108,7 @@ class EbpfDataPath(VxlanDataPath):
         return {**super().features(), **self.underlay.features()}
 
     def attach(self, sink: KernelSink) -> None:
-        self._sink = sink
+        self.sink = sink
         self.loop.add_reader(self.kernel.control_fd, self.read_upcalls)
         self._lost_events = self.kernel.read_counts()["event-lost"]
         self.table.on_outdated, self.table.on_relearned = sink.rewrite_tables, sink.on_mac_learned
@@ -168,6 +170,11 @@ class EbpfDataPath(VxlanDataPath):
             self._ipsec, self._ipsec_problem = self._start_ipsec()
         self._probes.set_passwords(passwords)
 
+    def set_mtu(self, mtu: int) -> None:
+        super().set_mtu(mtu)
+        self.underlay.set_mtu(mtu)
+        self.kernel.maps["bridge_mtu"].set(maps.KEY.pack(0), maps.KEY.pack(mtu))
+
     def drop_peer(self, name: PeerName) -> None:
         self.underlay.drop_lingering()
         self.table.retention.revoke(name)
@@ -213,6 +220,9 @@ class EbpfDataPath(VxlanDataPath):
         if self._counters_read_at != (now := self.loop.time()):
             self._counters, self._counters_read_at = (self.kernel.read_cpus(), self.kernel.read_floods()), now
         return LinkCounters.unpack(*self._counters, index)
+
+    def set_link_mtu(self, index: int, mtu: int) -> None:
+        self.kernel.maps["link_mtus"].set(maps.KEY.pack(index), maps.KEY.pack(mtu if mtu < self.mtu else 0))
 
     def read_last_reply(self, peer: PeerName) -> maps.RecordedReply | None:
         if (short_id := self.short_id(peer)) is None:
@@ -268,9 +278,21 @@ class EbpfDataPath(VxlanDataPath):
         elif reason == UpcallReason.PROBE_REPLY:
             self.underlay.on_reply(source, frame)
         elif reason == UpcallReason.RELAY and destination is not None:
-            self._sink.on_received(source, destination, frame)
-        elif reason in (UpcallReason.FLOOD_SLEEVE, UpcallReason.FLOOD_ALL):
-            self._sink.on_flood_upcall(source, frame, served=reason == UpcallReason.FLOOD_SLEEVE)
+            self.sink.on_received(source, destination, frame)
+        elif reason == UpcallReason.FLOOD_NARROW:
+            self._flood_narrow_links(source, frame)
+        elif reason == UpcallReason.FLOOD_SLEEVE:
+            self._flood_narrow_links(source, frame)
+            self.sink.on_flood_upcall(source, frame, served=True)
+        elif reason == UpcallReason.FLOOD_ALL:
+            self.sink.on_flood_upcall(source, frame, served=False)
+
+    def _flood_narrow_links(self, source: PeerName, frame: bytes) -> None:
+        """Send a flood to the next hops that the kernel has skipped because of their links' MTU."""
+        size = min(len(frame) - ETHERNET_HEADER, self.mtu)
+        for link in self.links() if size > MIN_MTU else ():
+            if size > link.link.mtu.current and link.link.works and self.table.floods_to(source, link.peer):
+                link.send(source, link.peer, frame, broadcast=True)
 
     def _poll_kernel(self) -> None:
         """Repair devices, notice links that begin to carry frames, and read the MAC addresses that were learned."""
@@ -309,7 +331,7 @@ class EbpfDataPath(VxlanDataPath):
     def _learn_mac(self, mac: bytes, short_id: int) -> None:
         peer = self.ourself if short_id == maps.NO_SHORT_ID else self.table.owners.get(short_id)
         if peer is not None:
-            self._sink.on_mac_learned(mac, peer)
+            self.sink.on_mac_learned(mac, peer)
         else:
             self.table.add_unlearned(mac, short_id)
 

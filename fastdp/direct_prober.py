@@ -38,7 +38,7 @@ class DirectProber:
     ) -> None:
         self._ourself = ourself
         self._short_id = short_id
-        self._mtu = mtu
+        self.mtu = mtu
         self._confirm_exit = confirm_exit
         self._on_changed = on_changed
         self.bindings = BindingTable(ourself)
@@ -112,7 +112,7 @@ class DirectProber:
                 for kind in attempt.kinds:
                     marker = ProbeMarker(own_id, neighbour.short_id, link.connection_uid, serial, kind)
                     ends, entropy = (attempt.source, attempt.destination), random.getrandbits(32)
-                    frame = encode_direct_probe(marker, way.next_hop_mac + way.local_mac, *ends, self._mtu, entropy)
+                    frame = encode_direct_probe(marker, way.next_hop_mac + way.local_mac, *ends, self.mtu, entropy)
                     self._send_frame(neighbour.hop.interface, frame)
             elif was_direct:
                 neighbour.fallbacks += 1

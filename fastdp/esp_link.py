@@ -11,22 +11,19 @@ from mesh.base.timers import LinkTimer, Loop
 
 
 class EspLink:
-    """The trials of a link to a peer that supports ESP in UDP (`TrialEffects`). `mtu` is the bridge's, in bytes."""
+    """The trials of a link to a peer that supports ESP in UDP (`TrialEffects`)."""
 
     def __init__(
         self,
         loop: Loop,
         session: EspSession,
         link: FastLink,
-        mtu: int,
         send_control: Callable[[int, bytes], None],
         log_event: Callable[[str], None],
     ) -> None:
         self._loop = loop
         self._session = session
         self._link = link
-        self._mtu = mtu
-        self._packet_size = len(encode_packet(0, 0, encode_heartbeat(0, mtu)))
         self._send_control = send_control
         self._log_event = log_event
         # Why the last trial could not begin.
@@ -58,7 +55,7 @@ class EspLink:
         """Handle the messages of trials, and ignore others."""
         if tag == ControlTag.TRIAL_KEY:
             try:
-                self._session.send_trial(payload, self._packet_size)
+                self._session.send_trial(payload, len(encode_packet(0, 0, encode_heartbeat(0, self._link.mtu.current))))
             except (KeyMessageError, IpsecError) as error:
                 self._log_event(f"unable to send the packets of a trial: {error}")
             self._send_control(ControlTag.TRIAL_SENT, b"")
@@ -71,7 +68,7 @@ class EspLink:
 
     def _publish_state(self) -> None:
         largest = self._session.read_mtu_in_udp() if self.is_blocked and not self._problem else None
-        self.needed_mtu = largest if largest is not None and largest < self._mtu else 0
+        self.needed_mtu = largest if largest is not None and largest < self._link.mtu.current else 0
         self._link.silence_cause = self._describe_fault()
         self._timer.arm()
 

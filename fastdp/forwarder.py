@@ -10,12 +10,12 @@ import errno
 import logging
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from ipaddress import IPv6Address
 from typing import TYPE_CHECKING
 
 from fastdp import udp
-from fastdp.codec import ControlTag, encode_heartbeat, encode_packet, make_vni
+from fastdp.codec import ControlTag, encode_heartbeat, encode_heartbeat_probe, encode_packet, make_vni
 from fastdp.esp import UDP_FEATURE, UDP_HEADER_BYTES, KeyMessageError, packet_overhead
 from fastdp.ipsec import EspSession, IpsecError
 from fastdp.kernel import KernelError
@@ -26,10 +26,11 @@ from fastdp.timing import TIMING
 from mesh.base.config import ROUTER_PRIORITY
 from mesh.base.interfaces import AttrValue, ConnectionParams, OverlayError
 from mesh.base.names import PeerName, address_text, peer_label
-from mesh.base.probing import Prober, has_failover
+from mesh.base.probing import MTU_TRIAL, ProbeKind, Prober, has_failover
 from mesh.base.timers import LinkTimer
+from mesh.overlay.bridge_mtu import MIN_MTU, parse_announced_mtu
 from mesh.overlay.frames import ETHERNET_HEADER
-from mesh.overlay.interfaces import ForwarderEvents, LinkTraffic, PathTraits
+from mesh.overlay.interfaces import ForwarderEvents, KernelSink, LinkTraffic, PathTraits
 
 if TYPE_CHECKING:
     from fastdp.esp_link import EspLink
@@ -49,6 +50,10 @@ class VxlanDataPath(ABC):
 
     name = "fastdp"
     traits = PathTraits(has_flood_mark=True, logs_faults=True)
+    # Whether `set_link_mtu` has an effect.
+    has_link_mtus = False
+    # `attach` sets it before the first connection.
+    sink: KernelSink
 
     def __init__(
         self, loop: asyncio.AbstractEventLoop, ourself: PeerName, port: int, mtu: int, log: logging.Logger
@@ -58,19 +63,25 @@ class VxlanDataPath(ABC):
         self.mtu = mtu
         self.log = log
         self.counts: Counter[str] = Counter()
+        # Called with the MTU of a peer that announces none, as its heartbeats show it.
+        self.on_unannounced_mtu: Callable[[int], None] = lambda mtu: None
         self._mesh_port = port
         self._links: dict[PeerName, FastForwarder] = {}
         self._timer: asyncio.TimerHandle | None = None
 
     @property
     def revision(self) -> object:
-        return [(link.reason, link.direct, link.direct_reason) for link in self._links.values()]
+        return [(link.reason, link.link.mtu.current, link.direct, link.direct_reason) for link in self._links.values()]
 
     def features(self) -> Mapping[str, str]:
         return {HEALTH_FEATURE: "1", UDP_FEATURE: "1", PORT_FEATURE: str(self._mesh_port + 1)}
 
     def links(self) -> Sequence["FastForwarder"]:
         return list(self._links.values())
+
+    def set_mtu(self, mtu: int) -> None:
+        """Follow a change of the bridge's MTU. It applies to later links."""
+        self.mtu = mtu
 
     def choose_port(self, params: ConnectionParams) -> int:
         """Return the UDP port of a connection: one above the mesh port of the end that accepted it."""
@@ -102,6 +113,10 @@ class VxlanDataPath(ABC):
     def is_device_blocked(self, peer: PeerName) -> bool:
         """Whether the host drops the packets of a link's device, so that those of its socket would prove nothing."""
         return False
+
+    def set_link_mtu(self, index: int, mtu: int) -> None:
+        """Have the kernel pass larger packets for the link with this index up to the router."""
+        return
 
     def read_last_reply(self, peer: PeerName) -> RecordedReply | None:
         """Return the peer's last reply to a kernel probe, if this data path records it."""
@@ -143,8 +158,8 @@ class FastForwarder:
         self._label = peer_label(params.remote, params.remote_nickname)
         self.connection_uid = params.connection_uid
         self.features = params.features
-        # The MTU of the peer's bridge, which the length of its heartbeats shows; 0 before the first.
-        self.peer_mtu = 0
+        # The MTU of the peer's bridge. If that announces none, it is 0 until the length of a heartbeat shows it.
+        self.peer_mtu = parse_announced_mtu(params.features) or 0
         # Whether containers' IP packets leave without encapsulation, and why some or all do not (`fastdp.underlay`).
         self.direct, self.direct_reason = False, "this host has no eBPF"
         self.esp = esp
@@ -152,12 +167,12 @@ class FastForwarder:
         self._esp_overhead = None if esp is None else packet_overhead(path.mtu)
         self.link = FastLink(
             self, self.connection_uid, path.mtu, weave_py=is_weave_py(params), port=port, v6=self._v6,
-            esp_overhead=self._esp_overhead,
+            esp_overhead=self._esp_overhead, can_narrow=path.has_link_mtus and has_failover(params.features),
         )  # fmt: skip
         if esp is not None:
             esp.link_works = lambda: self.link.works
         self.prober = FastProber(
-            self, self.link, self.connection_uid, path.mtu, peer_detects=has_failover(params.features),
+            self, self.link, self.connection_uid, peer_detects=has_failover(params.features),
             kernel_answers=params.features.get(PER_PEER_FEATURE) != "1",
         )  # fmt: skip
         self.counts: Counter[str] = Counter()
@@ -206,8 +221,7 @@ class FastForwarder:
                 if self.esp.supports_udp and self.esp_link is None and not self._stopped:
                     from fastdp.esp_link import EspLink
 
-                    loop, mtu = self._path.loop, self._path.mtu
-                    self.esp_link = EspLink(loop, self.esp, self.link, mtu, self.send_control, self.log_event)
+                    self.esp_link = EspLink(self._path.loop, self.esp, self.link, self.send_control, self.log_event)
         self._timer.arm()
 
     def list_probers(self) -> Sequence[Prober]:
@@ -258,6 +272,8 @@ class FastForwarder:
         flooded_unicast = broadcast and not frame[0] & 1
         if self._stopped or source_id is None or destination_id is None:
             self.counts["no-short-id"] += 1
+        elif (mtu := self.link.mtu.current) < min(self._path.mtu, len(frame) - ETHERNET_HEADER):
+            self._path.sink.on_oversize(source, destination, frame, self.peer, mtu, flooded=broadcast)
         elif self._send_packet(encode_packet(source_id, destination_id, frame), flooded_unicast) is None:
             self.counts["frames-out"] += 1
             self.counts["bytes-out"] += len(frame)
@@ -266,7 +282,7 @@ class FastForwarder:
             self.counts["over-path-mtu"] += 1
 
     def attrs(self) -> Mapping[str, AttrValue]:
-        attrs: dict[str, AttrValue] = {"name": self._path.name, "mtu": self._path.mtu, "direct": self.direct}
+        attrs: dict[str, AttrValue] = {"name": self._path.name, "mtu": self.link.mtu.current, "direct": self.direct}
         if self.direct_reason:
             attrs["direct-reason"] = self.direct_reason
         return attrs if self.esp is None else {**attrs, "encrypted": True}
@@ -298,11 +314,19 @@ class FastForwarder:
         valid = not self._stopped and self.link.on_heartbeat(frame, self._path.loop.time())
         self._timer.arm()
         if valid:
-            self.peer_mtu = len(frame) - ETHERNET_HEADER
+            if not self.peer_mtu:
+                self._learn_peer_mtu(len(frame) - ETHERNET_HEADER)
             self.prober.on_heartbeat(frame, self._path.loop.time())
         if valid and self.esp_link is not None:
             self.esp_link.on_received()
         return valid
+
+    def _learn_peer_mtu(self, mtu: int) -> None:
+        self.peer_mtu = mtu
+        if mtu >= MIN_MTU:
+            if self._path.has_link_mtus:
+                self.link.limit_mtu(mtu)
+            self._path.on_unannounced_mtu(mtu)
 
     def on_probe_reply(self) -> None:
         """The peer's kernel has answered a probe, which makes up for an overdue heartbeat."""
@@ -315,13 +339,20 @@ class FastForwarder:
     # --- effects of the link's state machine and of its prober ---
 
     def send_heartbeat(self, receiving: bool | None) -> int | None:
-        heartbeat = encode_heartbeat(self.connection_uid, self._path.mtu, receiving)
+        heartbeat = encode_heartbeat(self.connection_uid, self.link.mtu.current, receiving)
         if not self._has_device_heartbeats:
             return self.send_special(heartbeat)
         with contextlib.suppress(OSError):
             udp.refresh_route(self._socket)
         # By this priority, the underlay's program recognises a heartbeat.
         return self.send_probe_frame(heartbeat, ROUTER_PRIORITY)
+
+    def send_mtu_trial(self) -> None:
+        mtu, receiving = self.link.mtu.full, self.link.receiving
+        self.send_special(encode_heartbeat_probe(self.connection_uid, mtu, receiving, ProbeKind.REQUEST, MTU_TRIAL))
+
+    def apply_mtu(self, mtu: int) -> None:
+        self._path.set_link_mtu(self.route.link, mtu)
 
     def expect_heartbeat(self) -> None:
         self.link.expect_heartbeat(self._path.loop.time())
@@ -336,9 +367,10 @@ class FastForwarder:
         if reply is None or reply.seen <= self._reply_polled_at:
             return
         self._reply_polled_at = reply.seen
-        if reply.link == self.route.link and reply.size >= self._path.mtu + ETHERNET_HEADER:
+        if reply.link == self.route.link:
             self.prober.on_kernel_reply(reply.serial)
-            if self._path.loop.time() - reply.seen < TIMING.heartbeat:
+            is_recent = self._path.loop.time() - reply.seen < TIMING.heartbeat
+            if is_recent and reply.size >= self.link.mtu.both_ways + ETHERNET_HEADER:
                 self.on_probe_reply()
 
     def send_special(self, frame: bytes) -> int | None:
@@ -371,7 +403,7 @@ class FastForwarder:
 
     def flush_path_mtu(self) -> None:
         """Flush the kernel's cached path MTU, which it would otherwise use for ten minutes."""
-        if (path_mtu := self.read_path_mtu()) is not None and path_mtu < self.link.required_mtu:
+        if (path_mtu := self.read_path_mtu()) is not None and path_mtu < self.link.full_path_mtu:
             with contextlib.suppress(OSError):
                 udp.ROUTE_FLUSH[self._v6].write_text("1")
                 udp.refresh_route(self._socket)
@@ -393,8 +425,10 @@ class FastForwarder:
                 self._socket.sendmsg([packet], [udp.FLOOD_MARK[self._v6]] if flooded_unicast else [])
             except OSError as error:
                 if error.errno == errno.EMSGSIZE:
-                    return self.read_path_mtu()
-                # The first error may belong to an earlier packet.
+                    path_mtu = self.read_path_mtu()
+                    if attempt or (path_mtu or 0) < self.link.required_mtu:
+                        return path_mtu
+                # The first error may belong to an earlier packet, such as a trial of the full MTU.
                 if attempt:
                     self.counts[errno.errorcode.get(error.errno or 0, "send-error")] += 1
             else:

@@ -18,7 +18,8 @@ Faults are independent of each other, and can also put a link on hold while it i
     must relay       either end would have to relay without eBPF      it no longer has to
 
 An answered kernel probe ends the first two as well. A heartbeat is as long as the longest frame and may not be
-fragmented, which is how it detects a path MTU that is too small.
+fragmented, which is how it detects a path MTU that is too small. Where it can, the link then lowers its own MTU instead
+(`fastdp.link_mtu`).
 
 weave_py routers report to each other whether they receive heartbeats, so that both leave a path that works in one
 direction only. They report it over the control connection, which still works then, and in heartbeats, because TCP's
@@ -27,11 +28,22 @@ backoff may delay that connection for as long again as a fault lasted. Source: d
 
 from typing import Protocol
 
-from fastdp.codec import IPV6_EXTRA_BYTES, OVERHEAD_BYTES, ControlTag, HoldCause, is_heartbeat, parse_reception
+from fastdp.codec import (
+    IPV6_EXTRA_BYTES,
+    OVERHEAD_BYTES,
+    ControlTag,
+    HoldCause,
+    is_heartbeat,
+    parse_heartbeat_probe,
+    parse_reception,
+)
 from fastdp.esp import UDP_HEADER_BYTES
+from fastdp.link_mtu import LinkMtu
 from fastdp.timing import TIMING
 from mesh.base.interfaces import SLOW_HEARTBEAT_S
+from mesh.base.probing import MTU_TRIAL, ProbeKind
 from mesh.base.timers import HoldTimer
+from mesh.overlay.frames import ETHERNET_HEADER
 
 # The heartbeat interval until a link is established.
 _FAST_HEARTBEAT_S = 0.5
@@ -43,6 +55,8 @@ _HEARTBEAT_REQUEST_S = 1.0
 _CONSECUTIVE_S = 2.5 * TIMING.heartbeat
 _OVERDUE_S = 1.5 * TIMING.heartbeat
 _HEARTBEATS_TO_END_MTU_FAULT = 2
+# A new link's heartbeats count as lost if none of this many is acknowledged.
+_UNACKNOWLEDGED_HEARTBEATS = 4
 
 
 class FastLinkEffects(Protocol):
@@ -50,6 +64,11 @@ class FastLinkEffects(Protocol):
 
     def send_heartbeat(self, receiving: bool | None) -> int | None:
         """Send a heartbeat that reports `receiving`. Return the path MTU if the kernel refused it as too long."""
+
+    def send_mtu_trial(self) -> None: ...
+
+    def apply_mtu(self, mtu: int) -> None:
+        """Keep larger packets off the link."""
 
     def send_control(self, tag: int, payload: bytes) -> None: ...
 
@@ -70,6 +89,7 @@ class FastLink:
     """The state of one link. `mtu` is the bridge's, in bytes. Only a `weave_py` peer understands HEALTH messages.
 
     `esp_overhead` is the number of bytes that encryption adds to a heartbeat, or None without encryption.
+    `can_narrow` is that of `LinkMtu`.
     """
 
     def __init__(
@@ -82,6 +102,7 @@ class FastLink:
         port: int,
         v6: bool = False,
         esp_overhead: int | None = None,
+        can_narrow: bool = False,
     ) -> None:
         self._effects = effects
         self._uid = connection_uid
@@ -105,17 +126,30 @@ class FastLink:
         self._hold_cause = self._peer_hold_cause = HoldCause.NONE
         self._unanswered = self._stopped = self._is_slow = False
         self._overdue_at = 0.0
-        self._fitting_heartbeats = 0
-        # These count the bytes of the outer IP packet. `path_mtu` is None unless it is too small.
-        self._plain_mtu = mtu + OVERHEAD_BYTES + (IPV6_EXTRA_BYTES if v6 else 0) + (esp_overhead or 0)
-        self.required_mtu_in_udp = self._plain_mtu + UDP_HEADER_BYTES
+        self._fitting_heartbeats = self._sent_heartbeats = self._applied_mtu = 0
+        self.mtu = LinkMtu(mtu, can_narrow=can_narrow)
+        self._plain_overhead = OVERHEAD_BYTES + (IPV6_EXTRA_BYTES if v6 else 0) + (esp_overhead or 0)
+        # Like the required MTUs, this counts the bytes of the outer IP packet. It is None unless it is too small.
         self.path_mtu: int | None = None
         self.confirmed = self.established = False
         self.health_changes = 0
 
     @property
+    def _overhead(self) -> int:
+        return self._plain_overhead + (UDP_HEADER_BYTES if self._sends_esp_in_udp else 0)
+
+    @property
     def required_mtu(self) -> int:
-        return self.required_mtu_in_udp if self._sends_esp_in_udp else self._plain_mtu
+        return self.mtu.current + self._overhead
+
+    @property
+    def required_mtu_in_udp(self) -> int:
+        return self.mtu.current + self._plain_overhead + UDP_HEADER_BYTES
+
+    @property
+    def full_path_mtu(self) -> int:
+        """The path MTU with which the link is not narrow."""
+        return self.mtu.full + self._overhead
 
     @property
     def _transport(self) -> str:
@@ -186,6 +220,7 @@ class FastLink:
         """Handle a special frame from the peer. Return whether it was a heartbeat of this connection."""
         if not self.confirmed or not is_heartbeat(frame, self._uid):
             return False
+        self._learn_mtu(frame, now)
         first = self._last_received_at is None
         if first:
             self._effects.send_control(ControlTag.HEARTBEAT_ACK, b"")
@@ -204,11 +239,20 @@ class FastLink:
 
     def on_too_long(self, path_mtu: int | None) -> bool:
         """Handle the path MTU for which the kernel refused a heartbeat or probe. Return whether that is a fault."""
-        if path_mtu is None or path_mtu >= self.required_mtu:
+        if self._fit_path(path_mtu):
             return False
         self._fitting_heartbeats, self.path_mtu = 0, path_mtu
         self._update_health()
         return True
+
+    def limit_mtu(self, mtu: int) -> None:
+        """Call `LinkMtu.limit`."""
+        self.mtu.limit(mtu)
+        self._apply_mtu()
+
+    def try_full_mtu(self) -> None:
+        if self.mtu.needs_trials:
+            self._effects.send_mtu_trial()
 
     def on_probe_reply(self, now: float) -> None:
         """The peer's kernel returned a probe: frames of the full MTU pass both ways, even if its router is stopped."""
@@ -282,7 +326,7 @@ class FastLink:
 
     @property
     def _heartbeat_interval(self) -> float:
-        if not self.established and self._receiving:
+        if (not self.established and self._receiving) or self.mtu.is_in_doubt:
             return _FAST_HEARTBEAT_S
         # A link on hold is probed more often than Weave Net does it, so that it recovers soon.
         return TIMING.heartbeat + self.extra_wait if self._weave_py or not self._healthy else _WEAVE_NET_HEARTBEAT_S
@@ -299,16 +343,21 @@ class FastLink:
     def _establish_if_ready(self, now: float) -> None:
         if self._acknowledged_by_peer and self._last_received_at is not None and not self.established:
             self.established = True
-            self._next_heartbeat_at = now + self._heartbeat_interval
+            self._next_heartbeat_at = now + (_FAST_HEARTBEAT_S if self.mtu.needs_trials else self._heartbeat_interval)
+            self._apply_mtu()
             self._effects.on_established()
 
     def _send_heartbeat(self, now: float) -> None:
         self._last_sent_at = now
+        self.mtu.prepare_heartbeat(is_unheard=self._is_unheard)
+        self._sent_heartbeats += 1
+        self.try_full_mtu()
+        sent_mtu = self.mtu.current
         path_mtu = self._effects.send_heartbeat(self._receiving if self._weave_py else None)
         if not self.on_too_long(path_mtu):
             self._check_route_mtu()
         self._update_health()
-        self._next_heartbeat_at = now + self._heartbeat_interval
+        self._next_heartbeat_at = now + (self._heartbeat_interval if self.mtu.current == sent_mtu else 0.0)
         silent = not (self._receiving and self._peer_receiving)
         if self._encrypted and self._weave_py and silent and now - self._rekeyed_at >= TIMING.hold_time:
             self._rekeyed_at = now
@@ -324,7 +373,38 @@ class FastLink:
             self._effects.flush_path_mtu()
         if self._fitting_heartbeats >= _HEARTBEATS_TO_END_MTU_FAULT:
             route_mtu = self._effects.read_path_mtu()
-            self.path_mtu = route_mtu if route_mtu is not None and route_mtu < self.required_mtu else None
+            self.path_mtu = None if self._fit_path(route_mtu) else route_mtu
+
+    @property
+    def _is_unheard(self) -> bool:
+        """Whether our heartbeats or probes do not reach the peer, for which their size may be the reason."""
+        if not self._acknowledged_by_peer:
+            return self._sent_heartbeats >= _UNACKNOWLEDGED_HEARTBEATS
+        return not self._peer_receiving or self._unanswered or self._peer_hold_cause is HoldCause.UNANSWERED
+
+    def _fit_path(self, path_mtu: int | None) -> bool:
+        fits = path_mtu is None or self.mtu.fit_path(path_mtu - self._overhead)
+        self._apply_mtu()
+        return fits
+
+    def _learn_mtu(self, heartbeat: bytes, now: float) -> None:
+        probe = parse_heartbeat_probe(heartbeat)
+        if probe == (ProbeKind.REPLY, MTU_TRIAL):
+            if self.mtu.on_trial_answered():
+                self._effects.flush_path_mtu()
+            if (self._effects.read_path_mtu() or 0) >= self.full_path_mtu:
+                self.mtu.widen()
+                self._apply_mtu()
+        elif probe != (ProbeKind.REQUEST, MTU_TRIAL):
+            is_suspect = self.mtu.on_peer_heartbeat(len(heartbeat) - ETHERNET_HEADER)
+            if is_suspect and self._next_heartbeat_at is not None:
+                self._next_heartbeat_at = now
+
+    def _apply_mtu(self) -> None:
+        """Senders cache an ICMP error for ten minutes, so a size that is merely tried during a fault is not applied."""
+        if self.works and self.mtu.current != self._applied_mtu:
+            self._applied_mtu = self.mtu.current
+            self._effects.apply_mtu(self._applied_mtu)
 
     def _set_receiving(self, receiving: bool, now: float) -> None:
         self._receiving = receiving
@@ -353,3 +433,4 @@ class FastLink:
             if self._is_slow:
                 self._end_extra_wait()
             self._effects.on_health_changed(healthy)
+        self._apply_mtu()

@@ -2,7 +2,7 @@
 
 The peer's kernel answers a kernel probe, but along its own route to us, and only if that is on fastdp. Its router
 answers a heartbeat that is marked as a probe, whatever the routes. Retries therefore alternate between the two. Both
-have the full MTU. Other releases answer neither.
+have the link's MTU. Other releases answer neither.
 
 Floods do not count as frames, or each ARP request would have all links probed. Source: docs/protocol/failover.md.
 """
@@ -12,7 +12,7 @@ from typing import Protocol
 
 from fastdp.codec import encode_heartbeat_probe, encode_probe_request, parse_heartbeat_probe
 from fastdp.link import FastLink
-from mesh.base.probing import MAX_REPLIES, RECEIPT, Activity, ProbeEvents, ProbeKind, ProbePurpose
+from mesh.base.probing import MAX_REPLIES, MTU_TRIAL, RECEIPT, Activity, ProbeEvents, ProbeKind, ProbePurpose
 from mesh.base.rate_limit import TokenBucket
 
 # Directly routed packets say nothing about VXLAN, on which the link depends. They count only in numbers that may
@@ -39,7 +39,7 @@ class ProberEffects(Protocol):
 
 
 class FastProber:
-    """`mesh.base.probing.Prober`. `mtu` is the bridge's, in bytes. `kernel_answers` if the peer has eBPF."""
+    """`mesh.base.probing.Prober`. `kernel_answers` if the peer has eBPF."""
 
     receives = True
 
@@ -48,7 +48,6 @@ class FastProber:
         effects: ProberEffects,
         link: FastLink,
         connection_uid: int,
-        mtu: int,
         *,
         peer_detects: bool,
         kernel_answers: bool,
@@ -56,7 +55,6 @@ class FastProber:
         self._effects = effects
         self._link = link
         self._uid = connection_uid
-        self._mtu = mtu
         self.can_probe = peer_detects
         self._kernel_answers = kernel_answers
         self._events: ProbeEvents | None = None
@@ -93,7 +91,7 @@ class FastProber:
         for_kernel = purpose is ProbePurpose.FIRST or (purpose is ProbePurpose.RETRY and serial % 2)
         if for_kernel and self._kernel_answers:
             self._sent_serial = serial
-            self._link.on_too_long(self._effects.send_probe_frame(encode_probe_request(self._mtu, serial)))
+            self._link.on_too_long(self._effects.send_probe_frame(encode_probe_request(self._link.mtu.current, serial)))
         else:
             self._send_heartbeat(ProbeKind.REQUEST, serial)
 
@@ -111,7 +109,10 @@ class FastProber:
         self._is_mtu_unconfirmed = True
 
     def _send_heartbeat(self, kind: ProbeKind, serial: int) -> None:
-        heartbeat = encode_heartbeat_probe(self._uid, self._mtu, self._link.receiving, kind, serial)
+        if serial != MTU_TRIAL and not self.works:
+            # A path that has healed must not return with the MTU that was tried during its fault.
+            self._link.try_full_mtu()
+        heartbeat = encode_heartbeat_probe(self._uid, self._link.mtu.current, self._link.receiving, kind, serial)
         self._link.on_too_long(self._effects.send_probe_frame(heartbeat))
 
     # --- calls from the data path ---

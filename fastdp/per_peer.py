@@ -108,8 +108,6 @@ class PerPeerDataPath(VxlanDataPath):
     `problem` is the reason why this host runs no eBPF programs.
     """
 
-    _sink: KernelSink
-
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
@@ -139,7 +137,7 @@ class PerPeerDataPath(VxlanDataPath):
         return {**super().features(), PER_PEER_FEATURE: "1"}
 
     def attach(self, sink: KernelSink) -> None:
-        self._sink = sink
+        self.sink = sink
         self._timer = self.loop.call_later(_DEVICE_CHECK_S, self._check_devices)
 
     def prepare(self, params: ConnectionParams, events: ForwarderEvents) -> FastForwarder:
@@ -294,10 +292,10 @@ class PerPeerDataPath(VxlanDataPath):
                 self._remove_device(device)
             elif not interface_exists(device.ifindex):
                 self._remove_device(device)
-                self._sink.rewrite_tables()
+                self.sink.rewrite_tables()
         self._previous_errors, self._errors = self._errors, set()
         if self._previous_errors:
-            self._sink.rewrite_tables()
+            self.sink.rewrite_tables()
 
     def _remove_unlinked_device(self, peer: PeerName) -> None:
         if peer not in self._links and (device := self._find_device(peer)) is not None:
@@ -387,7 +385,7 @@ class PerPeerDataPath(VxlanDataPath):
             if selected and not device.joined:
                 self._backend.join_bridge(device.ends.name)
                 # The bridge learns the peer's addresses now. An entry in our MAC table would cause a second copy.
-                self._sink.forget_peer_macs(peer)
+                self.sink.forget_peer_macs(peer)
             elif not selected and device.joined:
                 self._backend.leave_bridge(device.ends.name)
             device.joined = selected

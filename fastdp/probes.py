@@ -18,6 +18,7 @@ from fastdp.table import KernelTable
 from fastdp.timing import TIMING
 from linux.netlink.links import interface_name
 from mesh.base.names import PeerName
+from mesh.overlay.icmp import IPV6_MIN_MTU
 
 
 class KernelProbes:
@@ -37,7 +38,8 @@ class KernelProbes:
         self._kernel = kernel
         self._table = table
         self._links = links
-        self._request = encode_probe_request(mtu)
+        # The path to a retained peer may have narrow links.
+        self._retained_mtu = min(mtu, IPV6_MIN_MTU)
         self._timer: asyncio.TimerHandle | None = None
         self._passwords: frozenset[bytes] | None = None
         self._password_hash = ROUTER.unpack(kernel.maps["router"].get(KEY.pack(0)) or bytes(ROUTER.size))[1]
@@ -70,8 +72,8 @@ class KernelProbes:
             link = None
         awaits_router = router_away or (link is not None and link.link.is_pending)
         self._table.retention.record_answer(short_id, name, awaits_router=awaits_router)
-        if link is not None:
-            link.on_probe_reply()
+        if link is not None and link.link.is_overdue(self._loop.time()):
+            link.poll_reply()
 
     def run_round(self) -> None:
         """Refresh our liveness record, age the retained entries, send the probes, and schedule the next round."""
@@ -81,14 +83,15 @@ class KernelProbes:
         self._kernel.maps["router"].set(KEY.pack(0), record)
         if table.retention.count_round():
             table.on_outdated()
-        targets = table.list_retained()
-        self._count_traffic(targets)
+        retained = table.list_retained()
+        self._count_traffic(retained)
+        targets = {short_id: (route, self._retained_mtu) for short_id, route in retained.items()}
         for link in self._links.values():
             if link.link.is_overdue(now) and (short_id := table.short_id(link.peer)) is not None:
                 link.poll_reply()
-                targets[short_id] = link.route
-        for short_id, route in targets.items():
-            self._send_probe(short_id, route)
+                targets[short_id] = link.route, link.link.mtu.both_ways
+        for short_id, (route, mtu) in targets.items():
+            self._send_probe(short_id, route, mtu)
 
     def _count_traffic(self, retained: dict[int, KernelRoute]) -> None:
         """Count frames from a neighbour as an answer: kernels of earlier releases, or without eBPF, give no other."""
@@ -102,7 +105,7 @@ class KernelProbes:
             if frames > previous.get(short_id, frames):
                 self._table.retention.record_answer(short_id, None, awaits_router=False)
 
-    def _send_probe(self, short_id: int, route: KernelRoute) -> None:
+    def _send_probe(self, short_id: int, route: KernelRoute, mtu: int) -> None:
         own_id = self._table.short_id(self._ourself)
         # A device is named after its UDP port.
         port = interface_name(route.device).rpartition("-")[2]
@@ -111,4 +114,4 @@ class KernelProbes:
         ends = format_host(route.local), format_host(route.next_hop), int(port)
         # A probe that cannot be sent is a lost probe.
         with contextlib.suppress(OSError), udp.connect_socket(*ends) as sock:
-            sock.send(encode_packet(own_id, short_id, self._request))
+            sock.send(encode_packet(own_id, short_id, encode_probe_request(mtu)))

@@ -94,8 +94,8 @@ class KernelTable:
         self._trees = adopt_trees(self._maps["trees"])
         self._mark_inherited_neighbours()
         for key in self._maps["remotes"].list_keys():
-            if (value := self._maps["remotes"].get(key)) is not None:
-                self.add_unlearned(key[:6], maps.unpack_address(value)[1])
+            if (entry := self._maps["remotes"].get(key)) is not None:
+                self.add_unlearned(key[:6], maps.unpack_address(entry)[1])
         for short_id, route in self._routes.items():
             if route.kind is KernelPathKind.FAST:
                 trees = _find_trees_with(short_id, self._trees)

@@ -70,7 +70,6 @@ class UnderlayLinks:
         self._offload = offload
         self._options = options
         self._short_id = short_id
-        self._mtu = mtu
         self._log = log
         self._neighbours: dict[PeerName, Neighbour] = {}
         # Until when the entries of ended links, and the inherited ones, still accept packets; by short id.
@@ -87,6 +86,9 @@ class UnderlayLinks:
     def features(self) -> Mapping[str, str]:
         mode = self._options.direct_routing
         return {} if mode == "off" else {FEATURE: ROUTED if mode == "routed" else ON_LINK}
+
+    def set_mtu(self, mtu: int) -> None:
+        self._prober.mtu = mtu
 
     def set_bindings(self, bindings: BindingTable) -> None:
         """Take the addresses of probes from this table."""
@@ -122,7 +124,7 @@ class UnderlayLinks:
         if link.features.get(FEATURE) not in (ON_LINK, ROUTED):
             return "the peer does not offer it"
         # Only the VXLAN device fits a packet to the receiver's bridge.
-        if parse_announced_mtu(link.features) != self._mtu:
+        if parse_announced_mtu(link.features) != self._prober.mtu:
             return "the peer has another MTU"
         return ""
 
@@ -191,7 +193,7 @@ class UnderlayLinks:
             # After an obstacle has appeared, the peer goes on sending until its lease ends.
             accept = Acceptance.PACKETS if neighbour.exit else Acceptance.NOTHING
             entry = KernelLink(
-                link.peer, neighbour.exit or Exit(hop.ifindex), link.link.required_mtu, str(neighbour.ends.local),
+                link.peer, neighbour.exit or Exit(hop.ifindex), link.link.full_path_mtu, str(neighbour.ends.local),
                 str(neighbour.ends.remote), link.port, token=link.connection_uid, encapsulate=encapsulate,
                 accept=accept if obstacle else Acceptance.PROBES_TOO, routed=neighbour.is_routed,
                 direct_until=(ipv4, ipv6), epoch=neighbour.epoch,

@@ -427,9 +427,8 @@ class SleeveDataPath:
         self.loop = loop
         self.ourself = topology.ourself
         self.log = log
-        self.mtu = mtu
         self.packets = packets
-        packets.set_bridge_mtu(mtu)
+        self.set_mtu(mtu)
         self.table = packets.table
         self._links: dict[PeerName, SleeveForwarder] = {}
         # The sum of the counters of links that have ended.
@@ -439,6 +438,11 @@ class SleeveDataPath:
         self.on_link_moved: Callable[[PeerName, Address], None] = lambda peer, address: None
         self.on_address_learned: Callable[[PeerName], None] = lambda peer: None
         self._round_timer: asyncio.TimerHandle | None = None
+
+    def set_mtu(self, mtu: int) -> None:
+        """Follow a change of the bridge's MTU. It applies to later links."""
+        self.mtu = mtu
+        self.packets.set_bridge_mtu(mtu)
 
     def attach(self, sink: FrameSink) -> None:
         self.sink = sink

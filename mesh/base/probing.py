@@ -10,7 +10,9 @@ from typing import NamedTuple, Protocol, runtime_checkable
 # The handshake feature of routers that answer probes and echo requests, send receipts, and detect failures themselves.
 FAILOVER_FEATURE = "Failover"
 # Serial numbers of probes run from 1 to this. A reply with the number 0 is a receipt, which answers no probe.
-MAX_SERIAL, RECEIPT = 0xFFFF, 0
+MAX_SERIAL, RECEIPT = 0xFFFE, 0
+# The serial number with which fastdp tests a larger MTU (`fastdp.link_mtu`).
+MTU_TRIAL = 0xFFFF
 # The most probes of one link that are answered in a second; sleeve/core/rx.c has the same.
 MAX_REPLIES = 50
 # Zero MAC addresses keep a looped probe off the bridge. With this EtherType (IEEE 802, local experimental) it is no

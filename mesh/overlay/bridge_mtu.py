@@ -13,14 +13,14 @@ from mesh.overlay.icmp import IPV6_MIN_MTU, build_frag_needed, build_packet_too_
 # The handshake feature of a router that fits packets to its bridge. The value is the bridge's MTU.
 MTU_FEATURE = "BridgeMTU"
 MAX_MTU = 65535
-_MIN_MTU = 576
+MIN_MTU = 576
 
 
 def parse_announced_mtu(features: Mapping[str, str]) -> int | None:
     """Return the MTU of a peer's bridge, or None if the peer announces no valid one."""
     text = features.get(MTU_FEATURE, "")
     is_number = text.isascii() and text.isdecimal() and len(text) <= len(str(MAX_MTU))
-    return int(text) if is_number and _MIN_MTU <= int(text) <= MAX_MTU else None
+    return int(text) if is_number and MIN_MTU <= int(text) <= MAX_MTU else None
 
 
 def fit_frame(frame: bytes, mtu: int, *, flooded: bool) -> tuple[list[bytes], bytes | None]:

@@ -22,7 +22,7 @@ from typing import Protocol, runtime_checkable
 from mesh.base.interfaces import AttrValue, ConnectionEvents, ConnectionParams, HeartbeatSender, OverlayError
 from mesh.base.names import UNKNOWN, PeerName, peer_label
 from mesh.base.probing import Probed, Prober
-from mesh.overlay.interfaces import DataPath, Forwarder, PathTraits
+from mesh.overlay.interfaces import DataPath, Forwarder, MtuNegotiation, PathTraits
 
 OVERLAYS_FEATURE = "Overlays"
 # What a peer without that feature speaks.
@@ -284,11 +284,13 @@ class DataPathConnection:
 
     # --- calls from the frame router ---
 
-    def send(self, source: PeerName, destination: PeerName, frame: bytes, broadcast: bool) -> None:
+    def send(
+        self, source: PeerName, destination: PeerName, frame: bytes, broadcast: bool, *, skip_preferred: bool = False
+    ) -> None:
         """Send a frame over the chosen data path, or over the next one that accepts it."""
         if self._best is None:
             return
-        for slot in self.slots[self._best :]:
+        for slot in self.slots[max(self._best, skip_preferred) :]:
             if slot.forwarder is not None and slot.forwarder.accepts(source, destination):
                 marked = broadcast and self.marks_floods and not frame[0] & 1 and not slot.traits.has_flood_mark
                 slot.forwarder.send(source, FLOODED if marked else destination, frame, broadcast)
@@ -315,6 +317,7 @@ class DataPathSelection:
         self.on_peer_removed = peer_gone
         self.unavailable_reason = unavailable_reason
         self._connections: dict[PeerName, DataPathConnection] = {}
+        self.mtu_negotiation: MtuNegotiation | None = None
         # Called when frames may have to take another route.
         self.on_changed: Callable[[], None] = lambda: None
 
@@ -322,9 +325,13 @@ class DataPathSelection:
         features = {OVERLAYS_FEATURE: " ".join(self.paths), FLOOD_MARK_FEATURE: "1"}
         for path in self.paths.values():
             features.update(path.features())
+        if self.mtu_negotiation is not None:
+            features.update(self.mtu_negotiation.features())
         return features
 
     def prepare_connection(self, params: ConnectionParams, events: ConnectionEvents) -> DataPathConnection:
+        if self.mtu_negotiation is not None:
+            self.mtu_negotiation.check_peer(params.features)
         return DataPathConnection(self, params, events)
 
     def on_routes_changed(self) -> None:

@@ -31,6 +31,8 @@ from mesh.overlay.table import DrainHold, TableWriter
 
 _STP = b"\x01\x80\xc2\x00\x00\x00"
 _GROUP = 0x01
+# The source of ICMP errors for local senders. The bridge would move a real address to sleeve's port.
+_ERROR_SOURCE = b"\xfe\xff\xff\xff\xff\xfe"
 
 
 class FrameRouter:
@@ -75,7 +77,7 @@ class FrameRouter:
         self._evict_from_fdb = evict_from_fdb
         self._marks_floods = marks_floods
         self._new_macs = new_macs
-        self._mtu = mtu
+        self.mtu = mtu
         if writer is None:
             self.macs = MacTable(self._ourself)
         else:
@@ -186,7 +188,7 @@ class FrameRouter:
             if is_copy or destination != self._ourself or source == self._ourself or not self._marks_floods(by):
                 self.counts["duplicate-flood" if is_copy else "reverse-path"] += 1
                 return
-        if len(frame) <= self._mtu + ETHERNET_HEADER:
+        if len(frame) <= self.mtu + ETHERNET_HEADER:
             self._forward_received(source, destination, frame, from_parent=from_parent)
             return
         is_for_others = destination == self._ourself and self.macs.owner(frame[:6]) not in (None, self._ourself)
@@ -196,12 +198,30 @@ class FrameRouter:
 
     def _fit_to_bridge(self, source: PeerName, frame: bytes, *, flooded: bool) -> list[bytes]:
         """Return the frames to forward in place of this one, and send the ICMP error that is due."""
-        pieces, error = fit_frame(frame, self._mtu, flooded=flooded)
+        pieces, error = fit_frame(frame, self.mtu, flooded=flooded)
         self.counts["over-bridge-mtu"] += 1
         if error is not None:
+            self._return_error(source, error)
+        return pieces
+
+    def on_oversize(
+        self, source: PeerName, destination: PeerName, frame: bytes, hop: PeerName, mtu: int, *, flooded: bool
+    ) -> None:
+        pieces, error = fit_frame(frame, mtu, flooded=flooded)
+        self.counts["over-link-mtu"] += 1
+        if error is not None:
+            self._return_error(source, error)
+        if (link := self._find_link(hop)) is not None:
+            for piece in pieces:
+                # Only IP can be fragmented, but sleeve carries any frame.
+                link.send(source, destination, piece, flooded, skip_preferred=piece is frame)
+
+    def _return_error(self, source: PeerName, error: bytes) -> None:
+        if source == self._ourself:
+            self._bridge.inject(error[:6] + _ERROR_SOURCE + error[12:])
+        else:
             # The frame's destination may be behind another peer. Our peer name is also our bridge's MAC address.
             self._relay_frame(self._ourself, source, error[:6] + peer_name_to_bytes(self._ourself) + error[12:])
-        return pieces
 
     def _forward_received(self, source: PeerName, destination: PeerName, frame: bytes, *, from_parent: bool) -> None:
         if destination != self._ourself:

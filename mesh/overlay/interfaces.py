@@ -192,6 +192,23 @@ class KernelSink(FrameSink, Protocol):
     def on_flood_upcall(self, source: PeerName, frame: bytes, *, served: bool) -> None:
         """Flood a frame that is already on the bridge. `served` means that the kernel's links have received it."""
 
+    def on_oversize(
+        self, source: PeerName, destination: PeerName, frame: bytes, hop: PeerName, mtu: int, *, flooded: bool
+    ) -> None:
+        """Fragment a frame that exceeds the `mtu` of the kernel's link to `hop`, or answer it with an ICMP error."""
+
+
+class MtuNegotiation(Protocol):
+    """How a new host learns the MTU of the mesh that it joins."""
+
+    def features(self) -> Mapping[str, str]: ...
+
+    def check_peer(self, features: Mapping[str, str]) -> None:
+        """Handle a peer's handshake. Raises OverlayError if it has to be repeated, since one end changes its MTU."""
+
+    def on_unannounced_mtu(self, mtu: int) -> None:
+        """A heartbeat has shown the MTU of a peer whose handshake has none."""
+
 
 class BridgePort(Protocol):
     """The local bridge, as the frame router uses it: the TAP port."""

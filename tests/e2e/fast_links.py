@@ -50,6 +50,17 @@ def all_fast(testbed: Cluster) -> bool:
     return all(set(paths(testbed, number).values()) == {"fastdp"} for number in testbed.routers)
 
 
+def await_link_mtus(testbed: Cluster, expected: dict[int, list[int]]) -> None:
+    """Wait until the links of each host are on fastdp, with these MTUs in ascending order."""
+
+    def list_mtus(number: int) -> list[int]:
+        rows = testbed.routers[number].report()["Router"]["Connections"] or ()
+        links = [row["Attrs"] for row in rows if row["State"] == "established"]
+        return sorted(link["mtu"] for link in links if link["name"] == "fastdp")
+
+    wait_until(f"the links have {expected}", lambda: {number: list_mtus(number) for number in expected} == expected, 60)
+
+
 def all_direct(testbed: Cluster) -> bool:
     """Return whether all links of a full mesh route directly."""
     links = [link for number in testbed.routers for link in fastdp(testbed, number)["DirectRouting"] or ()]

@@ -18,6 +18,7 @@ from tests.clusters import Cluster, chain_links, cluster
 from tests.e2e.esp import MARK, NO_ESP, ip, policies, send_marked, states
 from tests.e2e.fast_links import (
     all_fast,
+    await_link_mtus,
     containers,
     fastdp,
     filter_vxlan,
@@ -224,15 +225,14 @@ def test_esp_blocked_also_in_udp_falls_back_to_sleeve_and_recovers() -> None:
         wait_until("both ends return to fastdp", lambda: all_fast(testbed), BACK)
 
 
-def test_small_path_mtu_falls_back_to_sleeve_and_recovers() -> None:
+def test_link_follows_a_small_path_mtu_and_recovers() -> None:
     with cluster(fastdp=True) as testbed:
         attached = start_encrypted(testbed, 2)
         testbed.underlay.set_mtu(1, 1452)
-        wait_until("both ends leave fastdp", lambda: none_fast(testbed), BACK)
-        assert "path MTU 1452 < 1460" in reason(testbed, 1)
+        await_link_mtus(testbed, {1: [1368], 2: [1368]})
         send_tcp_stream(attached[1], attached[2], "10.32.0.2", 300_000)
         testbed.underlay.set_mtu(1, 1500)
-        wait_until("both ends return to fastdp", lambda: all_fast(testbed), BACK)
+        await_link_mtus(testbed, {1: [1376], 2: [1376]})
 
 
 def test_plaintext_vxlan_from_an_encrypted_peer_is_dropped() -> None:

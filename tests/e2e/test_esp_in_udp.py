@@ -127,7 +127,7 @@ def test_reason_tells_a_path_too_narrow_for_udp_from_a_path_that_is_down() -> No
             set_firewall(testbed, number, DROP_ESP)
             testbed.underlay.set_mtu(number, 1460)
         with capture_ciphertext(testbed):
-            testbed.start_all(2, password="secret")
+            testbed.start_all(2, "--mtu", "1376", password="secret")
             attached = containers(testbed)
             testbed.await_links({1: {2}, 2: {1}})
             narrow = "ESP in UDP does not fit the path: it needs --mtu 1368"

@@ -175,9 +175,9 @@ def test_partial_heartbeat_loss_does_not_flap_the_link() -> None:
 def test_small_path_mtu_falls_back_to_sleeve_and_recovers() -> None:
     with cluster(fastdp=True) as testbed:
         attached = started(testbed, 2)
-        testbed.underlay.set_mtu(1, 1400)
+        testbed.underlay.set_mtu(1, 1320)
         wait_until("both ends leave fastdp", lambda: none_fast(testbed), BACK)
-        assert "path MTU 1400 < 1426" in reason(testbed, 1)
+        assert "path MTU 1320 < 1426" in reason(testbed, 1)
         send_tcp_stream(attached[1], attached[2], "10.32.0.2", 1_000_000)
         send_tcp_stream(attached[2], attached[1], "10.32.0.1", 1_000_000)
         testbed.underlay.set_mtu(1, 1500)

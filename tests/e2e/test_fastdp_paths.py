@@ -14,6 +14,7 @@ from tests.e2e.builds import copy_build
 from tests.e2e.fast_links import (
     BACK,
     all_fast,
+    await_link_mtus,
     containers,
     fastdp,
     measure_stall,
@@ -56,12 +57,11 @@ def test_icmp_from_an_ip_router_sets_the_path_mtu() -> None:
         route_via_third_host(testbed, None)
         attached = start_pair(testbed)
         route_via_third_host(testbed, 1400)
-        wait_until("both ends leave fastdp", lambda: none_fast(testbed), BACK)
-        wait_until("the path MTU is reported", lambda: "path MTU 1400 < 1426" in reason(testbed, 1), BACK)
+        await_link_mtus(testbed, {1: [1350], 2: [1350]})
         for one, other, address in ((1, 2, "10.32.0.2"), (2, 1, "10.32.0.1")):
             send_tcp_stream(attached[one], attached[other], address, 1_000_000)
         route_via_third_host(testbed, None)
-        wait_until("both ends return to fastdp", lambda: all_fast(testbed), BACK)
+        await_link_mtus(testbed, {1: [1376], 2: [1376]})
         for number, address in ((1, "10.32.0.2"), (2, "10.32.0.1")):
             run(*inside(attached[number], "ip", "route", "flush", "cache"))
             assert ping(attached[number], address, size=1348, df=True)
@@ -72,8 +72,8 @@ def test_link_uses_sleeve_while_its_route_has_a_small_mtu() -> None:
     with cluster(fastdp=True) as testbed:
         attached = start_pair(testbed)
         route = ("ip", "-n", testbed.underlay.host(1).namespace, "route", "replace", testbed.address(2), "dev", "eth0")
-        run(*route, "mtu", "1400")
-        wait_until("the route's MTU is reported", lambda: "path MTU 1400 < 1426" in reason(testbed, 1), BACK)
+        run(*route, "mtu", "1320")
+        wait_until("the route's MTU is reported", lambda: "path MTU 1320 < 1426" in reason(testbed, 1), BACK)
         send_tcp_stream(attached[1], attached[2], "10.32.0.2", 1_000_000)
         run(*route)
         wait_until("the link returns to fastdp", lambda: all_fast(testbed), BACK)
@@ -86,7 +86,7 @@ def test_flow_survives_a_shrinking_path_mtu() -> None:
         attached = start_pair(testbed)
 
         def change() -> None:
-            route_via_third_host(testbed, 1400)
+            route_via_third_host(testbed, 1320)
             wait_until("both ends leave fastdp", lambda: none_fast(testbed), BACK)
             send_tcp_stream(attached[2], attached[1], "10.32.0.1", 1_000_000)
             route_via_third_host(testbed, None)
@@ -110,8 +110,7 @@ def test_auto_mtu_carries_jumbo_frames() -> None:
         assert_all_traffic_passes(attached, 10_000_000)
         # An underlay that shrinks afterwards is noticed like any other.
         testbed.underlay.set_mtu(1, 1500)
-        wait_until("both ends leave fastdp", lambda: none_fast(testbed), BACK)
-        assert "path MTU 1500 < 9000" in reason(testbed, 1)
+        await_link_mtus(testbed, {1: [1376], 2: [1376]})
         send_tcp_stream(attached[1], attached[2], "10.32.0.2", 1_000_000)
 
 

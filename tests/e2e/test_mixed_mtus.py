@@ -7,7 +7,7 @@ import pytest
 
 from lab.net import run
 from lab.releases import FINAL_BUILD
-from lab.router import peer_name, wait_until
+from lab.router import wait_until
 from lab.traffic import send_datagrams
 from tests.clusters import cluster
 from tests.e2e.fast_links import NO_BPF, all_fast, paths
@@ -22,6 +22,7 @@ from tests.e2e.packet_sizes import (
 from tests.releases import require_release
 
 SLEEVE, JUMBO = ("--no-fastdp",), ("--mtu", "8950", "--direct-routing", "off")
+USUAL = "--mtu", "1376"
 
 
 def enable_jumbo_frames(testbed, *numbers):
@@ -58,7 +59,7 @@ def test_sleeve_only_host_reaches_a_fastdp_host_at_every_size(implementation, mo
 def test_fastdp_hosts_with_different_mtus_keep_fastdp_and_every_size(cache):
     with cluster(fastdp=True) as testbed:
         enable_jumbo_frames(testbed, 1, 2)
-        attached = start_chain(testbed, (*JUMBO, "--flow-cache", cache), ("--flow-cache", cache))
+        attached = start_chain(testbed, (*JUMBO, "--flow-cache", cache), (*USUAL, "--flow-cache", cache))
         wait_until("fastdp", lambda: all_fast(testbed), 30)
         assert_all_sizes_pass(attached, 1, 2, (*SIZES, 8950, 20000))
         assert_broadcasts_pass(attached, 1, 3000)
@@ -67,7 +68,7 @@ def test_fastdp_hosts_with_different_mtus_keep_fastdp_and_every_size(cache):
 
 @pytest.mark.parametrize(
     "hosts",
-    [(SLEEVE, SLEEVE, ()), (SLEEVE, (), ()), (JUMBO, JUMBO, ()), (JUMBO, (), JUMBO)],
+    [(SLEEVE, SLEEVE, ()), (SLEEVE, (), ()), (JUMBO, JUMBO, USUAL), (JUMBO, USUAL, JUMBO)],
     ids=["sleeve relay", "fastdp relay", "jumbo relay", "small relay"],
 )
 def test_relayed_hosts_lose_no_size(hosts):
@@ -83,7 +84,7 @@ def test_host_without_ebpf_takes_larger_packets_over_sleeve():
     with cluster(fastdp=True) as testbed:
         enable_jumbo_frames(testbed, 1, 2)
         testbed.start(1, [], *JUMBO)
-        testbed.start(2, [1], without=NO_BPF)
+        testbed.start(2, [1], *USUAL, without=NO_BPF)
         assert_all_sizes_pass(attach_dual_stack(testbed), 1, 2)
         assert paths(testbed, 1) == {"host2": "sleeve"}
 
@@ -115,11 +116,11 @@ def test_earlier_release_loses_no_size(earlier):
         assert_all_sizes_pass(attach_dual_stack(testbed), 1, 2)
 
 
-def test_doctor_names_an_earlier_release_with_a_smaller_mtu():
+def test_link_to_an_earlier_release_takes_its_smaller_mtu():
     build = require_release(FINAL_BUILD)
     with cluster(fastdp=True) as testbed:
         testbed.start(1, [], "--mtu", "1400")
         testbed.start(2, [1], build=build)
         wait_until("fastdp", lambda: all_fast(testbed), 30)
-        expected = f"{peer_name(2)} at {testbed.address(2)} has MTU 1376, and this host 1400"
-        assert expected in " ".join(testbed.routers[1].weave("doctor", check=False).split())
+        assert_all_sizes_pass(attach_dual_stack(testbed), 1, 2)
+        assert "larger packets" not in " ".join(testbed.routers[1].weave("doctor", check=False).split())

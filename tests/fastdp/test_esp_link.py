@@ -86,6 +86,7 @@ class Host:
     """A forwarder and all that surrounds it. `blocked`, `loss` and `path_mtu` apply to the packets that it receives."""
 
     name, mtu, log = "fastdp", 1376, logging.getLogger("test.esp")
+    has_link_mtus = False
     peer: "Host"
 
     def __init__(self, clock: Clock, number: int, *, supports_udp: bool) -> None:
@@ -182,7 +183,7 @@ class Host:
         pass
 
     on_established = on_health_changed = add_session = end_session = unregister = ignore
-    send_by_device = is_device_blocked = ignore
+    send_by_device = is_device_blocked = set_link_mtu = on_unannounced_mtu = ignore
 
 
 @dataclass
@@ -395,3 +396,18 @@ def test_stopped_link_runs_no_trial(pair: Pair) -> None:
     pair.one.forwarder.stop()
     pair.clock.advance(60)
     assert not pair.one.sent_tags[ControlTag.TRIAL_KEY]
+
+
+@pytest.mark.parametrize("known_mtu", [1500, 9000], ids=["ICMP", "black hole"])
+@pytest.mark.parametrize("way", [PLAIN, IN_UDP])
+def test_jumbo_link_works_on_a_narrow_path_and_widens_with_it(pair: Pair, known_mtu: int, way: str) -> None:
+    for host in pair.hosts:
+        host.mtu, host.has_link_mtus, host.known_mtu, host.blocked = 8908, True, known_mtu, {PLAIN} - {way}
+        host.params.features |= {"Failover": "1", "BridgeMTU": "8908"}
+    pair.start(60)
+    assert pair.list_encapsulations() == [way, way]
+    assert [host.forwarder.attrs()["mtu"] for host in pair.hosts] == [1376, 1376]
+    for host in pair.hosts:
+        host.path_mtu = host.known_mtu = 9000
+    pair.clock.advance(2 * TIMING.heartbeat)
+    assert [host.forwarder.attrs()["mtu"] for host in pair.hosts] == [8908, 8908]

@@ -35,6 +35,9 @@ class Side:
     def send_control(self, tag: int, payload: bytes) -> None:
         self.events.append((tag, payload))
 
+    def apply_mtu(self, mtu: int) -> None:
+        assert mtu == MTU
+
     def on_established(self) -> None:
         self.events.append("established")
 

@@ -14,7 +14,7 @@ def make_prober(*, kernel_answers: bool = True) -> tuple[FastProber, Mock, Side]
     side, effects = Side(weave_py=True), Mock(direct=False)
     side.establish()
     effects.send_probe_frame.return_value = None
-    prober = FastProber(effects, side.link, UID, MTU, peer_detects=True, kernel_answers=kernel_answers)
+    prober = FastProber(effects, side.link, UID, peer_detects=True, kernel_answers=kernel_answers)
     prober.attach(effects)
     return prober, effects, side
 

@@ -26,7 +26,7 @@ def build_link(state):
     elif state == "silent":
         for second in range(2 * int(TIMING.hold_time)):
             link.tick(second)
-    return SimpleNamespace(peer=PEER, route=KernelRoute(KernelPathKind.FAST, ADDRESS), link=link, on_probe_reply=Mock())
+    return SimpleNamespace(peer=PEER, route=KernelRoute(KernelPathKind.FAST, ADDRESS), link=link, poll_reply=Mock())
 
 
 @pytest.mark.parametrize(
@@ -53,5 +53,7 @@ def test_reply_visits_only_the_link_of_its_peer(count):
     # Any attribute of another link would raise an error.
     links = {PeerName(10 + number): object() for number in range(count)} | {PEER: build_link("established")}
     kernel, table = SimpleNamespace(maps={"router": {}}), SimpleNamespace(retention=Retention())
-    KernelProbes(Mock(), PeerName(1), kernel, table, links, MTU).on_reply(SHORT_ID, ADDRESS, PEER, router_away=False)
-    links[PEER].on_probe_reply.assert_called_once_with()
+    KernelProbes(Mock(time=lambda: 60.0), PeerName(1), kernel, table, links, MTU).on_reply(
+        SHORT_ID, ADDRESS, PEER, router_away=False
+    )
+    links[PEER].poll_reply.assert_called_once_with()

@@ -105,7 +105,7 @@ class Host:
         route = KernelRoute(KernelPathKind.FAST, pack_host(f"10.99.0.{number}"), pack_host("10.99.0.1"), link=number)
         link = SimpleNamespace(
             peer=PeerName(number), route=route, port=6784, connection_uid=7, esp=esp, reason="", log_event=print,
-            features={FEATURE: feature, MTU_FEATURE: str(mtu)}, link=SimpleNamespace(required_mtu=1426),
+            features={FEATURE: feature, MTU_FEATURE: str(mtu)}, link=SimpleNamespace(full_path_mtu=1426),
             send_special=lambda _: self.send_vxlan(number),
         )  # fmt: skip
         self.advertise(number, bytes((10, 32, 0, number)))

@@ -8,8 +8,8 @@ bridge was moved there on purpose, and is left alone.
 
 import errno
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from dataclasses import dataclass
 from enum import IntEnum
-from typing import NamedTuple
 
 from linux.errors import HostError, as_host_error, describe_error
 from linux.netlink.codec import NLMSG_OVERRUN
@@ -30,7 +30,8 @@ Restorer = Callable[[], Iterable[str]]
 _DATA_PATH_PREFIXES = ("vethwe-", "vxlan-")
 
 
-class BridgeSpec(NamedTuple):
+@dataclass(slots=True)
+class BridgeSpec:
     """The desired state of the bridge. `flood_port` is the UDP port of the VXLAN device that gets floods, if any."""
 
     bridge: str

@@ -73,7 +73,8 @@ class FrameFlags(FlagSet):
         default="0", example="46")
     mtu = Flag("--mtu", values.parse_mtu,
         "MTU of the bridge and of containers; auto: fit the underlay, but at most 1376 without jumbo frames",
-        "bytes", default="0", example="8950", default_text="1376; 65521 over sleeve only", variable="WEAVE_MTU")
+        "bytes", default="0", example="8950", default_text="the mesh's; 65521 over sleeve only",
+        variable="WEAVE_MTU")
     bridge = Flag("--weave-bridge", values.parse_interface_name, "name of the bridge", "name",
         default="weave", example="weave1")
     peer_bridges = Flag("--peer-bridges", values.parse_interface_names,

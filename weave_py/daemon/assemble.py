@@ -14,6 +14,7 @@ from weave_py.links.component import MeshComponent
 from weave_py.links.forwarding import Forwarding, WithoutIpam
 from weave_py.links.groups import GroupGossip
 from weave_py.links.known_servers import KnownServers
+from weave_py.links.mesh_mtu import MeshMtu
 from weave_py.links.tunnel_guard import TunnelGuard
 from weave_py.runtime.component import Component
 from weave_py.runtime.daemon import Daemon
@@ -53,7 +54,8 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
     # They stop in reverse order, so IPAM's last gossip still finds the mesh.
     daemon.add(
         core.host_model,
-        Forwarding(datapaths, settings, core.host, log),
+        Forwarding(datapaths, settings, core.host),
+        MeshMtu(router, datapaths, settings, core.host, core.store, log),
         core.raw_sockets,
         core.exposure,
         TunnelGuard(router, datapaths, core.peers.list_ips, core.host_model.read_rule_versions, log),

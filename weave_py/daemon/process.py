@@ -44,6 +44,7 @@ from weave_py.daemon.takeover import await_port
 from weave_py.features import load_hooks
 from weave_py.links.datapaths import encryption
 from weave_py.links.datapaths import setup as datapath_setup
+from weave_py.links.mesh_mtu import choose_default_mtu
 from weave_py.log import format_options_line
 from weave_py.runtime.errors import StartError
 from weave_py.runtime.supervisor import Supervisor
@@ -86,6 +87,7 @@ def run_router(
         keep_record(store.path.removesuffix("data.sqlite"), previous)
         tap = lock_host() if tap is None else tap
         features = _prepare_features(settings, create_cluster)
+        default_mtu = choose_default_mtu(settings, store, log)
         discard_reused_addresses(settings, store, log)
         discard_previous_range(settings, store, log)
         restore_range_addresses(settings, store, log)
@@ -95,7 +97,7 @@ def run_router(
         # Nobody would confirm the move of a Kubernetes node, whose identity is its Node.
         if move := None if create_cluster else _find_move(settings, store, log):
             features.append(move.create_components)
-        host = datapath_setup.prepare_host_datapath(settings, name, tap, log, preloaded)
+        host = datapath_setup.prepare_host_datapath(settings, name, tap, log, preloaded, default_mtu)
         log.info("Bridge type is bridge")
         if settings.passwords:
             log.info("Communication between peers via untrusted networks is encrypted.")

@@ -2,33 +2,28 @@
 
 import asyncio
 import contextlib
-import logging
 from collections.abc import Callable
 
-from linux.errors import HostError
 from mesh.base.names import InvalidPeerNameError, PeerName, parse_peer_name
 from weave_py.config.settings import Settings
 from weave_py.http.messages import HttpError, HttpRoutes, Request, Response
 from weave_py.links.datapaths.assembly import DataPaths
-from weave_py.links.datapaths.setup import HostDatapath, fit_container_mtus
+from weave_py.links.datapaths.setup import HostDatapath
 from weave_py.runtime.component import Component, Tasks
-from weave_py.runtime.timing import TIMING
 
 
 class Forwarding(Component):
     """The forwarding of frames."""
 
-    def __init__(self, datapaths: DataPaths, settings: Settings, host: HostDatapath, log: logging.Logger) -> None:
+    def __init__(self, datapaths: DataPaths, settings: Settings, host: HostDatapath) -> None:
         self._datapaths = datapaths
         self._settings = settings
         self._host = host
-        self._log = log
 
     def list_tasks(self) -> Tasks:
         return {
             "mac-expiry": self._datapaths.maintain_tables,
             "inherited-datapath": self._datapaths.retire_inherited,
-            "container-mtu": self._correct_mtus,
         }
 
     async def stop(self) -> None:
@@ -41,15 +36,6 @@ class Forwarding(Component):
         if problem := await asyncio.to_thread(self._host.enable_bypass, self._settings.bridge):
             raise HttpError(409, problem)
         return Response(status=204)
-
-    async def _correct_mtus(self) -> None:
-        # If the MTU has changed, containers lose large packets until they follow.
-        if self._host.previous_mtu in (None, self._host.mtu):
-            await asyncio.sleep(TIMING.cleanup_deferral)
-        try:
-            await asyncio.to_thread(fit_container_mtus, self._settings, self._host, self._log)
-        except (HostError, OSError) as error:
-            self._log.error("unable to change the MTU of containers: %s", error)
 
 
 class WithoutIpam(Component):

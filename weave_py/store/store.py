@@ -35,7 +35,16 @@ from weave_py.store.schema import LATEST, OwnedCidrs, Value, migrate
 if TYPE_CHECKING:
     from weave_py.store.weave_net import WeaveNetState
 
-__all__ = ["Store", "StoreError", "StoredExposure", "StoredName", "StoredNetworks", "default_prefix", "read_peer_name"]
+__all__ = [
+    "Store",
+    "StoreError",
+    "StoredExposure",
+    "StoredMtu",
+    "StoredName",
+    "StoredNetworks",
+    "default_prefix",
+    "read_peer_name",
+]
 
 _IMAGE_PREFIX = Path("/weavedb/weave")
 _HOST_PREFIX = Path("/var/lib/weave/weave")
@@ -47,6 +56,7 @@ _FLOATING, _CNI_NETWORKS = "floating addresses", "cni networks"
 _HANDED_BACK, _WEAVE_NET = "handed back", "weave net file"
 _INHERITED, _LEFT_RANGE = "inherited addresses", "left range"
 ADDRESS_FACTS = _ADOPTED, _RELEASES, _CNI_HOLDERS, _FLOATING, _CNI_NETWORKS, _INHERITED
+_MESH_MTU = "mesh mtu"
 
 
 class StoredName(NamedTuple):
@@ -69,6 +79,13 @@ class StoredNetworks(NamedTuple):
 
     latest: str | None
     exceptions: Mapping[str, str | None]
+
+
+class StoredMtu(NamedTuple):
+    """The MTU of fastdp without `--mtu`. `is_alone` until the host has compared it with that of a peer."""
+
+    mtu: int
+    is_alone: bool
 
 
 def default_prefix() -> str:
@@ -344,6 +361,13 @@ class Store:
     def remove_docker_network(self, ident: str) -> None:
         with self.file.transaction() as connection:
             connection.execute("DELETE FROM facts WHERE name IN (?, ?)", (_DOCKER_NETWORK + ident, _NO_HAIRPIN + ident))
+
+    def mesh_mtu(self) -> StoredMtu | None:
+        text = self._read_text_fact(_MESH_MTU)
+        return None if text is None else StoredMtu(*json.loads(text))
+
+    def set_mesh_mtu(self, value: StoredMtu) -> None:
+        self._set_fact(_MESH_MTU, json.dumps(value))
 
     def _read_fact(self, name: str) -> Value | None:
         rows = self.file.rows("SELECT value FROM facts WHERE name = ?", name)

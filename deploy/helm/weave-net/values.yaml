@@ -25,7 +25,7 @@ ipam:
   reservedAddresses: {}
 
 # The MTU of pods: 576 to 65521, or `auto` to fit the nodes' network, which gives at most 1376 without jumbo frames.
-# Empty: 1376, or 65521 on a node that has only sleeve, as with encryption on a kernel without ESP.
+# Empty: a new cluster fits that network once, and keeps the result. A node that has only sleeve gets 65521.
 mtu: ""
 
 # Lets the packets of known flows skip the bridge and netfilter. `on` also changes a conntrack setting of the node, which

@@ -73,5 +73,14 @@ def test_remedy_leaves_room_for_esp_in_udp_only_if_plain_esp_is_blocked() -> Non
 )
 def test_unequal_mtus_are_reported_only_if_the_smaller_end_drops_packets(peer_mtu, peer_fits, problem, findings):
     link = {"Peer": PEER, "Address": "10.0.0.2", "PeerMTU": peer_mtu, "PeerFitsPackets": peer_fits}
-    checked = CheckedHost({"Router": {"Fastdp": {"MTU": 1376, "Problem": problem, "Links": [link]}}})
+    checked = CheckedHost(
+        {"Router": {"Connections": None, "Fastdp": {"MTU": 1376, "Problem": problem, "Links": [link]}}}
+    )
     assert len(list(mtu.find_unequal_mtus(checked))) == findings
+
+
+@pytest.mark.parametrize(("bridge_mtu", "link_mtu", "remedies"), [(8905, 1376, []), (1376, 1350, ["1400 to 1426"])])
+def test_narrow_fastdp_link_is_reported_only_below_the_usual_mtu(bridge_mtu, link_mtu, remedies):
+    checked = host(link_mtu)
+    checked.report["Router"]["Connections"][0]["Attrs"]["name"] = "fastdp"
+    assert [found.remedy.rpartition("from ")[2] for found in mtu.compare_bridge_mtu(checked, bridge_mtu)] == remedies

@@ -80,6 +80,16 @@ def find_underlays(peers: Iterable[str] = ()) -> list[UnderlayLink]:
     return []
 
 
+def list_addressed_interfaces() -> list[UnderlayLink]:
+    """Return the interfaces with global addresses, except bridges, which mostly serve containers."""
+    with Rtnetlink() as host:
+        links = [
+            (host.get_link_by_index(index), address.version == 6) for index, address in host.list_global_addresses()
+        ]
+    usable = [(link, v6) for link, v6 in links if link and link.up and link.kind != "bridge"]
+    return [UnderlayLink(link.mtu, v6) for link, v6 in usable if link.mtu < _LOOPBACK_MTU]
+
+
 def _read_underlay(host: Rtnetlink, index: int | None, v6: bool) -> UnderlayLink | None:
     link = None if index is None else host.get_link_by_index(index)
     return None if link is None or link.mtu >= _LOOPBACK_MTU else UnderlayLink(link.mtu, v6)

@@ -37,8 +37,8 @@ _IP_MTU_DISCOVER, _IPV6_MTU_DISCOVER, _PMTUDISC_PROBE = 10, 23, 3
 _HEADER_BYTES = {socket.AF_INET: 28, socket.AF_INET6: 48}
 _SMALL_PACKET_BYTES = 64
 _IP_MTU, _IPV6_MTU = 14, 24
-# A router that uses only sleeve gives pods an MTU near 64 KiB, and relies on path MTU discovery.
-_UNLIMITED_MTU = 65000
+# With jumbo frames, or sleeve's MTU near 64 KiB, pods rely on path MTU discovery for narrower links.
+_MIN_JUMBO_MTU = 1501
 
 
 @dataclass(frozen=True, slots=True)
@@ -294,7 +294,7 @@ def _probe_mtu(address: str) -> int:
     mtu = int(_MTU_FILE.read_text())
     if _send_datagram(address, mtu):
         return mtu
-    if mtu >= _UNLIMITED_MTU:
+    if mtu >= _MIN_JUMBO_MTU:
         path_mtu = _read_path_mtu(address)
         if path_mtu < mtu and _send_datagram(address, path_mtu):
             return path_mtu

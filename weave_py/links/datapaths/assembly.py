@@ -24,7 +24,7 @@ from mesh.nat.interfaces import DatagramPort
 from mesh.overlay.bindings import BindingTable
 from mesh.overlay.datapath_selection import DataPathSelection
 from mesh.overlay.forwarding import FrameRouter
-from mesh.overlay.interfaces import DataPath, KernelForwardingTable, LinkTraffic
+from mesh.overlay.interfaces import DataPath, KernelForwardingTable, LinkTraffic, MtuNegotiation
 from mesh.overlay.peer_paths import PeerPath, list_peer_paths
 from mesh.overlay.table import DrainHold, TableChain, TableWriter
 from mesh.router import Router
@@ -40,7 +40,7 @@ from weave_py.config.settings import Settings, SettingsError
 from weave_py.links.datapaths.builders import BUILDERS, BuildContext, Builder
 from weave_py.links.datapaths.inherited import remove_devices, retire_datapath
 from weave_py.links.datapaths.restorers import TapGuard, restore_sleeve_tap
-from weave_py.links.datapaths.setup import HostDatapath
+from weave_py.links.datapaths.setup import HostDatapath, set_bridge_mtu
 from weave_py.runtime.reconciler import Reconciler
 
 if TYPE_CHECKING:
@@ -102,11 +102,14 @@ class DataPaths:
         context: BuildContext,
         service: MeshService,
         tap: SleevePort,
+        bridge_shape: BridgeSpec,
     ) -> None:
         self._paths = paths
         self._context = context
         self._service = service
         self._tap = tap
+        # The configuration of the bridge that these data paths need. Those who repair it share this object.
+        self.bridge_shape = bridge_shape
         # The functions that repair the data paths' kernel objects, for `BridgeWatch`.
         self.restorers = context.restorers
         # Called when sleeve has learned a neighbour's address.
@@ -169,10 +172,20 @@ class DataPaths:
             mtu=context.host.mtu,
         )
 
-    @property
-    def bridge_shape(self) -> BridgeSpec:
-        """The configuration of the bridge that these data paths need."""
-        return _describe_bridge(self._context)
+    def negotiate_mtu(self, negotiation: MtuNegotiation) -> None:
+        self._selection.mtu_negotiation = negotiation
+        for path in self._vxlan:
+            path.on_unannounced_mtu = negotiation.on_unannounced_mtu
+
+    def set_mtu(self, mtu: int) -> None:
+        """Change the MTU of the bridge, of its data paths' ports, and of later links. Raises HostError, OSError."""
+        self.bridge_shape.mtu = self.frames.mtu = mtu
+        if (devices := self._context.host.devices) is not None:
+            devices.mtu = mtu
+        self._sleeve.set_mtu(mtu)
+        for path in self._vxlan:
+            path.set_mtu(mtu)
+        set_bridge_mtu(self.bridge_shape.bridge, mtu)
 
     def list_vxlan_hosts(self) -> set[str]:
         return {host for path in self._vxlan for host in path.list_hosts()}
@@ -280,11 +293,10 @@ def build_datapaths(
         raise SettingsError(str(error)) from error
     context = BuildContext(loop, settings, host, service.router, packets, [], bindings, tap_guards, log, service)
     tap, tap_index = packets.open_port(host.tap), socket.if_nametoindex(TAP_NAME)
-    context.restorers.append(
-        partial(restore_sleeve_tap, loop, _describe_bridge(context), tap, host, tap_index, context.tap_guards)
-    )
+    shape = _describe_bridge(context)
+    context.restorers.append(partial(restore_sleeve_tap, loop, shape, tap, host, tap_index, context.tap_guards))
     paths = [path for build in builders if (path := build(context)) is not None]
-    return DataPaths(paths, context, service, tap)
+    return DataPaths(paths, context, service, tap, shape)
 
 
 def _describe_bridge(context: BuildContext) -> BridgeSpec:

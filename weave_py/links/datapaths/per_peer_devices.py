@@ -16,7 +16,7 @@ class PerPeerDevices:
 
     def __init__(self, bridge: str, mtu: int) -> None:
         self._bridge = bridge
-        self._mtu = mtu
+        self.mtu = mtu
         # The devices that belong on the bridge. `restore_ports` reads the set in another thread.
         self._lock = threading.Lock()
         with as_kernel_error():
@@ -27,7 +27,7 @@ class PerPeerDevices:
     def check_support(self, port: int) -> None:
         """Check that the kernel can create such a device. Raises KernelError."""
         name = f"{peer_vxlan.PREFIX}-check"
-        peer_vxlan.create_device(name, "check", ("127.0.0.1", "127.0.0.1"), port, (0, 0), self._mtu)
+        peer_vxlan.create_device(name, "check", ("127.0.0.1", "127.0.0.1"), port, (0, 0), self.mtu)
         plain_vxlan.delete_device(name)
 
     @as_kernel_error()
@@ -41,7 +41,7 @@ class PerPeerDevices:
     def create_device(self, ends: TunnelEnds, vnis: tuple[int, int]) -> int:
         name, addresses = peer_vxlan.PREFIX + ends.name, (ends.local, ends.remote)
         with self._lock, as_kernel_error():
-            return peer_vxlan.create_device(name, ends.format_alias(), addresses, ends.port, vnis, self._mtu)
+            return peer_vxlan.create_device(name, ends.format_alias(), addresses, ends.port, vnis, self.mtu)
 
     def join_bridge(self, name: str) -> None:
         with self._lock, as_kernel_error():
@@ -62,7 +62,7 @@ class PerPeerDevices:
         """Undo other programs' changes to the devices (a `Restorer`). Raises HostError, KernelError."""
         for ends, index, _ in self.list_devices():
             vni = make_vni(ends.own_id, ends.peer_id)
-            yield from plain_vxlan.repair_device(index, ends.remote, ends.port, vni, self._mtu)
+            yield from plain_vxlan.repair_device(index, ends.remote, ends.port, vni, self.mtu)
 
     def restore_ports(self) -> list[str]:
         """Put back the devices that were taken off the bridge (a `Restorer`). Raises KernelError."""

@@ -4,17 +4,18 @@ The kernel carries frames unless `--no-fastdp` forbids it, or encryption is need
 eBPF programs or, if it accepts none, per-peer VXLAN. Otherwise all frames use sleeve, and the log gives the reason.
 A kernel that only lacks ESP still runs the programs for the flow cache, but has no links.
 
-For the choice of `--mtu auto`, see docs/mtu.md.
+For the choice of the MTU, see docs/mtu.md.
 """
 
 import logging
 import os
+import socket
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from fastdp.codec import DEFAULT_MTU, IPV6_EXTRA_BYTES, OVERHEAD_BYTES
 from fastdp.errors import as_kernel_error
-from fastdp.esp import MAX_OVERHEAD_BYTES
+from fastdp.esp import MAX_OVERHEAD_BYTES, UDP_HEADER_BYTES
 from fastdp.inherited import InheritedPrograms, find_inherited
 from fastdp.ipsec import EncryptionPlan
 from fastdp.kernel import AttachedPrograms, KernelError, LoadedPrograms
@@ -24,11 +25,12 @@ from fastdp.underlay_programs import attach_ahead
 from linux.bpf.elf import ObjectError
 from linux.errors import HostError, as_host_error
 from linux.netlink.links import get_link, list_bridge_ports
+from linux.netlink.rtnetlink import Rtnetlink
 from mesh.base.names import PeerName, format_peer_name
 from mesh.overlay.icmp import IPV6_MIN_MTU
 from weave_py.bridge import bypass
 from weave_py.bridge.device import MAX_TAP_MTU, MIN_MTU, ensure_bridge
-from weave_py.bridge.ports.mtu import UnderlayLink, find_underlays, update_container_mtus
+from weave_py.bridge.ports.mtu import UnderlayLink, find_underlays
 from weave_py.bridge.tap import CONTROL_NAME, TAP_NAME, join_bridge, open_control
 from weave_py.bridge.vxlan import per_peer as peer_vxlan
 from weave_py.bridge.vxlan.external import PREFIX, ensure_vxlan, is_external_vxlan, remove_vxlan, remove_vxlans
@@ -62,12 +64,19 @@ def choose_mtu(underlays: Sequence[UnderlayLink], *, esp: bool) -> int:
     return max(largest, IPV6_MIN_MTU)
 
 
+def choose_new_mesh_mtu(underlays: Sequence[UnderlayLink], *, esp: bool) -> int:
+    """Like `choose_mtu`, but with room for ESP in UDP. With jumbo frames it leaves that for a later password, too."""
+    if esp or choose_mtu(underlays, esp=False) > DEFAULT_MTU:
+        return choose_mtu([underlay._replace(mtu=underlay.mtu - UDP_HEADER_BYTES) for underlay in underlays], esp=True)
+    return choose_mtu(underlays, esp=False)
+
+
 class HostDatapath(NamedTuple):
     """The host's part of the data paths, which is set up before the event loop runs."""
 
     tap: int  # the descriptor of sleeve's TAP
     kernel: AttachedPrograms | None
-    mtu: int  # the bridge's
+    mtu: int  # the bridge's at the start
     encryption: EncryptionPlan
     devices: "PerPeerDevices | None" = None
     problem: str = ""  # why eBPF programs carry no links; empty with --no-fastdp
@@ -116,17 +125,22 @@ def preload_programs(settings: Settings) -> LoadedPrograms | None:
 
 
 def prepare_host_datapath(
-    settings: Settings, name: PeerName, tap: int, log: logging.Logger, preloaded: LoadedPrograms | None = None
+    settings: Settings,
+    name: PeerName,
+    tap: int,
+    log: logging.Logger,
+    preloaded: LoadedPrograms | None = None,
+    default_mtu: int = DEFAULT_MTU,
 ) -> HostDatapath:
     """Create everything, or correct what exists. Raises HostError.
 
-    `tap` is the result of `lock_host`. `preloaded` programs are used or closed.
+    `tap` is the result of `lock_host`. `preloaded` programs are used or closed. `default_mtu` is fastdp's.
     """
     bridge = get_link(settings.bridge)
     if has_orphaned_device(settings.bridge, settings.port):
         remove_devices(settings.bridge)
         log.info("Removed the kernel data path of a router with another --port")
-    host = _set_up_best_path(settings, name, tap, log, preloaded)
+    host = _set_up_best_path(settings, name, tap, log, preloaded, default_mtu)
     if host.kernel is None and host.encryption.required:
         # Only the programs' links use ESP, and their devices are gone.
         discard_ipsec_state(log)
@@ -136,7 +150,12 @@ def prepare_host_datapath(
 
 
 def _set_up_best_path(
-    settings: Settings, name: PeerName, tap: int, log: logging.Logger, preloaded: LoadedPrograms | None
+    settings: Settings,
+    name: PeerName,
+    tap: int,
+    log: logging.Logger,
+    preloaded: LoadedPrograms | None,
+    default_mtu: int,
 ) -> HostDatapath:
     encrypted = bool(settings.passwords) or has_ipsec_state()
     if encrypted and not settings.fastdp:
@@ -148,7 +167,7 @@ def _set_up_best_path(
         discard_ipsec_state(log)
     refusal = _find_refusal(settings, encryption)
     if not refusal:
-        mtu = settings.mtu or (_choose_auto_mtu(settings, encryption, log) if settings.mtu_auto else DEFAULT_MTU)
+        mtu = settings.mtu or (_choose_auto_mtu(settings, encryption, log) if settings.mtu_auto else default_mtu)
         try:
             _set_up_bridge(settings, name, mtu, fast=True)
             return _set_up_programs(settings, tap, mtu, encryption, preloaded, log)
@@ -178,10 +197,13 @@ def _set_up_best_path(
     return HostDatapath(tap, None, mtu, encryption, problem=refusal if settings.fastdp else "", inherited=inherited)
 
 
-def fit_container_mtus(settings: Settings, host: HostDatapath, log: logging.Logger) -> None:
-    """Give the bridge's MTU to the containers that were attached with an outdated one. Raises HostError."""
-    for container_id in update_container_mtus(settings.bridge, host.mtu, host.previous_mtu, settings.proc_path):
-        log.info("MTU of container %s set to %d, that of the bridge", container_id, host.mtu)
+def set_bridge_mtu(bridge: str, mtu: int) -> None:
+    """Change the MTU of a bridge and of its data paths' ports. Raises HostError, OSError."""
+    with Rtnetlink() as host:
+        for port in list_bridge_ports(bridge):
+            if port.name == TAP_NAME or is_external_vxlan(port) or peer_vxlan.is_per_peer_vxlan(port):
+                host.set_mtu(port.index, mtu)
+        host.set_mtu(socket.if_nametoindex(bridge), mtu)
 
 
 def _set_up_programs(
@@ -257,7 +279,11 @@ def _attach_programs(settings: Settings, mtu: int, preloaded: LoadedPrograms | N
     @as_kernel_error()
     def create_device(port: int, prepare: Callable[[int], None] | None) -> int:
         peer_vxlan.remove_all(settings.bridge)
-        return ensure_vxlan(settings.bridge, port, mtu, floods=port == main_port, prepare=prepare)
+        # A new host may have adopted the mesh's MTU since its start.
+        bridge = get_link(settings.bridge)
+        return ensure_vxlan(
+            settings.bridge, port, bridge.mtu if bridge else mtu, floods=port == main_port, prepare=prepare
+        )
 
     with as_host_error(f"unable to list the ports of {settings.bridge}"):
         existing = [port.external_port for port in list_bridge_ports(settings.bridge) if is_external_vxlan(port)]

@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from fastdp.codec import IPV6_EXTRA_BYTES, OVERHEAD_BYTES
+from fastdp.codec import DEFAULT_MTU, IPV6_EXTRA_BYTES, OVERHEAD_BYTES
 from fastdp.esp import MAX_OVERHEAD_BYTES, MAX_OVERHEAD_IN_UDP_BYTES
 from linux.netlink.links import get_link
 from mesh.overlay.icmp import IPV6_MIN_MTU
@@ -66,13 +66,16 @@ def find_oversized_bridge(host: CheckedHost) -> Iterator[Finding]:
 
 
 def compare_bridge_mtu(host: CheckedHost, bridge_mtu: int) -> Iterator[Finding]:
-    """The check for a given MTU. No link is expected to carry sleeve's default, `MAX_TAP_MTU`."""
-    row = next(iter(_list_established(host)), None)
+    """The check for a given MTU. No link is expected to carry sleeve's default, `MAX_TAP_MTU`.
+
+    Nor need a fastdp link carry jumbo frames, which few paths between sites do.
+    """
+    row = next((row for row in _list_established(host) if not _uses_fastdp(row) or _read_mtu(row) < DEFAULT_MTU), None)
     if row is None or not _read_mtu(row) < bridge_mtu < MAX_TAP_MTU:
         return
     overhead = _preferred_overhead(host, row)
-    largest_mtu = _path_mtu(row) - overhead
-    remedy = f"raise {_UNDERLAY}, from {_path_mtu(row)} to {bridge_mtu + overhead}"
+    largest_mtu = _read_mtu(row) if _uses_fastdp(row) else _path_mtu(row) - overhead
+    remedy = f"raise {_UNDERLAY}, from {largest_mtu + overhead} to {bridge_mtu + overhead}"
     if largest_mtu >= IPV6_MIN_MTU and "Cluster" in host.sections:
         remedy += f"; or {SET_CLUSTER_MTU.format(mtu=largest_mtu)}"
     elif largest_mtu >= IPV6_MIN_MTU:
@@ -107,11 +110,12 @@ def find_unequal_mtus(host: CheckedHost) -> Iterator[Finding]:
     if not fastdp:
         return
     own_mtu = fastdp["MTU"]
+    narrow = {_read_peer_name(row) for row in _list_established(host) if _uses_fastdp(row) and _read_mtu(row) < own_mtu}
     for link in fastdp["Links"] or ():
         # A router of an earlier release may have made the report.
         peer_mtu = link.get("PeerMTU", 0)
         mtus = f"{link['Peer']} at {link['Address']} has MTU {peer_mtu}, and this host {own_mtu}"
-        if 0 < peer_mtu < own_mtu and not link["PeerFitsPackets"]:
+        if 0 < peer_mtu < own_mtu and not link["PeerFitsPackets"] and link["Peer"] not in narrow:
             yield PEER_MTU_SMALLER.describe(link["Peer"], mtus=mtus, mtu=peer_mtu)
         elif peer_mtu > own_mtu and fastdp["Problem"]:
             yield PEER_MTU_LARGER.describe(link["Peer"], mtus=mtus, mtu=own_mtu)
@@ -132,6 +136,10 @@ def _read_peer_name(row: "ConnectionReport") -> str:
 
 def _read_mtu(row: "ConnectionReport") -> int:
     return int((row["Attrs"] or {}).get("mtu", 0))
+
+
+def _uses_fastdp(row: "ConnectionReport") -> bool:
+    return (row["Attrs"] or {}).get("name") == "fastdp"
 
 
 def _is_encrypted(row: "ConnectionReport") -> bool:

@@ -1,9 +1,9 @@
-"""The MTU that `--mtu auto` chooses."""
+"""The MTU that `--mtu auto` and a new mesh choose."""
 
 import pytest
 
 from weave_py.bridge.ports.mtu import UnderlayLink
-from weave_py.links.datapaths.setup import choose_mtu
+from weave_py.links.datapaths.setup import choose_mtu, choose_new_mesh_mtu
 
 
 @pytest.mark.parametrize(
@@ -26,3 +26,12 @@ def test_auto_mtu_fits_the_underlay_and_keeps_ipv6(underlay: int, v6: bool, esp:
 
 def test_auto_mtu_without_an_underlay_is_the_default() -> None:
     assert choose_mtu([], esp=False) == 1376
+
+
+@pytest.mark.parametrize(
+    ("underlay", "plain", "encrypted"),
+    [(1500, 1376, 1376), (1450, 1376, 1355), (1420, 1370, 1325), (1280, 1280, 1280), (9000, 8905, 8905)],
+)
+def test_new_mesh_leaves_room_for_esp_in_udp(underlay: int, plain: int, encrypted: int) -> None:
+    chosen = [choose_new_mesh_mtu([UnderlayLink(underlay, False)], esp=esp) for esp in (False, True)]
+    assert chosen == [plain, encrypted]

@@ -1,0 +1,137 @@
+"""Without `--mtu`, a new mesh fits its underlay, later hosts adopt its MTU, and narrow links stay on fastdp."""
+
+import contextlib
+import socket
+
+import pytest
+
+from lab.net import run
+from lab.releases import FINAL_BUILD, LATEST_RELEASE
+from lab.router import wait_until
+from lab.traffic import ping, send_tcp_stream
+from tests.clusters import cluster
+from tests.e2e.fast_links import NO_BPF, await_link_mtus, fastdp, none_fast
+from tests.e2e.packet_sizes import (
+    assert_all_sizes_pass,
+    assert_stream_passes,
+    attach_dual_stack,
+    connect_stream,
+    forget_path_mtus,
+    open_socket,
+)
+from tests.e2e.test_mixed_mtus import assert_broadcasts_pass, enable_jumbo_frames, start_chain
+from tests.releases import require_release
+
+JUMBO = 8905
+IP_MTU_DISCOVER, UDP_SEGMENT = 10, 103
+
+
+def await_container_mtu(container, mtu):
+    wait_until(f"the container has {mtu}", lambda: f" mtu {mtu} " in run("ip", "-n", container, "link"), 20)
+
+
+def count_oversize(testbed, number):
+    return testbed.routers[number].report()["Router"]["Frames"]["over-link-mtu"]
+
+
+def assert_segments_arrive(source, target, address):
+    """One write with UDP GSO and without DF, whose segments exceed the link's MTU."""
+    forget_path_mtus(source)
+    with open_socket(source, socket.AF_INET) as sender, open_socket(target, socket.AF_INET) as receiver:
+        receiver.bind((address, 0))
+        receiver.settimeout(20)
+        sender.setsockopt(socket.IPPROTO_IP, IP_MTU_DISCOVER, 0)
+        sender.setsockopt(socket.IPPROTO_UDP, UDP_SEGMENT, 4000)
+        sender.sendto(bytes(20100), receiver.getsockname())
+        assert sorted(len(receiver.recv(65535)) for _ in range(6)) == [100] + [4000] * 5
+
+
+def reboot(testbed, number, peers):
+    testbed.routers[number].stop()
+    for device in ("weave", "vxlan-6784"):
+        run("ip", "-n", testbed.underlay.host(number).namespace, "link", "del", device)
+    testbed.start(number, peers)
+
+
+def test_founders_take_the_mtu_of_the_smaller_underlay():
+    with cluster(fastdp=True) as testbed:
+        testbed.start(1, [])
+        early = testbed.container(1)
+        await_container_mtu(early, 1376)
+        testbed.underlay.host(2)
+        testbed.underlay.set_mtu(2, 1400)
+        testbed.start(2, [1])
+        await_link_mtus(testbed, {1: [1350], 2: [1350]})
+        await_container_mtu(early, 1350)
+        assert_all_sizes_pass(attach_dual_stack(testbed), 1, 2, (1350, 3000))
+        assert "Repaired" not in testbed.routers[1].log
+
+
+def test_jumbo_mesh_keeps_its_mtu_on_a_host_behind_a_narrow_link():
+    with cluster(fastdp=True) as testbed:
+        enable_jumbo_frames(testbed, 1, 2)
+        for number in (1, 2, 3):
+            testbed.start(number, [number - 1] if number > 1 else [], "--no-discovery", "--flow-cache", "on")
+            testbed.await_routes()
+        await_link_mtus(testbed, {1: [JUMBO], 2: [1376, JUMBO], 3: [1376]})
+        attached = attach_dual_stack(testbed)
+        await_container_mtu(attached[3], JUMBO)
+        assert ping(attached[1], "10.32.0.2", size=JUMBO - 28, df=True)
+        for source in (1, 2):
+            assert_all_sizes_pass(attached, source, 3, (1376, 1377, JUMBO, 20000))
+            assert_broadcasts_pass(attached, source, 3000)
+            assert_segments_arrive(attached[source], attached[3], "10.32.0.3")
+            for number in (source, 3):
+                forget_path_mtus(attached[number])
+            before = count_oversize(testbed, 2)
+            send_tcp_stream(attached[source], attached[3], "10.32.0.3", 10_000_000, 60)
+            assert 0 < count_oversize(testbed, 2) - before < 100, "only the first segments leave the kernel"
+        assert "MTU" not in testbed.routers[2].weave("doctor", check=False)
+        assert "BROKEN" not in testbed.routers[2].weave("ping", "10.32.0.3")
+        reboot(testbed, 3, [])
+        assert fastdp(testbed, 3)["MTU"] == JUMBO
+
+
+def test_open_connection_follows_a_black_hole_and_its_end():
+    with cluster(fastdp=True) as testbed, contextlib.ExitStack() as stack:
+        enable_jumbo_frames(testbed, 1, 2)
+        attached = start_chain(testbed, ("--flow-cache", "on"), ("--flow-cache", "on"))
+        ends = connect_stream(stack, attached, 1, 2, socket.AF_INET)
+        for path_mtu, mtu in ((9000, JUMBO), (1500, 1376), (9000, JUMBO)):
+            run("ip", "-n", testbed.underlay.switch, "link", "set", "p1", "mtu", str(path_mtu))
+            assert_stream_passes(ends)
+            await_link_mtus(testbed, {1: [mtu], 2: [mtu]})
+            for _ in range(30):
+                forget_path_mtus(attached[1])
+                assert_stream_passes(ends)
+        forget_path_mtus(attached[2])
+        assert ping(attached[1], "10.32.0.2", size=JUMBO - 28, df=True)
+
+
+@pytest.mark.parametrize(
+    ("commit", "flags", "mtu", "without"),
+    [(LATEST_RELEASE, (), 1376, NO_BPF), (FINAL_BUILD, ("--mtu", "8000"), 8000, ())],
+)
+def test_mesh_of_an_earlier_release_keeps_its_mtu_on_a_new_host_and_after_an_upgrade(commit, flags, mtu, without):
+    with cluster(fastdp=True) as testbed:
+        enable_jumbo_frames(testbed, 1, 2)
+        testbed.start(1, [], *flags, build=require_release(commit))
+        testbed.start(2, [1], without=without)
+        await_link_mtus(testbed, {1: [mtu], 2: [mtu]})
+        assert fastdp(testbed, 2)["MTU"] == mtu
+        assert_all_sizes_pass(attach_dual_stack(testbed), 1, 2, (mtu, 20000))
+        for router in testbed.routers.values():
+            router.stop()
+        testbed.start(1, [], *flags)
+        assert fastdp(testbed, 1)["MTU"] == mtu
+
+
+def test_link_to_an_earlier_release_that_cannot_narrow_falls_back_to_sleeve():
+    with cluster(fastdp=True) as testbed:
+        enable_jumbo_frames(testbed, 1, 2)
+        testbed.start(1, [], "--mtu", "auto", build=require_release(LATEST_RELEASE))
+        testbed.start(2, [1])
+        await_link_mtus(testbed, {1: [8950], 2: [8950]})
+        testbed.underlay.set_mtu(2, 1500)
+        wait_until("both ends leave fastdp", lambda: none_fast(testbed), 60)
+        assert_all_sizes_pass(attach_dual_stack(testbed), 1, 2, (3000,))

@@ -1,0 +1,169 @@
+"""The MTU of a host without `--mtu`: it measures its underlay once, and then adopts the MTU of the mesh that it joins.
+
+Routers compare their `MtuClaim`s in the handshake, and the lowest wins. So an older mesh prevails over a newer one, and
+two hosts that found a mesh take the smaller of their MTUs. A claim becomes final soon after the host's first contact:
+hosts that join together may meet each other before the mesh. Source: docs/protocol/extensions.md, "Bridge MTU".
+"""
+
+import asyncio
+import logging
+import re
+import time
+from collections.abc import Mapping
+from math import inf
+from typing import NamedTuple
+
+from fastdp.codec import DEFAULT_MTU
+from fastdp.maps import MAX_MTU
+from linux.errors import HostError
+from linux.netlink.links import get_link
+from mesh.base.errors import MeshError
+from mesh.base.interfaces import OverlayError
+from mesh.overlay.bridge_mtu import parse_announced_mtu
+from mesh.router import Router
+from weave_py.bridge.ports.mtu import find_underlays, list_addressed_interfaces, update_container_mtus
+from weave_py.config.settings import Settings
+from weave_py.links.datapaths.assembly import DataPaths
+from weave_py.links.datapaths.setup import HostDatapath, choose_new_mesh_mtu
+from weave_py.runtime.component import Component
+from weave_py.runtime.timing import TIMING
+from weave_py.store.store import Store, StoredMtu, StoreError
+
+# The handshake feature with `MtuClaim.since`. Without it, the announced MTU is final.
+SINCE_FEATURE = "BridgeMTUSince"
+# The values of `since` that are no times. ASSUMED stands for a peer that announces no MTU, until its first heartbeat.
+FINAL, ASSUMED, ALONE = 0, 1, 10**15 - 1
+SETTLING_S = 20.0
+
+
+class MtuClaim(NamedTuple):
+    """An MTU, and since when a mesh has had it, in milliseconds of Unix time."""
+
+    since: int
+    mtu: int
+
+    def merge(self, other: "MtuClaim", now_ms: int) -> "MtuClaim":
+        """Return our claim after a contact with the other's host."""
+        winner = min(self, other)
+        return winner._replace(since=now_ms) if winner.since == ALONE else winner
+
+
+def parse_claim(features: Mapping[str, str]) -> MtuClaim | None:
+    """Return a peer's claim, or None if only sleeve carries its MTU."""
+    mtu, since = parse_announced_mtu(features), features.get(SINCE_FEATURE, "")
+    if mtu is None:
+        return MtuClaim(ASSUMED, DEFAULT_MTU)
+    if mtu > MAX_MTU:
+        return None
+    return MtuClaim(int(since) if re.fullmatch("[0-9]{1,15}", since) else FINAL, mtu)
+
+
+def choose_default_mtu(settings: Settings, store: Store, log: logging.Logger) -> int:
+    """Return fastdp's MTU without `--mtu`. Call it before the bridge is created. Raises StoreError."""
+    if settings.mtu or settings.mtu_auto:
+        # When the flag is removed again, all hosts must return to the same value, whenever they joined.
+        _store_mtu(store, StoredMtu(DEFAULT_MTU, is_alone=False), log)
+        return DEFAULT_MTU
+    if (stored := store.mesh_mtu()) is not None:
+        return stored.mtu
+    has_bridge = get_link(settings.bridge) is not None
+    # Earlier releases and Weave Net store no MTU. A name alone may stem from a first start that failed.
+    is_member = not store.is_new and (has_bridge or store.ring() is not None or bool(store.direct_peers()))
+    mtu = DEFAULT_MTU
+    if not (is_member or has_bridge):
+        underlays = find_underlays(settings.peers) or list_addressed_interfaces()
+        mtu = choose_new_mesh_mtu(underlays, esp=bool(settings.passwords))
+    _store_mtu(store, StoredMtu(mtu, is_alone=not is_member), log)
+    return mtu
+
+
+def _store_mtu(store: Store, value: StoredMtu, log: logging.Logger) -> None:
+    try:
+        if store.mesh_mtu() != value:
+            store.set_mesh_mtu(value)
+    except StoreError as error:
+        log.warning("unable to store the MTU, which may change at the next start: %s", error)
+
+
+class MeshMtu(Component):
+    """Adopts the mesh's MTU (`mesh.overlay.interfaces.MtuNegotiation`), and makes containers follow the bridge."""
+
+    name = "container-mtu"
+
+    def __init__(
+        self,
+        router: Router,
+        datapaths: DataPaths,
+        settings: Settings,
+        host: HostDatapath,
+        store: Store,
+        log: logging.Logger,
+    ) -> None:
+        self._router = router
+        self._datapaths = datapaths
+        self._settings = settings
+        self._store = store
+        self._log = log
+        self._claim = MtuClaim(ALONE, host.mtu)
+        self._final_at = inf
+        # The bridge's former MTUs, which containers may still have.
+        self._previous: asyncio.Queue[int | None] = asyncio.Queue()
+        self._previous.put_nowait(host.previous_mtu)
+        if store.mesh_mtu() == StoredMtu(host.mtu, is_alone=True):
+            datapaths.negotiate_mtu(self)
+
+    @property
+    def _is_final(self) -> bool:
+        return self._claim.since == FINAL or time.monotonic() >= self._final_at
+
+    def features(self) -> Mapping[str, str]:
+        return {} if self._is_final else {SINCE_FEATURE: str(self._claim.since)}
+
+    def check_peer(self, features: Mapping[str, str]) -> None:
+        if self._is_final or (theirs := parse_claim(features)) is None:
+            return
+        announced = self._claim.mtu
+        self._merge_claim(theirs)
+        # Even if ours has won, the peer may have compared its own with an earlier claim of ours.
+        if theirs.mtu != announced:
+            raise OverlayError(f"reconnecting with the mesh's MTU, {self._claim.mtu}")
+
+    def on_unannounced_mtu(self, mtu: int) -> None:
+        if not self._is_final and mtu <= MAX_MTU:
+            self._merge_claim(MtuClaim(FINAL, mtu))
+
+    def _merge_claim(self, theirs: MtuClaim) -> None:
+        previous, self._claim = self._claim.mtu, self._claim.merge(theirs, time.time_ns() // 10**6)
+        self._final_at = min(self._final_at, time.monotonic() + SETTLING_S)
+        mtu = self._claim.mtu
+        _store_mtu(self._store, StoredMtu(mtu, is_alone=False), self._log)
+        if mtu == previous:
+            return
+        self._log.info("MTU %d, that of the mesh, replaces %d", mtu, previous)
+        self._previous.put_nowait(previous)
+        # Every connection has announced the previous MTU, and its link was made for that.
+        for connection in self._router.all_connections():
+            reason = MeshError(f"reconnecting with the mesh's MTU, {mtu}")
+            asyncio.get_running_loop().call_soon(connection.close, reason)
+        try:
+            self._datapaths.set_mtu(mtu)
+        except (HostError, OSError) as error:
+            self._log.warning("the bridge's repair has to complete the change of its MTU: %s", error)
+
+    async def run(self) -> None:
+        while True:
+            previous = await self._previous.get()
+            # If the MTU has changed, containers lose large packets until they follow.
+            if previous not in (None, self._claim.mtu):
+                await self._update_containers(previous)
+            # This pass also finds those that were being attached meanwhile.
+            await asyncio.sleep(TIMING.cleanup_deferral)
+            await self._update_containers(previous)
+
+    async def _update_containers(self, previous: int | None) -> None:
+        bridge, proc, mtu = self._settings.bridge, self._settings.proc_path, self._claim.mtu
+        try:
+            for container_id in await asyncio.to_thread(update_container_mtus, bridge, mtu, previous, proc):
+                self._log.info("MTU of container %s set to %d, that of the bridge", container_id, mtu)
+        except (HostError, OSError) as error:
+            self._log.error("unable to change the MTU of containers: %s", error)
