@@ -54,11 +54,11 @@ class EbpfDataPath(VxlanDataPath):
         self.kernel = kernel
         kernel.maps["bridge_mtu"].set(maps.KEY.pack(0), maps.KEY.pack(mtu))
         self._lost_events = 0
-        # The links' traffic counters as last read, their sums of frames, and when they were read.
+        # The links' traffic counters as last read, and when they were read.
         self._traffic: list[bytes] = []
-        self._frames: list[tuple[int, int]] = []
         self._traffic_read_at = -inf
         self._counted_links = 0
+        self._links_by_index: dict[int, set[FastForwarder]] = {}
         # All counters, and the turn of the event loop in which they were read.
         self._counters, self._counters_read_at = (b"", b""), -inf
         self._encryption = encryption
@@ -204,12 +204,14 @@ class EbpfDataPath(VxlanDataPath):
         self.underlay.add_link(forwarder)
         index = self.table.admit_source(forwarder.route.next_hop, forwarder.peer)
         self._counted_links = max(self._counted_links, index + 1)
+        self._links_by_index.setdefault(index, set()).add(forwarder)
         return index
 
     def unregister(self, forwarder: FastForwarder) -> None:
         if self._links.get(forwarder.peer) is forwarder:
             del self._links[forwarder.peer]
         self.underlay.remove_link(forwarder, linger=self._allows_cleartext(format_host(forwarder.route.next_hop)))
+        self._links_by_index[forwarder.route.link].discard(forwarder)
         self.table.release_source(forwarder.route.next_hop)
 
     def send_by_device(self, route: KernelRoute, vni: int, probe: bytes, priority: int) -> bool:
@@ -240,12 +242,10 @@ class EbpfDataPath(VxlanDataPath):
         self._traffic_read_at = self.loop.time()
         if not self._links or (traffic := self.kernel.read_traffic(self._counted_links)) == self._traffic:
             return
-        previous, self._frames, self._traffic = self._frames, maps.sum_frames(traffic), traffic
-        for link in self._links.values():
-            if (index := link.route.link) < len(previous) and self._frames[index] != previous[index]:
-                link.prober.add_frames(
-                    *(now - then for now, then in zip(self._frames[index], previous[index], strict=True))
-                )
+        previous, self._traffic = self._traffic, traffic
+        for index, frames in maps.count_new_frames(previous, traffic).items():
+            for link in self._links_by_index.get(index, ()):
+                link.prober.add_frames(*frames)
 
     def read_upcalls(self) -> None:
         """Handle a batch of the frames that the kernel has passed up."""

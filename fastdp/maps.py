@@ -5,10 +5,12 @@ Numbers are in host byte order. A host's address has 16 bytes: IPv6, or IPv4 as 
 
 import mmap
 import struct
+import sys
 from collections import Counter
 from enum import IntEnum
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_address
+from itertools import compress
 from typing import NamedTuple, Protocol
 
 from fastdp.codec import SHORT_ID_MASK
@@ -219,10 +221,18 @@ def slice_traffic(values: bytes, links: int) -> list[bytes]:
     return [values[offset : offset + links * _TRAFFIC.size] for offset in range(_LINKS, len(values), CPU_SIZE)]
 
 
-def sum_frames(traffic: list[bytes]) -> list[tuple[int, int]]:
-    """Return the frames sent and received on each link, given the result of `slice_traffic`."""
-    sums = list(map(sum, zip(*(memoryview(counters).cast("Q")[::2] for counters in traffic), strict=True)))
-    return list(zip(sums[::2], sums[1::2], strict=True))
+def count_new_frames(before: list[bytes], after: list[bytes]) -> dict[int, tuple[int, int]]:
+    """Return the frames sent and received between two results of `slice_traffic`, for each link that has any."""
+    size = len(before[0]) if before else 0
+    # Counters only grow, so one subtraction of long integers subtracts them all, without a carry between them.
+    growth = sum(
+        int.from_bytes(new[:size], sys.byteorder) - int.from_bytes(old, sys.byteorder)
+        for old, new in zip(before, after, strict=False)
+        if old != new
+    )
+    frames = memoryview(growth.to_bytes(size, sys.byteorder, signed=True)).cast("Q")[::2]
+    links = {position // 2 for position in compress(range(len(frames)), frames)}
+    return {link: (frames[2 * link], frames[2 * link + 1]) for link in links}
 
 
 def mac_key(mac: bytes) -> bytes:

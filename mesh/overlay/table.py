@@ -6,6 +6,7 @@ able to work without the router. Source: docs/protocol/topology.md, "Routes".
 """
 
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Generic, TypeVar
 
 from mesh.base.names import PeerName
@@ -19,9 +20,9 @@ from mesh.overlay.interfaces import (
     UserSpaceForwardingTable,
 )
 
-# A hold lasts for ticks, not for a time: a starved or suspended router has not read its queues either. Each tick takes
-# a turn of the event loop, which reads 64 frames from each queue, so a hold outlasts a TAP's full queue of 1,000.
-_TICK_S, _TICKS = 0.005, 20
+# A hold lasts for turns of the event loop, and not only for a time: a starved or suspended router has not read its
+# queues either. Each turn reads 64 frames from each queue, so a hold outlasts a TAP's full queue of 1,000.
+_HOLD_S, _HOLD_TURNS = 0.1, 20
 Key = TypeVar("Key", bound=Hashable)
 Later = Callable[[float, Callable[[], None]], object]
 
@@ -42,27 +43,32 @@ class DrainHold(Generic[Key]):
 
     def __init__(self, later: Later) -> None:
         self._later = later
-        self._ticks = 0
-        self._released_at: dict[Key, int] = {}
+        # The keys that were added in one turn are released together.
+        self._batches: dict[Key, set[Key]] = {}
+        self._open_batch: set[Key] = set()
         self.on_released: Callable[[], None] = lambda: None
 
     def __contains__(self, key: Key) -> bool:
-        return key in self._released_at
+        return key in self._batches
 
     def add_keys(self, keys: Iterable[Key]) -> None:
-        was_idle = not self._released_at
-        self._released_at.update(dict.fromkeys(keys, self._ticks + _TICKS))
-        if was_idle and self._released_at:
-            self._later(_TICK_S, self._on_tick)
+        for key in keys:
+            if not self._open_batch:
+                self._later(0.0, self._close_batch)
+            self._open_batch.add(key)
+            self._batches[key] = self._open_batch
 
-    def _on_tick(self) -> None:
-        self._ticks += 1
-        count = len(self._released_at)
-        if min(self._released_at.values()) <= self._ticks:
-            self._released_at = {key: tick for key, tick in self._released_at.items() if tick > self._ticks}
-        if self._released_at:
-            self._later(_TICK_S, self._on_tick)
-        if len(self._released_at) < count:
+    def _close_batch(self) -> None:
+        batch, self._open_batch = self._open_batch, set()
+        self._later(_HOLD_S, partial(self._count_turn, batch, 2))
+
+    def _count_turn(self, batch: set[Key], turn: int) -> None:
+        if turn < _HOLD_TURNS:
+            # Without a delay the process does not sleep, and waking it would cost far more than a turn.
+            self._later(0.0, partial(self._count_turn, batch, turn + 1))
+        elif released := [key for key in batch if self._batches.get(key) is batch]:
+            for key in released:
+                del self._batches[key]
             self.on_released()
 
 

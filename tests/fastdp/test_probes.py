@@ -1,5 +1,6 @@
 """What the reply to a kernel probe means for a retained peer whose router is back."""
 
+import struct
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -7,7 +8,7 @@ import pytest
 
 from fastdp.codec import ControlTag, encode_heartbeat, encode_probe_request, parse_probe_reply
 from fastdp.link import FastLink
-from fastdp.maps import KernelPathKind, KernelRoute, pack_host
+from fastdp.maps import KernelPathKind, KernelRoute, count_new_frames, pack_host
 from fastdp.probes import KernelProbes
 from fastdp.retention import RetainedEntry, Retention
 from fastdp.timing import TIMING
@@ -57,3 +58,16 @@ def test_reply_visits_only_the_link_of_its_peer(count):
         SHORT_ID, ADDRESS, PEER, router_away=False
     )
     links[PEER].poll_reply.assert_called_once_with()
+
+
+@pytest.mark.parametrize("count", [5, 500])
+def test_only_links_with_new_frames_are_visited(count):
+    def pack_cpu(links, changed):
+        return b"".join(struct.pack("=4Q", *changed.get(link, (7, 700, 7, 700))) for link in range(links))
+
+    after = [
+        pack_cpu(count + 1, {3: (9, 900, 7, 700)}),
+        pack_cpu(count + 1, {1: (7, 700, 8, 800), 3: (8, 800, 7, 700)}),
+    ]
+    assert count_new_frames([pack_cpu(count, {})] * 2, after) == {1: (0, 1), 3: (3, 0)}
+    assert count_new_frames([], after) == {}

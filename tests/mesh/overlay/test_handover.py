@@ -178,3 +178,15 @@ def test_hold_down_also_starts_when_a_source_leaves_the_topology() -> None:
         view.names = names.copy
         writer.request_write()
     assert writer.is_held_down(MOVING) and not writer.is_held_down(OTHER)
+
+
+@pytest.mark.parametrize("count", [1, 300])
+def test_keys_of_one_turn_wake_the_router_once(count):
+    timers = []
+    hold = DrainHold(lambda seconds, call: timers.append((seconds, call)))
+    for key in range(count):
+        hold.add_keys([key])
+    for _, call in timers:
+        assert count - 1 in hold
+        call()
+    assert 0 not in hold and sum(seconds > 0 for seconds, _ in timers) == 1
