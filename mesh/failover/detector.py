@@ -138,8 +138,9 @@ class LinkDetector:
                 for other in [other for other, each in self._silent.items() if each.since == silence.since]:
                     self._end_silence(other)
 
-    def tick(self, now: float, *, routed: bool, late: bool) -> bool:
+    def tick(self, now: float, *, routed: bool, late: bool, sample_interval: float) -> bool:
         """Advance by one tick. `routed` if frames are routed over the link. Return whether to tick again."""
+        is_sample_due = now - self._sampled_at >= sample_interval
         sent, received = self._read_activity()
         replied, self._replied = self._replied, set()
         if sent or received:
@@ -156,10 +157,11 @@ class LinkDetector:
         if current is not self._current or current in replied:
             self._current, self._misses, self._suspected_ticks = current, 0, 0
         self._alternatives |= replied
+        is_proven = current in replied and not is_sample_due
         if current in self._streaming:
-            if now - self._sampled_at >= self._timing.probe_sample and sent:
+            if is_sample_due and sent:
                 self._send_probe(current, ProbePurpose.FIRST, now)
-        elif current is not None and (self._misses or self._awaits_reply(sent, current in replied, now)):
+        elif current is not None and (self._misses or self._awaits_reply(sent, is_proven, now)):
             self._requested = False
             self._count_miss(current, now, late=late)
         return bool(sent or received or self._misses or self._silent or now < self._probe_until)
@@ -171,11 +173,11 @@ class LinkDetector:
                 return prober
         return None
 
-    def _awaits_reply(self, sent: bool, replied: bool, now: float) -> bool:
+    def _awaits_reply(self, sent: bool, is_proven: bool, now: float) -> bool:
         """Return whether this tick calls for a probe."""
         if self._requested or now < self._probe_until:
             return True
-        return sent and (not replied or now - self._sampled_at >= self._timing.probe_sample)
+        return sent and not is_proven
 
     def _read_activity(self) -> tuple[bool, bool]:
         """Return whether frames were sent and received since the last tick, and send the receipts for them."""

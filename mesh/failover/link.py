@@ -201,9 +201,9 @@ class MonitoredLink:
 
     # --- transitions ---
 
-    def tick(self, now: float, *, routed: bool, late: bool) -> bool:
+    def tick(self, now: float, *, routed: bool, late: bool, sample_interval: float) -> bool:
         """Advance by one tick. Return whether to tick again."""
-        busy = self.detector.tick(now, routed=routed, late=late)
+        busy = self.detector.tick(now, routed=routed, late=late, sample_interval=sample_interval)
         silent = self.detector.is_silent
         if not self.connection.active:
             return False

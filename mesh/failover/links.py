@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from mesh.base.context import Context
 from mesh.base.names import PeerName
 from mesh.base.probing import Probed, ProbeKind, has_failover
-from mesh.base.timers import CoalescedCall, Timer
+from mesh.base.timers import CoalescedCall, Timer, interval_scale
 from mesh.failover.echo import ECHO_CHANNEL, decode_echo, encode_echo
 from mesh.failover.link import MonitoredLink, Relays
 from mesh.failover.status import LinkState, ProbeStatus
@@ -272,9 +272,11 @@ class Failover:
         now = self._scheduler.now()
         late = now - self._due_at > self._timing.probe_tick
         links, self._busy, self._timer = self._busy, {}, None
+        # Samples only measure links that are known to work, so many such links share them.
+        interval = self._timing.probe_sample * interval_scale(len(links))
         for link in links:
-            bypasses = link.detector.bypasses
-            if link.connection.active and link.tick(now, routed=self._is_routed(link), late=late):
+            bypasses, routed = link.detector.bypasses, self._is_routed(link)
+            if link.connection.active and link.tick(now, routed=routed, late=late, sample_interval=interval):
                 self.activate(link)
             self.counts["bypassed"] += link.detector.bypasses - bypasses
 
