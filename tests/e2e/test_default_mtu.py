@@ -2,12 +2,14 @@
 
 import contextlib
 import socket
+from functools import partial
+from ipaddress import IPv4Address
 
 import pytest
 
 from lab.net import run
 from lab.releases import FINAL_BUILD, LATEST_RELEASE
-from lab.router import wait_until
+from lab.router import peer_name, wait_until
 from lab.traffic import ping, send_tcp_stream
 from tests.clusters import cluster
 from tests.e2e.fast_links import NO_BPF, await_link_mtus, fastdp, none_fast
@@ -20,7 +22,9 @@ from tests.e2e.packet_sizes import (
     open_socket,
 )
 from tests.e2e.test_mixed_mtus import assert_broadcasts_pass, enable_jumbo_frames, start_chain
+from tests.namespaces import within
 from tests.releases import require_release
+from weave_py.monitor.probe import probe_address
 
 JUMBO = 8905
 IP_MTU_DISCOVER, UDP_SEGMENT = 10, 103
@@ -87,7 +91,10 @@ def test_jumbo_mesh_keeps_its_mtu_on_a_host_behind_a_narrow_link():
             send_tcp_stream(attached[source], attached[3], "10.32.0.3", 10_000_000, 60)
             assert 0 < count_oversize(testbed, 2) - before < 100, "only the first segments leave the kernel"
         assert "MTU" not in testbed.routers[2].weave("doctor", check=False)
-        assert "BROKEN" not in testbed.routers[2].weave("ping", "10.32.0.3")
+        assert "BROKEN" not in testbed.routers[1].weave("ping", "host3")
+        bridge_mac = bytes.fromhex(peer_name(3).replace(":", ""))
+        padded_arp = partial(probe_address, "weave", bridge_mac, IPv4Address("10.32.0.2"), 3000)
+        assert all(within(testbed.underlay.host(3).namespace, padded_arp)), "frames other than IP pass, too"
         reboot(testbed, 3, [])
         assert fastdp(testbed, 3)["MTU"] == JUMBO
 

@@ -6,16 +6,18 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache, partial
 from ipaddress import IPv4Address, IPv6Address, ip_address
+from itertools import pairwise
 from typing import TypeVar
 
 from mesh.base.names import PeerName, format_peer_name, peer_name_to_bytes
+from mesh.overlay.bridge_mtu import MIN_MTU
 from mesh.overlay.interfaces import Forwarder
 from mesh.overlay.peer_paths import PathKind, PeerPath
 from weave_py.log import escape_unprintable
 from weave_py.monitor import probe, wire
 from weave_py.monitor.changes import PATH_LOCATIONS
 from weave_py.monitor.journal import query_nodes
-from weave_py.monitor.mesh import MeshNode, list_reported_pods
+from weave_py.monitor.mesh import MeshNode, list_node_links, list_reported_pods
 from weave_py.monitor.paths import (
     AmbiguousTargetError,
     UnknownTargetError,
@@ -68,10 +70,11 @@ async def ping_target(monitor: MeshMonitor, target_name: str, *, for_root: bool)
         ) from None
     works = True
     try:
+        mtu = _find_route_mtu(monitor, nodes, target)
         if target != monitor.ourself:
-            works = await _ping_node(monitor, nodes, target, lines, for_root)
+            works = await _ping_node(monitor, nodes, target, mtu, lines, for_root)
         if pod is not None:
-            works = await _ping_pod(monitor, pod, lines, for_root) and works
+            works = await _ping_pod(monitor, pod, mtu, lines, for_root) and works
         elif target == monitor.ourself:
             lines.append("that is this host")
     except OSError as error:
@@ -106,6 +109,15 @@ async def _find_new_pod(monitor: MeshMonitor, target_name: str, for_root: bool) 
     return found[0] if found else None
 
 
+def _find_route_mtu(monitor: MeshMonitor, nodes: Mapping[PeerName, MeshNode], target: PeerName) -> int:
+    """The size of large probes, which a narrow fastdp link cannot fragment as it does IP packets."""
+    route = trace_route(nodes, monitor.ourself, target)
+    hops = (*pairwise(route), *pairwise(reversed(route)))
+    links = (link for here, there in hops for peer, link, _ in list_node_links(nodes[here]) if peer == there)
+    mtus = [link.mtu for link in links if link.path == "fastdp" and link.mtu >= MIN_MTU]
+    return min([probe.read_bridge_mtu(monitor.bridge), *mtus])
+
+
 def _describe_target(target_name: str, node: MeshNode, address: str) -> str:
     if not address:
         return f"{node.label} is the peer {format_peer_name(node.name)}"
@@ -115,7 +127,12 @@ def _describe_target(target_name: str, node: MeshNode, address: str) -> str:
 
 
 async def _ping_node(
-    monitor: MeshMonitor, nodes: Mapping[PeerName, MeshNode], target: PeerName, lines: list[str], for_root: bool
+    monitor: MeshMonitor,
+    nodes: Mapping[PeerName, MeshNode],
+    target: PeerName,
+    mtu: int,
+    lines: list[str],
+    for_root: bool,
 ) -> bool:
     label, bridge = nodes[target].label, monitor.bridge
     way = monitor.find_path(target)
@@ -140,7 +157,7 @@ async def _ping_node(
     if forwarders is None:
         lines.append(f"BROKEN: the connection to {nodes[route[1]].label} has just ended")
         return False
-    trials = _plan_trials(forwarders, monitor.ourself, target, probe.read_bridge_mtu(bridge))
+    trials = _plan_trials(forwarders, monitor.ourself, target, mtu)
     ends = peer_name_to_bytes(monitor.ourself), peer_name_to_bytes(target)
     await _run_probe(partial(probe.send_probes, bridge, nonce, *ends, trials), for_root)
     try:
@@ -196,9 +213,10 @@ def _plan_trials(
     return trials
 
 
-async def _ping_pod(monitor: MeshMonitor, address: IPv4Address | IPv6Address, lines: list[str], for_root: bool) -> bool:
+async def _ping_pod(
+    monitor: MeshMonitor, address: IPv4Address | IPv6Address, mtu: int, lines: list[str], for_root: bool
+) -> bool:
     bridge = monitor.bridge
-    mtu = probe.read_bridge_mtu(bridge)
     arguments = bridge, peer_name_to_bytes(monitor.ourself), address, mtu
     small, large = await _run_probe(partial(probe.probe_address, *arguments), for_root)
     protocol = "ARP" if address.version == 4 else "neighbour discovery"
