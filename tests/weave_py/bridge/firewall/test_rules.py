@@ -170,7 +170,7 @@ def test_vxlan_is_exempt_from_conntrack(host: str) -> None:
     assert "notrack" not in ruleset(host) and not within(host, conntrack.is_active)
     within(host, lambda: rules.update_plan(tracking=True))
     assert listed(host, "prerouting") == ['th dport 6784 meta l4proto udp iifname != "weave" notrack']
-    assert listed(host, "output")[0] == 'udp dport 6784 oifname != "weave" notrack'
+    assert listed(host, "output")[0] == 'th dport 6784 meta l4proto udp oifname != "weave" notrack'
     run("ip", "-n", host, "link", "set", "lo", "up")
 
     def tracked(port: int) -> int:
