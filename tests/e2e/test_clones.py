@@ -103,3 +103,15 @@ def test_state_rolls_back_to_0_3_0_and_a_copy_yields_among_such_routers(testbed)
     await_neighbours(one, 2)
     assert (original.report()["Router"]["Name"], list_ranges(original)) == (ORIGINAL, ranges)
     wait_until("its name resolves", lambda: "two " in one.get("/status/dns"), 60)
+
+
+@pytest.mark.parametrize("starter", ["launch", "systemd"])
+def test_copy_returns_under_its_new_name_however_it_was_started(testbed, starter, monkeypatch):
+    testbed.start(2, [1], *FLAGS)
+    await_neighbours(testbed.routers[1], 1)
+    if starter == "systemd":
+        monkeypatch.setenv("NOTIFY_SOCKET", str(testbed.directory / "notify"))
+        assert testbed.start(3, [1], *FLAGS, wait=False).process.wait(120) == 1, "systemd restarts it"
+    testbed.launched = starter == "launch"
+    testbed.start(3, [1], *FLAGS)
+    await_neighbours(testbed.routers[1], 2)
