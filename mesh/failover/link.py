@@ -183,9 +183,10 @@ class MonitoredLink:
         hops, adjacent = self._owner.find_relays(self.connection.name)
         self._end_to_end = self.peer_detects and adjacent
         self._ask_hops(hops, to_peer=self._end_to_end)
-        detours = self._owner.find_detours(self.connection.name) if hops else ()
+        detours = self._owner.find_detours(self.connection.name)
         self._has_detour = bool(detours)
-        if self._end_to_end:
+        # Otherwise the echoes above turn back at the first hop, and show the same.
+        if self._end_to_end or not hops:
             self._ask_hops(detours, to_peer=False)
 
     def _ask_hops(self, hops: Sequence[Connection], *, to_peer: bool) -> None:
@@ -225,7 +226,7 @@ class MonitoredLink:
         may_withdraw = self.state is LinkState.SILENT and not self.has_tcp_carrier and now >= self._listed_until
         confirmed_at = max(self._relay_confirmed_at, self._detour_confirmed_at if self._is_failed_relay else -inf)
         confirmed = now - confirmed_at <= self._timing.relay_confirmation
-        if may_withdraw and confirmed and not self.detector.is_recovering and self._has_relay():
+        if may_withdraw and confirmed and not self.detector.is_recovering and self._has_other_way():
             self._owner.set_state(self, LinkState.WITHDRAWN)
         elif now >= self._next_round_at:
             self._rounds += 1
@@ -241,6 +242,9 @@ class MonitoredLink:
     @property
     def _is_failed_relay(self) -> bool:
         return self._has_detour and self.is_stalled
+
+    def _has_other_way(self) -> bool:
+        return self._is_failed_relay or self._has_relay()
 
     def _has_relay(self) -> bool:
         return bool(self._owner.find_relays(self.connection.name).hops)

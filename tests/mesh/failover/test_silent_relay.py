@@ -41,8 +41,9 @@ def test_silent_relay_is_left_in_three_seconds_and_used_again(options, is_answer
     assert stream.outage <= 3
 
 
-def test_gossip_leaves_a_silent_relay_that_frames_avoid_already():
-    mesh = start_mesh()
+@pytest.mark.parametrize("are_hubs_linked", [True, False])
+def test_gossip_leaves_a_silent_relay_that_frames_avoid_already(are_hubs_linked):
+    mesh = start_mesh(are_hubs_linked=are_hubs_linked)
     notes = {number: Notes(mesh, number) for number in mesh.nodes}
     mesh.stream(SENDER, RECEIVER, answered=False)
     mesh.partition([HUB])
