@@ -5,6 +5,7 @@ import cProfile
 import logging
 import math
 from collections.abc import Callable
+from dataclasses import replace
 from ipaddress import ip_address
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
@@ -119,6 +120,12 @@ def test_local_pods_end_encodes_only_its_own_broadcast_addresses(monkeypatch: py
         table.update(plan_frames(9))
         assert listed.call_count == 1
         assert not table.audit(plan_frames(9))
+
+
+def test_status_of_a_local_pod_causes_no_review() -> None:
+    team = Team(3)
+    team.model.put_pod(replace(team.model.pods["shop", "web-1-0"], is_terminating=True))
+    assert not team.plan().review
 
 
 def test_only_the_end_of_a_sandbox_vacates_an_address() -> None:

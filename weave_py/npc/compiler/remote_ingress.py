@@ -46,7 +46,7 @@ _ACCEPT = (plan.Accept(),)
 
 
 class _Placement(NamedTuple):
-    """A remote pod, as far as its verdicts depend on it."""
+    """A pod, as far as its verdicts depend on it. A sender has no group."""
 
     group: str
     addresses: tuple[bytes, ...]
@@ -65,6 +65,7 @@ class RemoteIngress:
         self._sets = sets
         self._rules = RemoteRules(model, editor, sets)
         self._senders: Mapping[PodKey, tuple[bytes, ...]] = {}
+        self._placed_senders: dict[PodKey, _Placement] = {}
         # The subjects of the cluster policies with an ingress Deny rule.
         self._deniable: set[PodPeer] = set()
         self._placed: dict[PodKey, _Placement] = {}
@@ -92,6 +93,8 @@ class RemoteIngress:
         changed_senders = (senders.keys() ^ self._senders.keys()) | (senders.keys() & pods)
         affected = pods | self._list_affected_pods(dirty) if senders else set(self._placed)
         self._senders = senders
+        present = {key: self._describe_pod(key, "") for key in changed_senders if key in senders}
+        _, altered_senders = _replace_placements(self._placed_senders, changed_senders, present)
         desired = dict(self._classify_pods(affected)) if senders else {}
         was_active = self.is_active
         if desired and not was_active:
@@ -111,8 +114,7 @@ class RemoteIngress:
             self._layout = layout
             self._write_groups({_UNISOLATED, *self._rules.list_used_buckets()})
             self._editor.put_chain(Chain(_POLICIES, tuple(self._make_policy_rules())))
-        reviewed = senders if dirty.cluster_policies else changed_senders
-        self._review.update(*(senders.get(key, ()) for key in reviewed))
+        self._review.update(*(senders.values() if dirty.cluster_policies else altered_senders))
 
     def record_review(self, change: plan.Change) -> None:
         """Record the addresses whose connections may have lost a permission."""
@@ -158,25 +160,26 @@ class RemoteIngress:
         deniable_in: dict[str, set[Selector]] = {}
         for key in keys:
             pod = model.pods.get(key)
-            if pod is None or pod.node == self._node or not (addresses := model.addresses(key)):
+            if pod is None or pod.node == self._node or not model.addresses(key):
                 continue
             if pod.namespace not in deniable_in:
                 subjects = (one for one in self._deniable if model.in_namespaces(one, pod.namespace))
                 deniable_in[pod.namespace] = {subject.pods for subject in subjects}
             is_isolated = any(_INGRESS in policy.rules for policy in model.policies_selecting(pod))
             if is_isolated or any(selector.matches(pod.labels) for selector in deniable_in[pod.namespace]):
-                group = choose_bucket(pod.namespace) if is_isolated else _UNISOLATED
-                yield key, _Placement(group, addresses, pod.uid, pod.labels, model.namespaces.get(pod.namespace))
+                yield key, self._describe_pod(key, choose_bucket(pod.namespace) if is_isolated else _UNISOLATED)
+
+    def _describe_pod(self, key: PodKey, group: str) -> _Placement:
+        model, pod = self._model, self._model.pods[key]
+        return _Placement(group, model.addresses(key), pod.uid, pod.labels, model.namespaces.get(pod.namespace))
 
     def _place_pods(self, keys: Iterable[PodKey], desired: Mapping[PodKey, _Placement]) -> None:
-        """A pod that only gets another key, as when it begins to linger, needs no review."""
-        before = {one.addresses: one for key in keys if (one := self._placed.pop(key, None))}
-        self._placed.update(desired)
-        for target, address in self._list_elements(before.values()):
+        before, altered = _replace_placements(self._placed, keys, desired)
+        for target, address in self._list_elements(before):
             self._editor.remove_element(target, address)
         for target, address in self._list_elements(desired.values()):
             self._editor.add_element(target, address)
-        self._review.update(*(one.addresses for one in desired.values() if before.get(one.addresses) != one))
+        self._review.update(*altered)
 
     def _list_elements(self, placements: Iterable[_Placement]) -> Iterator[tuple[ElementSet, bytes]]:
         for placement in placements:
@@ -261,6 +264,15 @@ class RemoteIngress:
         self._write_groups(set())
         for name in _REMOTE.values():
             self._editor.drop_set(name)
+
+
+def _replace_placements(
+    placed: dict[PodKey, _Placement], keys: Iterable[PodKey], desired: Mapping[PodKey, _Placement]
+) -> tuple[Iterable[_Placement], list[tuple[bytes, ...]]]:
+    """Return the earlier placements, and the addresses of those that differ. A lingering pod only has another key."""
+    before = {one.addresses: one for key in keys if (one := placed.pop(key, None))}
+    placed.update(desired)
+    return before.values(), [one.addresses for one in desired.values() if before.get(one.addresses) != one]
 
 
 def _make_base_chain() -> Chain:
