@@ -73,7 +73,8 @@ PARTS = (
     Part(
         "sites",
         ("sites",),
-        "--rows '*hole,reboot,nat-pairs,same-lan,hub-dies,only-tcp,relays,idle*,loss,saturated' --loss-seconds 60",
+        "--rows '*hole,reboot,nat-pairs,same-lan,hub-dies,silent-relay,only-tcp,relays,idle*,loss,saturated'"
+        " --loss-seconds 60",
         "--rows same-lan,relays",
         600,
         ("nebula", "nebula-cert"),
