@@ -9,6 +9,7 @@ import argparse
 import contextlib
 import json
 import os
+import socket
 import statistics
 import subprocess
 import sys
@@ -30,7 +31,6 @@ from lab.net import inside, run
 from lab.releases import FAST_PATH_BUILD, VERSIONS, choose_tested_build, extract_source, make_program_command
 from lab.router import wait_until
 from linux.netns import run_in_namespace
-from weave_py.runtime import npc_client
 
 _IDLE_S = 10.0
 _CHANGE_INTERVAL_S = 0.04
@@ -47,7 +47,7 @@ class Node:
         run("ip", "-n", name, "link", "set", "lo", "up")
         run("ip", "-n", name, "link", "add", "weave", "type", "bridge")
         self._call = partial(run_in_namespace, f"/run/netns/{name}")
-        self._url = stack.enter_context(run_api_server(name, objects_file))
+        self._url = self._call(lambda: stack.enter_context(run_api_server(objects_file)))
         self._socket = str(objects_file.with_name(f"{number}.sock"))
         flags = "--node-name", NODE, "--api-server", self._url, "--socket", self._socket, "--log-level", "error"
         started = time.monotonic()
@@ -63,7 +63,7 @@ class Node:
         self._call(lambda: urllib.request.urlopen(request).close())
 
     def read_status(self) -> dict[str, Any]:
-        return dict(next(npc_client.stream_responses(self._socket, {"ask": "status"}, 60))["answer"])
+        return read_status(self._socket)
 
 
 def main() -> None:
@@ -168,11 +168,22 @@ def wait_until_ready() -> None:
     wait_until("weave-npc is ready", is_ready, 120, 0.02)
 
 
+def read_status(path: str) -> dict[str, Any]:
+    """Return the status of weave-npc, or {} if it does not respond yet."""
+    with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as sock:
+        sock.connect(path)
+        sock.sendall(b'{"ask": "status"}\n')
+        with sock.makefile("rb") as lines:
+            status: dict[str, Any] = json.loads(lines.readline())["answer"]
+            return status
+    return {}
+
+
 @contextlib.contextmanager
-def run_api_server(namespace: str, objects_file: Path) -> Iterator[str]:
+def run_api_server(objects_file: Path) -> Iterator[str]:
     """Run the fake API server with these objects, and yield its URL."""
     command = [sys.executable, "-m", "tests.weave_py.kube.api_server", "--load", str(objects_file)]
-    with subprocess.Popen(inside(namespace, *command), stdout=subprocess.PIPE, text=True) as process:
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         try:
             yield process.stdout.readline().strip()
