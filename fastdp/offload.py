@@ -371,7 +371,7 @@ class Offload:
                 terms = LeaseTerms.unpack(self._maps["terms"].get(KEY.pack(0)))
                 number = terms.revocation + 1
                 for slot in slots:
-                    self._maps["revocations"].set(KEY.pack(slot), KEY.pack(number))
+                    self._maps["revocations"].set(KEY.pack(slot), offload_maps.REVOCATION.pack(number))
                 # The programs may see a part of a write, so the number that makes them look comes alone.
                 if short:
                     self._maps["terms"].set(KEY.pack(0), (terms := terms._replace(short_revocation=number)).pack())

@@ -19,6 +19,7 @@ OFFLOAD_COUNTS = (
 
 _SETTINGS = struct.Struct("=4Q4H7?x")
 _TERMS = struct.Struct("=4Q")
+REVOCATION = struct.Struct("=Q")
 _HASH_FACTOR, _REVOCATION_BITS = 0x9E3779B97F4A7C15, 16
 _LINK = struct.Struct("=?B?BI2Q8s8s16s16s6s6sH2s")
 _SIGHTING = struct.Struct("=I6s6sQ64x")

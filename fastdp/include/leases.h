@@ -40,7 +40,7 @@ INLINE __u64 fold_address(const struct ip *address)
 INLINE int is_revoked(const struct flow *flow, __u64 subject)
 {
     __u32 slot = subject * HASH_FACTOR >> (64 - REVOCATION_BITS);
-    const __u32 *revocation = map_lookup(&revocations, &slot);
+    const __u64 *revocation = map_lookup(&revocations, &slot);
     return revocation && *revocation > flow->checked;
 }
 

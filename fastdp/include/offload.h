@@ -135,7 +135,7 @@ struct map DATA("maps") settings = { BPF_MAP_TYPE_ARRAY, 4, sizeof(struct settin
 struct map DATA("maps") terms = { BPF_MAP_TYPE_ARRAY, 4, sizeof(struct terms), 1, 0 };
 // The number of the last revocation for an address, a pair of addresses or a bridge port, by some bits of its hash.
 #define REVOCATION_BITS 16
-struct map DATA("maps") revocations = { BPF_MAP_TYPE_ARRAY, 4, 4, 1 << REVOCATION_BITS, 0 };
+struct map DATA("maps") revocations = { BPF_MAP_TYPE_ARRAY, 4, 8, 1 << REVOCATION_BITS, 0 };
 struct map DATA("maps") links = { BPF_MAP_TYPE_ARRAY, 4, sizeof(struct link), 4096, 0 };
 struct map DATA("maps") sightings = { BPF_MAP_TYPE_ARRAY, 4, sizeof(struct sighting), 4096, 0 };
 struct map DATA("maps") tunnels = { BPF_MAP_TYPE_ARRAY, 4, sizeof(struct tunnel), 4096, 0 };
@@ -154,7 +154,12 @@ struct map DATA("maps") direct_tcp = { BPF_MAP_TYPE_LRU_HASH, 8, 8, 16384, 0 };
 struct map DATA("maps") offload_cpus = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, sizeof(struct offload_cpu), 1, 0 };
 
 // What every program needs.
-struct context { const struct config *config; const struct settings *settings; const struct terms *terms; struct offload_cpu *cpu; };
+struct context {
+    const struct config *config;
+    const struct settings *settings;
+    const struct terms *terms;
+    struct offload_cpu *cpu;
+};
 
 // Returns whether two values differ, which have a size that is a multiple of 8.
 INLINE int differ(const void *left, const void *right, const int size)
