@@ -74,6 +74,8 @@ async def test_crashed_commit_ends_the_controller_although_its_caller_was_cancel
         controller.mark_listed(kind)
     controller.model.set_namespace("shop", {})
     assert await controller.commit()
+    # Otherwise the caller would be cancelled while it reads the bridge, before its commit.
+    controller.model.set_pod_networks((ip_network("10.32.0.0/12"),))
     admitting = asyncio.create_task(controller.admission.admit("shop", "db", "1", [ADDRESS]))
     await asyncio.sleep(0)
     admitting.cancel()
@@ -142,6 +144,8 @@ async def test_review_keeps_connections_that_a_dns_name_may_have_allowed(
     monkeypatch.setattr(flows, "stream_tracked_flows", lambda addresses: iter(tracked))
     monkeypatch.setattr(flows, "delete_entries", ended.extend)
     monkeypatch.setattr(flows, "replace_ended", Mock())
+    for interval in ("_ENDPOINT_RETENTION_S", "_RECHECK_INTERVAL_S", "_REVIEW_INTERVAL_S"):
+        monkeypatch.setattr(f"weave_py.npc.review.{interval}", 0.01)
     monkeypatch.setattr("weave_py.npc.kernel.bridge.list_node_addresses", frozenset)
     controller = make_controller(table)
     for name, node, address in (("db", "n1", "10.32.0.5"), ("far", "n2", "10.32.0.6")):
