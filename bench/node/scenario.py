@@ -11,7 +11,7 @@ import multiprocessing
 import statistics
 import time
 from collections import Counter, defaultdict, deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -24,6 +24,7 @@ from bench.node.mirror import Mirror, MirroredMesh
 from bench.node.real_node import RealNode, create_underlay
 from bench.node.remote_kernels import RemoteKernels, route_pods
 from bench.node.remote_node import RemoteNode
+from bench.tables import format_value
 from fastdp.maps import MAX_LINKS
 from lab.net import LabError
 from lab.router import peer_name
@@ -110,10 +111,14 @@ class Scenario:
                 for program in (self._node.router, self._node.npc) if case.cpu_limit else ():
                     limits.enter_context(program.limit_cpu(case.cpu_limit))
                 results = await self._measure()
+            self._print_values(results)
             report(results)
 
     def _print(self, text: str) -> None:
         print(f"{time.monotonic() - self._started:6.0f} s  {text}", flush=True)
+
+    def _print_values(self, values: Mapping[str, float]) -> None:
+        self._print("; ".join(f"{label}: {format_value(value)}" for label, value in values.items()))
 
     # --- building the cluster ---
 
@@ -296,8 +301,7 @@ class Scenario:
 
     async def _print_resources(self) -> None:
         counts = await asyncio.to_thread(self._node.count_resources)
-        counts |= {"resets": len(self._resets), "unready": len(self._node.unready)}
-        self._print("; ".join(f"{label}: {value:.0f}" for label, value in counts.items()))
+        self._print_values(counts | {"resets": len(self._resets), "unready": len(self._node.unready)})
 
     async def _measure(self) -> dict[str, float]:
         case, node = self._case, self._node
