@@ -43,6 +43,8 @@ from weave_py.monitor.codec import MonitorCodec
 _ROUTER_NAME, _ROUTER_ADDRESS = parse_peer_name(peer_name(REAL_NODE)), locate_node(REAL_NODE)
 _FEATURES = {"Overlays": "fastdp sleeve", "FastdpHealth": "1", "FloodMark": "1", "BridgeMTU": str(DEFAULT_MTU)}
 _CONNECT_TIMEOUT_S = 120
+# The channels on which `remote_node` publishes, so that only digests are reflected.
+_REPLICATED = ("view", "bindings", "vacancies", "owners")
 # Source: docs/protocol/extensions.md, "Vacancies". A reply confirms all addresses, since none is reused soon.
 _SWEEP, _REPLY, _QUERY = b"\1\4", b"\1\5", b"\1\6"
 
@@ -147,6 +149,8 @@ class Mirror(asyncio.Protocol):
             self._send_message(tag, messages.encode_gossip_unicast(channel, destination, origin, data))
         elif tag in (Tag.GOSSIP, Tag.GOSSIP_BROADCAST):
             channel, source, data = messages.decode_gossip(payload)
+            if tag == Tag.GOSSIP_BROADCAST and channel in _REPLICATED:
+                return
             if source == _ROUTER_NAME and (reflected := self._reflect_gossip(channel, data)):
                 self._send_gossip(tag, channel, reflected)
 
@@ -154,7 +158,7 @@ class Mirror(asyncio.Protocol):
         if channel == "IPallocation":
             # The ring of each new connection would only make the benchmark's start long.
             return self._reflect_ring(data) if self.version else None
-        if channel in ("view", "bindings", "vacancies", "owners"):
+        if channel in _REPLICATED:
             codec = MonitorCodec(self.name) if channel == "view" else BindingCodec()
             digest = codec.decode(self.name, data)
             return codec.encode(digest._replace(sender=self.name)) if isinstance(digest, VersionDigest) else None
