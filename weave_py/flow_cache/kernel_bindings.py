@@ -73,6 +73,9 @@ class KernelBindings(Component):
         for address in {*islice(self._changed, _BATCH), *islice(expired, _BATCH)}:
             self._write_entry(address, now)
             self._changed.discard(address)
+        if not self._changed:
+            # A set keeps the slots of its largest size, and each iteration would visit them.
+            self._changed.clear()
 
     def _write_entry(self, address: bytes, now: float) -> None:
         previous, entry = self._entries.get(address), self._build_entry(address)

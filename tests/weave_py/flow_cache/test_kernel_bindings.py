@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
@@ -127,3 +128,13 @@ async def test_withdrawn_address_costs_the_same_among_many(monkeypatch: pytest.M
         host.advertise(OTHER, dict.fromkeys(others, MAC))
         await host.expect(others, 1)
     assert examined == [ONE]
+
+
+@pytest.mark.parametrize("count", [30, 3000])
+async def test_earlier_changes_leave_no_slots_for_later_ones_to_visit(count: int) -> None:
+    host = Host({})
+    writer = KernelBindings(host.bindings, host, LOG)  # type: ignore[arg-type]
+    host.advertise(PEER, {number.to_bytes(4): MAC for number in range(count)})
+    while len(host.entries) < count:
+        await writer._update_map()
+    assert sys.getsizeof(writer._changed) == sys.getsizeof(set())
