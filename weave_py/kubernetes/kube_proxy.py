@@ -13,6 +13,7 @@ from linux.nft import readback
 from linux.nft.ruleset import Family
 from linux.nft.wire import NftError
 from weave_py.bridge.packet_rules import legacy
+from weave_py.bridge.packet_rules.services import FILTER_CHAINS
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
 from weave_py.kube.errors import KubeError
@@ -73,13 +74,10 @@ def _flatten_fields(section: Object) -> Iterator[tuple[str, Any]]:
 def may_have_proxy_rules() -> bool:
     """Return False if this node has no rules of kube-proxy, in any mode, as with another proxy. Blocks."""
     try:
-        return (
-            any(
-                "kube-proxy" in readback.list_tables(family) or readback.find_chain("nat", "KUBE-SERVICES", family)
-                for family in (Family.IP, Family.IP6)
-            )
-            or "KUBE-SERVICES" in legacy.list_chains()
-        )
+        return any(
+            "kube-proxy" in readback.list_tables(family) or readback.find_chain("nat", "KUBE-SERVICES", family)
+            for family in (Family.IP, Family.IP6)
+        ) or not legacy.list_chains().isdisjoint(FILTER_CHAINS)
     except (NftError, OSError):
         return True
 
