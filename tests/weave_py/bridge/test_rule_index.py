@@ -19,6 +19,7 @@ from tests.weave_py.bridge.test_host_model import run_on_host
 from weave_py.bridge import exposure, watch
 from weave_py.bridge.firewall.plan import FirewallPlan
 from weave_py.bridge.packet_rules import index, xtables
+from weave_py.bridge.packet_rules.own_tables import OWN_TABLES
 from weave_py.bridge.packet_rules.services import SERVICE_TABLES
 from weave_py.bridge.problems import firewall, leftovers
 from weave_py.bridge.repair import BridgeSpec
@@ -129,8 +130,10 @@ def test_index_agrees_with_a_dump_after_each_change():
             "add chain ip a one { policy drop ; }",
             "rename chain ip a one first",
             "delete chain ip a two",
-            # The socket filter drops these notifications, since they begin with one of kube-proxy's table.
+            # The socket filter drops these notifications, since they begin with one of an ignored table.
             "flush ruleset ; add table ip kube-proxy ; add table ip a ; add chain ip a new",
+            "flush ruleset ; add table inet weave_npc_ended ; add table ip a ; add chain ip a newer",
+            "flush ruleset ; add table inet weave_npc_ended ; add table ip a ; add chain ip a newest",
             "delete table ip a",
         ):
             before = index.list_all_chains()
@@ -138,6 +141,30 @@ def test_index_agrees_with_a_dump_after_each_change():
             assert before != index.list_all_chains() == list(index._dump_chains().values()), command
 
     run_on_host(scenario)
+
+
+def test_replacement_of_an_own_table_causes_no_dump_and_keeps_the_filters_version(monkeypatch):
+    async def scenario(model, execute):
+        before = model.read_rule_versions().filters
+        index.list_all_chains()
+        monkeypatch.setattr(index, "_dump_chains", dump := Mock(wraps=index._dump_chains))
+        for table in sorted(OWN_TABLES) * 2:
+            with Transaction(table) as change:
+                change.replace_table("replaced")
+            index.list_all_chains()
+            assert (model.read_rule_versions().filters, dump.call_count) == (before, 0), table
+
+    run_on_host(scenario)
+
+
+def test_proxy_in_ipvs_mode_is_found_in_legacy_tables():
+    async def scenario(model, execute):
+        assert not may_have_proxy_rules()
+        execute(f"{LEGACY} -w -t nat -N KUBE-SERVICES")
+        execute(f"{LEGACY} -w -N KUBE-PROXY-FIREWALL")
+        assert may_have_proxy_rules()
+
+    run_on_host(scenario, LEGACY)
 
 
 def test_monitor_skips_services_but_not_a_flush_that_begins_with_them():

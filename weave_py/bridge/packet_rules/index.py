@@ -25,7 +25,8 @@ from weave_py.bridge.packet_rules.legacy import LegacyVersion
 from weave_py.bridge.packet_rules.own_tables import is_own_table
 from weave_py.bridge.packet_rules.services import REWRITTEN_CHAINS, SERVICE_TABLES, is_service_chain
 
-_POLICY_TABLES = ("weave_npc", "weave_npc_ended")
+_POLICY_PREFIX = "weave_npc"
+_POLICY_TABLES = ("weave_npc", "weave_npc_ended", "weave_npc_stand_in")
 _IGNORED = SERVICE_TABLES | dict.fromkeys(_POLICY_TABLES, "")
 # The attribute with the chain's name, by the type of the message.
 _CHAIN_NAME = {NEWCHAIN: 3, DELCHAIN: 3, NEWRULE: 2, DELRULE: 2}
@@ -141,10 +142,13 @@ class RuleIndex:
 
     def _compare_tables(self) -> None:
         previous, self._tables = self._tables, set(readback.list_all_tables())
-        for table in previous ^ self._tables:
+        changed = previous ^ self._tables
+        names = {table.name for table in changed}
+        # weave-npc replaces its tables in ordinary use, whereas a flush or load also replaces others.
+        if not names.isdisjoint(_IGNORED) and not all(name.startswith(_POLICY_PREFIX) for name in names):
+            self._record_loss()
+        for table in changed:
             self._record_change(table.family, table.name)
-            if table.name in _IGNORED:
-                self._record_loss()
             if table.name == "filter" and table.family in (Family.IP, Family.IP6):
                 for chain in REWRITTEN_CHAINS:
                     self._compare_rules(table.family, table.name, chain)
