@@ -178,7 +178,7 @@ class NameService(NameRegistry):
         """Ask these servers before those of resolv.conf. The settings' own upstream servers replace both."""
         previous, self._preferred = self._preferred, servers
         if servers != previous and self._resolv_conf is not None:
-            self.set_upstream([*servers, *self._resolv_conf.servers])
+            self._use_resolv_conf(self._resolv_conf)
 
     def _choose_upstream(self, own_host: str) -> None:
         if self._settings.upstream:
@@ -189,7 +189,10 @@ class NameService(NameRegistry):
 
     def _reload_resolv_conf(self) -> None:
         if self._resolv_conf is not None and self._resolv_conf.reload_if_changed(self._loop.time()):
-            self.set_upstream([*self._preferred, *self._resolv_conf.servers])
+            self._use_resolv_conf(self._resolv_conf)
+
+    def _use_resolv_conf(self, file: ResolvConf) -> None:
+        self.set_upstream(list(dict.fromkeys((*self._preferred, *file.servers))))
 
     # --- queries ---
 

@@ -96,18 +96,22 @@ def test_checksums_are_right_without_offloads(site):
     assert site.query() == site.query(tcp=True) == OF_MESH
 
 
-def test_server_at_the_same_address_still_answers_for_other_domains(site):
-    with site.run_other_server(SERVER):
+@pytest.mark.parametrize("address", [SERVER, "0.0.0.0"])
+def test_server_at_the_same_address_still_answers_for_other_domains(site, address):
+    with site.run_other_server(address):
         site.start()
         wait_until("it is the upstream server", lambda: site.query("db.consul") == OF_HOST, 30)
         assert site.query("other.consul") == OF_HOST and site.query() == OF_MESH
 
 
-def test_published_port_does_not_take_the_queries(site):
+def test_published_port_does_not_take_the_queries_but_the_operators_dnat_does(site):
     for chain in ("PREROUTING", "OUTPUT"):
-        site.run(f"iptables-nft -t nat -A {chain} -p udp --dport 53 -j DNAT --to-destination 172.17.0.9")
+        site.run(f"iptables-nft -t nat -A {chain} -p udp --dport 53 -j DNAT --to-destination 172.18.0.1")
     site.start()
-    assert site.query() == site.query(client=site.host) == OF_MESH
+    with site.run_other_server("0.0.0.0"):
+        assert site.query() == site.query(client=site.host) == OF_MESH
+    with site.run_other_server("172.18.0.1"):
+        assert site.query() == OF_HOST
 
 
 def test_rules_of_a_killed_router_leave_the_port_to_its_successor(site):

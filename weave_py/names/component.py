@@ -46,6 +46,7 @@ from weave_py.runtime.reconciler import Reconciler
 from weave_py.runtime.timing import TIMING
 from weave_py.store.store import Store, StoreError
 
+_LOOPBACK = "127.0.0.1"
 _VERSIONS_KEY = "dns families"
 
 
@@ -268,11 +269,10 @@ class DnsComponent(Component):
         self._vacated.clear()
 
     async def _follow_docker_bridge(self) -> None:
-        """Listen on Docker's bridge. If another server has bound that very address, forward other domains to it."""
+        """Listen on Docker's bridge, and forward other domains to the server that would have answered there."""
         await self._update_sockets()
         docker = self._exposure.docker_address
-        is_shared = docker and self._shares_port and ip_address(docker) in list_ip_listeners("udp", DNS_PORT).values()
-        self.service.prefer_upstream([UpstreamServer(docker, source=EXEMPT_SOURCE)] if is_shared else [])
+        self.service.prefer_upstream(_find_other_server(docker) if docker and self._shares_port else [])
 
     async def _redirect_queries(self, hosts: tuple[str, ...]) -> int | None:
         """Return the port to which rules lead the queries; None if the kernel refuses them. Raises ExposeError."""
@@ -302,3 +302,12 @@ class DnsComponent(Component):
                 if address not in self._listening:
                     self._log.info("Listening for DNS queries on %s:%d", *address)
             self._listening = addresses
+
+
+def _find_other_server(address: str) -> list[UpstreamServer]:
+    """Return how to reach the host's own name server, if it has port 53 of this address."""
+    bound = list_ip_listeners("udp", DNS_PORT).values()
+    if ip_address(address) in bound:
+        return [UpstreamServer(address, source=EXEMPT_SOURCE)]
+    # dnsmasq binds the wildcard address but may ignore an interface. It always serves loopback.
+    return [UpstreamServer(_LOOPBACK)] if any(ip.is_unspecified for ip in bound) else []

@@ -37,7 +37,8 @@ def build_chains(plan: FirewallPlan) -> dict[str, tuple[PlannedRule, ...]]:
         _QUERIES: tuple(_rewrite_queries(plan)),
         _RESPONSES: tuple(_rewrite_responses(plan)),
         _INPUT: (selector,) if plan.dns_servers else (),
-        _NAT_PREROUTING: tuple(_exempt_from_dnat(plan)),
+        # Docker and podman bind the ports that they publish. Without such a socket, a DNAT rule is the operator's.
+        _NAT_PREROUTING: tuple(_exempt_from_dnat(plan, nf.finds_bound_socket())),
         _NAT_OUTPUT: tuple(_exempt_from_dnat(plan)),
     }
 
@@ -70,11 +71,11 @@ def _rewrite_responses(plan: FirewallPlan) -> Iterator[PlannedRule]:
         yield PlannedRule(f"from {name}", (response, nf.set_source_port(protocol, DNS_PORT)))
 
 
-def _exempt_from_dnat(plan: FirewallPlan) -> Iterator[PlannedRule]:
+def _exempt_from_dnat(plan: FirewallPlan, *conditions: nf.Expression) -> Iterator[PlannedRule]:
     """Translate the server's address to itself, since a container that publishes port 53 would get all queries.
 
     Only the first translation of a connection applies. Without conntrack, no port is published.
     """
     for name, address, protocol in _iter_sockets(plan) if plan.tracking else ():
         query = (nf.destination_port(protocol, DNS_PORT), nf.ip_destination(address))
-        yield PlannedRule(f"DNS at {name}", (*query, nf.dnat(address)))
+        yield PlannedRule(f"DNS at {name}", (*query, *conditions, nf.dnat(address)))
