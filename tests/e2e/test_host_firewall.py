@@ -27,7 +27,7 @@ from weave_py.runtime.check import CheckedHost
 from weave_py.store.store import Store
 
 GATEWAY, MACHINE, CONTAINER = "192.168.1.1", "192.168.1.9", "10.32.0.9"
-REFUSED = "of other machines into the mesh"
+REFUSED = "of other machines or Docker networks into the mesh"
 
 
 class Laptop:

@@ -22,6 +22,7 @@ from weave_py.bridge import expose as host_expose
 from weave_py.bridge import host_addresses
 from weave_py.bridge.device import pin_mac
 from weave_py.bridge.firewall import forward_chain, isolated_subnets
+from weave_py.bridge.firewall.docker_rules import list_network_bridges
 from weave_py.bridge.firewall.plan import DockerBridge, FirewallPlan
 from weave_py.bridge.firewall.rules import TABLE, Firewall
 from weave_py.bridge.firewall.underlay_bridges import UnderlayBridges, may_change_uplinks
@@ -257,7 +258,7 @@ class Exposure(Component):
     def _find_docker_bridge(self) -> DockerBridge | None:
         """Return Docker's bridge once it has an address. Docker may start after this router."""
         addresses = host_expose.list_bridge_addresses(self.docker_bridge) if self.docker_bridge else ()
-        return DockerBridge(self.docker_bridge, str(addresses[0].ip)) if addresses else None
+        return DockerBridge(self.docker_bridge, str(addresses[0].ip), list_network_bridges()) if addresses else None
 
     def _scan_underlay(self) -> UnderlayBridges:
         underlay, previous = self._find_underlay(self._peers), self._rules.plan.underlay

@@ -24,7 +24,15 @@ from itertools import product
 
 from linux.nft import expressions as nf
 from linux.nft.ruleset import ChainType, Hook
-from weave_py.bridge.firewall import dns_port, dns_rules, nat_rules, router_cgroup, socket_rules, tunnel_guard
+from weave_py.bridge.firewall import (
+    dns_port,
+    dns_rules,
+    docker_rules,
+    nat_rules,
+    router_cgroup,
+    socket_rules,
+    tunnel_guard,
+)
 from weave_py.bridge.firewall.forward_chain import AcceptRule
 from weave_py.bridge.firewall.plan import FirewallPlan, PlannedRule, select_chain
 
@@ -36,8 +44,6 @@ FROM_BRIDGES = "from_bridges"
 INTO_MESH = "into_mesh"
 # The regular chain for packets with a pod's source that arrive on another interface than the bridge.
 OFF_BRIDGE = "off_bridge"
-# The regular chain for packets that this host routes from Docker's further bridges into the overlay.
-FROM_DOCKER = "from_docker"
 # The regular chains for packets to this host's ports of the tunnel, for VXLAN among them, and for IPv6 at two hooks.
 TO_TUNNEL, TO_VXLAN, OUTPUT6, FORWARD6 = "to_tunnel", "to_vxlan", "output6", "forward6"
 FROM_CLUSTERS, FROM_SOCKETS = "from_clusters", "from_sockets"
@@ -59,8 +65,6 @@ HOOKS = {
 MESH_PORTS = "mesh_ports"
 DROP_COUNTER, ROUTING_COUNTER = "to_mesh_ports", "not_routed"
 _LOOPBACK = "127.0.0.1"
-# The bridges of user-defined networks, and `docker_gwbridge`, which has the default route of the mesh's containers.
-_DOCKER_BRIDGE_PREFIXES = ("br-", "docker_gw")
 # The MAC addresses that IEEE 802.1D reserves, and their mask.
 _BRIDGE_GROUPS = "0180c2000000", "fffffffffff0"
 
@@ -72,7 +76,7 @@ def build_chains(plan: FirewallPlan) -> dict[str, tuple[PlannedRule, ...]]:
         **socket_rules.build_regular_chains(plan, cgroups),
         **dns_port.build_chains(plan),
         INTO_MESH: tuple(_filter_routed(plan)),
-        FROM_DOCKER: tuple(_filter_docker_networks(plan)),
+        docker_rules.CHAIN: tuple(docker_rules.filter_networks(plan, ROUTING_COUNTER)),
         OFF_BRIDGE: tuple(_filter_pod_sources(plan)),
         TO_TUNNEL: tuple(_filter_tunnel_ports(plan)),
         TO_VXLAN: tuple(_filter_vxlan(plan)),
@@ -293,51 +297,12 @@ def _filter_crossing(plan: FirewallPlan) -> Iterator[PlannedRule]:
     yield from _match_mesh_ports(plan)
     for packets, match in tunnel_guard.match_containers_to_peers(plan.bridge) if plan.mesh_port is not None else ():
         yield PlannedRule(f"from bridges {packets}", (match, nf.jump(FROM_BRIDGES)))
-    yield from _isolate_docker_bridge(plan)
-    yield from _select_docker_networks(plan)
+    yield from docker_rules.isolate_default_bridge(plan)
+    yield from docker_rules.select_networks(plan)
     if plan.restricts_routing:
         routed = (nf.in_interface(plan.bridge, negate=True), nf.out_interface(plan.bridge))
         yield PlannedRule("routed into the overlay", (*routed, nf.jump(INTO_MESH)))
     yield from dns_rules.filter_forwarded(plan)
-
-
-def _isolate_docker_bridge(plan: FirewallPlan) -> Iterator[PlannedRule]:
-    """Drop packets from Docker's default bridge, except requests to a published port and replies from one."""
-    if plan.docker is None or plan.docker.name == plan.bridge:
-        return
-    name, crosses = f"Docker's {plan.docker.name!a}", nf.in_interface(plan.docker.name) + nf.out_interface(plan.bridge)
-    # On a node, DNAT also leads to Services that are not published, so only replies pass.
-    published = nf.ct_has_dnat() + nf.ct_is_reply() if plan.is_node else nf.ct_has_dnat()
-    for net in plan.list_routed():
-        yield PlannedRule(
-            f"published ports, {name} to {net}", (crosses, nf.ip_destination(net), published, nf.accept())
-        )
-    yield PlannedRule(f"{name} to the overlay", (crosses, nf.drop()))
-
-
-def _has_docker_networks(plan: FirewallPlan) -> bool:
-    """Whether the containers on Docker's further bridges have a route into the overlay."""
-    return plan.docker is not None and not plan.is_node and bool(plan.list_routed())
-
-
-def _select_docker_networks(plan: FirewallPlan) -> Iterator[PlannedRule]:
-    if _has_docker_networks(plan):
-        routed = (nf.in_interface(plan.bridge, negate=True), nf.out_interface(plan.bridge))
-        yield PlannedRule("from Docker's networks", (*routed, nf.in_interface_kind("bridge"), nf.jump(FROM_DOCKER)))
-
-
-def _filter_docker_networks(plan: FirewallPlan) -> Iterator[PlannedRule]:
-    """Keep the containers of other Docker networks out of the exposed ones, unless `route_from` names them."""
-    if not _has_docker_networks(plan):
-        return
-    yield PlannedRule("replies", (nf.ct_is_reply(), nf.return_to_caller()))
-    yield PlannedRule("published ports", (nf.ct_has_dnat(), nf.return_to_caller()))
-    for net in map(str, plan.route_from or ()):
-        yield PlannedRule(f"from {net}", (nf.ip_source(net), nf.return_to_caller()))
-    for bridge in plan.underlay.bridges:
-        yield PlannedRule(f"from machines on {bridge.name!a}", (nf.in_interface(bridge.name), nf.return_to_caller()))
-    for prefix, net in product(_DOCKER_BRIDGE_PREFIXES, plan.list_routed()):
-        yield PlannedRule(f"{prefix}* to {net}", (nf.in_interface_prefix(prefix), nf.ip_destination(net), nf.drop()))
 
 
 def _filter_routed(plan: FirewallPlan) -> Iterator[PlannedRule]:

@@ -26,6 +26,8 @@ class DockerBridge(NamedTuple):
 
     name: str
     address: str
+    # The bridges of its other networks.
+    networks: tuple[str, ...] = ()
 
 
 class FirewallPlan(NamedTuple):
@@ -76,6 +78,15 @@ class FirewallPlan(NamedTuple):
     def restricts_routing(self) -> bool:
         """Whether `route_from` has rules. They exist before the host can route, since any program may add a route."""
         return self.route_from is not None
+
+    @property
+    def isolates_docker_networks(self) -> bool:
+        """Whether the containers on Docker's other bridges have a route into the overlay."""
+        return bool(self.docker and self.docker.networks and self.list_routed()) and not self.is_node
+
+    @property
+    def counts_unrouted(self) -> bool:
+        return self.restricts_routing or self.isolates_docker_networks
 
     @property
     def tracks_routed(self) -> bool:

@@ -52,7 +52,7 @@ def _write_table(plan: FirewallPlan, ports: Collection[int] = (), *, prune: bool
             change.add_set(nat_rules.LOCAL6, Key.IPV6, interval=True)
             change.flush_set(nat_rules.LOCAL6)
             change.add_elements(nat_rules.LOCAL6, Key.IPV6, map(str, collapse_addresses(plan.local6)), interval=True)
-        if plan.restricts_routing:
+        if plan.counts_unrouted:
             change.add_counter(chains.ROUTING_COUNTER)
         if plan.mesh_port is not None:
             change.add_counter(chains.DROP_COUNTER)
@@ -174,9 +174,7 @@ class Firewall:
 
     def count_unrouted(self) -> int:
         """Return how many packets of other machines were not routed into the overlay since `apply`."""
-        return (
-            max(0, _read_counter(chains.ROUTING_COUNTER) - self._unrouted_before) if self.plan.restricts_routing else 0
-        )
+        return max(0, _read_counter(chains.ROUTING_COUNTER) - self._unrouted_before) if self.plan.counts_unrouted else 0
 
     def _apply_plan(self, plan: FirewallPlan, *, is_start: bool = False) -> None:
         with _as_rules_error("write"):

@@ -31,7 +31,7 @@ PACKETS_NOT_ROUTED = ProblemType(
     "packets-not-routed",
     "routes",
     Severity.WARNING,
-    "refused to route {packets} of other machines into the mesh",
+    "refused to route {packets} of other machines or Docker networks into the mesh",
     "if they may enter it without the password, start the router with --route-from {networks}; otherwise remove "
     "their route through this host",
 )

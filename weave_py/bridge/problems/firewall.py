@@ -16,6 +16,7 @@ from mesh.base.names import host_of
 from weave_py.bridge.expose import list_bridge_addresses
 from weave_py.bridge.firewall import foreign_filters, ufw
 from weave_py.bridge.firewall.dns_port import DNS_PORT
+from weave_py.bridge.firewall.docker_rules import GATEWAY_BRIDGE
 from weave_py.bridge.firewall.forward_chain import describe_blocking_chains, has_dns_accepts
 from weave_py.bridge.firewall.remedies import Drop, Remedy, find_input_drop
 from weave_py.bridge.firewall.rules import POLICY_TABLE, TABLE
@@ -25,7 +26,6 @@ from weave_py.runtime.check import CheckedHost
 from weave_py.runtime.finding import Finding, Severity
 from weave_py.runtime.problems import ProblemType
 
-_DOCKER_GATEWAY = "docker_gwbridge"
 _PERSIST = "add the rule to /etc/nftables.conf as well"
 _DELETE_UFW_RULE = "unless that is intended, find the rule with ufw status numbered, and run ufw delete NUMBER"
 
@@ -162,7 +162,7 @@ def _find_query_bridge(host: CheckedHost) -> str:
     """Return the bridge on which containers' queries arrive: Docker's, unless the server's address is on ours."""
     server = host_of(host.sections.get("DNS", {}).get("Address") or "")
     is_on_ours = any(str(address.ip) == server for address in list_bridge_addresses(host.bridge))
-    return _DOCKER_GATEWAY if not is_on_ours and link_exists(_DOCKER_GATEWAY) else host.bridge
+    return GATEWAY_BRIDGE if not is_on_ours and link_exists(GATEWAY_BRIDGE) else host.bridge
 
 
 def find_dropping_input_chains(host: CheckedHost) -> Iterator[Finding]:

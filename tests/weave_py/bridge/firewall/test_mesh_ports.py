@@ -13,6 +13,7 @@ from lab.router import socket_in
 from tests.namespaces import namespace, run, within
 from tests.weave_py.bridge.exposing import expose_address
 from weave_py.bridge.device import ensure_bridge
+from weave_py.bridge.firewall.docker_rules import list_network_bridges
 from weave_py.bridge.firewall.plan import DockerBridge, FirewallPlan
 from weave_py.bridge.firewall.rules import Firewall, remove_rules
 from weave_py.bridge.firewall.underlay_bridges import (
@@ -282,10 +283,25 @@ def test_rules_of_an_earlier_release_are_replaced_and_all_are_removed() -> None:
         assert "weave" not in run("ip", "netns", "exec", upgraded, "nft", "list", "ruleset")
 
 
+@pytest.mark.parametrize(("bridge", "is_refused"), [("br-lan", False), ("br-04a0d5769ff9", True)])
+def test_only_bridges_that_docker_has_named_are_refused_and_counted(site: Site, bridge: str, is_refused: bool) -> None:
+    with bridged(site, bridge) as client, contextlib.ExitStack() as undo:
+        undo.callback(within, site.host, lambda: site.rules.update_plan(docker=None))
+        docker = DockerBridge("docker0", "172.17.0.1", within(site.host, list_network_bridges))
+        within(site.host, lambda: site.rules.update_plan(docker=docker))
+        before = within(site.host, site.rules.count_unrouted)
+        output = run("ip", "netns", "exec", client.container, "ping", "-c1", "-W1", "10.32.0.9", check=False)
+        assert (" 0 received" in output) == is_refused
+        assert within(site.host, site.rules.count_unrouted) - before == is_refused
+
+
 def test_route_from_admits_a_network_of_docker(site: Site) -> None:
     with bridged(site, "br-04a0d5769ff9") as docker, contextlib.ExitStack() as undo:
         undo.callback(within, site.host, lambda: site.rules.update_plan(docker=None, route_from=None))
-        changes = {"docker": DockerBridge("docker0", "172.17.0.1"), "route_from": (IPv4Network("172.30.1.0/24"),)}
+        changes = {
+            "docker": DockerBridge("docker0", "172.17.0.1", ("br-04a0d5769ff9",)),
+            "route_from": (IPv4Network("172.30.1.0/24"),),
+        }
         within(site.host, lambda: site.rules.update_plan(**changes))
         assert find_reachable_ports(docker, site.container, "10.32.0.9", socket.SOCK_STREAM, (81,)) == {81}
 
@@ -295,7 +311,10 @@ def test_only_published_ports_connect_dockers_bridges_and_the_overlay(site: Site
     nft, stream = ("ip", "netns", "exec", site.host, "nft"), socket.SOCK_STREAM
     with bridged(site, bridge) as docker, contextlib.ExitStack() as undo:
         undo.callback(within, site.host, lambda: site.rules.update_plan(docker=None))
-        within(site.host, lambda: site.rules.update_plan(docker=DockerBridge("docker0", "172.30.1.1")))
+        within(
+            site.host,
+            lambda: site.rules.update_plan(docker=DockerBridge("docker0", "172.30.1.1", list_network_bridges())),
+        )
         run(*nft, "add table ip ports; add chain ip ports pre { type nat hook prerouting priority dstnat ; }")
         undo.callback(run, *nft, "delete table ip ports")
         run(
