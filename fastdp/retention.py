@@ -16,6 +16,8 @@ SILENT_ROUNDS = round(TIMING.grace / TIMING.probe_interval)
 # An entry gives way to another route after this many rounds. Until then, other routers may not have noticed that the
 # neighbour is gone, and fastdp may be about to be established again.
 _DETOUR_ROUNDS = 3
+# A kernel's answer that its router is away holds for this many rounds, since probes get lost.
+_AWAY_ROUNDS = 4
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -29,6 +31,7 @@ class RetainedEntry:
     has_left: bool = False  # whether the neighbour's router runs, and yet is not connecting to ours
     silent_rounds: int = 0
     detour_rounds: int = 0
+    away_rounds_left: int = 0
 
 
 class Retention:
@@ -50,6 +53,10 @@ class Retention:
         expired = entry.silent_rounds >= SILENT_ROUNDS or entry.detour_rounds >= _DETOUR_ROUNDS
         return expired or self.is_revoked(entry)
 
+    def is_router_away(self, name: PeerName) -> bool:
+        """Return whether the peer's kernel has just answered that it awaits its router."""
+        return any(entry.name == name and entry.away_rounds_left for entry in self.entries.values())
+
     def record_answer(self, short_id: int, name: PeerName | None, *, awaits_router: bool) -> None:
         """Record that a peer's kernel has answered. `name` is None if only its traffic shows that it forwards.
 
@@ -64,6 +71,7 @@ class Retention:
         if name is not None:
             # The router of a peer behind an absent relay runs, too, but cannot connect.
             entry.has_left = entry.is_neighbour and not awaits_router
+            entry.away_rounds_left = _AWAY_ROUNDS if awaits_router else 0
         if entry.renewable and not entry.has_left:
             entry.silent_rounds, entry.is_answered = 0, True
             if awaits_router:
@@ -77,6 +85,7 @@ class Retention:
         for entry in self.entries.values():
             entry.is_answered = False
             entry.silent_rounds += 1
+            entry.away_rounds_left = max(0, entry.away_rounds_left - 1)
             entry.detour_rounds = entry.detour_rounds + 1 if entry.has_detour else 0
         return any(map(self.is_expired, self.entries.values()))
 

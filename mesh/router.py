@@ -30,7 +30,7 @@ from mesh.nat.wire import NAT_CHANNEL, PUNCHED_FEATURES
 from mesh.peering import admission
 from mesh.peering.address_book import LostConnection
 from mesh.peering.connection_maker import ConnectionMaker
-from mesh.peering.name_collisions import MOVED_FEATURE, NameCollisions
+from mesh.peering.name_collisions import MOVED_FEATURE, UID_CHANNEL, NameCollisions
 from mesh.peering.pending_handshakes import PendingHandshakes
 from mesh.session.connection import Connection, Wire
 from mesh.session.features import has_extension
@@ -123,6 +123,7 @@ class Router:
         self.name_collisions = NameCollisions(self, self.failover, self._admit_peer, self.refusals, context)
         self._channels = Channels(self, self._topology_gossip, self.failover, context)
         self._channels.open(NAT_CHANNEL, self.nat)
+        self._channels.open(UID_CHANNEL, self.name_collisions)
         self._recalculation = CoalescedCall(
             scheduler, timing.route_delay.base, self._recalculate_routes, prompt=timing.prompt_delay
         )

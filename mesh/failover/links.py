@@ -67,8 +67,8 @@ class Failover:
         self.on_suspected: Callable[[PeerName], None] = lambda name: None
         # Called with the peer's name when a connection that is not established has answered `request_echo`.
         self.on_pending_echo: Callable[[PeerName], None] = lambda name: None
-        # Called with the name of any peer whose own router has returned an echo.
-        self.on_peer_echo: Callable[[PeerName], None] = lambda name: None
+        # Called with any connection whose own router has returned an echo.
+        self.on_direct_echo: Callable[[Connection], None] = lambda connection: None
 
     def stop(self) -> None:
         """Cancel all timers."""
@@ -155,8 +155,8 @@ class Failover:
     def on_echo(self, connection: Connection, origin: PeerName, message: bytes) -> None:
         """Handle a message of the echo channel. Raises ProtocolError."""
         kind, peer = decode_echo(message)
-        if kind is ProbeKind.REPLY and peer in (origin, connection.name):
-            self.on_peer_echo(peer)
+        if kind is ProbeKind.REPLY and peer == connection.name:
+            self.on_direct_echo(connection)
         if kind is ProbeKind.REQUEST:
             reply = encode_echo(ProbeKind.REPLY, self.ourself)
             connection.send(Tag.GOSSIP_UNICAST, encode_gossip_unicast(ECHO_CHANNEL, self.ourself, origin, reply))
@@ -167,12 +167,12 @@ class Failover:
         elif origin == peer == connection.name:
             self.on_pending_echo(peer)
 
-    def request_echo(self, hop: Connection, peer: PeerName) -> None:
-        """Ask a peer's router for a sign of life, on its own connection or that of a relay."""
-        assert hop.features is not None
-        is_looped = hop.name == peer and not has_failover(hop.features.raw)
+    def request_echo(self, connection: Connection) -> None:
+        """Ask a neighbour's router for a sign of life."""
+        assert connection.features is not None
+        peer, is_looped = connection.name, not has_failover(connection.features.raw)
         kind, destination = (ProbeKind.REPLY, self.ourself) if is_looped else (ProbeKind.REQUEST, peer)
-        hop.send(
+        connection.send(
             Tag.GOSSIP_UNICAST, encode_gossip_unicast(ECHO_CHANNEL, self.ourself, destination, encode_echo(kind, peer))
         )
 

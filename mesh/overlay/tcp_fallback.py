@@ -188,7 +188,7 @@ class TcpFallback:
             echoes, connection = self._echoes[peer], self._router.connections.get(peer)
             if connection is not None and echoes.sent == echoes.answered:
                 echoes.sent += 1
-                self._router.failover.request_echo(connection, peer)
+                self._router.failover.request_echo(connection)
 
     def _update_spares(self, separated: Collection[PeerName], now: float) -> None:
         """Keep the connections to other components open, and relax them unless an end has frames for TCP."""

@@ -1,11 +1,13 @@
 """Detects peer name collisions: two hosts with one name, usually clones of one machine.
 
 A router that restarts gets a new UID. When a connection brings a new UID for a connected peer, the *incumbent*, it
-therefore waits while the incumbent gets an echo. If that returns, there are two hosts: the newcomer is refused, and
-both are notified. Otherwise the peer has restarted. A rebooted host resets its old stream, which ends the wait.
+therefore waits while the incumbent gets an echo. If that returns, there are two hosts: the newcomer is refused.
+Otherwise the peer has restarted. A rebooted host resets its old stream, which ends the wait.
 
 An incumbent behind a relay is asked only if the newcomer says that its state has moved, since its entry outlasts every
-ordinary restart. The notice is a u8 (1 if the connection is refused), followed by the other host's address.
+ordinary restart. It is asked for its UID, since the route may lead to the newcomer already.
+
+The notice is a u8 (1 if the connection is refused), followed by the other host's address.
 """
 
 from collections import Counter
@@ -16,16 +18,18 @@ from typing import Protocol
 from mesh.base.context import Context
 from mesh.base.counters import RefusalReason
 from mesh.base.errors import MeshError, NameCollisionError, ProtocolError
+from mesh.base.interfaces import Gossiper
 from mesh.base.names import PeerName, peer_label
 from mesh.base.text import sanitise_text
 from mesh.session.connection import Connection
 from mesh.session.features import has_extension
-from mesh.session.messages import ExtensionTag
+from mesh.session.messages import ExtensionTag, Tag, encode_gossip_unicast
 from mesh.topology.local_router import LocalRouter
 
 COLLISION_EXTENSION = "namesake"
 MOVED_FEATURE = "Moved"
-_MAX_NAMES, _ADDRESS_BYTES = 1024, 100
+UID_CHANNEL = "uid"
+_MAX_NAMES, _ADDRESS_BYTES, _UID_BYTES = 1024, 100, 8
 # A previous incarnation leaves a few versions of its entry behind. Only a running router keeps exceeding ours.
 _MAX_STALE_ENTRIES = 8
 
@@ -33,14 +37,14 @@ _MAX_STALE_ENTRIES = 8
 class FailureDetection(Protocol):
     """The members are documented in `mesh.failover.links.Failover`."""
 
-    on_peer_echo: Callable[[PeerName], None]
+    on_direct_echo: Callable[[Connection], None]
 
     def is_stalled(self, connection: Connection) -> bool: ...
 
-    def request_echo(self, hop: Connection, peer: PeerName) -> None: ...
+    def request_echo(self, connection: Connection) -> None: ...
 
 
-class NameCollisions:
+class NameCollisions(Gossiper):
     """Decides between incumbents and newcomers. `admit` adds a connection to the mesh, or raises MeshError."""
 
     def __init__(
@@ -58,12 +62,16 @@ class NameCollisions:
         self._collisions: dict[PeerName, tuple[float, tuple[str, ...]]] = {}
         # Each waiting newcomer, with the connection on which its incumbent was asked.
         self._newcomers: dict[Connection, Connection] = {}
+        # The incumbents that have had a notice, and are still connected.
+        self._notified: set[Connection] = set()
         self._superseded_entries = 0
         # Whether this router's state comes from another machine, which may still run.
         self.is_moved = False
         # Called when another host with this router's name is known to run.
         self.on_own_collision: Callable[[], None] = lambda: None
-        failover.on_peer_echo = self._refuse_newcomers
+        # Whether a peer's kernel answers that no router runs on its host.
+        self.is_router_away: Callable[[PeerName], bool] = lambda name: False
+        failover.on_direct_echo = lambda connection: self._refuse_newcomers(connection.name, _get_uid(connection))
 
     def current_collisions(self) -> dict[PeerName, tuple[str, ...]]:
         """The addresses of hosts that share a name; for this host's own name, those of the others."""
@@ -73,27 +81,45 @@ class NameCollisions:
 
     def request_admission(self, new: Connection) -> None:
         """Admit a connection now, or once its incumbent has failed to answer. Raises MeshError."""
+        if _is_moved(new) and new.name not in self._router.connections and self.is_router_away(new.name):
+            # It gets no notice, since the original's router may have been stopped for a move.
+            raise MeshError(f"the host from which the state of {new.label} comes still forwards frames")
         hop = self._find_hop_to_incumbent(new)
         if hop is None or self._failover.is_stalled(hop):
             self._replace_incumbent(new)
             return
         self._newcomers[new] = hop
         self._scheduler.call_later(self._timing.incumbent_timeout, partial(self._end_wait, new))
-        self._failover.request_echo(hop, new.name)
+        if hop.name == new.name:
+            self._failover.request_echo(hop)
+        else:
+            self._send_unicast(new.name, b"")
+
+    def on_unicast(self, sender: PeerName, message: bytes) -> None:
+        """Handle a request for our UID, which is empty, or a reply."""
+        if not message:
+            self._send_unicast(sender, self._router.topology.ourself.uid.to_bytes(_UID_BYTES, "big"))
+        elif len(message) == _UID_BYTES:
+            self._refuse_newcomers(sender, int.from_bytes(message, "big"))
+
+    def _send_unicast(self, peer: PeerName, message: bytes) -> None:
+        if (hop := self._find_hop(peer)) is not None:
+            hop.send(Tag.GOSSIP_UNICAST, encode_gossip_unicast(UID_CHANNEL, self._name, peer, message))
+
+    def _find_hop(self, peer: PeerName) -> Connection | None:
+        return self._router.connections.get(self._router.routes.unicast_all.get(peer, peer))
 
     def _find_hop_to_incumbent(self, new: Connection) -> Connection | None:
-        assert new.features is not None
-        router = self._router
-        if (existing := router.connections.get(new.name)) is not None:
-            return existing if _has_other_uid(existing, new) else None
-        entry, hop = router.topology.get(new.name), router.routes.unicast_all.get(new.name)
-        if MOVED_FEATURE not in new.features.raw or entry is None or hop is None or entry.uid in (0, new.features.uid):
+        if (existing := self._router.connections.get(new.name)) is not None:
+            return existing if _get_uid(existing) != _get_uid(new) else None
+        entry = self._router.topology.get(new.name)
+        if not _is_moved(new) or entry is None or entry.uid in (0, _get_uid(new)):
             return None
-        return router.connections.get(hop)
+        return self._find_hop(new.name)
 
     def _replace_incumbent(self, new: Connection) -> None:
         existing = self._router.connections.get(new.name)
-        if existing is not None and _has_other_uid(existing, new):
+        if existing is not None and _get_uid(existing) != _get_uid(new):
             # The peer must not leave the topology between its two connections.
             self._router.topology.hold(new.name)
             existing.close(MeshError(f"{new.label} was restarted"))
@@ -104,25 +130,36 @@ class NameCollisions:
         if self._newcomers.pop(new, None) is not None:
             new.resume_admission(self._replace_incumbent)
 
-    def _refuse_newcomers(self, name: PeerName) -> None:
-        for new, hop in [(new, hop) for new, hop in self._newcomers.items() if new.name == name and hop.active]:
-            first_host = hop.remote[0] if hop.name == name else f"a host behind {hop.remote[0]}"
-            self._refusals[RefusalReason.NAME_COLLISIONS] += 1
-            self._record_collision(name, first_host, new.remote[0])
-            if hop.name == name:
-                _notify_peer(hop, new.remote[0], refused=False)
+    def _refuse_newcomers(self, name: PeerName, live_uid: int) -> None:
+        for new, hop in list(self._newcomers.items()):
+            if new.name == name and _get_uid(new) != live_uid and hop.active:
+                self._refuse_newcomer(new, hop)
+
+    def _refuse_newcomer(self, new: Connection, hop: Connection) -> None:
+        """A host whose state has moved renames itself on a notice, so nobody else reports that collision."""
+        first_host = hop.remote[0] if hop.name == new.name else f"a host behind {hop.remote[0]}"
+        self._refusals[RefusalReason.NAME_COLLISIONS] += 1
+        if _is_moved(new):
             _notify_peer(new, first_host, refused=True)
-            new.close(
-                NameCollisionError(f"peer names collision: {first_host} and {new.remote[0]} are both {new.label}")
-            )
+        else:
+            if not _is_moved(hop) or hop in self._notified:
+                self._record_collision(new.name, first_host, new.remote[0])
+                _notify_peer(new, first_host, refused=True)
+            self._notified.add(hop)
+            _notify_peer(hop, new.remote[0], refused=False)
+        new.close(NameCollisionError(f"peer names collision: {first_host} and {new.remote[0]} are both {new.label}"))
 
     def on_closed(self, connection: Connection) -> None:
         self._newcomers.pop(connection, None)
+        self._notified.discard(connection)
         for new, hop in self._newcomers.items():
             if hop is connection:
                 self._scheduler.call_later(0.0, partial(self._end_wait, new))
         theirs = connection.features
-        if theirs is not None and theirs.name == self._name and theirs.uid != self._router.topology.ourself.uid:
+        if theirs is None or theirs.name != self._name or theirs.uid == self._router.topology.ourself.uid:
+            return
+        # If both states have moved, only the dialer yields.
+        if connection.outbound or not _is_moved(connection):
             self.on_own_collision()
 
     def on_entry_superseded(self) -> None:
@@ -148,8 +185,13 @@ class NameCollisions:
             self._collisions[name] = (self._scheduler.now(), addresses)
 
 
-def _has_other_uid(one: Connection, other: Connection) -> bool:
-    return one.features is not None and other.features is not None and one.features.uid != other.features.uid
+def _get_uid(connection: Connection) -> int:
+    assert connection.features is not None
+    return connection.features.uid
+
+
+def _is_moved(connection: Connection) -> bool:
+    return connection.features is not None and MOVED_FEATURE in connection.features.raw
 
 
 def _notify_peer(connection: Connection, address: str, *, refused: bool) -> None:

@@ -2,12 +2,14 @@
 
 import contextlib
 import shutil
+import time
 
 import pytest
 
 from lab.net import run
 from lab.router import RANGE, Router, peer_name, wait_until
 from tests.clusters import cluster, mesh_links
+from tests.e2e.fast_links import all_fast
 from tests.releases import require_release
 from tests.rings import await_one_ring
 
@@ -34,6 +36,10 @@ def testbed(monkeypatch):
         yield made
 
 
+def set_uplink(router, state):
+    run("ip", "-n", router.host.namespace, "link", "set", "eth0", state)
+
+
 def list_ranges(router):
     return [(entry["Token"], entry["Size"], entry["Peer"]) for entry in router.report()["IPAM"]["Entries"] or ()]
 
@@ -56,7 +62,10 @@ def has_ranges(router, ranges):
 def test_copy_takes_a_new_name_and_none_of_the_addresses(testbed, order):
     one = testbed.routers[1]
     ranges, addresses = list_ranges(one), list_bridge_addresses(testbed.routers[2])
+    set_uplink(testbed.routers[2], "down")
     for count, number in enumerate(order, 1):
+        if number == 2:
+            set_uplink(testbed.routers[2], "up")
         testbed.start(number, [1], *FLAGS, wait=False)
         await_neighbours(one, count)
     original, copy = testbed.routers[2], testbed.routers[3]
@@ -67,9 +76,28 @@ def test_copy_takes_a_new_name_and_none_of_the_addresses(testbed, order):
     assert (copy.directory / f"weavedata.sqlite.{ORIGINAL.replace(':', '')}").exists()
     assert [entry["Origin"] for entry in one.report()["DNS"]["Entries"] if not entry["Tombstone"]] == [ORIGINAL]
     assert copy.allocate("web") not in addresses
+    assert not any(each.report()["Router"].get("Namesakes") for each in (one, original, copy))
+
+
+def test_copy_is_refused_while_the_kernel_of_its_original_answers(testbed):
+    one, original = testbed.routers[1], testbed.start(2, [1], *FLAGS)
+    await_neighbours(one, 1)
+    wait_until("fastdp works", lambda: all_fast(testbed), 60)
+    address = original.weave("expose").strip()
+    one.weave("expose")
+    original.stop()
+    # The kernel needs some rounds of probes to miss its router, and nothing shows when it has.
+    time.sleep(5)
+    copy = testbed.start(3, [1], *FLAGS)
+    wait_until("it is refused", lambda: "still forwards frames" in one.log, 30)
+    run("ip", "netns", "exec", one.host.namespace, "ping", "-c1", "-w10", address)
+    assert not one.list_established_peers() and copy.report()["Router"]["Name"] == ORIGINAL
+    set_uplink(original, "down")
+    await_neighbours(one, 1)
 
 
 def test_moved_state_opens_whole_but_gives_nothing_away_until_it_is_confirmed(testbed):
+    set_uplink(testbed.routers[2], "down")
     one, moved = testbed.routers[1], testbed.start(3, [1], *FLAGS)
     await_neighbours(one, 1)
     assert one.list_established_peers() == {ORIGINAL}
@@ -88,6 +116,7 @@ def test_moved_state_opens_whole_but_gives_nothing_away_until_it_is_confirmed(te
 
 
 def test_reset_of_an_unconfirmed_copy_leaves_the_ranges_to_its_original(testbed):
+    set_uplink(testbed.routers[2], "down")
     ranges, copy = list_ranges(testbed.routers[1]), testbed.start(3, [1], *FLAGS)
     await_neighbours(copy, 1)
     copy.request_ok("DELETE", "/peer")

@@ -47,3 +47,12 @@ def test_answers_and_traffic_do_not_keep_a_neighbour_whose_router_runs(is_neighb
         retention.record_answer(SHORT_ID, None, awaits_router=False)
         expired = retention.count_round()
     assert expired is expires
+
+
+def test_router_is_away_only_while_its_kernel_says_so():
+    retention = retain()
+    retention.record_answer(SHORT_ID, PEER, awaits_router=True)
+    retention.count_round()
+    assert retention.is_router_away(PEER)
+    retention.record_answer(SHORT_ID, PEER, awaits_router=False)
+    assert not retention.is_router_away(PEER), "a moved host may restart its own router"

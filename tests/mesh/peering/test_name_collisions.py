@@ -9,9 +9,9 @@ from tests.mesh.faults import Shape
 ORIGINAL, COPY_UID = PeerName(1), 77
 
 
-def start_copy(mesh, peer, *, is_moved):
+def start_copy(mesh, peer, *, is_moved, discovery=False):
     """Connect a copy of the first host to a peer. Return a list that grows when it learns of its original."""
-    copy, collisions = ProbedHost(mesh, ORIGINAL, COPY_UID, discovery=False), []
+    copy, collisions = ProbedHost(mesh, ORIGINAL, COPY_UID, discovery=discovery), []
     copy.address = "10.9.9.9:6783"
     mesh.by_address[copy.address] = copy
     copy.router.name_collisions.is_moved = is_moved
@@ -52,6 +52,37 @@ def test_silent_original_is_replaced_after_two_seconds(peer):
     assert mesh.clock.run(2.5, lambda: has_admitted_copy(mesh, peer))
     mesh.clock.run(20)
     assert has_admitted_copy(mesh, peer) and not collisions
+
+
+@pytest.mark.parametrize("shape", [Shape.CHAIN, Shape.RING])
+def test_moved_host_that_answers_through_a_relay_is_not_taken_for_its_original(shape):
+    mesh = ProbedMesh(shape, 4)
+    mesh.host(ORIGINAL).suspend()
+    mesh.clock.run(5)
+    collisions = start_copy(mesh, 2, is_moved=True, discovery=True)
+    mesh.clock.run(12)
+    assert has_admitted_copy(mesh, 3) and not collisions
+
+
+@pytest.mark.parametrize("peer", [1, 2, 4])
+def test_only_the_moved_newcomer_learns_of_the_collision(peer):
+    mesh, yielded = ProbedMesh(Shape.CHAIN, 4), []
+    mesh.nodes[1].router.name_collisions.on_own_collision = lambda: yielded.append(True)
+    collisions = start_copy(mesh, peer, is_moved=True)
+    mesh.clock.run(3)
+    assert collisions and not yielded
+    assert not any(node.router.name_collisions.current_collisions() for node in mesh.nodes.values())
+
+
+def test_moved_incumbent_is_reported_only_if_it_keeps_its_name():
+    mesh = ProbedMesh(Shape.CHAIN, 2)
+    mesh.host(ORIGINAL).die()
+    collisions = start_copy(mesh, 2, is_moved=True)
+    mesh.clock.run(5)
+    mesh.add(1).connect([mesh.nodes[2]])
+    reports = [mesh.nodes[number].router.name_collisions.current_collisions for number in (1, 2)]
+    assert mesh.clock.run(3, lambda: bool(collisions), check=0.01) and not any(report() for report in reports)
+    assert mesh.clock.run(30, lambda: all(report() for report in reports))
 
 
 def test_rebooted_host_does_not_wait_for_its_previous_incarnation():

@@ -79,6 +79,7 @@ def _build_ebpf_vxlan(context: BuildContext) -> DataPath | None:
         log=context.log, underlay=read_underlay_options(settings),
     )  # fmt: skip
     path.table.retention.on_round = context.service.router.states.on_probe_round
+    context.service.router.name_collisions.is_router_away = path.table.retention.is_router_away
     # The data path has taken them out of the inherited routes.
     remove_transmit_devices()
     restore_tap = partial(restore_control_tap, path, context.tap_guards)
