@@ -84,6 +84,7 @@ class Core(NamedTuple):
     readiness: ReadinessProbe
     start_check: StartCheck
     request_policy: RequestPolicy[HttpConnection]
+    on_move_confirmed: list[Callable[[], None]]
 
     @property
     def router(self) -> Router:
@@ -175,7 +176,7 @@ def create_core(
     return Core(
         settings, prepared.on_kubernetes, plan.is_node, log, daemon, store, mesh, peers, passwords, prepared.host,
         host_model, datapaths, raw_sockets, exposure, bindings, ipam, names, anti_entropy, doctor, readiness,
-        start_check, request_policy,
+        start_check, request_policy, on_move_confirmed=[],
     )  # fmt: skip
 
 

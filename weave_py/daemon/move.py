@@ -2,7 +2,8 @@
 
 The router has the stored name, addresses and DNS names, but its allocator is frozen, since the original may only be
 switched off. `weave confirm-move` ends that. If the original answers first, this host is a copy: it sets the state
-aside, and starts again under a name of its own. Source: docs/backup.md, "Move or clone a host".
+aside, and starts again under a name of its own. If only the product UUID differs, the allocator is not frozen.
+Source: docs/backup.md, "Move or clone a host".
 """
 
 import asyncio
@@ -23,7 +24,7 @@ from weave_py.http.messages import HttpError, HttpRoutes, Request, Response
 from weave_py.links.datapaths.encryption import remove_encryption
 from weave_py.runtime.component import Component
 from weave_py.runtime.problems import Problem
-from weave_py.store.machine import record_home, set_state_aside
+from weave_py.store.machine import read_home, record_home, set_state_aside
 from weave_py.store.store import Store, StoreError
 
 
@@ -35,15 +36,17 @@ class UnconfirmedMove(Component):
         self._store = store
         self._log = log
         self._problem = Problem(MOVE_UNCONFIRMED, log)
+        self._may_be_home = read_machine(settings.host_root).may_be(read_home(store))
         self.is_copy = False
 
     def create_components(self, core: Core) -> Iterator[Component]:
         self._core = core
-        self._problem.set(name=format_peer_name(core.router.ourself))
         core.router.name_collisions.is_moved = True
         core.router.name_collisions.on_own_collision = self._stop_as_copy
-        if core.ipam is not None:
-            core.ipam.set_frozen(True)
+        if not self._may_be_home:
+            self._problem.set(name=format_peer_name(core.router.ourself))
+            if core.ipam is not None:
+                core.ipam.set_frozen(True)
         yield self
 
     def add_routes(self, routes: HttpRoutes) -> None:
@@ -61,11 +64,13 @@ class UnconfirmedMove(Component):
         self._problem.clear()
         if self._core.ipam is not None:
             self._core.ipam.set_frozen(False)
+        for listener in self._core.on_move_confirmed:
+            listener()
         return Response(status=204)
 
     def _stop_as_copy(self) -> None:
         # The next start would have the same `--name`, so only the operator can end that collision.
-        if self._problem.is_set and not self.is_copy and self._settings.name is None:
+        if self._core.router.name_collisions.is_moved and not self.is_copy and self._settings.name is None:
             self.is_copy = True
             self._log.warning("The host from which this state comes still answers: restarting under a new peer name")
             signal.raise_signal(signal.SIGTERM)

@@ -35,6 +35,7 @@ from weave_py.http.listeners import open_unix_listener
 from weave_py.http.messages import JSON, Request, Response
 from weave_py.http.request_policy import RequestPolicy
 from weave_py.http.server import HttpConnection, HttpServer
+from weave_py.ipam.attempts import FROZEN
 from weave_py.ipam.inet6 import Families, FamilyConfig
 from weave_py.ipam.service import Ipam
 from weave_py.log import create_prefixed_logger
@@ -87,7 +88,7 @@ def _create_components(config: DockerSettings, listeners: Listeners, core: Core)
     if core.dns is not None:
         log = create_prefixed_logger(core.log, f"[nameserver {format_peer_name(core.router.ourself)}]")
         yield InternalNetworks(core.dns, core.host_model, bridge, proc, config.engine, log)
-    yield DockerPlugin(
+    plugin = DockerPlugin(
         config,
         listeners,
         core.request_policy,
@@ -99,6 +100,8 @@ def _create_components(config: DockerSettings, listeners: Listeners, core: Core)
         dns=core.dns,
         family_config=core.settings.ip_families,
     )
+    core.on_move_confirmed.append(plugin.start_failed_containers)
+    yield plugin
 
 
 class StoredNetworks:
@@ -229,6 +232,9 @@ class DockerPlugin(Component):
             with contextlib.suppress(OSError):
                 os.unlink(path)
 
+    def start_failed_containers(self) -> None:
+        self._watcher.request_job(self._handle_stopped_containers)
+
     async def _answer_call(self, request: Request, connection: HttpConnection, *, swarm: bool) -> Response:
         try:
             status, document = await self._plugin.handle_call(request.path.removeprefix("/"), request.body, swarm=swarm)
@@ -309,13 +315,13 @@ class DockerPlugin(Component):
 
 
 def _has_missed_restart(container: Mapping[str, Any]) -> bool:
-    """Whether a stopped container's restart policy would have it run, had the plugin answered."""
+    """Whether a stopped container's restart policy would have it run, had the plugin been ready."""
     state = container.get("State") or {}
     policy = ((container.get("HostConfig") or {}).get("RestartPolicy") or {}).get("Name")
     # A job that has never run is left to its user, who has seen the error.
     restarts = policy in _RESTARTING_POLICIES or (policy == "on-failure" and state.get("Status") == "exited")
     error = str(state.get("Error") or "")
-    return restarts and any(f'"{name}"' in error or f"{name}.sock" in error for name in DRIVERS)
+    return restarts and (FROZEN in error or any(f'"{name}"' in error or f"{name}.sock" in error for name in DRIVERS))
 
 
 async def _has_endpoint(engine: Engine, port: DockerPort | None) -> bool:

@@ -107,13 +107,18 @@ class ContainerWatcher:
             failures += 1
             await asyncio.sleep(TIMING.reconnect.delay(failures))
 
+    def request_job(self, job: Callable[[Engine], Awaitable[None]]) -> None:
+        """Run one of the jobs in `connected`, if the engine is connected."""
+        if self.engine is not None:
+            self._jobs.request(f"job {self._connected.index(job)}", partial(job, self.engine))
+
     async def _watch_events(self, engine: Engine) -> None:
         try:
             # The engine responds just before it subscribes us, so it is asked to replay the events from now on.
             async with engine.subscribe_to_events(_EVENTS, time.time()) as events:
                 self._jobs.request(_RESYNC, partial(self._resync_containers, engine))
-                for number, job in enumerate(self._connected):
-                    self._jobs.request(f"job {number}", partial(job, engine))
+                for job in self._connected:
+                    self.request_job(job)
                 async for event in events:
                     self._handle_event(engine, event)
         finally:

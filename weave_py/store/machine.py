@@ -23,6 +23,10 @@ class Machine(NamedTuple):
     def differs_from(self, other: "Machine") -> bool:
         return any(ours and theirs and ours != theirs for ours, theirs in zip(self, other, strict=True))
 
+    def may_be(self, other: "Machine") -> bool:
+        """Whether at most the product UUID differs, which some hypervisors change at each power-on."""
+        return not self.differs_from(Machine(other.machine_id))
+
 
 def read_home(store: Store) -> Machine:
     """Return the machine to which the stored peer name belongs. Raises StoreError."""

@@ -1,13 +1,17 @@
 """Peer names from machine ids, equal to Weave Net's (`weaver --print-peer-name --host-root`)."""
 
+import logging
 from contextlib import closing
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 from linux.errors import HostError
 from mesh.base.names import PeerName
+from weave_py.daemon import move
 from weave_py.daemon.identity import SystemIds, derive_peer_name, detect_move, hashed_name, read_ids, read_machine
+from weave_py.store.machine import Machine, record_home
 from weave_py.store.store import Store
 
 MACHINE_ID = b"0123456789abcdef0123456789abcdef\n"
@@ -88,3 +92,18 @@ def test_state_has_moved_only_if_a_lasting_id_differs(tmp_path: Path, files: dic
         assert [start(files), start({})] == [is_move, is_move]
         store.set_peer_name(PeerName(2))
         assert not start({}), "a new name has no other machine"
+
+
+@pytest.mark.parametrize(("machine", "is_frozen"), [(Machine("id", "new"), False), (Machine("new", "uuid"), True)])
+def test_new_product_uuid_alone_freezes_nothing_but_yields_to_an_original(tmp_path, monkeypatch, machine, is_frozen):
+    monkeypatch.setattr(move, "read_machine", lambda root: machine)
+    monkeypatch.setattr(move, "signal", mock.Mock())
+    core = mock.Mock()
+    core.router.ourself, core.settings.name = PeerName(1), None
+    with closing(Store(f"{tmp_path}/")) as store:
+        store.set_peer_name(PeerName(1))
+        record_home(store, Machine("id", "uuid"))
+        (component,) = move.UnconfirmedMove(core.settings, store, logging.getLogger()).create_components(core)
+    assert core.ipam.set_frozen.called is is_frozen
+    core.router.name_collisions.on_own_collision()
+    assert component.is_copy

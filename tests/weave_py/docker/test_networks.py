@@ -11,7 +11,7 @@ import uvloop
 
 from tests.weave_py.docker.driver import LOG, plugin
 from tests.weave_py.docker.engine import FakeNetworkStore
-from tests.weave_py.docker.stand_in import running, stand_in, until
+from tests.weave_py.docker.stand_in import identifier, running, stand_in, until
 from weave_py.config.settings import DockerSettings
 from weave_py.docker import networks
 from weave_py.docker import problems as doctor
@@ -23,6 +23,7 @@ from weave_py.docker.static_addresses import StaticAddresses
 from weave_py.docker.watcher import ContainerWatcher
 from weave_py.http.listeners import open_unix_listener
 from weave_py.http.request_policy import RequestPolicy
+from weave_py.ipam.attempts import FROZEN
 from weave_py.ipam.inet6 import FamilyConfig
 from weave_py.runtime.check import CheckedHost
 from weave_py.store.store import Store
@@ -230,3 +231,21 @@ def test_stop_leaves_the_socket_of_systemd_and_removes_its_own(tmp_path, new_loo
     with contextlib.closing(Store(str(tmp_path / "weave"))) as store, asyncio.Runner(loop_factory=new_loop) as runner:
         runner.run(serve_and_stop(store))
     assert (os.path.exists(passed), os.path.exists(own)) == (True, False)
+
+
+async def test_container_that_an_unconfirmed_move_has_kept_down_is_started_on_request(engine, tmp_path):
+    engine.vanished = [ident := identifier(1)]
+    engine.containers[ident] = {
+        "State": {"Error": f"IpamDriver.RequestAddress: {FROZEN}"},
+        "HostConfig": {"RestartPolicy": {"Name": "always"}},
+        "Config": {"Labels": {}},
+    }
+    with contextlib.closing(Store(str(tmp_path / "weave"))) as store:
+        host = DockerPlugin(
+            DockerSettings(engine.path, "none", ()), Listeners({}, frozenset()), RequestPolicy(), store, LOG,
+            bridge="absent", proc="/proc", ipam=None, dns=None, family_config=FamilyConfig(),
+        )  # fmt: skip
+        async with running(host.run()):
+            await until(lambda: engine.requests[f"/containers/{ident}/start"] == 1)
+            host.start_failed_containers()
+            await until(lambda: engine.requests[f"/containers/{ident}/start"] == 2)
