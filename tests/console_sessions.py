@@ -5,6 +5,7 @@ A command with output on the page is repeated until it prints those lines, among
 
 import contextlib
 import re
+import shlex
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping, Sequence
@@ -67,6 +68,9 @@ def enter_namespace(namespace: str) -> list[str]:
 
 
 def _prints_lines(shell: Shell, command: str, expected: str) -> bool:
+    # The pages show a terminal, on which these commands use other words.
+    if command.startswith(("weave status mesh", "weave ping", "weave doctor")):
+        command = f"script --quiet --command {shlex.quote(command)} /dev/null"
     output = shell.run(command)[1]
     print(output)
     return all(_VARIABLE.sub("", line) in _VARIABLE.sub("", output) for line in expected.splitlines())

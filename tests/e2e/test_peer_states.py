@@ -52,7 +52,9 @@ def test_names_resolve_for_as_long_as_the_kernel_forwards():
         assert is_reached() and query_web(one) == NOERROR
         assert list_absent(one) == {peer_name(2): ("router away", True)}
         assert list_findings(one) == [f"the router of host2 ({peer_name(2)}) does not answer"]
-        assert one.weave("status", "mesh").startswith("1 node, 0 links: 1 router away")
+        assert one.weave("status", "mesh").startswith("1 node, 0 links: 1 node gone")
+        assert "host2  gone " in one.weave("status", "mesh")
+        assert one.get("/status/mesh?terminal=true").startswith("1 host, 0 links: 1 router away")
         testbed.start(2, [], *FLAGS)
         wait_until("a host that runs without connecting is dropped", lambda: not is_reached(), 90, 0.5)
         wait_until("its name is dropped", lambda: query_web(one) == NXDOMAIN, 10)

@@ -161,4 +161,4 @@ def test_service_is_reachable_by_name_after_each_change(shop: Shop, on_server: S
     assert "live-restore" in server.weave("doctor", "--verbose")
     for host in (server, client):
         assert host.run("ufw", "status").startswith("Status: active")
-        assert host.weave("doctor") == "no findings\n"
+        assert host.weave("doctor").endswith("; no findings\n")

@@ -59,8 +59,10 @@ def diagnose(
     result = run_checks()
     repairs = examine.apply_fixes(result.findings) if fix else []
     document = examine.build_document(run_checks() if repairs else result, repairs)
-    hidden = () if result.on_kubernetes else _KUBERNETES_SUBJECTS
-    print_result(examine.format_document(document, verbose=verbose, hidden=hidden), document, as_json)
+    # Scripts parse the text, so only a terminal gets the short form.
+    is_piped = not sys.stdout.isatty()
+    hidden = () if result.on_kubernetes or is_piped else _KUBERNETES_SUBJECTS
+    print_result(examine.format_document(document, verbose=verbose or is_piped, hidden=hidden), document, as_json)
     if document["Findings"] and not as_json:
         print_hint("Next: apply the remedies above, then run 'weave doctor' again.")
     # Before a launch there is no router to check. One that has died or does not answer is a finding.

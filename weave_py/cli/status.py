@@ -35,6 +35,8 @@ def show_status(subcommand: str = "", *nodes: str, as_json: bool = False, watch:
     path = f"/status/{subcommand}" if subcommand else "/status"
     if is_pair:
         path = build_path("status", "mesh", *nodes)
+    elif subcommand == "mesh" and sys.stdout.isatty():
+        path += "?terminal=true"
     if watch:
         from weave_py.cli.watch import watch_json, watch_status
 

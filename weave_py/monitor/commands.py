@@ -57,7 +57,8 @@ def _format_event(event: dict[str, Any]) -> str:
 
 def ping(destination: str, *, as_json: bool = False) -> int:
     """`weave ping`. Returns 1 if the path does not work."""
-    response = call_router("POST", build_path("ping", destination), accept=JSON_TYPE, timeout=TIMING.operation_timeout)
+    path = build_path("ping", destination) + ("?terminal=true" if sys.stdout.isatty() and not as_json else "")
+    response = call_router("POST", path, accept=JSON_TYPE, timeout=TIMING.operation_timeout)
     result = json.loads(response)
     sys.stdout.write(f"{response}\n" if as_json else result["Said"])
     return 0 if result["Works"] else 1

@@ -85,7 +85,7 @@ def describe_route(nodes: Mapping[PeerName, MeshNode], route: Sequence[PeerName]
     start = route[0]
     ends = f"{nodes[start].label} to {nodes[target].label}"
     if start == target:
-        return f"{nodes[start].label}: that is one host\n"
+        return f"{nodes[start].label}: that is one node\n"
     if len(route) == 1:
         return f"{ends}: no path; 'weave status mesh' shows what is broken\n"
     lines = [f"{ends}: {'direct' if len(route) == 2 else f'{len(route) - 1} hops'}"]

@@ -28,6 +28,7 @@ from weave_py.monitor.paths import (
 )
 from weave_py.monitor.service import MeshMonitor
 from weave_py.monitor.timing import TIMING
+from weave_py.monitor.wording import FOR_SCRIPTS, Wording
 from weave_py.runtime.status_text import explain_direct_routing
 
 _MAX_PROBES = 8
@@ -52,7 +53,9 @@ async def _run_probe(call: Callable[[], T], for_root: bool) -> T:
     return await asyncio.get_running_loop().run_in_executor(_get_executor(for_root=for_root), call)
 
 
-async def ping_target(monitor: MeshMonitor, target_name: str, *, for_root: bool) -> tuple[bool, str]:
+async def ping_target(
+    monitor: MeshMonitor, target_name: str, wording: Wording = FOR_SCRIPTS, *, for_root: bool
+) -> tuple[bool, str]:
     """Test the route to a node or pod. Returns whether everything works, and the text. Raises UnknownTargetError."""
     resolved = _resolve_target(monitor, target_name) or await _find_new_pod(monitor, target_name, for_root)
     if resolved is None:
@@ -61,7 +64,7 @@ async def ping_target(monitor: MeshMonitor, target_name: str, *, for_root: bool)
     nodes = monitor.list_nodes()
     if target not in nodes:
         raise UnknownTargetError(f"the host of {target_name!r} has left the mesh")
-    lines = [_describe_target(target_name, nodes[target], address)]
+    lines = [_describe_target(target_name, nodes[target], address, wording)]
     try:
         pod = ip_address(address) if address else None
     except ValueError:
@@ -74,9 +77,9 @@ async def ping_target(monitor: MeshMonitor, target_name: str, *, for_root: bool)
         if target != monitor.ourself:
             works = await _ping_node(monitor, nodes, target, mtu, lines, for_root)
         if pod is not None:
-            works = await _ping_pod(monitor, pod, mtu, lines, for_root) and works
+            works = await _ping_pod(monitor, pod, mtu, wording, lines, for_root) and works
         elif target == monitor.ourself:
-            lines.append("that is this host")
+            lines.append(f"that is this {wording.machine}")
     except OSError as error:
         works = False
         lines.append(f"BROKEN: unable to send on the bridge {monitor.bridge}: {error}; run 'weave doctor'")
@@ -118,9 +121,11 @@ def _find_route_mtu(monitor: MeshMonitor, nodes: Mapping[PeerName, MeshNode], ta
     return min([probe.read_bridge_mtu(monitor.bridge), *mtus])
 
 
-def _describe_target(target_name: str, node: MeshNode, address: str) -> str:
-    if not address:
+def _describe_target(target_name: str, node: MeshNode, address: str, wording: Wording) -> str:
+    if not address and wording.on_terminal:
         return f"{node.label} is the peer {format_peer_name(node.name)}"
+    if not address:
+        return f"{target_name} is {node.label}"
     name = next((pod.name for pod in list_reported_pods(node) if address in pod.addresses), "")
     details = [text for text in (name, address) if text not in ("", target_name)]
     return " ".join([target_name, "is", *details, "on", node.label])
@@ -214,16 +219,20 @@ def _plan_trials(
 
 
 async def _ping_pod(
-    monitor: MeshMonitor, address: IPv4Address | IPv6Address, mtu: int, lines: list[str], for_root: bool
+    monitor: MeshMonitor,
+    address: IPv4Address | IPv6Address,
+    mtu: int,
+    wording: Wording,
+    lines: list[str],
+    for_root: bool,
 ) -> bool:
     bridge = monitor.bridge
     arguments = bridge, peer_name_to_bytes(monitor.ourself), address, mtu
     small, large = await _run_probe(partial(probe.probe_address, *arguments), for_root)
     protocol = "ARP" if address.version == 4 else "neighbour discovery"
     if not small:
-        lines.append(
-            f"  BROKEN: nobody answers for {address} ({protocol}): does the container run, and is its interface up?"
-        )
+        hint = f"does the {wording.workload} run, and is its interface up?"
+        lines.append(f"  BROKEN: nobody answers for {address} ({protocol}): {hint}")
         return False
     lines.append(f"  {address} answers ({protocol}): {len(small)} of {probe.COUNT}, {min(small) * 1000:.2f} ms")
     if not large:

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 
 from mesh.base.names import PeerName, format_peer_name
 from weave_py.http.messages import JSON, NOT_FOUND, Client, HttpError, HttpRoutes, Request, Response
+from weave_py.monitor.wording import FOR_HOSTS, FOR_KUBERNETES, FOR_SCRIPTS, Wording
 from weave_py.runtime.report import to_json
 
 if TYPE_CHECKING:
@@ -74,6 +75,12 @@ def add_routes(routes: HttpRoutes, monitor: "MeshMonitor", *, read_only: bool) -
         routes.add("POST", "/ping/{namespace}/{pod}", partial(_ping_target, monitor))
 
 
+def _choose_wording(monitor: "MeshMonitor", request: Request) -> Wording:
+    if not request.flag("terminal"):
+        return FOR_SCRIPTS
+    return FOR_KUBERNETES if monitor.on_kubernetes else FOR_HOSTS
+
+
 async def _show_mesh(monitor: "MeshMonitor", request: Request) -> Response:
     from weave_py.monitor import text
 
@@ -82,7 +89,7 @@ async def _show_mesh(monitor: "MeshMonitor", request: Request) -> Response:
             return _json_response({"Nodes": text.describe_nodes(nodes, now)})
         if _wants_json(request):
             return _json_response(text.build_document(nodes, monitor.ourself, now))
-        return Response(text.format_overview(nodes, now, on_kubernetes=monitor.on_kubernetes))
+        return Response(text.format_overview(nodes, now, _choose_wording(monitor, request)))
 
     nodes, now = monitor.list_shown_nodes(), time.time()
     return await request.client.run_in_thread(render)
@@ -144,9 +151,10 @@ async def _ping_target(monitor: "MeshMonitor", request: Request) -> Response:
     from weave_py.monitor import paths, ping
 
     source, target = request.client.source, "/".join(request.path_variables.values())
+    wording = _choose_wording(monitor, request)
     try:
         async with contextlib.nullcontext() if source.is_root else monitor.readers.take_turn(source):
-            works, output = await ping.ping_target(monitor, target, for_root=source.is_root)
+            works, output = await ping.ping_target(monitor, target, wording, for_root=source.is_root)
     except paths.UnknownTargetError as error:
         raise HttpError(400, str(error)) from error
     return _json_response({"Works": works, "Said": output}) if _wants_json(request) else Response(output)

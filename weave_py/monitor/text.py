@@ -8,6 +8,7 @@ from mesh.topology.states import PeerState
 from weave_py.log import escape_unprintable
 from weave_py.monitor.mesh import Health, LinkStatistics, MergedLink, MeshNode, list_links, list_reported_pods
 from weave_py.monitor.store import select_fields
+from weave_py.monitor.wording import FOR_SCRIPTS, Wording
 from weave_py.runtime.finding import pluralize
 from weave_py.runtime.status_text import format_table
 
@@ -97,26 +98,28 @@ def sort_nodes(nodes: Mapping[PeerName, MeshNode]) -> list[MeshNode]:
     return sorted(nodes.values(), key=lambda node: (-node.health, node.label, node.name))
 
 
-def summarize_mesh(nodes: Mapping[PeerName, MeshNode], links: Sequence[MergedLink]) -> str:
+def summarize_mesh(
+    nodes: Mapping[PeerName, MeshNode], links: Sequence[MergedLink], wording: Wording = FOR_SCRIPTS
+) -> str:
     """Summarize the health of the mesh in one line."""
     broken = sum(link.state.health is Health.BROKEN for link in links)
     poor = sum(link.state.health is Health.POOR for link in links)
-    gone = sum(node.state is PeerState.GONE for node in nodes.values())
-    away = sum(node.state is PeerState.ROUTER_AWAY for node in nodes.values())
+    away = sum(wording.on_terminal and node.state is PeerState.ROUTER_AWAY for node in nodes.values())
+    gone = sum(node.is_absent for node in nodes.values()) - away
     unhealthy = sum(node.health > Health.WELL and not node.is_absent for node in nodes.values())
-    totals = [pluralize(len(nodes) - gone - away, "node"), pluralize(len(links), "link")]
-    faults = [f"{pluralize(gone, 'node')} gone"] if gone else []
+    totals = [pluralize(len(nodes) - gone - away, wording.machine), pluralize(len(links), "link")]
+    faults = [f"{pluralize(gone, wording.machine)} gone"] if gone else []
     faults += [f"{pluralize(away, 'router')} away"] if away else []
     faults += [f"{broken} broken"] if broken else []
     faults += [f"{poor} not on the best path"] if poor else []
-    faults += [f"{pluralize(unhealthy, 'node')} with findings"] if unhealthy else []
+    faults += [f"{pluralize(unhealthy, wording.machine)} with findings"] if unhealthy else []
     return f"{', '.join(totals)}: {', '.join(faults) or 'all well'}"
 
 
-def format_overview(nodes: Mapping[PeerName, MeshNode], now: float, *, on_kubernetes: bool = False) -> str:
+def format_overview(nodes: Mapping[PeerName, MeshNode], now: float, wording: Wording = FOR_SCRIPTS) -> str:
     """The text: a summary, then tables of nodes and links, the worst first."""
     links = list_links(nodes)
-    machine, workloads = ("NODE", "PODS") if on_kubernetes else ("HOST", "CONTAINERS")
+    machine, workloads = wording.machine.upper(), f"{wording.workload.upper()}S"
     rows = [(machine, "STATE", "LINKS", workloads, "ADDRESSES", "VERSION", "KERNEL", "UP")]
     for node in sort_nodes(nodes):
         version, kernel, started = node.read_field("about", "", "", 0)
@@ -125,10 +128,9 @@ def format_overview(nodes: Mapping[PeerName, MeshNode], now: float, *, on_kubern
         reports = node.fields is not None
         space = f"{used} of {owned}" if owned else "-"
         up = format_duration(now + node.skew - float(started)) if started else "-"
-        state = node.state.value if node.is_absent else STATES[node.health] if reports else "no report"
-        rows.append((node.label, state, str(_count_links(node, nodes)),
+        rows.append((node.label, _format_state(node, wording), str(_count_links(node, nodes)),
                      str(pods) if reports else "-", space, str(version) or "-", str(kernel) or "-", up))  # fmt: skip
-    text = [summarize_mesh(nodes, links), "", *format_table(rows)]
+    text = [summarize_mesh(nodes, links, wording), "", *format_table(rows)]
     for node in sort_nodes(nodes):
         text += [f"  {node.label}: {problem.what}; remedy: {problem.remedy}" for problem in node.problems]
     if links:
@@ -137,6 +139,14 @@ def format_overview(nodes: Mapping[PeerName, MeshNode], now: float, *, on_kubern
     if len(links) > _SHOWN_LINKS:
         text.append(f"and {pluralize(len(links) - _SHOWN_LINKS, 'more link')}: --json has all")
     return "".join(f"{escape_unprintable(line)}\n" for line in text)
+
+
+def _format_state(node: MeshNode, wording: Wording) -> str:
+    if node.is_absent:
+        return node.state.value if wording.on_terminal else "gone"
+    if node.fields is None:
+        return "no report" if wording.on_terminal else "tells nothing"
+    return STATES[node.health]
 
 
 def _format_link(link: MergedLink) -> tuple[str, ...]:

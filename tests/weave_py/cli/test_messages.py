@@ -99,6 +99,13 @@ def test_terminal_shows_the_hosts_and_no_word_of_kubernetes(pair):
     wait_until("the table", lambda: run_on_terminal(laptop, "status", "peers").split() == table.split(), SOON)
     assert " ".join(run_on_terminal(laptop, "status").split()).endswith(table)
     assert "HOST" not in laptop.weave("status")[1] + laptop.weave("status", "peers")[1]
+    for command, on_terminal, in_pipe in (
+        ("status mesh", r"2 hosts, .*\sHOST .* CONTAINERS ", r"2 nodes, .*\sNODE .* PODS "),
+        ("ping hub", "hub is the peer ", "hub is hub\n"),
+        ("doctor", "(?!.*^checked: )", ".*^checked: "),
+    ):
+        assert re.match(f"(?ms){on_terminal}", run_on_terminal(laptop, *command.split()))
+        assert re.match(f"(?ms){in_pipe}", laptop.weave(*command.split())[1])
     for command in ("status mesh", "ping hub", "ping nobody", "doctor --verbose", "help", "stop", "stop", "doctor"):
         output = run_on_terminal(laptop, *command.split())
         assert output and not KUBERNETES_WORDS.search(output), command

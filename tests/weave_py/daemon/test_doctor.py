@@ -551,7 +551,7 @@ def test_doctor_on_a_real_host_reports_a_used_port_and_a_damaged_file(tmp_path: 
         flags = ["--db-prefix", str(tmp_path / "weave")]
         done = subprocess.run([*command, *flags], capture_output=True, text=True, check=False)
         assert (done.returncode, done.stderr) == (0, ""), done.stdout
-        assert done.stdout.startswith("no findings\nnot checked: bridge, ")
+        assert done.stdout.startswith("checked: ") and "; no findings\nnot checked: bridge, " in done.stdout
         run("ip", "-n", place, "link", "set", "lo", "up")
         holder = "import socket,time;s=socket.socket(2,2);s.bind(('',6783));print('held',flush=True);time.sleep(60)"
         with subprocess.Popen(

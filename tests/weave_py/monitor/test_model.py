@@ -74,7 +74,7 @@ def test_failed_dial_is_a_broken_link_only_to_a_peer_that_is_no_neighbour() -> N
 
 
 @pytest.mark.parametrize(
-    ("target", "summary"), [(1, "that is one host"), (2, "direct"), (3, "2 hops"), (4, "no path;")]
+    ("target", "summary"), [(1, "that is one node"), (2, "direct"), (3, "2 hops"), (4, "no path;")]
 )
 def test_route_uses_only_links_that_both_ends_list(target: PeerName, summary: str) -> None:
     nodes = index_nodes(make_node(ONE, TWO, THREE), make_node(TWO, ONE, THREE), make_node(THREE, TWO), make_node(4))

@@ -157,7 +157,7 @@ async def test_ping_shows_a_refusal_escaped_and_refuses_an_invalid_address() -> 
     made.parts[made.peers[1]]["pod:abcdefgh"] = ("nonsense/12",)
     assert await ping.ping_target(made, "node2", for_root=True) == (
         False,
-        f"node2 is the peer 0a:00:00:00:00:02\nnode2 does not take part: {ESCAPED}\n",
+        f"node2 is node2\nnode2 does not take part: {ESCAPED}\n",
     )
     with pytest.raises(HttpError, match="node2 reports 'nonsense' for 'abcdefgh': not an IP address"):
         await call(made, "/ping/abcdefgh", method="POST")
