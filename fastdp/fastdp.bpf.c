@@ -22,6 +22,7 @@
 // sleeve's TAP. A per-CPU cache of the last decision in each direction saves most map look-ups. The maps are in
 // include/forwarding.h. Source: docs/protocol/vxlan.md.
 #include "include/forwarding.h"
+#include "include/mss.h"
 #include "include/senders.h"
 
 // The MTU of the bridge, or 0 until the daemon has written it.
@@ -230,6 +231,7 @@ SECTION("egress") int frame_out(struct __sk_buff *skb)
             }
             if (route->kind != FAST)
                 return drop(NO_ROUTE);
+            clamp_mss(skb, route->link);
             cache_store(&cpu->out, ourself | peer << 12, route->link);
             return send_unicast(skb, cpu, route, cpu->out.device);
         }
@@ -402,6 +404,7 @@ INLINE int receive_frame(struct __sk_buff *skb, int bypass)
             return special ? TC_ACT_SHOT : send_upcall(skb, settings, RELAY, vni, &remote);
         if (same_host(&route->next_hop, &remote))
             return drop(HAIRPIN);
+        clamp_mss(skb, route->link);
         count_sent(skb, cpu, route->link, RELAYED);
         if (set_tunnel_key(skb, route, vni, ttl))
             return drop(NO_KEY);
@@ -477,6 +480,7 @@ SECTION("bypass") int frame_past(struct __sk_buff *skb)
     struct peer *route = map_lookup(&peers, &peer);
     if (!route || route->kind != FAST || exceeds_link_mtu(skb, route->link))
         return TC_ACT_OK;
+    clamp_mss(skb, route->link);
     cache_store(&cpu->out, settings->ourself | peer << 12, route->link);
     return send_unicast(skb, cpu, route, cpu->out.device);
 }

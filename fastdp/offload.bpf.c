@@ -23,6 +23,7 @@
 #include "include/checksum_offload.h"
 #include "include/conntrack_events.h"
 #include "include/direct_routing.h"
+#include "include/mss.h"
 #include "include/senders.h"
 #include "include/vxlan.h"
 
@@ -315,6 +316,8 @@ SECTION("tunnel_out") int packet_to_tunnel(struct __sk_buff *skb)
         return TC_ACT_SHOT;
     if (!route || !link || exceeds_link_mtu(skb, route->link))
         return NEXT;
+    if (packet.tcp_flags & SYN)
+        clamp_mss(skb, route->link);
     __u32 frames = count_segments(skb), bytes = READ_CONTEXT(skb, len);
     int verdict = NEXT;
     if (choose_direct(skb, &context, &packet, &packet.key.addresses, packet.key.ports, routable, route, link))

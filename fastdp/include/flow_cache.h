@@ -240,7 +240,8 @@ INLINE void learn_flow(struct __sk_buff *skb, const struct context *context, con
     }
     context->cpu->counts[LEARNED]++;
     flow->header = fresh->header, flow->is_long = fresh->is_long, flow->checked = fresh->checked;
-    flow->generation = fresh->generation, flow->expires = fresh->expires, flow->used = fresh->used, flow->renewing = 0;
+    flow->generation = fresh->generation, flow->expires = fresh->expires, flow->used = fresh->used;
+    flow->renewing = flow->tcp.must_renew = 0;
     if (fresh->queued_until)
         flow->queued_until = fresh->queued_until;
 }
@@ -268,14 +269,14 @@ INLINE void send_renewal(struct __sk_buff *skb, const struct flow *flow, __u32 i
 }
 
 // Makes both directions renew their leases, or ends them if the last renewal has not come back. What drops such a copy may
-// drop checkpoints too, and conntrack cannot catch up with a connection that is more than a window ahead.
-INLINE void confirm_leases(const struct context *context, struct flow *flow, struct flow *reverse, int renewed)
+// drop checkpoints too, and conntrack cannot catch up with a connection that is more than a window ahead. It does
+// not fall behind during a pause, so the leases keep their time.
+INLINE void confirm_leases(struct flow *flow, struct flow *reverse, int renewed)
 {
     reverse->tcp.due = flow->tcp.ack + get_shown_window(&flow->tcp) / 4;
     if (reverse->renewing || (flow->renewing && !renewed))
         flow->expires = 0;
-    shorten_lease(context, flow);
-    shorten_lease(context, reverse);
+    flow->tcp.must_renew = reverse->tcp.must_renew = 1;
 }
 
 // Does to a packet what the packet rules did to its flow. With `renewed`, conntrack sees a copy of it. Returns non-zero on
@@ -294,7 +295,7 @@ INLINE long apply_flow(struct __sk_buff *skb, const struct context *context, con
             sender->behind = receiver->behind = 1;
         if (RARELY(advance_side(skb, packet, sender, receiver) | renewed)) {
             if (is_after(sender->ack, receiver->due))
-                confirm_leases(context, flow, match->reverse, renewed);
+                confirm_leases(flow, match->reverse, renewed);
             if (renewed)
                 expose_side(sender, receiver);
             request_checkpoint(skb, context, packet, match->hash, SETTLE);

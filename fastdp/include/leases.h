@@ -20,7 +20,7 @@ INLINE int has_lease(const struct context *context, const struct flow *flow)
 INLINE int is_renewal_due(const struct context *context, const struct flow *flow)
 {
     __u64 quarter = context->terms->long_lease / 4, jitter = quarter * (flow->reverse * HASH_FACTOR >> 56) >> 8;
-    return RARELY(context->cpu->now + (flow->is_long ? quarter + jitter : LEASE / 2) >= flow->expires);
+    return RARELY(flow->tcp.must_renew || context->cpu->now + (flow->is_long ? quarter + jitter : LEASE / 2) >= flow->expires);
 }
 
 // Lets a lease end soon unless it is renewed.

@@ -95,7 +95,8 @@ struct tcp_side {
     __u8 cached, behind, was_cached;    // the same on both sides; `behind`: conntrack has missed segments
     __u8 max_scale;
     __u8 ending;                        // the same on both sides: the segment that closes conntrack's entry is queued
-    __u8 next_syn, spare;               // whether a new SYN waits for that
+    __u8 next_syn;                      // whether a new SYN waits for that
+    __u8 must_renew;                    // its next segment renews the lease, however long that still lasts
     __u32 stray;                        // the sequence number of the last segment outside the window
 };
 // `renewing` is set once the copy has been sent. `is_reply`: the other direction came first. `reverse` is its hash, and

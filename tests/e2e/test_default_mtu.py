@@ -4,15 +4,16 @@ import contextlib
 import socket
 from functools import partial
 from ipaddress import IPv4Address
+from itertools import product
 
 import pytest
 
-from lab.net import run
+from lab.net import inside, run
 from lab.releases import FINAL_BUILD, LATEST_RELEASE
 from lab.router import peer_name, wait_until
 from lab.traffic import ping, send_tcp_stream
 from tests.clusters import cluster
-from tests.e2e.fast_links import NO_BPF, await_link_mtus, fastdp, none_fast
+from tests.e2e.fast_links import NO_BPF, attach_bypassing, await_link_mtus, fastdp, none_fast
 from tests.e2e.packet_sizes import (
     assert_all_sizes_pass,
     assert_stream_passes,
@@ -89,7 +90,7 @@ def test_jumbo_mesh_keeps_its_mtu_on_a_host_behind_a_narrow_link():
                 forget_path_mtus(attached[number])
             before = count_oversize(testbed, 2)
             send_tcp_stream(attached[source], attached[3], "10.32.0.3", 10_000_000, 60)
-            assert 0 < count_oversize(testbed, 2) - before < 100, "only the first segments leave the kernel"
+            assert count_oversize(testbed, 2) == before, "no segment leaves the kernel"
         assert "MTU" not in testbed.routers[2].weave("doctor", check=False)
         assert "BROKEN" not in testbed.routers[1].weave("ping", "host3")
         bridge_mac = bytes.fromhex(peer_name(3).replace(":", ""))
@@ -97,6 +98,27 @@ def test_jumbo_mesh_keeps_its_mtu_on_a_host_behind_a_narrow_link():
         assert all(within(testbed.underlay.host(3).namespace, padded_arp)), "frames other than IP pass, too"
         reboot(testbed, 3, [])
         assert fastdp(testbed, 3)["MTU"] == JUMBO
+
+
+@pytest.mark.parametrize("cache", ["on", "off"])
+def test_tcp_crosses_a_narrow_link_while_its_router_is_stopped(cache):
+    with cluster(fastdp=True) as testbed, contextlib.ExitStack() as stack:
+        enable_jumbo_frames(testbed, 1, 2)
+        for number in (1, 2, 3):
+            testbed.start(number, [number - 1] if number > 1 else [], "--no-discovery", "--flow-cache", cache)
+            testbed.await_routes()
+        await_link_mtus(testbed, {1: [JUMBO], 2: [1376, JUMBO], 3: [1376]})
+        attached = attach_dual_stack(testbed)
+        # The receivers then verify the checksums of this container's segments.
+        run(*inside(attached[3], "ethtool", "-K", "ethwe", "tx", "off"))
+        attached[5] = attach_bypassing(testbed, 2, 5)
+        cases = [*product((1, 2), (socket.AF_INET, socket.AF_INET6)), (5, socket.AF_INET)]
+        streams = [connect_stream(stack, attached, source, 3, family) for source, family in cases]
+        testbed.routers[2].stop()
+        streams += [connect_stream(stack, attached, source, 3, family) for source, family in cases]
+        for ends in streams:
+            assert all(1300 < end.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG) <= 1336 for end in ends)
+            assert_stream_passes(ends)
 
 
 def test_open_connection_follows_a_black_hole_and_its_end():

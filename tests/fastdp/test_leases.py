@@ -9,8 +9,8 @@ import pytest
 from lab.net import inside, run
 from linux.nft.events import watch_tables
 from tests.fastdp.offload_lab import FOREVER, address_of, exchange, mac_of, open_offload_lab, read_until, repeat_until
-from tests.fastdp.test_connections import delete_entry
-from tests.fastdp.test_offload import FORWARD, TCP, UDP, both_families
+from tests.fastdp.test_connections import connect, delete_entry
+from tests.fastdp.test_offload import FORWARD, TCP, UDP, both_families, transfer
 from tests.namespaces import within
 from weave_py.flow_cache import conntrack_rules
 from weave_py.flow_cache.changes import follow_route_changes, follow_rule_changes, watch_routes
@@ -98,6 +98,16 @@ def test_connections_of_a_pool_renew_at_different_times(lab):
                 exchange(*ends)
         renewals.append(counts["renewals"])
     assert 0 == renewals[0] < renewals[1] < renewals[2]
+
+
+def test_large_responses_leave_the_leases_long_enough_for_a_pause(lab):
+    client, server = connect(lab, adopted=True)
+    with lab.count(1) as counts:
+        for _ in range(16):
+            transfer(client, server, 100)
+            transfer(server, client, 20000)
+            repeat_until(lambda: None, lambda: min(read_leases(lab.nodes[1])) > 29)
+    assert counts["renewals"]
 
 
 def test_long_lease_ends_soon_if_a_rule_drops_its_copy(lab):
