@@ -4,29 +4,32 @@ They then know a pod from CNI ADD until CNI DEL, without waiting for its status.
 mesh (`weave_py.cni.owner_relay`), and an annotation of the Node merely says so. Since every node receives each write of
 a Node, the annotation lists the pods only while somebody may miss them otherwise:
 
-- a node runs 0.3.0;
-- a policy exists, and some node's weave-npc has no router;
+- a ready node runs 0.3.0;
+- a policy exists, and some ready node's weave-npc has no router;
 - a policy exists, and the pods change just after a router has left. Its node still forwards packets, and its weave-npc
   says that it has no router only after a restart would have ended;
+- a policy exists, and a pod has just got an address that another had recently. A stalled router would hide that;
 - a policy exists, and a Pod's status shows an address that has passed on, which would mislead a node after a rollback.
 
 A pod does not wait for such a write, unless other nodes would take it for its address's previous owner.
 """
 
 import asyncio
+import contextlib
 import json
 import logging
 import time
 from collections.abc import Collection
 from typing import NamedTuple
 
+from linux.nft.wire import NftError
 from mesh.base.timers import Backoff
 from weave_py.kube.client import KubeClient
 from weave_py.kube.errors import KubeError
 from weave_py.kube.resource import NODES, POD_ADDRESSES
 from weave_py.npc import problems
 from weave_py.npc.controller import Controller
-from weave_py.npc.model.objects import Carrier, Node, PodKey, format_pod_addresses_annotation
+from weave_py.npc.model.objects import Carrier, Node, PodKey, format_pod_addresses_annotation, make_lingering_key
 from weave_py.npc.model.publications import Pods, Publication
 from weave_py.npc.timing import TIMING
 from weave_py.runtime.finding import abbreviate_names
@@ -56,8 +59,10 @@ class AddressPublisher:
         # The addresses of our pods, and the other pods whose status has shown one of them.
         self._addresses: set[bytes] = set()
         self._previous_owners: list[PodKey] = []
+        # When a pod has lost an address, for as long as a node that has missed this may keep the pod.
+        self._released: dict[tuple[bytes, PodKey], float] = {}
         self._router: asyncio.StreamWriter | None = None
-        # What the router has got on this connection, and what has last gone into a mesh that no router had just left.
+        # What the router has got on this connection, and what has last gone into a settled mesh.
         self._sent = self._delivered = Publication()
         self._router_due_at = time.monotonic() + TIMING.router_absent_after
         self._mesh_settles_at = time.monotonic() + TIMING.mesh_settles_after
@@ -72,6 +77,9 @@ class AddressPublisher:
         """The previous process's rules know owners that no status shows, so they stay until we know those too."""
         # The others may be waiting for us.
         await self._follow_commit()
+        with contextlib.suppress(NftError):
+            if not self._controller.table.exists():
+                return
         deadline = time.monotonic() + TIMING.mesh_settles_after
         while self._controller.has_policies and (awaited := self._others.list_awaited_nodes()):
             if time.monotonic() >= deadline:
@@ -82,6 +90,7 @@ class AddressPublisher:
     async def _follow_commit(self) -> None:
         node, pods = self._controller.own_node, self._controller.pod_addresses
         if node and (node.name, node.boot_id, pods) != (self._own.node, self._own.boot_id, self._own.pods):
+            self._track_releases(_list_holdings(self._own.pods), _list_holdings(pods))
             # This clock counts from the boot, so the next process continues our versions.
             self._own = Publication(node.name, node.boot_id, time.monotonic_ns(), pods)
             self._addresses = {address for pod in pods.values() for address in pod.addresses}
@@ -89,6 +98,14 @@ class AddressPublisher:
         self._send_changes()
         if not self._is_current():
             self._check_due.set()
+
+    def _track_releases(self, before: set[tuple[bytes, PodKey]], after: set[tuple[bytes, PodKey]]) -> None:
+        """The mesh acknowledges nothing, so it is not trusted alone with an address that has passed on."""
+        now, gained = time.monotonic(), dict(after - before)
+        self._released = {holding: at for holding, at in self._released.items() if now - at < TIMING.linger_limit}
+        self._released |= dict.fromkeys(before - after, now)
+        if any(gained.get(address, pod) != pod for address, pod in self._released):
+            self._unsettle_mesh()
 
     async def wait_until_replaced(self, key: PodKey, addresses: Collection[bytes]) -> None:
         """Wait until a starting pod is published, if another pod may still be known by one of its addresses."""
@@ -101,7 +118,8 @@ class AddressPublisher:
         is_listed = any(address in entry.addresses + entry.outdated for entry in others for address in addresses)
         # We do not know what the mesh had before our start, or before the router's.
         is_unknown = self._annotation == (Carrier.MESH, None) and not self._delivered.version
-        if is_listed or is_unknown or any(map(self._controller.model.is_contested, addresses)):
+        is_reused = any(address in addresses for address, _ in self._released)
+        if is_listed or is_unknown or is_reused or any(map(self._controller.model.is_contested, addresses)):
             self._check_due.set()
             async with self._checked:
                 await self._checked.wait_for(lambda: self._is_current() or self._plan_annotation().pods is None)
@@ -169,15 +187,15 @@ class AddressPublisher:
                 self._checked.notify_all()
 
     def _plan_annotation(self) -> _Annotation:
-        controller, nodes_using = self._controller, self._others.nodes_using
+        controller, others = self._controller, self._others
         has_mesh = self._router is not None or (controller.network is None and time.monotonic() < self._router_due_at)
         statuses = (pod.addresses for pod in map(controller.model.pods.get, self._previous_owners) if pod)
         may_be_missed = (
-            nodes_using[Carrier.ANNOTATION]
+            others.has_ready_node(Carrier.ANNOTATION)
             or self._delivered.version != self._own.version
             or not all(map(self._addresses.isdisjoint, statuses))
         )
-        lists_pods = nodes_using[Carrier.LEGACY] or (may_be_missed and controller.has_policies)
+        lists_pods = others.has_ready_node(Carrier.LEGACY) or (may_be_missed and controller.has_policies)
         return _Annotation(Carrier.MESH if has_mesh else Carrier.ANNOTATION, self._own.pods if lists_pods else None)
 
     def _is_current(self) -> bool:
@@ -205,3 +223,8 @@ class AddressPublisher:
         self._annotation = planned
         # The pods may have changed back during the write.
         self._check_due.set()
+
+
+def _list_holdings(pods: Pods) -> set[tuple[bytes, PodKey]]:
+    """Return each address with a key of its pod that stays when the pod begins to linger."""
+    return {(address, make_lingering_key(key, pod.uid)) for key, pod in pods.items() for address in pod.addresses}

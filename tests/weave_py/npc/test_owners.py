@@ -242,7 +242,7 @@ def test_other_nodes_know_a_pod_without_its_status(place: Place) -> None:
 
 
 @pytest.mark.release
-def test_life_of_a_pod_writes_to_its_node_only_beside_0_3_0(place: Place) -> None:
+def test_life_of_a_pod_writes_to_its_node_only_beside_0_3_0_or_for_an_heir(place: Place) -> None:
     def count_writes() -> int:
         return sum(one.method == "PATCH" and "/nodes/" in one.path for one in place.server.requests)
 
@@ -258,10 +258,12 @@ def test_life_of_a_pod_writes_to_its_node_only_beside_0_3_0(place: Place) -> Non
     place.force_deletion("town/client", 1)
     assert place.probe(client, db.addresses, True)
     place.delete_sandbox(client)
-    heir = place.start_pod("yard/heir", 1, address=client.addresses[0])
-    place.await_result(heir, db, False)
     without_status = place.start_pod("town/other", 1)
+    place.await_result(without_status, db, True)
     assert count_writes() == before
+    heir = place.start_pod("yard/heir", 1, address=client.addresses[0])
+    assert count_writes() > before and place.probe(heir, db.addresses, False)
+    place.await_annotations(with_pods=False)
     place.daemons[2].stop(signal.SIGKILL)
     place.daemons[2].start()
     assert place.probe(without_status, db.addresses, True) and place.probe(heir, db.addresses, False)
@@ -274,12 +276,16 @@ def test_life_of_a_pod_writes_to_its_node_only_beside_0_3_0(place: Place) -> Non
 
 
 @pytest.mark.release
-def test_unpublished_pod_is_denied_and_cannot_take_a_published_address(place: Place) -> None:
+@pytest.mark.parametrize("has_mesh", [True, False])
+def test_unpublished_pod_is_denied_and_cannot_take_a_published_address(place: Place, has_mesh: bool) -> None:
     put_policy(place, ingress("Deny", namespace("yard")), egress("Deny", namespace("yard")))
     db, previous = place.start_pod("shop/db", 2), place.start_pod("town/previous", 1)
     wait_until("the policy is in force", lambda: place.count_rules(2, "Admin/shop") > 0, TIMEOUT_S)
     place.await_result(previous, db, True)
-    place.disconnect_daemon(2)
+    if has_mesh:
+        place.await_annotations(with_pods=False)
+    else:
+        place.disconnect_daemon(2)
     place.server.fail(403, method="PATCH", times=1000)
     hook = place.start_pod("yard/hook", 1)
     assert place.probe(hook, previous.addresses, True)
@@ -289,13 +295,12 @@ def test_unpublished_pod_is_denied_and_cannot_take_a_published_address(place: Pl
     def names_the_right() -> bool:
         return any("patch nodes/status" in one.remedy for one in find_unenforced_policy(None, place.daemons[1].socket))
 
-    wait_until("the doctor names the missing right", names_the_right, TIMEOUT_S)
-
     place.delete_sandbox(previous)
     place.put_pod("yard/heir", 1)
     heir = place.make_sandbox("yard/heir", 1, address=previous.addresses[0])
     refused = place.plugins[1].call("ADD", heir.container, heir.netns, arguments=heir.arguments)
     assert refused.status and "its address has a new owner" in refused.document["msg"]
+    wait_until("the doctor names the missing right", names_the_right, TIMEOUT_S)
 
 
 @pytest.mark.release

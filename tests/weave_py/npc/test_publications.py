@@ -1,5 +1,6 @@
 """Which owners a node believes, when another one's publications come through the mesh and through its Node."""
 
+import asyncio
 import math
 from unittest.mock import AsyncMock, Mock
 
@@ -113,22 +114,70 @@ def test_malformed_update_is_refused(body):
         OwnerCodec().decode(PEER, b"\1\4" + body)
 
 
+def make_publisher(has_policies=True):
+    """It has a router and a settled mesh."""
+    model, client = Model(), AsyncMock()
+    publish(model, IN_MESH)
+    own = Node("n1", {}, frozenset(), frozenset(), "now", carrier=Carrier.MESH)
+    controller = Mock(model=model, own_node=own, pod_addresses=give_to("b"), has_policies=has_policies, network=None)
+    publisher = AddressPublisher(client, controller, Mock())
+    publisher._set_router(Mock(is_closing=lambda: False))
+    publisher._mesh_settles_at = 0.0
+    return publisher, controller, client
+
+
 @pytest.mark.parametrize("has_policies", [False, True])
 @pytest.mark.parametrize("cause", ["none", "0.3.0", "other without router", "no router", "departure", "stale status"])
 async def test_node_lists_its_pods_only_while_another_may_miss_them(cause, has_policies):
-    model, client, pods = Model(), AsyncMock(), give_to("b")
-    publish(model, IN_MESH)
+    publisher, controller, client = make_publisher(has_policies)
+    model, pods = controller.model, controller.pod_addresses
     others = {"0.3.0": '{"boot":"now","pods":{}}', "other without router": '{"boot":"now","mesh":false}'}
     publish(model, others.get(cause, IN_MESH), "n2")
     if cause == "stale status":
         apply_object(model, "Pod", a_pod("a"))
         pods["shop", "a"] = PodAddresses("a", (), (ADDRESS,))
-    own = Node("n1", {}, frozenset(), frozenset(), "now", carrier=Carrier.MESH)
-    controller = Mock(model=model, own_node=own, pod_addresses=pods, has_policies=has_policies, network=None)
-    publisher = AddressPublisher(client, controller, Mock())
-    publisher._set_router(None if cause == "no router" else Mock(is_closing=lambda: False))
+    if cause == "no router":
+        publisher._set_router(None)
     publisher._router_due_at, publisher._mesh_settles_at = math.inf, math.inf if cause == "departure" else 0.0
     await publisher._follow_commit()
     await publisher._write_annotation()
     is_needed = cause == "0.3.0" or (has_policies and cause != "none")
     assert ["shop/b" in str(call) for call in client.patch.call_args_list] == [True] * is_needed
+
+
+@pytest.mark.parametrize(
+    ("owners", "has_policies", "waits"),
+    [("ab", True, True), ("abb", True, True), ("bb", True, False), ("ab", False, False)],
+)
+async def test_only_an_heir_under_a_policy_waits_for_the_annotation(owners, has_policies, waits):
+    publisher, controller, client = make_publisher(has_policies)
+    for name in owners:
+        publisher._mesh_settles_at = 0.0
+        for pods in ({}, give_to(name)):
+            controller.pod_addresses = pods
+            await publisher._follow_commit()
+    writing = asyncio.create_task(publisher.run())
+    await publisher.wait_until_replaced(("shop", "b"), [ADDRESS])
+    writing.cancel()
+    assert ["shop/b" in str(call) for call in client.patch.call_args_list] == [True] * waits
+
+
+@pytest.mark.parametrize("carrier", [Carrier.LEGACY, Carrier.ANNOTATION])
+async def test_node_causes_writes_only_once_it_is_ready(carrier):
+    publisher, controller, client = make_publisher()
+    for is_ready in (False, True):
+        controller.model.put_node(Node("n2", {}, frozenset(), frozenset(), carrier=carrier, is_ready=is_ready))
+        await publisher._follow_commit()
+        await publisher._write_annotation()
+        assert client.patch.called == is_ready
+
+
+@pytest.mark.parametrize("has_table", [False, True])
+async def test_first_commit_awaits_other_nodes_only_to_protect_a_previous_table(has_table):
+    _, controller, _ = make_publisher()
+    publish(controller.model, IN_MESH, "n2")
+    controller.table.exists.return_value = has_table
+    waiting = asyncio.create_task(controller.before_first_commit())
+    await asyncio.sleep(0)
+    assert waiting.done() != has_table
+    waiting.cancel()

@@ -58,6 +58,9 @@ class Publications:
     def get_pods(self, node: str) -> Pods | None:
         return self._newest[node].pods if node in self._newest else None
 
+    def has_ready_node(self, carrier: Carrier) -> bool:
+        return any(self._nodes[name].is_ready for name in self.nodes_using[carrier])
+
     def list_awaited_nodes(self) -> list[str]:
         """The nodes that are ready and publish in the mesh, but whose publication has not arrived."""
         return sorted(
