@@ -18,8 +18,8 @@ from weave_py.npc.standalone import problems
 from weave_py.runtime.problems import Problem
 from weave_py.runtime.waiting import wait_for_event
 
-# Each round reads the whole conntrack table, so the next one waits for a multiple of its CPU time.
-_PAUSE_FACTOR, _MIN_INTERVAL_S, _MAX_INTERVAL_S = 100, 1.0, 30.0
+# Each round reads the whole conntrack table, but must precede an address's next pod, which does not wait.
+_MIN_INTERVAL_S = 1.0
 
 
 class ReleasedAddresses:
@@ -76,10 +76,9 @@ class ReleasedAddresses:
                 self.pending &= self._urgent
                 self._on_purged()
             if self._released and time.monotonic() >= next_round:
-                addresses, self._released, started = self._released, set(), time.process_time()
+                addresses, self._released = self._released, set()
                 await self._delete_entries(addresses)
-                pause = _PAUSE_FACTOR * (time.process_time() - started)
-                next_round = time.monotonic() + max(_MIN_INTERVAL_S, min(pause, _MAX_INTERVAL_S))
+                next_round = time.monotonic() + _MIN_INTERVAL_S
 
     async def _delete_entries(self, addresses: set[bytes]) -> None:
         with self._problem.catch_errors(NftError, OSError):

@@ -1,6 +1,7 @@
 """The rounds in which the conntrack entries of released addresses are deleted."""
 
 import asyncio
+import itertools
 import logging
 from collections.abc import AsyncIterator, Callable
 from socket import IPPROTO_TCP, IPPROTO_UDP
@@ -62,11 +63,12 @@ async def test_pod_that_is_closed_again_during_its_listing_waits_for_another(tab
     assert table.deletions == [{IPPROTO_TCP, IPPROTO_UDP}] * 2
 
 
-async def test_address_that_is_released_during_a_round_gets_the_next(
+async def test_address_that_is_released_during_a_costly_round_gets_the_next_without_delay(
     table: Table, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(releases, "_MIN_INTERVAL_S", 0.01)
-    monkeypatch.setattr(releases, "_PAUSE_FACTOR", 0)
+    monkeypatch.setattr(releases, "_MIN_INTERVAL_S", 0)
+    # The clock stands still, so any pause would last for ever.
+    monkeypatch.setattr(releases, "time", Mock(monotonic=lambda: 0.0, process_time=itertools.count().__next__))
     table.during_listing.append(lambda: table.released.add([_ADDRESS]))
     table.released.add([_ADDRESS])
     await until(lambda: table.deletions == [{IPPROTO_TCP, IPPROTO_UDP}] * 2)
