@@ -88,6 +88,22 @@ def test_remote_pods_life_takes_the_same_calls_among_more_pods() -> None:
     assert measure(3) == measure(30)
 
 
+def test_only_sender_is_reviewed_alone_and_leaves_the_sets_to_the_next() -> None:
+    def measure(size: int) -> list[int]:
+        team = Team(size)
+        apply_object(team.model, "NetworkPolicy", policy("p", app("other"), target=_ALL_PODS))
+        team.planner = Planner(team.model, "n3")
+        team.planner.update(team.model.all_keys())
+        team.run_client()
+        assert team.plan().review == {_PACKED}
+        team.publish()
+        ended = team.plan()
+        team.run_client()
+        return [ended.size(), team.plan().size()]
+
+    assert measure(3) == measure(30)
+
+
 def test_remote_pod_adds_no_verdict_for_the_kernel_to_validate() -> None:
     team = Team(3)
     team.run_client()

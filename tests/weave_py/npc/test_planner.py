@@ -121,6 +121,10 @@ def test_policy_that_selects_no_local_pod_adds_nothing_to_the_plan() -> None:
     assert len(shop.nodes.kernels["n1"].chains) == 9
     shop.cluster.delete("Pod", "shop", "cart-2")
     shop.change()
+    # The sets of remote pods stay for the next local one, until no remote pod is isolated.
+    assert not shop.nodes.kernels["n1"].maps["in4"].chains and "remote4" in shop.nodes.kernels["n1"].sets
+    shop.cluster.delete("NetworkPolicy", "shop", "p")
+    shop.change()
     assert shop.nodes.kernels["n1"] == Shop().nodes.kernels["n1"]
 
 

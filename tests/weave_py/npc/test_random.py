@@ -60,6 +60,7 @@ def test_incremental_plan_equals_a_new_plan_and_agrees_with_the_model(
         dirty = model.take_dirty()
         for name, planner in nodes.planners.items():
             fresh = Planner(model, name, options)
+            fresh.remote_ingress.is_tracking = planner.remote_ingress.is_active and not planner._ingress_filtered
             fresh.update(dirty)
             assert planner.plan == fresh.plan
             assert nodes.kernels[name] == planner.plan
@@ -94,6 +95,7 @@ def test_incremental_plan_of_the_ports_equals_a_new_one(history: list[list[tuple
     def compare_plans() -> None:
         planner.update(model.take_dirty())
         fresh = Planner(model, "n1")
+        fresh.remote_ingress.is_tracking = planner.remote_ingress.is_active and not planner._ingress_filtered
         fresh.update(model.all_keys())
         assert (planner.plan, planner.plan.frames) == (fresh.plan, fresh.plan.frames)
 

@@ -54,6 +54,7 @@ def test_incremental_plan_equals_a_new_one_after_each_recorded_pod_event() -> No
             POD.apply(model, event["object"])
         planner.update(model.take_dirty())
         fresh = Planner(model, "n2")
+        fresh.remote_ingress.is_tracking = planner.remote_ingress.is_active and not planner._ingress_filtered
         fresh.update(model.all_keys())
         assert planner.plan == fresh.plan
         isolated.append(len(planner.plan.maps["in4"].chains))

@@ -9,8 +9,8 @@ ICMP, whose replies differ from requests. The exception is TCP's simultaneous op
 if it comes from such a remote pod, or from a node, which may have masqueraded one.
 
 The remote pods that ingress rules can deny something are in a set, and `remote_rules` has the policies that could match
-a sender. The base chain runs after SNAT, so that it sees the source that the destination's node will. Without senders
-nothing is computed.
+a sender. The base chain runs after SNAT, so that it sees the source that the destination's node will. Nothing is
+computed before the first sender. The sets outlast the last one, since filling them visits every pod.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -59,6 +59,8 @@ class RemoteIngress:
     """Call `update`, and then `record_review` with the resulting change."""
 
     def __init__(self, model: Model, node: str, editor: PlanEditor, sets: PodSets) -> None:
+        # Whether the remote pods are being followed.
+        self.is_tracking = False
         self._model = model
         self._node = node
         self._editor = editor
@@ -88,20 +90,26 @@ class RemoteIngress:
 
     def update(self, dirty: DirtyKeys, pods: set[PodKey], senders: Mapping[PodKey, tuple[bytes, ...]]) -> None:
         """Apply changes of the model. `pods` are those that have changed, or whose namespace has."""
-        if not senders and not self._senders:
-            return
+        if senders or self.is_tracking:
+            self._apply_changes(dirty, pods, senders)
+            self.is_tracking = bool(senders) or self.is_active
+
+    def _apply_changes(self, dirty: DirtyKeys, pods: set[PodKey], senders: Mapping[PodKey, tuple[bytes, ...]]) -> None:
         changed_senders = (senders.keys() ^ self._senders.keys()) | (senders.keys() & pods)
-        affected = pods | self._list_affected_pods(dirty) if senders else set(self._placed)
-        self._senders = senders
+        affected = pods | self._list_affected_pods(dirty)
+        had_senders, self._senders = bool(self._senders), senders
         present = {key: self._describe_pod(key, "") for key in changed_senders if key in senders}
         _, altered_senders = _replace_placements(self._placed_senders, changed_senders, present)
-        desired = dict(self._classify_pods(affected)) if senders else {}
+        desired = dict(self._classify_pods(affected))
         was_active = self.is_active
         if desired and not was_active:
             self._add_objects()
         if not self.is_active:
             return
         self._place_pods(affected, desired)
+        if not had_senders:
+            # Each connection that the rules judge has a new sender, which is reviewed below.
+            self._review.clear()
         self._rules.update(self._list_changed_policies(dirty, was_active), senders, changed_senders)
         if not self._placed:
             self._write_senders({})
@@ -124,11 +132,11 @@ class RemoteIngress:
     # --- remote pods ---
 
     def _list_affected_pods(self, dirty: DirtyKeys) -> set[PodKey]:
-        """Return the pods whose group a changed policy may change; all, if there were no senders."""
+        """Return the pods whose group a changed policy may change; all, if none was followed so far."""
         model, before = self._model, self._deniable
-        if dirty.cluster_policies or not self._senders:
+        if dirty.cluster_policies or not self.is_tracking:
             self._deniable = set(filter(None, map(_find_deniable_subject, model.cluster_policies.values())))
-        if not self._senders:
+        if not self.is_tracking:
             self._targets = {}
             for policy in filter(_isolates_ingress, model.policies.values()):
                 self._targets.setdefault(policy.namespace, {})[policy.key[1]] = policy.target
