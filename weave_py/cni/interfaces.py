@@ -5,7 +5,7 @@ from ipaddress import IPv4Address, IPv4Network
 from typing import Protocol
 
 from weave_py.cni.exemptions import Exemption
-from weave_py.ipam.interfaces import Address
+from weave_py.ipam.interfaces import Cidr
 
 # (bridge, pod network) -> this host's gateway address in that network. Raises CniError.
 ChooseGateway = Callable[[str, IPv4Network], Awaitable[IPv4Address]]
@@ -31,9 +31,9 @@ class PodPolicy(Protocol):
 
 
 class PreviousOwners(Protocol):
-    """What the previous owners of addresses have left on this host."""
+    """What the previous owners of addresses have left on any host."""
 
-    async def clear_address(self, address: Address) -> None:
+    async def clear_address(self, cidr: Cidr) -> None:
         """Delete the conntrack entries of an address that has just got a new owner. Raises OSError."""
 
 

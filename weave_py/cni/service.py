@@ -269,7 +269,7 @@ class CniService:
     async def _clear_address(self, cidr: Cidr) -> None:
         try:
             if self._previous_owners is not None:
-                await self._previous_owners.clear_address(cidr.addr)
+                await self._previous_owners.clear_address(cidr)
         except OSError as error:
             text = f"unable to delete the conntrack entries of the previous owner of {cidr.addr}: {error}"
             raise CniError(text, TRY_AGAIN_LATER) from error

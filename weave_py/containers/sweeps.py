@@ -68,6 +68,8 @@ class Sweeper:
         self._select_vacant = select_vacant
         self._log = log
         self._due: defaultdict[PeerName, RangeSet] = defaultdict(RangeSet)
+        # Our addresses that were due when the running sweep began.
+        self._running = RangeSet()
         # The number of each request that a peer's pod waits for.
         self._requests: dict[PeerName, int] = {}
         self._is_requested = asyncio.Event()
@@ -89,7 +91,11 @@ class Sweeper:
 
     def is_due(self, number: int) -> bool:
         """Whether one of our addresses still waits for a sweep on this host."""
-        return number in self._due.get(self._ourself, ())
+        return number in self._running or number in self._due.get(self._ourself, ())
+
+    async def sweep_here(self, addresses: RangeSet) -> None:
+        """Sweep addresses of ours on this host now. Raises OSError."""
+        await self._sweep({self._ourself: addresses}, {})
 
     async def sweep_everywhere(self, addresses: RangeSet) -> None:
         """Have all hosts sweep addresses of ours now. Raises OSError if that fails here."""
@@ -100,7 +106,7 @@ class Sweeper:
             self._send(peer, message)
         calls = asyncio.gather(*(self._call(peer, number, message) for peer in awaited))
         try:
-            await self._sweep({self._ourself: addresses}, {})
+            await self.sweep_here(addresses)
         finally:
             await calls
 
@@ -112,6 +118,7 @@ class Sweeper:
     async def _sweep_and_pause(self) -> None:
         self._is_requested.clear()
         due, requests, self._due, self._requests = self._due, self._requests, defaultdict(RangeSet), {}
+        self._running = due.get(self._ourself, RangeSet())
         try:
             pause = min(_PAUSE_FACTOR * await self._sweep(due, requests), MAX_PAUSE_S) if due else 0.0
         except OSError as error:
@@ -119,6 +126,7 @@ class Sweeper:
             for host, addresses in due.items():
                 self.schedule(host, addresses)
             pause = MAX_PAUSE_S
+        self._running = RangeSet()
         await wait_for_event(self._is_requested, pause)
 
     async def _sweep(self, due: dict[PeerName, RangeSet], requests: dict[PeerName, int]) -> float:

@@ -6,7 +6,8 @@ An entry keeps its translation and its verdict, and so would pass both on. Each 
 
 A pod usually gets an address that has long been free, and waits for nothing. In two cases it waits for a sweep on all
 hosts: if the release is recent, and if this router does not know the address's past, as after its start or in the range
-of a dead node. That sweep covers all unknown addresses, so the following pods do not wait.
+of a dead node. That sweep covers the unknown addresses of its subnet, so the following pods do not wait. Other
+containers wait only for this host, and only if a sweep of their address is outstanding.
 
 A router that was away finds the vacancies when it returns. Bindings cannot serve here, since they also end with their
 router or with a link, while the container's connections go on. Source: docs/protocol/extensions.md, "Vacancies".
@@ -17,7 +18,7 @@ import itertools
 import logging
 import time
 from collections.abc import Callable, Collection
-from ipaddress import IPv4Address
+from ipaddress import IPv4Address, ip_network
 from typing import Any, NamedTuple
 
 from mesh.base.names import PeerName
@@ -26,8 +27,8 @@ from mesh.overlay.bindings import BindingTable
 from mesh.overlay.bindings_wire import BindingCodec
 from weave_py.containers.sweeps import MAX_PAUSE_S, Sweeper, collect_ranges
 from weave_py.ipam.inet6 import Families
-from weave_py.ipam.interfaces import Address
-from weave_py.ipam.ranges import Range, RangeSet
+from weave_py.ipam.interfaces import Address, Cidr
+from weave_py.ipam.ranges import Range, RangeSet, Subnet
 from weave_py.ipam.ring import Ring
 from weave_py.ipam.service import Ipam
 from weave_py.runtime.component import Component, OpenChannel, Tasks
@@ -83,6 +84,7 @@ class Vacancies(Component):
         self._sweeper = Sweeper(ourself, ipam.universe.range, families, self._select_vacant, log)
         self._expiry = Reconciler("vacancies", self._expire_own, log, settle=_VACANCY_CHECK_S)
         ipam.on_commit = self._on_commit
+        ipam.prepare_address = self._finish_sweep
 
     def open_channels(self, open_channel: OpenChannel) -> None:
         self._replica = Replica(CHANNEL, open_channel, BindingCodec(), self._table, self._sweeper.on_unicast)
@@ -108,12 +110,26 @@ class Vacancies(Component):
 
     # --- new owners ---
 
-    async def clear_address(self, address: Address) -> None:
+    async def _finish_sweep(self, address: Address) -> None:
+        """Make this host's outstanding sweep of a newly leased address now, since a later one would spare it."""
+        number = int(address)
+        is_outstanding = self._sweeper.is_due(number) or number not in self._swept
+        if number not in self._released_at or not is_outstanding or self._has_moved(address):
+            return
+        self._waiting.add(number)
+        try:
+            await self._sweeper.sweep_here(collect_ranges([number]))
+        except OSError as error:
+            self._log.warning("unable to delete the conntrack entries of the previous owner of %s: %s", address, error)
+        finally:
+            self._waiting.discard(number)
+
+    async def clear_address(self, cidr: Cidr) -> None:
         """Return once no host has entries of an earlier owner of a newly leased address.
 
         Raises OSError only if such an owner is known, so that a host that cannot dump its table still starts pods.
         """
-        number = int(address)
+        address, number = cidr.addr, int(cidr.addr)
         if not self._ipam.universe.contains(address) or (self._is_clear(number) and not self._sweeper.is_due(number)):
             return
         self._waiting.add(number)
@@ -121,7 +137,8 @@ class Vacancies(Component):
         try:
             async with self._sweep_lock:
                 if not self._is_clear(number):
-                    await self._sweep_everywhere()
+                    first = ip_network(str(cidr), strict=False).network_address
+                    await self._sweep_everywhere(Subnet(first, cidr.prefix_len))
         except OSError as error:
             if address in self._ipam.list_released():
                 raise
@@ -138,10 +155,10 @@ class Vacancies(Component):
         released_at = self._released_at.get(number)
         return number in self._swept and (released_at is None or time.monotonic() - released_at >= _RECENT_S)
 
-    async def _sweep_everywhere(self) -> None:
+    async def _sweep_everywhere(self, subnet: Subnet) -> None:
         waiting = list(self._waiting)
         unknown = self._omit_leases(RangeSet(self._ipam.ring.ranges_of(self._ourself))).minus(self._swept)
-        self._sweeping = RangeSet((*unknown, *collect_ranges(waiting)))
+        self._sweeping = RangeSet((*unknown.within(subnet.range), *collect_ranges(waiting)))
         await self._sweeper.sweep_everywhere(RangeSet(self._sweeping))
         self._swept = RangeSet((*self._swept, *self._sweeping))
         for number in self._waiting.intersection(waiting):

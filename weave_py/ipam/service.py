@@ -9,7 +9,7 @@ their operations fail with the journal's error, and the service continues. Sourc
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from ipaddress import IPv4Address
@@ -86,6 +86,8 @@ class Ipam:
         self.owners: frozenset[PeerName] = frozenset()
         # Called after each commit, before its results, with the addresses whose users have ended.
         self.on_commit: Callable[[Collection[Address]], None] = lambda vacated: None
+        # Awaited before `allocate` or `claim` returns an address that was free.
+        self.prepare_address: Callable[[Address], Awaitable[None]] | None = None
         # Set before `start`. Free addresses that containers are using are not allocated.
         self.is_bound: IsBound = lambda address, requester: False
         # Returns the holder, if any, that gives up an address when this identifier claims it.
@@ -203,8 +205,11 @@ class Ipam:
         subnet = subnet or self.default_subnet
         ignored = self.list_presumed() if ident == EXPOSED else ()
         operation = operations.Allocate(ident, subnet, is_container, avoid, longest_free, ignored)
+        held = {cidr.addr for cidr in self.lookup(ident, subnet)}
         value = await self._run_operation(operation, self._allocator.allocate, timeout)
         assert value is not None, "an allocation is answered with an address"
+        if self.prepare_address and value.addr not in held:
+            await self.prepare_address(value.addr)
         return value
 
     async def ensure_host_leases(self, timeout: float | None = None) -> list[Cidr]:
@@ -224,7 +229,10 @@ class Ipam:
         """Claim this address durably; waits for its owner like `allocate`. Raises IpamError, Unavailable."""
         operation = operations.Claim(ident, cidr, is_container, lenient=no_error_on_unknown)
         operation.evicts = self.find_yielding_holder(ident, cidr.addr)
+        was_free = self.is_free(int(cidr.addr))
         await self._run_operation(operation, self._allocator.claim, timeout)
+        if self.prepare_address and was_free:
+            await self.prepare_address(cidr.addr)
 
     async def wait_for_ring(self, *, timeout: float | None = None) -> None:
         """Wait until there is a ring. Raises Unavailable."""

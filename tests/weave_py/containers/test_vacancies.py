@@ -23,11 +23,11 @@ HOST, PEER = PeerName(1), PeerName(2)
 
 
 class Pair:
-    """The pods run on HOST. The `tracked` addresses have entries on PEER, whose messages wait while it `is_slow`."""
+    """The pods run on HOST. The `tracked` addresses have entries on `tracker`. Messages wait while PEER `is_slow`."""
 
     def __init__(self, ipam):
         self.ipam, self.tracked, self.listings = ipam, set(), defaultdict(int)
-        self.is_slow, self.backlog = False, []
+        self.is_slow, self.backlog, self.tracker = False, [], PEER
         self.host, self.peer = self._create(HOST, PEER, ipam), self._create(PEER, HOST, Mock(universe=ipam.universe))
 
     def _create(self, name, other, ipam):
@@ -45,11 +45,11 @@ class Pair:
 
     def find_entries(self, numbers, router):
         self.listings[router] += 1
-        return {one: [] for one in set(self.tracked) if router == PEER and int.from_bytes(one) in numbers}
+        return {one: [] for one in set(self.tracked) if router == self.tracker and int.from_bytes(one) in numbers}
 
     async def add(self, pod, cidr=None):
         await self.ipam.claim(pod, cidr) if cidr else (cidr := await self.ipam.allocate(pod))
-        await self.host.clear_address(cidr.addr)
+        await self.host.clear_address(cidr)
         return cidr
 
 
@@ -157,9 +157,42 @@ async def test_floating_address_keeps_its_connections_until_a_pod_gets_it(pair):
     floating = cidr._replace(addr=cidr.addr + 1)
     pair.tracked |= {(cidr.addr + offset).packed for offset in range(3)}
     pair.ipam.is_bound = lambda address, requester: address == floating.addr
-    await pair.host.clear_address(cidr.addr)
+    await pair.host.clear_address(cidr)
     assert pair.tracked == {floating.addr.packed}
     await pair.add("heir", floating)
+    assert not pair.tracked
+
+
+@pytest.mark.parametrize("is_claimed", [False, True])
+async def test_container_waits_only_for_an_outstanding_sweep_of_its_own_host(pair, monkeypatch, is_claimed):
+    async def lease(container):
+        await (pair.ipam.claim(container, cidr) if is_claimed else pair.ipam.allocate(container, subnet))
+        assert pair.ipam.find_holder(cidr.addr) == container
+
+    monkeypatch.setattr(sweeps, "_PAUSE_FACTOR", 1e12)
+    pair.tracker, pair.is_slow = HOST, True
+    subnet = pair.ipam.parse_subnet("10.32.0.0/30")
+    await pair.ipam.allocate("other", subnet)
+    cidr = await pair.ipam.allocate("first", subnet)
+    await pair.ipam.delete("first")
+    await until(lambda: not pair.host._sweeper.is_due(int(cidr.addr)))
+    await lease("second")
+    assert pair.listings[HOST] == 1
+    pair.tracked.add(cidr.addr.packed)
+    await pair.ipam.delete("second")
+    await lease("third")
+    assert not pair.tracked
+    pair.tracked.add(cidr.addr.packed)
+    await lease("third")
+    assert pair.tracked
+
+
+async def test_first_sweep_covers_only_the_pods_subnet(pair):
+    near, far = map(pair.ipam.parse_cidr, ("10.32.0.1/25", "10.32.0.200/25"))
+    pair.tracked |= {(near.addr + 1).packed, far.addr.packed}
+    await pair.add("near", near)
+    assert pair.tracked == {far.addr.packed}
+    await pair.add("far", far)
     assert not pair.tracked
 
 
