@@ -24,7 +24,7 @@ from fastdp.timing import TIMING
 from fastdp.underlay import UnderlayLinks, UnderlayOptions
 from mesh.base.interfaces import ConnectionParams, OverlayError
 from mesh.base.names import PeerName
-from mesh.base.probing import parse_looped_probe
+from mesh.base.probing import MAX_FLOOD_PROBED_LINKS, parse_looped_probe
 from mesh.overlay.bridge_mtu import MIN_MTU
 from mesh.overlay.frames import ETHERNET_HEADER
 from mesh.overlay.interfaces import Forwarder, ForwarderEvents, ForwardingTopology, KernelSink
@@ -238,9 +238,12 @@ class EbpfDataPath(VxlanDataPath):
     # --- frames and events from the kernel ---
 
     def _count_frames(self) -> None:
-        """Pass the new frames of all links to their probers. While all are idle, this is one system call."""
+        """Pass the new frames of all links to their probers. While all are idle, it only reads the counters."""
         self._traffic_read_at = self.loop.time()
-        if not self._links or (traffic := self.kernel.read_traffic(self._counted_links)) == self._traffic:
+        if not self._links:
+            return
+        traffic = self.kernel.read_traffic(self._counted_links, with_floods=len(self._links) <= MAX_FLOOD_PROBED_LINKS)
+        if traffic == self._traffic:
             return
         previous, self._traffic = self._traffic, traffic
         for index, frames in maps.count_new_frames(previous, traffic).items():

@@ -14,7 +14,7 @@ from pathlib import Path
 from fastdp.anti_spoofing import program_name
 from fastdp.errors import KernelError as KernelError
 from fastdp.errors import translate_errors
-from fastdp.maps import KEY, LEARNED, OFFLOAD_LAYOUT, LinkCounters, ProgramConfig, slice_traffic, unpack_counts
+from fastdp.maps import KEY, LEARNED, OFFLOAD_LAYOUT, ProgramConfig, slice_traffic, unpack_counts
 from fastdp.offload import OFFLOAD_MAPS, Offload
 from fastdp.offload_filters import FILTER_NAME
 from linux.bpf import tc
@@ -244,13 +244,9 @@ class AttachedPrograms:
     def read_counts(self) -> Counter[str]:
         return unpack_counts(self.read_cpus())
 
-    def read_link_counters(self, link: int) -> LinkCounters:
-        """Return the traffic that was counted under a link's index."""
-        return LinkCounters.unpack(self.read_cpus(), self.read_floods(), link)
-
-    def read_traffic(self, links: int) -> list[bytes]:
-        """Return each CPU's counters of the links with an index below `links`, without floods."""
-        return slice_traffic(self.read_cpus(), links)
+    def read_traffic(self, links: int, *, with_floods: bool) -> list[bytes]:
+        """Return each CPU's counters of the links with an index below `links`. Those of floods come last."""
+        return slice_traffic(self.read_cpus(), self.read_floods() if with_floods else b"", links)
 
     def read_cpus(self) -> bytes:
         return self.maps["cpus"].get(KEY.pack(0)) or b""

@@ -216,9 +216,13 @@ def unpack_counts(values: bytes) -> Counter[str]:
     return Counter(dict(zip(COUNTS, map(sum, zip(*per_cpu, strict=True)), strict=False)))
 
 
-def slice_traffic(values: bytes, links: int) -> list[bytes]:
+def slice_traffic(cpus: bytes, floods: bytes, links: int) -> list[bytes]:
     """Return each CPU's counters of the first links. They are cheap to compare with earlier ones."""
-    return [values[offset : offset + links * _TRAFFIC.size] for offset in range(_LINKS, len(values), CPU_SIZE)]
+    return [
+        values[offset : offset + links * _TRAFFIC.size]
+        for values, first, size in ((cpus, _LINKS, CPU_SIZE), (floods, 0, FLOODS_SIZE))
+        for offset in range(first, len(values), size)
+    ]
 
 
 def count_new_frames(before: list[bytes], after: list[bytes]) -> dict[int, tuple[int, int]]:

@@ -12,7 +12,7 @@ from math import inf
 
 from mesh.base.interfaces import ConnectionParams
 from mesh.base.names import NAME_SIZE, PeerName, peer_name_to_bytes
-from mesh.base.probing import MAX_REPLIES, Activity, ProbeKind
+from mesh.base.probing import MAX_FLOOD_PROBED_LINKS, MAX_REPLIES, Activity, ProbeKind
 from mesh.overlay.frames import is_special
 from mesh.overlay.interfaces import FrameSink
 from sleeve.datagram import PlainSession, SealedSession, Session, decode_frames, frame_header
@@ -137,7 +137,7 @@ class PythonChannel:
         if self._closed:
             self.counts["closed"] += 1
             return
-        if not self._sent and frame and not frame[0] & 1:
+        if not self._sent and self._path.is_activity(frame):
             self._sent = True
             self._report_activity()
         entry_size = FRAME_OVERHEAD + len(frame)
@@ -248,7 +248,7 @@ class PythonChannel:
             if (source, destination) != (self._peer, self._path.ourself) or not self._answer_probe(frame):
                 self._events.on_special_frame(source, destination, frame, sender)
             return
-        if not self._received and frame and not frame[0] & 1:
+        if not self._received and self._path.is_activity(frame):
             self._received = True
             self._report_activity()
         sink.on_received(source, destination, frame, self._peer)
@@ -332,6 +332,10 @@ class PythonPath:
         """The socket for an address; None if this host lacks the address family."""
         v6 = ":" in host
         return next((sock for sock in self._sockets if sock.v6 == v6), None)
+
+    def is_activity(self, frame: bytes) -> bool:
+        """Whether a container's frame counts for failure detection."""
+        return bool(frame) and (not frame[0] & 1 or len(self._channels) <= MAX_FLOOD_PROBED_LINKS)
 
     def register(self, channel: PythonChannel) -> None:
         self._channels[channel.wire_name] = channel

@@ -15,6 +15,9 @@ MAX_SERIAL, RECEIPT = 0xFFFE, 0
 MTU_TRIAL = 0xFFFF
 # The most probes of one link that are answered in a second; sleeve/core/rx.c has the same.
 MAX_REPLIES = 50
+# Up to this many links, floods count as activity, since a connection begins with an ARP request. Each flood then has
+# all links probed. sleeve/core/send.c has the same.
+MAX_FLOOD_PROBED_LINKS = 16
 # Zero MAC addresses keep a looped probe off the bridge. With this EtherType (IEEE 802, local experimental) it is no
 # special frame, which routers would not relay.
 _LOOPED_HEADER = bytes(12) + b"\x88\xb5"

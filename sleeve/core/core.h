@@ -223,7 +223,7 @@ uint8_t *outbox_reserve(
 void outbox_send_alone(
     outbox *, session *, uint64_t source, uint64_t destination, const uint8_t *frame, uint32_t size, int df);
 /* Record FRAME_SENT or FRAME_RECEIVED, and wake Python's failure detection if the session was idle. */
-void note_activity(outbox *, session *, int bit);
+void note_activity(outbox *, session *, int bit, const uint8_t *frame, uint32_t size);
 void outbox_flush(outbox *);
 void outbox_forget(outbox *, session *);
 /* The send path for a frame of `size` bytes that begins with `head`: 1 with DF, 0 without, -1 if Python must decide. */
@@ -314,6 +314,7 @@ struct core {
     bool udp_gro, udp_gso;
     udp_socket udp[2][2];
     session *sessions;
+    uint32_t open_sessions;
     tables table;
     ring rings[RINGS];
     outbox python;

@@ -270,8 +270,7 @@ static void handle_frames(rx *r, session *s, const struct sockaddr_storage *from
             /* A frame from us to ourselves is a looped probe. */
             handle_special_frame(r, s, from, body - FRAME_HEADER, length);
         } else {
-            if (length && !(body[0] & 1))
-                note_activity(&r->out, s, FRAME_RECEIVED);
+            note_activity(&r->out, s, FRAME_RECEIVED, body, length);
             if (!forward_frame(r, s, source, destination, body, length))
                 upcall_frame(r, RECEIVED, s, from, source, destination, body, length);
         }

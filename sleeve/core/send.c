@@ -57,8 +57,13 @@ static bool report_event(outbox *out, session *s, uint32_t kind, uint32_t value)
     return true;
 }
 
-void note_activity(outbox *out, session *s, int bit)
+/* With more links, frames to a group do not count, since each ARP request has all links probed. */
+#define MAX_FLOOD_PROBED_LINKS 16
+
+void note_activity(outbox *out, session *s, int bit, const uint8_t *frame, uint32_t size)
 {
+    if (!size || ((frame[0] & 1) && out->core->open_sessions > MAX_FLOOD_PROBED_LINKS))
+        return;
     if (__atomic_load_n(&s->activity, __ATOMIC_RELAXED) & bit)
         return;
     bool reported = __atomic_fetch_or(&s->activity, bit | ACTIVITY_REPORTED, __ATOMIC_RELAXED) & ACTIVITY_REPORTED;
@@ -299,9 +304,7 @@ static uint8_t *reserve_frame(
 uint8_t *outbox_reserve(
     outbox *out, session *s, uint64_t source, uint64_t destination, const uint8_t *head, uint32_t size, int df)
 {
-    /* Frames to a group do not count, or each ARP request would have all links probed. */
-    if (size && !(head[0] & 1))
-        note_activity(out, s, FRAME_SENT);
+    note_activity(out, s, FRAME_SENT, head, size);
     return reserve_frame(out, s, source, destination, size, df, s->copies_ecn ? ecn_read(head, size) : NOT_ECT);
 }
 

@@ -86,10 +86,7 @@ static peer_row *ensure_peer_row(core *c, uint64_t name)
 void table_begin(core *c, uint32_t peers)
 {
     tables *t = &c->table;
-    uint32_t sessions = 0;
-    for (session *s = c->sessions; s; s = s->next)
-        sessions++;
-    t->staged_mask = mask_for(peers + sessions);
+    t->staged_mask = mask_for(peers + c->open_sessions);
     t->staged = calloc(t->staged_mask + 1, sizeof *t->staged);
 }
 
@@ -263,6 +260,7 @@ session *session_new(
     pthread_rwlock_wrlock(&c->lock);
     s->next = c->sessions;
     c->sessions = s;
+    c->open_sessions++;
     pthread_rwlock_unlock(&c->lock);
     return s;
 }
@@ -303,6 +301,7 @@ void session_close(core *c, session *s)
     for (session **at = &c->sessions; *at; at = &(*at)->next)
         if (*at == s) {
             *at = s->next;
+            c->open_sessions--;
             break;
         }
     for (uint32_t at = 0; c->table.peers && at <= c->table.peer_mask; at++) {

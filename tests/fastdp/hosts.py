@@ -16,6 +16,7 @@ from fastdp.maps import (
     FloodTree,
     KernelPathKind,
     KernelRoute,
+    LinkCounters,
     ProgramConfig,
     UpcallReason,
     format_host,
@@ -153,3 +154,7 @@ def open_lab() -> Iterator[Lab]:
 
 def unicast(target: str, source: str) -> bytes:
     return bytes.fromhex(target) + bytes.fromhex(source) + b"\x08\x00" + bytes(46)
+
+
+def read_link_counters(kernel: AttachedPrograms, link: int) -> LinkCounters:
+    return LinkCounters.unpack(kernel.read_cpus(), kernel.read_floods(), link)

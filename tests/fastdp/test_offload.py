@@ -43,6 +43,7 @@ from linux.errors import HostError
 from linux.netlink.links import get_link
 from linux.netlink.rtnetlink import Rtnetlink
 from tests.conntrack import TIME_WAIT, read_states
+from tests.fastdp.hosts import read_link_counters
 from tests.fastdp.offload_lab import (
     DIRECT,
     FOREVER,
@@ -189,7 +190,7 @@ def test_cached_flows_to_a_service_skip_the_rules_and_keep_valid_checksums(lab, 
 def test_each_path_is_used_and_counts_in_the_links_traffic(lab, path, version):
     lab.choose_path(path)
     client, server = lab.connect(UDP, version=version)
-    before = [node.kernel.read_link_counters(1) for node in lab.nodes.values()]
+    before = [read_link_counters(node.kernel, 1) for node in lab.nodes.values()]
     with lab.count(1) as sender, lab.count(2) as receiver:
         for _ in range(50):
             frame = send_and_capture(lab, client, server, bytes(1000))
@@ -199,7 +200,7 @@ def test_each_path_is_used_and_counts_in_the_links_traffic(lab, path, version):
     in_bpf = 50 * (path == "encapsulation")
     assert sender["encapsulated"] == in_bpf * has_feature(lab, KernelFeature.ENCAPSULATE)
     assert receiver["decapsulated"] == in_bpf * (version == 4 or has_feature(lab, KernelFeature.DECAPSULATE_IPV6))
-    sent, received = (node.kernel.read_link_counters(1).since(before[node.number - 1]) for node in lab.nodes.values())
+    sent, received = (read_link_counters(node.kernel, 1).since(before[node.number - 1]) for node in lab.nodes.values())
     # The containers also send a few frames of ARP, neighbour discovery and MLD.
     for frames, size in ((sent.frames_out, sent.bytes_out), (received.frames_in, received.bytes_in)):
         assert 50 <= frames < 75 and 50 * 1042 <= size < 55 * 1062

@@ -5,10 +5,12 @@ import os
 import socket
 import time
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from fastdp.codec import encode_packet, encode_probe_request, parse_probe_reply
+from fastdp.datapath import EbpfDataPath
 from fastdp.maps import (
     KEY,
     MAX_HOPS,
@@ -28,7 +30,7 @@ from lab.net import run
 from lab.router import wait_until
 from linux.bpf import tc
 from linux.netlink.rtnetlink import Rtnetlink
-from tests.fastdp.hosts import FOUR, LOCAL, ONE, OURSELF, RELAY, THREE, Lab, unicast
+from tests.fastdp.hosts import FOUR, LOCAL, ONE, OURSELF, RELAY, THREE, Lab, read_link_counters, unicast
 from tests.namespaces import within
 from tests.vectors import ROOT
 from weave_py.bridge.tap import TAP_NAME
@@ -70,8 +72,8 @@ def test_traffic_is_counted_by_link(lab: Lab) -> None:
     lab.send("10.99.0.1", encode_packet(ONE, THREE, unicast("02aa00000300", "02aa00000100")))
     lab.send("10.99.0.1", encode_packet(ONE, OURSELF, bytes(1000)))
     assert len(lab.read_sent()) == 2
-    assert lab.kernel.read_link_counters(1) == LinkCounters(frames_in=2, bytes_in=120)
-    assert lab.kernel.read_link_counters(3) == LinkCounters(frames_out=2, bytes_out=120)
+    assert read_link_counters(lab.kernel, 1) == LinkCounters(frames_in=2, bytes_in=120)
+    assert read_link_counters(lab.kernel, 3) == LinkCounters(frames_out=2, bytes_out=120)
 
 
 @pytest.mark.parametrize(
@@ -270,9 +272,13 @@ def test_further_vxlan_device_has_its_programs_before_it_is_up(lab, monkeypatch)
     assert programs == [2]
 
 
-def test_floods_count_as_traffic_of_links_but_not_for_failure_detection(lab: Lab) -> None:
-    before = lab.kernel.read_traffic(4)
+@pytest.mark.parametrize("count", [16, 17])
+def test_floods_count_as_traffic_of_links_but_as_activity_only_of_few(lab: Lab, count: int) -> None:
+    link = Mock()
+    path = Mock(kernel=lab.kernel, _links=range(count), _counted_links=4, _traffic=[], _links_by_index={3: [link]})
+    EbpfDataPath._count_frames(path)
     lab.send("10.99.0.1", encode_packet(ONE, OURSELF, unicast("ffffffffffff", "02aa00000100")))
     wait_until("the flood is passed on", lambda: lab.kernel.read_counts()["flooded-on"] == 1, 10)
-    assert lab.kernel.read_link_counters(1).frames_in == 1 and lab.kernel.read_link_counters(3).frames_out
-    assert lab.kernel.read_traffic(4) == before
+    assert read_link_counters(lab.kernel, 1).frames_in == 1 and read_link_counters(lab.kernel, 3).frames_out
+    EbpfDataPath._count_frames(path)
+    assert link.prober.add_frames.called == (count == 16)

@@ -193,7 +193,7 @@ class Stack:
         loop: Any = self.loop
         self.path = _create_path(packets, loop)
         self.data_path = SleeveDataPath(loop, Topology(), self.path, log=log)
-        switch = DataPathSelection([self.data_path], log=log, peer_gone=lambda name: None)
+        switch = self.switch = DataPathSelection([self.data_path], log=log, peer_gone=lambda name: None)
         self.tap, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
         for end in (self.tap, theirs):
             end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4 << 20)

@@ -6,7 +6,7 @@ from unittest.mock import Mock, call
 import pytest
 
 from mesh.base.names import PeerName
-from mesh.base.probing import MAX_REPLIES, Activity, ProbeKind, encode_looped_probe
+from mesh.base.probing import MAX_FLOOD_PROBED_LINKS, MAX_REPLIES, Activity, ProbeKind, encode_looped_probe
 from sleeve.datagram import frame_header
 from sleeve.ecn import NOT_ECT
 from sleeve.probes import encode_probe
@@ -87,10 +87,15 @@ def test_only_the_first_frame_after_an_idle_period_is_reported(stack):
     assert events.on_activity.call_count == 2
 
 
-def test_broadcasts_are_no_activity(stack):
+@pytest.mark.parametrize("count", [MAX_FLOOD_PROBED_LINKS, MAX_FLOOD_PROBED_LINKS + 1])
+def test_broadcasts_are_activity_only_of_few_links(stack, count):
+    for number in range(count - len(stack.neighbours)):
+        stack._connect_neighbour(stack.switch, 100 + number, None, fragments_pass=True)
+    stack.settle()
     prober, events = attach_events(stack, ENCRYPTED)
     stack.tap.send(Vnet().to_bytes() + b"\xff" * 6 + LOCAL + bytes(50))
     stack.neighbours[ENCRYPTED].send(pack(ENCRYPTED, OURSELF, b"\xff" * 6 + REMOTE + bytes(50)))
     stack.settle()
     assert ENCRYPTED in {sent[0] for sent in stack.read_sent()} and stack.injected()
-    assert (events.mock_calls, prober.take_activity()) == ([], Activity())
+    counts = count <= MAX_FLOOD_PROBED_LINKS
+    assert (events.on_activity.called, prober.take_activity()) == (counts, Activity(counts, counts))
