@@ -62,7 +62,7 @@ def test_former_bridge_address_loses_its_permission_and_its_connections() -> Non
     nodes = Nodes(make_model(_NODES), "n1")
     nodes.update()
     put_node(nodes.model, "10.32.0.7")
-    assert _DB in nodes.update()["n1"].review
+    assert ip_address(_BRIDGE).packed in nodes.update()["n1"].review
     assert passes(nodes, "10.32.0.7") and not passes(nodes, _BRIDGE)
     delete_object(nodes.model, "Node", "n2")
     nodes.update()
