@@ -156,8 +156,9 @@ def test_pool_keeps_its_leases_while_pods_policies_and_services_change() -> None
                 flow.echo()
             return count_misses() == before
 
-        # The routers' own start still ends leases.
+        # The routers' own start still ends leases. After it, every round must be clean.
         wait_until("no segment takes the full path", stays_cached, TIMEOUT_S)
+        assert [stays_cached() for _ in range(4)] == [True] * 4
 
 
 # --- when the cache lets go ---

@@ -157,6 +157,10 @@ def test_change_of_our_rules_ends_only_the_leases_that_it_concerns(lab, version,
     [
         ("ip route {} 10.32.0.2 dev weave", {"far"}),
         ("ip route {} 10.32.0.0/25 dev weave", ALL),
+        ("ip route {} blackhole 10.32.0.0/25", ALL),
+        ("ip route {} 198.51.100.0/24 dev weave", ALL),
+        ("ip route {} 198.51.100.0/24 dev eth0", set()),
+        ("ip route {} blackhole 2001:db8:7::/48", set()),
         ("ip rule {} from 192.0.2.1 table 7", ALL),
         (f"ip neigh {{}} 10.32.0.3 lladdr {mac_of(3).hex(':')} dev eth0", {"near", "udp"}),
         (f"ip neigh {{}} 10.32.0.3 lladdr {mac_of(3).hex(':')} dev eth0 nud stale", set()),
@@ -169,7 +173,7 @@ def test_change_of_the_routes_ends_only_the_leases_that_it_may_concern(lab, comm
     with within(node.namespace, watch_routes) as routes:
         for verb in ("add", "del"):
             run(*inside(node.namespace, *command.format(verb).split()))
-        follow_route_changes(node.offload, routes.read_notifications())
+        within(node.namespace, lambda: follow_route_changes(node.offload, "weave", routes.read_notifications()))
     assert list_ended(lab, connections) == ended
 
 

@@ -5,18 +5,25 @@ accept established connections first, and therefore concern only the short lease
 connection is an element of a set. Source: fastdp/include/leases.h, rtnetlink(7).
 """
 
+import contextlib
 import socket
 import struct
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from functools import cache
+from ipaddress import IPv4Network, IPv6Network, ip_network
+from typing import NamedTuple
 
 from fastdp.offload import Offload
 from fastdp.offload_maps import Subject
 from linux.bpf import socket_filter
+from linux.errors import HostError
 from linux.netlink.codec import NFGENMSG_SIZE, NLMSG_OVERRUN, decode_string, parse_attributes, string
+from linux.netlink.links import get_link
 from linux.netlink.rtnetlink.events import ROUTE_GROUPS, RTNLGRP_NEIGH
 from linux.netlink.session import Notification, Session
 from linux.nft.readback import parse_elements
 from linux.nft.ruleset import NEWELEMENT
+from weave_py.bridge.expose import list_bridge_addresses, list_bridge_addresses6
 
 # Every notification of nftables begins with the attribute that names its table.
 _NPC_TABLES = _POLICIES, _NAMES, _ENDED = tuple(string(1, f"weave_npc{suffix}") for suffix in ("", "_names", "_ended"))
@@ -29,7 +36,7 @@ _ENDED_PORT_BYTES = 12
 _ROUTE_KINDS, _NEIGHBOUR_KINDS = (24, 25), (28, 29)
 # What is needed of `rtmsg` and `ndmsg`: the family, a route's prefix length, and a neighbour's state.
 _HEADER = struct.Struct("=BB6xH2x")
-_DESTINATION = 1
+_DESTINATION, _OUTPUT_INTERFACE = 1, 4
 _NUD_NOARP, _NUD_PERMANENT = 0x40, 0x80
 # Each new interface gets routes to the link-local and multicast addresses of IPv6, which are never cached.
 _LINK_SCOPE = (b"\xfe\x80", b"\xff")
@@ -76,16 +83,32 @@ def watch_routes() -> Session:
     return session
 
 
-def follow_route_changes(offload: Offload, events: Iterable[Notification]) -> None:
+class _Bridge(NamedTuple):
+    packed_index: bytes
+    networks: list[IPv4Network | IPv6Network]
+
+
+def _read_bridge(name: str) -> _Bridge | None:
+    with contextlib.suppress(HostError, OSError):
+        if link := get_link(name):
+            addresses = (*list_bridge_addresses(name), *list_bridge_addresses6(name))
+            return _Bridge(
+                struct.pack("=I", link.index), [ip_network(address, strict=False) for address in map(str, addresses)]
+            )
+    return None
+
+
+def follow_route_changes(offload: Offload, bridge: str, events: Iterable[Notification]) -> None:
     """Apply the notifications of `watch_routes`. A bridged packet meets the routes after DNAT. Raises KernelError."""
-    addresses = set(map(_find_rerouted, events))
+    read_bridge = cache(lambda: _read_bridge(bridge))
+    addresses = {_find_rerouted(event, read_bridge) for event in events}
     if None in addresses:
         offload.invalidate_flows()
     else:
         offload.revoke_leases(filter(None, addresses))
 
 
-def _find_rerouted(event: Notification) -> bytes | None:
+def _find_rerouted(event: Notification, read_bridge: Callable[[], _Bridge | None]) -> bytes | None:
     """Return the address whose packets may take another way, b"" if there is none, or None if there may be many."""
     if event.kind not in (*_ROUTE_KINDS, *_NEIGHBOUR_KINDS):
         return None
@@ -93,7 +116,13 @@ def _find_rerouted(event: Notification) -> bytes | None:
     if family == socket.AF_BRIDGE:
         # The permanent entries of an FDB are the addresses of the ports themselves.
         return None if state == _NUD_NOARP else b""
-    address = parse_attributes(event.payload, _HEADER.size).get(_DESTINATION, b"")
+    attributes = parse_attributes(event.payload, _HEADER.size)
+    address = attributes.get(_DESTINATION, b"")
     if family == socket.AF_INET6 and address.startswith(_LINK_SCOPE):
         return b""
-    return address if event.kind in _NEIGHBOUR_KINDS or 0 < prefix_length == 8 * len(address) else None
+    if event.kind in _NEIGHBOUR_KINDS or 0 < prefix_length == 8 * len(address):
+        return address
+    if not address or (bridge := read_bridge()) is None or attributes.get(_OUTPUT_INTERFACE) == bridge.packed_index:
+        return None
+    # Only flows that stay on the bridge are cached, so the routes to other networks, as from BGP, concern none.
+    return None if any(map(ip_network((address, prefix_length), strict=False).overlaps, bridge.networks)) else b""

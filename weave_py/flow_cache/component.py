@@ -250,7 +250,7 @@ class FlowCache(Component):
         async def renew() -> None:
             self._observers.find_captures(self._programs.ports)
             with contextlib.suppress(KernelError):
-                follow_route_changes(self._offload, routes.read_notifications())
+                follow_route_changes(self._offload, self._bridge, routes.read_notifications())
                 self._choose_protocols()
 
         with watch_routes() as routes:

@@ -280,7 +280,7 @@ def _must_keep_chains() -> bool:
 def _fill_table(
     change: Transaction, ended: Collection[FlowConnection], remote: Collection[FlowConnection], filters_node: bool
 ) -> None:
-    """The sets are created even if they stay empty, so that the router is always notified."""
+    """The router ends the long leases of the new elements' connections; any other change ends only short ones."""
     chains = _CHAINS | (_NODE_CHAINS if filters_node else {}) if ended else {}
     for chain, (hook, priority) in chains.items():
         change.add_chain(chain, hook, priority)
