@@ -1,13 +1,16 @@
 """How long the tunnel's guard keeps a peer, with the kernel's sets and without a mesh."""
 
 import asyncio
+import errno
 import logging
 import time
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 from lab.net import inside, run
+from linux.nft.wire import NftError
 from tests.namespaces import namespace, within
 from weave_py.links.tunnel_guard import TunnelGuard
 from weave_py.runtime.timing import TIMING
@@ -83,3 +86,19 @@ def test_link_outlives_its_connection_until_the_peer_connects_to_another_address
         guard.update_elements(moved_at + TIMING.tunnel_guard_linger / 2)
         assert list_accepting_addresses() == [current]
         asyncio.run(guard.stop())
+
+
+def test_interrupted_read_is_no_failure_and_missing_elements_are_still_restored(monkeypatch) -> None:
+    def update_while_busy() -> None:
+        guard, _ = start_guard(set(), set())
+        run("nft", "flush ruleset")
+        monkeypatch.setattr(
+            "weave_py.bridge.firewall.tunnel_guard.read_elements", Mock(side_effect=NftError("", errno.EINTR))
+        )
+        guard.update_elements(0)
+        asyncio.run(guard.stop())
+        assert not guard.list_failures()
+
+    with namespace() as host:
+        within(host, update_while_busy)
+        assert "vxlan-7001" in run(*inside(host, "nft", "list ruleset"))
