@@ -4,6 +4,7 @@ import os
 import re
 import shutil
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -11,8 +12,7 @@ from bench import cni, dns, sleeve
 from bench.all import __main__ as program
 from bench.all.parts import PARTS, ROUTER, Part, list_missing
 from bench.all.results import Result
-from bench.peers.loads import COLUMNS
-from bench.peers.rows import ROWS
+from bench.peers import cases
 from bench.references import OURS
 from bench.regions import fill_regions, read_regions
 from bench.tables import Table, Value, format_table, format_value
@@ -72,9 +72,9 @@ def make_tables(ours: float) -> list[Table]:
     ]
     queries = {(name, 100): {f"{kind} cpu": [value] for kind in dns._KINDS} for name, value in figures.items()}
     calls = {(name, command): [(value, 0.0, 0.0)] for name, value in figures.items() for command in ("ADD", "DEL")}
-    pods = [[row.title, *[ours if OURS in row.title else 8.0] * len(COLUMNS)] for row in ROWS.values()]
+    cells = [SimpleNamespace(samples=[1000 * value] * 6, faults=[], wire_format="") for value in figures.values()]
     return [
-        Table("pods", ["", *(column.title for column in COLUMNS.values())], pods),
+        cases.build_table(dict.fromkeys(cases.CASES, cells)),
         *sleeve.build_tables(tunnels),
         dns.build_table("dns", "", "cpu", queries),
         *cni._build_tables(calls),

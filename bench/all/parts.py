@@ -37,11 +37,11 @@ class Part(NamedTuple):
 PARTS = (
     Part(
         "peers",
-        ("pods",),
-        "--rows host,flannel-vxlan,calico,cilium,off,vxlan,direct,sleeve",
+        ("applications", "pods"),
+        "--cases all --rows host,flannel-vxlan,calico,cilium,off,vxlan,direct,sleeve",
         "--rounds 6",
-        60,
-        ("cc", "clang", "ethtool", "iptables"),
+        380,
+        ("cc", "clang", "ethtool", "iptables", "nginx", "wrk", "redis-server"),
     ),
     Part(
         "sleeve",

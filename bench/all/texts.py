@@ -5,6 +5,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from bench.all.parts import PARTS
 from bench.all.results import Origin, Result
+from bench.peers.cases import CASES
 from bench.references import OURS
 from bench.sleeve import THROUGHPUT
 from bench.tables import Table, Value, format_table
@@ -13,19 +14,12 @@ from weave_py import __version__
 _LINE_LENGTH = 120
 # By measurement: a table with a row for each network, its column, our row, and how the other row's label begins.
 _NETWORK_HEADLINES = {
-    "CPU time of a request and its response between pods, µs": (
-        "pods",
-        "request/response",
-        "weave_py, VXLAN",
-        "Flannel vxlan",
-    ),
-    "the same without the flow cache, µs": (
-        "pods",
-        "request/response",
-        "weave_py, VXLAN, no flow cache",
-        "Flannel vxlan",
-    ),
     "TCP throughput, encrypted in user space, Mbit/s": ("tunnels", THROUGHPUT, OURS, "Weave Net"),
+}
+# By case of `script/bench peers`.
+_APPLICATION_HEADLINES = {
+    "nginx": "CPU time of a request to nginx, 1,000 connections, µs",
+    "encrypted": "the same, encrypted ({path}), µs",
 }
 _CNI_ROW = "CNI ADD, ms"
 
@@ -50,13 +44,17 @@ def _describe_run(origin: Origin, results: Sequence[Result]) -> str:
 
 
 def _format_headlines(tables: Mapping[str, Table]) -> str:
-    missing = {"cni", *(name for name, *_ in _NETWORK_HEADLINES.values())} - set(tables)
+    missing = {"applications", "cni", *(name for name, *_ in _NETWORK_HEADLINES.values())} - set(tables)
     notes = [f"Not measured: {', '.join(sorted(missing))}."] if missing else []
     header = ("measurement", OURS, "other", "ratio", "compared with")
     return format_table(Table("headline", header, list(_list_headlines(tables)), notes))
 
 
 def _list_headlines(tables: Mapping[str, Table]) -> Iterator[Sequence[Value]]:
+    if applications := tables.get("applications"):
+        for case, label in _APPLICATION_HEADLINES.items():
+            path, *figures = (applications.get_value(CASES[case].title, column) for column in (1, 2, 3, 4))
+            yield label.format(path=path), *figures, f"{applications.header[3]}, unencrypted"
     for label, (name, title, our_row, prefix) in _NETWORK_HEADLINES.items():
         if table := tables.get(name):
             other_row = next(str(row[0]) for row in table.rows if str(row[0]).startswith(prefix))

@@ -22,7 +22,7 @@ NETWORKS = ROWS | {
     "docker": Row("weave_py on Docker hosts", start_weave_hosts, WireFormat.VXLAN),
     "flannel-docker": replace(REFERENCE, set_up=partial(by_hand.wire_flannel_vxlan, add_host_rules=add_docker)),
 }
-_NGINX = Column("nginx", "", 4000, programs=programs.NGINX)
+_NGINX = Column("nginx", "", 2000, programs=programs.NGINX)
 
 
 class Case(NamedTuple):
@@ -41,7 +41,7 @@ class Case(NamedTuple):
 CASES = {
     "nginx": Case("nginx, 1,000 connections kept alive", _NGINX, 0.75),
     "encrypted": Case("the same, encrypted", _NGINX, None, ("esp", "sleeve-cached")),
-    "redis": Case("Redis, 50 connections", Column("Redis", "", 2000, programs=programs.REDIS), 0.75),
+    "redis": Case("Redis, 50 connections", Column("Redis", "", 500, programs=programs.REDIS), 0.75),
     "pool": Case(
         "1,000 connections with a request a second each, and churn", Column("pool", "time_pool", 20, pool=1000), 0.75
     ),
@@ -54,7 +54,7 @@ CASES = {
     "host-udp": Case("the nodes' own UDP", replace(COLUMNS["udp"], between_nodes=True), 1.2),
     # This is last, since it fills conntrack's table.
     "nginx-close": Case(
-        "nginx, a connection for each request", Column("nginx", "", 500, programs=programs.NGINX_CLOSING), 1.0
+        "nginx, a connection for each request", Column("nginx", "", 200, programs=programs.NGINX_CLOSING), 1.0
     ),
 }
 

@@ -22,7 +22,7 @@ _RENEWALS_PER_S = 4
 _WARM_UP_BATCHES = 8
 _CPU_CLOCK = 2
 # With 400 rounds, a pool runs for longer than a lease, and programs for some seconds.
-_POOL_BATCHES_PER_ROUND, _ROUNDS_PER_PROGRAM_BATCH = 4, 15
+_POOL_BATCHES_PER_ROUND, _ROUNDS_PER_PROGRAM_BATCH = 4, 5
 _POOL_SAMPLES = 12
 
 
@@ -96,10 +96,10 @@ class Cell:
 
     def _find_wire_fault(self) -> str:
         """Capture some operations, and describe its packets on the cable unless they have the row's format."""
-        # Programs send many requests at once, which sleeve combines.
+        # Programs send many requests at once, and sleeve passes up to 64 datagrams to the cable as one.
         count = 20 if self.column.programs else max(4 * self.column.batch_size, 20)
         with capture_formats(self._testbed) as formats:
-            self._send_untimed(count)
+            self._send_untimed(max(count, self.column.batch_size))
         expected = 0 if self.column.same_node else formats[self.wire_format]
         has_few_others = formats.total() - expected < max(count / 2, _TOLERANCE * expected)
         as_expected = has_few_others and (self.column.same_node or expected >= count)
