@@ -221,7 +221,7 @@ class Exposure(Component):
         is_suspect = rules != self._checked_rules or self.failure.is_set
         if not is_suspect and host == self._checked_host and not self._has_conntrack_begun():
             return
-        previous_address = self.docker_address
+        previous_address, missing = self.docker_address, tuple[str, ...]()
         try:
             with self.failure.catch_errors(forward_chain.RulesWriteError):
                 await asyncio.to_thread(self._adapt_rules)
@@ -232,7 +232,8 @@ class Exposure(Component):
                 self.on_docker_changed()
         if is_suspect and not self.failure.is_set:
             self._obstacles.replace(*await asyncio.to_thread(self._rules.describe_blocking_chains))
-        self._checked_host, self._checked_rules = host, rules
+        # The version of a legacy table is its content, which a second flush would bring back.
+        self._checked_host, self._checked_rules = host, None if missing else rules
         await asyncio.sleep(_RULES_CHECK_PAUSE_S)
 
     def _has_conntrack_begun(self) -> bool:

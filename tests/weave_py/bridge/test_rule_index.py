@@ -224,3 +224,17 @@ def test_failed_read_leaves_the_router_ready_but_a_failed_write_does_not(tmp_pat
 
     with closing(Store(f"{tmp_path}/")) as store:
         run_on_host(scenario)
+
+
+def test_legacy_chain_that_is_flushed_again_at_once_is_restored_again(tmp_path, monkeypatch):
+    monkeypatch.setattr(exposure, "_RULES_CHECK_PAUSE_S", 0)
+
+    async def scenario(model, execute):
+        rules = exposure.Exposure(FirewallPlan("weave"), model, store, LOG)
+        for _ in range(3):
+            execute(f"{LEGACY} -w -F FORWARD")
+            await rules._check_if_changed([])
+            assert "weave: " in execute(f"{LEGACY} -w -S FORWARD")
+
+    with closing(Store(f"{tmp_path}/")) as store:
+        run_on_host(scenario, LEGACY)
