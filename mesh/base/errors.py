@@ -29,6 +29,10 @@ class AddressGoneError(MeshError):
     """This host no longer has the connection's local address."""
 
 
+class RenegotiationError(MeshError):
+    """One end has changed what it announces, so the handshake is repeated at once. That is no failure."""
+
+
 class RefusalError(MeshError):
     """The peer is refused, and has been sent the reason."""
 

@@ -95,7 +95,7 @@ class Overlay(Protocol):
         """Features to announce: `Overlays`, and our extensions."""
 
     def prepare_connection(self, params: ConnectionParams, events: ConnectionEvents) -> OverlayConnection:
-        """Prepare for a connection without sending anything. Raises OverlayError."""
+        """Prepare for a connection without sending anything. Raises OverlayError, RenegotiationError."""
 
     def on_routes_changed(self) -> None:
         """Routes or the set of known peers changed; the overlay reads what it needs from the topology."""

@@ -331,7 +331,7 @@ class DataPathSelection:
 
     def prepare_connection(self, params: ConnectionParams, events: ConnectionEvents) -> DataPathConnection:
         if self.mtu_negotiation is not None:
-            self.mtu_negotiation.check_peer(params.features)
+            self.mtu_negotiation.check_peer(params.features, params.remote_address[0])
         return DataPathConnection(self, params, events)
 
     def on_routes_changed(self) -> None:

@@ -203,8 +203,8 @@ class MtuNegotiation(Protocol):
 
     def features(self) -> Mapping[str, str]: ...
 
-    def check_peer(self, features: Mapping[str, str]) -> None:
-        """Handle a peer's handshake. Raises OverlayError if it has to be repeated, since one end changes its MTU."""
+    def check_peer(self, features: Mapping[str, str], address: str) -> None:
+        """Handle the handshake of the peer at this IP address. Raises RenegotiationError if one end changes its MTU."""
 
     def on_unannounced_mtu(self, mtu: int) -> None:
         """A heartbeat has shown the MTU of a peer whose handshake has none."""

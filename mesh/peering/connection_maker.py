@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 from math import inf
 
 from mesh.base.context import Context
-from mesh.base.errors import AddressGoneError, MeshError, PeerTimeoutError
+from mesh.base.errors import AddressGoneError, MeshError, PeerTimeoutError, RenegotiationError
 from mesh.base.names import PeerName, host_of
 from mesh.base.status import NOT_DIALLED, ConnectionRow
 from mesh.base.timers import CoalescedCall, Timer
@@ -231,6 +231,9 @@ class ConnectionMaker:
             target.record_error(str(error))
             if permanent:
                 target.try_after = None
+            elif isinstance(error, RenegotiationError):
+                target.last_error = None
+                target.retry_now(self._scheduler.now())
             else:
                 self._schedule_reconnect(target, error)
         self.request_search()

@@ -51,6 +51,33 @@ def assert_segments_arrive(source, target, address):
         assert sorted(len(receiver.recv(65535)) for _ in range(6)) == [100] + [4000] * 5
 
 
+def read_mss(sock):
+    """Linux has subtracted the 12 bytes of the timestamp option."""
+    return sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG) + 12
+
+
+def route_to_outside(testbed, attached, number, outside):
+    """Add a namespace to `attached` that a host's container reaches through another interface of that host."""
+    host, far = testbed.underlay.host(number).namespace, testbed.underlay.container(outside)
+    attached[outside] = far
+    run("ip", "-n", host, "link", "add", "out", "up", "type", "veth", "peer", "out", "netns", far)
+    run("ip", "-n", far, "link", "set", "out", "up")
+    for namespace in (host, far):
+        settings = "ipv4.ip_forward=1", "ipv6.conf.all.forwarding=1", "ipv6.conf.all.disable_ipv6=0"
+        run(*inside(namespace, "sysctl", "-qw", *(f"net.{setting}" for setting in settings)))
+    for prefix, length, option in (("10.32.0.", 24, ""), ("fd32::", 64, "nodad")):
+        gateway, target = f"{prefix}10{number}", f"{prefix}{outside}"
+        for namespace, command in (
+            (host, f"addr add {gateway}/{length} dev weave {option}"),
+            (host, f"addr add {gateway} dev out {option}"),
+            (host, f"route add {target} dev out"),
+            (far, f"addr add {target}/{length} dev out {option}"),
+            (far, f"route add {prefix}{number} via {gateway}"),
+            (attached[number], f"route add {target} via {gateway}"),
+        ):
+            run("ip", "-n", namespace, *command.split())
+
+
 def reboot(testbed, number, peers):
     testbed.routers[number].stop()
     for device in ("weave", "vxlan-6784"):
@@ -117,8 +144,25 @@ def test_tcp_crosses_a_narrow_link_while_its_router_is_stopped(cache):
         testbed.routers[2].stop()
         streams += [connect_stream(stack, attached, source, 3, family) for source, family in cases]
         for ends in streams:
-            assert all(1300 < end.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG) <= 1336 for end in ends)
+            assert all(read_mss(end) in (1336, 1316) for end in ends)
             assert_stream_passes(ends)
+
+
+def test_connections_that_leave_a_jumbo_mesh_get_the_mss_of_the_default_mtu():
+    with cluster(fastdp=True) as testbed, contextlib.ExitStack() as stack:
+        enable_jumbo_frames(testbed, 1, 2)
+        for number in (1, 2, 3):
+            testbed.start(number, [1] if number > 1 else [])
+            testbed.await_routes()
+        attached = attach_dual_stack(testbed)
+        # Host 1 has had the MTU from its start, and host 3 has adopted it.
+        for number, outside in ((1, 8), (3, 9)):
+            route_to_outside(testbed, attached, number, outside)
+            for family, mss in ((socket.AF_INET, 1336), (socket.AF_INET6, 1316)):
+                ends = connect_stream(stack, attached, number, outside, family)
+                assert list(map(read_mss, ends)) == [mss, mss]
+                assert_stream_passes(ends)
+        assert list(map(read_mss, connect_stream(stack, attached, 1, 2, socket.AF_INET))) == [JUMBO - 40] * 2
 
 
 def test_open_connection_follows_a_black_hole_and_its_end():

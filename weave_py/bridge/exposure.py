@@ -322,6 +322,12 @@ class Exposure(Component):
         if addresses != self._rules.plan.dns_servers:
             await self._apply_change("redirect DNS queries", lambda: self._rules.update_plan(dns_servers=addresses))
 
+    async def set_mss_clamping(self, enabled: bool) -> None:
+        """Choose whether TCP connections that leave the overlay get the MSS of the default MTU."""
+        await self.restored.wait()
+        if enabled != self._rules.plan.clamps_mss:
+            await self._apply_change("change the MSS", lambda: self._rules.update_plan(clamps_mss=enabled))
+
     async def set_local_networks(self, networks: Sequence[IPv4Network]) -> None:
         """Set this host's ranges of the ring, for `--no-masq-local`."""
         await self._apply_change(

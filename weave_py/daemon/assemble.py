@@ -55,7 +55,7 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
     daemon.add(
         core.host_model,
         Forwarding(datapaths, settings, core.host),
-        MeshMtu(router, datapaths, settings, core.host, core.store, log),
+        MeshMtu(router, datapaths, core.exposure, settings, core.host, core.store, log),
         core.raw_sockets,
         core.exposure,
         TunnelGuard(router, datapaths, core.peers.list_ips, core.host_model.read_rule_versions, log),

@@ -36,6 +36,7 @@ from weave_py.links.component import explain_bind_error
 from weave_py.links.datapaths.assembly import DataPaths, UdpBindError, build_datapaths
 from weave_py.links.datapaths.setup import HostDatapath
 from weave_py.links.direct_peers import DirectPeers
+from weave_py.links.mesh_mtu import is_jumbo_by_default
 from weave_py.links.passwords import Passwords
 from weave_py.links.raw_socket_guard import RawSocketGuard
 from weave_py.links.underlay import HostUnderlay
@@ -121,6 +122,7 @@ def create_core(
     """Construct the parts, each after those that it uses. Raises StartError."""
     store, bridge, host_model = prepared.store, settings.bridge, HostModel()
     plan = plan_rules(settings, is_node=prepared.on_kubernetes)
+    plan = plan._replace(clamps_mss=is_jumbo_by_default(settings, prepared.host.mtu))
     # The mesh derives its limits from the number of descriptors, so this comes first.
     request_policy: RequestPolicy[HttpConnection] = RequestPolicy(
         list_host_names(settings.http_names),

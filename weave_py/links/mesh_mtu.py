@@ -1,4 +1,4 @@
-"""The MTU of a host without `--mtu`: it measures its underlay once, and then adopts the MTU of the mesh that it joins.
+"""The MTU of a host without `--mtu`: it measures its underlay, and then adopts the MTU of the mesh that it joins.
 
 Routers compare their `MtuClaim`s in the handshake, and the lowest wins. So an older mesh prevails over a newer one, and
 two hosts that found a mesh take the smaller of their MTUs. A claim becomes final soon after the host's first contact:
@@ -17,15 +17,16 @@ from fastdp.codec import DEFAULT_MTU
 from fastdp.maps import MAX_MTU
 from linux.errors import HostError
 from linux.netlink.links import get_link
-from mesh.base.errors import MeshError
-from mesh.base.interfaces import OverlayError
+from mesh.base.errors import RenegotiationError
 from mesh.overlay.bridge_mtu import parse_announced_mtu
 from mesh.router import Router
+from weave_py.bridge.exposure import Exposure
 from weave_py.bridge.ports.mtu import find_underlays, list_addressed_interfaces, update_container_mtus
 from weave_py.config.settings import Settings
 from weave_py.links.datapaths.assembly import DataPaths
 from weave_py.links.datapaths.setup import HostDatapath, choose_new_mesh_mtu
 from weave_py.runtime.component import Component
+from weave_py.runtime.errors import ExposeError
 from weave_py.runtime.timing import TIMING
 from weave_py.store.store import Store, StoredMtu, StoreError
 
@@ -34,6 +35,8 @@ SINCE_FEATURE = "BridgeMTUSince"
 # The values of `since` that are no times. ASSUMED stands for a peer that announces no MTU, until its first heartbeat.
 FINAL, ASSUMED, ALONE = 0, 1, 10**15 - 1
 SETTLING_S = 20.0
+# That of a bridge that no router has configured.
+_KERNEL_DEFAULT_MTU = 1500
 
 
 class MtuClaim(NamedTuple):
@@ -60,21 +63,31 @@ def parse_claim(features: Mapping[str, str]) -> MtuClaim | None:
 
 def choose_default_mtu(settings: Settings, store: Store, log: logging.Logger) -> int:
     """Return fastdp's MTU without `--mtu`. Call it before the bridge is created. Raises StoreError."""
+    stored = store.mesh_mtu()
     if settings.mtu or settings.mtu_auto:
-        # When the flag is removed again, all hosts must return to the same value, whenever they joined.
-        _store_mtu(store, StoredMtu(DEFAULT_MTU, is_alone=False), log)
-        return DEFAULT_MTU
-    if (stored := store.mesh_mtu()) is not None:
+        # When the flag is removed again, this host must not adopt the MTU of peers that still have it.
+        mtu = stored.mtu if stored else DEFAULT_MTU
+        _store_mtu(store, StoredMtu(mtu, is_alone=False), log)
+        return mtu
+    if stored is not None:
         return stored.mtu
-    has_bridge = get_link(settings.bridge) is not None
+    bridge = get_link(settings.bridge)
     # Earlier releases and Weave Net store no MTU. A name alone may stem from a first start that failed.
-    is_member = not store.is_new and (has_bridge or store.ring() is not None or bool(store.direct_peers()))
+    is_member = not store.is_new and (bridge is not None or store.ring() is not None or bool(store.direct_peers()))
     mtu = DEFAULT_MTU
-    if not (is_member or has_bridge):
+    if not is_member and bridge is None:
         underlays = find_underlays(settings.peers) or list_addressed_interfaces()
         mtu = choose_new_mesh_mtu(underlays, esp=bool(settings.passwords))
+    elif not is_member and bridge is not None and bridge.mtu <= MAX_MTU and bridge.mtu != _KERNEL_DEFAULT_MTU:
+        # The state is lost, but containers may still run.
+        mtu = bridge.mtu
     _store_mtu(store, StoredMtu(mtu, is_alone=not is_member), log)
     return mtu
+
+
+def is_jumbo_by_default(settings: Settings, mtu: int) -> bool:
+    """Return whether fastdp has a larger MTU than 1376 although no flag asks for it."""
+    return not (settings.mtu or settings.mtu_auto) and DEFAULT_MTU < mtu <= MAX_MTU
 
 
 def _store_mtu(store: Store, value: StoredMtu, log: logging.Logger) -> None:
@@ -94,6 +107,7 @@ class MeshMtu(Component):
         self,
         router: Router,
         datapaths: DataPaths,
+        exposure: Exposure,
         settings: Settings,
         host: HostDatapath,
         store: Store,
@@ -101,11 +115,15 @@ class MeshMtu(Component):
     ) -> None:
         self._router = router
         self._datapaths = datapaths
+        self._exposure = exposure
         self._settings = settings
         self._store = store
         self._log = log
         self._claim = MtuClaim(ALONE, host.mtu)
         self._final_at = inf
+        self._has_measured_peer = False
+        # A bridge that is older than this start may belong to a mesh, so no measurement raises its MTU.
+        self._max_measured = MAX_MTU if host.previous_mtu is None else host.mtu
         # The bridge's former MTUs, which containers may still have.
         self._previous: asyncio.Queue[int | None] = asyncio.Queue()
         self._previous.put_nowait(host.previous_mtu)
@@ -119,31 +137,44 @@ class MeshMtu(Component):
     def features(self) -> Mapping[str, str]:
         return {} if self._is_final else {SINCE_FEATURE: str(self._claim.since)}
 
-    def check_peer(self, features: Mapping[str, str]) -> None:
+    def check_peer(self, features: Mapping[str, str], address: str) -> None:
         if self._is_final or (theirs := parse_claim(features)) is None:
             return
         announced = self._claim.mtu
-        self._merge_claim(theirs)
+        if self._claim.since == theirs.since == ALONE and not self._has_measured_peer:
+            self._measure_underlay(address)
+        # After a new result, the peer's claim may be as outdated as ours was.
+        if self._claim.mtu == announced:
+            self._merge_claim(theirs)
         # Even if ours has won, the peer may have compared its own with an earlier claim of ours.
-        if theirs.mtu != announced:
-            raise OverlayError(f"reconnecting with the mesh's MTU, {self._claim.mtu}")
+        if not theirs.mtu == announced == self._claim.mtu:
+            raise RenegotiationError(f"reconnecting with the mesh's MTU, {self._claim.mtu}")
 
     def on_unannounced_mtu(self, mtu: int) -> None:
         if not self._is_final and mtu <= MAX_MTU:
             self._merge_claim(MtuClaim(FINAL, mtu))
 
+    def _measure_underlay(self, address: str) -> None:
+        """The start may have known no peer's address, and the mesh need not use the interface of the default route."""
+        self._has_measured_peer = True
+        if underlays := find_underlays((*self._settings.peers, address)):
+            mtu = choose_new_mesh_mtu(underlays, esp=bool(self._settings.passwords))
+            self._set_claim(MtuClaim(ALONE, min(mtu, self._max_measured)))
+
     def _merge_claim(self, theirs: MtuClaim) -> None:
-        previous, self._claim = self._claim.mtu, self._claim.merge(theirs, time.time_ns() // 10**6)
         self._final_at = min(self._final_at, time.monotonic() + SETTLING_S)
-        mtu = self._claim.mtu
-        _store_mtu(self._store, StoredMtu(mtu, is_alone=False), self._log)
+        self._set_claim(self._claim.merge(theirs, time.time_ns() // 10**6))
+
+    def _set_claim(self, claim: MtuClaim) -> None:
+        previous, mtu, self._claim = self._claim.mtu, claim.mtu, claim
+        _store_mtu(self._store, StoredMtu(mtu, is_alone=claim.since == ALONE), self._log)
         if mtu == previous:
             return
         self._log.info("MTU %d, that of the mesh, replaces %d", mtu, previous)
         self._previous.put_nowait(previous)
         # Every connection has announced the previous MTU, and its link was made for that.
         for connection in self._router.all_connections():
-            reason = MeshError(f"reconnecting with the mesh's MTU, {mtu}")
+            reason = RenegotiationError(f"reconnecting with the mesh's MTU, {mtu}")
             asyncio.get_running_loop().call_soon(connection.close, reason)
         try:
             self._datapaths.set_mtu(mtu)
@@ -162,6 +193,10 @@ class MeshMtu(Component):
 
     async def _update_containers(self, previous: int | None) -> None:
         bridge, proc, mtu = self._settings.bridge, self._settings.proc_path, self._claim.mtu
+        try:
+            await self._exposure.set_mss_clamping(is_jumbo_by_default(self._settings, mtu))
+        except ExposeError as error:
+            self._log.error("%s", error)
         try:
             for container_id in await asyncio.to_thread(update_container_mtus, bridge, mtu, previous, proc):
                 self._log.info("MTU of container %s set to %d, that of the bridge", container_id, mtu)

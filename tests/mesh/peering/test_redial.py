@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from mesh.base.config import LIMITS, MeshConfig
-from mesh.base.errors import MeshError
+from mesh.base.errors import MeshError, RenegotiationError
 from mesh.base.names import PeerName
 from mesh.peering.admission import REPLACES_FEATURE, check_duplicate, check_room
 from tests.mesh.sim import Network, Node, address_of
@@ -35,6 +35,14 @@ def test_new_direct_peer_is_dialled_at_the_first_evaluation() -> None:
     node.connect([network.add(2)])
     node.router.connection_maker.evaluate_targets()
     assert list_states(node) == [("connecting", "")]
+
+
+def test_renegotiation_is_no_failure_and_is_redialled_at_once() -> None:
+    _, dialler, _ = start_pair()
+    (connection,) = dialler.router.connections.values()
+    connection.close(RenegotiationError("another MTU"))
+    dialler.router.connection_maker.evaluate_targets()
+    assert list_states(dialler) == [("connecting", "")]
 
 
 def test_own_address_is_neither_redialled_nor_counted_for_the_quorum() -> None:

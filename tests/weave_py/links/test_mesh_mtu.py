@@ -5,11 +5,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from mesh.base.interfaces import OverlayError
+from mesh.base.errors import RenegotiationError
 from weave_py.bridge.ports.mtu import UnderlayLink
 from weave_py.config.settings import Settings
 from weave_py.links import mesh_mtu
-from weave_py.links.mesh_mtu import ALONE, SINCE_FEATURE, MeshMtu, choose_default_mtu
+from weave_py.links.mesh_mtu import ALONE, SINCE_FEATURE, MeshMtu, choose_default_mtu, is_jumbo_by_default
 from weave_py.store.store import Store, StoredMtu
 
 JUMBO = 8905
@@ -28,13 +28,16 @@ def store(tmp_path, monkeypatch):
         yield opened
 
 
-def meet(store, *contacts):
+def meet(store, *contacts, previous_mtu=None):
     """Return the stored MTU after these handshakes, or heartbeats of these sizes."""
-    host = Mock(mtu=choose_default_mtu(Settings([]), store, Mock()))
-    component = MeshMtu(Mock(all_connections=list), Mock(), Settings([]), host, store, Mock())
+    host = Mock(mtu=choose_default_mtu(Settings([]), store, Mock()), previous_mtu=previous_mtu)
+    component = MeshMtu(Mock(all_connections=list), Mock(), Mock(), Settings([]), host, store, Mock())
     for contact in contacts:
-        with contextlib.suppress(OverlayError):
-            (component.on_unannounced_mtu if isinstance(contact, int) else component.check_peer)(contact)
+        with contextlib.suppress(RenegotiationError):
+            if isinstance(contact, int):
+                component.on_unannounced_mtu(contact)
+            else:
+                component.check_peer(contact, "192.0.2.1")
     return store.mesh_mtu().mtu
 
 
@@ -70,6 +73,27 @@ def test_state_of_an_earlier_release_keeps_1376_unlike_that_of_a_failed_start(st
 
 
 @pytest.mark.parametrize("value", ["auto", "1400"])
-def test_removing_the_flag_gives_1376(store, value):
+def test_removing_the_flag_restores_the_stored_mtu(store, value):
     chosen = [choose_default_mtu(Settings(flags), store, Mock()) for flags in ([], ["--mtu", value], [])]
-    assert chosen[::2] == [JUMBO, 1376]
+    assert chosen[::2] == [JUMBO, JUMBO]
+
+
+@pytest.mark.parametrize(("bridge", "mtu"), [(8000, 8000), (1350, 1350), (1500, 1376), (65521, 1376)])
+def test_host_that_has_lost_its_state_starts_from_its_bridge(store, monkeypatch, bridge, mtu):
+    monkeypatch.setattr(mesh_mtu, "get_link", lambda name: Mock(mtu=bridge))
+    assert choose_default_mtu(Settings([]), store, Mock()) == mtu and store.mesh_mtu().is_alone
+
+
+@pytest.mark.parametrize(
+    ("underlay", "bridge", "mtu"), [(1420, None, 1370), (1420, 1376, 1370), (9000, None, JUMBO), (9000, 1376, 1376)]
+)
+def test_founder_measures_the_interface_towards_its_first_peer(store, monkeypatch, underlay, bridge, mtu):
+    monkeypatch.setattr(mesh_mtu, "find_underlays", lambda peers: [UnderlayLink(underlay if peers else 1500, False)])
+    assert meet(store, announce(1376, ALONE), announce(JUMBO, ALONE), previous_mtu=bridge) == mtu
+
+
+@pytest.mark.parametrize(
+    ("flags", "mtu"), [([], 1376), ([], 65521), (["--mtu", "auto"], 8950), (["--mtu", "8000"], 8000)]
+)
+def test_mss_is_not_clamped_without_jumbo_frames_or_with_an_explicit_mtu(flags, mtu):
+    assert not is_jumbo_by_default(Settings(flags), mtu)

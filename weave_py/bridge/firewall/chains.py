@@ -28,6 +28,7 @@ from weave_py.bridge.firewall import (
     dns_port,
     dns_rules,
     docker_rules,
+    mss_rules,
     nat_rules,
     router_cgroup,
     socket_rules,
@@ -82,6 +83,7 @@ def build_chains(plan: FirewallPlan) -> dict[str, tuple[PlannedRule, ...]]:
         TO_VXLAN: tuple(_filter_vxlan(plan)),
         OUTPUT6: tuple(_filter_output6(plan)),
         FORWARD6: tuple(_filter_forward6(plan)),
+        mss_rules.CHAIN: tuple(mss_rules.build_clamps(plan)),
         PREROUTING: tuple(_build_prerouting(plan)),
         OUTPUT: tuple(_build_output(plan, knows_cgroup=bool(cgroups))),
         FROM_SOCKETS: tuple(socket_rules.filter_sockets(plan)),
@@ -286,6 +288,7 @@ def _filter_forward6(plan: FirewallPlan) -> Iterator[PlannedRule]:
 
 def _build_forward(plan: FirewallPlan) -> Iterator[PlannedRule]:
     yield from select_chain("IPv6", nf.ip_version(6), FORWARD6, _filter_forward6(plan))
+    yield from select_chain("SYN", mss_rules.IS_SYN, mss_rules.CHAIN, mss_rules.build_clamps(plan))
     if crossing := tuple(_filter_crossing(plan)):
         within = (nf.in_interface(plan.bridge), nf.out_interface(plan.bridge))
         yield PlannedRule(f"within {plan.bridge!a}", (*within, nf.accept()))

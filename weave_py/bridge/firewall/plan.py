@@ -73,6 +73,8 @@ class FirewallPlan(NamedTuple):
     dns_servers: tuple[str, ...] = ()
     # The subnets that are routed but not exposed; `isolated_subnets` has their filter.
     isolated: frozenset[IPv4Network | IPv6Network] = frozenset()
+    # The mesh has jumbo frames although no flag asks for them; see `mss_rules`.
+    clamps_mss: bool = False
 
     @property
     def restricts_routing(self) -> bool:

@@ -18,8 +18,7 @@ from linux.nft import expressions as nf
 from linux.nft.expressions import AddressField
 from linux.nft.ruleset import Hook, Transaction
 from mesh.base.names import PeerName, peer_name_to_bytes
-from mesh.overlay.frames import ETHERNET_HEADER, IPV6_HEADER
-from sleeve.path import FRAME_OVERHEAD, SEALED_OVERHEAD
+from weave_py.bridge.firewall.mss_rules import IS_SYN, clamp_for_gateway
 from weave_py.bridge.tap import TAP_NAME
 from weave_py.clusters.fields import Network
 from weave_py.clusters.gateway.context import OwnPod
@@ -40,10 +39,6 @@ _ICMP_REDIRECT = {4: 5, 6: 137}
 # Type and code.
 _ICMP_TOO_BIG = {4: (3, 4), 6: (2, 0)}
 _ICMP_PORT_UNREACHABLE = {4: (3, 3), 6: (1, 4)}
-_TCP_IP_HEADERS = {4: 40, 6: 60}
-_UDP_HEADER = 8
-# What the tunnel adds to a packet if it runs over IPv6, which is the worse case.
-_TUNNEL_OVERHEAD = IPV6_HEADER + _UDP_HEADER + SEALED_OVERHEAD + FRAME_OVERHEAD + ETHERNET_HEADER
 _LISTENERS = (
     (nf.TransportProtocol.TCP, STATUS_PORT),
     (nf.TransportProtocol.TCP, DNS_PORT),
@@ -180,9 +175,9 @@ def _filter_forwarded(translations: Sequence[Translation], mtu: int) -> Iterator
         inbound = (_FROM_MESH, not_to_mesh, nf.address_in(AddressField.DESTINATION, translation.pods))
         outbound = (not_from_mesh, _TO_MESH, nf.address_in(AddressField.SOURCE, translation.pods))
         # A smaller path is found by ICMP errors. Clamping spares every connection the first of them.
-        clamp = nf.clamp_mss(mtu - _TUNNEL_OVERHEAD - _TCP_IP_HEADERS[translation.version])
+        clamp = clamp_for_gateway(mtu, translation.version)
         for direction in (inbound, outbound):
-            yield nf.tcp_flags(nf.TcpFlag.SYN, nf.TcpFlag.SYN), *direction, clamp
+            yield IS_SYN, *direction, clamp
             yield *direction, nf.accept()
     yield (_drop_packet(DropReason.NO_ROUTE),)
 

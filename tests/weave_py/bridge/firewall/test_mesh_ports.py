@@ -146,6 +146,26 @@ def test_process_cannot_send_from_a_containers_ipv6_address(site: Site) -> None:
         within(site.host, lambda: site.rules.update_plan(exposed6=None, aliases=()))
 
 
+def test_jumbo_mesh_fits_connections_to_a_joined_cluster_into_the_default_tunnel(site: Site) -> None:
+    # The other host stands for the gateway. It is not behind the bridge, so the filter of aliases must go.
+    within(site.host, lambda: site.rules.update_plan(clamps_mss=True, aliases=(IPv4Interface(THERE[0]).network,)))
+    try:
+        run("ip", "netns", "exec", site.host, "nft", "flush chain inet weave from_clusters")
+        with (
+            socket_in(site.other, socket.SOCK_STREAM) as listener,
+            socket_in(site.container, socket.SOCK_STREAM) as client,
+        ):
+            run("ip", "-n", site.other, "route", "replace", str(ONE.network), "via", HERE[0])
+            listener.bind((THERE[0], 0))
+            listener.listen()
+            client.settimeout(10)
+            client.connect(listener.getsockname())
+            with listener.accept()[0] as server:
+                assert all(end.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG) < 1250 for end in (client, server))
+    finally:
+        within(site.host, lambda: site.rules.update_plan(clamps_mss=False, aliases=()))
+
+
 def test_mesh_port_numbers_stay_open_between_containers(site: Site) -> None:
     with namespace() as container:
         within(site.host, lambda: attach(container, [IPv4Interface("10.32.0.10/12")]))
