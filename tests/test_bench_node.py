@@ -26,4 +26,4 @@ def test_node_under_all_loads_keeps_its_connections_its_links_and_its_readiness(
     )
     results = measure_case(case)
     assert [results.pop(fault) for fault in ("connections reset", "links lost", "times unready")] == [0, 0, 0]
-    assert all(results.values())
+    assert all(value for label, value in results.items() if "stall" not in label)

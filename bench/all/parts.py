@@ -64,6 +64,7 @@ PARTS = (
     ),
     Part("cni", ("cni",), "", "--pods 2", 35, (), (ROUTER, PLUGIN)),
     Part("docker", ("docker",), "--rounds 9", "--rounds 1", 45, ("containerd", "runc"), (ROUTER,)),
+    Part("node", ("node",), "", "--sizes usual --alone --seconds 5", 600, ("cc", "git", "iptables-restore")),
     Part("npc_daemon", ("policy",), "", "--pods 500 --policies 300 --changes 10 --burst 200", 40),
     Part("npc", ("cluster-policies",), "--only cluster", "--pods 500 --cluster-policies 5", 20),
     Part("npc_flows", ("flows",), "--seconds 30", "--seconds 1", 50),

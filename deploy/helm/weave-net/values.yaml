@@ -140,7 +140,7 @@ router:
   extraArgs: []
   # Variables (docs/kubernetes/reference.md), as in a pod. For example: [{name: CONN_LIMIT, value: "2000"}]
   extraEnv: []
-  # In a small cluster, a router takes about 60 MB. Raise the CPU request for a busy one (docs/limits.md).
+  # These requests and those of weave-npc cover 50 busy nodes. For more, see docs/limits.md.
   resources:
     requests: {cpu: 50m, memory: 160Mi}
   # For runtimes that refuse /dev/net/tun or a writable /proc/sys to other containers.
