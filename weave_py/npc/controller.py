@@ -1,7 +1,7 @@
 """Reconciles the kernel's table with the cluster's policies: receives watch events and commits the changes.
 
     a change after a quiet period    is committed at once
-    further changes within 30 ms     are batched into one commit
+    further changes within 30 ms     are batched into one commit; within 100 ms if only remote pods start and end
     the kernel refuses a change      the whole table is written; if that fails too, it is retried with backoff
     another program edits the table  the table is audited, and rewritten if it differs; also every ten minutes
 
@@ -32,15 +32,18 @@ from weave_py.npc.kernel import flows
 from weave_py.npc.kernel.table import PolicyTable
 from weave_py.npc.kinds import KINDS, NODE, Kind
 from weave_py.npc.model.cluster import Model
-from weave_py.npc.model.objects import Carrier, Node, PodAddresses, PodKey
+from weave_py.npc.model.objects import Carrier, Node, Pod, PodAddresses, PodKey
 from weave_py.npc.model.pods import DirtyKeys
 from weave_py.npc.review import ConnectionReview
 from weave_py.npc.statistics import Statistics
 from weave_py.npc.timing import TIMING
 from weave_py.runtime.problems import Problem
+from weave_py.runtime.waiting import wait_for_event
 
 # Changes within this time after a commit are batched, so that a burst of events costs few transactions.
 _BATCH_WINDOW_S = 0.03
+# The same for churn: the starts and ends of other nodes' pods, which never pause in a large cluster.
+_CHURN_WINDOW_S = 0.1
 # The table is audited this often even without an nftables event, and refused objects are tried again.
 _AUDIT_INTERVAL_S = 600.0
 
@@ -119,6 +122,7 @@ class Controller:
         self._listed: defaultdict[str, asyncio.Event] = defaultdict(asyncio.Event)
         self.all_listed = asyncio.Event()
         self._changed = asyncio.Event()
+        self._changed_beyond_churn = asyncio.Event()
         self._audit_due = asyncio.Event()
         self._table_lock = asyncio.Lock()
         self._first_event_at: float | None = None
@@ -165,14 +169,21 @@ class Controller:
             )
         if isinstance(parsed, Node) and self.network:
             parsed = self.network.complete_node(parsed)
+        is_churn = self._is_churn(parsed)
         kind.put(self.model, parsed)
-        self.schedule_commit()
+        self.schedule_commit(is_churn=is_churn)
         self._check_own_node()
 
     def delete(self, kind: Kind[Any, Any], trimmed: object) -> None:
         kind.delete(self.model, trimmed)
-        self.schedule_commit()
+        self.schedule_commit(is_churn=self._is_churn(trimmed))
         self._check_own_node()
+
+    def _is_churn(self, changed: object) -> bool:
+        """Whether an object is a remote pod that keeps its labels. New labels are as urgent as a new policy."""
+        if not isinstance(changed, Pod) or changed.node == self.node:
+            return False
+        return self.model.pods.get(changed.key, changed).labels == changed.labels
 
     def expect_kind(self, kind: Kind[Any, Any]) -> None:
         """Make the first commit wait for the list of a further kind."""
@@ -201,10 +212,12 @@ class Controller:
         """The kinds whose initial list is not complete yet."""
         return sorted(self._unlisted)
 
-    def schedule_commit(self) -> None:
+    def schedule_commit(self, *, is_churn: bool = False) -> None:
         if self._first_event_at is None:
             self._first_event_at = time.monotonic()
         self._changed.set()
+        if not is_churn:
+            self._changed_beyond_churn.set()
 
     def rebuild(self) -> None:
         """Write the whole table with the next commit."""
@@ -238,6 +251,8 @@ class Controller:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(TIMING.commit_retry.maximum if self.admitted.changed else None):
                     await self._changed.wait()
+            if (pause := self._last_commit_at + _CHURN_WINDOW_S - time.monotonic()) > 0:
+                await wait_for_event(self._changed_beyond_churn, pause)
             await asyncio.sleep(max(0.0, self._last_commit_at + _BATCH_WINDOW_S - time.monotonic()))
             if not await self.commit():
                 self._failed_commits += 1
@@ -265,6 +280,7 @@ class Controller:
             )
             first_event_at, self._first_event_at = self._first_event_at, None
             self._changed.clear()
+            self._changed_beyond_churn.clear()
             started = time.monotonic()
             dirty = self.model.take_dirty()
             for prepare in self.before_commit:

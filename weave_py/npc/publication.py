@@ -135,7 +135,7 @@ class AddressPublisher:
         try:
             async for line in reader:
                 if self._controller.model.apply_publication(*json.loads(line)):
-                    self._controller.schedule_commit()
+                    self._controller.schedule_commit(is_churn=True)
                 else:
                     self._unsettle_mesh()
         finally:

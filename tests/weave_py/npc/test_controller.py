@@ -16,7 +16,7 @@ from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import Change, Plan
 from weave_py.npc.controller import Controller
 from weave_py.npc.kernel import flows, ports
-from weave_py.npc.kinds import KINDS, NETWORK_POLICY, NODE, POD
+from weave_py.npc.kinds import KINDS, NETWORK_POLICY, NODE, POD, Kind
 from weave_py.npc.model.annotations import EGRESS_NAMES
 from weave_py.npc.model.cluster import Model
 
@@ -242,5 +242,44 @@ async def test_only_a_pod_that_may_have_run_without_rules_is_reviewed_at_once(
         controller.apply(POD, POD.trim({**DB, "status": {"podIP": str(ip_address(ADDRESS))}}))
         assert await controller.commit()
         assert (ADDRESS in controller.review._queue.urgent) != is_prepared
+    finally:
+        running.cancel()
+
+
+def describe_web_pod(name: str, node: str, **labels: str) -> dict[str, Any]:
+    return {"metadata": {"namespace": "shop", "name": name, "uid": name, "labels": labels}, "spec": {"nodeName": node}}
+
+
+@pytest.mark.parametrize(
+    ("kind", "document"),
+    [
+        pytest.param(POD, describe_web_pod("local", "n1"), id="local pod"),
+        pytest.param(POD, describe_web_pod("new", "n2", role="quarantined"), id="remote labels"),
+        pytest.param(NETWORK_POLICY, {"metadata": DB["metadata"], "spec": {"podSelector": {}}}, id="policy"),
+    ],
+)
+async def test_only_churn_waits_for_the_longer_window(
+    table: MemoryTable, monkeypatch: pytest.MonkeyPatch, kind: Kind[Any, Any], document: dict[str, Any]
+) -> None:
+    monkeypatch.setattr("weave_py.npc.controller._BATCH_WINDOW_S", 0)
+    monkeypatch.setattr("weave_py.npc.controller._CHURN_WINDOW_S", 3600)
+    monkeypatch.setattr(table, "apply", Mock())
+    controller = make_controller(table)
+    old, new = (POD.trim(describe_web_pod(name, "n2")) for name in ("old", "new"))
+    controller.apply(POD, old)
+    running = await start(controller)
+    try:
+        for listed in KINDS:
+            controller.mark_listed(listed)
+        await until(lambda: controller.is_settled)
+        controller.delete(POD, old)
+        controller.apply(POD, new)
+        await asyncio.sleep(0.02)
+        assert controller.model.peek_dirty().pods >= {old.key, new.key}
+        controller.apply(kind, kind.trim(document))
+        await until(lambda: controller.is_settled)
+        monkeypatch.setattr("weave_py.npc.controller._CHURN_WINDOW_S", 0.05)
+        controller.apply(POD, old)
+        await until(lambda: controller.is_settled)
     finally:
         running.cancel()
