@@ -20,6 +20,8 @@ _HEAP_TRIM_BUSY_S = 5  # after a busy minute, since each gossip of a large table
 _IDLE_CPU_S, _BUSY_CPU_S = 0.05, 0.2
 # A full collection takes time in proportion to the heap, so it waits until the heap has grown by this factor.
 _GROWTH_PER_COLLECTION = 1.03
+# It also waits until the heartbeats of the same aligned tick are handled, or both would add up to one long stall.
+_COLLECTION_DELAY_S = 0.7
 
 
 class Heap(Component):
@@ -43,12 +45,13 @@ class Heap(Component):
                 await asyncio.sleep(until_aligned_tick(interval, time.time()))
                 self.trim()
             interval = _HEAP_TRIM_BUSY_S if time.process_time() - before >= _BUSY_CPU_S else _HEAP_TRIM_S
-            self.collect_garbage()
+            await self.collect_garbage()
 
-    def collect_garbage(self) -> None:
+    async def collect_garbage(self) -> None:
         """Free the reference cycles of all generations, if the heap has grown."""
         blocks = sys.getallocatedblocks()
         if blocks > self._live_blocks * _GROWTH_PER_COLLECTION:
+            await asyncio.sleep(_COLLECTION_DELAY_S)
             gc.collect()
             self._live_blocks = sys.getallocatedblocks()
         else:

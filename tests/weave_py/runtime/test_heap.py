@@ -30,11 +30,16 @@ print(before - resident())
 """
 
 
+@pytest.fixture(autouse=True)
+def _short_delay(monkeypatch):
+    monkeypatch.setattr(heap, "_COLLECTION_DELAY_S", 0)
+
+
 def test_trim_returns_holes_between_live_objects():
     assert int(subprocess.check_output([sys.executable, "-c", _PROGRAM])) > 15_000_000
 
 
-def test_old_reference_cycle_is_collected_only_after_the_heap_has_grown(monkeypatch):
+async def test_old_reference_cycle_is_collected_only_after_the_heap_has_grown(monkeypatch):
     class Connection:
         pass
 
@@ -44,11 +49,13 @@ def test_old_reference_cycle_is_collected_only_after_the_heap_has_grown(monkeypa
     connection.owner, reference = connection, weakref.ref(connection)
     gc.collect()  # This moves it to the oldest generation.
     del connection
-    component.collect_garbage()
+    await component.collect_garbage()
     assert reference() is not None
     blocks = 210_000
-    component.collect_garbage()
-    assert reference() is None
+    was_alive_for_other_timers = []
+    asyncio.get_running_loop().call_soon(lambda: was_alive_for_other_timers.append(reference() is not None))
+    await component.collect_garbage()
+    assert (was_alive_for_other_timers, reference()) == ([True], None)
 
 
 async def test_heap_is_trimmed_frequently_after_a_busy_minute(monkeypatch):
