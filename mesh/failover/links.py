@@ -111,11 +111,11 @@ class Failover:
 
     def _search_hops(self, level: set[PeerName], *, without: PeerName) -> Relays:
         seen, adjacent = {self.ourself, without, *level}, True
+        next_hops = self._router.routes.unicast
         while level:
             level = {other for peer in level for other in self._router.routes.list_neighbours(peer)} - seen
-            links = filter(None, map(self._links.get, sorted(level)))
-            routed = (link for link in links if link.state is LinkState.UP and self._is_routed(link))
-            if hops := [link.connection for link in routed]:
+            routed = [self._links.get(name) for name in sorted(level) if next_hops.get(name) == name]
+            if hops := [link.connection for link in routed if link and link.state is LinkState.UP]:
                 return Relays(hops, adjacent)
             seen, adjacent = seen | level, False
         return Relays((), adjacent=False)
