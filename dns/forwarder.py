@@ -481,9 +481,9 @@ class QueryForwarder:
 
 
 def _declines_recursion(message: bytes, response: UpstreamResponse, query: Query) -> bool:
-    """Whether a server without recursion has only referred to others, which clients would take for "no address"."""
+    """Whether a server without recursion has referred to others, or has denied a name without authority."""
     # A negative response has a TTL from its SOA record, and a referral has none (RFC 2308 §2.2).
-    if response.ttl or response.rcode or response.counts[0] or not query.flags & RECURSION_DESIRED:
+    if response.ttl or response.counts[0] or not query.flags & RECURSION_DESIRED:
         return False
     return not _ID_AND_FLAGS.unpack_from(message)[1] & (AUTHORITATIVE | RECURSION_AVAILABLE)
 

@@ -79,10 +79,14 @@ def test_error_of_one_server_fails_over_to_the_next(rcode: int) -> None:
 
 
 @pytest.mark.parametrize(("aa", "ra", "fails_over"), [(0, 0, True), (1, 0, False), (0, 1, False)])
-def test_empty_response_fails_over_only_if_it_is_a_referral(aa: int, ra: int, fails_over: bool) -> None:
+@pytest.mark.parametrize("rcode", [0, 3])
+def test_empty_response_fails_over_only_without_authority_and_recursion(
+    rcode: int, aa: int, ra: int, fails_over: bool
+) -> None:
     net = ForwarderHarness(ONE, TWO)
     client = net.ask()
     response = net.take()[1].reply(aa=aa, ra=ra)
+    response.header.rcode = rcode
     response.add_auth(*RR.fromZone("com 60 NS ns.example.com."))
     net.receive(bytes(response.pack()))
     assert (net.asked(), len(client.replies)) == (([TWO], 0) if fails_over else ([], 1))
