@@ -132,7 +132,7 @@ def detect_move(store: Store, machine: Machine) -> bool:
     home = read_home(store)
     if machine.differs_from(home):
         return True
-    if (known := Machine(*(now or before for now, before in zip(machine, home, strict=True)))) != home:
+    if (known := Machine(*(before or now for now, before in zip(machine, home, strict=True)))) != home:
         # A full disk must not prevent the start. The next one tries again.
         with contextlib.suppress(StoreError):
             record_home(store, known)

@@ -2,7 +2,7 @@
 
 The router has the stored name, addresses and DNS names, but its allocator is frozen, since the original may only be
 switched off. `weave confirm-move` ends that. If the original answers first, this host is a copy: it sets the state
-aside, and starts again under a name of its own. If only the product UUID differs, the allocator is not frozen.
+aside, and starts again under a name of its own.
 Source: docs/backup.md, "Move or clone a host".
 """
 
@@ -36,17 +36,16 @@ class UnconfirmedMove(Component):
         self._store = store
         self._log = log
         self._problem = Problem(MOVE_UNCONFIRMED, log)
-        self._may_be_home = read_machine(settings.host_root).may_be(read_home(store))
+        self._confirmed_home = read_machine(settings.host_root).confirm(read_home(store))
         self.is_copy = False
 
     def create_components(self, core: Core) -> Iterator[Component]:
         self._core = core
         core.router.name_collisions.is_moved = True
         core.router.name_collisions.on_own_collision = self._stop_as_copy
-        if not self._may_be_home:
-            self._problem.set(name=format_peer_name(core.router.ourself))
-            if core.ipam is not None:
-                core.ipam.set_frozen(True)
+        self._problem.set(name=format_peer_name(core.router.ourself))
+        if core.ipam is not None:
+            core.ipam.set_frozen(True)
         yield self
 
     def add_routes(self, routes: HttpRoutes) -> None:
@@ -57,7 +56,7 @@ class UnconfirmedMove(Component):
         if self.is_copy:
             raise HttpError(409, "the original host answers, so this one is taking a new peer name")
         try:
-            await asyncio.to_thread(record_home, self._store, read_machine(self._settings.host_root))
+            await asyncio.to_thread(record_home, self._store, self._confirmed_home)
         except StoreError as error:
             raise HttpError(500, str(error)) from error
         collisions.is_moved = False

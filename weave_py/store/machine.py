@@ -11,6 +11,8 @@ from weave_py.store.rows import DNS_ADDRESS, FLAG, delete_addresses, upsert_row
 from weave_py.store.store import ADDRESS_FACTS, LOST, PEER_NAME, Store
 
 _KEY = "machine"
+# Recorded in place of the product UUID, which some hypervisors change at each power-on.
+_VOLATILE = "volatile"
 _COPIED = "the state was a copy of another host's, and was set aside"
 
 
@@ -20,12 +22,12 @@ class Machine(NamedTuple):
     machine_id: str = ""
     product_uuid: str = ""
 
-    def differs_from(self, other: "Machine") -> bool:
-        return any(ours and theirs and ours != theirs for ours, theirs in zip(self, other, strict=True))
+    def differs_from(self, home: "Machine") -> bool:
+        return any(ours and theirs not in ("", _VOLATILE, ours) for ours, theirs in zip(self, home, strict=True))
 
-    def may_be(self, other: "Machine") -> bool:
-        """Whether at most the product UUID differs, which some hypervisors change at each power-on."""
-        return not self.differs_from(Machine(other.machine_id))
+    def confirm(self, home: "Machine") -> "Machine":
+        """Return the record after a confirmed move. A product UUID that has changed alone is ignored from now on."""
+        return self if self.differs_from(Machine(home.machine_id)) else self._replace(product_uuid=_VOLATILE)
 
 
 def read_home(store: Store) -> Machine:

@@ -1,15 +1,12 @@
 """Peer names from machine ids, equal to Weave Net's (`weaver --print-peer-name --host-root`)."""
 
-import logging
 from contextlib import closing
 from pathlib import Path
-from unittest import mock
 
 import pytest
 
 from linux.errors import HostError
 from mesh.base.names import PeerName
-from weave_py.daemon import move
 from weave_py.daemon.identity import SystemIds, derive_peer_name, detect_move, hashed_name, read_ids, read_machine
 from weave_py.store.machine import Machine, record_home
 from weave_py.store.store import Store
@@ -94,16 +91,14 @@ def test_state_has_moved_only_if_a_lasting_id_differs(tmp_path: Path, files: dic
         assert not start({}), "a new name has no other machine"
 
 
-@pytest.mark.parametrize(("machine", "is_frozen"), [(Machine("id", "new"), False), (Machine("new", "uuid"), True)])
-def test_new_product_uuid_alone_freezes_nothing_but_yields_to_an_original(tmp_path, monkeypatch, machine, is_frozen):
-    monkeypatch.setattr(move, "read_machine", lambda root: machine)
-    monkeypatch.setattr(move, "signal", mock.Mock())
-    core = mock.Mock()
-    core.router.ourself, core.settings.name = PeerName(1), None
+@pytest.mark.parametrize(("machine_id", "is_uuid_compared"), [("id", False), ("other", True)])
+def test_product_uuid_that_changes_alone_needs_only_one_confirmation(tmp_path, machine_id, is_uuid_compared):
     with closing(Store(f"{tmp_path}/")) as store:
         store.set_peer_name(PeerName(1))
-        record_home(store, Machine("id", "uuid"))
-        (component,) = move.UnconfirmedMove(core.settings, store, logging.getLogger()).create_components(core)
-    assert core.ipam.set_frozen.called is is_frozen
-    core.router.name_collisions.on_own_collision()
-    assert component.is_copy
+        home, moved = Machine("id", "first"), Machine(machine_id, "second")
+        assert not detect_move(store, home)
+        assert detect_move(store, moved)
+        record_home(store, moved.confirm(home))
+        assert not detect_move(store, moved)
+        assert detect_move(store, Machine(machine_id, "third")) == is_uuid_compared
+        assert detect_move(store, Machine("clone", "second"))
