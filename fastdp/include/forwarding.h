@@ -104,10 +104,18 @@ INLINE void increment(__u32 counter)
         cpu->counts[counter]++;
 }
 
-// Returns the number of frames on the wire; a GSO frame is still to be segmented.
+// Returns the number of frames on the wire; a GSO frame is still to be segmented. `adjust_room` clears `gso_segs`,
+// which is then estimated from the longest usual headers: Ethernet, IPv6, and TCP with timestamps.
 INLINE __u32 count_segments(const struct __sk_buff *skb)
 {
-    return skb->gso_segs ? skb->gso_segs : 1;
+    const __u32 headers = ETHERNET + 40 + 32;
+    __u32 size = skb->gso_size;
+    if (LIKELY(!size))
+        return 1;
+    __u32 segments = skb->gso_segs, length = skb->len;
+    if (segments)
+        return segments;
+    return length > headers ? (length - headers + size - 1) / size : 1;
 }
 
 INLINE void add_sent(struct cpu *cpu, __u32 link, __u32 frames, __u32 bytes)
