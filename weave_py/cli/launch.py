@@ -129,6 +129,8 @@ def _start_router(flags: "Flags", environment: dict[str, str], log_path: Path, *
         _print_differences(previous_start, db_prefix)
     _print_blocking_chains(flags.bridge)
     _print_failed_join(address)
+    # The router may be restarting under a new name.
+    _await_start(process, has_started, log_path, log_offset)
     for feature in flags.missing:
         print(f"not available in this version, going on without: {feature}", file=sys.stderr)
     print(process.pid, flush=True)
@@ -181,7 +183,11 @@ def _print_failed_join(address: str) -> None:
 
     deadline = time.monotonic() + TIMING.join_timeout
     while True:
-        rows = json.loads(call_router("GET", "/status/connections", accept=JSON_TYPE, address=address))
+        try:
+            rows = json.loads(call_router("GET", "/status/connections", accept=JSON_TYPE, address=address))
+        except CliError:
+            # A copy of another host restarts under a new name as soon as it meets its original.
+            return
         states = {row["State"] for row in rows}
         if "established" in states:
             return

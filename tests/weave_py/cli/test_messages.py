@@ -13,7 +13,7 @@ from lab.net import Underlay, inside, run
 from lab.router import wait_until
 from tests.weave_py.cli.fake_router import FakeRouter, served
 from tests.weave_py.cli.launch_site import Site
-from weave_py.cli import main
+from weave_py.cli import launch, main
 from weave_py.console.hosts_table import print_hosts
 from weave_py.links.problems.failures import explain_targets
 
@@ -75,6 +75,11 @@ def test_failed_join_is_what_launch_expose_and_attach_report(underlay, pair, pee
             reason = waiting.stderr.readline()
             waiting.kill()
         assert cause in reason and "--ipalloc-init" not in reason
+
+
+def test_router_that_restarts_while_it_joins_is_no_failed_launch(tmp_path, capsys):
+    launch._print_failed_join(str(tmp_path / "closed.sock"))
+    assert capsys.readouterr().err == ""
 
 
 def test_peer_that_has_answered_is_explained_first():
