@@ -20,7 +20,7 @@ from linux.netlink.rtnetlink import events
 from linux.netlink.rtnetlink.neighbour import FDB_DELETION_FILTER
 from linux.netlink.session import Notification, Session
 from linux.nft.wire import NftError
-from weave_py.bridge.packet_rules.index import RuleIndex, RuleVersions
+from weave_py.bridge.foreign_rules.index import RuleIndex, RuleVersions
 from weave_py.runtime.component import Component
 
 _BATCH_S = 0.02  # about the time of one attach, which causes a dozen notifications while its runtime waits

@@ -19,7 +19,7 @@ from linux.netlink.links import list_host_addresses
 from linux.nft import expressions as nf
 from linux.nft import readback
 from linux.nft.ruleset import Family, Hook, Transaction
-from weave_py.bridge.packet_rules import index
+from weave_py.bridge.foreign_rules import index
 
 TABLE = "weave_flow_cache"
 _CHECKPOINTS, _HELPERS = "checkpoints", "helpers"

@@ -14,9 +14,9 @@ from linux.netlink.codec import Attributes, decode_be
 from linux.netlink.links import get_link
 from linux.nft.ruleset import Family, Hook
 from linux.nft.wire import NftError, NftSession
-from weave_py.bridge.packet_rules import legacy, xtables
-from weave_py.bridge.packet_rules.index import list_all_chains
-from weave_py.bridge.packet_rules.model import (
+from weave_py.bridge.foreign_rules import legacy, xtables
+from weave_py.bridge.foreign_rules.index import list_all_chains
+from weave_py.bridge.foreign_rules.model import (
     ESTABLISHED,
     INVALID,
     NEW,
@@ -28,8 +28,8 @@ from weave_py.bridge.packet_rules.model import (
     examine_chains,
     find_diverting_rules,
 )
-from weave_py.bridge.packet_rules.nft_table import BRIDGE, FAMILY_NAMES, NETDEV, PARSER_ERRORS, NftTable
-from weave_py.bridge.packet_rules.own_tables import is_own_table
+from weave_py.bridge.foreign_rules.nft_table import BRIDGE, FAMILY_NAMES, NETDEV, PARSER_ERRORS, NftTable
+from weave_py.bridge.foreign_rules.own_tables import is_own_table
 from weave_py.bridge.programs import find_legacy_iptables
 
 _INET_INGRESS = 5

@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 from linux.nft import readback
 from linux.nft.ruleset import Family
 from linux.nft.wire import NftError
-from weave_py.bridge.packet_rules import legacy
-from weave_py.bridge.packet_rules.services import FILTER_CHAINS
+from weave_py.bridge.foreign_rules import legacy
+from weave_py.bridge.foreign_rules.services import FILTER_CHAINS
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
 from weave_py.kube.errors import KubeError

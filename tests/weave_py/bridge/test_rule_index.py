@@ -18,9 +18,9 @@ from tests.weave_py.bridge.iptables import LEGACY, NATIVE
 from tests.weave_py.bridge.test_host_model import run_on_host
 from weave_py.bridge import exposure, watch
 from weave_py.bridge.firewall.plan import FirewallPlan
-from weave_py.bridge.packet_rules import index, xtables
-from weave_py.bridge.packet_rules.own_tables import OWN_TABLES
-from weave_py.bridge.packet_rules.services import SERVICE_TABLES
+from weave_py.bridge.foreign_rules import index, xtables
+from weave_py.bridge.foreign_rules.own_tables import OWN_TABLES
+from weave_py.bridge.foreign_rules.services import SERVICE_TABLES
 from weave_py.bridge.problems import firewall, leftovers
 from weave_py.bridge.repair import BridgeSpec
 from weave_py.flow_cache.rule_scan import CachedTraffic, find_packet_rules

@@ -13,9 +13,9 @@ from tests.namespaces import namespace, run, within
 from tests.weave_py.bridge.iptables import LEGACY, NATIVE, iptables, needs, restore, works
 from tests.weave_py.flow_cache import rulesets
 from weave_py.bridge.firewall import rules
-from weave_py.bridge.packet_rules import xtables
-from weave_py.bridge.packet_rules.model import Traffic, examine_chains
-from weave_py.bridge.packet_rules.own_tables import OWN_TABLES
+from weave_py.bridge.foreign_rules import xtables
+from weave_py.bridge.foreign_rules.model import Traffic, examine_chains
+from weave_py.bridge.foreign_rules.own_tables import OWN_TABLES
 from weave_py.clusters.gateway import rules as gateway_rules
 from weave_py.flow_cache import conntrack_rules
 from weave_py.flow_cache.rule_scan import CachedTraffic, find_packet_rules

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from linux.nft import readback
 from linux.nft.readback import BaseChain, RuleSummary
 from linux.nft.ruleset import ChainPolicy, Family, Hook
-from weave_py.bridge.packet_rules import index
-from weave_py.bridge.packet_rules.services import is_service_chain
+from weave_py.bridge.foreign_rules import index
+from weave_py.bridge.foreign_rules.services import is_service_chain
 
 _NON_JUMP_VERDICTS = ("", "accept", "drop", "return")
 _STATEMENTS = frozenset(("counter", "log", "reject", "immediate"))

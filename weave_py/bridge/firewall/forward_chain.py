@@ -7,7 +7,7 @@ A comment marks each of them. No other rule is touched, and no chain is created.
 They are the last rules of the chain, so they replace its policy and no rule of anybody else. A rule that drops every
 new connection then stops containers too, and is reported.
 
-Images of Kubernetes nodes have a closing rule (see `packet_rules.forwarding`) in place of a policy. There ours go
+Images of Kubernetes nodes have a closing rule (see `foreign_rules.forwarding`) in place of a policy. There ours go
 directly before it, but never before a jump to `DOCKER-USER` or to a chain of kube-proxy.
 
 In the same way, the rules that accept DNS queries are the last ones of the INPUT chain, while its policy is to drop.
@@ -38,12 +38,12 @@ from weave_py.bridge.firewall.remedies import (
     list_range_ends,
 )
 from weave_py.bridge.firewall.underlay_bridges import find_default_interface
-from weave_py.bridge.packet_rules import legacy, xtables
-from weave_py.bridge.packet_rules.forwarding import OTHER_INTERFACE, Entry, ForwardRules, SuspectedRules
-from weave_py.bridge.packet_rules.index import list_base_chains
-from weave_py.bridge.packet_rules.model import ESTABLISHED, NEW, Rule, Traffic, Verdict
-from weave_py.bridge.packet_rules.nft_table import PARSER_ERRORS, NftTable
-from weave_py.bridge.packet_rules.own_tables import is_own_table
+from weave_py.bridge.foreign_rules import legacy, xtables
+from weave_py.bridge.foreign_rules.forwarding import OTHER_INTERFACE, Entry, ForwardRules, SuspectedRules
+from weave_py.bridge.foreign_rules.index import list_base_chains
+from weave_py.bridge.foreign_rules.model import ESTABLISHED, NEW, Rule, Traffic, Verdict
+from weave_py.bridge.foreign_rules.nft_table import PARSER_ERRORS, NftTable
+from weave_py.bridge.foreign_rules.own_tables import is_own_table
 from weave_py.bridge.programs import IPTABLES, WAIT_FOR_LOCK, find_legacy_iptables, run_iptables
 
 TABLE, CHAIN = "filter", "FORWARD"

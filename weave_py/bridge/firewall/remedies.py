@@ -11,9 +11,9 @@ from linux.nft.readback import BaseChain
 from linux.nft.ruleset import ChainPolicy
 from linux.nft.wire import NftSession
 from weave_py.bridge.firewall.foreign_filters import format_chain
-from weave_py.bridge.packet_rules.forwarding import OTHER_INTERFACE, Entry, ForwardRules
-from weave_py.bridge.packet_rules.model import NEW, Rule, Traffic, Verdict
-from weave_py.bridge.packet_rules.nft_table import PARSER_ERRORS, NftTable
+from weave_py.bridge.foreign_rules.forwarding import OTHER_INTERFACE, Entry, ForwardRules
+from weave_py.bridge.foreign_rules.model import NEW, Rule, Traffic, Verdict
+from weave_py.bridge.foreign_rules.nft_table import PARSER_ERRORS, NftTable
 
 
 class Remedy(NamedTuple):

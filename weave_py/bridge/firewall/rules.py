@@ -17,7 +17,7 @@ from linux.nft.ruleset import ChainType, Family, Transaction
 from linux.nft.wire import NftError, NftSession
 from weave_py.bridge.firewall import chains, dns_rules, forward_chain, isolated_subnets, nat_rules, tunnel_guard
 from weave_py.bridge.firewall.plan import FirewallPlan
-from weave_py.bridge.packet_rules.own_tables import wake_own_tables
+from weave_py.bridge.foreign_rules.own_tables import wake_own_tables
 
 TABLE = "weave"
 POLICY_TABLE = "weave_npc"

@@ -9,10 +9,10 @@ from linux.nft import readback
 from linux.nft.ruleset import ChainPolicy, Family, Hook
 from linux.nft.wire import NftSession
 from weave_py.bridge.firewall.remedies import list_range_ends
-from weave_py.bridge.packet_rules import index
-from weave_py.bridge.packet_rules.forwarding import OTHER_INTERFACE
-from weave_py.bridge.packet_rules.model import NEW, Rule, Traffic, Verdict
-from weave_py.bridge.packet_rules.nft_table import PARSER_ERRORS, NftTable
+from weave_py.bridge.foreign_rules import index
+from weave_py.bridge.foreign_rules.forwarding import OTHER_INTERFACE
+from weave_py.bridge.foreign_rules.model import NEW, Rule, Traffic, Verdict
+from weave_py.bridge.foreign_rules.nft_table import PARSER_ERRORS, NftTable
 
 _TABLE, _USER_CHAIN, _WITHIN_LIMIT_CHAIN = "filter", "ufw-user-input", "ufw-user-limit-accept"
 

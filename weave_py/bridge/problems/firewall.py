@@ -21,7 +21,7 @@ from weave_py.bridge.firewall.forward_chain import describe_blocking_chains, has
 from weave_py.bridge.firewall.remedies import Drop, Remedy, find_input_drop
 from weave_py.bridge.firewall.rules import POLICY_TABLE, TABLE
 from weave_py.bridge.firewall.underlay_bridges import OpenReason
-from weave_py.bridge.packet_rules import index
+from weave_py.bridge.foreign_rules import index
 from weave_py.runtime.check import CheckedHost
 from weave_py.runtime.finding import Finding, Severity
 from weave_py.runtime.problems import ProblemType

@@ -16,7 +16,7 @@ from linux.netlink.routes import find_route_overlap
 from linux.nft import readback
 from linux.nft.ruleset import Family
 from linux.nft.wire import NftError
-from weave_py.bridge.packet_rules import index, legacy
+from weave_py.bridge.foreign_rules import index, legacy
 from weave_py.bridge.programs import find_legacy_iptables
 from weave_py.runtime.check import CheckedHost
 from weave_py.runtime.finding import Finding, Severity

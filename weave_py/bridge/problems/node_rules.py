@@ -20,13 +20,13 @@ from mesh.base.names import host_of
 from weave_py.bridge.firewall.foreign_filters import format_chain
 from weave_py.bridge.firewall.iptables import list_legacy_tables
 from weave_py.bridge.firewall.remedies import find_link_index
-from weave_py.bridge.packet_rules import xtables
-from weave_py.bridge.packet_rules.forwarding import Entry
-from weave_py.bridge.packet_rules.index import list_base_chains
-from weave_py.bridge.packet_rules.model import NEW, Rule, Traffic, Verdict
-from weave_py.bridge.packet_rules.nft_table import PARSER_ERRORS, NftTable
-from weave_py.bridge.packet_rules.own_tables import is_own_table
-from weave_py.bridge.packet_rules.tracing import find_certain_match, is_drop, is_source_nat
+from weave_py.bridge.foreign_rules import xtables
+from weave_py.bridge.foreign_rules.forwarding import Entry
+from weave_py.bridge.foreign_rules.index import list_base_chains
+from weave_py.bridge.foreign_rules.model import NEW, Rule, Traffic, Verdict
+from weave_py.bridge.foreign_rules.nft_table import PARSER_ERRORS, NftTable
+from weave_py.bridge.foreign_rules.own_tables import is_own_table
+from weave_py.bridge.foreign_rules.tracing import find_certain_match, is_drop, is_source_nat
 from weave_py.bridge.programs import WAIT_FOR_LOCK, run_iptables
 from weave_py.runtime.check import CheckedHost
 from weave_py.runtime.finding import Finding, Severity, abbreviate_names

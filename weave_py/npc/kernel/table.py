@@ -17,7 +17,7 @@ from linux.nft.grace import wait_for_grace_period
 from linux.nft.readback import list_elements, list_tables, read_counters
 from linux.nft.ruleset import Transaction
 from linux.nft.wire import NftError, NftSession
-from weave_py.bridge.packet_rules.services import SERVICE_TABLES
+from weave_py.bridge.foreign_rules.services import SERVICE_TABLES
 from weave_py.npc.compiler import nft_rules as rules
 from weave_py.npc.compiler.control_ports import CONTROL_SETS
 from weave_py.npc.compiler.plan import (

@@ -21,9 +21,9 @@ from linux.nft.events import watch_other_tables
 from linux.nft.readback import BaseChain, ChainRecord, TableRecord
 from linux.nft.ruleset import DELCHAIN, DELRULE, DELTABLE, NEWCHAIN, NEWRULE, NEWTABLE, Family, Hook
 from linux.nft.wire import NftError, NftSession
-from weave_py.bridge.packet_rules.legacy import LegacyVersion
-from weave_py.bridge.packet_rules.own_tables import is_own_table
-from weave_py.bridge.packet_rules.services import REWRITTEN_CHAINS, SERVICE_TABLES, is_service_chain
+from weave_py.bridge.foreign_rules.legacy import LegacyVersion
+from weave_py.bridge.foreign_rules.own_tables import is_own_table
+from weave_py.bridge.foreign_rules.services import REWRITTEN_CHAINS, SERVICE_TABLES, is_service_chain
 
 _POLICY_PREFIX = "weave_npc"
 _POLICY_TABLES = ("weave_npc", "weave_npc_ended", "weave_npc_stand_in")

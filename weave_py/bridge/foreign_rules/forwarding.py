@@ -14,7 +14,7 @@ from functools import cache, lru_cache
 from itertools import product
 from socket import IPPROTO_ICMPV6, IPPROTO_TCP, IPPROTO_UDP
 
-from weave_py.bridge.packet_rules.model import ESTABLISHED, NEW, RATE_LIMITS, Exclusion, Rule, Traffic, Verdict
+from weave_py.bridge.foreign_rules.model import ESTABLISHED, NEW, RATE_LIMITS, Exclusion, Rule, Traffic, Verdict
 
 # One rule of the kernel. That with a verdict map has a `Rule` for each key.
 Entry = Sequence[Rule]

@@ -7,8 +7,8 @@ set. So a firewall that admits the packet in a way that is not modelled is never
 from collections.abc import Callable, Sequence
 from functools import cache
 
-from weave_py.bridge.packet_rules.forwarding import Entry
-from weave_py.bridge.packet_rules.model import Rule, Traffic, Verdict
+from weave_py.bridge.foreign_rules.forwarding import Entry
+from weave_py.bridge.foreign_rules.model import Rule, Traffic, Verdict
 
 
 def is_drop(rule: Rule) -> bool:

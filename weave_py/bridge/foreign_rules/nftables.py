@@ -10,8 +10,8 @@ from typing import Protocol
 
 from linux.netlink.codec import Attributes, decode_be, decode_string, parse_attributes
 from linux.nft.readback import ParsedExpression, SetEntry
-from weave_py.bridge.packet_rules import xtables
-from weave_py.bridge.packet_rules.model import Rule, Traffic, Verdict
+from weave_py.bridge.foreign_rules import xtables
+from weave_py.bridge.foreign_rules.model import Rule, Traffic, Verdict
 
 # What a register holds: a key of `_ENCODERS`, or "" for anything else.
 _FLAGS = "flags"

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from ipaddress import ip_address, ip_network
 
-from weave_py.bridge.packet_rules.model import ESTABLISHED, INVALID, NEW, UNTRACKED, Rule, Verdict
+from weave_py.bridge.foreign_rules.model import ESTABLISHED, INVALID, NEW, UNTRACKED, Rule, Verdict
 
 # These matches test nothing that differs between the cached packets of a flow.
 _FLOW_MATCHES = frozenset((

@@ -7,9 +7,9 @@ from linux.netlink.codec import decode_string, string
 from linux.nft import readback
 from linux.nft.ruleset import Family
 from linux.nft.wire import NftSession
-from weave_py.bridge.packet_rules import nftables
-from weave_py.bridge.packet_rules.model import Rule
-from weave_py.bridge.packet_rules.services import is_service_chain
+from weave_py.bridge.foreign_rules import nftables
+from weave_py.bridge.foreign_rules.model import Rule
+from weave_py.bridge.foreign_rules.services import is_service_chain
 
 NETDEV, BRIDGE = 5, 7
 FAMILY_NAMES = {Family.INET: "inet", Family.IP: "ip", Family.IP6: "ip6", NETDEV: "netdev", BRIDGE: "bridge"}

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from linux import legacy_tables
 from linux.nft.ruleset import Family
-from weave_py.bridge.packet_rules.services import FILTER_CHAINS, NAT_TABLE, is_service_chain
+from weave_py.bridge.foreign_rules.services import FILTER_CHAINS, NAT_TABLE, is_service_chain
 from weave_py.bridge.programs import WAIT_FOR_LOCK, run_iptables
 
 _SERVICE_RULE = re.compile(rf"^-A (?:{'|'.join(FILTER_CHAINS)}) .*\n", re.MULTILINE)
