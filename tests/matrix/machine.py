@@ -30,14 +30,17 @@ from tests.weave_py.docker.docker_host import COMPOSE
 ROOT = Path(__file__).parents[2]
 _PACKAGES = (
     "systemd", "systemd-sysv", "dbus", "python3", "iproute2", "iputils-ping", "nftables", "procps", "kmod", "iptables",
-    "libsodium23", "bind9-dnsutils", "firewalld", "ufw", "docker.io", "busybox-static",
+    "libsodium23", "bind9-dnsutils", "firewalld", "ufw", "docker.io", "busybox-static", "systemd-resolved",
+    "openssh-server",
 )  # fmt: skip
+# Debian 12 and 13, each with the packages that only it has.
+_SUITES = {"bookworm": (), "trixie": ("docker-cli",)}
 # The tests that are about one of these services enable it.
-_DISK_RECIPE = f"""
-mmdebstrap --quiet --variant=minbase --include={",".join(_PACKAGES)} --dpkgopt=force-unsafe-io \\
-    --dpkgopt='path-exclude=/usr/share/locale/*' bookworm "$0" http://deb.debian.org/debian
-chroot "$0" systemctl --quiet disable firewalld ufw nftables docker docker.socket containerd
-rm -r "$0/etc/systemd/system/timers.target.wants"
+_DISK_RECIPE = """
+mmdebstrap --quiet --variant=minbase --include={packages} --dpkgopt=force-unsafe-io \\
+    --dpkgopt='path-exclude=/usr/share/locale/*' {suite} "$0" http://deb.debian.org/debian
+chroot "$0" systemctl --quiet disable firewalld ufw nftables docker docker.socket containerd systemd-resolved ssh
+rm -r "$0/etc/systemd/system/timers.target.wants" "$0/etc/resolv.conf"
 echo nameserver 127.0.0.1 > "$0/etc/resolv.conf"
 """
 # Packages of the development environment that a router does not need.
@@ -47,7 +50,7 @@ _LEFT_OUT = (
 )  # fmt: skip
 _SITE_PACKAGES = "lib/python3.11/site-packages"
 _START_S, _STOP_S = 300.0, 120.0
-_ENVIRONMENT = ("env", "-i", "HOME=/root", "LANG=C.UTF-8", "PATH=/opt/weave/bin:/usr/sbin:/usr/bin")
+_ENVIRONMENT = ("env", "-i", "HOME=/root", "LANG=C.UTF-8", "PATH=/opt/weave/bin:/usr/local/bin:/usr/sbin:/usr/bin")
 _UNPRIVILEGED = ("setpriv", "--bounding-set=-sys_module,-sys_time,-sys_rawio,-syslog,-mac_admin,-audit_control")
 
 # What a container manager does before it starts an init.
@@ -98,13 +101,14 @@ def find_missing_prerequisite() -> str | None:
     return None
 
 
-def disk() -> Path:
-    """Return the base root file system of all machines, and build it if the lab's cache lacks it."""
+def disk(suite: str = "bookworm") -> Path:
+    """Return the base root file system of a release of Debian, and build it if the lab's cache lacks it."""
+    recipe = _DISK_RECIPE.format(suite=suite, packages=",".join(_PACKAGES + _SUITES[suite]))
 
     def build(directory: Path) -> None:
-        run(*CONFINED, "sh", "-ec", _DISK_RECIPE, str(directory / "root"), timeout=900)
+        run(*CONFINED, "sh", "-ec", recipe, str(directory / "root"), timeout=900)
 
-    return ensure_entry(open_section("systems") / compute_digest(_DISK_RECIPE), "a Debian system", build) / "root"
+    return ensure_entry(open_section("systems") / compute_digest(recipe), "a Debian system", build) / "root"
 
 
 def run(*command: str, timeout: float = 60, check: bool = True) -> str:
@@ -216,7 +220,7 @@ class Machine:
 
     def weave(self, *words: str, check: bool = True) -> str:
         """The command line on the machine."""
-        return self.run("/opt/weave/bin/weave", *words, check=check)
+        return self.run("weave", *words, check=check, timeout=_START_S)
 
 
 def renew_host(underlay: Underlay, number: int) -> str:
@@ -230,13 +234,15 @@ def renew_host(underlay: Underlay, number: int) -> str:
 
 
 @contextlib.contextmanager
-def machine(hostname: str = "machine", create_network: Callable[[], str] | None = None) -> Iterator[Machine]:
+def machine(
+    hostname: str = "machine", create_network: Callable[[], str] | None = None, suite: str = "bookworm"
+) -> Iterator[Machine]:
     """Yield a machine that is powered off, and delete it afterwards. By default it has no network."""
     with contextlib.ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=open_section("machines"))))
         for part in ("layer", "work", "root"):
             (directory / part).mkdir()
-        layers = f"lowerdir={disk()},upperdir={directory}/layer,workdir={directory}/work"
+        layers = f"lowerdir={disk(suite)},upperdir={directory}/layer,workdir={directory}/work"
         run("mount", "-t", "overlay", "overlay", "-o", layers, str(directory / "root"))
         stack.callback(run, "umount", str(directory / "root"))
         instance = Machine(directory, stack.enter_context(create_cgroup()), create_network)
