@@ -1,35 +1,28 @@
-"""The list of optional features. Each is one package, which the router never imports by name.
+"""The list of optional features, and `Hook`, through which they take part. The router imports none by name.
 
-A feature takes part through *hooks*: names in files that are imported when they are needed. Each hook is optional.
+A feature is one package. It registers functions with hooks, in files that are imported only when a hook is needed:
 
-    file       hook                                 purpose
-    component  create_components(core)              yields its components, made from `weave_py.daemon.core.Core`
-               prepare_components(settings)         runs before the bridge exists, and returns such a function
-    node       create_components(core, member)      the same on a Kubernetes node, whose `ClusterMember` it gets
-    report     format_overview(report)              returns its part of `weave status`
-               STATUS_PAGES                         its pages below /status
-               list_families(report)                yields the metrics that it derives from the report
-    problems   CHECKS                               its checks of `weave doctor`
-               list_notes(host)                     returns what else the doctor should say, by the key in its JSON
-    cleanup    prepare_reset(report)                runs in `weave reset` while the router still answers
-               reset(bridge)                        removes what it has left on the host, and returns the names
-               hand_back(bridge)                    the same before Weave Net takes over the containers
-    launch     check_flags(flags)                   raises HostError before `weave launch` stops a running router
-    commands   run_cluster_step(step)               a step of `kubectl weave cluster`
-    policy     update_model(model, client, log)     a task of weave-npc
-               create_extension(parts)              returns its `weave_py.npc.extension.Extension`, or None if it is off
-               prepare_extension(settings)          runs while it is still root, and returns such a function or None
-               allows_request(method, path, query)  whether one of these may send a request to the API server
+    @RESET.register                     # in weave_py/bgp/cleanup.py
+    def reset(bridge: str) -> list[str]: ...
+
+    file                                its hooks are declared in
+    component                           weave_py.daemon.core
+    report, problems, cleanup, launch   weave_py.runtime.hooks and weave_py.runtime.metrics
+    node                                weave_py.kubernetes.node
+    commands                            weave_py.kubernetes.plugin
+    policy                              weave_py.npc.extension
 
 Flags, the synopses of commands and the report's fields are in one file each, which is also their reference.
 """
 
 from collections.abc import Callable
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
 
 if TYPE_CHECKING:
     from weave_py.config.settings import Settings
+
+_Function = TypeVar("_Function", bound=Callable[..., object])
 
 
 class Feature(NamedTuple):
@@ -54,11 +47,33 @@ FEATURES = (
 )
 
 
-def load_hooks(file: str, name: str, settings: "Settings | None" = None) -> list[Any]:
-    """Return one hook of all features that have it; with `settings`, only of those that run."""
-    modules = (
-        import_module(f"weave_py.{feature.package}.{file}")
-        for feature in FEATURES
-        if file in feature.files and (settings is None or feature.runs(settings))
-    )
-    return [getattr(module, name) for module in modules if hasattr(module, name)]
+class Hook(Generic[_Function]):
+    """A point at which features are called. Each may register one function, in its module named `file`."""
+
+    def __init__(self, file: str) -> None:
+        self._file = file
+        self._by_module: dict[str, _Function] = {}
+
+    def register(self, function: _Function) -> _Function:
+        """Add a feature's function. Raises ValueError if `load` would skip it, or if it would replace another."""
+        module = function.__module__
+        if module not in self._list_modules():
+            raise ValueError(f"{module} is not listed in FEATURES as a feature's file {self._file!r}")
+        if module in self._by_module:
+            raise ValueError(f"{module} registers two functions with one hook")
+        self._by_module[module] = function
+        return function
+
+    def load(self, settings: "Settings | None" = None) -> list[_Function]:
+        """Import and return the functions in the order of `FEATURES`; with `settings`, only for features that run."""
+        modules = self._list_modules(settings)
+        for module in modules:
+            import_module(module)
+        return [self._by_module[module] for module in modules if module in self._by_module]
+
+    def _list_modules(self, settings: "Settings | None" = None) -> list[str]:
+        return [
+            f"weave_py.{feature.package}.{self._file}"
+            for feature in FEATURES
+            if self._file in feature.files and (settings is None or feature.runs(settings))
+        ]

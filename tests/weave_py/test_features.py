@@ -5,6 +5,7 @@ import shutil
 import sys
 from importlib import import_module
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -46,12 +47,35 @@ def test_router_without_a_feature_starts_and_passes_traffic(feature, tmp_path, m
         assert ("FlowCache" in report) == (feature != "flow_cache")
 
 
-def test_every_listed_file_has_a_documented_hook():
-    """A hook with a misspelt name would be ignored."""
-    hooks, file = {}, ""
-    for first, name in re.findall(r"(?m)^ +(?:(\w+) {2,})?(\w+)(?:\(.*\))? {2,}", features.__doc__):
-        file = first or file
-        hooks.setdefault(file, set()).add(name)
+def define_in(module):
+    def function():
+        return module
+
+    function.__module__ = f"weave_py.{module}"
+    return function
+
+
+def test_hook_returns_functions_in_the_order_of_the_features():
+    hook = features.Hook("cleanup")
+    hook.register(define_in("docker.cleanup"))
+    hook.register(define_in("bgp.cleanup"))
+    assert [function() for function in hook.load()] == ["bgp.cleanup", "docker.cleanup"]
+    assert [function() for function in hook.load(SimpleNamespace(docker=None))] == ["bgp.cleanup"]
+
+
+@pytest.mark.parametrize("module", ["bgp.report", "monitor.cleanup", "bgp.cleanup"])
+def test_hook_refuses_a_wrong_file_an_unlisted_file_and_a_second_function(module):
+    hook = features.Hook("cleanup")
+    hook.register(define_in("bgp.cleanup"))
+    with pytest.raises(ValueError, match=module):
+        hook.register(define_in(module))
+
+
+def test_every_listed_file_registers_with_the_hooks_that_it_imports():
     for feature in features.FEATURES:
         for file in feature.files:
-            assert hooks[file] & vars(import_module(f"weave_py.{feature.package}.{file}")).keys(), (feature, file)
+            module = import_module(f"weave_py.{feature.package}.{file}")
+            hooks = [value for value in vars(module).values() if isinstance(value, features.Hook)]
+            assert hooks, module
+            for hook in hooks:
+                assert module.__name__ in [function.__module__ for function in hook.load()]

@@ -16,7 +16,7 @@ from weave_py.bgp.prefixes import compute_prefixes
 from weave_py.bgp.problems import ROUTES_NOT_EXPORTED
 from weave_py.bridge.device import Prefix
 from weave_py.bridge.host_model import HostModel
-from weave_py.daemon.core import Core
+from weave_py.daemon.core import CREATE_COMPONENTS, Core
 from weave_py.ipam.inet6 import Families
 from weave_py.runtime.component import Component, Detail, Report
 from weave_py.runtime.errors import StartError
@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from weave_py.ipam.ring import Ring
 
 
+@CREATE_COMPONENTS.register
 def create_components(core: Core) -> Iterator[Component]:
     addresses, table = core.addresses, core.settings.export_routes
     if addresses is None or table is None:

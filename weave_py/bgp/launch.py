@@ -2,8 +2,10 @@
 
 from weave_py.bgp.exported_routes import check_table
 from weave_py.config.flags import Flags
+from weave_py.runtime.hooks import CHECK_FLAGS
 
 
+@CHECK_FLAGS.register
 def check_flags(flags: Flags) -> None:
     if flags.export_routes is not None:
         check_table(flags.export_routes)

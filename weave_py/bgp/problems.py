@@ -8,6 +8,7 @@ from linux import sysctl
 from linux.netlink.rtnetlink import Rtnetlink
 from weave_py.runtime.check import Check, CheckedHost
 from weave_py.runtime.finding import Finding, Severity
+from weave_py.runtime.hooks import LIST_CHECKS
 from weave_py.runtime.problems import ProblemType
 
 _STRICT = "1"
@@ -69,7 +70,9 @@ def find_strict_path_filters(host: CheckedHost) -> Iterator[Finding]:
                     )
 
 
-CHECKS = (
-    Check("routes", find_export_problems, router=True),
-    Check("routes", find_strict_path_filters, router=True),
-)
+@LIST_CHECKS.register
+def list_checks() -> tuple[Check, ...]:
+    return (
+        Check("routes", find_export_problems, router=True),
+        Check("routes", find_strict_path_filters, router=True),
+    )

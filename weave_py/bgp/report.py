@@ -1,9 +1,11 @@
 """The export's part of `weave status`."""
 
 from weave_py.runtime.component import Report
+from weave_py.runtime.hooks import FORMAT_OVERVIEW
 from weave_py.runtime.status_text import format_section
 
 
+@FORMAT_OVERVIEW.register
 def format_overview(report: Report) -> str:
     if not (export := report.get("RouteExport")):
         return ""

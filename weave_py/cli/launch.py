@@ -222,10 +222,10 @@ def _check_route_overlap(command: "RouterCommand") -> None:
 def _check_features(flags: "Flags") -> None:
     """Raise CliError for flags that the router would refuse only after it has stopped the one that it replaces."""
     from linux.errors import HostError
-    from weave_py.features import load_hooks
+    from weave_py.runtime.hooks import CHECK_FLAGS
 
     try:
-        for check_flags in load_hooks("launch", "check_flags"):
+        for check_flags in CHECK_FLAGS.load():
             check_flags(flags)
     except HostError as error:
         raise CliError(f"weave launch: {error}") from error

@@ -26,8 +26,8 @@ from weave_py.console.client import (
 from weave_py.containers.commands import run_as_root
 from weave_py.daemon.earlier_start import is_locked
 from weave_py.daemon.reset import remove_state_files, reset_host
-from weave_py.features import load_hooks
 from weave_py.links.datapaths import encryption
+from weave_py.runtime.hooks import PREPARE_RESET
 from weave_py.store.file import derive_lock_path
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ def reset(*, force: bool = False, db_prefix: str = "") -> int:
             call_router("DELETE", "/peer")
         time.sleep(_RANGE_HANDOVER_DELAY_S)
         # Directly before the stop, since the router would create again what they remove.
-        for prepare_reset in load_hooks("cleanup", "prepare_reset"):
+        for prepare_reset in PREPARE_RESET.load():
             prepare_reset(report)
         lifecycle.stop_router()
     elif is_locked(derive_lock_path(db_prefix)):

@@ -35,6 +35,7 @@ from weave_py.ipam.inet6 import Families
 from weave_py.kube.errors import KubeError
 from weave_py.kube.resource import NODES, REFUSED_ALIASES
 from weave_py.kubernetes.component import ClusterMember
+from weave_py.kubernetes.node import CREATE_NODE_COMPONENTS
 from weave_py.monitor.component import MonitorComponent
 from weave_py.runtime.component import Component, Detail, Report
 from weave_py.runtime.reconciler import Poll, Reconciler
@@ -76,6 +77,7 @@ def delete_transit_entries(bridge: str, aliases: Collection[Prefix], families: F
                 conntrack.delete_entry(entry)
 
 
+@CREATE_NODE_COMPONENTS.register
 def create_components(core: Core, member: ClusterMember) -> Iterator[Component]:
     routes = ClusterSetRoutes(member, core.exposure, core.host_model, core.log)
     core.daemon.get_component(MonitorComponent).monitor.report_cluster_set = routes.build_section

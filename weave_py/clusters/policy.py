@@ -13,6 +13,7 @@ from weave_py.clusters.problems import CAPTURED_POLICIES, OPEN_POLICIES
 from weave_py.clusters.watch import GatewayWatch
 from weave_py.kube.client import KubeClient
 from weave_py.kube.resource import CONFIG_MAPS
+from weave_py.npc.extension import ALLOWS_REQUEST, UPDATE_MODEL
 from weave_py.npc.model.cluster import Alias, Model
 from weave_py.npc.model.cluster_policy import Action, ClusterPolicy, ClusterRule
 from weave_py.npc.model.policy import IpBlockPeer, Policy
@@ -22,6 +23,7 @@ from weave_py.runtime.problems import Problem
 _REVIEW_INTERVAL_S = 5.0
 
 
+@ALLOWS_REQUEST.register
 def allows_request(method: str, path: str, query: Mapping[str, str]) -> bool:
     return (method, path, query.get("fieldSelector")) == (
         "GET",
@@ -30,6 +32,7 @@ def allows_request(method: str, path: str, query: Mapping[str, str]) -> bool:
     )
 
 
+@UPDATE_MODEL.register
 async def update_model(model: Model, client: KubeClient, log: logging.Logger) -> None:
     """Run until cancelled."""
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from weave_py.runtime.check import Check, CheckedHost
 from weave_py.runtime.finding import Finding, Severity, pluralize
+from weave_py.runtime.hooks import LIST_CHECKS, LIST_NOTES
 from weave_py.runtime.problems import ProblemType
 
 if TYPE_CHECKING:
@@ -150,11 +151,14 @@ def _list_clusters(report: "ClusterSetReport") -> "list[JoinedCluster]":
     return [*filter(None, [report["Local"]]), *report["Others"]]
 
 
+@LIST_NOTES.register
 def list_notes(host: CheckedHost) -> Mapping[str, Sequence[str]]:
     return {"Clusters": describe_clusters(host)}
 
 
-CHECKS = (
-    Check("cluster", find_cluster_set_problems, router=True),
-    Check("cluster", find_name_problems, router=True, watched=False),
-)
+@LIST_CHECKS.register
+def list_checks() -> tuple[Check, ...]:
+    return (
+        Check("cluster", find_cluster_set_problems, router=True),
+        Check("cluster", find_name_problems, router=True, watched=False),
+    )

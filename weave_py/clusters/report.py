@@ -3,11 +3,12 @@
 from collections.abc import Iterator
 
 from weave_py.runtime.component import Report
-from weave_py.runtime.metrics import MetricFamily, gauge
+from weave_py.runtime.metrics import LIST_FAMILIES, MetricFamily, gauge
 
 
+@LIST_FAMILIES.register
 def list_families(report: Report) -> Iterator[MetricFamily]:
-    """Only members have aliases. A cluster that was refused may have a member's name."""
+    """Yield the members' metrics. Only members have aliases, and a refused cluster may have a member's name."""
     if not (cluster_set := report.get("ClusterSet")):
         return
     is_active = not cluster_set["Stale"]

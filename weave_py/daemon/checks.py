@@ -20,10 +20,10 @@ from weave_py.bridge.problems import devices, exposure, firewall, inet6, leftove
 from weave_py.cni import problems as cni
 from weave_py.containers import problems as containers
 from weave_py.daemon.problems import http, kernel, ports, state, tasks
-from weave_py.features import load_hooks
 from weave_py.links.problems import mesh, mtu, paths
 from weave_py.names import problems as names
 from weave_py.runtime.check import Check
+from weave_py.runtime.hooks import LIST_CHECKS
 
 CHECKS: tuple[Check, ...] = (
     Check("kernel", kernel.find_old_kernel, root=True),
@@ -89,7 +89,7 @@ CHECKS: tuple[Check, ...] = (
     Check("state", state.find_lost_state, router=True),
     Check("state", addresses.find_orphaned_addresses, router=True),
     Check("state", inet6.find_ipv4_only_containers, router=True, root=True, watched=False),
-    *(check for checks in load_hooks("problems", "CHECKS") for check in checks),
+    *(check for list_checks in LIST_CHECKS.load() for check in list_checks()),
     Check("state", tasks.find_registered_problems, router=True, watched=False),
 )
 

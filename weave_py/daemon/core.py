@@ -28,6 +28,7 @@ from weave_py.containers.bindings import Bindings
 from weave_py.daemon.doctor import Doctor
 from weave_py.daemon.parts import Parts
 from weave_py.daemon.ready import Readiness, ReadinessProbe
+from weave_py.features import Hook
 from weave_py.http.listeners import find_port_to_block
 from weave_py.http.request_policy import RequestPolicy
 from weave_py.http.server import HttpConnection
@@ -236,3 +237,9 @@ def _create_mesh(
     service = MeshService(config, uid=uid, rng=rng, log=log, short_id=short_id)
     service.router.underlay = HostUnderlay(settings.bridge, settings.host, settings.excluded_underlay)
     return service
+
+
+# Yields a feature's components.
+CREATE_COMPONENTS: Hook[ComponentFactory] = Hook("component")
+# For a feature that must act before the bridge exists. The function that it returns is called later.
+PREPARE_COMPONENTS: Hook[Callable[[Settings], ComponentFactory]] = Hook("component")

@@ -9,11 +9,11 @@ from linux.errors import HostError
 from linux.nft.wire import NftError
 from weave_py import __version__
 from weave_py.daemon.checks import CHECKS, SUBJECTS
-from weave_py.features import load_hooks
 from weave_py.links.problems.paths import describe_nat
 from weave_py.log import escape_unprintable
 from weave_py.runtime.check import Check, CheckedHost
 from weave_py.runtime.finding import Finding, FindingRow, Severity, pluralize
+from weave_py.runtime.hooks import LIST_NOTES
 
 NO_ROUTER = "no router answers"
 
@@ -73,7 +73,7 @@ def run_checks(host: CheckedHost, checks: Sequence[Check] = CHECKS) -> CheckResu
     # Without a router, the checks of the host are all that a subject has. No other gap is made up for by them.
     gaps = {subject for subject, reason in skipped.items() if reason != NO_ROUTER or subject not in checked}
     not_checked = {subject: skipped[subject] for subject in SUBJECTS if subject in gaps}
-    notes = {key: lines for read in load_hooks("problems", "list_notes") for key, lines in read(host).items()}
+    notes = {key: lines for read in LIST_NOTES.load() for key, lines in read(host).items()}
     return CheckResult(
         tuple(findings),
         not_checked,

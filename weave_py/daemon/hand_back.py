@@ -24,10 +24,10 @@ from weave_py.bridge.firewall import rules
 from weave_py.bridge.ports.discovery import is_container_port, list_containers, list_undiscovered_ports
 from weave_py.bridge.tap import TAP_NAME
 from weave_py.bridge.vxlan import external, per_peer
-from weave_py.features import load_hooks
+from weave_py.runtime.hooks import HAND_BACK
 
 # Loaded now, since containers are cut off from the router's exit until Weave Net has started.
-_FEATURE_STEPS = load_hooks("cleanup", "hand_back")
+_FEATURE_STEPS = HAND_BACK.load()
 
 
 @dataclass(frozen=True, slots=True)

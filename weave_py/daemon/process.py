@@ -29,7 +29,7 @@ from weave_py.bridge.firewall.rules import Firewall
 from weave_py.bridge.tap import lock_host
 from weave_py.config.settings import Settings, SettingsError
 from weave_py.daemon.assemble import assemble
-from weave_py.daemon.core import ComponentFactory, Prepared, plan_rules
+from weave_py.daemon.core import CREATE_COMPONENTS, PREPARE_COMPONENTS, ComponentFactory, Prepared, plan_rules
 from weave_py.daemon.identity import choose_peer_name, detect_move, read_machine
 from weave_py.daemon.parts import Parts
 from weave_py.daemon.range_change import discard_leases_without_ring, discard_previous_range, restore_range_addresses
@@ -41,7 +41,6 @@ from weave_py.daemon.startup import (
     record_start,
 )
 from weave_py.daemon.takeover import await_port
-from weave_py.features import load_hooks
 from weave_py.links.datapaths import encryption
 from weave_py.links.datapaths import setup as datapath_setup
 from weave_py.links.mesh_mtu import choose_default_mtu
@@ -170,7 +169,7 @@ def import_modules(settings: Settings) -> None:
     if settings.passwords:
         load_nacl()
     Parts(settings)
-    load_hooks("component", "create_components", settings)
+    CREATE_COMPONENTS.load(settings)
 
 
 def preload(settings: Settings) -> LoadedPrograms | None:
@@ -193,7 +192,7 @@ def _load_kernel_modules(settings: Settings) -> None:
 def _prepare_features(settings: Settings, create_cluster: ComponentFactory | None) -> list[ComponentFactory]:
     """Return the functions that create the optional features' components, in start order. Raises StartError."""
     return [
-        *load_hooks("component", "create_components", settings),
+        *CREATE_COMPONENTS.load(settings),
         *filter(None, [create_cluster]),
-        *(prepare(settings) for prepare in load_hooks("component", "prepare_components", settings)),
+        *(prepare(settings) for prepare in PREPARE_COMPONENTS.load(settings)),
     ]

@@ -25,7 +25,7 @@ from weave_py.bridge.ports import multicast_filter
 from weave_py.bridge.ports.discovery import is_container_port, list_containers
 from weave_py.bridge.vxlan import external, per_peer
 from weave_py.cni.spool import DIRECTORY, Spool
-from weave_py.features import load_hooks
+from weave_py.runtime.hooks import RESET
 from weave_py.store.file import derive_lock_path
 
 # Only the names that a router writes, because operators keep their backups beside them.
@@ -60,7 +60,7 @@ def reset_host(bridge: str) -> list[str]:
         with contextlib.suppress(HostError, NftError, OSError):
             netns.run_in_namespace(container.namespace, partial(multicast_filter.apply_filter, container.interface, ()))
     # Features may have stored previous settings with the bridge.
-    of_features = [name for reset in load_hooks("cleanup", "reset") for name in reset(bridge)]
+    of_features = [name for reset in RESET.load() for name in reset(bridge)]
     with as_host_error("unable to remove everything", NftError), Rtnetlink() as host:
         removed = [link.name for link in _select_links(host.list_links(), bridge) if _delete_link(host, link)]
         removed += external.remove_underlay_programs(bridge) + of_features

@@ -6,11 +6,9 @@ read-only listener has no route that changes anything. Source: docs/reference/ap
 
 import logging
 import socket
-from collections.abc import Callable
 from functools import partial
 from typing import Protocol
 
-from weave_py.features import load_hooks
 from weave_py.http import listeners
 from weave_py.http.messages import (
     JSON,
@@ -26,6 +24,7 @@ from weave_py.http.request_policy import RequestPolicy
 from weave_py.http.server import HttpConnection, HttpServer
 from weave_py.runtime import status_text
 from weave_py.runtime.component import Report
+from weave_py.runtime.hooks import LIST_STATUS_PAGES, StatusPages
 from weave_py.runtime.report import to_json
 
 # Prometheus, "Exposition formats".
@@ -123,7 +122,7 @@ def _format_agreement(report: Report) -> str:
 
 
 # For each path under /status: its text, and its JSON. A service that is off gives an empty answer, not an error.
-_STATUS_PAGES: "dict[str, tuple[Callable[[Report], str], Callable[[Report], object]]]" = {
+_STATUS_PAGES: StatusPages = {
     "": (status_text.format_overview, lambda report: report),
     "/connections": (status_text.format_connections, lambda report: report["Router"]["Connections"] or []),
     "/peers": (status_text.format_peers, lambda report: report["Router"]["Peers"] or []),
@@ -133,8 +132,8 @@ _STATUS_PAGES: "dict[str, tuple[Callable[[Report], str], Callable[[Report], obje
     "/dns": (status_text.format_dns, lambda report: report.get("DNS")),
     "/ipam": (status_text.format_ipam, lambda report: report.get("IPAM")),
 }
-for _pages in load_hooks("report", "STATUS_PAGES"):
-    _STATUS_PAGES |= _pages
+for _list_pages in LIST_STATUS_PAGES.load():
+    _STATUS_PAGES |= _list_pages()
 _NEED_LISTS = ("", "/peers", "/dns", "/fastdp")
 
 

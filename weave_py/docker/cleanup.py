@@ -6,11 +6,13 @@ from typing import TYPE_CHECKING
 
 from weave_py.docker.engine import Engine, EngineError
 from weave_py.docker.networks import remove_default_network
+from weave_py.runtime.hooks import PREPARE_RESET
 
 if TYPE_CHECKING:
     from weave_py.runtime.report_types import Report
 
 
+@PREPARE_RESET.register
 def prepare_reset(report: "Report") -> None:
     """Remove Docker's network `weave`, and name the networks that remain. A failure does not stop the reset."""
     plugin = report.get("Plugin")

@@ -19,7 +19,7 @@ from linux.errors import HostError
 from mesh.base.names import format_peer_name
 from weave_py.bridge.ports.docker_port import DockerPort
 from weave_py.config.settings import DockerSettings, Settings
-from weave_py.daemon.core import ComponentFactory, Core
+from weave_py.daemon.core import PREPARE_COMPONENTS, ComponentFactory, Core
 from weave_py.docker.attacher import Attacher
 from weave_py.docker.dns_internal import InternalNetworks
 from weave_py.docker.endpoint import KernelEndpoints
@@ -74,6 +74,7 @@ def _open_own_listener(path: str) -> socket.socket:
     return open_unix_listener(path)
 
 
+@PREPARE_COMPONENTS.register
 def prepare_components(settings: Settings) -> ComponentFactory:
     """Open the plugin's sockets early, so that an engine that starts now waits and does not fail its containers."""
     assert settings.docker is not None, "otherwise the feature does not run"

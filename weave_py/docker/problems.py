@@ -13,6 +13,7 @@ from weave_py.bridge.ports.owners import Owner, classify_port
 from weave_py.docker.engine import Engine, EngineError
 from weave_py.runtime.check import Check, CheckedHost
 from weave_py.runtime.finding import Finding, Severity
+from weave_py.runtime.hooks import LIST_CHECKS, LIST_NOTES
 from weave_py.runtime.problems import ProblemType
 
 if TYPE_CHECKING:
@@ -130,6 +131,7 @@ def find_overlapping_pools(host: CheckedHost) -> Iterator[Finding]:
             yield DOCKER_POOL_OVERLAP.describe(str(pool), name=name, mesh_range=mesh_range)
 
 
+@LIST_NOTES.register
 def list_notes(host: CheckedHost) -> Mapping[str, Sequence[str]]:
     try:
         return {"Docker": list(_describe_live_restore(host))} if host.verbose and host.root and host.report else {}
@@ -183,8 +185,10 @@ def _read_pools(path: Path) -> Iterator[tuple[str, IPv4Network]]:
             yield name, network
 
 
-CHECKS = (
-    Check("docker", find_plugin_problems, router=True),
-    Check("docker", find_wrong_unit_order, router=True),
-    Check("docker", find_overlapping_pools, router=True),
-)
+@LIST_CHECKS.register
+def list_checks() -> tuple[Check, ...]:
+    return (
+        Check("docker", find_plugin_problems, router=True),
+        Check("docker", find_wrong_unit_order, router=True),
+        Check("docker", find_overlapping_pools, router=True),
+    )

@@ -2,12 +2,15 @@
 
 from weave_py.flow_cache.cached_ports import remove_flow_cache
 from weave_py.flow_cache.conntrack_settings import restore_settings
+from weave_py.runtime.hooks import HAND_BACK, RESET
 
 
+@RESET.register
 def reset(bridge: str) -> list[str]:
-    """The programs disappear with the bridge's ports."""
+    """Restore conntrack's settings. The eBPF programs disappear with the bridge's ports."""
     return restore_settings(bridge)
 
 
+@HAND_BACK.register
 def hand_back(bridge: str) -> list[str]:
     return [f"the flow cache of {name}" for name in remove_flow_cache(bridge)]

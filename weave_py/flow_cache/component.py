@@ -25,7 +25,7 @@ from linux.netlink.session import Notification, Session
 from linux.nft.events import watch_tables
 from mesh.base.notices import Notices
 from weave_py.bridge.host_model import HostModel
-from weave_py.daemon.core import Core
+from weave_py.daemon.core import CREATE_COMPONENTS, Core
 from weave_py.flow_cache import conntrack_rules
 from weave_py.flow_cache.cached_ports import remove_flow_cache
 from weave_py.flow_cache.changes import follow_route_changes, follow_rule_changes, watch_routes
@@ -53,6 +53,7 @@ _COUNTERS = ("hits", "misses", "learned", "renewals", "checkpoints", "out-of-win
 _MAX_REPORTED_RULES = 10
 
 
+@CREATE_COMPONENTS.register
 def create_components(core: Core) -> Iterator[Component]:
     """Yield the components that the flags and the kernel call for. Direct routing needs the bindings, too."""
     settings, host, log = core.settings, core.host, core.log

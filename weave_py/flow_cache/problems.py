@@ -4,6 +4,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from weave_py.runtime.check import Check, CheckedHost
 from weave_py.runtime.finding import Finding, Severity, pluralize
+from weave_py.runtime.hooks import LIST_CHECKS, LIST_NOTES
 from weave_py.runtime.problems import ProblemType
 
 # With `auto`, uncached TCP is expected on most hosts, and worth a finding only once it has cost some CPU seconds.
@@ -137,12 +138,15 @@ def describe_differences(host: CheckedHost) -> list[str]:
     return lines
 
 
+@LIST_NOTES.register
 def list_notes(host: CheckedHost) -> Mapping[str, Sequence[str]]:
     return {"FlowCache": describe_differences(host)}
 
 
-CHECKS = (
-    Check("kernel", find_uncached_flows, router=True),
-    Check("kernel", find_bypassed_rules, router=True),
-    Check("kernel", find_dropped_routed_packets, router=True),
-)
+@LIST_CHECKS.register
+def list_checks() -> tuple[Check, ...]:
+    return (
+        Check("kernel", find_uncached_flows, router=True),
+        Check("kernel", find_bypassed_rules, router=True),
+        Check("kernel", find_dropped_routed_packets, router=True),
+    )

@@ -2,6 +2,7 @@
 
 from typing import TYPE_CHECKING
 
+from weave_py.runtime.hooks import LIST_STATUS_PAGES, StatusPages
 from weave_py.runtime.status_text import format_line
 
 if TYPE_CHECKING:
@@ -27,4 +28,6 @@ def format_flow_cache(report: "Report") -> str:
     return "".join(format_line(label, value) for label, value in rows)
 
 
-STATUS_PAGES = {"/flow-cache": (format_flow_cache, lambda report: report.get("FlowCache"))}
+@LIST_STATUS_PAGES.register
+def list_status_pages() -> StatusPages:
+    return {"/flow-cache": (format_flow_cache, lambda report: report.get("FlowCache"))}

@@ -3,9 +3,10 @@
 import re
 from collections.abc import Mapping
 
-from weave_py.npc.extension import Extension, NpcParts
+from weave_py.npc.extension import ALLOWS_REQUEST, CREATE_EXTENSION, Extension, NpcParts
 
 
+@CREATE_EXTENSION.register
 def create_extension(parts: NpcParts) -> Extension | None:
     if not parts.settings.http_policy:
         return None
@@ -14,6 +15,7 @@ def create_extension(parts: NpcParts) -> Extension | None:
     return HttpPolicyExtension(parts)
 
 
+@ALLOWS_REQUEST.register
 def allows_request(method: str, path: str, query: Mapping[str, str]) -> bool:
     pattern = r"/apis/weave\.works(/[a-z0-9]+((/namespaces/[-a-z0-9]+)?/httppolicies)?)?"
     return method == "GET" and bool(re.fullmatch(pattern, path))

@@ -8,14 +8,14 @@ a second ring.
 
 import asyncio
 import logging
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 
 from linux.netlink.links import list_host_addresses
 from mesh.base.names import PeerName, format_peer_name
 from weave_py.bridge.ports.discovery import EXPOSED
 from weave_py.daemon.core import Core
-from weave_py.features import load_hooks
+from weave_py.features import Hook
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
 from weave_py.kube.errors import KubeError
@@ -31,6 +31,9 @@ from weave_py.kubernetes.registry import RegistryEntry
 from weave_py.runtime.component import Component
 from weave_py.runtime.timing import TIMING
 from weave_py.store.store import Store, StoreError
+
+# Yields the components that a feature runs only on a Kubernetes node.
+CREATE_NODE_COMPONENTS: Hook[Callable[[Core, ClusterMember], Iterable[Component]]] = Hook("node")
 
 # Stored once the cluster has listed our peer. Only after that can another node have removed it.
 _LISTED_KEY, _LISTED = "peer-reclaim", "ok"
@@ -117,5 +120,5 @@ class LocalNode:
             self._environment, self._config, self._own_entry, core, manual, self._log, awaits_targets=awaits_targets
         )
         yield member
-        for create_components in load_hooks("node", "create_components"):
+        for create_components in CREATE_NODE_COMPONENTS.load():
             yield from create_components(core, member)

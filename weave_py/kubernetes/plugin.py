@@ -1,21 +1,24 @@
 """`weave-kube plugin`: the steps of `kubectl weave doctor` and `kubectl weave report --bundle` that run in the image.
 
-Both are filters from standard input to standard output. `cluster_commands` has the steps of `kubectl weave cluster`.
+Both are filters from standard input to standard output. `clusters/commands` has the steps of `kubectl weave cluster`.
 """
 
 import json
 import re
 import shlex
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NotRequired, TypedDict
 
 from weave_py import __version__
-from weave_py.features import load_hooks
+from weave_py.features import Hook
 from weave_py.kubernetes.plugin_input import RUNNING_STATES, Object, PluginInputError, Section, parse_plugin_input
 from weave_py.log import escape_unprintable
 from weave_py.runtime.finding import RESTART_ROUTERS, Finding, Severity, abbreviate_names, choose_exit_code, pluralize
 from weave_py.runtime.problems import ProblemType
+
+# Runs the named step of `kubectl weave cluster`, and returns its exit code.
+RUN_CLUSTER_STEP: Hook[Callable[[str], int]] = Hook("commands")
 
 _USAGE = """\
 Usage: weave-kube plugin summarise-doctor [--json] [--standalone] | redact | cluster <step>
@@ -95,8 +98,8 @@ def run_plugin_step(arguments: Sequence[str]) -> int:
                 print(json.dumps(redact_secrets(list(parse_plugin_input(sys.stdin.read()).objects)), indent=2))
                 return 0
             case ["cluster", "plan" | "await" | "token" | "status" as step]:
-                (run_step,) = load_hooks("commands", "run_cluster_step")
-                return int(run_step(step))
+                (run_step,) = RUN_CLUSTER_STEP.load()
+                return run_step(step)
             case ["--help" | "-h"]:
                 print(_USAGE)
                 return 0

@@ -7,6 +7,7 @@ from linux.netlink.rtnetlink import Rtnetlink
 from weave_py.kubernetes.password_secret import SecretKey, SecretState
 from weave_py.runtime.check import Check, CheckedHost
 from weave_py.runtime.finding import Finding, Severity
+from weave_py.runtime.hooks import LIST_CHECKS
 from weave_py.runtime.problems import ProblemType
 
 _REMEDIES = {
@@ -219,11 +220,13 @@ def find_unguarded_raw_sockets(host: CheckedHost) -> Iterator[Finding]:
         yield RAW_SOCKETS_UNGUARDED.describe(problem=guard["Problem"])
 
 
-CHECKS = (
-    Check("cluster", find_failed_watch, router=True),
-    Check("cluster", find_split_cluster, router=True),
-    Check("cluster", find_untranslated_services, router=True),
-    Check("cluster", find_detached_pods, router=True),
-    Check("password", find_secret_problems, router=True),
-    Check("password", find_unguarded_raw_sockets, router=True),
-)
+@LIST_CHECKS.register
+def list_checks() -> tuple[Check, ...]:
+    return (
+        Check("cluster", find_failed_watch, router=True),
+        Check("cluster", find_split_cluster, router=True),
+        Check("cluster", find_untranslated_services, router=True),
+        Check("cluster", find_detached_pods, router=True),
+        Check("password", find_secret_problems, router=True),
+        Check("password", find_unguarded_raw_sockets, router=True),
+    )

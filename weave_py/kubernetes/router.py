@@ -29,7 +29,6 @@ from weave_py.daemon import process
 from weave_py.daemon.identity import choose_peer_name
 from weave_py.daemon.startup import open_store
 from weave_py.daemon.takeover import await_previous_router, lock_weave_net_state
-from weave_py.features import load_hooks
 from weave_py.http.listeners import listen
 from weave_py.http.messages import Request, Response
 from weave_py.http.request_policy import RequestPolicy
@@ -39,7 +38,7 @@ from weave_py.kube.config import ApiConfig
 from weave_py.kubernetes import init
 from weave_py.kubernetes.environment import KubeEnvironment
 from weave_py.kubernetes.manual_targets import ManualTargets
-from weave_py.kubernetes.node import LocalNode
+from weave_py.kubernetes.node import CREATE_NODE_COMPONENTS, LocalNode
 from weave_py.kubernetes.ranges import check_ranges, resolve_ranges
 from weave_py.links.datapaths.encryption import forwards_cleartext
 from weave_py.log import configure_logging
@@ -82,7 +81,7 @@ def run_router(
         check_ranges(environment)
     initial_settings = Settings(environment.build_arguments((), 1, arguments))
     preloaded = process.preload(initial_settings)
-    load_hooks("node", "create_components")
+    CREATE_NODE_COMPONENTS.load()
     # Modules never become garbage, and each full collection would visit them.
     gc.freeze()
     init.remount_sysctls_writable(log)

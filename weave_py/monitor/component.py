@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from weave_py.daemon.core import Core
+from weave_py.daemon.core import CREATE_COMPONENTS, Core
 from weave_py.http.messages import HttpRoutes
 from weave_py.monitor import routes as monitor_routes
 from weave_py.monitor.collect import MonitorSources
@@ -13,6 +13,7 @@ from weave_py.runtime.component import Component, Detail, Report, SubjectDigest,
 from weave_py.store.events import EventTable
 
 
+@CREATE_COMPONENTS.register
 def create_components(core: Core) -> Iterator[Component]:
     sources = MonitorSources(
         core.mesh,

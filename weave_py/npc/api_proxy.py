@@ -23,11 +23,11 @@ import uvloop
 from aiohttp import web
 
 from linux.privileges import limit_capabilities
-from weave_py.features import load_hooks
 from weave_py.kube.client import PROXY_FAILURE, KubeClient
 from weave_py.kube.config import ApiConfig
 from weave_py.kube.errors import ApiError, KubeError
 from weave_py.kube.resource import NODES
+from weave_py.npc.extension import ALLOWS_REQUEST
 from weave_py.npc.kinds import FOREIGN_POLICIES
 
 # No name can be "..", or have a character that means something in a URL.
@@ -44,7 +44,7 @@ _ALLOWED_REQUESTS = (
     f"POST /api/v1/namespaces/{_NAME}/events",
     f"PATCH /api/v1/namespaces/{_NAME}/events/{_NAME}",
 )
-_FEATURES_REQUESTS = load_hooks("policy", "allows_request")
+_FEATURES_REQUESTS = ALLOWS_REQUEST.load()
 
 
 def is_request_allowed(method: str, path: str, query: Mapping[str, str], node: str) -> bool:

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from weave_py.daemon.routes import listen
-from weave_py.features import load_hooks
 from weave_py.http.messages import HttpRoutes, Request, Response
 from weave_py.http.server import HttpServer
 from weave_py.kube.client import KubeClient
@@ -24,7 +23,7 @@ from weave_py.npc.cluster_policy_watch import ClusterPolicyWatch
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import Hook
 from weave_py.npc.controller import Controller
-from weave_py.npc.extension import ExtensionFactory, NpcParts
+from weave_py.npc.extension import UPDATE_MODEL, ExtensionFactory, NpcParts
 from weave_py.npc.flows.recorder import FlowRecorder
 from weave_py.npc.flows.requests import FlowRequests
 from weave_py.npc.handlers import RequestHandlers
@@ -277,7 +276,7 @@ class ClusterWatch(Component):
             self._log.exception("unable to handle %.300r", change)
 
     async def _watch_aliases(self) -> None:
-        updates = load_hooks("policy", "update_model")
+        updates = UPDATE_MODEL.load()
         await asyncio.gather(*(update(self._controller.model, self._client, self._log) for update in updates))
 
     async def _monitor_api_server(self) -> None:

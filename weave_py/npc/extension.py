@@ -1,13 +1,15 @@
-"""How an optional feature takes part in weave-npc: through the hook `create_extension` of `weave_py.features`."""
+"""How an optional feature takes part in weave-npc: the class `Extension`, and the hooks of its file `policy`."""
 
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
+from weave_py.features import Hook
 from weave_py.kube.client import KubeClient
 from weave_py.kube.events import EventRecorder
 from weave_py.npc.controller import Controller
 from weave_py.npc.explain.query import ExplainQuery
+from weave_py.npc.model.cluster import Model
 from weave_py.npc.node import NodeMonitor
 from weave_py.npc.server import Request
 from weave_py.npc.settings import NpcSettings
@@ -48,3 +50,12 @@ class Extension(Component):
 
 
 ExtensionFactory = Callable[[NpcParts], Extension | None]
+
+# Returns the feature's extension, or None if the feature is off.
+CREATE_EXTENSION: Hook[ExtensionFactory] = Hook("policy")
+# For a feature that must act while weave-npc is still root. The function that it returns is called later.
+PREPARE_EXTENSION: Hook[Callable[[NpcSettings], ExtensionFactory | None]] = Hook("policy")
+# A task that keeps a part of the model up to date.
+UPDATE_MODEL: Hook[Callable[[Model, KubeClient, logging.Logger], Awaitable[None]]] = Hook("policy")
+# Takes the method, path and query of a request to the API server, and returns whether the feature needs it.
+ALLOWS_REQUEST: Hook[Callable[[str, str, Mapping[str, str]], bool]] = Hook("policy")

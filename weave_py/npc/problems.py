@@ -7,6 +7,7 @@ from typing import Any
 from weave_py.runtime import npc_client
 from weave_py.runtime.check import Check, CheckedHost
 from weave_py.runtime.finding import RESTART_ROUTERS, Finding, Severity, abbreviate_names
+from weave_py.runtime.hooks import LIST_CHECKS
 from weave_py.runtime.problems import ProblemType, list_problems
 
 _NPC_TIMEOUT_S = 2.0
@@ -158,8 +159,10 @@ def find_missing_controller(host: CheckedHost) -> Iterator[Finding]:
         yield NPC_NOT_STARTED.describe(path=path)
 
 
-CHECKS = (
-    Check("policy", find_unenforced_policy),
-    # The router would report this at each start, since its container starts first.
-    Check("policy", find_missing_controller, watched=False),
-)
+@LIST_CHECKS.register
+def list_checks() -> tuple[Check, ...]:
+    return (
+        Check("policy", find_unenforced_policy),
+        # The router would report this at each start, since its container starts first.
+        Check("policy", find_missing_controller, watched=False),
+    )

@@ -23,7 +23,6 @@ from linux.files import open_private
 from linux.nft.wire import NftError
 from linux.privileges import CAP_NET_ADMIN, become_user
 from weave_py import __version__
-from weave_py.features import load_hooks
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
 from weave_py.kube.errors import KubeError
@@ -32,6 +31,7 @@ from weave_py.kube.retry import retry_request
 from weave_py.npc.api_proxy import ApiProxy
 from weave_py.npc.compiler.plan import Hook
 from weave_py.npc.components import NodeResources, assemble
+from weave_py.npc.extension import CREATE_EXTENSION, PREPARE_EXTENSION
 from weave_py.npc.kernel.table import PolicyTable
 from weave_py.npc.names.queue_table import QueueTable
 from weave_py.npc.node import choose_hook
@@ -114,8 +114,8 @@ def _prepare_resources(settings: NpcSettings) -> NodeResources:
     state.append(path.with_suffix(".aliases.json"))
     if settings.user:
         state = [share_state_file(file, path.parent) for file in state]
-    extensions = load_hooks("policy", "create_extension")
-    extensions += filter(None, (prepare(settings) for prepare in load_hooks("policy", "prepare_extension")))
+    extensions = CREATE_EXTENSION.load()
+    extensions += filter(None, (prepare(settings) for prepare in PREPARE_EXTENSION.load()))
     admitted, flow_history, dns_aliases = state
     return NodeResources(bind_control_socket(path), admitted, flow_history, dns_aliases, extensions)
 

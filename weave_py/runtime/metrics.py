@@ -7,10 +7,10 @@ its `metrics` method. Families are plain records, so that only `exposition` need
 """
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from weave_py.features import load_hooks
+from weave_py.features import Hook
 
 if TYPE_CHECKING:
     from fastdp.report_types import FastdpReport
@@ -31,6 +31,10 @@ class MetricFamily(NamedTuple):
     name: str
     help: str
     samples: list[tuple[str, dict[str, str], float]]
+
+
+# Yields the metrics that a feature derives from the report.
+LIST_FAMILIES: "Hook[Callable[[Report], Iterable[MetricFamily]]]" = Hook("report")
 
 
 def gauge(name: str, help_text: str, values: _Values, *labels: str) -> MetricFamily:
@@ -70,7 +74,7 @@ def list_families(report: "Report", contributed: Iterable[MetricFamily]) -> Iter
     yield counter("weave_frames", "Frames in user space, by event.", router.get("Frames") or {}, "event")
     yield _count_sleeve_events(router)
     yield _count_container_drops(report)
-    for list_derived in load_hooks("report", "list_families"):
+    for list_derived in LIST_FAMILIES.load():
         yield from list_derived(report)
     if http := report.get("HTTP"):
         yield gauge("weave_http_connections", "Open connections to HTTP listeners.", http["Connections"])

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from operator import itemgetter
 from typing import TYPE_CHECKING
 
-from weave_py.features import load_hooks
 from weave_py.log import escape_unprintable
+from weave_py.runtime.hooks import FORMAT_OVERVIEW
 
 if TYPE_CHECKING:
     from dns.report_types import DnsReport
@@ -46,7 +46,7 @@ def format_overview(report: "Report") -> str:
         parts.append(_summarize_ipam(report["IPAM"]))
     if report.get("DNS"):
         parts.append(_summarize_dns(report["DNS"]))
-    parts += (format_part(report) for format_part in load_hooks("report", "format_overview"))
+    parts += (format_part(report) for format_part in FORMAT_OVERVIEW.load())
     return "".join(parts)
 
 

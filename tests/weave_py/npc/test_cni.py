@@ -18,7 +18,7 @@ from tests.weave_py.kube.api_server import ApiServer, serving
 from tests.weave_py.npc.cases import api_pod
 from tests.weave_py.npc.daemons import Daemon
 from tests.weave_py.npc.site import Probe, Site
-from weave_py.npc.problems import CHECKS, find_missing_controller
+from weave_py.npc.problems import find_missing_controller, list_checks
 from weave_py.runtime.check import CheckedHost
 
 pytestmark = pytest.mark.release
@@ -86,7 +86,7 @@ def test_a_pod_is_isolated_before_its_first_packet(place: Place) -> None:
         assert "eth0" not in run("ip", "-n", pod, "-o", "link")
         place.plugin.add("b1", other, arguments="IgnoreUnknown=1;K8S_POD_NAME=of-podman")
         host = CheckedHost(place.made.routers[1].report())
-        assert [finding.code for check in CHECKS for finding in check.run(host)] == ["npc-not-started"]
+        assert [finding.code for check in list_checks() for finding in check.run(host)] == ["npc-not-started"]
         place.daemon.start()
         assert not [*find_missing_controller(host)]
         to = address(place.plugin.add("a1", pod, arguments=POD))

@@ -174,9 +174,15 @@ class Greetings(Component):
 
 import sys, types
 from weave_py import features
+from weave_py.daemon.core import CREATE_COMPONENTS
 
-sys.modules["weave_py.greetings.component"] = types.SimpleNamespace(create_components=lambda core: [Greetings()])
+def create_components(core):
+    yield Greetings()
+
+create_components.__module__ = "weave_py.greetings.component"
+sys.modules[create_components.__module__] = types.SimpleNamespace()
 features.FEATURES += (features.Feature("greetings", ("component",)),)
+CREATE_COMPONENTS.register(create_components)
 """
 
 

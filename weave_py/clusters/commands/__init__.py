@@ -18,12 +18,14 @@ from weave_py.arguments.parser import UsageError
 from weave_py.clusters.commands.request import StepRequest, parse_request
 from weave_py.clusters.fields import Network
 from weave_py.clusters.names import ClusterError
+from weave_py.kubernetes.plugin import RUN_CLUSTER_STEP
 
 # The exit codes by which a step asks the plugin to delete the Secret and the gateways first, and to apply the objects
 # and then repeat the step.
 EXIT_START_OVER, EXIT_REPEAT = 3, 4
 
 
+@RUN_CLUSTER_STEP.register
 def run_cluster_step(step: str) -> int:
     """Run a step and return its exit code. Raises PluginInputError."""
     try:

@@ -2,10 +2,11 @@
 
 from functools import partial
 
-from weave_py.npc.extension import ExtensionFactory
+from weave_py.npc.extension import PREPARE_EXTENSION, ExtensionFactory
 from weave_py.npc.settings import NpcSettings
 
 
+@PREPARE_EXTENSION.register
 def prepare_extension(settings: NpcSettings) -> ExtensionFactory | None:
     if not settings.standalone:
         return None
