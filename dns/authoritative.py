@@ -1,4 +1,4 @@
-"""Builds the authoritative responses for the mesh's zone, and for reverse lookups of its addresses.
+"""Builds the authoritative responses for the mesh's zone, and for reverse lookups of its addresses. Sans-IO.
 
 Responses are cached in wire format by their question section, so most queries cost one dictionary lookup (the fast
 path). An entry is invalidated when its name or address changes. Only responses about existing names are cached, so

@@ -1,4 +1,4 @@
-"""The cache of upstream responses. When it is full, the client that added the most loses its oldest one."""
+"""The cache of upstream responses. When it is full, the client that added the most loses its oldest one. Sans-IO."""
 
 from dns.shares import Shares
 from dns.upstream_response import UpstreamResponse

@@ -1,4 +1,4 @@
-"""An entry of the registry, and the merge of two versions of it.
+"""An entry of the registry, and the merge of two versions of it. Sans-IO.
 
 Hostname, origin, container and address identify an entry, and are compared exactly. Only its origin changes an entry,
 and then only version and tombstone. The higher (version, tombstone) wins, so all peers converge whatever the order of

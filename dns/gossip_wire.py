@@ -1,4 +1,4 @@
-"""Encodes and decodes names for gossip: one gob struct for each message.
+"""Encodes and decodes names for gossip: one gob struct for each message. Sans-IO.
 
 IPv4 names use Weave Net's channel `nameserver`. IPv6 names have a channel of their own, whose format differs only in
 the address. Weave Net relays that channel unread; in `nameserver` it would read an IPv6 address as 0.0.0.0.

@@ -1,4 +1,4 @@
-"""Parses queries and builds responses in wire format.
+"""Parses queries and builds responses in wire format. Sans-IO.
 
 Compression pointers are skipped and never followed, so the cost of a message is linear in its size. Names are compared
 in lower-cased wire format, where label lengths are below 64 and thus no letters. Source: RFC 1035 §4, 6891, 9619.

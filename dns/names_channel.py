@@ -2,7 +2,7 @@
 
 In anti-entropy, peers with equal tables keep sending messages that differ only in their timestamp. A payload that
 brought no update is therefore recognised by its hash and not decoded again, as long as the table does not change. The
-table is encoded once after each change. Source: docs/protocol/dns.md.
+table is encoded once after each change. Source: docs/protocol/dns.md. Sans-IO.
 """
 
 import logging

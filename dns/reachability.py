@@ -1,4 +1,4 @@
-"""Selects the addresses of a name that lie in the client's networks, as Docker's own resolver does.
+"""Selects the addresses of a name that lie in the client's networks, as Docker's own resolver does. Sans-IO.
 
 If none does, or the client's networks are unknown, all are selected, since a route may lead to them. That decision
 covers both families: otherwise a client would get the AAAA record of another project's container beside the A record of

@@ -1,4 +1,4 @@
-"""Reads the upstream servers in a resolv.conf.
+"""Reads the upstream servers in a resolv.conf. Sans-IO.
 
 Only `nameserver` lines are examined, and no content is an error: Weave Net's router crashed on options that
 systemd-resolved writes. Source: resolv.conf(5).

@@ -1,4 +1,7 @@
-"""Parses and validates the DNS flags. It imports no asyncio, since `weave launch` uses it before a router starts."""
+"""Parses and validates the DNS flags. It imports no asyncio, since `weave launch` uses it before a router starts.
+
+Sans-IO.
+"""
 
 from dataclasses import dataclass
 from ipaddress import ip_address

@@ -1,4 +1,4 @@
-"""Shares a limited resource fairly among clients: upstream queries, cache entries or TCP connections.
+"""Shares a limited resource fairly among clients: upstream queries, cache entries or TCP connections. Sans-IO.
 
 A client may use all that is free. Once the resource is full, the client that holds the most gives up its oldest item,
 so every client can get an equal share whatever the others do.

@@ -2,7 +2,7 @@
 
 Only this router changes the entries that it registered; of other entries it keeps the newest version. When peers gossip
 an entry of a previous incarnation that we no longer have, we delete it. Every change of a live entry is reported, so
-that cached responses can be invalidated. Source: docs/protocol/dns.md, "Merge".
+that cached responses can be invalidated. Source: docs/protocol/dns.md, "Merge". Sans-IO.
 """
 
 from collections import Counter

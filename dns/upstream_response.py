@@ -1,4 +1,4 @@
-"""Parses the responses of upstream servers, so that they can be cached, aged and truncated.
+"""Parses the responses of upstream servers, so that they can be cached, aged and truncated. Sans-IO.
 
 A response is cached without its question section and OPT record, which are hop-by-hop. Compression pointers only point
 backwards, so a response can be cut between two records. Source: RFC 1035 §4.1, RFC 2308 §5, RFC 6891 §6.

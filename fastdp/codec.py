@@ -1,4 +1,7 @@
-"""Encodes VXLAN headers, heartbeats, kernel probes and private control messages. Source: docs/protocol/vxlan.md."""
+"""Encodes VXLAN headers, heartbeats, kernel probes and private control messages. Source: docs/protocol/vxlan.md.
+
+Sans-IO.
+"""
 
 import struct
 from enum import IntEnum

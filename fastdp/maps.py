@@ -1,4 +1,4 @@
-"""Encodes and decodes the values of the eBPF maps, which include/forwarding.h declares in the same order.
+"""Encodes and decodes the values of the eBPF maps, which include/forwarding.h declares in the same order. Sans-IO.
 
 Numbers are in host byte order. A host's address has 16 bytes: IPv6, or IPv4 as a number followed by zeros.
 """

@@ -3,6 +3,8 @@
 An encrypted (sealed) body follows an 8-byte sequence number, whose highest bit selects one of two counters: for packets
 with DF, or without. PyNaCl's wrappers spend more time on copies and checks than on encryption, so its libsodium is
 called directly, with our own buffers. Source: docs/protocol/sleeve.md, "Datagram" and "Encryption"; NaCl, secretbox.
+
+Sans-IO.
 """
 
 import struct

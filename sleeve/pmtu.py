@@ -1,4 +1,4 @@
-"""Path MTU discovery of one sleeve link, by probes that the peer acknowledges (DPLPMTUD, RFC 8899).
+"""Path MTU discovery of one sleeve link, by probes that the peer acknowledges (DPLPMTUD, RFC 8899). Sans-IO.
 
 A check confirms the size in use and then probes the next larger one. A lost confirmation means a black hole, an
 acknowledged larger probe means that the path has grown; both start a binary search. The size in use stays until the

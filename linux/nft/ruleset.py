@@ -1,4 +1,4 @@
-"""Builds an nftables transaction that changes one table: its chains, rules, counters, sets and elements.
+"""Builds an nftables transaction that changes one table: its chains, rules, counters, sets and elements. Sans-IO.
 
     with Transaction("weave") as change:
         change.replace_table()

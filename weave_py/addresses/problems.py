@@ -1,4 +1,4 @@
-"""What can be wrong with the address ring, and with the addresses of containers."""
+"""What can be wrong with the address ring, and with the addresses of containers. Sans-IO."""
 
 from collections import Counter
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""Peers whose clock or replicated state differs from ours."""
+"""Peers whose clock or replicated state differs from ours. Sans-IO."""
 
 from collections.abc import Iterator
 

@@ -1,4 +1,4 @@
-"""Computes the prefixes that a host announces, so that routers send each address to the host that owns it.
+"""Computes the prefixes that a host announces, so that routers send each address to the host that owns it. Sans-IO.
 
 Routers choose the longest matching prefix. A block therefore goes to the host that owns most of it, and longer prefixes
 of other hosts are the exceptions: an address that moves costs one prefix, where an exact cover of the two parts of its

@@ -1,4 +1,7 @@
-"""Derives the state of each cluster, with the reason and the remedy of each fault, from the roster and the router."""
+"""Derives the state of each cluster, with the reason and the remedy of each fault, from the roster and the router.
+
+Sans-IO.
+"""
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace

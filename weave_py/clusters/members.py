@@ -1,4 +1,4 @@
-"""`Roster`: the records of all clusters, this cluster's claim, and its tokens. It does no I/O.
+"""`Roster`: the records of all clusters, this cluster's claim, and its tokens. Sans-IO.
 
 Theory of operation. Each cluster writes only its own record, so merging keeps the highest version of each key. After
 every change the roster derives its own record from the others':

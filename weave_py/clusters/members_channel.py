@@ -1,6 +1,6 @@
-"""Runs a `Roster` on the router of the gateways' mesh: gossips it, and has `links` follow it.
+"""Runs a `Roster` on the router of the gateways' mesh: gossips it, and has `links` follow it. Sans-IO.
 
-It does no I/O: its owner resolves and dials `list_addresses`, and calls `check_connections` several times a second.
+Its owner resolves and dials `list_addresses`, and calls `check_connections` several times a second.
 """
 
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""What remains of the scheme of 0.2.0, in which one secret was both the token and the password of all links.
+"""What remains of the scheme of 0.2.0, in which one secret was both the token and the password of all links. Sans-IO.
 
 A gateway of 0.2.0 signs no link. It dials with that secret, or with the password of the pair, which proves its key. The
 secret ends here with the next removal and is not replaced: such gateways agree on a new one among themselves.

@@ -1,4 +1,4 @@
-"""The ConfigMap `weave-clusters`: the clusters as the active gateway sees them. It contains no secret.
+"""The ConfigMap `weave-clusters`: the clusters as the active gateway sees them. It contains no secret. Sans-IO.
 
 Nodes route by it, and policy tools, the doctor and `kubectl weave cluster status` read it. The gateway writes it only
 when it changes. Source: docs/protocol/clusters.md, "ConfigMap".

@@ -2,7 +2,7 @@
 
 Whoever may create a pod can set them, so they are untrusted. This module checks their form; `placement` and
 `exemptions` check what they may request. Every error is one line with the annotation and a remedy, which the kubelet
-shows as an Event of the pod. Unknown keys are no error, since pods had them before the plugin read any.
+shows as an Event of the pod. Unknown keys are no error, since pods had them before the plugin read any. Sans-IO.
 """
 
 from collections.abc import Callable, Mapping

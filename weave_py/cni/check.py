@@ -1,4 +1,4 @@
-"""CNI CHECK: verifies that a pod's network is still as ADD left it. Source: CNI specification 1.1, "CHECK"."""
+"""CNI CHECK: verifies that a pod's network is still as ADD left it. Source: CNI specification 1.1, "CHECK". Sans-IO."""
 
 from collections.abc import Callable, Mapping
 from ipaddress import ip_network

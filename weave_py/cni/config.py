@@ -1,4 +1,4 @@
-"""Parses the network configuration that the runtime passes on standard input.
+"""Parses the network configuration that the runtime passes on standard input. Sans-IO.
 
 Everything that Weave Net 2.8 accepts is accepted. Where 2.8 refuses a configuration, our message begins like its
 message, because runtimes show it to users. Source: CNI specification 1.1, "Network configuration format".

@@ -1,4 +1,7 @@
-"""Dual stack: derives a pod's addresses, gateways and routes in both families from its IPv4 address in the ring."""
+"""Dual stack: derives a pod's addresses, gateways and routes in both families from its IPv4 address in the ring.
+
+Sans-IO.
+"""
 
 from collections.abc import Mapping, Sequence
 from ipaddress import IPv4Address, IPv4Interface, IPv6Address, ip_interface, ip_network

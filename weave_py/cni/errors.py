@@ -1,4 +1,4 @@
-"""Errors for the container runtime. Source: CNI specification 1.1, "Error"."""
+"""Errors for the container runtime. Source: CNI specification 1.1, "Error". Sans-IO."""
 
 INCOMPATIBLE_VERSION = 1
 UNSUPPORTED_FIELD = 2

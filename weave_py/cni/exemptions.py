@@ -1,4 +1,4 @@
-"""Exemptions from the anti-spoofing filter: source addresses that a pod may use besides its assigned ones.
+"""Exemptions from the anti-spoofing filter: source addresses that a pod may use besides its assigned ones. Sans-IO.
 
 `allowedSources` in the configuration applies to all pods of the network. A pod's annotation is accepted only within
 what `annotationSources` permits for its namespace. `args` are ignored, because Multus lets a pod's author set them.

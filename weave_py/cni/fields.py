@@ -1,4 +1,4 @@
-"""Reads typed fields of a network configuration. All readers raise CniError for a value of the wrong type.
+"""Reads typed fields of a network configuration. All readers raise CniError for a value of the wrong type. Sans-IO.
 
 Field names are case-insensitive, as in Go's JSON decoder, which Weave Net 2.8 and the runtimes use.
 """

@@ -1,4 +1,4 @@
-"""The interfaces through which CNI calls use the rest of the router."""
+"""The interfaces through which CNI calls use the rest of the router. Sans-IO."""
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from ipaddress import IPv4Address, IPv4Network

@@ -1,4 +1,4 @@
-"""Parses what a runtime requests for one interface in ADD, and refuses what this plugin does not implement.
+"""Parses what a runtime requests for one interface in ADD, and refuses what this plugin does not implement. Sans-IO.
 
 Only ADD refuses options, so an existing pod can always be checked and deleted. Unknown keys only cause a warning,
 because the specification lets configurations and CNI_ARGS carry keys for other plugins. docs/reference/cni.md lists all

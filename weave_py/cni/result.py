@@ -1,6 +1,6 @@
 """Encodes results and errors as JSON in the CNI version of the configuration, and reads results of earlier plugins.
 
-Source: CNI specification 0.1.0 to 1.1.0, "Result"; libcni.
+Source: CNI specification 0.1.0 to 1.1.0, "Result"; libcni. Sans-IO.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""The protocol between the CNI shim (`cni_shim.c`) and the router, on the Unix socket and in spool files.
+"""The protocol between the CNI shim (`cni_shim.c`) and the router, on the Unix socket and in spool files. Sans-IO.
 
 A request is a header, the CNI_* variables with a zero byte after each, and the network configuration. The descriptor of
 the pod's network namespace is attached to its first byte (SCM_RIGHTS). A response is a header, standard output and

@@ -1,4 +1,4 @@
-"""Parses the JSON arguments of the engine's calls to the plugin. All functions raise PluginError."""
+"""Parses the JSON arguments of the engine's calls to the plugin. All functions raise PluginError. Sans-IO."""
 
 import json
 import re

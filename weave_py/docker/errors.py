@@ -1,4 +1,4 @@
-"""Errors of the network plugin, and of attaching Docker's containers."""
+"""Errors of the network plugin, and of attaching Docker's containers. Sans-IO."""
 
 
 class PluginError(Exception):

@@ -1,4 +1,4 @@
-"""Decodes the engine's event stream and its list of containers, in linear time and constant memory.
+"""Decodes the engine's event stream and its list of containers, in linear time and constant memory. Sans-IO.
 
 Both contain all labels of a container, whose size the author of its image controls. Neither is therefore parsed as a
 whole. Source: the Docker Engine API, `GET /events` and `GET /containers/json`.

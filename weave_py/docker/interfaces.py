@@ -1,4 +1,4 @@
-"""The interfaces through which the network plugin uses the rest of the router."""
+"""The interfaces through which the network plugin uses the rest of the router. Sans-IO."""
 
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import NamedTuple, Protocol

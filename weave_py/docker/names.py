@@ -1,4 +1,4 @@
-"""Derives a container's DNS names in the mesh from the engine's description of it.
+"""Derives a container's DNS names in the mesh from the engine's description of it. Sans-IO.
 
 These are its name, its host name, and its aliases on the mesh's networks, to which Compose adds service names. The
 container's name and all names without a dot get the mesh's domain appended. Names that the engine generated from the

@@ -2,6 +2,8 @@
 
 The parsers return a problem, which is one line with the option and the reason, for each option that cannot be applied.
 The plugin refuses a call with problems, or only logs them if a refusal would break a network of an earlier release.
+
+Sans-IO.
 """
 
 import re

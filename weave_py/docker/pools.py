@@ -2,6 +2,8 @@
 
 The engine stores a pool's ID as long as the network exists, even when the host migrates from Weave Net 2.8. Its format
 must therefore never change: `weave-10.40.0.0/16-10.40.1.0/24`. The first releases of Weave Net used `weavepool`.
+
+Sans-IO.
 """
 
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Network

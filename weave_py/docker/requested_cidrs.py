@@ -1,4 +1,4 @@
-"""Determines which mesh addresses a container on one of Docker's own networks requests.
+"""Determines which mesh addresses a container on one of Docker's own networks requests. Sans-IO.
 
 A container is marked by the variable WEAVE_CIDR, as with Weave Net's proxy, or by a label. The value is `none`, or has
 the forms that `weave attach` takes: `ip:10.32.1.5/12` (or without `ip:`), `net:10.40.0.0/16`, `net:default`. An empty

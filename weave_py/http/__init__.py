@@ -1,1 +1,1 @@
-"""An HTTP/1.1 server with connection limits and rate limits for each client, and a sans-IO client for local sockets."""
+"""An HTTP/1.1 server with connection limits and rate limits for each client, and a client for local sockets."""

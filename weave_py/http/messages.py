@@ -1,4 +1,4 @@
-"""HTTP requests, responses and routes, as handlers see them. Sans-IO.
+"""HTTP requests, responses and routes, as handlers see them.
 
 Source: RFC 7578, RFC 9110, RFC 9112; "application/x-www-form-urlencoded" of the URL standard.
 """

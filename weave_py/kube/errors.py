@@ -1,4 +1,4 @@
-"""Errors of requests to the API server."""
+"""Errors of requests to the API server. Sans-IO."""
 
 
 class KubeError(Exception):

@@ -1,4 +1,4 @@
-"""Splits a stream into lines of limited length."""
+"""Splits a stream into lines of limited length. Sans-IO."""
 
 from weave_py.kube.errors import KubeError
 

@@ -1,4 +1,4 @@
-"""API resources, their URL paths, and the format of times in them."""
+"""API resources, their URL paths, and the format of times in them. Sans-IO."""
 
 from dataclasses import dataclass
 from datetime import UTC, datetime

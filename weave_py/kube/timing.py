@@ -1,4 +1,4 @@
-"""The intervals, timeouts and backoffs of the Kubernetes client."""
+"""The intervals, timeouts and backoffs of the Kubernetes client. Sans-IO."""
 
 from random import Random
 from typing import NamedTuple

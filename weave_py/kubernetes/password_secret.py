@@ -1,4 +1,4 @@
-"""Names the Secret that holds the mesh's password, and how a router's passwords can relate to it."""
+"""Names the Secret that holds the mesh's password, and how a router's passwords can relate to it. Sans-IO."""
 
 import re
 from enum import StrEnum

@@ -1,7 +1,7 @@
 """Stores the states of all nodes (`mesh.gossip.replication.ReplicaStore`), and decides when to publish this node's
 changes.
 
-Changes of state are published promptly, and statistics seldom. All times are Unix times in seconds.
+Changes of state are published promptly, and statistics seldom. All times are Unix times in seconds. Sans-IO.
 """
 
 from collections.abc import Callable, Iterator

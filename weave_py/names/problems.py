@@ -1,4 +1,4 @@
-"""What can be wrong with the DNS service."""
+"""What can be wrong with the DNS service. Sans-IO."""
 
 from collections.abc import Iterator
 from ipaddress import ip_address, ip_interface

@@ -1,4 +1,4 @@
-"""The types of a check: its inputs, and its row in the table `checks.CHECKS`."""
+"""The types of a check: its inputs, and its row in the table `checks.CHECKS`. Sans-IO."""
 
 from collections.abc import Callable, Iterable
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Writes metrics in Prometheus's text format. Import it late: prometheus_client is slow to load."""
+"""Writes metrics in Prometheus's text format. Import it late: prometheus_client is slow to load. Sans-IO."""
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator

@@ -1,4 +1,4 @@
-"""A finding of `weave doctor`: a problem with its remedy."""
+"""A finding of `weave doctor`: a problem with its remedy. Sans-IO."""
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field

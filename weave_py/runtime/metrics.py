@@ -1,4 +1,4 @@
-"""The router's Prometheus metrics. Those that Weave Net has keep its names and help texts.
+"""The router's Prometheus metrics. Those that Weave Net has keep its names and help texts. Sans-IO.
 
 Source: docs/reference/api.md.
 

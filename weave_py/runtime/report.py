@@ -1,4 +1,4 @@
-"""Builds the report: one document with the whole state of the router, using the field names of Weave Net.
+"""Builds the report: one document with the whole state of the router, using the field names of Weave Net. Sans-IO.
 
 `/report` serves it as JSON, templates are filled from it, and status texts are written from it.
 Source: docs/reference/api.md.

@@ -1,4 +1,4 @@
-"""Parses the templates of `weave report -f`, which are the commonly used subset of Go's text/template.
+"""Parses the templates of `weave report -f`, which are the commonly used subset of Go's text/template. Sans-IO.
 
 It supports fields, variables, pipelines, `range`, `if`, `else`, `with`, `end`, trim markers, comments and a dozen
 functions. Anything else is refused by name. The whole template is parsed before it is executed, so syntax errors do

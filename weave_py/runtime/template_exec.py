@@ -1,4 +1,4 @@
-"""Executes the templates of `weave report -f` on a report.
+"""Executes the templates of `weave report -f` on a report. Sans-IO.
 
 This runs on the router's event loop, so every step and all generated text count against a budget. The budget grows with
 the report, so that a template can always visit all of it. Source: Go's text/template documentation.

@@ -1,4 +1,4 @@
-"""Reads and writes Bolt files, in which Weave Net stores its state.
+"""Reads and writes Bolt files, in which Weave Net stores its state. Sans-IO.
 
 Any valid layout can be read: either meta page, branch pages, overflow pages, separate or inline buckets; the list of
 free pages is ignored. Each page is read once and overlaps are refused, so time and memory are limited by the size of

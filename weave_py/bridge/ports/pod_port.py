@@ -1,4 +1,4 @@
-"""Stores a pod's network, container ID, interface and address in the alias of its port on the bridge.
+"""Stores a pod's network, container ID, interface and address in the alias of its port on the bridge. Sans-IO.
 
 The kernel keeps the alias as long as the port exists. So a port's pod is known without a separate list, even if the
 container's processes are not visible. `ip link` shows the alias.

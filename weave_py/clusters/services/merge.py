@@ -1,6 +1,6 @@
 """Combines the exports of one Service: the oldest export wins a conflict, and ports and IP families are united.
 
-Source: KEP-1645, "Constraints and Conflict Resolution".
+Source: KEP-1645, "Constraints and Conflict Resolution". Sans-IO.
 """
 
 from collections.abc import Callable, Iterable, Sequence

@@ -1,4 +1,4 @@
-"""What can be wrong with connections and peer names, according to the router's report.
+"""What can be wrong with connections and peer names, according to the router's report. Sans-IO.
 
 A report is a snapshot of one router. A difference may be a change that is still propagating, so it is ignored while
 it is young, or is only a warning if the report does not give its age.

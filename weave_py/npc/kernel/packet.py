@@ -1,4 +1,7 @@
-"""Parses the headers of an IP packet that policies depend on. Source: RFC 791, RFC 8200, RFC 9293, RFC 9260."""
+"""Parses the headers of an IP packet that policies depend on. Source: RFC 791, RFC 8200, RFC 9293, RFC 9260.
+
+Sans-IO.
+"""
 
 from dataclasses import dataclass
 from ipaddress import ip_address
