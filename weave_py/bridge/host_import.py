@@ -12,6 +12,18 @@ is never inferred again. Only an address that no record exposes is judged, by th
 
 An inherited address without proof (`_is_proven`) is presumed: it keeps its rules while it stays on the bridge, but the
 router does not repair it, and uses it only as the gateway of a CNI network that has no other.
+
+Example. The state file is lost, but the previous router's rules still masquerade 10.32.0.0/12 and 10.64.0.0/24. The
+bridge has three addresses. Without a state, nothing shows that one is another program's, so all count as *own*.
+
+- 10.32.0.1/12 is *marked*: the kernel stores our protocol number with it. A mark, a record or a lease makes an address
+  *known* to be ours. This one is exposed again, as if by `weave expose`.
+- 10.64.0.1/24 has no mark, so it is only *inherited*: its record ends if a later start misses it on the bridge. It is
+  *proven*, because no other address explains the rules for its network. The running router therefore repairs it.
+- 10.32.0.9/12 was added by keepalived. It is inherited too, but only *presumed*, since 10.32.0.1 already explains the
+  rules for that network. When keepalived moves it to another host, the router does not add it again.
+
+With the state intact, the first two would have their records, and the third would be recognised as another program's.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -36,10 +48,11 @@ class StateOrigin(Enum):
 class Evidence(NamedTuple):
     """What a start finds. `present`, `present6` and `marked` are addresses of the bridge.
 
-    `leases`: those of `weave:expose`, oldest first, each with whether it was requested; None without IPAM. `reserved`:
-    the addresses that are known to be other programs'. `masqueraded` and `closed`: networks in the previous router's
-    rules; the former is None if those are gone. `serving_dns`: their DNS address, if its network is exposed, with
-    whether it is exposed itself. `forwarded`: the networks that Weave Net has exposed, with or without NAT.
+    `leases`: the leases of `weave:expose`, oldest first, each with whether it was requested; None without IPAM.
+    `reserved`: the addresses that are known to be other programs'. `masqueraded` and `closed`: networks in the previous
+    router's rules; `masqueraded` is None if those are gone. `serving_dns`: their DNS address, if its network is
+    exposed, with whether it is exposed itself. `forwarded`: the networks that Weave Net has exposed, with or without
+    NAT.
     """
 
     origin: StateOrigin
@@ -77,7 +90,7 @@ def import_records(records: HostRecords, found: Evidence) -> HostRecords:
     dns = records.dns
     if dns is None or any(address.network == dns.network for address in records.exposed):
         return records
-    # Weave Net and earlier releases can expose the DNS server's address without a record.
+    # Weave Net and releases up to 0.2.0 can expose the DNS server's address without a record.
     if dns in found.present and str(dns.network) in (found.masqueraded or ()):
         return records.expose(dns, True)
     return records.inherit(dns, False, is_repaired=True) if _was_open_in_ipv6(dns, found) else records
@@ -95,8 +108,8 @@ def _is_proven(address: IPv4Interface, records: HostRecords, found: Evidence) ->
         is_certain = other in (*records.list_restored(), *found.marked) or str(other) in found.serving_dns
         return is_certain, seniority.get(other.ip, 0)
 
-    # The rules of a network account for one address: that of the oldest lease, which `weave expose` returns. Without
-    # leases it is the oldest address, which Linux lists first.
+    # The rules of a network account for one address: the one with the oldest lease, which `weave expose` returns.
+    # Without leases it is the oldest address, which Linux lists first.
     likeliest = max((other for other in found.present if other.network == address.network), key=weigh_evidence)
     if address != likeliest or address.network.num_addresses == 1:
         return False
@@ -106,6 +119,8 @@ def _is_proven(address: IPv4Interface, records: HostRecords, found: Evidence) ->
 
 
 def _is_own(address: IPv4Interface, records: HostRecords, found: Evidence) -> bool:
+    """Return whether an address is taken for the host's own, rather than for another program's."""
+
     def is_known(other: IPv4Interface) -> bool:
         return other in (*records.exposed, records.dns, *found.marked) or other.ip in (found.leases or ())
 
@@ -116,13 +131,13 @@ def _is_own(address: IPv4Interface, records: HostRecords, found: Evidence) -> bo
     has_leases = found.origin is StateOrigin.EARLIER_RELEASE and found.leases is not None
     if found.origin is not StateOrigin.OURS and not has_leases:
         return True
-    # Earlier releases and kernels set no mark, but leave rules that no other address explains.
+    # Releases up to 0.2.0 and older kernels set no mark, but leave rules that no other address explains.
     is_explained = any(is_known(other) and other.network == address.network for other in found.present)
     return not is_explained and str(address.network) in (*(found.masqueraded or ()), *found.closed)
 
 
 def _was_open_in_ipv6(dns: IPv4Interface, found: Evidence) -> bool:
-    """Releases up to 0.2.0 exposed the DNS server's address, without NAT, to containers that have only IPv6."""
+    """Return whether a release up to 0.2.0 has exposed the DNS server's address to IPv6-only containers."""
     if not found.is_ipv6_only or found.origin in (StateOrigin.OURS, StateOrigin.WEAVE_NET):
         return False
     derived = select_derived(found.present6, [dns])

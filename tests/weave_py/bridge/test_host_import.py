@@ -149,3 +149,11 @@ def test_floating_address_that_is_first_on_the_bridge_loses_against_an_older_lea
     (stored, found), floating = build_start("weave-net", kernel, "nat"), IPv4Interface("10.32.0.99/12")
     found = found._replace(present=[floating, OWN], leases={OWN.ip: True, floating.ip: True})
     assert import_records(stored, found).list_presumed() == [floating]
+
+
+def test_example_in_the_docstring_holds():
+    marked, proven, presumed = present = list(map(IPv4Interface, ("10.32.0.1/12", "10.64.0.1/24", "10.32.0.9/12")))
+    found = Evidence(StateOrigin.LOST, present, (), {marked}, {}, (), {"10.32.0.0/12", "10.64.0.0/24"}, (), False)
+    ours = HostRecords().expose(marked, True).inherit(proven, True, is_repaired=True)
+    assert import_records(HostRecords(), found) == ours.inherit(presumed, True, is_repaired=False)
+    assert import_records(ours, found._replace(origin=StateOrigin.OURS)) == ours
