@@ -121,7 +121,7 @@ class PortFilter:
                 prefixes.set(key, bytes((origins,)))
 
     def select_permitted(self, sources: Iterable[bytes]) -> list[bytes]:
-        """Return those of the packed MAC and IP addresses from which the pod may send."""
+        """Filter packed MAC and IP addresses, keeping the ones from which the pod may send."""
         state, prefixes = self.read(), self._maps.get(_PREFIXES)
         own = {state.mac, *(address.packed for address in state.addresses)}
         return [
@@ -131,7 +131,7 @@ class PortFilter:
         ]
 
     def restore(self, index: int) -> bool:
-        """Attach this release's program if the port has none, or that of another release. Return whether it did.
+        """Attach this release's program if the port has none, or an outdated one. Return whether it did.
 
         The permitted sources and the counters are kept, and no frame passes unchecked meanwhile. Raises OSError.
         """

@@ -7,7 +7,8 @@ Drops that affect the probes too are an ordinary outage, whose end the probes mu
 
 from math import inf
 
-# An answer this long after the first drop is not that of an earlier probe. A full queue passes some frames meanwhile.
+# An answer this long after the first drop does not belong to an earlier probe. A full queue passes some frames
+# meanwhile.
 _MIN_DURATION_S, _MIN_DROPS = 3.0, 5
 # Only containers' frames can show that the drops have ended, and a failed attempt loses them until the next failover.
 RETRY_S = 300.0

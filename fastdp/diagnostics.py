@@ -20,7 +20,7 @@ _MAX_MACS_PER_MAP = 1000
 
 
 def describe_path(path: VxlanDataPath, mode: str, problem: str, ports: list[int], adopted: bool) -> "FastdpReport":
-    """Return the fields that both VXLAN data paths have. Those of the eBPF programs are empty."""
+    """Return the fields that both VXLAN data paths have. The fields about the eBPF programs are empty."""
     return {
         "Mode": mode,
         "Problem": problem,

@@ -68,7 +68,7 @@ class EspTrials:
         self._deadline = now
 
     def on_received(self, now: float, extra_wait: float = 0.0) -> None:
-        """A heartbeat or the reply to a kernel probe has arrived. `extra_wait` is that of slow heartbeats."""
+        """Record a heartbeat or a kernel probe's reply. Slow heartbeats take `extra_wait` longer than usual."""
         self._usually_silent_at = now + _ESP_SILENCE_S
         self._silent_at = self._usually_silent_at + extra_wait
         self.fault = EspFault.NONE

@@ -111,7 +111,7 @@ class VxlanDataPath(ABC):
         return False
 
     def is_device_blocked(self, peer: PeerName) -> bool:
-        """Whether the host drops the packets of a link's device, so that those of its socket would prove nothing."""
+        """Return whether the host drops the packets of a link's device, so that a socket's packets prove nothing."""
         return False
 
     def set_link_mtu(self, index: int, mtu: int) -> None:

@@ -429,7 +429,7 @@ class Ipsec:
             self.xfrm.delete_sa(state)
 
     def _choose_outbound(self, selector: TrafficSelector, entry: _SelectorState) -> None:
-        """Choose the association for outgoing packets: that of a current session, as the peer may lack others."""
+        """Choose a current session's association for outgoing packets, since the peer may lack the others."""
         usable = [session for session in entry.sessions if session.outbound is not None]
         current = [session for session in usable if not session.ended] or usable
         spis = [session.outbound.spi for session in current if session.outbound is not None]

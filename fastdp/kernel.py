@@ -119,7 +119,7 @@ class AttachedPrograms:
         return [index for index in tuple(self._devices.values()) if interface_exists(index)]
 
     def _attach_programs(self, device: int) -> None:
-        """Attach the programs as the second tc filter, and remove the first unless it is that of `offload`.
+        """Attach the programs as the second tc filter, and remove the first unless it belongs to `offload`.
 
         Earlier releases put their data path or ARP suppression first, and replace ours after a rollback.
         """
@@ -159,7 +159,10 @@ class AttachedPrograms:
         return old_index, index
 
     def check_devices(self) -> tuple[()]:
-        """Raise KernelError if `recreate_device` has failed. As a restorer, it repairs nothing."""
+        """Raise KernelError if `recreate_device` has failed.
+
+        It returns an empty tuple so that `BridgeWatch` can call it like a repair function.
+        """
         for port, reason in tuple(self._failures.items()):
             raise KernelError(f"the VXLAN device of UDP port {port} is gone: {reason}")
         return ()
@@ -245,7 +248,7 @@ class AttachedPrograms:
         return unpack_counts(self.read_cpus())
 
     def read_traffic(self, links: int, *, with_floods: bool) -> list[bytes]:
-        """Return each CPU's counters of the links with an index below `links`. Those of floods come last."""
+        """Return each CPU's counters of the links with an index below `links`. The flood counters come last."""
         return slice_traffic(self.read_cpus(), self.read_floods() if with_floods else b"", links)
 
     def read_cpus(self) -> bytes:

@@ -89,7 +89,7 @@ class FastLink:
     """The state of one link. `mtu` is the bridge's, in bytes. Only a `weave_py` peer understands HEALTH messages.
 
     `esp_overhead` is the number of bytes that encryption adds to a heartbeat, or None without encryption.
-    `can_narrow` is that of `LinkMtu`.
+    `can_narrow` is passed to `LinkMtu`.
     """
 
     def __init__(

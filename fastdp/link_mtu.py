@@ -3,7 +3,7 @@
     evidence                                                  the link's MTU becomes
     the kernel knows a smaller path MTU                       what fits that, and at most 1376
     the peer receives none of our heartbeats                  at most 1376
-    the peer's heartbeats are shorter, and trials are lost    that of its heartbeats
+    the peer's heartbeats are shorter, and trials are lost    the size of its heartbeats
     a trial is answered, and the route fits it                the bridge's
 
 Heartbeats and probes have the link's MTU, so they prove it as they would the bridge's. A *trial* is a heartbeat of the
@@ -18,7 +18,10 @@ _MAX_LOST_TRIALS = 3
 
 
 class LinkMtu:
-    """Sizes are those of the inner IP packet. `can_narrow` if the kernel enforces them, and the peer answers trials."""
+    """The MTU of one link, as the size of the inner IP packet.
+
+    `can_narrow` means that the kernel enforces it, and that the peer answers trials.
+    """
 
     def __init__(self, full: int, *, can_narrow: bool) -> None:
         self.full = self.current = self._peer = full

@@ -19,14 +19,14 @@ from mesh.overlay.frames import ETHERNET_HEADER
 NO_SHORT_ID = 0xFFFF
 # The next hops in one entry of `trees`. Further ones are in the entry whose key also has this bit.
 TREE_HOPS, TREE_CONTINUATION = 256, 0x1000
-# The number of links with counters of their own. All further links share those of link 0.
+# The number of links with counters of their own. All further links share the counters of link 0.
 MAX_LINKS = 512
 # The number of links on fastdp.
 MAX_HOPS = MAX_LINKS - 1
 NO_LINK = 0x3FFF
 # Enables the programs of offload.bpf.c that have the same number. Earlier releases write 0, which makes them inert.
 OFFLOAD_LAYOUT = 4
-# Enables those of weave_py 0.2.0, which accept the last directly routed packets after an upgrade.
+# Enables the programs of weave_py 0.2.0, which accept the last directly routed packets after an upgrade.
 _OLDER_LAYOUT = 2
 # A flag in `upstream` of `struct peer`.
 _RETAINED = 0x8000
@@ -92,7 +92,7 @@ class UpcallReason(IntEnum):
 
 
 class ProgramConfig(NamedTuple):
-    """Our short id, that of the previous incarnation, and the interfaces that the programs redirect to."""
+    """Our current and previous short ids, and the interfaces that the programs redirect to."""
 
     ourself: int
     previous: int

@@ -91,7 +91,7 @@ class FilterWatch:
         self._session.close()
 
     def has_changed(self, ifindexes: Iterable[int]) -> bool:
-        """Return whether those of these interfaces may have changed since the last call. Does not block."""
+        """Return whether the next hops on these interfaces may have changed since the last call. Does not block."""
         changes = list(self._session.read_notifications())
         watched = {*ifindexes, events.SHARED_BLOCK} if changes else ()
         return any(event.kind == NLMSG_OVERRUN or events.parse_ifindex(event) in watched for event in changes)

@@ -118,9 +118,9 @@ def clear_link_map(links: BpfMap) -> None:
 class Offload:
     """The programs and their maps. All methods are thread-safe and raise KernelError.
 
-    `shared` are the maps of fastdp.bpf.c. `inherited` are those of the previous router that OFFLOAD_MAPS names, and now
-    belong to this object. `list_tunnels` returns the VXLAN devices. The methods `attach_…` block, so do not call them
-    on the event loop's thread; they return whether they changed something.
+    `shared` are the maps of fastdp.bpf.c. `inherited` are the maps of the previous router that OFFLOAD_MAPS names, and
+    now belong to this object. `list_tunnels` returns the VXLAN devices. The methods `attach_…` block, so do not call
+    them on the event loop's thread; they return whether they changed something.
     """
 
     def __init__(

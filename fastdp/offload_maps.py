@@ -79,7 +79,7 @@ class LeaseTerms(NamedTuple):
     """`struct terms`. Revocations are numbered from 1."""
 
     revocation: int  # the number of the last revocation
-    short_revocation: int  # that of the last one that has ended all short leases
+    short_revocation: int  # the number of the last one that has ended all short leases
     long_lease: int  # in nanoseconds; with 0, all leases are short
     ports_captured: int  # whether a packet socket must see each packet of a port, and only once
 
@@ -91,7 +91,7 @@ class LeaseTerms(NamedTuple):
         return cls(*_TERMS.unpack(value or bytes(_TERMS.size)))
 
 
-# What the flows of a revocation have: a bridge port's index, a packed address at either end, or those of both ends.
+# What selects the flows of a revocation: a bridge port's index, a packed address at either end, or both addresses.
 Subject = int | bytes | tuple[bytes, bytes]
 
 

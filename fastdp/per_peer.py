@@ -392,7 +392,7 @@ class PerPeerDataPath(VxlanDataPath):
 
 
 def _read_counters(ifindex: int) -> InterfaceCounters:
-    """Those of a deleted device are zero."""
+    """Return a device's counters, or zeros if it has been deleted."""
     with contextlib.suppress(OSError):
         if counters := read_interface_counters(socket.if_indextoname(ifindex)):
             return counters

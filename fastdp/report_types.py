@@ -30,7 +30,7 @@ class FastdpLink(TypedDict):
     Reason: str
     PathMTU: int  # 0 if unknown
     Needs: int  # the smallest path MTU that carries a full frame
-    PeerMTU: int  # that of the peer's bridge; 0 if unknown
+    PeerMTU: int  # the MTU of the peer's bridge; 0 if unknown
     PeerFitsPackets: bool  # whether the peer fragments or refuses larger packets, instead of dropping them silently
     Changes: int
     ESP: EspReport | None

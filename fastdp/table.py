@@ -83,7 +83,7 @@ class KernelTable:
         self._adopt_entries(may_inherit)
 
     def _adopt_entries(self, may_inherit: Callable[[bytes], bool]) -> None:
-        """Adopt the entries of the previous router, except those of next hops that `may_inherit` rejects."""
+        """Adopt the entries of the previous router, unless `may_inherit` rejects their next hop."""
         self._config = ProgramConfig.unpack(self._maps["config"].get(KEY.pack(0)))
         self._routes: dict[int, KernelRoute] = {}
         # A router writes the configuration first: without one, the maps are new.
@@ -435,7 +435,7 @@ class KernelTable:
             macs.add(mac)
 
     def _reconcile_addresses(self) -> None:
-        """Hand over the addresses of peers that are back, and delete those of peers that are gone."""
+        """Hand over the addresses of peers that are back, and delete the addresses of peers that are gone."""
         remotes = self._maps["remotes"]
         for short_id in self._unlearned.keys() - self.retention.entries.keys():
             for mac in self._unlearned.pop(short_id):

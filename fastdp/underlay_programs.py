@@ -86,7 +86,7 @@ class UnderlayPrograms:
             return ""
 
     def keep_only(self, ifindexes: Collection[int]) -> None:
-        """Remove the program from all other interfaces, also that of the previous router."""
+        """Remove the program from all other interfaces, even if the previous router attached it."""
         # A program that stays behind has no links, and so passes every packet on.
         with self._lock, contextlib.suppress(OSError):
             self.attached.intersection_update(ifindexes)

@@ -1,4 +1,4 @@
-"""The firewall mark of `--fwmark`, by which routing rules tell the router's packets from those of other processes.
+"""The firewall mark of `--fwmark`, by which routing rules recognise the router's packets.
 
 It is a property of the process, set before the first socket exists. Every socket that reaches peers without a source
 address of its own has it, and so has every lookup of a route to a peer.

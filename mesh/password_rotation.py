@@ -99,7 +99,7 @@ class PasswordRotation(Gossiper):
         self._entropy = entropy
         self._gossip: Gossip | None = None
         self._nonce = b""
-        # The peers to which our last query could be sent, and those of our passwords that each has proved.
+        # The peers to which our last query could be sent, and which of our passwords each has proved.
         self._queried: list[PeerName] = []
         self._proved: dict[PeerName, set[bytes]] = {}
         # Peers that responded without any password, so a relay of an earlier release used an unencrypted connection.
@@ -140,7 +140,7 @@ class PasswordRotation(Gossiper):
         return self.send_newest_password(self._other_peers())
 
     def send_newest_password(self, peers: Iterable[PeerName]) -> list[PeerName]:
-        """Send the newest password to those of the peers that have proved a password; `ask` comes first.
+        """Send the newest password to each of `peers` that has proved a password; `ask` comes first.
 
         Returns the peers that can be reached. Raises RotationError.
         """

@@ -1,4 +1,4 @@
-"""The bpf(2) system call: creates eBPF maps, loads programs, and opens those of other processes by ID.
+"""The bpf(2) system call: creates eBPF maps, loads programs, and opens other processes' maps and programs by ID.
 
 Only this module encodes `union bpf_attr`. All descriptors are close-on-exec. Source: bpf(2), linux/bpf.h.
 """

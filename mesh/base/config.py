@@ -15,7 +15,7 @@ MAX_PROTOCOL_VERSION = 2
 DEFAULT_PORT = 6783
 DEFAULT_CONNECTION_LIMIT = 1024
 # The priority by which packet rules know the router's datagrams. An unprivileged process can set none above 6. Unlike a
-# mark it affects no route, and its lowest bits select the same band of a qdisc as those of other packets.
+# mark it affects no route, and its lowest bits select the same band of a qdisc as for other packets.
 ROUTER_PRIORITY = 0x7E300000
 
 
@@ -95,7 +95,7 @@ class Limits(NamedTuple):
     # this many take a second to calculate.
     peers: int = 8192
     links: int = 8192
-    # Links of all peers together, at a quarter of a kilobyte each: twice those of a thousand peers that are all
+    # Links of all peers together, at a quarter of a kilobyte each: twice the links of a thousand peers that are all
     # connected with each other.
     all_links: int = 2 << 20
     # Discovered addresses, and how many are dialled at the same time. The kernel gives up on a dead address only after

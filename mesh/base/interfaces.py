@@ -24,7 +24,7 @@ class ConnectionParams(NamedTuple):
     frames are not encrypted (no password, or both ends trust each other). Addresses are (ip text, port) of the TCP
     connection; IPv6 without brackets or scope. `features` is the peer's whole feature map.
 
-    A `punched` connection runs in UDP (`mesh.nat`). Its addresses are those of sleeve's ports, and frames must go to no
+    A `punched` connection runs in UDP (`mesh.nat`). Its addresses name sleeve's ports, and frames must go to no
     other address than the verified one.
     """
 

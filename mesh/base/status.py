@@ -43,7 +43,7 @@ class ConnectionRow(NamedTuple):
     """One of our connections, or one target without a connection.
 
     `state`: established, pending, connecting, retrying, failed, waiting. `attrs` and `peer` are None for targets.
-    `bytes_in` and `bytes_out` are those of the TCP connection; `key_renewals` counts its rekeyings.
+    `bytes_in` and `bytes_out` count the bytes of the TCP connection; `key_renewals` counts its rekeyings.
     `dial_failed` if the error in `info` is that no TCP connection could be made.
     """
 

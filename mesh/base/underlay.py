@@ -31,7 +31,7 @@ class Underlay:
     """A host of which only the connections are known. `weave_py.links.underlay` asks the kernel."""
 
     def select_addresses(self, in_use: Sequence[str]) -> Sequence[str]:
-        """Return the host's addresses to offer to peers, the best first. `in_use` has those of its connections."""
+        """Return the host's addresses to offer to peers, the best first. `in_use` are the ones that connections use."""
         return in_use
 
     def find_objection(self, host: str) -> str:

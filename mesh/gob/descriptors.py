@@ -76,7 +76,7 @@ def _read_body(cursor: Cursor, definition: Definition) -> None:
     ids = dict.fromkeys(id_fields, 0)
     for number in _field_numbers(cursor):
         if number == _COMMON:
-            # The name is kept for error messages. The id repeats that of the definition.
+            # The name is kept for error messages. The id repeats the definition's id.
             definition.name, _ = _read_name_and_id(cursor)
         elif shape is TypeShape.STRUCT and number == _FIELDS:
             definition.fields = [_read_name_and_id(cursor) for _ in range(cursor.count())]

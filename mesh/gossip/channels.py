@@ -71,7 +71,7 @@ class Surrogate(Gossiper):
 
 @runtime_checkable
 class DigestGossiper(Protocol):
-    """A gossiper whose state is a digest, and that compares those of its neighbours itself."""
+    """A gossiper whose state is a digest, and that compares its neighbours' digests itself."""
 
     def agrees_with(self, neighbour: PeerName) -> bool: ...
 

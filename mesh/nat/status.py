@@ -1,4 +1,4 @@
-"""What a router knows about the NAT in front of it, for status and diagnostics. The terms are those of RFC 4787."""
+"""What a router knows about the NAT in front of it, for status and diagnostics. The terms follow RFC 4787."""
 
 from enum import StrEnum
 from typing import NamedTuple

@@ -26,7 +26,7 @@ _SEGMENTS_PER_ACK = 8
 
 @dataclass(slots=True)
 class _Unacknowledged:
-    """A segment that was sent. `transmission` numbers its last sending among those of all segments."""
+    """A segment that was sent. `transmission` numbers its last sending, in one sequence for all segments."""
 
     payload: bytes
     transmission: int = 0

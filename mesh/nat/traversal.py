@@ -1,4 +1,4 @@
-"""NAT traversal for one router: learns its own addresses, reports those of neighbours, and receives the channel `nat`.
+"""NAT traversal for one router: learns its own addresses, reports its neighbours', and receives the channel `nat`.
 
 Theory of operation. The procedure follows ICE (RFC 8445), with the mesh in the place of its servers:
 

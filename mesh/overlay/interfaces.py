@@ -48,7 +48,7 @@ class ForwarderEvents(ConnectionEvents, Protocol):
 
 
 class LinkTraffic(NamedTuple):
-    """The traffic of a link since it began. Packets are those of the underlay; one may carry several frames."""
+    """The traffic of a link since it began. It counts underlay packets; one may carry several frames."""
 
     bytes_in: int = 0
     bytes_out: int = 0

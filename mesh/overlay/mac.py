@@ -6,9 +6,9 @@ by a loop behind some container, and is dropped, unless the caller knows better 
 Net 2.8 drops such frames until the entry expires, up to eleven minutes.
 
 Each peer has a limited number of addresses, and all remote peers together have another limit, so that MAC flooding
-displaces neither local addresses nor those of peers with few. Entries that were not seen again after they were learned
-are evicted first. The kernel and sleeve's C extension get the table through `changed`, and report through `seen` when
-they last saw an address. Source: docs/protocol/sleeve.md, "Forwarding".
+displaces neither local addresses nor the addresses of peers with few. Entries that were not seen again after they were
+learned are evicted first. The kernel and sleeve's C extension get the table through `changed`, and report through
+`seen` when they last saw an address. Source: docs/protocol/sleeve.md, "Forwarding".
 """
 
 from collections.abc import Callable, Iterator
@@ -52,8 +52,8 @@ class _MacEntry:
 class MacTable:
     """MAC addresses (6 bytes) and their peers. `now` is monotonic, in seconds.
 
-    `per_peer` limits the addresses of each peer, including ourselves, and `remote` those of all other peers together.
-    `changed` is called with an address and its new owner, or with None when the address is removed.
+    `per_peer` limits the addresses of each peer, including ourselves, and `remote` the addresses of all other peers
+    together. `changed` is called with an address and its new owner, or with None when the address is removed.
     """
 
     def __init__(

@@ -21,7 +21,7 @@ _UPDATES = b"\x01\x04"
 
 
 class OwnerCodec:
-    """The channel's `mesh.gossip.replication.Codec`. Digests and requests are those of bindings."""
+    """The channel's `mesh.gossip.replication.Codec`. Digests and requests are encoded as for bindings."""
 
     def encode(self, message: VersionDigest | RepairRequest | Updates[Rows]) -> bytes:
         if not isinstance(message, Updates):

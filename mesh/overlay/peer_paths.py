@@ -31,7 +31,7 @@ class PeerPath(NamedTuple):
 
     `via` is the first relay, and `instead_of` the one that the lowest name would give, if that is another. `reason`
     is why there is no ordinary direct link; it is empty if none is expected, or if one is being set up. `address` is
-    that of the connection or the target that stands for the peer in the status.
+    the address of the connection or the target that stands for the peer in the status.
     """
 
     peer: PeerName

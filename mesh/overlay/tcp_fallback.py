@@ -102,7 +102,7 @@ class TcpFallback:
         self._scheduler = scheduler
         # The links without UDP, with the time from which each may be requested.
         self._due_at: dict[PeerName, float] = {}
-        # The echoes on those of them that are not established.
+        # The echoes on each of these links that is not established.
         self._echoes: dict[PeerName, _Echoes] = {}
         # The active links that another way makes needless, and since when.
         self._needless_since: dict[PeerName, float] = {}
@@ -241,7 +241,7 @@ class TcpFallback:
         return {peer for peer in due if peer not in needless or now - self._needless_since.get(peer, -inf) < hold}
 
     def _find_needless_links(self, peers: Collection[PeerName], now: float) -> set[PeerName]:
-        """Return those of the neighbours to which another way leads."""
+        """Return the neighbours among `peers` to which another way leads."""
         ourself, routes, forwarders = self._router.ourself, self._router.routes, self._path.forwarders
         self._announcements = {origin: row for origin, row in self._announcements.items() if row.expires_at > now}
         over_tcp: dict[Link, bool] = {}

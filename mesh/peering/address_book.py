@@ -1,8 +1,8 @@
 """Decides which addresses are worth dialling; `connection_maker` decides when. Sans-IO.
 
-They are those of direct peers, which the operator gave, of discovered peers, of peers that NAT traversal has verified
-or punched, and of peers that fell silent or were lost with an address of this host. The book also remembers the last
-connection at an address, which the next one replaces. Source: docs/protocol/handshake.md, "Connection maker".
+They are the addresses of direct peers, which the operator gave, of discovered peers, of peers that NAT traversal has
+verified or punched, and of peers that fell silent or were lost with an address of this host. The book also remembers
+the last connection at an address, which the next one replaces. Source: docs/protocol/handshake.md, "Connection maker".
 
 The addresses of a name that the operator has given are tried in the order of RFC 8305.
 """
@@ -79,7 +79,7 @@ class AddressBook:
         self._verified_before: set[str] = set()
         # Addresses of the last search that are dialled whatever the degree: redialled, silent, verified and punched.
         self.beyond_degree: set[str] = set()
-        # Those of silent peers, and those that would replace a punched link. Their failures are not shown.
+        # The addresses whose failures are not shown: they belong to silent peers, or would replace a punched link.
         self.unreported: set[str] = set()
         # Addresses given with a port. A peer that connected to us from such a host may listen on another port.
         self.with_explicit_port: set[str] = set()
@@ -120,7 +120,7 @@ class AddressBook:
     def on_disconnected(self, connection: Connection, address: str = "") -> None:
         """Remember a connection that left the mesh. The peer may not learn of that, since a reset can be lost.
 
-        `address` is where the peer will be dialled, by default that of the connection.
+        `address` is where the peer will be dialled, by default the connection's address.
         """
         if connection.punched:
             return

@@ -74,7 +74,7 @@ class NameCollisions(Gossiper):
         failover.on_direct_echo = lambda connection: self._refuse_newcomers(connection.name, _get_uid(connection))
 
     def current_collisions(self) -> dict[PeerName, tuple[str, ...]]:
-        """The addresses of hosts that share a name; for this host's own name, those of the others."""
+        """Return the addresses of hosts that share a name. This host itself is left out."""
         since = self._scheduler.now() - self._timing.collision_memory
         self._collisions = {name: entry for name, entry in self._collisions.items() if entry[0] > since}
         return {name: addresses for name, (_, addresses) in self._collisions.items()}

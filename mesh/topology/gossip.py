@@ -274,7 +274,7 @@ class TopologyGossip:
     def on_broadcast(self, connection: Connection, source: PeerName, data: bytes) -> list[Connection]:
         """Merge a broadcast, and relay all of it along the source's tree.
 
-        Return those of our next hops in that tree to which the source's entry has just lost its link.
+        Return our next hops in that tree to which the source's entry has just lost its link.
         """
         before = self._topology.get(source)
         names = self._merge_update(connection, data).described

@@ -80,7 +80,7 @@ class RelayChooser:
         trees = [routes.trace_paths(neighbour) for neighbour in routes.list_neighbours(self._ourself)]
         chosen = {}
         for destination, default_path in routes.trace_paths(self._ourself).items():
-            # A path of ours begins with ourselves, so that of a neighbour that is one hop nearer is one shorter.
+            # A path of ours begins with ourselves, so the path of a neighbour that is one hop nearer is one shorter.
             paths = [tree[destination] for tree in trees if len(tree[destination]) == len(default_path) - 1]
             if len(paths) > 1 and (choice := self._choose_hop(default_path[1:], paths)) is not None:
                 chosen[destination] = choice

@@ -163,7 +163,7 @@ class _Query(NamedTuple):
 
 
 class Agreement:
-    """Our digests and those of the peers. All times are Unix times in seconds."""
+    """Our own and the peers' digests. All times are Unix times in seconds."""
 
     def __init__(self) -> None:
         self._ours: Digests = {}

@@ -5,7 +5,7 @@ alive by a socket of ours, and addresses are found without a gratuitous ARP. Sou
 NETLINK_LISTEN_ALL_NSID.
 
 An address that the host also has on another interface is not reported. With a binding for it, direct routing would take
-the underlay's packets for the host, among them those of the mesh, and put them on the bridge.
+the underlay's packets for the host, among them the mesh's own packets, and put them on the bridge.
 """
 
 import errno

@@ -99,7 +99,10 @@ def ensure_bridge(name: str, mac: str, mtu: int) -> None:
 
 
 def _may_follow_ports(host: Rtnetlink, bridge: Link) -> bool:
-    """Return whether a bridge's MAC address may never have been set. It is then that of a port, if there is one."""
+    """Return whether a bridge's MAC address may never have been set.
+
+    It then follows a port's address, if there is one.
+    """
     macs = {link.mac for link in host.list_links() if link.master == bridge.index}
     return not macs or bridge.mac in macs
 

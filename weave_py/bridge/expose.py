@@ -78,11 +78,11 @@ def list_marked_addresses(bridge: str) -> set[Address]:
 
 
 def mark_addresses(bridge: str, addresses: Collection[IPv4Interface]) -> None:
-    """Give the mark to those of these addresses that an earlier release has added. Raises OSError."""
+    """Mark these addresses as ours if they lack the mark, which releases up to 0.2.0 did not set. Raises OSError."""
     with Rtnetlink() as host:
         link = host.get_link(bridge)
         for entry in () if link is None else host.dump_addresses(link.index, None):
-            # No release has set a metric or a lifetime, and marking would reset those of the operator.
+            # No release has set a metric or a lifetime, and marking would reset the operator's values.
             is_plain = entry.is_permanent and not (entry.protocol or entry.metric)
             if is_plain and isinstance(cidr := entry.cidr, IPv4Interface) and cidr in addresses:
                 host.set_address_protocol(entry.ifindex, cidr, _PROTOCOL)

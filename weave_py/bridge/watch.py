@@ -69,7 +69,7 @@ class BridgeWatch(Component):
 
     async def run(self) -> None:
         with self._host.observe(self._on_host_changed, lambda event: True):
-            # The mesh has had connections since before this subscription.
+            # An address may have changed before we subscribed, so let the mesh check its connections once.
             self._on_address_changed()
             self._damage, self._is_checking = Damage.UNLIKELY, False
             self._schedule_check()

@@ -97,7 +97,7 @@ def generate_fish() -> str:
 
 
 def _list_options(command: Command) -> list[tuple[str, str]]:
-    """Each option's name and help. Those of `launch` include the router's flags."""
+    """Return each option's name and help. For `launch`, the router's flags are included."""
     from weave_py.config.flags import FLAGS
 
     options = (*command.options, *(FLAGS if command.name == "launch" else ()))

@@ -20,7 +20,7 @@ _REQUIRED_SPACE = 1 << 20
 
 
 def convert_state(*, db_prefix: str = "", schema: str = "") -> int:
-    """`weave hand-back`: write Weave Net's state file, or that of an earlier schema, and print its path.
+    """`weave hand-back`: write Weave Net's state file, or ours in an earlier schema, and print its path.
 
     For Weave Net, it also prepares a host on which a stopped router has left its data path.
     """

@@ -1,6 +1,6 @@
 """The entry point `weave`: parses a command line by the table in `commands.py`, runs the command, and prints errors.
 
-Names, texts and exit codes are those of Weave Net 2.8, which scripts know. Modules are imported late, so that a command
+Names, texts and exit codes match Weave Net 2.8, which scripts know. Modules are imported late, so that a command
 loads only its own code.
 """
 

@@ -96,7 +96,7 @@ def _fetch_optional_report() -> "Report":
 
 
 def _check_state_path(report: "Report", path: str) -> None:
-    """Raise CliError if the reset would remove another state than that of the router which it stops."""
+    """Raise CliError if the reset would remove a state file that the running router does not use."""
     used = report["State"]["Path"] if "State" in report else ""
     # A relative path, or one that only the router sees, cannot be compared.
     if os.path.isabs(used) and os.path.exists(used) and not (os.path.exists(path) and os.path.samefile(used, path)):

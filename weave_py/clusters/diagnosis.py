@@ -20,7 +20,7 @@ from weave_py.clusters.removals import CLOSED, MAX_CLUSTERS
 from weave_py.clusters.state import ClusterStatus, Exports, GatewayProblem, State
 from weave_py.links.problems.failures import classify_failure
 
-# A member counts as faulty after this time without a route, which exceeds that of a failover.
+# A member counts as faulty after this time without a route, which is longer than a failover takes.
 _UNREACHABLE_GRACE_S = 12.0
 _WRONG_SECRET = "refuses the secret"
 _FAULTS_BY_CODE = {"password-mismatch": _WRONG_SECRET, "connection-refused": "refuses connections"}

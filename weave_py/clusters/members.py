@@ -3,7 +3,7 @@
 Theory of operation. Each cluster writes only its own record, so merging keeps the highest version of each key. After
 every change the roster derives its own record from the others':
 
-1. A new key is accepted if it proves one of our tokens, is that of our inviter, or an accepted cluster knows it. The
+1. A new key is accepted if it proves one of our tokens, belongs to our inviter, or an accepted cluster knows it. The
    last record of a cluster counts for that only in the message that brings it, so it keeps no key in reserve.
 2. The set of removed keys is the union of those in all records, and only grows. Records of removed keys are dropped.
    Whenever the set grows, all tokens end. A departure is final, too.
@@ -47,7 +47,7 @@ _NO_HOME = "none"
 
 
 class Roster:
-    """`uid` is that of the Secret, and `clock` gives Unix seconds."""
+    """`uid` is the Secret's UID, and `clock` gives Unix seconds."""
 
     def __init__(
         self, settings: ClusterSettings, stored: StoredMembers | None, uid: str, clock: Callable[[], float]

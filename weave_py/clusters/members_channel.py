@@ -68,7 +68,7 @@ class MembersChannel(Gossiper):
         return MemberView(self._build_member(own), tuple(map(self._build_member, others)))
 
     def list_addresses(self) -> list[str]:
-        """The addresses to dial: those of the members, and those in the last token while its inviter is not reached."""
+        """Return the members' addresses to dial, and the last token's addresses until its inviter is reached."""
         roster = self.roster
         if roster.remover is not None:
             return []

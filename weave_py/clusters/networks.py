@@ -55,7 +55,7 @@ def list_other_networks(
     for address in (address for node in nodes for address in _list_addresses(node)):
         networks.add(ip_network((address, _NODE_BITS[address.version]), strict=False))
     while len(networks) > MAX_NETWORKS:
-        # The most common size is that of the nodes' networks.
+        # The nodes' networks have the most common size.
         size = Counter((network.version, network.prefixlen) for network in networks).most_common(1)[0][0]
         networks = {net.supernet() if (net.version, net.prefixlen) == size else net for net in networks}
     return tuple(sorted(networks, key=lambda network: (network.version, network.network_address, network.prefixlen)))

@@ -103,7 +103,7 @@ class ClusterSetRoutes(Component):
         self._next_hops: frozenset[NextHop] = frozenset()
         # Stays set until all steps of a gateway's move have succeeded, so that a retry completes them.
         self._is_moving = False
-        # By alias; None until the first judgement, which replaces that of the previous router.
+        # By alias; None until the first judgement, which replaces the previous router's result.
         self._refused: dict[Prefix, GatewayProblem] | None = None
         self._refusals = Notices(log, logging.ERROR, "[clusters] %s")
 

@@ -41,7 +41,7 @@ class ClusterSettings:
     mesh_id: Annotated[bytes, "mesh", (MESH_ID_BYTES,)]
     # The secret of the last token with which the cluster has joined, if any.
     secret: Annotated[bytes, (0, SECRET_BYTES)] = field(repr=False)
-    # The pods' ranges, one of each family, and the cluster's other networks: those of Services and nodes.
+    # The pods' ranges, one of each family, and the cluster's Service and node networks.
     pods: tuple[Network, ...]
     networks: tuple[Network, ...] = ()
     # The aliases that `--alias` gave.

@@ -74,7 +74,8 @@ class ClusterStatus:
 class ClusterSetStatus:
     """This cluster and the others. A refused cluster may have the name of a member.
 
-    `revision` is that of the Secret's settings on which the gateway has acted. `note` is a line that is no problem.
+    `revision` is the version of the Secret's settings on which the gateway has acted. `note` is a line that is no
+    problem.
     """
 
     local: ClusterStatus

@@ -69,7 +69,7 @@ class GatewayWatch:
         self._pods_changed = asyncio.Event()
         self._refusal = ""
         self._format_error = ""
-        # Whether `pods` and `status` are those of the cluster.
+        # Whether `pods` and `status` have been read from the cluster.
         self.is_synced = False
         # The last content of the ConfigMap that could be read; None if no gateway has written one.
         self.status: ClusterSetStatus | None = None

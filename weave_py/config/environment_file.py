@@ -1,6 +1,6 @@
 """Splits the text of an environment file into statements, and a list into words. Sans-IO.
 
-The syntax is that of `EnvironmentFile=` in systemd.exec(5), because the unit also hands the file to systemd, and a
+The syntax follows `EnvironmentFile=` in systemd.exec(5), because the unit also hands the file to systemd, and a
 password must be the same bytes for both. Beyond that, an assignment may begin with `export`, and a list may contain
 comments. Apart from white space and comment lines, every character belongs to exactly one statement.
 """

@@ -37,7 +37,7 @@ class SettingsError(Exception):
 
 
 class DockerSettings(NamedTuple):
-    """Settings for Docker. `engine` is the path of its socket, or empty; `sockets` are those of the network plugin.
+    """Settings for Docker. `engine` is the path of its socket, or empty; `sockets` belong to the network plugin.
 
     `attach` selects which containers on Docker's own bridge get an overlay address: marked, all or none.
     """

@@ -1,6 +1,6 @@
 """Output for people at a terminal: tables with headings, colours, and hints.
 
-Without a terminal the output is that of Weave Net 2.8, byte for byte, because scripts parse it.
+Without a terminal the output matches Weave Net 2.8, byte for byte, because scripts parse it.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""Lists the router's components in start order: those of `core`, those that build on them, and optional features."""
+"""Lists the router's components in start order: the core, what builds on the core, and optional features."""
 
 import logging
 

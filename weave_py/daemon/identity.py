@@ -78,7 +78,7 @@ def _derive_name(settings: Settings) -> PeerName:
 
 
 def choose_peer_name(settings: Settings, store: Store, log: logging.Logger) -> PeerName:
-    """Choose the peer name: the given one, else that of the state, the existing bridge, or the machine.
+    """Choose the peer name: the given one, else one from the state, the existing bridge, or the machine.
 
     The ring and the addresses belong to a name, so a chosen name stays even if the bridge or the machine ID changes.
     Raises HostError.

@@ -72,7 +72,8 @@ def run_router(
     """Run a router, and exit the process when it stops. If it cannot start, log the reason and return the exit code.
 
     `store` and `passwords` are its state, if the caller has opened them. `preloaded` is the result of `preload`, and
-    `tap` that of `lock_host`. `previous` is the start before this one, and `is_unverified` goes into this one's record.
+    `tap` the result of `lock_host`. `previous` is the start before this one, and `is_unverified` goes into this one's
+    record.
     """
     gc.set_threshold(_OBJECTS_PER_COLLECTION)
     log.info("%s", format_options_line(dict(settings.given)))

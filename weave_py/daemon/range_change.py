@@ -47,7 +47,7 @@ def discard_previous_range(settings: Settings, store: Store, log: logging.Logger
     previous, dns_address = wire.format_bounds(bounds), store.dns_address()
     _set_aside_host_addresses(store, previous, bounds.contains)
     if {*stored.seeds, *(entry.peer for entry in stored.entries)} - {store.peer_name()}:
-        # If the change is a mistake, its correction must not create a second ring beside that of these peers.
+        # If the change is a mistake, its correction must not create a second ring beside these peers' ring.
         store.set_left_range(previous, int(time.time()))
     copy = store.forget_addresses(previous.replace("/", "-"), bounds.contains)
     text = "Deleting persisted data for IPAM range %s; our range is %s; a copy of the state is %s"

@@ -1,6 +1,6 @@
 """The status routes of the HTTP API, `/connect` and `/forget`, and the server that checks permissions for all routes.
 
-Paths, texts and status codes are those of Weave Net. With `Accept: application/json`, every status is JSON. The
+Paths, texts and status codes match Weave Net. With `Accept: application/json`, every status is JSON. The
 read-only listener has no route that changes anything. Source: docs/reference/api.md.
 """
 

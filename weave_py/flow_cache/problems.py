@@ -114,7 +114,7 @@ def find_bypassed_rules(host: CheckedHost) -> Iterator[Finding]:
 
 
 def find_dropped_routed_packets(host: CheckedHost) -> Iterator[Finding]:
-    """Direct routing drops what the host itself routes from its containers to those of a peer."""
+    """Report packets that direct routing dropped because the host itself routed them to a peer's containers."""
     fastdp = host.sections.get("Router", {}).get("Fastdp")
     if fastdp and (count := fastdp["Drops"].get("routed-by-host")):
         yield DIRECT_ROUTING_DROPS.describe(count=count)

@@ -89,7 +89,7 @@ class GuardPlanner:
         return list(filter(None, (self._model.find_bridge_address(pod.node, address) for address in addresses)))
 
     def list_faults(self, policy: HttpPolicy) -> Iterator[str]:
-        """Those of its text, and the names of ports that may be misspelt."""
+        """Yield the faults in a policy's text, and the names of ports that may be misspelt."""
         yield from policy.faults
         target = PodPeer(policy.key[0], None, policy.target)
         for name in (port for port in policy.ports if isinstance(port, str)):

@@ -29,7 +29,7 @@ async def publish_bridge_addresses(
     while True:
         pause = _BRIDGE_ADDRESSES_INTERVAL_S
         desired = uid, text = get_node_uid(), ",".join(sorted(list_addresses()))
-        # A router that has just started has no addresses yet, and must not withdraw those of its predecessor.
+        # A router that has just started has no addresses yet, and must not withdraw what its predecessor published.
         if uid and desired != published and (text or published[1]):
             patch = {"metadata": {"annotations": {BRIDGE_ADDRESSES: text or None}}}
             try:

@@ -80,7 +80,7 @@ class KubeClient:
         return await self._request_object("GET", resource.path(namespace, name))
 
     async def get_path(self, path: str) -> Object:
-        """Request a document that is no object of a resource, such as those of discovery."""
+        """Request a document that is no object of a resource, such as a discovery document."""
         return await self._request_object("GET", path)
 
     async def list(

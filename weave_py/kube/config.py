@@ -1,4 +1,4 @@
-"""The API server's address and our credentials, which in a pod are those of its mounted service account.
+"""The API server's address and our credentials, which in a pod come from its mounted service account.
 
 Tokens expire, and the kubelet rotates the token file and the CA bundle. Both are reloaded periodically, and the token
 also when the server rejects it. Source: Kubernetes, "Accessing the API from a Pod".

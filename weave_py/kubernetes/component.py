@@ -139,7 +139,10 @@ class ClusterMember(Component):
         return [f"the other cluster that 'weave connect' named was not reached yet; {remedy}"] if awaited else []
 
     def _list_failures_for_pods(self) -> list[str]:
-        """A node takes pods even without the other cluster, which may never return."""
+        """Return the readiness failures that should keep pods off this node.
+
+        An unreachable target of `weave connect` is left out, since it may be gone for good.
+        """
         own = self.list_failures()
         return [failure for failure in self._core.readiness.failures() if failure not in own]
 

@@ -35,7 +35,7 @@ SINCE_FEATURE = "BridgeMTUSince"
 # The values of `since` that are no times. ASSUMED stands for a peer that announces no MTU, until its first heartbeat.
 FINAL, ASSUMED, ALONE = 0, 1, 10**15 - 1
 SETTLING_S = 20.0
-# That of a bridge that no router has configured.
+# The MTU of a bridge that no router has configured.
 _KERNEL_DEFAULT_MTU = 1500
 
 

@@ -10,7 +10,7 @@ nat             whether this host is behind NAT, its public address, the kind of
 relay           1: this node marks flooded unicast, so others may choose it as their relay
 rate:PEER       round-trip time in seconds, lost probes or segments per thousand, bytes a second received and sent
 call:ADDRESS    state, and the reason why this target is not connected
-pod:IDENT       the pod's addresses; `exposed` has those of the host
+pod:IDENT       the pod's addresses; `exposed` has the host's addresses
 called:ADDRESS  the pod's NAMESPACE/NAME
 finding:ID      severity, check, text, remedy, time
 """

@@ -301,7 +301,7 @@ def map_hosts_to_peers(entries: Iterable[PeerEntry]) -> dict[str, PeerName]:
 
 
 class MergedLink(NamedTuple):
-    """A link that combines the reports of both ends: `state` is the worse one, and rates are those of `one`."""
+    """A link that combines the reports of both ends: `state` is the worse one, and rates are as seen from `one`."""
 
     one: MeshNode
     other: MeshNode

@@ -1,7 +1,7 @@
 """Finds the route of frames between two nodes, and resolves the names of nodes and pods that users give. Sans-IO.
 
 Routes follow from the topology (`mesh/topology/routes.py`) and from the relays that nodes report to prefer, so each
-node can compute those of others.
+node can compute the paths of other nodes.
 """
 
 from collections.abc import Iterable, Mapping, Sequence

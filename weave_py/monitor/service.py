@@ -1,4 +1,4 @@
-"""Runs the mesh monitor in the router: publishes this node's state, stores that of others, and answers queries.
+"""Runs the mesh monitor in the router: exchanges and stores the nodes' states, and answers queries.
 
 It connects `weave_py.monitor.store` to the event loop and, through `mesh.gossip.replication`, to the channel `view`.
 It starts after the router is up, so it does not delay the start.

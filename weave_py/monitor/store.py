@@ -21,7 +21,8 @@ MAX_MESSAGES = 8
 # that joins a large mesh gets its links one by one.
 _UPDATE = ScaledWait(0.5, 1 / 50)
 _BURST_S = 15.0
-# The first update, and those of a burst, wait until the state has been stable so long, but at most `_MAX_DEBOUNCE`.
+# The first update, and the updates of a burst, wait until the state has been stable so long, but at most
+# `_MAX_DEBOUNCE`.
 _DEBOUNCE = ScaledWait(0.0, 1 / 20)
 _MAX_DEBOUNCE = ScaledWait(10.0, 1.0)
 # The key prefix of the fields that hold a link's statistics.

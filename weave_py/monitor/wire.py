@@ -25,7 +25,7 @@ _MAX_BYTES = 1 << 20
 _MAX_FIELDS, _MAX_KEY, _MAX_TEXT, _MAX_ITEMS = 8000, 100, 400, 16
 _MAX_NUMBER = 1 << 63
 MAX_SECONDS = 1e11
-# Fields that no two nodes have in common. Interning them would only keep those of deleted pods alive.
+# Fields that no two nodes have in common. Interning them would only keep the fields of deleted pods alive.
 _NODE_SPECIFIC = ("pod:", "called:", "space")
 _HEADER = re.compile(rb'{"run":(\d{1,20}),"base":(\d{1,18}),"version":(\d{1,18}),"clock":(\d{1,11}\.\d{1,9}),')
 _TYPICAL_FIELD_BYTES = 100

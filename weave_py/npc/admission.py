@@ -119,7 +119,7 @@ class PodAdmission:
         gone = []
         for key in keys:
             if (pod := self._model.pods.get(key)) and pod.runs_on(self._node):
-                # An address in the status shows an earlier ADD, but that of another plugin waits for nothing.
+                # An address in the status shows an earlier ADD, but another plugin's ADD waits for nothing.
                 self._rules.catch_up.track_pod(pod, has_run=bool(pod.addresses) and self._rules.network is None)
             else:
                 gone.append(key)
@@ -133,7 +133,10 @@ class PodAdmission:
         return admitted
 
     def select_starting_addresses(self) -> set[bytes]:
-        """Those of confirmed pods. Until then, a packet may pass for lack of a policy."""
+        """Return the addresses of starting pods that are confirmed.
+
+        Before that, a packet may pass for lack of a policy.
+        """
         pods = self._rules.pod_addresses.items() if self._starting else ()
         owners = {address: key for key, pod in pods for address in pod.addresses if address in self._starting}
         return {address for address, key in owners.items() if not self._rules.catch_up.describe_obstacle(key)}

@@ -299,7 +299,10 @@ class ClusterWatch(Component):
             await asyncio.sleep(TIMING.api_check_interval)
 
     async def _check_pod_watch(self) -> None:
-        """Replace a silent watch that lacks the Pod of a sandbox. That of another plugin may also have none."""
+        """Restart the Pod watch if it is silent and has missed a Pod.
+
+        The API server is queried first, because another plugin's sandbox may have no Pod.
+        """
         network, watch, patience = self._controller.network, self._informers[POD], TIMING.watch_stalled_after
         if watch.age < patience:
             return

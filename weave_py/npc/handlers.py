@@ -1,4 +1,4 @@
-"""Handles the requests on the control socket: those of the router for starting pods, and those of `weave npc`."""
+"""Handles the requests on the control socket, which come from the router for starting pods, and from `weave npc`."""
 
 import asyncio
 import logging
@@ -391,7 +391,7 @@ def _compute_percentiles(seconds: Collection[float]) -> dict[str, float]:
 
 
 async def _describe_flows(model: Model, connection: PolicyConnection) -> list[str]:
-    """Describe the packets between two ends that meet no rule: those of established and ended connections."""
+    """Describe the established and ended connections between two ends, whose packets meet no rule."""
     ends = (connection.source, connection.destination)
     way = " -> ".join(str(ip_address(end)) for end in ends)
     ended, entries = await asyncio.to_thread(lambda: (flows.list_ended(), flows.list_tracked_flows(ends)))

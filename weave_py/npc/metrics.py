@@ -1,4 +1,4 @@
-"""Prometheus metrics of network policy; those of Weave Net 2.8 keep their names."""
+"""Prometheus metrics of network policy; the metrics that Weave Net 2.8 had keep their names."""
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator

@@ -89,7 +89,7 @@ class ConnectionReview:
         self._due = asyncio.Event()
         self._queue = ReviewQueue()
         self._round_timer: asyncio.TimerHandle | None = None
-        # The addresses of the ended connections, and those of the pods that have changed since a review began.
+        # The addresses of the ended connections, and of the pods that have changed since a review began.
         self._ended_addresses: set[bytes] = set()
         self._changed_addresses: set[bytes] = set()
         # Each with the UIDs that its client and its server had when it was ended.
@@ -102,7 +102,7 @@ class ConnectionReview:
         # Whether no connection is ended, and no running review may end one.
         self._is_idle = False
         self._untracked: set[flows.FlowConnection] = set()
-        # The ended UDP exchanges, each with the time of its last datagram, or else that of its end.
+        # The ended UDP exchanges, each with the time of its last datagram, or else of its end.
         self._active_at: dict[flows.FlowConnection, float] = {}
         # The ended ones that still have the endpoint that DNAT chose, each with the time at which it loses that.
         self._retained: dict[flows.FlowConnection, float] = {}
@@ -211,7 +211,7 @@ class ConnectionReview:
         obstacles = [one for one in tracked if one.connection in unwanted]
         if self._rules.cleared:
             return
-        # Equal elements do not suffice: the rules may be those of 0.2.0, or have emptied the sets themselves.
+        # Equal elements do not suffice: the rules may come from 0.2.0, or have emptied the sets themselves.
         is_written = ended == in_kernel == self._ended.keys() and remote & ended == self._remote
         # If a write fails, the next review must know the connections whose entries are gone.
         self._ended = {one: self._ended.get(one) or self._identify_owners(one.flow) for one in ended}
@@ -362,7 +362,7 @@ class ConnectionReview:
         """Whether the link-local filter forbids a connection.
 
         Conntrack does not record the interface. Multicast and connections to the node's other addresses may therefore
-        be those of its neighbours, such as BGP sessions, and are left alone.
+        come from its neighbours, such as BGP sessions, and are left alone.
         """
         if not self._rules.planner.link_local.drops(flow.source, flow.destination) or flow.source in node_addresses:
             return False

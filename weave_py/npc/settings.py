@@ -1,4 +1,4 @@
-"""Flags and environment variables of weave-npc: those of Weave Net 2.8, and those that weave_py adds. Sans-IO."""
+"""Flags and environment variables of weave-npc, which include all that Weave Net 2.8 had. Sans-IO."""
 
 import shlex
 import sys

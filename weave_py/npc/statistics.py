@@ -10,7 +10,7 @@ _MAX_COMMIT_TIMES = 2000
 
 @dataclass(slots=True)
 class Statistics:
-    """`durations` are those of recent commits, and `latency` runs from an event to its commit; both in seconds."""
+    """`durations` describe recent commits, and `latency` runs from an event to its commit; both in seconds."""
 
     commits: int = 0
     durations: deque[float] = field(default_factory=partial(deque, maxlen=_MAX_COMMIT_TIMES))

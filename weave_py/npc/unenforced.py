@@ -1,4 +1,4 @@
-"""Reports policies that are not enforced: those of foreign kinds, and new features on nodes with an older release."""
+"""Reports policies that are not enforced: foreign kinds, and new features on nodes with an older release."""
 
 import asyncio
 import logging

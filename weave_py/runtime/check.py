@@ -13,9 +13,9 @@ if TYPE_CHECKING:
 class CheckedHost(NamedTuple):
     """The host to check, and its router's report (None if no router answers).
 
-    `control` is the HTTP API's `host:port` or socket, `status` that of the status listener, `prefix` the path prefix of
-    the state files, and `files` the host's root directory. `router_died` means that a launched router has ended
-    without `weave stop`.
+    `control` is the HTTP API's `host:port` or socket, `status` the address of the status listener, `prefix` the path
+    prefix of the state files, and `files` the host's root directory. `router_died` means that a launched router has
+    ended without `weave stop`.
     """
 
     report: "Report | None" = None

@@ -79,7 +79,7 @@ class Component:
         return ()
 
     def digests(self) -> Mapping[str, SubjectDigest]:
-        """Return digests of replicated state by subject, for comparison with those of peers (anti-entropy)."""
+        """Return digests of replicated state by subject, for comparison with the peers' digests (anti-entropy)."""
         return {}
 
     def list_failures(self) -> Iterable[str]:

@@ -50,7 +50,7 @@ _TOTALS = MonotonicCounters()
 
 
 def render_families(families: Iterable[MetricFamily]) -> bytes:
-    """These metrics, and those of the process."""
+    """Render these metrics, together with the process's standard metrics."""
     registry = CollectorRegistry(auto_describe=False)
     registry.register(FamilyCollector(lambda: families))
     for collector in (ProcessCollector, PlatformCollector, GCCollector):

@@ -83,7 +83,7 @@ class Problem:
         self._threshold = threshold
         self._count = 0
         self._record: ProblemRecord | None = None
-        # Those of the last `set`; empty while the problem is cleared.
+        # The values of the last `set`; empty while the problem is cleared.
         self.values: dict[str, object] = {}
 
     @property

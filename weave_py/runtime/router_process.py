@@ -2,7 +2,7 @@
 
 import os
 
-# Modules, among them that of earlier releases, and scripts.
+# The router's modules and scripts. 0.1.0 ran as `weave_py.weaver`.
 _MODULES = {
     b"weave_py.programs.weaver",
     b"weave_py.weaver",

@@ -59,7 +59,7 @@ class _ObservedTask(asyncio.Task[Any]):
 class Supervisor(Component):
     """The long-running tasks and the unexpected errors of one event loop. `stop_router` is called as a last resort.
 
-    With `fails_fast`, it is called at a task's first failure, and no error is hidden: those of components are
+    With `fails_fast`, it is called at a task's first failure, and no error is hidden: the errors of components are
     raised, and cancelled tasks are awaited to their end.
     """
 
@@ -155,7 +155,7 @@ class Supervisor(Component):
         loop.set_exception_handler(self._on_loop_error)
 
     def observe_log(self) -> None:
-        """Record the tracebacks in the log. A filter on the logger itself would miss those of its children."""
+        """Record the tracebacks in the log. A filter on the logger itself would miss its children's records."""
         for handler in self._log.handlers:
             handler.filters.insert(0, self)
 

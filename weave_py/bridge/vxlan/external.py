@@ -82,7 +82,7 @@ def is_on_bridge(link: Link, bridge_index: int | None) -> bool:
 
 
 def is_ours(link: Link, bridge_index: int | None) -> bool:
-    """Return whether a router created this device. Those of 0.1.0 have no alias, and are known by their bridge."""
+    """Return whether a router created this device. 0.1.0 set no alias, so its devices are known by their bridge."""
     return is_on_bridge(link, bridge_index) or (is_external_vxlan(link) and link.alias == _ALIAS)
 
 

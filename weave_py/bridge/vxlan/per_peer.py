@@ -1,6 +1,6 @@
 """Per-peer VXLAN devices, which form the fast data path on a kernel that does not accept our eBPF programs.
 
-A device receives one VNI, that of frames from the peer to us, and sends to one VTEP with another VNI. It is an isolated
+A device receives the peer's frames with one VNI, and sends to one VTEP with another VNI. It is an isolated
 port of the bridge, on which the bridge learns addresses. Its alias holds its parameters. It outlives the router, so
 that the kernel keeps forwarding. Source: docs/protocol/vxlan.md, "VNI".
 """
@@ -44,7 +44,7 @@ def list_devices(bridge: str) -> Mapping[str, PerPeerDevice]:
 def create_device(name: str, label: str, ends: tuple[str, str], port: int, vnis: tuple[int, int], mtu: int) -> int:
     """Create a device that is up and on no bridge; return its index. Raises HostError.
 
-    `ends` are our address and the peer's; `vnis` are those of received and of sent frames.
+    `ends` are our address and the peer's; `vnis` are the VNIs of received and of sent frames.
     """
     (local, remote), (local_vni, remote_vni) = ends, vnis
     tunnel = plain.TunnelEndpoints(local, port, local_vni, remote, port, remote_vni)

@@ -9,7 +9,7 @@ from weave_py.kube.client import KubeClient
 
 
 class OwnPod(NamedTuple):
-    """This replica. `ranges` are the networks of its addresses, which are those of all pods; IPv4 comes first."""
+    """This replica. `ranges` are the cluster's pod networks, read from its own addresses; IPv4 comes first."""
 
     name: str
     node: str

@@ -125,7 +125,7 @@ class Expiry:
     def on_read(self, lease: Object, waited: float, answer: Signal | None = None) -> float:
         """Return the seconds that are left, 0 if none. `waited` is the pause since the previous request."""
         holder, exists = read_holder(lease), "resourceVersion" in lease["metadata"]
-        # A Lease with our identity is that of this pod's previous process. A deleted one may still have a holder.
+        # A Lease with our identity was taken by this pod's previous process. A deleted one may still have a holder.
         if exists and (holder is None or holder.identity == self._identity):
             return 0.0
         observed = (holder, (lease.get("spec") or {}).get("renewTime"))

@@ -60,7 +60,7 @@ class PodNetwork(Component):
         self._write_rules(())
 
     def set_members(self, view: MemberView) -> None:
-        """Translate to our aliases, and exchange packets with those of the other members. Raises HostError."""
+        """Translate to our aliases, and exchange packets with the other members' aliases. Raises HostError."""
         translations = rules.plan_translations(self._pod, view)
         if translations == self._translations and not self._problem.is_set:
             return

@@ -63,7 +63,7 @@ class Catalog:
         self._log = log
         self._members: dict[PeerName, Member] = {}
         self._tables = {ourself: own_table}
-        # The origins whose table is of their current incarnation, and those of them whose table was too large.
+        # The origins whose table is of their current incarnation, and the ones among them whose table was too large.
         self._current = {ourself}
         self._oversized: set[PeerName] = set()
         self._undelivered: frozenset[PeerName] = frozenset()

@@ -15,7 +15,7 @@ _NO_MEMBER = Condition("Ready", False, "Pending", "This cluster is no member: se
 def update_conditions(
     existing: Sequence[Object], wanted: Iterable[Condition], now: float, generation: int | None = None
 ) -> list[Object]:
-    """The conditions with those of our types replaced. A time changes only with its status."""
+    """Return the conditions, with our own types replaced. A condition's time changes only with its status."""
     by_type = {str(entry.get("type")): entry for entry in existing}
     for condition in wanted:
         previous, status = by_type.get(condition.type, {}), str(condition.status)

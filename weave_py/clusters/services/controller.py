@@ -1,4 +1,4 @@
-"""Exports this cluster's Services and imports those of the clusterset, in the active gateway.
+"""Exports this cluster's Services and imports the clusterset's Services, in the active gateway.
 
 Theory of operation. Watches fill a cache. A change there, or in another cluster's exports, queues the Service that it
 belongs to. A worker then compares that Service's objects with what its sources call for, and writes the difference. So

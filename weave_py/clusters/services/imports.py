@@ -46,7 +46,7 @@ def plan_removal(key: ServiceKey, cache: ObjectCache) -> list[Write]:
 
 
 class ImportPlan:
-    """`families` are those of this cluster's pods. `refusal` is why the derived Service cannot be created."""
+    """`families` are the IP families of this cluster's pods. `refusal` is why the derived Service cannot be created."""
 
     def __init__(
         self,

@@ -8,7 +8,7 @@ from weave_py.kube.resource import Object, Resource
 
 
 class Write(NamedTuple):
-    """`uid` is that of the object to delete. A patch has it in its body, so neither can hit a successor of the name."""
+    """`uid` identifies the object to delete. A patch has it in its body, so neither can hit a successor of the name."""
 
     verb: Literal["create", "patch", "delete"]
     resource: Resource

@@ -316,7 +316,7 @@ class Guard:
                 # A long line is truncated.
                 probe, port, source, destination, method, path, *_ = *fields, ""
                 denial = Denial(self._name, int(port), action, source, destination, method, path, is_probe=probe == "1")
-                # Other denials must not hide that of a probe.
+                # Other denials must not hide a denied probe.
                 limit = 2 * _MAX_DESCRIBED if denial.is_probe else _MAX_DESCRIBED
                 if denial not in self._denials and len(self._denials) >= limit:
                     denial = Denial(self._name, denial.port, action)

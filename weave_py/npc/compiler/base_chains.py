@@ -111,7 +111,7 @@ def make_policy_chain(
     has_receivers: bool = False,
     has_remote_pods: bool = False,
 ) -> plan.Chain:
-    """Create a direction's base chain. That of egress runs first; what it accepts still traverses that of ingress.
+    """Create a direction's base chain. The egress chain runs first; what it accepts still traverses ingress.
 
     `tiers` are those that have a chain for this direction. With `has_receivers`, it judges group traffic (`groups`).
     With `has_remote_pods`, it takes no SYN of theirs for a reply (`remote_ingress`).
@@ -153,7 +153,7 @@ def make_link_local_chain() -> plan.Chain:
 
 
 def make_accept(direction: Direction) -> plan.Accept:
-    """The verdict of a policy's rule. Only that of ingress is final, and counts the flow as allowed."""
+    """Return the verdict of a policy's rule. Only an ingress verdict is final, and counts the flow as allowed."""
     return plan.Accept(counted=direction is Direction.INGRESS)
 
 

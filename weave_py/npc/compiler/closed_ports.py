@@ -1,7 +1,7 @@
 """Plans the chain that closes the model's `closed_ports`. It exists only while there are some.
 
-It is at POSTROUTING, which the node's own packets pass too. It drops those of established connections as well, and
-sends no reset: TCP repeats them, so a port that is closed for a moment fails no request.
+It is at POSTROUTING, which the node's own packets pass too. It drops the packets of established connections as well,
+and sends no reset: TCP repeats them, so a port that is closed for a moment fails no request.
 """
 
 from weave_py.npc.compiler import plan

@@ -115,7 +115,7 @@ def _add_output_chain(transaction: Transaction, bridge: str) -> None:
 def _add_counting_rules(transaction: Transaction, verdict: str, statement: nf.Expression) -> None:
     new_flows = name_new_flow_chain(verdict)
     transaction.add_chain(new_flows)
-    # A packet from the middle of a connection may be a reply, whose destination port is not that of a server.
+    # A packet from the middle of a connection may be a reply, whose destination port is not a server's port.
     # An untracked SYN-ACK does count: the rules judge such replies as a flow of their own.
     for is_not_first in (
         nf.ct_state(nf.ConntrackState.INVALID),

@@ -11,8 +11,8 @@ can deny, a *receiver*, takes these steps:
 NetworkPolicy exempts the groups that a pod has chosen to join. Those that its kernel joins count as broadcast.
 
 Only a pod knows its prefix length, and it accepts its subnet's broadcast address in a frame to any MAC address. So a
-copy is judged if its destination is that of *any* subnet around the pod's address. Judging every foreign destination
-would report each flooded unicast frame as a connection to the pod.
+copy is judged if its destination is the broadcast address of *any* subnet around the pod's address. Judging every
+foreign destination would report each flooded unicast frame as a connection to the pod.
 """
 
 import sys

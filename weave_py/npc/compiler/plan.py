@@ -328,7 +328,7 @@ class Chain:
 
 @dataclass(slots=True)
 class ElementSet:
-    """A hash set, whose elements can be changed. Those of an `external` set belong to another writer."""
+    """A hash set, whose elements can be changed. Another writer fills an `external` set."""
 
     name: str
     key: Key
@@ -376,7 +376,7 @@ class FilteredPodPort(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class UnknownPorts:
-    """Any port but the `known` ones might be that of a pod to which group traffic can be denied."""
+    """Any port but the `known` ones might lead to a pod to which group traffic can be denied."""
 
     known: frozenset[str]
     passes_chosen_groups: bool

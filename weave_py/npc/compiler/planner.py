@@ -2,7 +2,7 @@
 
 `update` gets the keys of changed objects and reads their current state from the model, so it is level-triggered and
 events may be merged. It
-1. moves the changed pods, and those of relabelled namespaces, between the shared sets;
+1. moves the changed pods, and the pods of relabelled namespaces, between the shared sets;
 2. moves local pods between classes (`pod_classes`), including all in the namespace of a changed policy;
 3. compiles the policies that changed or are used for the first time;
 4. updates the tiers of cluster policies (`tiers`), the sets of DNS names (`NameSets`) and `remote_ingress`;

@@ -81,7 +81,7 @@ class PodClasses:
         return {pod for namespace in {key[0] for key in policies} for pod in self._locals_in.get(namespace, ())}
 
     def update(self, pods: set[PodKey], policies: Iterable[PolicyKey]) -> set[PodKey]:
-        """Apply the changes of these pods and policies. Returns those of the pods that are or were local."""
+        """Apply the changes of these pods and policies. Returns the given pods that are or were local."""
         to_compile: set[SetUser] = {(key, direction) for key in policies for direction in Direction}
         known = (self._model.pods.get(key) for key in pods)
         previous_locals = pods & self.local_pods.keys()

@@ -91,7 +91,7 @@ class _Membership:
 
 
 class PodSets:
-    """All sets except those of the base chains."""
+    """All sets that do not belong to the base chains."""
 
     def __init__(self, model: Model, node: str, editor: PlanEditor) -> None:
         self._model = model

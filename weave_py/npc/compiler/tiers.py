@@ -317,7 +317,7 @@ def _fold_subjects(chain: Chain, direction: Direction) -> Iterator[Chain]:
 
 
 def _locate_subject(rule: Rule) -> int:
-    """The subject's match follows that of the ports, if there is one."""
+    """Return the position of the subject's match, which follows the port match if there is one."""
     return int(get_ports(rule) is not None)
 
 

@@ -83,7 +83,7 @@ def parse_queries(
 ) -> tuple[ExplainQuery, ...]:
     """Return one query for each address family that both ends have. Raises QueryError.
 
-    `own_addresses` are those of the `node` that answers.
+    `own_addresses` belong to the `node` that answers.
     """
     sources, source_notes = _resolve_ends(model, source)
     destinations, destination_notes = _resolve_ends(model, destination.removeprefix(BACKEND))

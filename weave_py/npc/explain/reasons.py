@@ -20,7 +20,7 @@ def explain_mismatch(
     other = model.owner(address)
     peers: tuple[str, ...] = ()
     if rule.peers and not any(peer_matches(model, peer, address, other) for peer in rule.peers):
-        # The bridges of the nodes in an ipBlock are worth a reason only if the address is that of a node.
+        # The bridges of the nodes in an ipBlock are worth a reason only if the address belongs to a node.
         named = (one for one in rule.peers if model.node_of(address) or not (isinstance(one, NodePeer) and one.blocks))
         reasons = [_explain_peer(model, peer, address, other) for peer in named if not isinstance(peer, NamePeer)]
         if patterns := [peer.pattern for peer in rule.peers if isinstance(peer, NamePeer)]:

@@ -2,7 +2,7 @@
 
 If a rule matches except for the port, the proposal adds the port to that rule. Otherwise it adds a new rule for this
 port and for pods with the peer's labels. It uses an ipBlock unless the peer is a labelled pod of a known namespace.
-That of another cluster is its whole alias, since the addresses of its pods change.
+The ipBlock for another cluster is its whole alias, since the addresses of its pods change.
 """
 
 from dataclasses import dataclass
@@ -55,7 +55,7 @@ def propose(model: Model, side: Side, connection: PolicyConnection) -> ProposedF
 
 
 def _prefer_node_address(model: Model, address: bytes) -> bytes:
-    """Replace a bridge address by that of its node, since a pod may get the former once the node is replaced."""
+    """Replace a bridge address by its node's address. A pod may get the bridge address once the node is replaced."""
     listed = model.nodes.get(model.node_of(address), frozenset())
     candidates = (one for one in listed if len(one) == len(address))
     return min(candidates, key=lambda one: (one != address, model.is_external_address(one), one), default=address)

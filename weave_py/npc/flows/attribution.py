@@ -106,7 +106,7 @@ class AddressOwners:
 
 
 class FlowAttribution:
-    """Adds the sightings of one node to its history. Set its `node_addresses`, and those of them on the bridge."""
+    """Adds the sightings of one node to its history. Set its `node_addresses`, and which of them are on the bridge."""
 
     def __init__(self, node: str, policies: PolicySet, history: FlowHistory, find_names: FindNames) -> None:
         self.owners = AddressOwners(policies.model, node)

@@ -68,7 +68,7 @@ class PolicySet(NamedTuple):
         elif ends.destination is not None:
             ends = Ends(None, replace(ends.destination, node=""), ends.names)
         verdict = judge(self.model, connection, multicast=multicast, closed=closed, audit=self.audit, ends=ends)
-        # A node has addresses that the cluster does not know, such as that of NodeLocal DNS.
+        # A node has addresses that the cluster does not know, such as NodeLocal DNS's address.
         if to_own_node and not verdict.egress.denied_by_tier:
             return Decision(True, PolicyExemption.OWN_NODE.value, None)
         reason = verdict.reason
@@ -177,7 +177,7 @@ def _list_cases(
 
 
 def _choose_addresses(record: FlowRecord, client: Pod | None, server: Pod | None) -> tuple[bytes, bytes]:
-    """Prefer the pods' own addresses, since a record has those of only one connection."""
+    """Return the addresses to evaluate. The pods' own are preferred, since a record describes only one connection."""
     recorded = record.source_address, record.destination_address
     source, destination = (
         next((one for one in pod.addresses if len(one) == len(address)), address) if pod else address

@@ -72,7 +72,7 @@ class ClusterFlows:
         return True
 
     def report_absent_nodes(self, names: Iterable[str], problem: str) -> None:
-        """Report those of the cluster's nodes that have no report yet."""
+        """Record a problem for each of these nodes that has no report yet."""
         reported = {report.node for report in self.reports}
         self.reports += [NodeReport(name, problem) for name in names if name not in reported]
 

@@ -41,7 +41,7 @@ class Coverage:
 
 
 class FlowHistory:
-    """The records in the order of their creation, which is that of their `serial`."""
+    """The records in the order of their creation, and thus by rising `serial`."""
 
     def __init__(self, coverage: Coverage, capacity: int = MAX_RECORDS) -> None:
         self.coverage = coverage

@@ -60,7 +60,7 @@ def has_several_nodes(model: Model) -> bool:
 
 
 def is_movable(pod: Pod) -> bool:
-    """A static pod and that of a DaemonSet are replaced on the same node."""
+    """Return whether a pod's replacement may run on another node. Static and DaemonSet pods stay on theirs."""
     return not pod.is_static and "pod-template-generation" not in pod.labels
 
 

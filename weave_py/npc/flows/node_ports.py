@@ -44,7 +44,7 @@ class Exposure(NamedTuple):
     ports: dict[str, list[ExposedPort]]
     node_ports: set[tuple[int, int]]
     changed: dict[str, float]
-    # Those of Services with `externalTrafficPolicy: Local`, which masquerade no outside client.
+    # The ports of Services with `externalTrafficPolicy: Local`, which masquerade no outside client.
     local_ports: dict[str, list[ExposedPort]]
 
 

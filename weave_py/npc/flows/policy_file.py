@@ -35,7 +35,7 @@ class PolicyFileError(Exception):
 class PolicyFile:
     """The valid policies of a file, and the kinds of its other objects. `has_names`: a rule has DNS names.
 
-    `foreign` are those of the `skipped` kinds that are policies of other network plugins.
+    `foreign` are the `skipped` kinds that are policies of other network plugins.
     """
 
     policies: list[dict[str, Any]] = field(default_factory=list)
@@ -81,7 +81,7 @@ class _KubectlLoader(yaml.SafeLoader):
 
 
 def read_policy_file(content: bytes, name: str, namespace: str) -> PolicyFile:
-    """`namespace` is that of NetworkPolicies that name none. Raises PolicyFileError."""
+    """Parse a file of policies. `namespace` is the default for NetworkPolicies. Raises PolicyFileError."""
     result, validator = PolicyFile(), policy_schema.SchemaValidator(_MAX_VALUES)
     place = name
     try:

@@ -78,7 +78,7 @@ class FlowRecorder:
         self.history, self._reader = self._load_history()
         policies = PolicySet(controller.model, options)
         self._find_names = find_names
-        # Those of the destinations in the present reading.
+        # The DNS names of the destinations in the present reading.
         self._names: dict[bytes, tuple[str, ...]] = {}
         self._attribution = FlowAttribution(controller.node, policies, self.history, lambda to: self._names.get(to, ()))
         self._waiting: list[Sighting] = []
@@ -186,7 +186,7 @@ class FlowRecorder:
         sightings += self._waiting
         counted = {sighting[:4] for sighting in sightings} if tracked else ()
         sightings += (sighting for sighting in tracked if sighting.open_for or sighting[:4] not in counted)
-        # Repeated and earlier flows are taken first, so that they get records of their own before those of a scan.
+        # Repeated and earlier flows are taken first, so that they get records of their own before a scan's flows.
         sightings.sort(key=lambda sighting: (sighting.packets, -sighting.at))
         self._waiting = []
         try:

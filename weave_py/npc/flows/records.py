@@ -71,7 +71,7 @@ class FlowKey(NamedTuple):
 class FlowRecord:
     """What is known of a flow: its number of first packets, and the Unix times of the first and the last.
 
-    The addresses are those of one connection. `to_own_node` is set if all were between a pod and its own node.
+    The addresses come from one connection. `to_own_node` is set if all were between a pod and its own node.
     `may_be_probes` is set if the kubelet may have opened them all.
     `port_name` is the destination pod's name for the port; `dns_names` are those that the source's node has learned.
     `rule` gave the last verdict, and is empty if unknown. `audit_rule` is set if audited policies would reverse it.

@@ -80,7 +80,7 @@ AnyPolicy = Policy | ClusterPolicy
 
 
 class FlowRequests:
-    """`recorder` is None if this node counts no flows; it can still evaluate those of other nodes."""
+    """Answers requests about flows. Without a `recorder` this node counts none, but evaluates other nodes' flows."""
 
     def __init__(
         self, controller: Controller, options: Options, recorder: FlowRecorder | None, client: KubeClient

@@ -1,7 +1,7 @@
 """Chooses the selector for a workload, which must also select the pods of its next rollout or run. Sans-IO.
 
 A controller's own selector is immutable, so it does, whatever its labels mean: another controller is another workload.
-Other pods, such as those of Jobs, are selected by the labels that by convention name an application or a part of it.
+Other pods, such as a Job's pods, are selected by the labels that by convention name an application or a part of it.
 One of those that may not last is kept and reported, since dropping it would select other pods.
 """
 

@@ -1,8 +1,8 @@
 """Lists tracked connections, and drops the packets of those that network policy has ended.
 
-Packets of established connections are accepted before any policy rule, so a second table drops those of ended ones
-first. It has rules only while there are some. It lists them in sets, since a bit of the connection mark could be set,
-cleared or routed on by the operator's rules.
+Packets of established connections are accepted before any policy rule, so a second table drops the packets of ended
+ones first. It has rules only while there are some. It lists them in sets, since a bit of the connection mark could be
+set, cleared or routed on by the operator's rules.
 
 The client's packets bypass conntrack, so that the policies judge, log and count them. One that they allow takes its
 connection out of the set. That needs no process, and so also works after a rollback to 0.2.0.
@@ -65,7 +65,7 @@ _SETS = {
 }
 # Each has a companion with the addresses and ports of the datagrams that either end still sends.
 _SENDERS = "{}-senders"
-# And one with those of its elements that only the server's node denies.
+# And one with the elements that only the server's node denies.
 _REMOTE = "{}-remote"
 _UDP_TIMEOUT = Path("/proc/sys/net/netfilter/nf_conntrack_udp_timeout_stream")
 # The sets of 0.2.0 and earlier, whose elements have the same format.
@@ -129,7 +129,7 @@ class TrackedFlow:
 
     @property
     def is_redirected(self) -> bool:
-        """Whether DNAT has chosen its server. The NAT of an announced connection only follows that of its master."""
+        """Whether DNAT has chosen its server. The NAT of an announced connection only follows its master's NAT."""
         return not self.masters and self.entry.original.destination != self.entry.reply.source
 
 
@@ -251,7 +251,7 @@ def replace_ended(
 ) -> None:
     """Drop the packets of exactly these connections, and end their leases in the flow cache. Raises NftError.
 
-    `remote` are those of them that only the server's node denies.
+    `remote` are the connections that only the server's node denies.
     `filters_node` is for connections that pass INPUT and OUTPUT: those to this node, and those through IPVS.
     """
     if _must_keep_chains():

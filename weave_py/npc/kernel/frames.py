@@ -10,7 +10,7 @@ Only this table sees ports. It therefore also marks each pod's copy of broadcast
 (`weave_py.npc.compiler.groups`).
 
 The table exists only while it has something to protect. Rules that name no address apply to the ports of filtered pods,
-or to those of all containers while one of these is unknown. Source: IEEE 802.1Q, RFC 2131, RFC 3376.
+or to the ports of all containers while one of these is unknown. Source: IEEE 802.1Q, RFC 2131, RFC 3376.
 """
 
 import socket

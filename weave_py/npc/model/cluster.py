@@ -155,7 +155,7 @@ class Model(PodModel):
         return any(address in self._match_node(peer, name) for name in self._nodes_at.get(address, ()))
 
     def _match_node(self, peer: NodePeer, name: str) -> frozenset[bytes]:
-        """Return those of a node's addresses that a peer selects."""
+        """Return the addresses of a node that a peer selects."""
         node = self._node_objects[name]
         if not peer.nodes.matches(node.labels):
             return frozenset()

@@ -121,7 +121,7 @@ class Pod:
 class PodAddresses(NamedTuple):
     """The addresses that a pod has according to its node: none after CNI DEL.
 
-    `outdated` are those of its status, if the node has seen other ones there.
+    `outdated` are the addresses in its status, if the node has seen other ones there.
     """
 
     uid: str
@@ -285,7 +285,7 @@ def is_volatile(label: str) -> bool:
 
 
 def parse_node_addresses(document: Document, kind: str = "") -> frozenset[bytes]:
-    """The IP addresses of a Node object, or those of one type, without its host names."""
+    """Return a Node object's IP addresses, without its host names. `kind` selects one type of address."""
     entries = (one for one in (document.get("status") or {}).get("addresses") or () if kind in ("", one.get("type")))
     return frozenset(filter(None, (pack_address(entry.get("address") or "") for entry in entries)))
 

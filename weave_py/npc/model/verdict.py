@@ -186,7 +186,7 @@ class Verdict:
 
     @property
     def reason(self) -> Reason:
-        """For a denial, that of the first end that denies. Otherwise the ingress rule, or else the egress rule."""
+        """The deciding reason: the first end's denial, or else the ingress rule, or else the egress rule."""
         if self.link_local:
             return Reason(LINK_LOCAL_REASON)
         if not self.allowed:

@@ -56,7 +56,7 @@ class LearnedAddresses:
         self._sets: dict[str, OrderedDict[bytes, _Entry]] = {}
         self._count = 0
         self._spare_names = _SPARE_NAMES
-        # By set and address: the entries of deleted sets, and those of an earlier learner.
+        # By set and address: the entries of deleted sets, and the entries that an earlier learner left.
         self._saved: dict[tuple[str, bytes], _Entry] = {}
         self.aliases = AliasTargets()
         # By set and address, with the time of the retirement; the oldest comes first.

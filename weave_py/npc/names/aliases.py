@@ -33,7 +33,7 @@ class AliasTargets:
         self._by_set: dict[str, OrderedDict[bytes, dict[bytes, float]]] = {}
 
     def add_target(self, set_name: str, target: bytes, origin: Origin) -> None:
-        """`set_name` is that of the narrowest pattern that covers the origin."""
+        """Record an alias's target. `set_name` names the set of the narrowest pattern that covers the origin."""
         targets = self._by_set.setdefault(set_name, OrderedDict())
         origins = targets[target] = targets.pop(target, {})
         origins[origin.name] = max(origin.expires, origins.get(origin.name, origin.expires))

@@ -4,7 +4,7 @@ It inherits the queue and a control socket from weave-npc, and ends with that so
 and gets one in response:
 
     sync        learn for `patterns` from now on (null: also for the kernel's sets); with `repair`, check all elements.
-                `domain` is that of the cluster
+                `domain` is the cluster's domain
     pause       serve the waiting responses, and let further ones pass unseen until the next `sync`
     candidates  list the addresses whose use by connections matters
     names       list the names of these `addresses`, also of retired ones

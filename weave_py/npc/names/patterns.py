@@ -81,5 +81,5 @@ def _encode_pattern(pattern: str) -> bytes:
 
 
 def _hash_name(wire: bytes) -> str:
-    # Whoever finds a collision can add addresses to another pattern's set, so the hash is longer than those of chains.
+    # Whoever finds a collision can add addresses to another pattern's set, so the hash is longer than in chain names.
     return blake2b(wire, digest_size=16).hexdigest()

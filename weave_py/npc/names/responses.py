@@ -36,7 +36,7 @@ _PLAIN_BYTES = frozenset(b"abcdefghijklmnopqrstuvwxyz0123456789-_")
 class Resolution(NamedTuple):
     """The names of a CNAME chain, in lower case and wire format, and the last one's addresses with their TTLs.
 
-    `alias_ttls` are those of the CNAME records that lead to the names after the first.
+    `alias_ttls` are the TTLs of the CNAME records that lead to the names after the first.
     """
 
     names: tuple[bytes, ...]

@@ -93,7 +93,7 @@ class StandaloneNetwork(Extension):
         self._missing: set[str] = set()
         # Those that have, or had, a recorded port of a tested plugin.
         self._connected: set[str] = set()
-        # The other ports that are past the time in which they may become those of pods.
+        # The other ports that are past the time in which they may become pod ports.
         self._settled_ports: frozenset[str] = frozenset()
         # When each other port was first seen; None before the first survey.
         self._ports_since: dict[str, float] | None = None

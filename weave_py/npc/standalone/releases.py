@@ -23,7 +23,10 @@ _MIN_INTERVAL_S = 1.0
 
 
 class ReleasedAddresses:
-    """`pending` are those of closed pods whose entries still exist. `on_purged` is called when some have gone."""
+    """`pending` are the addresses of closed pods whose entries still exist.
+
+    `on_purged` is called when some have gone.
+    """
 
     def __init__(self, model: Model, on_purged: Callable[[], None], log: logging.Logger) -> None:
         self.pending: set[bytes] = set()

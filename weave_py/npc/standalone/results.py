@@ -30,7 +30,10 @@ class Attachment(NamedTuple):
 
 
 def format_pod_id(namespace: str, name: str, uid: str) -> str:
-    """The UID alone is not unique: that of a static pod comes from an annotation, which any new Pod can have."""
+    """Return a pod's unique ID.
+
+    The UID alone is not enough: a static pod's UID comes from an annotation, which any new Pod can have.
+    """
     return f"{namespace}/{name}/{uid}"
 
 

@@ -40,7 +40,7 @@ class Wiring(NamedTuple):
     """`bridge` is the name of the pods' bridge, or ROUTED; empty while nothing shows the plugin.
 
     `other_ports` have the prefix of pods' ports, but lead to no known sandbox. `faults` are the untested features.
-    `tunnel_versions` are the IP versions in which a tunnel has the podCIDR's lowest address, as those of Flannel do.
+    `tunnel_versions` are the IP versions in which a tunnel has the podCIDR's lowest address, as in Flannel.
     """
 
     bridge: str = ""
@@ -50,7 +50,7 @@ class Wiring(NamedTuple):
     vxlan_ports: frozenset[int] = frozenset()
     has_ipip: bool = False
     faults: tuple[str, ...] = ()
-    # Those of the `other_ports` that are wired like pods' ports, but have no attachment.
+    # The `other_ports` that are wired like pods' ports, but have no attachment.
     unrecorded_ports: frozenset[str] = frozenset()
     # The IDs of the pods with an attachment of another kind.
     foreign_pods: frozenset[str] = frozenset()
