@@ -97,10 +97,10 @@ class Connection:
     __slots__ = (
         "_codec", "_deferred", "_handshake", "_has_keepalive", "_limits", "_log", "_offers_slow", "_owner",
         "_peer_offers_slow", "_scheduler", "_timer", "_timing", "_unverified", "address", "announced_version",
-        "bytes_in", "bytes_out", "encrypted_overlay", "ended_by_peer", "error", "established", "features",
-        "has_slow_heartbeats", "last_received_at", "local", "opened_at", "outbound", "outbox", "overlay", "password",
-        "paused", "punched", "rekeying", "remote", "session_key", "state", "supports_deltas", "supports_digests",
-        "supports_early_entries", "uid", "version", "was_sent_full_state", "wire", "withdrawn",
+        "bytes_in", "bytes_out", "encrypted_overlay", "ended_by_peer", "ephemeral_keys", "error", "established",
+        "features", "has_slow_heartbeats", "last_received_at", "local", "opened_at", "outbound", "outbox", "overlay",
+        "password", "paused", "punched", "rekeying", "remote", "session_key", "state", "supports_deltas",
+        "supports_digests", "supports_early_entries", "uid", "version", "was_sent_full_state", "wire", "withdrawn",
     )  # fmt: skip
 
     def __init__(
@@ -133,6 +133,7 @@ class Connection:
         self.features: Features | None = None
         self.uid = 0
         self.session_key: bytes | None = None
+        self.ephemeral_keys = b""
         # None unless the connection is encrypted and the peer supports rekeying.
         self.rekeying: Rekeying | None = None
         # The password that the peer proved.
@@ -389,7 +390,7 @@ class Connection:
     def _request_admission(self, result: HandshakeResult) -> None:
         self.features = result.features
         self.uid = result.connection_uid
-        self.session_key = result.session_key
+        self.session_key, self.ephemeral_keys = result.session_key, result.ephemeral_keys
         self.password = result.password
         self.version = result.version
         self.state = ConnectionState.ADMISSION

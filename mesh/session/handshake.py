@@ -29,8 +29,8 @@ MAX_HANDSHAKE_BYTES = 64 << 10
 MAX_PROOF_BYTES = 1 << 20
 # The feature that repeats the header's two versions encrypted, so that a downgrade attack is detected.
 VERSIONS_FEATURE = "ProtocolVersions"
-# Gets the session key and whether we dialled, and returns further features, which are thus bound to this session.
-SessionSigner = Callable[[bytes, bool], Mapping[str, str]]
+# Gets the session key, whether we dialled, and the ephemeral keys. Returns further features, bound to this session.
+SessionSigner = Callable[[bytes, bool, bytes], Mapping[str, str]]
 
 
 class FrameCodec:
@@ -139,6 +139,7 @@ class HandshakeResult(NamedTuple):
     features: Features
     connection_uid: int
     session_key: bytes | None
+    ephemeral_keys: bytes  # the dialer's public key, then the acceptor's; empty without encryption
     password: bytes
     codec: MessageCodec
     leftover: bytes
@@ -191,6 +192,7 @@ class Handshake:
         self._definitions = b""
         self._session_keys: tuple[bytes, ...] = ()
         self._session_key: bytes | None = None
+        self._ephemeral_keys = b""
         self._codec: FrameCodec | None = None
         self._features_sent = False
         self._now = self._started_at = 0.0
@@ -329,6 +331,7 @@ class Handshake:
     def _derive_keys(self, public: bytes) -> None:
         assert self._keys is not None
         self._session_keys = tuple(self._keys.session_key(public, password) for password in self._passwords)
+        self._ephemeral_keys = self._keys.public + public if self._outbound else public + self._keys.public
 
     def _use_key(self, key: bytes) -> None:
         self._session_key = key
@@ -344,7 +347,7 @@ class Handshake:
     def _send_features(self) -> None:
         assert self._codec is not None
         if self.sign_session is not None and self._session_key is not None:
-            self._features.update(self.sign_session(self._session_key, self._outbound))
+            self._features.update(self.sign_session(self._session_key, self._outbound, self._ephemeral_keys))
         self._features_sent = True
         self._output.append(self._codec.encode(gob.encode(FEATURE_MAP, self._features)))
 
@@ -425,6 +428,7 @@ class Handshake:
             features=features,
             connection_uid=self._conn_id ^ features.conn_id,
             session_key=key,
+            ephemeral_keys=self._ephemeral_keys,
             password=b"" if key is None else self._passwords[self._session_keys.index(key)],
             codec=codec,
             leftover=bytes(self._buffer),

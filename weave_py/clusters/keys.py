@@ -2,35 +2,18 @@
 
 import hashlib
 
-from nacl.exceptions import CryptoError
-from nacl.signing import SigningKey, VerifyKey
-
 from mesh.base.names import NAME_SIZE, PeerName, peer_name_from_bytes
+from mesh.session.signatures import PrivateKey
 
-SIGNATURE_BYTES, PROOF_BYTES = 64, 16
-_RECORD_CONTEXT, LINK_CONTEXT = b"weave cluster record 1\0", b"weave cluster link 1\0"
+PROOF_BYTES = 16
+RECORD_CONTEXT, LINK_CONTEXT = b"weave cluster record 1\0", b"weave cluster link 1\0"
 
 
-class ClusterKey:
+class ClusterKey(PrivateKey):
     """This cluster's private key."""
 
-    def __init__(self, seed: bytes) -> None:
-        self._signing = SigningKey(seed)
-        self.public = bytes(self._signing.verify_key)
-
-    def sign_document(self, document: bytes, context: bytes = _RECORD_CONTEXT) -> bytes:
-        return bytes(self._signing.sign(context + document).signature)
-
-
-def verify_signature(key: bytes, document: bytes, signature: bytes, context: bytes = _RECORD_CONTEXT) -> bool:
-    """Whether the key has signed the document, and is usable for a key exchange."""
-    try:
-        verifier = VerifyKey(key)
-        verifier.verify(context + document, signature)
-        verifier.to_curve25519_public_key()
-    except CryptoError:
-        return False
-    return True
+    def sign_document(self, document: bytes) -> bytes:
+        return self.sign(RECORD_CONTEXT, document)
 
 
 def compute_proof(secret: bytes, key: bytes) -> bytes:

@@ -21,8 +21,9 @@ from mesh.router import Router
 from mesh.session.connection import Connection
 from mesh.session.handshake import MAX_HANDSHAKE_BYTES
 from mesh.session.messages import Tag, encode_gossip
+from mesh.session.signatures import SIGNATURE_BYTES, verify_signature
 from weave_py.clusters.fields import decode_object, encode_document, encode_value, parse_document
-from weave_py.clusters.keys import LINK_CONTEXT, SIGNATURE_BYTES, compute_proof, derive_peer_name, verify_signature
+from weave_py.clusters.keys import LINK_CONTEXT, compute_proof, derive_peer_name
 from weave_py.clusters.members import Roster
 from weave_py.clusters.names import ClusterError
 from weave_py.clusters.records import encode_message
@@ -105,9 +106,9 @@ class LinkGuard:
         shared = [] if roster.is_copy else roster.shared.choose_passwords(given, roster.settings, roster.is_joining)
         return (shared[(attempt - 1) % len(shared)] if shared else roster.settings.mesh_id,)
 
-    def _sign_session(self, session_key: bytes, outbound: bool) -> dict[str, str]:
+    def _sign_session(self, session_key: bytes, outbound: bool, ephemeral_keys: bytes) -> dict[str, str]:
         roster, key = self._roster, self._roster.key
-        signature = key.sign_document(bytes((outbound,)) + session_key, LINK_CONTEXT)
+        signature = key.sign(LINK_CONTEXT, bytes((outbound,)) + session_key)
         proof = _Proof(key.public, signature, roster.is_copy)
         if outbound:
             token = compute_proof(roster.settings.secret, key.public)
@@ -198,6 +199,6 @@ def _verify_proof(connection: Connection, text: str) -> _Proof:
     except ClusterError as error:
         raise ProtocolError(str(error)) from error
     key, session = proof.key, bytes((not connection.outbound,)) + connection.session_key
-    if derive_peer_name(key) != connection.name or not verify_signature(key, session, proof.signature, LINK_CONTEXT):
+    if derive_peer_name(key) != connection.name or not verify_signature(key, LINK_CONTEXT, session, proof.signature):
         raise ProtocolError("the peer has not proved the key of its cluster")
     return proof

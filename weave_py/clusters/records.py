@@ -11,9 +11,10 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import Annotated
 
+from mesh.session.signatures import SIGNATURE_BYTES, verify_signature
 from weave_py.clusters.aliases import AddressPlan, check_plan
 from weave_py.clusters.fields import Network, decode_object, encode_document, encode_value, parse_document
-from weave_py.clusters.keys import PROOF_BYTES, SIGNATURE_BYTES, ClusterKey, verify_signature
+from weave_py.clusters.keys import PROOF_BYTES, RECORD_CONTEXT, ClusterKey
 from weave_py.clusters.names import ClusterError, check_cluster_name
 from weave_py.clusters.removals import MAX_CLUSTERS, MAX_REMOVED, KeyList
 from weave_py.clusters.token import KEY_BYTES, MAX_ADDRESSES, Address, Key
@@ -69,7 +70,7 @@ def sign_record(record: Record, key: ClusterKey) -> bytes:
 def verify_record(signed: bytes) -> Record:
     """Raises ClusterError."""
     key, signature, document = signed[:KEY_BYTES], signed[KEY_BYTES:_DOCUMENT_AT], signed[_DOCUMENT_AT:]
-    if not document or not verify_signature(key, document, signature):
+    if not document or not verify_signature(key, RECORD_CONTEXT, document, signature):
         raise ClusterError(f"{_SOURCE} has an invalid signature")
     fields = parse_document(_SOURCE, document)
     record = decode_object(Record, _SOURCE, fields | {"key": encode_value(key), "plan": fields})

@@ -208,10 +208,10 @@ def test_link_in_the_name_of_a_member_needs_its_signature_of_that_session(proof:
     assert own is not None
     east.router.sign_session = {
         "none": None,
-        "malformed": lambda key, outbound: {"Cluster": "[]"},
+        "malformed": lambda *session: {"Cluster": "[]"},
         "another key": other,
-        "another session": lambda key, outbound: own(bytes(32), outbound),
-        "reflected": lambda key, outbound: own(key, not outbound),
+        "another session": lambda key, outbound, ephemeral: own(bytes(32), outbound, ephemeral),
+        "reflected": lambda key, outbound, ephemeral: own(key, not outbound, ephemeral),
     }[proof]
     admitted: list[Connection] = []
     west.router.on_peer_may_accept = admitted.append
