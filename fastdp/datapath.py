@@ -180,6 +180,11 @@ class EbpfDataPath(VxlanDataPath):
         self.table.retention.revoke(name)
         self.table.on_outdated()
 
+    def expel_peer(self, name: PeerName) -> None:
+        addresses = self.table.expel_peer(name)
+        if self._ipsec is not None:
+            self._ipsec.expel_peer(name, set(map(format_host, addresses)))
+
     def close(self) -> None:
         if self._timer is not None:
             self._timer.cancel()

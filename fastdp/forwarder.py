@@ -106,6 +106,10 @@ class VxlanDataPath(ABC):
     @abstractmethod
     def unregister(self, forwarder: "FastForwarder") -> None: ...
 
+    def expel_peer(self, name: PeerName) -> None:
+        """Refuse at once what a peer could still send on its ended links, if this data path encrypts them."""
+        return
+
     def send_by_device(self, route: KernelRoute, vni: int, probe: bytes, priority: int) -> bool:
         """Have a VXLAN device send a probe or a heartbeat. Return False if this data path cannot."""
         return False

@@ -11,8 +11,9 @@ import logging
 import os
 import secrets
 import socket
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from ipaddress import ip_address
 from typing import NamedTuple
 
@@ -387,6 +388,14 @@ class Ipsec:
             self._run_logged(lambda: self._choose_outbound(session.selector, entry))
 
     # --- removal ---
+
+    def expel_peer(self, name: PeerName, addresses: Collection[str]) -> None:
+        """Delete the inbound associations of a peer's ended links, which it could use from a member's address."""
+        for selector, entry in self._selectors.items():
+            for session in entry.sessions:
+                if session.ended and (session.peer == name or selector.remote in addresses):
+                    for state in filter(None, (*session.inbound, session.trial)):
+                        self._run_logged(partial(self.xfrm.delete_sa, state))
 
     def after_linger(self, remove: Callable[[], None]) -> None:
         """Call a function that removes state, once no packet can be in flight under it."""

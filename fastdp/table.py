@@ -68,6 +68,8 @@ class KernelTable:
         self._addresses: dict[PeerName, bytes] = {}
         # Addresses of the links that have ended since routes were written.
         self._ended: set[bytes] = set()
+        # Addresses through which nothing may be retained when routes are next written.
+        self._expelled: set[bytes] = set()
         self._hold_downs: dict[int, float] = {}
         self.retention = Retention()
         # Routes and trees from before the latest change of the topology, and when routes were last written.
@@ -162,6 +164,18 @@ class KernelTable:
         if not self._link_counts[address]:
             self._hold_source(address)
 
+    def expel_peer(self, name: PeerName) -> set[bytes]:
+        """Refuse and return the addresses without a link that may be this peer's, and drop the entries behind them.
+
+        An inherited address is among them, since only its own kernel's answers say whose it is.
+        """
+        proved = {address for peer, address in self._addresses.items() if peer != name}
+        addresses = {address for address, count in self._link_counts.items() if not count} - proved
+        self._expelled |= addresses
+        self._held_until |= dict.fromkeys(addresses, self._clock())
+        self.on_outdated()
+        return addresses
+
     def is_admitted(self, address: bytes) -> bool:
         """Return whether the kernel exchanges packets with a host."""
         return address in self._link_counts
@@ -228,6 +242,7 @@ class KernelTable:
                     self._remove_from_trees(short_id)
                 self._write_route(short_id, route)
         self._ended.clear()
+        self._expelled.clear()
         for short_id in self._trees.keys() - self.owners.keys() - self._routes.keys():
             self._delete_tree(short_id)
         self._expire_sources()
@@ -367,7 +382,8 @@ class KernelTable:
         # Neighbours come first, since the entries behind a retained one wait for it.
         for short_id, entry in sorted(entries.items(), key=lambda item: not retained[item[0]].is_neighbour):
             route, entry.has_detour = retained[short_id], short_id in desired
-            if self.retention.is_expired(entry) or self._is_replaced(short_id, retained, desired.get(short_id)):
+            has_ended = self.retention.is_expired(entry) or route.next_hop in self._expelled
+            if has_ended or self._is_replaced(short_id, retained, desired.get(short_id)):
                 if self.retention.is_revoked(entry) and route.is_neighbour and route.next_hop in self._held_until:
                     self._held_until[route.next_hop] = self._clock()
                 del entries[short_id], retained[short_id]

@@ -473,6 +473,22 @@ def test_a_removed_or_revoked_peer_is_dropped_at_once(world, revoke, before_it_s
     assert world.peer(ONE).kind is KernelPathKind.NONE and not world.maps["sources"].rows
 
 
+@pytest.mark.parametrize("restart", [False, True], ids=["we run", "we restart"])
+def test_an_expelled_peer_is_dropped_with_those_behind_it_and_others_are_retained(world, restart):
+    connect(world, ONE, TWO)
+    world.write({**world.hops, THREE: world.links[ONE]})
+    del world.hops[THREE]
+    stop_router(world, ONE)
+    if restart:
+        world.table = world.start()
+        connect(world, TWO)
+    stop_router(world, TWO)
+    assert is_forwarded_to(world, ONE) and world.peer(THREE) == through(ONE)
+    assert world.table.expel_peer(ONE) == {route(ONE).next_hop}
+    assert world.peer(ONE).kind is world.peer(THREE).kind is KernelPathKind.NONE
+    assert is_forwarded_to(world, TWO) and len(world.maps["sources"].rows) == 1
+
+
 def test_after_a_start_with_another_password_answers_prolong_nothing(world):
     connect(world, ONE)
     world.table = world.start()

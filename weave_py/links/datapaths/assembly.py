@@ -204,6 +204,11 @@ class DataPaths:
             path.drop_peer(name)
         self._service.router.states.on_removed(name)
 
+    def expel_peer(self, name: PeerName) -> None:
+        """Refuse at once all traffic on the ended links of a peer that is no longer trusted (`weave revoke`)."""
+        for path in self._vxlan:
+            path.expel_peer(name)
+
     def close(self) -> None:
         """Close all sockets and the TAP port. The kernel continues to forward."""
         for path in reversed(self._paths):
