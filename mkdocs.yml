@@ -111,6 +111,7 @@ nav:
           - docs/protocol/tcp-frames.md
           - docs/protocol/relays.md
           - docs/protocol/flows.md
+          - docs/protocol/host-keys.md
           - docs/protocol/clusters.md
           - docs/protocol/exports.md
           - docs/protocol/extensions.md

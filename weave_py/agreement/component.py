@@ -167,6 +167,14 @@ class AgreementGossip(Gossiper):
                 self._channel.send_state(channel, name)
         self._schedule_comparison(soon=state.is_alert(now))
 
+    def query_unconfirmed(self, subject: str) -> None:
+        """Query, without the usual backoff, each peer whose last record lacks our digest of a subject."""
+        now, digests = self._read_clock(), self._read_digests()
+        self._agreement.set_own_digests(digests, now)
+        for name, _ in list(self._peers()):
+            if not self._agreement.is_confirmed(name, subject, digests.get(subject)):
+                self._send_unicast(name, self._agreement.build_record(self._uid, now))
+
     def _send_unicast(self, name: PeerName, record: DigestRecord, echo: int = 0) -> None:
         # Without a route, a later query tries again.
         with contextlib.suppress(GossipError):

@@ -45,8 +45,10 @@ _ALERT_S = 30.0
 # A record that appears older than this was delayed in transit, or comes from a clock that is behind.
 _MAX_TRANSIT_S = 1.0
 CHANNEL = "digests"
-# "prefix" is the containers' IPv6 prefix. It is shown only if some router has one.
-SUBJECTS = ("topology", "ring", "names", "prefix", "bindings", "view")
+# "prefix" is the containers' IPv6 prefix.
+SUBJECTS = ("topology", "ring", "names", "prefix", "bindings", "view", "revocations")
+# These are shown only if some router has an entry.
+_RARE_SUBJECTS = ("prefix", "revocations")
 # The subjects that have no repair of their own other than periodic gossip.
 _REPAIRED_BY_GOSSIP = frozenset(("ring", "names"))
 _FORMAT = 1
@@ -332,9 +334,8 @@ class Agreement:
         }
 
     def _is_used(self, subject: str) -> bool:
-        """Whether to show a subject. The prefix is shown only if some router has one."""
         reported = [self._ours, *(peer.digests for peer in self._peers.values())]
-        return subject != "prefix" or any(subject in holding and holding[subject].count for holding in reported)
+        return subject not in _RARE_SUBJECTS or any(subject in each and each[subject].count for each in reported)
 
     def _summarize_subject(self, subject: str, others: list[tuple[PeerName, str]]) -> "SubjectReport":
         known = [self._peers[name] for name, _ in others if name in self._peers]

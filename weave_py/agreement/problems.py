@@ -69,6 +69,7 @@ def find_diverged_peers(host: CheckedHost) -> Iterator[Finding]:
         "prefix": "start all hosts with the same --ipalloc-range6 and --ip-families",
         "bindings": "check 'weave status connections' on both hosts: updates of some host do not reach one of them",
         "view": "compare 'weave status mesh' on both hosts: updates of some host do not reach one of them",
+        "revocations": "run 'weave doctor' on both hosts: one of them may be unable to write its state",
     }
     for peer in host.sections.get("Agreement", {}).get("Peers", ()):
         for difference in peer["Differs"]:

@@ -160,6 +160,11 @@ _MESH = (
         passes_through=True,
     ),
     Command(
+        "revoke", "expel a host from the mesh, and invalidate its tokens", "membership.revoke:revoke_host", "<name>",
+        examples=("weave revoke laptop",),
+        notes=("Run it on the host that invited. It exits with 1 until all other hosts have confirmed.",),
+    ),
+    Command(
         "rmpeer", "take over the addresses of a host that is permanently gone",
         "cli.peers:remove_peers", "<peer_id> ...",
         options=(

@@ -35,6 +35,10 @@ class MeshFlags(FlagSet):
         "text", example="s3cret", variable="WEAVE_PASSWORD")
     password_optional = Flag("--password-optional", parse_switch,
         "accept peers without a password, to migrate to or from encryption; also permits a start without one")
+    key_file = Flag("--key-file", str, "this host's key, which 'weave join' writes; peers must then prove theirs",
+        "file", example="/etc/weave/host-key")
+    keys_optional = Flag("--keys-optional", parse_switch,
+        "accept peers without a key, to migrate to or from host keys; also permits a start without one")
     trusted_subnets = Flag("--trusted-subnets", values.parse_trusted_subnets,
         "do not encrypt frames to peers in these networks, comma-separated; set it on both sides", "networks",
         example="10.1.0.0/16,10.2.0.0/16")
@@ -283,6 +287,10 @@ class Flags(MeshFlags, FrameFlags, AddressFlags, DnsFlags, ApiFlags, DockerFlags
         """The given values by flag name without dashes, sorted, with secrets redacted."""
         texts = self.texts | {secret: _REDACTED for secret in (Flags.password, Flags.token) if secret in self.texts}
         return dict(sorted((flag.name.lstrip("-"), text) for flag, text in texts.items()))
+
+    @property
+    def requires_keys(self) -> bool:
+        return bool(self.key_file) and not self.keys_optional
 
     @property
     def missing(self) -> tuple[str, ...]:

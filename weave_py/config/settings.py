@@ -54,6 +54,8 @@ class Settings(Flags):
     docker: DockerSettings | None = None
     names: "NameSettings | None" = None
     dns_address: tuple[str, int] | None = None
+    # The public key that must have certified every peer, once `--key-file` has been read.
+    required_authority = b""
 
     def __init__(
         self, arguments: Sequence[str], environment: Mapping[str, str] = os.environ, *, password_file: str | None = None
@@ -67,6 +69,7 @@ class Settings(Flags):
         try:
             self._check_combinations()
             self._derive_values(environment)
+            self._check_key_flags()
         except (InvalidValueError, InvalidPeerNameError, IpamError, PasswordError) as error:
             raise SettingsError(str(error)) from error
 
@@ -99,6 +102,18 @@ class Settings(Flags):
                 f"IP address allocation default subnet {self.texts[Flags.ipalloc_default_subnet]} "
                 f"does not overlap with allocation range {self.texts[Flags.ipalloc_range]}"
             )
+
+    def _check_key_flags(self) -> None:
+        if self.key_file and not self.passwords:
+            raise SettingsError("--key-file needs the mesh's password, too: give --password-file")
+        without_proof = {
+            Flags.password_optional.name: self.password_optional,
+            Flags.trusted_subnets.name: self.trusted_subnets,
+            f"{Flags.min_protocol_version.name} 1": self.min_protocol_version == 1,
+        }
+        for name, is_given in without_proof.items():
+            if is_given and self.requires_keys:
+                raise SettingsError(f"{name} admits traffic without a host's key: leave it out, or add --keys-optional")
 
     def _derive_values(self, environment: Mapping[str, str]) -> None:
         # The flags of DNS and Docker need to be valid only if that feature is on.

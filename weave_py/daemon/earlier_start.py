@@ -55,8 +55,9 @@ def find_previous_start(prefix: str, *log_paths: Path) -> StartRecord | None:
     if start is None and record is None and not is_encrypted:
         return None
     start = start or StartRecord(None, Encryption.ON if is_encrypted else Encryption.UNKNOWN)
-    was_encrypted = record is not None and record.needs_password
-    return start._replace(peers=_describe_peers(prefix), was_encrypted=was_encrypted).dismiss_links(links)
+    if record is not None:
+        start = start._replace(was_encrypted=record.needs_password, needs_key=record.needs_key)
+    return start._replace(peers=_describe_peers(prefix)).dismiss_links(links)
 
 
 def is_locked(path: str) -> bool:

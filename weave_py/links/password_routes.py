@@ -98,6 +98,17 @@ def add_routes(routes: HttpRoutes, router: Router, rotation: PasswordRotation) -
     routes.add("POST", "/password/finish", finish, root_only=True)
 
 
+def add_refusals(routes: HttpRoutes) -> None:
+    """Add the same routes for a router that requires host keys."""
+
+    async def refuse(request: Request) -> Response:
+        raise HttpError(409, "a mesh with host keys does not rotate its password: expel a host with 'weave revoke'")
+
+    routes.add("GET", "/password", refuse)
+    for path in ("/password", "/password/give", "/password/finish"):
+        routes.add("POST", path, refuse)
+
+
 def _read_password(request: Request) -> bytes:
     """The requested password, byte for byte, or empty for a random one. Raises HttpError."""
     form = request.form(errors="surrogateescape")

@@ -38,13 +38,21 @@ class Passwords(Component):
         self._host = settings.host
         self.rotation = PasswordRotation(router, change_passwords, os.urandom, list_members)
         stored.record_use(router.passwords)
-        set_passwords(router.passwords)
+        # A member could give each host another password, and so split the mesh before its own revocation arrives.
+        self._rotates = not settings.requires_keys
+        # The kernel retains the previous router's peers only if they had to prove the same.
+        authority = settings.required_authority
+        set_passwords((*router.passwords, authority) if authority else router.passwords)
 
     def open_channels(self, open_channel: OpenChannel) -> None:
-        self.rotation.start(open_channel(PasswordRotation.CHANNEL, self.rotation))
+        if self._rotates:
+            self.rotation.start(open_channel(PasswordRotation.CHANNEL, self.rotation))
 
     def add_routes(self, routes: HttpRoutes) -> None:
-        password_routes.add_routes(routes, self.router, self.rotation)
+        if self._rotates:
+            password_routes.add_routes(routes, self.router, self.rotation)
+        else:
+            password_routes.add_refusals(routes)
 
     def report(self, detail: Detail) -> Report:
         is_required = bool(self.router.passwords) and not self.router.config.password_optional

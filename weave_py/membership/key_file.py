@@ -6,6 +6,8 @@ from pathlib import Path
 
 from linux.errors import as_host_error
 from linux.files import write_atomically
+from mesh.base.names import format_peer_name
+from weave_py.config.flags import Flags
 from weave_py.membership.statements import Credentials, MembershipError, decode_credentials
 
 _FORMAT = b"weave-host-key-1"
@@ -40,3 +42,14 @@ def read_key_file(path: Path) -> Credentials:
         return decode_credentials(b64decode(content.removeprefix(_FORMAT).strip(), validate=True))
     except (ValueError, MembershipError):
         raise MembershipError(f"{path} is damaged, or is no host's key: run 'weave join' with a new token") from None
+
+
+def read_router_key(flags: Flags) -> Credentials:
+    """Read the key of a router with these flags. Raises HostError."""
+    credentials = read_key_file(Path(flags.key_file))
+    if flags.name is not None and flags.name != credentials.certificate.name:
+        raise MembershipError(
+            f"{flags.key_file} is the key of peer {format_peer_name(credentials.certificate.name)}, not of "
+            f"{format_peer_name(flags.name)}: leave out --name, or get this host its own token with 'weave invite'"
+        )
+    return credentials

@@ -1,4 +1,4 @@
-"""The statements that an authority signs, and the credentials of a host. It does no I/O.
+"""The statements that an authority signs, and the credentials of a host. Sans-IO.
 
     certificate  signature (64), the host's public key (32), its peer name (6), its label (ASCII)
     revocation   signature (64), the host's public key (32), its peer name (6)
@@ -7,7 +7,9 @@
 No statement has a date, since edge hosts have bad clocks. Source: docs/protocol/host-keys.md.
 """
 
+import hashlib
 import re
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -87,6 +89,15 @@ def verify_revocation(authority: bytes, encoded: bytes) -> Revocation | None:
     if not verify_signature(authority, _REVOCATION_CONTEXT, body, signature):
         return None
     return Revocation(*_decode_host(body), encoded)
+
+
+def encode_revocations(revocations: Iterable[Revocation]) -> bytes:
+    return b"".join(revocation.encoded for revocation in revocations)
+
+
+def format_fingerprint(key: bytes) -> str:
+    """Return a short hash by which people can tell two public keys apart."""
+    return hashlib.sha256(key).hexdigest()[:16]
 
 
 def decode_credentials(encoded: bytes) -> Credentials:

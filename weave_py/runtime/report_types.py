@@ -414,6 +414,15 @@ class ListenerReport(TypedDict):
     RequiresPassword: bool
 
 
+class HostKeysReport(TypedDict):
+    Label: str  # the name under which this host was invited
+    Authority: str  # a hash of its public key
+    Required: bool
+    Revocations: int
+    IsRevoked: bool  # whether this host's own key is
+    PeersWithoutKey: list[str]  # the neighbours that only --keys-optional admits
+
+
 class RawSocketGuardReport(TypedDict):
     Problem: str  # why pods on the host's network can have frames encapsulated; empty if they cannot
 
@@ -440,6 +449,7 @@ class Report(TypedDict, total=False):
     Bridge: BridgeReport
     Remarks: list[str]  # settings that are valid but probably a mistake
     Listener: ListenerReport
+    HostKeys: HostKeysReport  # only with --key-file
     RawSocketGuard: RawSocketGuardReport  # only on a node
     CNI: CniReport
     Plugin: PluginReport

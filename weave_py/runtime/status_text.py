@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from weave_py.ipam.report_types import IpamReport
     from weave_py.runtime.report_types import (
         ConnectionReport,
+        HostKeysReport,
         PathReport,
         PeerConnection,
         PeerReport,
@@ -42,6 +43,8 @@ def format_section(*rows: tuple[str, object]) -> str:
 def format_overview(report: "Report") -> str:
     """`/status`: the router, then each running service."""
     parts = [_summarize_router(report)]
+    if report.get("HostKeys"):
+        parts.append(_summarize_keys(report["HostKeys"]))
     if report.get("IPAM"):
         parts.append(_summarize_ipam(report["IPAM"]))
     if report.get("DNS"):
@@ -64,6 +67,17 @@ def _summarize_router(report: "Report") -> str:
         ("Connections", _count_connections(router)),
         ("Peers", _count_peers(router)),
         ("TrustedSubnets", ", ".join(router["TrustedSubnets"] or ()) or "none"),
+    )
+
+
+def _summarize_keys(keys: "HostKeysReport") -> str:
+    mode = "required" if keys["Required"] else f"optional (connections without one: {len(keys['PeersWithoutKey'])})"
+    return format_section(
+        ("Service", "host keys"),
+        ("Status", "this host is revoked" if keys["IsRevoked"] else mode),
+        ("InvitedAs", keys["Label"]),
+        ("Authority", keys["Authority"]),
+        ("Revocations", keys["Revocations"]),
     )
 
 

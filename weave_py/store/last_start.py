@@ -38,6 +38,7 @@ class StartRecord(NamedTuple):
     `is_unverified` means that this start had no password, and that the one before it is unknown.
     `was_encrypted` means that this start was an earlier release's, and followed an encrypted one.
     `is_service` means that it had `--host-config`, so that `peers` are those of the configuration.
+    `needs_key` means that it required host keys, so that the next start is refused without one.
     """
 
     flags: Mapping[str, str] | None
@@ -48,6 +49,7 @@ class StartRecord(NamedTuple):
     is_unverified: bool = False
     was_encrypted: bool = False
     is_service: bool = False
+    needs_key: bool = False
 
     @property
     def has_password(self) -> bool:
@@ -67,7 +69,8 @@ def describe_flags(flags: Flags, *, has_password: bool) -> StartRecord:
     """Return the record of a start of which only the flags are known."""
     texts = {flag.name: flags.texts[flag] for flag in FLAGS if flag in flags.texts and flag not in _UNRECORDED}
     encryption = Encryption.OPTIONAL if flags.password_optional else Encryption.ON
-    return StartRecord(texts, encryption if has_password else Encryption.OFF, is_service=flags.host_config)
+    encryption = encryption if has_password else Encryption.OFF
+    return StartRecord(texts, encryption, is_service=flags.host_config, needs_key=flags.requires_keys)
 
 
 def describe_start(settings: Settings, previous: StartRecord | None) -> StartRecord:
@@ -109,6 +112,12 @@ def _compare_flags(previous: Mapping[str, str], current: Mapping[str, str]) -> I
 
 def verify_encryption(flags: Flags, prefix: str, previous: StartRecord | None, *, has_password: bool) -> bool:
     """Raise SettingsError if a start would open an encrypted mesh by accident. Returns False if that is unknown."""
+    if previous is not None and previous.needs_key and not (flags.key_file or flags.keys_optional):
+        path = (previous.flags or {}).get(Flags.key_file.name, "FILE")
+        raise SettingsError(
+            f"{prefix}data.sqlite belongs to a mesh with host keys, but no key is given: give {Flags.key_file.name} "
+            f"{path}, or {Flags.keys_optional.name} once to turn keys off"
+        )
     if has_password or flags.password_optional:
         return True
     if previous is not None and previous.needs_password:

@@ -1,12 +1,23 @@
 """Gives a code to the error of a connection. Those texts are Weave Net's interface, and equal in every release."""
 
 from collections.abc import Iterable
+from enum import StrEnum
 from typing import NamedTuple
 
 from mesh.base.status import NOT_DIALLED
 from weave_py.log import escape_unprintable
 from weave_py.runtime.finding import DEFAULT_EVENT_REASON, Severity
 from weave_py.runtime.problems import ProblemType
+
+
+class KeyRefusal(StrEnum):
+    """The errors of a mesh with host keys."""
+
+    MISSING = "the peer has no host key"
+    FOREIGN = "the peer's host key is from another authority"
+    UNPROVED = "the peer has not proved its host key"
+    REVOKED = "the peer's host key was revoked"
+    OWN_REVOKED = "this host's key was revoked"
 
 
 def _declare_failure(
@@ -52,8 +63,12 @@ CONNECTION_REFUSED = _declare_failure(
     "connection-refused", "check that the router is running there, and that the port is right"
 )
 CONNECTION_FAILED = _declare_failure("connection-failed", "see the log of the router at the other end")
+OWN_KEY_REVOKED = _declare_failure("own-key-revoked", "get a new token with 'weave invite', and run 'weave join' here")
+_PEER_KEY_REFUSED = _declare_failure(
+    "peer-key-refused", "'weave forget' the address and remove it from PEERS, or let that host join with a new token"
+)
 # By a part of the error. The first match counts.
-_FAILURES = {
+_FAILURES: dict[str, ProblemType | None] = {
     "cannot connect to ourself": None,
     "connection refused": CONNECTION_REFUSED,
     "i/o timeout": _declare_failure(
@@ -75,6 +90,7 @@ _FAILURES = {
     "peer requested an unencrypted": _declare_failure(
         "peer-password-missing", "give the peer the password", "PasswordMismatch"
     ),
+    **{text: OWN_KEY_REVOKED if text is KeyRefusal.OWN_REVOKED else _PEER_KEY_REFUSED for text in KeyRefusal},
     "peer names collision": PEER_NAME_COLLISION,
     "no working forwarders": _declare_failure(
         "no-data-path", "UDP 6783 is blocked between the hosts: open the port on both"

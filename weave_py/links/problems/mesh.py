@@ -212,7 +212,7 @@ def find_collision_errors(host: CheckedHost) -> Iterator[Finding]:
     """Connections that failed because both ends have the same peer name."""
     for row in _list_connections(host):
         if row["State"] in _FAILED and (failure := classify_failure(row["Info"])).type is PEER_NAME_COLLISION:
-            yield PEER_NAME_COLLISION.describe(row["Address"], error=failure.error)
+            yield _adapt_to_keys(host, PEER_NAME_COLLISION).describe(row["Address"], error=failure.error)
 
 
 def find_name_collisions(host: CheckedHost) -> Iterator[Finding]:
@@ -222,7 +222,13 @@ def find_name_collisions(host: CheckedHost) -> Iterator[Finding]:
         name, hosts = row["Name"], " and ".join(row["Addresses"])
         ours = name == router["Name"]
         what = f"{hosts} has the peer name of this host, {name}" if ours else f"{hosts} both have the peer name {name}"
-        yield DUPLICATE_PEER_NAME.describe(name, what=what)
+        yield _adapt_to_keys(host, DUPLICATE_PEER_NAME).describe(name, what=what)
+
+
+def _adapt_to_keys(host: CheckedHost, collision: ProblemType) -> ProblemType:
+    """Replace the remedy of a name collision where certificates fix the names."""
+    remedy = "two hosts have one identity: run 'weave reset' on the second, and invite it under a name of its own"
+    return collision._replace(remedy=remedy) if "HostKeys" in host.sections else collision
 
 
 def find_refusals(host: CheckedHost) -> Iterator[Finding]:

@@ -1,0 +1,138 @@
+"""Host keys in the router: stores revocations, applies them to the data paths, and serves `weave revoke`.
+
+A revocation is applied before it is stored, so a full disk cannot keep a host in the mesh. A router that ends in
+between learns it again from its first neighbour. The digest that confirms it to other routers covers only stored ones.
+"""
+
+import asyncio
+import contextlib
+from base64 import b64decode, b64encode
+from collections.abc import Iterator, Mapping
+from functools import partial
+
+from mesh.base.names import format_peer_name
+from weave_py.agreement.gossip import compute_digest
+from weave_py.config.settings import Settings
+from weave_py.daemon.core import PREPARE_COMPONENTS, ComponentFactory, Core
+from weave_py.http.messages import HttpError, HttpRoutes, Request, Response
+from weave_py.links.problems.failures import OWN_KEY_REVOKED, KeyRefusal
+from weave_py.membership.guard import CHANNEL, KeyGuard
+from weave_py.membership.key_file import read_router_key
+from weave_py.membership.statements import Credentials, Revocation, encode_revocations, format_fingerprint
+from weave_py.runtime.component import Component, Detail, OpenChannel, Report, SubjectDigest
+from weave_py.runtime.finding import Severity
+from weave_py.runtime.problems import Problem, ProblemType
+from weave_py.runtime.reconciler import Reconciler
+from weave_py.runtime.timing import TIMING
+from weave_py.store.store import StoreError
+
+_KEYS_OPTIONAL = ProblemType(
+    "keys-optional",
+    "settings",
+    Severity.WARNING,
+    "this router admits peers without a key, so a revoked host can return with the password alone",
+    "once all hosts have a key, remove --keys-optional from /etc/default/weave on each, and restart its router",
+)
+_HOST_REVOKED = ProblemType(
+    "host-revoked", "connections", Severity.ERROR, KeyRefusal.OWN_REVOKED, OWN_KEY_REVOKED.remedy
+)
+
+
+@PREPARE_COMPONENTS.register
+def prepare_components(settings: Settings) -> ComponentFactory:
+    """Read the key, whose certificate decides the peer name. Raises HostError."""
+    credentials = read_router_key(settings)
+    settings.name = credentials.certificate.name
+    if settings.requires_keys:
+        settings.required_authority = credentials.authority
+    return partial(_create_components, credentials)
+
+
+def _create_components(credentials: Credentials, core: Core) -> Iterator[Component]:
+    yield HostKeys(core, credentials)
+
+
+class HostKeys(Component):
+    name = "revocations"
+    in_overview = True
+
+    def __init__(self, core: Core, credentials: Credentials) -> None:
+        self._core = core
+        self._label, self._fingerprint = credentials.certificate.label, format_fingerprint(credentials.authority)
+        self._store_key = f"revocations-{self._fingerprint}"
+        self._writer = Reconciler(self.name, self._store_revocations, core.log, retry=TIMING.store_retry)
+        self._writing = asyncio.Lock()
+        self._guard = KeyGuard(core.router, credentials, required=core.settings.requires_keys)
+        self._guard.merge_revocations(b64decode(core.store.flag(self._store_key) or ""))
+        self._stored = self._compute_digest()
+        self._guard.on_revoked = self._expel_host
+        if self._guard.is_revoked:
+            Problem(_HOST_REVOKED, core.log).set()
+        if not core.settings.requires_keys:
+            Problem(_KEYS_OPTIONAL, core.log).set()
+
+    def open_channels(self, open_channel: OpenChannel) -> None:
+        open_channel(CHANNEL, self._guard)
+
+    async def run(self) -> None:
+        await self._writer.run()
+
+    async def stop(self) -> None:
+        with contextlib.suppress(StoreError):
+            await self._store_revocations()
+
+    def _expel_host(self, revocation: Revocation) -> None:
+        core, name = self._core, revocation.name
+        core.log.info("A key of peer %s was revoked", format_peer_name(name))
+        core.datapaths.expel_peer(name)
+        # A host that was invited again has the same name under a new key.
+        if name != core.router.ourself and name not in core.router.connections:
+            core.datapaths.drop_peer(name)
+        if self._guard.is_revoked:
+            Problem(_HOST_REVOKED, core.log).set()
+        self._writer.wake()
+
+    async def _store_revocations(self) -> None:
+        async with self._writing:
+            if (digest := self._compute_digest()) != self._stored:
+                text = b64encode(encode_revocations(self._guard.revocations.values())).decode()
+                await asyncio.to_thread(self._core.store.set_flag, self._store_key, text)
+                self._stored = digest
+
+    def _compute_digest(self) -> SubjectDigest:
+        """Hash the entries with their signatures, so that nobody can confirm a revocation before it exists."""
+        return compute_digest(revocation.encoded.hex() for revocation in self._guard.revocations.values())
+
+    def digests(self) -> Mapping[str, SubjectDigest]:
+        """Return nothing while keys are optional: such a router must not confirm that it keeps a host out."""
+        return {CHANNEL: self._stored} if self._core.settings.requires_keys else {}
+
+    def add_routes(self, routes: HttpRoutes) -> None:
+        routes.add("POST", "/revocations", self._add_revocations, root_only=True)
+
+    async def _add_revocations(self, request: Request) -> Response:
+        """Apply and store the entries, and ask the peers that have not confirmed them for their digests."""
+        try:
+            is_valid = self._guard.merge_revocations(b64decode(request.form()["entries"][0], validate=True))
+        except (KeyError, ValueError):
+            is_valid = False
+        if not is_valid:
+            raise HttpError(400, "the form field 'entries' has no revocations of this authority: use 'weave revoke'")
+        try:
+            await self._store_revocations()
+        except StoreError as error:
+            raise HttpError(500, f"the revocation applies, but is not stored yet: {error}") from error
+        self._core.anti_entropy.gossip.query_unconfirmed(CHANNEL)
+        return Response(status=204)
+
+    def report(self, detail: Detail) -> Report:
+        return {
+            "HostKeys": {
+                "Label": self._label,
+                "Authority": self._fingerprint,
+                "Required": self._core.settings.requires_keys,
+                "Revocations": len(self._guard.revocations),
+                "IsRevoked": self._guard.is_revoked,
+                "PeersWithoutKey": list(map(format_peer_name, self._guard.list_keyless_peers())),
+            }
+        }

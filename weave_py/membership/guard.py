@@ -1,0 +1,130 @@
+"""Admits only links whose peer proves a certified key, and spreads revocations. Sans-IO.
+
+Each end signs its role, both ephemeral keys and the session key, as in the station-to-station protocol.
+
+The revocations are a set that only grows. Every new link gets the whole set, and every link gets each new entry:
+ordinary gossip reaches only some neighbours, and a broadcast tree may lead through the revoked host.
+Source: docs/protocol/host-keys.md.
+"""
+
+from base64 import b64decode, b64encode
+from collections.abc import Callable, Collection
+
+from mesh.base.errors import RefusalError
+from mesh.base.interfaces import Gossiper
+from mesh.base.names import PeerName
+from mesh.router import Router
+from mesh.session.connection import Connection
+from mesh.session.messages import Tag, encode_gossip
+from mesh.session.signatures import SIGNATURE_BYTES, PrivateKey, verify_signature
+from weave_py.links.problems.failures import KeyRefusal
+from weave_py.membership.statements import (
+    REVOCATION_BYTES,
+    Credentials,
+    Revocation,
+    encode_revocations,
+    verify_certificate,
+    verify_revocation,
+)
+
+CHANNEL, FEATURE = "revocations", "Host"
+_LINK_CONTEXT = b"weave host link 1\0"
+
+
+class KeyGuard(Gossiper):
+    """The router's authenticator. Unless keys are `required`, it refuses only those that are revoked."""
+
+    def __init__(self, router: Router, credentials: Credentials, *, required: bool) -> None:
+        self._router, self._required = router, required
+        self._authority, self._certificate = credentials.authority, credentials.certificate
+        self._key = PrivateKey(credentials.seed)
+        # The key that has signed each link, or None. It includes links that wait for their admission.
+        self._links: dict[Connection, bytes | None] = {}
+        # By the revoked key.
+        self.revocations: dict[bytes, Revocation] = {}
+        # Called for each new revocation, after its key's links were closed.
+        self.on_revoked: Callable[[Revocation], None] = lambda revocation: None
+        router.sign_session, router.authenticate_peer = self._sign_session, self._authenticate_peer
+
+    @property
+    def is_revoked(self) -> bool:
+        """Whether this host's own key is revoked."""
+        return self._key.public in self.revocations
+
+    def list_keyless_peers(self) -> list[PeerName]:
+        return sorted(link.name for link, key in self._links.items() if key is None and link.active)
+
+    # --- links ---
+
+    def _sign_session(self, session_key: bytes, outbound: bool, ephemeral_keys: bytes) -> dict[str, str]:
+        signature = self._key.sign(_LINK_CONTEXT, bytes((outbound,)) + ephemeral_keys + session_key)
+        return {FEATURE: b64encode(signature + self._certificate.encoded).decode()}
+
+    def _authenticate_peer(self, connection: Connection) -> None:
+        """Raises RefusalError."""
+        try:
+            key = self._verify_proof(connection)
+        except RefusalError:
+            # Optional keys also admit those of another authority, so that one can be replaced host by host.
+            if self._required:
+                raise
+            key = None
+        if refusal := self._review_link(connection, key, self.revocations.values()):
+            raise refusal
+        self._links = {link: other for link, other in self._links.items() if not link.closed} | {connection: key}
+
+    def _verify_proof(self, connection: Connection) -> bytes:
+        """Return the certified key that has signed this session. Raises RefusalError."""
+        assert connection.features is not None
+        if connection.session_key is None or FEATURE not in connection.features.raw:
+            raise RefusalError(KeyRefusal.MISSING)
+        try:
+            proof = b64decode(connection.features.raw[FEATURE], validate=True)
+        except ValueError:
+            raise RefusalError(KeyRefusal.UNPROVED) from None
+        if (certificate := verify_certificate(self._authority, proof[SIGNATURE_BYTES:])) is None:
+            raise RefusalError(KeyRefusal.FOREIGN)
+        session = bytes((not connection.outbound,)) + connection.ephemeral_keys + connection.session_key
+        is_signed = verify_signature(certificate.key, _LINK_CONTEXT, session, proof[:SIGNATURE_BYTES])
+        if not is_signed or certificate.name != connection.name:
+            raise RefusalError(KeyRefusal.UNPROVED)
+        return certificate.key
+
+    def _review_link(self, link: Connection, key: bytes | None, unsent: Collection[Revocation]) -> RefusalError | None:
+        """Send revocations on a link, and return why it must end, if so. A revoked peer gets only its own."""
+        if key in self.revocations:
+            unsent = [self.revocations[key]]
+        if unsent:
+            link.send(Tag.GOSSIP, encode_gossip(CHANNEL, self._router.ourself, encode_revocations(unsent)))
+        if self.is_revoked:
+            return RefusalError(KeyRefusal.OWN_REVOKED)
+        return RefusalError(KeyRefusal.REVOKED) if key in self.revocations else None
+
+    # --- revocations ---
+
+    def on_gossip(self, message: bytes) -> None:
+        self.merge_revocations(message)
+
+    def merge_revocations(self, encoded: bytes) -> bool:
+        """Apply the entries, and return whether all are valid. It stops at a forgery, since each check is slow."""
+        known = {revocation.encoded for revocation in self.revocations.values()}
+        added, is_valid = [], True
+        for start in range(0, len(encoded), REVOCATION_BYTES):
+            if (entry := encoded[start : start + REVOCATION_BYTES]) in known:
+                continue
+            if (revocation := verify_revocation(self._authority, entry)) is None:
+                is_valid = False
+                break
+            known.add(entry)
+            if self.revocations.setdefault(revocation.key, revocation) is revocation:
+                added.append(revocation)
+        if added:
+            self._enforce_revocations(added)
+        return is_valid
+
+    def _enforce_revocations(self, added: Collection[Revocation]) -> None:
+        for link, key in list(self._links.items()):
+            if refusal := self._review_link(link, key, added):
+                link.close(refusal)
+        for revocation in added:
+            self.on_revoked(revocation)

@@ -1,0 +1,104 @@
+"""`weave revoke`: signs the revocation of a host, gives it to the router, and names the members that lack it."""
+
+import time
+from base64 import b64encode
+from collections.abc import Collection, Sequence
+from typing import TYPE_CHECKING
+
+from linux.errors import HostError
+from mesh.base.names import format_peer_name
+from weave_py.console.client import CliError, NoRouterError, call_router, fetch_report
+from weave_py.log import escape_unprintable
+from weave_py.membership.authority import Authority, find_authority_file, open_authority
+from weave_py.membership.statements import Revocation, encode_revocations, format_fingerprint, parse_label
+from weave_py.runtime.finding import abbreviate_names
+
+if TYPE_CHECKING:
+    from weave_py.runtime.report_types import HostKeysReport, Report
+
+_SUBJECT = "revocations"
+# The seconds to wait after each query of the peers.
+_PAUSES_S = (0.2, 0.3, 0.5, 1.0, 2.0, 2.0, 4.0)
+# These fit into the body of a request.
+_ENTRIES_PER_REQUEST = 500
+
+
+def revoke_host(name: str) -> int:
+    """`weave revoke`. Returns 1 unless every member has confirmed. It can be repeated."""
+    try:
+        label, keys = parse_label(name), _fetch_key_report()
+        with open_authority(find_authority_file()) as authority:
+            _check_request(authority, label, keys)
+            authority.revoke_label(label)
+    except HostError as error:
+        raise CliError(f"weave revoke: {error}") from error
+    members = {format_peer_name(each.name): each.label for each in authority.list_valid()}
+    names = {format_peer_name(each.name) for each in authority.certificates if each.label == label} - members.keys()
+    report = _await_confirmations(authority.revocations, names)
+    gaps = _list_gaps(report, members, names)
+    if gaps:
+        print(f"The key of {label} is revoked, but these hosts may still admit it:")
+        print(*(f"  {escape_unprintable(line)}" for line in gaps), sep="\n")
+        print("A router learns of the revocation as soon as it connects. Repeat this command to check again.")
+    else:
+        print(f"The key of {label} is revoked, and all hosts have confirmed that.")
+    owners = {entry["Peer"] for entry in report.get("IPAM", {}).get("Entries") or () if entry["Size"]}
+    if reserved := " ".join(sorted(names & owners)):
+        print(f"Its addresses stay reserved for the next 'weave invite {label}'. To free them: weave rmpeer {reserved}")
+    return 1 if gaps else 0
+
+
+def _fetch_key_report() -> "HostKeysReport":
+    """Raises HostError, CliError."""
+    try:
+        keys = fetch_report().get("HostKeys")
+    except NoRouterError:
+        raise HostError("nothing was revoked, since no router runs here to tell the others: start it") from None
+    if keys is None:
+        raise HostError(
+            "this mesh has no host keys, so no single host can be expelled: restart all other hosts with a new "
+            "password, or give the hosts keys, beginning with 'weave init --keys-optional'"
+        )
+    return keys
+
+
+def _check_request(authority: Authority, label: str, keys: "HostKeysReport") -> None:
+    """Raises HostError."""
+    if keys["Authority"] != format_fingerprint(authority.public):
+        raise HostError(f"{find_authority_file()} belongs to another mesh: use the host that invited this one")
+    if label == keys["Label"]:
+        raise HostError(f"{label} is this host: move {find_authority_file()} to another member, and revoke it there")
+    if not any(certificate.label == label for certificate in authority.certificates):
+        labels = sorted({certificate.label for certificate in authority.list_valid()})
+        raise HostError(f"no host was invited as {label}: the members are {abbreviate_names(labels, 20)}")
+
+
+def _await_confirmations(revocations: Sequence[Revocation], revoked: Collection[str]) -> "Report":
+    """Send all revocations, since the router's state may be older than the authority. Return its last report."""
+    for pause in _PAUSES_S:
+        for start in range(0, len(revocations), _ENTRIES_PER_REQUEST):
+            entries = b64encode(encode_revocations(revocations[start : start + _ENTRIES_PER_REQUEST])).decode()
+            call_router("POST", "/revocations", [("entries", entries)], checks_listener=True)
+        time.sleep(pause)
+        report = fetch_report()
+        if not report["HostKeys"]["Required"] or not _list_gaps(report, {}, revoked):
+            break
+    return report
+
+
+def _list_gaps(report: "Report", members: dict[str, str], revoked: Collection[str]) -> list[str]:
+    """Return a line for each host that may admit a revoked one. `members` has the certified labels by peer name."""
+    own_label = report["HostKeys"]["Label"]
+    if not report["HostKeys"]["Required"]:
+        return [f"{own_label} has --keys-optional: until all hosts run without it, the password alone admits a host"]
+    lines, reached = [], {own_label}
+    for peer in report["Agreement"]["Peers"]:
+        if peer["Name"] in revoked:
+            continue
+        label = members.get(peer["Name"], f"{peer['Name']}({peer['NickName']})")
+        reached.add(label)
+        if peer["Says"] and _SUBJECT not in peer["Says"]:
+            lines.append(f"{label} does not require keys: it has --keys-optional, or no key")
+        elif not peer["Says"] or any(difference["Subject"] == _SUBJECT for difference in peer["Differs"]):
+            lines.append(f"{label} has not confirmed the revocation")
+    return sorted(lines + [f"{label} is unreachable, or has not joined" for label in set(members.values()) - reached])
