@@ -1,9 +1,9 @@
 """Completes and validates the SBOM of a release. script/release runs it with its own tools.
 
-    complete_sbom.py ENVIRONMENT_SBOM DIRECTORY VERSION LIBSODIUM_VERSION
+    complete_sbom.py ENVIRONMENT_SBOM DIRECTORY VERSION LIBSODIUM_VERSION CPYTHON_VERSION OPENSSL_VERSION
 
 cyclonedx-py lists the Python packages of an installation. This adds what it cannot see: the C libraries inside the
-wheels, and the checksums of the files in DIRECTORY. Source: CycloneDX 1.6.
+wheels, the Debian packages' interpreter, and the checksums of the files in DIRECTORY. Source: CycloneDX 1.6.
 """
 
 import json
@@ -23,13 +23,15 @@ from cyclonedx.validation.json import JsonStrictValidator
 from packageurl import PackageURL
 
 
-def list_bundled_libraries(libsodium_version: str) -> list[Component]:
-    """Return the libraries whose code is in the wheels. script/release ships the licence of each."""
+def list_bundled_libraries(libsodium_version: str, cpython_version: str, openssl_version: str) -> list[Component]:
+    """Return the libraries whose code is in the wheels and packages. script/release ships the licence of each."""
     zig = distribution("ziglang")
     header = Path(str(zig.locate_file("ziglang/lib/libc/musl/src/internal/version.h"))).read_text()
     (musl_version,) = re.findall(r'VERSION "(.+)"', header)
     libraries = (
         ("conda", "libsodium", libsodium_version, "ISC", "The shared library in weave_py.libs, for sleeve"),
+        ("conda", "python", cpython_version, "Python-2.0", "The interpreter, only in the Debian packages"),
+        ("conda", "openssl", openssl_version, "Apache-2.0", "For that interpreter, only in the Debian packages"),
         ("generic", "musl", musl_version, "MIT", "The C library, linked statically into the CNI and Swarm plugins"),
         ("generic", "zig", zig.version, "MIT", "The compiler's run-time routines, linked statically"),
     )
@@ -52,10 +54,10 @@ def describe_file(path: Path) -> ExternalReference:
     return ExternalReference(type=ExternalReferenceType.DISTRIBUTION, url=XsUri(path.name), hashes=[digest])
 
 
-def write_sbom(environment_sbom: str, directory: str, version: str, libsodium_version: str) -> None:
+def write_sbom(environment_sbom: str, directory: str, version: str, *library_versions: str) -> None:
     """Write the SBOM into the directory, or exit with the reason why it is invalid."""
     bom = Bom.from_json(json.loads(Path(environment_sbom).read_text()))
-    product, libraries = bom.metadata.component, list_bundled_libraries(libsodium_version)
+    product, libraries = bom.metadata.component, list_bundled_libraries(*library_versions)
     product.version = version
     product.external_references = map(describe_file, Path(directory).iterdir())
     bom.components.update(libraries)

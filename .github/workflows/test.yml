@@ -43,6 +43,7 @@ jobs:
         with:
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@add3a49764cedee8ee24e82dfde87f5bc2914462 # v2.0.7
+      - run: sudo apt-get update && sudo apt-get install -y debhelper
       - run: script/release --image "ghcr.io/${GITHUB_REPOSITORY,,}"
       - uses: actions/upload-artifact@v4
         with:

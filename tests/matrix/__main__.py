@@ -189,6 +189,7 @@ ROWS = (
     _docker_row("docker-20", "bookworm"),
     _docker_row("docker-newest", "sid", "docker-cli", "containerd", "libc6"),
     Row("systemd", partial(package, "systemd"), ("tests/matrix/test_systemd.py",)),
+    Row("package", lambda: "on Debian 12 and 13", ("tests/matrix/test_package.py",)),
     Row("firewalld", partial(package, "firewalld"), ("tests/matrix/test_firewalls.py", "-k", "firewalld")),
     Row("first-minutes", lambda: "a firewall, a VPN", ("tests/matrix/test_first_minutes.py",)),
     Row("ufw", partial(package, "ufw"), ("tests/matrix/test_firewalls.py", "-k", "ufw")),

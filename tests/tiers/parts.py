@@ -118,7 +118,7 @@ _IN_GUESTS = {
 _MATRIX = {
     "runtimes": "containerd podman",
     "docker": "docker",
-    "systems": "systemd firewalld first-minutes ufw iptables",
+    "systems": "systemd package firewalld first-minutes ufw iptables",
     "python": "python",
 }
 

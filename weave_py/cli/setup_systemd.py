@@ -3,6 +3,9 @@
 Nothing that a person wrote is lost. The environment file is written only if there is none, and removed only if it is
 unchanged. A unit begins with a checksum of its text; one that does not match is renamed before it is replaced or
 removed. Completion and the manual page are generated, so they are simply replaced.
+
+The Debian package has its own units, completion and manual page. There the command removes those that it wrote for an
+earlier installation, since they would take precedence.
 """
 
 import errno
@@ -24,8 +27,10 @@ from weave_py.systemd import SOCKET_UNIT, SYSTEMD_RUN_DIR, UNIT
 
 _TEMPLATES = Path(__file__).with_name("units")
 _TEMPLATE_PROGRAM = b"/opt/weave/bin/weaver"
+_PACKAGE_DIR, _PACKAGE_PROGRAM = "/usr/lib/weave-py", Path("/usr/bin/weaver")
 _UNITS = (SOCKET_UNIT, UNIT)
 _UNIT_DIR = "etc/systemd/system"
+_PACKAGE_UNIT_DIR = "/usr/lib/systemd/system"
 _HEADER = b"# Written by 'weave setup-systemd'. Change it with 'systemctl edit'. Checksum: "
 _GENERATORS = {
     "usr/local/share/bash-completion/completions/weave": completion.generate_bash,
@@ -44,7 +49,8 @@ def setup_systemd(*, remove: bool = False) -> int:
         raise CliError("this command writes to /etc and /usr/local: run it as root")
     root, is_booted = Path("/"), SYSTEMD_RUN_DIR.is_dir()
     try:
-        if remove and (units := _list_our_units(root)) and shutil.which("systemctl"):
+        units = _UNITS if _is_packaged() else _list_our_units(root)
+        if remove and units and shutil.which("systemctl"):
             run_systemctl("disable", *(["--now"] if is_booted else []), *units)
         for change in remove_files(root) if remove else install_files(root, _find_router()):
             print(change, file=sys.stderr)
@@ -63,11 +69,13 @@ def install_files(root: Path, program: Path) -> Iterator[str]:
     for path in units:
         if path.resolve() == Path(os.devnull):
             raise CliError(f"{path.name} is masked: run 'systemctl unmask {path.name}' first")
+    is_packaged = _is_packaged()
     for path, content in units.items():
         yield from _back_up_edited_unit(path)
-        yield from _write_file(path, content)
+        yield from _switch_to_packaged_unit(path) if is_packaged else _write_file(path, content)
     for name, generate in _GENERATORS.items():
-        yield from _skip_if_read_only(root / name, _write_file(root / name, generate().encode()))
+        change = _remove_file(root / name) if is_packaged else _write_file(root / name, generate().encode())
+        yield from _skip_if_read_only(root / name, change)
     if not os.path.lexists(settings := _find_environment_file(root)):
         yield from _write_file(settings, (_TEMPLATES / "weave.env").read_bytes(), PRIVATE_FILE)
 
@@ -90,6 +98,19 @@ def remove_files(root: Path) -> Iterator[str]:
             yield f"kept {settings}: it has your settings"
 
 
+def _is_packaged() -> bool:
+    return Path(sys.executable).is_relative_to(_PACKAGE_DIR)
+
+
+def _switch_to_packaged_unit(path: Path) -> Iterator[str]:
+    """Remove a unit that hides the package's. If it was enabled, the package's unit is enabled instead."""
+    for link in path.parent.glob(f"*.wants/{path.name}"):
+        if link.is_symlink() and link.resolve() == path:
+            link.unlink()
+            link.symlink_to(Path(_PACKAGE_UNIT_DIR, path.name))
+    yield from _remove_file(path)
+
+
 def _skip_if_read_only(path: Path, change: Iterator[str]) -> Iterator[str]:
     """Apply a change to a file that the service does not need. Image-based distributions have a read-only /usr."""
     try:
@@ -102,7 +123,7 @@ def _skip_if_read_only(path: Path, change: Iterator[str]) -> Iterator[str]:
 
 def _find_router() -> Path:
     """Return the program `weaver` of this installation. Raises CliError if the service could not run it."""
-    program = Path(sysconfig.get_path("scripts"), "weaver")
+    program = _PACKAGE_PROGRAM if _is_packaged() else Path(sysconfig.get_path("scripts"), "weaver")
     for path in (program, Path(sys.executable), Path(__file__)):
         for directory in _HIDDEN:
             if path.is_relative_to(directory) or path.resolve().is_relative_to(directory):

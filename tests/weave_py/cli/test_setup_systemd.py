@@ -4,6 +4,7 @@ import os
 import shutil
 import stat
 import subprocess
+import sys
 import sysconfig
 from pathlib import Path
 
@@ -43,6 +44,20 @@ def test_installation_is_idempotent_and_removal_leaves_no_file(tmp_path: Path) -
     assert len(list(remove_files(tmp_path))) == len(files)
     assert read_files(tmp_path) == {}
     assert list(remove_files(tmp_path)) == []
+
+
+def test_package_replaces_the_files_of_a_wheel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    install(tmp_path)
+    write_file(tmp_path / SERVICE, "edited")
+    link = tmp_path / "etc/systemd/system/multi-user.target.wants/weave.service"
+    link.parent.mkdir()
+    link.symlink_to(tmp_path / SERVICE)
+    monkeypatch.setattr(sys, "executable", "/usr/lib/weave-py/bin/python3")
+    install(tmp_path)
+    assert link.readlink() == Path("/usr/lib/systemd/system/weave.service")
+    link.unlink()
+    assert read_files(tmp_path).keys() == {SETTINGS, f"{SERVICE}.~1~"}
+    assert install(tmp_path) == []
 
 
 def test_service_is_installed_without_completion_if_usr_is_read_only(tmp_path: Path) -> None:
