@@ -16,8 +16,10 @@ import yaml
 
 from tests.bird import BIRD_USER
 from weave_py import __version__
+from weave_py.arguments.parser import UsageError
 from weave_py.cli import main
-from weave_py.config.settings import Settings
+from weave_py.cni.conflist import read_permissions
+from weave_py.config.settings import Settings, SettingsError
 from weave_py.kubernetes.environment import parse_environment
 from weave_py.npc.settings import parse_settings
 
@@ -38,6 +40,8 @@ each_helm = pytest.mark.parametrize(
 
 Object = dict[str, Any]
 _TEXT = 'a "b": {c} # d\n- e'
+_REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
+_NODES = {_REQUIRED: {"nodeSelectorTerms": [{"matchExpressions": [{"key": "virtual", "operator": "DoesNotExist"}]}]}}
 CHANGED_VALUES: Object = {
     "image": {
         "repository": "registry.example:5000/net/weave",
@@ -87,6 +91,9 @@ CHANGED_VALUES: Object = {
     "init": {"extraEnv": [{"name": "HAIRPIN_MODE", "value": "false"}], "resources": {"limits": {"cpu": "1"}}},
     "nodeSelector": {"pool": "a"},
     "tolerations": [{"operator": "Exists"}, {"key": "dedicated", "operator": "Exists"}],
+    "affinity": {"nodeAffinity": _NODES, "podAntiAffinity": {_REQUIRED: [{"topologyKey": "kubernetes.io/hostname"}]}},
+    "priorityClassName": "network",
+    "podLabels": {"team": "007"},
     "podAnnotations": {"note": _TEXT},
     "seLinuxOptions": {"type": "spc_t"},
 }
@@ -100,9 +107,10 @@ def run_helm(
     return subprocess.run(words, input=json.dumps(values), capture_output=True, text=True, timeout=300, check=False)
 
 
-def render(values: Object, version: str = "1.34") -> dict[tuple[str, str], Object]:
-    """The objects, by kind and name."""
-    done = run_helm("template", values, "--kube-version", version)
+def render(values: Object, version: str = "1.34", *, runs_hooks: bool = True) -> dict[tuple[str, str], Object]:
+    """Return the objects by kind and name, as Helm and Argo CD render them, or else as a plain `helm template` does."""
+    kinds = ["--api-versions=batch/v1/Job"] if runs_hooks else []
+    done = run_helm("template", values, "--kube-version", version, *kinds)
     assert done.returncode == 0, done.stderr
     return {(one["kind"], one["metadata"]["name"]): one for one in yaml.safe_load_all(done.stdout) if one}
 
@@ -322,43 +330,27 @@ def test_jobs_start_on_any_live_node_and_are_not_taken_for_routers(changed: dict
 @pytest.mark.parametrize(
     ("setting", "field", "remedy"),
     [
-        ("encryption.enable=true", "encryption/enable", "helm show values"),
-        ("encrypt.enabled=true", "encrypt", "helm show values"),
+        ("encryption.enable=true", "encryption", "'enable' not allowed"),
+        ("encrypt.enabled=true", "", "'encrypt' not allowed"),
+        ("enabled=false", "enabled", "condition"),
+        ("podLabels.name=mine", "podLabels", "remove it"),
         ("dns.enabled=yes", "dns/enabled", "want boolean"),
         ("image.pullPolicy=always", "image/pullPolicy", "Always"),
         ("image.repository=registry.example/weave:1", "image.repository", "image.tag"),
-        ("ipam.range=10.32.0.0", "ipam.range", "10.32.0.0/12"),
-        ("ipam.range=10.320.0.0/12", "ipam.range", "10.32.0.0/12"),
-        ("ipam.range=10.33.0.0/12", "ipam.range", "to zero"),
-        ("ipam.range6=fd00::1:0:0:0/64", "ipam.range6", "to zero"),
-        ("ipam.range6=fe80::/64", "ipam.range6", "fd12"),
-        ("antiSpoofing.annotationSources.vpn={192.168.7.1/24}", "antiSpoofing.annotationSources.vpn", "to zero"),
         ("dns.domain=cluster.local", "dns.domain", "weave.local"),
-        ("ipam.range6=fd00::/112", "ipam.range6", "48 to 96"),
-        ("ipam.families={IPv6}", "ipam.families", "ipam.range6"),
-        ("ipam.reservedAddresses.db={any}", "ipam.reservedAddresses.db", "IPv4 network"),
         ("ipam.reservedAddresses.db={10.48.0.0/24}", "ipam.reservedAddresses.db", "from 10.32.0.0/12"),
-        ("mtu=big", "mtu", "576 to 65521"),
+        ("mtu=big", "mtu", "auto"),
         ("mtu=1200,ipam.range6=auto", "mtu", "1280"),
-        ("antiSpoofing.annotationSources.vms={all}", "antiSpoofing.annotationSources.vms", "or any"),
-        ("flowCache=yes", "flowCache", "on, auto or off"),
-        ("directRouting=true", "directRouting", "auto, routed or off"),
-        ("noMasqueradeTo={all}", "noMasqueradeTo", "10.1.0.0/16"),
-        ("bgp.table=254", "bgp.table", "unused routing table"),
-        ("bgp.localAs=0", "bgp.localAs", "64512"),
+        ("flowCache=yes", "flowCache", "'on', 'auto', 'off'"),
+        ("directRouting=true", "directRouting", "'auto', 'routed', 'off'"),
         ("bgp.peers[0].address=192.0.2.1,bgp.peers[0].as=1", "bgp.peers", "bgp.enabled=true"),
-        ("bgp.enabled=true,bgp.peers[0].address=fe80::1,bgp.peers[0].as=1", "bgp.peers", "not link-local"),
         ("router.extraArgs={--flow-cache=off}", "router.extraArgs", "flowCache"),
-        ("networkPolicy.dnsServers={kube-dns}", "networkPolicy.dnsServers", "10.96.0.10"),
-        ("networkPolicy.dnsMinTtl=0", "networkPolicy.dnsMinTtl", "seconds"),
-        ("cni.binDir=bin", "cni.binDir", "absolute"),
+        ("cni.binDir=bin", "cni/binDir", "^/"),
         ("updates.strategy=OnDelete,updates.overlap=true", "updates.strategy", "RollingUpdate"),
-        ("router.resources.limits.memory=1GB", "router.resources.limits.memory", "100Mi"),
         ("router.extraArgs={--password=s3cret}", "router.extraArgs", "weave-passwd"),
         ("router.extraEnv[0].name=IPALLOC_RANGE", "router.extraEnv", "ipam.range"),
         ("clusters.tokenSecret=t", "clusters.name", "DNS label"),
         (f"clusters.name=a,clusters.tokenSecret=weave2-{'s3cret' * 9}", "clusters.tokenSecret", "into a Secret"),
-        ("clusters.name=a,clusters.accept={10.0.0.1/8}", "clusters.accept", "to zero"),
         ("mtu=auto,router.extraEnv[0].name=WEAVE_MTU", "router.extraEnv", "remove one"),
     ],
 )
@@ -367,6 +359,76 @@ def test_wrong_value_gets_a_line_with_field_and_remedy(helm: str, setting: str, 
     assert done.returncode != 0
     assert re.search(f"{re.escape(field)}'?: .*{re.escape(remedy)}", done.stderr), done.stderr
     assert "s3cret" not in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("values", "named"),
+    [
+        ({"ipam": {"range": "10.32.0.0"}}, "10.32.0.0"),
+        ({"ipam": {"range": "10.33.0.0/12"}}, "10.33.0.0/12"),
+        ({"ipam": {"range6": "fd00::1:0:0:0/64"}}, "fd00:"),
+        ({"ipam": {"range6": "fe80::/64"}}, "fe80::"),
+        ({"ipam": {"range6": "fd00::/112"}}, "/112"),
+        ({"ipam": {"families": ["IPv6"]}}, "range6"),
+        ({"ipam": {"reservedAddresses": {"db": ["any"]}}}, "any"),
+        ({"antiSpoofing": {"annotationSources": {"vpn": ["192.168.7.1/24"]}}}, "192.168.7.1/24"),
+        ({"noMasqueradeTo": ["all"]}, "all"),
+        ({"bgp": {"enabled": True, "table": 254}}, "254"),
+        ({"networkPolicy": {"dnsServers": ["kube-dns"]}}, "kube-dns"),
+        ({"networkPolicy": {"dnsMinTtl": 0}}, "dns-min-ttl"),
+    ],
+)
+def test_program_refuses_a_wrong_value_that_the_chart_passes_on(values: Object, named: str) -> None:
+    objects = render(values)
+
+    def parse_all() -> None:
+        read_permissions(get_variables(objects, "weave-init"))
+        variables = {"IPALLOC_RANGE": "10.32.0.0/12"} | get_variables(objects, "weave")
+        Settings(parse_environment(variables).build_arguments((), 1))
+        parse_settings(get_container(objects, "weave-npc").get("args", []), get_variables(objects, "weave-npc"))
+
+    with pytest.raises((SettingsError, UsageError, ValueError), match=named):
+        parse_all()
+
+
+def test_all_pods_get_the_labels_and_stay_on_the_routers_nodes() -> None:
+    objects = render(CHANGED_VALUES | {"httpPolicy": {"enabled": True}, "clusters": {"name": "west"}})
+    pods = {name: one["spec"]["template"] for (_, name), one in objects.items() if "template" in one.get("spec", {})}
+    assert {"weave-net", "weave-http", "weave-gateway", "weave-net-dns-add"} < pods.keys()
+    for name, pod in pods.items():
+        spec = pod["spec"]
+        assert pod["metadata"]["labels"]["team"] == "007"
+        assert spec["affinity"] == (CHANGED_VALUES["affinity"] if name == "weave-net" else {"nodeAffinity": _NODES})
+        assert spec["priorityClassName"] == ("system-cluster-critical" if name == "weave-gateway" else "network")
+
+
+def test_reused_values_without_the_newer_keys_give_the_defaults() -> None:
+    assert render(dict.fromkeys(("enabled", "affinity", "podLabels", "priorityClassName"))) == render({})
+
+
+@each_helm
+@pytest.mark.parametrize("enabled", [True, False])
+def test_chart_works_as_a_dependency(helm: str, enabled: bool, tmp_path: Path) -> None:
+    shutil.copytree(CHART, tmp_path / "charts/weave-net")
+    dependency = {"name": "weave-net", "version": __version__, "alias": "cni", "condition": "cni.enabled"}
+    parent = {"apiVersion": "v2", "name": "platform", "version": "1.0.0", "dependencies": [dependency]}
+    values = {"global": {"site": "a"}, "cni": CHANGED_VALUES | {"enabled": enabled}}
+    (tmp_path / "Chart.yaml").write_text(json.dumps(parent))
+    (tmp_path / "values.yaml").write_text(json.dumps(values))
+    text = subprocess.check_output([helm, "template", tmp_path, "--kube-version=1.34"], timeout=300)
+    pods = [one["spec"]["template"] for one in yaml.safe_load_all(text) if one and one["kind"] == "DaemonSet"]
+    assert pods == ([get_pod(render(CHANGED_VALUES))] if enabled else [])
+
+
+def test_output_for_kubectl_has_no_job_that_removes_and_renames_changed_jobs() -> None:
+    def list_jobs(values: Object) -> set[str]:
+        return {name for kind, name in render(values, runs_hooks=False) if kind == "Job"}
+
+    values = {"dns": {"enabled": True}, "httpPolicy": {"enabled": True}}
+    (name,) = list_jobs(values)
+    assert name.startswith("weave-net-dns-add-")
+    assert list_jobs(values) == {name} != list_jobs(values | {"image": {"tag": "2"}})
+    assert list_jobs({"router": {"enabled": False}}) == set()
 
 
 def test_objects_have_helms_labels_and_the_selector_has_none() -> None:

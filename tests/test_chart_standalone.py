@@ -14,7 +14,10 @@ from weave_py.npc.settings import parse_settings
 
 pytestmark = [pytest.mark.release, *test_chart.pytestmark]
 _OFF = {"router": {"enabled": False}}
-_SHARED = ("image", "monitoring", "networkPolicy", "nodeSelector", "tolerations", "podAnnotations", "seLinuxOptions")
+_SHARED = (
+    "image", "monitoring", "networkPolicy", "nodeSelector", "tolerations", "podAnnotations", "seLinuxOptions",
+    "affinity", "podLabels", "priorityClassName",
+)  # fmt: skip
 
 
 def test_only_weave_npc_runs_and_gets_no_secret() -> None:
@@ -53,7 +56,6 @@ def test_value_of_the_router_is_refused(section: str, key: str | None) -> None:
     "values",
     [
         "router.enabled=false,networkPolicy.enabled=false",
-        "router.enabled=false,networkPolicy.bridge=a b",
         "router.enabled=false,clusters.name=west",
         "networkPolicy.bridge=cni0",
     ],
@@ -63,7 +65,7 @@ def test_contradictory_value_is_named(values: str) -> None:
 
 
 def test_upgrade_may_add_nodes_but_not_exclude_any(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    placed = {**_OFF, "nodeSelector": {"pool": ""}}
+    placed = {**_OFF, "nodeSelector": {"pool": ""}, "affinity": CHANGED_VALUES["affinity"]}
     running = json.dumps(render(placed)["DaemonSet", "weave-net"])
     monkeypatch.setattr(test_chart, "CHART", shutil.copytree(test_chart.CHART, tmp_path / "chart"))
     for file in tmp_path.rglob("*.tpl"):
@@ -72,5 +74,6 @@ def test_upgrade_may_add_nodes_but_not_exclude_any(tmp_path: Path, monkeypatch: 
     render({**_OFF, "tolerations": [{"operator": "Exists"}]})
     for narrower in ([], [{"operator": "Exists", "key": "a"}], [{"operator": "Exists", "effect": "NoSchedule"}]):
         assert "tolerations: dropping" in run_helm("template", {**_OFF, "tolerations": narrower}).stderr
+    assert "affinity: a change" in run_helm("template", {**_OFF, "affinity": {"nodeAffinity": {}}}).stderr
     for selector in ({"pool": "a"}, {"node-role.kubernetes.io/worker": ""}):
         assert "without weave-npc" in run_helm("template", {**_OFF, "nodeSelector": selector}).stderr

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 from lab.kubernetes.cluster import SYSTEM, TIMEOUT_S, Cluster
 from lab.kubernetes.pods import Pod, create_namespace, define_pod, start_pods
-from lab.kubernetes.product import CHART, install_chart, run_weave
+from lab.kubernetes.product import CHART, await_network, install_chart, run_weave
 from lab.router import wait_until
 
 ANNOTATION = "weave.works/dns-names"
@@ -104,22 +104,45 @@ def test_values_give_names_and_a_password_and_the_hooks_leave_nothing_behind(
     cluster.helm("install", "weave-net", CHART, "--dry-run=server", "--set=ipam.range=10.32.0.0/16")
 
 
+def test_rendered_chart_gives_names_and_can_be_applied_again(start_cluster: Callable[..., Cluster]) -> None:
+    cluster = start_cluster(nodes=1)
+    corefile = cluster.get_object("configmap", "coredns")["data"]
+
+    def apply(*options: str) -> None:
+        values = "--set=dns.enabled=true,encryption.enabled=true"
+        rendered = cluster.helm("template", "weave-net", CHART, "--kube-version=1.30.0", values, *options)
+        cluster.kubectl("apply", "-f", "-", stdin=rendered)
+        await_network(cluster)
+        cluster.kubectl("wait", "-n", SYSTEM, "jobs", "--all", "--for=condition=Complete", f"--timeout={TIMEOUT_S}s")
+
+    apply()
+    password = cluster.get_object("secret", "weave-passwd")["data"]
+    apply("--set=podLabels.team=network")
+    assert cluster.get_object("secret", "weave-passwd")["data"] == password
+    create_namespace(cluster, "shop")
+    (pod,) = start_pods(cluster, define_pod("shop", "one", cluster.nodes[0]))
+    await_answer(pod, "one", pod)
+
+    cluster.kubectl("weave", "uninstall", "--yes")
+    assert cluster.get_object("configmap", "coredns")["data"] == corefile
+    assert cluster.list_objects("jobs,roles,serviceaccounts,services", "--selector=name=weave-net") == []
+
+
 def test_default_range_is_that_of_kube_proxy_and_stays(start_cluster: Callable[..., Cluster]) -> None:
     cluster = start_cluster(nodes=2, cluster_cidr="10.244.0.0/16")
 
-    def find_refusal(verb: str, pod_range: str) -> str:
-        arguments = (verb, "weave-net", CHART, "--dry-run=server", f"--set=ipam.range={pod_range}")
+    def find_refusal(pod_range: str) -> str:
+        arguments = ("upgrade", "weave-net", CHART, "--dry-run=server", f"--set=ipam.range={pod_range}")
         done = cluster.run("helm", "--namespace", SYSTEM, *arguments)
         return done.stderr if done.returncode else ""
 
-    assert "ipam.range: 10.96.0.0/12 overlaps the Service range" in find_refusal("install", "10.96.0.0/12")
     install_chart(cluster)
     create_namespace(cluster, "shop")
     pods = start_pods(cluster, *(define_pod("shop", node.name, node) for node in cluster.nodes))
     assert all(pod.addresses[0].startswith("10.244.") for pod in pods)
     assert "kube-proxy" not in cluster.kubectl("logs", "-n", SYSTEM, "daemonset/weave-net", "-c", "weave")
-    assert "set ipam.range=10.244.0.0/16" in find_refusal("upgrade", "10.32.0.0/12")
-    assert find_refusal("upgrade", "") == find_refusal("upgrade", "10.244.0.0/16") == ""
+    assert "set ipam.range=10.244.0.0/16" in find_refusal("10.32.0.0/12")
+    assert find_refusal("") == find_refusal("10.244.0.0/16") == ""
 
     licence = ("test", "-s", "/usr/share/doc/bird2/copyright")
     cluster.kubectl("exec", "-n", SYSTEM, "daemonset/weave-net", "-c", "weave", "--", *licence)

@@ -1,6 +1,9 @@
 # All objects are named weave-net and are in kube-system, whatever the name and the namespace of the release.
 # With these defaults the chart gives deploy/weave-daemonset.yaml.
 
+# For a parent chart, whose dependency has `condition: weave-net.enabled`.
+enabled: true
+
 image:
   # No image is published: build one, and push it to a registry that all nodes can reach.
   repository: weave-py
@@ -192,6 +195,12 @@ nodeSelector:
 tolerations:
   - {effect: NoSchedule, operator: Exists}
   - {effect: NoExecute, operator: Exists}
+# The chart's other pods get only the nodeAffinity, which keeps them on the same nodes.
+affinity: {}
+# Also for weave-http and the Jobs. Gateways have system-cluster-critical.
+priorityClassName: system-node-critical
+# For all pods of the chart.
+podLabels: {}
 podAnnotations: {}
 # Where SELinux denies access: {type: spc_t}
 seLinuxOptions: {}

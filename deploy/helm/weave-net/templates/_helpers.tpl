@@ -1,13 +1,20 @@
-{{/* Labels of pods. `name` is not among them: it selects the routers' pods, and must not select a Job's. */}}
-{{- define "weave-net.podLabels" -}}
+{{/* Labels of pods and objects. `name` is not among them: it selects the routers' pods, and must not select a Job's. */}}
+{{- define "weave-net.commonLabels" -}}
 app.kubernetes.io/name: weave-net
 app.kubernetes.io/component: network
 app.kubernetes.io/instance: {{ quote .Release.Name }}
 {{- end }}
 
+{{- define "weave-net.podLabels" -}}
+{{ include "weave-net.commonLabels" . }}
+{{- with .Values.podLabels }}
+{{ toYaml . }}
+{{- end }}
+{{- end }}
+
 {{/* Labels of every object. Pods lack the additional ones, so that neither adoption nor a chart's version restarts them. */}}
 {{- define "weave-net.labels" -}}
-{{ include "weave-net.podLabels" . }}
+{{ include "weave-net.commonLabels" . }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
 app.kubernetes.io/version: {{ quote .Chart.AppVersion }}
 helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" | trunc 63 | trimAll "-_." }}
@@ -39,7 +46,8 @@ imagePullPolicy: {{ .Values.image.pullPolicy }}
 {{/* What the routers' pods and the Jobs' pods share: both must start on a node that has no pod network yet. */}}
 {{- define "weave-net.placement" -}}
 hostNetwork: true
-priorityClassName: system-node-critical
+{{- /* The reused values of an earlier release lack this key. */}}
+priorityClassName: {{ hasKey .Values "priorityClassName" | ternary .Values.priorityClassName "system-node-critical" | toYaml }}
 {{- with .Values.nodeSelector }}
 nodeSelector:
   {{- toYaml . | nindent 2 }}

@@ -1,8 +1,14 @@
 {{/*
 A hook that runs `weave-kube ARGUMENTS` once, with an account of its own that exists only while it runs.
 Arguments: a map with root, name, events, arguments and rules.
+
+Helm and Argo CD tell the chart which kinds the cluster has; a plain `helm template` does not. Its output is for
+`kubectl apply`, which runs all Jobs at once and deletes none. So it has only the Jobs of an installation. They expire,
+and their names change with the values, since a Job is immutable.
 */}}
 {{- define "weave-net.job" -}}
+{{- $runsHooks := .root.Capabilities.APIVersions.Has "batch/v1/Job" }}
+{{- if or $runsHooks (contains "-install" .events) -}}
 apiVersion: v1
 kind: ServiceAccount
 {{ include "weave-net.hookMetadata" (list . 0) }}
@@ -22,8 +28,12 @@ subjects:
 ---
 apiVersion: batch/v1
 kind: Job
-{{ include "weave-net.hookMetadata" (list . 2) }}
+{{- $digest := list .root.Chart.Version .root.Release.Name .root.Values | toJson | sha256sum | trunc 8 }}
+{{ include "weave-net.hookMetadata" (list (ternary . (dict "root" .root "events" .events "name" (print .name "-" $digest)) $runsHooks) 2) }}
 spec:
+  {{- if not $runsHooks }}
+  ttlSecondsAfterFinished: 300
+  {{- end }}
   # The command repeats what can succeed later, so its own errors are final.
   backoffLimit: 0
   template:
@@ -34,6 +44,9 @@ spec:
       serviceAccountName: {{ .name }}
       restartPolicy: Never
       {{- include "weave-net.placement" .root | nindent 6 }}
+      {{- with (.root.Values.affinity).nodeAffinity }}
+      affinity: {nodeAffinity: {{ toJson . }}}
+      {{- end }}
       # Any node but an unreachable one, where the pod would never start.
       tolerations:
         - {effect: NoSchedule, operator: Exists}
@@ -63,6 +76,7 @@ spec:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
+{{- end }}
 {{- end }}
 
 {{/* Arguments: the map of weave-net.job, and the object's place in the order of creation. */}}

@@ -42,6 +42,9 @@ spec:
     spec:
       serviceAccountName: weave-net
       {{- include "weave-net.placement" . | nindent 6 }}
+      {{- with .Values.affinity }}
+      affinity: {{ toJson . }}
+      {{- end }}
       {{- with .Values.tolerations }}
       tolerations:
         {{- toYaml . | nindent 8 }}

@@ -27,7 +27,8 @@ spec:
   selector: {matchLabels: {name: weave-gateway}}
   template:
     metadata:
-      labels: {name: weave-gateway, app.kubernetes.io/part-of: weave-clusters}
+      labels: {name: weave-gateway, app.kubernetes.io/part-of: weave-clusters
+        {{- range $name, $value := omit (.Values.podLabels | default dict) "app.kubernetes.io/part-of" }}, {{ quote $name }}: {{ quote $value }}{{ end }}}
       annotations: {prometheus.io/scrape: "true", prometheus.io/port: "6782"}
     spec:
       serviceAccountName: weave-gateway
@@ -57,6 +58,9 @@ spec:
           matchLabelKeys: [pod-template-hash]
       # The names of other clusters are external, and CoreDNS may be the one that has just failed.
       dnsPolicy: Default
+      {{- with (.Values.affinity).nodeAffinity }}
+      affinity: {nodeAffinity: {{ toJson . }}}
+      {{- end }}
       enableServiceLinks: false
       terminationGracePeriodSeconds: 10
       securityContext: {seccompProfile: {type: RuntimeDefault}}

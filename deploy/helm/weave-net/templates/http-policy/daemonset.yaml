@@ -25,6 +25,9 @@ spec:
     spec:
       automountServiceAccountToken: false
       {{- include "weave-net.placement" . | nindent 6 }}
+      {{- with (.Values.affinity).nodeAffinity }}
+      affinity: {nodeAffinity: {{ toJson . }}}
+      {{- end }}
       {{- with .Values.tolerations }}
       tolerations:
         {{- toYaml . | nindent 8 }}

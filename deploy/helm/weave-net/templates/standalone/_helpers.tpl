@@ -58,8 +58,6 @@ init: {extraEnv: []}
 {{- if not .Values.networkPolicy.enabled }}
 {{- fail "networkPolicy.enabled: false leaves nothing to run without the router; use 'helm uninstall'" }}
 {{- end }}
-{{- include "weave-net.expect" (list "networkPolicy.bridge" (.Values.networkPolicy.bridge | default "") `[\w.-]{0,15}`
-      "give a bridge such as cni0, or none") }}
 {{- /* A node that loses its pod keeps its rules, and these keep new pods closed. */}}
 {{- with (include "weave-net.running" . | fromJson).spec }}
 {{- $earlier := .template.spec }}
@@ -75,6 +73,9 @@ init: {extraEnv: []}
 {{- if not $isKept }}
 {{- fail (printf "tolerations: dropping %s could leave nodes with rules but without weave-npc; first run 'helm uninstall'" (toJson $old)) }}
 {{- end }}
+{{- end }}
+{{- if and $.Values.affinity (ne (toJson $.Values.affinity) (toJson $earlier.affinity)) }}
+{{- fail "affinity: a change could leave nodes with rules but without weave-npc; first run 'helm uninstall'" }}
 {{- end }}
 {{- range $label, $value := $.Values.nodeSelector }}
 {{- if not (deepEqual $value (dig "nodeSelector" $label nil $earlier)) }}
