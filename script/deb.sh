@@ -38,6 +38,9 @@ prepare_runtime() {
             site-packages/{bin,setuptools*,pkg_resources,*distutils*}
         find . \( -name __pycache__ -o -name '*.c' \) -prune -exec rm -r {} +
     )
+    # Unlike GNU's strip, this one handles both processors.
+    [ -x "$tools/llvm/bin/llvm-strip" ] || conda_create "$tools/llvm" llvm-tools
+    find "$runtime" \( -name python3 -o -name '*.so' \) -exec "$tools/llvm/bin/llvm-strip" --strip-debug {} +
     compile_modules "$runtime" lib
     touch "$runtime.complete"
 }

@@ -24,7 +24,7 @@ print(len([ctypes.CDLL(path) for path in pathlib.Path("/usr/lib/weave-py").rglob
 """
 INSTALL_TEX = r"""
 cd "$(mktemp -d)"; mkdir -p DEBIAN usr/bin usr/share/man/man1; chmod 755 .
-printf 'Package: texlive-binaries\nVersion: 1\nArchitecture: all\n' >DEBIAN/control
+printf 'Package: texlive-binaries\nVersion: 2024\nArchitecture: all\n' >DEBIAN/control
 echo TeX | tee usr/bin/weave usr/share/man/man1/weave.1.gz
 dpkg-deb --build . /srv/tex.deb; dpkg --install /srv/tex.deb
 """
