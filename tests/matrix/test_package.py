@@ -88,7 +88,7 @@ def test_package_needs_no_python_starts_nothing_and_leaves_only_the_state(suite:
         assert "launch" in host.run("runuser", "-u", "nobody", "--", "env", "PYTHONHOME=/srv", "weave", "--help")
 
         host.run("systemctl", "enable", "--now", *UNITS, timeout=SOON)
-        assert host.weave("report", "-f", "{{.Router.Sleeve.Implementation}}") == "native\n"
+        assert host.weave("report", "-f", "{{.Router.Sleeve.Implementation}}") == "native"
         host.weave("expose")
         host.weave("connect", "127.0.0.9:1")
         assert host.run("dpkg", "--verify", "weave-py") == ""
