@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from fastdp.maps import KEY, NO_LINK, ROUTER, KernelRoute, ProgramConfig, format_host
-from fastdp.offload import clear_link_map, end_caching
 from fastdp.offload_filters import list_ingress_programs
+from fastdp.offload_state import clear_link_map, end_caching
 from linux.bpf import tc
 from linux.bpf.loader import open_program_maps
 from linux.bpf.syscall import BpfMap, get_program_info, open_program

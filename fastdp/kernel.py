@@ -15,8 +15,9 @@ from fastdp.anti_spoofing import program_name
 from fastdp.errors import KernelError as KernelError
 from fastdp.errors import translate_errors
 from fastdp.maps import KEY, LEARNED, OFFLOAD_LAYOUT, ProgramConfig, slice_traffic, unpack_counts
-from fastdp.offload import OFFLOAD_MAPS, Offload
+from fastdp.offload import Offload
 from fastdp.offload_filters import FILTER_NAME
+from fastdp.offload_state import OFFLOAD_MAPS
 from linux.bpf import tc
 from linux.bpf.elf import BpfObject, parse_object
 from linux.bpf.loader import LoadedObject, check_bpf_support, load_object, open_program_maps

@@ -9,8 +9,8 @@ import asyncio
 import logging
 from itertools import islice, takewhile
 
-from fastdp.offload import Offload
 from fastdp.offload_maps import KernelBinding
+from fastdp.offload_state import OffloadState
 from weave_py.containers.bindings import Bindings
 from weave_py.runtime.component import Component
 from weave_py.runtime.finding import Severity
@@ -34,7 +34,7 @@ class KernelBindings(Component):
 
     name = "kernel-bindings"
 
-    def __init__(self, bindings: Bindings, offload: Offload, log: logging.Logger) -> None:
+    def __init__(self, bindings: Bindings, offload: OffloadState, log: logging.Logger) -> None:
         self._bindings = bindings
         self._offload = offload
         self._entries: dict[bytes, KernelBinding] = {}

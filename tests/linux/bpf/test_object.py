@@ -22,8 +22,8 @@ from fastdp.maps import (
     pack_address,
     pack_deadline,
 )
-from fastdp.offload import OFFLOAD_MAPS
 from fastdp.offload_maps import NO_KERNEL_LINK, OFFLOAD_COUNTS, OFFLOAD_CPU_SIZE, KernelBinding, OffloadSettings
+from fastdp.offload_state import OFFLOAD_MAPS
 from linux.bpf.elf import ObjectError, parse_object
 from mesh.overlay.mac import KEY_BYTES
 
