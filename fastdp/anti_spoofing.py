@@ -83,7 +83,7 @@ def derive_link_local(mac: bytes) -> IPv6Address:
 class PortFilter:
     """The filter of a port, held open by its maps. Methods raise BpfError.
 
-    The filter of an earlier release has no map of prefixes until `restore` has replaced its program.
+    The filter of 0.1.0 has no map of prefixes until `restore` has replaced its program.
     """
 
     def __init__(self, maps: Mapping[str, BpfMap]) -> None:

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from pathlib import Path
 
-from fastdp.anti_spoofing import program_name
+from fastdp import compat
 from fastdp.errors import KernelError as KernelError
 from fastdp.errors import translate_errors
 from fastdp.maps import KEY, LEARNED, OFFLOAD_LAYOUT, ProgramConfig, slice_traffic, unpack_counts
@@ -120,15 +120,9 @@ class AttachedPrograms:
         return [index for index in tuple(self._devices.values()) if interface_exists(index)]
 
     def _attach_programs(self, device: int) -> None:
-        """Attach the programs as the second tc filter, and remove the first unless it belongs to `offload`.
-
-        Earlier releases put their data path or ARP suppression first, and replace ours after a rollback.
-        """
+        """Attach the programs as the second tc filter, and remove the first unless it belongs to `offload`."""
         tc.attach(device, self._programs, tc.SECOND_PRIORITY)
-        for direction in tc.PARENTS:
-            filters = tc.list_filters(device, direction)
-            if any(entry.priority == tc.FIRST_PRIORITY and entry.name != FILTER_NAME for entry in filters):
-                tc.detach(device, direction, tc.FIRST_PRIORITY)
+        compat.remove_first_filters(device, keep=FILTER_NAME)
 
     def ensure_device(self, port: int) -> int:
         """Return the ifindex of a UDP port's VXLAN device, with the programs attached. Raises KernelError."""
@@ -219,10 +213,7 @@ class AttachedPrograms:
                 for device in self._devices.values():
                     self._attach_programs(device)
             tc.attach(index, {"ingress": self._bypass}, tc.SECOND_PRIORITY)
-            # The first filter is the port's anti-spoofing filter. Earlier releases put this program there.
-            first_program = tc.get_program_id(index, "ingress", tc.FIRST_PRIORITY)
-            if first_program is not None and program_name(first_program) == _BYPASS:
-                tc.detach(index, "ingress", tc.FIRST_PRIORITY)
+            compat.remove_first_bypass(index)
             self._bypass_ports.add(index)
 
     def set_injection_check(self, *, enabled: bool) -> None:

@@ -24,7 +24,7 @@ MAX_LINKS = 512
 # The number of links on fastdp.
 MAX_HOPS = MAX_LINKS - 1
 NO_LINK = 0x3FFF
-# Enables the programs of offload.bpf.c that have the same number. Earlier releases write 0, which makes them inert.
+# Enables the programs of offload.bpf.c that have the same number. 0.1.0 writes 0, which makes them inert.
 OFFLOAD_LAYOUT = 4
 # Enables the programs of weave_py 0.2.0, which accept the last directly routed packets after an upgrade.
 _OLDER_LAYOUT = 2
@@ -122,7 +122,7 @@ class KernelRoute(NamedTuple):
     per_peer: bool = False  # the next hop uses per-peer VXLAN, and accepts only frames that we captured for it
     tx_ifindex: int = 0  # the programs of 0.3.0 and earlier send through this device unless it is 0
     is_neighbour: bool = False  # the peer is its own next hop
-    # The link to our parent in the peer's tree, for RPF; NO_LINK if it is not on fastdp. Earlier releases left 0, which
+    # The link to our parent in the peer's tree, for RPF; NO_LINK if it is not on fastdp. 0.1.0 left 0, which
     # stands for `link`.
     upstream: int = 0
     retained: bool = False  # the peer's router is away (`fastdp.retention`)
@@ -294,7 +294,7 @@ def adopt_trees(trees: KernelMap) -> dict[int, FloodTree]:
     for source, tree in adopted.items():
         if len(tree.hops) == TREE_HOPS and (rest := entries.pop(source | TREE_CONTINUATION, None)):
             adopted[source] = tree._replace(hops=tree.hops + rest.hops)
-    # Earlier releases stored the trees of multicast groups under numbers that are no short ids.
+    # 0.1.0 stored the trees of multicast groups under numbers that are no short ids.
     for number in entries:
         trees.delete(KEY.pack(number))
     return adopted

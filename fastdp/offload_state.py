@@ -15,7 +15,7 @@ from functools import cache
 from itertools import islice
 from pathlib import Path
 
-from fastdp import offload_maps
+from fastdp import compat, offload_maps
 from fastdp.errors import KernelError, translate_errors
 from fastdp.maps import KEY
 from fastdp.offload_maps import (
@@ -34,11 +34,11 @@ from linux.bpf.elf import BpfObject, parse_object
 from linux.bpf.loader import fits_map, load_object
 from linux.bpf.syscall import BpfMap, run_program
 
-# The maps that weave_py 0.3.0 has too. The others are created if they are missing.
+# Inherited maps are adopted only if all of these fit.
 _ESSENTIAL_MAPS = (
     "settings", "links", "sightings", "senders", "bindings", "flows", "connections", "direct_tcp", "offload_cpus",
 )  # fmt: skip
-OFFLOAD_MAPS = (*_ESSENTIAL_MAPS, "tunnels", "bulk_flows", "terms", "revocations")
+OFFLOAD_MAPS = (*_ESSENTIAL_MAPS, *compat.NEWER_MAPS)
 # For how many seconds after `renew` the programs encapsulate, return probes, and accept packets from the underlay.
 # Peers stop routing directly once their probes fail, so accepting ends last.
 _ENCAPSULATE_S, _REFLECT_S, _ACCEPT_S = 3, 10, 15
@@ -116,7 +116,8 @@ class OffloadState:
     def _adopt_maps(self, inherited: Mapping[str, BpfMap]) -> None:
         """Take over the maps. This router may have a password, so the inherited links only accept packets."""
         if not _fit_programs(inherited):
-            self._retire_maps(inherited)
+            end_caching(inherited)
+            self._older_links = compat.retire_offload_maps(inherited)
             return
         self._complete_maps(inherited)
         self._links = self._maps["links"].read_nonzero()
@@ -129,17 +130,6 @@ class OffloadState:
     def _complete_maps(self, inherited: Mapping[str, BpfMap]) -> None:
         maps = load_object(read_object(), existing={**self._shared, **inherited}, only=()).maps
         self._maps = {name: maps[name] for name in OFFLOAD_MAPS}
-
-    def _retire_maps(self, inherited: Mapping[str, BpfMap]) -> None:
-        """Stop another release's programs from caching and sending. Peers may still be routing directly to them."""
-        end_caching(inherited)
-        if links := inherited.get("links"):
-            for short_id, link in links.read_nonzero().items():
-                links.set(KEY.pack(short_id), accepting := offload_maps.restrict_to_accepting(link))
-                self._older_links = self._older_links if accepting == NO_KERNEL_LINK else links
-        for bpf_map in inherited.values():
-            if bpf_map is not self._older_links:
-                bpf_map.close()
 
     @property
     def has_older_links(self) -> bool:

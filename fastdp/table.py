@@ -5,10 +5,9 @@ with its flood tree, its place in other trees, and its MAC addresses. So are the
 Source: docs/protocol/vxlan.md; docs/protocol/topology.md, "Routes".
 """
 
-from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 
-from fastdp import maps
+from fastdp import compat, maps
 from fastdp.maps import (
     KEY,
     NO_LINK,
@@ -94,7 +93,9 @@ class KernelTable:
             if route.kind is KernelPathKind.FAST and not may_inherit(route.next_hop):
                 self._delete_route(short_id)
         self._trees = adopt_trees(self._maps["trees"])
-        self._mark_inherited_neighbours()
+        # Sleeve accepts only neighbours before routes are known.
+        for short_id in compat.find_unmarked_neighbours(self._routes):
+            self._write_route(short_id, self._routes[short_id]._replace(is_neighbour=True))
         for key in self._maps["remotes"].list_keys():
             if (entry := self._maps["remotes"].get(key)) is not None:
                 self.add_unlearned(key[:6], maps.unpack_address(entry)[1])
@@ -111,18 +112,6 @@ class KernelTable:
                 self._hold_source(address)
             else:
                 self._maps["sources"].delete(address)
-
-    def _mark_inherited_neighbours(self) -> None:
-        """Set the flag `is_neighbour`, which b939ac1 lacks. Sleeve accepts only neighbours before routes are known.
-
-        Only neighbours had a transmit device, and a relayed peer shares its next hop with the entry of its relay.
-        """
-        if any(route.is_neighbour for route in self._routes.values()):
-            return
-        users = Counter(route.next_hop for route in self._routes.values())
-        for short_id, route in self._routes.items():
-            if route.kind is KernelPathKind.FAST and (route.tx_ifindex or users[route.next_hop] == 1):
-                self._write_route(short_id, route._replace(is_neighbour=True))
 
     def short_id(self, name: PeerName) -> int | None:
         """Return the short id of a peer, or None if it owns none."""
