@@ -6,7 +6,6 @@ bridge floods only to the first one. Source: docs/protocol/vxlan.md, "Packet".
 
 import contextlib
 import socket
-import time
 from collections.abc import Callable
 
 from fastdp import offload_filters
@@ -20,11 +19,10 @@ from linux.sysctl import disable_accept_ra, disable_ipv6
 from weave_py.bridge import bypass
 from weave_py.bridge.tap import make_port_flags
 from weave_py.bridge.vxlan import plain
+from weave_py.bridge.vxlan.compat import remove_transmit_devices
 
 PREFIX = "vxlan-"
 _ALIAS = "weave"
-_TRANSMIT_PREFIX = "vethwe-w"
-_LONGEST_JIFFY_S = 0.01
 
 
 def ensure_vxlan(
@@ -107,18 +105,6 @@ def remove_vxlans(bridge: str) -> list[str]:
         for device in devices:
             host.delete_link(device.index)
         return [*(device.name for device in devices), *remove_transmit_devices(), *programs]
-
-
-def remove_transmit_devices() -> list[str]:
-    """Delete the devices through which 0.3.0 and earlier sent to each neighbour; return the names. Raises HostError."""
-    with as_host_error("unable to list the VXLAN devices"):
-        names = [link.name for link in list_links() if link.kind == "vxlan" and link.name.startswith(_TRANSMIT_PREFIX)]
-    if names:
-        # The programs of those releases remember a route's device for so long.
-        time.sleep(_LONGEST_JIFFY_S)
-    for name in names:
-        plain.delete_device(name)
-    return names
 
 
 def remove_underlay_programs(bridge: str) -> list[str]:

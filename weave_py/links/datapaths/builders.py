@@ -21,7 +21,7 @@ from mesh.tcp import LoopScheduler, MeshService
 from sleeve.datapath import SleeveDataPath
 from sleeve.path import PacketPath
 from weave_py.bridge.repair import Restorer
-from weave_py.bridge.vxlan.external import remove_transmit_devices
+from weave_py.bridge.vxlan.compat import remove_transmit_devices
 from weave_py.config.settings import Settings
 from weave_py.links.datapaths.restorers import TapGuard, restore_control_tap
 from weave_py.links.datapaths.setup import HostDatapath, read_underlay_options
