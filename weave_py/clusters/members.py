@@ -24,6 +24,7 @@ from typing import Any
 
 from weave_py.clusters.admission import admit_members, find_conflict
 from weave_py.clusters.aliases import AddressPlan, choose_aliases
+from weave_py.clusters.compat import SharedSecret, derive_placeholder
 from weave_py.clusters.fields import MAX_NUMBER
 from weave_py.clusters.keys import ClusterKey, compute_proof, derive_peer_name
 from weave_py.clusters.names import ClusterError
@@ -38,7 +39,6 @@ from weave_py.clusters.removals import (
     is_list_id,
 )
 from weave_py.clusters.secret import ClusterSettings, Invitation, StoredMembers, read_members, read_settings
-from weave_py.clusters.shared_secret import SharedSecret, derive_placeholder
 
 # The number includes the clusters that have left. With these limits, all records fit into one message.
 _MAX_RECORDS, _MAX_DEPARTED_BYTES = 512, 1 << 20

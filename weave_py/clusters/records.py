@@ -52,7 +52,7 @@ class Record:
     # For each use of a token with a limit, its own proof of that token.
     spent: tuple[Annotated[bytes, (PROOF_BYTES,)], ...] = ()
     has_left: Annotated[bool, "left"] = False
-    # For `shared_secret`: False in a record of 0.2.0, and the proof of that secret.
+    # For `compat.SharedSecret`: False in a record of 0.2.0, and the proof of that secret.
     signs_links: bool = True
     proof: Annotated[bytes, (PROOF_BYTES,)] = bytes(PROOF_BYTES)
 

@@ -10,12 +10,12 @@ from mesh.base.names import format_peer_name
 from tests.vectors import vectors
 from tests.weave_py.clusters.simulation import parse_networks
 from weave_py.clusters.aliases import AddressPlan
+from weave_py.clusters.compat import derive_pair_password
 from weave_py.clusters.keys import ClusterKey, compute_proof, derive_peer_name
 from weave_py.clusters.members import Roster
 from weave_py.clusters.names import ClusterError
 from weave_py.clusters.records import Record, decode_message, encode_message, sign_record, verify_record
 from weave_py.clusters.secret import ClusterSettings
-from weave_py.clusters.shared_secret import derive_pair_password
 
 SECRET, PODS = b"s" * 32, parse_networks("10.32.0.0/12")
 EAST = ClusterKey(b"e" * 32)

@@ -10,11 +10,11 @@ from tests.weave_py.clusters.simulation import EPOCH, Cluster, Clusters, parse_n
 from tests.weave_py.clusters.test_cluster_commands import define_service, export_secret, plan, plan_settings
 from tests.weave_py.clusters.test_members import assert_all_connected
 from tests.weave_py.clusters.test_removal import assert_locked_out
+from weave_py.clusters.compat import derive_pair_password
 from weave_py.clusters.keys import ClusterKey
 from weave_py.clusters.members import Roster
 from weave_py.clusters.names import ClusterError
 from weave_py.clusters.records import sign_record
-from weave_py.clusters.shared_secret import derive_pair_password
 from weave_py.clusters.state import ClusterStatus, State
 from weave_py.clusters.token import encode_token
 

@@ -76,7 +76,10 @@ class Exporter:
         return changes, examined
 
     def _inherit_exports(self, offers: Mapping[ServiceKey, ExportedService]) -> None:
-        """The imports have the previous gateway's rooms. One of 0.2.0 has left only the exports' conditions."""
+        """Take over the previous gateway's exports, and their rooms from the imports.
+
+        A gateway of 0.2.0 has left only the exports' conditions.
+        """
         inherited, rooms = {}, {}
         for key, offer in offers.items():
             export, imported = self._cache.get_one(ExportObject, key), self._cache.get_one(ImportObject, key)
