@@ -433,7 +433,7 @@ class TopologyGossip:
     def _choose_older_receivers(self, owner: PeerName, uninformed: set[PeerName]) -> set[PeerName]:
         """The neighbours of other releases that get a full entry: our next hops in its owner's tree, and random ones.
 
-        Weave Net has no notices, and earlier releases ignore those about a restarted peer or a neighbour. A full entry
+        Weave Net has no notices, and 0.1.0 ignores those about a restarted peer or a neighbour. A full entry
         from every neighbour would cost N³ bytes.
         """
         if not uninformed:

@@ -1,4 +1,4 @@
-"""The entry point of podman's network driver. The drivers that earlier releases installed name this module."""
+"""The entry point of podman's network driver. Installed drivers name this module, so it must not move."""
 
 import sys
 

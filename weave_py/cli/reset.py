@@ -104,7 +104,7 @@ def _check_state_path(report: "Report", path: str) -> None:
 
 
 def _list_added_addresses(report: "Report") -> list[IPv4Interface | IPv6Interface]:
-    """Return the addresses that the router added to the bridge. An earlier release may not report them."""
+    """Return the addresses that the router added to the bridge. The first build of 0.1.0 reports none."""
     exposure = report.get("Exposure")
     if exposure is None or "Found" not in exposure:
         return []

@@ -15,7 +15,7 @@ Host = Mapping[str, Any]
 
 
 def fetch_hosts() -> list[Host]:
-    """Return the hosts as the mesh monitor knows them; none from a router of an earlier release. Raises CliError."""
+    """Return the hosts as the mesh monitor knows them; none from a router of 0.3.0 or earlier. Raises CliError."""
     try:
         document = json.loads(call_router("GET", "/status/mesh?no-links=true", accept=JSON_TYPE))
     except NotServedError:

@@ -11,7 +11,7 @@ from weave_py.runtime import npc_client
 # Between two polls of weave-npc.
 _POLICY_POLL_S = 15.0
 _MAX_DROPS = 200
-# The version of the query `flows` that this router answers. Earlier releases have none, and would not reply.
+# The version of the query `flows` that this router answers. 0.1.0 has none, and would not reply.
 _FLOWS_VERSION = 1
 
 

@@ -80,7 +80,7 @@ class StateRequest(NamedTuple):
 class Echo(NamedTuple):
     """Requests an `EchoReply` with the same number.
 
-    `rtt` is the round-trip time that the sender last measured, in seconds, or 0. Older releases do not send it (None).
+    `rtt` is the round-trip time that the sender last measured, in seconds, or 0. 0.1.0 does not send it (None).
     """
 
     number: int
