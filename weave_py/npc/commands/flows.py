@@ -18,7 +18,9 @@ from typing import Any, NamedTuple
 from weave_py.console.client import JSON_TYPE, CliError, NoRouterError, NotServedError, build_path, call_router
 from weave_py.console.durations import parse_duration
 from weave_py.console.timing import TIMING as CLI_TIMING
+from weave_py.npc.commands import flow_output
 from weave_py.npc.commands.client import EXIT_FAILED, send_request
+from weave_py.npc.commands.flow_output import BREAKS, OPENS
 from weave_py.npc.compiler.groups import JOINED_BY_KERNEL
 from weave_py.npc.flows import wire
 from weave_py.npc.flows.gathering import ClusterFlows, FlowQuery, NodePages, NodeReport, decode_cluster_flows
@@ -27,16 +29,12 @@ from weave_py.npc.flows.records import ALIAS, WORLD, EndpointKind, FlowEndpoint,
 from weave_py.npc.flows.timing import TIMING
 from weave_py.npc.model import selector
 from weave_py.npc.model.traffic import Protocol
-from weave_py.runtime.finding import EXIT_UNSEEN
 
 # `weave npc flows -f`: between two queries, and by how much they overlap.
 _FOLLOW_INTERVAL_S = 2.0
 _FOLLOW_OVERLAP_S = 10.0
 _EXIT_BREAKS = 1
 _ALL_IPV4 = ip_network("0.0.0.0/0")
-_HEADINGS = ("SOURCE", "DESTINATION", "PORT", "VERDICT", "COUNT", "LAST", "RULE")
-_UNKNOWN_RULE = "unknown: the policies changed meanwhile"
-_BREAKS, _OPENS = "would break", "would open"
 
 
 class FlowOptions(NamedTuple):
@@ -83,14 +81,16 @@ def _show_flows(seconds: float, options: FlowOptions) -> int:
             records = [record for record in records if not options.denied or record.key.denied or record.audit_rule]
             _mark_guarded_ports(records)
             if not options.follow:
-                _print_flows(records, reports, options.as_json)
-                _print_notes([_describe_period(reports, seconds), *_list_gaps(reports)])
+                flow_output.print_flows(records, reports, options.as_json)
+                flow_output.print_notes(
+                    [flow_output.describe_period(reports, seconds), *flow_output.list_gaps(reports)]
+                )
                 return 0
             new = [record for record in records if _identify_line(record) not in printed]
-            _print_new_flows(new, options.as_json, with_headings=not printed)
+            flow_output.print_new_flows(new, options.as_json, with_headings=not printed)
             printed.update(map(_identify_line, new))
-            _print_notes(note for note in _list_gaps(reports) if note not in noted)
-            noted = set(_list_gaps(reports))
+            flow_output.print_notes(note for note in flow_output.list_gaps(reports) if note not in noted)
+            noted = set(flow_output.list_gaps(reports))
             time.sleep(_FOLLOW_INTERVAL_S)
             seconds = time.time() - polled_at + _FOLLOW_OVERLAP_S
     except KeyboardInterrupt:
@@ -130,16 +130,21 @@ def _try_policies(path: str, seconds: float, options: FlowOptions) -> int:
     unseen += _list_floods(policy_file.policies, records)
     at_risk = _find_clients_at_risk(policy_file.policies, records, seconds)
     unseen += _list_notes(at_risk, Evidence.SUSPECTED)
-    _print_flows(changed, reports, options.as_json, is_trial=True, unseen=unseen)
+    flow_output.print_flows(changed, reports, options.as_json, is_trial=True, unseen=unseen)
     if not options.as_json:
-        print(f"Of {len(records)} observed flows, {len(broken)} {_BREAKS} and {len(changed) - len(broken)} {_OPENS}.")
-    notes = [_describe_period(reports, seconds), *_list_gaps(reports), *unseen, *_list_notes(at_risk, Evidence.NONE)]
+        print(f"Of {len(records)} observed flows, {len(broken)} {BREAKS} and {len(changed) - len(broken)} {OPENS}.")
+    notes = [
+        flow_output.describe_period(reports, seconds),
+        *flow_output.list_gaps(reports),
+        *unseen,
+        *_list_notes(at_risk, Evidence.NONE),
+    ]
     if policy_file.skipped:
         notes.append(f"Objects of other kinds were ignored: {', '.join(sorted(policy_file.skipped))}.")
     if policy_file.has_names and any(_is_unnamed_address(record) for record in broken):
         notes.append("An address has a DNS name only once a policy lists that name: apply the file for audit first.")
-    _print_notes(notes)
-    return _EXIT_BREAKS if broken else _rate_completeness(reports, unseen)
+    flow_output.print_notes(notes)
+    return _EXIT_BREAKS if broken else flow_output.rate_completeness(reports, unseen)
 
 
 def _is_unnamed_address(record: FlowRecord) -> bool:
@@ -281,15 +286,17 @@ def _learn_policies(namespace: str, seconds: float, options: FlowOptions) -> int
     unseen += _list_floods([policy.document for policy in policies], records)
     unseen += _list_notes(hidden, Evidence.SUSPECTED)
     scope = "Rarer flows will be denied, and so will those of a new controller with other labels."
-    notes = [f"{_describe_period(reports, seconds)} {scope}", *_list_gaps(reports), *unseen]
+    notes = [f"{flow_output.describe_period(reports, seconds)} {scope}", *flow_output.list_gaps(reports), *unseen]
     notes += _list_notes(hidden, Evidence.NONE)
     if options.as_json:
         items = [policy.document for policy in policies]
         print(json.dumps({"apiVersion": "v1", "kind": "List", "items": items}, indent=2))
     else:
         print("".join(f"# {note}\n" for note in notes) + learning.format_policies(policies), end="")
-    _print_notes([*notes, *dict.fromkeys(f"Warning: {text}." for policy in policies for text in policy.warnings)])
-    return _rate_completeness(reports, unseen)
+    flow_output.print_notes(
+        [*notes, *dict.fromkeys(f"Warning: {text}." for policy in policies for text in policy.warnings)]
+    )
+    return flow_output.rate_completeness(reports, unseen)
 
 
 # --- fetching ---
@@ -349,128 +356,3 @@ def _fetch_own_flows(query: FlowQuery) -> dict[str, Any]:
         pages.add_page(send_request({"ask": "flows", **pages.query._asdict()}))
     flows.report_absent_nodes(send_request({"ask": "nodes"}), "this node has no router that could ask it")
     return flows.encode()
-
-
-# --- output ---
-
-
-def _print_flows(
-    records: Sequence[FlowRecord],
-    reports: Sequence[NodeReport],
-    as_json: bool,
-    *,
-    is_trial: bool = False,
-    unseen: Sequence[str] = (),
-) -> None:
-    if as_json:
-        flows = [_describe_flow(record, is_trial) for record in records]
-        of_trial = {"unseen": [*_list_gaps(reports), *unseen]} if is_trial else {}
-        print(json.dumps({"flows": flows, "nodes": list(map(_describe_node, reports)), **of_trial}, indent=2))
-    elif records or not is_trial:
-        _print_rows([_HEADINGS, *(_format_row(record, is_trial) for record in records)])
-
-
-def _print_new_flows(records: Sequence[FlowRecord], as_json: bool, *, with_headings: bool) -> None:
-    if as_json:
-        print("".join(f"{json.dumps(_describe_flow(record))}\n" for record in records), end="", flush=True)
-    elif records:
-        _print_rows([_HEADINGS] * with_headings + [_format_row(record) for record in records])
-
-
-def _print_rows(rows: Sequence[Sequence[str]]) -> None:
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    print("\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows), flush=True)
-
-
-def _format_row(record: FlowRecord, is_trial: bool = False) -> tuple[str, ...]:
-    key = record.key
-    verdict = _describe_effect(record) if is_trial else _describe_audit(record) or _describe_verdict(record)
-    shows_no_address = not key.source.address and not key.destination.address
-    port = record.describe_port() + (" (IPv6)" if key.version == 6 and shows_no_address else "")
-    age = f"{_format_duration(time.time() - record.last)} ago"
-    rule = record.audit_rule or record.rule or _UNKNOWN_RULE
-    rule += " (may be the kubelet's probes)" * record.may_be_probes + " (HTTPPolicy applies)" * record.has_http_policy
-    return str(key.source), record.describe_destination(), port, verdict, str(record.count), age, rule
-
-
-def _describe_verdict(record: FlowRecord) -> str:
-    return "denied" if record.key.denied else "allowed"
-
-
-def _describe_audit(record: FlowRecord) -> str:
-    return record.audit_rule and f"would be {'allowed' if record.key.denied else 'denied'}"
-
-
-def _describe_effect(record: FlowRecord) -> str:
-    return _OPENS if record.key.denied else _BREAKS
-
-
-def _describe_flow(record: FlowRecord, is_trial: bool = False) -> dict[str, object]:
-    return {
-        "source": _describe_endpoint(record.key.source),
-        "destination": {**_describe_endpoint(record.key.destination), "dnsNames": record.dns_names},
-        "family": record.key.version,
-        "protocol": record.protocol_name,
-        "port": record.lowest_port,
-        "lastPort": record.highest_port,
-        "verdict": _describe_verdict(record),
-        "rule": record.rule,
-        **(
-            {"effect": _describe_effect(record)}
-            if is_trial
-            else {
-                "audit": _describe_audit(record),
-                "auditRule": record.audit_rule,
-                "httpPolicy": record.has_http_policy,
-            }
-        ),
-        "count": record.count,
-        "mayBeProbes": record.may_be_probes,
-        "first": record.first,
-        "last": record.last,
-    }
-
-
-def _describe_endpoint(endpoint: FlowEndpoint) -> dict[str, object]:
-    address = str(ip_address(endpoint.address)) if endpoint.address else ""
-    return {**endpoint._asdict(), "labels": dict(endpoint.labels), "address": address, "text": str(endpoint)}
-
-
-def _describe_node(report: NodeReport) -> dict[str, object]:
-    overflowed = report.allowed_lost or report.denied_lost
-    return {"node": report.node, "since": report.since, "problem": report.problem, "overflowed": overflowed}
-
-
-def _format_duration(seconds: float) -> str:
-    for size, unit in ((86400, "d"), (3600, "h"), (60, "m")):
-        if seconds >= 2 * size:
-            return f"{seconds // size:.0f}{unit}"
-    return f"{max(0.0, seconds):.0f}s"
-
-
-def _describe_period(reports: Sequence[NodeReport], seconds: float) -> str:
-    periods = [min(seconds, time.time() - report.since) for report in reports if report.since]
-    shortest, longest = _format_duration(min(periods)), _format_duration(max(periods))
-    period = shortest if shortest == longest else f"{shortest} to {longest}"
-    return f"Observed for {period} on {len(periods)} of {len(reports)} nodes."
-
-
-def _list_gaps(reports: Iterable[NodeReport]) -> Iterator[str]:
-    for report in reports:
-        if report.problem:
-            yield f"Flows of {report.node} are missing: {report.problem}."
-        if not report.counts_untracked:
-            yield f"{report.node} runs an older release or did in this period (see --since), and lacks untracked flows."
-        lost = ["allowed"] * report.allowed_lost + ["denied"] * report.denied_lost
-        if lost:
-            yield f"{report.node} overflowed in that time, and lost some {' and '.join(lost)} flows."
-
-
-def _rate_completeness(reports: Iterable[NodeReport], unseen: Sequence[str]) -> int:
-    return EXIT_UNSEEN if unseen or any(report.lacks_allowed_flows for report in reports) else 0
-
-
-def _print_notes(notes: Iterable[str]) -> None:
-    sys.stdout.flush()
-    for note in notes:
-        print(note, file=sys.stderr)

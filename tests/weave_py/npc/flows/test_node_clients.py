@@ -28,7 +28,7 @@ from tests.weave_py.npc.flows.samples import (
     pack,
     run_command,
 )
-from weave_py.npc.commands import flows as commands
+from weave_py.npc.commands import flow_output
 from weave_py.npc.compiler.flow_counters import ALLOWED, ELEMENT_TIMEOUT_S
 from weave_py.npc.flows import counters, wire
 from weave_py.npc.flows.counters import ConnectionAges, Sighting, list_tracked_flows
@@ -306,7 +306,7 @@ def test_first_reading_of_a_process_is_compared_with_the_probes_of_its_own_inter
     node = Recording(make_cluster(replace(PROBED, probes=(Probe(80, 10, 1, is_http=True),))))
     node.attribution.node_addresses = node.attribution.bridge_addresses = {pack(BRIDGE)}
     node.attribution.add_sighting(read_counter(reader, NOW + 30, base + packets))
-    assert [commands._describe_flow(one)["mayBeProbes"] for one in node.records] == marks
+    assert [flow_output._describe_flow(one)["mayBeProbes"] for one in node.records] == marks
 
 
 def test_probes_that_are_read_out_of_order_are_no_client(node: Recording) -> None:
