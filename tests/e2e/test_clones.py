@@ -2,7 +2,6 @@
 
 import contextlib
 import shutil
-import time
 
 import pytest
 
@@ -12,9 +11,22 @@ from tests.clusters import cluster, mesh_links
 from tests.e2e.fast_links import all_fast
 from tests.releases import require_release
 from tests.rings import await_one_ring
+from tests.weave_py.daemon.injection import inject
 
 FLAGS = ("--dns-listen-address", "127.0.0.1:5353")
 ORIGINAL = peer_name(2)
+# No report shows what a peer's kernel has answered, so the router is made to create a file.
+SIGNAL_ROUTER_AWAY = """
+from pathlib import Path
+from fastdp.probes import KernelProbes
+
+def on_reply(self, short_id, next_hop, name, router_away, original=KernelProbes.on_reply):
+    original(self, short_id, next_hop, name, router_away)
+    if router_away and self._table.retention.is_router_away(name):
+        Path(__file__).with_name("away").touch()
+
+KernelProbes.on_reply = on_reply
+"""
 
 
 @pytest.fixture
@@ -79,15 +91,17 @@ def test_copy_takes_a_new_name_and_none_of_the_addresses(testbed, order):
     assert not any(each.report()["Router"].get("Namesakes") for each in (one, original, copy))
 
 
-def test_copy_is_refused_while_the_kernel_of_its_original_answers(testbed):
-    one, original = testbed.routers[1], testbed.start(2, [1], *FLAGS)
+def test_copy_is_refused_while_the_kernel_of_its_original_answers(testbed, tmp_path):
+    testbed.routers[1].stop()
+    one = testbed.start(1, [], *FLAGS, build=inject(tmp_path, SIGNAL_ROUTER_AWAY))
+    original = testbed.start(2, [1], *FLAGS)
     await_neighbours(one, 1)
     wait_until("fastdp works", lambda: all_fast(testbed), 60)
     address = original.weave("expose").strip()
     one.weave("expose")
+    (tmp_path / "away").unlink(missing_ok=True)
     original.stop()
-    # The kernel needs some rounds of probes to miss its router, and nothing shows when it has.
-    time.sleep(5)
+    wait_until("its kernel answers that the router is away", (tmp_path / "away").exists, 30)
     copy = testbed.start(3, [1], *FLAGS)
     wait_until("it is refused", lambda: "still forwards frames" in one.log, 30)
     run("ip", "netns", "exec", one.host.namespace, "ping", "-c1", "-w10", address)
