@@ -10,6 +10,7 @@ test that starts a daemon fails. The gate therefore grows only by a decision.
 import os
 import re
 import sys
+import tempfile
 from collections.abc import Generator
 from enum import StrEnum
 from pathlib import Path
@@ -19,6 +20,7 @@ import pytest
 TESTS = Path(__file__).parents[1]
 _DAEMON_FOLDERS = tuple(TESTS / name for name in ("cri", "e2e", "interop", "kubernetes", "matrix"))
 _DAEMON_COMMAND = re.compile(r"-m weave_py\.(programs\.(weaver|npc|kube)|cli launch)\b")
+_STARTS_DAEMON = "a quick test starts a daemon: mark it with pytest.mark.release"
 _MODULE_MARKER = re.compile(r"^pytestmark = \[?\s*pytest\.mark\.(gate|release)\b", re.MULTILINE)
 
 
@@ -109,19 +111,39 @@ class Selection:
 
 
 class DaemonGuard:
-    """Fails a quick test when it is about to start a router or weave-npc, which costs seconds of CPU time."""
+    """Fails a quick test that starts a router or weave-npc, which costs seconds of CPU time.
+
+    A direct start is refused. A daemon that a shell or another program starts reports itself (`daemon_guard/`).
+    """
 
     def __init__(self) -> None:
         self._is_quick = False
+        descriptor, name = tempfile.mkstemp(prefix="weave-daemons-")
+        os.close(descriptor)
+        self._report = Path(name)
         sys.addaudithook(self._check_event)
+
+    def pytest_unconfigure(self) -> None:
+        self._report.unlink()
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_protocol(self, item: pytest.Item) -> Generator[None, object, object]:
         self._is_quick = find_tier(item) is Tier.QUICK
-        return (yield)
+        with pytest.MonkeyPatch.context() as patch:
+            if self._is_quick:
+                patch.setenv("PYTHONPATH", str(TESTS / "tiers/daemon_guard"), prepend=os.pathsep)
+                patch.setenv("WEAVE_TEST_DAEMONS", str(self._report))
+            return (yield)
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_runtest_teardown(self) -> Generator[None, None, None]:
+        yield
+        if commands := self._report.read_text().splitlines():
+            self._report.write_text("")
+            pytest.fail(f"{_STARTS_DAEMON} ({commands[0]})")
 
     def _check_event(self, event: str, arguments: tuple) -> None:
         if event != "subprocess.Popen" or not self._is_quick:
             return
         if _DAEMON_COMMAND.search(" ".join(map(os.fsdecode, arguments[1]))):
-            pytest.fail("a quick test starts a daemon: mark it with pytest.mark.release")
+            pytest.fail(_STARTS_DAEMON)

@@ -59,6 +59,20 @@ def test_unmarked_test_cannot_start_a_daemon(run_pytest):
     assert code == 1 and "a quick test starts a daemon" in output
 
 
+def test_daemon_that_a_shell_starts_fails_only_an_unmarked_test(run_pytest, tmp_path):
+    (tmp_path / "weaver").write_text("import socket, sys\nif not sys.argv[1:]: socket.socket(socket.AF_UNIX).bind('')")
+    (tmp_path / "start").write_text(f'{sys.executable} weaver "$@"')
+    source = """
+def test_unmarked(): subprocess.check_call(["sh", "start"])
+def test_version(): subprocess.check_call(["sh", "start", "--version"])
+@pytest.mark.release
+def test_marked(): test_unmarked()
+"""
+    code, output = run_pytest(source, "--release")
+    assert code == 1 and "a quick test starts a daemon" in output
+    assert re.findall(r"::test_(\S+) (?:ERROR|FAILED)", output) == ["unmarked"]
+
+
 @pytest.mark.parametrize(
     ("reason", "option", "code"),
     [
