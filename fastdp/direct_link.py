@@ -24,7 +24,7 @@ from fastdp.direct_codec import DirectProbeKind
 from fastdp.timing import TIMING
 from mesh.base.timers import Backoff
 
-# A path in use gets attempts until its lease ends. Any other is only looked at, since it may never work.
+# A path in use gets attempts until its lease ends. Any other is only monitored, since it may never work.
 _ATTEMPTS_IN_USE = round((TIMING.direct_lease - TIMING.direct_round) / TIMING.kernel_poll)
 _ATTEMPTS = 2
 _ROUNDS_TO_RECOVER = 3

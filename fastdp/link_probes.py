@@ -15,7 +15,7 @@ from fastdp.link import FastLink
 from mesh.base.probing import MAX_REPLIES, MTU_TRIAL, RECEIPT, Activity, ProbeEvents, ProbeKind, ProbePurpose
 from mesh.base.rate_limit import TokenBucket
 
-# Directly routed packets say nothing about VXLAN, on which the link depends. They count only in numbers that may
+# Directly routed packets prove nothing about VXLAN, on which the link depends. They count only in numbers that may
 # displace probes.
 _MIN_DIRECT_FRAMES = 50
 

@@ -1,7 +1,7 @@
 """Finds the interface that leads to each neighbour, and what on it keeps the eBPF programs from serving a link.
 
-The result only says where the programs are attached. They learn the outer headers from packets that the host has sent
-(include/vxlan.h), so an outdated result costs time and misroutes nothing.
+The result only decides where the programs are attached. They learn the outer headers from packets that the host has
+sent (include/vxlan.h), so an outdated result costs time and misroutes nothing.
 """
 
 import socket

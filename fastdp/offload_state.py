@@ -208,7 +208,7 @@ class OffloadState:
                 number = terms.revocation + 1
                 for slot in slots:
                     self._maps["revocations"].set(KEY.pack(slot), offload_maps.REVOCATION.pack(number))
-                # The programs may see a part of a write, so the number that makes them look comes alone.
+                # The programs may see a part of a write, so the number that triggers their check is written last.
                 if short:
                     self._maps["terms"].set(KEY.pack(0), (terms := terms._replace(short_revocation=number)).pack())
                 self._maps["terms"].set(KEY.pack(0), terms._replace(revocation=number).pack())

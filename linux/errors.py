@@ -17,7 +17,7 @@ def describe_error(error: Exception) -> str:
 
 
 def is_interruption(error: BaseException | None) -> bool:
-    """Return whether an error, or its cause, says only that the kernel was too busy to answer."""
+    """Return whether an error, or its cause, means only that the kernel was too busy to answer."""
     if error is None:
         return False
     return getattr(error, "errno", None) in (errno.EINTR, errno.ETIMEDOUT) or is_interruption(error.__cause__)

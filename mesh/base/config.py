@@ -45,7 +45,7 @@ class MeshConfig(NamedTuple):
     is_server: bool = False
     # Whether peers listen on `port` at the addresses from which they connect. Those behind a proxy or node port do not.
     peers_listen_at_source: bool = True
-    # The containers' address ranges, in which no peer is looked for.
+    # The containers' address ranges, in which no peer is discovered.
     overlay_subnets: tuple[IPv4Network | IPv6Network, ...] = ()
 
     def __repr__(self) -> str:

@@ -167,7 +167,7 @@ class LinkDetector:
         return bool(sent or received or self._misses or self._silent or now < self._probe_until)
 
     def _find_current(self) -> Prober | None:
-        """Return the prober that speaks for the data path in use."""
+        """Return the prober that monitors the data path in use."""
         for prober in self._probers:
             if prober.can_probe and prober not in self._silent and prober.works:
                 return prober

@@ -1,4 +1,4 @@
-"""Looks for a path without NAT to a neighbour whose TCP connection is translated at both ends, as in one VPC.
+"""Searches for a path without NAT to a neighbour whose TCP connection is translated at both ends, as in one VPC.
 
 The dialer sends an offer with the flag `shortcut` on that connection. Both ends then check the other's host candidates.
 If a check arrives untranslated, the dialer dials that address, and the new connection replaces the translated one.

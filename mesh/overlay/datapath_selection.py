@@ -25,7 +25,7 @@ from mesh.base.probing import Probed, Prober
 from mesh.overlay.interfaces import DataPath, Forwarder, MtuNegotiation, PathTraits
 
 OVERLAYS_FEATURE = "Overlays"
-# What a peer without that feature speaks.
+# The data path that a peer without that feature uses.
 _LEGACY_OVERLAY = "sleeve"
 PUNCHED_REASON = "NAT permits no TCP connection"
 # Peers with this feature mark flooded unicast by the destination FLOODED, where VXLAN has its outer TTL.

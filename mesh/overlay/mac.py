@@ -173,7 +173,7 @@ def is_announcement(frame: bytes) -> bool:
 
 
 class DeliveredAnnouncements:
-    """Tells a host's announcement of a MAC address that has moved here from the reflection of one that we delivered.
+    """Distinguishes the announcement of a MAC address that has moved here from the reflection of one that we delivered.
 
     Announcements are gratuitous ARP, RARP (which hypervisors send after a migration), and neighbour advertisements to
     all nodes. They are rare, so each one that arrives from a link is remembered for a moment, here or by the eBPF

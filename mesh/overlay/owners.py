@@ -1,4 +1,4 @@
-"""The channel `owners`, on which each host says which pod has which of its addresses.
+"""The channel `owners`, on which each host advertises which pod has which of its addresses.
 
 A host's state is a map of texts, which only weave-npc interprets. Source: docs/protocol/extensions.md, "Owners".
 """

@@ -34,9 +34,9 @@ HOLD_DOWN_S = 0.05
 class DrainHold(Generic[Key]):
     """Remembers what the kernel has flooded, for as long as copies of those frames may be queued for user space.
 
-    The kernel floods a frame at once, and queues a copy for the remaining next hops. The copy does not say which hops
-    were served, and the tables may have changed by the time it is read. A flood may be lost then, but must not be sent
-    twice. So a key leaves this set only once the frames that were queued when it entered have been read.
+    The kernel floods a frame at once, and queues a copy for the remaining next hops. The copy does not record which
+    hops were served, and the tables may have changed by the time it is read. A flood may be lost then, but must not be
+    sent twice. So a key leaves this set only once the frames that were queued when it entered have been read.
 
     `later` calls a function after some seconds. `on_released` is called after keys have left.
     """

@@ -9,7 +9,7 @@ where nothing else leads to the peer. The links that pass UDP divide the mesh in
 - The request is withdrawn when UDP works again, when the components have merged, or when a link with lower names joins
   them too. All routers order links alike, so of several that were requested at once exactly one stays.
 
-The topology does not say which of its links lack UDP, so their ends broadcast them on the channel `tcp-links`. That is
+The topology does not show which of its links lack UDP, so their ends broadcast them on the channel `tcp-links`. That is
 soft state. While every link passes UDP, nothing is sent and no timer runs.
 
 A dormant link notices a failure late, so whoever has frames for it speeds that up. An end wakes the link, and reports a
@@ -56,7 +56,7 @@ _DORMANT_ANNOUNCE_S = 60.0
 # use TCP itself, and its first announcement may have been lost.
 _RELEASE_MARGIN_S = 0.5
 # A connection that is no longer spare has this long to get a data path, like a new one.
-_FORMER_SPARE_WAIT_S = 60.0
+_PREVIOUS_SPARE_WAIT_S = 60.0
 
 
 def encode_announcement(links: Mapping[PeerName, bool], *, are_dormant: bool = False) -> bytes:
@@ -171,7 +171,7 @@ class TcpFallback:
         links = {peer: link.working for peer, link in forwarders.items() if link.active or peer in announced}
         self._announce_links(links, now)
         self._update_spares(self._separated.intersection(due), now)
-        self._expire_former_spares(now)
+        self._expire_previous_spares(now)
         if links or unproven or any(at > horizon for at in self._due_at.values()):
             self._tick.request()
         elif self._due_at:
@@ -209,9 +209,9 @@ class TcpFallback:
                 if connection.outbound:
                     connection.wire.relax_keepalive(relaxed or forwarder.active)
 
-    def _expire_former_spares(self, now: float) -> None:
+    def _expire_previous_spares(self, now: float) -> None:
         """End those without a data path. Sleeve reports its timeout only once, and a spare has ignored that."""
-        for overlay in [each for each, at in self._spare_at.items() if now - at >= _FORMER_SPARE_WAIT_S]:
+        for overlay in [each for each, at in self._spare_at.items() if now - at >= _PREVIOUS_SPARE_WAIT_S]:
             del self._spare_at[overlay]
             if not overlay.stopped:
                 overlay.update_choice()

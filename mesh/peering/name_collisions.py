@@ -4,8 +4,8 @@ A router that restarts gets a new UID. When a connection brings a new UID for a 
 therefore waits while the incumbent gets an echo. If that returns, there are two hosts: the newcomer is refused.
 Otherwise the peer has restarted. A rebooted host resets its old stream, which ends the wait.
 
-An incumbent behind a relay is asked only if the newcomer says that its state has moved, since its entry outlasts every
-ordinary restart. It is asked for its UID, since the route may lead to the newcomer already.
+An incumbent behind a relay is asked only if the newcomer announces that its state has moved, since its entry outlasts
+every ordinary restart. It is asked for its UID, since the route may lead to the newcomer already.
 
 The notice is a u8 (1 if the connection is refused), followed by the other host's address.
 """

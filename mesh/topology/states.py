@@ -38,7 +38,7 @@ class PeerStates:
         self._scheduler, self._timing, self._limits = context.scheduler, context.timing, context.limits
         # The peers of the topology to which no path answers. The mesh monitor sets them.
         self.silent: Collection[PeerName] = ()
-        # The neighbours, present and former, whose last handshake had `SERVER_FEATURE`.
+        # The neighbours, present and past, whose last handshake had `SERVER_FEATURE`.
         self.servers: set[PeerName] = set()
         # The peers that have left the topology and are not gone, each with the end of its restart grace.
         self._away: dict[PeerName, float] = {}

@@ -29,7 +29,7 @@ class RefusedValueError(InvalidValueError):
 
 
 class ExpectedError(Exception):
-    """A flag's parser refuses a value. The text says what it expected; the flag adds its name and the value."""
+    """A flag's parser refuses a value. The text states what it expected; the flag adds its name and the value."""
 
 
 class Flag(Option, Generic[T]):

@@ -1,7 +1,7 @@
 """Keeps this host's prefixes in a routing table from which a BGP daemon learns them. Source: docs/hosts/routing.md.
 
 They are blackhole routes, which need no interface and so outlive the router and the bridge. That is harmless only in a
-table in which the kernel looks nothing up. Our protocol number tells them from other programs' routes.
+table in which the kernel looks nothing up. Our protocol number distinguishes them from other programs' routes.
 """
 
 import socket

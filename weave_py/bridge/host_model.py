@@ -1,4 +1,4 @@
-"""Tells the router's components what changes on this host: interfaces, addresses, tc filters, routes and packet rules.
+"""Notifies components of changes on this host: interfaces, addresses, tc filters, routes and packet rules.
 
 A component either *observes* notifications, or compares *versions* to skip a periodic check: reading a version takes
 microseconds, while a check takes milliseconds. After an overrun, every observer gets NLMSG_OVERRUN and reads anew.

@@ -210,7 +210,7 @@ def _reattach_port(port: Link, bridge: Link, *, hairpin: bool) -> bool:
 
 
 class Damage(IntEnum):
-    """What a notification says about the need for a repair."""
+    """What a notification implies about the need for a repair."""
 
     UNLIKELY = 0
     LIKELY = 1

@@ -36,7 +36,7 @@ def _read_token_secret(settings: ClusterSettings) -> bytes:
 
 
 def _may_run_old_release(record: Record) -> bool:
-    """A member can be rolled back while it has a shared secret, even one that we lack. Only a link would tell us."""
+    """A member can be rolled back while it has a shared secret, even one that we lack. Only a link would reveal it."""
     return not record.has_left and (any(record.proof) or not record.signs_links)
 
 

@@ -31,7 +31,7 @@ _END_COPY = "run 'kubectl weave cluster leave' in the copy, or 'kubectl weave cl
 class Diagnosis:
     """Keeps since when clusters are unreachable, and the last fault of each address.
 
-    `is_delivering` tells by a member's key whether the packets of pods pass to it and back.
+    `is_delivering` returns for a member's key whether the packets of pods pass to it and back.
     """
 
     def __init__(self, channel: MembersChannel, is_delivering: Callable[[bytes], bool]) -> None:

@@ -190,7 +190,7 @@ def call_router(
 
 
 def _explain_not_found(method: str, path: str, body: str) -> str:
-    """The router's reason for a 404, or the likely ones if it only says that it has no such route."""
+    """Return the router's reason for a 404, or the likely ones if it only reports that it has no such route."""
     if body.strip() and not body.startswith("404"):
         return body.strip().splitlines()[0]
     reasons = "an argument is empty, the feature is off, or the router is an earlier release"

@@ -49,8 +49,8 @@ class ReadinessProbe:
     """Gathers the inputs of `Readiness`.
 
     `has_ring` is true without IPAM, too. `failures` lists the kernel objects that cannot be restored, and
-    `list_down_hosts` the IP addresses of peers that are known to be down. `is_connected` says whether a connection is
-    established, which spares a healthy router the `status` of all.
+    `list_down_hosts` the IP addresses of peers that are known to be down. `is_connected` returns whether a connection
+    is established, which spares a healthy router the `status` of all.
     """
 
     readiness: Readiness

@@ -316,7 +316,7 @@ class FlowCache(Component):
 
 
 class WithoutFlowCache(Component):
-    """Removes what an earlier router attached. `problem` says why the `mode` cannot be had, if it is not off."""
+    """Removes what an earlier router attached. `problem` is why the `mode` is unavailable, if it is not off."""
 
     def __init__(self, mode: str, bridge: str, problem: str, log: logging.Logger) -> None:
         self._mode = mode

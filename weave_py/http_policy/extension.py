@@ -57,7 +57,7 @@ class HttpPolicyExtension(Extension):
         )
         self._informer = PolicyWatch(HTTP_POLICIES, parse_policy, optional=True, log=parts.log)
         self._is_installed = True
-        # As of the last commit: what weave-http is told, and what the kernel closes. Each commit sets the event.
+        # As of the last commit: what is sent to weave-http, and what the kernel closes. Each commit sets the event.
         self._published: tuple[Mapping[str, GuardSpec], PeerAddresses] | None = None
         self._closed: frozenset[ClosedPort] = frozenset()
         self._committed = asyncio.Event()

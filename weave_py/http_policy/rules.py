@@ -67,7 +67,7 @@ class Expression(NamedTuple):
 class PodRules(NamedTuple):
     """`policies` decide on each guarded port. After an `error` there are no expressions, and the ports stay closed.
 
-    A `warning` says why the audited policies were left out.
+    A `warning` explains why the audited policies were left out.
     """
 
     policies: dict[int, list[HttpPolicy]]
@@ -223,7 +223,7 @@ def _match_path(path: str) -> str:
 
 
 def _match_header(name: str, value: str) -> str:
-    """The field must occur once. CGI, WSGI and PHP do not tell `-` from `_` or `.`."""
+    """The field must occur once. CGI, WSGI and PHP do not distinguish `-` from `_` or `.`."""
     similar = _ANY_LINES + "[-_.]".join(map(_escape_text, re.split("[-_.]", name))) + ":"
     line = _escape_text(f"{name}: {value}")
     if name == "host":

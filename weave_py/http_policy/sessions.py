@@ -1,4 +1,4 @@
-"""What each weave-http has been told and has reported, and which ports must therefore be closed. Sans-IO.
+"""What each weave-http has been sent and has reported, and which ports must therefore be closed. Sans-IO.
 
 A report is a lease: a process that hangs cannot apply changes, so its guards stop counting. During an upgrade two
 processes serve each pod, and a port is open if all whose proxies run enforce it.

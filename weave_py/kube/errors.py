@@ -11,7 +11,7 @@ class KubeError(Exception):
 
 
 class TransportError(KubeError):
-    """The connection failed or fell silent, which says nothing about the request."""
+    """The connection failed or fell silent, which implies nothing about the request."""
 
 
 class CertificateError(TransportError):

@@ -51,7 +51,7 @@ class EventRecorder:
 
     def record_node_event(self, reason: str, message: str, *, warning: bool = True) -> None:
         """Record an Event on this node."""
-        # `kubectl describe node` looks for the name in place of the UID, since the kubelet writes that.
+        # `kubectl describe node` matches the name in place of the UID, since the kubelet writes that.
         self.record_event(Subject("Node", "", self._node, self._node), reason, message, warning=warning)
 
     def record_pod_event(

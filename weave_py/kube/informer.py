@@ -34,7 +34,7 @@ from weave_py.kube.errors import ApiError, KubeError, TransportError
 from weave_py.kube.reflector import Applied, Deleted, Event, ListRequest, Pause, Reflector, Synced, Trim, WatchRequest
 from weave_py.kube.resource import Resource
 
-# A custom resource that is missing or forbidden is looked for at the first interval; other errors use the second.
+# A custom resource that is missing or forbidden is polled at the first interval; other errors use the second.
 _DISCOVERY_INTERVAL_S = 10.0
 _DISCOVERY_RETRY_S = 2.0
 # The changes that an interrupted watch has missed arrive within this time after it is healthy again.

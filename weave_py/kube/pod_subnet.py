@@ -51,7 +51,7 @@ def _find_networks(key: str, configuration: str) -> str:
 
 
 async def read_service_subnets(client: KubeClient) -> PodSubnets:
-    """Ask the cluster for its Service range; empty if it does not tell. Raises KubeError if a retry may succeed."""
+    """Ask the cluster for its Service range; empty if that is unknown. Raises KubeError if a retry may succeed."""
     try:
         config_map = await client.get(CONFIG_MAPS, _NAME, _NAMESPACE)
         return parse_pod_subnets(_find_networks("serviceSubnet", _read_configuration(config_map)))
@@ -64,7 +64,7 @@ async def read_service_subnets(client: KubeClient) -> PodSubnets:
 
 
 async def read_pod_subnets(client: KubeClient) -> PodSubnets:
-    """Ask the cluster. Raises ConfigError if it does not tell, and KubeError if another attempt may succeed."""
+    """Query the cluster. Raises ConfigError if it has no answer, and KubeError if another attempt may succeed."""
     try:
         config_map = await client.get(CONFIG_MAPS, _NAME, _NAMESPACE)
     except ApiError as error:

@@ -124,7 +124,7 @@ class MeshMtu(Component):
         self._has_measured_peer = False
         # A bridge that is older than this start may belong to a mesh, so no measurement raises its MTU.
         self._max_measured = MAX_MTU if host.previous_mtu is None else host.mtu
-        # The bridge's former MTUs, which containers may still have.
+        # The bridge's previous MTUs, which containers may still have.
         self._previous: asyncio.Queue[int | None] = asyncio.Queue()
         self._previous.put_nowait(host.previous_mtu)
         if store.mesh_mtu() == StoredMtu(host.mtu, is_alone=True):

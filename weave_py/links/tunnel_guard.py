@@ -2,7 +2,7 @@
 
 A peer accepts our address once it has our features, so its elements are written before those are sent. They stay for as
 long as it may still accept that address: while a connection or the kernel's data path uses them, and for a while after.
-The links by which we accept a peer's VXLAN end sooner, since that peer guards a former link only for the same while.
+The links by which we accept a peer's VXLAN end sooner, since that peer guards a closed link only for the same while.
 """
 
 import logging
@@ -28,7 +28,7 @@ from weave_py.runtime.problems import Problem, ProblemType
 from weave_py.runtime.reconciler import Reconciler
 from weave_py.runtime.timing import TIMING
 
-_TUNNEL_LINK_LINGER_S = 30.0  # a former link must close well before the peer's guard of it ends
+_TUNNEL_LINK_LINGER_S = 30.0  # an ended link must close well before the peer's guard of it ends
 _MAX_PORT = 65535
 _TUNNEL_OPEN = ProblemType(
     "tunnel-open",
@@ -178,7 +178,7 @@ class TunnelGuard(Component):
     def _checks_source_port(self, connection: Connection) -> bool:
         """Return whether the peer's sleeve accepts only our own port, as Weave Net's does not.
 
-        Before its features are known, an existing connection to the same address tells.
+        Before its features are known, an existing connection to the same address decides.
         """
         known = (other for other in self._router.connections.values() if other.remote[0] == connection.remote[0])
         features = connection.features or next(known, connection).features

@@ -274,7 +274,7 @@ def list_missing_links(node: MeshNode, peers_by_host: Mapping[str, PeerName]) ->
     """The results of `list_failed_dials` and `list_relayed_links` together."""
     links = dict(list_failed_dials(node, peers_by_host))
     for peer, state in list_relayed_links(node):
-        # Unless NAT is the cause, the error of the dial says more.
+        # Unless NAT is the cause, the error of the dial is more informative.
         links[peer] = links[peer]._replace(via=state.via) if peer in links and not state.nat else state
     return links
 

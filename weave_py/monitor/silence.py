@@ -82,7 +82,7 @@ class SilentPeers:
         # A peer stays silent after our connection has timed out, while another one lists a link to it.
         kept = {name: at for name, at in self._stalled_at.items() if name in stalled or name in silent}
         self._stalled_at = stalled | kept
-        # A link that another one has outlasted says nothing about this host's uplink.
+        # A link that another one has outlasted proves nothing about this host's uplink.
         together = [name for name in silent if self._reached_at - self._stalled_at.get(name, inf) < _STALL_SPREAD_S]
         if router.connections.keys() - silent:
             self._lost, self._reached_at = set(), now

@@ -16,7 +16,7 @@ from weave_py.npc.kernel import flows, ports
 from weave_py.npc.model.objects import PodAddresses, PodKey
 from weave_py.npc.review import RulesInForce
 
-# A starting pod looks for its namespace, and repeats a refused commit, at this interval.
+# A starting pod polls for its namespace, and repeats a refused commit, at this interval.
 _POLL_INTERVAL_S = 0.03
 # A sandbox whose DEL weave-npc has missed keeps its address for at most this long, unless a new pod gets it.
 _PORT_CHECK_INTERVAL_S = 10.0

@@ -1,4 +1,4 @@
-"""The pods of this node from CNI ADD until CNI DEL, whatever the API server says about them meanwhile.
+"""The pods of this node from CNI ADD until CNI DEL, whatever the API server reports about them meanwhile.
 
 A pod's status shows its address late, and its object can be deleted or replaced while its sandbox runs. The pod then
 lingers in the model (`weave_py.npc.model.pods`) until its last interface is removed here.

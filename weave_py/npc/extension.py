@@ -38,7 +38,7 @@ class Extension(Component):
         """Add to the answer of `weave npc status`."""
 
     def list_rule_faults(self) -> Iterable[str]:
-        """Return further reasons why the rules may not do what the policies say."""
+        """Return further reasons why the rules may not do what the policies specify."""
         return ()
 
     def list_policies(self) -> Iterable[dict[str, object]]:

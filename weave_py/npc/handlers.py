@@ -247,7 +247,7 @@ class RequestHandlers:
             sender = explanation.verdict.egress.pod
             if sender and sender.node != controller.node and controller.model.name_patterns_of(sender):
                 document["askNode"] = sender.node
-                # The kubectl-weave of 0.2.0 looks for these words.
+                # The kubectl-weave of 0.2.0 matches these words.
                 note = f"only node {sender.node} knows the addresses that DNS has given to {sender}: ask there"
                 document["notes"] = [*explanation.query.notes, note]
             document |= await self._describe_unseen(query, explanation.verdict, bool(document.get("askNode")))

@@ -1,13 +1,13 @@
-"""Tells the other nodes which pod has which address, and learns the same from them.
+"""Advertises to the other nodes which pod has which address, and learns the same from them.
 
 They then know a pod from CNI ADD until CNI DEL, without waiting for its status. The router carries this through the
-mesh (`weave_py.cni.owner_relay`), and an annotation of the Node merely says so. Since every node receives each write of
-a Node, the annotation lists the pods only while somebody may miss them otherwise:
+mesh (`weave_py.cni.owner_relay`), and an annotation of the Node merely announces that. Since every node receives each
+write of a Node, the annotation lists the pods only while somebody may miss them otherwise:
 
 - a ready node runs 0.3.0;
 - a policy exists, and some ready node's weave-npc has no router;
 - a policy exists, and the pods change just after a router has left. Its node still forwards packets, and its weave-npc
-  says that it has no router only after a restart would have ended;
+  reports that it has no router only after a restart would have ended;
 - a policy exists, and a pod has just got an address that another had recently. A stalled router would hide that;
 - a policy exists, and a Pod's status shows an address that has passed on, which would mislead a node after a rollback.
 

@@ -27,7 +27,8 @@ class Timing(NamedTuple):
     vacancy_review_delay: float = 90.0
     # After this long without its router, weave-npc asks the other nodes to list their pods in their Nodes.
     router_absent_after: float = 10.0
-    # By this time after a router has left or started, its node has either said so or got the mesh's publications.
+    # By this time after a router has left or started, its node has either announced that or got the mesh's
+    # publications.
     mesh_settles_after: float = 15.0
     # For a client of the control socket to send its request, and to read a response.
     client_timeout: float = 300.0

@@ -1,4 +1,4 @@
-"""`Component`, the shape of every feature of the router. `weave_py.features` says how to add one."""
+"""`Component`, the shape of every feature of the router. `weave_py.features` explains how to add one."""
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from enum import IntEnum

@@ -24,7 +24,7 @@ FORMAT_OVERVIEW: Hook[Callable[[Report], str]] = Hook("report")
 LIST_STATUS_PAGES: Hook[Callable[[], StatusPages]] = Hook("report")
 
 LIST_CHECKS: Hook[Callable[[], Iterable[Check]]] = Hook("problems")
-# Returns what `weave doctor` should say besides its findings, by the key in its JSON.
+# Returns what `weave doctor` should print besides its findings, by the key in its JSON.
 LIST_NOTES: Hook[Callable[[CheckedHost], Mapping[str, Sequence[str]]]] = Hook("problems")
 
 # Runs in `weave reset` while the router still answers.

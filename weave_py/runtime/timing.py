@@ -23,7 +23,7 @@ class Timing(NamedTuple):
 
     # --- bridge and packet rules ---
     rules_check: float = 10.0
-    tunnel_guard_linger: float = 120.0  # a former peer notices within 60 s, and then accepts our frames for 30 s more
+    tunnel_guard_linger: float = 120.0  # a removed peer notices within 60 s, and then accepts our frames for 30 s more
 
     # --- containers ---
     container_scan: float = 10.0

@@ -25,7 +25,7 @@ RTM_NEWADDR, RTM_DELADDR, _RTM_GETADDR = 20, 21, 22
 # Family, prefix length, flags, scope, index.
 IFADDRMSG = struct.Struct("=BBBBi")
 _IFA_ADDRESS, _IFA_LOCAL, IFA_LABEL, _IFA_BROADCAST, _IFA_FLAGS, _IFA_TARGET_NETNSID = 1, 2, 3, 4, 8, 10
-# Says who added an address. Kernels before 5.18 ignore it.
+# Records who added an address. Kernels before 5.18 ignore it.
 _IFA_PROTO = 11
 _IFA_RT_PRIORITY = 9
 _IFA_F_PERMANENT = 0x80
@@ -106,7 +106,10 @@ class AddressRequests(Session):
         return self.try_execute(RTM_NEWADDR, payload, NLM_F_CREATE | NLM_F_EXCL, tolerate=errno.EEXIST)
 
     def set_address_protocol(self, index: int, address: IPv4Interface, protocol: int) -> None:
-        """Say who has added an address, which also resets its lifetime and metric. Older kernels keep the protocol."""
+        """Record who has added an address, which also resets its lifetime and metric.
+
+        Older kernels keep the protocol.
+        """
         payload = _encode_address(index, address) + attribute(_IFA_PROTO, bytes([protocol]))
         self.execute(RTM_NEWADDR, payload, NLM_F_REPLACE)
 

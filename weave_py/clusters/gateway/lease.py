@@ -48,7 +48,7 @@ _Response = TypeVar("_Response")
 _RETRY_S = 0.25
 # The other replica counts as gone after this part of the Lease's duration without a datagram.
 _SILENCE = 2 / 3
-# For how long the previous holder is told to resign. It reads the Lease itself as soon as it can.
+# For how long the previous holder is asked to resign. It reads the Lease itself as soon as it can.
 _RESIGN_NOTICES_S = 60.0
 # For how long a holder may reach nobody. The jitter keeps two clusters from changing their gateways in step.
 _YIELD_AFTER = Backoff(20.0, 300.0, jitter=(1.0, 1.3))
@@ -66,7 +66,7 @@ class LeaderLease(Component):
         self._predecessor: Holder | None = None
         # The other replica's last signal, with its address and time.
         self._signal: Signal | None = None
-        self._sender, self._heard_at = "", -math.inf
+        self._sender, self._received_at = "", -math.inf
         # The standby that has last reported in the Lease that it gets no answer, and when we read that.
         self._unanswered, self._reported_at = "", -math.inf
         # When the API server last responded.
@@ -96,12 +96,12 @@ class LeaderLease(Component):
         # A dead standby must not fail the probes, however long the Lease lasts.
         if self._get_signal(LeaseTiming().duration) is Signal.QUESTION:
             return self._sender, False
-        is_apart = self._reported_at > max(self._heard_at, time.monotonic() - self._timing.duration)
+        is_apart = self._reported_at > max(self._received_at, time.monotonic() - self._timing.duration)
         return self._unanswered if is_apart else "", is_apart
 
     def _get_signal(self, duration: int = 0) -> Signal | None:
         silence = _SILENCE * (duration or self._timing.duration)
-        return self._signal if time.monotonic() - self._heard_at < silence else None
+        return self._signal if time.monotonic() - self._received_at < silence else None
 
     def _on_signal(self, sender: str, payload: bytes) -> None:
         holder, now = self._ourself if self._is_active else self._predecessor, time.monotonic()
@@ -109,7 +109,7 @@ class LeaderLease(Component):
             self._resigned.set()
         for signal in [Signal.QUESTION] if self._is_active else [Signal.HEALTHY, Signal.CUT_OFF]:
             if holder and hmac.compare_digest(payload, holder.encode_signal(signal)):
-                self._signal, self._sender, self._heard_at = signal, sender, now
+                self._signal, self._sender, self._received_at = signal, sender, now
                 if self._is_active:
                     answer = Signal.HEALTHY if now - self._served_at < self._timing.patience else Signal.CUT_OFF
                     self._port.send_datagram(sender, holder.encode_signal(answer))
@@ -193,7 +193,8 @@ class LeaderLease(Component):
                         self._yields = Yields(turns % _LINKED_YIELDS)
                         break
                     since = time.monotonic()
-                # Without the API server, the standby could not take over. One that we do not hear may well do so.
+                # Without the API server, the standby could not take over. One whose signals do not arrive may well do
+                # so.
                 elif time.monotonic() - since > patience and self._written:
                     self._log.warning("This gateway reaches no other cluster, so the standby gets its turn")
                     self._yields = Yields(turns + 1, was_unlinked=not has_link())
@@ -203,12 +204,12 @@ class LeaderLease(Component):
                 self._yields = Yields()
 
     async def await_successor(self, has_rival: Callable[[], bool], request_redial: Callable[[], None]) -> None:
-        """Return when other clusters report a second gateway, while we hear neither the API server nor a standby.
+        """Return when other clusters report a second gateway, while the API server and the standby are silent.
 
         A successor cannot dial the clusters that have no port, so these are made to dial, at doubling intervals.
         """
         duration, redials = self._timing.duration, 0
-        while (silence := time.monotonic() - max(self._served_at, self._heard_at)) < duration or not has_rival():
+        while (silence := time.monotonic() - max(self._served_at, self._received_at)) < duration or not has_rival():
             if silence < duration:
                 redials = 0
             elif silence > duration << (redials + 1):

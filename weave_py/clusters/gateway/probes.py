@@ -2,7 +2,7 @@
 
 Each active gateway offers the others its standby as a target, or itself if none is alive. The standby is an ordinary
 pod, so a probe and its reply pass the tunnel, both translations, and the cluster's overlay, routes and filters.
-The offer also says whether the sender's own probes are answered, so both ends know both halves of the path.
+The offer also states whether the sender's own probes are answered, so both ends know both halves of the path.
 
 A silent standby may have a fault of its own node. So the offer also names witnesses: system pods on several nodes,
 whose kernels answer a probe with "port unreachable". They are probed only while replies are overdue.

@@ -1,4 +1,4 @@
-"""The UDP port on which a replica hears the other one, and answers probes (docs/protocol/clusters.md, "Probes")."""
+"""The UDP port on which a replica receives signals, and answers probes (docs/protocol/clusters.md, "Probes")."""
 
 import contextlib
 import errno

@@ -104,7 +104,7 @@ class GuardListeners:
             self._path.unlink(missing_ok=True)
 
     def _send_sockets(self, offer: socket.socket) -> None:
-        # A client that only looks for a successor has gone already.
+        # A client that only checks for a successor has gone already.
         with contextlib.suppress(OSError), offer.accept()[0] as client:
             socket.send_fds(client, [b"\n"], [listener.fileno() for listener in self.sockets.values()])
 

@@ -243,7 +243,7 @@ class PodClasses:
     # --- look-ups ---
 
     def record_review(self, change: Change) -> None:
-        """Record the addresses that may have lost a permission: former peers, and pods whose class or rules changed."""
+        """Record the addresses that may have lost a permission: past peers, and pods whose class or rules changed."""
         for name, elements in change.removed.items():
             if any(user in self._active for user in self._sets.users(name)):
                 change.review.update(self._sets.list_addresses(name, elements))

@@ -127,7 +127,10 @@ class RemoteRules:
         policy.peers = peers
 
     def _select_senders(self, keys: set[PodKey], senders: Collection[PodKey]) -> Iterator[PolicyKey]:
-        """Match these present or former senders again. Yield the policies of each peer that ends or begins to match."""
+        """Match these present or previous senders again.
+
+        Yield the policies of each peer that ends or begins to match.
+        """
         pods = [self._model.pods[key] for key in keys if key in senders]
         for peer, (selected, policies) in self._peers.items() if keys else ():
             had_senders = bool(selected)

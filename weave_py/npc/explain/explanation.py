@@ -234,7 +234,7 @@ def format_lines(document: Mapping[str, Any]) -> list[str]:
 
 def _format_side(side: Mapping[str, Any], direction: Direction) -> list[str]:
     if "cluster" in side:
-        # That cluster's policies are unknown, as a note says.
+        # That cluster's policies are unknown, as a note explains.
         return []
     heading = f"  {_SIDE_LABELS[direction]} {side['end']}"
     tiers = side.get("tiers", ())

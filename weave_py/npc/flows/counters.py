@@ -23,7 +23,8 @@ from weave_py.npc.compiler.plan import TABLE
 _EXPIRY_BITS = 34
 _MAX_TRACKED_FLOWS, _MAX_TRACKED_PER_SOURCE = 65_536, 8192
 # The offsets of the client's address, and of the server's address, protocol and port, in a conntrack message. They
-# depend on the length of its first attribute, which tells IPv4 from IPv6. Other lengths are of protocols without ports.
+# depend on the length of its first attribute, which distinguishes IPv4 from IPv6. Other lengths are of protocols
+# without ports.
 _TUPLE_LENGTH = slice(4, 6)
 _TUPLE_FIELDS = {
     52: (slice(16, 20), slice(68, 72), 88, slice(96, 98)),

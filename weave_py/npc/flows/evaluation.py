@@ -1,9 +1,9 @@
 """Evaluates policies for recorded flows, whose pods may be gone. Sans-IO.
 
-A workload is represented by its present pods, since a policy can tell replicas apart by label or address. A flow
+A workload is represented by its present pods, since a policy can distinguish replicas by label or address. A flow
 changes its verdict if it does so for any of them. A workload without pods, such as a CronJob between two runs, is
 represented by its recorded labels and port name. Records lack labels such as `version`, so it is evaluated with each
-value of those that the policies tell apart. A record of several ports is evaluated for its lowest and its highest.
+value of those that the policies distinguish. A record of several ports is evaluated for its lowest and its highest.
 """
 
 import itertools
@@ -140,7 +140,7 @@ class WorkloadIndex:
     def list_variants(
         self, endpoint: FlowEndpoint, before: Model, after: Model, ports: _Ports = ()
     ) -> list[list[Pod | None]]:
-        """Return what the endpoint may be, each as one pod of every kind that the policies tell apart.
+        """Return what the endpoint may be, each as one pod of every kind that the policies distinguish.
 
         Only a workload without pods has several possibilities. The list is empty if there are too many.
         """
@@ -183,7 +183,7 @@ def _choose_addresses(record: FlowRecord, client: Pod | None, server: Pod | None
         next((one for one in pod.addresses if len(one) == len(address)), address) if pod else address
         for pod, address in zip((client, server), recorded, strict=True)
     )
-    # Equal addresses are exempt, and only the record tells whether a pod has reached itself or a replica.
+    # Equal addresses are exempt, and only the record shows whether a pod has reached itself or a replica.
     return recorded if source == destination or recorded[0] == recorded[1] else (source, destination)
 
 
@@ -193,7 +193,7 @@ def _make_pod(workload: FlowEndpoint, unrecorded: dict[str, str], ports: _Ports)
 
 
 def _list_unrecorded_labels(workload: FlowEndpoint, selectors: Iterable[Selector]) -> list[dict[str, str]]:
-    """Return each combination of further labels that the selectors tell apart; none if there are too many."""
+    """Return each combination of further labels that the selectors distinguish; none if there are too many."""
     labels, is_cut_off = dict(workload.labels), len(workload.labels) == MAX_LABELS
     values: dict[str, set[str]] = {}
     for selector in selectors:

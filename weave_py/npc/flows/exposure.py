@@ -38,7 +38,7 @@ async def fetch_exposure(client: KubeClient, model: Model) -> Exposure | None:
 
 
 def _read_change_time(found: Object, field: str = "f:spec") -> float:
-    """A Service has no generation, so only its field managers tell when its spec may last have changed."""
+    """Return when a Service's spec may last have changed. It has no generation, so its field managers are read."""
     writes = (one for one in found.get("metadata", {}).get("managedFields") or () if field in one.get("fieldsV1", ()))
     return max((datetime.fromisoformat(one["time"]).timestamp() for one in writes if "time" in one), default=math.inf)
 
@@ -60,7 +60,7 @@ async def _fetch_target_ports(
     for part in slices:
         changed[namespace] = max(changed[namespace], _read_change_time(part, "f:endpoints"))
     if not any(part.get("endpoints") for part in slices):
-        # Nothing says where it led while it had endpoints.
+        # Nothing records where it led while it had endpoints.
         return [ExposedPort(namespace, {}, _read_protocol(one), None) for one in ports]
     return [port for part in slices for port in _read_slice_ports(part, model)]
 

@@ -39,7 +39,7 @@ class FlowQuery(NamedTuple):
 
 @dataclass(slots=True)
 class NodeReport:
-    """How complete a node's flows are. `problem` says why some or all are missing; see `Coverage` for the rest."""
+    """How complete a node's flows are. `problem` is why some or all are missing; see `Coverage` for the rest."""
 
     node: str
     problem: str = ""

@@ -101,7 +101,7 @@ def learn_policies(
         for section, own in (("egress", record.key.source), ("ingress", record.key.destination)):
             if own.kind is EndpointKind.WORKLOAD and own.namespace == namespace:
                 flows[selectors[own], section].append(record)
-    # The rollouts of a workload share a policy, as do workloads that no selector can tell apart.
+    # The rollouts of a workload share a policy, as do workloads that no selector can distinguish.
     subjects = {selectors[end]: end for end in sorted(selectors.chosen, reverse=True) if end.namespace == namespace}
     names = [_name_policy(subject) for subject in subjects.values()]
     policies = []

@@ -21,7 +21,7 @@ _MAX_SAMPLES = 2048
 
 
 def list_samples(record: FlowRecord, workloads: WorkloadIndex, before: Model, after: Model) -> list[FlowRecord] | None:
-    """Return a record for each kind of flow that the policies tell apart; None if there are too many."""
+    """Return a record for each kind of flow that the policies distinguish; None if there are too many."""
     key = record.key
     clients, servers = (
         [pod for pods in workloads.list_variants(end, before, after) for pod in pods if pod] for end in key[:2]

@@ -1,6 +1,6 @@
 """The clients of node ports and load balancers, whose source address depends on where the server runs. Sans-IO.
 
-A client keeps its address on the node that it dials, and has that node's address on any other. No record says which
+A client keeps its address on the node that it dials, and has that node's address on any other. No record shows which
 node that was, or whom a node has masqueraded. A rule for the nodes admits everybody who reaches the Service, so it is
 learned only for those that were recorded.
 """

@@ -1,4 +1,4 @@
-"""Tells a node's other clients of a probed port from its kubelet, which has the same address. Sans-IO.
+"""Distinguishes a node's other clients of a probed port from its kubelet, which has the same address. Sans-IO.
 
 The kubelet opens one connection in each period of a probe, and closes it within the timeout. So a connection that
 lasts is a client's. A leaky bucket that drains at the rate of the running probes finds any surplus of short ones. That
@@ -73,7 +73,7 @@ def _measure_running_time(probe: Probe, bucket: _Bucket, now: float) -> float:
     """Return for how long the probe may have run since the last sighting."""
     if probe in bucket.probes:
         return max(0.0, now - max(bucket.last, probe.begins)) if probe.is_active else 0.0
-    # The status does not say when the phase changed.
+    # The status does not record when the phase changed.
     elapsed = max(0.0, now - bucket.last)
     return min(elapsed, probe.startup_time) if probe.startup_time and not probe.is_active else elapsed
 

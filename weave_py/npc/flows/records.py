@@ -105,7 +105,7 @@ class FlowRecord:
         self.count += other.count
         self.to_own_node &= other.to_own_node
         self.may_be_probes &= other.may_be_probes
-        # A pod always reaches itself, so such a connection says nothing about those between replicas.
+        # A pod always reaches itself, so such a connection proves nothing about those between replicas.
         own_is_hairpin, is_hairpin = (one.source_address == one.destination_address for one in (self, other))
         if not is_hairpin:
             self.source_address, self.destination_address = other.source_address, other.destination_address

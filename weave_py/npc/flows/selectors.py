@@ -41,7 +41,7 @@ Controllers = Mapping[str, Sequence[tuple[str, Selector]]]
 
 
 class Choice(NamedTuple):
-    """`doubt` says why the selector may miss the next pods. Without `selector`, none would exclude other workloads."""
+    """`doubt` is why the selector may miss the next pods. Without `selector`, none would exclude other workloads."""
 
     selector: Selector | None
     doubt: str = ""

@@ -61,7 +61,7 @@ class Action(Enum):
 
 @dataclass(frozen=True, slots=True)
 class ClusterRule:
-    """A rule as it is enforced. `traffic` is None if it matches nothing, and `fault` says what was unreadable."""
+    """A rule as it is enforced. `traffic` is None if it matches nothing, and `fault` names what was unreadable."""
 
     name: str
     action: Action

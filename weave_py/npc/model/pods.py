@@ -193,7 +193,7 @@ class PodModel:
         return pod.addresses if published is None else published
 
     def _find_published(self, pod: Pod) -> tuple[bytes, ...] | None:
-        """The addresses that the pod's own node has published for it. No other node has a say."""
+        """The addresses that the pod's own node has published for it. Other nodes' claims are ignored."""
         entry = self._find_entry(pod)
         return entry.addresses if entry is not None and entry.accounts_for(pod.addresses) else None
 

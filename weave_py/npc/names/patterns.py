@@ -1,7 +1,7 @@
 """The domain names that policies list (patterns), and the nftables sets that hold their addresses. Sans-IO.
 
 A pattern is a name, or `*.` and a name, which stands for one or more labels in front of that name. A set's name is a
-hash of its pattern. The sets in the kernel thus tell the learner what to learn, before the cluster has been listed.
+hash of its pattern. The sets in the kernel thus show the learner what to learn, before the cluster has been listed.
 """
 
 import re

@@ -1,4 +1,4 @@
-"""Gives the controller what the router would tell it: the pods' addresses and ports, and the nodes' gateways.
+"""Gives the controller what the router would supply: the pods' addresses and ports, and the nodes' gateways.
 
 Before each commit, the sandboxes are recorded as CNI ADD and DEL would be (`weave_py.npc.admitted`). After it, the gate
 opens the ports whose rules are now in force, and these stay open until DEL. While no policy is enforced, there is no

@@ -28,7 +28,7 @@ PODS_MASQUERADED = declare_failure(
     "this node masquerades connections between pods, so the policies of other nodes cannot recognise the client",
     "turn off ipMasq in the CNI configuration and recreate the pods, or exempt the pod range from masquerading",
 )
-# With these, the rules may not do what the policies say.
+# With these, the rules may not do what the policies specify.
 RULE_FAULTS = UNTESTED_NETWORK, RESULTS_MISSING, PORTS_UNREAD, GATE_REFUSED, PODS_MASQUERADED
 BRIDGE_FIREWALLED = declare_warning(
     "forward-policy",

@@ -78,7 +78,7 @@ def test_silent_standby_is_soon_no_target_of_probes_however_long_the_lease_lasts
     lease._is_active = True
     port.on_signal(OTHER.address, lease._ourself.encode_signal(Signal.QUESTION))
     assert lease._sender == OTHER.address
-    lease._heard_at -= 3
+    lease._received_at -= 3
     assert lease.find_standby() == ("", False)
 
 
