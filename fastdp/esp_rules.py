@@ -13,11 +13,10 @@ A frame passes each hook twice, inside ESP and outside, so the base chains do th
 """
 
 from collections.abc import Collection, Mapping
-from ipaddress import ip_address
 
 from fastdp.esp import UDP_HEADER_BYTES
 from linux.nft import expressions as nf
-from linux.nft import readback
+from linux.nft import own_tables, readback
 from linux.nft.elements import Key
 from linux.nft.expressions import PacketField, TransportProtocol
 from linux.nft.features import has_input_at_postrouting
@@ -25,7 +24,7 @@ from linux.nft.ruleset import Hook, Transaction
 from linux.nft.wire import NftError
 from mesh.base.config import ROUTER_PRIORITY
 
-TABLE = "weave_esp"
+TABLE = own_tables.ESP.name
 _PORTS, _PEERS = "ports", {4: "peers", 6: "peers6"}
 _KEYS = {4: Key.IPV4, 6: Key.IPV6}
 _PEER_FIELDS = {
@@ -47,29 +46,32 @@ _ICMP_HEADER_BYTES, _VXLAN_FLAGS = 8, b"\x08"
 _EXTERNAL_DEVICE = "vxlan-{}"
 
 
-def write_rules(ports: Collection[int], peers: Collection[str], receivers: Mapping[int, int]) -> None:
-    """Replace the table. `receivers` has the local ports for ESP in UDP, by IP version. Raises NftError, OSError."""
-    with Transaction(TABLE) as change:
-        change.replace_table()
-        change.add_set(_PORTS, Key.PORT)
-        change.add_elements(_PORTS, Key.PORT, sorted(map(str, ports)))
-        for version, name in _PEERS.items():
-            change.add_set(name, _KEYS[version])
-            addresses = sorted(peer for peer in peers if ip_address(peer).version == version)
-            change.add_elements(name, _KEYS[version], addresses)
-        for hook, chain in _CLEARTEXT_CHAINS.items():
-            change.add_chain(chain)
-            change.add_chain(hook.name.lower(), hook)
-            change.add_rule(hook.name.lower(), _match_port(hook), nf.jump(chain))
-            change.add_rule(chain, _IS_ESP, nf.accept(), comment="ESP in UDP")
-            for version in _PEERS:
-                peer = _match_peer(hook, version)
-                change.add_rule(chain, peer, nf.counter(), nf.drop(), comment=f"in clear, IPv{version}")
-        _add_icmp_checks(change)
-        if has_input_at_postrouting():
-            _add_sender_checks(change, ports)
-        if receivers:
-            _add_redirection(change, receivers)
+def ensure_rules(ports: Collection[int], peers: Collection[str], receivers: Mapping[int, int]) -> bool:
+    """Bring the table up to date, and return whether it differed. Raises NftError, OSError.
+
+    `receivers` has the local ports for ESP in UDP, by IP version.
+    """
+    change = own_tables.ESP.describe()
+    change.add_set(_PORTS, Key.PORT)
+    change.add_elements(_PORTS, Key.PORT, sorted(map(str, ports)))
+    for version, name in _PEERS.items():
+        change.add_set(name, _KEYS[version])
+        addresses = sorted(peer for peer in peers if (":" in peer) == (version == 6))
+        change.add_elements(name, _KEYS[version], addresses)
+    for hook, chain in _CLEARTEXT_CHAINS.items():
+        change.add_chain(chain)
+        change.add_chain(hook.name.lower(), hook)
+        change.add_rule(hook.name.lower(), _match_port(hook), nf.jump(chain))
+        change.add_rule(chain, _IS_ESP, nf.accept(), comment="ESP in UDP")
+        for version in _PEERS:
+            peer = _match_peer(hook, version)
+            change.add_rule(chain, peer, nf.counter(), nf.drop(), comment=f"in clear, IPv{version}")
+    _add_icmp_checks(change)
+    if has_input_at_postrouting():
+        _add_sender_checks(change, ports)
+    if receivers:
+        _add_redirection(change, receivers)
+    return bool(own_tables.ESP.ensure(change))
 
 
 def _add_icmp_checks(change: Transaction) -> None:
@@ -124,12 +126,6 @@ def _match_port(hook: Hook) -> nf.Expression:
 
 def _match_peer(hook: Hook, version: int) -> nf.Expression:
     return nf.in_set((_PEER_FIELDS[hook][version],), _PEERS[version])
-
-
-def has_rules() -> bool:
-    """Whether cleartext is still dropped. A flushed table exists, but is empty. Raises NftError, OSError."""
-    chains = (name for hook, chain in _CLEARTEXT_CHAINS.items() for name in (hook.name.lower(), chain))
-    return all(readback.list_rules(TABLE, name) for name in (*chains, _ICMP_CHAIN))
 
 
 def count_cleartext_drops() -> dict[str, int]:

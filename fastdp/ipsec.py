@@ -19,11 +19,10 @@ from typing import NamedTuple
 
 from fastdp import esp, udp
 from fastdp.codec import IPV6_EXTRA_BYTES, OVERHEAD_BYTES
-from fastdp.esp_rules import TABLE, has_rules, write_rules
+from fastdp.esp_rules import TABLE, ensure_rules
 from fastdp.timing import TIMING
 from linux.netlink.xfrm import Xfrm, XfrmDirection, XfrmError, XfrmPolicy, XfrmState
-from linux.nft import readback
-from linux.nft.ruleset import Transaction
+from linux.nft import own_tables
 from linux.nft.wire import NftError
 from mesh.base.names import PeerName
 
@@ -271,7 +270,7 @@ class Ipsec:
             self.xfrm = Xfrm()
             _remove_weave_net_state(self.xfrm)
             self._adopt_state(frozenset(served))
-            self._write_rules()
+            self._ensure_rules()
         later(_CHECK_S, self._restore_state)
 
     def _restore_state(self) -> None:
@@ -283,9 +282,7 @@ class Ipsec:
                 missing = [policy for policy in self._list_policies() if policy not in installed]
                 for policy in missing:
                     self.xfrm.set_policy(policy)
-                flushed = not has_rules()
-                if flushed:
-                    self._write_rules()
+                flushed = self._ensure_rules()
         except IpsecError as error:
             self._log.error("unable to check the encryption: %s", error)
         else:
@@ -344,7 +341,7 @@ class Ipsec:
         if port not in self._ports:
             self._ports.add(port)
             with _translate_errors():
-                self._write_rules()
+                self._ensure_rules()
 
     def ensure_receiver(self, local: str) -> None:
         """Accept ESP in UDP in the family of this address, until the router ends."""
@@ -352,7 +349,7 @@ class Ipsec:
         if version not in self._receivers:
             with _translate_errors():
                 self._receivers[version] = udp.open_esp_socket(version)
-                self._write_rules()
+                self._ensure_rules()
 
     def add_session(self, session: EspSession) -> None:
         """Block cleartext from now on. Outgoing packets wait for a key, unless an earlier session left one."""
@@ -365,7 +362,7 @@ class Ipsec:
             return
         self._selectors[selector] = _SelectorState([session])
         with _translate_errors():
-            self._write_rules()
+            self._ensure_rules()
             self.xfrm.set_policy(selector.outbound(0))
 
     def set_outbound_spi(self, session: EspSession, spi: int) -> None:
@@ -431,7 +428,7 @@ class Ipsec:
             del self._selectors[selector]
             for policy in selector.policies(entry.spi):
                 self.xfrm.delete_policy(policy)
-            self._write_rules()
+            self._ensure_rules()
         else:
             self._choose_outbound(selector, entry)
         for state in filter(None, (*session.inbound, session.outbound, session.trial)):
@@ -448,20 +445,16 @@ class Ipsec:
 
     # --- packet rules ---
 
-    def _write_rules(self) -> None:
+    def _ensure_rules(self) -> bool:
         ports = self._ports | {selector.port for selector in self._selectors}
         receivers = {version: sock.getsockname()[1] for version, sock in self._receivers.items()}
-        write_rules(ports, {selector.remote for selector in self._selectors}, receivers)
+        return ensure_rules(ports, {selector.remote for selector in self._selectors}, receivers)
 
 
 def remove_ipsec_state() -> list[str]:
     """Remove all IPsec state of weave_py and of Weave Net 2.8, and describe what was removed. Raises IpsecError."""
     with _translate_errors():
-        removed = []
-        if TABLE in readback.list_tables():
-            with Transaction(TABLE) as change:
-                change.delete_table()
-            removed.append(f"table inet {TABLE}")
+        removed = [str(own_tables.ESP)] if own_tables.ESP.remove() else []
         try:
             xfrm = Xfrm()
         except XfrmError:

@@ -14,14 +14,12 @@ from linux.bpf.elf import parse_object
 from linux.bpf.loader import SOCKET_FILTER, load_object
 from linux.netlink.links import get_link
 from linux.nft import expressions as nf
-from linux.nft import readback
-from linux.nft.ruleset import Family, Hook, Transaction
+from linux.nft.own_tables import SENDER_LABELS
+from linux.nft.ruleset import Hook
 
-_TABLE, _CHAIN = "weave", "output"
+_CHAIN = "output"
 # Other programs' rules may set a priority, so ours write one after them.
 _LAST = 10000
-# With these chains, weave_py 0.3.0 guarded its transmit devices.
-_OLDER_CHAINS = {Family.INET: "transmit_devices", Family.BRIDGE: "forward"}
 _LABEL, _TAP_FILTER = "weave_label", "weave_tap"
 _INJECTED = 0x7E210000
 _TUNSETFILTEREBPF, _NO_PROGRAM = 0x800454E1, -1
@@ -41,7 +39,11 @@ class SenderPrograms:
         """Label what is written to the bridge. `flood_ports` take its floods to peers. Raises NftError, OSError."""
         self._attach_label(bridge)
         is_unchecked, label = nf.packet_type(socket.PACKET_HOST), nf.set_priority(_INJECTED)
-        _ensure_chain({f"past tc, to {port}": is_unchecked + nf.out_interface(port) + label for port in flood_ports})
+        rules = SENDER_LABELS.describe()
+        rules.add_chain(_CHAIN, Hook.OUTPUT, _LAST)
+        for port in flood_ports:
+            rules.add_rule(_CHAIN, is_unchecked, nf.out_interface(port), label, comment=f"past tc, to {port}")
+        SENDER_LABELS.ensure(rules)
 
     def filter_taps(self, taps: Mapping[str, int]) -> None:
         """Drop injected frames at TAP devices, given by name and descriptor. Raises OSError."""
@@ -63,26 +65,6 @@ class SenderPrograms:
         return True
 
 
-def _ensure_chain(rules: Mapping[str, nf.Expression]) -> None:
-    """Write the chain, unless its rules have these comments."""
-    if [rule.comment for rule in readback.list_rules(_TABLE, _CHAIN, Family.BRIDGE)] == list(rules):
-        return
-    with Transaction(_TABLE, Family.BRIDGE) as change:
-        change.ensure_table()
-        change.add_chain(_CHAIN, Hook.OUTPUT, _LAST)
-        change.flush_chain(_CHAIN)
-        for comment, rule in rules.items():
-            change.add_rule(_CHAIN, rule, comment=comment)
-
-
-def remove_older_chains() -> None:
-    """Raises NftError, OSError."""
-    for family, chain in _OLDER_CHAINS.items():
-        if readback.list_rules(_TABLE, chain, family):
-            with Transaction(_TABLE, family) as change:
-                change.delete_chain(chain)
-
-
 def remove_tap_filter(descriptor: int) -> None:
     """Raises OSError."""
     fcntl.ioctl(descriptor, _TUNSETFILTEREBPF, struct.pack("i", _NO_PROGRAM))
@@ -90,12 +72,7 @@ def remove_tap_filter(descriptor: int) -> None:
 
 def remove_labels(bridge: str) -> list[str]:
     """Undo `label_bridge`, and return the removed table. Raises NftError, OSError."""
-    removed = []
-    remove_older_chains()
-    if _TABLE in readback.list_tables(Family.BRIDGE):
-        with Transaction(_TABLE, Family.BRIDGE) as change:
-            change.delete_table()
-        removed.append(f"table bridge {_TABLE}")
+    removed = [str(SENDER_LABELS)] if SENDER_LABELS.remove() else []
     if (link := get_link(bridge)) is not None:
         tcx.remove_program(link.index, _LABEL, "egress")
         if any(entry.name == _LABEL for entry in tc.list_filters(link.index, "egress")):

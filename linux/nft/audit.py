@@ -2,20 +2,35 @@
 
 The intended contents are read from the messages of a transaction that writes the whole table. Counter values, handles
 and numbers that the kernel assigns are left out on both sides, and so are the elements that rules add to dynamic sets.
+`nft` compiles a saved rule to other expressions than ours, so a reloaded ruleset differs until we have rewritten it.
+
+The cost does not depend on other tables. The kernel can list chains only for a whole family, so they are looked up by
+name, and listed only if the table's count of objects shows that it has an unknown one.
 Source: linux/netfilter/nf_tables.h.
 """
 
 import errno
 import struct
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from enum import Enum, StrEnum, auto
 from functools import lru_cache
-from itertools import filterfalse
+from typing import NamedTuple
 
 from linux.netlink.codec import Attributes, decode_be, decode_string, parse_attributes, split_attributes, string
-from linux.nft.readback import GETCHAIN, GETELEMENT, GETOBJ, GETRULE, GETSET, is_dormant
-from linux.nft.ruleset import DELTABLE, NEWCHAIN, NEWELEMENT, NEWOBJ, NEWRULE, NEWSET, SET_DYNAMIC, Family
+from linux.nft.expressions import COUNTER_OBJECT
+from linux.nft.readback import GETCHAIN, GETELEMENT, GETOBJ, GETRULE, GETSET, find_table
+from linux.nft.ruleset import (
+    NEWCHAIN,
+    NEWELEMENT,
+    NEWOBJ,
+    NEWRULE,
+    NEWSET,
+    SET_DYNAMIC,
+    SET_INTERVAL,
+    Description,
+    Family,
+)
 from linux.nft.wire import NftError, NftMessage, NftSession
 
 _SET_ANONYMOUS, _SET_FLAGS_MASK = 0x1, 0xFF
@@ -24,6 +39,9 @@ _CACHED_EXPRESSIONS = 8192
 _KEY_HEADERS = struct.Struct("<HBxH" if sys.byteorder == "little" else ">HxBH")
 # The attributes of an expression that hold a value or a verdict.
 _DATA_ATTRIBUTES = {"cmp": (3,), "immediate": (2,), "bitwise": (4, 5), "range": (3, 4)}
+# For NAT to a single address or port, the kernel repeats the register as the end of a range, and sets a flag.
+# By expression: the attributes of the first and the last register with that flag, and the attribute of the flags.
+_NAT_RANGES = {"nat": (((3, 4, 0x1), (5, 6, 0x2)), 7), "redir": (((1, 2, 0x2),), 3)}
 
 # Key, last key of a concatenated interval, flags and verdict; or only the key, if it has nothing else.
 NormalElement = bytes | tuple[bytes, bytes, int, object]
@@ -31,127 +49,222 @@ NormalElement = bytes | tuple[bytes, bytes, int, object]
 NormalExpression = tuple[str, object]
 
 
-@dataclass(slots=True)
-class TableContents:
-    """A table in a form that can be compared; `missing` if it does not exist or is dormant.
+class Kind(StrEnum):
+    TABLE = auto()
+    CHAIN = auto()
+    SET = auto()
+    COUNTER = auto()
 
-    Chains map to hook, priority, policy and type (empty without a hook); sets map to flags, key type and key size.
+
+class Repair(Enum):
+    """What an object needs: to be created or completed, emptied and filled, deleted and created, or deleted."""
+
+    ADD = auto()
+    REFILL = auto()
+    REPLACE = auto()
+    DELETE = auto()
+
+
+class Difference(NamedTuple):
+    """An object that differs from its description. `text` says how, for a log."""
+
+    kind: Kind
+    name: str
+    repair: Repair
+    text: str = ""
+
+
+# By the type of a message: the kind of object that it writes, and the attribute with that object's name.
+_WRITTEN_OBJECTS = {
+    NEWCHAIN: (Kind.CHAIN, 3),
+    NEWRULE: (Kind.CHAIN, 2),
+    NEWSET: (Kind.SET, 2),
+    NEWELEMENT: (Kind.SET, 2),
+    NEWOBJ: (Kind.COUNTER, 2),
+}
+
+
+class _Contents:
+    """A table in a form that can be compared.
+
+    Chains map to hook, priority and type (empty without a hook); sets map to flags, key type and key size.
     """
 
-    missing: bool = False
-    chains: dict[str, tuple[bytes, ...]] = field(default_factory=dict)
-    rules: dict[str, list[tuple[NormalExpression, ...]]] = field(default_factory=dict)
-    sets: dict[str, tuple[int, int, int]] = field(default_factory=dict)
-    elements: dict[str, frozenset[NormalElement]] = field(default_factory=dict)
-    counters: frozenset[str] = frozenset()
+    def __init__(self) -> None:
+        self.chains: dict[str, tuple[bytes, ...]] = {}
+        self.policies: dict[str, bytes] = {}
+        # Each rule is its comment, followed by its expressions.
+        self.rules: dict[str, list[tuple[object, ...]]] = {}
+        self.sets: dict[str, tuple[int, int, int]] = {}
+        self.elements: dict[str, set[NormalElement]] = {}
+        self.counters: dict[str, None] = {}
+
+    def record_chain(self, chain: Attributes) -> None:
+        name, hook = decode_string(chain[3]), parse_attributes(chain.get(4, b""))
+        self.chains[name] = (hook[1], hook[2], chain.get(7, b"")) if hook else ()
+        self.policies[name] = chain.get(5, b"")
+
+    def record_rule(self, rule: Attributes) -> None:
+        expressions = (
+            _decode_expression(encoded, self.elements) if b"__set" in encoded else _decode_plain_expression(encoded)
+            for _, encoded in split_attributes(rule.get(4, b""))
+        )
+        self.rules.setdefault(decode_string(rule[2]), []).append((rule.get(7), *expressions))
+
+    def record_set(self, declaration: Attributes) -> None:
+        if not decode_be(declaration.get(3)) & _SET_ANONYMOUS:
+            self.sets[decode_string(declaration[2])] = _normalize_set(declaration)
 
 
-def replay_messages(messages: Iterable[NftMessage]) -> TableContents:
+def compare_table(
+    channel: NftSession, table: str, family: Family, description: Description, *, is_shared: bool
+) -> list[Difference]:
+    """Return the objects that differ. The table itself comes first if it is missing or dormant. Raises NftError."""
+    expected = _replay_messages(description.messages)
+    reader = _Reader(channel, table, family)
+    state = find_table(channel, table, family)
+    if state is not None and is_shared:
+        reader.read_described(description, expected)
+    elif state is not None:
+        reader.read_all(description, expected, state.object_count)
+    differences = list(_list_differences(description, expected, reader.contents))
+    # A table in which nothing is wanted need not exist.
+    if differences if state is None else state.is_dormant:
+        differences.insert(0, Difference(Kind.TABLE, table, Repair.ADD, "the table is gone"))
+    return differences
+
+
+def explain_differences(differences: Sequence[Difference]) -> list[str]:
+    """Return a line for each difference, or only one if the whole table is out of force."""
+    return [one.text for one in differences if one.kind is Kind.TABLE] or [one.text for one in differences]
+
+
+def identify_object(message: NftMessage) -> tuple[Kind, str]:
+    """Return the object that a message of a description creates or fills."""
+    kind, name_attribute = _WRITTEN_OBJECTS.get(message.kind, (Kind.TABLE, 1))
+    return kind, decode_string(parse_attributes(message.body)[name_attribute])
+
+
+def _replay_messages(messages: Iterable[NftMessage]) -> _Contents:
     """Return the table that these messages create, starting from an empty one."""
-    contents = TableContents()
-    elements: dict[str, set[NormalElement]] = {}
-    counters: set[str] = set()
+    contents = _Contents()
     for message in messages:
         attributes = parse_attributes(message.body)
-        if message.kind == DELTABLE:
-            contents, elements, counters = TableContents(), {}, set()
-        elif message.kind == NEWCHAIN:
-            _record_chain(contents, attributes)
+        if message.kind == NEWCHAIN:
+            contents.record_chain(attributes)
         elif message.kind == NEWRULE:
-            _record_rule(contents, attributes, elements)
+            contents.record_rule(attributes)
         elif message.kind == NEWSET:
-            name = _qualify_set_name(attributes[2], attributes.get(10))
-            elements.setdefault(name, set())
-            if name == decode_string(attributes[2]):
-                contents.sets[name] = _normalize_set(attributes)
+            contents.record_set(attributes)
         elif message.kind == NEWELEMENT:
             name = _qualify_set_name(attributes[2], attributes.get(4))
-            elements.setdefault(name, set()).update(_normalize_elements(attributes))
+            contents.elements.setdefault(name, set()).update(_normalize_elements(attributes))
         elif message.kind == NEWOBJ:
-            counters.add(decode_string(attributes[2]))
-    contents.elements = {name: frozenset(elements.pop(name, ())) for name in contents.sets}
-    contents.counters = frozenset(counters)
+            contents.counters[decode_string(attributes[2])] = None
     return contents
 
 
-def read_table(
-    channel: NftSession, table: str, family: Family = Family.INET, *, as_empty: Callable[[str], bool] | None = None
-) -> TableContents:
-    """Read a table from the kernel. The sets whose names `as_empty` selects count as empty. Raises NftError."""
-    if is_dormant(table, family, channel):
-        return TableContents(missing=True)
-    selector = string(1, table)
+class _Reader:
+    """Reads a table from the kernel into `contents`. What another program deletes meanwhile reads as empty."""
 
-    def dump_objects(kind: int, body: bytes, plural: str) -> list[Attributes]:
-        objects = channel.dump(kind, family, body, f"the {plural} of table {family.name.lower()} {table}")
-        return [attributes for attributes in objects if decode_string(attributes[1]) == table]
+    def __init__(self, channel: NftSession, table: str, family: Family) -> None:
+        self._channel, self._table, self._family = channel, table, family
+        self._selector = string(1, table)
+        self.contents = _Contents()
 
-    try:
-        chains = dump_objects(GETCHAIN, b"", "chains")
-        sets = {decode_string(attributes[2]): attributes for attributes in dump_objects(GETSET, selector, "sets")}
-        rules = dump_objects(GETRULE, selector, "rules")
-        counters = dump_objects(GETOBJ, selector, "counters")
-        elements: dict[str, set[NormalElement]] = {name: set() for name in sets}
-        for name in filterfalse(as_empty, sets) if as_empty else sets:
-            if decode_be(sets[name].get(3)) & SET_DYNAMIC:
-                continue
-            replies = channel.dump(GETELEMENT, family, selector + string(2, name), f"elements of set {table} {name}")
-            elements[name] = {element for reply in replies for element in _normalize_elements(reply)}
-    except NftError as error:
-        if error.errno != errno.ENOENT:
-            raise
-        return TableContents(missing=True)
-    contents = TableContents(missing=not chains and not sets)
-    for chain in chains:
-        _record_chain(contents, chain)
-    for rule in rules:
-        _record_rule(contents, rule, elements)
-    for name, attributes in sets.items():
-        if not decode_be(attributes.get(3)) & _SET_ANONYMOUS:
-            contents.sets[name], contents.elements[name] = _normalize_set(attributes), frozenset(elements.pop(name))
-    contents.counters = frozenset(decode_string(counter[2]) for counter in counters)
-    return contents
+    def read_described(self, description: Description, expected: _Contents) -> None:
+        """Read only the objects that a description names."""
+        names = expected.sets.keys() | description.absent_sets
+        self._read_sets(
+            (one for one in self._dump(GETSET, "sets") if decode_string(one[2]) in names), description, expected
+        )
+        self._record_counters(
+            one for one in self._dump(GETOBJ, "counters") if decode_string(one[2]) in expected.counters
+        )
+        self._find_chains((*expected.chains, *sorted(description.absent_chains)))
+        for name in self.contents.chains:
+            for rule in self._dump(GETRULE, "rules", string(2, name)):
+                self.contents.record_rule(rule)
 
+    def read_all(self, description: Description, expected: _Contents, object_count: int) -> None:
+        sets, stateful = self._dump(GETSET, "sets"), self._dump(GETOBJ, "counters")
+        self._read_sets(sets, description, expected)
+        self._record_counters(stateful)
+        for rule in self._dump(GETRULE, "rules"):
+            self.contents.record_rule(rule)
+        self._find_chains({**expected.chains, **self.contents.rules})
+        # Only some kernels count anonymous sets.
+        if object_count - len(self.contents.chains) - len(stateful) not in (len(sets), len(self.contents.sets)):
+            for chain in self._dump(GETCHAIN, "chains"):
+                self.contents.record_chain(chain)
 
-def list_differences(expected: TableContents, actual: TableContents) -> list[str]:
-    if actual.missing:
-        return ["the table is gone"]
-    lines = [*_diff_objects("chain", expected.chains, actual.chains), *_diff_objects("set", expected.sets, actual.sets)]
-    for name, rules in expected.rules.items():
-        if name in actual.chains and actual.rules.get(name, []) != rules:
-            lines.append(f"rules of chain {name}")
-    lines += [
-        f"rules of chain {name}" for name in actual.rules if name in expected.chains and name not in expected.rules
-    ]
-    for name, elements in expected.elements.items():
-        present = actual.elements.get(name, elements)
-        if present != elements:
-            lines.append(f"set {name}: {len(elements - present)} elements missing, {len(present - elements)} too many")
-    lines += [f"counter {name}: missing" for name in sorted(expected.counters - actual.counters)]
-    return lines + [f"counter {name}: foreign" for name in actual.counters - expected.counters]
+    def _find_chains(self, names: Iterable[str]) -> None:
+        for name in names:
+            request = self._selector + string(3, name)
+            if chain := self._channel.find(GETCHAIN, self._family, request, f"chain {self._table} {name}"):
+                self.contents.record_chain(chain)
 
+    def _read_sets(self, declarations: Iterable[Attributes], description: Description, expected: _Contents) -> None:
+        """Record sets, and read the elements that the description decides on."""
+        for declaration in declarations:
+            self.contents.record_set(declaration)
+            name = decode_string(declaration[2])
+            is_unconstrained = name in description.open_sets and name not in expected.elements
+            if not (is_unconstrained or decode_be(declaration.get(3)) & SET_DYNAMIC):
+                replies = self._dump(GETELEMENT, f"elements of set {name}", string(2, name))
+                self.contents.elements[name] = {element for reply in replies for element in _normalize_elements(reply)}
 
-def _diff_objects(kind: str, expected: Mapping[str, object], actual: Mapping[str, object]) -> Iterator[str]:
-    for name in expected.keys() - actual.keys():
-        yield f"{kind} {name}: missing"
-    for name in actual.keys() - expected.keys():
-        yield f"{kind} {name}: foreign"
-    for name in expected.keys() & actual.keys():
-        if expected[name] != actual[name]:
-            yield f"{kind} {name}: changed"
+    def _record_counters(self, stateful: Iterable[Attributes]) -> None:
+        """Record the counters. Other stateful objects have no effect without a rule."""
+        counters = (one for one in stateful if decode_be(one[3]) == COUNTER_OBJECT)
+        self.contents.counters = dict.fromkeys(decode_string(counter[2]) for counter in counters)
 
-
-def _record_chain(contents: TableContents, chain: Attributes) -> None:
-    hook = parse_attributes(chain.get(4, b""))
-    contents.chains[decode_string(chain[3])] = (hook[1], hook[2], chain.get(5, b""), chain.get(7, b"")) if hook else ()
+    def _dump(self, kind: int, plural: str, selector: bytes = b"") -> list[Attributes]:
+        subject = f"the {plural} of table {self._family.name.lower()} {self._table}"
+        try:
+            objects = self._channel.dump(kind, self._family, self._selector + selector, subject)
+        except NftError as error:
+            if error.errno != errno.ENOENT:
+                raise
+            return []
+        return [attributes for attributes in objects if decode_string(attributes[1]) == self._table]
 
 
-def _record_rule(contents: TableContents, rule: Attributes, elements: Mapping[str, Iterable[NormalElement]]) -> None:
-    expressions = tuple(
-        _decode_expression(encoded, elements) if b"__set" in encoded else _decode_plain_expression(encoded)
-        for _, encoded in split_attributes(rule.get(4, b""))
-    )
-    contents.rules.setdefault(decode_string(rule[2]), []).append(expressions)
+def _list_differences(description: Description, expected: _Contents, actual: _Contents) -> Iterator[Difference]:
+    yield from _compare_declarations(Kind.CHAIN, expected.chains, actual.chains)
+    yield from _compare_declarations(Kind.SET, expected.sets, actual.sets)
+    yield from _compare_declarations(Kind.COUNTER, expected.counters, actual.counters)
+    for name, hook in expected.chains.items():
+        if actual.chains.get(name) != hook:
+            continue
+        rules = [contents.rules.get(name, []) for contents in (expected, actual)]
+        if name in description.unordered_chains:
+            rules = [sorted(of_chain, key=repr) for of_chain in rules]
+        if expected.policies[name] != actual.policies[name]:
+            yield Difference(Kind.CHAIN, name, Repair.REFILL, f"chain {name}: changed")
+        elif rules[0] != rules[1]:
+            yield Difference(Kind.CHAIN, name, Repair.REFILL, f"rules of chain {name}")
+    for name, declaration in expected.sets.items():
+        if actual.sets.get(name) != declaration or name not in actual.elements:
+            continue
+        wanted, present = expected.elements.get(name, set()), actual.elements[name]
+        missing, surplus = len(wanted - present), 0 if name in description.open_sets else len(present - wanted)
+        if missing or surplus:
+            # A new interval may overlap an old one.
+            repair = Repair.REFILL if surplus or declaration[0] & SET_INTERVAL else Repair.ADD
+            yield Difference(Kind.SET, name, repair, f"set {name}: {missing} elements missing, {surplus} too many")
+
+
+def _compare_declarations(
+    kind: Kind, expected: Mapping[str, object], actual: Mapping[str, object]
+) -> Iterator[Difference]:
+    for name in {**expected, **actual}:
+        if name not in actual:
+            yield Difference(kind, name, Repair.ADD, f"{kind} {name}: missing")
+        elif name not in expected:
+            yield Difference(kind, name, Repair.DELETE, f"{kind} {name}: foreign")
+        elif expected[name] != actual[name]:
+            yield Difference(kind, name, Repair.REPLACE, f"{kind} {name}: changed")
 
 
 @lru_cache(_CACHED_EXPRESSIONS)
@@ -209,8 +322,17 @@ def _normalize_expression(
         set_name = _qualify_set_name(options[1], options.pop(4, None))
         if set_name.startswith("__set"):
             return name, (frozenset(elements.get(set_name, ())), _select_nonzero(options, (2, 3, 5)))
+    if name in _NAT_RANGES:
+        _complete_nat_ranges(options, *_NAT_RANGES[name])
     values = {kind: _normalize_data(options.pop(kind)) for kind in _DATA_ATTRIBUTES.get(name, ()) if kind in options}
     return name, (_select_nonzero(options, sorted(options)), tuple(values.items()))
+
+
+def _complete_nat_ranges(options: Attributes, ranges: Iterable[tuple[int, int, int]], flags: int) -> None:
+    for first, last, flag in ranges:
+        if first in options:
+            options.setdefault(last, options[first])
+            options[flags] = (decode_be(options.get(flags)) | flag).to_bytes(4, "big")
 
 
 def _select_nonzero(options: Attributes, kinds: Sequence[int]) -> tuple[tuple[int, bytes], ...]:

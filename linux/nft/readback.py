@@ -72,6 +72,13 @@ class TableRecord(NamedTuple):
     is_dormant: bool
 
 
+class TableState(NamedTuple):
+    """`object_count` includes chains, sets, flowtables and stateful objects such as counters."""
+
+    is_dormant: bool
+    object_count: int
+
+
 class ChainRecord(NamedTuple):
     """A chain of any family. `hook` has the attributes NFTA_HOOK_*, and is empty for a regular chain."""
 
@@ -122,6 +129,11 @@ def is_dormant(table: str, family: Family = Family.INET, channel: NftSession | N
     """Return whether a table has the flag `dormant`, with which no packet passes its chains."""
     tables = (dump if channel is None else channel.dump)(GETTABLE, family, b"", "the tables")
     return any(decode_string(found[1]) == table and decode_be(found.get(2)) & _TABLE_DORMANT for found in tables)
+
+
+def find_table(channel: NftSession, table: str, family: Family) -> TableState | None:
+    found = channel.find(GETTABLE, family, string(1, table), f"table {family.name.lower()} {table}")
+    return None if found is None else TableState(bool(decode_be(found[2]) & _TABLE_DORMANT), decode_be(found[3]))
 
 
 def has_ct_helpers() -> bool:

@@ -41,7 +41,7 @@ NEWTABLE, DELTABLE, NEWCHAIN, DELCHAIN, NEWRULE, DELRULE = 0, 2, 3, 5, 6, 8
 NEWSET, DELSET, NEWELEMENT, DELELEMENT = 9, 11, 12, 14
 NEWOBJ, DELOBJ = 18, 20
 _ANONYMOUS_CONSTANT = 0x1 | 0x2
-_SET_INTERVAL, _SET_MAP, _SET_TIMEOUT, _SET_CONCATENATION = 0x4, 0x8, 0x10, 0x80
+SET_INTERVAL, _SET_MAP, _SET_TIMEOUT, _SET_CONCATENATION = 0x4, 0x8, 0x10, 0x80
 SET_DYNAMIC = 0x20
 # The kernel walks a whole set to find its expired elements, by default every second.
 _GARBAGE_COLLECTION_MS = 10_000
@@ -71,6 +71,8 @@ class Hook(IntEnum):
 class ChainType(Enum):
     FILTER = "filter"
     NAT = "nat"
+    # The packet is routed again if the chain has changed its mark or its addresses.
+    ROUTE = "route"
 
 
 class ChainPolicy(IntEnum):
@@ -201,7 +203,7 @@ class Transaction:
 
         Elements expire after `timeout` seconds, if given.
         """
-        self._add_set(name, key, _SET_INTERVAL if interval else 0, comment, timeout)
+        self._add_set(name, key, SET_INTERVAL if interval else 0, comment, timeout)
 
     def add_dynamic_set(self, name: str, key: KeyType, *, size: int, timeout: float) -> None:
         """Create a set that rules fill with up to `size` elements, which expire after `timeout` seconds."""
@@ -218,7 +220,7 @@ class Transaction:
 
     def add_anonymous_set(self, key: KeyType, members: Iterable[SetMember], *, interval: bool = False) -> AnonymousSet:
         """Create an anonymous set for one rule of this transaction; the kernel deletes it with the rule."""
-        set_id = self._add_set(ANONYMOUS_NAME, key, _ANONYMOUS_CONSTANT | (_SET_INTERVAL if interval else 0), "")
+        set_id = self._add_set(ANONYMOUS_NAME, key, _ANONYMOUS_CONSTANT | (SET_INTERVAL if interval else 0), "")
         items = encode_members(members, key, interval=interval)
         for chunk in chunk_elements(items):
             body = string(2, ANONYMOUS_NAME) + be32(4, set_id) + nested(3, *chunk)
@@ -230,7 +232,7 @@ class Transaction:
     ) -> int:
         set_id = next(self._set_ids)
         # The kernel needs the sizes of a concatenation's parts only if the set holds intervals.
-        has_ranges = len(split_key_type(key)) > 1 and bool(flags & _SET_INTERVAL)
+        has_ranges = len(split_key_type(key)) > 1 and bool(flags & SET_INTERVAL)
         flags |= (_SET_CONCATENATION if has_ranges else 0) | (_SET_TIMEOUT if timeout else 0)
         body = string(2, name) + be32(3, flags) + be32(4, get_type_number(key)) + be32(5, sum(get_part_sizes(key)))
         if has_ranges:
@@ -271,3 +273,17 @@ class Transaction:
         # A list of elements is one attribute, whose length has 16 bits.
         for chunk in chunk_elements(items):
             self._add_message(kind, flags, string(2, name) + nested(3, *chunk), "elements of set", name)
+
+
+class Description(Transaction):
+    """The intended objects of a table, as the transaction that creates them. `linux.nft.table` puts it in force."""
+
+    def __init__(self, table: str, family: Family = Family.INET) -> None:
+        super().__init__(table, family)
+        # The sets to which others add elements. Only the described ones are required.
+        self.open_sets: set[str] = set()
+        # The chains whose rules may have any order.
+        self.unordered_chains: set[str] = set()
+        # In a shared table: this owner's objects that must not exist.
+        self.absent_chains: set[str] = set()
+        self.absent_sets: set[str] = set()

@@ -8,7 +8,7 @@ import pytest
 
 from fastdp import esp
 from fastdp.codec import encode_packet
-from fastdp.esp_rules import count_cleartext_drops, has_rules, write_rules
+from fastdp.esp_rules import count_cleartext_drops, ensure_rules
 from fastdp.udp import ESP_PORTS, open_esp_socket
 from tests.namespaces import namespace, run, within
 
@@ -44,7 +44,7 @@ def test_only_esp_to_the_vxlan_port_reaches_the_receiver_behind_a_firewall(
     hosts: tuple[str, str], version: int, has_checksum: bool
 ) -> None:
     (here, there), (local, remote) = hosts, ENDS[version]
-    within(here, lambda: write_rules({6784}, {remote}, {version: ESP_PORTS[0]}))
+    within(here, lambda: ensure_rules({6784}, {remote}, {version: ESP_PORTS[0]}))
     with open_socket(here, version, ESP_PORTS[0]) as receiver, open_socket(there, version, 6784) as sender:
         sender.setsockopt(socket.SOL_SOCKET, _SO_NO_CHECK, not has_checksum)
         sender.sendto(VXLAN, (local, 6784))
@@ -61,7 +61,7 @@ def test_only_esp_to_the_vxlan_port_reaches_the_receiver_behind_a_firewall(
 @pytest.mark.parametrize("version", [4, 6])
 def test_esp_in_udp_leaves_and_vxlan_does_not(hosts: tuple[str, str], version: int) -> None:
     (here, there), (_, remote) = hosts, ENDS[version]
-    within(here, lambda: write_rules({6784}, {remote}, {}))
+    within(here, lambda: ensure_rules({6784}, {remote}, {}))
     with open_socket(here, version, 6784) as sender, open_socket(there, version, 6784) as receiver:
         for cleartext in (VXLAN, b""):
             with pytest.raises(PermissionError):
@@ -73,7 +73,7 @@ def test_esp_in_udp_leaves_and_vxlan_does_not(hosts: tuple[str, str], version: i
 @pytest.mark.parametrize("version", [4, 6])
 def test_icmp_error_to_a_peer_quotes_no_vxlan(hosts: tuple[str, str], version: int) -> None:
     (here, there), (local, remote) = hosts, ENDS[version]
-    within(here, lambda: write_rules({6784}, {remote}, {}))
+    within(here, lambda: ensure_rules({6784}, {remote}, {}))
     # Without ESP, the datagrams must be rejected before they are dropped as cleartext.
     firewall = "table inet fw { chain in { type filter hook input priority -10; meta l4proto udp reject; }; }"
     run("ip", "netns", "exec", here, "nft", firewall)
@@ -103,12 +103,15 @@ def test_socket_for_esp_takes_the_first_free_port(version: int) -> None:
     [
         "flush ruleset",
         "flush table inet weave_esp",
+        "flush set inet weave_esp ports",
+        "insert rule inet weave_esp clear_in accept",
         *(f"flush chain inet weave_esp {chain}" for chain in ("output", "clear_out", "clear_in", "icmp_errors")),
     ],
 )
-def test_removed_rules_are_noticed(damage: str) -> None:
+def test_changed_rules_are_restored(damage: str) -> None:
     with namespace() as host:
-        within(host, lambda: write_rules({6784}, (), {}))
-        assert within(host, has_rules)
+        within(host, lambda: ensure_rules({6784}, (), {}))
+        assert not within(host, lambda: ensure_rules({6784}, (), {}))
         run("ip", "netns", "exec", host, "nft", damage)
-        assert not within(host, has_rules)
+        assert within(host, lambda: ensure_rules({6784}, (), {}))
+        assert not within(host, lambda: ensure_rules({6784}, (), {}))

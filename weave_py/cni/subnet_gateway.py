@@ -123,7 +123,7 @@ class SubnetGateway:
 
     def _apply_subnets(self) -> list[Network]:
         """Return the subnets that are left without a gateway."""
-        if not self._subnets and not has_rules(TABLE):
+        if not self._subnets and not has_rules():
             return []
         if (bridge := get_link(self._exposure.bridge)) is None:
             raise HostError(f"bridge {self._exposure.bridge} does not exist")
@@ -135,7 +135,7 @@ class SubnetGateway:
         # The firewall's exceptions must not outlast a subnet's own filter.
         if not routed <= served.keys():
             self._exposure.set_isolated_subnets(frozenset(routed & served.keys()))
-        apply_subnets(TABLE, bridge, served, routed, self._no_masq_to)
+        apply_subnets(bridge, served, routed, self._no_masq_to)
         self._exposure.set_isolated_subnets(frozenset(served))
         self._subnets = used
         return conflicts

@@ -98,5 +98,5 @@ def remove_flow_cache(bridge: str) -> list[str]:
             with contextlib.suppress(BpfError):
                 stop_caching(index)
         names = [link.name for link in ours if detach_offload(link.index)]
-        conntrack_rules.remove_rules()
+        conntrack_rules.ensure_chains({})
     return names

@@ -9,22 +9,18 @@ Helpers. A conntrack helper, such as that of FTP or SIP, must see every packet. 
 one, a chain changes the tc priority of such connections' packets, which keeps the flow cache from learning them.
 """
 
-import socket
-from collections.abc import Collection
-from ipaddress import ip_address
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from linux.netlink.conntrack import Conntrack, is_active
-from linux.netlink.links import list_host_addresses
+from linux.netlink.conntrack import is_active
 from linux.nft import expressions as nf
 from linux.nft import readback
-from linux.nft.ruleset import Family, Hook, Transaction
-from weave_py.bridge.foreign_rules import index
+from linux.nft.own_tables import FLOW_CACHE
+from linux.nft.ruleset import Family, Hook
+from weave_py.flow_cache import compat
 
-TABLE = "weave_flow_cache"
+TABLE = FLOW_CACHE.name
 _CHECKPOINTS, _HELPERS = "checkpoints", "helpers"
-# The chain with which weave_py 0.2.0 cached TCP.
-_OLDER_CHAIN = "forward"
 # Just after conntrack, and after the usual filters, one of which may assign a helper.
 _HOOKS = {_CHECKPOINTS: (Hook.PREROUTING, -199), _HELPERS: (Hook.FORWARD, 200)}
 _LEGACY_TABLES = tuple(Path("/proc/thread-self/net", name) for name in ("ip_tables_names", "ip6_tables_names"))
@@ -54,15 +50,18 @@ def ensure_rules(bridge: str, *, follows_tcp: bool) -> None:
     if _may_assign_helpers():
         has_helper = nf.ct_has_helper() + nf.in_interface(bridge) + nf.out_interface(bridge)
         wanted[_HELPERS] = [has_helper + nf.set_priority(_UNCACHED_PRIORITY)]
-    remove_rules(keep=wanted)
-    for chain, rules in wanted.items():
-        if len(readback.list_rules(TABLE, chain)) != len(rules):
-            with Transaction(TABLE) as change:
-                change.ensure_table()
-                change.add_chain(chain, *_HOOKS[chain])
-                change.flush_chain(chain)
-                for rule in rules:
-                    change.add_rule(chain, rule)
+    ensure_chains({chain: rules for chain, rules in wanted.items() if rules or FLOW_CACHE.has_chain(chain)})
+
+
+def ensure_chains(chains: Mapping[str, Sequence[nf.Expression]]) -> None:
+    """Write these chains, and delete all others. The table stays, for the timeout policies of 0.2.0's connections."""
+    compat.release_cached_connections()
+    description = FLOW_CACHE.describe()
+    for chain, rules in chains.items():
+        description.add_chain(chain, *_HOOKS[chain])
+        for rule in rules:
+            description.add_rule(chain, rule)
+    FLOW_CACHE.ensure(description)
 
 
 def _may_assign_helpers() -> bool:
@@ -75,32 +74,3 @@ def _may_assign_helpers() -> bool:
         or any(rule.verdict not in ("accept", "drop") for rule in raw_rules)
         or any(path.exists() and "raw" in path.read_text().split() for path in _LEGACY_TABLES)
     )
-
-
-def remove_rules(keep: Collection[str] = ()) -> None:
-    """Delete chains. The timeout policies of weave_py 0.2.0 stay, because the connections that it cached need them."""
-    chains = set(index.list_chains(TABLE) if TABLE in readback.list_tables() else ()) - set(keep)
-    if _OLDER_CHAIN in chains:
-        _release_older_connections()
-    with Transaction(TABLE) as change:
-        for chain in chains:
-            change.delete_chain(chain)
-
-
-def _release_older_connections() -> None:
-    """Let resets close the entries that 0.2.0 has left with outdated sequence numbers. Its chain saw to that so far."""
-    own = {ip_address(address).packed for address in list_host_addresses()}
-    with Conntrack() as conntrack:
-        for entry in conntrack.list_entries():
-            is_forwarded = own.isdisjoint((entry.original.source, entry.reply.source))
-            if entry.original.protocol == socket.IPPROTO_TCP and is_forwarded:
-                conntrack.forget_acknowledgements(entry)
-
-
-def remove_table() -> bool:
-    """Delete the table. Return whether there was one."""
-    if TABLE not in readback.list_tables():
-        return False
-    with Transaction(TABLE) as change:
-        change.delete_table()
-    return True

@@ -20,6 +20,7 @@ from linux import sysctl
 from linux.errors import as_host_error
 from linux.netlink.rtnetlink import Link, Rtnetlink
 from linux.nft import readback
+from linux.nft.own_tables import FLOW_CACHE
 from linux.nft.ruleset import Family
 from linux.nft.wire import NftError
 from weave_py.flow_cache import conntrack_rules
@@ -79,7 +80,7 @@ class ConntrackSettings:
             if self.has_br_netfilter:
                 conntrack_rules.ensure_rules(self._bridge, follows_tcp=obstacle is None)
             else:
-                conntrack_rules.remove_rules()
+                conntrack_rules.ensure_chains({})
             return obstacle
 
     def _require_liberal(self, host: Rtnetlink, bridge: Link) -> Obstacle | None:
@@ -129,8 +130,8 @@ def restore_settings(bridge: str) -> list[str]:
             if sysctl.read(_PREFIX + name) not in ("", value):
                 sysctl.write_or_raise(_PREFIX + name, value)
                 removed.append(f"the setting of {_describe_sysctl(name)}, which is {value} again")
-        if conntrack_rules.remove_table():
-            removed.append(f"table inet {conntrack_rules.TABLE}")
+        if FLOW_CACHE.remove():
+            removed.append(str(FLOW_CACHE))
     return removed
 
 

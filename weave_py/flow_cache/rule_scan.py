@@ -12,6 +12,7 @@ from linux import legacy_tables
 from linux.errors import HostError, as_host_error
 from linux.netlink.codec import Attributes, decode_be
 from linux.netlink.links import get_link
+from linux.nft.own_tables import is_own_table
 from linux.nft.ruleset import Family, Hook
 from linux.nft.wire import NftError, NftSession
 from weave_py.bridge.foreign_rules import legacy, xtables
@@ -29,7 +30,6 @@ from weave_py.bridge.foreign_rules.model import (
     find_diverting_rules,
 )
 from weave_py.bridge.foreign_rules.nft_table import BRIDGE, FAMILY_NAMES, NETDEV, PARSER_ERRORS, NftTable
-from weave_py.bridge.foreign_rules.own_tables import is_own_table
 from weave_py.bridge.programs import find_legacy_iptables
 
 _INET_INGRESS = 5

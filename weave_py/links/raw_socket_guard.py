@@ -15,7 +15,7 @@ from linux.bpf.elf import ObjectError
 from linux.nft.wire import NftError
 from mesh.base.notices import Notices
 from weave_py.bridge import packet_socket
-from weave_py.bridge.firewall import router_cgroup
+from weave_py.bridge.firewall import compat, router_cgroup
 from weave_py.bridge.tap import CONTROL_NAME, TAP_NAME
 from weave_py.bridge.vxlan.external import PREFIX
 from weave_py.config.settings import Settings
@@ -42,6 +42,8 @@ class RawSocketGuard(Component):
         self._gap = Notices(log, logging.INFO, "pods with hostNetwork and CAP_NET_RAW can have frames encapsulated: %s")
 
     async def load(self) -> None:
+        with contextlib.suppress(NftError, OSError):
+            compat.remove_transmit_guard()
         # This does not yield, since the previous router's program would refuse what other components announce.
         if self._is_node:
             self.restore_programs()
@@ -75,7 +77,6 @@ class RawSocketGuard(Component):
         if self._programs is None:
             self._programs = senders.SenderPrograms()
             packet_socket.register_sockets_in(self._programs.own_sockets)
-            senders.remove_older_chains()
         self._programs.label_bridge(self._bridge, self._flood_ports)
         self._programs.filter_taps(self._taps)
         if self._kernel is not None:

@@ -33,7 +33,6 @@ from weave_py.npc.compiler.plan import Hook
 from weave_py.npc.components import NodeResources, assemble
 from weave_py.npc.extension import CREATE_EXTENSION, PREPARE_EXTENSION
 from weave_py.npc.kernel.table import PolicyTable
-from weave_py.npc.names.queue_table import QueueTable
 from weave_py.npc.node import choose_hook
 from weave_py.npc.server import bind_control_socket
 from weave_py.npc.settings import NpcSettings
@@ -205,7 +204,6 @@ async def _remove_restored_rules(settings: NpcSettings, lock: int | None, log: l
 
 
 def _remove_rules(log: logging.Logger) -> None:
-    with contextlib.closing(PolicyTable()) as table, contextlib.closing(QueueTable()) as queue_table:
+    with contextlib.closing(PolicyTable()) as table:
         if table.remove():
             log.info("EXPECT_NPC=0: the rules are removed")
-        queue_table.remove()

@@ -211,7 +211,7 @@ class ConnectionReview:
         obstacles = [one for one in tracked if one.connection in unwanted]
         if self._rules.cleared:
             return
-        # Equal elements do not suffice: the rules may come from 0.2.0, or have emptied the sets themselves.
+        # Equal elements do not suffice: the rules may have emptied the sets themselves.
         is_written = ended == in_kernel == self._ended.keys() and remote & ended == self._remote
         # If a write fails, the next review must know the connections whose entries are gone.
         self._ended = {one: self._ended.get(one) or self._identify_owners(one.flow) for one in ended}
@@ -223,8 +223,10 @@ class ConnectionReview:
         if obstacles:
             await asyncio.to_thread(flows.delete_entries, obstacles)
         self._retained = {one: self._retained.get(one, now + _ENDPOINT_RETENTION_S) for one in retained}
+        filters_node = uses_ipvs or any(one.flow.destination in node_addresses for one in ended)
+        if is_written and ended:
+            is_written = await asyncio.to_thread(flows.has_intact_rules, filters_node=filters_node)
         if obstacles or not is_written:
-            filters_node = uses_ipvs or any(one.flow.destination in node_addresses for one in ended)
             await asyncio.to_thread(flows.replace_ended, ended, remote & ended, filters_node=filters_node)
             self._remote = remote & ended
         # An entry keeps its expectations, and the rules would accept their connections.

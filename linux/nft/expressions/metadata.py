@@ -50,7 +50,7 @@ _UNICAST, _LOCAL_ADDRESS, _UNREACHABLE = 1, 2, 7
 # struct xt_conntrack_mtinfo3: the fields to compare, which are inverted, and the states; the rest means "any".
 _XT_CONNTRACK = struct.Struct("=146xHHH16x")
 _XT_CONNTRACK_REVISION, _XT_CONNTRACK_STATE = 3, 1
-_CT_STATE, _CT_DIRECTION, _CT_STATUS = 0, 1, 2
+_CT_STATE, _CT_DIRECTION, _CT_STATUS, _CT_DESTINATION_PORT = 0, 1, 2, 12
 _IPS_EXPECTED, _IPS_CONFIRMED, _IPS_DST_NAT = 1 << 0, 1 << 3, 1 << 5
 _IPS_HELPER = 1 << 13
 
@@ -225,6 +225,12 @@ def ct_destination(network: str, *, negate: bool = False) -> Expression:
     net = ip_network(network)
     masked = b"" if net.prefixlen == net.max_prefixlen else mask_register(net.netmask.packed)
     return load_ct_destination(net.version) + masked + compare_register(net.network_address.packed, negate)
+
+
+def ct_original_port(number: int) -> Expression:
+    """Packets of a connection to this port, before DNAT."""
+    original_port = (be32(2, _CT_DESTINATION_PORT), attribute(3, bytes((CT_ORIGINAL,))))
+    return encode_expression("ct", be32(1, REGISTER), *original_port) + compare_register(number.to_bytes(2, "big"))
 
 
 def ct_source_in(name: str, version: int) -> Expression:

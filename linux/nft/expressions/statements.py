@@ -41,6 +41,7 @@ from linux.nft.expressions.encoding import (
 from linux.nft.expressions.headers import protocol
 
 _NAT_SOURCE, _NAT_DESTINATION = 0, 1
+_NFPROTO_INET = 1
 _TCP_RESET = 1
 _DYNSET_UPDATE, _DYNSET_DELETE = 1, 2
 _ATTRIBUTE_HEADER_BYTES = 4
@@ -236,6 +237,12 @@ def snat(address: str) -> Expression:
 def dnat(address: str) -> Expression:
     """Destination-NAT the packet to this address of its IP version; only in chains of type nat."""
     return _encode_nat(_NAT_DESTINATION, address)
+
+
+def dnat_port(port: int) -> Expression:
+    """Destination-NAT the packet to this port of the same address; only in chains of type nat of an `inet` table."""
+    fields = (be32(1, _NAT_DESTINATION), be32(2, _NFPROTO_INET), be32(5, REGISTER))
+    return _load_value(port.to_bytes(2, "big")) + encode_expression("nat", *fields)
 
 
 def _encode_nat(kind: int, address: str) -> Expression:

@@ -28,7 +28,9 @@ from linux.nft.expressions import (
     protocol,
     verdict_map,
 )
-from linux.nft.ruleset import Hook, Transaction
+from linux.nft.readback import list_elements, list_sets
+from linux.nft.ruleset import Description, Hook, Transaction
+from linux.nft.table import Table
 from linux.nft.wire import NftError, NftMessage, NftSession
 from tests import namespaces
 from tests.namespaces import namespace, run
@@ -140,10 +142,9 @@ def test_policy_objects_are_printed_by_nft_as_intended(host: str) -> None:
 
 def find_differences(host: str) -> list[str]:
     def compare() -> list[str]:
-        wanted = Transaction(TABLE)
+        wanted = Description(TABLE)
         add_policy_objects(wanted)
-        with NftSession() as channel:
-            return audit.list_differences(audit.replay_messages(wanted.messages), audit.read_table(channel, TABLE))
+        return audit.explain_differences(Table(TABLE).compare(wanted))
 
     return namespaces.within(host, compare)
 
@@ -252,7 +253,7 @@ def test_ten_thousand_elements_of_each_kind_are_written_and_read_back(host: str)
 
     def counts() -> dict[str, int]:
         with NftSession() as channel:
-            return {name: len(rows) for name, rows in audit.read_table(channel, TABLE).elements.items()}
+            return {name: len(set(list_elements(TABLE, name))) for name in list_sets(channel, TABLE)}
 
     assert namespaces.within(host, counts) == {"many": 10_000, "named": 10_000, "blocks": 20_000}
 
@@ -267,13 +268,12 @@ def test_audit_detects_a_changed_interface_name(host: str) -> None:
         change.add_rule("ingress", in_interface("weave"), jump("class"))
 
     def compare(other: str) -> list[str]:
-        wanted = Transaction(TABLE)
+        wanted = Description(TABLE)
         wanted.replace_table()
         wanted.add_chain("class")
         wanted.add_chain("ingress", Hook.FORWARD, -4)
         wanted.add_rule("ingress", in_interface(other), jump("class"))
-        with NftSession() as channel:
-            return audit.list_differences(audit.replay_messages(wanted.messages), audit.read_table(channel, TABLE))
+        return audit.explain_differences(Table(TABLE).compare(wanted))
 
     change(host, work)
     assert namespaces.within(host, lambda: compare("weave")) == []
@@ -294,9 +294,8 @@ def test_table_is_read_and_written_during_concurrent_transactions(host: str) -> 
                 channel.commit(change.messages)
 
     def work() -> None:
-        made = Transaction(TABLE)
+        made = Description(TABLE)
         add_policy_objects(made)
-        meant = audit.replay_messages(made.messages)
         others = [threading.Thread(target=disturb) for _ in range(2)]
         for other in others:
             other.start()
@@ -304,7 +303,7 @@ def test_table_is_read_and_written_during_concurrent_transactions(host: str) -> 
             with NftSession() as channel:
                 for _ in range(60):
                     channel.commit(made.messages)
-                    assert audit.list_differences(meant, audit.read_table(channel, TABLE)) == []
+                    assert Table(TABLE).compare(made, channel) == []
         finally:
             over.set()
             for other in others:

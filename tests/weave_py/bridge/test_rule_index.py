@@ -12,14 +12,14 @@ from linux.errors import HostError, as_host_error
 from linux.netlink import codec
 from linux.nft import readback
 from linux.nft.events import RulesetMonitor
+from linux.nft.own_tables import list_declared
 from linux.nft.ruleset import Family, Transaction
-from linux.nft.wire import NftError
+from linux.nft.wire import NftError, NftSession
 from tests.weave_py.bridge.iptables import LEGACY, NATIVE
 from tests.weave_py.bridge.test_host_model import run_on_host
 from weave_py.bridge import exposure, watch
 from weave_py.bridge.firewall.plan import FirewallPlan
 from weave_py.bridge.foreign_rules import index, xtables
-from weave_py.bridge.foreign_rules.own_tables import OWN_TABLES
 from weave_py.bridge.foreign_rules.services import SERVICE_TABLES
 from weave_py.bridge.problems import firewall, leftovers
 from weave_py.bridge.repair import BridgeSpec
@@ -148,8 +148,8 @@ def test_replacement_of_an_own_table_causes_no_dump_and_keeps_the_filters_versio
         before = model.read_rule_versions().filters
         index.list_all_chains()
         monkeypatch.setattr(index, "_dump_chains", dump := Mock(wraps=index._dump_chains))
-        for table in sorted(OWN_TABLES) * 2:
-            with Transaction(table) as change:
+        for table in list_declared() * 2:
+            with Transaction(table.name, table.family) as change:
                 change.replace_table("replaced")
             index.list_all_chains()
             assert (model.read_rule_versions().filters, dump.call_count) == (before, 0), table
@@ -209,14 +209,14 @@ def test_failed_read_leaves_the_router_ready_but_a_failed_write_does_not(tmp_pat
         bridge = watch.BridgeWatch(BridgeSpec("weave", "02:00:00:00:00:01", 1400), model, rules, [restore], list, LOG)
         await rules.load()
         with monkeypatch.context() as patch:
-            patch.setattr(readback, "list_rules", fail)
+            patch.setattr(NftSession, "dump", fail)
             with pytest.raises(HostError, match="interrupted"):
                 await rules._check_if_changed([])
         await bridge._check_objects()
         assert not bridge.list_failures()
         execute("nft flush ruleset")
         with monkeypatch.context() as patch:
-            patch.setattr("linux.nft.ruleset.commit", fail)
+            patch.setattr(NftSession, "commit", fail)
             await rules._check_if_changed([])
         assert bridge.list_failures()
         await rules._check_if_changed([])

@@ -37,6 +37,6 @@ def test_flushed_ruleset_is_restored_without_waiting_for_the_interval(monkeypatc
 
 
 def test_unreadable_rules_do_not_count_as_absent(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(readback, "list_rules", Mock(side_effect=NftError("no memory", errno.ENOBUFS)))
+    monkeypatch.setattr(readback, "find_chain", Mock(side_effect=NftError("no memory", errno.ENOBUFS)))
     with pytest.raises(NftError):
-        isolated_subnets.has_rules("weave")
+        isolated_subnets.has_rules()

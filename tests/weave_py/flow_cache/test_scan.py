@@ -5,21 +5,16 @@ from collections.abc import Iterator
 
 import pytest
 
-from fastdp import esp_rules
 from lab.net import inside
 from lab.net import run as run_with_input
 from linux.errors import HostError
+from linux.nft.own_tables import list_declared
 from tests.namespaces import namespace, run, within
 from tests.weave_py.bridge.iptables import LEGACY, NATIVE, iptables, needs, restore, works
 from tests.weave_py.flow_cache import rulesets
-from weave_py.bridge.firewall import rules
 from weave_py.bridge.foreign_rules import xtables
 from weave_py.bridge.foreign_rules.model import Traffic, examine_chains
-from weave_py.bridge.foreign_rules.own_tables import OWN_TABLES
-from weave_py.clusters.gateway import rules as gateway_rules
-from weave_py.flow_cache import conntrack_rules
 from weave_py.flow_cache.rule_scan import CachedTraffic, find_packet_rules
-from weave_py.http_policy.agent import hairpin
 
 # A result names the protocols with a judging rule, and then those with a counting one.
 BOTH, TCP, UDP, COUNTS, NOTHING = "tcp udp", "tcp", "udp", "counts-tcp counts-udp", ""
@@ -341,17 +336,9 @@ def test_common_nftables_ruleset_has_no_finding(host: str, name: str) -> None:
 
 
 @pytest.mark.release
-def test_own_tables_are_those_that_the_product_creates_on_a_host(host: str) -> None:
-    assert {
-        rules.TABLE,
-        *rules.POLICY_TABLES,
-        esp_rules.TABLE,
-        conntrack_rules.TABLE,
-        gateway_rules.TABLE,
-        hairpin.TABLE,
-    } == OWN_TABLES
-    for table in (*OWN_TABLES, "weave_custom"):
-        load(host, f"table inet {table} {{ chain c {{ type filter hook forward priority 0; {LIMIT}; }}; }}")
+def test_only_our_declared_tables_are_not_examined(host: str) -> None:
+    for table in (*list_declared(), "table inet weave_custom"):
+        load(host, f"{table} {{ chain c {{ type filter hook forward priority 0; {LIMIT}; }}; }}")
     assert scan(host)["tcp"].judging == {"the rule with handle 2 in chain inet weave_custom c (limit)"}
     load(host, f"table ip weave {{ chain c {{ type filter hook forward priority 0; {LIMIT}; }}; }}")
     assert "the rule with handle 2 in chain ip weave c (limit)" in scan(host)["tcp"].judging

@@ -17,7 +17,7 @@ import pytest
 from lab.net import run
 from lab.router import wait_until
 from linux.netns import run_in_namespace
-from linux.nft import audit
+from linux.nft.table import Table
 from linux.nft.wire import NftSession
 from tests.weave_py.npc.cases import CASES, PORT, Cluster, policy
 from tests.weave_py.npc.churn import ALLOWED, DENIED, SERVER, assert_undisturbed, big_plan, load
@@ -143,12 +143,8 @@ while True:
 def whole_tables() -> list[str]:
     """Which tables are as the big plan or the one before it has them."""
     with NftSession() as channel:
-        plans = [audit.replay_messages(rules.full_table(plan).messages) for plan in (big_plan(), big_plan(0))]
-        return [
-            name
-            for name in (TABLE, STAND_IN)
-            if any(audit.list_differences(plan, audit.read_table(channel, name)) == [] for plan in plans)
-        ]
+        plans = [rules.full_table(plan) for plan in (big_plan(), big_plan(0))]
+        return [name for name in (TABLE, STAND_IN) if any(Table(name).compare(plan, channel) == [] for plan in plans)]
 
 
 def test_killed_writer_leaves_rules_in_force(place: Site) -> None:

@@ -1,6 +1,6 @@
 """Builds this host's firewall rules from a plan.
 
-They are in the table `inet weave`, with a base chain for each hook that needs one, and a comment identifies each rule.
+They are in the table `inet weave`, with a base chain for each hook that needs one.
 A chain of type nat makes the kernel track all connections of the host, so there is none until an address is exposed.
 If conntrack is active, VXLAN is exempted (notrack): its source port is a hash of the inner flow, so tracking would cost
 time for every frame and fill the conntrack table with flows that never get a reply. An accept in our table does not
@@ -25,6 +25,7 @@ from itertools import product
 from linux.nft import expressions as nf
 from linux.nft.ruleset import ChainType, Hook
 from weave_py.bridge.firewall import (
+    compat,
     dns_port,
     dns_rules,
     docker_rules,
@@ -73,6 +74,7 @@ _BRIDGE_GROUPS = "0180c2000000", "fffffffffff0"
 def build_chains(plan: FirewallPlan) -> dict[str, tuple[PlannedRule, ...]]:
     cgroups = router_cgroup.list_digests() if plan.distrusts_net_raw and plan.mesh_port is not None else ()
     return {
+        **dict.fromkeys(compat.RETIRED_CHAINS, ()),
         FROM_BRIDGES: tuple(_filter_bridges(plan)),
         **socket_rules.build_regular_chains(plan, cgroups),
         **dns_port.build_chains(plan),

@@ -25,6 +25,7 @@ from linux.errors import HostError, as_host_error
 from linux.legacy_tables import list_tables
 from linux.nft import expressions as nf
 from linux.nft import readback
+from linux.nft.own_tables import is_own_table
 from linux.nft.ruleset import Family, Hook, Transaction
 from linux.nft.wire import NftError, NftSession
 from weave_py.bridge.firewall import foreign_filters
@@ -43,7 +44,6 @@ from weave_py.bridge.foreign_rules.forwarding import OTHER_INTERFACE, Entry, For
 from weave_py.bridge.foreign_rules.index import list_base_chains
 from weave_py.bridge.foreign_rules.model import ESTABLISHED, NEW, Rule, Traffic, Verdict
 from weave_py.bridge.foreign_rules.nft_table import PARSER_ERRORS, NftTable
-from weave_py.bridge.foreign_rules.own_tables import is_own_table
 from weave_py.bridge.programs import IPTABLES, WAIT_FOR_LOCK, find_legacy_iptables, run_iptables
 
 TABLE, CHAIN = "filter", "FORWARD"

@@ -13,7 +13,6 @@ and other machines are kept out only by the chains.
 """
 
 import errno
-import zlib
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from ipaddress import IPv4Network, IPv6Network, collapse_addresses, ip_address
 
@@ -22,13 +21,13 @@ from linux.netlink.rtnetlink import Link, Route
 from linux.netlink.rtnetlink.address import FAMILY_BY_VERSION
 from linux.netlink.rtnetlink.route import RouteEntry
 from linux.nft import expressions as nf
-from linux.nft import readback
 from linux.nft.elements import Key
-from linux.nft.ruleset import ChainType, Hook, Transaction
+from linux.nft.own_tables import FIREWALL
+from linux.nft.ruleset import ChainType, Hook
 from linux.nft.wire import NftError
 from weave_py.bridge.firewall.chains import FORWARD, HOOKS, INPUT, NAT
 from weave_py.bridge.firewall.dns_port import DNS_PORT
-from weave_py.bridge.firewall.plan import PlannedRule
+from weave_py.bridge.firewall.plan import PlannedRule, describe_chains
 
 Network = IPv4Network | IPv6Network
 
@@ -69,10 +68,10 @@ def list_other_routes(bridge: Link, routed: Collection[Network]) -> list[RouteEn
     return entries
 
 
-def has_rules(table: str) -> bool:
+def has_rules() -> bool:
     """Whether any subnet has rules, which may come from a saved ruleset. Raises NftError, OSError."""
     try:
-        return bool(readback.list_rules(table, _TO_HOST))
+        return FIREWALL.has_chain(_TO_HOST)
     except (NftError, OSError) as error:
         if error.errno in _NO_NFTABLES:
             return False
@@ -87,7 +86,6 @@ def remove_routes() -> None:
 
 
 def apply_subnets(
-    table: str,
     bridge: Link,
     subnets: Mapping[Network, Sequence[Network]],
     routed: set[Network],
@@ -101,7 +99,7 @@ def apply_subnets(
     ]
     with RouteTables() as host:
         _delete_routes(host, routed.difference(subnets))
-        _write_chains(table, bridge, isolated, no_masq_to)
+        _ensure_chains(bridge, isolated, no_masq_to)
         _write_dead_ends(host, bridge, isolated)
         for subnet in subnets.keys() - routed:
             host.add_route(bridge.index, Route(subnet, priority=_METRIC), static=True)
@@ -176,29 +174,17 @@ def _build_rules(bridge: Link, version: int, no_masq_to: Sequence[Network]) -> I
     yield _NAT, "out", source + nf.out_interface(bridge.name, negate=True) + nf.masquerade()
 
 
-def _write_chains(table: str, bridge: Link, isolated: Sequence[Network], no_masq_to: Sequence[Network]) -> None:
-    """Write the rules only if they differ, since that invalidates the flow cache. Checksums also cover the sets."""
+def _ensure_chains(bridge: Link, isolated: Sequence[Network], no_masq_to: Sequence[Network]) -> None:
+    description = FIREWALL.describe()
     planned: dict[str, list[PlannedRule]] = {chain: [] for chain in _CHAINS}
-    of_sets = zlib.crc32(" ".join(map(str, isolated)).encode())
-    for version in sorted(_SETS.keys() & {network.version for network in isolated}):
-        for chain, purpose, encoded in _build_rules(bridge, version, no_masq_to):
-            planned[chain].append(PlannedRule(f"{purpose}, checksum {zlib.crc32(encoded, of_sets):08x}", (encoded,)))
-    installed = [rule.comment for name in planned for rule in readback.list_rules(table, name)]
-    if installed == [rule.comment for rules in planned.values() for rule in rules]:
-        return
-    with Transaction(table) as change:
-        change.ensure_table()
-        for version, (name, key) in _SETS.items():
-            change.add_set(name, key, interval=True)
-            change.flush_set(name)
-            change.add_elements(name, key, (str(net) for net in isolated if net.version == version), interval=True)
-        for name, rules in planned.items():
-            hook, priority, kind = _CHAINS[name]
-            change.add_chain(name, hook, priority, kind=kind)
-            change.flush_chain(name)
-            for rule in rules:
-                change.add_rule(name, *rule.expressions, comment=rule.comment)
-            if not rules:
-                change.delete_chain(name)
-        for name, _ in () if isolated else _SETS.values():
-            change.delete_set(name)
+    for version, (name, key) in _SETS.items():
+        if isolated:
+            description.add_set(name, key, interval=True)
+        else:
+            description.absent_sets.add(name)
+        if networks := [str(network) for network in isolated if network.version == version]:
+            description.add_elements(name, key, networks, interval=True)
+            for chain, purpose, encoded in _build_rules(bridge, version, no_masq_to):
+                planned[chain].append(PlannedRule(purpose, (encoded,)))
+    describe_chains(description, planned, _CHAINS)
+    FIREWALL.ensure(description)

@@ -3,7 +3,6 @@
 Packets between pods and the aliases of joined clusters keep their addresses, so that policies see the real source.
 """
 
-import zlib
 from collections.abc import Iterator
 from ipaddress import IPv4Network, IPv6Network
 from itertools import product
@@ -19,11 +18,6 @@ MULTICAST_RANGES = {4: "224.0.0.0/4", 6: "ff00::/8"}
 ON_LINK_SOURCES = ("fe80::/10", "::/128")
 
 
-def _describe_local(networks: tuple[IPv4Network | IPv6Network, ...]) -> str:
-    """Return a comment with a checksum of the set's elements, so that the reload of an outdated ruleset is detected."""
-    return f"to local containers, checksum {zlib.crc32(' '.join(map(str, networks)).encode()):08x}"
-
-
 def _keep_pod_sources(plan: FirewallPlan) -> Iterator[PlannedRule]:
     """A pod's packet that is bridged, or routed back to the bridge, would pass other nodes' policies as this node's."""
     stays = (nf.out_interface(plan.bridge), nf.from_this_host(negate=True), nf.return_to_caller())
@@ -35,9 +29,9 @@ def _keep_pod_sources(plan: FirewallPlan) -> Iterator[PlannedRule]:
 def build_nat(plan: FirewallPlan) -> Iterator[PlannedRule]:
     networks: tuple[IPv4Network | IPv6Network, ...] = (*plan.list_masqueraded(), *plan.list_networks6(masqueraded=True))
     if networks and plan.no_masq_local:
-        yield PlannedRule(_describe_local(plan.local), (nf.destination_in(LOCAL, 4), nf.return_to_caller()))
+        yield PlannedRule("to local containers", (nf.destination_in(LOCAL, 4), nf.return_to_caller()))
     if plan.list_networks6(masqueraded=True) and plan.no_masq_local:
-        yield PlannedRule(_describe_local(plan.local6), (nf.destination_in(LOCAL6, 6), nf.return_to_caller()))
+        yield PlannedRule("to local containers, IPv6", (nf.destination_in(LOCAL6, 6), nf.return_to_caller()))
     for source, target in (*product(networks, (*plan.no_masq_to, *plan.aliases)), *product(plan.aliases, networks)):
         if source.version == target.version:
             matches = (nf.ip_source(str(source)), nf.ip_destination(str(target)))

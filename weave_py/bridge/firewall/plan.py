@@ -5,11 +5,12 @@ from ipaddress import IPv4Interface, IPv4Network, IPv6Interface, IPv6Network
 from typing import NamedTuple
 
 from linux.nft import expressions as nf
+from linux.nft.ruleset import ChainType, Description, Hook
 from weave_py.bridge.firewall.underlay_bridges import UnderlayBridges
 
 
 class PlannedRule(NamedTuple):
-    """A rule of our table, identified by its comment, which must change whenever the rule's effect does."""
+    """A rule of our table, with the comment that `nft list` shows."""
 
     comment: str
     expressions: tuple[nf.Expression, ...]
@@ -19,6 +20,23 @@ def select_chain(comment: str, match: nf.Expression, chain: str, rules: Iterable
     """Yield the jump to a regular chain, which exists only if it has rules."""
     if any(rules):
         yield PlannedRule(comment, (match, nf.jump(chain)))
+
+
+def describe_chains(
+    description: Description,
+    chains: Mapping[str, Sequence[PlannedRule]],
+    hooks: Mapping[str, tuple[Hook, int, ChainType]],
+) -> None:
+    """Add chains and their rules to a description. A chain without rules must not exist."""
+    for name, rules in chains.items():
+        if rules:
+            hook, priority, kind = hooks.get(name, (None, 0, ChainType.FILTER))
+            description.add_chain(name, hook, priority, kind=kind)
+        else:
+            description.absent_chains.add(name)
+    for name, rules in chains.items():
+        for rule in rules:
+            description.add_rule(name, *rule.expressions, comment=rule.comment)
 
 
 class DockerBridge(NamedTuple):

@@ -1,4 +1,4 @@
-"""Writes this host's firewall rules in one transaction, and restores them if they are deleted.
+"""Writes this host's firewall rules in one transaction, and restores them if another program changes them.
 
 `weave_py.bridge.firewall.chains` builds them.
 """
@@ -9,21 +9,20 @@ from collections.abc import Collection, Iterator
 from ipaddress import collapse_addresses
 from typing import NamedTuple
 
+from linux import sysctl
 from linux.errors import HostError
 from linux.nft import expressions as nf
 from linux.nft import readback
+from linux.nft.audit import Kind
 from linux.nft.elements import Key, SetMember, encode_key
-from linux.nft.ruleset import ChainType, Family, Transaction
+from linux.nft.own_tables import FIREWALL, POLICY, list_declared
+from linux.nft.ruleset import ChainType, Description, Hook, Transaction
 from linux.nft.wire import NftError, NftSession
 from weave_py.bridge.firewall import chains, dns_rules, forward_chain, isolated_subnets, nat_rules, tunnel_guard
-from weave_py.bridge.firewall.plan import FirewallPlan
-from weave_py.bridge.foreign_rules.own_tables import wake_own_tables
+from weave_py.bridge.firewall.plan import FirewallPlan, describe_chains
 
-TABLE = "weave"
-POLICY_TABLE = "weave_npc"
-# weave-npc's tables: policies, terminated connections, the stand-in that filters while the first is replaced, and the
-# queue of DNS responses.
-POLICY_TABLES = (POLICY_TABLE, "weave_npc_ended", "weave_npc_stand_in", "weave_npc_names")
+TABLE, POLICY_TABLE = FIREWALL.name, POLICY.name
+_TRIAL_CHAIN = "load_conntrack"
 _MESH_PORTS_KEY = (Key.PROTOCOL, Key.PORT)
 
 
@@ -35,45 +34,53 @@ def _as_rules_error(action: str, kind: type[HostError] = HostError) -> Iterator[
         raise kind(f"unable to {action} the firewall rules: {error}") from error
 
 
-def _write_table(plan: FirewallPlan, ports: Collection[int] = (), *, prune: bool = False) -> None:
-    """`ports` are added to those of the tunnel, or replace them with `prune`."""
-    with _as_rules_error("write", forward_chain.RulesWriteError), Transaction(TABLE) as change:
-        change.ensure_table()
-        if plan.mesh_port is not None:
-            tunnel_guard.add_sets(change)
-            if prune:
-                change.flush_set(tunnel_guard.ALL_PORTS)
-            tunnel_guard.add_ports(change, {plan.mesh_port, plan.mesh_port + 1, *ports})
-        if plan.no_masq_local:
-            change.add_set(nat_rules.LOCAL, Key.IPV4, interval=True)
-            change.flush_set(nat_rules.LOCAL)
-            local = map(str, collapse_addresses(plan.local))
-            change.add_elements(nat_rules.LOCAL, Key.IPV4, local, interval=True)
-            change.add_set(nat_rules.LOCAL6, Key.IPV6, interval=True)
-            change.flush_set(nat_rules.LOCAL6)
-            change.add_elements(nat_rules.LOCAL6, Key.IPV6, map(str, collapse_addresses(plan.local6)), interval=True)
-        if plan.counts_unrouted:
-            change.add_counter(chains.ROUTING_COUNTER)
-        if plan.mesh_port is not None:
-            change.add_counter(chains.DROP_COUNTER)
-            change.add_set(chains.MESH_PORTS, _MESH_PORTS_KEY)
-            change.flush_set(chains.MESH_PORTS)
-            change.add_members(chains.MESH_PORTS, _MESH_PORTS_KEY, _encode_mesh_ports(plan.mesh_port))
-        # An unused chain is not added only to be deleted: removing a hook drops all packets that wait in an NFQUEUE.
-        # The exception is a new table's NAT chain, which loads nf_conntrack, whose sysctls the flow cache needs.
-        built = chains.build_chains(plan)
-        rewritten = [name for name in built if readback.find_chain(TABLE, name)] or (chains.NAT,)
-        planned = {name: rules for name, rules in built.items() if rules or name in rewritten}
-        # All chains are emptied first, since one that a rule jumps to cannot be deleted.
-        for name in planned:
-            hook, priority, kind = chains.HOOKS.get(name, (None, 0, ChainType.FILTER))
-            change.add_chain(name, hook, priority, kind=kind)
-            change.flush_chain(name)
-        for name, rules in planned.items():
-            for rule in rules:
-                change.add_rule(name, *rule.expressions, comment=rule.comment)
-            if not rules:
-                change.delete_chain(name)
+def _describe_table(plan: FirewallPlan, ports: Collection[int]) -> Description:
+    """Describe the plan's part of the table. The tunnel has these `ports` besides those of this router."""
+    description = FIREWALL.describe()
+    if plan.mesh_port is not None:
+        tunnel_guard.add_sets(description)
+        tunnel_guard.add_ports(description, {plan.mesh_port, plan.mesh_port + 1, *ports})
+    if plan.no_masq_local:
+        description.add_set(nat_rules.LOCAL, Key.IPV4, interval=True)
+        description.add_elements(nat_rules.LOCAL, Key.IPV4, map(str, collapse_addresses(plan.local)), interval=True)
+        description.add_set(nat_rules.LOCAL6, Key.IPV6, interval=True)
+        description.add_elements(nat_rules.LOCAL6, Key.IPV6, map(str, collapse_addresses(plan.local6)), interval=True)
+    if plan.counts_unrouted:
+        description.add_counter(chains.ROUTING_COUNTER)
+    if plan.mesh_port is not None:
+        description.add_counter(chains.DROP_COUNTER)
+        description.add_set(chains.MESH_PORTS, _MESH_PORTS_KEY)
+        description.add_members(chains.MESH_PORTS, _MESH_PORTS_KEY, _encode_mesh_ports(plan.mesh_port))
+    describe_chains(description, chains.build_chains(plan), chains.HOOKS)
+    return description
+
+
+def _ensure_table(plan: FirewallPlan, *, reads_ports: bool, prunes_ports: bool = False) -> tuple[str, ...]:
+    """Write what differs from the plan, and wake all our tables. Return the names of what was changed.
+
+    With `reads_ports`, the tunnel's ports are completed from the peers' sets; `prunes_ports` also removes all others.
+    Raises RulesWriteError, or NftError or OSError if the rules cannot be read.
+    """
+    with contextlib.ExitStack() as stack:
+        with _as_rules_error("write", forward_chain.RulesWriteError):
+            session = stack.enter_context(NftSession())
+            woken = [str(table) for table in list_declared() if table.wake(session)]
+        description = _describe_table(plan, tunnel_guard.read_needed_ports(session, TABLE) if reads_ports else ())
+        if prunes_ports:
+            description.open_sets.discard(tunnel_guard.ALL_PORTS)
+        differences = FIREWALL.compare(description, session)
+        with _as_rules_error("write", forward_chain.RulesWriteError):
+            FIREWALL.repair(description, differences, session)
+    return (*woken, *(f"{one.kind} inet {TABLE} {one.name}" for one in differences if one.kind is not Kind.TABLE))
+
+
+def _load_conntrack() -> None:
+    """Have the kernel load nf_conntrack, whose sysctls the flow cache needs, by adding a NAT chain for a moment."""
+    if not sysctl.read("netfilter/nf_conntrack_count"):
+        with _as_rules_error("write", forward_chain.RulesWriteError), Transaction(TABLE) as change:
+            change.ensure_table()
+            change.add_chain(_TRIAL_CHAIN, Hook.POSTROUTING, kind=ChainType.NAT)
+            change.delete_chain(_TRIAL_CHAIN)
 
 
 def _encode_mesh_ports(port: int) -> list[SetMember]:
@@ -84,20 +91,6 @@ def _encode_mesh_ports(port: int) -> list[SetMember]:
         (nf.TransportProtocol.UDP, port + 1),
     )
     return [SetMember(encode_key(_MESH_PORTS_KEY, str(int(protocol)), str(number))) for protocol, number in ports]
-
-
-def _find_drifted_chains(plan: FirewallPlan) -> tuple[str, ...]:
-    """Return the chains whose rules in the kernel differ from the plan."""
-    planned = {name: [rule.comment for rule in rules] for name, rules in chains.build_chains(plan).items()}
-    return tuple(
-        f"chain inet {TABLE} {name}"
-        for name, comments in planned.items()
-        if comments != [rule.comment for rule in readback.list_rules(TABLE, name)]
-    )
-
-
-def _read_ports(plan: FirewallPlan) -> tuple[set[int], set[int]]:
-    return (set(), set()) if plan.mesh_port is None else tunnel_guard.read_ports(TABLE, plan.mesh_port)
 
 
 def _ensure_accepts(plan: FirewallPlan) -> tuple[str, ...]:
@@ -129,7 +122,7 @@ class Firewall:
         self._unrouted_before = 0
 
     def apply(self) -> None:
-        """Write all rules, replacing what exists. No peer may be added meanwhile. Raises HostError."""
+        """Put the plan in force at a start. No peer may be added meanwhile. Raises HostError."""
         with self._lock:
             self._apply_plan(self.plan, is_start=True)
             self._unrouted_before = _read_counter(chains.ROUTING_COUNTER)
@@ -142,19 +135,14 @@ class Firewall:
             self.plan = plan
 
     def restore_missing(self) -> tuple[str, ...]:
-        """Restore missing rules, and return the names of their chains.
+        """Restore what differs from the plan, and return the names of those chains, sets and counters.
 
         Raises RulesWriteError, or another HostError if the rules cannot be read.
         """
         with self._lock, _as_rules_error("check"):
             if self._has_write_failed:
                 self._apply_plan(self.plan)
-            missing = wake_own_tables() + _find_drifted_chains(self.plan)
-            needed, present = _read_ports(self.plan)
-            if needed - present:
-                missing = missing or (f"set inet {TABLE} {tunnel_guard.ALL_PORTS}",)
-            if missing:
-                _write_table(self.plan, needed)
+            if missing := _ensure_table(self.plan, reads_ports=True):
                 self._unrouted_before = min(self._unrouted_before, _read_counter(chains.ROUTING_COUNTER))
             return missing + _ensure_accepts(self.plan)
 
@@ -179,10 +167,10 @@ class Firewall:
     def _apply_plan(self, plan: FirewallPlan, *, is_start: bool = False) -> None:
         with _as_rules_error("write"):
             is_unknown, self._has_write_failed = is_start or self._has_write_failed, True
-            with _as_rules_error("write", forward_chain.RulesWriteError):
-                wake_own_tables()
-            # An earlier release has added peers without their ports.
-            _write_table(plan, _read_ports(plan)[0] if is_unknown else (), prune=is_start)
+            # Releases up to 0.3.0 have added peers without their ports.
+            _ensure_table(plan, reads_ports=is_unknown, prunes_ports=is_start)
+            if is_unknown:
+                _load_conntrack()
             self._has_write_failed = False
             _ensure_accepts(plan)
 
@@ -217,21 +205,16 @@ def read_exposure() -> InstalledExposure:
 def has_rules() -> bool:
     """Return whether a router has left its table on this host; False if the caller may not read it."""
     try:
-        return TABLE in readback.list_tables()
+        return FIREWALL.exists()
     except (NftError, OSError):
         return False
 
 
 def remove_rules() -> list[str]:
     """Delete all our rules, also from other programs' chains, and return their names. Raises HostError."""
-    removed = []
     with _as_rules_error("remove"):
         isolated_subnets.remove_routes()
-        for family, name in (*((Family.INET, name) for name in (TABLE, *POLICY_TABLES)), (Family.BRIDGE, POLICY_TABLE)):
-            if name in readback.list_tables(family):
-                with Transaction(name, family) as change:
-                    change.delete_table()
-                removed.append(f"table {family.name.lower()} {name}")
+        removed = [str(table) for table in (FIREWALL, *list_declared(POLICY.name)) if table.remove()]
         if forward_chain.ensure_accepts(()):
             removed.append(f"rules of {forward_chain.TABLE} {forward_chain.CHAIN}")
         if forward_chain.ensure_dns_accepts(()):

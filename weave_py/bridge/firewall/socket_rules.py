@@ -11,8 +11,6 @@ from weave_py.bridge.firewall.plan import FirewallPlan, PlannedRule, select_chai
 
 # The regular chains for UDP with the router's priority, and for that of other sockets.
 AS_ROUTER, OTHER_SOCKETS = "as_router", "other_sockets"
-# weave_py 0.3.0 jumps to them from this chain, which is deleted.
-_OLDER_CHAIN = "udp_sockets"
 # The regular chains after DNAT: for sockets' packets to the tunnel and into the bridge, and for our other devices.
 ROUTED_SOCKETS, INTO_BRIDGE, INTO_DEVICES = "routed_sockets", "into_bridge", "into_devices"
 # What the names of those devices have in common.
@@ -35,7 +33,6 @@ def build_regular_chains(plan: FirewallPlan, cgroups: tuple[int, ...]) -> dict[s
     return {
         OTHER_SOCKETS: tuple(_tag_other_sockets(plan)),
         AS_ROUTER: tuple(_verify_priority(cgroups)),
-        _OLDER_CHAIN: (),
         ROUTED_SOCKETS: tuple(_filter_routed_sockets(plan)),
         INTO_BRIDGE: tuple(_filter_into_bridge(plan)),
         INTO_DEVICES: tuple(_filter_into_devices(plan)),

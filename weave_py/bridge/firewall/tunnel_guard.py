@@ -18,7 +18,7 @@ from linux.nft import expressions as nf
 from linux.nft import readback
 from linux.nft.elements import Key, KeyType, SetMember, encode_key
 from linux.nft.expressions import PacketField, TransportProtocol
-from linux.nft.ruleset import Transaction
+from linux.nft.ruleset import Description, Transaction
 from linux.nft.wire import NftError, NftSession
 from mesh.base.config import ROUTER_PRIORITY
 
@@ -171,11 +171,11 @@ def _encode_element(name: str, *values: str) -> SetElement:
     return SetElement(name, encode_key(_KEYS[name], *values))
 
 
-def add_sets(change: Transaction) -> None:
-    """Create the sets; existing ones keep their elements. As the table's first, they are always listed in one order."""
-    for name, key in _KEYS.items():
-        change.add_set(name, key)
-    change.add_set(ALL_PORTS, Key.PORT)
+def add_sets(description: Description) -> None:
+    """Describe the sets, whose elements `change_elements` writes. They come first, so nft lists them in one order."""
+    for name, key in (*_KEYS.items(), (ALL_PORTS, Key.PORT)):
+        description.add_set(name, key)
+        description.open_sets.add(name)
 
 
 def add_ports(change: Transaction, ports: Iterable[int]) -> None:
@@ -184,17 +184,14 @@ def add_ports(change: Transaction, ports: Iterable[int]) -> None:
 
 def _list_ports(elements: Iterable[SetElement]) -> set[int]:
     ports = (
-        int.from_bytes(element.key) if element.name in (_VXLAN_PORTS, ALL_PORTS) else decode_peer(element)[1]
-        for element in elements
+        int.from_bytes(element.key) if element.name == _VXLAN_PORTS else decode_peer(element)[1] for element in elements
     )
     return {port for port in ports if port is not None}
 
 
-def read_ports(table: str, mesh_port: int) -> tuple[set[int], set[int]]:
-    """Return the ports that `ALL_PORTS` needs, and those that it has. Raises NftError, OSError."""
-    with NftSession() as session:
-        needed = {mesh_port, mesh_port + 1, *_list_ports(read_elements(session, table))}
-        return needed, _list_ports(read_elements(session, table, [ALL_PORTS]))
+def read_needed_ports(session: NftSession, table: str) -> set[int]:
+    """Return the ports in the other sets, which `ALL_PORTS` must have. Raises NftError, OSError."""
+    return _list_ports(read_elements(session, table, (_VXLAN_PORTS, *_ENDPOINTS.values())))
 
 
 def read_elements(session: NftSession, table: str, names: Iterable[str] = _KEYS) -> set[SetElement]:
@@ -221,7 +218,7 @@ def change_elements(
         session.commit(change.messages)
     except NftError:
         # The sets are seldom missing, and declaring them costs several times as much as the change.
-        creation = Transaction(table)
+        creation = Description(table)
         creation.ensure_table()
         add_sets(creation)
         session.commit([*creation.messages, *change.messages])

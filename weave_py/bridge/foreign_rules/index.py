@@ -18,16 +18,14 @@ from typing import NamedTuple
 from linux.netlink.codec import NFGENMSG_SIZE, NLMSG_OVERRUN, Attributes, decode_string, parse_attributes
 from linux.nft import readback
 from linux.nft.events import watch_other_tables
+from linux.nft.own_tables import POLICY, is_own_table, list_declared
 from linux.nft.readback import BaseChain, ChainRecord, TableRecord
 from linux.nft.ruleset import DELCHAIN, DELRULE, DELTABLE, NEWCHAIN, NEWRULE, NEWTABLE, Family, Hook
 from linux.nft.wire import NftError, NftSession
 from weave_py.bridge.foreign_rules.legacy import LegacyVersion
-from weave_py.bridge.foreign_rules.own_tables import is_own_table
 from weave_py.bridge.foreign_rules.services import REWRITTEN_CHAINS, SERVICE_TABLES, is_service_chain
 
-_POLICY_PREFIX = "weave_npc"
-_POLICY_TABLES = ("weave_npc", "weave_npc_ended", "weave_npc_stand_in")
-_IGNORED = SERVICE_TABLES | dict.fromkeys(_POLICY_TABLES, "")
+_IGNORED = SERVICE_TABLES | {table.name: "" for table in list_declared(POLICY.name)}
 # The attribute with the chain's name, by the type of the message.
 _CHAIN_NAME = {NEWCHAIN: 3, DELCHAIN: 3, NEWRULE: 2, DELRULE: 2}
 _DUMP_ATTEMPTS = 5
@@ -145,7 +143,7 @@ class RuleIndex:
         changed = previous ^ self._tables
         names = {table.name for table in changed}
         # weave-npc replaces its tables in ordinary use, whereas a flush or load also replaces others.
-        if not names.isdisjoint(_IGNORED) and not all(name.startswith(_POLICY_PREFIX) for name in names):
+        if not names.isdisjoint(_IGNORED) and not all(name.startswith(POLICY.name) for name in names):
             self._record_loss()
         for table in changed:
             self._record_change(table.family, table.name)
@@ -171,7 +169,7 @@ class RuleIndex:
 
 
 def _is_ignored(table: str, chain: str) -> bool:
-    return table in _POLICY_TABLES or is_service_chain(table, chain)
+    return _IGNORED.get(table) == "" or is_service_chain(table, chain)
 
 
 def _dump_chains() -> dict[_ChainKey, ChainRecord]:

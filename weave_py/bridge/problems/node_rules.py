@@ -14,6 +14,7 @@ from typing import NamedTuple
 from linux.errors import as_host_error
 from linux.netlink.links import interface_name
 from linux.netlink.rtnetlink import Rtnetlink
+from linux.nft.own_tables import is_own_table
 from linux.nft.ruleset import ChainPolicy, Family, Hook
 from linux.nft.wire import NftSession
 from mesh.base.names import host_of
@@ -25,7 +26,6 @@ from weave_py.bridge.foreign_rules.forwarding import Entry
 from weave_py.bridge.foreign_rules.index import list_base_chains
 from weave_py.bridge.foreign_rules.model import NEW, Rule, Traffic, Verdict
 from weave_py.bridge.foreign_rules.nft_table import PARSER_ERRORS, NftTable
-from weave_py.bridge.foreign_rules.own_tables import is_own_table
 from weave_py.bridge.foreign_rules.tracing import find_certain_match, is_drop, is_source_nat
 from weave_py.bridge.programs import WAIT_FOR_LOCK, run_iptables
 from weave_py.runtime.check import CheckedHost

@@ -9,7 +9,8 @@ from linux import sysctl
 from linux.errors import HostError, as_host_error
 from linux.netlink.rtnetlink import Route, Rtnetlink
 from linux.nft import readback
-from linux.nft.wire import NftError, NftSession, commit
+from linux.nft.own_tables import GATEWAY
+from linux.nft.wire import NftError, NftSession
 from mesh.base.names import PeerName, peer_name_to_bytes
 from weave_py.bridge.tap import TAP_NAME
 from weave_py.clusters.fields import Network
@@ -75,7 +76,7 @@ class PodNetwork(Component):
 
     def _write_rules(self, translations: Sequence[rules.Translation]) -> None:
         try:
-            commit(rules.build_transaction(self._pod, translations).messages)
+            GATEWAY.ensure(rules.describe_table(self._pod, translations))
         except (NftError, OSError) as error:
             raise HostError(f"unable to write the packet rules: {error}") from error
 

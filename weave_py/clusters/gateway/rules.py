@@ -16,7 +16,8 @@ from typing import NamedTuple
 
 from linux.nft import expressions as nf
 from linux.nft.expressions import AddressField
-from linux.nft.ruleset import Hook, Transaction
+from linux.nft.own_tables import GATEWAY
+from linux.nft.ruleset import Description, Hook
 from mesh.base.names import PeerName, peer_name_to_bytes
 from weave_py.bridge.firewall.mss_rules import IS_SYN, clamp_for_gateway
 from weave_py.bridge.tap import TAP_NAME
@@ -25,7 +26,7 @@ from weave_py.clusters.gateway.context import OwnPod
 from weave_py.clusters.member import MemberView
 from weave_py.clusters.names import DNS_PORT, SIGNAL_PORT, STATUS_PORT
 
-TABLE = "weave_gateway"
+TABLE = GATEWAY.name
 _BASE_CHAINS = {
     "prerouting": Hook.PREROUTING,
     "input": Hook.INPUT,
@@ -87,8 +88,8 @@ def plan_translations(pod: OwnPod, view: MemberView) -> tuple[Translation, ...]:
     )
 
 
-def build_transaction(pod: OwnPod, translations: Sequence[Translation]) -> Transaction:
-    """Return the change that replaces all rules, and keeps the counters. Without translations nothing is forwarded."""
+def describe_table(pod: OwnPod, translations: Sequence[Translation]) -> Description:
+    """Describe the rules and counters. Without translations nothing is forwarded."""
     chains = {
         "prerouting": [(_FROM_MESH, nf.jump("from_mesh"))],
         "from_mesh": _check_sources(translations),
@@ -101,17 +102,15 @@ def build_transaction(pod: OwnPod, translations: Sequence[Translation]) -> Trans
         "to_mesh": _translate_outbound(translations),
         "error_to_mesh": _translate_outbound_errors(translations),
     }
-    change = Transaction(TABLE)
-    change.ensure_table()
+    description = GATEWAY.describe()
     for reason in DropReason:
-        change.add_counter(reason)
+        description.add_counter(reason)
     for name in chains:
-        change.add_chain(name, _BASE_CHAINS.get(name))
-    change.flush_table()
+        description.add_chain(name, _BASE_CHAINS.get(name))
     for name, rules in chains.items():
         for rule in rules:
-            change.add_rule(name, *rule)
-    return change
+            description.add_rule(name, *rule)
+    return description
 
 
 def _drop_packet(reason: DropReason) -> nf.Expression:

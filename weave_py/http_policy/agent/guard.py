@@ -288,7 +288,7 @@ class Guard:
         return self._sandbox
 
     def _on_rule_event(self, sandbox: PodSandbox) -> None:
-        if {"", TABLE} & set(sandbox.monitor.read_changes()):
+        if {"", TABLE.name} & set(sandbox.monitor.read_changes()):
             self._next_check = 0.0
             self._woken.set()
 

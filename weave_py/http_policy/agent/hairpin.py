@@ -18,12 +18,13 @@ from socket import IPPROTO_TCP
 from linux.nft import expressions as nft
 from linux.nft.elements import Key, encode_key
 from linux.nft.expressions import PacketField
+from linux.nft.own_tables import HTTP_HAIRPIN
 from linux.nft.readback import list_rules
-from linux.nft.ruleset import ChainType, Hook, Transaction
+from linux.nft.ruleset import ChainType, Description, Hook
 from linux.nft.wire import NftError
 from weave_py.http_policy.wire import GuardSpec
 
-TABLE = "weave_http_hairpin"
+TABLE = HTTP_HAIRPIN.name
 # RFC 3927 keeps hosts from choosing an address in 169.254.255.0/24.
 RESERVED_SOURCES = {Key.IPV4: "169.254.255.80", Key.IPV6: "fd77:6561:7665:80::1"}
 _FIELDS = {
@@ -31,22 +32,27 @@ _FIELDS = {
     Key.IPV6: (PacketField.SOURCE6, PacketField.DESTINATION6, PacketField.DESTINATION_PORT),
 }
 _CHAIN, _BEFORE_KUBE_PROXY = "postrouting", 98
+_OWNER_PREFIX = "weave-http "
 
 
 class HairpinTable:
     """The node's table. Two processes share it during an upgrade, so its comments name the `agent` that wrote it."""
 
     def __init__(self, agent: str, log: logging.Logger) -> None:
-        self._comment, self._log = f"weave-http {agent}", log
+        self._comment, self._log = _OWNER_PREFIX + agent, log
         self._written: set[tuple[str, int]] | None = None
         self._failure = ""
 
     def update_ports(self, specs: Iterable[GuardSpec]) -> None:
-        """Write the table if the guarded ports have changed, or if it is gone. Errors are logged."""
+        """Bring the table up to date. Errors are logged."""
         ports = {(address, port) for spec in specs for address in spec.addresses for port in spec.ports}
         try:
-            if ports != self._written or (ports and not list_rules(TABLE, _CHAIN)):
-                self._write_table(ports)
+            if ports:
+                # A mere repair does not take the table back from a successor.
+                owner = _read_owner() if ports == self._written else ""
+                HTTP_HAIRPIN.ensure(_describe_table(ports, owner or self._comment))
+            elif ports != self._written:
+                HTTP_HAIRPIN.remove()
             self._written, self._failure = ports, ""
         except (NftError, OSError) as error:
             if str(error) != self._failure:
@@ -56,23 +62,23 @@ class HairpinTable:
     def release(self) -> None:
         """Remove the table, unless a successor has taken it over."""
         with contextlib.suppress(NftError, OSError):
-            if any(rule.comment == self._comment for rule in list_rules(TABLE, _CHAIN)):
-                self._write_table(set())
+            if _read_owner() == self._comment:
+                HTTP_HAIRPIN.remove()
 
-    def _write_table(self, ports: set[tuple[str, int]]) -> None:
-        with Transaction(TABLE) as change:
-            if not ports:
-                change.delete_table()
-                return
-            change.ensure_table()
-            change.flush_table()
-            change.add_chain(_CHAIN, Hook.POSTROUTING, _BEFORE_KUBE_PROXY, kind=ChainType.NAT)
-            for family, source in RESERVED_SOURCES.items():
-                name, key = family.name.lower(), (family, family, Key.PORT)
-                own = ((address, port) for address, port in ports if (":" in address) == (family is Key.IPV6))
-                change.add_set(name, key)
-                change.flush_set(name)
-                change.add_keys(name, (encode_key(key, address, address, str(port)) for address, port in own))
-                change.add_rule(_CHAIN, nft.ip_source(source), nft.drop(), comment="forged source")
-                to_itself = nft.protocol(IPPROTO_TCP), nft.in_set(_FIELDS[family], name)
-                change.add_rule(_CHAIN, *to_itself, nft.snat(source), comment=self._comment)
+
+def _read_owner() -> str:
+    return next((rule.comment for rule in list_rules(TABLE, _CHAIN) if rule.comment.startswith(_OWNER_PREFIX)), "")
+
+
+def _describe_table(ports: set[tuple[str, int]], owner: str) -> Description:
+    description = HTTP_HAIRPIN.describe()
+    description.add_chain(_CHAIN, Hook.POSTROUTING, _BEFORE_KUBE_PROXY, kind=ChainType.NAT)
+    for family, source in RESERVED_SOURCES.items():
+        name, key = family.name.lower(), (family, family, Key.PORT)
+        own = ((address, port) for address, port in ports if (":" in address) == (family is Key.IPV6))
+        description.add_set(name, key)
+        description.add_keys(name, (encode_key(key, address, address, str(port)) for address, port in own))
+        description.add_rule(_CHAIN, nft.ip_source(source), nft.drop(), comment="forged source")
+        to_itself = nft.protocol(IPPROTO_TCP), nft.in_set(_FIELDS[family], name)
+        description.add_rule(_CHAIN, *to_itself, nft.snat(source), comment=owner)
+    return description

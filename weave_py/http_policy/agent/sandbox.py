@@ -20,53 +20,32 @@ from linux.errors import HostError
 from linux.netlink.rtnetlink import Rtnetlink
 from linux.netlink.sock_diag import SocketDiagnostics
 from linux.netns import run_in_namespace
-from linux.nft.audit import TableContents, read_table
+from linux.nft import expressions as nf
 from linux.nft.events import RulesetMonitor
 from linux.nft.readback import read_counters
-from linux.nft.ruleset import Transaction
+from linux.nft.ruleset import ChainType, Description, Hook
+from linux.nft.table import Table
 from linux.nft.wire import NftSession
 from weave_py.bridge.ports.discovery import list_containers
 from weave_py.http_policy.wire import choose_listener
 
-TABLE = "weave_http"
+TABLE = Table("weave_http")
 # The number of the routing table, and the usual priority of its rule.
 _ROUTING = 86
 _RTN_LOCAL = 2
-_MARK = "0x4000000"
+_MARK = 0x4000000
 _FAMILY_FLAGS = {socket.AF_INET: "-4", socket.AF_INET6: "-6"}
 _PROBE_ATTEMPTS, _PROBE_TIMEOUT_S = 3, 1.0
 _PROGRAM_TIMEOUT_S = 30.0
-_RESET = "reject with tcp reset"
+_DIVERTED = "diverted"
+_TO_PROXY, _TO_SOCKETS, _PAST_SOCKETS, _FROM_SOCKETS = "to-proxy", "to-sockets", "past-sockets", "from-sockets"
 _CHAINS = {
     # After a sidecar's redirection, whose own checks an HTTPPolicy must not lift.
-    "to-proxy": "nat hook prerouting priority -90",
-    "to-sockets": "filter hook input priority 0",
-    "past-sockets": "filter hook forward priority 0",
-    "from-sockets": "route hook output priority -300",
+    _TO_PROXY: (Hook.PREROUTING, -90, ChainType.NAT),
+    _TO_SOCKETS: (Hook.INPUT, 0, ChainType.FILTER),
+    _PAST_SOCKETS: (Hook.FORWARD, 0, ChainType.FILTER),
+    _FROM_SOCKETS: (Hook.OUTPUT, -300, ChainType.ROUTE),
 }
-_PORT_RULES = (
-    # Only while the server listens, so that a TCP probe still tests the server.
-    "to-proxy tcp dport {port} fib daddr type local socket transparent 0 dnat to :{listener}",
-    "to-sockets tcp dport {listener} ct original proto-dst {port} accept",
-    # A late segment is not translated, and a reset would end its connection.
-    "to-sockets tcp dport {port} iif != lo ct state invalid drop",
-    "to-sockets tcp dport {listener} ct state invalid drop",
-    # An older connection than the guard, or no server.
-    f"to-sockets tcp dport {{port}} iif != lo {_RESET}",
-    # The pod's own connections. This follows the reset, since conntrack can take an older server for the client.
-    "to-sockets ct direction reply accept",
-    # NetworkPolicy has judged another port.
-    f"to-sockets tcp dport {{listener}} {_RESET}",
-    # A sidecar would pass the requests on over loopback, unchecked.
-    f"to-sockets meta l4proto tcp ct original proto-dst {{port}} iif != lo counter name diverted {_RESET}",
-    # So would a port that the pod forwards to a nested container or a virtual machine.
-    f"past-sockets ct status dnat meta l4proto tcp ct original proto-dst {{port}} counter name diverted {_RESET}",
-    # Only the resets of the rules above have a conntrack entry this early.
-    "from-sockets ct state established,related accept",
-    "from-sockets tcp dport {port} oif lo notrack",
-    # The proxy's answers still have the listener's port here.
-    f"from-sockets tcp sport {{port}} notrack meta mark set meta mark | {_MARK}",
-)
 
 
 class SandboxGoneError(HostError):
@@ -81,7 +60,7 @@ class PodSandbox:
         if not found:
             raise SandboxGoneError("its network namespace is not in /run/netns, where containerd and CRI-O keep it")
         self._port, self._index = port, socket.if_nametoindex(port)
-        self._written = TableContents(missing=True)
+        self._rules: Description | None = None
         with contextlib.ExitStack() as cleanup:
             self.descriptor = os.open(found[0].namespace, os.O_RDONLY)
             cleanup.callback(os.close, self.descriptor)
@@ -140,11 +119,11 @@ class PodSandbox:
             commands = [f"route replace local default dev lo table {_ROUTING}"]
             commands += self._plan_routing_rule(family)
             self._run_program(["ip", _FAMILY_FLAGS[family], "-batch", "-"], commands)
-        self._run_program(["nft", "-f", "-"], list(_list_table_commands(ports)))
-        self._written = read_table(self._nft, TABLE)
+        self._rules = _describe_table(ports)
+        TABLE.ensure(self._rules, self._nft)
 
     def has_intact_rules(self, families: Collection[socket.AddressFamily]) -> bool:
-        has_table = bool(self._written.rules) and read_table(self._nft, TABLE) == self._written
+        has_table = self._rules is not None and not TABLE.compare(self._rules, self._nft)
         return has_table and all(
             self._has_route(one) and not self._plan_routing_rule(one) for one in self._select_families(families)
         )
@@ -155,15 +134,13 @@ class PodSandbox:
         return self._diverted > before
 
     def remove_rules(self) -> None:
-        removal = Transaction(TABLE)
-        removal.delete_table()
-        self._nft.commit(removal.messages)
+        TABLE.remove(self._nft)
         for family in filter(self._has_routing_rule, _FAMILY_FLAGS):
             commands = [f"route flush table {_ROUTING} type local", f"rule del lookup {_ROUTING}"]
             self._run_program(["ip", _FAMILY_FLAGS[family], "-batch", "-"], commands)
 
     def _count_diverted(self) -> int:
-        return sum(packets for packets, _ in read_counters(self._nft, TABLE).values())
+        return sum(packets for packets, _ in read_counters(self._nft, TABLE.name).values())
 
     def _has_route(self, family: socket.AddressFamily) -> bool:
         routes = self._routes.list_routes(family, all_tables=True)
@@ -178,7 +155,7 @@ class PodSandbox:
         wanted = min([_ROUTING, *(priority - 1 for priority, table in rules if priority and table != _ROUTING)])
         own = {priority for priority, table in rules if table == _ROUTING}
         changes = [*(("add", one) for one in {wanted} - own), *(("del", one) for one in own - {wanted})]
-        return [f"rule {verb} priority {one} fwmark {_MARK}/{_MARK} lookup {_ROUTING}" for verb, one in changes]
+        return [f"rule {verb} priority {one} fwmark {_MARK:#x}/{_MARK:#x} lookup {_ROUTING}" for verb, one in changes]
 
     def _select_families(self, families: Collection[socket.AddressFamily]) -> set[socket.AddressFamily]:
         """The pod may have turned IPv6 off."""
@@ -199,10 +176,42 @@ def find_family(address: str) -> socket.AddressFamily:
     return socket.AF_INET6 if ":" in address else socket.AF_INET
 
 
-def _list_table_commands(ports: Collection[int]) -> Iterator[str]:
-    """The chains stay and have no sets, so that a packet meets either a chain's old rules or its new ones."""
-    table = f"inet {TABLE}"
-    yield from (f"add table {table}", f"flush table {table}", f"add counter {table} diverted")
-    yield from (f"add chain {table} {name} {{ type {hook}; policy accept; }}" for name, hook in _CHAINS.items())
-    rules = (rule.format(port=port, listener=choose_listener(port)) for rule in _PORT_RULES for port in ports)
-    yield from (f"add rule {table} {rule}" for rule in dict.fromkeys(rules))
+def _describe_table(ports: Collection[int]) -> Description:
+    """Describe the table. It has no sets, so that a packet meets either a chain's old rules or its new ones."""
+    description = TABLE.describe()
+    description.add_counter(_DIVERTED)
+    for name, (hook, priority, kind) in _CHAINS.items():
+        description.add_chain(name, hook, priority, kind=kind)
+    # Each kind of rule is written for all ports before the next kind, and only once if it names no port.
+    for of_all_ports in zip(*map(_list_port_rules, sorted(ports)), strict=True):
+        for chain, rule in dict.fromkeys(of_all_ports):
+            description.add_rule(chain, rule)
+    return description
+
+
+def _list_port_rules(port: int) -> Iterator[tuple[str, nf.Expression]]:
+    tcp, listener = nf.TransportProtocol.TCP, choose_listener(port)
+    to_port, to_listener = nf.destination_port(tcp, port), nf.destination_port(tcp, listener)
+    from_outside, is_invalid = nf.in_interface("lo", negate=True), nf.ct_state(nf.ConntrackState.INVALID)
+    was_to_port, refuse_diverted = nf.ct_original_port(port), nf.named_counter(_DIVERTED) + nf.reset()
+    # Only while the server listens, so that a TCP probe still tests the server.
+    yield _TO_PROXY, to_port + nf.to_this_host() + nf.finds_bound_socket() + nf.dnat_port(listener)
+    yield _TO_SOCKETS, to_listener + was_to_port + nf.accept()
+    # A late segment is not translated, and a reset would end its connection.
+    yield _TO_SOCKETS, to_port + from_outside + is_invalid + nf.drop()
+    yield _TO_SOCKETS, to_listener + is_invalid + nf.drop()
+    # An older connection than the guard, or no server.
+    yield _TO_SOCKETS, to_port + from_outside + nf.reset()
+    # The pod's own connections. This follows the reset, since conntrack can take an older server for the client.
+    yield _TO_SOCKETS, nf.ct_is_reply() + nf.accept()
+    # NetworkPolicy has judged another port.
+    yield _TO_SOCKETS, to_listener + nf.reset()
+    # A sidecar would pass the requests on over loopback, unchecked.
+    yield _TO_SOCKETS, nf.protocol(tcp) + was_to_port + from_outside + refuse_diverted
+    # So would a port that the pod forwards to a nested container or a virtual machine.
+    yield _PAST_SOCKETS, nf.ct_has_dnat() + nf.protocol(tcp) + was_to_port + refuse_diverted
+    # Only the resets of the rules above have a conntrack entry this early.
+    yield _FROM_SOCKETS, nf.ct_state(nf.ConntrackState.ESTABLISHED | nf.ConntrackState.RELATED) + nf.accept()
+    yield _FROM_SOCKETS, to_port + nf.out_interface("lo") + nf.notrack()
+    # The proxy's answers still have the listener's port here.
+    yield _FROM_SOCKETS, nf.source_port(tcp, port) + nf.notrack() + nf.set_mark(_MARK, _MARK)

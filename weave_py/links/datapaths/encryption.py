@@ -3,11 +3,11 @@
 import logging
 from ipaddress import ip_address
 
-from fastdp import esp_rules, ipsec
+from fastdp import ipsec
 from fastdp.inherited import find_inherited
 from fastdp.ipsec import EncryptionPlan, IpsecError
 from linux.errors import HostError
-from linux.nft import readback
+from linux.nft import own_tables
 from linux.nft.wire import NftError
 from mesh.base.config import NO_PASSWORD
 from weave_py.bridge.vxlan.external import PREFIX
@@ -40,7 +40,7 @@ def discard_ipsec_state(log: logging.Logger) -> None:
 def has_ipsec_state() -> bool:
     """Return whether the kernel encrypts frames for the previous router. Raises HostError."""
     try:
-        return esp_rules.TABLE in readback.list_tables()
+        return own_tables.ESP.exists()
     except (NftError, OSError) as error:
         raise HostError(f"unable to list the packet rules: {error}") from error
 

@@ -10,7 +10,7 @@ from itertools import pairwise
 
 from linux.nft import expressions as nf
 from linux.nft.elements import Key, KeyType, SetMember
-from linux.nft.ruleset import Hook, Transaction
+from linux.nft.ruleset import Description, Hook, Transaction
 from weave_py.npc.compiler import control_ports, flow_counters, plan
 from weave_py.npc.compiler.plan import Change, Plan, RangeSet, Rule
 from weave_py.npc.model.traffic import ALL_PORTS, PortRange
@@ -51,13 +51,13 @@ def full_table(
     without: Collection[str] = (),
     table: str = plan.TABLE,
     carried: Mapping[str, Iterable[SetMember]] | None = None,
-) -> Transaction:
+) -> Description:
     """The transaction that replaces the table with a plan.
 
     Counters start at the packets and bytes in `counted`, and external and control sets with the elements in `carried`.
     """
     initial = counted or {}
-    transaction = Transaction(table)
+    transaction = Description(table)
     transaction.replace_table(_COMMENT)
     transaction.add_chain(flow_counters.ALLOWED)
     transaction.add_chain(flow_counters.DENIED)

@@ -2,28 +2,20 @@
 
 import contextlib
 
-from linux.nft.readback import list_tables
-from linux.nft.ruleset import Family, Transaction
+from linux.nft.ruleset import Family
+from linux.nft.table import Table
 from weave_py.npc.kernel.borrowed_bridges import restore_bridges
 from weave_py.npc.kernel.table import PolicyTable
-from weave_py.npc.names.queue_table import QueueTable
 
 # Only `weave_py.npc.standalone.gate` writes these.
-GATE_TABLE, GATE_FAMILIES = "weave_npc_gate", (Family.INET, Family.BRIDGE)
-
-
-def remove_gate() -> None:
-    """Raises NftError."""
-    for family in GATE_FAMILIES:
-        if GATE_TABLE in list_tables(family):
-            with Transaction(GATE_TABLE, family) as change:
-                change.delete_table()
+GATE_TABLE = "weave_npc_gate"
+GATES = Table(GATE_TABLE), Table(GATE_TABLE, Family.BRIDGE)
 
 
 def remove_tables() -> bool:
     """Remove all tables, and return whether there were policy rules. Raises NftError, OSError."""
-    remove_gate()
+    for gate in GATES:
+        gate.remove()
     restore_bridges()
-    with contextlib.closing(PolicyTable()) as policies, contextlib.closing(QueueTable()) as names:
-        names.remove()
+    with contextlib.closing(PolicyTable()) as policies:
         return policies.remove()

@@ -9,7 +9,6 @@ connection out of the set. That needs no process, and so also works after a roll
 If only the rules of the server's node deny a connection, the client's packets are left to that node.
 """
 
-import contextlib
 import struct
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -19,24 +18,21 @@ from typing import NamedTuple
 
 from linux.netlink.conntrack import Conntrack, ConntrackEntry, FiveTuple
 from linux.nft import expressions as nf
+from linux.nft.audit import Difference, Kind, Repair
 from linux.nft.elements import Key, SetMember
 from linux.nft.expressions import ConntrackState, PacketField
+from linux.nft.own_tables import POLICY_ENDED, POLICY_NAMES
 from linux.nft.readback import (
-    is_dormant,
-    list_chains,
     list_counted_elements,
     list_elements,
-    list_rules,
     list_sets,
-    list_tables,
 )
-from linux.nft.ruleset import Hook, Transaction
-from linux.nft.wire import NftError, NftSession, as_nft_error
+from linux.nft.ruleset import Description, Hook, Transaction
+from linux.nft.wire import NftSession, as_nft_error
 from weave_py.npc.compiler import control_ports, plan
 from weave_py.npc.model.link_local import is_link_local
-from weave_py.npc.names import queue_table
 
-TABLE = "weave_npc_ended"
+TABLE = POLICY_ENDED.name
 _COMMENT = "connections that network policy ended; written by weave-npc"
 # After a rollback, 0.2.0 replaces the rules of the chain with this name.
 _CHAIN = "ended"
@@ -223,9 +219,8 @@ def delete_unanswered(servers: Collection[bytes]) -> None:
 
 
 def list_ended() -> set[FlowConnection]:
-    """Return the connections whose packets are dropped. Raises NftError."""
-    names = (*_SETS, *_OLDER_SETS) if list_rules(TABLE, _CHAIN) else ()
-    return {_decode_key(member.key) for name in names for member in list_elements(TABLE, name)}
+    """Return the connections in the table's sets. Raises NftError."""
+    return {_decode_key(member.key) for name in (*_SETS, *_OLDER_SETS) for member in list_elements(TABLE, name)}
 
 
 def measure_silences() -> dict[FlowConnection, float]:
@@ -254,36 +249,38 @@ def replace_ended(
     `remote` are the connections that only the server's node denies.
     `filters_node` is for connections that pass INPUT and OUTPUT: those to this node, and those through IPVS.
     """
-    if _must_keep_chains():
-        # The kernel refuses this if another program has given a chain another hook.
-        with contextlib.suppress(NftError):
-            with NftSession() as channel, Transaction(TABLE) as change:
-                change.flush_table()
-                for name in list_sets(channel, TABLE):
-                    change.delete_set(name)
-                _fill_table(change, ended, remote, filters_node)
-            return
-    with Transaction(TABLE) as change:
-        change.delete_table()
-        if ended:
-            change.ensure_table(_COMMENT)
-            _fill_table(change, ended, remote, filters_node)
+    if not ended and not (POLICY_NAMES.exists() and POLICY_ENDED.exists()):
+        # The router needs a notification even if there is no table, to end the leases of deleted conntrack entries.
+        with Transaction(TABLE) as change:
+            change.delete_table()
+        return
+    description = _describe_table(ended, remote, _select_chains(filters_node) if ended else {})
+    with NftSession() as channel:
+        # The sets have a fixed size, so they are created anew. The router ends the long leases of their connections.
+        renewals = [Difference(Kind.SET, name, Repair.REPLACE) for name in list_sets(channel, TABLE)]
+        differences = POLICY_ENDED.compare(description, channel)
+        POLICY_ENDED.repair(description, differences + renewals, channel)
 
 
-def _must_keep_chains() -> bool:
-    """Whether the table is intact, and DNS responses may be queued: deleting any base chain would drop those."""
-    if not {TABLE, queue_table.TABLE}.issubset(list_tables()) or is_dormant(TABLE):
-        return False
-    return set(list_chains(TABLE)) <= _CHAINS.keys() | _NODE_CHAINS.keys()
+def has_intact_rules(*, filters_node: bool) -> bool:
+    """Return whether the table has the rules for ended connections, whatever its elements. Raises NftError."""
+    description = _describe_table((), (), _select_chains(filters_node))
+    description.open_sets.update(map(_REMOTE.format, _SETS))
+    return not POLICY_ENDED.compare(description)
 
 
-def _fill_table(
-    change: Transaction, ended: Collection[FlowConnection], remote: Collection[FlowConnection], filters_node: bool
-) -> None:
-    """The router ends the long leases of the new elements' connections; any other change ends only short ones."""
-    chains = _CHAINS | (_NODE_CHAINS if filters_node else {}) if ended else {}
-    for chain, (hook, priority) in chains.items():
-        change.add_chain(chain, hook, priority)
+def _select_chains(filters_node: bool) -> dict[str, tuple[Hook, int]]:
+    return _CHAINS | (_NODE_CHAINS if filters_node else {})
+
+
+def _describe_table(
+    ended: Collection[FlowConnection], remote: Collection[FlowConnection], chains: dict[str, tuple[Hook, int]]
+) -> Description:
+    """Describe the table with rules in `chains`. Others stay empty: deleting one would drop queued DNS responses."""
+    change = POLICY_ENDED.describe(_COMMENT)
+    for chain, (hook, priority) in (_CHAINS | _NODE_CHAINS).items():
+        if chain in chains or POLICY_ENDED.has_chain(chain):
+            change.add_chain(chain, hook, priority)
     for name, (size, address_key, addresses) in _SETS.items():
         key = (address_key, address_key, *_TRANSPORT_KEYS)
         change.add_dynamic_set(name, key, size=max(len(ended), 1), timeout=_ELEMENT_TIMEOUT_S)
@@ -294,6 +291,7 @@ def _fill_table(
         for chain, (_, priority) in chains.items():
             for rule in _make_rules(priority, name, addresses):
                 change.add_rule(chain, *rule)
+    return change
 
 
 def _make_rules(priority: int, set_name: str, addresses: Sequence[PacketField]) -> Iterator[tuple[nf.Expression, ...]]:

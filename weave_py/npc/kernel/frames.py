@@ -18,11 +18,11 @@ from collections.abc import Collection, Iterator, Set
 from functools import lru_cache
 from ipaddress import ip_network
 
-from linux.nft import audit
 from linux.nft import expressions as nf
+from linux.nft.audit import explain_differences
 from linux.nft.elements import Key, KeyType, SetMember
-from linux.nft.readback import list_tables
-from linux.nft.ruleset import Family, Hook, Transaction
+from linux.nft.own_tables import POLICY_FRAMES
+from linux.nft.ruleset import Description, Family, Hook, Transaction
 from linux.nft.wire import NftSession
 from weave_py.npc.compiler.groups import JOINED_BY_KERNEL, RECEIVERS, list_broadcast_addresses
 from weave_py.npc.compiler.plan import TABLE, FilteredPodPort, FramePlan, Log, UnknownPorts
@@ -31,7 +31,7 @@ from weave_py.npc.model.ranges import Network
 from weave_py.npc.model.traffic import Direction
 from weave_py.npc.model.verdict import ICMP6, MLD_HOP_LIMIT, MLD_TYPES, MULTICAST, ND_HOP_LIMIT, ND_TYPES
 
-FRAME_TABLE = f"table bridge {TABLE}"
+FRAME_TABLE = str(POLICY_FRAMES)
 # The chain that counts, logs and drops tagged frames.
 TAG_DROPS = "vlan-tag"
 _COMMENT = "frames that network policy cannot judge; rewritten by weave-npc"
@@ -84,7 +84,7 @@ class FrameTable:
         if plan.filtered or plan.closed:
             self._channel.commit(_build_table(plan).messages)
         else:
-            self.remove()
+            POLICY_FRAMES.remove(self._channel)
         self._written = plan
 
     def update(self, after: FramePlan) -> None:
@@ -112,26 +112,11 @@ class FrameTable:
     def audit(self, plan: FramePlan) -> list[str]:
         """The objects that differ from the plan; empty if none."""
         if plan.filtered or plan.closed:
-            intended = audit.replay_messages(_build_table(plan).messages)
-            present = audit.read_table(self._channel, TABLE, Family.BRIDGE)
-            for contents in (intended, present):
-                for chain in (_TWO_TAGS_PODS, RECEIVERS):
-                    contents.rules.get(chain, []).sort(key=repr)
-            differences = audit.list_differences(intended, present)
+            differences = explain_differences(POLICY_FRAMES.compare(_build_table(plan), self._channel))
         else:
-            differences = ["left over"] if self._exists() else []
+            differences = ["left over"] if POLICY_FRAMES.exists(self._channel) else []
         self._written = None if differences else plan
         return [f"{FRAME_TABLE}: {difference}" for difference in differences]
-
-    def remove(self) -> None:
-        self._written = None
-        if self._exists():
-            change = Transaction(TABLE, Family.BRIDGE)
-            change.delete_table()
-            self._channel.commit(change.messages)
-
-    def _exists(self) -> bool:
-        return TABLE in list_tables(Family.BRIDGE, self._channel)
 
 
 def _has_only_new_pods(before: FramePlan, after: FramePlan) -> bool:
@@ -144,8 +129,9 @@ def _has_only_new_pods(before: FramePlan, after: FramePlan) -> bool:
     )
 
 
-def _build_table(plan: FramePlan) -> Transaction:
-    change = Transaction(TABLE, Family.BRIDGE)
+def _build_table(plan: FramePlan) -> Description:
+    change = Description(TABLE, Family.BRIDGE)
+    change.unordered_chains = {_TWO_TAGS_PODS, RECEIVERS}
     change.replace_table(_COMMENT)
     for name, key in _KEYS.items():
         change.add_set(name, key)

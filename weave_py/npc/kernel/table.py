@@ -10,11 +10,12 @@ import contextlib
 from collections.abc import Callable, Collection
 from dataclasses import replace
 
-from linux.nft import audit
+from linux.nft import own_tables
+from linux.nft.audit import explain_differences
 from linux.nft.elements import SetMember
 from linux.nft.events import RulesetMonitor
 from linux.nft.grace import wait_for_grace_period
-from linux.nft.readback import list_elements, list_tables, read_counters
+from linux.nft.readback import list_elements, read_counters
 from linux.nft.ruleset import Transaction
 from linux.nft.wire import NftError, NftSession
 from weave_py.bridge.foreign_rules.services import SERVICE_TABLES
@@ -37,7 +38,6 @@ from weave_py.npc.compiler.plan import (
     SetDestination,
     TrackedFromSet,
 )
-from weave_py.npc.kernel import flows
 from weave_py.npc.kernel.frames import FRAME_TABLE, FrameTable
 from weave_py.npc.names.patterns import get_address_size, is_name_set
 from weave_py.npc.names.sets import ADDRESS_KEYS, list_name_sets, read_covered_members
@@ -76,7 +76,7 @@ class PolicyTable:
 
     def exists(self) -> bool:
         """Whether the table exists, possibly from a previous process. Raises NftError."""
-        return TABLE in self._list_tables()
+        return own_tables.POLICY.exists(self._channel)
 
     def replace(self, plan: Plan) -> None:
         """Write the whole table. Objects that the kernel refuses are left out, and their pods stay isolated.
@@ -91,9 +91,8 @@ class PolicyTable:
                 self.refused[FRAME_TABLE] = f"{error}: VLAN tags pass the policies (is CONFIG_NF_TABLES_BRIDGE set?)"
 
     def _replace_table(self, plan: Plan) -> None:
-        present = self._list_tables()
-        has_stand_in = STAND_IN in present
-        if TABLE in present and not has_stand_in:
+        has_stand_in = own_tables.POLICY_STAND_IN.exists(self._channel)
+        if self.exists() and not has_stand_in:
             self._write_table(plan, STAND_IN)
             self._retire_table(TABLE)
             has_stand_in = True
@@ -101,7 +100,7 @@ class PolicyTable:
         self._idle_chains = {}
         if has_stand_in:
             self._retire_table(STAND_IN)
-            self._delete_table(STAND_IN)
+            own_tables.POLICY_STAND_IN.remove(self._channel)
 
     def _write_table(self, plan: Plan, table: str) -> None:
         counted = read_counters(self._channel, TABLE)
@@ -147,14 +146,6 @@ class PolicyTable:
         self._channel.commit(transaction.messages)
         wait_for_grace_period()
 
-    def _list_tables(self) -> tuple[str, ...]:
-        return list_tables(channel=self._channel)
-
-    def _delete_table(self, table: str) -> None:
-        transaction = Transaction(table)
-        transaction.delete_table()
-        self._channel.commit(transaction.messages)
-
     def apply(self, change: Change, after: Plan) -> None:
         """Apply a change to the plan that is in the kernel. After an NftError the whole table must be written."""
         if FRAME_TABLE not in self.refused:
@@ -175,19 +166,14 @@ class PolicyTable:
 
     def audit(self, plan: Plan) -> list[str]:
         """The objects that differ from the plan; empty if none. Raises NftError."""
-        present = self._list_tables()
-        if TABLE not in present:
+        if not self.exists():
             return ["the table is gone"]
         idle = {name: Chain(name, (), base) for name, base in self._idle_chains.items()}
         table = rules.full_table(replace(plan, chains=idle | plan.chains), None, self.refused)
-        intended = audit.replay_messages(table.messages)
-        leftovers = [f"table {STAND_IN}: left over"] if STAND_IN in present else []
+        table.open_sets.update(filter(is_name_set, plan.sets))
+        leftovers = [f"table {STAND_IN}: left over"] if own_tables.POLICY_STAND_IN.exists(self._channel) else []
         frames = [] if FRAME_TABLE in self.refused else self._frames.audit(plan.frames)
-        return (
-            leftovers
-            + frames
-            + audit.list_differences(intended, audit.read_table(self._channel, TABLE, as_empty=is_name_set))
-        )
+        return leftovers + frames + explain_differences(own_tables.POLICY.compare(table, self._channel))
 
     def counters(self) -> dict[str, tuple[int, int]]:
         """Packets and bytes of each counter; empty without a table. Fast enough for the event loop. Raises NftError."""
@@ -196,9 +182,9 @@ class PolicyTable:
     def remove(self) -> bool:
         """Remove all tables of network policy; returns whether there were any. Raises NftError."""
         present = self.exists()
-        for name in (STAND_IN, TABLE, flows.TABLE):
-            self._delete_table(name)
-        self._frames.remove()
+        for table in own_tables.list_declared(TABLE):
+            table.remove(self._channel)
+        self._frames = FrameTable(self._channel)
         self.refused = {}
         return present
 

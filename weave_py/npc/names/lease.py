@@ -14,7 +14,7 @@ from linux.nft.ruleset import Hook, Transaction
 # The kernel holds no further response this long after the learner's last renewal. weave-npc normally acts sooner.
 _LEARNER_LEASE_S = 2.0
 _LEARNER_LEASE_RENEWAL_S = 0.5
-RENEWALS_CHAIN = "renewals"
+_CHAIN = "renewals"
 _SET = "lease"
 # One element is valid at a time, but expired ones count until the kernel collects them.
 _SET_SIZE = 64
@@ -27,12 +27,12 @@ _ADDRESS, _PORT, _PAYLOAD = "127.0.0.1", 9, b"weave-npc lease"
 
 
 def add_lease_objects(change: Transaction) -> None:
-    """Add the set, and the chain that consumes renewals. The chain must be empty or absent."""
+    """Add the set, and the chain that consumes renewals."""
     change.add_dynamic_set(_SET, Key.TC_CLASS, size=_SET_SIZE, timeout=_LEARNER_LEASE_S)
-    change.add_chain(RENEWALS_CHAIN, Hook.OUTPUT, _HOOK_PRIORITY)
+    change.add_chain(_CHAIN, Hook.OUTPUT, _HOOK_PRIORITY)
     is_renewal = nf.destination_port(nf.TransportProtocol.UDP, _PORT) + nf.udp_payload_starts_with(_PAYLOAD)
     renew = nf.set_priority(0) + nf.update_set(_KEY, _SET, nf.counter())
-    change.add_rule(RENEWALS_CHAIN, is_renewal, nf.ip_destination(_ADDRESS), renew, nf.drop())
+    change.add_rule(_CHAIN, is_renewal, nf.ip_destination(_ADDRESS), renew, nf.drop())
 
 
 def match_expired_lease() -> nf.Expression:

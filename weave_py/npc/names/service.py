@@ -18,6 +18,7 @@ from linux.files import write_atomically
 from linux.netlink.codec import NLMSG_OVERRUN
 from linux.netlink.session import Session
 from linux.nft.events import watch_tables
+from linux.nft.own_tables import POLICY_NAMES
 from linux.nft.ruleset import DELSET, DELTABLE
 from linux.nft.wire import NftError
 from weave_py.npc import problems
@@ -199,10 +200,10 @@ class EgressNames:
 
     async def _reconcile(self) -> None:
         rules = self._rules
-        is_needed = self._table.exists() if rules is None else bool(rules.patterns and rules.pods)
+        is_needed = POLICY_NAMES.exists(self._table.channel) if rules is None else bool(rules.patterns and rules.pods)
         if not is_needed or self._enforcement.is_cleared():
             await self._stop_learning()
-            self._table.remove()
+            POLICY_NAMES.remove(self._table.channel)
             self._not_learned.clear()
             self._servers_unknown.clear()
             return

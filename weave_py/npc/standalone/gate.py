@@ -13,13 +13,12 @@ from collections.abc import Iterable, Iterator
 from ipaddress import ip_network
 from typing import NamedTuple
 
-from linux.nft import audit
 from linux.nft import expressions as nf
 from linux.nft.elements import Key, SetMember
 from linux.nft.readback import list_elements, list_tables, read_counters
-from linux.nft.ruleset import Family, Hook, Transaction
+from linux.nft.ruleset import Description, Family, Hook, Transaction
 from linux.nft.wire import NftSession
-from weave_py.npc.kernel.cleanup import GATE_FAMILIES, GATE_TABLE, remove_gate
+from weave_py.npc.kernel.cleanup import GATE_TABLE, GATES
 from weave_py.npc.model.ranges import Network
 from weave_py.npc.model.verdict import MLD_HOP_LIMIT, MLD_TYPES, ND_HOP_LIMIT, ND_TYPES
 from weave_py.npc.standalone.wiring import PORT_PREFIX
@@ -92,9 +91,9 @@ class Gate:
         if plan is None:
             self.remove()
         elif before is not None:
-            self._commit_changes([_build_change(family, before, plan) for family in GATE_FAMILIES])
+            self._commit_changes([_build_change(gate.family, before, plan) for gate in GATES])
         elif not self._is_in_kernel(plan):
-            self._commit_changes([_build_table(family, plan) for family in GATE_FAMILIES])
+            self._commit_changes([_build_table(gate.family, plan) for gate in GATES])
         self._written, self._is_known = plan, True
 
     def audit(self) -> None:
@@ -103,7 +102,8 @@ class Gate:
 
     def remove(self) -> None:
         self._written = None
-        remove_gate()
+        for gate in GATES:
+            gate.remove()
 
     def select_unopened(self, ports: Iterable[str]) -> set[str]:
         """Return those that the kernel's table does not list as open; none without a table."""
@@ -123,15 +123,11 @@ class Gate:
         self._channel.commit([message for change in changes for message in change.messages])
 
     def _is_in_kernel(self, plan: GatePlan) -> bool:
-        intended = {family: audit.replay_messages(_build_table(family, plan).messages) for family in GATE_FAMILIES}
-        return not any(
-            audit.list_differences(table, audit.read_table(self._channel, GATE_TABLE, family))
-            for family, table in intended.items()
-        )
+        return not any(gate.compare(_build_table(gate.family, plan), self._channel) for gate in GATES)
 
 
-def _build_table(family: Family, plan: GatePlan) -> Transaction:
-    change = Transaction(GATE_TABLE, family)
+def _build_table(family: Family, plan: GatePlan) -> Description:
+    change = Description(GATE_TABLE, family)
     change.replace_table(_COMMENT)
     for name, keys in _list_set_keys(plan).items():
         change.add_set(name, Key.INTERFACE)

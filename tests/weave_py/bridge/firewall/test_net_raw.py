@@ -77,7 +77,9 @@ def test_router_in_a_cgroup_namespace_is_recognised_also_by_a_saved_ruleset(host
         saved = run(*inside(host, "nft", "list", "ruleset"))
         assert own.name not in saved
         run(*inside(host, "nft", "-f", "-"), stdin=f"flush ruleset\n{saved}")
-        assert not rewrites_rules(router)
+        assert is_router(host, own) and not is_router(host, other)
+        # nft has compiled some rules to other expressions than ours.
+        assert rewrites_rules(router) and not rewrites_rules(router)
         assert is_router(host, own) and not is_router(host, other)
 
 

@@ -61,6 +61,7 @@ def test_outdated_rules_are_replaced(field):
         within(host, firewall.apply)
         saved = run(*list_ruleset)
         within(host, lambda: firewall.update_plan(**{field: CHANGES[field]}))
+        assert not within(host, firewall.restore_missing)
         current = run(*list_ruleset)
         run(*inside(host, "nft", "-f", "-"), stdin=f"flush ruleset\n{saved}")
         assert within(host, firewall.restore_missing)
@@ -79,3 +80,21 @@ def test_only_our_dormant_tables_are_woken(repair):
         assert run(*inside(host, "nft", "list ruleset")).count("dormant") == 1
         assert "dormant" in run(*inside(host, "nft", "list table inet weave_custom"))
         assert not within(host, firewall.restore_missing)
+
+
+@pytest.mark.parametrize(
+    ("damage", "restored"),
+    [
+        ("flush set inet weave mesh_ports", "set inet weave mesh_ports"),
+        ("add element inet weave local { 10.33.0.0/16 }", "set inet weave local"),
+        ("add chain inet weave input { policy drop; }", "chain inet weave input"),
+    ],
+)
+def test_change_that_leaves_all_rules_in_place_is_undone(damage, restored):
+    firewall = Firewall(PLAN)
+    with namespace() as host:
+        within(host, firewall.apply)
+        intact = run(*inside(host, "nft", "list ruleset"))
+        run(*inside(host, "nft", damage))
+        assert within(host, firewall.restore_missing) == (restored,)
+        assert run(*inside(host, "nft", "list ruleset")) == intact
