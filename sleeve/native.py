@@ -2,7 +2,7 @@
 
 The C extension (`sleeve._sleeve`; theory of operation in sleeve/core/core.h) forwards frames by the table that
 `NativeTable` writes. Its upcalls wait in rings. Events are handled before frames, and frames in limited numbers, so a
-flood of unknown frames delays no heartbeat. `datapath.py` and `mesh/overlay/forwarding.py` decide about them.
+flood of unknown frames delays no heartbeat. `forwarder.py` and `mesh/overlay/forwarding.py` decide about them.
 """
 
 import asyncio
@@ -24,10 +24,10 @@ from mesh.base.probing import Activity
 from mesh.overlay.datapath_selection import FLOOD_MARK_FEATURE
 from mesh.overlay.interfaces import Forwarder, FrameSink, PeerRoute
 from sleeve._sleeve import ffi, lib
-from sleeve.datapath import SleeveForwarder
 from sleeve.ecn import ECN_FEATURE, NOT_ECT
+from sleeve.forwarder import SleeveForwarder
 from sleeve.link import Address
-from sleeve.path import PLAIN_OVERHEAD, SEALED_OVERHEAD, SECRETBOX, ChannelEvents, DatagramError, ForeignAddressError
+from sleeve.path import AEGIS, OVERHEADS, SECRETBOX, ChannelEvents, DatagramError, ForeignAddressError
 from sleeve.tap import TCP_OFFLOADS, UDP_OFFLOADS, TapPort
 from sleeve.udp import bind_second_socket, bind_sockets, path_mtu, send_with_ttl
 
@@ -42,8 +42,6 @@ _CORE_COUNTS = (
     "tap-malformed", "tap-queue-full", "core-local", "core-sent", "core-flooded", "core-relayed", "core-injected",
     "core-merged", "core-to-python", "core-not-to-python", "duplicate-flood", "reverse-path",
 )  # fmt: skip
-# The cipher's name in the feature map.
-AEGIS = "aegis-256"
 _EVENT_RINGS = (lib.EVENTS_PYTHON, lib.EVENTS_TX, lib.EVENTS_RX)
 _FRAME_RINGS = (lib.FRAMES_TX, lib.FRAMES_RX)
 _ACTIVITIES = {
@@ -57,11 +55,14 @@ _SINGLE_THREAD_CPUS = 2
 
 
 def _enable_aegis() -> bool:
-    """Pass the AEGIS-256 function of PyNaCl's libsodium to the C extension; returns whether the cipher can be used."""
+    """Pass the AEGIS-256 functions of PyNaCl's libsodium to the C extension, and return whether to use the cipher."""
     # Until it is initialised, libsodium does not use the AES instructions.
     _sodium.lib.sodium_init()
-    encrypt = _sodium.ffi.addressof(_sodium.lib, "crypto_aead_aegis256_encrypt")
-    return bool(lib.core_enable_aegis(ffi.cast("aegis_function *", encrypt)))
+    encrypt, decrypt = (
+        ffi.cast(f"aegis_{name}_function *", _sodium.ffi.addressof(_sodium.lib, f"crypto_aead_aegis256_{name}"))
+        for name in ("encrypt", "decrypt")
+    )
+    return bool(lib.core_enable_aegis(encrypt, decrypt))
 
 
 def _index_counters(names: Sequence[str]) -> dict[str, int]:
@@ -128,7 +129,7 @@ class NativeChannel:
         self._final_counts: Counter[str] = Counter()
         self.encrypted = key is not None
         self.cipher = "" if key is None else cipher or SECRETBOX
-        self.overhead = PLAIN_OVERHEAD if key is None else SEALED_OVERHEAD
+        self.overhead = OVERHEADS[self.cipher]
         path.channels[self.serial] = self
 
     @property

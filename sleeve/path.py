@@ -1,6 +1,6 @@
 """The interface between sleeve's control logic and its packet processing. Source: docs/protocol/sleeve.md.
 
-`datapath.py`, `link.py` and `pmtu.py` decide about peers, keys, addresses, the path MTU and oversize frames. A
+`forwarder.py`, `link.py` and `pmtu.py` decide about peers, keys, addresses, the path MTU and oversize frames. A
 `PacketPath` (`native.py` or `python_path.py`) packs frames into datagrams, encrypts and decrypts them, rejects replays
 and owns the sockets. It reports everything except frames in transit through `ChannelEvents`.
 """
@@ -18,9 +18,13 @@ from sleeve.link import Address
 
 # The cipher that every peer supports: NaCl's secretbox, as in Weave Net.
 SECRETBOX = "xsalsa20-poly1305"
+AEGIS = "aegis-256"
 # A datagram begins with its sender's name. Encryption adds a sequence number and an authentication tag.
 PLAIN_OVERHEAD = NAME_SIZE
 SEALED_OVERHEAD = NAME_SIZE + 8 + 16
+AEGIS_OVERHEAD = NAME_SIZE + 8 + 32
+# The same by cipher, whose name is empty without encryption.
+OVERHEADS = {"": PLAIN_OVERHEAD, SECRETBOX: SEALED_OVERHEAD, AEGIS: AEGIS_OVERHEAD}
 # Each frame follows the names of its source and destination peer, and its length.
 FRAME_OVERHEAD = 2 * NAME_SIZE + 2
 

@@ -24,7 +24,7 @@ _LOST_ROUND_PAUSE_S = 0.02
 UNKNOWN_MTU = 65535
 UNKNOWN_PAYLOAD = 65507
 # What an encrypted link carries over a path of 576 bytes, the size that RFC 791 has every host accept.
-MIN_MTU = 490
+MIN_MTU = 474
 # A probe of the next size would be taken for the fragmentation test.
 _MAX_MTU = 59986
 # A size fails after 24 lost probes. Random loss of 60 % causes that once in 200,000 confirmations.

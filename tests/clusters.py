@@ -224,3 +224,9 @@ def cluster(
             yield testbed
         finally:
             testbed.stop()
+
+
+def find_encrypted_overhead(testbed: Cluster) -> int:
+    """Return the bytes that router 1's encrypted sleeve adds to a packet. Its cipher depends on the processor."""
+    cipher = testbed.routers[1].report()["Router"]["Sleeve"]["Links"][0]["Cipher"]
+    return {"xsalsa20-poly1305": 86, "aegis-256": 102}[cipher]

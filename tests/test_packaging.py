@@ -135,7 +135,7 @@ def test_no_dependency_requires_dnspython():
     assert "dnspython" not in required
 
 
-@pytest.mark.parametrize("source", ["weave_py/cni/cni_shim.c", "weave_py/docker/swarm_shim.c", "sleeve/core/aegis.c"])
+@pytest.mark.parametrize("source", ["weave_py/cni/cni_shim.c", "weave_py/docker/swarm_shim.c", "sleeve/core/cipher.c"])
 def test_compiler_error_fails_the_build(sdist, tmp_path, source):
     (unpack(sdist, tmp_path) / source).write_text("#error broken on purpose\n")
     done = build("wheel", tmp_path, check=False)

@@ -12,8 +12,8 @@ from lab.router import peer_name
 
 # A router scans for ended containers every 10 s, and frees their addresses 30 s later.
 RELEASE_LIMIT_S = 60.0
-# The MTU of sleeve over Ethernet, without and with encryption, in bytes.
-_SLEEVE_MTU = {False: 1438, True: 1414}
+# The MTU of sleeve over Ethernet, without encryption and with the longer of its two tags, in bytes.
+_SLEEVE_MTU = {False: 1438, True: 1398}
 _OWN_LEASE = "weave:expose"
 
 

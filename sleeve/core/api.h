@@ -73,13 +73,16 @@ void core_stop(core *);
 uint64_t core_count(core *, int which);
 void core_flush(core *);
 
-/* The type of libsodium's crypto_aead_aegis256_encrypt. */
-typedef int aegis_function(
+/* The types of libsodium's crypto_aead_aegis256_encrypt and crypto_aead_aegis256_decrypt. */
+typedef int aegis_encrypt_function(
     uint8_t *ciphertext, unsigned long long *ciphertext_size, const uint8_t *plain, unsigned long long size,
     const uint8_t *associated, unsigned long long associated_size, const uint8_t *unused, const uint8_t *nonce,
     const uint8_t *key);
+typedef int aegis_decrypt_function(
+    uint8_t *plain, unsigned long long *plain_size, uint8_t *unused, const uint8_t *ciphertext, unsigned long long size,
+    const uint8_t *associated, unsigned long long associated_size, const uint8_t *nonce, const uint8_t *key);
 /* Call once, before any session with `aegis`. Returns whether this processor can use AEGIS-256. */
-int core_enable_aegis(aegis_function *encrypt);
+int core_enable_aegis(aegis_encrypt_function *, aegis_decrypt_function *);
 /* `uid` identifies the connection. Heartbeats that carry it are accepted from any address. */
 session *session_new(
     core *, uint32_t serial, uint64_t peer, uint64_t uid, const uint8_t *key, int outbound, int aegis);

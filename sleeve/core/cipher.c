@@ -1,21 +1,39 @@
 /* Encrypts and decrypts datagrams with libsodium: NaCl's secretbox, or AEGIS-256 if both peers announce it.
  *
- * Both have the same layout: sender, sequence number, tag, ciphertext. Only the body is authenticated. The system's
- * libsodium has AEGIS-256 only from 1.0.19 on, so Python passes in the function of the copy that PyNaCl contains.
+ * A datagram has its sender, its sequence number, and then libsodium's output. Secretbox puts its tag before the
+ * ciphertext, and AEGIS behind it. The system's libsodium has AEGIS-256 only from 1.0.19 on, so Python passes in the
+ * functions of the copy that PyNaCl contains.
  * Source: docs/protocol/sleeve.md, "Encryption"; docs/protocol/extensions.md, "AEGIS".
  */
 #include <sodium.h>
+#ifdef __aarch64__
+#include <asm/hwcap.h>
+#include <sys/auxv.h>
+#endif
 
 #include "core.h"
 
 #define DIALER 0x80
+#define AEGIS_NONCE_SIZE 32
 
-static aegis_function *aegis_encrypt;
+static aegis_encrypt_function *aegis_encrypt;
+static aegis_decrypt_function *aegis_decrypt;
 
-int core_enable_aegis(aegis_function *encrypt)
+/* Whether libsodium uses the processor's AES instructions. Without them, AEGIS is slower than secretbox. */
+static bool has_aes_instructions(void)
+{
+#ifdef __aarch64__
+    return getauxval(AT_HWCAP) & HWCAP_AES;
+#else
+    return sodium_init() >= 0 && sodium_runtime_has_aesni() && sodium_runtime_has_avx();
+#endif
+}
+
+int core_enable_aegis(aegis_encrypt_function *encrypt, aegis_decrypt_function *decrypt)
 {
     aegis_encrypt = encrypt;
-    return aegis_works();
+    aegis_decrypt = decrypt;
+    return has_aes_instructions();
 }
 
 session_keys cipher_keys(const session *s, const uint8_t key[32])
@@ -44,31 +62,28 @@ static void write_box_nonce(uint8_t nonce[crypto_secretbox_NONCEBYTES], bool fro
 
 void cipher_seal(const session *s, uint64_t sequence, uint8_t *datagram, uint32_t size)
 {
-    uint8_t *body = datagram + SEALED_HEADER, *tag = body - TAG_SIZE, nonce[32] = {0};
-    uint32_t length = size - SEALED_HEADER;
+    uint8_t *body = datagram + s->header_size, nonce[AEGIS_NONCE_SIZE] = {0};
+    uint32_t length = size - s->header_size - s->trailer_size;
     put32(datagram + NAME_SIZE, (uint32_t)(sequence >> 32));
     put32(datagram + NAME_SIZE + 4, (uint32_t)sequence);
     if (s->aegis) {
-        const uint8_t *long_tag = body + length;
-        uint8_t short_tag[TAG_SIZE];
         memcpy(nonce, datagram + NAME_SIZE, SEQUENCE_SIZE);
         aegis_encrypt(body, NULL, body, length, NULL, 0, NULL, nonce, s->keys.out);
-        /* libsodium appends the 256-bit tag. By the specification, the 128-bit tag is the XOR of its halves. */
-        for (int i = 0; i < TAG_SIZE; i++)
-            short_tag[i] = long_tag[i] ^ long_tag[TAG_SIZE + i];
-        memcpy(tag, short_tag, TAG_SIZE);
     } else {
         write_box_nonce(nonce, s->outbound, datagram);
-        crypto_secretbox_detached(body, tag, body, length, nonce, s->keys.out);
+        crypto_secretbox_detached(body, body - crypto_secretbox_MACBYTES, body, length, nonce, s->keys.out);
     }
 }
 
 bool cipher_open(const session *s, const session_keys *keys, const uint8_t *datagram, uint32_t size, uint8_t *plain)
 {
-    const uint8_t *body = datagram + SEALED_HEADER;
-    uint8_t nonce[crypto_secretbox_NONCEBYTES];
-    if (s->aegis)
-        return aegis_open(keys->in, datagram, size, plain);
+    const uint8_t *sealed = datagram + NAME_SIZE + SEQUENCE_SIZE;
+    uint32_t length = size - NAME_SIZE - SEQUENCE_SIZE;
+    uint8_t nonce[AEGIS_NONCE_SIZE] = {0};
+    if (s->aegis) {
+        memcpy(nonce, datagram + NAME_SIZE, SEQUENCE_SIZE);
+        return aegis_decrypt(plain, NULL, NULL, sealed, length, NULL, 0, nonce, keys->in) == 0;
+    }
     write_box_nonce(nonce, !s->outbound, datagram);
-    return crypto_secretbox_open_detached(plain, body, body - TAG_SIZE, size - SEALED_HEADER, nonce, keys->in) == 0;
+    return crypto_secretbox_open_easy(plain, sealed, length, nonce, keys->in) == 0;
 }

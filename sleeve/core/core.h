@@ -44,6 +44,8 @@
 #define ETHERNET 14
 #define PLAIN_HEADER 6
 #define SEALED_HEADER 30
+#define AEGIS_HEADER 14
+#define AEGIS_TRAILER 32
 #define HEARTBEAT_SIZE (ETHERNET + 8)
 /* A probe is a special frame with a kind and a serial number (docs/protocol/failover.md). */
 #define PROBE_SIZE (ETHERNET + 3)
@@ -51,13 +53,10 @@ enum { PROBE_REQUEST = 1, PROBE_REPLY = 2 };
 /* In a session's activity: Python will read it soon, and needs no record. */
 #define ACTIVITY_REPORTED 4
 #define SEQUENCE_SIZE 8
-#define TAG_SIZE 16
 #define MAX_PAYLOAD 65507
 #define MAX_FRAME 65600
 #define UNKNOWN_MTU 65535
 #define DF_BIT (UINT64_C(1) << 63)
-/* Spare bytes behind a datagram that is being encrypted, where libsodium writes the 256-bit tag of AEGIS. */
-#define TAG_TAILROOM 32
 #define MAX_SEGMENTS 64
 #define MAX_FRAMES 100
 #define OUTBOX_BATCHES 16
@@ -104,7 +103,8 @@ struct session {
     bool marks_floods;
     /* Whether the outer ECN field is applied to arriving frames, and copied from leaving ones. */
     bool uses_ecn, copies_ecn;
-    uint32_t header_size;
+    /* The bytes of a datagram before and behind its frames. */
+    uint32_t header_size, trailer_size;
     /* While `rekeying`, `other_keys` are accepted too: first the next keys, then the previous ones. */
     session_keys keys, other_keys;
     bool rekeying;
@@ -166,16 +166,10 @@ void ring_publish(ring *);
 
 /* Derive the keys of both directions from a session key. */
 session_keys cipher_keys(const session *, const uint8_t key[32]);
-/* Encrypt the body in place, and write sequence number and tag. Overwrites up to TAG_TAILROOM bytes behind it. */
+/* Encrypt the body in place, and write sequence number and tag. `size` includes header and trailer. */
 void cipher_seal(const session *, uint64_t sequence, uint8_t *datagram, uint32_t size);
 /* Write the decrypted body to `plain`. If the tag is wrong, returns false and leaves no plaintext there. */
 bool cipher_open(const session *, const session_keys *, const uint8_t *datagram, uint32_t size, uint8_t *plain);
-
-/* --- aegis.c --- */
-
-/* Whether this processor can use AEGIS; if not, `aegis_open` must not be called. */
-bool aegis_works(void);
-bool aegis_open(const uint8_t key[32], const uint8_t *datagram, uint32_t size, uint8_t *plain);
 
 /* --- ecn.c --- */
 

@@ -320,7 +320,8 @@ static void handle_datagram(rx *r, const struct sockaddr_storage *from, uint8_t 
         report_bad_datagram(r, s, from, TOO_SHORT, size - NAME_SIZE, 0);
         return;
     }
-    if (size < SEALED_HEADER) {
+    uint32_t overhead = s->header_size + s->trailer_size;
+    if (size < overhead) {
         report_bad_datagram(r, s, from, DECRYPTION_FAILED, 0, 0);
         return;
     }
@@ -339,8 +340,8 @@ static void handle_datagram(rx *r, const struct sockaddr_storage *from, uint8_t 
         counter_add(s->counts, REPLAYED, 1);
         return;
     }
-    r->plain_used += size - SEALED_HEADER;
-    handle_frames(r, s, from, body, size - SEALED_HEADER);
+    r->plain_used += size - overhead;
+    handle_frames(r, s, from, body, size - overhead);
 }
 
 static void split_gro_message(rx *r, int i)

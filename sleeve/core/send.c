@@ -9,7 +9,6 @@
 #include "core.h"
 
 #define WAIT_MS 2
-#define BATCH_BYTES (MAX_PAYLOAD + TAG_TAILROOM)
 
 bool outbox_init(outbox *out, core *c, int index, ring *events)
 {
@@ -17,7 +16,7 @@ bool outbox_init(outbox *out, core *c, int index, ring *events)
     out->index = index;
     out->events = events;
     for (int i = 0; i < OUTBOX_BATCHES; i++)
-        if ((out->batches[i].buffer = malloc(BATCH_BYTES)) == NULL)
+        if ((out->batches[i].buffer = malloc(MAX_PAYLOAD)) == NULL)
             return false;
     return true;
 }
@@ -228,6 +227,7 @@ static void finish_datagram(send_batch *batch)
     if (s->encrypted) {
         uint64_t sequence = __atomic_fetch_add(&s->next_sequence[batch->df], 1, __ATOMIC_RELAXED);
         sequence |= batch->df ? DF_BIT : 0;
+        batch->end += s->trailer_size;
         cipher_seal(s, sequence, batch->buffer + batch->start, batch->end - batch->start);
     }
     counter_add(s->counts, FRAMES_OUT, batch->frames);
@@ -265,7 +265,7 @@ static send_batch *find_batch(outbox *out, session *s, int df)
 static uint8_t *reserve_frame(
     outbox *out, session *s, uint64_t source, uint64_t destination, uint32_t size, int df, int ecn)
 {
-    uint32_t needed = FRAME_HEADER + size;
+    uint32_t needed = FRAME_HEADER + size + s->trailer_size;
     if (s->header_size + needed > MAX_PAYLOAD) {
         counter_add(s->counts, TOO_BIG_FOR_DATAGRAM, 1);
         return NULL;
@@ -296,7 +296,7 @@ static uint8_t *reserve_frame(
     put48(at, source);
     put48(at + NAME_SIZE, destination);
     put16(at + 2 * NAME_SIZE, size);
-    batch->end += needed;
+    batch->end += FRAME_HEADER + size;
     batch->frames++;
     return at + FRAME_HEADER;
 }

@@ -249,12 +249,14 @@ session *session_new(
     s->peer = peer;
     s->uid = uid;
     s->encrypted = key != NULL;
-    s->header_size = key ? SEALED_HEADER : PLAIN_HEADER;
+    s->header_size = PLAIN_HEADER;
     s->max_payload = MAX_PAYLOAD;
     s->mtu = UNKNOWN_MTU;
     s->outbound = outbound;
     if (key) {
         s->aegis = aegis;
+        s->header_size = aegis ? AEGIS_HEADER : SEALED_HEADER;
+        s->trailer_size = aegis ? AEGIS_TRAILER : 0;
         s->keys = cipher_keys(s, key);
     }
     pthread_rwlock_wrlock(&c->lock);

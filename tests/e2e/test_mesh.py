@@ -14,7 +14,7 @@ from lab.demo import PREFIX
 from lab.net import LabError, inside, run
 from lab.router import wait_until, weave
 from lab.traffic import ping, send_tcp_stream
-from tests.clusters import chain_links, cluster, mesh_links
+from tests.clusters import chain_links, cluster, find_encrypted_overhead, mesh_links
 from tests.e2e.esp import NO_ESP
 from tests.traffic import assert_all_traffic_passes
 
@@ -33,7 +33,7 @@ def test_full_mesh_carries_all_traffic_over_sleeve(password: str | None) -> None
         assert_all_traffic_passes(containers, 10_000_000)
         report = testbed.routers[1].report()["Router"]
         assert {peer["NickName"] for peer in report["Peers"]} == {"host1", "host2", "host3"}
-        mtu = 1414 if password else 1438
+        mtu = 1500 - find_encrypted_overhead(testbed) if password else 1438
         text = weave(testbed.underlay.host(1), "status", "connections")
         shown = "encrypted   sleeve" if password else "sleeve"
         assert len(re.findall(rf"established {shown} \S+ (encrypted=true)?mtu={mtu}\n", text)) == 2
@@ -227,7 +227,7 @@ def test_streams_pass_after_the_underlay_mtu_shrinks() -> None:
 
         def verified() -> bool:
             rows = testbed.routers[1].report()["Router"]["Connections"]
-            return bool(rows[0]["Attrs"]["mtu"] == 1300 - 86)
+            return bool(rows[0]["Attrs"]["mtu"] == 1300 - find_encrypted_overhead(testbed))
 
         wait_until("the smaller MTU is known", verified, 20)
 

@@ -8,7 +8,7 @@ import pytest
 
 from lab.router import peer_name, wait_until
 from lab.traffic import send_tcp_stream
-from tests.clusters import Cluster, cluster, mesh_links
+from tests.clusters import Cluster, cluster, find_encrypted_overhead, mesh_links
 from tests.e2e.fast_links import terminations
 
 SIZE = 150_000_000
@@ -52,7 +52,8 @@ def test_streams_survive_a_shrinking_path_mtu(implementation: str, monkeypatch: 
         for number in (1, 2):
             testbed.container(number)
         testbed.await_routes()
-        wait_until("path MTUs are verified", lambda: mtus(testbed) == {1414}, 20)
+        overhead = find_encrypted_overhead(testbed)
+        wait_until("path MTUs are verified", lambda: mtus(testbed) == {1500 - overhead}, 20)
         # Both may have dialled at the same time, and one connection given way.
         before = terminations(testbed)
 
@@ -61,7 +62,7 @@ def test_streams_survive_a_shrinking_path_mtu(implementation: str, monkeypatch: 
                 testbed.underlay.set_mtu(number, 1400)
 
         while_streams_run(testbed, shrink)
-        wait_until("the smaller MTU is verified", lambda: mtus(testbed) == {1314}, 20)
+        wait_until("the smaller MTU is verified", lambda: mtus(testbed) == {1400 - overhead}, 20)
         assert terminations(testbed) == before
         implementations = {r.report()["Router"]["Sleeve"]["Implementation"] for r in testbed.routers.values()}
         assert implementations == {implementation}

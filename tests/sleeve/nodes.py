@@ -2,14 +2,15 @@
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 
 from lab.net import load_factor
 from mesh.base.interfaces import ConnectionParams
 from mesh.base.names import PeerName
-from sleeve.datapath import SleeveDataPath, SleeveForwarder
+from sleeve.datapath import SleeveDataPath
 from sleeve.ecn import ECN_FEATURE
+from sleeve.forwarder import SleeveForwarder
 from sleeve.path import PacketPath
 from sleeve.python_path import PythonPath
 from tests.namespaces import namespace, run, within
@@ -136,12 +137,19 @@ def _create_path(packets: str, loop: asyncio.AbstractEventLoop, ourself: PeerNam
     return NativePath(loop, ourself, host, port)
 
 
-def join(one: Node, two: Node, addresses: tuple[tuple[str, int], tuple[str, int]], key: bytes | None) -> None:
-    """Connect them: `one` dialed. Nothing is confirmed yet."""
+def join(
+    one: Node,
+    two: Node,
+    addresses: tuple[tuple[str, int], tuple[str, int]],
+    key: bytes | None,
+    features: Mapping[str, str] | None = None,
+) -> None:
+    """Connect them: `one` dialed, and both announced these further features. Nothing is confirmed yet."""
+    features = {ECN_FEATURE: "1", **(features or {})}
     one.peer, two.peer = two, one
     first, second = addresses
-    outbound = ConnectionParams(PeerName(2), "two", UID, key, first, second, True, {ECN_FEATURE: "1"})
-    inbound = ConnectionParams(PeerName(1), "one", UID, key, second, (first[0], 40000), False, {ECN_FEATURE: "1"})
+    outbound = ConnectionParams(PeerName(2), "two", UID, key, first, second, True, features)
+    inbound = ConnectionParams(PeerName(1), "one", UID, key, second, (first[0], 40000), False, features)
     one.link = one.path.prepare(outbound, one)
     two.link = two.path.prepare(inbound, two)
 
@@ -170,6 +178,7 @@ def play(
     key: bytes | None = KEY,
     mtu: int = 1500,
     wait: bool = True,
+    features: Mapping[str, str] | None = None,
 ) -> None:
     """Run a scenario between two nodes, established unless `wait` is false, on a loopback of this MTU.
 
@@ -181,7 +190,7 @@ def play(
         one = make(1, addresses[0][0], packets=packets[0])
         two = make(2, addresses[1][0], packets=packets[1])
         try:
-            join(one, two, addresses, key)
+            join(one, two, addresses, key, features)
             if wait:
                 for node in (one, two):
                     node.forwarder.confirm()

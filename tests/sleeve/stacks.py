@@ -19,7 +19,8 @@ from mesh.overlay.datapath_selection import DataPathSelection
 from mesh.overlay.forwarding import FrameRouter
 from mesh.overlay.table import TableWriter
 from sleeve.datagram import PlainSession, SealedSession, Session, decode_frames
-from sleeve.datapath import SleeveDataPath, SleeveForwarder
+from sleeve.datapath import SleeveDataPath
+from sleeve.forwarder import SleeveForwarder
 from sleeve.path import PacketPath
 from sleeve.probes import parse_probe
 from sleeve.python_path import PythonPath

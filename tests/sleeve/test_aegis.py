@@ -1,11 +1,9 @@
-"""The C extension's AEGIS-256 datagrams are those of libsodium, and a forged one leaves no plaintext."""
+"""The C extension's AEGIS-256 datagrams have the documented format, and fit the path."""
 
 import asyncio
 import ctypes
 import ctypes.util
 import socket
-import subprocess
-from pathlib import Path
 from random import Random
 from typing import Any, cast
 
@@ -14,61 +12,60 @@ from nacl.bindings import crypto_aead_aegis256_encrypt
 
 from mesh.base.interfaces import ConnectionParams
 from mesh.base.names import PeerName, peer_name_to_bytes
-from sleeve.datagram import DF_BIT, frame_header
-from tests.sleeve.nodes import NO_CORE
+from sleeve.datagram import frame_header
+from sleeve.path import AEGIS, SECRETBOX
+from tests.sleeve.nodes import ADDRESSES, KEY, NO_CORE, Node, frame, play, until
 
-CORE = Path(__file__).parents[2] / "sleeve" / "core"
-KEY, TAG_BYTES = bytes(range(32)), 16
+SODIUM = ctypes.CDLL(ctypes.util.find_library("sodium"))
 SENDER, RECEIVER = PeerName(1), PeerName(2)
-SIZES = (*range(100), 1404, 9000, 65463)
+SIZES = (*range(100), 1404, 9000, 65447)
 
 native = pytest.importorskip("sleeve.native", reason=NO_CORE)
 pytestmark = pytest.mark.skipif(not native.NativePath.cipher, reason="no AES instructions: another processor")
 
 
-def encrypt_datagram(key: bytes, sequence: int, body: bytes) -> bytes:
-    """libsodium's tag has 32 bytes; the XOR of its halves is the tag of 16 bytes."""
-    number = sequence.to_bytes(8, "big")
-    encrypted = crypto_aead_aegis256_encrypt(body, None, number.ljust(32, b"\0"), key)
-    halves = zip(encrypted[-2 * TAG_BYTES : -TAG_BYTES], encrypted[-TAG_BYTES:], strict=True)
-    return peer_name_to_bytes(SENDER) + number + bytes(a ^ b for a, b in halves) + encrypted[: len(body)]
+def encrypt_datagram(sequence: int, payload: bytes, *, from_dialer: bool = True) -> bytes:
+    """Return the datagram for one frame, as the protocol's description has it."""
+    key, label = ctypes.create_string_buffer(32), bytes((0x80 * from_dialer,)) + b"sleeve aegis256"
+    SODIUM.crypto_core_hsalsa20(key, label, KEY, None)
+    number, body = sequence.to_bytes(8, "big"), frame_header(SENDER, RECEIVER, len(payload)) + payload
+    return (
+        peer_name_to_bytes(SENDER) + number + crypto_aead_aegis256_encrypt(body, None, number.ljust(32, b"\0"), key.raw)
+    )
 
 
-@pytest.fixture(scope="module")
-def program(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    built = tmp_path_factory.mktemp("aegis") / "aegis"
-    flags = ("-std=gnu11", "-O1", "-g", "-fsanitize=address,undefined", "-D_GNU_SOURCE", f"-I{CORE}")
-    sources = (CORE / "aegis.c", Path(__file__).with_name("aegis.c"))
-    subprocess.run(["cc", *flags, *map(str, sources), "-lsodium", "-o", str(built)], check=True, timeout=300)
-    return built
+def test_only_intact_datagrams_of_the_peer_are_accepted() -> None:
+    async def scenario(one: Node, two: Node) -> None:
+        good = encrypt_datagram(1000, frame(40))
+        bad = [encrypt_datagram(1000, frame(40), from_dialer=False)]
+        for at in range(6, len(good)):
+            bad += [good[:at], good[:at] + bytes((good[at] ^ 1,)) + good[at + 1 :]]
+        for datagram in (*bad, good):
+            one.path.send_datagram(datagram, ADDRESSES[4][1], None)
+        await until(lambda: two.frames)
+        assert two.frames == [(SENDER, RECEIVER, frame(40))]
+        assert two.forwarder.counts["malformed"] == len(bad)
+
+    play(scenario, ("native", "native"), features={"SleeveAEAD": AEGIS})
 
 
-def decrypt_datagrams(program: Path, datagrams: list[bytes]) -> list[str]:
-    lines = "".join(f"{datagram.hex()}\n" for datagram in datagrams)
-    done = subprocess.run([program, KEY.hex()], input=lines, capture_output=True, text=True, timeout=300, check=False)
-    assert done.returncode == 0, done.stderr
-    return done.stdout.split()
+@pytest.mark.parametrize(("feature", "cipher", "mtu"), [("SleeveAEAD", AEGIS, 1398), ("SleeveCipher", SECRETBOX, 1414)])
+def test_datagrams_with_several_frames_fit_the_path(feature: str, cipher: str, mtu: int) -> None:
+    """Releases up to 0.3.0 announce "SleeveCipher"."""
 
+    async def scenario(one: Node, two: Node) -> None:
+        assert (one.forwarder.cipher, one.forwarder.mtu.mtu) == (cipher, mtu)
+        frames = [frame(size) for size in (*range(660, 720), *[mtu] * 50)]
+        for payload in frames:
+            one.forwarder.send(SENDER, RECEIVER, payload, False)
+        await until(lambda: len(two.frames) == len(frames))
+        assert [payload for _, _, payload in two.frames] == frames
 
-def test_datagrams_of_libsodium_are_decrypted(program: Path) -> None:
-    bodies = [Random(size).randbytes(size) for size in SIZES]
-    datagrams = [encrypt_datagram(KEY, DF_BIT | len(body), body) for body in bodies]
-    assert decrypt_datagrams(program, datagrams) == [f"1:{body.hex()}" for body in bodies]
-
-
-def test_changed_datagram_is_refused_and_its_plaintext_overwritten(program: Path) -> None:
-    rng = Random(1)
-    datagrams = [bytearray(encrypt_datagram(KEY, size, rng.randbytes(size))) for size in SIZES]
-    for datagram in datagrams:
-        datagram[rng.randrange(6, len(datagram))] ^= 1 << rng.randrange(8)
-    assert decrypt_datagrams(program, list(map(bytes, datagrams))) == [f"0:{'00' * size}" for size in SIZES]
+    play(scenario, ("native", "native"), features={feature: AEGIS})
 
 
 @pytest.mark.parametrize("outbound", [False, True])
 async def test_c_extension_encrypts_every_length_as_libsodium_does(outbound: bool) -> None:
-    key = ctypes.create_string_buffer(32)
-    label = bytes((0x80 * outbound,)) + b"sleeve aegis256"
-    ctypes.CDLL(ctypes.util.find_library("sodium")).crypto_core_hsalsa20(key, label, KEY, None)
     path = native.NativePath(asyncio.get_running_loop(), SENDER, "127.0.0.1", 0)
     params = ConnectionParams(RECEIVER, "", 7, KEY, ("127.0.0.1", 0), ("127.0.0.1", 0), outbound, {})
     channel = path.open_channel(params, cast(Any, None), path.cipher)
@@ -78,10 +75,9 @@ async def test_c_extension_encrypts_every_length_as_libsodium_does(outbound: boo
             receiver.settimeout(10)
             channel.set_remote(receiver.getsockname())
             for sequence, size in enumerate(SIZES):
-                frame = Random(size).randbytes(size)
-                channel.send_alone(SENDER, RECEIVER, frame, False)
-                body = frame_header(SENDER, RECEIVER, size) + frame
-                assert receiver.recv(65536) == encrypt_datagram(key.raw, sequence, body), size
+                payload = Random(size).randbytes(size)
+                channel.send_alone(SENDER, RECEIVER, payload, False)
+                assert receiver.recv(65536) == encrypt_datagram(sequence, payload, from_dialer=outbound), size
     finally:
         channel.close()
         path.close()

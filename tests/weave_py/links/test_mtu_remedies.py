@@ -4,6 +4,7 @@ from typing import Any
 
 import pytest
 
+from sleeve.path import AEGIS, SECRETBOX
 from weave_py.links.problems import mtu
 from weave_py.runtime.check import CheckedHost
 
@@ -11,17 +12,17 @@ PEER = "00:00:00:00:00:02"
 
 
 def host(
-    size: int, *, fast: bool = True, encrypted: bool = False, v6: bool = False, verified: bool = True
+    size: int, *, fast: bool = True, cipher: str | None = None, v6: bool = False, verified: bool = True
 ) -> CheckedHost:
     row = {
         "State": "established",
         "Info": f"sleeve {PEER}(host2)",
         "Address": "[fd99::2]:6783" if v6 else "10.0.0.2:6783",
-        "Attrs": {"name": "sleeve", "mtu": size, "encrypted": encrypted},
+        "Attrs": {"name": "sleeve", "mtu": size, "encrypted": bool(cipher)},
     }
     router: dict[str, Any] = {
         "Connections": [row],
-        "Sleeve": {"Links": [{"Peer": PEER, "MTUVerified": verified}]},
+        "Sleeve": {"Links": [{"Peer": PEER, "MTUVerified": verified, "Cipher": cipher}]},
         "Fastdp": {"Links": [{"Peer": PEER}]} if fast else None,
     }
     return CheckedHost({"Router": router})
@@ -32,7 +33,8 @@ def host(
     [
         (host(1358), 1370, 1426),
         (host(1338, v6=True), 1350, 1446),
-        (host(1334, encrypted=True), 1333, 1463),
+        (host(1334, cipher=SECRETBOX), 1333, 1463),
+        (host(1318, cipher=AEGIS), 1333, 1463),
         (host(1358, fast=False), 1358, 1438),
     ],
 )
@@ -43,7 +45,7 @@ def test_remedy_names_the_mtu_that_the_preferred_data_path_carries(
     assert f"--mtu {fitting}," in finding.remedy and finding.remedy.endswith(f"from 1420 to {needed}")
     assert not [
         *mtu.compare_bridge_mtu(checked, 65521),
-        *mtu.compare_bridge_mtu(checked, 1300),
+        *mtu.compare_bridge_mtu(checked, fitting),
         *mtu.find_narrow_links(checked),
     ]
 
@@ -55,13 +57,13 @@ def test_remedy_never_names_an_mtu_that_ends_ipv6() -> None:
 
 
 def test_link_without_large_packets_is_an_error() -> None:
-    (finding,) = mtu.find_narrow_links(host(490, verified=False))
+    (finding,) = mtu.find_narrow_links(host(474, verified=False))
     assert finding.severity == "error" and "small packets only" in finding.what
 
 
 def test_remedy_leaves_room_for_esp_in_udp_only_if_plain_esp_is_blocked() -> None:
     for esp, largest in (({"Blocked": False}, 1373), ({"Blocked": True}, 1365), ({"SendsInUDP": True}, 1365)):
-        checked = host(1374, encrypted=True)
+        checked = host(1374, cipher=SECRETBOX)
         checked.report["Router"]["Fastdp"]["Links"][0]["ESP"] = esp
         (finding,) = mtu.compare_bridge_mtu(checked, 1376)
         assert f"--mtu {largest}," in finding.remedy

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from fastdp.codec import DEFAULT_MTU
 from linux.nft import expressions as nf
 from mesh.overlay.frames import ETHERNET_HEADER, IPV6_HEADER
-from sleeve.path import FRAME_OVERHEAD, SEALED_OVERHEAD
+from sleeve.path import AEGIS_OVERHEAD, FRAME_OVERHEAD
 from weave_py.bridge.firewall.plan import FirewallPlan, PlannedRule
 
 CHAIN = "clamp_mss"
@@ -17,7 +17,7 @@ IS_SYN = nf.tcp_flags(nf.TcpFlag.SYN, nf.TcpFlag.SYN)
 _TCP_IP_HEADERS = {4: 40, 6: 60}
 _UDP_HEADER = 8
 # What the tunnel between clusters adds to a packet if it runs over IPv6, which is the worse case.
-_TUNNEL_OVERHEAD = IPV6_HEADER + _UDP_HEADER + SEALED_OVERHEAD + FRAME_OVERHEAD + ETHERNET_HEADER
+_TUNNEL_OVERHEAD = IPV6_HEADER + _UDP_HEADER + AEGIS_OVERHEAD + FRAME_OVERHEAD + ETHERNET_HEADER
 
 
 def clamp_for_gateway(mtu: int, version: int) -> nf.Expression:

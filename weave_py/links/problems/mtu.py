@@ -8,6 +8,7 @@ from fastdp.codec import DEFAULT_MTU, IPV6_EXTRA_BYTES, OVERHEAD_BYTES
 from fastdp.esp import MAX_OVERHEAD_BYTES, MAX_OVERHEAD_IN_UDP_BYTES
 from linux.netlink.links import get_link
 from mesh.overlay.icmp import IPV6_MIN_MTU
+from sleeve.path import OVERHEADS, SECRETBOX
 from sleeve.pmtu import MIN_MTU
 from weave_py.bridge.device import MAX_TAP_MTU
 from weave_py.runtime.check import CheckedHost
@@ -17,8 +18,8 @@ from weave_py.runtime.problems import ProblemType
 if TYPE_CHECKING:
     from weave_py.runtime.report_types import ConnectionReport
 
-# What sleeve adds to a packet over IPv4, without and with encryption (docs/protocol/sleeve.md, "Path MTU").
-_SLEEVE_BYTES, _ENCRYPTED_SLEEVE_BYTES = 62, 86
+# What sleeve adds to a packet over IPv4, apart from the datagram's own overhead (docs/protocol/sleeve.md, "Path MTU").
+_SLEEVE_BYTES = 56
 _UNDERLAY = "the MTU of the network between the hosts, or of the tunnel that connects them"
 
 BRIDGE_MTU_TOO_LARGE = ProblemType(
@@ -74,7 +75,10 @@ def compare_bridge_mtu(host: CheckedHost, bridge_mtu: int) -> Iterator[Finding]:
     if row is None or not _read_mtu(row) < bridge_mtu < MAX_TAP_MTU:
         return
     overhead = _preferred_overhead(host, row)
-    largest_mtu = _read_mtu(row) if _uses_fastdp(row) else _path_mtu(row) - overhead
+    largest_mtu = _read_mtu(row) if _uses_fastdp(row) else _path_mtu(host, row) - overhead
+    if largest_mtu >= bridge_mtu:
+        # The link has left its preferred data path for another reason, which has its own check.
+        return
     remedy = f"raise {_UNDERLAY}, from {largest_mtu + overhead} to {bridge_mtu + overhead}"
     if largest_mtu >= IPV6_MIN_MTU and "Cluster" in host.sections:
         remedy += f"; or {SET_CLUSTER_MTU.format(mtu=largest_mtu)}"
@@ -99,7 +103,7 @@ def find_narrow_links(host: CheckedHost) -> Iterator[Finding]:
             yield LINK_MTU_BELOW_IPV6.describe(
                 _describe_connection(row),
                 mtu=mtu,
-                path_mtu=_path_mtu(row),
+                path_mtu=_path_mtu(host, row),
                 needed=IPV6_MIN_MTU + _preferred_overhead(host, row),
             )
 
@@ -150,13 +154,15 @@ def _describe_connection(row: "ConnectionReport") -> str:
     return f"the connection to {row['Info'].split()[-1]} at {row['Address']}"
 
 
-def _path_mtu(row: "ConnectionReport") -> int:
+def _path_mtu(host: CheckedHost, row: "ConnectionReport") -> int:
     """The underlay's path MTU, as sleeve has measured it."""
-    return _read_mtu(row) + _sleeve_overhead(row)
+    return _read_mtu(row) + _sleeve_overhead(host, row)
 
 
-def _sleeve_overhead(row: "ConnectionReport") -> int:
-    return (_ENCRYPTED_SLEEVE_BYTES if _is_encrypted(row) else _SLEEVE_BYTES) + _ipv6_overhead(row)
+def _sleeve_overhead(host: CheckedHost, row: "ConnectionReport") -> int:
+    peer, links = _read_peer_name(row), host.sections["Router"].get("Sleeve", {}).get("Links") or ()
+    cipher = next((link.get("Cipher") for link in links if link["Peer"] == peer), None) or SECRETBOX
+    return _SLEEVE_BYTES + OVERHEADS[cipher if _is_encrypted(row) else ""] + _ipv6_overhead(row)
 
 
 def _ipv6_overhead(row: "ConnectionReport") -> int:
@@ -168,7 +174,7 @@ def _preferred_overhead(host: CheckedHost, row: "ConnectionReport") -> int:
     peer, fastdp = _read_peer_name(row), host.sections["Router"].get("Fastdp")
     link = next((link for link in (fastdp["Links"] if fastdp else None) or () if link["Peer"] == peer), None)
     if link is None:
-        return _sleeve_overhead(row)
+        return _sleeve_overhead(host, row)
     esp = link.get("ESP") or {}
     in_udp = esp.get("Blocked") or esp.get("ReceivesInUDP") or esp.get("SendsInUDP")
     esp_overhead = MAX_OVERHEAD_IN_UDP_BYTES if in_udp else MAX_OVERHEAD_BYTES
