@@ -43,7 +43,10 @@ class ApiBackend(NamedTuple):
         return self.build_report(Detail.FULL if lists else Detail.COUNTERS)
 
     async def metrics(self) -> bytes:
-        families = list(list_families(self.report(lists=False), self.list_metrics()))
+        report = self.report(lists=False)
+        # Both steps take time for each link, so peers are served in between.
+        await asyncio.sleep(0)
+        families = list(list_families(report, self.list_metrics()))
         return await asyncio.get_running_loop().run_in_executor(_RENDERER, _render_families, families)
 
     async def connect(self, peers: list[str], replace: bool) -> list[str]:
