@@ -15,7 +15,7 @@ from weave_py.config.flags import CUMULATIVE_FLAGS, FLAGS, ConfigError, FlagErro
 from weave_py.config.host_config import FLAGS_VARIABLE, HostConfig, read_host_config, rename_old_flag
 from weave_py.config.settings import KEEP_PEERS_VARIABLE, Settings, SettingsError
 from weave_py.console.client import CliError
-from weave_py.store.stored_range import find_stored_range
+from weave_py.store.stored_range import find_range_settings
 
 _PROGRAM = "weave launch"
 # The flags whose relative paths begin at the user's directory, each with the end of a name that shows that it exists.
@@ -44,8 +44,8 @@ class RouterCommand:
                 given.texts[flag] = _resolve_path(path, suffix)
         given.texts.pop(Flags.host_config, None)
         chosen = Flags([*_format_flags(configured), *_format_flags(given)])
-        if Flags.ipalloc_range not in chosen.texts and (stored := find_stored_range(chosen)) is not None:
-            configured.texts[Flags.ipalloc_range] = stored
+        if Flags.ipalloc_range not in chosen.texts:
+            configured.texts.update(find_range_settings(chosen))
         self.has_default_range = Flags.ipalloc_range not in configured.texts | given.texts
         self.log_file = config.find_log_file(environment)
         self.environment = {**environment, **config.select_unset(environment)}

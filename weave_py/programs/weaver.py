@@ -30,7 +30,7 @@ def _apply_host_config(arguments: list[str]) -> list[str]:
     from weave_py.config.flags import Flags
     from weave_py.config.host_config import FLAGS_VARIABLE, read_host_config
     from weave_py.log import configure_logging
-    from weave_py.store.stored_range import find_stored_range, has_started_before
+    from weave_py.store.stored_range import find_range_settings, has_started_before
 
     config = read_host_config(os.environ)
     os.environ.update(config.select_unset(os.environ))
@@ -40,12 +40,13 @@ def _apply_host_config(arguments: list[str]) -> list[str]:
         log.warning("%s", remark)
     if Flags.ipalloc_range in flags.texts:
         return arguments
-    stored = find_stored_range(flags)
+    if stored := find_range_settings(flags):
+        return [*(f"{flag.name}={text}" for flag, text in stored.items()), *arguments]
     # Up to 0.3.0, flags without a range turned allocation off. The default may conflict with such a host's network.
-    if stored is None and FLAGS_VARIABLE in os.environ and has_started_before(flags):
+    if FLAGS_VARIABLE in os.environ and has_started_before(flags):
         log.warning("this host has run without a range: to allocate addresses, add --ipalloc-range to WEAVE_FLAGS")
         return arguments
-    return [Flags.ipalloc_range.name, Flags.ipalloc_range.launch_default if stored is None else stored, *arguments]
+    return [Flags.ipalloc_range.name, Flags.ipalloc_range.launch_default, *arguments]
 
 
 def _run_command(arguments: list[str]) -> int:

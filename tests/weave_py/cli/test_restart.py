@@ -44,6 +44,7 @@ class Host:
                 patch.setattr("weave_py.log.configure_logging", lambda level: LOG)
                 arguments = _apply_host_config(["--host-config", *arguments])
         settings, previous = Settings(arguments, environment), read_record(self.prefix)
+        self.settings = settings
         with self.open_store() as store:
             store.set_direct_peers(choose_peers(settings, store, LOG, previous))
             record_start(settings, store, LOG, previous, is_unverified=False)
@@ -70,6 +71,18 @@ def test_range_stays_until_another_is_given(host, way, chosen):
     host.start("launch", f"--ipalloc-range={chosen}")
     assert host.start(way)[0] == chosen
     assert host.start(way, config=f"WEAVE_FLAGS=--ipalloc-range {DEFAULT}")[0] == DEFAULT
+
+
+@each_way
+@pytest.mark.parametrize("removal", ["--ipalloc-range6= --ipalloc-default-subnet=", f"--ipalloc-range {DEFAULT}"])
+def test_default_subnet_and_ipv6_stay_with_the_range(host, way, removal):
+    def restart(flags=""):
+        host.start(way, config=f"WEAVE_FLAGS={flags}")
+        return str(host.settings.ipalloc_default_subnet or ""), host.settings.ipalloc_range6, host.settings.family_order
+
+    host.start("launch", "--ipalloc-default-subnet=10.32.1.0/24", "--ipalloc-range6=auto", "--ip-families=6,4")
+    assert [restart(), restart()] == [("10.32.1.0/24", "auto", "6,4")] * 2
+    assert [restart(removal), restart()] == [("", "", "")] * 2
 
 
 @pytest.mark.parametrize("has_record", [True, False])
