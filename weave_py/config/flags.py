@@ -94,7 +94,7 @@ class FrameFlags(FlagSet):
         example="10.1.0.0/16,fd00:1::/48")
     route_from = Flag("--route-from", values.parse_networks,
         "once exposed, route into the mesh for machines in these networks, comma-separated", "networks",
-        example="192.168.1.0/24", default_text="all; with a password none, except with Kubernetes or --export-routes")
+        example="192.168.1.0/24", default_text="all; with a password none, except with weave-kube or --export-routes")
     export_routes = Flag("--export-routes", values.parse_route_table,
         "list this host's container addresses in this routing table, for a BGP daemon", "table",
         example="200", default_text="no export")
@@ -153,7 +153,7 @@ class ApiFlags(FlagSet):
     http_names = Flag("--http-names", parse_list, "additional host names that HTTP clients may use, comma-separated",
         "name", example="node1.example.com", default_text="the host name")
     ready_patience = Flag("--ready-patience", values.parse_time_limit,
-        "GET /ready (on Kubernetes, the Node's condition) fails after this time without any peer; 0: never",
+        "the router is not ready after this time without any peer; 0: never",
         "duration", default="60s", example="5m")
     log_level = Flag("--log-level", values.parse_log_level, "debug, info, warning or error", "level",
         default="info", example="debug")

@@ -111,7 +111,7 @@ async def _stream_mesh(monitor: "MeshMonitor", request: Request) -> Response:
     if not source.is_root and streams[source] >= MAX_STREAMS_PER_SOURCE:
         raise HttpError(503, f"{streams[source]} pages of this client follow the mesh already: close one", "pages")
     if sum(count for other, count in streams.items() if other.origin is source.origin) >= _MAX_STREAMS:
-        raise HttpError(503, f"{_MAX_STREAMS} pages follow the mesh already: close one, or ask another node", "pages")
+        raise HttpError(503, f"{_MAX_STREAMS} pages follow the mesh already: close one, or ask another host", "pages")
     streams[source] += 1
     finished = partial(monitor.readers.remove_stream, source)
     events, headers = _generate_events(monitor, request.client), _HEADERS

@@ -149,7 +149,7 @@ class MeshMonitor:
             try:
                 self.tick()
             except Exception:
-                self._log.exception("unexpected error while collecting this node's state")
+                self._log.exception("unexpected error while collecting this host's state")
             await asyncio.sleep(until_tick(self._service.topology.ourself.uid, self.tick_interval, time.time()))
             # The state of an overloaded mesh is outdated before it is published.
             for _ in range(_MAX_POSTPONEMENTS):
@@ -432,7 +432,7 @@ class MeshMonitor:
         sent_at = self._clock()
         try:
             if not self._send_message(name, wire.MonitorQuery(number, kind, arguments)):
-                raise TimeoutError("no route to the node")
+                raise TimeoutError("no route to the host")
             async with asyncio.timeout(timeout):
                 message, received_at = await reply
         finally:

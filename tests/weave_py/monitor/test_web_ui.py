@@ -149,14 +149,14 @@ def test_plain_hosts_have_mesh_addresses_and_no_words_of_kubernetes(page: Page, 
     served.mesh.on_kubernetes = False
     served.do(lambda: served.mesh.parts[served.mesh.peers[5]].update(exposed=("10.32.5.99/12",)))
     page.open(served.address)
-    page.press("Nodes")
+    page.press("Hosts")
     page.wait("the table has the address", lambda: re.search("node6.*10.32.5.99", page.text("#stage")))
     page.driver.find_element(By.ID, "query").send_keys("10.32.5.3")
     page.wait("the container is found", lambda: "Container on node6" in page.text("#side"))
     page.press("node6")
     page.wait("its host is shown", lambda: "Mesh address\n10.32.5.99" in page.text("#side"))
     page.wait("with its containers", lambda: "10.32.5.3" in page.text("#side"))
-    assert not re.findall(r"(?i)\bpods?\b|services|refused|policy|cluster", page.text("body"))
+    assert not re.findall(r"(?i)\b(?:pod|node)s?\b|services|refused|policy|cluster", page.text("body"))
     assert page.complaints() == []
 
 
@@ -217,10 +217,10 @@ def test_running_router_serves_the_web_ui(page: Page) -> None:
         for port in (6784, 6782):
             with forwarded(made.underlay.host(1).namespace, port) as here:
                 page.open(f"http://127.0.0.1:{here}/ui")
-                page.wait("both are there", lambda: page.text("#facts").startswith("2 nodes, 1 link"))
+                page.wait("both are there", lambda: page.text("#facts").startswith("2 hosts, 1 link"))
                 if port == 6782:
                     made.routers[2].stop()
-                    page.wait("host 2 went", lambda: page.text("#facts").startswith("1 node,"))
+                    page.wait("host 2 went", lambda: page.text("#facts").startswith("1 host,"))
                     assert "1 router away" in page.text("#verdict") and "Services" not in page.text("#views")
                 # The page that was open before misses its router.
                 assert [line for line in page.complaints() if f":{here}/" in line] == []

@@ -25,7 +25,7 @@ WEB_SESSION_LIMIT = ProblemType(
     "connections",
     Severity.WARNING,
     "refused {sessions}, since the limit of open sessions was reached",
-    "close some browser tabs, or open the web UI of another node",
+    "close some browser tabs, or open the web UI of another host",
 )
 HTTP_CONNECTION_LIMIT = ProblemType(
     "http-connection-limit",

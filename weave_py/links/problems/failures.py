@@ -36,7 +36,7 @@ CUT_OFF = ProblemType(
 )
 PEER_SILENT = _declare_failure("peer-silent", "the host is down, or its uplink or that of this site has failed")
 CONNECTION_LIMIT = _declare_failure(
-    "peer-connection-limit", "raise --conn-limit on this host (on Kubernetes, CONN_LIMIT), or use --mesh-degree"
+    "peer-connection-limit", "raise --conn-limit on this host (for weave-kube, CONN_LIMIT), or use --mesh-degree"
 )
 PEER_NAME_COLLISION = _declare_failure(
     "peer-name-collision", "two hosts have the same peer name: give one of them a --name", DEFAULT_EVENT_REASON, "names"

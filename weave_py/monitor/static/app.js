@@ -1,7 +1,7 @@
 // The web UI's main module: holds the state, connects map, tables and details, and redraws them after each change.
 
 import { countUnreachable, renderClusterProblems, renderClusters } from "./clusters.js";
-import { byId, formatCount, replaceContent, create } from "./dom.js";
+import { byId, formatCount, replaceContent, create, words } from "./dom.js";
 import { renderDetails } from "./details.js";
 import { subscribeToMesh } from "./live.js";
 import { MeshMap } from "./picture.js";
@@ -9,7 +9,7 @@ import { EventHistory, TimeSlider, updateBanner, renderEventTable } from "./past
 import { renderRing } from "./ring.js";
 import { renderDrops, renderLinks, renderNodes } from "./tables.js";
 
-const VIEWS = { map: "Map", nodes: "Nodes", links: "Links", addresses: "Addresses", events: "Events", refused: "Refused", services: "Services", clusters: "Clusters" };
+const VIEWS = { map: "Map", nodes: "Hosts", links: "Links", addresses: "Addresses", events: "Events", refused: "Refused", services: "Services", clusters: "Clusters" };
 const KUBERNETES_VIEWS = ["refused", "services"];
 const CLUSTERS_POLL_MS = 5000;
 // `now` is the live mesh. `mesh` is the displayed one: the live one, or its state at the past `time`.
@@ -85,11 +85,11 @@ function summarizeHealth(mesh) {
   const unreachable = state.clusters && !state.time ? countUnreachable(state.clusters) : 0;
   const faults = [
     unreachable && `${formatCount(unreachable, "cluster")} unreachable`,
-    gone && `${formatCount(gone, "node")} gone`,
+    gone && `${formatCount(gone, words.node)} gone`,
     away && `${formatCount(away, "router")} away`,
     scan.counts[2] && `${formatCount(scan.counts[2], "link")} broken`,
     scan.counts[1] && (scan.counts[2] ? `${scan.counts[1].toLocaleString("en")} poor` : `${formatCount(scan.counts[1], "link")} poor`),
-    unhealthy && `${formatCount(unhealthy, "node")} with findings`,
+    unhealthy && `${formatCount(unhealthy, words.node)} with findings`,
   ].filter(Boolean);
   const worst = Math.max(scan.counts[2] || unreachable ? 2 : scan.counts[1] ? 1 : 0, ...nodes.map((node) => node.health));
   return { worst, text: faults.join(", ") || "Healthy" };
@@ -107,7 +107,7 @@ function scheduleDraw() {
     }
     title.dataset.health = ["well", "poor", "broken"][worst];
     byId("facts").textContent =
-      `${formatCount([...mesh.nodes.values()].filter((node) => !node.gone).length, "node")}, ${formatCount(mesh.scan().all, "link")}, as seen by ${mesh.label(mesh.byName(mesh.self))}`;
+      `${formatCount([...mesh.nodes.values()].filter((node) => !node.gone).length, words.node)}, ${formatCount(mesh.scan().all, "link")}, as seen by ${mesh.label(mesh.byName(mesh.self))}`;
     const stage = byId("stage");
     if (state.view === "map") {
       if (meshMap.element.parentNode !== stage) stage.replaceChildren(meshMap.element);
@@ -129,7 +129,7 @@ function renderSide() {
 
 const TABLES = {
   nodes: renderNodes, links: renderLinks, addresses: renderRing,
-  events: () => renderEventTable(state.past, "Events of all nodes in the last 24 hours"),
+  events: () => renderEventTable(state.past, `Events of all ${words.node}s in the last 24 hours`),
   refused: () => renderDrops(state.refused),
   clusters: () => renderClusters(state.clusters),
 };
@@ -177,7 +177,9 @@ setInterval(() => document.hidden || pollClusters(), CLUSTERS_POLL_MS);
 byId("search").addEventListener("submit", (event) => event.preventDefault());
 subscribeToMesh((mesh) => {
   state.now = mesh;
-  byId("workload").textContent = mesh.workload.toLowerCase();
+  if (mesh.kubernetes) Object.assign(words, { node: "node", Node: "Node" });
+  byId("kinds").textContent = `${words.node}, ${mesh.workload.toLowerCase()}`;
+  byId("views").querySelector('[data-key="nodes"]').textContent = `${words.Node}s`;
   for (const view of KUBERNETES_VIEWS) byId("views").querySelector(`[data-key="${view}"]`).hidden = !mesh.kubernetes;
   sampleTraffic(mesh);
   document.body.dataset.live = "yes";

@@ -1,6 +1,6 @@
 // The panel next to the map: the problems of the whole mesh, or details of the selected node or link.
 
-import { HEALTH, PATH_LOCATIONS, describeKind, renderBadge, renderNodeState, formatCount, formatDuration, create, formatRtt, formatRate, createSvg, renderTable } from "./dom.js";
+import { HEALTH, PATH_LOCATIONS, describeKind, renderBadge, renderNodeState, formatCount, formatDuration, create, formatRtt, formatRate, createSvg, renderTable, words } from "./dom.js";
 import { renderHistory } from "./past.js";
 
 const renderHeading = (text) => create("h2", { tabindex: -1 }, text);
@@ -17,16 +17,16 @@ export function renderDetails(state, select) {
 
 function renderResults(mesh, { query, hits }, select) {
   if (!hits) return [renderHeading("Searching …")];
-  if (!hits.length) return [renderHeading("Nothing found"), create("p", {}, `No node, ${mesh.workload.toLowerCase()}, name or address matches “${query}”.`)];
+  if (!hits.length) return [renderHeading("Nothing found"), create("p", {}, `No ${words.node}, ${mesh.workload.toLowerCase()}, name or address matches “${query}”.`)];
   return [
     renderHeading(hits.length === 1 ? "Found" : `${hits.length} found`),
     create("ul", { class: "problems" }, hits.map((hit, position) => {
       const index = mesh.byName(hit.node), route = hit.way.map((name) => mesh.label(mesh.byName(name)));
       return create("li", {},
         create("p", {}, create("strong", {}, hit.text), hit.address && !hit.text.startsWith(hit.address) ? ` ${hit.address}` : ""),
-        create("p", {}, hit.kind === "node" ? "Node " : `${mesh.nameKind(hit.kind)} on `,
+        create("p", {}, hit.kind === "node" ? `${words.Node} ` : `${mesh.nameKind(hit.kind)} on `,
           create("button", { type: "button", class: "link", "data-key": `hit${position}`, onclick: () => select({ node: index }) }, mesh.label(index))),
-        route.length > 1 ? create("p", {}, `Route from this node: ${route.join(" → ")}`) : null);
+        route.length > 1 ? create("p", {}, `Route from this ${words.node}: ${route.join(" → ")}`) : null);
     })),
   ];
 }
@@ -45,7 +45,7 @@ function renderProblems(mesh, select) {
         create("p", {}, group.reason || "Packet loss."),
         renderChoices(group.links, (ends) => [ends.join("-"), ends.map((end) => mesh.label(end)).join(" – "), { link: ends }], group.count, select))),
       groupFindings(unhealthy).map(({ health, what, nodes }) => create("li", {},
-        renderBadge(health, formatCount(nodes.length, "node")),
+        renderBadge(health, formatCount(nodes.length, words.node)),
         create("p", {}, what),
         renderChoices(nodes, (one) => [`node${one.i}`, mesh.label(one.i), { node: one.i }], nodes.length, select)))),
   ];

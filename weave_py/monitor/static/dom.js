@@ -1,5 +1,8 @@
 // Creates elements from values. Values are always inserted as text, never as markup.
 
+/** The page's word for a peer's machine, plain and capitalised. */
+export const words = { node: "host", Node: "Host" };
+
 /** Create an element: `create("button", {class: "x", onclick: f}, "text", child)`. */
 export function create(tag, attributes = {}, ...children) {
   const element = document.createElement(tag);

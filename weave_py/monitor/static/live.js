@@ -164,6 +164,7 @@ export class Mesh {
 
   /** The capitalised word for the kind of a search result. */
   nameKind(kind) {
+    if (kind === "node" && !this.kubernetes) return "Host";
     return kind === "pod" ? this.workload : `${kind[0].toUpperCase()}${kind.slice(1)}`;
   }
 

@@ -1,6 +1,6 @@
 // Events of all nodes, and past states of the mesh, which are computed by undoing later events.
 
-import { HEALTH, byId, formatDuration, create, renderTable } from "./dom.js";
+import { HEALTH, byId, formatDuration, create, renderTable, words } from "./dom.js";
 
 const DAY_S = 86400, POLL_MS = 15000, OVERLAP_S = 15, SAME_EVENT_S = 0.5;
 const clock = new Intl.DateTimeFormat(undefined, { weekday: "short", hour: "2-digit", minute: "2-digit", second: "2-digit", hourCycle: "h23" });
@@ -97,7 +97,7 @@ const renderEventText = (event) =>
 export function renderEventTable(past, title, limit = 300) {
   const rows = past.events.slice(-limit).reverse();
   if (!rows.length) return create("p", {}, "No events have been recorded.");
-  return renderTable(title, ["Time", "Node", "Peer", "Event"], rows.map((event) => ({
+  return renderTable(title, ["Time", words.Node, "Peer", "Event"], rows.map((event) => ({
     cells: [formatTime(event.At), event.NickName || event.Node, event.PeerNickName || event.Peer || "–",
       renderEventText(event)],
   })));

@@ -1,6 +1,6 @@
 // The map: nodes on a circle for each site, and links. Problems are drawn last, with thick lines and symbols.
 
-import { HEALTH, PATH_LOCATIONS, byId, describeKind, formatCount, create, formatRtt, formatRate } from "./dom.js";
+import { HEALTH, PATH_LOCATIONS, byId, describeKind, formatCount, create, formatRtt, formatRate, words } from "./dom.js";
 import { SITE_MARGIN, findSites, layOutSites } from "./sites.js";
 
 // With more links than this, only the important ones are drawn.
@@ -29,7 +29,7 @@ export class MeshMap {
     this.#pick = pick;
     this.frame = create("div", { class: "picture" }, this.#canvas, this.#trafficCanvas, this.#tooltip);
     this.element = create("div", { class: "map" }, this.frame, create("div", { class: "legend" }, renderLegend(), this.#note),
-      create("p", { id: "keys", class: "visually-hidden" }, "Arrow keys move between nodes, Enter opens one, Escape closes it."));
+      create("p", { id: "keys", class: "visually-hidden" }, "Arrow keys move between peers, Enter opens one, Escape closes it."));
     new ResizeObserver(() => this.draw()).observe(this.frame);
     setInterval(() => this.#animateTraffic(), 60);
     matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => this.draw());
@@ -69,7 +69,7 @@ export class MeshMap {
     // Above the nodes, which are close together in a large mesh. The worst are drawn last.
     for (const [x, y, health] of this.#symbols.reverse()) drawSymbol(ctx, colour, x, y, health, this.#symbolScale());
     const arrangement = this.#discs.length ? `on ${this.#discs.length} sites` : "on a circle";
-    canvas.setAttribute("aria-label", `${formatCount(mesh.nodes.size, "node")} ${arrangement} and ${formatCount(scan.all, "link")}: ` +
+    canvas.setAttribute("aria-label", `${formatCount(mesh.nodes.size, words.node)} ${arrangement} and ${formatCount(scan.all, "link")}: ` +
       `${scan.counts[2]} broken, ${scan.counts[1]} poor`);
   }
 

@@ -1,6 +1,6 @@
 // The owners of the address range, as a ring and as a table.
 
-import { formatCount, create, createSvg, renderTable } from "./dom.js";
+import { formatCount, create, createSvg, renderTable, words } from "./dom.js";
 
 const TURN = 2 * Math.PI, COLOURS = 6;
 const parseIpv4 = (address) => address.split(".").reduce((sum, byte) => sum * 256 + Number(byte), 0);
@@ -28,7 +28,7 @@ export function renderRing(mesh, select) {
   const range = [...mesh.nodes.values()].map((node) => node.space[0]).find(Boolean) ?? "";
   const missed = [...mesh.nodes.values()].some((node) => node.gone && node.health);
   return create("div", { class: `ring${arcs.length > 90 ? " many" : ""}${missed ? " missed" : ""}` },
-    createSvg("svg", { viewBox: "-120 -120 240 240", role: "img", "aria-label": `${range}, owned by ${formatCount(rows.length, "node")}` },
+    createSvg("svg", { viewBox: "-120 -120 240 240", role: "img", "aria-label": `${range}, owned by ${formatCount(rows.length, words.node)}` },
       ...arcs.map(({ owner, from, to }) => {
         const arc = createSvg("path", { d: sectorPath(from, Math.min(to, from + 0.9999)), class: owner.index === null ? "gone" : `kind${owner.place % COLOURS}` },
           createSvg("title", {}, `${owner.nick || owner.name}: ${owner.size.toLocaleString("en")} addresses`));
@@ -42,7 +42,7 @@ export function renderRing(mesh, select) {
       createSvg("text", { y: -4, "text-anchor": "middle", class: "range" }, range),
       createSvg("text", { y: 11, "text-anchor": "middle" }, `${used.toLocaleString("en")} in use`)),
     gone.length ? create("p", { class: missed && "badge broken" }, `${missed ? "✕ " : ""}${formatCount(gone.length, "owner")} cannot be reached. If one has left permanently: weave rmpeer NAME`) : null,
-    renderTable(`Owners of ${range}`, ["Node", "Owns", "Share", "In use"], rows.map((owner) => ({
+    renderTable(`Owners of ${range}`, [words.Node, "Owns", "Share", "In use"], rows.map((owner) => ({
       key: `owner${owner.name}`, action: owner.index === null ? null : () => select({ node: owner.index }),
       cells: [owner.nick || owner.name, owner.size.toLocaleString("en"), `${((100 * owner.size) / total).toFixed(1)} %`,
         owner.index === null ? "unreachable" : String(mesh.nodes.get(owner.index).space[2] ?? "–")],

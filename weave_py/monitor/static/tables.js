@@ -1,12 +1,12 @@
 // The map's contents as tables, for keyboards, screen readers and phones.
 
-import { HEALTH, describeKind, renderBadge, renderNodeState, formatCount, formatDuration, create, formatRtt, formatRate, renderTable } from "./dom.js";
+import { HEALTH, describeKind, renderBadge, renderNodeState, formatCount, formatDuration, create, formatRtt, formatRate, renderTable, words } from "./dom.js";
 
 const MAX_ROWS = 300;
 
 export function renderNodes(mesh, select) {
   const rows = [...mesh.nodes.values()].sort((a, b) => b.health - a.health || mesh.label(a.i).localeCompare(mesh.label(b.i), "en", { numeric: true }));
-  return renderTable(formatCount(rows.length, "node"), ["Node", "State", "Mesh address", "Public address", `${mesh.workload}s`, "Addresses", "Version", "Kernel", "Uptime"],
+  return renderTable(formatCount(rows.length, words.node), [words.Node, "State", "Mesh address", "Public address", `${mesh.workload}s`, "Addresses", "Version", "Kernel", "Uptime"],
     rows.map((node) => ({
       key: `node${node.i}`, action: () => select({ node: node.i }),
       cells: [
