@@ -118,8 +118,8 @@ def test_mesh_goes_from_a_password_to_keys_and_back_under_traffic():
             restart(2, keys[2], "--keys-optional")
             restart(1, keys[1])
             assert_revoke_says("host2 does not require keys", 1)
-            # The other router would send a new password only to one that answers on that channel.
-            assert json.loads(testbed.routers[2].get("/password"))["Lacking"]
+            # A member cannot change the password of a router that requires keys.
+            assert json.loads(testbed.routers[2].post("/password"))["Lacking"]
             assert testbed.routers[1].request("POST", "/password").status == 409
             restart(2, keys[2])
             assert_revoke_says("all hosts have confirmed", 0)
