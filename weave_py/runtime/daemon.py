@@ -17,7 +17,7 @@ from weave_py.runtime.timing import TIMING
 SECTION_ORDER = (
     *("Ready", "Version", "VersionCheck", "Router", "IPAM", "DNS", "Exposure", "Agreement", "Multicast", "Bindings"),
     *("State", "HTTP", "Problems", "Log", "FailedTasks", "Findings"),
-    *("Bridge", "Remarks", "Listener", "RawSocketGuard", "CNI"),
+    *("Bridge", "Remarks", "Listener", "HostKeys", "RawSocketGuard", "CNI"),
     *("Plugin", "Cluster", "ClusterSet", "FlowCache", "RouteExport", "Silent", "Absent", "CutOff"),
 )
 T = TypeVar("T")
