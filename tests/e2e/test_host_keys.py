@@ -1,7 +1,9 @@
 """Real routers with host keys: all kinds of links, what a revoked host leaves behind, and the way from a password."""
 
 import json
+import os
 import shutil
+import signal
 import tarfile
 from base64 import b64decode, b64encode
 
@@ -15,6 +17,7 @@ from lab.traffic import pinging, run_echo_session
 from lab.wan.gateway import Nat
 from lab.wan.testbed import create_wan
 from tests.clusters import cluster, mesh_links
+from tests.disks import fill, small_disk
 from tests.e2e.host_keys import (
     await_frames,
     await_revocation,
@@ -89,6 +92,20 @@ def test_revoked_host_leaves_only_its_addresses_and_gets_them_back(state):
         two = start_with_key(testbed, 2, [1], *FLAGS)
         wait_until("the name is back", lambda: query_web(one) == NOERROR, 30)
         assert [f"{web.address}/12"] in two.list_allocations().values() and not list_findings(two)
+
+
+def test_member_with_a_full_disk_expels_at_once_and_confirms_when_it_has_stored(tmp_path):
+    with small_disk(tmp_path / "disk") as disk, cluster() as testbed:
+        one = start_with_key(testbed, 1, [])
+        start_with_key(testbed, 2, [1], f"--db-prefix={disk}/weave")
+        start_with_key(testbed, 3, [1, 2])
+        testbed.await_links(mesh_links(3))
+        os.kill(testbed.routers[3].pid, signal.SIGSTOP)
+        fill(disk / "ballast")
+        output, code = revoke(testbed, one, "host3")
+        assert code == 1 and "  host2 has not confirmed" in output and testbed.neighbours(2) == {1}
+        (disk / "ballast").unlink()
+        wait_until("it confirms", lambda: revoke(testbed, one, "host3")[1] == 0, 60)
 
 
 def test_mesh_goes_from_a_password_to_keys_and_back_under_traffic():

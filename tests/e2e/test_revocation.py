@@ -3,6 +3,8 @@
 import os
 import signal
 
+import pytest
+
 from lab.net import attach_veth
 from lab.router import wait_until
 from lab.traffic import ping, pinging
@@ -10,6 +12,9 @@ from tests.clusters import cluster
 from tests.e2e.esp import NO_ESP, ip
 from tests.e2e.fast_links import all_fast
 from tests.e2e.host_keys import await_frames, await_revocation, list_receivers, start_revoke, start_with_key
+
+_NEEDS_ESP = pytest.mark.skipif(bool(NO_ESP), reason="this kernel has no ESP: a kernel with CONFIG_INET_ESP")
+pytestmark = pytest.mark.parametrize("has_esp", [False, pytest.param(True, marks=_NEEDS_ESP)], ids=["sleeve", "esp"])
 
 
 def start_mesh(testbed, peers):
@@ -21,40 +26,41 @@ def start_mesh(testbed, peers):
         wait_until("the router answers", router.is_responding, 240)
         attach_veth(router.host.namespace, containers[number], number, [f"10.32.0.{number}/12"])
     testbed.await_links({n: {*peers[n], *(other for other in peers if n in peers[other])} for n in peers})
-    wait_until("the kernel encrypts, if it can", lambda: NO_ESP or all_fast(testbed), 60)
+    wait_until("the kernel encrypts", lambda: not testbed.fastdp or all_fast(testbed), 60)
     testbed.await_routes()
     return containers
 
 
-def test_revoked_relay_that_does_not_cooperate_is_cut_off():
-    with cluster(fastdp=True) as testbed:
+def test_revoked_relay_that_does_not_cooperate_is_cut_off(has_esp):
+    with cluster(fastdp=has_esp) as testbed:
         containers = start_mesh(testbed, {1: [], 2: [1], 3: [1], 4: [2, 3]})
         one = testbed.routers[1]
         await_frames(containers, 2)
         assert ping(containers[1], "10.32.0.4")
         os.kill(testbed.routers[2].pid, signal.SIGSTOP)
+        association = f"src {testbed.address(2)} dst"
+        assert not has_esp or (list_receivers(containers, 2) and association in ip(testbed, 4, "xfrm", "state"))
         with pinging(containers[1], "10.32.0.3"), start_revoke(testbed, one, "host2") as command:
-            assert NO_ESP or list_receivers(containers, 2)
             await_revocation(one, 2)
             assert not list_receivers(containers, 2)
-            assert f"src {testbed.address(2)} dst" not in ip(testbed, 4, "xfrm", "state")
+            assert not has_esp or association not in ip(testbed, 4, "xfrm", "state")
             assert "all hosts have confirmed" in command.communicate()[0] and command.returncode == 0
         assert list_receivers(containers, 1) == {3, 4}
 
 
-def test_host_without_router_is_cut_off_and_a_stopped_member_follows_when_it_starts():
-    with cluster(fastdp=True) as testbed:
+def test_host_without_router_is_cut_off_and_a_stopped_member_follows_when_it_starts(has_esp):
+    with cluster(fastdp=has_esp) as testbed:
         containers = start_mesh(testbed, {1: [], 2: [1], 3: [1, 2]})
         one = testbed.routers[1]
         await_frames(containers, 3)
         for number in (2, 3):
             testbed.routers[number].stop(kill=True)
-        assert NO_ESP or list_receivers(containers, 3) == {1, 2}
+        assert not has_esp or list_receivers(containers, 3) == {1, 2}
         with start_revoke(testbed, one, "host3") as command:
             await_revocation(one, 3)
             assert 1 not in list_receivers(containers, 3)
             assert "  host2 is unreachable" in command.communicate()[0] and command.returncode == 1
-        assert NO_ESP or list_receivers(containers, 1) == {2}
+        assert not has_esp or list_receivers(containers, 1) == {2}
 
         one.stop(kill=True)
         start_with_key(testbed, 1, [], wait=False)

@@ -2,6 +2,7 @@
 
 import os
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import Mock
 
 import pytest
 
@@ -10,7 +11,9 @@ from mesh.base.names import PeerName
 from weave_py.config.flags import Flags
 from weave_py.config.settings import Settings, SettingsError
 from weave_py.daemon.earlier_start import find_previous_start
+from weave_py.links.passwords import Passwords
 from weave_py.membership.authority import open_authority
+from weave_py.membership.component import prepare_components
 from weave_py.membership.key_file import read_key_file, write_key_file
 from weave_py.membership.launch import check_flags
 from weave_py.membership.statements import decode_credentials, parse_label
@@ -98,6 +101,16 @@ def test_required_keys_exclude_flags_that_need_no_proof(flag):
     Settings(["--password=x", "--key-file=key", "--keys-optional", flag], {})
     with pytest.raises(SettingsError, match=flag.partition("=")[0]):
         Settings(["--password=x", "--key-file=key", flag], {})
+
+
+@pytest.mark.parametrize("is_optional", [False, True])
+def test_data_paths_see_required_keys_as_a_change_of_passwords(path, is_optional):
+    """Otherwise the kernel would retain a host without a key for as long as that host's router is stopped."""
+    write_key_file(key_file := path.with_name("host-key"), issue(path, "laptop"))
+    settings, calls = Settings(["--password=x", f"--key-file={key_file}", f"--keys-optional={is_optional}"], {}), []
+    prepare_components(settings)
+    Passwords(Mock(passwords=settings.passwords), Mock(), settings, calls.append, dict)
+    assert (calls == [(b"x",)]) == is_optional
 
 
 def test_key_needs_a_password():

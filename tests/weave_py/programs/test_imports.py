@@ -37,6 +37,13 @@ def test_router_with_the_c_extension_does_not_import_the_python_sleeve() -> None
     assert imported(program, {"sleeve.native", *fallback}) == {"sleeve.native"}
 
 
+def test_router_without_a_key_imports_nothing_of_membership() -> None:
+    program = "from weave_py.daemon import checks, process\nprocess.import_modules(process.Settings({}))"
+    modules = {"weave_py.membership", "mesh.session.signatures"}
+    assert imported(program.format(["--password=x"]), modules) == set()
+    assert imported(program.format(["--password=x", "--key-file=key"]), modules) == modules
+
+
 def test_dns_imports_neither_cffi_nor_a_large_library() -> None:
     assert imported("import weave_py.names.component", {*LATE, "cffi"}) == set()
 
