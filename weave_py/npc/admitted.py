@@ -17,10 +17,11 @@ from pathlib import Path
 from typing import Any
 
 from linux.files import open_private
+from weave_py.npc import compat
 from weave_py.npc.kernel.ports import Port, is_port_id, list_port_ids
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.objects import Pod, PodAddresses, PodKey, make_lingering_key
-from weave_py.npc.pod_snapshot import PodSnapshot, confine_unidentified_pods
+from weave_py.npc.pod_snapshot import PodSnapshot
 from weave_py.npc.state_files import choose_file_mode
 
 # The rows of all pods are written whenever one starts.
@@ -148,7 +149,7 @@ class AdmittedPods:
         if self.changed or self._applied_version != model.policy_version or any(is_local):
             self._owners = self._apply_records(model, node)
         model.release_kept_objects()
-        confine_unidentified_pods(model)
+        compat.confine_unidentified_pods(model)
         return self._owners
 
     def _apply_records(self, model: Model, node: str) -> dict[PodKey, PodAddresses]:
@@ -232,9 +233,5 @@ def _parse_row(row: dict[str, Any]) -> AdmittedPod:
         raise ValueError("addresses must be a map by interface")
     parsed = {str(interface): tuple(map(bytes.fromhex, texts)) for interface, texts in addresses.items()}
     admitted = AdmittedPod((str(row["namespace"]), str(row["name"])), str(row["uid"]), parsed)
-    # The rows of 0.3.0 lack `pod`, and those of 0.2.0 also `bound`.
-    if "pod" in row:
-        admitted.snapshot = PodSnapshot.decode(row["pod"])
-    elif row.get("bound", True):
-        admitted.snapshot = PodSnapshot.make_unidentified(admitted.key[0])
+    admitted.snapshot = PodSnapshot.decode(row["pod"]) if "pod" in row else compat.substitute_snapshot(row)
     return admitted

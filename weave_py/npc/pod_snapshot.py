@@ -5,21 +5,10 @@ from typing import Any, Self
 
 from weave_py.npc.model import policy
 from weave_py.npc.model.cluster import Model
-from weave_py.npc.model.cluster_policy import Action, ClusterPolicy, ClusterRule, Tier
-from weave_py.npc.model.objects import NAMESPACE_LABEL, Document, Pod, PodKey, make_lingering_key
-from weave_py.npc.model.policy import NamedPort, PodPeer, PolicyRule
-from weave_py.npc.model.selector import EVERYTHING, Labels, Requirement, Selector
-from weave_py.npc.model.traffic import Direction, Protocol
-
-# A label and a policy's name. The API server refuses both, because of the parentheses.
-_UNIDENTIFIED = "(unidentified)"
-_DENY_UNIDENTIFIED = ClusterPolicy(
-    _UNIDENTIFIED,
-    Tier.ADMIN,
-    priority=-1,
-    subject=PodPeer(None, EVERYTHING, Selector((Requirement(_UNIDENTIFIED, "Exists", ()),))),
-    rules=dict.fromkeys(Direction, (ClusterRule("", Action.DENY, PolicyRule((), (), ())),)),
-)
+from weave_py.npc.model.objects import Document, Pod, PodKey, make_lingering_key
+from weave_py.npc.model.policy import NamedPort
+from weave_py.npc.model.selector import Labels
+from weave_py.npc.model.traffic import Protocol
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,11 +24,6 @@ class PodSnapshot:
     def capture(cls, model: Model, pod: Pod) -> Self:
         policies = tuple(one.document for one in model.policies_selecting(pod)) if pod.is_lingering else ()
         return cls(pod.labels, model.namespaces[pod.namespace], pod.ports, policies)
-
-    @classmethod
-    def make_unidentified(cls, namespace: str) -> Self:
-        """Stand in for the snapshot that releases up to 0.3.0 did not store."""
-        return cls({_UNIDENTIFIED: ""}, {NAMESPACE_LABEL: namespace})
 
     @classmethod
     def decode(cls, row: dict[str, Any]) -> Self:
@@ -63,11 +47,3 @@ class PodSnapshot:
         for document in self.policies:
             model.keep_policy(policy.parse(document), [key])
         return pod
-
-
-def confine_unidentified_pods(model: Model) -> None:
-    """Deny everything to the pods whose labels are lost, if the cluster has a policy that might concern them."""
-    is_needed = (_UNIDENTIFIED, "") in model.pods_with and bool(
-        model.policies or model.cluster_policies.keys() - {_UNIDENTIFIED}
-    )
-    model.put_cluster_policy(_DENY_UNIDENTIFIED) if is_needed else model.delete_cluster_policy(_UNIDENTIFIED)

@@ -144,7 +144,10 @@ class ConnectionReview:
             self._release_udp_endpoints()
 
     def _release_udp_endpoints(self) -> None:
-        """A client would renew its retained entry for ever if the next process is of 0.2.0, which never deletes it."""
+        """Delete the retained conntrack entries of ended UDP exchanges.
+
+        A client would renew its retained entry for ever if the next process is of 0.2.0, which never deletes it.
+        """
         if retained := {one for one in self._retained if one.flow.protocol == socket.IPPROTO_UDP}:
             try:
                 tracked = flows.list_tracked_flows({one.flow.source for one in retained})
