@@ -102,7 +102,7 @@ class PasswordRotation(Gossiper):
         # The peers to which our last query could be sent, and which of our passwords each has proved.
         self._queried: list[PeerName] = []
         self._proved: dict[PeerName, set[bytes]] = {}
-        # Peers that responded without any password, so a relay of an earlier release used an unencrypted connection.
+        # Peers that responded without any password, so a relay of 0.1.0 used an unencrypted connection.
         self._unencrypted: set[PeerName] = set()
         # Peers whose response had more than one password.
         self._with_several: set[PeerName] = set()

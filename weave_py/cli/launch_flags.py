@@ -112,7 +112,7 @@ def _overrides_password(given: Flags, environment: Mapping[str, str]) -> bool:
 
 
 def _resolve_path(path: str, suffix: str) -> str:
-    """The router runs in `/`, where earlier releases began relative paths. One that exists there is kept."""
+    """Make a path absolute, unless it exists below `/`, where releases up to 0.2.0 began relative paths."""
     return path if os.path.exists(os.path.join("/", path + suffix)) else os.path.join(os.getcwd(), path)
 
 

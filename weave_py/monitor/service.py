@@ -122,7 +122,7 @@ class MeshMonitor:
         self._echoes: dict[int, tuple[PeerName, float]] = {}
         self._echoed_at: dict[PeerName, float] = {}
         self._rtts: dict[PeerName, list[float]] = {}
-        # Neighbours with an older release, whose echoes do not carry the round-trip time.
+        # Neighbours that run 0.1.0, whose echoes do not carry the round-trip time.
         self._older_neighbours: set[PeerName] = set()
         self._next_echo = self._next_measure = 0.0
         self.handlers: dict[str, QueryHandler] = {
