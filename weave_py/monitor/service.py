@@ -34,6 +34,7 @@ from weave_py.monitor.journal import EventJournal
 from weave_py.monitor.mesh import MeshNode, NodeFinding, blame_own_node, build_absent_node, build_node
 from weave_py.monitor.readers import ReaderLimits
 from weave_py.monitor.relay_metrics import RelayMetrics
+from weave_py.monitor.round_trips import RoundTripMeter
 from weave_py.monitor.silence import SilentPeers
 from weave_py.monitor.store import StateStore
 from weave_py.monitor.timing import TIMING
@@ -50,11 +51,8 @@ _TICK = ScaledWait(1.0, 1 / 10)
 _LONG_TICK_S = 4.0
 # Peers that appear within this time after the start were there before, so they cause no "joined" event.
 _STARTUP_S = 60.0
-# Between two echoes on a dormant link through NAT, where a host may pay for each byte.
-_DORMANT_ECHO_S = 600.0
 # From a tick to its echoes: all routers are busy at the tick, which would inflate the round-trip time.
 _ECHO_DELAY_S = 0.4
-_RTT_SAMPLES = 3
 _MAX_POSTPONEMENTS = 4
 # The monitor shows this finding at once: the doctor's rounds take a minute to confirm it.
 _CUT_OFF = NodeFinding("error", "connections", CUT_OFF.text, CUT_OFF.remedy)
@@ -119,11 +117,7 @@ class MeshMonitor:
         # The reasons why links went down since the last tick, by peer name.
         self._link_errors: dict[str, str] = {}
         self._absent_entries: dict[PeerName, PeerEntry] = {}
-        self._echoes: dict[int, tuple[PeerName, float]] = {}
-        self._echoed_at: dict[PeerName, float] = {}
-        self._rtts: dict[PeerName, list[float]] = {}
-        # Neighbours that run 0.1.0, whose echoes do not carry the round-trip time.
-        self._older_neighbours: set[PeerName] = set()
+        self.echoes = RoundTripMeter(sources.service.router, self.store, self.collector, self._send_message, clock)
         self._next_echo = self._next_measure = 0.0
         self.handlers: dict[str, QueryHandler] = {
             "events": journal.answer_query,
@@ -275,8 +269,10 @@ class MeshMonitor:
         self._service.router.refusals[RefusalReason.MONITOR_STATES_REFUSED] = self.store.dropped
         wire.limit_interned_fields(len(topology))
         if now >= self._next_echo:
-            self._next_echo = now + TIMING.echo.for_peers(len(self._list_neighbours()) * interval_scale(len(topology)))
-            self._call_later(_ECHO_DELAY_S, self._send_echoes)
+            self._next_echo = now + TIMING.echo.for_peers(
+                len(self.echoes.list_neighbours()) * interval_scale(len(topology))
+            )
+            self._call_later(_ECHO_DELAY_S, self.echoes.send_echoes)
         # Reading the counters of all links is slow, so it happens at every tick only while the web UI is open.
         measure = now >= self._next_measure or bool(self.readers.streams)
         if measure:
@@ -382,42 +378,6 @@ class MeshMonitor:
             return False
         return True
 
-    # --- round-trip times ---
-
-    def _list_neighbours(self) -> list[PeerName]:
-        """The neighbours that run the mesh monitor."""
-        return [name for name in self._service.router.connections if name in self.store.others]
-
-    def _send_echoes(self) -> None:
-        """Send all echoes at once. Of two neighbours, the one with the lower name measures, and reports the result."""
-        router, neighbours = self._service.router, self._list_neighbours()
-        self._echoes.clear()
-        self._echoed_at = {name: at for name, at in self._echoed_at.items() if name in router.connections}
-        self._rtts = {name: rtts for name, rtts in self._rtts.items() if name in neighbours}
-        self._older_neighbours &= set(neighbours)
-        for name in neighbours:
-            if name < self.ourself and name not in self._older_neighbours:
-                continue
-            is_costly = router.failover.is_dormant(name) and router.nat.crosses_nat(name)
-            if is_costly and 0 <= self._clock() - self._echoed_at.get(name, 0.0) < _DORMANT_ECHO_S:
-                continue
-            number = secrets.randbits(32)
-            self._echoes[number] = name, self._clock()
-            self._echoed_at[name] = self._clock()
-            self._send_message(name, wire.Echo(number, self.collector.round_trips.get(name, 0.0)))
-
-    def _on_echo_reply(self, sender: PeerName, reply: wire.EchoReply) -> None:
-        name, sent_at = self._echoes.pop(reply.number, (None, 0.0))
-        elapsed = self._clock() - sent_at
-        # The clock may have been set meanwhile.
-        if name != sender or elapsed < 0:
-            return
-        rtts = self._rtts.setdefault(sender, [])
-        rtts.append(elapsed)
-        del rtts[:-_RTT_SAMPLES]
-        # Take the minimum of a few samples, since a busy router answers late although the path is as fast as before.
-        self.collector.round_trips[sender] = min(rtts)
-
     # --- queries ---
 
     async def query(
@@ -478,14 +438,10 @@ class MeshMonitor:
     def on_unicast(self, sender: PeerName, message: bytes) -> None:
         """Handle a message that is not part of replication: an echo, a query, or the reply to either."""
         match wire.decode(message):
-            case wire.Echo(number, rtt):
-                self._send_message(sender, wire.EchoReply(number, self._clock()))
-                if rtt is None:
-                    self._older_neighbours.add(sender)
-                elif rtt:
-                    self.collector.round_trips[sender] = rtt
+            case wire.Echo() as echo:
+                self.echoes.on_echo(sender, echo)
             case wire.EchoReply() as reply:
-                self._on_echo_reply(sender, reply)
+                self.echoes.on_echo_reply(sender, reply)
             case wire.MonitorQuery() as query:
                 if self._admit_query(sender, query):
                     task = asyncio.get_running_loop().create_task(self._answer_query(sender, query))
