@@ -12,7 +12,7 @@ from weave_py.cli import generate
 DEPLOY = Path(__file__).parents[3] / "deploy"
 CASES = [
     ("weave dns-", {"dns-add", "dns-args", "dns-lookup", "dns-remove"}),
-    ("weave re", {"rejoin", "report", "reset"}),
+    ("weave re", {"rejoin", "report", "reset", "revoke"}),
     ("weave status con", {"connections"}),
     ("weave attach --by", {"--bypass"}),
     ("weave expose --w", {"--without-masquerade"}),
