@@ -1,8 +1,10 @@
 """What the flow cache does only for older releases."""
 
+import contextlib
 import socket
 from ipaddress import ip_address
 
+from linux import sysctl
 from linux.netlink.conntrack import Conntrack
 from linux.netlink.links import list_host_addresses
 from linux.nft.own_tables import FLOW_CACHE
@@ -21,3 +23,14 @@ def release_cached_connections() -> None:
             is_forwarded = own.isdisjoint((entry.original.source, entry.reply.source))
             if entry.original.protocol == socket.IPPROTO_TCP and is_forwarded:
                 conntrack.forget_acknowledgements(entry)
+
+
+def restore_other_sysctls(saved: dict[str, str], prefix: str, *, keep: str) -> None:
+    """Restore the sysctl that 0.2.0 changed besides `keep`, and remove it from the `saved` values.
+
+    A value that cannot be written stays there for `weave reset`.
+    """
+    for name in saved.keys() - {keep}:
+        with contextlib.suppress(OSError):
+            sysctl.write_or_raise(prefix + name, saved[name])
+            del saved[name]

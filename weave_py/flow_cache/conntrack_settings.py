@@ -9,7 +9,6 @@ The previous values of sysctls are stored in the bridge's alias, which like them
 Source: Documentation/networking/nf_conntrack-sysctl.rst.
 """
 
-import contextlib
 import errno
 import logging
 import re
@@ -23,7 +22,7 @@ from linux.nft import readback
 from linux.nft.own_tables import FLOW_CACHE
 from linux.nft.ruleset import Family
 from linux.nft.wire import NftError
-from weave_py.flow_cache import conntrack_rules
+from weave_py.flow_cache import compat, conntrack_rules
 
 _PREFIX = "netfilter/nf_conntrack_"
 _LIBERAL = "tcp_be_liberal"
@@ -110,11 +109,7 @@ class ConntrackSettings:
         """
         stored = dict(_SAVED_VALUE.findall(bridge.alias))
         self._saved = {**values, **self._saved, **stored}
-        for name in self._saved.keys() - {_LIBERAL}:
-            # Release 0.2.0 changed a second one. A value that cannot be written stays for `weave reset`.
-            with contextlib.suppress(OSError):
-                sysctl.write_or_raise(_PREFIX + name, self._saved[name])
-                del self._saved[name]
+        compat.restore_other_sysctls(self._saved, _PREFIX, keep=_LIBERAL)
         if self._saved != stored:
             words = (f"was:{name}={value}" for name, value in sorted(self._saved.items()))
             host.set_alias(bridge.index, " ".join((_SAVED_VALUE.sub("", bridge.alias), *words)).strip())
