@@ -6,7 +6,6 @@ A missing table, chain or set reads as empty. Errors are raised as NftError. Sou
 import contextlib
 import errno
 import re
-import struct
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
@@ -20,14 +19,6 @@ GETTABLE, GETCHAIN, GETRULE, GETSET, GETELEMENT, GETOBJ = 1, 4, 7, 10, 13, 19
 _USERDATA_COMMENT = 0
 _TABLE_DORMANT = 0x1
 _VERDICTS = {0: "drop", 1: "accept", -5: "return"}
-# The `payload` expression that loads the destination port: base (transport header), offset and size.
-_DESTINATION_PORT = [2, 2, 2]
-# Base (network header) and offset of the IPv4 source address. For a network, only its first bytes may be loaded.
-_SOURCE_ADDRESS = [1, 12]
-# The range of destination ports in struct xt_tcp and struct xt_udp.
-_XT_PORT_RANGE = struct.Struct("=4xHH")
-# The meta keys iifname and oifname.
-_DIRECTIONS = {6: "in ", 7: "out "}
 
 ParsedExpression = tuple[str, Attributes]
 
@@ -35,9 +26,7 @@ ParsedExpression = tuple[str, Attributes]
 class RuleSummary(NamedTuple):
     """A summary of a rule. `expressions` are their names in order; the two counts are from its first counter.
 
-    `interfaces`: its conditions on interfaces, as `in x`, `out x` or `not out x`. `verdict`: accept, drop, return, the
-    target of a jump, or empty. `port`: the single destination port that it matches, or 0. `source`: whether it compares
-    the IPv4 source address. `sets`: what it looks up (`in `, `out `, `port` or `ct`), and in which set.
+    `verdict`: accept, drop, return, the target of a jump, or empty.
     """
 
     chain: str
@@ -46,11 +35,7 @@ class RuleSummary(NamedTuple):
     comment: str
     packets: int
     byte_count: int
-    interfaces: tuple[str, ...]
     verdict: str
-    port: int
-    source: bool = False
-    sets: tuple[tuple[str, str], ...] = ()
 
 
 class BaseChain(NamedTuple):
@@ -305,11 +290,7 @@ def _parse_rule(rule: Attributes) -> RuleSummary:
         comment=_parse_comment(rule.get(7, b"")) or _find_iptables_comment(expressions),
         packets=packets,
         byte_count=byte_count,
-        interfaces=tuple(_find_interfaces(expressions)),
         verdict=next((_parse_verdict(options) for name, options in expressions if name == "immediate"), ""),
-        port=_find_port(expressions),
-        source=any(name == "payload" and _parse_load(options)[:2] == _SOURCE_ADDRESS for name, options in expressions),
-        sets=tuple(_find_lookups(expressions)),
     )
 
 
@@ -321,48 +302,6 @@ def _parse_verdict(immediate: Attributes) -> str:
     verdict = parse_attributes(parse_attributes(immediate[2]).get(2, b""))
     code = int.from_bytes(verdict.get(1, b""), "big", signed=True)
     return decode_string(verdict[2]) if 2 in verdict else _VERDICTS.get(code, "")
-
-
-def _parse_load(payload: Attributes) -> list[int]:
-    """Return base, offset and size of what a `payload` expression loads."""
-    return [decode_be(payload.get(kind)) for kind in (2, 3, 4)]
-
-
-def _find_interfaces(expressions: Iterable[ParsedExpression]) -> Iterator[str]:
-    """Yield the comparisons that follow the load of an interface name."""
-    loaded = ""
-    for name, options in expressions:
-        if name == "cmp" and loaded:
-            negation = "not " if decode_be(options[2]) else ""
-            yield negation + loaded + decode_string(parse_attributes(options[3])[1])
-        loaded = _DIRECTIONS.get(decode_be(options.get(2)), "") if name == "meta" else ""
-
-
-def _find_lookups(expressions: Iterable[ParsedExpression]) -> Iterator[tuple[str, str]]:
-    """Yield the set lookups that follow the load of an interface name, a port or a conntrack key, unless inverted."""
-    loaded = ""
-    for name, options in expressions:
-        if name == "lookup" and loaded and not decode_be(options.get(5)):
-            yield loaded, decode_string(options[1])
-        if name == "meta":
-            loaded = _DIRECTIONS.get(decode_be(options.get(2)), "")
-        elif name == "ct":
-            loaded = name
-        else:
-            loaded = "port" if name == "payload" and _parse_load(options) == _DESTINATION_PORT else ""
-
-
-def _find_port(expressions: Iterable[ParsedExpression]) -> int:
-    """Return the destination port, which nft compares in the transport header and iptables-nft in an xtables match."""
-    loaded = False
-    for name, options in expressions:
-        if name == "match" and decode_string(options[1]) in ("tcp", "udp"):
-            first, last = _XT_PORT_RANGE.unpack_from(options[3])
-            return first if first == last else 0
-        if name == "cmp" and loaded:
-            return decode_be(parse_attributes(options[3])[1])
-        loaded = name == "payload" and _parse_load(options) == _DESTINATION_PORT
-    return 0
 
 
 def _find_iptables_comment(expressions: Iterable[ParsedExpression]) -> str:

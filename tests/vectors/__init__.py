@@ -1,4 +1,4 @@
-"""Test vectors captured from real routers, in a folder for each package, and functions that load them."""
+"""Test vectors captured from real routers and firewalls, in a folder for each topic, and functions that load them."""
 
 import json
 from pathlib import Path

@@ -2,6 +2,7 @@
 
 import os
 import subprocess
+from collections.abc import Sequence
 
 from linux.errors import HostError
 from linux.nft.ruleset import Family
@@ -46,3 +47,8 @@ def run_iptables(program: str, *arguments: str, stdin: str = "") -> str:
     if result.returncode:
         raise HostError(f"{' '.join((program, *arguments))}: {result.stderr.strip() or result.returncode}")
     return result.stdout
+
+
+def quote_arguments(arguments: Sequence[str]) -> str:
+    """Format a line for iptables-restore, which accepts only double quotes."""
+    return " ".join(f'"{argument}"' if " " in argument else argument for argument in arguments)

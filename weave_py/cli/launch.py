@@ -169,11 +169,10 @@ def _print_blocking_chains(bridge: str) -> None:
     """Warn of other programs' rules that cut off containers. The router logs them, or why it cannot read them."""
     from linux.errors import HostError
     from linux.nft.wire import NftError
-    from weave_py.bridge.firewall.forward_chain import describe_blocking_chains
-    from weave_py.bridge.firewall.rules import POLICY_TABLE, TABLE
+    from weave_py.bridge.foreign_rules.blockages import describe_blocking_chains
 
     with contextlib.suppress(HostError, NftError, OSError):
-        for blockage in describe_blocking_chains(bridge, (TABLE, POLICY_TABLE)):
+        for blockage in describe_blocking_chains(bridge):
             print(f"WARNING: {blockage}", file=sys.stderr)
 
 

@@ -20,7 +20,7 @@ from linux.netlink.rtnetlink import Link, Rtnetlink
 from linux.nft.wire import NftError
 from weave_py.bridge.device import DEFAULT_BRIDGE, RESERVED_PREFIXES, is_weave_net_datapath
 from weave_py.bridge.firewall import rules
-from weave_py.bridge.firewall.iptables import remove_weave_net_rules
+from weave_py.bridge.foreign_rules.weave_net import remove_weave_net_rules
 from weave_py.bridge.ports import multicast_filter
 from weave_py.bridge.ports.discovery import is_container_port, list_containers
 from weave_py.bridge.vxlan import external, per_peer

@@ -11,7 +11,7 @@ from ipaddress import IPv4Address, IPv4Interface, ip_interface
 from linux.netlink.peer_addresses import list_peer_addresses
 from weave_py.bridge.expose import list_bridge_addresses, list_bridge_addresses6, list_marked_addresses, remove_address
 from weave_py.bridge.firewall import rules
-from weave_py.bridge.firewall.iptables import list_weave_net_forwarded, list_weave_net_masqueraded
+from weave_py.bridge.foreign_rules.weave_net import list_weave_net_forwarded, list_weave_net_masqueraded
 from weave_py.bridge.host_addresses import select_derived
 from weave_py.bridge.host_import import Evidence, StateOrigin, import_records
 from weave_py.bridge.ports.discovery import EXPOSED

@@ -23,8 +23,9 @@ from linux.netlink.links import list_bridge_ports
 from linux.nft import readback
 from linux.nft.wire import NftError
 from weave_py.bridge.device import JOINT_PREFIXES
-from weave_py.bridge.firewall.iptables import exempt_from_masquerade, list_weave_net_chains, remove_weave_net_rules
+from weave_py.bridge.firewall.iptables import exempt_from_masquerade
 from weave_py.bridge.firewall.rules import POLICY_TABLE, TABLE
+from weave_py.bridge.foreign_rules.weave_net import list_weave_net_chains, remove_weave_net_rules
 from weave_py.runtime.component import Component
 from weave_py.runtime.router_process import is_router_process
 from weave_py.runtime.timing import TIMING

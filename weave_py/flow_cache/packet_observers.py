@@ -8,8 +8,8 @@ from pathlib import Path
 
 from linux.errors import HostError
 from linux.netlink.links import get_link, get_link_by_index, interface_name
-from weave_py.bridge.foreign_rules.model import Findings
 from weave_py.flow_cache.rule_scan import CachedTraffic, find_packet_rules
+from weave_py.flow_cache.rule_walk import Findings
 from weave_py.runtime.timing import TIMING
 
 # The packet sockets, such as tcpdump's. Source: packet(7), proc_net(5).

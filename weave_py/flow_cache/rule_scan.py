@@ -1,4 +1,4 @@
-"""Reads the chains that cached packets would pass, from nftables and legacy iptables, and examines them (`model`)."""
+"""Reads the chains that cached packets would pass, from nftables and legacy iptables, for `rule_walk` to examine."""
 
 import socket
 from collections import defaultdict
@@ -17,20 +17,10 @@ from linux.nft.ruleset import Family, Hook
 from linux.nft.wire import NftError, NftSession
 from weave_py.bridge.foreign_rules import legacy, xtables
 from weave_py.bridge.foreign_rules.index import list_all_chains
-from weave_py.bridge.foreign_rules.model import (
-    ESTABLISHED,
-    INVALID,
-    NEW,
-    UNTRACKED,
-    Findings,
-    Rule,
-    Traffic,
-    Verdict,
-    examine_chains,
-    find_diverting_rules,
-)
+from weave_py.bridge.foreign_rules.model import ESTABLISHED, INVALID, NEW, UNTRACKED, Rule, Traffic, Verdict
 from weave_py.bridge.foreign_rules.nft_table import BRIDGE, FAMILY_NAMES, NETDEV, PARSER_ERRORS, NftTable
 from weave_py.bridge.programs import find_legacy_iptables
+from weave_py.flow_cache.rule_walk import Findings, examine_chains, find_diverting_rules
 
 _INET_INGRESS = 5
 _NETDEV_INGRESS, _CONNTRACK_PRIORITY = 0, -200

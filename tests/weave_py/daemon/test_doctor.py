@@ -396,7 +396,7 @@ def test_flapping_finding_is_confirmed() -> None:
 
 
 def test_firewall_that_drops_dns_is_reported_until_it_is_configured() -> None:
-    """Rules as ufw and firewalld write them; what their own commands would add ends the finding."""
+    """Rules as iptables and ufw write them; what their own commands would add ends the finding."""
     with namespace() as place:
         works(place, NATIVE)
         iptables(place, NATIVE, *["-P", "INPUT", "DROP"])
@@ -411,11 +411,6 @@ def test_firewall_that_drops_dns_is_reported_until_it_is_configured() -> None:
         iptables(place, NATIVE, *["-A", "ufw-user-input", "-i", "weave", "-p", "udp", "--dport", "53", "-j", "ACCEPT"])
         assert within(place, lambda: [*firewall.find_dropped_dns(CheckedHost({"DNS": {"TTL": 1}}))]) == []
 
-        nft = ("ip", "netns", "exec", place, "nft")
-        run(*nft, "add table inet firewalld; add chain inet firewalld filter_INPUT_ZONES")
-        (finding,) = within(place, lambda: [*firewall.find_unzoned_bridge(CheckedHost())])
-        assert finding.remedy.startswith("firewall-cmd --zone=trusted --add-interface=weave && ")
-
 
 def test_firewall_that_blocks_peers_is_reported_until_it_is_configured() -> None:
     with namespace() as place:
@@ -428,6 +423,7 @@ def test_firewall_that_blocks_peers_is_reported_until_it_is_configured() -> None
         assert found() == []
         iptables(place, NATIVE, "-P", "INPUT", "DROP")
         iptables(place, NATIVE, "-N", "ufw-user-input")
+        iptables(place, NATIVE, "-A", "INPUT", "-j", "ufw-user-input")
         iptables(place, NATIVE, *["-A", "ufw-user-input", "-p", "tcp", "--dport", "22", "-j", "ACCEPT"])
         assert found() == ["ufw allow 6783/tcp && ufw allow 6783:6784/udp"]
         called = {**connection("established", "sleeve 00:00:00:00:00:02(host2)", 1438), "Outbound": False}
@@ -436,20 +432,6 @@ def test_firewall_that_blocks_peers_is_reported_until_it_is_configured() -> None
             iptables(place, NATIVE, *f"-A ufw-user-input {words} -j ACCEPT".split())
             assert found() == []
             iptables(place, NATIVE, *f"-D ufw-user-input {words} -j ACCEPT".split())
-
-        nft = ("ip", "netns", "exec", place, "nft")
-        iptables(place, NATIVE, "-F", "ufw-user-input")
-        iptables(place, NATIVE, "-X", "ufw-user-input")
-        zone = "add chain inet firewalld filter_IN_public_allow; add chain inet firewalld filter_IN_trusted"
-        run(*nft, f"add table inet firewalld; add chain inet firewalld filter_INPUT_ZONES; {zone}")
-        run(*nft, "add rule inet firewalld filter_INPUT_ZONES iifname weave goto filter_IN_trusted")
-        run(*nft, "add rule inet firewalld filter_IN_public_allow tcp dport 22 accept")
-        (remedy,) = found()
-        assert remedy.startswith("firewall-cmd --add-port=6783/tcp --add-port=6783-6784/udp && ")
-        run(*nft, "add rule inet firewalld filter_IN_public_allow tcp dport 6783 accept")
-        assert found() == []
-        run(*nft, 'add rule inet firewalld filter_INPUT_ZONES iifname "weave" accept')
-        assert within(place, lambda: [*firewall.find_unzoned_bridge(CheckedHost())]) == []
 
 
 def test_degraded_or_silent_policy_controller_is_reported(tmp_path: Path) -> None:

@@ -16,9 +16,9 @@ from tests.namespaces import namespace, run, within
 from tests.vectors import ROOT
 from tests.weave_py.bridge.iptables import iptables, restore, works
 from weave_py.bridge.device import ensure_bridge, join_bridges
-from weave_py.bridge.firewall.iptables import list_weave_net_chains
 from weave_py.bridge.firewall.plan import FirewallPlan
 from weave_py.bridge.firewall.rules import Firewall
+from weave_py.bridge.foreign_rules.weave_net import list_weave_net_chains
 from weave_py.bridge.ports.discovery import AttachedContainer
 from weave_py.containers.stale_state import list_lease_mismatches
 from weave_py.daemon import takeover

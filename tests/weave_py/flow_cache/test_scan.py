@@ -13,8 +13,9 @@ from tests.namespaces import namespace, run, within
 from tests.weave_py.bridge.iptables import LEGACY, NATIVE, iptables, needs, restore, works
 from tests.weave_py.flow_cache import rulesets
 from weave_py.bridge.foreign_rules import xtables
-from weave_py.bridge.foreign_rules.model import Traffic, examine_chains
+from weave_py.bridge.foreign_rules.model import Traffic
 from weave_py.flow_cache.rule_scan import CachedTraffic, find_packet_rules
+from weave_py.flow_cache.rule_walk import examine_chains
 
 # A result names the protocols with a judging rule, and then those with a counting one.
 BOTH, TCP, UDP, COUNTS, NOTHING = "tcp udp", "tcp", "udp", "counts-tcp counts-udp", ""

@@ -20,6 +20,7 @@ from linux.nft.ruleset import ChainType, Description, Hook, Transaction
 from linux.nft.wire import NftError, NftSession
 from weave_py.bridge.firewall import chains, dns_rules, forward_chain, isolated_subnets, nat_rules, tunnel_guard
 from weave_py.bridge.firewall.plan import FirewallPlan, describe_chains
+from weave_py.bridge.foreign_rules.blockages import describe_blocking_chains
 
 TABLE, POLICY_TABLE = FIREWALL.name, POLICY.name
 _TRIAL_CHAIN = "load_conntrack"
@@ -149,8 +150,8 @@ class Firewall:
     def describe_blocking_chains(self) -> list[str]:
         """Describe, with a remedy, each foreign chain that drops the overlay's packets. Raises HostError."""
         try:
-            blockages = forward_chain.describe_blocking_chains(
-                self.plan.bridge, (TABLE, POLICY_TABLE), ipv6=bool(self.plan.exposed6), is_node=self.plan.is_node
+            blockages = describe_blocking_chains(
+                self.plan.bridge, ipv6=bool(self.plan.exposed6), is_node=self.plan.is_node
             )
         except NftError as error:
             raise HostError(str(error)) from error

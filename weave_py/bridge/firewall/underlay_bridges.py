@@ -9,13 +9,13 @@ import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from enum import StrEnum
-from ipaddress import IPv4Address, IPv6Address, ip_address, ip_interface
+from ipaddress import ip_address, ip_interface
 from typing import NamedTuple
 
 from linux.netlink.rtnetlink import Link, Rtnetlink
 from linux.netlink.rtnetlink.events import parse_link_event
 from linux.netlink.session import Notification
-from mesh.fwmark import get_mark
+from weave_py.bridge.uplinks import UNASSIGNED_ADDRESSES, find_interface
 
 _CONTAINER_KINDS = ("veth", "netkit")
 _TAP_KIND, _DUMMY_KIND = "tun", "dummy"
@@ -23,8 +23,6 @@ _TAP_KIND, _DUMMY_KIND = "tun", "dummy"
 _UPLINK_NAME = re.compile(r"(eth|host)\d+")
 # The names that Docker, podman and CNI plugins give their bridges. A TAP port does not open these.
 _RUNTIME_NAME = re.compile(r"docker(\d+|_gwbridge)|br-[0-9a-f]{12}|(cni-)?podman\d+|cni\d+")
-# Unassigned addresses, to which only a default route leads. Listing all routes would be slow on a BGP router.
-_ANY_DESTINATIONS = (IPv4Address("192.88.99.1"), IPv6Address("2000::"))
 
 
 class OpenReason(StrEnum):
@@ -73,7 +71,7 @@ def find_underlay(
         ports = defaultdict(list)
         for link in links:
             ports[link.master].append(link)
-        default_routes = {_find_interface(host, address) for address in _ANY_DESTINATIONS}
+        default_routes = {find_interface(host, address) for address in UNASSIGNED_ADDRESSES.values()}
         closed = {}
         for bridge in links:
             if bridge.kind != "bridge" or bridge.name == overlay or bridge.name in declared:
@@ -87,7 +85,7 @@ def find_underlay(
                 closed[bridge.index] = bridge.name
             else:
                 open_bridges.append(OpenBridge(bridge.name, reason, any(map(_leads_to_container, ports[bridge.index]))))
-        routes = ((_find_interface(host, ip_address(peer)), peer) for peer in (sorted(peers) if closed else ()))
+        routes = ((find_interface(host, ip_address(peer)), peer) for peer in (sorted(peers) if closed else ()))
         return UnderlayBridges(
             tuple(open_bridges), tuple(BridgedPeer(closed[index], peer) for index, peer in routes if index in closed)
         )
@@ -97,14 +95,6 @@ def may_change_uplinks(event: Notification) -> bool:
     """Whether a port of a bridge has changed, other than those that come and go with containers and peers."""
     link = parse_link_event(event)
     return link is not None and link.from_bridge and not link.name.startswith(("veth", "vxlan-"))
-
-
-def find_default_interface(version: int) -> str:
-    """Return the name of the interface of an IP version's default route; empty without one. Raises OSError."""
-    with Rtnetlink() as host:
-        index = _find_interface(host, next(address for address in _ANY_DESTINATIONS if address.version == version))
-        link = host.get_link_by_index(index) if index else None
-    return link.name if link else ""
 
 
 def _classify_bridge(bridge: Link, ports: Iterable[Link], has_default_route: bool) -> OpenReason | None:
@@ -120,13 +110,3 @@ def _classify_bridge(bridge: Link, ports: Iterable[Link], has_default_route: boo
 
 def _leads_to_container(port: Link) -> bool:
     return port.kind in _CONTAINER_KINDS and not _UPLINK_NAME.fullmatch(port.name)
-
-
-def _find_interface(host: Rtnetlink, address: IPv4Address | IPv6Address) -> int:
-    """Return the index of the interface that leads to an address; 0 without a route, or if the kernel lacks IPv6."""
-    try:
-        return host.find_output_interface(address, mark=get_mark()) or 0
-    except OSError:
-        if address.version == 4:
-            raise
-        return 0

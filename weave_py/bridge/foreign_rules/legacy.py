@@ -23,6 +23,10 @@ def list_filtering_tables() -> Iterator[tuple[Family, str]]:
         )
 
 
+def has_filter_table(family: Family) -> bool:
+    return "filter" in legacy_tables.list_tables(ipv6=family is Family.IP6)
+
+
 def list_rules(program: str, table: str, *options: str) -> str:
     """Return the output of `iptables -S`, in which the chains of Services are empty. Raises HostError."""
     return _SERVICE_RULE.sub("", run_iptables(program, *WAIT_FOR_LOCK, "-t", table, "-S", *options))

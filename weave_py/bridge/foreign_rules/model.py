@@ -1,14 +1,9 @@
-"""Decides which rules of a ruleset judge the packets of a cached flow one by one. Sans-IO.
+"""Describes packets, and the rules and chains of nftables and iptables, in a form that can be evaluated. Sans-IO."""
 
-The flow cache repeats the verdict on one packet for its whole flow. That is right for a rule that tests only what all
-those packets share, such as addresses, ports and conntrack's state. It is wrong for one that tests a length, a payload
-or a rate, if such packets can reach the rule and its result matters. The chains are therefore walked once for each kind
-of cached traffic. A condition that cannot be decided may hold, and a test that is not known differs between packets.
-"""
-
+import re
 import socket
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 from enum import Enum, auto
 from itertools import product
 from typing import NamedTuple
@@ -21,6 +16,18 @@ _SYN, _SYN_ACK = 0x02, 0x12
 
 # A rule that logs at such a rate wants only samples.
 RATE_LIMITS = ("limit", "hashlimit")
+# The types of addresses, as routes have them.
+UNICAST, LOCAL, BROADCAST, MULTICAST = 1, 2, 3, 5
+# No interface can have this name.
+OTHER_INTERFACE = "/"
+
+# It marks our rules in the chains of iptables.
+COMMENT_PREFIX = "weave: "
+# The comments of all releases. An operator's comment may begin with the prefix too.
+_OWN_COMMENT = re.compile(
+    rf"{COMMENT_PREFIX}(?:(?:between|from|answers to) containers|what network policy let pass|to [0-9a-f.:]+/\d+"
+    r"|DNS at [0-9a-f.:]+, (?:tcp|udp))"
+)
 
 
 class Traffic(NamedTuple):
@@ -41,6 +48,9 @@ class Traffic(NamedTuple):
     # Of the packet and of its connection.
     mark: int | None = None
     has_ipsec: bool | None = None
+    destination_type: int | None = None
+    # Conntrack's status bits; 0 for a new connection without NAT.
+    status: int | None = None
 
 
 # Returns whether traffic matches, or None if some of its flows may.
@@ -88,6 +98,8 @@ class Rule:
     excepts_interface: bool = False
     selects_few: bool = False
     has_matched: bool = False
+    # Its comparisons with one interface or port, such as `input eth0` or `not port 53`. Only nftables supplies them.
+    literals: tuple[str, ...] = ()
 
     def require(self, attribute: str, test: Callable[..., bool], *, inverted: bool = False) -> None:
         """Add a condition on a field of `Traffic`. `inverted` says that the test excludes the values that it names."""
@@ -120,98 +132,33 @@ class Rule:
         self.conditions.append(may_match)
 
 
-class Findings(NamedTuple):
-    """The names of the rules that judge single packets, and of those that only count or log them.
-
-    The `diverting` ones may keep the checkpoints of a TCP connection from its conntrack entry.
-    """
-
-    judging: frozenset[str] = frozenset()
-    counting: frozenset[str] = frozenset()
-    diverting: frozenset[str] = frozenset()
-
-    def merge(self, other: "Findings") -> "Findings":
-        return Findings(*map(frozenset.union, self, other))
+# One rule of the kernel. If it has a verdict map, there is a `Rule` for each key.
+Entry = Sequence[Rule]
 
 
-@dataclass(slots=True, eq=False, repr=False)
-class _Outcome:
-    """What a chain may do. Only accepted packets are cached, so a counter is `pending` while they may be dropped."""
+class InstalledRule(NamedTuple):
+    """A rule, ours or another program's. nftables knows it by its `handle`, and legacy iptables by its `arguments`."""
 
-    judging: set[str] = field(default_factory=set)
-    counting: set[str] = field(default_factory=set)
-    pending: set[str] = field(default_factory=set)
-    has_effect: bool = False
-    may_accept: bool = False
-    may_return: bool = False
+    comment: str
+    entry: Entry
+    handle: int = 0
+    arguments: Sequence[str] = ()
+    expressions: Sequence[str] = ()
 
-
-_EMPTY_CHAIN = _Outcome(may_return=True)
-
-
-def examine_chains(
-    policies: Mapping[str, Verdict], read_chain: Callable[[str], Sequence[Rule]], traffic: Traffic
-) -> Findings:
-    """Return the rules of one table that this traffic can reach from the base chains in `policies`."""
-    outcomes: dict[str, _Outcome] = {}
-
-    def walk_chain(chain: str) -> _Outcome:
-        if chain not in outcomes:
-            # The kernel refuses loops, but a ruleset can change while it is read.
-            outcomes[chain] = _EMPTY_CHAIN
-            outcomes[chain] = _walk_rules(read_chain(chain), walk_chain, traffic)
-        return outcomes[chain]
-
-    findings = Findings()
-    for chain, policy in policies.items():
-        outcome = _walk_rules((Rule("", jump=chain), Rule("", verdict=policy)), walk_chain, traffic)
-        findings = findings.merge(Findings(frozenset(outcome.judging), frozenset(outcome.counting)))
-    return findings
+    @property
+    def is_ours(self) -> bool:
+        return bool(_OWN_COMMENT.fullmatch(self.comment)) and all(part.verdict is Verdict.ACCEPT for part in self.entry)
 
 
-def find_diverting_rules(
-    policies: Mapping[str, Verdict], read_chain: Callable[[str], Sequence[Rule]], traffic: Traffic, *, at_port: bool
-) -> frozenset[str]:
-    """Return the rules of chains before conntrack that may treat a checkpoint differently from the flow's packets.
+class Chain(NamedTuple):
+    """A base chain. In nftables, its `name` includes family and table. `read_chain` reads the target of a jump."""
 
-    A checkpoint has other MAC addresses, and enters by the VXLAN device. In a chain `at_port`, any test may see that.
-    """
+    name: str
+    rules: Sequence[InstalledRule]
+    policy: Rule
+    read_chain: Callable[[str], Sequence[Rule]]
 
-    def describe(rule: Rule) -> Rule:
-        differs = rule.tests_link or (at_port and bool(rule.conditions))
-        conditions = [*rule.conditions, lambda _: None] if rule.per_packet else rule.conditions
-        return replace(rule, conditions=conditions, per_packet="port or MAC address" if differs else "")
-
-    return examine_chains(policies, lambda chain: list(map(describe, read_chain(chain))), traffic).judging
-
-
-def _walk_rules(rules: Iterable[Rule], walk_chain: Callable[[str], _Outcome], traffic: Traffic) -> _Outcome:
-    outcome = _Outcome()
-    pending: set[str] = set()
-    for rule in (*rules, Rule("", verdict=Verdict.RETURN)):
-        results = {condition(traffic) for condition in rule.conditions}
-        if False in results:
-            continue
-        inner = walk_chain(rule.jump) if rule.jump else _EMPTY_CHAIN
-        has_effect = rule.alters or rule.verdict in (Verdict.ACCEPT, Verdict.DROP) or inner.has_effect
-        outcome.has_effect |= has_effect or rule.remembers
-        outcome.judging |= inner.judging
-        outcome.counting |= inner.counting
-        if rule.verdict is Verdict.ACCEPT or inner.may_accept:
-            outcome.may_accept = True
-            outcome.counting |= pending
-            pending.clear()
-        if rule.per_packet not in RATE_LIMITS:
-            pending |= inner.pending
-        if has_effect or rule.verdict is Verdict.RETURN or (rule.remembers and rule.per_packet):
-            if rule.per_packet:
-                outcome.judging.add(f"{rule.name} ({rule.per_packet})")
-        elif rule.counts and not rule.jump and rule.per_packet not in RATE_LIMITS:
-            pending.add(rule.name)
-        if rule.verdict is Verdict.RETURN and inner.may_return:
-            outcome.may_return = True
-            outcome.pending |= pending
-        takes_all = None not in results and not rule.per_packet
-        if takes_all and not (rule.verdict is Verdict.CONTINUE and inner.may_return):
-            break
-    return outcome
+    @property
+    def entries(self) -> list[Entry]:
+        """The rules, followed by the policy."""
+        return [*(rule.entry for rule in self.rules), [self.policy]]

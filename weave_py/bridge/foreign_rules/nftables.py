@@ -11,7 +11,7 @@ from typing import Protocol
 from linux.netlink.codec import Attributes, decode_be, decode_string, parse_attributes
 from linux.nft.readback import ParsedExpression, SetEntry
 from weave_py.bridge.foreign_rules import xtables
-from weave_py.bridge.foreign_rules.model import Rule, Traffic, Verdict
+from weave_py.bridge.foreign_rules.model import Exclusion, Rule, Traffic, Verdict
 
 # What a register holds: a key of `_ENCODERS`, or "" for anything else.
 _FLAGS = "flags"
@@ -22,7 +22,7 @@ _META_FIELDS = {
 _PER_PACKET_META = {0: "length", 20: "cpu", 24: "random"}
 # A checkpoint also has another priority and packet type.
 _LINK_META = (2, 19)
-_CT_FIELDS = {0: "state", 3: "mark"}
+_CT_FIELDS = {0: "state", 2: "status", 3: "mark"}
 _PER_PACKET_CT = {5: "ct expiration", 14: "ct packets", 15: "ct bytes", 16: "ct avgpkt"}
 _LINK_LAYER, _NETWORK, _TRANSPORT = 0, 1, 2
 # By base, offset and size.
@@ -38,13 +38,15 @@ _SHARED_IP_BYTES = {4: frozenset((6, 7, 9, *range(12, 20))), 6: frozenset((6, *r
 # By IP version and offset. For a network, only the first bytes of an address may be loaded.
 _ADDRESS_FIELDS = {(4, 12): "source", (4, 16): "destination", (6, 8): "source", (6, 24): "destination"}
 _ADDRESS_SIZES = {4: 4, 6: 16}
+# nft and iptables-nft merge the comparisons of adjacent fields. By IP version (0 for any), base, offset and size.
+_FIELD_PAIRS = {(0, _TRANSPORT, 0, 4): ("source_port", "port"), (4, _NETWORK, 12, 8): ("source", "destination")}
 _ETHERNET_HEADER, _PORTS = 14, 4
 _ENCODERS: dict[str, Callable[..., bytes]] = {
     "ethertype": {4: b"\x08\x00", 6: b"\x86\xdd"}.__getitem__,
     "version": {4: b"\x02", 6: b"\x0a"}.__getitem__,
     **dict.fromkeys(("input_index", "output_index"), lambda index: index.to_bytes(4, sys.byteorder)),
     **dict.fromkeys(("protocol", "packet_type", "has_ipsec"), lambda number: bytes((number,))),
-    **dict.fromkeys(("state", "mark"), lambda bits: bits.to_bytes(4, sys.byteorder)),
+    **dict.fromkeys(("state", "status", "mark", "destination_type"), lambda bits: bits.to_bytes(4, sys.byteorder)),
     **dict.fromkeys(("port", "source_port"), lambda port: port.to_bytes(2, "big")),
     **dict.fromkeys(("input", "output"), lambda name: name.encode().ljust(16, b"\0")),
     **dict.fromkeys(("source", "destination"), bytes),
@@ -57,10 +59,13 @@ _VERDICTS = {
     -5: Verdict.RETURN,
 }  # fmt: skip
 _VERDICT_REGISTER, _TCP_OPTION = 0, 1
+_REGISTER_BYTES = 4
+# The result and the flags of `fib daddr type`.
+_DESTINATION_TYPE = (3, 2)
 _COUNTER_OBJECT, _QUOTA_OBJECT, _LIMIT_OBJECT = 1, 2, 4
 _PER_PACKET_OBJECTS = {_QUOTA_OBJECT: "quota", _LIMIT_OBJECT: "limit"}
 # These load or compute something that the packets of a flow share, unless their input differs.
-_FLOW_LOADS = frozenset(("byteorder", "fib", "hash", "rt", "socket", "xfrm", "tunnel"))
+_FLOW_LOADS = frozenset(("byteorder", "hash", "rt", "socket", "xfrm", "tunnel"))
 _FLOW_ACTIONS = frozenset(("notrack", "tproxy"))
 _SELECTIVE = frozenset(("connlimit", "dynset", "exthdr", "limit"))
 _OBSERVERS = frozenset(("counter", "log", "last"))
@@ -75,6 +80,9 @@ class Sets(Protocol):
 
     def read_expressions(self, name: str) -> bytes:
         """Return the encoded expressions of the set's elements, such as a limit."""
+
+    def contains(self, name: str, key: bytes) -> bool | None:
+        """Return whether the set has a key, or None if that is not known."""
 
 
 def describe_rule(rule: Rule, expressions: Sequence[ParsedExpression], sets: Sets) -> Iterator[Rule]:
@@ -107,14 +115,16 @@ def _read_value(attribute: bytes) -> bytes:
 
 
 class _RuleParser:
-    """Follows the register that the next test reads. A concatenation fills several, and is never decided."""
+    """Follows the register that the next test reads. A concatenation fills several, and only `Sets` decides it."""
 
     def __init__(self, rule: Rule, sets: Sets) -> None:
         self.rule = rule
         self._sets = sets
         self._field = ""
         self._mask = self._xor = b""
-        self._loads = 0
+        # The fields that were loaded since the last test; "" for a masked one.
+        self._loads: list[str] = []
+        self._pair: tuple[str, str] | None = None
 
     def add_expression(self, kind: str, options: Attributes) -> None:
         rule = self.rule
@@ -140,7 +150,8 @@ class _RuleParser:
             self._load("", kind)
 
     def _load(self, field: str, per_packet: str = "") -> None:
-        self._field, self._mask, self._xor, self._loads = field, b"", b"", self._loads + 1
+        self._field, self._mask, self._xor, self._loads = field, b"", b"", [*self._loads, field]
+        self._pair = None
         self.rule.per_packet = self.rule.per_packet or per_packet
 
     def _require(self, rule: Rule, test: Callable[[bytes], bool] | None, *, inverted: bool = False) -> None:
@@ -152,7 +163,7 @@ class _RuleParser:
                 register = bytes(byte & bits ^ flip for byte, bits, flip in zip(register, mask, xor, strict=False))
             return test is not None and test(register)
 
-        if test is None or not field or self._loads > 1:
+        if test is None or not field or len(self._loads) > 1:
             rule.per_packet = rule.per_packet or ("TCP flags" if field == _FLAGS else "")
             rule.require_unknown(inverted=inverted)
         elif field == _FLAGS:
@@ -166,7 +177,24 @@ class _RuleParser:
 
     def _finish_test(self, test: Callable[[bytes], bool] | None, *, inverted: bool = False) -> None:
         self._require(self.rule, test, inverted=inverted)
-        self._loads = 0
+        self._loads = []
+
+    def _require_element(self, name: str, inverted: bool) -> None:
+        """Add a condition that looks up the loaded fields in a set whenever it is evaluated."""
+        fields, sets = self._loads, self._sets
+        if not fields or not set(fields).issubset(Traffic._fields):
+            self._finish_test(None, inverted=inverted)
+            return
+
+        def condition(traffic: Traffic) -> bool | None:
+            if any(getattr(traffic, field) is None for field in fields):
+                return None
+            parts = [_ENCODERS[field](getattr(traffic, field)) for field in fields]
+            key = b"".join(part.ljust(_REGISTER_BYTES, b"\0") for part in parts) if len(parts) > 1 else parts[0]
+            return None if (is_element := sets.contains(name, key)) is None else is_element != inverted
+
+        self.rule.conditions.append(Exclusion(condition) if inverted else condition)
+        self._loads = []
 
     def expand_map(self, name: str) -> Iterator[Rule]:
         self._add_element_state(self._sets.read_expressions(name))
@@ -182,6 +210,7 @@ class _RuleParser:
         for name in _PER_PACKET_OBJECTS.values():
             if f"{name}\0".encode() in expressions:
                 self.rule.per_packet = self.rule.per_packet or name
+                self.rule.require_unknown()
 
     # --- one method for each kind of expression ---
 
@@ -211,6 +240,7 @@ class _RuleParser:
         if field == _FLAGS and not self._excludes(Traffic(4, socket.IPPROTO_UDP), Traffic(6, socket.IPPROTO_UDP)):
             field = ""
         self.rule.tests_link |= base == _LINK_LAYER and not field
+        version = 0
         if base == _NETWORK:
             # The table's family or an earlier test has selected the IP version.
             version = 6 if self._excludes(Traffic(4)) else 4
@@ -221,6 +251,10 @@ class _RuleParser:
         else:
             is_shared = offset + size <= {_LINK_LAYER: _ETHERNET_HEADER, _TRANSPORT: _PORTS}.get(base, 0)
         self._load(field, "" if field or is_shared else "a header field or the payload")
+        self._pair = _FIELD_PAIRS.get((version, base, offset, size))
+
+    def _add_fib(self, options: Attributes) -> None:
+        self._load("destination_type" if (decode_be(options[2]), decode_be(options[3])) == _DESTINATION_TYPE else "")
 
     def _add_limit(self, options: Attributes) -> None:
         self.rule.per_packet = self.rule.per_packet or "limit"
@@ -236,13 +270,23 @@ class _RuleParser:
     def _add_bitwise(self, options: Attributes) -> None:
         if 4 in options and 5 in options and not self._mask:
             self._mask, self._xor = _read_value(options[4]), _read_value(options[5])
+            self._loads[-1:] = [""]
         else:
             self._load("", "TCP flags" if self._field == _FLAGS else "")
 
     def _add_cmp(self, options: Attributes) -> None:
         compare, value = _COMPARISONS[decode_be(options[2])], _read_value(options[3])
+        if self._pair and compare is operator.eq and not self._mask:
+            half = len(value) // 2
+            for field, part in zip(self._pair, (value[:half], value[half:]), strict=True):
+                self._field = field
+                self._finish_test(partial(operator.eq, part))
+            return
         if compare is operator.ne and self._field in ("input", "output"):
             self.rule.excepts_interface |= not value.startswith(b"lo\0")
+        if self._field in ("input", "output", "port"):
+            literal = decode_be(value) if self._field == "port" else decode_string(value)
+            self.rule.literals += (f"{'' if compare is operator.eq else 'not '}{self._field} {literal}",)
         # A difference from zero selects a flag.
         inverted = compare is operator.ne and any(value)
         self._finish_test(lambda register: compare(register[: len(value)], value), inverted=inverted)
@@ -258,10 +302,12 @@ class _RuleParser:
         # A named set may be large, and rules can change it without a new generation.
         entries = self._sets.list_entries(name) if self._field and name.startswith("__set") else None
         inverted = bool(decode_be(options.get(5)))
-        if entries and self._field == "port" and all(entry.is_interval and entry.key for entry in entries):
+        if len(self._loads) > 1:
+            self._require_element(name, inverted)
+        elif entries and self._field == "port" and all(entry.is_interval and entry.key for entry in entries):
             self._finish_test(lambda port: _is_in_intervals(port, entries) != inverted, inverted=inverted)
         elif entries is None or any(entry.is_interval for entry in entries):
-            self._finish_test(None, inverted=inverted)
+            self._require_element(name, inverted)
         else:
             keys = {entry.key for entry in entries}
             self.rule.excepts_interface |= inverted and self._field in ("input", "output")
@@ -288,7 +334,10 @@ class _RuleParser:
         self.rule.alters |= not per_packet and kind != _COUNTER_OBJECT
         # All rules that name an object share its state.
         self.rule.remembers |= bool(per_packet)
-        self._loads = 0
+        if per_packet:
+            # The object may select the packets below its limit, or those above.
+            self.rule.require_unknown()
+        self._loads = []
 
     def _add_match(self, options: Attributes) -> None:
         xtables.add_stored_match(self.rule, decode_string(options[1]), options.get(3, b""))

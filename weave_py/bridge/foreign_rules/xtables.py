@@ -11,7 +11,20 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from ipaddress import ip_address, ip_network
 
-from weave_py.bridge.foreign_rules.model import ESTABLISHED, INVALID, NEW, UNTRACKED, Rule, Verdict
+from weave_py.bridge.foreign_rules.model import (
+    BROADCAST,
+    ESTABLISHED,
+    INVALID,
+    LOCAL,
+    MULTICAST,
+    NEW,
+    UNICAST,
+    UNTRACKED,
+    Exclusion,
+    Rule,
+    Traffic,
+    Verdict,
+)
 
 # These matches test nothing that differs between the cached packets of a flow.
 _FLOW_MATCHES = frozenset((
@@ -56,8 +69,13 @@ _IP_RANGE = struct.Struct("=16s16s16s16sB")
 _PHYSDEV = struct.Struct("=B31xB")
 # struct xt_policy_info: the flags, and their bit for `--pol none`.
 _POLICY, _POLICY_NONE = struct.Struct("=304xH"), 4
-# The bit of `--ctorigdstport`; the address types, and the packet types, of broadcast and multicast.
-_CONNTRACK_ORIGINAL_PORT, _GROUP_ADDRESS_TYPES, _GROUP_PACKET_TYPES = 1 << 9, (1 << 3, 1 << 5), (1, 2)
+# The bit of `--ctorigdstport`.
+_CONNTRACK_ORIGINAL_PORT = 1 << 9
+# struct xt_addrtype_info_v1: a bit for each type of source and of destination, and the flags.
+_ADDRTYPE, _INVERTS_DESTINATION = struct.Struct("=HHI"), 2
+_ADDRESS_TYPES = {"UNICAST": UNICAST, "LOCAL": LOCAL, "BROADCAST": BROADCAST, "MULTICAST": MULTICAST}
+# struct xt_pkttype_info: the type, and whether it is inverted.
+_PKTTYPE, _PACKET_TYPES = struct.Struct("=ii"), {"unicast": 0, "broadcast": 1, "multicast": 2}
 # The field and the bits by which the struct of a match says that it is inverted.
 _INVERSIONS = {
     "addrtype": (slice(4, 8), 3),
@@ -121,8 +139,23 @@ def _require_flags(rule: Rule, mask: int, value: int, inverted: bool) -> None:
     rule.require_flags(lambda flags: (flags & mask == value) != inverted)
 
 
-def _require_states(rule: Rule, mask: int, inverted: bool) -> None:
-    rule.require("state", lambda state: bool(state & mask) != inverted)
+def _require_states(rule: Rule, mask: int, inverted: bool, *, or_nat: bool) -> None:
+    """Add a condition on conntrack's state. With SNAT or DNAT in the list, it is decided only without any status."""
+
+    def condition(traffic: Traffic) -> bool | None:
+        if traffic.state is None or (or_nat and traffic.status != 0):
+            return None
+        return bool(traffic.state & mask) != inverted
+
+    rule.conditions.append(Exclusion(condition) if inverted and or_nat else condition)
+
+
+def _require_destination_types(rule: Rule, mask: int, inverted: bool) -> None:
+    rule.require("destination_type", lambda kind: bool(1 << kind & mask) != inverted, inverted=inverted)
+
+
+def _require_packet_type(rule: Rule, wanted: int, inverted: int) -> None:
+    rule.require("packet_type", lambda kind: (kind == wanted) != bool(inverted), inverted=bool(inverted and wanted))
 
 
 # --- iptables-nft ---
@@ -134,12 +167,14 @@ def add_stored_match(rule: Rule, name: str, options: bytes) -> None:
     if name == "conntrack" and len(options) >= _CONNTRACK.size:
         tested, inverted, states = _CONNTRACK.unpack_from(options)
         rule.selects_few |= bool(tested & ~inverted & _CONNTRACK_ORIGINAL_PORT)
-        if tested & ~_CONNTRACK_ALIAS == _CONNTRACK_STATE and not states & _NAT_STATES:
-            states |= UNTRACKED if states & _UNTRACKED_STATE else 0
-            return _require_states(rule, states, bool(inverted & _CONNTRACK_STATE))
+        if tested & ~_CONNTRACK_ALIAS == _CONNTRACK_STATE:
+            mask = states & ~_NAT_STATES | (UNTRACKED if states & _UNTRACKED_STATE else 0)
+            return _require_states(rule, mask, bool(inverted & _CONNTRACK_STATE), or_nat=bool(states & _NAT_STATES))
     elif name in _PROTOCOLS and len(options) >= (layout := _TCP if name == "tcp" else _UDP).size:
         first_source, last_source, first, last, *tcp, inverted = layout.unpack_from(options)
         _require_ports(rule, "port", [(first, last)], bool(inverted & _INVERTS_PORT))
+        if first == last and not inverted & _INVERTS_PORT:
+            rule.literals += (f"port {first}",)
         if any(tcp[1:]):
             _require_flags(rule, tcp[1], tcp[2], bool(inverted & _INVERTS_FLAGS))
         if any(tcp[:1]):
@@ -164,10 +199,12 @@ def add_stored_match(rule: Rule, name: str, options: bytes) -> None:
         return None
     elif name == "physdev" and len(options) >= _PHYSDEV.size:
         rule.selects_few |= any(_PHYSDEV.unpack_from(options))
-    elif name == "addrtype":
-        rule.selects_few |= int.from_bytes(options[2:4], sys.byteorder) in _GROUP_ADDRESS_TYPES and not any(options[4:])
-    elif name == "pkttype":
-        rule.selects_few |= int.from_bytes(options[:4], sys.byteorder) in _GROUP_PACKET_TYPES and not any(options[4:])
+    elif name == "addrtype" and len(options) == _ADDRTYPE.size:
+        sources, destinations, flags = _ADDRTYPE.unpack(options)
+        if not sources and not flags & ~_INVERTS_DESTINATION:
+            return _require_destination_types(rule, destinations, bool(flags))
+    elif name == "pkttype" and len(options) >= _PKTTYPE.size:
+        return _require_packet_type(rule, *_PKTTYPE.unpack_from(options))
     elif name == "set" and len(options) >= _SET_COUNTERS.size and any(_SET_COUNTERS.unpack_from(options)):
         rule.per_packet = "the counters of a set"
     elif name == "hashlimit" and len(options) >= _HASHLIMIT.size:
@@ -253,8 +290,10 @@ def _add_option(rule: Rule, option: str, values: Sequence[str], inverted: bool) 
         case "--src-range" | "--dst-range", [text]:
             first, last = (ip_address(end).packed for end in text.split("-"))
             _require_range(rule, "source" if option == "--src-range" else "destination", first, last, inverted)
-        case "--ctstate" | "--state", [names] if "NAT" not in names:
-            _require_states(rule, sum(_STATES.get(name, 0) for name in names.split(",")), inverted)
+        case "--ctstate" | "--state", [names]:
+            _require_states(
+                rule, sum(_STATES.get(name, 0) for name in names.split(",")), inverted, or_nat="NAT" in names
+            )
         case "--dport" | "--dports" | "--sport" | "--sports", [ports] if re.fullmatch("[0-9,:]+", ports):
             field = "port" if option.startswith("--d") else "source_port"
             _require_ports(rule, field, [tuple(map(int, span.split(":"))) for span in ports.split(",")], inverted)
@@ -266,11 +305,11 @@ def _add_option(rule: Rule, option: str, values: Sequence[str], inverted: bool) 
         case "--tcp-flags", [_, _]:
             mask, value = (sum(_FLAG_BITS.get(name, 0) for name in names.split(",")) for names in values)
             _require_flags(rule, mask, value, inverted)
-        case (
-            ("--ctorigdstport" | "--ports" | "--physdev-in" | "--physdev-out", _)
-            | ("--dst-type", ["BROADCAST" | "MULTICAST"])
-            | ("--pkt-type", ["broadcast" | "multicast"])
-        ):
+        case "--dst-type", [name] if name in _ADDRESS_TYPES:
+            _require_destination_types(rule, 1 << _ADDRESS_TYPES[name], inverted)
+        case "--pkt-type", [name] if name in _PACKET_TYPES:
+            _require_packet_type(rule, _PACKET_TYPES[name], inverted)
+        case "--ctorigdstport" | "--ports" | "--physdev-in" | "--physdev-out", _:
             rule.selects_few |= not inverted
             rule.require_unknown(inverted=inverted)
         case "--tcp-option", _:

@@ -1,31 +1,44 @@
 """Checks of other programs' firewalls that drop the traffic of containers or peers.
 
-In nftables, an accept in our table does not override a drop in theirs, so their rules must be changed.
+In nftables, an accept in our table does not override a drop in theirs, so their rules must be changed. Each check
+traces packets through the rules. The program that wrote them only selects the text and the remedy.
 """
 
+import contextlib
 import subprocess
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
+from ipaddress import IPv4Address
+from socket import IPPROTO_TCP
 
 from linux.errors import HostError
 from linux.netlink.links import link_exists
 from linux.nft import readback
-from linux.nft.ruleset import Family, Hook
+from linux.nft.ruleset import Hook
 from linux.nft.wire import NftError
 from mesh.base.names import host_of
 from weave_py.bridge.expose import list_bridge_addresses
-from weave_py.bridge.firewall import foreign_filters, ufw
 from weave_py.bridge.firewall.dns_port import DNS_PORT
 from weave_py.bridge.firewall.docker_rules import GATEWAY_BRIDGE
-from weave_py.bridge.firewall.forward_chain import describe_blocking_chains, has_dns_accepts
-from weave_py.bridge.firewall.remedies import Drop, Remedy, find_input_drop
-from weave_py.bridge.firewall.rules import POLICY_TABLE, TABLE
+from weave_py.bridge.firewall.rules import POLICY_TABLE
 from weave_py.bridge.firewall.underlay_bridges import OpenReason
-from weave_py.bridge.foreign_rules import index
+from weave_py.bridge.foreign_rules import packets
+from weave_py.bridge.foreign_rules.blockages import describe_blocking_chains, list_interface_rules
+from weave_py.bridge.foreign_rules.chains import (
+    FIREWALLD_TABLE,
+    is_iptables_chain,
+    list_foreign_chains,
+    open_chain,
+)
+from weave_py.bridge.foreign_rules.model import Chain, Rule
+from weave_py.bridge.foreign_rules.remedies import Remedy, locate_drop
+from weave_py.bridge.foreign_rules.tracing import Outcome, Trace, trace_drops, trace_packet
 from weave_py.runtime.check import CheckedHost
 from weave_py.runtime.finding import Finding, Severity
 from weave_py.runtime.problems import ProblemType
 
+# The chain to which `ufw allow` and `ufw deny` append their rules.
+_UFW_USER_CHAIN = "ufw-user-input"
 _PERSIST = "add the rule to /etc/nftables.conf as well"
 _DELETE_UFW_RULE = "unless that is intended, find the rule with ufw status numbered, and run ufw delete NUMBER"
 
@@ -108,7 +121,7 @@ def find_dropping_forward_chains(host: CheckedHost) -> Iterator[Finding]:
     ipv6 = bool(host.sections.get("IPAM", {}).get("Range6"))
     try:
         is_node = "Cluster" in host.sections or POLICY_TABLE in readback.list_tables()
-        blockages = describe_blocking_chains(host.bridge, (TABLE, POLICY_TABLE), ipv6=ipv6, is_node=is_node)
+        blockages = describe_blocking_chains(host.bridge, ipv6=ipv6, is_node=is_node)
     except NftError:
         # The kernel has no nftables, which the feature probe reports.
         return
@@ -125,10 +138,8 @@ def find_shared_bridges(host: CheckedHost) -> Iterator[Finding]:
 
 def find_unzoned_bridge(host: CheckedHost) -> Iterator[Finding]:
     """firewalld rejects traffic of interfaces that are in no zone, also between containers of this host."""
-    if "firewalld" not in readback.list_tables(Family.INET):
-        return
-    chains = [name for name in index.list_chains("firewalld", Family.INET) if name.startswith("filter_INPUT")]
-    if any(_matches_bridge(host.bridge, "firewalld", chain, Family.INET) for chain in chains):
+    chains = (base for base in list_foreign_chains(Hook.FORWARD) if base.table == FIREWALLD_TABLE)
+    if not any(_lacks_zone(base, host.bridge) for base in chains):
         return
     add = f"--zone=trusted --add-interface={host.bridge}"
     yield BRIDGE_WITHOUT_ZONE.describe(
@@ -138,29 +149,42 @@ def find_unzoned_bridge(host: CheckedHost) -> Iterator[Finding]:
     )
 
 
+def _lacks_zone(base: readback.BaseChain, bridge: str) -> bool:
+    """Return whether a chain of firewalld may drop containers' packets, and has no rule for their bridge."""
+    between, _, _ = packets.build_forwarded(bridge, 4)
+    packet = packets.complete_packet(between[0], IPPROTO_TCP)
+    with open_chain(base) as chain:
+        return trace_packet(chain, packet).outcome is not Outcome.ACCEPTED and not list_interface_rules(chain, packet)
+
+
 def find_dropped_dns(host: CheckedHost) -> Iterator[Finding]:
     """ufw, or rules of iptables, drop containers' DNS queries."""
-    by_name = {foreign_filters.format_chain(chain): chain for chain in index.list_base_chains(Hook.INPUT)}
-    chain = by_name.get("ip filter INPUT")
-    if chain is None or (host.report is not None and not host.sections.get("DNS")):
+    base = next(filter(is_iptables_chain, list_foreign_chains(Hook.INPUT)), None)
+    if base is None or (host.report is not None and not host.sections.get("DNS")):
         return
-    is_policy_replaced = host.report is None or has_dns_accepts()
     bridge = _find_query_bridge(host)
-    if ufw.is_active():
-        obstacle = ufw.find_container_obstacle(bridge, DNS_PORT)
-        if obstacle is ufw.Obstacle.RULE:
-            yield UFW_RULE_DROPS_DNS.describe(bridge=bridge)
-        elif obstacle and (ufw.rejects_by_default() or not is_policy_replaced):
-            command = f"ufw allow in on {bridge} to any port 53"
-            yield UFW_POLICY_DROPS_DNS.describe(bridge=bridge, remedy=command, fix=partial(_run_commands, command))
-    elif (drop := _find_dns_drop(chain, bridge)) and not (drop.is_policy and is_policy_replaced):
-        remedy = drop.build_iptables_remedy(*(f"-i {bridge} -p {name} --dport 53" for name in ("udp", "tcp")))
+    with open_chain(base) as chain:
+        if (trace := _trace_queries(host, chain, bridge)) is None:
+            return
+        drop = locate_drop(chain, trace.position, bridge)
+    if drop.is_policy and host.report is None:
+        # The router adds its accept rules when it starts.
+        return
+    if _jumps_to_ufw(trace.path):
+        yield UFW_RULE_DROPS_DNS.describe(bridge=bridge)
+    elif _jumps_to_ufw(trace.matched):
+        command = f"ufw allow in on {bridge} to any port 53"
+        yield UFW_POLICY_DROPS_DNS.describe(bridge=bridge, remedy=command, fix=partial(_run_commands, command))
+    else:
+        remedy = drop.build_iptables_remedy(
+            base.name, *(f"-i {bridge} -p {name} --dport 53" for name in ("udp", "tcp"))
+        )
         yield IPTABLES_DROPS_DNS.describe(bridge=bridge, remedy=remedy.text, fix=_build_fix(remedy))
 
 
 def _find_query_bridge(host: CheckedHost) -> str:
     """Return the bridge on which containers' queries arrive: Docker's, unless the server's address is on ours."""
-    server = host_of(host.sections.get("DNS", {}).get("Address") or "")
+    server = _get_dns_address(host)
     is_on_ours = any(str(address.ip) == server for address in list_bridge_addresses(host.bridge))
     return GATEWAY_BRIDGE if not is_on_ours and link_exists(GATEWAY_BRIDGE) else host.bridge
 
@@ -168,65 +192,68 @@ def _find_query_bridge(host: CheckedHost) -> str:
 def find_dropping_input_chains(host: CheckedHost) -> Iterator[Finding]:
     """Hand-written input chains, as in /etc/nftables.conf, that drop traffic from containers or other hosts."""
     unproven = host.report is not None and not _has_inbound(host)
-    for chain in foreign_filters.list_dropping_chains(Hook.INPUT):
-        name = foreign_filters.format_chain(chain)
-        if host.sections.get("DNS") and (drop := _find_dns_drop(chain, bridge := _find_query_bridge(host))):
-            remedy = drop.build_nft_remedy(f"iifname {bridge} meta l4proto {{ tcp, udp }} th dport 53")
-            yield CHAIN_DROPS_DNS.describe(name, remedy=remedy.text, fix=_build_fix(remedy))
-        may_block = unproven and not foreign_filters.accepts_peer_traffic(chain, host.bridge, host.port)
-        if may_block and (drop := find_input_drop(chain, host.bridge, host.port, from_bridge=False)):
-            remedy = drop.build_nft_remedy(f"tcp dport {host.port}", f"udp dport {host.port}-{host.port + 1}")
-            yield CHAIN_BLOCKS_PEERS.describe(name, port=host.port, remedy=remedy.text)
+    for base in list_foreign_chains(Hook.INPUT):
+        if is_iptables_chain(base) or base.table == FIREWALLD_TABLE:
+            continue
+        with open_chain(base) as chain:
+            if host.sections.get("DNS") and (trace := _trace_queries(host, chain, bridge := _find_query_bridge(host))):
+                drop = locate_drop(chain, trace.position, bridge)
+                remedy = drop.build_nft_remedy(f"iifname {bridge} meta l4proto {{ tcp, udp }} th dport 53")
+                yield CHAIN_DROPS_DNS.describe(chain.name, remedy=remedy.text, fix=_build_fix(remedy))
+            if unproven and (trace := _trace_peers(host, chain)):
+                drop = locate_drop(chain, trace.position, host.bridge)
+                remedy = drop.build_nft_remedy(f"tcp dport {host.port}", f"udp dport {host.port}-{host.port + 1}")
+                yield CHAIN_BLOCKS_PEERS.describe(chain.name, port=host.port, remedy=remedy.text)
 
 
 def find_closed_mesh_ports(host: CheckedHost) -> Iterator[Finding]:
     """firewalld or ufw block the routers of other hosts, as both do by default."""
     if _has_inbound(host):
         return
-    udp_ports = f"{host.port}{{}}{host.port + 1}/udp"
-    if "firewalld" in readback.list_tables(Family.INET) and not _firewalld_admits(host):
-        add = f"--add-port={host.port}/tcp --add-port={udp_ports.format('-')}"
-        yield FIREWALLD_BLOCKS_PEERS.describe(port=host.port, add=add)
-    if ufw.is_active() and (obstacle := ufw.find_peer_obstacle(host.bridge, host.port)):
-        allow = f"ufw allow {host.port}/tcp && ufw allow {udp_ports.format(':')}"
-        yield UFW_BLOCKS_PEERS.describe(
-            port=host.port, remedy=allow if obstacle is ufw.Obstacle.POLICY else _DELETE_UFW_RULE
-        )
+    for base in list_foreign_chains(Hook.INPUT):
+        is_ufw = is_iptables_chain(base) and readback.find_chain(base.table, _UFW_USER_CHAIN, base.family) is not None
+        if not is_ufw and base.table != FIREWALLD_TABLE:
+            continue
+        with open_chain(base) as chain:
+            trace = _trace_peers(host, chain)
+        if trace and not is_ufw:
+            add = f"--add-port={host.port}/tcp --add-port={host.port}-{host.port + 1}/udp"
+            yield FIREWALLD_BLOCKS_PEERS.describe(port=host.port, add=add)
+        elif trace and _jumps_to_ufw(trace.matched):
+            allow = f"ufw allow {host.port}/tcp && ufw allow {host.port}:{host.port + 1}/udp"
+            remedy = _DELETE_UFW_RULE if _jumps_to_ufw(trace.path) else allow
+            yield UFW_BLOCKS_PEERS.describe(port=host.port, remedy=remedy)
 
 
-def _find_dns_drop(chain: readback.BaseChain, bridge: str) -> Drop | None:
-    """Return what drops containers' queries, unless a rule seems meant for them, for example through a named set."""
-    if foreign_filters.accepts_bridge_traffic(chain, bridge, DNS_PORT):
-        return None
-    return find_input_drop(chain, bridge, DNS_PORT, from_bridge=True)
+def _trace_queries(host: CheckedHost, chain: Chain, bridge: str) -> Trace | None:
+    """If the chain drops the DNS queries of all containers, return the trace of the query that gets furthest."""
+    server = None
+    with contextlib.suppress(ValueError):
+        address = IPv4Address(_get_dns_address(host))
+        server = None if address.is_unspecified or address.is_loopback else address
+    traces = trace_drops(chain, packets.build_queries(bridge, server, DNS_PORT))
+    return max(traces, key=lambda trace: trace.position, default=None)
+
+
+def _trace_peers(host: CheckedHost, chain: Chain) -> Trace | None:
+    """If the chain closes the mesh's port to all other hosts, return the trace for the default route's interface."""
+    bridges = host.sections.get("Exposure", {}).get("OpenBridges", ())
+    underlay = {bridge["Name"] for bridge in bridges if bridge["Reason"] != OpenReason.VIRTUAL_MACHINE}
+    return next(iter(trace_drops(chain, packets.build_peer_connections(host.port, underlay))), None)
+
+
+def _jumps_to_ufw(rules: Iterable[Rule]) -> bool:
+    return any(rule.jump == _UFW_USER_CHAIN for rule in rules)
+
+
+def _get_dns_address(host: CheckedHost) -> str:
+    return host_of(host.sections.get("DNS", {}).get("Address") or "")
 
 
 def _has_inbound(host: CheckedHost) -> bool:
     """Whether a peer has connected to this router, which proves that the mesh's port is open."""
     rows = host.sections.get("Router", {}).get("Connections") or ()
     return any(row["State"] == "established" and not row["Outbound"] for row in rows)
-
-
-def _firewalld_admits(host: CheckedHost) -> bool:
-    """Whether the zone of an interface other than the bridge accepts everything, or any zone the mesh's port."""
-    for rule in readback.list_rules("firewalld", "filter_INPUT_ZONES"):
-        if rule.verdict == "filter_IN_trusted" and f"in {host.bridge}" not in rule.interfaces:
-            return True
-    chains = [
-        name for name in index.list_chains("firewalld") if name.startswith("filter_IN_") and name.endswith("_allow")
-    ]
-    return any(_rule_admits(host, rule) for chain in chains for rule in readback.list_rules("firewalld", chain))
-
-
-def _rule_admits(host: CheckedHost, rule: readback.RuleSummary) -> bool:
-    """Whether a rule accepts the mesh's port, or all packets of a source."""
-    everything = rule.expressions[:1] == ("payload",) and "match" not in rule.expressions and not rule.port
-    return rule.port == host.port or (everything and rule.verdict == "accept" and not rule.interfaces)
-
-
-def _matches_bridge(bridge: str, table: str, chain: str, family: Family) -> bool:
-    """Whether a rule of the chain matches packets from the bridge."""
-    return any(f"in {bridge}" in rule.interfaces for rule in readback.list_rules(table, chain, family))
 
 
 def _build_fix(remedy: Remedy) -> Callable[[], str] | None:

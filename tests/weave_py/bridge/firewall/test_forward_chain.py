@@ -7,7 +7,8 @@ import pytest
 from tests.namespaces import namespace, run, within
 from tests.weave_py.bridge.firewall.forward_rulesets import NAMED, OURS, RULESETS
 from tests.weave_py.bridge.iptables import iptables, restore, works
-from weave_py.bridge.firewall.forward_chain import AcceptRule, describe_blocking_chains, ensure_accepts
+from weave_py.bridge.firewall.forward_chain import AcceptRule, ensure_accepts
+from weave_py.bridge.foreign_rules.blockages import describe_blocking_chains
 from weave_py.bridge.problems.firewall import find_dropping_forward_chains
 from weave_py.runtime.check import CheckedHost
 
@@ -213,7 +214,7 @@ def test_closing_rule_of_a_host_is_named_with_a_remedy_that_suits_it(node):
     ):
         node.write_chain([rule])
         within(node.host, lambda: ensure_accepts(ACCEPTS, ipv6=True))
-        (blockage,) = within(node.host, lambda: describe_blocking_chains("weave", (), ipv6=True))
+        (blockage,) = within(node.host, lambda: describe_blocking_chains("weave", ipv6=True))
         assert str(blockage).endswith(remedy) and not blockage.remedy.commands
 
 
@@ -221,7 +222,7 @@ def test_host_whose_rules_spare_some_addresses_gets_no_advice_to_delete_them(nod
     for rules in (["! -s {pods} -j DROP"], ["! -d {pods} -j REJECT"], ["-s {pods} -j ACCEPT", "-j REJECT"]):
         node.write_chain(rules)
         within(node.host, lambda: ensure_accepts(ACCEPTS, ipv6=True))
-        assert within(node.host, lambda: describe_blocking_chains("weave", (), ipv6=True)) == [], rules
+        assert within(node.host, lambda: describe_blocking_chains("weave", ipv6=True)) == [], rules
 
 
 def test_containers_reach_each_other_in_both_families_on_a_host_that_routes_no_ipv6(node):

@@ -26,9 +26,10 @@ from tests.weave_py.bridge.views import ruleset
 from tests.weave_py.npc.frames import PORT, get_mac, make_datagram
 from weave_py.bridge.device import ensure_bridge
 from weave_py.bridge.expose import add_address
-from weave_py.bridge.firewall.iptables import exempt_from_masquerade, remove_weave_net_rules
+from weave_py.bridge.firewall.iptables import exempt_from_masquerade
 from weave_py.bridge.firewall.plan import DockerBridge, FirewallPlan
 from weave_py.bridge.firewall.rules import Firewall, remove_rules
+from weave_py.bridge.foreign_rules.weave_net import remove_weave_net_rules
 from weave_py.bridge.ports.attach import attach
 from weave_py.npc.kernel.bridge import ensure_br_netfilter
 
