@@ -66,6 +66,8 @@ build_deb() {
     printf 'weave-py (%s) unstable; urgency=medium\n\n  * See CHANGELOG.md.\n\n -- %s  %s\n' "$version" \
         "$(sed -n 's/^Maintainer: //p' "$tree/debian/control")" "$(date -uRd "@$SOURCE_DATE_EPOCH")" >"$tree/debian/changelog"
     cp "$work/source/CHANGELOG.md" "$tree"
-    quietly env --chdir="$tree" dpkg-buildpackage --build=binary --no-sign --no-pre-clean --host-arch "${debian_architectures[$1]}"
+    # The check of build dependencies would demand a compiler.
+    quietly env --chdir="$tree" dpkg-buildpackage --build=binary --no-sign --no-pre-clean --no-check-builddeps \
+        --host-arch "${debian_architectures[$1]}"
     mv "$tree"/../*.deb "$work/dist"
 }
