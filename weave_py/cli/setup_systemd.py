@@ -104,7 +104,7 @@ def _is_packaged() -> bool:
 
 def _switch_to_packaged_unit(path: Path) -> Iterator[str]:
     """Remove a unit that hides the package's. If it was enabled, the package's unit is enabled instead."""
-    for link in path.parent.glob(f"*.wants/{path.name}"):
+    for link in (directory / path.name for directory in path.parent.glob("*.wants")):
         if link.is_symlink() and link.resolve() == path:
             link.unlink()
             link.symlink_to(Path(_PACKAGE_UNIT_DIR, path.name))
