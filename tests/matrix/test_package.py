@@ -3,6 +3,7 @@
 import contextlib
 import os
 import re
+import tomllib
 from collections.abc import Iterator
 from functools import partial
 
@@ -11,7 +12,7 @@ import pytest
 from lab.net import Underlay
 from lab.releases import LATEST_RELEASE
 from lab.router import wait_until
-from tests.matrix.machine import Machine, machine, renew_host
+from tests.matrix.machine import ROOT, Machine, machine, renew_host
 from tests.matrix.package import install_package
 from tests.releases import require_release
 
@@ -85,7 +86,8 @@ def test_package_needs_no_python_starts_nothing_and_leaves_only_the_state(suite:
         assert int(host.run("/usr/lib/weave-py/bin/python3", "-c", LOAD_EXTENSIONS)) > 0
         assert "weave" in host.run("bash", "-ec", ". /usr/share/bash-completion/completions/weave; complete -p weave")
         assert ".TH WEAVE 1" in host.run("zcat", "/usr/share/man/man1/weave.1.gz")
-        assert "launch" in host.run("runuser", "-u", "nobody", "--", "env", "PYTHONHOME=/srv", "weave", "--help")
+        for program in tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["scripts"]:
+            assert "weave" in host.run("runuser", "-u", "nobody", "--", "env", "PYTHONHOME=/srv", program, "--help")
 
         host.run("systemctl", "enable", "--now", *UNITS, timeout=SOON)
         assert host.weave("report", "-f", "{{.Router.Sleeve.Implementation}}") == "native"
