@@ -3,7 +3,6 @@
 import contextlib
 import secrets
 import socket
-import struct
 import time
 from collections.abc import Sequence
 from ipaddress import ip_address
@@ -30,11 +29,9 @@ _DNS_TIMEOUT_S = 5.0
 _EXTERNAL_ID = "weave:extern"
 # The exit code of dig if no server answers.
 _EXIT_NO_ANSWER = 9
-_HEADER = struct.Struct(">HHHHHH")
-_RECURSION_DESIRED, _TRUNCATED = 0x0100, 0x0200
-# An EDNS OPT record (RFC 6891): the root name, its type, and a UDP payload size of 1232 bytes.
-_EDNS_RECORD = b"\0" + struct.pack(">HHIH", 41, 1232, 0, 0)
-_A, _AAAA, _IN = 1, 28, 1
+_A, _AAAA = 1, 28
+# The largest response that a query asks to receive over UDP (RFC 6891).
+_EDNS_PAYLOAD_BYTES = 1232
 _QUERY_ATTEMPTS = 3
 
 
@@ -179,9 +176,7 @@ def _query_families(server: str, qname: bytes) -> list[str]:
 def _query_addresses(server: str, qname: bytes, record_type: int) -> list[str]:
     """Query the A or AAAA records of a name. Raises CliError if the server does not answer."""
     host, _, port = server.rpartition(":")
-    query_id = secrets.randbits(16)
-    question = qname + struct.pack(">HH", record_type, _IN)
-    query = _HEADER.pack(query_id, _RECURSION_DESIRED, 1, 0, 0, 1) + question + _EDNS_RECORD
+    query = _build_query(qname, record_type)
     # A server that listens on all addresses is queried on loopback.
     target = ("127.0.0.1" if host == "0.0.0.0" else host.strip("[]"), int(port))
     family = socket.AF_INET6 if ":" in target[0] else socket.AF_INET
@@ -199,15 +194,31 @@ def _query_addresses(server: str, qname: bytes, record_type: int) -> list[str]:
     raise CliError(f"the DNS server at {server} does not answer", _EXIT_NO_ANSWER)
 
 
+def _build_query(qname: bytes, record_type: int) -> bytes:
+    # Imported late: other commands start faster without it.
+    import dnslib
+
+    from dns.message import split_labels
+
+    question = dnslib.DNSQuestion(dnslib.DNSLabel(split_labels(qname)), record_type)
+    header = dnslib.DNSHeader(id=secrets.randbits(16), rd=1)
+    return bytes(dnslib.DNSRecord(header, q=question, ar=[dnslib.EDNS0(udp_len=_EDNS_PAYLOAD_BYTES)]).pack())
+
+
 def _is_truncated(response: bytes) -> bool:
-    return len(response) >= _HEADER.size and bool(_HEADER.unpack_from(response)[1] & _TRUNCATED)
+    """Read only the header, since a truncated response may end within a record."""
+    import dnslib
+
+    with contextlib.suppress(dnslib.DNSError):
+        return bool(dnslib.DNSHeader.parse(dnslib.DNSBuffer(response)).tc)
+    return False
 
 
 def _query_over_tcp(target: tuple[str, int], query: bytes) -> bytes:
     """Repeat a query over TCP, because the response did not fit in a datagram. Raises CliError."""
     try:
         with socket.create_connection(target, timeout=_DNS_TIMEOUT_S) as sock, sock.makefile("rb") as stream:
-            sock.sendall(struct.pack(">H", len(query)) + query)
+            sock.sendall(len(query).to_bytes(2, "big") + query)
             return stream.read(int.from_bytes(stream.read(2), "big"))
     except OSError as error:
         raise CliError(f"the DNS server does not answer over TCP: {error}", _EXIT_NO_ANSWER) from error
@@ -215,7 +226,6 @@ def _query_over_tcp(target: tuple[str, int], query: bytes) -> bytes:
 
 def _parse_addresses(message: bytes) -> list[str]:
     """The addresses in a response. Raises CliError if it is malformed."""
-    # Imported late: other commands start faster without it.
     import dnslib
 
     try:
