@@ -2,11 +2,13 @@
 
 It is imported on first use, because the import takes 0.15 s of CPU time and 10 MB. It runs an event loop of its own, so
 these functions cannot be called from a coroutine. Do not use it for dumps: it ignores an error in NLMSG_DONE.
-The functions act in the calling thread's namespace and raise OSError. Source: tc-tbf(8).
+The functions act in the calling thread's namespace and raise OSError. Source: tc-tbf(8), ip-rule(8).
 """
 
 import errno
 import os
+import socket
+from ipaddress import IPv4Network, IPv6Network
 
 from linux.netlink.links import get_link
 
@@ -27,6 +29,13 @@ def limit_rate(interface: str, bits_per_s: int, burst_bits: int) -> None:
     if link is None:
         raise OSError(errno.ENODEV, os.strerror(errno.ENODEV))
     _call_pyroute2("tc", "replace", "tbf", link.index, _ROOT_HANDLE, rate=rate, burst=burst, limit=queue)
+
+
+def add_destination_rule(destination: IPv4Network | IPv6Network, table: int, priority: int) -> None:
+    """Route the packets to a network by a table."""
+    family = socket.AF_INET if destination.version == 4 else socket.AF_INET6
+    address, length = str(destination.network_address), destination.prefixlen
+    _call_pyroute2("rule", "add", family=family, dst=address, dst_len=length, table=table, priority=priority)
 
 
 def _call_pyroute2(method: str, *arguments: object, **options: object) -> None:

@@ -29,7 +29,7 @@ RTN_UNICAST, RTN_BLACKHOLE = 1, 6
 _RTN_UNREACHABLE = 7
 _RTM_NEWROUTE, _RTM_DELROUTE, _RTM_GETROUTE = 24, 25, 26
 _RTM_NEWRULE, _RTM_DELRULE, _FR_ACT_TO_TBL, _RTPROT_KERNEL = 32, 33, 1, 2
-_FRA_DST, _FRA_IIFNAME, _FRA_PRIORITY, _FRA_FWMARK, _FRA_TABLE, _FRA_FWMASK, _FRA_PROTOCOL = 1, 3, 6, 10, 15, 16, 21
+_FRA_IIFNAME, _FRA_PRIORITY, _FRA_FWMARK, _FRA_TABLE, _FRA_FWMASK, _FRA_PROTOCOL = 3, 6, 10, 15, 16, 21
 # Family, prefix length, protocol, type and flags; the fields between them are 0.
 _RTMSG = struct.Struct("=BB3xBxBI")
 _RTA_DST, _RTA_OIF, _RTA_GATEWAY, _RTA_PRIORITY, _RTA_METRICS, _RTA_TABLE = 1, 4, 5, 6, 8, 15
@@ -109,12 +109,6 @@ class RouteTables(RouteRequests):
         """Delete a route, whatever its next hop; a missing one (ESRCH) is not an error."""
         self.try_execute(_RTM_DELROUTE, _encode_route(route), tolerate=errno.ESRCH)
 
-    def add_destination_rule(self, destination: IPv4Network | IPv6Network, table: int, priority: int) -> None:
-        """Route the packets to a network by a table."""
-        rule = _encode_rule(FAMILY_BY_VERSION[destination.version], table, destination.prefixlen)
-        rule += u32(_FRA_PRIORITY, priority) + attribute(_FRA_DST, destination.network_address.packed)
-        self.execute(_RTM_NEWRULE, rule, NLM_F_CREATE | NLM_F_EXCL)
-
     def add_interface_rule(self, family: int, table: int, priority: int, interface: str, *, unless_mark: int) -> None:
         """Route the packets from an interface by a table, unless their mark has one of these bits. Idempotent."""
         selector = string(_FRA_IIFNAME, interface) + u32(_FRA_FWMARK, 0) + u32(_FRA_FWMASK, unless_mark)
@@ -129,9 +123,9 @@ class RouteTables(RouteRequests):
             pass
 
 
-def _encode_rule(family: int, table: int, prefix_len: int = 0) -> bytes:
+def _encode_rule(family: int, table: int) -> bytes:
     """A rule's header has its action where a route's has the type."""
-    return _RTMSG.pack(family, prefix_len, 0, _FR_ACT_TO_TBL, 0) + u32(_FRA_TABLE, table)
+    return _RTMSG.pack(family, 0, 0, _FR_ACT_TO_TBL, 0) + u32(_FRA_TABLE, table)
 
 
 def _parse_route(reply: bytes) -> TableRoute:

@@ -7,8 +7,8 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 from pathlib import Path
 
 from linux.errors import as_host_error
+from linux.netlink.iproute import add_destination_rule
 from linux.netlink.links import get_link, interface_name, list_bridge_ports
-from linux.netlink.route_tables import RouteTables
 from linux.netlink.rtnetlink import Address, Rtnetlink
 from linux.netlink.rtnetlink.address import FAMILY_BY_VERSION
 from linux.netlink.rtnetlink.route import RT_TABLE_LOCAL, RT_TABLE_MAIN
@@ -113,8 +113,8 @@ def _choose_priority(host: Rtnetlink, version: int) -> int:
 
 
 def _add_bypass_rule(network: Network, priority: int, command: str) -> str:
-    with as_host_error("unable to add a rule"), RouteTables() as tables:
-        tables.add_destination_rule(network, RT_TABLE_MAIN, priority)
+    with as_host_error("unable to add a rule"):
+        add_destination_rule(network, RT_TABLE_MAIN, priority)
     return f"{command} (until the next boot)"
 
 
