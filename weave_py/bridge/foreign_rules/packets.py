@@ -18,10 +18,10 @@ INBOUND = Traffic(
 
 
 def build_queries(bridge: str, server: IPv4Address | None, port: int) -> list[Traffic]:
-    """Return UDP datagrams to this host, from both ends of each network of a bridge."""
+    """Return UDP datagrams to this host, from both ends of each network of a bridge, or from any source."""
     query = INBOUND._replace(protocol=IPPROTO_UDP, port=port, destination=server.packed if server else None)
     query = query._replace(input=bridge, input_index=find_link_index(bridge), has_ipsec=False)
-    return [query._replace(source=source) for source in _list_sources(bridge, 4)]
+    return [query._replace(source=source) for source in _list_range_ends(bridge, 4)] or [query]
 
 
 def build_peer_connections(port: int, underlay_bridges: Collection[str]) -> Iterator[Traffic]:
@@ -52,7 +52,8 @@ def build_forwarded(bridge: str, version: int) -> tuple[list[Traffic], list[Traf
     inner, outer, uplink = find_link_index(bridge), find_link_index(uplink) if uplink else 0, uplink or OTHER_INTERFACE
     new = Traffic(version, state=NEW, status=0, packet_type=PACKET_HOST, destination_type=UNICAST)
     bridged = new._replace(input=bridge, input_index=inner, output=bridge, output_index=inner)
-    between = [bridged._replace(source=end, destination=end) for end in _list_sources(bridge, version)]
+    ends = _list_range_ends(bridge, version) or [UNASSIGNED_ADDRESSES[version].packed]
+    between = [bridged._replace(source=end, destination=end) for end in ends]
     leaving = [packet._replace(output=uplink, output_index=outer, destination=None) for packet in between]
     replies = [
         packet._replace(input=uplink, input_index=outer, source=None, state=ESTABLISHED, status=None)
@@ -72,10 +73,9 @@ def find_link_index(name: str) -> int:
     return link.index if (link := get_link(name)) else 0
 
 
-def _list_sources(bridge: str, version: int) -> list[bytes]:
-    """Return the first and last address of each network of a bridge; without a network, one that no rule names."""
-    ends = [address.network[end] for address in _list_addresses(bridge, version) for end in (0, -1)]
-    return [address.packed for address in ends or [UNASSIGNED_ADDRESSES[version]]]
+def _list_range_ends(bridge: str, version: int) -> list[bytes]:
+    """Return the first and last address of each network of a bridge."""
+    return [address.network[end].packed for address in _list_addresses(bridge, version) for end in (0, -1)]
 
 
 def _list_addresses(name: str, version: int) -> list[IPv4Interface | IPv6Interface]:

@@ -157,3 +157,10 @@ def test_forward_chain_that_admits_only_ipv4_is_reported_if_containers_have_ipv6
     (finding,) = list_findings("fd12::/64")
     assert within(host, finding.fix).count("meta nfproto ipv6") == 2
     assert not list_findings("fd12::/64")
+
+
+def test_rule_for_a_source_may_admit_queries_while_the_bridge_has_no_address(host):
+    works(host, NATIVE)
+    for rule in ("-s 10.32.0.0/12 -j ACCEPT", "-p udp --dport 53 -j DROP"):
+        iptables(host, NATIVE, "-A", "INPUT", *rule.split())
+    assert not within(host, lambda: [*firewall.find_dropped_dns(CheckedHost())])
