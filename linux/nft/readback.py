@@ -18,16 +18,12 @@ from linux.nft.wire import NftError, NftSession, dump
 GETTABLE, GETCHAIN, GETRULE, GETSET, GETELEMENT, GETOBJ = 1, 4, 7, 10, 13, 19
 _USERDATA_COMMENT = 0
 _TABLE_DORMANT = 0x1
-_VERDICTS = {0: "drop", 1: "accept", -5: "return"}
 
 ParsedExpression = tuple[str, Attributes]
 
 
 class RuleSummary(NamedTuple):
-    """A summary of a rule. `expressions` are their names in order; the two counts are from its first counter.
-
-    `verdict`: accept, drop, return, the target of a jump, or empty.
-    """
+    """A summary of a rule. `expressions` are their names in order; the two counts are from its first counter."""
 
     chain: str
     handle: int
@@ -35,7 +31,6 @@ class RuleSummary(NamedTuple):
     comment: str
     packets: int
     byte_count: int
-    verdict: str
 
 
 class BaseChain(NamedTuple):
@@ -290,18 +285,11 @@ def _parse_rule(rule: Attributes) -> RuleSummary:
         comment=_parse_comment(rule.get(7, b"")) or _find_iptables_comment(expressions),
         packets=packets,
         byte_count=byte_count,
-        verdict=next((_parse_verdict(options) for name, options in expressions if name == "immediate"), ""),
     )
 
 
 def _parse_counter(counter: Attributes) -> tuple[int, int]:
     return decode_be(counter.get(2)), decode_be(counter.get(1))
-
-
-def _parse_verdict(immediate: Attributes) -> str:
-    verdict = parse_attributes(parse_attributes(immediate[2]).get(2, b""))
-    code = int.from_bytes(verdict.get(1, b""), "big", signed=True)
-    return decode_string(verdict[2]) if 2 in verdict else _VERDICTS.get(code, "")
 
 
 def _find_iptables_comment(expressions: Iterable[ParsedExpression]) -> str:

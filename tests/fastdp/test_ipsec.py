@@ -15,8 +15,11 @@ from fastdp.ipsec import EspSession, Ipsec, TrafficSelector, find_esp_problem, r
 from lab.router import wait_until
 from linux.netlink.xfrm import Xfrm, XfrmDirection, XfrmPolicy
 from linux.nft import readback
+from linux.nft.ruleset import Family
+from linux.nft.wire import NftSession
 from mesh.base.names import PeerName
 from tests.namespaces import namespace, run, within
+from weave_py.bridge.foreign_rules.nft_table import NftTable
 
 NO_ESP = find_esp_problem()
 pytestmark = pytest.mark.skipif(bool(NO_ESP), reason="this kernel has no ESP: a kernel with CONFIG_INET_ESP")
@@ -82,7 +85,9 @@ def test_policies_are_installed_before_keys(host: Callable[[Callable[[], None]],
         connection = EspSession(ipsec, PAIR, bytes(32), bytes(32), US, PEER)
         connection.open()
         assert policies() == {PAIR.inbound(), PAIR.outbound(0)}
-        assert [rule.verdict for rule in readback.list_rules(TABLE, "clear_out")] == ["accept", "drop", "drop"]
+        with NftSession() as session:
+            rules = NftTable(session, Family.INET, TABLE).read_chain("clear_out")
+        assert [rule.verdict.name for rule in rules] == ["ACCEPT", "DROP", "DROP"]
         connection.install_outbound_key(esp.pack_key_message(bytes(32), 0x1111))
         assert leaves_by() == 0x1111 and ipsec.protects(THERE) and not ipsec.protects(HERE)
 

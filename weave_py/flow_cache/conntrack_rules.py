@@ -17,6 +17,9 @@ from linux.nft import expressions as nf
 from linux.nft import readback
 from linux.nft.own_tables import FLOW_CACHE
 from linux.nft.ruleset import Family, Hook
+from linux.nft.wire import NftSession
+from weave_py.bridge.foreign_rules.model import Verdict
+from weave_py.bridge.foreign_rules.nft_table import PARSER_ERRORS, LiveTable
 from weave_py.flow_cache import compat
 
 TABLE = FLOW_CACHE.name
@@ -66,11 +69,20 @@ def ensure_chains(chains: Mapping[str, Sequence[nf.Expression]]) -> None:
 
 def _may_assign_helpers() -> bool:
     """Return whether nftables, or the target CT in iptables' table `raw`, may give a connection a helper."""
-    raw_rules = (
-        rule for family in (Family.IP, Family.IP6) for rule in readback.list_rules("raw", "PREROUTING", family)
-    )
     return (
         readback.has_ct_helpers()
-        or any(rule.verdict not in ("accept", "drop") for rule in raw_rules)
+        or any(map(_has_raw_targets, (Family.IP, Family.IP6)))
         or any(path.exists() and "raw" in path.read_text().split() for path in _LEGACY_TABLES)
     )
+
+
+def _has_raw_targets(family: Family) -> bool:
+    """Return whether a rule in iptables' `raw PREROUTING` may do anything but accept or drop."""
+    if readback.find_chain("raw", "PREROUTING", family) is None:
+        return False
+    with NftSession() as session:
+        try:
+            rules = LiveTable(session, family, "raw").read_chain("PREROUTING")
+        except PARSER_ERRORS:
+            return True
+    return any(rule.verdict not in (Verdict.ACCEPT, Verdict.DROP) for rule in rules)
