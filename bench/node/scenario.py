@@ -29,6 +29,7 @@ from fastdp.maps import MAX_LINKS
 from lab.net import LabError
 from lab.router import peer_name
 from tests.weave_py.kube.api_server import ApiServer
+from weave_py.npc.timing import TIMING
 
 ADD_TIME = "CNI ADD, ms"
 _PROCESSES = multiprocessing.get_context("spawn")
@@ -103,7 +104,9 @@ class Scenario:
             await self._node.await_policy()
             if self._remotes:
                 await self._start_local_pods()
-                await self._form_mesh(short_id)
+                # weave-npc judges a new pod's connections once, in its next round. For all pods together, that would
+                # take seconds, and reach into the measurement or not by chance.
+                await asyncio.gather(self._form_mesh(short_id), asyncio.sleep(TIMING.review_round))
                 await self._fill_tables()
                 self._start_loads()
                 await asyncio.sleep(_WARM_UP_S)
