@@ -112,6 +112,17 @@ def _shape(scope: Scope, device: str, selector: str) -> Condition:
     return Condition(scope, add, (f"tc qdisc del dev {device} root",), _FORBIDS)
 
 
+def _shape_underlay() -> Condition:
+    """Shape a host's uplink, and receive its packets on one CPU.
+
+    Any CPU that sends, as for a router's heartbeat, may dequeue a flow's packet. Behind a veth, that packet would wait
+    in this other CPU's backlog, and be overtaken.
+    """
+    shaper = _shape(Scope.HOST, "eth0", "protocol ip u32 match ip dst {peer}")
+    steer = "ip netns exec {switch} sh -c 'echo %d > /sys/class/net/{switch_port}/queues/rx-0/rps_cpus'"
+    return replace(shaper, add=(steer % 1, *shaper.add), remove=(*shaper.remove, steer % 0))
+
+
 def _filter(scope: Scope, device: str, direction: str, rest: str, traits: tuple[Trait, ...] = _FORBIDS) -> Condition:
     add = (f"tc qdisc replace dev {device} clsact", f"tc filter add dev {device} {direction} pref 7 {rest}")
     # Before Linux 6.6 the router's own filters are in this qdisc.
@@ -193,7 +204,7 @@ CONDITIONS: dict[str, Condition] = {
     "ipsec-block-output": _block_by_ipsec("dst {peer} dir out", Trait.BLOCKS_OUTPUT),
     "ipsec-block-vxlan": _block_by_ipsec("dst {peer} proto udp dport 6784 dir out", Trait.BLOCKS_OUTPUT),
     "ipsec-block-input": _block_by_ipsec("src {peer} dir in", Trait.BLOCKS_INPUT, Trait.EXPECTS_VXLAN),
-    "underlay-shaper": _shape(Scope.HOST, "eth0", "protocol ip u32 match ip dst {peer}"),
+    "underlay-shaper": _shape_underlay(),
     "underlay-ingress-qdisc": _shape_ingress(),
     "underlay-egress-filter": _filter(Scope.HOST, "eth0", "egress", f"protocol ip u32 match ip dst {{peer}} {_MIRROR}"),
     # It accepts the ports from 16384 to 32767, which the servers have. Later filters do not see these packets.

@@ -73,6 +73,8 @@ class _Site:
         self.fields = {
             "own": testbed.hosts[self.host].address,
             "peer": testbed.hosts[3 - self.host].address,
+            "switch": testbed.underlay.switch,
+            "switch_port": f"p{self.host}",
             "gateway": f"10.98.0.{3 - self.host}",
             "port": self.container.port,
             "server": flow.endpoint[0],
