@@ -10,6 +10,7 @@ Source: linux/netfilter/nf_tables.h.
 """
 
 import errno
+import re
 import struct
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -35,6 +36,8 @@ from linux.nft.wire import NftError, NftMessage, NftSession
 
 _SET_ANONYMOUS, _SET_FLAGS_MASK = 0x1, 0xFF
 _CACHED_EXPRESSIONS = 8192
+# The cache would fill with the values of counters, and an anonymous set's name does not determine its elements.
+_is_transient = re.compile(rb"__set|counter\0").search
 # The size of an attribute, the low byte of its type (the high one has flags), and the size of the attribute in it.
 _KEY_HEADERS = struct.Struct("<HBxH" if sys.byteorder == "little" else ">HxBH")
 # The attributes of an expression that hold a value or a verdict.
@@ -106,7 +109,7 @@ class _Contents:
 
     def record_rule(self, rule: Attributes) -> None:
         expressions = (
-            _decode_expression(encoded, self.elements) if b"__set" in encoded else _decode_plain_expression(encoded)
+            _decode_expression(encoded, self.elements) if _is_transient(encoded) else _decode_plain_expression(encoded)
             for _, encoded in split_attributes(rule.get(4, b""))
         )
         self.rules.setdefault(decode_string(rule[2]), []).append((rule.get(7), *expressions))
@@ -269,7 +272,7 @@ def _compare_declarations(
 
 @lru_cache(_CACHED_EXPRESSIONS)
 def _decode_plain_expression(encoded: bytes) -> NormalExpression:
-    """Decode an expression without an anonymous set. Most of them occur in many rules."""
+    """Decode an expression without an anonymous set or a counter. Most of them occur in many rules."""
     return _decode_expression(encoded, {})
 
 

@@ -6,13 +6,15 @@ Values are loaded into register 1; the parts of a concatenation follow each othe
 import sys
 from collections.abc import Sequence
 from enum import Enum, IntEnum, IntFlag
-from functools import cache
+from functools import cache, lru_cache
 from typing import NamedTuple
 
 from linux.netlink.codec import attribute, be32, nested, string
 
 Expression = bytes
 
+# Every check of a table encodes its rules again, and most of their parts recur.
+CACHED_ENCODINGS = 128
 _IFNAMSIZ = 16
 REGISTER = 1
 META_PROTOCOL, META_PRIORITY, META_MARK, META_IIF, META_IIFNAME, META_OIFNAME = 1, 2, 3, 4, 6, 7
@@ -144,10 +146,12 @@ def load_ct_destination(version: int) -> Expression:
     return match_family(version) + encode_expression("ct", be32(1, REGISTER), *reply_source)
 
 
+@cache
 def load_meta(key: int, register: int = REGISTER) -> Expression:
     return encode_expression("meta", be32(1, register), be32(2, key))
 
 
+@lru_cache(CACHED_ENCODINGS)
 def compare_register(value: bytes, negate: bool = False) -> Expression:
     operation = NOT_EQUAL if negate else EQUAL
     return encode_expression("cmp", be32(1, REGISTER), be32(2, operation), nested(3, attribute(1, value)))
@@ -182,12 +186,14 @@ def locate_address(field: AddressField, version: int) -> tuple[int, int, int]:
     return TRANSPORT_HEADER, ICMP_HEADER_BYTES + offset, size
 
 
+@lru_cache(CACHED_ENCODINGS)
 def mask_register(mask: bytes, xor: bytes = b"") -> Expression:
     added = nested(5, attribute(1, xor or bytes(len(mask))))
     masked = nested(4, attribute(1, mask))
     return encode_expression("bitwise", be32(1, REGISTER), be32(2, REGISTER), be32(3, len(mask)), masked, added)
 
 
+@lru_cache(CACHED_ENCODINGS)
 def match_set(members: str | AnonymousSet, negate: bool) -> Expression:
     inverted = (be32(5, _LOOKUP_INVERTED),) if negate else ()
     if isinstance(members, AnonymousSet):

@@ -2,11 +2,13 @@
 
 import struct
 from collections.abc import Sequence
+from functools import lru_cache
 from ipaddress import IPv4Network, IPv6Network, ip_network
 
 from linux.netlink.codec import attribute, be16, be32, be64, nested, string
 from linux.nft.expressions.encoding import (
     ACCEPT,
+    CACHED_ENCODINGS,
     COUNTER_OBJECT,
     DESTINATION_ADDRESS,
     DROP,
@@ -265,5 +267,6 @@ def _store_destination(version: int) -> Expression:
     return encode_expression("payload", be32(5, REGISTER), be32(2, NETWORK_HEADER), be32(3, offset), be32(4, size))
 
 
+@lru_cache(CACHED_ENCODINGS)
 def _encode_verdict(verdict: NftVerdict) -> Expression:
     return encode_expression("immediate", be32(1, VERDICT_REGISTER), nested(2, encode_verdict_data(verdict)))
