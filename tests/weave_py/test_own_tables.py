@@ -26,6 +26,7 @@ from weave_py.bridge.firewall import isolated_subnets, router_cgroup
 from weave_py.bridge.firewall.rules import Firewall
 from weave_py.clusters.gateway import rules as gateway
 from weave_py.clusters.gateway.context import OwnPod
+from weave_py.docker import dns_alias, dns_redirect
 from weave_py.flow_cache import conntrack_rules
 from weave_py.http_policy.agent import sandbox
 from weave_py.http_policy.agent.hairpin import HairpinTable
@@ -89,6 +90,8 @@ OWNERS: dict[str, Callable[[], object]] = {
     "gateway": keep_gateway,
     "hairpin": lambda: HairpinTable("agent", LOG).update_ports(GUARDS),
     "sandbox": lambda: sandbox.TABLE.ensure(sandbox._describe_table([80, 8080])),
+    "dns alias": lambda: dns_alias._write_rules(ip_address(ADDRESSES[0])),
+    "dns redirect": lambda: dns_redirect.add_redirect(ip_address(ADDRESSES[0]), 5300),
     "queue": keep_queue,
     "policy": keep_policy,
     "ended": keep_ended,
@@ -108,6 +111,7 @@ def assert_settled(host: str, keep: Callable[[], object]) -> None:
 @pytest.mark.parametrize("owner", OWNERS)
 def test_table_is_written_once_and_again_after_a_foreign_rule(owner: str) -> None:
     with namespace() as host:
+        run("ip", "-n", host, "link", "set", "lo", "up")
         within(host, keep := OWNERS[owner])
         assert_settled(host, keep)
         _, family, table, _, _, chain, *_ = run(*inside(host, "nft", "list chains")).split()

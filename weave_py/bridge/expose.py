@@ -50,7 +50,6 @@ def _replace_addresses(rules: Firewall, plan: FirewallPlan, removed: list[Addres
         if address not in replaced:
             remove_address(plan.bridge, address)
     fields = {name: getattr(plan, name) for name in host_addresses.FIELDS}
-    # Writing the rules invalidates the flow cache.
     if added or rules.plan._replace(**fields) != rules.plan:
         rules.update_plan(**fields)
     for address in added:

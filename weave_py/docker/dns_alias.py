@@ -12,11 +12,11 @@ from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from linux.errors import HostError, as_host_error
 from linux.netlink.rtnetlink import Route, Rtnetlink
 from linux.nft import expressions as nf
-from linux.nft import readback
-from linux.nft.ruleset import ChainType, Family, Hook, Transaction
+from linux.nft.ruleset import ChainType, Hook
+from linux.nft.table import Table
 from linux.nft.wire import NftError
 
-_TABLE = "weave_dns_alias"
+_TABLE = Table("weave_dns_alias")
 # By IP version. A link-local IPv6 address would need a zone, which netavark cannot report.
 _ALIASES = {4: ip_network("169.254.48.0/20"), 6: ip_network("fd77:6561:7665:53::1000/116")}
 _DNS_PORT = 53
@@ -41,17 +41,17 @@ def assign_server_address(server: str, interface: str, *, is_first: bool) -> str
 
 def _has_rules() -> bool:
     with contextlib.suppress(NftError, OSError):
-        return _TABLE in readback.list_tables(Family.INET)
+        return _TABLE.exists()
     return False
 
 
 def _write_rules(server: IPv4Address | IPv6Address) -> None:
     to_alias, to_server = nf.ip_destination(str(_ALIASES[server.version])), nf.ip_destination(str(server))
-    with Transaction(_TABLE) as rules:
-        rules.replace_table()
-        rules.add_chain("queries", Hook.OUTPUT, _DNAT_PRIORITY, kind=ChainType.NAT)
-        rules.add_chain("sources", Hook.POSTROUTING, _SNAT_PRIORITY, kind=ChainType.NAT)
-        for to_port in (nf.destination_port(protocol, _DNS_PORT) for protocol in nf.TransportProtocol):
-            rules.add_rule("queries", to_alias, to_port, nf.dnat(str(server)))
-            # The route to the server may lead through another interface than that to its alias.
-            rules.add_rule("sources", to_server, to_port, nf.ct_has_dnat(), nf.masquerade())
+    rules = _TABLE.describe()
+    rules.add_chain("queries", Hook.OUTPUT, _DNAT_PRIORITY, kind=ChainType.NAT)
+    rules.add_chain("sources", Hook.POSTROUTING, _SNAT_PRIORITY, kind=ChainType.NAT)
+    for to_port in (nf.destination_port(protocol, _DNS_PORT) for protocol in nf.TransportProtocol):
+        rules.add_rule("queries", to_alias, to_port, nf.dnat(str(server)))
+        # The route to the server may lead through another interface than that to its alias.
+        rules.add_rule("sources", to_server, to_port, nf.ct_has_dnat(), nf.masquerade())
+    _TABLE.ensure(rules)

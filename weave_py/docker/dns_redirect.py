@@ -10,9 +10,10 @@ from ipaddress import IPv4Address, IPv4Network
 from linux.netlink.rtnetlink import Route, Rtnetlink
 from linux.netlink.rtnetlink.route import RT_TABLE_DEFAULT
 from linux.nft import expressions as nf
-from linux.nft.ruleset import ChainType, Hook, Transaction
+from linux.nft.ruleset import ChainType, Hook
+from linux.nft.table import Table
 
-_TABLE = "weave_dns"
+_TABLE = Table("weave_dns")
 _DNS_PORT = 53
 _DNAT_PRIORITY = -100
 _LOOPBACK_INDEX = 1
@@ -27,15 +28,15 @@ def has_route(server: IPv4Address) -> bool:
 def add_redirect(server: IPv4Address, port: int) -> None:
     """Redirect queries for the server to this port of 127.0.0.1, replacing earlier rules. Raises OSError, NftError."""
     unrouted = nf.out_interface("lo") + nf.ip_destination(str(server))
-    with Transaction(_TABLE) as rules:
-        rules.replace_table()
-        rules.add_chain("queries", Hook.OUTPUT, _DNAT_PRIORITY, kind=ChainType.NAT)
-        for protocol in nf.TransportProtocol:
-            rules.add_rule("queries", unrouted, nf.destination_port(protocol, _DNS_PORT), nf.redirect(port))
-        # The route would deliver all other packets for that address to the container itself.
-        rules.add_chain("others", Hook.OUTPUT)
-        rules.add_rule("others", unrouted, nf.reset())
-        rules.add_rule("others", unrouted, nf.drop())
+    rules = _TABLE.describe()
+    rules.add_chain("queries", Hook.OUTPUT, _DNAT_PRIORITY, kind=ChainType.NAT)
+    for protocol in nf.TransportProtocol:
+        rules.add_rule("queries", unrouted, nf.destination_port(protocol, _DNS_PORT), nf.redirect(port))
+    # The route would deliver all other packets for that address to the container itself.
+    rules.add_chain("others", Hook.OUTPUT)
+    rules.add_rule("others", unrouted, nf.reset())
+    rules.add_rule("others", unrouted, nf.drop())
+    _TABLE.ensure(rules)
     with Rtnetlink() as container:
         container.add_route(_LOOPBACK_INDEX, Route(IPv4Network(server), table=RT_TABLE_DEFAULT))
 
@@ -44,5 +45,4 @@ def remove_redirect(server: IPv4Address) -> None:
     """Undo `add_redirect`. Raises OSError, NftError."""
     with Rtnetlink() as container:
         container.delete_route(_LOOPBACK_INDEX, Route(IPv4Network(server), table=RT_TABLE_DEFAULT))
-    with Transaction(_TABLE) as rules:
-        rules.delete_table()
+    _TABLE.remove()

@@ -16,6 +16,7 @@ from linux.netlink.traffic_control import EGRESS, Filter, TrafficControl
 from linux.nft import readback
 from linux.nft.expressions import accept, drop, icmp, in_interface, ip_destination, ip_source
 from linux.nft.ruleset import Hook, Transaction
+from linux.nft.table import Table
 from linux.nft.wire import NftMessage, commit
 from linux.sysctl import accepts_advertisements
 
@@ -92,10 +93,8 @@ def _build_rules(chain: str, interface: str, subnets: tuple[IPv4Network, ...], d
 
 def _remove_chain(chain: str) -> None:
     chains = readback.list_chains(TABLE)
-    if chain not in chains:
-        return
-    with Transaction(TABLE) as change:
-        if chains == (chain,):
-            change.delete_table()
-        else:
+    if chains == (chain,):
+        Table(TABLE).remove()
+    elif chain in chains:
+        with Transaction(TABLE) as change:
             change.delete_chain(chain)

@@ -8,6 +8,7 @@ from pathlib import Path
 from linux.netlink.rtnetlink import Rtnetlink
 from linux.nft.readback import list_base_chains, list_chains
 from linux.nft.ruleset import ChainPolicy, Family, Hook, Transaction
+from linux.nft.table import Table
 
 _TABLE = "weave_npc_borrowed"
 _SYSCTL = Path("/proc/sys/net/bridge/bridge-nf-call-iptables")
@@ -31,10 +32,10 @@ def record_bridge(name: str, borrowed: set[str]) -> None:
 def restore_bridges() -> None:
     """Raises NftError, OSError."""
     if names := list_chains(_TABLE, Family.BRIDGE):
-        with Rtnetlink() as host, Transaction(_TABLE, Family.BRIDGE) as change:
+        with Rtnetlink() as host:
             for link in filter(None, map(host.get_link, names)):
                 host.disable_netfilter(link.index)
-            change.delete_table()
+        Table(_TABLE, Family.BRIDGE).remove()
 
 
 def list_dropping_chains() -> list[str]:
