@@ -22,6 +22,7 @@ from weave_py.bridge import expose as host_expose
 from weave_py.bridge import host_addresses
 from weave_py.bridge.device import pin_mac
 from weave_py.bridge.firewall import forward_chain, isolated_subnets
+from weave_py.bridge.firewall.chains import FROM_CLUSTERS
 from weave_py.bridge.firewall.docker_rules import list_network_bridges
 from weave_py.bridge.firewall.plan import DockerBridge, FirewallPlan
 from weave_py.bridge.firewall.rules import TABLE, Firewall
@@ -335,7 +336,7 @@ class Exposure(Component):
         )
 
     async def set_aliases(self, aliases: Sequence[IPv4Network | IPv6Network]) -> None:
-        """Set the address ranges of joined clusters. Like every change of the rules, it invalidates the flow cache."""
+        """Set the address ranges of joined clusters, and invalidate the flow cache even if they are the same."""
 
         def replace_aliases() -> None:
             if not aliases:
@@ -343,6 +344,8 @@ class Exposure(Component):
             elif tuple(aliases) != self.aliases:
                 self._store.set_flag(_ALIASES_KEY, " ".join(map(str, aliases)))
             self._rules.update_plan(aliases=tuple(aliases))
+            if aliases:
+                self._rules.rewrite_chain(FROM_CLUSTERS)
 
         await self._apply_change("write the packet rules", replace_aliases)
 

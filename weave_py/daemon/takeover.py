@@ -20,11 +20,10 @@ from collections.abc import Iterator
 
 from linux.errors import HostError
 from linux.netlink.links import list_bridge_ports
-from linux.nft import readback
+from linux.nft.own_tables import FIREWALL, POLICY
 from linux.nft.wire import NftError
 from weave_py.bridge.device import JOINT_PREFIXES
 from weave_py.bridge.firewall.iptables import exempt_from_masquerade
-from weave_py.bridge.firewall.rules import POLICY_TABLE, TABLE
 from weave_py.bridge.foreign_rules.weave_net import list_weave_net_chains, remove_weave_net_rules
 from weave_py.runtime.component import Component
 from weave_py.runtime.router_process import is_router_process
@@ -43,7 +42,7 @@ class OldRulesCleanup(Component):
 
     def __init__(self, bridge: str, expect_npc: bool, log: logging.Logger) -> None:
         self._bridge = bridge
-        self._required_tables = {TABLE, POLICY_TABLE} if expect_npc else {TABLE}
+        self._required_tables = {FIREWALL, POLICY} if expect_npc else {FIREWALL}
         self._log = log
 
     async def run(self) -> None:
@@ -69,7 +68,7 @@ class OldRulesCleanup(Component):
         """Make one attempt, and return whether no old rule is left."""
         if not list_weave_net_chains():
             return True
-        if not self._required_tables <= set(readback.list_tables()):
+        if not all(table.exists() for table in self._required_tables):
             return False
         removed = remove_weave_net_rules(self._bridge)
         if any(port.name.startswith(JOINT_PREFIXES[0]) for port in list_bridge_ports(self._bridge)):

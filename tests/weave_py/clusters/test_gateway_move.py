@@ -1,15 +1,21 @@
 """A node's steps when the gateway between clusters moves to it."""
 
 import logging
+from contextlib import closing
 from ipaddress import ip_address, ip_network
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from linux.nft.events import watch_tables
+from tests.weave_py.bridge.test_host_model import run_on_host
+from weave_py.bridge.exposure import Exposure
+from weave_py.bridge.firewall.plan import FirewallPlan
 from weave_py.clusters import node as cluster_set
 from weave_py.ipam.inet6 import Families
 from weave_py.runtime.errors import ExposeError
+from weave_py.store.store import Store
 
 ALIASES, GATEWAY = (ip_network("240.0.0.0/12"),), "10.32.0.7"
 
@@ -28,3 +34,16 @@ async def test_conntrack_entries_are_deleted_once_although_the_first_write_fails
     for _ in range(2):
         await routes._apply_status()
     delete_entries.assert_called_once()
+
+
+def test_unchanged_aliases_notify_the_flow_cache(tmp_path):
+    async def scenario(model, execute):
+        exposure = Exposure(FirewallPlan("weave"), model, store, logging.getLogger())
+        await exposure.load()
+        await exposure.set_aliases(ALIASES)
+        with watch_tables("weave") as tables:
+            await exposure.set_aliases(ALIASES)
+            assert tables.drain()
+
+    with closing(Store(f"{tmp_path}/")) as store:
+        run_on_host(scenario)

@@ -13,7 +13,7 @@ from linux import sysctl
 from linux.errors import HostError
 from linux.nft import expressions as nf
 from linux.nft import readback
-from linux.nft.audit import Kind
+from linux.nft.audit import Difference, Kind, Repair
 from linux.nft.elements import Key, SetMember, encode_key
 from linux.nft.own_tables import FIREWALL, POLICY, list_declared
 from linux.nft.ruleset import ChainType, Description, Hook, Transaction
@@ -75,11 +75,12 @@ def _ensure_table(plan: FirewallPlan, *, reads_ports: bool, prunes_ports: bool =
     return (*woken, *(f"{one.kind} inet {TABLE} {one.name}" for one in differences if one.kind is not Kind.TABLE))
 
 
-def _load_conntrack() -> None:
-    """Have the kernel load nf_conntrack, whose sysctls the flow cache needs, by adding a NAT chain for a moment."""
-    if not sysctl.read("netfilter/nf_conntrack_count"):
-        with _as_rules_error("write", forward_chain.RulesWriteError), Transaction(TABLE) as change:
-            change.ensure_table()
+def _prepare_kernel() -> None:
+    """Create the table even if it has no rules, for `has_rules`. Load nf_conntrack, for the flow cache's sysctls."""
+    with _as_rules_error("write", forward_chain.RulesWriteError), Transaction(TABLE) as change:
+        change.ensure_table()
+        # The kernel loads the module for any NAT chain.
+        if not sysctl.read("netfilter/nf_conntrack_count"):
             change.add_chain(_TRIAL_CHAIN, Hook.POSTROUTING, kind=ChainType.NAT)
             change.delete_chain(_TRIAL_CHAIN)
 
@@ -135,6 +136,11 @@ class Firewall:
             self._apply_plan(plan)
             self.plan = plan
 
+    def rewrite_chain(self, name: str) -> None:
+        """Write an existing chain although it is intact, which invalidates the flow cache. Raises HostError."""
+        with self._lock, _as_rules_error("write"):
+            FIREWALL.repair(_describe_table(self.plan, ()), [Difference(Kind.CHAIN, name, Repair.REFILL)])
+
     def restore_missing(self) -> tuple[str, ...]:
         """Restore what differs from the plan, and return the names of those chains, sets and counters.
 
@@ -171,7 +177,7 @@ class Firewall:
             # Releases up to 0.3.0 have added peers without their ports.
             _ensure_table(plan, reads_ports=is_unknown, prunes_ports=is_start)
             if is_unknown:
-                _load_conntrack()
+                _prepare_kernel()
             self._has_write_failed = False
             _ensure_accepts(plan)
 
