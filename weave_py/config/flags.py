@@ -135,6 +135,8 @@ class DnsFlags(FlagSet):
     dns_clients = Flag("--dns-clients", lambda text: tuple(text.split(",")),
         "networks that may send queries besides this host and containers, comma-separated", "networks",
         example="10.1.0.0/16,10.2.0.9")
+    systemd_resolved = Flag("--systemd-resolved", parse_switch,
+        "make systemd-resolved send this host's queries for the mesh's domain to the router")
     dns_fallback_timeout = Flag("--dns-fallback-timeout", parse_duration,
         "total time to wait for the DNS servers of other domains", "duration", default="5s", example="2s")
 

@@ -87,6 +87,8 @@ class Settings(Flags):
         if self.db_prefix and (directory := find_private_tmp(f"{self.db_prefix}data.sqlite")):
             reason = f"systemd deletes the service's {directory} at each stop"
             raise SettingsError(f"--db-prefix {self.db_prefix}: {reason}: choose a path in /var/lib/weave")
+        if self.no_dns and self.systemd_resolved:
+            raise SettingsError("--systemd-resolved needs the DNS server, which --no-dns turns off: leave one out")
         if self.resume and self.peers:
             raise SettingsError("You must not specify an initial peer list in conjunction with --resume")
         if self.bridge in self.peer_bridges:
