@@ -37,7 +37,7 @@ class Feature(NamedTuple):
 FEATURES = (
     Feature("bgp", ("component", "report", "problems", "cleanup", "launch")),
     Feature("flow_cache", ("component", "report", "problems", "cleanup")),
-    Feature("membership", ("component", "launch"), runs=lambda settings: bool(settings.key_file)),
+    Feature("membership", ("component", "cleanup", "launch"), runs=lambda settings: bool(settings.key_file)),
     Feature("monitor", ("component",)),
     Feature("npc", ("problems",)),
     Feature("http_policy", ("policy",)),

@@ -3,7 +3,10 @@
 _weave() {
     local word=${COMP_WORDS[COMP_CWORD]} words=""
     case ${COMP_WORDS[1]} in
-        launch) words="--log-file --replace --host --port --name --nickname --password-file --password --password-optional --key-file --keys-optional --trusted-subnets --no-discovery --no-nat-traversal --exclude-underlay --fwmark --conn-limit --mesh-degree --min-protocol-version --resume --no-fastdp --no-tcp-fallback --flow-cache --direct-routing --dscp --mtu --weave-bridge --peer-bridges --docker-bridge --expect-npc --no-masq-local --no-masq-to --route-from --export-routes --ipalloc-range --ipalloc-default-subnet --ipalloc-range6 --ip-families --ipalloc-init --ipalloc-reclaim --no-dns --dns-domain --dns-listen-address --dns-ttl --dns-upstream --resolv-conf --dns-clients --dns-fallback-timeout --http-addr --socket --status-addr --metrics-addr --http-users --http-names --ready-patience --log-level --pkt-debug --detect-docker --plugin --docker-api --docker-attach --plugin-mesh-socket --plugin-socket --host-config --db-prefix --no-events --proc-path --host-root --print-peer-name --version --help $(weave status targets 2>/dev/null)" ;;
+        init) words="--keys-optional" ;;
+        invite) words="--via" ;;
+        join) words="--keys-optional" ;;
+        launch) words="--log-file --replace --host --port --name --nickname --password-file --password --password-optional --key-file --keys-optional --trusted-subnets --no-discovery --no-nat-traversal --exclude-underlay --fwmark --conn-limit --mesh-degree --min-protocol-version --resume --no-fastdp --no-tcp-fallback --flow-cache --direct-routing --dscp --mtu --weave-bridge --peer-bridges --docker-bridge --expect-npc --no-masq-local --no-masq-to --route-from --export-routes --ipalloc-range --ipalloc-default-subnet --ipalloc-range6 --ip-families --ipalloc-init --ipalloc-reclaim --no-dns --dns-domain --dns-listen-address --dns-ttl --dns-upstream --resolv-conf --dns-clients --systemd-resolved --dns-fallback-timeout --http-addr --socket --status-addr --metrics-addr --http-users --http-names --ready-patience --log-level --pkt-debug --detect-docker --plugin --docker-api --docker-attach --plugin-mesh-socket --plugin-socket --host-config --db-prefix --no-events --proc-path --host-root --print-peer-name --version --help $(weave status targets 2>/dev/null)" ;;
         stop) words="--hand-back --db-prefix" ;;
         reset) words="--force --db-prefix" ;;
         hand-back) words="--db-prefix --schema" ;;
@@ -31,10 +34,10 @@ _weave() {
         report) words="-f --bundle --output" ;;
         npc) words="status list drops explain flows try learn check clear --json -f -n --since --denied --why-not --request --header" ;;
         completion) words="bash zsh fish" ;;
-        help) words="$(printf '%s\n' launch stop reset hand-back setup setup-systemd setup-cni setup-podman setup-swarm version connect forget revoke rmpeer password prime rejoin confirm-move attach detach ps expose hide bgp-config attach-bridge bridge-type docker-bridge-ip dns-add dns-remove dns-lookup dns-args status events ping ui doctor report npc completion help)" ;;
+        help) words="$(printf '%s\n' init invite join launch stop reset hand-back setup setup-systemd setup-cni setup-podman setup-swarm version connect forget revoke rmpeer password prime rejoin confirm-move attach detach ps expose hide bgp-config attach-bridge bridge-type docker-bridge-ip dns-add dns-remove dns-lookup dns-args status events ping ui doctor report npc completion help)" ;;
     esac
     if [ "$COMP_CWORD" = 1 ]; then
-        words="launch stop reset hand-back setup setup-systemd setup-cni setup-podman setup-swarm version connect forget revoke rmpeer password prime rejoin confirm-move attach detach ps expose hide bgp-config attach-bridge bridge-type docker-bridge-ip dns-add dns-remove dns-lookup dns-args status events ping ui doctor report npc completion help --help --version"
+        words="init invite join launch stop reset hand-back setup setup-systemd setup-cni setup-podman setup-swarm version connect forget revoke rmpeer password prime rejoin confirm-move attach detach ps expose hide bgp-config attach-bridge bridge-type docker-bridge-ip dns-add dns-remove dns-lookup dns-args status events ping ui doctor report npc completion help --help --version"
     fi
     mapfile -t COMPREPLY < <(compgen -W "$words" -- "$word")
 }

@@ -1,6 +1,12 @@
 # Completion of weave's commands in fish: install this file as /etc/fish/completions/weave.fish.
 # Written by script/generate.
 complete -c weave -f
+complete -c weave -n __fish_use_subcommand -a init -d 'create an encrypted mesh with this host as its first, and start the service'
+complete -c weave -n '__fish_seen_subcommand_from init' -l keys-optional -d 'admit peers without a key, while a mesh with a password gets keys'
+complete -c weave -n __fish_use_subcommand -a invite -d 'print the command with which another host joins'
+complete -c weave -n '__fish_seen_subcommand_from invite' -l via -d 'where the new host reaches the mesh; repeatable'
+complete -c weave -n __fish_use_subcommand -a join -d 'join a mesh with a token of "weave invite", and start the service'
+complete -c weave -n '__fish_seen_subcommand_from join' -l keys-optional -d 'admit peers without a key, while a mesh with a password gets keys'
 complete -c weave -n __fish_use_subcommand -a launch -d 'start the router in the background and wait until it answers'
 complete -c weave -n '__fish_seen_subcommand_from launch' -l log-file -d 'the router"s log'
 complete -c weave -n '__fish_seen_subcommand_from launch' -l replace -d 'replace the running router, for an upgrade or with other flags'
@@ -49,6 +55,7 @@ complete -c weave -n '__fish_seen_subcommand_from launch' -l dns-ttl -d 'how lon
 complete -c weave -n '__fish_seen_subcommand_from launch' -l dns-upstream -d 'DNS servers for other domains, comma-separated, instead of those in --resolv-conf'
 complete -c weave -n '__fish_seen_subcommand_from launch' -l resolv-conf -d 'file that lists the DNS servers for other domains'
 complete -c weave -n '__fish_seen_subcommand_from launch' -l dns-clients -d 'networks that may send queries besides this host and containers, comma-separated'
+complete -c weave -n '__fish_seen_subcommand_from launch' -l systemd-resolved -d 'make systemd-resolved send this host"s queries for the mesh"s domain to the router'
 complete -c weave -n '__fish_seen_subcommand_from launch' -l dns-fallback-timeout -d 'total time to wait for the DNS servers of other domains'
 complete -c weave -n '__fish_seen_subcommand_from launch' -l http-addr -d 'HTTP API: address:port, or the path of a unix socket'
 complete -c weave -n '__fish_seen_subcommand_from launch' -l socket -d 'also serve the HTTP API on this unix socket'
@@ -213,4 +220,4 @@ complete -c weave -n '__fish_seen_subcommand_from completion' -a bash -d 'for ba
 complete -c weave -n '__fish_seen_subcommand_from completion' -a zsh -d 'for zsh'
 complete -c weave -n '__fish_seen_subcommand_from completion' -a fish -d 'for fish'
 complete -c weave -n __fish_use_subcommand -a help -d 'show this list, or the help of a command'
-complete -c weave -n '__fish_seen_subcommand_from help' -a '(printf "%s\\n" launch stop reset hand-back setup setup-systemd setup-cni setup-podman setup-swarm version connect forget revoke rmpeer password prime rejoin confirm-move attach detach ps expose hide bgp-config attach-bridge bridge-type docker-bridge-ip dns-add dns-remove dns-lookup dns-args status events ping ui doctor report npc completion help)'
+complete -c weave -n '__fish_seen_subcommand_from help' -a '(printf "%s\\n" init invite join launch stop reset hand-back setup setup-systemd setup-cni setup-podman setup-swarm version connect forget revoke rmpeer password prime rejoin confirm-move attach detach ps expose hide bgp-config attach-bridge bridge-type docker-bridge-ip dns-add dns-remove dns-lookup dns-args status events ping ui doctor report npc completion help)'

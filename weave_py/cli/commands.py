@@ -64,12 +64,38 @@ class Command:
 _JSON = CommandOption("--json", "print JSON, for programs", keyword="as_json")
 _STATE_FILE = "the state file is PREFIXdata.sqlite"
 _DB_PREFIX = CommandOption("--db-prefix", _STATE_FILE, "prefix", "the running router's")
+_KEYS_OPTIONAL = CommandOption("--keys-optional", "admit peers without a key, while a mesh with a password gets keys")
 _FQDN = CommandOption(
     "-h", "the DNS name to register; one without a dot gets the mesh's domain", "fqdn", keyword="fqdn"
 )
 
 # fmt: off
 _ROUTER = (
+    Command(
+        "init", "create an encrypted mesh with this host as its first, and start the service",
+        "membership.init:create_mesh", "[--<router flag>=<value> ...]",
+        options=(_KEYS_OPTIONAL,),
+        examples=("weave init", "weave init --nickname hub --ipalloc-range 10.64.0.0/16"),
+        notes=("It stores the flags in /etc/default/weave, and takes over a router of 'weave launch'.",),
+        passes_through=True,
+    ),
+    Command(
+        "invite", "print the command with which another host joins", "membership.invite:invite_host", "<name>",
+        options=(
+            CommandOption("--via", "where the new host reaches the mesh; repeatable", "peer", "this host's address",
+                          repeated=True),
+        ),
+        examples=("weave invite laptop", "weave invite laptop --via hub.example.com"),
+        notes=("The token is for one host and does not expire. Keep it as secret as a password.",),
+    ),
+    Command(
+        "join", "join a mesh with a token of 'weave invite', and start the service",
+        "membership.join:join_mesh", "[--<router flag>=<value> ...] <token>",
+        options=(_KEYS_OPTIONAL,),
+        examples=("weave join - < invitation",),
+        notes=("With -, it reads standard input. If no link comes up, it leaves the host as it was.",),
+        passes_through=True,
+    ),
     Command(
         "launch", "start the router in the background and wait until it answers", "cli.launch:launch",
         "[--<router flag>=<value> ...] [<peer> ...]",

@@ -12,7 +12,7 @@ from weave_py.console.client import SynopsisError
 _MAX_USAGE_OPTIONS = 3
 
 # Words that people try, with the command that does it.
-_SYNONYMS = {"join": "connect", **{word: f"status {word}" for word in ("peers", "connections", "targets")}}
+_SYNONYMS = {word: f"status {word}" for word in ("peers", "connections", "targets")}
 # These remove state, so a guess must not lead to them.
 _DESTRUCTIVE = ("reset", "rmpeer", "rejoin", "forget", "hand-back", "dns-remove", "detach", "hide")
 

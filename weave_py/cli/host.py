@@ -30,9 +30,7 @@ def check_host() -> int:
         readback.list_tables()
     except (NftError, OSError) as error:
         raise CliError(f"this kernel has no nftables ({error}): load the nf_tables module") from error
-    print_hint(
-        "Checked root privileges, /dev/net/tun and nftables: this host can run the router. Next: 'weave launch'."
-    )
+    print_hint("Checked root privileges, /dev/net/tun and nftables: this host can run the router. Next: 'weave init'.")
     return 0
 
 

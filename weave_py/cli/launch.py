@@ -135,6 +135,7 @@ def _start_router(flags: "Flags", environment: dict[str, str], log_path: Path, *
         print(f"not available in this version, going on without: {feature}", file=sys.stderr)
     print(process.pid, flush=True)
     print_hint(f"The router runs with this pid and logs to {log_path}. Next: 'weave status', 'weave attach <target>'.")
+    print_hint("It does not survive a reboot. 'weave init' or 'weave join' makes it a service of systemd.")
     return 0
 
 

@@ -50,7 +50,7 @@ def run(arguments: list[str]) -> int:
         return 1
     except CliError as error:
         if isinstance(error, NoRouterError) and sys.stderr.isatty():
-            remedy = "'weave launch' or 'systemctl start weave' starts one, and WEAVE_HTTP_ADDR selects another address"
+            remedy = "start one with 'weave init', 'weave join' or 'systemctl start weave', or set WEAVE_HTTP_ADDR"
             print(f"No router runs on this host at {find_api_address()}: {remedy}.", file=sys.stderr)
         elif str(error):
             print(error, file=sys.stderr)

@@ -27,7 +27,7 @@ from weave_py.containers.commands import run_as_root
 from weave_py.daemon.earlier_start import is_locked
 from weave_py.daemon.reset import remove_state_files, reset_host
 from weave_py.links.datapaths import encryption
-from weave_py.runtime.hooks import PREPARE_RESET
+from weave_py.runtime.hooks import FINISH_RESET, PREPARE_RESET
 from weave_py.store.file import derive_lock_path
 
 if TYPE_CHECKING:
@@ -40,8 +40,16 @@ _WEAVE_NET_STATE_FILES = ("/var/lib/weave/weave-netdata.db", "/var/lib/weave/wea
 
 
 def reset(*, force: bool = False, db_prefix: str = "") -> int:
-    """Give our address ranges to a peer, stop the router, and remove everything from the host."""
+    """`weave reset`: remove the router, and what features have configured for it."""
     db_prefix = db_prefix or lifecycle.find_db_prefix()
+    remove_router(db_prefix, force=force)
+    for finish_reset in FINISH_RESET.load():
+        finish_reset(db_prefix)
+    return 0
+
+
+def remove_router(db_prefix: str, *, force: bool) -> None:
+    """Give our address ranges to a peer, stop the router, and remove its objects and state. Raises CliError."""
     bridge = find_bridge()
     report: Report = {}
     if is_router_running():
@@ -58,9 +66,9 @@ def reset(*, force: bool = False, db_prefix: str = "") -> int:
         lifecycle.stop_router()
     elif is_locked(derive_lock_path(db_prefix)):
         raise CliError(f"a router uses {db_prefix}data.sqlite, but does not answer: stop it first")
-    elif not force and _is_reset(db_prefix, bridge):
+    elif not force and is_reset(db_prefix, bridge):
         print(f"nothing to reset: this host has no router, no bridge and no {db_prefix}data.sqlite", file=sys.stderr)
-        return 0
+        return
     elif not force:
         raise CliError(
             "ERROR: weave is not running; unable to remove from cluster.\n"
@@ -76,10 +84,9 @@ def reset(*, force: bool = False, db_prefix: str = "") -> int:
         run_as_root(partial(remove_address, bridge, address))
     run_as_root(encryption.remove_encryption)
     _remove_state(db_prefix)
-    return 0
 
 
-def _is_reset(db_prefix: str, bridge: str) -> bool:
+def is_reset(db_prefix: str, bridge: str) -> bool:
     """Return whether the host has neither state nor bridge. Only root can see the state."""
     states = (f"{db_prefix}data.sqlite", f"{db_prefix}data.db", *_WEAVE_NET_STATE_FILES)
     return os.geteuid() == 0 and not any(map(os.path.lexists, states)) and not link_exists(bridge)

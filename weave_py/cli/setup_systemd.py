@@ -52,7 +52,7 @@ def setup_systemd(*, remove: bool = False) -> int:
         units = _UNITS if _is_packaged() else _list_our_units(root)
         if remove and units and shutil.which("systemctl"):
             run_systemctl("disable", *(["--now"] if is_booted else []), *units)
-        for change in remove_files(root) if remove else install_files(root, _find_router()):
+        for change in remove_files(root) if remove else install_files(root, find_router()):
             print(change, file=sys.stderr)
     except OSError as error:
         raise CliError(f"unable to change {error.filename}: {error.strerror}") from error
@@ -61,6 +61,11 @@ def setup_systemd(*, remove: bool = False) -> int:
     if not remove:
         print(_describe_next_step(root, is_booted), file=sys.stderr)
     return 0
+
+
+def list_installed_paths(root: Path) -> list[Path]:
+    """Return the units and generated files that `install_files` may change."""
+    return [*(root / _UNIT_DIR / name for name in _UNITS), *(root / name for name in _GENERATORS)]
 
 
 def install_files(root: Path, program: Path) -> Iterator[str]:
@@ -76,7 +81,7 @@ def install_files(root: Path, program: Path) -> Iterator[str]:
     for name, generate in _GENERATORS.items():
         change = _remove_file(root / name) if is_packaged else _write_file(root / name, generate().encode())
         yield from _skip_if_read_only(root / name, change)
-    if not os.path.lexists(settings := _find_environment_file(root)):
+    if not os.path.lexists(settings := find_environment_file(root)):
         yield from _write_file(settings, (_TEMPLATES / "weave.env").read_bytes(), PRIVATE_FILE)
 
 
@@ -91,7 +96,7 @@ def remove_files(root: Path) -> Iterator[str]:
             yield f"kept {path}: this command did not write it"
     for name in _GENERATORS:
         yield from _skip_if_read_only(root / name, _remove_file(root / name))
-    if (settings := _find_environment_file(root)).exists():
+    if (settings := find_environment_file(root)).exists():
         if settings.read_bytes() == (_TEMPLATES / "weave.env").read_bytes():
             yield from _remove_file(settings)
         else:
@@ -121,7 +126,7 @@ def _skip_if_read_only(path: Path, change: Iterator[str]) -> Iterator[str]:
         yield f"skipped {path}: {error.strerror}"
 
 
-def _find_router() -> Path:
+def find_router() -> Path:
     """Return the program `weaver` of this installation. Raises CliError if the service could not run it."""
     program = _PACKAGE_PROGRAM if _is_packaged() else Path(sysconfig.get_path("scripts"), "weaver")
     for path in (program, Path(sys.executable), Path(__file__)):
@@ -136,7 +141,7 @@ def _find_router() -> Path:
     return program
 
 
-def _find_environment_file(root: Path) -> Path:
+def find_environment_file(root: Path) -> Path:
     """Return the file that exists, or else the usual one of the distribution."""
     debian, red_hat = root / "etc/default/weave", root / "etc/sysconfig/weave"
     return red_hat if red_hat.parent.is_dir() and not os.path.lexists(debian) else debian
@@ -147,7 +152,7 @@ def _describe_next_step(root: Path, is_booted: bool) -> str:
         return "The service is running. After an upgrade: systemctl restart weave"
     units = f"{SOCKET_UNIT} weave" if shutil.which("dockerd") else "weave"
     command = f"systemctl enable --now {units}" if is_booted else f"systemctl enable {units} (systemd is not running)"
-    return f"Next: write peers and password into {_find_environment_file(root)}, then: {command}"
+    return f"Next: write peers and password into {find_environment_file(root)}, then: {command}"
 
 
 def _render_unit(name: str, program: Path) -> bytes:

@@ -111,7 +111,7 @@ def read_host_config(environment: Mapping[str, str]) -> HostConfig:
     config, chosen = HostConfig(), environment.get(_PATH_VARIABLE)
     for path in (chosen,) if chosen else filter(os.path.lexists, _PATHS):
         config.path = path
-        for statement in scan_statements(_read_text(path)):
+        for statement in scan_statements(read_config_text(path)):
             _add_statement(config, statement)
     return config
 
@@ -133,7 +133,8 @@ def _extract_log_file(text: str) -> tuple[str, list[str]]:
     return path, arguments
 
 
-def _read_text(path: str) -> str:
+def read_config_text(path: str) -> str:
+    """Return a file's text with LF as its line ends. Raises ConfigError."""
     try:
         content = Path(path).read_bytes()
     except OSError as error:

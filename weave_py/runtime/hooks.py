@@ -31,6 +31,8 @@ LIST_NOTES: Hook[Callable[[CheckedHost], Mapping[str, Sequence[str]]]] = Hook("p
 PREPARE_RESET: Hook[Callable[[Report], None]] = Hook("cleanup")
 # Takes the bridge's name, removes what the feature has left on the host, and returns the names of those objects.
 RESET: Hook[Callable[[str], list[str]]] = Hook("cleanup")
+# Runs last in `weave reset`, with the prefix of the removed state.
+FINISH_RESET: Hook[Callable[[str], None]] = Hook("cleanup")
 # Like RESET, before Weave Net takes over the running containers.
 HAND_BACK: Hook[Callable[[str], list[str]]] = Hook("cleanup")
 

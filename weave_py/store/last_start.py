@@ -7,7 +7,7 @@ import contextlib
 import hashlib
 import json
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from enum import StrEnum
 from pathlib import Path
 from typing import NamedTuple
@@ -76,8 +76,12 @@ def describe_flags(flags: Flags, *, has_password: bool) -> StartRecord:
 def describe_start(settings: Settings, previous: StartRecord | None) -> StartRecord:
     """Return the record of a start with these settings."""
     peers = (previous and previous.peers) if settings.resume else " ".join(sorted(settings.peers))
-    password = hashlib.sha256(b"\n".join(settings.passwords)).hexdigest() if settings.passwords else None
+    password = hash_passwords(settings.passwords) if settings.passwords else None
     return describe_flags(settings, has_password=bool(settings.passwords))._replace(peers=peers, password=password)
+
+
+def hash_passwords(passwords: Iterable[bytes]) -> str:
+    return hashlib.sha256(b"\n".join(passwords)).hexdigest()
 
 
 def list_differences(previous: StartRecord, current: StartRecord) -> Iterator[str]:

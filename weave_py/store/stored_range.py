@@ -8,6 +8,7 @@ import os
 from collections.abc import Mapping
 from typing import Any
 
+from mesh.base.names import PeerName
 from mesh.gob import GobError
 from weave_py.config.flags import Flag, Flags
 from weave_py.ipam import wire
@@ -45,6 +46,14 @@ def has_started_before(flags: Flags) -> bool:
 def _read_last_flags(flags: Flags) -> Mapping[str, str]:
     record = read_record(_get_prefix(flags))
     return record.flags if record and record.flags else {}
+
+
+def read_ring_owners(prefix: str) -> set[PeerName]:
+    """Return the peers that own a part of the stored ring."""
+    with contextlib.suppress(StoreError, GobError):
+        if isinstance(ring := _read_ring(prefix), bytes):
+            return {entry.peer for entry in wire.decode_ring(ring).entries}
+    return set()
 
 
 def _get_prefix(flags: Flags) -> str:

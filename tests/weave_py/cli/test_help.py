@@ -148,7 +148,7 @@ def test_missing_router_gives_a_hint_on_a_terminal() -> None:
 
 @pytest.mark.root
 def test_setup_reports_its_checks_on_a_terminal() -> None:
-    assert run_on_terminal("setup").endswith("this host can run the router. Next: 'weave launch'.\n")
+    assert run_on_terminal("setup").endswith("this host can run the router. Next: 'weave init'.\n")
 
 
 _VERSION = "INFO: 2026/01/01 00:00:00.1 weave  0.1.0\n"

@@ -128,7 +128,7 @@ def test_path_that_systemd_cannot_run_is_refused(tmp_path: Path, directory: str)
 def test_installation_in_a_home_directory_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sysconfig, "get_path", lambda name: "/root/.local/pipx/venvs/weave-py/bin")
     with pytest.raises(CliError, match=r"since /root is hidden from it: .* PIPX_HOME=/opt/pipx"):
-        setup_systemd._find_router()
+        setup_systemd.find_router()
 
 
 @pytest.mark.release

@@ -1,0 +1,121 @@
+"""Finds out what this host has already: a configuration, a state, a router, a password and a key."""
+
+import contextlib
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+from linux.errors import HostError
+from mesh.base.names import PeerName
+from weave_py.arguments.fields import InvalidValueError
+from weave_py.cli.lifecycle import find_db_prefix
+from weave_py.config.flags import FLAGS, ConfigError, FlagError, Flags
+from weave_py.config.host_config import read_host_config
+from weave_py.config.passwords import PasswordError, read_password_file
+from weave_py.config.settings import SettingsError
+from weave_py.console.client import CliError, NoRouterError, fetch_report
+from weave_py.membership.configuration import FlagTexts, is_set_up, read_configured_flags
+from weave_py.membership.key_file import read_key_file
+from weave_py.membership.statements import Credentials, MembershipError
+from weave_py.runtime.report_types import Report
+from weave_py.store.file import derive_lock_path
+from weave_py.store.last_start import hash_passwords, read_record
+from weave_py.store.passwords import PasswordFile, read_used_password
+from weave_py.store.store import read_direct_peers, read_peer_name
+from weave_py.store.stored_range import find_stored_range, read_ring_owners
+
+
+@contextlib.contextmanager
+def report_errors(command: str) -> Iterator[None]:
+    """Require root, and turn the errors of a command into one CliError."""
+    try:
+        if os.geteuid():
+            raise CliError("run this command as root")
+        yield
+    except FlagError as error:
+        raise CliError(f"weave {command}: {error.reason}. {error.suggestion}".rstrip(". ")) from None
+    except (CliError, ConfigError, HostError, InvalidValueError, PasswordError, SettingsError) as error:
+        raise CliError(f"weave {command}: {error}") from None
+    except BrokenPipeError:
+        raise
+    except OSError as error:
+        raise CliError(f"weave {command}: {error}") from None
+
+
+class Host:
+    """This host before a command changes it. `report` is None unless a router runs, and `name` without a state.
+
+    `flags` are the configured ones. Until the host is set up, they include those of its last `weave launch`.
+    """
+
+    def __init__(self, db_prefix: str = "") -> None:
+        self.report: Report | None = None
+        with contextlib.suppress(NoRouterError):
+            self.report = fetch_report()
+        if self.report and "Cluster" in self.report:
+            raise MembershipError("this host is a Kubernetes node, whose router the DaemonSet configures")
+        self.configured = read_configured_flags()
+        self.db_prefix = db_prefix if db_prefix and not self.report else find_db_prefix()
+        self.has_state = any(os.path.exists(self.db_prefix + name) for name in ("data.sqlite", "data.db"))
+        self.name: PeerName | None = read_peer_name(self.db_prefix)
+        self.record = read_record(self.db_prefix)
+        recorded = (self.record and self.record.flags) or {}
+        self.last_flags: FlagTexts = {flag: recorded[flag.name] for flag in FLAGS if flag.name in recorded}
+        self.flags = dict(self.configured.texts)
+        if self.record and not self.record.is_service and not is_set_up(self.configured):
+            # The service has the defaults of `weave launch` too.
+            self.flags |= {flag: text for flag, text in self.last_flags.items() if text != flag.launch_default}
+            self.flags.pop(Flags.detect_docker, None)
+        if (stored := find_stored_range(Flags([f"--db-prefix={self.db_prefix}"]))) is not None:
+            self.flags.setdefault(Flags.ipalloc_range, stored)
+        self.router_environment = self._read_router_environment()
+
+    def has_peers(self) -> bool:
+        """Return whether the state belongs to a mesh with other hosts."""
+        if self.report and len(self.report["Router"]["Peers"]) > 1:
+            return True
+        return bool(read_ring_owners(self.db_prefix) - {self.name} or read_direct_peers(self.db_prefix))
+
+    def read_credentials(self) -> Credentials | None:
+        path = self.flags.get(Flags.key_file)
+        return read_key_file(Path(path)) if path and os.path.exists(path) else None
+
+    def find_passwords(self) -> tuple[bytes, ...]:
+        """Return the passwords of the last router, the used one first; if it had none, the configured ones.
+
+        The router's API reveals no password, so this searches where the router found it. Raises MembershipError.
+        """
+        state = f"{self.db_prefix}data.sqlite"
+        if self.record is None or not self.record.has_password:
+            return next(self._list_given_passwords(), ())
+        if rotated := read_used_password(state):
+            return PasswordFile(state, [rotated]).current()
+        for passwords in self._list_given_passwords():
+            if self.record.password in (None, hash_passwords(passwords)):
+                return passwords
+        raise MembershipError(
+            "the password of this host's mesh is not in its configuration: set WEAVE_PASSWORD for this command, or "
+            "leave that mesh with 'weave reset'"
+        )
+
+    def _list_given_passwords(self) -> Iterator[tuple[bytes, ...]]:
+        for path in (self.last_flags.get(Flags.password_file), self.configured.password_file):
+            if path and os.path.isfile(path):
+                yield read_password_file(path).values
+        sources = (os.environ, self.router_environment, read_host_config(os.environ).variables)
+        for text in (self.configured.password, *(source.get(Flags.password.variable) for source in sources)):
+            if text:
+                yield (os.fsencode(text),)
+
+    def _read_router_environment(self) -> dict[str, str]:
+        if self.report:
+            with contextlib.suppress(OSError, ValueError):
+                pid = int(Path(derive_lock_path(self.db_prefix)).read_text())
+                entries = os.fsdecode(Path(f"/proc/{pid}/environ").read_bytes()).split("\0")
+                return dict(entry.split("=", 1) for entry in entries if "=" in entry)
+        return {}
+
+
+def derive_label(nickname: str) -> str:
+    """Return the part of a host's name that names it in the mesh."""
+    return nickname.partition(".")[0].lower()

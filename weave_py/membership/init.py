@@ -1,0 +1,91 @@
+"""`weave init`: makes this host the first of a new mesh, or gives the mesh that it is in an authority."""
+
+import secrets
+import socket
+from ipaddress import IPv4Interface, IPv4Network
+from pathlib import Path
+
+from linux.netlink.routes import find_route_overlap
+from mesh.base.names import PeerName
+from weave_py.config.flags import Flags
+from weave_py.config.passwords import parse_password, read_password_file
+from weave_py.console.terminal import print_hint
+from weave_py.membership.authority import find_authority_file, open_authority
+from weave_py.membership.configuration import FlagTexts, format_flags
+from weave_py.membership.host import Host, derive_label, report_errors
+from weave_py.membership.rollback import Rollback, lock_host
+from weave_py.membership.setup import Member, merge_flags, parse_router_flags, print_outcome, set_up_member
+from weave_py.membership.statements import Credentials, MembershipError, parse_label
+from weave_py.membership.token import check_password
+
+_PASSWORD_BYTES = 24
+# A smaller range is not worth dividing.
+_MAX_DIVIDED_PREFIX = 24
+
+
+def create_mesh(*arguments: str, keys_optional: bool = False) -> int:
+    """Set up this host and the authority. Raises CliError, and then leaves the host as it was."""
+    with report_errors("init"), lock_host():
+        given = parse_router_flags(arguments)
+        host = Host(given.db_prefix)
+        flags, passwords = merge_flags(host, given, keys_optional=keys_optional), _choose_passwords(host, given)
+        if not host.has_state:
+            flags = {**_choose_subnets(Flags(format_flags(flags))), **flags}
+        elif not keys_optional and host.read_credentials() is None and host.has_peers():
+            raise MembershipError(
+                "this host is in a mesh without keys: add --keys-optional to introduce them, or run 'weave reset' first"
+            )
+        label, peers = _choose_label(flags), list(dict.fromkeys([*host.configured.operands, *given.operands]))
+        rollback = Rollback(host)
+        with rollback.undo_on_failure():
+            credentials = _certify_host(host, label, host.name or Flags(format_flags(flags)).name, rollback)
+            member = Member(label, passwords, credentials, flags, peers)
+            addresses = set_up_member(host, member, rollback, awaits_link=bool(peers) and not host.has_state)
+        print_outcome(label, addresses)
+    print_hint(f"Next: 'weave invite NAME' for each further host. Keep a backup of {find_authority_file().parent}.")
+    return 0
+
+
+def _choose_label(flags: FlagTexts) -> str:
+    try:
+        return parse_label(derive_label(flags.get(Flags.nickname) or socket.gethostname()))
+    except MembershipError as error:
+        raise MembershipError(f"{error}, and give that name as --nickname") from None
+
+
+def _choose_passwords(host: Host, given: Flags) -> tuple[bytes, ...]:
+    """Return the passwords that are given or that the host has, or else a random one."""
+    present = host.find_passwords()
+    chosen = read_password_file(given.password_file) if given.password_file else parse_password(given.password, "")
+    if host.has_state and host.has_peers():
+        if not present or (host.record and not host.record.has_password):
+            raise MembershipError("this host is in a mesh without a password: turn encryption on, or run 'weave reset'")
+        if chosen.values and chosen.values[0] not in present:
+            raise MembershipError("this host is in a mesh with another password: give none, or run 'weave reset'")
+    return tuple(map(check_password, chosen.values or present or [secrets.token_urlsafe(_PASSWORD_BYTES).encode()]))
+
+
+def _choose_subnets(flags: Flags) -> FlagTexts:
+    """Return a range that no route overlaps, and its lower half as the default subnet.
+
+    Docker connects no container to two networks that overlap, so further networks need the upper half.
+    """
+    text = str(flags.ipalloc_range or Flags.ipalloc_range.launch_default)
+    if flags.ipalloc_range is None and (overlap := find_route_overlap(IPv4Interface(text), flags.bridge)):
+        text = overlap.suggestion or text
+    network = IPv4Network(text)
+    subnet = next(network.subnets()) if network.prefixlen <= _MAX_DIVIDED_PREFIX else network
+    return {Flags.ipalloc_range: text, Flags.ipalloc_default_subnet: str(subnet)}
+
+
+def _certify_host(host: Host, label: str, name: PeerName | None, rollback: Rollback) -> Credentials:
+    """Return this host's valid key, or a new one. An authority is created if there is none."""
+    path, present = find_authority_file(), host.read_credentials()
+    if not path.exists():
+        rollback.save_files([path, Path(f"{path}.lock")])
+    with open_authority(path, create=True) as authority:
+        if present and present.authority != authority.public:
+            raise MembershipError("this host has joined a mesh: to start another, run 'weave reset' first")
+        if present and present.certificate in authority.list_valid() and present.certificate.label == label:
+            return present
+        return authority.issue_credentials(label, name)

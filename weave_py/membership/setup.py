@@ -1,0 +1,231 @@
+"""Makes this host a lasting member of a mesh: the steps that `weave init` and `weave join` share.
+
+The units are enabled last, so that a host which loses power meanwhile starts no router.
+"""
+
+import json
+import os
+import socket
+import sys
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from ipaddress import IPv4Interface
+from pathlib import Path
+
+from linux.files import write_atomically
+from linux.netlink.routes import find_route_overlap
+from weave_py.bridge.device import DEFAULT_BRIDGE
+from weave_py.bridge.find import find_bridge
+from weave_py.cli import setup_systemd
+from weave_py.cli.lifecycle import check_stoppable, run_systemctl, show_progress
+from weave_py.cli.reset import is_reset
+from weave_py.config.flags import Flags
+from weave_py.config.settings import Settings
+from weave_py.console.client import JSON_TYPE, call_router, fetch_report
+from weave_py.console.timing import TIMING
+from weave_py.daemon.checks import CHECKS
+from weave_py.daemon.examine import run_checks
+from weave_py.links.problems.failures import PEER_NAME_COLLISION, classify_failure, explain_targets
+from weave_py.membership import service
+from weave_py.membership.configuration import (
+    FlagTexts,
+    find_config_file,
+    find_password_file,
+    format_flags,
+    render_config,
+)
+from weave_py.membership.host import Host
+from weave_py.membership.key_file import encode_key_file, find_key_file
+from weave_py.membership.rollback import Rollback
+from weave_py.membership.statements import Credentials, MembershipError
+from weave_py.names.resolved import identify_resolved
+from weave_py.runtime.check import CheckedHost
+from weave_py.runtime.report_types import ConnectionReport, Report
+
+# A host without UDP needs some seconds to fall back to TCP.
+_LINK_TIMEOUT_S = 45.0
+# After a refusal the router dials again within this time, so a peer that is restarting fails no join.
+_REFUSAL_TIMEOUT_S = 10.0
+_NAME_TIMEOUT_S = 15.0
+_ROOT = Path("/")
+
+
+@dataclass(frozen=True, slots=True)
+class Member:
+    """What this host is to become. `flags` lacks those that follow from the other fields."""
+
+    label: str
+    passwords: Sequence[bytes] = field(repr=False)
+    credentials: Credentials | None
+    flags: FlagTexts
+    peers: Sequence[str]
+
+
+def parse_router_flags(arguments: Sequence[str]) -> Flags:
+    """Parse flags that are to be written into the configuration. Raises FlagError, MembershipError."""
+    given = Flags(arguments)
+    for flag in (Flags.key_file, Flags.resume, Flags.host_config, Flags.print_peer_name, Flags.version):
+        if flag in given.texts:
+            raise MembershipError(f"{flag.name} does not apply to this command: leave it out")
+    for flag in given.texts.keys() & {Flags.db_prefix, Flags.resolv_conf}:
+        given.texts[flag] = os.path.join(os.getcwd(), given.texts[flag])
+    return given
+
+
+def merge_flags(host: Host, given: Flags, *, keys_optional: bool) -> FlagTexts:
+    """Return the host's flags with the given ones. Raises MembershipError if those would discard its addresses."""
+    for flag in (Flags.ipalloc_range, Flags.name, Flags.db_prefix) if host.has_state else ():
+        if flag in given.texts and given.texts[flag] != host.flags.get(flag):
+            raise MembershipError(f"this host has run with another {flag.name}: leave it out, or run 'weave reset'")
+    flags = {**host.flags, **given.texts, Flags.keys_optional: "true"}
+    if not keys_optional:
+        if host.report and "HostKeys" in host.report and host.report["HostKeys"]["PeersWithoutKey"]:
+            raise MembershipError("some peers have no key yet: invite them first, or add --keys-optional")
+        del flags[Flags.keys_optional]
+    return flags
+
+
+def set_up_member(host: Host, member: Member, rollback: Rollback, *, awaits_link: bool) -> str:
+    """Configure and start the router, expose the host, and return its addresses. A second run restarts nothing."""
+    flags = _complete_flags(member)
+    _check_host(host, flags, member.peers)
+    files = {find_password_file(): b"".join(password + b"\n" for password in member.passwords)}
+    if member.credentials:
+        files[find_key_file()] = encode_key_file(member.credentials)
+    files[find_config_file()] = render_config(flags, member.peers)
+    changed = {path: content for path, content in files.items() if not path.exists() or path.read_bytes() != content}
+    rollback.save_files(changed)
+    for path, content in changed.items():
+        path.parent.mkdir(0o755, parents=True, exist_ok=True)
+        write_atomically(path, content)
+    if units := service.list_needed_units():
+        _install_units(rollback)
+    is_current = host.report and not changed and flags.items() <= host.last_flags.items()
+    is_current = is_current and (Flags.keys_optional in flags) == (Flags.keys_optional in host.last_flags)
+    try:
+        if not is_current or not set(units) <= set(service.list_active_units()):
+            show_progress("starting the router …")
+            rollback.has_replaced_router = True
+            service.stop_any_router()
+            service.start_router()
+        _check_router(member)
+        if awaits_link:
+            show_progress(f"connecting to {', '.join(member.peers)} …")
+            _await_link()
+        addresses = _expose_host(member.label)
+    finally:
+        show_progress("")
+    if units:
+        run_systemctl("enable", *units)
+    return addresses
+
+
+def _complete_flags(member: Member) -> FlagTexts:
+    flags = {**member.flags, Flags.nickname: member.label, Flags.password_file: str(find_password_file())}
+    flags.pop(Flags.password, None)
+    # The service keeps its stored peers anyway.
+    flags.pop(Flags.resume, None)
+    if member.credentials:
+        flags[Flags.key_file] = str(find_key_file())
+    if Flags.no_dns not in flags:
+        flags.setdefault(Flags.systemd_resolved, "true")
+    return flags
+
+
+def _check_host(host: Host, flags: FlagTexts, peers: Sequence[str]) -> None:
+    # The password file may not exist yet.
+    settings = Settings([*format_flags(flags), *peers], {Flags.password.variable: "any"}, password_file="")
+    if settings.ipalloc_range is None:
+        raise MembershipError("this host needs an address, but --ipalloc-range is empty: configure a range")
+    if host.report:
+        check_stoppable()
+    if host.has_state:
+        return
+    if not is_reset(host.db_prefix, DEFAULT_BRIDGE):
+        raise MembershipError("this host has the bridge or state of another mesh: run 'weave reset --force' first")
+    if overlap := find_route_overlap(IPv4Interface(str(settings.ipalloc_range)), settings.bridge, ignore_wider=True):
+        raise MembershipError(f"the range {overlap.requested} overlaps the route {overlap.network}: {overlap.remedy}")
+
+
+def _install_units(rollback: Rollback) -> None:
+    rollback.save_files(setup_systemd.list_installed_paths(_ROOT))
+    for change in setup_systemd.install_files(_ROOT, setup_systemd.find_router()):
+        print(change, file=sys.stderr)
+    run_systemctl("daemon-reload")
+
+
+def _check_router(member: Member) -> None:
+    """Raise MembershipError if a drop-in of the unit keeps the configuration from the router."""
+    report = fetch_report()
+    if not report["Router"]["Encryption"] or (member.credentials and "HostKeys" not in report):
+        raise MembershipError(f"the router ignores {find_config_file()}: see 'systemctl cat weave' for your changes")
+
+
+def _await_link() -> None:
+    """Wait for an established connection, which means that a heartbeat frame has crossed it in both directions."""
+    started_at = time.monotonic()
+    reason = "no frame has reached another host: check the firewalls"
+    while True:
+        rows = json.loads(call_router("GET", "/status/connections", accept=JSON_TYPE))
+        states = {row["State"] for row in rows}
+        if "established" in states:
+            return
+        reason = _explain_connections(rows) or reason
+        if time.monotonic() - started_at > (_REFUSAL_TIMEOUT_S if states <= {"failed"} else _LINK_TIMEOUT_S):
+            raise MembershipError(reason)
+        time.sleep(TIMING.start_poll_interval)
+
+
+def _explain_connections(rows: Sequence[ConnectionReport]) -> str:
+    """Return the most telling error with its remedy; empty if there is none."""
+    failures = [classify_failure(row["Info"]) for row in rows]
+    for failure in failures:
+        if failure.type is PEER_NAME_COLLISION:
+            return f"{failure.error}; each host needs a token with a name of its own, and its own machine ID"
+    lines = explain_targets((row["Address"], row["State"], row["Info"]) for row in rows)[:1]
+    if lines and all(failure.while_dialling or not failure.error for failure in failures):
+        lines.append("'weave invite --via' puts another address into the token")
+    return "; ".join(lines)
+
+
+def _expose_host(label: str) -> str:
+    exposed = fetch_report()["Exposure"]["Addresses"]
+    lacks_nat = bool(exposed) and not any(row["Masquerade"] for row in exposed)
+    return service.run_weave("expose", "-h", label, *["--without-masquerade"] * lacks_nat)
+
+
+def print_outcome(label: str, addresses: str) -> None:
+    """Print the host's name and addresses, and what the user still has to do."""
+    report = fetch_report()
+    name = f"{label}.{report['DNS']['Domain'].rstrip('.')}" if report.get("DNS") else label
+    print(f"This host is {name} ({addresses}).", flush=True)
+    if not service.uses_systemd():
+        _warn("without systemd, the router does not survive a reboot: run 'weave launch' at each boot")
+    if report.get("DNS") and identify_resolved() is None:
+        _warn(f"programs on this host resolve names like {name} only once systemd-resolved is installed and runs")
+    elif report.get("DNS") and not _await_name(name):
+        _warn(f"programs on this host do not resolve {name}: check that /etc/resolv.conf names 127.0.0.53")
+    print_firewall_warnings(report)
+
+
+def _await_name(name: str) -> bool:
+    deadline = time.monotonic() + _NAME_TIMEOUT_S
+    while time.monotonic() < deadline:
+        try:
+            return bool(socket.getaddrinfo(name, None))
+        except socket.gaierror:
+            time.sleep(TIMING.start_poll_interval)
+    return False
+
+
+def print_firewall_warnings(report: Report) -> None:
+    """Print the doctor's findings about firewalls. Their rules are the operator's, so none is changed."""
+    host = CheckedHost(report, bridge=find_bridge(), port=report["Router"]["Port"], root=True)
+    checks = [check for check in CHECKS if check.subject in ("firewall", "forwarding")]
+    for finding in run_checks(host, checks).findings:
+        _warn(f"{finding.what}. Remedy: {finding.remedy}")
+
+
+def _warn(text: str) -> None:
+    print(f"WARNING: {text}", file=sys.stderr)
