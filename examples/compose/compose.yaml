@@ -1,4 +1,4 @@
-# Two services on a network of the mesh, for hosts that have a router:
+# Two services on the mesh, for hosts that have joined it:
 #
 #     docker compose up -d          # or 'up -d web' on one host, and 'up -d db' on another
 #     docker compose exec web wget -qO- http://db:8080/hostname
@@ -13,18 +13,12 @@ services:
     # As process 1, httpd ignores SIGTERM.
     stop_signal: SIGKILL
     restart: always
-    networks: [mesh]
+    networks: [weave]
     # The router, on Docker's bridge: Docker's own resolver knows the services of one host only.
     # With "dns": ["172.17.0.1"] in /etc/docker/daemon.json, no service needs this.
     dns: 172.17.0.1
   db: *service
 
 networks:
-  # With the subnet of the routers' range. Networks of one subnet are one network, whatever their names and hosts.
-  mesh:
-    driver: weavemesh
-    # Without it, multicast leaves by Docker's own bridge, and stays on its host.
-    driver_opts: {works.weave.multicast: "true"}
-    ipam:
-      driver: weavemesh
-      config: [{subnet: 10.32.0.0/12}]
+  # The router creates it on each host.
+  weave: {external: true}

@@ -66,6 +66,7 @@ def set_up_host(host: Machine, build: Path) -> None:
     host.write("/srv/shop/compose.yaml", (ROOT / "examples/compose/compose.yaml").read_text())
     host.start_docker()
     host.run("systemctl", "enable", "--now", "weave-docker.socket", "weave", timeout=SOON)
+    wait_until("the network weave", lambda: "weavemesh" in host.run("docker", "network", "ls"), SOON)
     host.run("docker", "run", "-d", "--name=other", "--restart=always", "--stop-signal=KILL", "busybox", "sleep", "1d")
 
 

@@ -28,7 +28,7 @@ class Application:
         self.one.launch("--ipalloc-init=consensus=2", self.two.host.address)
 
     def addresses(self):
-        return [self.one.address(name, "compose_mesh") for name in (WEB, OTHER_WEB)]
+        return [self.one.address(name, "weave") for name in (WEB, OTHER_WEB)]
 
     def works(self, after):
         """Wait until names are exact, and each service fetches a page from the other. Returns web's addresses."""
