@@ -9,20 +9,16 @@ from pathlib import Path
 import pytest
 
 from lab.net import LabError, run_ip
-from lab.router import wait_until
 from lab.wan.gateway import Nat
 from lab.wan.testbed import Wan, create_wan
-from tests.console_sessions import Shell, enter_namespace, follow_session, open_shell
+from tests.console_sessions import Shell, await_success, enter_namespace, follow_session, open_shell, run_ok
 from tests.weave_py.docker.docker_host import unpacked
 
 pytestmark = pytest.mark.release
 
 DOCS = Path(__file__).parents[1] / "docs"
-FLAGS = "--password-file /etc/weave/passwords --ipalloc-range 10.32.0.0/12"
-CLOUD = "198.51.100.2"
 # An address of the core, which stands for the Internet.
 INTERNET = "203.0.113.1"
-TIMEOUT_S = 90
 # systemd-resolved and a message bus, within the shell's own mounts, processes and network.
 RESOLVED_PACKAGES = ("systemd-resolved", "libsystemd-shared", "dbus-daemon", "libdbus-1-3")
 START_RESOLVED = """
@@ -36,12 +32,11 @@ dbus-daemon --config-file /run/dbus/bus.conf --fork && { systemd-resolved > /run
 
 
 @contextlib.contextmanager
-def open_shells(wan: Wan, directory: Path) -> Iterator[dict[str, Shell]]:
+def open_shells(wan: Wan) -> Iterator[dict[str, Shell]]:
     run_ip(wan.core, f"addr add {INTERNET}/32 dev lo")
     with contextlib.ExitStack() as stack:
         shells = {
-            host.name: stack.enter_context(open_shell(host.name, enter_namespace(host.namespace), directory))
-            for host in wan.hosts
+            host.name: stack.enter_context(open_shell(host.name, enter_namespace(host.namespace))) for host in wan.hosts
         }
         for shell in shells.values():
             run_ok(shell, "sysctl -w net.ipv4.ip_forward=0 net.ipv4.conf.all.rp_filter=1")
@@ -49,31 +44,18 @@ def open_shells(wan: Wan, directory: Path) -> Iterator[dict[str, Shell]]:
 
 
 @contextlib.contextmanager
-def start_sites(directory: Path) -> Iterator[tuple[Wan, dict[str, Shell]]]:
+def start_sites() -> Iterator[tuple[Wan, dict[str, Shell]]]:
     with create_wan() as wan:
         wan.add_host("cloud")
         wan.add_host("office1", Nat.PORT_PRESERVING, lan_prefix="192.168.7")
         wan.add_host("laptop", Nat.PORT_CHANGING)
         wan.add_lan_host("printer", wan.hosts[1])
-        (directory / "passwords").write_text("a password for the pages\n")
-        with open_shells(wan, directory) as shells:
-            for name, peer in (("cloud", ""), ("office1", CLOUD), ("laptop", CLOUD)):
-                # Each host has its own /etc, so it may read its configuration.
-                run_ok(shells[name], "unset WEAVE_CONFIG; rm -f /etc/sysconfig/weave; mkdir -p /etc/default")
-                run_ok(shells[name], f"""printf '%s\\n' 'WEAVE_FLAGS="{FLAGS}"' PEERS={peer} > /etc/default/weave""")
-                # Links through NAT use sleeve anyway, and the doctor would report a kernel without ESP.
-                run_ok(shells[name], "export WEAVE_NO_FASTDP=1; weave launch")
+        with open_shells(wan) as shells:
+            # Links through NAT use sleeve anyway, and the doctor would report a kernel without ESP.
+            run_ok(shells["cloud"], "weave init --no-fastdp")
+            for name in ("office1", "laptop"):
+                run_ok(shells[name], run_ok(shells["cloud"], f"weave invite {name}").strip() + " --no-fastdp")
             yield wan, shells
-
-
-def run_ok(shell: Shell, command: str) -> str:
-    status, output = shell.run(command)
-    assert status == 0, f"{command}\n{output}"
-    return output
-
-
-def await_success(shell: Shell, command: str) -> None:
-    wait_until(command, lambda: shell.run(command)[0] == 0, TIMEOUT_S, 0.5)
 
 
 def read_section(page: str, heading: str) -> str:
@@ -94,8 +76,8 @@ def recreate_bridge(laptop: Shell, page: str, commands: str) -> None:
     await_success(laptop, start)
 
 
-def test_subnet_router_connects_mesh_and_lan(tmp_path: Path) -> None:
-    with start_sites(tmp_path) as (_, shells):
+def test_subnet_router_connects_mesh_and_lan() -> None:
+    with start_sites() as (_, shells):
         page = follow_section("hosts/routing.md", "Subnet router", shells, "office1", "laptop", "printer")
         address = run_ok(shells["laptop"], "weave expose").strip()
         await_success(shells["printer"], f"ping -c 1 -W 1 {address}")
@@ -107,8 +89,8 @@ def test_subnet_router_connects_mesh_and_lan(tmp_path: Path) -> None:
         assert "dev wifi" in run_ok(shells["laptop"], "ip route get 192.168.7.11")
 
 
-def test_exit_node_carries_traffic_but_not_the_routers_own(tmp_path: Path) -> None:
-    with start_sites(tmp_path) as (wan, shells):
+def test_exit_node_carries_traffic_but_not_the_routers_own() -> None:
+    with start_sites() as (wan, shells):
         laptop = shells["laptop"]
         # Only the exit node reaches the Internet.
         run_ip(wan.hosts[2].gateway.namespace, f"route add blackhole {INTERNET}")
@@ -125,11 +107,11 @@ def test_exit_node_carries_traffic_but_not_the_routers_own(tmp_path: Path) -> No
         assert "dev weave" not in run_ok(laptop, f"ip route get {INTERNET}")
 
 
-def test_rules_of_the_exit_node_keep_a_link_in_the_kernel(tmp_path: Path) -> None:
+def test_rules_of_the_exit_node_keep_a_link_in_the_kernel() -> None:
     with create_wan() as wan:
         wan.add_host("office1")
         client = wan.add_host("laptop")
-        with open_shells(wan, tmp_path) as shells:
+        with open_shells(wan) as shells:
             office, laptop = shells.values()
             run_ip(wan.core, f"rule add from {INTERNET} to {client.public} blackhole")
             run_ok(office, "weave launch && weave expose -h office1 && sysctl -w net.ipv4.ip_forward=1")
@@ -140,15 +122,15 @@ def test_rules_of_the_exit_node_keep_a_link_in_the_kernel(tmp_path: Path) -> Non
             await_success(laptop, f"ping -c 1 -W 1 -s 1400 {INTERNET}")
 
 
-def test_systemd_resolved_resolves_the_names_of_hosts(tmp_path: Path) -> None:
-    with start_sites(tmp_path) as (_, shells):
+def test_systemd_resolved_resolves_the_names_of_hosts() -> None:
+    with start_sites() as (_, shells):
         laptop = shells["laptop"]
         start_resolved(laptop)
-        page = follow_section("hosts/operating.md", "Reach hosts by name", shells, "office1", "laptop")
+        follow_section("hosts/operating.md", "Reach hosts by name", shells, "laptop")
         # On a Docker host, the server's address is not one of the bridge.
         run_ok(laptop, "ip link add docker0 up type bridge && ip address add 172.17.0.1/16 dev docker0")
         await_success(laptop, "weave dns-args | grep 172.17.0.1")
-        recreate_bridge(laptop, page, "server=|resolvectl")
+        await_success(laptop, "resolvectl dns weave | grep 172.17.0.1")
         await_success(laptop, "resolvectl flush-caches && ping -c 1 -W 1 office1.weave.local")
 
 

@@ -29,18 +29,14 @@ def is_well_without_laptop(shell: Shell) -> bool:
 
 @pytest.mark.gate("stops")
 @pytest.mark.parametrize("absence", ["stops", "sleeps"])
-def test_cloud_office_and_laptop_form_one_network_that_stays_well_without_the_laptop(tmp_path: Path, absence) -> None:
+def test_cloud_office_and_laptop_form_one_network_that_stays_well_without_the_laptop(absence) -> None:
     with create_wan() as wan, contextlib.ExitStack() as stack:
         wan.add_host("cloud")
         wan.add_lan_host("office2", wan.add_host("office1", Nat.PORT_PRESERVING))
         laptop = wan.add_host("laptop", Nat.PORT_CHANGING)
         shells = {
-            host.name: stack.enter_context(open_shell(host.name, enter_namespace(host.namespace), tmp_path))
-            for host in wan.hosts
+            host.name: stack.enter_context(open_shell(host.name, enter_namespace(host.namespace))) for host in wan.hosts
         }
-        for shell in shells.values():
-            # Each host has its own /etc, so it may read its configuration.
-            assert shell.run("unset WEAVE_CONFIG; rm -f /etc/sysconfig/weave; mkdir -p /etc/default") == (0, "")
         assert shells["office1"].run("ip netns add web") == (0, "")
         follow_session(PAGE.read_text(), shells)
         if absence == "stops":
