@@ -90,6 +90,17 @@ class Network:
         address = _connect_to_lan(beside.gateway, namespace, "eth0")
         return self._register_host(SiteHost(number, namespace, address, "", name, beside.public, beside.gateways))
 
+    def renew_host(self, host: SiteHost) -> str:
+        """Replace a host's namespace with one that has only its uplink, as after a reboot, and return its name."""
+        cidr = run("ip", "-n", host.namespace, "-4", "-brief", "address", "show", "eth0").split()[2]
+        via = run("ip", "-n", host.namespace, "route", "show", "default").split()[2]
+        run_ip(host.namespace, f"link set eth0 netns {self.core}")
+        run("ip", "netns", "delete", host.namespace)
+        run("ip", "netns", "add", host.namespace)
+        run_ip(self.core, f"link set eth0 netns {host.namespace}")
+        run_ip(host.namespace, f"addr add {cidr} dev eth0", "link set eth0 up", f"route add default via {via}")
+        return host.namespace
+
     def join_privately(self, one: SiteHost, other: SiteHost) -> None:
         """Connect two hosts by a second interface, on which they have 10.0.0.1 and 10.0.0.2."""
         run_ip(one.namespace, f"link add eth1 type veth peer name eth1 netns {other.namespace}")

@@ -1,0 +1,127 @@
+"""`weave init`, `invite` and `join` on hosts without systemd. test_first_mesh.py has the hosts with it."""
+
+from collections.abc import Iterator
+
+import pytest
+
+from tests.console_sessions import Shell, await_success, open_hosts, run_ok
+
+pytestmark = pytest.mark.timeout(600)
+
+Hosts = tuple[Shell, ...]
+CONFIGURATION = "find /etc/weave /etc/default/weave -type f 2>/dev/null | sort | xargs -r sha256sum"
+EVERYTHING = f"{CONFIGURATION}; ls -A /etc /var/lib; ip -brief link; nft list tables"
+PID = "cat /run/weave/weaver.pid"
+
+
+@pytest.fixture
+def hosts() -> Iterator[Hosts]:
+    with open_hosts("hub", "laptop", "third") as shells:
+        yield tuple(shells.values())
+
+
+def invite(hub: Shell, arguments: str) -> str:
+    return run_ok(hub, f"weave invite {arguments}").strip()
+
+
+def expect_refusal(shell: Shell, command: str, reason: str, unchanged: str = EVERYTHING) -> None:
+    before = run_ok(shell, unchanged)
+    status, output = shell.run(command)
+    assert (status, output.count("\n")) == (1, 1) and reason in output, output
+    assert run_ok(shell, unchanged) == before
+
+
+def await_ping(shell: Shell, name: str) -> None:
+    await_success(shell, f'ping -c 1 -W 1 "$(weave dns-lookup {name})"')
+
+
+def test_host_joins_repeats_returns_after_a_revocation_and_leaves(hosts: Hosts) -> None:
+    hub, laptop, third = hosts
+    run_ok(hub, "ip route add 10.40.0.0/16 via 192.168.1.1")
+    run_ok(hub, "ip link add docker0 up type bridge && ip address add 172.17.0.1/16 dev docker0")
+    assert "does not survive a reboot" in run_ok(hub, "weave init --dns-domain corp.internal. --port 7000")
+    line = invite(hub, "laptop")
+    assert "laptop.corp.internal (172.30." in run_ok(laptop, f'echo "{line}" | fold -w 30 | weave join --mtu 1300 -')
+    run_ok(laptop, 'ping -c 1 "$(weave dns-lookup hub)"')
+    assert "DefaultSubnet: 172.30.0.0/17" in run_ok(laptop, "weave status")
+    assert run_ok(laptop, "weave status targets; stat -c %a /etc/weave/*") == "192.168.1.11\n600\n600\n"
+
+    for shell, command in ((hub, "weave init"), (laptop, line)):
+        before = run_ok(shell, f"{PID}; {EVERYTHING}")
+        run_ok(shell, command)
+        assert run_ok(shell, f"{PID}; {EVERYTHING}") == before
+    password, _, key = run_ok(laptop, "cat /etc/weave/mesh-password /etc/weave/host-key").split()
+    bundle = run_ok(laptop, "weave report --bundle -o - | tar -xzO; echo")
+    assert "key-file" in bundle
+    assert not any(secret in bundle for secret in (password, key[50:80], line[40:80]))
+
+    expect_refusal(laptop, "weave init", "has joined a mesh")
+    expect_refusal(laptop, "weave invite third", "the host that ran 'weave init'")
+    expect_refusal(laptop, invite(hub, "third"), "not as the token's peer")
+    expect_refusal(hub, "weave invite hub", "name of this host")
+    expect_refusal(hub, "weave init --ipalloc-range 10.9.0.0/16", "another --ipalloc-range")
+    address = run_ok(laptop, "weave expose")
+    run_ok(hub, "weave revoke third && weave revoke laptop")
+    run_ok(laptop, invite(hub, "laptop"))
+    assert run_ok(laptop, "weave expose") == address
+    await_ping(hub, "laptop")
+
+    run_ok(third, "weave init")
+    expect_refusal(laptop, other := invite(third, "laptop"), "another password or range")
+    run_ok(laptop, "weave reset")
+    assert run_ok(laptop, "ls /etc/weave; grep -e -- /etc/default/weave").split() == ["--mtu=1300"]
+    run_ok(laptop, other)
+    await_ping(laptop, "third")
+
+
+def test_failed_command_says_why_and_leaves_a_new_host_as_it_was(hosts: Hosts) -> None:
+    hub, laptop, third = hosts
+    expect_refusal(hub, "weave invite laptop", "weave init")
+    expect_refusal(hub, "weave init --trusted-subnets 10.0.0.0/8", "without a host's key")
+    expect_refusal(hub, "weave init --host 192.168.1.99", "192.168.1.99")
+    run_ok(hub, "weave init")
+    expect_refusal(hub, "weave invite laptop --via http://hub", "invalid --via")
+    expect_refusal(laptop, misled := invite(hub, "laptop --via 192.168.1.13"), "connection refused")
+    before = run_ok(laptop, EVERYTHING)
+    run_ok(laptop, f"{misled} & until weave status; do sleep 0.1; done; kill -HUP $!; ! wait $!")
+    assert run_ok(laptop, EVERYTHING) == before
+
+    line = invite(hub, "laptop")
+    run_ok(laptop, "ip route add 10.40.0.0/16 via 192.168.1.1")
+    expect_refusal(laptop, line, "overlaps the route 10.40.0.0/16")
+    run_ok(laptop, "ip route del 10.40.0.0/16")
+    run_ok(hub, "weave revoke laptop")
+    expect_refusal(laptop, line, "revoked")
+
+    run_ok(laptop, line := invite(hub, "laptop"))
+    ranges = run_ok(hub, "weave report -f '{{json .IPAM.Entries}}'; echo")
+    expect_refusal(third, line, "each host needs a token")
+    assert run_ok(hub, "weave report -f '{{json .IPAM.Entries}}'; echo") == ranges
+    await_ping(hub, "laptop")
+
+
+def test_launched_mesh_invites_with_its_password_and_then_gets_keys(hosts: Hosts) -> None:
+    hub, laptop, third = hosts
+    launch = "weave launch --password ' $s3\"cret' --ipalloc-range 10.9.0.0/16 --conn-limit 77"
+    run_ok(hub, f"{launch} && weave expose -h hub")
+    address = run_ok(laptop, f"{launch} 192.168.1.11 >/dev/null 2>&1 && weave expose")
+    run_ok(third, invite(laptop, "third"))
+    await_ping(third, "hub")
+    run_ok(hub, "weave password rotate --finish || weave password finish")
+
+    expect_refusal(hub, "weave init", "add --keys-optional")
+    run_ok(hub, "weave init --keys-optional")
+    await_success(hub, "weave status | grep 'Peers: 3'")
+    expect_refusal(hub, "weave init", "have no key yet")
+    lines = {laptop: invite(hub, "laptop"), third: invite(hub, "third")}
+    failing = lines[laptop].replace("--keys-optional", "--host 192.168.1.99")
+    expect_refusal(laptop, failing, "192.168.1.99", f"{CONFIGURATION}; weave status targets")
+    await_ping(laptop, "hub")
+
+    for shell, line in lines.items():
+        run_ok(shell, line)
+    for shell, line in {hub: "weave init", **lines}.items():
+        run_ok(shell, line.replace("--keys-optional", ""))
+        assert run_ok(shell, "weave report -f '{{.HostKeys.Required}}'").strip() == "true"
+    assert run_ok(laptop, "grep -q conn-limit=77 /etc/default/weave && weave expose") == address
+    await_ping(third, "laptop")
