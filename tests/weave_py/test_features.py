@@ -60,7 +60,7 @@ def test_hook_returns_functions_in_the_order_of_the_features():
     hook.register(define_in("docker.cleanup"))
     hook.register(define_in("bgp.cleanup"))
     assert [function() for function in hook.load()] == ["bgp.cleanup", "docker.cleanup"]
-    assert [function() for function in hook.load(SimpleNamespace(docker=None))] == ["bgp.cleanup"]
+    assert [function() for function in hook.load(SimpleNamespace(docker=None, key_file=""))] == ["bgp.cleanup"]
 
 
 @pytest.mark.parametrize("module", ["bgp.report", "monitor.cleanup", "bgp.cleanup"])

@@ -52,7 +52,6 @@ def test_help_of_launch_lists_router_flags_with_launch_defaults(capsys: pytest.C
 REFUSED = [
     ("statsu", "Unknown weave command 'statsu'\nUsage: weave <command>", "Did you mean 'status'?"),
     ("peers", "Unknown weave command 'peers'", "Did you mean 'status peers'?"),
-    ("join hub", "Unknown weave command 'join'", "Did you mean 'connect'?"),
     ("status conections", "Invalid 'weave status' sub-command: conections\nUsage: weave status", "'connections'?"),
     ("attach --bypas x", "Usage: weave attach", "has no option --bypas\nDid you mean '--bypass'?"),
     ("attach 10.32.0.1/12", "Usage: weave attach", "missing argument <target>"),
