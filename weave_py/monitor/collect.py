@@ -123,6 +123,10 @@ class StateCollector:
         self.round_trips: dict[PeerName, float] = {}
         self._pod_names = PodNameCache(partial(read_port_names, sources.bridge))
 
+    @property
+    def is_encrypted(self) -> bool:
+        return bool(self._sources.service.router.passwords)
+
     def collect_fields(self, now: float, *, measure: bool) -> Fields:
         """All current fields at the Unix time `now`. Without `measure`, links keep their last statistics."""
         fields: dict[str, FieldValue] = {"about": self._about, "relay": (1,)}

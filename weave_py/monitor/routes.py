@@ -85,6 +85,8 @@ async def _show_mesh(monitor: "MeshMonitor", request: Request) -> Response:
     from weave_py.monitor import text
 
     def render() -> Response:
+        if _wants_json(request) and request.flag("totals"):
+            return _json_response(text.count_totals(nodes) | {"Encryption": monitor.collector.is_encrypted})
         if _wants_json(request) and request.flag("no-links"):
             return _json_response({"Nodes": text.describe_nodes(nodes, now)})
         if _wants_json(request):

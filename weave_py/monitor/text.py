@@ -1,12 +1,21 @@
 """Formats the mesh as text and as JSON, for `weave status mesh`. Sans-IO."""
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from mesh.base.names import PeerName, format_peer_name
 from mesh.topology.states import PeerState
 from weave_py.log import escape_unprintable
-from weave_py.monitor.mesh import Health, LinkStatistics, MergedLink, MeshNode, list_links, list_reported_pods
+from weave_py.monitor.mesh import (
+    Health,
+    LinkStatistics,
+    MergedLink,
+    MeshNode,
+    ReportedLink,
+    list_links,
+    list_reported_pods,
+)
 from weave_py.monitor.store import select_fields
 from weave_py.monitor.wording import FOR_SCRIPTS, Wording
 from weave_py.runtime.finding import pluralize
@@ -44,6 +53,26 @@ def build_document(nodes: Mapping[PeerName, MeshNode], ourself: PeerName, now: f
             for link in links
         ],
     }
+
+
+def count_totals(nodes: Mapping[PeerName, MeshNode]) -> dict[str, Any]:
+    """Count the connected nodes' versions, links, addresses and problems. A problem of several nodes counts once."""
+    present = [node for node in nodes.values() if not node.is_absent]
+    links = [link.state for link in list_links(nodes)]
+    return {
+        "Versions": Counter(node.read_field("about", "")[0] or "unknown" for node in present),
+        "Links": Counter(map(_classify_link, links)),
+        "PoorLinks": sum(link.health is not Health.WELL for link in links),
+        "ActiveIPs": sum(int(node.read_field("space", "", 0, 0)[2]) for node in present),
+        "Problems": len({(problem.check, problem.what) for node in present for problem in node.problems}),
+    }
+
+
+def _classify_link(link: ReportedLink) -> str:
+    if link.via:
+        return "relayed"
+    # In a very large mesh, each node reports only some of its links.
+    return "broken" if link.health is Health.BROKEN else link.describe_path() or "unreported"
 
 
 def describe_nodes(nodes: Mapping[PeerName, MeshNode], now: float) -> list[dict[str, Any]]:

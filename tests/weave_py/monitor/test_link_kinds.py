@@ -11,7 +11,7 @@ from tests.weave_py.monitor.synthetic import SyntheticMesh
 from weave_py.monitor.changes import diff_states
 from weave_py.monitor.paths import describe_route, trace_route
 from weave_py.monitor.relay_metrics import parse_metrics
-from weave_py.monitor.text import build_document
+from weave_py.monitor.text import build_document, count_totals
 
 LINK = ("established", "sleeve", "", 1414, "", "10.0.0.2:6783")
 VIA = ("00:00:00:00:00:01", "hub", "hole punching failed", 1)
@@ -29,6 +29,16 @@ def test_document_has_the_kind_of_each_link_and_the_public_addresses():
     assert len(office) == 6
     start, end = mesh.peers[6], mesh.peers[-1]
     assert "why relayed: hole punching failed" in describe_route(nodes, trace_route(nodes, start, end), end)
+
+
+def test_totals_agree_with_the_document():
+    mesh = SyntheticMesh(15)
+    mesh.spread_over_sites()
+    totals, document = count_totals(mesh.list_nodes()), build_document(mesh.list_nodes(), mesh.ourself, 0.0)
+    assert (totals["Versions"].total(), totals["Links"].total()) == (15, len(document["Links"]))
+    assert totals["Links"]["relayed"] == sum(link["Kind"] == "relayed" for link in document["Links"])
+    assert totals["PoorLinks"] == sum(link["State"] != "well" for link in document["Links"])
+    assert totals["ActiveIPs"] == sum(node["ActiveIPs"] for node in document["Nodes"]) > 0
 
 
 @pytest.mark.parametrize(
