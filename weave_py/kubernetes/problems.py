@@ -6,7 +6,7 @@ from linux import sysctl
 from linux.netlink.rtnetlink import Rtnetlink
 from weave_py.kubernetes.password_secret import SecretKey, SecretState
 from weave_py.runtime.check import Check, CheckedHost
-from weave_py.runtime.finding import Finding, Severity
+from weave_py.runtime.finding import EDIT_PROXY, RESTART_PROXY, Finding, Severity
 from weave_py.runtime.hooks import LIST_CHECKS
 from weave_py.runtime.problems import ProblemType
 
@@ -18,11 +18,6 @@ _REMEDIES = {
 }
 _DEFAULT_REMEDY = "check the API server and the node's connection to it: kubectl get --raw /readyz"
 _MAX_NAMES = 5
-RESTART_PROXY = "kubectl -n kube-system rollout restart daemonset/kube-proxy"
-EDIT_PROXY = (
-    "under kubeadm: kubectl -n kube-system get configmap kube-proxy -o yaml | sed -E '{script}' | "
-    f"kubectl replace -f - && {RESTART_PROXY}"
-)
 
 CLUSTER_NOT_WATCHED = ProblemType(
     "cluster-not-watched",

@@ -1,8 +1,13 @@
-"""A finding of `weave doctor`: a problem with its remedy. Sans-IO."""
+"""A finding of `weave doctor`: a problem with its remedy. Sans-IO.
+
+deploy/kubectl-weave contains this module, so it must run under Python 3.9.
+"""
+
+from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from enum import StrEnum
+from enum import Enum
 from typing import TYPE_CHECKING, Any, TypedDict
 
 if TYPE_CHECKING:
@@ -18,17 +23,25 @@ EXIT_UNSEEN = 3
 UNSEEN_SUFFIX = "-unseen"
 # For remedies. `kubectl weave` narrows it to one pod if only one node has the finding.
 RESTART_ROUTERS = "kubectl -n kube-system rollout restart daemonset/weave-net"
+RESTART_PROXY = "kubectl -n kube-system rollout restart daemonset/kube-proxy"
+EDIT_PROXY = (
+    "under kubeadm: kubectl -n kube-system get configmap kube-proxy -o yaml | sed -E '{script}' | "
+    f"kubectl replace -f - && {RESTART_PROXY}"
+)
 SET_CLUSTER_MTU = (
     "set the Helm value mtu to {mtu}, or without Helm: "
     "kubectl -n kube-system set env daemonset/weave-net -c weave WEAVE_MTU={mtu}"
 )
 
 
-class Severity(StrEnum):
+class Severity(str, Enum):
     """An error means that something does not work; a warning, that it will fail when needed or is inefficient."""
 
     ERROR = "error"
     WARNING = "warning"
+
+    def __str__(self) -> str:
+        return self.value
 
 
 class FindingRow(TypedDict):
@@ -40,7 +53,7 @@ class FindingRow(TypedDict):
     Fixable: bool
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Finding:
     """`what` states the problem in one line, with its values. `remedy` is a single command where possible.
 
@@ -73,7 +86,7 @@ class Finding:
         return {name: getattr(self, name) for name in _ENCODED_FIELDS}
 
     @classmethod
-    def decode_fields(cls, row: Mapping[str, Any]) -> "Finding":
+    def decode_fields(cls, row: Mapping[str, Any]) -> Finding:
         """Raises KeyError or ValueError."""
         values = {name: row[name] for name in _ENCODED_FIELDS}
         return cls(Severity(values.pop("severity")), **values)
@@ -87,7 +100,7 @@ def choose_exit_code(codes: Iterable[str], *, has_gaps: bool) -> int:
     return EXIT_UNSEEN if unseen or has_gaps else 0
 
 
-def is_absence_a_fault(ipam: "IpamReport", *, on_kubernetes: bool) -> bool:
+def is_absence_a_fault(ipam: IpamReport, *, on_kubernetes: bool) -> bool:
     """Whether unreachable owners of addresses call for action. A laptop may sleep while nobody misses its range."""
     return on_kubernetes or not ipam.get("Plentiful")
 

@@ -10,7 +10,11 @@ A check of the doctor sets nothing: it yields `UNWRITTEN.describe(...)` for what
 
 A process has one registry, as it has one log, so that code which runs before any component exists can use it too.
 Programs decide by a problem's code. Its wording may change in any release.
+
+deploy/kubectl-weave contains this module, so it must run under Python 3.9.
 """
+
+from __future__ import annotations
 
 import contextlib
 import logging
