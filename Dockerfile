@@ -42,7 +42,7 @@ RUN apt-get update \
     && printf '#!/bin/sh\nexec weave "$@"\n' > /home/weave/weave \
     && chmod 755 /home/weave/*
 COPY --from=build /opt/weave /opt/weave
-# kubectl-weave is for users to copy to their machines (docs/kubernetes/operating.md).
+# By the file kubectl-weave, plugins recognise an image that has their steps.
 COPY deploy/kubectl-weave deploy/weave-bird /usr/local/bin/
 ENV PATH=/opt/weave/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin \
     PYTHONSAFEPATH=1 PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1

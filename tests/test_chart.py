@@ -14,6 +14,7 @@ import kubernetes_validate
 import pytest
 import yaml
 
+from lab.build_plugin import GATEWAY_OBJECTS, render_gateway_objects
 from tests.bird import BIRD_USER
 from weave_py import __version__
 from weave_py.arguments.parser import UsageError
@@ -170,7 +171,7 @@ def test_plain_manifests_are_those_of_the_chart(helm: str, tmp_path: Path) -> No
     assert {path.relative_to(tmp_path): path.read_text() for path in tmp_path.rglob("*.yaml")} == {
         path.relative_to(DEPLOY): path.read_text() for path in committed
     }
-    assert (tmp_path / "kubectl-weave").read_text() == (DEPLOY / "kubectl-weave").read_text()
+    assert render_gateway_objects(helm) == GATEWAY_OBJECTS.read_text()
 
 
 def test_http_policy_adds_nothing_until_it_is_enabled() -> None:

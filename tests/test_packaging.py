@@ -81,7 +81,7 @@ def test_wheel_has_one_top_level_package_with_both_shims(sdist, wheel):
     assert {name.partition("/")[0] for name in names} == {"weave_py", f"weave_py-{__version__}.dist-info"}
     libraries = {name.split("/")[2] for name in names if name.startswith("weave_py/_lib/")}
     assert libraries - {""} == {"dns", "fastdp", "linux", "mesh", "sleeve"}
-    assert "weave_py/cni/portmap_shim" in names
+    assert {"weave_py/cni/portmap_shim", "weave_py/kubectl/gateway_objects.json"} <= names
     assert {"weave_py/cni/cni_shim", "weave_py/docker/swarm_shim", "weave_py/monitor/static/index.html"} <= names
     assert {f"weave_py/cli/units/{path.name}" for path in (ROOT / "weave_py/cli/units").iterdir()} <= names
     assert "-cp311-abi3-" in wheel.name and "weave_py/_lib/sleeve/_sleeve.abi3.so" in names
@@ -90,7 +90,7 @@ def test_wheel_has_one_top_level_package_with_both_shims(sdist, wheel):
 def test_installed_wheel_connects_two_hosts_and_adds_a_pod(wheel, python, tmp_path):
     install(python, wheel)
     variables = {"PATH": f"{python.parent}:{os.environ['PATH']}", "WEAVE_SLEEVE": "native"}
-    for program in ("weaver", "weave-npc", "weave-kube"):
+    for program in ("weaver", "weave-npc", "weave-kube", "kubectl-weave"):
         run(python.with_name(program), "--help")
     # The example's namespaces have fixed names, and another test runs it too.
     example = f"mount -t tmpfs tmpfs /run; exec {ROOT / 'examples/two-hosts.sh'}"

@@ -29,11 +29,11 @@ from tests.weave_py.kube.api_server import serving
 from tests.weave_py.kube.objects import Objects
 from tests.weave_py.kube.resources import Object, Resource
 from weave_py.clusters.commands.changes import issue_token
-from weave_py.clusters.commands.manifest import GatewayExposure, build_manifest
 from weave_py.clusters.names import GATEWAY_NAME, NAMESPACE, OBJECT_NAME, STATUS_PORT
 from weave_py.clusters.secret import SETTINGS_KEY, ClusterSettings, Invitation, encode_settings
 from weave_py.clusters.state import ClusterSetStatus, read_status
 from weave_py.clusters.token import KEY_BYTES, MESH_ID_BYTES, SECRET_BYTES
+from weave_py.kubectl.gateway_objects import GatewayExposure, build_manifest
 
 TIMEOUT_S = 60.0
 # The routers' IPv6 prefix, and the part of it that pods use.

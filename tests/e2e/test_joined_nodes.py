@@ -35,7 +35,7 @@ from weave_py.clusters.commands.request import StepRequest
 from weave_py.clusters.commands.status import describe_clusters
 from weave_py.cni.pod import list_pod_ports
 from weave_py.daemon.reset import reset_host
-from weave_py.kubernetes.plugin_input import PluginInput
+from weave_py.kubectl.plugin_input import PluginInput
 from weave_py.npc.flows.wire import decode_table
 
 

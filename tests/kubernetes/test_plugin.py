@@ -3,10 +3,8 @@
 import json
 import re
 
-from lab.kubernetes.artifacts import CHECKOUT
-from lab.kubernetes.cluster import SYSTEM, TIMEOUT_S, Cluster
+from lab.kubernetes.cluster import TIMEOUT_S, Cluster
 from lab.kubernetes.pods import define_pod, start_pods
-from lab.kubernetes.product import DAEMONSET
 from lab.router import wait_until
 
 
@@ -26,8 +24,6 @@ def test_commands_find_their_pods(cluster: Cluster, namespace: str) -> None:
     diagnosis = json.loads(cluster.run("kubectl", "weave", "doctor", "--json", f"--timeout={TIMEOUT_S:.0f}s").stdout)
     assert diagnosis["NotChecked"] == {}
     assert diagnosis["Checked"] == [node.name for node in cluster.nodes]
-    copy = cluster.kubectl("exec", "-n", SYSTEM, DAEMONSET, "-c", "weave", "--", "cat", "/usr/local/bin/kubectl-weave")
-    assert copy.strip() == (CHECKOUT / "deploy/kubectl-weave").read_text().strip()
 
 
 def test_check_passes_in_a_restricted_namespace_and_cleans_up(cluster: Cluster, namespace: str) -> None:

@@ -50,7 +50,7 @@ def _below(packages: str) -> list[str]:
 
 _DATA_PATHS = "fastdp sleeve linux mesh/overlay weave_py/links"
 _STATE = "weave_py/ipam weave_py/addresses weave_py/containers weave_py/store"
-_KUBERNETES = "deploy Dockerfile weave_py/kubernetes weave_py/kube weave_py/cni"
+_KUBERNETES = "deploy Dockerfile weave_py/kubernetes weave_py/kubectl weave_py/kube weave_py/cni"
 # The name of each part, the patterns of its files, and its sources.
 _PATTERNS = (
     ("chaos", _in("e2e", "chaos"), f"mesh lab/chaos {_DATA_PATHS} {_STATE}"),
@@ -69,7 +69,7 @@ _PATTERNS = (
     ("reboots", _in("e2e", "reboots"), "weave_py/cli weave_py/config weave_py/docker weave_py/names examples/compose"),
     ("joining", _in("e2e", "join first_mesh"), "weave_py/membership"),
     ("state", _in("e2e", "state* restore name_* dns_address workflows"), f"dns weave_py/names {_STATE}"),
-    ("nodes", _in("e2e", "kube_*") + _below("kube kubernetes cni"), ""),
+    ("nodes", _in("e2e", "kube_*") + _below("kube kubectl kubernetes cni"), ""),
     ("gateways", _in("e2e", "joined_nodes cluster_services") + _below("clusters"), ""),
     ("hosts", _in("e2e"), "mesh weave_py/bridge weave_py/daemon weave_py/bgp weave_py/http weave_py/agreement"),
     ("containers", _in("cri") + _below("docker"), "weave_py/containers weave_py/cni"),
@@ -90,7 +90,8 @@ _PATTERNS = (
     ("cluster-policy", _in("kubernetes", "tutorial node_clients pod_lifetime allowed_traffic"), "weave_py/npc"),
     ("cluster-standalone", _in("kubernetes", "standalone"), "weave_py/npc"),
     ("cluster-http", _in("kubernetes", "http_policy*"), "weave_py/http_policy"),
-    ("cluster-joined", _in("kubernetes", "clusters"), "weave_py/clusters"),
+    ("cluster-joined", _in("kubernetes", "clusters"), "weave_py/clusters weave_py/kubectl"),
+    ("cluster-plugin", _in("kubernetes", "plugin_releases"), "weave_py/kubectl weave_py/kubernetes"),
     ("cluster", _in("kubernetes"), f"{_KUBERNETES} lab/kubernetes"),
     ("interop-workflows", _in("interop", "workflows endurance"), "mesh"),
     ("interop", _in("interop"), "mesh sleeve fastdp dns weave_py/ipam"),

@@ -127,7 +127,7 @@ def _run_container(arguments: Sequence[str], log: logging.Logger, last_error: _L
 def _run_subcommand(name: str, arguments: Sequence[str]) -> int:
     from linux.errors import HostError
     from weave_py.kube.errors import KubeError
-    from weave_py.kubernetes.corefile import CorefileError
+    from weave_py.kubectl.corefile import CorefileError
 
     module, function, _ = _SUBCOMMANDS[name]
     run: Callable[[Sequence[str]], int] = getattr(importlib.import_module(f"weave_py.{module}"), function)

@@ -1,7 +1,6 @@
 """`weave-kube check`: its objects, its probes between two network namespaces, and its table."""
 
 import json
-import random
 import socket
 import subprocess
 import sys
@@ -14,29 +13,33 @@ import pytest
 
 from tests.namespaces import namespace, run, within
 from tests.weave_py.kubernetes.test_plugin import FORWARDING, SLEEVE, format_node
-from weave_py.kubernetes.check import probes
-from weave_py.kubernetes.check.causes import PROBE_KINDS
-from weave_py.kubernetes.check.manifest import MAX_NODES, RELOAD_ANNOTATION, build_manifest, choose_nodes
-from weave_py.kubernetes.check.report import (
+from weave_py import __version__
+from weave_py.kubectl.check.causes import PROBE_KINDS
+from weave_py.kubectl.check.manifest import (
+    RELOAD_ANNOTATION,
+    CheckRun,
+    build_dns_annotations,
+    build_manifest,
+)
+from weave_py.kubectl.check.report import (
+    GAP_CODES,
     CheckVerdict,
     ClusterCheck,
     compute_exit_code,
     evaluate_checks,
     format_checks,
 )
-from weave_py.kubernetes.plugin_input import Object, PluginInput, PluginInputError, parse_plugin_input
+from weave_py.kubectl.diagnosis import NO_DIAGNOSIS
+from weave_py.kubectl.objects import Object
+from weave_py.kubectl.plugin_input import PluginInput, parse_plugin_input
+from weave_py.kubernetes.check import probes
+from weave_py.npc import problems as npc_problems
 from weave_py.npc.problems import CLUSTER_POLICIES_UNREAD, NODES_UNPUBLISHED
 from weave_py.runtime.finding import Finding, Severity
+from weave_py.runtime.problems import ProblemType
 
 NOW = 1_000_000_000.0
 DNS_SERVICE = {"kind": "Service", "metadata": {"creationTimestamp": "2001-09-09T01:45:40Z"}}
-
-
-@pytest.fixture(autouse=True)
-def plugin_in_image(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(
-        "weave_py.kubernetes.check.manifest._PLUGIN", Path(__file__).parents[3] / "deploy/kubectl-weave"
-    )
 
 
 def join_input(*objects: Object, sections: str = "") -> PluginInput:
@@ -49,9 +52,10 @@ def define_daemonset(**variables: str) -> Object:
     return {"kind": "DaemonSet", "spec": {"template": {"spec": pod}}}
 
 
-def start_objects(*installation: Object) -> list[Object]:
+def start_objects(daemonset: Object, dns_service: Object | None = None) -> list[Object]:
     """The objects of a check on the nodes a and b, as the API server returns them once the pods run."""
-    items: list[Object] = build_manifest(join_input(*installation), "ab", "run", "run", "weave.local.", NOW)["items"]
+    annotations = build_dns_annotations("weave.local.", dns_service, NOW) if dns_service else {}
+    items = build_manifest(CheckRun("run", "run", "ab"), daemonset, annotations)
     for item in items:
         number = item["metadata"]["name"].replace("udp", "2")[-1]
         if item["kind"] == "Pod":
@@ -67,22 +71,10 @@ def start_objects(*installation: Object) -> list[Object]:
 # --- objects ---
 
 
-def test_large_cluster_is_sampled_unless_its_nodes_were_named() -> None:
-    given = join_input(sections="@node down NoPod\n" + "".join(f"@node n{number} Ready\n" for number in range(500)))
-    assert len(set(choose_nodes(given, random.Random(1), all_nodes=False))) == MAX_NODES
-    assert set(choose_nodes(given, random.Random(1), all_nodes=True)) == {f"n{number}" for number in range(500)}
-
-
-def test_single_node_gets_two_pods_and_none_is_refused() -> None:
-    assert choose_nodes(join_input(sections="@node a Ready\n"), random.Random(), all_nodes=False) == ["a", "a"]
-    with pytest.raises(PluginInputError, match="no router runs"):
-        choose_nodes(join_input(sections="@node a NoPod\n"), random.Random(), all_nodes=True)
-
-
 @pytest.mark.parametrize("off", ["0", "false"])
 def test_existing_namespace_is_not_created_and_policy_follows_the_installation(off: str) -> None:
-    manifest = build_manifest(join_input(define_daemonset(EXPECT_NPC=off)), "ab", "run", "shop", "", NOW)
-    assert {(item["kind"], item["metadata"]["namespace"]) for item in manifest["items"]} == {
+    manifest = build_manifest(CheckRun("run", "shop", "ab"), define_daemonset(EXPECT_NPC=off), {})
+    assert {(item["kind"], item["metadata"]["namespace"]) for item in manifest} == {
         ("Pod", "shop"),
         ("Service", "shop"),
     }
@@ -95,10 +87,6 @@ def test_pods_in_a_new_namespace_do_not_depend_on_its_default_account() -> None:
 
 def test_probes_wait_for_coredns_if_weavedns_was_just_enabled() -> None:
     assert start_objects(define_daemonset(), DNS_SERVICE)[-1]["metadata"]["annotations"][RELOAD_ANNOTATION] == "90"
-
-
-def test_names_are_probed_if_their_service_was_deleted() -> None:
-    assert RELOAD_ANNOTATION in start_objects(define_daemonset(WEAVE_KUBE_DNS_NAMES="1"))[-1]["metadata"]["annotations"]
 
 
 # --- probes ---
@@ -255,7 +243,7 @@ def evaluate(sections: str, objects: list[Object] | None = None, link: str = "we
         "Links": [{"One": "2", "Other": "1", "State": link, "Reason": "nothing is received on UDP port 6784"}],
     }
     given = join_input(*objects or start_objects(define_daemonset()), sections=f"@node a Ready\n{sections}")
-    return {check.title: check for check in evaluate_checks(given, mesh)}
+    return {check.title: check for check in evaluate_checks(given, mesh, __version__)}
 
 
 def list_failures(checks: dict[str, ClusterCheck]) -> dict[str, list[str]]:
@@ -386,3 +374,8 @@ def test_links_of_a_node_that_the_mesh_lacks_are_unknown() -> None:
     objects = start_objects(define_daemonset())
     objects[-1]["spec"]["nodeName"] = "c"
     assert evaluate(format_results(1) + format_results(2), objects)["links"].verdict is CheckVerdict.UNKNOWN
+
+
+def test_codes_of_gaps_are_declared_by_the_policy_controller() -> None:
+    declared = {value.code for value in vars(npc_problems).values() if isinstance(value, ProblemType)}
+    assert GAP_CODES - declared == {NO_DIAGNOSIS.code}

@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 from tests.weave_py.kube.api_server import ApiServer
-from tests.weave_py.kube.test_corefile import ADDRESS, BLOCK, CLUSTER, DOMAIN, HAND_MADE
+from tests.weave_py.kubectl.test_corefile import ADDRESS, BLOCK, CLUSTER, DOMAIN, HAND_MADE
 from weave_py.kube.errors import KubeError
+from weave_py.kubectl.corefile import CorefileError
 from weave_py.kubernetes import subcommand
 from weave_py.kubernetes.coredns import StubDomain
-from weave_py.kubernetes.corefile import CorefileError
 
 K3S = CLUSTER + "import /etc/coredns/custom/*.server\n"
 LOG = logging.getLogger("test.coredns")

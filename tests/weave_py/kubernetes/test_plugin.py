@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from weave_py.daemon.examine import CheckResult, build_document
-from weave_py.kubernetes.plugin import redact_secrets, run_plugin_step
+from weave_py.kubectl.redaction import redact_secrets
+from weave_py.kubernetes.plugin import run_plugin_step
 from weave_py.runtime.finding import RESTART_ROUTERS, Finding, Severity
 
 FORWARDING = Finding(Severity.ERROR, "forwarding is off", "sysctl -w net.ipv4.ip_forward=1", check="kernel")

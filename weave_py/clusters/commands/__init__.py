@@ -2,7 +2,7 @@
 
 | step | does |
 | --- | --- |
-| `plan` | checks the command, and prints the objects; the plugin reads the Secret's settings, that of 0.2.0 all |
+| `plan` | checks the command, and prints the objects; only the plugin of 0.2.0 uses more than settings and port |
 | `await` | waits until the gateway has acted on them, and prints the result |
 | `token` | prints the token of the applied settings, which the plugin sends as an object of the kind `Plan` |
 | `status` | prints the table |
@@ -18,16 +18,13 @@ from weave_py.arguments.parser import UsageError
 from weave_py.clusters.commands.request import StepRequest, parse_request
 from weave_py.clusters.fields import Network
 from weave_py.clusters.names import ClusterError
+from weave_py.kubectl.plugin_input import EXIT_REPEAT, EXIT_START_OVER
 from weave_py.kubernetes.plugin import RUN_CLUSTER_STEP
-
-# The exit codes by which a step asks the plugin to delete the Secret and the gateways first, and to apply the objects
-# and then repeat the step.
-EXIT_START_OVER, EXIT_REPEAT = 3, 4
 
 
 @RUN_CLUSTER_STEP.register
 def run_cluster_step(step: str) -> int:
-    """Run a step and return its exit code. Raises PluginInputError."""
+    """Run a step and return its exit code. Raises PluginError."""
     try:
         request = parse_request(sys.stdin.buffer.read().decode(errors="replace"))
         return _STEPS[step](request)

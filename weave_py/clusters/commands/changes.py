@@ -9,16 +9,13 @@ from typing import NamedTuple
 from weave_py.arguments.fields import ExpectedError
 from weave_py.clusters.admission import find_refusal
 from weave_py.clusters.aliases import AddressPlan, check_plan, judge_alias, parse_aliases
-from weave_py.clusters.commands.manifest import DAEMONSET, GatewayExposure, build_manifest
 from weave_py.clusters.commands.request import NOT_JOINED, StepRequest
 from weave_py.clusters.fields import Network
 from weave_py.clusters.keys import ClusterKey
 from weave_py.clusters.members import Roster, read_roster
 from weave_py.clusters.names import (
     GATEWAY_NAME,
-    LABEL,
     MESH_PORT,
-    NAMESPACE,
     OBJECT_NAME,
     ClusterError,
     check_cluster_name,
@@ -27,7 +24,6 @@ from weave_py.clusters.names import (
 from weave_py.clusters.networks import choose_addresses, list_other_networks, list_serving_nodes
 from weave_py.clusters.removals import CLOSED
 from weave_py.clusters.secret import (
-    SETTINGS_KEY,
     ClusterSettings,
     Invitation,
     encode_settings,
@@ -46,6 +42,8 @@ from weave_py.clusters.token import (
 )
 from weave_py.config.values import parse_duration
 from weave_py.kube.resource import Object
+from weave_py.kubectl.gateway_objects import GatewayExposure, build_manifest, build_secret, read_exposure
+from weave_py.kubectl.objects import DAEMONSET
 from weave_py.runtime.finding import pluralize
 
 _LEAVE_FIRST = "run 'kubectl weave cluster leave' first"
@@ -64,7 +62,7 @@ class ChangePlan(NamedTuple):
 
 
 def plan_change(request: StepRequest, fetch_ranges: FetchRanges, entropy: Entropy) -> ChangePlan | None:
-    """None if the Secret and the gateways are to be deleted first. Raises ClusterError and PluginInputError."""
+    """None if the Secret and the gateways are to be deleted first. Raises ClusterError and PluginError."""
     roster = _read_roster(request)
     if roster and roster.is_member and roster.is_closed and request.action in ("invite", "revoke"):
         raise ClusterError(str(CLOSED))
@@ -87,7 +85,7 @@ def plan_declaration(request: StepRequest, fetch_ranges: FetchRanges, entropy: E
     else:
         settings = _confirm_settings(request, roster) if roster else _create_settings(request, fetch_ranges, entropy)
     # The addresses outlast the Service: a cluster without a port would not learn of their return.
-    if service and ((given := _parse_addresses(request, _read_exposure(service))) or not settings.follows_service):
+    if service and ((given := _parse_addresses(request, read_exposure(service))) or not settings.follows_service):
         settings = replace(settings, addresses=given, node_port=0, follows_service=not given)
     return _add_ranges(request, replace(settings, accepted=()))
 
@@ -136,7 +134,7 @@ def build_token(request: StepRequest) -> tuple[str, str]:
     roster, service = _read_roster(request), request.find_object("Service", GATEWAY_NAME)
     if roster is None or service is None:
         raise ClusterError(f"the Secret {OBJECT_NAME} or the Service {GATEWAY_NAME} was deleted: repeat the command")
-    settings, exposure = roster.settings, _read_exposure(service)
+    settings, exposure = roster.settings, read_exposure(service)
     # The Secret's last invitation may be that of a concurrent command. The plugin of 0.2.0 sends no plan.
     planned = next(map(read_settings, request.given.select_objects("Plan")), settings).invitations
     if not planned or (invitation := planned[-1]) not in roster.list_invitations():
@@ -158,9 +156,11 @@ def _plan_invitation(
     request: StepRequest, roster: Roster | None, fetch_ranges: FetchRanges, entropy: Entropy
 ) -> ChangePlan | None:
     service = request.find_object("Service", GATEWAY_NAME)
-    current = None if service is None else _read_exposure(service)
+    current = None if service is None else read_exposure(service)
     # A deleted Service gets its node port back, since clusters without a port of their own learn of no other.
-    exposure = _choose_exposure(request, current or GatewayExposure(port=roster.settings.node_port if roster else 0))
+    exposure = (current or GatewayExposure(port=roster.settings.node_port if roster else 0)).apply_options(
+        request.get_number("--port", "a port number"), load_balancer="--load-balancer" in request.values
+    )
     given = _parse_addresses(request, exposure)
     invitations = _add_invitation(request, roster, entropy)
     if roster is None or roster.settings.is_leaving:
@@ -192,19 +192,6 @@ def _add_invitation(request: StepRequest, roster: Roster | None, entropy: Entrop
     unlimited = (one for one in valid if not (one.expires_at or one.uses or expires_at or uses))
     new = next(unlimited, Invitation(entropy(SECRET_BYTES), removals, expires_at, uses))
     return *(one for one in valid if one != new), new
-
-
-def _read_exposure(service: Object) -> GatewayExposure:
-    spec = service["spec"]
-    port = spec["ports"][0].get("nodePort" if spec["type"] == "NodePort" else "port", 0)
-    return GatewayExposure(spec["type"], port, spec.get("externalTrafficPolicy") == "Local")
-
-
-def _choose_exposure(request: StepRequest, exposure: GatewayExposure) -> GatewayExposure:
-    """The Service stays as it is, unless an option changes it."""
-    if "--load-balancer" in request.values and exposure.type != "LoadBalancer":
-        exposure = GatewayExposure("LoadBalancer", MESH_PORT)
-    return exposure._replace(port=request.get_number("--port", "a port number") or exposure.port)
 
 
 def _parse_addresses(request: StepRequest, exposure: GatewayExposure) -> tuple[str, ...]:
@@ -359,10 +346,4 @@ def _build_objects(request: StepRequest, settings: ClusterSettings, exposure: Ga
 
 
 def _build_secret(request: StepRequest, settings: ClusterSettings) -> Object:
-    """It has no owner, since Kubernetes would delete a backup that is restored where the owner has another UID."""
-    metadata: Object = {"name": OBJECT_NAME, "namespace": NAMESPACE, "labels": LABEL}
-    if (current := request.find_object("Secret")) is not None:
-        # A concurrent command makes this one start again.
-        metadata["resourceVersion"] = current["metadata"]["resourceVersion"]
-    keys = {SETTINGS_KEY: encode_settings(settings)}
-    return {"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": keys}
+    return build_secret(encode_settings(settings), request.find_object("Secret"))

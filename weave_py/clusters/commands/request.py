@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from weave_py.arguments.parser import Option, Other, Syntax, UsageError, scan_arguments
 from weave_py.clusters.names import OBJECT_NAME, quote_value
 from weave_py.kube.resource import Object
-from weave_py.kubernetes.plugin_input import PluginInput, parse_plugin_input
+from weave_py.kubectl.plugin_input import PluginInput, parse_plugin_input
 
 # The plugin has converted the timeout to seconds.
 _JOIN_OPTIONS = ("--name", "--alias", "--accept", "--timeout")
@@ -46,7 +46,7 @@ class StepRequest:
 
 
 def parse_request(text: str) -> StepRequest:
-    """Raises PluginInputError and UsageError."""
+    """Raises PluginError and UsageError."""
     objects, *arguments = text.removesuffix("\0").split("\0")
     if not arguments or (action := arguments[0]) not in _OPTIONS:
         raise UsageError(f"usage: kubectl weave cluster {' | '.join(_OPTIONS)}")

@@ -19,7 +19,7 @@ from weave_py.clusters.state import STATUS_KEY, ClusterSetStatus, ClusterStatus,
 from weave_py.kube.client import KubeClient
 from weave_py.kube.errors import ApiError, KubeError
 from weave_py.kube.resource import CONFIG_MAPS, NODES, SECRETS, SERVICE_CIDRS, SERVICES, Object
-from weave_py.kubernetes.plugin_input import PluginInput
+from weave_py.kubectl.plugin_input import PluginInput
 from weave_py.kubernetes.subcommand import find_object
 
 _INTERVAL_S = 5.0

@@ -7,7 +7,6 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from mesh.base.timers import Backoff
-from weave_py.clusters.commands.manifest import DAEMONSET, find_router_container
 from weave_py.clusters.gateway.context import ReplicaContext
 from weave_py.clusters.names import GATEWAY_NAME, LABEL, MESH_PORT, OBJECT_NAME
 from weave_py.clusters.networks import choose_addresses, list_serving_nodes
@@ -25,6 +24,7 @@ from weave_py.kube.resource import (
     Object,
     Resource,
 )
+from weave_py.kubectl.objects import DAEMONSET, find_container
 from weave_py.runtime.component import Component, Tasks
 from weave_py.runtime.reconciler import Reconciler
 from weave_py.runtime.waiting import run_until_first_ends
@@ -143,5 +143,4 @@ async def retry_write(subject: str, write: Callable[[], Awaitable[None]], log: l
 
 
 def _read_image(daemonset: Object) -> str | None:
-    container = find_router_container(daemonset)
-    return None if container is None else str(container["image"])
+    return find_container(daemonset).get("image")

@@ -1,22 +1,21 @@
-"""`weave-kube check`: the steps of `kubectl weave check` (docs/kubernetes/operating.md), in their order.
+"""`weave-kube check`: the steps of `kubectl weave check` that run in each test pod, in their order.
 
-| step | runs in | does |
-| --- | --- | --- |
-| `manifest` | a router's pod | prints the test objects; the plugin reads their annotations, that of 0.2.0 all |
-| `serve` | each test pod | answers the probes |
-| `probe` | each test pod | tests the paths to the other pods, their Services and names, and the MTU |
-| `probe-flow` | each test pod | tests a UDP flow, before and after the plugin replaces its Service's endpoint |
-| `probe-policy` | each test pod | tests the NetworkPolicy, after the plugin has labelled the pods for it |
-| `report` | a router's pod | prints the table |
+| step | does |
+| --- | --- |
+| `serve` | answers the probes |
+| `probe` | tests the paths to the other pods, their Services and names, and the MTU |
+| `probe-flow` | tests a UDP flow, before and after the plugin replaces its Service's endpoint |
+| `probe-policy` | tests the NetworkPolicy, after the plugin has labelled the pods for it |
 
-The plugin makes all requests to the API server, so no step needs permissions. Their input is on standard input.
+The test objects come on standard input. Only older plugins call `manifest` and `report`, which are in `compat`.
 """
 
 import json
 import sys
 from collections.abc import Sequence
 
-from weave_py.kubernetes.plugin_input import PluginInput, PluginInputError, parse_plugin_input
+from weave_py.kubectl.objects import PluginError
+from weave_py.kubectl.plugin_input import PluginInput, parse_plugin_input
 
 _USAGE = """\
 Usage: weave-kube check manifest <run> <namespace> [--all-nodes] | serve | probe[-flow|-policy] <pod> | report
@@ -28,7 +27,9 @@ def run_check(arguments: Sequence[str]) -> int:
     try:
         match list(arguments):
             case ["manifest", run, namespace, *options] if options in ([], ["--all-nodes"]):
-                return _print_manifest(run, namespace, all_nodes=bool(options))
+                from weave_py.kubernetes.compat import print_check_manifest
+
+                return print_check_manifest(run, namespace, all_nodes=bool(options))
             case ["serve"]:
                 from weave_py.kubernetes.check.server import ProbeServer
 
@@ -45,11 +46,13 @@ def run_check(arguments: Sequence[str]) -> int:
                 print(json.dumps({"Results": run_flow_probes(_read_input(), pod)}))
                 return 0
             case ["report", *options] if options in ([], ["--standalone"]):
-                return _print_report(is_standalone=bool(options))
+                from weave_py.kubernetes.compat import print_check_report
+
+                return print_check_report(is_standalone=bool(options))
             case ["--help" | "-h"]:
                 print(_USAGE)
                 return 0
-    except PluginInputError as error:
+    except PluginError as error:
         print(error, file=sys.stderr)
         return 1
     print(_USAGE, file=sys.stderr)
@@ -58,37 +61,3 @@ def run_check(arguments: Sequence[str]) -> int:
 
 def _read_input() -> PluginInput:
     return parse_plugin_input(sys.stdin.read())
-
-
-def _print_manifest(run: str, namespace: str, *, all_nodes: bool) -> int:
-    import random
-    import time
-
-    from weave_py.console.client import CliError, call_router
-    from weave_py.kubernetes.check.manifest import build_manifest, choose_nodes
-
-    given = _read_input()
-    try:
-        domain = call_router("GET", "/domain").strip()
-    except CliError:
-        # The router's DNS is off. If the Service weave-dns exists nevertheless, the check will show that it fails.
-        domain = "weave.local."
-    nodes = choose_nodes(given, random.Random(), all_nodes=all_nodes)
-    print(json.dumps(build_manifest(given, nodes, run, namespace, domain, time.time())))
-    return 0
-
-
-def _print_report(*, is_standalone: bool) -> int:
-    from weave_py.console.client import JSON_TYPE, CliError, call_router
-    from weave_py.kubernetes.check.report import compute_exit_code, evaluate_checks, format_checks, omit_routers
-
-    given = _read_input()
-    try:
-        mesh = None if is_standalone else json.loads(call_router("GET", "/status/mesh", accept=JSON_TYPE))
-    except CliError:
-        mesh = None
-    checks = evaluate_checks(given, mesh)
-    if is_standalone:
-        checks = omit_routers(checks)
-    print(format_checks(checks))
-    return compute_exit_code(checks)

@@ -12,9 +12,8 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TypedDict
 
-from weave_py.kubernetes.check.manifest import (
+from weave_py.kubectl.check.manifest import (
     DENIED_PORT,
     DOMAIN_ANNOTATION,
     OPEN_PORT,
@@ -22,8 +21,10 @@ from weave_py.kubernetes.check.manifest import (
     RELOAD_ANNOTATION,
     STREAM_PORT,
 )
+from weave_py.kubectl.node_output import ProbeResult
+from weave_py.kubectl.objects import Object, PluginError, is_pod_ready
+from weave_py.kubectl.plugin_input import PluginInput
 from weave_py.kubernetes.check.server import NAME_QUERY, STREAM_BYTES
-from weave_py.kubernetes.plugin_input import Object, PluginInput, PluginInputError
 
 _MAX_THREADS = 128
 # The UDP flow has a fixed source port, so that it is the same flow before and after its endpoint is replaced.
@@ -56,15 +57,6 @@ class Timing:
 TIMING = Timing()
 
 
-class ProbeResult(TypedDict):
-    """A probe of the pod `Target`. `Error` is empty on success. `MTU` is the largest packet that passed."""
-
-    Check: str
-    Target: str
-    Error: str
-    MTU: int
-
-
 class ProbeError(Exception):
     """An attempt failed; the text is the same for all targets with this fault."""
 
@@ -84,10 +76,10 @@ class _Probe:
 
 
 def run_probes(given: PluginInput, own_name: str, *, policy: bool) -> list[ProbeResult]:
-    """Probe the other ready pods among the objects: their isolation, or everything else. Raises PluginInputError."""
+    """Probe the other ready pods among the objects: their isolation, or everything else. Raises PluginError."""
     pods = {pod["metadata"]["name"]: pod for pod in given.select_objects("Pod")}
     if own_name not in pods:
-        raise PluginInputError(f"the pod {own_name} is not among the test pods")
+        raise PluginError(f"the pod {own_name} is not among the test pods")
     services = {service["metadata"]["name"]: service for service in given.select_objects("Service")}
     probes: list[_Probe] = []
     for name, pod in pods.items():
@@ -119,11 +111,6 @@ def run_flow_probes(given: PluginInput, own_name: str) -> list[ProbeResult]:
 def _run_concurrently(probes: list[_Probe]) -> list[ProbeResult]:
     with ThreadPoolExecutor(_MAX_THREADS) as executor:
         return list(executor.map(_repeat_probe, probes))
-
-
-def is_pod_ready(pod: Object) -> bool:
-    conditions = pod.get("status", {}).get("conditions", ())
-    return any(condition["type"] == "Ready" and condition["status"] == "True" for condition in conditions)
 
 
 def _list_addresses(pod: Object) -> list[str]:

@@ -10,7 +10,7 @@ import socket
 import threading
 import time
 
-from weave_py.kubernetes.check.manifest import DENIED_PORT, OPEN_PORT, STREAM_PORT
+from weave_py.kubectl.check.manifest import DENIED_PORT, OPEN_PORT, STREAM_PORT
 
 _MAX_DATAGRAM_BYTES = 1 << 16
 # Longer than a pod's name, so that the answer amplifies nothing.

@@ -18,11 +18,11 @@ from tests.weave_py.kube.api_server import ApiServer
 from tests.weave_py.kube.members import until
 from tests.weave_py.kube.objects import Objects
 from tests.weave_py.kube.resources import MULTICLUSTER, Object
-from weave_py.clusters.commands.manifest import build_manifest
 from weave_py.clusters.member import Member, MemberView
 from weave_py.clusters.services.controller import ServicesController
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
+from weave_py.kubectl.gateway_objects import build_manifest
 
 LOG = logging.getLogger("services")
 PODS = ip_network("10.32.0.0/12"), ip_network("fd32::/108")

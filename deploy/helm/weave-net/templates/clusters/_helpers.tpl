@@ -1,6 +1,6 @@
 {{/*
-The gateways between clusters. render-manifests also copies these templates into deploy/kubectl-weave. There, a comment
-`# plugin: TEXT` replaces the value of its line, or is a line by itself, and lines with `# chart only` are left out.
+The gateways between clusters. script/generate also renders these templates into weave_py/kubectl/gateway_objects.json,
+without the lines that end with `# chart only`.
 
 `helm upgrade --reuse-values` from 0.2.0 lacks the defaults of `clusters`, so any of its values may be missing.
 */}}
@@ -17,8 +17,6 @@ metadata:
   {{- end }}
   {{- if eq (index . 1) "CustomResourceDefinition" }}
   annotations: {helm.sh/resource-policy: keep, argocd.argoproj.io/sync-options: Prune=false, kustomize.toolkit.fluxcd.io/prune: disabled}  # chart only
-  {{- else }}
-  # plugin: ownerReferences: [$owner]
   {{- end }}
   labels:
     app.kubernetes.io/part-of: weave-clusters

@@ -33,9 +33,8 @@ spec:
     spec:
       serviceAccountName: weave-gateway
       priorityClassName: system-cluster-critical
-      imagePullSecrets: {{ $placement.imagePullSecrets | default list | toJson }}  # plugin: $pull_secrets
-      nodeSelector: {{ merge (dict) ($clusters.nodeSelector | default dict) (.Values.nodeSelector | default dict) | toJson }}  # plugin: $node_selector
-      # plugin: affinity: $affinity
+      imagePullSecrets: {{ $placement.imagePullSecrets | default list | toJson }}
+      nodeSelector: {{ merge (dict) ($clusters.nodeSelector | default dict) (.Values.nodeSelector | default dict) | toJson }}
       # The DaemonSet's tolerations of all taints would keep a replica on a dead or drained node.
       tolerations:
         - {key: CriticalAddonsOnly, operator: Exists}
@@ -47,7 +46,6 @@ spec:
         - {{ toJson . }}
         {{- end }}
         {{- end }}
-# plugin: $tolerations
       # Unlike anti-affinity, this permits a single node, and ignores the pods that a rolling update is about to end.
       topologySpreadConstraints:
         - maxSkew: 1
@@ -66,8 +64,8 @@ spec:
       securityContext: {seccompProfile: {type: RuntimeDefault}}
       containers:
         - name: gateway
-          image: {{ quote $image.image }}  # plugin: "$router_image"
-          imagePullPolicy: {{ $image.imagePullPolicy }}  # plugin: $pull_policy
+          image: {{ quote $image.image }}
+          imagePullPolicy: {{ $image.imagePullPolicy }}
           command: [weave-kube, gateway]
           env:
             - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}

@@ -5,16 +5,15 @@
 {{ include "weave-net.gatewayObject" (list "v1" "Service" "weave-gateway") }}
   annotations: {{ $service.annotations | default dict | toJson }}  # chart only
 spec:
-  type: {{ $service.type }}  # plugin: $service_type
+  type: {{ $service.type }}
   ipFamilyPolicy: PreferDualStack
-  externalTrafficPolicy: {{ $service.externalTrafficPolicy | default "Cluster" }}  # plugin: $traffic_policy
+  externalTrafficPolicy: {{ $service.externalTrafficPolicy | default "Cluster" }}
   ports:
     {{- range list "TCP" "UDP" }}
     - name: mesh-{{ lower . }}
       protocol: {{ . }}
       targetPort: 7783
-      port: {{ ternary 0 $service.port $isNodePort | default 7783 }}  # plugin: $port
-      # plugin: $node_port_field
+      port: {{ ternary 0 $service.port $isNodePort | default 7783 }}
       {{- if and $isNodePort $service.port }}
       nodePort: {{ $service.port }}
       {{- end }}

@@ -4,10 +4,10 @@ import pytest
 import yaml
 
 from tests.kube_nodes import MANIFEST
-from weave_py.clusters.commands.manifest import GatewayExposure, build_manifest
 from weave_py.clusters.names import LABEL
 from weave_py.kube.resource import Object
-from weave_py.kubernetes.plugin_input import PluginInputError
+from weave_py.kubectl.gateway_objects import GatewayExposure, build_manifest
+from weave_py.kubectl.objects import PluginError
 
 OWNER = {"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRole", "metadata": {"name": "n", "uid": "u"}}
 
@@ -66,7 +66,7 @@ def test_pods_inherit_image_and_named_tolerations_but_no_privileges(daemonset: O
 
 def test_daemonset_that_is_being_uninstalled_is_refused(daemonset: Object) -> None:
     daemonset["spec"]["template"]["spec"]["containers"] = [{"name": "reset"}]
-    with pytest.raises(PluginInputError, match="being removed"):
+    with pytest.raises(PluginError, match="being removed"):
         build_manifest(daemonset, None)
 
 

@@ -7,9 +7,8 @@ rely on them. The doctor's findings on the nodes of the failed paths are more sp
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from weave_py.kubernetes.plugin import ClusterFinding
-from weave_py.kubernetes.problems import EDIT_PROXY, RESTART_PROXY
-from weave_py.runtime.finding import SET_CLUSTER_MTU, UNSEEN_SUFFIX, Severity
+from weave_py.kubectl.diagnosis import ClusterFinding
+from weave_py.runtime.finding import EDIT_PROXY, RESTART_PROXY, SET_CLUSTER_MTU, UNSEEN_SUFFIX, Severity
 
 DOCTOR = "kubectl weave doctor"
 RAISE_MTU = "raise the MTU of the nodes' network"

@@ -1,33 +1,34 @@
 """Evaluates the probes' results and formats the table of `kubectl weave check`, without I/O."""
 
+from __future__ import annotations
+
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from enum import StrEnum
+from enum import Enum
 
-from mesh.overlay.icmp import IPV6_MIN_MTU
-from weave_py import __version__
-from weave_py.kubernetes.check.causes import DOCTOR, POD_START_SUBJECTS, PROBE_KINDS, RAISE_MTU, select_causes
-from weave_py.kubernetes.check.manifest import DOMAIN_ANNOTATION, POD_LABEL
-from weave_py.kubernetes.check.probes import ProbeResult, is_pod_ready
-from weave_py.kubernetes.plugin import NO_DIAGNOSIS, ClusterFinding, merge_diagnoses
-from weave_py.kubernetes.plugin_input import Object, PluginInput
-from weave_py.log import escape_unprintable
-from weave_py.npc import problems as npc_problems
+from weave_py.kubectl.check.causes import DOCTOR, POD_START_SUBJECTS, PROBE_KINDS, RAISE_MTU, select_causes
+from weave_py.kubectl.check.manifest import DOMAIN_ANNOTATION, POD_LABEL
+from weave_py.kubectl.diagnosis import NO_DIAGNOSIS, ClusterFinding, describe_other_release, merge_diagnoses
+from weave_py.kubectl.node_output import ProbeResult, read_probe_results
+from weave_py.kubectl.objects import Object, is_pod_ready
+from weave_py.kubectl.plugin_input import PluginInput
+from weave_py.kubectl.terminal import escape_line
 from weave_py.runtime.finding import EXIT_UNSEEN, abbreviate_names, pluralize
 
 # The doctor's findings about what no probe can show.
-_GAP_CODES = {
+GAP_CODES = {
     NO_DIAGNOSIS.code,
-    npc_problems.CLUSTER_POLICIES_FORBIDDEN.code,
-    npc_problems.CLUSTER_POLICIES_UNREAD.code,
-    npc_problems.FOREIGN_POLICIES_EXIST.code,
-    npc_problems.FOREIGN_POLICIES_UNREAD.code,
-    npc_problems.NODES_UNPUBLISHED.code,
-    npc_problems.OLDER_NODES.code,
+    "nodes-unpublished",
+    "npc-cluster-policies",
+    "npc-cluster-policies-unread",
+    "npc-foreign-policies",
+    "npc-foreign-policies-unseen",
+    "npc-older-nodes",
 }
+_IPV6_MIN_MTU = 1280
 
 
-class CheckVerdict(StrEnum):
+class CheckVerdict(str, Enum):
     """SKIPPED means nothing to test, or that another row has the cause; UNKNOWN, that a test is missing."""
 
     PASSED = "passed"
@@ -37,7 +38,7 @@ class CheckVerdict(StrEnum):
     FAILED = "FAILED"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class ClusterCheck:
     """A row of the table. Its problems and their remedy follow the table."""
 
@@ -53,12 +54,20 @@ class ClusterCheck:
 _Results = Mapping[tuple[str, str], Sequence[ProbeResult]]
 
 
-def evaluate_checks(given: PluginInput, mesh: Object | None) -> list[ClusterCheck]:
-    """The rows of the table. `mesh` is the document of `/status/mesh`, if the router answered."""
+def report_checks(given: PluginInput, mesh: Object | None, version: str, *, is_standalone: bool) -> tuple[str, int]:
+    """Return the output and the exit code of `kubectl weave check`. `version` is the newest router's release."""
+    checks = evaluate_checks(given, mesh, version)
+    if is_standalone:
+        checks = omit_routers(checks)
+    return format_checks(checks), compute_exit_code(checks)
+
+
+def evaluate_checks(given: PluginInput, mesh: Object | None, version: str) -> list[ClusterCheck]:
+    """Return the rows of the table. `mesh` is the document of `/status/mesh`, if the router answered."""
     pods = given.select_objects("Pod")
     nodes = {pod["metadata"]["name"]: pod["spec"]["nodeName"] for pod in pods}
-    results = _collect_results(given)
-    findings = merge_diagnoses(given.select_sections("doctor"))["Findings"]
+    results = _collect_results(given, nodes)
+    findings = merge_diagnoses(given.select_sections("doctor"), version)["Findings"]
     rows = {check: _evaluate_probes(check, results, nodes, findings) for check in PROBE_KINDS}
     if domain := next((pod["metadata"].get("annotations", {}).get(DOMAIN_ANNOTATION) for pod in pods), None):
         rows["weavedns"] = replace(rows["weavedns"], title=domain)
@@ -70,7 +79,7 @@ def evaluate_checks(given: PluginInput, mesh: Object | None) -> list[ClusterChec
         if rows["service-source"].verdict is CheckVerdict.FAILED:
             rows["service-source"] = replace(rows["service-source"], verdict=CheckVerdict.WARNING)
     links = _evaluate_links(mesh, set(nodes.values()))
-    if gaps := _list_gaps(given, findings):
+    if gaps := _list_gaps(given, findings, version):
         rows["coverage"] = ClusterCheck("coverage", CheckVerdict.UNKNOWN, "incomplete", gaps, DOCTOR)
     return [_evaluate_routers(given), links, _evaluate_pods(given, findings), *rows.values()]
 
@@ -96,16 +105,17 @@ def compute_exit_code(checks: Sequence[ClusterCheck]) -> int:
     return EXIT_UNSEEN if CheckVerdict.UNKNOWN in verdicts else 0
 
 
-def _collect_results(given: PluginInput) -> _Results:
+def _collect_results(given: PluginInput, nodes: Mapping[str, str]) -> _Results:
     sections, flows = given.select_sections("pod"), given.select_sections("flow")
     # A flow proves something only if every pod has sent it both before and after the replacement.
-    is_complete = all((section.document or {}).get("Results") for section in flows)
+    is_complete = all(map(read_probe_results, flows))
     if is_complete and {section.detail for section in flows} == {"before", "after"}:
         sections += flows
     results: dict[tuple[str, str], list[ProbeResult]] = {}
     for section in sections:
-        for result in (section.document or {}).get("Results", ()):
-            results.setdefault((section.name, result["Target"]), []).append(result)
+        for result in read_probe_results(section) or ():
+            if result["Target"] in nodes:
+                results.setdefault((section.name, result["Target"]), []).append(result)
     return results
 
 
@@ -117,12 +127,12 @@ def _group_problems(problems: Iterable[tuple[str, str]]) -> list[str]:
     return [f"{abbreviate_names(list(names))}: {error}" for error, names in places.items()]
 
 
-def _list_gaps(given: PluginInput, findings: Sequence[ClusterFinding]) -> list[str]:
+def _list_gaps(given: PluginInput, findings: Sequence[ClusterFinding], version: str) -> list[str]:
     """Name the unenforced policies and the nodes of another release, with which all probes may pass."""
-    gaps = [(node, row["What"]) for row in findings if row["Code"] in _GAP_CODES for node in row["Nodes"]]
+    gaps = [(node, row["What"]) for row in findings if row["Code"] in GAP_CODES for node in row["Nodes"]]
     for node in given.select_sections("doctor"):
-        if node.document and (version := node.document.get("Version", "an older release")) != __version__:
-            gaps.append((node.name, f"the router runs {version}: finish the upgrade"))
+        if node.document and (other := describe_other_release(node, version)):
+            gaps.append((node.name, f"the router runs {other}: finish the upgrade"))
     return _group_problems(gaps)
 
 
@@ -170,7 +180,7 @@ def _evaluate_pods(given: PluginInput, findings: Sequence[ClusterFinding]) -> Cl
     for pod in pods:
         name = pod["metadata"]["name"]
         sections = [section for section in given.select_sections("pod") if section.name == name]
-        errors = [section.error for section in sections if section.document is None]
+        errors = [section.error for section in sections if read_probe_results(section) is None]
         if not is_pod_ready(pod):
             problems[name] = pod["spec"]["nodeName"], _explain_unready_pod(pod, given.select_objects("Event"))
         elif errors or not sections:
@@ -237,7 +247,7 @@ def _evaluate_probes(
             return ClusterCheck(kind.title, CheckVerdict.UNKNOWN, f"{summary}; not tested: {paths}")
         return ClusterCheck(kind.title, CheckVerdict.PASSED, summary)
     template = kind.remedy
-    if check == "mtu" and (not was_measured or mtu < IPV6_MIN_MTU):
+    if check == "mtu" and (not was_measured or mtu < _IPV6_MIN_MTU):
         # A smaller MTU would turn off IPv6 in pods.
         template = RAISE_MTU if was_measured else DOCTOR
     remedy = template.format(mtu=mtu, source=failed[0][0], target=failed[0][1])
@@ -246,10 +256,10 @@ def _evaluate_probes(
 
 
 def format_checks(checks: Sequence[ClusterCheck]) -> str:
-    """The table, followed by the problems and the remedy of each row that has some."""
+    """Format the table, followed by the problems and the remedy of each row that has some."""
     width = max(len(check.title) for check in checks)
     lines = [f"{'CHECK':<{width}}  {'RESULT':<7}  DETAILS"]
-    lines += [f"{check.title:<{width}}  {check.verdict:<7}  {check.summary}" for check in checks]
+    lines += [f"{check.title:<{width}}  {check.verdict.value:<7}  {check.summary}" for check in checks]
     for check in checks:
         if check.problems:
             lines += ["", f"{check.title}:", *(f"  {line}" for line in check.problems)]
@@ -257,4 +267,4 @@ def format_checks(checks: Sequence[ClusterCheck]) -> str:
                 lines.append(f"  likely cause, on {abbreviate_names(cause['Nodes'])}: {cause['What']}")
                 lines.append(f"  remedy: {cause['Remedy']}")
             lines.append(f"  {'otherwise' if check.causes else 'remedy'}: {check.remedy}")
-    return "\n".join(map(escape_unprintable, lines))
+    return "\n".join(map(escape_line, lines))

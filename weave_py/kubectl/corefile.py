@@ -1,18 +1,22 @@
 """Adds and removes the server block that forwards the mesh's domain from CoreDNS to WeaveDNS. Sans-IO.
 
 Only the text of that block changes, so removing it restores the Corefile byte for byte. A comment inside marks the
-block as ours. One without the comment counts as ours if it does nothing but forward to our Service: earlier releases
-had it written by hand, and `kubeadm upgrade` may drop comments. Source: corefile(5).
+block as ours. One without the comment counts as ours if it does nothing but forward to our Service: users of 0.1.0
+wrote it by hand, and `kubeadm upgrade` may drop comments. Source: corefile(5).
 """
+
+from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from weave_py.kubectl.objects import PluginError
+
 # The gateway between clusters has a block with its own comment, so that each of the two is changed alone.
 _MARKER, _GATEWAY_MARKER = "# Managed by weave-kube", "# Managed by weave-gateway"
-_GATEWAY_DOMAIN = "clusterset.local"
+GATEWAY_DOMAIN = "clusterset.local"
 _BOM = "\ufeff"
 # A quoted string, a comment, or a word. In a word, `#` hides only the rest of that word.
 _TOKEN = re.compile(r'(?P<quoted>"(?:\\.|[^"\\])*")|#[^\n]*|(?P<word>[^\s#\ufeff]+)(?:#\S*)?', re.DOTALL)
@@ -22,7 +26,7 @@ _CUSTOM_IMPORT = re.compile(r"(.*/)?custom/\*\.server")
 _DEFAULT_PORT = ":53"
 
 
-class CorefileError(Exception):
+class CorefileError(PluginError):
     """The Corefile cannot be changed safely. The message is one line with the remedy."""
 
 
@@ -54,7 +58,7 @@ class _Key(NamedTuple):
     port: str
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class _Block:
     """A server block or a snippet, and its position in the text."""
 
@@ -101,7 +105,14 @@ class Corefile:
     def serves(self, domain: str) -> bool:
         return any(block.serves(domain) for block in self._blocks)
 
-    def add_block(self, domain: str, address: str, importer: "Corefile | None" = None) -> Edit:
+    def may_forward(self, domain: str, address: str) -> bool:
+        """Whether any block forwards to the address, or the user's own block or an unknown import may do so."""
+        return not all(map(_CUSTOM_IMPORT.fullmatch, self._imports)) or any(
+            block.forwards_to(address) or (block.serves(domain) and not block.is_ours(domain, address))
+            for block in self._blocks
+        )
+
+    def add_block(self, domain: str, address: str, importer: Corefile | None = None) -> Edit:
         """Add our block, or update it. `importer` is the Corefile that imports this file. Raises CorefileError."""
         main = importer or self
         main._check_domain(domain)
@@ -129,7 +140,7 @@ class Corefile:
             notes.append(f"check that {self._imports[0]} has no block for {domain}: CoreDNS does not start with two")
         return Edit(text, tuple(notes))
 
-    def remove_block(self, domain: str, address: str, importer: "Corefile | None" = None) -> Edit:
+    def remove_block(self, domain: str, address: str, importer: Corefile | None = None) -> Edit:
         """Remove our block, also if the mesh had another domain. `address` is empty if the Service does not exist."""
         ours = [block for block in self._blocks if block.is_ours(domain, address)]
         service = choose_service(domain)
@@ -161,9 +172,9 @@ class Corefile:
     def _check_domain(self, domain: str) -> None:
         for block in self._blocks:
             for words, _ in self._list_directives(block, "kubernetes"):
-                for zone in filter(None, map(_normalize_zone, words[1:] or [key.zone for key in block.keys])):
+                for zone in filter(None, map(normalize_zone, words[1:] or [key.zone for key in block.keys])):
                     if f".{zone}".endswith(f".{domain}") or f".{domain}".endswith((f".svc.{zone}", f".pod.{zone}")):
-                        remedy = "remove it from the kubernetes plugin" if zone == _GATEWAY_DOMAIN else "choose another"
+                        remedy = "remove it from the kubernetes plugin" if zone == GATEWAY_DOMAIN else "choose another"
                         raise CorefileError(f"the domain {domain} overlaps the cluster's domain {zone}: {remedy}")
 
     def _describe_missing_reload(self) -> Iterator[str]:
@@ -262,19 +273,19 @@ class Corefile:
 
 def choose_service(domain: str) -> str:
     """Return the name of the Service to which the domain is forwarded."""
-    return "weave-clusterset-dns" if domain == _GATEWAY_DOMAIN else "weave-dns"
+    return "weave-clusterset-dns" if domain == GATEWAY_DOMAIN else "weave-dns"
 
 
 def _choose_marker(domain: str) -> str:
-    return _GATEWAY_MARKER if domain == _GATEWAY_DOMAIN else _MARKER
+    return _GATEWAY_MARKER if domain == GATEWAY_DOMAIN else _MARKER
 
 
 def _parse_key(text: str) -> _Key:
     match = _KEY.fullmatch(text.replace("\n", " "))
     assert match is not None, "every part of the pattern is optional"
-    return _Key((match["scheme"] or "dns").lower(), _normalize_zone(match["zone"]), match["port"] or "")
+    return _Key((match["scheme"] or "dns").lower(), normalize_zone(match["zone"]), match["port"] or "")
 
 
-def _normalize_zone(zone: str) -> str:
+def normalize_zone(zone: str) -> str:
     """Return a zone in lower case without the final dot; the root is empty."""
     return zone.lower().removesuffix(".")

@@ -1,25 +1,36 @@
-"""Parses the text that `kubectl weave` pipes into the image, without I/O.
+"""The input of the plugin's steps and summaries: Kubernetes objects, and the output of commands in pods. Sans-IO.
 
-The text begins with any number of JSON documents from `kubectl get`. Sections follow: a line `@KIND WORD ...`, and the
-output of one command, which is JSON if the command ran and an error message otherwise.
+As text, it begins with any number of JSON documents from `kubectl get`. The shell scripts up to 0.3.0 append sections:
+a line `@KIND WORD ...`, and the output of one command, which is JSON if the command ran and an error message otherwise.
 """
+
+from __future__ import annotations
 
 import json
 import re
 from dataclasses import dataclass
-from typing import Any
 
-Object = dict[str, Any]
-# The states of a node, as deploy/kubectl-weave names them, in which its router runs.
+from weave_py.kubectl.objects import Object, PluginError
+
+# The states of a node in which its router runs.
 RUNNING_STATES = ("Ready", "NotReady")
+EXIT_UNKNOWN_STEP = 2
+# The exit codes by which a step of `cluster` asks the plugin to delete the Secret and the gateways first, and to apply
+# the objects and then repeat the step.
+EXIT_START_OVER, EXIT_REPEAT = 3, 4
 _HEADER = re.compile(r"^@(node|pod|flow|doctor) (.*)\n?", re.MULTILINE)
 
 
-class PluginInputError(Exception):
-    """The input is not what the plugin sends. The text is one line."""
+def find_document(text: str) -> Object | None:
+    """Return the JSON object in a command's output, among any messages; None if there is none."""
+    start = re.search(r"^\{", text, re.MULTILINE)
+    try:
+        return json.JSONDecoder().raw_decode(text, start.start())[0] if start else None
+    except (ValueError, RecursionError):
+        return None
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Section:
     """The output of a command for a node or pod. `detail` is a node's state, or the name of a pod's probes."""
 
@@ -30,12 +41,12 @@ class Section:
 
     @property
     def document(self) -> Object | None:
-        """The command's JSON object, among any messages; None if there is none."""
-        start = re.search(r"^\{", self.output, re.MULTILINE)
-        try:
-            return json.JSONDecoder().raw_decode(self.output, start.start())[0] if start else None
-        except ValueError:
-            return None
+        return find_document(self.output)
+
+    @property
+    def version(self) -> str:
+        """The release that a doctor states. It is empty up to 0.2.0."""
+        return str((self.document or {}).get("Version", ""))
 
     @property
     def error(self) -> str:
@@ -43,7 +54,7 @@ class Section:
         return (self.output.strip().splitlines() or ["no output"])[-1]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class PluginInput:
     """The Kubernetes objects, with lists flattened, and the sections, sorted by name."""
 
@@ -58,7 +69,7 @@ class PluginInput:
 
 
 def parse_plugin_input(text: str) -> PluginInput:
-    """Raises PluginInputError."""
+    """Parse the standard input of a step. Raises PluginError."""
     documents, *parts = _HEADER.split(text)
     objects: list[Object] = []
     while documents := documents.lstrip():
@@ -66,10 +77,10 @@ def parse_plugin_input(text: str) -> PluginInput:
             document, end = json.JSONDecoder().raw_decode(documents)
             objects += document.get("items", [document])
         except (ValueError, AttributeError, TypeError):
-            raise PluginInputError("the input is not what 'kubectl weave' sends: expected Kubernetes objects") from None
+            raise PluginError("the input is not what 'kubectl weave' sends: expected Kubernetes objects") from None
         documents = documents[end:]
     sections = [
         Section(kind, words.partition(" ")[0], words.partition(" ")[2], output)
-        for kind, words, output in zip(parts[::3], parts[1::3], parts[2::3], strict=True)
+        for kind, words, output in zip(parts[::3], parts[1::3], parts[2::3])
     ]
     return PluginInput(tuple(objects), tuple(sorted(sections, key=lambda section: section.name)))

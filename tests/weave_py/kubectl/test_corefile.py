@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from weave_py.kubernetes.corefile import Corefile, CorefileError, Edit
+from weave_py.kubectl.corefile import Corefile, CorefileError, Edit
 
 DOMAIN, ADDRESS = "weave.local", "10.96.0.53"
 CLUSTER = """\

@@ -1,0 +1,71 @@
+"""`kubectl weave doctor`: merges the findings of all nodes, and examines the Corefile, which routers may not read."""
+
+from __future__ import annotations
+
+from weave_py.kubectl.check.manifest import (
+    serves_names,
+)
+from weave_py.kubectl.client import Kubectl, KubectlError
+from weave_py.kubectl.coredns import CoreDns, warn_on_failure
+from weave_py.kubectl.diagnosis import ClusterDiagnosis, build_cluster_finding, merge_diagnoses, report_diagnosis
+from weave_py.kubectl.gateways import (
+    find_deployment,
+)
+from weave_py.kubectl.invocation import Invocation
+from weave_py.kubectl.objects import (
+    PluginError,
+)
+from weave_py.kubectl.routers import (
+    Routers,
+)
+from weave_py.kubectl.terminal import warn
+from weave_py.runtime.finding import Severity
+from weave_py.runtime.problems import ProblemType
+
+_BLOCK_MISSING = ProblemType(
+    "coredns-block-missing",
+    "names",
+    Severity.ERROR,
+    "the Corefile in the ConfigMap {config_map} no longer forwards {domain} to {address}",
+    "if another tool writes the Corefile, add the block to its source (docs/kubernetes/pods.md)",
+)
+
+
+def run(kubectl: Kubectl, invocation: Invocation) -> int:
+    invocation.accept_only("--fix", "--json", "--timeout", "--configmap")
+    timeout, config_map, fix = invocation.get_timeout(60), invocation.get_config_map(), "--fix" in invocation.arguments
+    routers = Routers(kubectl, invocation)
+    routers.require_installation()
+    if not routers.selected:
+        raise PluginError(routers.describe_outage())
+    if not routers.running:
+        warn(routers.describe_outage())
+    elif fix and find_deployment(kubectl):
+        # The routers query this zone, so CoreDNS must have restarted before they are examined.
+        with CoreDns(kubectl, config_map).forward_clusterset():
+            pass
+    nodes = routers.run_doctors(routers.selected, timeout, fix=fix)
+    diagnosis = merge_diagnoses(nodes, routers.find_newest_version(nodes, timeout), routers.program)
+    if any(serves_names(router.container) for router in routers.running):
+        try:
+            _examine_corefile(CoreDns(kubectl, config_map), diagnosis, fix=fix)
+        except (KubectlError, PluginError) as error:
+            diagnosis["NotChecked"][f"CoreDNS ({str(error) or 'kubectl has failed'})"] = diagnosis["Nodes"]
+    text, code = report_diagnosis(diagnosis, as_json="--json" in invocation.arguments)
+    print(text)
+    return code
+
+
+def _examine_corefile(coredns: CoreDns, diagnosis: ClusterDiagnosis, *, fix: bool) -> None:
+    """Add a lost block to the diagnosis, or restore it."""
+    if not coredns.has_lost_block():
+        return
+    domain, nodes = coredns.mesh_domain, diagnosis["Nodes"]
+    if fix:
+        with warn_on_failure("CoreDNS is unchanged."):
+            coredns.add_block(domain)
+            diagnosis["Repaired"][f"restored the block for {domain}, which CoreDNS loads within two minutes"] = nodes
+            return
+    found = _BLOCK_MISSING.describe(config_map=coredns.config_map, domain=domain, address=coredns.find_address(domain))
+    diagnosis["Findings"].append(build_cluster_finding({**found.build_row(), "Fixable": True}, nodes))
+    diagnosis["Findings"].sort(key=lambda row: row["Severity"])
