@@ -7,7 +7,7 @@ there, or whose condition shows that they have had a ring, which matters if the 
   routers that start together finds no member.
 - While a member is outside the mesh, the router waits, however long that node is down: it may have the ring.
 - If all members are in the mesh and none has sent a ring, as after the deletion of the founder's Node, they found one
-  by unanimous consensus. Routers of Weave Net and of earlier releases take part in that.
+  by unanimous consensus. Routers of Weave Net and of releases up to 0.3.0 take part in that.
 
 Those routers do not wait for members, so one that starts without a ring can still found a second one.
 """
@@ -34,7 +34,7 @@ def plan_founding(document: Object, nodes: Collection[Object], own_node: str, in
     members = {name_of(node) for node in nodes if name_of(node) in listed or AVAILABLE.is_set_on(node)} - {own_node}
     if awaited := members.difference(in_mesh):
         return FoundingPlan(awaited=tuple(sorted(awaited)))
-    # Routers of earlier releases need only a majority of the nodes that the first of them has counted.
+    # Routers of releases up to 0.3.0 need only a majority of the nodes that the first of them has counted.
     record = registry.ring(document)
     counted = min(record.nodes, sum(map(runs_router, nodes))) if record and not record.founded else 0
     return FoundingPlan(max(len(members), counted // 2) + 1)
