@@ -60,12 +60,12 @@ class NameRegistry:
         self._inherited: set[Row] = set()
         # Those of them that are outside the domain. They stay stored, since its change may be a mistake.
         self._unserved: set[Row] = set()
-        # The containers whose names must be removed when they end. The container scan takes them from here.
-        self.watched: set[str] = set()
-        # The scan sets these: the current identifier for each previous one of a container, and a call that must
-        # precede a client's registration, and removes the names of an ended container with the same identifier.
-        self.renamed: dict[str, str] = {}
-        self.verify_owner: Callable[[str], Awaitable[None]] | None = None
+        # The host names and addresses of each container of this host.
+        self._by_container: dict[str, set[tuple[str, str]]] = {}
+        # The table of endpoints sets these. The first precedes a client's registration, and gets the container and
+        # whether the name must end with it. The second follows the registration.
+        self.prepare_owner: Callable[[str, bool], Awaitable[None]] | None = None
+        self.store_owner: Callable[[], Awaitable[None]] | None = None
         self._purge_timer: asyncio.TimerHandle | None = None
 
     def attach(self, open_channel: Callable[[str, Gossiper], Gossip]) -> None:
@@ -80,6 +80,7 @@ class NameRegistry:
             entries = table.add(hostname, container, number)
             self._channels[table].announce(entries)
             self._inherited.add((hostname, container, address))
+            self._index_row((hostname, container, address), present=True)
             if not entries:
                 self._unserved.add((hostname, container, address))
         if names := {hostname.lower() for hostname, _, _ in self._unserved}:
@@ -99,11 +100,8 @@ class NameRegistry:
 
     # --- names of this host ---
 
-    def add(self, hostname: str, container: str, address: str, *, check_alive: bool = False) -> bool:
-        """Register a name. Returns False, and ignores it, if it is invalid or outside the domain. Raises ValueError.
-
-        `check_alive`: the name is removed when the container ends, even if no scan finds the container on the bridge.
-        """
+    def add(self, hostname: str, container: str, address: str) -> bool:
+        """Register a name. Returns False, and ignores it, if it is invalid or outside the domain. Raises ValueError."""
         table, number = self._parse_address(address)
         if not is_valid_text(qualify_name(hostname)) or not is_valid_text(container):
             self._log.warning("Ignoring registration %.300r %s %.300r (%s)", hostname, address, container, VALID_TEXT)
@@ -114,8 +112,6 @@ class NameRegistry:
                 "Ignoring registration %s %s %s (not a subdomain of %s)", hostname, address, container, self.domain
             )
             return False
-        if check_alive and not container.startswith(_RESERVED_PREFIX):
-            self.watched.add(container)
         self._publish_entries(table, entries)
         return True
 
@@ -140,18 +136,28 @@ class NameRegistry:
         self._unserved -= rows
         self._inherited -= rows
         for row in rows:
+            self._index_row(row, present=False)
             self._journal.set_row(row, present=False)
         return len(rows)
 
     def container_died(self, container: str) -> int:
         """Remove the names of a container that ended; returns their number."""
-        return self.delete(container=container)
+        addresses = dict.fromkeys(address for _, address in self.list_names(container))
+        return sum(self.delete(container=container, address=address) for address in addresses)
+
+    def list_names(self, container: str) -> list[tuple[str, str]]:
+        """Return the host names that a container has registered here, each with its address."""
+        return sorted(self._by_container.get(container, ()))
+
+    def list_containers_at(self, address: str) -> set[str]:
+        """Return the containers that have registered a name for an address here."""
+        table, number = self._parse_address(address)
+        return {entry.container for entry in table.own_at(number)}
 
     def release_addresses(self, addresses: Iterable[str]) -> None:
         """Remove the names of addresses whose leases ended, except static names."""
         for address in addresses:
-            table, number = self._parse_address(address)
-            for container in {entry.container for entry in table.own_at(number)} - {STATIC_CONTAINER}:
+            for container in self.list_containers_at(address) - {STATIC_CONTAINER}:
                 self.delete(container=container, address=address)
 
     def own_names(self) -> list[Row]:
@@ -192,7 +198,15 @@ class NameRegistry:
         for entry in entries:
             row = entry.hostname, entry.container, self._format_address(table, entry)
             self._inherited.discard(row)
+            self._index_row(row, present=entry.live)
             self._journal.set_row(row, present=entry.live)
+
+    def _index_row(self, row: Row, *, present: bool) -> None:
+        hostname, container, address = row
+        names = self._by_container.setdefault(container, set())
+        (names.add if present else names.discard)((hostname, address))
+        if not names:
+            del self._by_container[container]
 
     def _parse_address(self, address: str) -> tuple[NameTable, int]:
         """The table for an address, and the address as a number. Raises ValueError."""

@@ -1,7 +1,9 @@
 """A name never outlives its address, in both families; names of external addresses stay."""
 
 import shutil
+import socket
 import sqlite3
+import subprocess
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -9,9 +11,13 @@ from pathlib import Path
 import pytest
 
 from lab.net import LabError, run
+from lab.releases import LATEST_RELEASE
 from lab.router import RANGE, Router, wait_until
 from tests.clusters import cluster, mesh_links
 from tests.disks import fill, small_disk
+from tests.namespaces import within
+from tests.releases import require_release
+from weave_py.bridge.ports.identity import read_own_cookie
 from weave_py.store.store import Store
 
 FLAGS = ("--ipalloc-range6", "fd12:3456:789a::/64", "--dns-listen-address", "127.0.0.1:5353")
@@ -220,16 +226,16 @@ def test_address_of_a_deleted_name_stays_with_its_namespace(unnamed_namespace, t
         router.add_name("label.weave.local", "label", addresses.split()[0])
         router.weave("attach", "net:10.33.0.0/24", unnamed_namespace)
         run("ip", "netns", "add", name)
-        with pytest.raises(LabError, match="is already on"):
-            router.weave("attach", name)
         router.stop()
         fill(disk / "ballast")
         router = testbed.start(1, [], *flags)
         assert router.request("POST", "/ip/refused").status != 200
+        with pytest.raises(LabError, match="no space left"):
+            router.weave("attach", name)
         (disk / "ballast").unlink()
-        wait_until("the name holds no lease", lambda: name not in router.list_allocations(), 40)
         assert router.weave("attach", name) != addresses
-        assert hostnames(router) == ["kept", "kept"]
+        assert router.weave("attach", unnamed_namespace) == addresses
+        assert hostnames(router) == ["kept", "kept", "label"]
 
 
 @pytest.mark.parametrize(("ipam", "event"), [("", "scan"), (RANGE, "crash")])
@@ -243,7 +249,6 @@ def test_running_namespace_keeps_its_records_when_its_name_is_deleted(unnamed_na
         if event == "crash":
             router.stop(kill=True)
             router = testbed.start(1, [], *FLAGS[2:])
-            wait_until("the name holds no lease", lambda: name not in router.list_allocations(), 20)
             router.stop()
             router = testbed.start(1, [], *FLAGS[2:])
         await_scan(router)
@@ -262,7 +267,9 @@ def test_identifier_that_is_reused_while_no_router_runs_inherits_no_name(unnamed
         router.stop(kill=True)
         # Parallel tests compete for a freed inode, so the state is made to describe an earlier namespace.
         with closing(Store(f"{router.directory}/weave")) as store:
-            store.set_flag("namespace cookies", store.flag("namespace cookies").replace('"}', '0"}'))
+            (record,) = store.endpoints.load(within(router.host.namespace, read_own_cookie))
+            store.endpoints.stage(record.id, record._replace(port=record.port + 100, namespace=f"{record.namespace}0"))
+            store.endpoints.commit()
         assert hostnames(testbed.start(1, [], *FLAGS[2:])) == []
 
 
@@ -306,3 +313,79 @@ def test_restart_keeps_what_a_namespace_got_before_its_name(unnamed_namespace: s
         assert sorted(hostnames(router)) == ["public", "web"]
         router.weave("detach", "10.32.0.1/12", name)
         assert "web" not in hostnames(router)
+
+
+def test_namespace_that_only_a_socket_holds_does_not_delay_the_clean_up_of_others() -> None:
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        router = testbed.start(1, [], *FLAGS[2:])
+        lingering, web = testbed.attach(1, container=1), testbed.attach(1, container=2)
+        router.weave("dns-add", web.namespace, "-h", "web.weave.local")
+        with within(lingering.namespace, socket.socket):
+            for container in (lingering, web):
+                run("ip", "netns", "del", container.namespace)
+            wait_until("the name is removed", lambda: not hostnames(router), 40)
+            wait_until("the lease ends", lambda: web.namespace not in router.list_allocations(), 80)
+            assert lingering.namespace in router.list_allocations()
+            # Its successor gets the address, which no other port has then.
+            run("ip", "netns", "add", lingering.namespace)
+            assert router.weave("attach", lingering.namespace).strip() == lingering.address
+            assert run("ip", "-n", router.host.namespace, "-brief", "link").count("vethwepl") == 1
+
+
+def test_running_container_keeps_one_address_when_its_name_is_deleted_and_reused() -> None:
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        router = testbed.start(1, [], *FLAGS[2:])
+        web = testbed.attach(1)
+        router.weave("dns-add", web.namespace, "-h", "web.weave.local")
+        with within(web.namespace, lambda: subprocess.Popen(["cat"], stdin=subprocess.PIPE)) as process:
+            run("ip", "netns", "del", web.namespace)
+            assert router.weave("attach", str(process.pid)).strip() == web.address
+            run("ip", "netns", "add", web.namespace)
+            assert router.weave("attach", web.namespace).strip() != web.address
+            assert (router.weave("attach", str(process.pid)).strip(), hostnames(router)) == (web.address, [])
+
+
+def test_namespaces_that_swap_their_names_keep_addresses_and_records() -> None:
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        router = testbed.start(1, [], *FLAGS[2:])
+        one, two = testbed.attach(1, container=1), testbed.attach(1, container=2)
+        for name, container in (("one", one), ("two", two)):
+            router.weave("dns-add", container.namespace, "-h", name)
+        spare = f"{testbed.underlay.prefix}-c3"
+        for old, new in ((one.namespace, spare), (two.namespace, one.namespace), (spare, two.namespace)):
+            run("nsenter", f"--net=/run/netns/{old}", "sh", "-c", f"ip netns attach {new} $$")
+            run("ip", "netns", "del", old)
+        router.stop()
+        router = testbed.start(1, [], *FLAGS[2:])
+        assert (router.weave("attach", one.namespace).strip(), hostnames(router)) == (two.address, ["one", "two"])
+        assert (router.weave("detach", two.namespace).strip(), hostnames(router)) == (one.address, ["two"])
+
+
+@pytest.mark.parametrize("crashes", [False, True])
+def test_rollback_and_second_upgrade_keep_leases_and_names(unnamed_namespace: str, crashes: bool) -> None:
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        router = testbed.start(1, [], *FLAGS[2:])
+        name, web = name_namespace(testbed, unnamed_namespace), testbed.attach(1, container=2)
+        router.weave("attach", name)
+        router.weave("dns-add", name, "-h", "renamed")
+        router.weave("dns-add", web.address, "192.0.2.2", web.namespace, "-h", "web")
+        run("ip", "-n", web.namespace, "address", "add", "10.32.0.99/12", "dev", "ethwe")
+        wait_until("the address is adopted", lambda: "10.32.0.99" in router.get("/ip"), 40)
+        if not crashes:
+            # 0.3.0 knows these two only from the lists that a clean stop writes.
+            router.weave("dns-add", "192.0.2.3", testbed.underlay.container(3), "-h", "unattached")
+            run("ip", "netns", "del", name)
+
+        def read_state() -> tuple[list[str], list[str]]:
+            return sorted(cidr for cidrs in router.list_allocations().values() for cidr in cidrs), hostnames(router)
+
+        before = read_state()
+        for build in (require_release(LATEST_RELEASE), None):
+            router.stop(kill=crashes)
+            router = testbed.start(1, [], *FLAGS[2:], build=build)
+            await_scan(router)
+            assert read_state() == before
+        run("ip", "-n", web.namespace, "address", "del", "10.32.0.99/12", "dev", "ethwe")
+        wait_until("the adopted address is released", lambda: "10.32.0.99" not in router.get("/ip"), 60)
+        router.weave("detach", unnamed_namespace)
+        assert list(router.list_allocations()) == [web.namespace] and "renamed" not in hostnames(router)

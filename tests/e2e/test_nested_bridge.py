@@ -10,6 +10,7 @@ from lab.router import wait_until
 from lab.traffic import ping
 from tests.clusters import cluster
 from tests.namespaces import namespace, within
+from tests.weave_py.containers.simulated_host import create_table
 from weave_py.bridge.device import ensure_bridge
 from weave_py.bridge.ports.docker_port import derive_port_name
 from weave_py.docker.component import StoredNetworks
@@ -53,7 +54,9 @@ async def test_docker_network_without_hairpin_mode(tmp_path: Path) -> None:
 
     store = Store(str(tmp_path / "weave"))
     no_engine: Any = None
-    plugin = NetworkDriver(None, Endpoints("weave"), StoredNetworks(store, no_engine), logging.getLogger("plugin"))
+    plugin = NetworkDriver(
+        create_table(), Endpoints("weave"), StoredNetworks(store, no_engine), logging.getLogger("plugin")
+    )
     with namespace() as host:
         within(host, lambda: ensure_bridge("weave", "0a:00:00:00:00:01", 1400))
         for name, options in (("plain", {}), ("nested", {"works.weave.hairpin": "false"})):

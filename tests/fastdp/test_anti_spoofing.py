@@ -1,5 +1,6 @@
 """The guard of a pod's port: which raw frames of a pod reach another container."""
 
+import asyncio
 import logging
 import os
 import socket
@@ -8,6 +9,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Interface, IPv6Address, ip_network
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -21,14 +23,17 @@ from linux.bpf.loader import load_object
 from linux.bpf.syscall import get_program_info, open_program
 from linux.netlink.links import get_link, list_bridge_ports
 from linux.netlink.rtnetlink import Rtnetlink
+from linux.netlink.rtnetlink import link as links
 from tests.fastdp.offload_lab import PACKET_VNET_HDR, SOL_PACKET, request_checksum
 from tests.namespaces import namespace, run, within
 from weave_py.bridge import bypass
 from weave_py.bridge.address_monitor import InterfaceAddresses
 from weave_py.bridge.device import ensure_bridge
+from weave_py.bridge.host_model import HostModel
 from weave_py.bridge.ports.attach import attach
 from weave_py.bridge.ports.pod_port import PodPort
 from weave_py.cni.anti_spoofing import PodFilters
+from weave_py.cni.pod import detach_pod
 from weave_py.containers import filter_commands as guards
 from weave_py.containers.filter_updates import FilterUpdates
 
@@ -431,3 +436,32 @@ def test_filter_state_survives_encoding() -> None:
     read = FilterState.unpack(one.pack())
     assert (read.mac, read.addresses, read.any_source) == (one.mac, one.addresses, True)
     assert read.dropped == {**one.dropped, "neighbour-discovery": 0, "checksum": 0}
+
+
+def test_del_and_the_following_repair_cost_the_same_beside_few_and_many_pods(site: Site) -> None:
+    async def count_parsed_links(others: int) -> int:
+        for number in range(others + 1):
+            pod = PodPort("weave", f"pod{others}-{number}", f"eth{others}-{number}", f"10.33.{others}.{number + 1}/24")
+            attach(
+                site.pod, [IPv4Interface(pod.cidr)], interface=pod.interface, identity=pod.container, alias=pod.alias()
+            )
+        await site.guards.reconcile_filters()
+        observer = asyncio.create_task(site.guards.observe_ports(host := HostModel()))
+        await asyncio.sleep(0)
+        # The first check adds the multicast filters, whose notifications cause another.
+        for _ in range(2):
+            list(site.guards.restore())
+            host.read_version()
+        with patch.object(links, "_parse_link", wraps=links._parse_link) as parse:
+            detach_pod(None, "weave", pod.container, pod.interface)
+            await site.guards.forget_removed_ports(pod.container)
+            host.read_version()
+            assert list(site.guards.restore()) == []
+        observer.cancel()
+        await host.stop()
+        assert pod.alias() not in str(site.guards.report())
+        return parse.call_count
+
+    few, many = (within(site.host, lambda size=size: asyncio.run(count_parsed_links(size))) for size in (1, 8))
+    # The kernel may still announce the carrier of the last ports.
+    assert 0 < many <= few + 2

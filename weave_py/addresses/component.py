@@ -7,7 +7,7 @@ import secrets
 import time
 from collections.abc import Awaitable, Callable, Iterable
 from functools import lru_cache
-from ipaddress import IPv4Address, IPv4Interface, IPv4Network, ip_interface, summarize_address_range
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network, summarize_address_range
 from typing import NamedTuple
 
 from linux.netlink.peer_addresses import list_peer_addresses
@@ -162,9 +162,7 @@ class IpamComponent(Component):
         self.on_released(self._format_with_ipv6(released))
 
     def _format_with_ipv6(self, ring_addresses: Iterable[Address]) -> list[str]:
-        current, texts = self.families(), list(map(str, ring_addresses))
-        derived = (current.derive_ipv6(ip_interface(text)) for text in texts)
-        return texts + [str(interface.ip) for interface in derived if interface is not None]
+        return self.families().format_with_ipv6(ring_addresses)
 
     async def _rejoin_ring(self) -> None:
         """Drop our ring and wait for that of other peers. Raises IpamError if containers use its addresses.

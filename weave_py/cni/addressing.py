@@ -9,8 +9,7 @@ import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Set
 
 from mesh.base.names import peer_name_to_bytes
-from weave_py.bridge.ports.owners import EXPOSED, INTERFACE, is_container_id
-from weave_py.bridge.ports.pod_port import FIRST_INTERFACE, IPAM_PLUGIN_PREFIX, extract_container_id
+from weave_py.bridge.ports.owners import EXPOSED, INTERFACE
 from weave_py.cni import dual_stack
 from weave_py.cni.annotations import IP, MAC, SUBNET, Annotations
 from weave_py.cni.config import NetworkConfig
@@ -64,9 +63,9 @@ async def obtain_address(
         if annotations.subnets:
             return Cidr((await _allocate_annotated(ipam, ident, placement.pool, annotations)).addr, subnet.prefix_len)
         avoid = (*placement.avoid, *_list_lower_ranges(ipam, subnet))
-        if attached:
-            return await _allocate_further(ipam, ident, subnet, avoid, attached)
-        return await ipam.allocate(ident, subnet, avoid=avoid, longest_free=True, timeout=_ALLOCATION_TIMEOUT_S)
+        return await ipam.allocate(
+            ident, subnet, avoid=avoid, longest_free=True, ignored=attached, timeout=_ALLOCATION_TIMEOUT_S
+        )
     except Unavailable as error:
         raise CniError(f"unable to allocate IP address: {error}", TRY_AGAIN_LATER) from error
     except IpamError as error:
@@ -76,32 +75,14 @@ async def obtain_address(
 async def _await_release(
     ipam: Ipam, ident: str, address: Address, is_vacant: Callable[[Address], Awaitable[bool]]
 ) -> None:
-    """After a power loss, a podman unit replaces its container without DEL, and systemd gives up within seconds."""
+    """Wait for a lease that is about to expire.
+
+    After a power loss, a podman unit replaces its container without DEL, and systemd gives up within seconds.
+    """
     for _ in range(_RELEASE_POLLS):
-        holder = ipam.find_holder(address) or ident
-        # A lease of weave-ipam has no port on the bridge, and ends only with DEL.
-        may_expire = is_container_id(extract_container_id(holder)) and not holder.startswith(IPAM_PLUGIN_PREFIX)
-        if holder == ident or not may_expire or not await is_vacant(address):
+        if ipam.find_holder(address) == ident or not await is_vacant(address):
             return
         await asyncio.sleep(_RELEASE_POLL_S)
-
-
-async def _allocate_further(
-    ipam: Ipam, ident: str, subnet: Subnet, avoid: tuple[Range, ...], attached: Set[Address]
-) -> Cidr:
-    """IPAM allocates one address per holder and subnet, so a further one is taken over from a temporary holder."""
-    for cidr in ipam.lookup(ident, subnet):
-        if cidr.addr not in attached:
-            return Cidr(cidr.addr, subnet.prefix_len)
-    # No container has this identifier, so after a crash its lease expires.
-    temporary = f"{ident}@{FIRST_INTERFACE}"
-    cidr = await ipam.allocate(
-        temporary, subnet, is_container=True, avoid=avoid, longest_free=True, timeout=_ALLOCATION_TIMEOUT_S
-    )
-    ipam.claim_addresses_in_use([(ident, cidr, True)], stale=[(temporary, cidr.addr)])
-    # The repeated claim returns when the first one is durable.
-    await ipam.claim(ident, cidr, timeout=_ALLOCATION_TIMEOUT_S)
-    return cidr
 
 
 def _list_lower_ranges(ipam: Ipam, subnet: Subnet) -> list[Range]:

@@ -21,9 +21,13 @@ from fastdp import anti_spoofing
 from fastdp.anti_spoofing import SourceOrigin
 from fastdp.kernel import KernelError
 from linux.bpf.loader import LoadedObject
-from linux.netlink.links import interface_exists
+from linux.netlink.codec import NLMSG_OVERRUN
+from linux.netlink.links import get_link_by_index, interface_exists
 from linux.netlink.rtnetlink import Link, Rtnetlink
+from linux.netlink.rtnetlink.events import parse_ifindex
+from linux.netlink.session import Notification
 from linux.netlink.traffic_control import TrafficControl
+from weave_py.bridge.host_model import HostModel
 from weave_py.bridge.ports.multicast_filter import restore_port_filter
 from weave_py.bridge.ports.pod_names import read_port_names
 from weave_py.bridge.ports.pod_port import parse_pod_alias
@@ -69,6 +73,9 @@ class PodFilters:
         # `_ports_lock` is held for milliseconds. The report needs only `_counters_lock`, for the maps and their sum.
         self._ports_lock, self._counters_lock = threading.Lock(), threading.Lock()
         self._ports: dict[int, _FilteredPort] = {}
+        self._by_container: dict[str, set[int]] = {}
+        # The ports that `restore` must check; None while no notifications are observed, and so it checks all.
+        self._changed: set[int] | None = None
         self._ended_drops: Counter[str] = Counter()
         self._spare: LoadedObject | None = None
         self._pod_names = PodNameCache(partial(read_port_names, bridge))
@@ -84,6 +91,28 @@ class PodFilters:
         """Attach filters to all ports of pods that have none, and forget those of removed ports."""
         self._problem.set_error(await asyncio.to_thread(self._protect_all_ports))
 
+    async def forget_removed_ports(self, container: str) -> None:
+        """Drop the filters of a pod's removed ports. After a failure, this also tries the missing filters again."""
+        if self._problem.error:
+            await self.reconcile_filters()
+        else:
+            await asyncio.to_thread(self._forget_removed_ports, container)
+
+    async def observe_ports(self, host: HostModel) -> None:
+        """Limit `restore` to the ports that notifications have named, until cancelled."""
+
+        def note_changes(events: list[Notification]) -> None:
+            for event in events:
+                changed.update(tuple(self._ports) if event.kind == NLMSG_OVERRUN else [parse_ifindex(event)])
+
+        changed = set(self._ports)
+        with host.observe(note_changes, lambda event: True):
+            self._changed = changed
+            try:
+                await asyncio.Event().wait()
+            finally:
+                self._changed = None
+
     async def find_mac_owner(self, mac: bytes) -> str:
         """Return where another interface has this MAC address; empty if none has."""
         return "" if self._find_mac_owner is None else await asyncio.to_thread(self._find_mac_owner, mac)
@@ -91,15 +120,22 @@ class PodFilters:
     def restore(self) -> Iterator[str]:
         """Reattach the filters that other programs removed (a `Restorer`). Raises KernelError."""
         repairs, failures = [], []
+        changed = set(self._ports) if self._changed is None else self._changed
         with self._ports_lock, TrafficControl() as host:
-            for port, port_filter, _ in self._ports.values():
+            # The event loop adds to the set meanwhile.
+            for index in sorted(self._ports.keys() & [changed.pop() for _ in range(len(changed))]):
+                port, port_filter, _ = self._ports[index]
                 try:
-                    if interface_exists(port.index) and port_filter.restore(port.index):
+                    if get_link_by_index(index) is None:
+                        self._forget_port(index)
+                        continue
+                    if port_filter.restore(port.index):
                         repairs.append(f"{port.name} had lost its anti-spoofing program")
                     # The multicast filter shares the qdisc, and is lost with it.
                     if pod := parse_pod_alias(port.alias):
                         restore_port_filter(host, port.index, [pod.cidr])
                 except OSError as error:
+                    changed.add(index)
                     if interface_exists(port.index):
                         failures.append(f"{port.name} lacks its anti-spoofing program: {error.strerror}")
         yield from repairs
@@ -159,6 +195,9 @@ class PodFilters:
             # Recorded first: if the program of an earlier release cannot be replaced now, `restore` retries.
             filtered = _FilteredPort(port, attached, (port.peer_nsid, port.name if pod is None else pod.container))
             self._ports[port.index] = filtered
+            self._by_container.setdefault(filtered.pod[1], set()).add(port.index)
+            if self._changed is not None:
+                self._changed.add(port.index)
             if inherited is not None and inherited.restore(port.index):
                 self._reopen_mac(host, filtered)
             self._share_addresses(filtered)
@@ -177,16 +216,24 @@ class PodFilters:
                 if pod_link is not None and pod_link.mac != state.mac.hex(":"):
                     filtered.filter.write(state._replace(started=time.monotonic_ns()))
 
+    def _forget_removed_ports(self, container: str) -> None:
+        with self._ports_lock:
+            for index in [index for index in self._by_container.get(container, ()) if not interface_exists(index)]:
+                self._forget_port(index)
+
     def _forget_port(self, index: int) -> None:
         with self._counters_lock:
             filtered = self._ports.pop(index)
             self._ended_drops.update(filtered.filter.read().dropped)
             filtered.filter.close()
+        if siblings := self._by_container.pop(filtered.pod[1]) - {index}:
+            self._by_container[filtered.pod[1]] = siblings
         self._share_addresses(filtered)
 
     def _share_addresses(self, changed: _FilteredPort) -> None:
         """After a port was added or removed, let each port of its pod send from the addresses of the others."""
-        filters = [filtered.filter for filtered in self._ports.values() if filtered.pod == changed.pod]
+        ports = (self._ports[index] for index in self._by_container.get(changed.pod[1], ()))
+        filters = [filtered.filter for filtered in ports if filtered.pod == changed.pod]
         for port_filter in filters:
             with self._counters_lock:
                 addresses = [ip for other in filters if other is not port_filter for ip in other.read().addresses]

@@ -11,31 +11,26 @@ from collections.abc import Callable
 from functools import partial
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from weave_py.bridge.expose import list_bridge_addresses
 from weave_py.bridge.exposure import Exposure
+from weave_py.bridge.host_model import HostModel
 from weave_py.cni.anti_spoofing import PodFilters
 from weave_py.cni.errors import TRY_AGAIN_LATER, CniError
-from weave_py.cni.networks import LeaseNetworks
-from weave_py.cni.reload import ReloadedNames
 from weave_py.cni.server import CniServer
 from weave_py.cni.service import CniService
 from weave_py.cni.spool import DIRECTORY, LINK_SUFFIX, Spool
 from weave_py.cni.start_check import StartCheck
 from weave_py.cni.subnet_gateway import SubnetGateway
 from weave_py.config.settings import Settings
+from weave_py.containers.table import EndpointTable
 from weave_py.containers.vacancies import Vacancies
 from weave_py.http.listeners import open_unix_listener
 from weave_py.http.server import HttpServer
 from weave_py.ipam.interfaces import IpamError
-from weave_py.ipam.service import Ipam
 from weave_py.runtime.component import Component, Detail, Report, Tasks
 from weave_py.runtime.errors import ExposeError, StartError
-from weave_py.store.store import Store, StoreError
-
-if TYPE_CHECKING:
-    from dns.registry import NameRegistry
+from weave_py.store.store import Store
 
 _CNI_STOP_TIMEOUT_S = 5.0
 _GATEWAY_TIMEOUT_S = 60.0  # for allocating the host's own address, the gateway of pods
@@ -48,46 +43,39 @@ class Pods(Component):
         self,
         settings: Settings,
         store: Store,
-        ipam: Ipam | None,
+        endpoints: EndpointTable,
+        host: HostModel,
         vacancies: Vacancies | None,
         exposure: Exposure,
         find_mac_owner: Callable[[bytes], str],
-        on_attached: Callable[[str], None],
         create_http_server: Callable[[], HttpServer],
         log: logging.Logger,
         *,
         start_check: StartCheck,
         is_node: bool,
-        names: "NameRegistry | None" = None,
     ) -> None:
         self._is_node = is_node
         self._path = settings.socket_path
         self._expects_policy = settings.expect_npc
-        self._ipam = ipam
+        self._ipam = endpoints.leases.ipam
+        self._host = host
         self._exposure = exposure
         self._log = log
         self._create_http_server = create_http_server
         self._gateway_lock = asyncio.Lock()
         self.filters = PodFilters(exposure.bridge, log, find_mac_owner, exposure.families)
         self._spool = Spool(Path(store.path).absolute().parent / DIRECTORY)
-        self._networks = LeaseNetworks(store, log)
         self._subnets = SubnetGateway(exposure, store, settings.no_masq_to, settings.ipalloc_range, log)
         self._service = CniService(
             exposure.bridge,
-            ipam,
+            endpoints,
             self._choose_gateway,
             self._spool,
-            self._networks,
             log,
             self.filters,
             start_check,
             exposure.families,
             vacancies,
-            on_attached,
-            settings.proc_path,
-            names=None if is_node or names is None else ReloadedNames(names),
-            backup_routes=not is_node,
-            leases_expire=not is_node,
             serve_subnet=None if is_node else self._subnets.serve_subnet,
         )
         self._servers: tuple[CniServer, HttpServer] | None = None
@@ -95,11 +83,8 @@ class Pods(Component):
     async def start(self) -> None:
         """Attach anti-spoofing filters to existing pods, and listen."""
         try:
-            self._networks.load()
             await self.filters.reconcile_filters()
             listener = open_unix_listener(self._path)
-        except StoreError as error:
-            raise StartError(str(error)) from error
         except OSError as error:
             raise StartError(f"unable to listen for HTTP control messages on {self._path}: {error}") from error
         self._publish_spool()
@@ -125,7 +110,7 @@ class Pods(Component):
             "cni-subnets": partial(self._subnets.run, is_node=self._is_node),
             "cni-listener": self._servers[0].accept_connections,
             "cni-releases": self._service.run_releases,
-            "cni-networks": self._networks.writer.run,
+            "cni-filters": partial(self.filters.observe_ports, self._host),
         }
 
     async def stop(self) -> None:
@@ -135,7 +120,6 @@ class Pods(Component):
                 async with asyncio.timeout(_CNI_STOP_TIMEOUT_S):
                     await self._servers[0].stop()
                     await self._service.stop()
-                    await self._networks.save()
                     await self._servers[1].cleanup()
 
     def report(self, detail: Detail) -> Report:

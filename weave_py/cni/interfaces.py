@@ -43,8 +43,8 @@ class AntiSpoofing(Protocol):
     async def protect_pod(self, port: str, exemption: Exemption) -> None:
         """Attach a filter to the port of a new interface."""
 
-    async def reconcile_filters(self) -> None:
-        """Reconcile the filters with the existing ports, so that a pod loses the addresses of a removed interface."""
+    async def forget_removed_ports(self, container: str) -> None:
+        """Drop the filters of a pod's removed ports, so that its other ports lose their addresses."""
 
     async def find_mac_owner(self, mac: bytes) -> str:
         """Describe the interface that already has this MAC address; empty if none has."""

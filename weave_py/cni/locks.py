@@ -1,11 +1,8 @@
-"""Per-container locks, which serialize the CNI calls for each container, and `weave attach` and `detach`."""
+"""Per-container locks, which serialize the CNI calls for each container."""
 
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator
-
-from weave_py.cni.errors import TRY_AGAIN_LATER, CniError
-from weave_py.containers.holder_lock import HolderLockError, await_holder_lock
 
 
 class ContainerLocks:
@@ -20,14 +17,12 @@ class ContainerLocks:
 
     @contextlib.asynccontextmanager
     async def hold(self, container: str) -> AsyncIterator[None]:
-        """Hold the container's lock within the `with` block. Raises CniError."""
+        """Hold the container's lock within the `with` block."""
         lock, count = self._locks.get(container, (asyncio.Lock(), 0))
         self._locks[container] = (lock, count + 1)
         try:
-            async with lock, await_holder_lock(container):
+            async with lock:
                 yield
-        except HolderLockError as error:
-            raise CniError(str(error), TRY_AGAIN_LATER) from error
         finally:
             _, count = self._locks.pop(container)
             if count > 1:

@@ -7,16 +7,13 @@ when the pod's network namespace is gone. Ports that Weave Net created have no a
 import contextlib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from ipaddress import IPv4Address, IPv6Address
 
 from linux import netns, sysctl
 from linux.errors import HostError, describe_error
 from linux.netlink.iproute import limit_rate
 from linux.netlink.links import get_link, get_link_by_index, get_nsid, link_exists, list_bridge_ports
 from linux.netlink.rtnetlink import Address, Link, Route, Rtnetlink
-from weave_py.bridge.ports.attach import attach, check_mtu, detach
-from weave_py.bridge.ports.discovery import list_containers, list_endpoints
-from weave_py.bridge.ports.owners import Owner
+from weave_py.bridge.ports.attach import Attachment, attach, check_mtu, detach, list_port_names
 from weave_py.bridge.ports.pod_port import FIRST_INTERFACE, PodPort, derive_weave_net_port_name, parse_pod_alias
 from weave_py.cni.errors import INVALID_CONFIGURATION, INVALID_VARIABLE, TRY_AGAIN_LATER, CniError
 from weave_py.cni.options import BandwidthLimit
@@ -73,8 +70,8 @@ def attach_pod(
     settings: VethSettings,
     addresses: Sequence[Address],
     routes: Sequence[Route],
-) -> tuple[tuple[ResultInterface, ...], bool]:
-    """Attach the pod. Returns bridge, port and pod interface, and whether the pair is new. Raises CniError."""
+) -> tuple[tuple[ResultInterface, ...], Attachment]:
+    """Attach the pod. Returns bridge, port and pod interface, and the details of the pair. Raises CniError."""
     try:
         attachment = attach(
             netns_fd,
@@ -104,7 +101,7 @@ def attach_pod(
         ResultInterface(attachment.host_interface, attachment.host_mac, attachment.mtu),
         ResultInterface(attachment.interface, attachment.mac, attachment.mtu, sandbox),
     )
-    return interfaces, attachment.created
+    return interfaces, attachment
 
 
 def add_backup_routes(netns_fd: int, interface: str, routes: Sequence[Route]) -> None:
@@ -182,23 +179,6 @@ def _is_foreign_interface(netns_fd: int, container: str, interface: str) -> bool
     return alias is not None and alias.container != container
 
 
-def list_attached_cidrs(bridge: str, proc: str, container: str) -> list[str]:
-    """List the addresses of the interface that `weave attach` has given to a running container, as `ip/prefix`."""
-    return [
-        cidr
-        for found in list_containers(bridge, proc, lambda port: parse_pod_alias(port.alias) is None)
-        if found.ident == container and found.owner is Owner.ATTACH
-        for cidr in (*found.cidrs, *found.bridge_cidrs)
-    ]
-
-
-def is_in_use(bridge: str, proc: str, address: IPv4Address | IPv6Address) -> bool:
-    """Whether a port's alias or a container on the bridge has an address."""
-    cidrs = [port.cidr for port in list_endpoints()]
-    cidrs += [cidr for found in list_containers(bridge, proc) for cidr in (*found.cidrs, *found.bridge_cidrs)]
-    return any(cidr.partition("/")[0] == str(address) for cidr in cidrs)
-
-
 def has_port(bridge: str, container: str, interface: str) -> bool:
     return any(_find_ports(bridge, container, interface))
 
@@ -210,7 +190,13 @@ def is_in_other_network(bridge: str, container: str, interface: str, network: st
 
 
 def _find_ports(bridge: str, container: str, interface: str) -> Iterator[Link]:
-    for port in list_bridge_ports(bridge):
+    """Yield the ports of a container's interface. They are looked up by name, since a dump grows with the node."""
+    with Rtnetlink() as host:
+        names = dict.fromkeys((*list_port_names(container, interface), derive_weave_net_port_name(container)))
+        master, ports = host.get_link(bridge), list(filter(None, map(host.get_link, names)))
+    for port in ports:
+        if port.master not in (None, master and master.index):
+            continue
         if (alias := parse_pod_alias(port.alias)) is not None:
             if (alias.container, alias.interface) == (container, interface):
                 yield port

@@ -4,7 +4,7 @@ The kernel takes long to remove an interface, so a DEL is first spooled to disk,
 carried out. After a crash, the next router completes what is in the spool. The address is freed last, so that no other
 pod gets it while the interface exists.
 
-`weave attach` leases its addresses under the container's ID, as ADD does for eth0. They stay while the container runs.
+`weave attach` leases its addresses under the container's ID, as ADD does for eth0. They stay while its port has them.
 """
 
 import asyncio
@@ -21,6 +21,7 @@ from linux.netlink.links import list_links
 from weave_py.bridge.ports.pod_port import (
     FIRST_INTERFACE,
     IPAM_PLUGIN_PREFIX,
+    PodPort,
     derive_owner_id,
     derive_weave_net_port_name,
     parse_pod_alias,
@@ -32,13 +33,12 @@ from weave_py.cni.errors import INVALID_CONFIGURATION, TRY_AGAIN_LATER, CniError
 from weave_py.cni.fields import read_text
 from weave_py.cni.interfaces import AntiSpoofing
 from weave_py.cni.locks import ContainerLocks
-from weave_py.cni.networks import LeaseNetworks
 from weave_py.cni.spool import Spool, derive_file_name
 from weave_py.cni.wire import ShimProtocolError, ShimRequest, ShimResponse, ShimRole
-from weave_py.ipam.inet6 import ring_cidrs
-from weave_py.ipam.interfaces import Address, IpamError, Unavailable
-from weave_py.ipam.service import Ipam
+from weave_py.containers.table import EndpointTable
+from weave_py.ipam.interfaces import IpamError
 from weave_py.runtime.reconciler import Reconciler
+from weave_py.store.endpoint import Kind
 
 _SPOOL_RETRY_S = 30.0  # between attempts to complete the spooled releases
 # The network name in Weave Net's default configuration.
@@ -69,18 +69,16 @@ class Releaser:
     def __init__(
         self,
         bridge: str,
-        addresses: Ipam,
+        endpoints: EndpointTable,
         spool: Spool,
         run_in_thread: ThreadRunner,
         locks: ContainerLocks,
         log: logging.Logger,
         filters: AntiSpoofing,
-        proc: str,
     ) -> None:
-        self._proc = proc
         self._filters = filters
         self._bridge = bridge
-        self._addresses = addresses
+        self._endpoints = endpoints
         self._spool = spool
         self._run_in_thread = run_in_thread
         self._locks = locks
@@ -92,22 +90,12 @@ class Releaser:
         if self._tasks:
             await asyncio.wait(self._tasks)
 
-    async def find_attached_addresses(self, ident: str) -> set[Address]:
-        """Return the holder's addresses that are on the interface of `weave attach`. The caller holds its lock."""
-        lease = self._addresses.owned().get(ident)
-        # `weave attach` sets this mark and ADD does not, which spares pods the scan.
-        if lease is None or not lease.is_container:
-            return set()
-        cidrs = await self._run_in_thread(pod.list_attached_cidrs, self._bridge, self._proc, ident)
-        present = {IPv4Interface(cidr).ip for cidr in ring_cidrs(cidrs, self._addresses.universe)}
-        return {cidr.addr for cidr in lease.cidrs if cidr.addr in present}
-
     # --- DEL ---
 
     async def delete(self, request: ShimRequest) -> ShimResponse:
         """Respond to a DEL. If the release can be spooled, it completes in the background."""
         container, interface = request.getenv("CONTAINERID"), request.getenv("IFNAME")
-        owned = self._addresses.owned()
+        owned = self._endpoints.leases.owned()
         deferred = request.role is ShimRole.NET and (
             derive_owner_id(container, interface) in owned or container in owned
         )
@@ -151,41 +139,27 @@ class Releaser:
             bridge = self._read_bridge(request)
             addresses, missing = await self._run_in_thread(pod.detach_pod, netns_fd, bridge, container, interface)
             warnings += missing
-            await self._filters.reconcile_filters()
-            # After a loss of state, the claim for this port may still wait for the ring. No other DEL would follow it.
-            self._addresses.container_died(derive_owner_id(container, interface))
-        owned = self._addresses.owned()
+            await self._filters.forget_removed_ports(container)
+            self._endpoints.mark_ended(derive_owner_id(container, interface), Kind.CNI)
+        owned = self._endpoints.leases.owned()
         ident = next((candidate for candidate in list_identifiers(request) if candidate in owned), "")
         try:
             if ident:
-                await self._free_addresses(ident)
+                await self._endpoints.release(ident)
             elif container in owned:
                 # Weave Net holds the addresses of all interfaces of a container under one identifier.
-                for cidr in (cidr for cidr in addresses if ":" not in cidr):
-                    await self._addresses.free(container, IPv4Interface(cidr).ip)
+                ipv4 = [IPv4Interface(cidr).ip for cidr in addresses if ":" not in cidr]
+                await self._endpoints.release(container, ipv4)
             else:
                 warnings.append(f"Delete: no addresses for {container}")
-        except Unavailable as error:
+        except IpamError as error:
             text = f"unable to free the address of {_describe_owner(request)}: {error}"
             raise CniError(text, TRY_AGAIN_LATER) from error
-        except IpamError as error:
-            warnings.append(str(error))
         try:
             await self._run_in_thread(self._spool.remove, derive_file_name(request))
         except OSError as error:
             self._log.error("[cni] unable to remove a completed release: %s", error)
         return warnings
-
-    async def _free_addresses(self, ident: str) -> None:
-        """Free all addresses of a holder but those of `weave attach`. Raises IpamError."""
-        leased = self._addresses.owned()[ident].cidrs
-        attached = await self.find_attached_addresses(ident)
-        if not attached:
-            await self._addresses.delete(ident)
-            return
-        self._addresses.container_started(ident)
-        for address in {cidr.addr for cidr in leased} - attached:
-            await self._addresses.free(ident, address)
 
     def _read_bridge(self, request: ShimRequest) -> str:
         """Read the bridge from the configuration, or use the default, so that an invalid one stops no release."""
@@ -238,7 +212,7 @@ class Releaser:
 
     # --- GC ---
 
-    async def collect_garbage(self, network: NetworkConfig, networks: LeaseNetworks) -> None:
+    async def collect_garbage(self, network: NetworkConfig) -> None:
         """GC: release the attachments of this network that the runtime does not list as valid. Raises CniError."""
         valid = network.valid_attachments
         if valid is None:
@@ -253,13 +227,16 @@ class Releaser:
         aliases = {link.name: parse_pod_alias(link.alias) for link in await self._run_in_thread(list_links)}
         alive = {container for container, _ in valid} | {alias.container for alias in aliases.values() if alias}
         unaliased = {port for port, alias in aliases.items() if alias is None}
-        for ident, leases in list(self._addresses.owned().items()):
+        for ident, leases in list(self._endpoints.leases.owned().items()):
             container, _, interface = ident.partition("@")
             if not _SANDBOX_ID.fullmatch(container) or leases.is_container or container in alive:
                 continue
             has_weave_net_port = derive_weave_net_port_name(container) in unaliased
-            owner = _WEAVE_NET_NETWORK if has_weave_net_port else networks.find_network(ident)
-            if owner in (None, network.name) and not self._locks.is_held(container):
+            recorded = next((record.network for record in self._endpoints.records.of_holder(ident, Kind.CNI)), None)
+            owner = _WEAVE_NET_NETWORK if has_weave_net_port else recorded
+            # A record that was imported from an alias has the digest of a long name.
+            is_ours = owner is None or PodPort(owner, container, interface, "").belongs_to(network.name)
+            if is_ours and not self._locks.is_held(container):
                 await self._release_stale_attachment(network.bridge, container, interface or FIRST_INTERFACE)
 
     async def _release_stale_attachment(self, bridge: str, container: str, interface: str, name: str = "") -> None:

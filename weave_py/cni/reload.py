@@ -1,7 +1,8 @@
 """Keeps a container's DNS names through `podman network reload`, which is a DEL and an ADD.
 
 DEL frees the address and so removes its names, also those of `weave dns-add`, which nobody would register again. They
-return if the same interface soon gets the same address in the same namespace.
+return if the same interface soon gets the same address in the same namespace. So do its names for other addresses,
+which end with its last interface.
 """
 
 from collections.abc import Collection
@@ -16,9 +17,10 @@ _RELOAD_S = 30.0  # from the DEL of a reload until the end of its ADD
 
 
 class _Saved(NamedTuple):
-    """Host names with their addresses, and the monotonic time at which they expire."""
+    """Host names with their addresses, the addresses that were leased, and the monotonic time at which they expire."""
 
     records: list[tuple[str, str]]
+    leased: Collection[str]
     until: float
 
 
@@ -29,19 +31,21 @@ class ReloadedNames:
         self._names = names
         self._saved: dict[tuple[str, ...], _Saved] = {}
 
-    def save_names(self, request: ShimRequest, now: float) -> None:
-        """Remember a container's names before a DEL."""
+    def save_names(self, request: ShimRequest, leased: Collection[str], now: float) -> None:
+        """Remember a container's names before a DEL. `leased` has the addresses of all its interfaces."""
         self._saved = {key: saved for key, saved in self._saved.items() if now < saved.until}
         container = request.getenv("CONTAINERID")
-        if records := [(name, address) for name, ident, address in self._names.own_names() if ident == container]:
-            self._saved[_identify_interface(request)] = _Saved(records, now + _RELOAD_S)
+        if records := self._names.list_names(container):
+            self._saved[_identify_interface(request)] = _Saved(records, leased, now + _RELOAD_S)
 
     def restore_names(self, request: ShimRequest, addresses: Collection[str], now: float) -> None:
         """Register the names of the addresses that an ADD has given back."""
         saved = self._saved.pop(_identify_interface(request), None)
-        for name, address in saved.records if saved and now < saved.until else ():
-            if address in addresses:
-                self._names.add(name, request.getenv("CONTAINERID"), address, check_alive=True)
+        if saved is None or now >= saved.until:
+            return
+        for name, address in saved.records:
+            if address in addresses or address not in saved.leased:
+                self._names.add(name, request.getenv("CONTAINERID"), address)
 
 
 def _identify_interface(request: ShimRequest) -> tuple[str, ...]:

@@ -21,6 +21,7 @@ from functools import partial
 from ipaddress import IPv4Interface, IPv4Network, ip_interface
 from typing import Any, ParamSpec, TypeVar
 
+from weave_py.bridge.ports.identity import Identity
 from weave_py.bridge.ports.pod_names import name_port
 from weave_py.bridge.ports.pod_port import PodPort
 from weave_py.cni import dual_stack, pod
@@ -37,7 +38,6 @@ from weave_py.cni.config import (
 from weave_py.cni.errors import INVALID_VARIABLE, NOT_AVAILABLE, TRY_AGAIN_LATER, UNSUPPORTED_FIELD, CniError
 from weave_py.cni.interfaces import AntiSpoofing, ChooseGateway, PreviousOwners
 from weave_py.cni.locks import ContainerLocks
-from weave_py.cni.networks import LeaseNetworks
 from weave_py.cni.options import InterfaceOptions, read_ipam_options, read_options
 from weave_py.cni.release import Releaser, list_identifiers
 from weave_py.cni.reload import ReloadedNames
@@ -45,9 +45,11 @@ from weave_py.cni.result import AddResult, render_error, render_result
 from weave_py.cni.spool import Spool, derive_file_name
 from weave_py.cni.start_check import Prerequisite, StartCheck
 from weave_py.cni.wire import ShimRequest, ShimResponse, ShimRole
+from weave_py.containers.table import EndpointTable
 from weave_py.ipam.inet6 import Families
-from weave_py.ipam.interfaces import Address, Cidr, IpamError
+from weave_py.ipam.interfaces import Cidr, IpamError
 from weave_py.ipam.service import Ipam
+from weave_py.store.endpoint import ATTACHED_KINDS, NO_PORT, Kind
 
 _RING_TIMEOUT_S = 3.0  # for STATUS to create the first address ring; the runtime retries after a failure
 _NAMING_DELAY_S = 0.01  # from the end of ADD until its port is named; by then the response has been sent
@@ -69,51 +71,42 @@ T = TypeVar("T")
 
 
 class CniService:
-    """Handles CNI calls. `addresses` is None without IPAM.
+    """Handles CNI calls.
 
-    `calls` counts the calls by command and outcome (`ok`, `failed`). `on_attached` gets the holder of each new port.
-    `backup_routes` is for runtimes that disconnect a running container from one of its networks.
+    `calls` counts the calls by command and outcome (`ok`, `failed`).
     `serve_subnet` gets the subnet of each new interface whose gateway is this host.
-    `leases_expire` means that the lease of a vanished interface ends without DEL.
     """
 
     def __init__(
         self,
         bridge: str,
-        addresses: Ipam | None,
+        endpoints: EndpointTable,
         gateway: ChooseGateway,
         spool: Spool,
-        networks: LeaseNetworks,
         log: logging.Logger,
         filters: AntiSpoofing,
         start_check: StartCheck,
         families: Callable[[], Families] = Families,
         previous_owners: PreviousOwners | None = None,
-        on_attached: Callable[[str], None] = lambda ident: None,
-        proc: str = "/proc",
         *,
-        names: ReloadedNames | None = None,
-        backup_routes: bool = False,
-        leases_expire: bool = False,
         serve_subnet: Callable[[IPv4Network], Awaitable[None]] | None = None,
     ) -> None:
         self._serve_subnet = serve_subnet
-        self._names = names
-        self._leases_expire = leases_expire
-        self._proc = proc
-        self._backup_routes = backup_routes
+        dns, is_node = endpoints.leases.dns, endpoints.host.is_node
+        self._names = None if is_node or dns is None else ReloadedNames(dns)
+        # Runtimes other than the kubelet disconnect a running container from one of its networks.
+        self._backup_routes = not is_node
+        self._endpoints = endpoints
         self._bridge = bridge
-        self._addresses = addresses
+        self._addresses = endpoints.leases.ipam
         self._gateway = gateway
         self._spool = spool
-        self._networks = networks
         self._log = log
         self._filters = filters
         self._start_check = start_check
         self._policy = start_check.policy
         self._families = families
         self._previous_owners = previous_owners
-        self._on_attached = on_attached
         self._workers = ThreadPoolExecutor(_THREADS, "cni")
         self._locks = ContainerLocks()
         self._macs = MacClaims(filters)
@@ -121,8 +114,8 @@ class CniService:
         self._logged_warnings: set[str] = set()
         self._refused_adds: deque[tuple[str, str, str]] = deque(maxlen=_MAX_REFUSED_ADDS)
         self._releaser: Releaser | None = None
-        if addresses is not None:
-            self._releaser = Releaser(bridge, addresses, spool, self._run_in_thread, self._locks, log, filters, proc)
+        if self._addresses is not None:
+            self._releaser = Releaser(bridge, endpoints, spool, self._run_in_thread, self._locks, log, filters)
 
     # --- start and stop ---
 
@@ -192,7 +185,7 @@ class CniService:
         elif command == "CHECK":
             await self._handle_check(request, network)
         elif creates_interface:
-            await self._releaser.collect_garbage(network, self._networks)
+            await self._releaser.collect_garbage(network)
         return ShimResponse()
 
     async def _handle_del(self, request: ShimRequest, attachment: tuple[str, str, str]) -> ShimResponse:
@@ -205,7 +198,9 @@ class CniService:
                 warnings=(f"interface {request.getenv('IFNAME')} belongs to another network, and stays",)
             )
         if self._names is not None:
-            self._names.save_names(request, time.monotonic())
+            records = self._endpoints.records.of_container(request.getenv("CONTAINERID"))
+            leased = self._families().format_with_ipv6(ip for record in records for ip in record.addresses)
+            self._names.save_names(request, leased, time.monotonic())
         response = await self._releaser.delete(request)
         if self._policy is not None:
             await self._policy.report_removal(_identify_pod(request))
@@ -216,7 +211,6 @@ class CniService:
     async def _handle_add(self, request: ShimRequest, network: NetworkConfig, options: InterfaceOptions) -> AddResult:
         if self._addresses is None or self._releaser is None:
             raise CniError(_IPAM_DISABLED)
-        addresses = self._addresses
         if request.role is ShimRole.NET:
             if network.delegate:
                 text = f'ipam type "{network.delegate}" is not supported: the router allocates addresses itself; '
@@ -231,34 +225,44 @@ class CniService:
                 await self._run_in_thread(pod.check_bridge, network.bridge, network.mtu)
         # A spooled release of the same interface must complete first, or it would remove the new interface.
         await self._releaser.complete_spooled(derive_file_name(request))
+        return await self._lease_and_attach(self._addresses, request, network, options)
+
+    async def _lease_and_attach(
+        self, addresses: Ipam, request: ShimRequest, network: NetworkConfig, options: InterfaceOptions
+    ) -> AddResult:
         owned, candidates = addresses.owned(), list_identifiers(request)
         ident = next((candidate for candidate in candidates if candidate in owned), candidates[0])
         leased = owned[ident].cidrs if ident in owned else ()
-        attached = await self._releaser.find_attached_addresses(ident)
+        attached = {
+            ip for record in self._endpoints.records.of_holder(ident, *ATTACHED_KINDS) for ip in record.addresses
+        }
         existing = [lease for lease in leased if lease.addr not in attached]
-        cidr = await obtain_address(addresses, ident, network, options, self._families(), attached, self._is_vacant)
-        is_new = cidr.addr not in {lease.addr for lease in existing}
+        # A lease of weave-ipam has no port on the bridge, and so no record. It ends only with DEL.
+        table, number, cidr, is_new = self._endpoints, 0, None, False
+        if request.role is ShimRole.NET:
+            number = table.open_request(Kind.CNI, Identity(ident), network=network.name)
         try:
+            cidr = await obtain_address(
+                addresses, ident, network, options, self._families(), attached, table.is_expiring
+            )
+            is_new = cidr.addr not in {lease.addr for lease in existing}
             if is_new and existing and self._policy is not None and request.role is ShimRole.NET:
                 text = f"interface {request.getenv('IFNAME')} of the container is already attached with {existing[0]}"
                 raise CniError(f"{text}: delete it first, or choose another CNI_IFNAME for a further address")
             if is_new:
                 await self._clear_address(cidr)
             async with self._macs.hold(addresses, options, is_new=not existing):
-                result = await self._attach_interface(request, network, options, cidr)
+                result, port = await self._attach_interface(request, network, options, cidr)
         except BaseException:
-            if is_new:
+            table.close_request(ident, number)
+            if cidr is not None and is_new:
                 with contextlib.suppress(IpamError):
-                    await addresses.free(ident, cidr.addr)
-            if not existing and request.role is ShimRole.NET:
+                    await table.release(ident, [cidr.addr])
+            if cidr is not None and not existing and request.role is ShimRole.NET:
                 await self._withdraw_announcement(request, network.bridge)
             raise
-        if request.role is ShimRole.NET:
-            self._networks.record_attachment(ident, network.name, addresses.owned())
+        table.close_request(ident, number, port, network=network.name)
         return result
-
-    async def _is_vacant(self, address: Address) -> bool:
-        return self._leases_expire and not await self._run_in_thread(pod.is_in_use, self._bridge, self._proc, address)
 
     async def _withdraw_announcement(self, request: ShimRequest, bridge: str) -> None:
         """Have the rules of a failed ADD removed, unless they are those of an interface that exists."""
@@ -276,14 +280,14 @@ class CniService:
 
     async def _attach_interface(
         self, request: ShimRequest, network: NetworkConfig, options: InterfaceOptions, cidr: Cidr
-    ) -> AddResult:
-        """Attach the pod and build the result. A failure or cancellation rolls the attachment back."""
+    ) -> tuple[AddResult, int]:
+        """Attach the pod, and return the result and its port. A failure or cancellation rolls the attachment back."""
         address, gateway, families = IPv4Interface(str(cidr)), network.gateway, self._families()
         if request.role is ShimRole.IPAM:
             addresses = dual_stack.pair_with_gateways(
                 families, address, dual_stack.choose_gateways(families, gateway, None)
             )
-            return AddResult(addresses, dual_stack.select_routes(network.routes), {})
+            return AddResult(addresses, dual_stack.select_routes(network.routes), {}), NO_PORT
         bridge_address, is_own_bridge = None, network.bridge == self._bridge
         if (gateway is None and not network.routes) or (families.prefix and is_own_bridge):
             bridge_address = await self._gateway(network.bridge, address.network)
@@ -304,7 +308,7 @@ class CniService:
         enforcing = asyncio.create_task(self._enforce_policy(request, [str(cidr.ip) for cidr in cidrs], attaching))
         try:
             # A thread cannot be cancelled, so wait for it in any case, and remove what it created.
-            interfaces, _ = await asyncio.shield(attaching)
+            interfaces, attachment = await asyncio.shield(attaching)
             await self._configure_port(request, interfaces[1].name, options)
             if self._backup_routes:
                 await self._run_in_thread(pod.add_backup_routes, netns_fd, port.interface, routes)
@@ -314,17 +318,18 @@ class CniService:
         except BaseException:
             enforcing.cancel()
             await asyncio.gather(enforcing, asyncio.wait([attaching]), return_exceptions=True)
-            if attaching.exception() is None and attaching.result()[1]:
+            if attaching.exception() is None and attaching.result()[1].created:
                 await self._run_in_thread(pod.detach_pod, netns_fd, network.bridge, port.container, port.interface)
-                await self._filters.reconcile_filters()
+                await self._filters.forget_removed_ports(port.container)
             raise
-        self._on_attached(port.ident)
         if self._names is not None:
             self._names.restore_names(request, [str(cidr.ip) for cidr in cidrs], time.monotonic())
         if name := read_pod_name(request.getenv("ARGS")):
             self._name_port_later(interfaces[1].name, name)
         reported_routes = dual_stack.select_routes(network.routes) if network.routes else routes
-        return AddResult(addresses, reported_routes, network.dns, interfaces, network.prev_result)
+        return AddResult(
+            addresses, reported_routes, network.dns, interfaces, network.prev_result
+        ), attachment.host_index
 
     async def _enforce_policy(self, request: ShimRequest, addresses: list[str], attaching: asyncio.Future[T]) -> None:
         """Have the pod's rules written while its port is created, and return once they are in force for that port."""

@@ -1,7 +1,7 @@
 """`weave attach, detach, ps, expose, hide`: changes interfaces on this host, with addresses from the router's IPAM.
 
 An address that the user chose (`ip:`) needs no router. If a router runs, the address is claimed, so that it is not
-allocated to another container. `lease_holder` decides when a lease begins and ends.
+allocated to another container. `client` has the requests to the router.
 """
 
 import contextlib
@@ -28,7 +28,7 @@ from weave_py.console.terminal import print_hint, print_result, print_table
 
 if TYPE_CHECKING:
     from weave_py.bridge.ports.discovery import AttachedContainer
-    from weave_py.containers.lease_holder import Use
+    from weave_py.containers.client import Use
 
 T = TypeVar("T")
 
@@ -50,10 +50,19 @@ def run_as_root(operation: Callable[[], T]) -> T:
 
 
 def identify_container(target: str) -> str:
-    """The router's identifier for a container. Raises CliError."""
+    """Return a container's current identifier, as `weave ps` shows it. Raises CliError."""
     from weave_py.bridge.ports.discovery import identify_target
 
     return run_as_root(lambda: identify_target(target))
+
+
+def resolve_holder(target: str) -> str:
+    """Return the identifier under which the router keeps a container's leases and names. Raises CliError."""
+    from weave_py.containers.client import open_container
+
+    _require_root()
+    with open_container(target) as container:
+        return container.resolve_holder()
 
 
 # --- DNS records ---
@@ -147,7 +156,7 @@ def attach(
     from weave_py.bridge.bypass import MARK
     from weave_py.bridge.ports import attach as veth
     from weave_py.containers import etc_hosts
-    from weave_py.containers.lease_holder import open_container
+    from weave_py.containers.client import open_container
 
     hosts_entries = run_as_root(lambda: [etc_hosts.format_entry(text) for text in add_host])
     hairpin = os.environ.get("HAIRPIN_MODE", "true") != "false"
@@ -157,9 +166,9 @@ def attach(
         attachment = veth.attach(
             target, addresses, bridge=find_bridge(), multicast_route=multicast, hairpin=hairpin, alias=alias
         )
-        if attachment.created:
-            # The router does not notice a container that has ended and returned between two of its scans.
-            holder.remove_unused_names(cidrs)
+        if lost := holder.report_port(attachment.host_index, cidrs):
+            veth.detach(target, to_interface_addresses(lost, holder.families))
+            raise CliError(f"the lease of {lost[0]} ended before {target} had the address: attach it again")
         if bypass:
             _request_bypass()
         name = etc_hosts.read_host_name(target)
@@ -192,10 +201,11 @@ def _request_bypass() -> None:
 def detach(*operands: str, as_json: bool = False) -> int:
     requests, target = _parse_requests_and_target(operands)
     from weave_py.bridge.ports import attach as veth
-    from weave_py.containers.lease_holder import open_container
+    from weave_py.containers.client import open_container
 
     _require_root()
     with open_container(target) as holder:
+        holder.resolve_holder()
         # The leases also name addresses that were removed by hand, or by a command that has failed.
         cidrs = holder.find_addresses(to_ring_requests(requests)) if requests else holder.list_leases()
         if requests and not cidrs:
@@ -289,7 +299,7 @@ def _is_container_name(digits: str) -> bool:
 
 
 def expose(*operands: str, fqdn: str = "", without_masquerade: bool = False, as_json: bool = False) -> int:
-    from weave_py.containers.lease_holder import open_host
+    from weave_py.containers.client import open_host
 
     form = [("skipNAT", "true")] if without_masquerade else []
     requests, fqdn = _parse_host_requests(operands), qualify_name(fqdn)
@@ -305,7 +315,7 @@ def expose(*operands: str, fqdn: str = "", without_masquerade: bool = False, as_
 
 
 def hide(*operands: str, as_json: bool = False) -> int:
-    from weave_py.containers.lease_holder import open_host
+    from weave_py.containers.client import open_host
 
     requests = _parse_host_requests(operands)
     named = {str(request.address) for request in requests if request.address is not None}

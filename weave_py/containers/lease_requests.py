@@ -1,18 +1,18 @@
-"""The command line's requests for leases and their DNS records. All functions raise CliError.
-
-`lease_holder` decides when to take and release a lease.
-"""
+"""The command line's requests for endpoints, leases and their DNS records. All functions raise CliError."""
 
 import contextlib
 import json
 import sys
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from weave_py.bridge.ports.owners import EXPOSED
 from weave_py.console.address_arguments import AddressRequest
 from weave_py.console.client import CliError, NoRouterError, NotServedError, build_path, call_router, fetch_report
 from weave_py.console.timing import TIMING
+
+# A lost report would block the release of its addresses until the router's timeout.
+_REPORT_ATTEMPTS = 3
 
 
 def fetch_leases() -> dict[str, list[str]]:
@@ -48,20 +48,35 @@ def request_lease(holder: str, request: AddressRequest) -> str:
             raise CliError("IP address allocation must be enabled to use 'net:'") from error
 
 
-def delete_lease(holder: str, ip: str) -> None:
-    call_router("DELETE", _build_ip_path(holder, ip))
-
-
-def fetch_named_addresses(container_id: str) -> list[str]:
-    """Return the addresses of a container's DNS records on this host."""
+def find_holder(proposed: str, evidence: Mapping[str, str], *, attaches: bool = False) -> tuple[str, int]:
+    """Return a container's holder, and the number of the attach that begins; 0 if there is none to report."""
+    # Releases up to 0.3.0 have no table of endpoints.
     with contextlib.suppress(NotServedError, NoRouterError):
-        report = fetch_report()
-        if dns := report.get("DNS"):
-            own = (entry for entry in dns.get("Entries") or () if entry["Origin"] == report["Router"]["Name"])
-            return [
-                entry["Address"] for entry in own if entry["ContainerID"] == container_id and not entry["Tombstone"]
-            ]
+        form = [*evidence.items(), ("attach", str(attaches).lower())]
+        response = json.loads(call_router("POST", build_path("endpoints", proposed), form))
+        return response["Holder"], response["Request"]
+    return proposed, 0
+
+
+def report_attach(holder: str, number: int, port: int = 0, ips: Sequence[str] = ()) -> list[str]:
+    """End an attach, and return those of its addresses that the holder has lost meanwhile.
+
+    This raises nothing, since the router also finds the port by itself.
+    """
+    form = [("request", str(number)), ("port", str(port)), *(("address", ip) for ip in ips)]
+    for _ in range(_REPORT_ATTEMPTS if number else 0):
+        with contextlib.suppress(CliError):
+            return call_router("PUT", build_path("endpoints", holder), form).split()
     return []
+
+
+def give_up_address(holder: str, ip: str) -> None:
+    """Let the router release an address, unless an interface has it or is about to get it."""
+    try:
+        call_router("DELETE", build_path("endpoints", holder, ip))
+    except NotServedError:
+        # Releases up to 0.3.0 free it unconditionally.
+        call_router("DELETE", _build_ip_path(holder, ip))
 
 
 def delete_names(container_id: str, cidrs: Sequence[str], **query: str) -> None:

@@ -1,16 +1,15 @@
-"""Finds stored leases and DNS records that the containers on the bridge contradict. At the start, the bridge wins.
+"""Finds stored leases and DNS records that newly imported ports contradict. At the start, the ports win.
 
 The state file may be an old copy, and containers may have changed while no router ran. One container has several
-identifiers (a runtime's id, the name of its namespace, a Docker endpoint), so a holder that differs from the scan's
+identifiers (a runtime's id, the name of its namespace, a Docker endpoint), so a holder that differs from the import's
 identifier is not wrong by itself. The host's own addresses (`weave:…`) and reserved addresses are left alone.
 """
 
-import re
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from ipaddress import IPv6Address, ip_address, ip_interface
 
 from weave_py.bridge.ports.discovery import AttachedContainer
-from weave_py.bridge.ports.owners import HolderKind, Owner, classify_holder
+from weave_py.bridge.ports.owners import HolderKind, Owner, classify_holder, is_container_id
 from weave_py.bridge.ports.pod_port import derive_weave_net_port_name
 from weave_py.ipam.inet6 import extract_ipv4, ring_cidrs
 from weave_py.ipam.interfaces import Address, Cidr, Lease
@@ -19,11 +18,10 @@ from weave_py.store.schema import OwnedCidrs
 
 # A DNS record: hostname, container, address.
 Record = tuple[str, str, str]
-# All identifiers of the network namespace at a path (`weave_py.bridge.ports.discovery.list_identifiers`).
+# Returns all identifiers of a container, given its `namespace`.
 Identifiers = Callable[[str], Set[str]]
 
 _POD = "pod:"
-RUNTIME_ID = re.compile(r"[0-9a-f]{64}")
 
 
 def find_stale_leases(
@@ -76,34 +74,11 @@ def find_stale_names(
             return False
         holder = holders.get(extract_ipv4(address) if isinstance(address, IPv6Address) else address)
         # A record under any label would have ended with the lease. Only Docker's leases do not name the container.
-        if holder is not None and (owner in (holder, *attached_idents) or not RUNTIME_ID.fullmatch(owner)):
+        if holder is not None and (owner in (holder, *attached_idents) or not is_container_id(owner)):
             return False
         return not any(_is_identifier(owner, container, identifiers) for container in users[address])
 
     return [record for record in records if is_stale(record[1], ip_address(record[2]))]
-
-
-def find_transfers(
-    stale: Set[Address], records: Iterable[Record], attached: Sequence[AttachedContainer], identifiers: Identifiers
-) -> tuple[dict[Address, str], list[Record]]:
-    """Return the stale leases that move to the container with their address, and others' records of those addresses.
-
-    They move if that container has registered the address itself, since a release would delete its records.
-    """
-    users = {_parse_ring_ip(text): user for user in attached if user.owner is Owner.ATTACH for text in user.cidrs}
-    transfers: dict[Address, str] = {}
-    others: list[Record] = []
-    for record in records if stale else ():
-        if (address := _parse_ring_ip(record[2])) in stale and address in users:
-            if _is_identifier(record[1], users[address], identifiers):
-                transfers[address] = users[address].ident
-            elif classify_holder(record[1], address) is not HolderKind.HOST:
-                others.append(record)
-    return transfers, [record for record in others if _parse_ring_ip(record[2]) in transfers]
-
-
-def _parse_ring_ip(text: str) -> Address:
-    return extract_ipv4(ip_interface(text).ip)
 
 
 def _index_holders(owned: Mapping[str, Lease]) -> dict[Address, str]:

@@ -38,16 +38,15 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
         pods = parts.pods(
             settings,
             core.store,
-            core.ipam,
+            core.endpoints,
+            core.host_model,
             vacancies,
             core.exposure,
             core.bindings.find_mac_owner,
-            containers.watch_cni_port,
             api.create_control_server,
             log,
             start_check=core.start_check,
             is_node=core.is_node,
-            names=core.dns,
         )
     restorers = [*datapaths.restorers, core.raw_sockets.restore_programs, *([pods.filters.restore] if pods else [])]
 
@@ -97,15 +96,13 @@ def _create_name_retraction(core: Core) -> Component | None:
 
 
 def _create_containers(core: Core) -> LocalContainers:
-    return LocalContainers(
-        core.settings.bridge,
-        core.settings.proc_path,
-        core.store,
-        core.addresses,
-        core.dns,
-        core.log,
-        is_node=core.is_node,
-        is_own_address=core.exposure.is_own,
-        host_restored=core.exposure.restored,
-        list_bound=core.bindings.table.own,
-    )
+    async def prepare() -> None:
+        # Names come first, since IPAM's first commit may remove some.
+        if core.dns is not None:
+            await core.dns.start(None)
+        if core.addresses is not None:
+            await core.addresses.restore_ring()
+        # Components load concurrently, and an earlier reading would not claim the host's addresses for it.
+        await core.exposure.restored.wait()
+
+    return LocalContainers(core.endpoints, core.store, prepare, core.log, core.bindings.table.own)

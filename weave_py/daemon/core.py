@@ -25,6 +25,9 @@ from weave_py.cni.start_check import StartCheck
 from weave_py.config.passwords import PasswordError
 from weave_py.config.settings import Settings, SettingsError
 from weave_py.containers.bindings import Bindings
+from weave_py.containers.effects import LeasesAndNames
+from weave_py.containers.host_reader import HostReader
+from weave_py.containers.table import EndpointTable
 from weave_py.daemon.doctor import Doctor
 from weave_py.daemon.parts import Parts
 from weave_py.daemon.ready import Readiness, ReadinessProbe
@@ -81,6 +84,7 @@ class Core(NamedTuple):
     bindings: Bindings
     addresses: "IpamComponent | None"
     names: "DnsComponent | None"
+    endpoints: EndpointTable
     anti_entropy: AntiEntropy
     doctor: Doctor
     readiness: ReadinessProbe
@@ -162,6 +166,14 @@ def create_core(
     except (PasswordError, SettingsError, IpamError) as error:
         raise StartError(str(error)) from error
     names = parts.names(settings, router, host_model, store, exposure, ipam, log) if parts.names else None
+    endpoints = EndpointTable(
+        store.endpoints,
+        LeasesAndNames(ipam.service if ipam else None, names.service if names else None, log, exposure.families),
+        HostReader(bridge, settings.proc_path, settings.ipalloc_range, is_node=plan.is_node),
+        log,
+        is_own_address=exposure.is_own,
+        list_restored=lambda: [cidr.ip for cidr in exposure.list_addresses()],
+    )
     anti_entropy = AntiEntropy(router, daemon.digests, None if ipam is None else ipam.digest_gossip)
     symptoms = anti_entropy.gossip.count_differing_peers, bindings.list_duplicates
     doctor = Doctor(_describe_host(settings, store), host_model, router, daemon.report, symptoms, log)
@@ -178,7 +190,7 @@ def create_core(
     passwords = Passwords(router, prepared.passwords, settings, datapaths.set_passwords, list_members)
     return Core(
         settings, prepared.on_kubernetes, plan.is_node, log, daemon, store, mesh, peers, passwords, prepared.host,
-        host_model, datapaths, raw_sockets, exposure, bindings, ipam, names, anti_entropy, doctor, readiness,
+        host_model, datapaths, raw_sockets, exposure, bindings, ipam, names, endpoints, anti_entropy, doctor, readiness,
         start_check, request_policy, on_move_confirmed=[],
     )  # fmt: skip
 

@@ -80,9 +80,6 @@ def import_host_addresses(settings: Settings, store: Store, log: logging.Logger)
             if departed:
                 # Without their records, these leases would pass for the host's own.
                 store.forget_host_addresses(lambda number: IPv4Address(number) in departed)
-            # The lease of a presumed address must end when it leaves, or the host would choose it after a reboot.
-            presumed = {str(address.ip): EXPOSED for address in records.list_presumed()}
-            store.set_adopted_addresses(store.adopted_addresses() | presumed)
             store.set_host_records(records)
         except StoreError as error:
             # A full disk must not prevent the start.
@@ -102,7 +99,7 @@ def _classify_state(store: Store) -> StateOrigin:
 
 def _collect_evidence(settings: Settings, store: Store) -> Evidence:
     origin, present = _classify_state(store), list_bridge_addresses(settings.bridge)
-    lease, adopted = store.owned().get(EXPOSED), store.adopted_addresses()
+    lease, adopted = store.owned().get(EXPOSED), store.endpoints.map_adopted()
     leased = [IPv4Interface(cidr).ip for cidr in (lease.cidrs if lease else ()) if ":" not in cidr]
     masqueraded, closed, serving_dns = rules.read_exposure()
     forwarded: set[str] = set()

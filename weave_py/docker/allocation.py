@@ -20,6 +20,7 @@ from ipaddress import IPv4Address
 from typing import Any, NamedTuple
 
 from weave_py.bridge.ports.owners import ENDPOINT_HOLDER_PREFIX, HolderKind, classify_holder
+from weave_py.containers.table import EndpointTable
 from weave_py.docker.endpoint import KernelEndpoints
 from weave_py.docker.errors import PluginError
 from weave_py.docker.interfaces import EngineState, FetchEngineState, FlagStore
@@ -49,6 +50,7 @@ class EndpointAllocator:
     def __init__(
         self,
         ipam: Ipam,
+        table: EndpointTable,
         endpoints: KernelEndpoints,
         fetch_state: FetchEngineState,
         log: logging.Logger,
@@ -56,6 +58,7 @@ class EndpointAllocator:
     ) -> None:
         self._fetch_state = fetch_state
         self._ipam = ipam
+        self._table = table
         self._endpoints = endpoints
         self._log = log
         self._pending_until: dict[IPv4Address, float] = {}
@@ -243,7 +246,7 @@ class EndpointAllocator:
 
     async def _free_address(self, address: IPv4Address) -> None:
         if holder := self._ipam.find_holder(address):
-            await self._ipam.free(holder, address)
+            await self._table.release(holder, [address])
 
 
 def _belongs_to_docker(holder: str, address: IPv4Address, lease: Lease, engine: EngineState) -> bool:

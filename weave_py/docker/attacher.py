@@ -6,75 +6,31 @@ Docker's own do, even if a sidecar (`--network container:NAME`) keeps the namesp
 """
 
 import asyncio
-import contextlib
-import json
 import logging
-import os
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import lru_cache, partial
 from ipaddress import ip_interface
-from typing import Any, NamedTuple
+from typing import Any
 
 from linux.errors import HostError
 from weave_py.bridge.ports.attach import Attachment, attach, list_addresses
-from weave_py.containers.holder_lock import HolderLockError, await_holder_lock
-from weave_py.docker.endpoint import KernelEndpoints
+from weave_py.bridge.ports.identity import Identity, read_cookie, read_process
+from weave_py.containers.table import EndpointTable
 from weave_py.docker.engine import Engine, ObjectNotFoundError
 from weave_py.docker.errors import AddressUnavailableError
-from weave_py.docker.interfaces import FlagStore
 from weave_py.docker.requested_cidrs import MarkError, find_requested_addresses, is_marked
-from weave_py.docker.stored import load_rows
-from weave_py.ipam.inet6 import Families
+from weave_py.docker.running import RunningContainers
+from weave_py.ipam.inet6 import Families, Interface
 from weave_py.ipam.interfaces import Cidr, IpamError
 from weave_py.ipam.ranges import Range, Subnet
 from weave_py.ipam.service import Ipam
-from weave_py.store.store import StoreError
+from weave_py.store.endpoint import NO_PORT, Kind, Served
 
 _ATTACH_TIMEOUT_S = 60.0  # for an address of a container that is attached after its start
 _DEFAULT = "default"
 _REMEMBERED_WARNINGS = 256
 _PARALLEL_ATTACHES = 64
-_SERVED_KEY = "docker attachments"
-
-
-class _ServedRequest(NamedTuple):
-    """The addresses that a container got for one start, which its process and the engine's time identify."""
-
-    pid: int
-    started_at: str
-    cidrs: Sequence[str]
-
-
-def _parse_served(row: Any) -> _ServedRequest:
-    pid, started_at, cidrs = row
-    return _ServedRequest(int(pid), str(started_at), [str(ip_interface(cidr)) for cidr in cidrs])
-
-
-class _ServedRequests:
-    """The served requests in the state file, by container ID. Methods raise StoreError."""
-
-    def __init__(self, store: FlagStore, log: logging.Logger) -> None:
-        self._store = store
-        self._lock = asyncio.Lock()
-        self._requests = load_rows(store, _SERVED_KEY, _parse_served, log)
-
-    def find_addresses(self, ident: str, pid: int, started_at: str) -> Sequence[str] | None:
-        """Return the addresses that a container got for this start; None if it has not been attached."""
-        served = self._requests.get(ident)
-        return served.cidrs if served and (served.pid, served.started_at) == (pid, started_at) else None
-
-    def list_ended(self) -> list[_ServedRequest]:
-        return [served for served in self._requests.values() if not os.path.exists(f"/proc/{served.pid}")]
-
-    def forget(self, request: _ServedRequest) -> None:
-        """The state file follows with the next `add`."""
-        self._requests = {ident: served for ident, served in self._requests.items() if served != request}
-
-    async def add(self, ident: str, request: _ServedRequest) -> None:
-        self._requests[ident] = request
-        async with self._lock:
-            await asyncio.to_thread(self._store.set_flag, _SERVED_KEY, json.dumps(self._requests))
 
 
 class Attacher:
@@ -83,7 +39,7 @@ class Attacher:
     def __init__(
         self,
         addresses: Ipam,
-        store: FlagStore,
+        table: EndpointTable,
         bridge: str,
         log: logging.Logger,
         *,
@@ -94,7 +50,8 @@ class Attacher:
         list_avoided: Callable[[Subnet], tuple[Range, ...]] = lambda subnet: (),
     ) -> None:
         self._addresses = addresses
-        self._served = _ServedRequests(store, log)
+        self._table = table
+        self._running = RunningContainers(table)
         self._bridge = bridge
         self._log = log
         self._attach_all = attach_all
@@ -116,23 +73,18 @@ class Attacher:
         pid, started_at = state.get("Pid"), str(state.get("StartedAt"))
         if not pid:
             return ()
-        served, existing = self._served.find_addresses(ident, pid, started_at), self._addresses.owned().get(ident)
+        last = record.served if (record := self._running.find(ident)) else None
+        served = last.cidrs if last and (last.pid, last.started_at) == (pid, started_at) else None
+        if not (wanted := await self._find_requests(engine, container, served)):
+            return ()
         try:
-            if served is None:
-                if not (wanted := await self._find_requests(engine, container, None)):
-                    return ()
-                await self.detach_ended_containers()
-                # The wait for an address must not block the container's commands. Under the lock, the repeated
-                # requests return at once.
-                for request in wanted:
-                    await self._allocate_address(ident, request)
-            async with await_holder_lock(ident):
-                if served is not None and not (wanted := await self._find_requests(engine, container, served)):
-                    return ()
-                return await self._serve_requests(ident, pid, started_at, wanted, had_lease=existing is not None)
-        except (HolderLockError, IpamError) as error:
+            cidrs = await self._serve_requests(ident, pid, wanted, is_repeated=served is not None)
+        except IpamError as error:
             # Its other addresses stay leased for the next attempt, and end with the container.
             raise AddressUnavailableError(f"unable to attach container {ident[:12]}: {error}") from error
+        if cidrs and served is None:
+            await self._running.set_served(ident, Served(pid, started_at, tuple(map(str, cidrs))))
+        return tuple(str(address.ip) for address in self._list_interface_addresses(cidrs))
 
     async def _find_requests(
         self, engine: Engine, container: Mapping[str, Any], served: Sequence[str] | None
@@ -152,51 +104,36 @@ class Attacher:
             return []
 
     async def _serve_requests(
-        self, ident: str, pid: int, started_at: str, wanted: Sequence[Subnet | Cidr], *, had_lease: bool
-    ) -> tuple[str, ...]:
-        """Lease and add the addresses, under the holder's lock. Raises IpamError."""
-        cidrs = [await self._allocate_address(ident, request) for request in wanted]
+        self, ident: str, pid: int, wanted: Sequence[Subnet | Cidr], *, is_repeated: bool
+    ) -> list[Cidr]:
+        """Lease and add the addresses, and return those that the container has got. Raises IpamError."""
+        table, held, port = self._table, self._table.leases.list_leased(ident), NO_PORT
+        cookie = await asyncio.get_running_loop().run_in_executor(self._threads, read_cookie, f"/proc/{pid}/ns/net")
+        number = table.open_request(Kind.WEAVE_CIDR, Identity(ident, cookie, read_process(pid, table.host.proc)))
+        leased: list[Cidr] = []
         try:
-            families = self._families()
-            addresses = [address for cidr in cidrs for address in families.interfaces(ip_interface(str(cidr)))]
-            connect = partial(self._connect, str(pid), addresses, bridge=self._bridge)
-            attachment = await asyncio.get_running_loop().run_in_executor(self._threads, connect)
-        except (IpamError, HostError, ValueError) as error:
+            cidrs = leased = [await self._allocate_address(ident, request) for request in wanted]
+            if is_repeated:
+                # `weave detach` may have run during the wait for the leases.
+                remaining = await self._find_remaining_addresses(pid, list(map(str, leased)))
+                cidrs = [cidr for cidr in leased if f"ip:{cidr}" in remaining]
+            if cidrs:
+                connect = partial(self._connect, str(pid), self._list_interface_addresses(cidrs), bridge=self._bridge)
+                attachment = await asyncio.get_running_loop().run_in_executor(self._threads, connect)
+                port = attachment.host_index
+                if attachment.added:
+                    self._log.info("Attached container %s: %s", ident[:12], " ".join(attachment.added))
+        except (HostError, ValueError) as error:
             self._log.warning("unable to attach container %s: %s", ident[:12], error)
-            if not had_lease:
-                await self._free_unused_addresses(ident, pid, cidrs)
-            return ()
-        if attachment.added:
-            self._log.info("Attached container %s: %s", ident[:12], " ".join(attachment.added))
-        if self._served.find_addresses(ident, pid, started_at) is None:
-            try:
-                await self._served.add(ident, _ServedRequest(pid, started_at, list(map(str, cidrs))))
-            except StoreError as error:
-                self._warn_once(ident, pid, f"the next router may undo its 'weave detach': {error}")
-        return tuple(str(address.ip) for address in addresses)
+            cidrs = []
+        finally:
+            table.close_request(ident, number, port)
+        if unused := {cidr.addr for cidr in leased if cidr not in cidrs and (is_repeated or cidr.addr not in held)}:
+            await table.release(ident, unused)
+        return cidrs
 
-    async def _free_unused_addresses(self, ident: str, pid: int, cidrs: Sequence[Cidr]) -> None:
-        """End the leases of a failed attach, except those that `weave attach` has put to use meanwhile."""
-        for cidr in cidrs:
-            # Without a namespace, the container has ended.
-            with contextlib.suppress(HostError):
-                if await self._find_remaining_addresses(pid, [str(cidr)]):
-                    continue
-            with contextlib.suppress(IpamError):
-                await self._addresses.free(ident, cidr.addr)
-
-    async def detach_ended_containers(self) -> None:
-        """Remove the interfaces that have outlived their containers, whose addresses will be used again."""
-        for served in self._served.list_ended():
-            derive = self._families().interfaces
-            cidrs = {*served.cidrs, *(str(address) for cidr in served.cidrs for address in derive(ip_interface(cidr)))}
-            delete = partial(KernelEndpoints(self._bridge).delete_attached, served.pid, cidrs)
-            try:
-                await asyncio.get_running_loop().run_in_executor(self._threads, delete)
-            except HostError as error:
-                self._log.warning("unable to detach a container that has ended: %s", error)
-            else:
-                self._served.forget(served)
+    def _list_interface_addresses(self, cidrs: Sequence[Cidr]) -> list[Interface]:
+        return [address for cidr in cidrs for address in self._families().interfaces(ip_interface(str(cidr)))]
 
     async def _find_remaining_addresses(self, pid: int, cidrs: Sequence[str]) -> tuple[str, ...]:
         """Return a request for each address that is not detached, to renew its lease and IPv6. Raises HostError."""

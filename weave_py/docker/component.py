@@ -14,11 +14,11 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from dns.service import NameService
 from linux.errors import HostError
 from mesh.base.names import format_peer_name
 from weave_py.bridge.ports.docker_port import DockerPort
 from weave_py.config.settings import DockerSettings, Settings
+from weave_py.containers.table import EndpointTable
 from weave_py.daemon.core import PREPARE_COMPONENTS, ComponentFactory, Core
 from weave_py.docker.attacher import Attacher
 from weave_py.docker.dns_internal import InternalNetworks
@@ -37,9 +37,8 @@ from weave_py.http.request_policy import RequestPolicy
 from weave_py.http.server import HttpConnection, HttpServer
 from weave_py.ipam.attempts import FROZEN
 from weave_py.ipam.inet6 import Families, FamilyConfig
-from weave_py.ipam.service import Ipam
 from weave_py.log import create_prefixed_logger
-from weave_py.runtime.component import Component, Detail, Tasks
+from weave_py.runtime.component import Component, Detail
 from weave_py.runtime.errors import StartError
 from weave_py.runtime.timing import TIMING
 from weave_py.store.store import Store
@@ -97,8 +96,7 @@ def _create_components(config: DockerSettings, listeners: Listeners, core: Core)
         core.log,
         bridge=bridge,
         proc=proc,
-        ipam=core.ipam,
-        dns=core.dns,
+        table=core.endpoints,
         family_config=core.settings.ip_families,
     )
     core.on_move_confirmed.append(plugin.start_failed_containers)
@@ -145,7 +143,7 @@ class StoredNetworks:
 
 
 class DockerPlugin(Component):
-    """Docker's network plugin. `ipam` and `dns` are None if they are switched off."""
+    """Docker's network plugin."""
 
     name = "docker"
 
@@ -159,10 +157,11 @@ class DockerPlugin(Component):
         *,
         bridge: str,
         proc: str,
-        ipam: Ipam | None,
-        dns: NameService | None,
+        table: EndpointTable,
         family_config: FamilyConfig,
     ) -> None:
+        ipam = table.leases.ipam
+
         def families() -> Families:
             return Families() if ipam is None else family_config.resolve_families(ipam.universe, ipam.seeds)
 
@@ -170,7 +169,7 @@ class DockerPlugin(Component):
         self._log = log
         self._endpoints = KernelEndpoints(bridge, proc)
         networks = StoredNetworks(store, self)
-        self._plugin = NetworkDriver(ipam, self._endpoints, networks, log, families, self._fetch_state, store)
+        self._plugin = NetworkDriver(table, self._endpoints, networks, log, families, self._fetch_state, store)
         self._keeper = attacher = None
         if ipam is not None and self._plugin.ipam is not None:
             self._keeper = NetworkReconciler(
@@ -180,28 +179,24 @@ class DockerPlugin(Component):
                 log,
                 prefix=lambda: families().prefix,
                 prefix_pending=family_config.automatic,
-                confirm_holders=ipam.confirm_holders,
+                report_foreign=table.set_addresses_of_other_drivers,
                 ipalloc_range=str(ipam.universe),
                 static=self._plugin.ipam.allocator.static,
             )
             if config.attach != "none":
                 attach_all, static = config.attach == "all", self._plugin.ipam.allocator.static
                 attacher = Attacher(
-                    ipam, store, bridge, log, attach_all=attach_all, families=families, list_avoided=static.list_ranges
+                    ipam, table, bridge, log, attach_all=attach_all, families=families, list_avoided=static.list_ranges
                 )
         self._attacher = attacher
         with_ipam = (self._keeper.run, partial(adopt_anonymous_leases, ipam)) if self._keeper and ipam else ()
         self._watcher = ContainerWatcher(
             config.engine,
-            dns,
-            ipam,
+            table,
             log,
             connected=[self._handle_stopped_containers, self._remove_abandoned_ports, *with_ipam],
             started=self._handle_running_container,
             networks_changed=self._keeper.request_reconcile if self._keeper else lambda: None,
-            ended=None if attacher is None else attacher.detach_ended_containers,
-            find_port=self._endpoints.find_port,
-            store=store,
         )
         self._servers = [HttpServer(partial(self._answer_call, swarm=swarm), policy) for swarm in (False, True)]
 
@@ -212,10 +207,6 @@ class DockerPlugin(Component):
             # From Python 3.13 on, a server of `create_unix_server` removes its socket at the end, even systemd's.
             server.add_listener(await asyncio.get_running_loop().create_server(server, sock=listener))
         self._log.info("Listening for Docker's engine on %s", ", ".join(self._listeners.sockets))
-
-    def list_tasks(self) -> Tasks:
-        leases = {} if self._keeper is None else {"docker-leases": self._keeper.foreign_leases.run}
-        return {self.name: self.run, **leases}
 
     async def run(self) -> None:
         if self._watcher.path:

@@ -22,7 +22,6 @@ from linux.netlink.rtnetlink import Link, Route, Rtnetlink
 from linux.sysctl import disable_accept_ra
 from weave_py.bridge.expose import list_bridge_addresses
 from weave_py.bridge.ports import multicast_filter as multicast
-from weave_py.bridge.ports.attach import derive_veth_names
 from weave_py.bridge.ports.discovery import list_containers
 from weave_py.bridge.ports.docker_port import DockerPort, derive_guest_name, derive_port_name, parse_docker_alias
 from weave_py.bridge.ports.gratuitous_arp import announce_addresses
@@ -80,14 +79,6 @@ class KernelEndpoints:
             if not _is_name_taken(host, endpoint):
                 _delete_link(host, derive_port_name(endpoint))
             _delete_link(host, derive_port_name(endpoint[:_LEGACY_ID_DIGITS]))
-
-    def delete_attached(self, pid: int, cidrs: Collection[str]) -> None:
-        """Remove the pair that `attach` made for a process, if it has one of these addresses. Raises HostError."""
-        port, _ = derive_veth_names(str(pid))
-        with as_host_error(f"unable to remove {port}"), Rtnetlink() as host:
-            found = list_containers(self._bridge, self._proc, lambda link: link.name == port)
-            if any(cidr in cidrs for container in found for cidr in (*container.cidrs, *container.bridge_cidrs)):
-                _delete_link(host, port)
 
     def find_port(self, address: str, *, search_all: bool = False) -> str | None:
         """Find the port that has an address, according to its alias or to its peer interface, or else the bridge.

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from ipaddress import IPv4Interface, IPv6Interface
 from typing import Any
 
+from weave_py.containers.table import EndpointTable
 from weave_py.docker import pools
 from weave_py.docker.allocation import EndpointAllocator
 from weave_py.docker.calls import parse_address, parse_address6, read_cidr, read_object, read_objects, read_text
@@ -41,6 +42,7 @@ class IpamDriver:
     def __init__(
         self,
         addresses: Ipam,
+        table: EndpointTable,
         endpoints: KernelEndpoints,
         fetch_state: FetchEngineState,
         log: logging.Logger,
@@ -50,7 +52,7 @@ class IpamDriver:
         self._addresses = addresses
         self._log = log
         self._families = families
-        self.allocator = EndpointAllocator(addresses, endpoints, fetch_state, log, store)
+        self.allocator = EndpointAllocator(addresses, table, endpoints, fetch_state, log, store)
         self.reservations = Reservations(addresses, families, log)
         # Recent IPv4 addresses by the MAC address of their endpoint, whose IPv6 address is requested in a second call.
         self._recent_addresses: OrderedDict[str, IPv4Interface] = OrderedDict()

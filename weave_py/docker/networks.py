@@ -43,7 +43,7 @@ _Network = Mapping[str, Any]
 class NetworkReconciler:
     """`subnet` is the default subnet. `prefix` returns the IPv6 prefix, which may appear later if `prefix_pending`.
 
-    `confirm_holders` gets the mesh's addresses in networks of other drivers, which no scan of the bridge finds.
+    `report_foreign` gets the mesh's addresses in networks of other drivers, which may outlive the engine.
     `ipalloc_range` is the range from which the routers allocate. `static` is told the subnets that lie within others.
     """
 
@@ -58,7 +58,7 @@ class NetworkReconciler:
         *,
         prefix: Callable[[], IPv6Network | None] = lambda: None,
         prefix_pending: bool = False,
-        confirm_holders: Callable[[Mapping[str, Sequence[Address]]], None] = lambda holders: None,
+        report_foreign: Callable[[set[Address]], None] = lambda addresses: None,
         ipalloc_range: str = "0.0.0.0/0",
         static: StaticAddresses | None = None,
     ) -> None:
@@ -71,14 +71,8 @@ class NetworkReconciler:
         self._log = log
         self._prefix = prefix
         self._prefix_pending = prefix_pending
-        self._confirm_holders = confirm_holders
+        self._report_foreign = report_foreign
         self._foreign_addresses: dict[str, list[Address]] = {}
-        self.foreign_leases = Reconciler(
-            "docker-leases",
-            self._confirm_foreign,
-            log,
-            interval=lambda: TIMING.foreign_poll if self._foreign_addresses else 0,
-        )
         poll = Poll(lambda: self._provisional, lambda: prefix() is not None, TIMING.prefix_poll)
         self._reconciler = Reconciler(
             "docker-networks", self._reconcile, log, interval=self._choose_interval, poll=poll
@@ -132,15 +126,9 @@ class NetworkReconciler:
     def _list_foreign(self) -> list[_Network]:
         return [net for net in self._networks if _uses_mesh_addresses(net) and net.get("Driver") not in DRIVERS]
 
-    async def _confirm_foreign(self) -> None:
-        """Confirm the last known endpoints of other drivers. They may outlive the engine."""
-        if self._foreign_addresses:
-            self._confirm_holders(self._foreign_addresses)
-
     async def _read_foreign_endpoints(self, engine: Engine) -> None:
         self._foreign_addresses = await _fetch_addresses(engine, self._list_foreign())
-        if self._foreign_addresses:
-            self.foreign_leases.wake()
+        self._report_foreign(set().union(*self._foreign_addresses.values()))
 
     async def fetch_state(self, engine: Engine | None) -> EngineState:
         """Ask the engine which addresses it uses. Raises PluginError.
@@ -252,7 +240,7 @@ async def adopt_anonymous_leases(ipam: Ipam, engine: Engine) -> None:
     """Make the leases of Weave Net's plugin end with the endpoints that the engine lists. Raises EngineError."""
     for address in await _fetch_mesh_addresses(engine):
         if ipam.find_holder(address) == str(address) and not (lease := ipam.owned()[str(address)]).is_container:
-            ipam.claim_addresses_in_use([(str(address), cidr, True) for cidr in lease.cidrs], ())
+            ipam.claim_addresses_in_use([(str(address), cidr, True) for cidr in lease.cidrs])
 
 
 async def remove_default_network(engine: Engine) -> list[str]:

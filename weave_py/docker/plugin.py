@@ -17,6 +17,7 @@ from linux.errors import HostError
 from linux.nft.wire import NftError
 from weave_py.bridge.ports.docker_port import derive_guest_name
 from weave_py.bridge.ports.multicast_filter import MULTICAST_RANGE
+from weave_py.containers.table import EndpointTable
 from weave_py.docker.calls import decode_call, read_cidr, read_mac, read_object, read_objects, read_text
 from weave_py.docker.endpoint import KernelEndpoints
 from weave_py.docker.errors import PluginError
@@ -26,7 +27,6 @@ from weave_py.docker.options import FOREIGN_ADDRESSES, check_endpoint_options, e
 from weave_py.docker.timing import TIMING
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import IpamError
-from weave_py.ipam.service import Ipam
 
 MESH_DRIVER, GLOBAL_DRIVER = "weavemesh", "weave"
 DRIVERS = (MESH_DRIVER, GLOBAL_DRIVER)
@@ -43,11 +43,11 @@ async def _fetch_empty_state() -> EngineState:
 
 
 class NetworkDriver:
-    """The network driver. `addresses` is None if the router runs without IPAM."""
+    """The network driver. Its `ipam` is None if the router runs without IPAM."""
 
     def __init__(
         self,
-        addresses: Ipam | None,
+        table: EndpointTable,
         endpoints: KernelEndpoints,
         networks: NetworkStore,
         log: logging.Logger,
@@ -58,7 +58,8 @@ class NetworkDriver:
         self._endpoints = endpoints
         self._networks = networks
         self._log = log
-        self.ipam = None if addresses is None else IpamDriver(addresses, endpoints, fetch_state, log, families, store)
+        ipam = table.leases.ipam
+        self.ipam = None if ipam is None else IpamDriver(ipam, table, endpoints, fetch_state, log, families, store)
         # The endpoints of networks with the option multicast, by sandbox. The first one of each has the route.
         self._multicast: dict[str, list[str]] = {}
         self._sandboxes: dict[str, str] = {}

@@ -1,4 +1,4 @@
-"""Watches Docker's containers: registers and removes their DNS names, and reports their starts and exits to IPAM.
+"""Watches Docker's containers: registers their DNS names, and reports their starts and exits.
 
 An event only signals that a container has changed; its current state is then read from the engine. The engine buffers
 256 events, and drops those that a subscriber does not read in time. So the subscription comes first, its reader never
@@ -7,8 +7,6 @@ engine emits the events of its own start before its API responds.
 """
 
 import asyncio
-import itertools
-import json
 import logging
 import socket
 import time
@@ -16,18 +14,15 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from dns.registry import NameRegistry
 from mesh.base.notices import Notices
 from weave_py.bridge.ports.docker_port import derive_port_name
+from weave_py.containers.table import EndpointTable
 from weave_py.docker.engine import Engine, EngineError, ObjectNotFoundError, ResponseTooLargeError
 from weave_py.docker.errors import AddressUnavailableError
 from weave_py.docker.events import EngineEvent
-from weave_py.docker.interfaces import FlagStore
 from weave_py.docker.names import MAX_NAMES, ContainerRecord, derive_records, find_omitted_names
-from weave_py.docker.stored import load_rows
+from weave_py.docker.running import RunningContainers
 from weave_py.docker.timing import TIMING
-from weave_py.ipam.service import Ipam
-from weave_py.store.store import StoreError
 
 # Each inspection takes a file descriptor.
 _PARALLEL_INSPECTIONS = 32
@@ -37,52 +32,38 @@ _EVENTS = {
 }
 # The job key of the resync. The jobs of containers have keys that begin with their IDs.
 _RESYNC = "list"
-# The key of the derived host names in the state file, and of the job that writes them.
-_HOSTNAMES_KEY = "docker names"
 
 _Job = Callable[[], Awaitable[None]]
 
 
 class ContainerWatcher:
-    """Watches one engine. `names` and `leases` are None if the router runs without DNS or IPAM.
+    """Watches one engine.
 
     The jobs in `connected` start with each connection to the engine, and are cancelled when it ends. `started` is
     called with the description of each running container, and returns its mesh addresses that the engine does not know.
-    `networks_changed` is called when a network may have been created or removed, and `ended` when a container has
-    ended. `find_port` returns the port that has an address, and blocks. `store` tells the next router which names
-    came from the engine, and not from `weave dns-add`.
+    `networks_changed` is called when a network may have been created or removed.
     """
 
     def __init__(
         self,
         path: str,
-        names: NameRegistry | None,
-        leases: Ipam | None,
+        table: EndpointTable,
         log: logging.Logger,
         *,
         connected: Sequence[Callable[[Engine], Awaitable[None]]] = (),
         started: Callable[[Engine, Mapping[str, Any]], Awaitable[Sequence[str]]] | None = None,
         networks_changed: Callable[[], None] = lambda: None,
-        ended: _Job | None = None,
-        find_port: Callable[[str], str | None] = lambda address: None,
-        store: FlagStore | None = None,
     ) -> None:
         self.path = path
-        self._names = names
-        self._leases = leases
+        self._names = table.leases.dns
+        self._running = RunningContainers(table)
         self._log = log
         self._connected = connected
         self._started = started
         self._networks_changed = networks_changed
-        self._ended = ended
-        self._find_port = find_port
         self._jobs = _JobRunner(log)
         self._inspections = asyncio.Semaphore(_PARALLEL_INSPECTIONS)
         self._registered: dict[str, frozenset[ContainerRecord]] = {}
-        self._store = store
-        self._hostnames: dict[str, list[str]] = {}
-        if store is not None:
-            self._hostnames = load_rows(store, _HOSTNAMES_KEY, lambda row: list(map(str, row)), log)
         self.engine: Engine | None = None
 
     async def run(self) -> None:
@@ -126,7 +107,7 @@ class ContainerWatcher:
         raise EngineError("the Docker engine ended")
 
     async def _resync_containers(self, engine: Engine) -> None:
-        for ident in (*await engine.list_running_containers(), *self._registered, *self._hostnames):
+        for ident in (*await engine.list_running_containers(), *self._registered, *self._running.list_ids()):
             self._request_update(engine, ident)
 
     def _handle_event(self, engine: Engine, event: EngineEvent) -> None:
@@ -143,27 +124,21 @@ class ContainerWatcher:
             self._request_update(engine, ident)
 
     def _end_container(self, ident: str, *, is_removed: bool) -> None:
-        """Remove a container's names, also those of the previous router, and let its leases end."""
+        """Withdraw the names that came from the engine, and leave the rest to the table of endpoints."""
         registered = {record.hostname for record in self._registered.pop(ident, ())}
-        for hostname in registered.union(self._hostnames.pop(ident, ())):
-            if self._names is not None:
-                self._names.delete(hostname=hostname, container=ident)
-        if self._leases is not None:
-            self._leases.container_died(ident)
-            release = partial(self._release_addresses, self._leases, ident, is_removed=is_removed)
-            self._jobs.request(f"{ident} {'destroy' if is_removed else 'die'}", release)
+        self._delete_names(ident, registered.union(self._list_stored_names(ident)))
+        self._running.note_exit(ident)
+        clean_up = partial(self._running.clean_up, ident, is_removed=is_removed)
+        self._jobs.request(f"{ident} {'destroy' if is_removed else 'die'}", clean_up)
 
-    async def _release_addresses(self, leases: Ipam, ident: str, *, is_removed: bool) -> None:
-        """Free a removed container's addresses at once, unless a sidecar has kept its interface alive."""
-        if self._ended is not None:
-            await self._ended()
-        if not is_removed:
-            return
-        lease = leases.owned().get(ident)
-        for cidr in tuple(lease.cidrs) if lease else ():
-            if await asyncio.to_thread(self._find_port, str(cidr.addr)):
-                return
-        leases.container_destroyed(ident)
+    def _list_stored_names(self, ident: str) -> tuple[str, ...]:
+        return record.runtime_names if (record := self._running.find(ident)) else ()
+
+    def _delete_names(self, ident: str, hostnames: set[str], addresses: set[str] | None = None) -> None:
+        if self._names is not None:
+            for hostname, address in self._names.list_names(ident):
+                if hostname in hostnames and (addresses is None or address in addresses):
+                    self._names.delete(hostname=hostname, container=ident, address=address)
 
     def _request_update(self, engine: Engine, ident: str) -> None:
         self._jobs.request(ident, partial(self._update_container, engine, ident))
@@ -179,11 +154,11 @@ class ContainerWatcher:
         # The engine also calls a container running while its restart policy delays the next start.
         if not state.get("Running") or state.get("Restarting"):
             # Any other ID may be another runtime's, or that of a container which has yet to start.
-            if ident in self._registered or ident in self._hostnames:
+            if ident in self._registered or self._running.find(ident):
                 self._end_container(ident, is_removed=not container)
             return
-        if self._leases is not None:
-            self._leases.container_started(ident)
+        pid = int(state.get("Pid") or 0)
+        await self._running.note_start(ident, pid)
         if ident not in self._registered:
             self._log_gateway_priority(ident, container)
         try:
@@ -193,25 +168,17 @@ class ContainerWatcher:
             self._register_names(ident, container, ())
             raise
         self._register_names(ident, container, attached)
-        self._remove_former_names(ident)
+        await self._remove_former_names(ident, pid)
 
-    def _remove_former_names(self, ident: str) -> None:
+    async def _remove_former_names(self, ident: str, pid: int) -> None:
         """Remove the names that a container has lost by a rename while no router ran, and store its current ones."""
-        if self._names is None or self._store is None:
+        if self._names is None:
             return
         records = self._registered.get(ident, frozenset())
-        previous, current = set(self._hostnames.get(ident, ())), {record.hostname for record in records}
-        for hostname, address in itertools.product(previous - current, {record.address for record in records}):
-            self._names.delete(hostname=hostname, container=ident, address=address)
+        previous, current = set(self._list_stored_names(ident)), {record.hostname for record in records}
+        self._delete_names(ident, previous - current, {record.address for record in records})
         if current != previous:
-            self._hostnames[ident] = sorted(current)
-            self._jobs.request(_HOSTNAMES_KEY, partial(self._store_hostnames, self._store))
-
-    async def _store_hostnames(self, store: FlagStore) -> None:
-        try:
-            await asyncio.to_thread(store.set_flag, _HOSTNAMES_KEY, json.dumps(self._hostnames))
-        except StoreError as error:
-            self._log.warning("the next router may keep the former names of renamed containers: %s", error)
+            await self._running.set_names(ident, pid, tuple(sorted(current)))
 
     def _register_names(self, ident: str, container: Mapping[str, Any], attached: Sequence[str]) -> None:
         if self._names is not None:

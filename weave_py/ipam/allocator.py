@@ -11,12 +11,12 @@ ledger's changes are durable, so no crash can make us allocate or donate an addr
 """
 
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from random import Random
 
 from mesh.base.names import PeerName, format_peer_name
 from weave_py.ipam import operations, wire
-from weave_py.ipam.attempts import FROZEN, Attempts, DeadContainers, Done, Missing
+from weave_py.ipam.attempts import FROZEN, Attempts, Done, Missing
 from weave_py.ipam.bootstrap import Bootstrap, BootstrapStep
 from weave_py.ipam.interfaces import Address, BootstrapMode, Cidr, IpamError, Mesh, StoredState, Unavailable
 from weave_py.ipam.ledger import Ledger, Transaction
@@ -83,8 +83,11 @@ class Allocator:
         self.bootstrap = Bootstrap(me, init, mesh, log, lost=lost)
         self.requests = SpaceRequests(rng)
         self.nicknames = Nicknames(me.name, nickname, mesh)
-        self.containers = DeadContainers(self.ledger.leases)
-        self._attempts = Attempts(me.name, universe, self.ledger, self.containers)
+        # Gets the holder, the address and the request's `is_container` for each lease that is granted or confirmed.
+        self.on_granted: Callable[[str, Address, bool], None] = lambda holder, address, is_container: None
+        # The holders for which no container was found on this host.
+        self.orphans: Collection[str] = ()
+        self._attempts = Attempts(me.name, universe, self.ledger)
         # The claims of addresses in use here that are not durable yet: of this turn, and of the commit in progress.
         self._in_use_unsaved: list[Claim] = []
         self._in_use_committing: list[Claim] = []
@@ -179,6 +182,10 @@ class Allocator:
         if isinstance(outcome, Done):
             if isinstance(operation, Claim) and operation.in_use and outcome.error is None:
                 self._in_use_unsaved.append(operation)
+            if not isinstance(operation, AwaitRing) and outcome.error is None:
+                cidr = operation.cidr if isinstance(operation, Claim) else outcome.value
+                if cidr is not None and (holder := self.ledger.leases.holder(cidr.addr)):
+                    self.on_granted(holder, cidr.addr, operation.is_container)
             self._post_result(operation, outcome.value, outcome.error)
             return True
         if isinstance(operation, Allocate) and outcome is Missing.SPACE:
@@ -228,8 +235,6 @@ class Allocator:
         """Do the periodic work. `now` is a monotonic time in seconds."""
         self.bootstrap.tick(now)
         self.refused_rings.tick(now)
-        for ident in self.containers.pop_expired(now):
-            self.container_destroyed(ident)
         self.unreachable.update(self.ledger.ring.owners(), self.is_known, now)
         if not self.ledger.is_frozen:
             self._reclaim_ranges(now)
@@ -336,18 +341,14 @@ class Allocator:
 
     # --- containers ---
 
-    def container_died(self, ident: str, now: float) -> None:
-        """Cancel the operations of a container that died. Its addresses are freed later, since it may be restarted."""
-        self.containers.mark_dead(ident, now)
+    def cancel_requests(self, ident: str) -> None:
+        """Fail the pending operations of a container that has ended."""
         self._cancel_pending("the container died", ident)
 
-    def container_destroyed(self, ident: str) -> None:
-        """Free the addresses of a container that was removed."""
-        self.containers.mark_alive(ident)
-        if self.ledger.drop(ident):
-            self._on_addresses_freed()
+    def list_orphans(self) -> list[str]:
+        return [ident for ident in self.orphans if ident in self.ledger.leases.owned]
 
-    def withdraw_claim(self, ident: str, address: Address) -> None:
+    def release(self, ident: str, address: Address) -> None:
         """End the claim or the lease of an address that a container no longer uses."""
         for claims in (self.claims, self._in_use_unsaved, self._in_use_committing):
             claims[:] = [

@@ -92,6 +92,11 @@ class Families(NamedTuple):
         derived = self.derive_ipv6(address)
         return (address,) if derived is None else tuple(address if version == 4 else derived for version in self.order)
 
+    def format_with_ipv6(self, addresses: Iterable[IPv4Address | IPv6Address]) -> list[str]:
+        """Return addresses of the ring as text, followed by the IPv6 addresses that are derived from them."""
+        texts = list(map(str, addresses))
+        return texts + [str(derived.ip) for text in texts if (derived := self.derive_ipv6(ip_interface(text)))]
+
     def ring_address(self, address: IPv4Address | IPv6Address) -> IPv4Address | IPv6Address:
         """The ring's address from which an IPv6 address was derived; other addresses are returned unchanged."""
         if self.prefix is None or not isinstance(address, IPv6Address):

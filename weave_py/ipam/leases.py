@@ -51,13 +51,11 @@ class Leases:
         self._set_lease(ident, Lease(self.is_container(ident), remaining) if remaining else None)
         return True
 
-    def transfer(self, address: Address, ident: str) -> None:
-        """Move a leased address to another identifier of the same container. That does not count as a release."""
-        previous = self._by_address[address]
-        cidr = next(cidr for cidr in self.get(previous) if cidr.addr == address)
-        self.remove(previous, address)
-        self.add(ident, cidr, is_container=True)
-        self._transferred[address] = ident
+    def transfer(self, ident: str, cidr: Cidr, *, is_container: bool) -> None:
+        """Move a leased address to the identifier that uses it. That does not count as a release."""
+        self.remove(self._by_address[cidr.addr], cidr.addr)
+        self.add(ident, cidr, is_container=is_container)
+        self._transferred[cidr.addr] = ident
 
     def drop(self, ident: str) -> tuple[Cidr, ...]:
         """Take all addresses from an identifier."""
@@ -69,6 +67,11 @@ class Leases:
         return cidrs
 
     # --- synchronisation with the journal ---
+
+    def is_stored(self, ident: str, address: Address) -> bool:
+        """Whether the journal gives an address to an identifier."""
+        lease = self._saved.get(ident, self.owned.get(ident))
+        return lease is not None and any(cidr.addr == address for cidr in lease.cidrs)
 
     def released(self) -> frozenset[Address]:
         """The addresses that have left the holder that the journal has for them."""

@@ -1,16 +1,13 @@
 """Runs the allocator on the event loop, and is the `Gossiper` of the channel `IPallocation`.
 
-Operations change memory, while their results and messages are held back. At the end of the event loop's turn, one
-`Journal.commit` on a worker thread stores all changes (group commit); then results and messages go out in order.
-Changes made during a commit form the next one. If a commit fails, all changes that are not durable are rolled back,
-their operations fail with the journal's error, and the service continues. Source: docs/protocol/ipam.md, "Messages".
+Operations change memory. Their results and messages go out, in order, once `commits` has stored the changes.
+Source: docs/protocol/ipam.md, "Messages".
 """
 
 import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from ipaddress import IPv4Address
 from random import Random
@@ -21,6 +18,7 @@ from mesh.base.names import UNKNOWN, PeerName
 from mesh.base.timers import until_aligned_tick
 from weave_py.ipam import operations, status
 from weave_py.ipam.allocator import Allocator
+from weave_py.ipam.commits import GroupCommit
 from weave_py.ipam.gossip import receive_state, receive_unicast
 from weave_py.ipam.interfaces import (
     EXPOSED,
@@ -29,12 +27,12 @@ from weave_py.ipam.interfaces import (
     Cidr,
     IpamError,
     Journal,
-    JournalError,
+    JournalChange,
     Lease,
     Mesh,
     Unavailable,
 )
-from weave_py.ipam.ledger import IsBound, Transaction
+from weave_py.ipam.ledger import IsBound
 from weave_py.ipam.operations import AllocatorCommand, Completion, Effect, Operation
 from weave_py.ipam.paxos import ElectorId
 from weave_py.ipam.ranges import Range, Subnet
@@ -86,6 +84,10 @@ class Ipam:
         self.owners: frozenset[PeerName] = frozenset()
         # Called after each commit, before its results, with the addresses whose users have ended.
         self.on_commit: Callable[[Collection[Address]], None] = lambda vacated: None
+        # The table of endpoints sets these. The first is `Allocator.on_granted`. The second is called after each
+        # commit, with the holders that it has changed and the addresses that it has released.
+        self.on_granted: Callable[[str, Address, bool], None] = lambda holder, address, is_container: None
+        self.on_stored: Callable[[Collection[str], Collection[Address]], None] = lambda holders, released: None
         # Awaited before `allocate` or `claim` returns an address that was free.
         self.prepare_address: Callable[[Address], Awaitable[None]] | None = None
         # Set before `start`. Free addresses that containers are using are not allocated.
@@ -100,17 +102,11 @@ class Ipam:
         self._is_frozen = False
         self._peer_removed = peer_removed
         self._released = released
-        self._journal = journal
-        self._log = log
-        self._worker = ThreadPoolExecutor(1, "ipam-journal")
+        self._commits = GroupCommit(journal, self._announce_change, self._apply_effects, log)
         self._loop = asyncio.get_running_loop()
         self._sender: Sender | None = None
         self._futures: dict[Operation, asyncio.Future[Cidr | None]] = {}
-        self._committing: asyncio.Future[None] | None = None
-        self._commit_handle: asyncio.Handle | None = None
         self._tick_timer: asyncio.TimerHandle | None = None
-        # Why the last commit failed; empty if it did not.
-        self.commit_error = ""
         self._make_allocator = partial(
             Allocator, ElectorId(name, uid), nickname, universe, init or BootstrapMode(),
             mesh=mesh, rng=rng, log=log, lost=lost, reclaim=reclaim,
@@ -120,8 +116,8 @@ class Ipam:
 
     async def start(self, gossip: Gossip) -> None:
         """Load the stored state and start gossiping. Call it before the mesh starts. Raises JournalError."""
-        saved = await self._loop.run_in_executor(self._worker, self._journal.load)
-        self._allocator = self._make_allocator(saved=saved)
+        self._allocator = await self._commits.restore(lambda saved: self._make_allocator(saved=saved))
+        self._allocator.on_granted = lambda *grant: self.on_granted(*grant)
         self._sender = Sender(self._allocator, gossip, time.time, self._loop.call_later, self.schedule_commit)
         self._allocator.ledger.is_bound = self.is_bound
         self._allocator.explain_unreached = self.explain_unreached
@@ -136,17 +132,16 @@ class Ipam:
             self._tick_timer.cancel()
         if self._sender is not None:
             self._allocator.ledger.report_free()
-            self._start_commit()
-            while self._committing is not None:
-                await asyncio.wait([self._committing])
-                # The callback of one commit may have begun the next.
-                await asyncio.sleep(0)
+            await self._commits.flush()
         for future in self._futures.values():
             if not future.done():
                 future.set_exception(Unavailable("the router is stopping"))
-        if self._commit_handle is not None:
-            self._commit_handle.cancel()
-        self._worker.shutdown()
+        self._commits.close()
+
+    @property
+    def commit_error(self) -> str:
+        """Why the last commit failed; empty if it did not."""
+        return self._commits.error
 
     @property
     def ready(self) -> bool:
@@ -196,14 +191,16 @@ class Ipam:
         is_container: bool = False,
         avoid: tuple[Range, ...] = (),
         longest_free: bool = False,
+        ignored: Collection[Address] = (),
         timeout: float | None = None,
     ) -> Cidr:
         """Allocate an address of a subnet durably. Waits without limit, or at most `timeout` seconds.
 
+        A lease that the identifier has in the subnet is returned instead, unless its address is `ignored`.
         Raises IpamError; Unavailable, with the reason, after `timeout` or if this router has left the ring.
         """
         subnet = subnet or self.default_subnet
-        ignored = self.list_presumed() if ident == EXPOSED else ()
+        ignored = self.list_presumed() if ident == EXPOSED else ignored
         operation = operations.Allocate(ident, subnet, is_container, avoid, longest_free, ignored)
         held = {cidr.addr for cidr in self.lookup(ident, subnet)}
         value = await self._run_operation(operation, self._allocator.allocate, timeout)
@@ -319,19 +316,10 @@ class Ipam:
 
     # --- events on this host ---
 
-    def claim_addresses_in_use(
-        self, found: Iterable[tuple[str, Cidr, bool]], stale: Iterable[tuple[str, Address]] = ()
-    ) -> None:
-        """Claim the addresses that are in use on this host, each as (identifier, address, is_container).
-
-        `stale`: stored holders, each with an address that it loses.
-        """
-        evicted = {address: ident for ident, address in stale}
+    def claim_addresses_in_use(self, found: Iterable[tuple[str, Cidr, bool]]) -> None:
+        """Claim the addresses that are in use on this host, each as (identifier, address, is_container)."""
         for ident, cidr, is_container in found:
-            evicts = evicted.pop(cidr.addr, None)
-            self._allocator.claim(operations.Claim(ident, cidr, is_container, lenient=True, in_use=True, evicts=evicts))
-        for address, ident in evicted.items():
-            self._allocator.ledger.release(ident, address)
+            self._allocator.claim(operations.Claim(ident, cidr, is_container, lenient=True, in_use=True))
         self.schedule_commit()
 
     def expect_peers(self, refused_s: float = 0.0) -> None:
@@ -344,15 +332,24 @@ class Ipam:
         self._allocator.start_bootstrap()
         self.schedule_commit()
 
-    def withdraw_claim(self, ident: str, address: Address) -> None:
-        """Undo `claim_addresses_in_use` for one address."""
-        self._allocator.withdraw_claim(ident, address)
+    def release(self, ident: str, address: Address) -> None:
+        """End a lease, or the claim of an address in use. `await_commit` waits until that is durable."""
+        self._allocator.release(ident, address)
         self.schedule_commit()
 
     def is_claimed(self, ident: str, address: Address) -> bool:
         """Whether an identifier holds an address, or waits for it."""
         waits = any((claim.ident, claim.cidr.addr) == (ident, address) for claim in self._allocator.claims)
         return waits or self._allocator.ledger.leases.holder(address) == ident
+
+    def is_stored(self, ident: str, address: Address) -> bool:
+        """Whether an identifier holds an address in the last commit, to which a failed one returns."""
+        return self._allocator.ledger.leases.is_stored(ident, address)
+
+    def is_waiting(self, ident: str) -> bool:
+        """Whether a client waits for an address for this identifier."""
+        claims = (claim.ident for claim in self._allocator.claims if not claim.answered)
+        return ident in (*claims, *self.list_waiting())
 
     def set_frozen(self, is_frozen: bool) -> None:
         """Give no address to a new holder or another peer, or do so again. It may precede `start`."""
@@ -373,39 +370,24 @@ class Ipam:
         self._allocator.retry_pending()
         self.schedule_commit()
 
-    def transfer_lease(self, address: Address, ident: str) -> None:
-        """Move a lease to its container's current identifier. The address keeps its DNS records."""
-        if self.find_holder(address) is not None:
-            self._allocator.ledger.leases.transfer(address, ident)
-            self.schedule_commit()
+    def transfer_lease(self, ident: str, cidr: Cidr, *, is_container: bool) -> None:
+        """Move a lease to the identifier that uses its address. The address keeps its DNS records."""
+        self._allocator.ledger.leases.transfer(ident, cidr, is_container=is_container)
+        self.schedule_commit()
 
     def keep_until_deleted(self, ident: str) -> None:
         """Make an identifier's lease outlast its container."""
-        self._allocator.containers.mark_alive(ident)
         self._allocator.ledger.leases.unmark_container(ident)
         self.schedule_commit()
 
-    def container_died(self, ident: str) -> None:
-        self._allocator.container_died(ident, self._loop.time())
+    def cancel_requests(self, ident: str) -> None:
+        """Fail the pending operations of a container that has ended."""
+        self._allocator.cancel_requests(ident)
         self.schedule_commit()
 
-    def container_started(self, ident: str) -> None:
-        self._allocator.containers.mark_alive(ident)
-
-    def container_destroyed(self, ident: str) -> None:
-        self._allocator.container_destroyed(ident)
-        self.schedule_commit()
-
-    def reconcile(self, live: Mapping[str, Iterable[Address]]) -> list[str]:
-        """Compare the leases with the identifiers and addresses on this host; returns the holders that do not exist.
-
-        Containers among them lose their addresses if they are still missing half a minute later.
-        """
-        return self._allocator.containers.reconcile(live, self._loop.time())
-
-    def confirm_holders(self, live: Mapping[str, Iterable[Address]]) -> None:
-        """Keep the addresses of the holders that an incomplete scan has found, even if an earlier one missed them."""
-        self._allocator.containers.confirm_holders(live)
+    def set_orphans(self, idents: Iterable[str]) -> None:
+        """Report these holders as having no container on this host."""
+        self._allocator.orphans = sorted(idents)
 
     def nickname(self, name: PeerName) -> str:
         """The nickname of a peer, also of an unreachable owner; empty if unknown."""
@@ -466,41 +448,19 @@ class Ipam:
 
     def schedule_commit(self) -> None:
         """Commit at the end of this turn of the event loop, or after the commit in progress."""
-        if self._commit_handle is None and self._committing is None:
-            self._commit_handle = self._loop.call_soon(self._start_commit)
+        self._commits.schedule()
 
-    def _start_commit(self) -> None:
-        self._commit_handle = None
-        if self._committing is not None:
-            return
-        transaction, effects = self._allocator.take_changes()
-        if not transaction.change:
-            self._apply_effects(effects)
-            return
-        self._committing = self._loop.run_in_executor(self._worker, self._journal.commit, transaction.change)
-        self._committing.add_done_callback(lambda done: self._on_commit_done(done, transaction, effects))
+    async def await_commit(self) -> None:
+        """Wait until the changes of this turn are durable. Raises Unavailable if they were rolled back."""
+        await self._run_operation(AllocatorCommand(), lambda done: self._allocator.effects.append(Completion(done)))
 
-    def _on_commit_done(self, done: asyncio.Future[None], transaction: Transaction, effects: list[Effect]) -> None:
-        self._committing = None
-        try:
-            done.result()
-        except JournalError as error:
-            effects = self._roll_back(effects, str(error))
-        except Exception as error:
-            # An unexpected error of the worker counts as a failed commit.
-            self._log.error("unexpected error of the journal", exc_info=error)
-            effects = self._roll_back(effects, f"unexpected error: {error}")
-        else:
-            self._allocator.ledger.commit(transaction)
-            self.commit_error = ""
-            if transaction.change.ring is not None:
-                self._update_owners()
-            if transaction.change.released:
-                self._released(transaction.change.released)
-            self.on_commit(transaction.change.released - self._allocator.list_adopted_addresses())
-            # After a failure this is left to the next operation or tick.
-            self.schedule_commit()
-        self._apply_effects(effects)
+    def _announce_change(self, change: JournalChange) -> None:
+        if change.ring is not None:
+            self._update_owners()
+        if change.released:
+            self._released(change.released)
+        self.on_stored(change.owned.keys(), change.released)
+        self.on_commit(change.released - self._allocator.list_adopted_addresses())
 
     def _update_owners(self) -> None:
         """Report the peers that the committed ring no longer has. Discarding our own ring removes no peer."""
@@ -508,12 +468,6 @@ class Ipam:
         if self.owners:
             for name in sorted(before - self.owners - {self._ourself}):
                 self._loop.call_soon(self._peer_removed, name)
-
-    def _roll_back(self, effects: list[Effect], reason: str) -> list[Effect]:
-        if reason != self.commit_error:
-            self.commit_error = reason
-            self._log.error("%s; no address is allocated until this is resolved", reason)
-        return self._allocator.roll_back(effects, reason)
 
     def _apply_effects(self, effects: list[Effect]) -> None:
         for effect in effects:

@@ -64,7 +64,7 @@ def build_report(allocator: Allocator, default_subnet: Subnet) -> "IpamReport":
         ]
         or None,
         "Plentiful": _has_plentiful_addresses(allocator, default_subnet),
-        "Orphans": allocator.containers.list_orphans() or None,
+        "Orphans": allocator.list_orphans() or None,
         "ShuttingDown": allocator.shutting_down,
     }
     # A peer that has joined with our ring need not send it, since the digests are equal.
@@ -100,7 +100,7 @@ def collect_metrics(allocator: Allocator) -> dict[str, float]:
         "weave_ipam_pending_claims": len(allocator.claims),
         "weave_ipam_disputes": len(ledger.disputes()),
         "weave_ipam_withheld_ips": ledger.space.withheld.size,
-        "weave_ipam_orphans": len(allocator.containers.list_orphans()),
+        "weave_ipam_orphans": len(allocator.list_orphans()),
         "weave_ipam_ring_entries": len(ledger.ring.entries),
     }
 

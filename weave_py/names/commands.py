@@ -19,6 +19,7 @@ from weave_py.containers.commands import (
     identify_container,
     qualify_name,
     register_name,
+    resolve_holder,
     run_as_root,
 )
 from weave_py.containers.lease_requests import delete_names
@@ -64,15 +65,15 @@ def add_records(*operands: str, fqdn: str = "") -> int:
         return 0
     from weave_py.containers.etc_hosts import read_fqdn
 
-    container_id = identify_container(target)
-    addresses = addresses or _list_addresses(container_id)
+    holder = resolve_holder(target)
+    addresses = addresses or _list_addresses(identify_container(target))
     if not addresses:
         raise CliError(f"{target} has no address on the bridge: attach it, or give addresses")
     if not fqdn:
         if not (fqdn := run_as_root(lambda: read_fqdn(target))):
             raise CliError(f"{target} has no host name with a domain: give one with -h")
         _check_name(fqdn)
-    register_name(container_id, fqdn, addresses, check_alive=True)
+    register_name(holder, fqdn, addresses, check_alive=True)
     return 0
 
 
@@ -82,19 +83,18 @@ def remove_records(*operands: str, fqdn: str = "") -> int:
     if not target:
         delete_names(_EXTERNAL_ID, addresses, **query)
         return 0
-    from weave_py.bridge.ports.discovery import list_target_identifiers
-
     try:
-        idents = run_as_root(lambda: list_target_identifiers(target))
+        identify_container(target)
     except CliError:
         # The container has exited. Its records are registered under the given ID.
-        idents = [target]
-    for ident in idents:
-        if addresses:
-            delete_names(ident, addresses, **query)
-        else:
-            with contextlib.suppress(NotServedError):
-                call_router("DELETE", build_path("name", ident, **query))
+        holder = target
+    else:
+        holder = resolve_holder(target)
+    if addresses:
+        delete_names(holder, addresses, **query)
+    else:
+        with contextlib.suppress(NotServedError):
+            call_router("DELETE", build_path("name", holder, **query))
     return 0
 
 

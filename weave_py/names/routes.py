@@ -82,9 +82,11 @@ class _DnsHandlers:
             # The request's decoder has replaced bytes that are not UTF-8.
             if not is_valid_text(text) or "\N{REPLACEMENT CHARACTER}" in text:
                 raise HttpError(400, f"invalid text {text[:80]!a}: {VALID_TEXT}")
-        if self._names.verify_owner is not None:
-            await self._names.verify_owner(container)
-        self._names.add(hostname, container, address, check_alive=form.get("check-alive", [""])[0] == "true")
+        if self._names.prepare_owner is not None:
+            await self._names.prepare_owner(container, form.get("check-alive", [""])[0] == "true")
+        self._names.add(hostname, container, address)
+        if self._names.store_owner is not None:
+            await self._names.store_owner()
         return await self._await_stored()
 
     async def delete(self, request: Request) -> Response:
@@ -97,10 +99,7 @@ class _DnsHandlers:
         if not (name or variables) and not request.flag("all"):
             raise HttpError(400, "which name? give fqdn=NAME, or all=true for every name that was registered here")
         hostname = _qualify_name(name) if name else None
-        previous = {ident for ident, current in self._names.renamed.items() if current == container}
-        # An identifier that has registered a name since the last scan may have passed to another container.
-        for ident in (container, *(previous - self._names.watched)):
-            self._names.delete(hostname=hostname, container=ident, address=variables.get("ip"))
+        self._names.delete(hostname=hostname, container=container, address=variables.get("ip"))
         return await self._await_stored()
 
     async def _await_stored(self) -> Response:

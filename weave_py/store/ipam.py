@@ -77,4 +77,4 @@ class IpamJournal:
         """
         leases = ((ident, lease.cidrs) for ident, lease in change.owned.items() if lease is not None)
         anonymous = {ident for ident, cidrs in leases if [str(cidr.addr) for cidr in cidrs] == [ident]}
-        return anonymous and anonymous.intersection(self._store.adopted_addresses().values())
+        return anonymous and anonymous.intersection(self._store.endpoints.map_adopted().values())

@@ -7,8 +7,9 @@ import json
 from typing import NamedTuple
 
 from mesh.base.names import PeerName, format_peer_name
-from weave_py.store.rows import DNS_ADDRESS, FLAG, delete_addresses, upsert_row
-from weave_py.store.store import ADDRESS_FACTS, LOST, PEER_NAME, Store
+from weave_py.store.compat import NO_LISTS, write_container_lists
+from weave_py.store.rows import DNS_ADDRESS, FLAG, PEER_NAME, delete_addresses, upsert_row
+from weave_py.store.store import ADDRESS_FACTS, LOST, Store
 
 _KEY = "machine"
 # Recorded in place of the product UUID, which some hypervisors change at each power-on.
@@ -52,6 +53,8 @@ def set_state_aside(store: Store, name: PeerName) -> str:
         delete_addresses(connection)
         connection.execute("DELETE FROM names")
         connection.execute("DELETE FROM exposed")
+        connection.execute("DROP TABLE IF EXISTS endpoints")
+        write_container_lists(connection, NO_LISTS)
         for fact in (*ADDRESS_FACTS, FLAG + DNS_ADDRESS):
             connection.execute("DELETE FROM facts WHERE name = ?", (fact,))
         upsert_row(connection, "facts", PEER_NAME, name)

@@ -9,7 +9,7 @@ from weave_py.ipam.interfaces import EXPOSED
 from weave_py.store.schema import Value, checksum
 
 # Names in the table `facts`. That of a flag, such as `DNS_ADDRESS`, follows the prefix `FLAG`.
-FLAG, RING, DNS_ADDRESS = "flag:", "ring", "address of names"
+FLAG, RING, DNS_ADDRESS, PEER_NAME = "flag:", "ring", "address of names", "peer name"
 _UPSERTS = {
     "facts": "INSERT INTO facts VALUES (?, ?, ?) ON CONFLICT (name) DO UPDATE SET"
     " value = excluded.value, sum = excluded.sum",
@@ -18,6 +18,7 @@ _UPSERTS = {
     "names": "INSERT INTO names VALUES (?, ?, ?, ?) ON CONFLICT DO NOTHING",
     "exposed": "INSERT INTO exposed VALUES (?, ?, ?) ON CONFLICT (cidr) DO UPDATE SET"
     " masquerade = excluded.masquerade, sum = excluded.sum",
+    "endpoints": "REPLACE INTO endpoints VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
 }
 
 

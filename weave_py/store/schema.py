@@ -43,6 +43,13 @@ MIGRATIONS = (
     ),
 )
 LATEST = len(MIGRATIONS)
+# No step creates this table, since released routers refuse a higher schema. Its first row does (`endpoint_rows`).
+ENDPOINTS_TABLE = (
+    "CREATE TABLE endpoints (id INTEGER PRIMARY KEY, kind TEXT NOT NULL, holder TEXT NOT NULL, boot TEXT NOT NULL,"
+    " port INTEGER NOT NULL, namespace TEXT NOT NULL, process TEXT NOT NULL, granted TEXT NOT NULL,"
+    " adopted TEXT NOT NULL, network TEXT NOT NULL, runtime_names TEXT NOT NULL, served TEXT NOT NULL,"
+    " sum INTEGER NOT NULL)"
+)
 _CHECKSUMMED_TABLES = ("facts", "owned", "names", "exposed")
 
 
@@ -82,10 +89,12 @@ def find_damage(connection: sqlite3.Connection, schema: int) -> str | None:
     verdict = connection.execute("PRAGMA integrity_check(1)").fetchone()[0]
     if verdict != "ok":
         return str(verdict).splitlines()[-1]
-    definitions = {row[0] for row in connection.execute("SELECT sql FROM sqlite_master")}
-    if not definitions.issuperset(statement for step in MIGRATIONS[:schema] for statement in step.up):
+    definitions = dict(connection.execute("SELECT name, sql FROM sqlite_master"))
+    further = {"endpoints": ENDPOINTS_TABLE} if "endpoints" in definitions else {}
+    expected = {statement for step in MIGRATIONS[:schema] for statement in step.up}.union(further.values())
+    if not expected.issubset(definitions.values()):
         return "its tables are not the ones that were made"
-    for table in _CHECKSUMMED_TABLES if schema > 1 else ():
+    for table in (*_CHECKSUMMED_TABLES, *further) if schema > 1 else ():
         for row in connection.execute(f"SELECT * FROM {table}"):
             if row[-1] != checksum(*row[:-1]):
                 return f"a row of {table} does not have its sum"

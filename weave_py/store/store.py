@@ -17,17 +17,19 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from dns.interfaces import STATIC_CONTAINER
 from mesh.base.names import PeerName, format_peer_name
+from weave_py import __version__
 from weave_py.ipam.interfaces import EXPOSED
+from weave_py.store.endpoint_rows import EndpointRows
 from weave_py.store.file import StateFile, StoreError, query_read_only
 from weave_py.store.host_records import HostRecords
 from weave_py.store.rows import (
     DNS_ADDRESS,
     FLAG,
+    PEER_NAME,
     RING,
     delete_addresses,
     delete_host_addresses,
     parse_ring_number,
-    read_host_leases,
     upsert_row,
 )
 from weave_py.store.schema import LATEST, OwnedCidrs, Value, migrate
@@ -41,7 +43,6 @@ __all__ = [
     "StoredExposure",
     "StoredMtu",
     "StoredName",
-    "StoredNetworks",
     "default_prefix",
     "read_peer_name",
 ]
@@ -49,13 +50,12 @@ __all__ = [
 _IMAGE_PREFIX = Path("/weavedb/weave")
 _HOST_PREFIX = Path("/var/lib/weave/weave")
 _DOCKER_NETWORK, _NO_HAIRPIN = "docker network ", "no hairpin in docker network "
-PEER_NAME, _RUNNING, LOST = "peer name", "running", "lost"
+_RUNNING, _RELEASE, LOST = "running", "release", "lost"
 _REJOINS = "the ring of this host was discarded to join that of others"
-_ADOPTED, _RELEASES, _CNI_HOLDERS = "adopted addresses", "last releases", "cni holders"
-_FLOATING, _CNI_NETWORKS = "floating addresses", "cni networks"
+_RELEASES, _FLOATING = "last releases", "floating addresses"
 _HANDED_BACK, _WEAVE_NET = "handed back", "weave net file"
 _INHERITED, _LEFT_RANGE = "inherited addresses", "left range"
-ADDRESS_FACTS = _ADOPTED, _RELEASES, _CNI_HOLDERS, _FLOATING, _CNI_NETWORKS, _INHERITED
+ADDRESS_FACTS = _RELEASES, _FLOATING, _INHERITED
 _MESH_MTU = "mesh mtu"
 
 
@@ -72,13 +72,6 @@ class StoredExposure(NamedTuple):
 
     cidr: str
     masquerade: bool
-
-
-class StoredNetworks(NamedTuple):
-    """The network of the latest CNI ADD, and the holders of leases that have another one. None means unknown."""
-
-    latest: str | None
-    exceptions: Mapping[str, str | None]
 
 
 class StoredMtu(NamedTuple):
@@ -135,6 +128,7 @@ class Store:
         self._weave_net_path = f"{prefix}data.db"
         self.file = StateFile(prefix, self._fill_new_file)
         self.path = self.file.path
+        self.endpoints = EndpointRows(self.file)
         try:
             self._import_after_hand_back()
             self.is_new = self.peer_name() is None
@@ -187,34 +181,9 @@ class Store:
             upsert_row(connection, "facts", _WEAVE_NET, self._fingerprint_weave_net())
 
     def _import_weave_net(self, connection: sqlite3.Connection, source: str) -> None:
-        """Replace the state with that of Weave Net, which stores no DNS names and no exposed addresses.
+        from weave_py.store.weave_net_import import import_state
 
-        Ours stay, except for the host's addresses that Weave Net has freed: a container may have them now.
-        """
-        from weave_py.store import weave_net
-
-        try:
-            state = weave_net.read(source)
-        except weave_net.WeaveNetError as error:
-            raise StoreError(f"{error}; move it away to start without its state") from error
-        handed_back = read_host_leases(connection)
-        # A hand-back hides from Weave Net that these leases end with their containers.
-        marked = set(connection.execute("SELECT ident, cidrs FROM owned WHERE is_container"))
-        connection.execute("DELETE FROM facts WHERE name IN (?, ?) OR name LIKE ?", (PEER_NAME, RING, f"{FLAG}%"))
-        connection.execute("DELETE FROM owned")
-        connection.execute("DELETE FROM direct_peers")
-        if state.peer_name is not None:
-            upsert_row(connection, "facts", PEER_NAME, state.peer_name)
-        if state.ring is not None:
-            upsert_row(connection, "facts", RING, state.ring)
-        for ident, allocation in state.owned.items():
-            cidrs = " ".join(allocation.cidrs)
-            upsert_row(connection, "owned", ident, allocation.is_container or (ident, cidrs) in marked, cidrs)
-        for name, value in state.flags.items():
-            upsert_row(connection, "facts", FLAG + name, value)
-        connection.executemany("INSERT INTO direct_peers VALUES (?, ?)", enumerate(state.direct_peers))
-        freed = handed_back - read_host_leases(connection)
-        delete_host_addresses(connection, lambda number: number in freed)
+        import_state(connection, source)
         self.imported = source
 
     def weave_net_state(self) -> "WeaveNetState":
@@ -296,9 +265,12 @@ class Store:
         return self._read_fact(_RUNNING) is not None and bool(self.direct_peers())
 
     def set_running(self, running: bool) -> None:
-        """Set the restart marker when the router is up; remove it when it stops."""
+        """Set the restart marker and store this release when the router is up; remove the marker when it stops."""
         if running:
-            self._set_fact(_RUNNING, 1)
+            # The records that the start has imported need no commit of their own.
+            with self.endpoints.transaction() as connection:
+                upsert_row(connection, "facts", _RUNNING, 1)
+                upsert_row(connection, "facts", _RELEASE, __version__)
         else:
             self._remove_fact(_RUNNING)
 
@@ -312,33 +284,12 @@ class Store:
     def remove_flag(self, name: str) -> None:
         self._remove_fact(FLAG + name)
 
-    def adopted_addresses(self) -> dict[str, str]:
-        """The addresses that are leased only because a container had them, each with its holder."""
-        return dict(json.loads(self._read_text_fact(_ADOPTED) or "{}"))
-
-    def set_adopted_addresses(self, holders: Mapping[str, str]) -> None:
-        self._set_fact(_ADOPTED, json.dumps(dict(holders)))
-
     def floating_addresses(self) -> dict[str, list[int]]:
         """The addresses of this host's ranges that other hosts last advertised, each with those peers."""
         return dict(json.loads(self._read_text_fact(_FLOATING) or "{}"))
 
     def set_floating_addresses(self, hosts: Mapping[str, Iterable[int]]) -> None:
         self._set_fact(_FLOATING, json.dumps({address: sorted(names) for address, names in hosts.items()}))
-
-    def cni_holders(self) -> set[str]:
-        """The holders of leases that were seen with a port of CNI."""
-        return set(json.loads(self._read_text_fact(_CNI_HOLDERS) or "[]"))
-
-    def set_cni_holders(self, idents: Iterable[str]) -> None:
-        self._set_fact(_CNI_HOLDERS, json.dumps(sorted(idents)))
-
-    def cni_networks(self) -> StoredNetworks:
-        """The CNI networks of the leases. Releases up to 0.2.0 ignore them."""
-        return StoredNetworks(*json.loads(self._read_text_fact(_CNI_NETWORKS) or "[null, {}]"))
-
-    def set_cni_networks(self, networks: StoredNetworks) -> None:
-        self._set_fact(_CNI_NETWORKS, json.dumps(networks))
 
     # --- Docker's networks ---
 
@@ -514,9 +465,10 @@ class Store:
         """Store a changed ring (None: unchanged) and changed owners (None: removed) in one durable transaction.
 
         With `rejoins`, the ring counts as lost until that of other peers arrives. The DNS names of the `released`
-        addresses are deleted too, so that no crash leaves a name without its lease.
+        addresses are deleted too, so that no crash leaves a name without its lease. The changed records of endpoints
+        are part of the transaction.
         """
-        with self.file.transaction() as connection:
+        with self.endpoints.transaction() as connection:
             if ring is not None:
                 upsert_row(connection, "facts", RING, ring)
             if last_releases is not None:

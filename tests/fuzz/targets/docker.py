@@ -9,6 +9,7 @@ from unittest.mock import patch
 
 from tests.fuzz.target import Target
 from tests.vectors import ROOT as VECTORS
+from tests.weave_py.containers.simulated_host import create_table
 from tests.weave_py.docker.engine import FakeEndpoints, FakeNetworkStore, captured
 from weave_py.docker.events import ContainerListDecoder, EventDecoder
 from weave_py.docker.plugin import NetworkDriver
@@ -51,7 +52,9 @@ async def _call_directly(function: Any, *arguments: object, **options: object) -
 async def _answer_calls(data: bytes) -> None:
     """Each line is a call's name, a space and its body."""
     addresses: Any = _Addresses()
-    plugin = NetworkDriver(addresses, FakeEndpoints(), FakeNetworkStore(), _LOG, families=lambda: _FAMILIES)
+    plugin = NetworkDriver(
+        create_table(addresses), FakeEndpoints(), FakeNetworkStore(), _LOG, families=lambda: _FAMILIES
+    )
     for line in data.split(b"\n"):
         name, _, body = line.partition(b" ")
         status, answer = await plugin.handle_call(name.decode("latin-1"), body, swarm=len(line) % 8 == 0)

@@ -125,7 +125,9 @@ def test_attach_adds_addresses_and_detach_releases_them(site: Site) -> None:
         "10.32.0.1 10.33.0.1 10.40.0.9\n"
     )
     assert site.router.owned[site.container] == ["10.32.0.1/12", "10.33.0.1/24", "10.40.0.9/16"]
-    assert all("check-alive=true" in request for request in site.router.requests if request.startswith(("POST", "PUT")))
+    assert all(
+        "check-alive=true" in request for request in site.router.requests if request.startswith(("POST /ip", "PUT"))
+    )
     listing = site.ok("ps")
     assert [line.split()[0] for line in listing.splitlines()] == ["weave:expose", site.container]
     assert site.ok("ps", site.container) == listing.splitlines(keepends=True)[1]

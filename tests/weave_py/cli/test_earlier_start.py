@@ -6,7 +6,7 @@ import logging
 import os
 import shutil
 from datetime import datetime
-from ipaddress import IPv4Interface
+from ipaddress import IPv4Address, IPv4Interface
 
 import pytest
 
@@ -16,6 +16,7 @@ from weave_py.config.settings import Settings
 from weave_py.daemon import identity, startup
 from weave_py.daemon.earlier_start import find_previous_start
 from weave_py.store import weave_net
+from weave_py.store.endpoint import Endpoint, Kind
 from weave_py.store.events import EventTable, StoredEvent
 from weave_py.store.last_start import Encryption, StartRecord, list_differences, read_record, verify_encryption
 from weave_py.store.passwords import PasswordFile
@@ -94,7 +95,7 @@ def test_encrypted_link_is_found_on_a_full_disk(tmp_path):
 def test_floating_address_that_moved_from_a_container_to_the_bridge_is_not_the_hosts(store, monkeypatch):
     monkeypatch.setattr(startup, "list_bridge_addresses", lambda bridge: [IPv4Interface("10.32.0.77/12")])
     monkeypatch.setattr(startup, "list_marked_addresses", lambda bridge: set())
-    store.set_adopted_addresses({"10.32.0.77": "container"})
+    store.endpoints.stage(1, Endpoint(1, Kind.ATTACH, "container", adopted=frozenset([IPv4Address("10.32.0.77")])))
     assert startup.import_host_addresses(Settings([], {}), store, logging.getLogger()).exposed == {}
 
 

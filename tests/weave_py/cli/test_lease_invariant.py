@@ -4,12 +4,9 @@ The commands run in this process, against a real router. Each of their requests 
 """
 
 import contextlib
-import fcntl
 import json
 import random
-import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 from ipaddress import ip_interface
@@ -140,27 +137,33 @@ def test_detach_keeps_the_lease_of_an_address_that_moved_to_another_interface(ho
 
 
 @pytest.mark.parametrize("number", [0, 1], ids=["host", "container"])
-def test_address_that_is_added_during_its_release_stays_leased(
-    host: Host, number: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    holder, waits_or_ended, flock = host.holders[number], threading.Event(), fcntl.flock
-
-    def report_wait(file, operation):
-        if operation == fcntl.LOCK_EX:
-            waits_or_ended.set()
-        flock(file, operation)
+def test_address_that_is_added_during_its_release_stays_leased(host: Host, number: int) -> None:
+    holder = host.holders[number]
 
     def add_before_release(method: str, path: str) -> None:
-        if method == "DELETE" and path.startswith("/ip/"):
-            monkeypatch.setattr(fcntl, "flock", report_wait)
-            threads.submit(host.add, holder, OUTSIDE).add_done_callback(lambda _: waits_or_ended.set())
-            assert waits_or_ended.wait(120)
+        if method == "DELETE" and path.startswith("/endpoints/"):
+            assert host.add(holder, OUTSIDE)
 
     assert host.add(holder, OUTSIDE)
-    with ThreadPoolExecutor(1) as threads:
-        host.on_request = add_before_release
-        assert host.remove(holder, OUTSIDE)
+    host.on_request = add_before_release
+    assert host.remove(holder, OUTSIDE)
     assert host.list_leased() == host.list_used() != set()
+
+
+@pytest.mark.parametrize("route", ["endpoints", "ip"])
+def test_address_that_is_released_during_its_attach_is_not_used_without_a_lease(
+    host: Host, route: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A command's release waits for the attach. The API's frees at once, so the attach fails."""
+    container, attach = host.holders[1], veth.attach
+
+    def attach_after_release(*arguments, **options):
+        host.router.request_ok("DELETE", f"/{route}/{container}/10.32.0.9")
+        return attach(*arguments, **options)
+
+    monkeypatch.setattr(veth, "attach", attach_after_release)
+    assert host.add(container, "10.32.0.9/12") == (route == "endpoints")
+    assert host.list_leased() == host.list_used()
 
 
 def test_each_of_two_overlapping_subnets_removes_the_address_that_it_has_added(host: Host) -> None:

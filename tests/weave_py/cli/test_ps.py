@@ -57,6 +57,7 @@ def test_dns_add_registers_the_address_of_a_further_interface(monkeypatch):
     entry, registered = POD._replace(ident=f"{POD.ident}@eth1", has_pod_alias=True), []
     monkeypatch.setattr(discovery, "scan_bridge", lambda bridge: [entry])
     monkeypatch.setattr(discovery, "identify_target", lambda target: POD.ident)
+    monkeypatch.setattr(name_commands, "resolve_holder", lambda target: POD.ident)
     monkeypatch.setattr(name_commands, "register_name", lambda *record, check_alive: registered.append(record))
     assert main.run(["dns-add", "web", "-h", "web.weave.local"]) == 0
     assert registered == [(POD.ident, "web.weave.local", ["10.32.0.1"])]

@@ -1,369 +1,217 @@
-"""The periodic scan of containers, and the leases that it keeps and ends."""
+"""The rules by which the table of endpoints keeps and ends leases and names, and what an event costs."""
 
 import asyncio
-import contextlib
-import logging
-import queue
-import threading
-from types import SimpleNamespace
+import sys
 
 import pytest
 
-from lab.net import run_ip
-from mesh.base.names import PeerName
-from tests.namespaces import namespace, within
-from tests.weave_py.ipam.hub import hub
-from weave_py.bridge.ports import discovery
 from weave_py.bridge.ports.docker_port import DockerPort
-from weave_py.bridge.ports.pod_port import PodPort
-from weave_py.containers import component as containers
-from weave_py.containers.vacancies import Vacancies
-from weave_py.ipam.attempts import RELEASE_DELAY_S
-from weave_py.ipam.inet6 import Families
-from weave_py.store.store import Store
+from weave_py.bridge.ports.identity import Identity
+from weave_py.containers.holders import Holders
+from weave_py.ipam.interfaces import Cidr, IpamError
+from weave_py.store.endpoint import Kind
+
+FLOATING, OUTSIDE = Cidr.parse("10.32.0.99/12"), Cidr.parse("192.0.2.1/24")
 
 
-@pytest.mark.parametrize("found_as", ["starting", "another identifier"])
-async def test_incomplete_scan_keeps_the_address_of_a_container_that_an_earlier_scan_missed(found_as, monkeypatch):
-    attached, undiscovered = [], []
-    monkeypatch.setattr(discovery, "scan_bridge", lambda bridge, proc: attached)
-    monkeypatch.setattr(containers, "list_undiscovered_ports", lambda bridge, found: undiscovered)
-    async with hub("consensus=1") as made:
-        ipam, log = made.peers[1], logging.getLogger("test")
-        component = containers.LocalContainers("weave", "/proc", None, SimpleNamespace(service=ipam), None, log)
-        cidr = await ipam.allocate("starting", is_container=True)
-        await ipam.allocate("ended", is_container=True)
-        await component._scan_containers()
-
-        attached.append(discovery.AttachedContainer(found_as, "port1", "", None, "ethwe", "", (str(cidr),)))
-        await ipam.allocate("invisible", is_container=True)
-        undiscovered.append("port2")
-        await component._scan_containers()
-
-        ipam._allocator.tick(asyncio.get_running_loop().time() + RELEASE_DELAY_S + 1)
-        assert list(ipam.owned()) == ["starting", "invisible"]
+async def test_ended_container_loses_its_names_at_once_and_its_address_after_30_s(host):
+    port, cidr = await host.attach("web")
+    host.kernel.delete_port(port)
+    assert (await host.tick(), host.list_named()) == ({"web": [cidr]}, [])
+    assert await host.tick(2) == {"web": [cidr]}
+    assert await host.tick() == {}
 
 
-@pytest.mark.parametrize("starts", [1, 2])
-async def test_lease_claimed_at_the_start_ends_when_the_container_loses_the_address(starts, tmp_path, monkeypatch):
-    cidrs = []
-
-    def scan_bridge(bridge, proc):
-        return [discovery.AttachedContainer("web", "port1", "", None, "ethwe", "", tuple(cidrs))]
-
-    async def restore_ring():
-        pass
-
-    monkeypatch.setattr(discovery, "scan_bridge", scan_bridge)
-    monkeypatch.setattr(containers, "list_undiscovered_ports", lambda bridge, found: [])
-    async with hub("consensus=1") as made:
-        ipam, log = made.peers[1], logging.getLogger("test")
-        ipam_component = SimpleNamespace(service=ipam, restore_ring=restore_ring, remove_names=list)
-        allocated = await ipam.allocate("web", is_container=True)
-        floating = allocated._replace(addr=allocated.addr + 5)
-        cidrs[:] = str(allocated), str(floating)
-        with contextlib.closing(Store(f"{tmp_path}/weave")) as store:
-            for _ in range(starts):
-                component = containers.LocalContainers("weave", "/proc", store, ipam_component, None, log)
-                await component.load()
-            for _ in range(3):
-                await component._scan_containers()
-            cidrs.clear()
-            await component._scan_containers()
-            assert ipam.owned()["web"].cidrs == (allocated, floating)
-            for _ in range(2):
-                await component._scan_containers()
-            assert ipam.owned()["web"].cidrs == (allocated,), "a requested lease stays"
-            assert store.adopted_addresses() == {}
+async def test_request_of_an_ended_container_begins_its_delay_anew(host):
+    port, cidr = await host.attach("web")
+    host.kernel.delete_port(port)
+    for _ in range(2):
+        await host.tick(2)
+        await host.ipam.allocate("web", is_container=True)
+    assert await host.tick(2) == {"web": [cidr]}
 
 
-@contextlib.asynccontextmanager
-async def scanned_host(tmp_path, monkeypatch):
-    """A router's leases, and lists that stand for the containers and the ports of its host."""
-
-    async def restore_ring():
-        pass
-
-    async def start(**options):
-        if hasattr(host, "component"):
-            await host.component.stop()
-        ipam_component = SimpleNamespace(service=host.ipam, restore_ring=restore_ring, remove_names=list)
-        log = logging.getLogger("test")
-        host.component = containers.LocalContainers("weave", "/proc", store, ipam_component, None, log, **options)
-        await host.component.load()
-
-    async def scan(times=1):
-        for _ in range(times):
-            await host.component._scan_containers()
-            host.ipam._allocator.tick(asyncio.get_running_loop().time() + RELEASE_DELAY_S + 1)
-        return {ident: [str(cidr) for cidr in lease.cidrs] for ident, lease in host.ipam.owned().items()}
-
-    monkeypatch.setattr(discovery, "scan_bridge", lambda bridge, proc: list(host.attached))
-    monkeypatch.setattr(discovery, "list_endpoints", lambda: list(host.endpoints), raising=False)
-    monkeypatch.setattr(containers, "list_undiscovered_ports", lambda bridge, found: [])
-    async with hub("consensus=1") as made:
-        host = SimpleNamespace(ipam=made.peers[1], attached=[], endpoints=[], start=start, scan=scan)
-        with contextlib.closing(Store(f"{tmp_path}/weave")) as store:
-            await start()
-            yield host
+async def test_lease_without_check_alive_stays_and_is_reported_as_an_orphan(host):
+    cidr = await host.ipam.allocate("reserved")
+    host.kernel.delete_port((await host.attach("reserved"))[0])
+    await host.ipam.allocate("never-attached", is_container=True)
+    await host.tick()
+    assert host.ipam.report()["Orphans"] is None
+    assert (await host.tick(3), host.ipam.report()["Orphans"]) == ({"reserved": [cidr]}, ["reserved"])
 
 
-def make_container(ident, *cidrs):
-    return discovery.AttachedContainer(ident, "port1", "", None, "ethwe", "", tuple(map(str, cidrs)))
+@pytest.mark.parametrize("place", ["port", "endpoint in no container", "other driver"])
+async def test_lease_of_the_api_lasts_while_its_address_is_in_use(host, place):
+    cidr = await host.ipam.allocate("docker:web:1", is_container=True)
+    if place == "port":
+        host.kernel.add_port(host.kernel.create_namespace("other"), cidr)
+    elif place == "other driver":
+        host.table.set_addresses_of_other_drivers([cidr.addr])
+    else:
+        host.kernel.add_port(None, cidr, name="vethwl1", alias=DockerPort("network", "1", str(cidr)).alias())
+    assert await host.tick(5) == {"docker:web:1": [cidr]}
+    host.kernel.ports.clear()
+    host.table.set_addresses_of_other_drivers([])
+    assert await host.tick(4) == {}
 
 
-async def test_address_stays_leased_while_its_endpoint_is_in_no_container(tmp_path, monkeypatch):
-    async with scanned_host(tmp_path, monkeypatch) as host:
-        cidr = str(await host.ipam.allocate("docker:slow:1", is_container=True))
-        host.endpoints += [DockerPort("network", "endpoint", cidr), DockerPort("network", "without-ipv4", "")]
-        assert await host.scan(3) == {"docker:slow:1": [cidr]}
-        host.endpoints.clear()
-        assert await host.scan() == {}
+async def test_killed_command_blocks_the_release_only_until_its_timeout(host):
+    host.table.open_request(Kind.ATTACH, Identity("web"), timeout=30)
+    cidr = await host.ipam.allocate("web", is_container=True)
+    await host.table.release("web")
+    assert (await host.tick(2), await host.tick()) == ({"web": [cidr]}, {})
 
 
-async def test_every_scan_claims_addresses_of_the_range_that_are_in_use(tmp_path, monkeypatch):
-    async with scanned_host(tmp_path, monkeypatch) as host:
-        first = await host.ipam.allocate("reserved")
-        cidrs = [str(first._replace(addr=first.addr + number)) for number in range(1, 40)]
-        host.attached += [make_container("web", cidrs[0], "192.0.2.1/24"), make_container("greedy", *cidrs[2:])]
-        host.endpoints.append(DockerPort("network", "endpoint", cidrs[1]))
-        adopted = {"web": cidrs[:1], "docker::endpoint": cidrs[1:2], "greedy": cidrs[2:18]}
-        assert await host.scan() == {"reserved": [str(first)], **adopted}
-        host.attached[:], host.endpoints[:] = [make_container("web")], []
-        assert await host.scan(2) == {"reserved": [str(first)]}
+@pytest.mark.parametrize("restarts", [0, 2])
+async def test_adopted_address_ends_when_the_port_loses_it_and_a_granted_one_stays(host, restarts):
+    port, cidr = await host.attach("web")
+    host.kernel.set_addresses(port, cidr, FLOATING)
+    for _ in range(restarts):
+        await host.restart()
+    await host.tick()
+    host.kernel.set_addresses(port)
+    assert (await host.tick(), await host.tick()) == ({"web": [cidr, FLOATING]}, {"web": [cidr]})
 
 
-async def test_floating_address_stays_leased_while_it_has_a_name(tmp_path, monkeypatch):
-    async with scanned_host(tmp_path, monkeypatch) as host:
-        own = await host.ipam.allocate("web", is_container=True)
-        floating = own._replace(addr=own.addr + 5)
-        names = [("db.weave.local.", "web", str(floating.addr))]
-        host.component._dns = SimpleNamespace(watched=set(), own_names=lambda: names, reconcile=lambda *found: 0)
-        host.attached.append(make_container("web", own, floating))
-        await host.scan()
-        host.attached[:] = [make_container("web", own)]
-        assert await host.scan(4) == {"web": [str(own), str(floating)]}
-        names.clear()
-        assert await host.scan(2) == {"web": [str(own)]}
+async def test_adoption_is_limited_to_16_addresses_of_the_range(host):
+    cidrs = [FLOATING._replace(addr=FLOATING.addr + number) for number in range(40)]
+    host.kernel.add_port(host.kernel.create_namespace("greedy"), *cidrs)
+    host.kernel.add_port(host.kernel.create_namespace("outside"), OUTSIDE)
+    assert await host.tick(2) == {"greedy": cidrs[:16]}
 
 
-async def test_names_end_only_with_the_last_interface_of_their_container(tmp_path, monkeypatch):
-    async with scanned_host(tmp_path, monkeypatch) as host:
-        ended = []
-        dns = SimpleNamespace(watched=set(), own_names=list, container_died=ended.append, reconcile=lambda *found: 0)
-        host.component._names = containers.NameOwners(dns, "/proc", None)
-        host.attached += [make_container("web"), make_container("web@eth1")]
-        await host.scan()
-        del host.attached[0]
-        await host.scan()
-        assert ended == []
-        host.attached.clear()
-        await host.scan()
-        assert "web" in ended
+async def test_floating_address_stays_leased_while_it_has_a_name(host):
+    port = host.kernel.add_port(host.kernel.create_namespace("web"), FLOATING)
+    await host.tick()
+    host.dns.add("db.weave.local.", "web", str(FLOATING.addr))
+    host.kernel.set_addresses(port)
+    assert await host.tick(4) == {"web": [FLOATING]}
+    host.dns.container_died("web")
+    assert await host.tick(2) == {}
 
 
-async def test_address_that_is_released_during_a_scan_is_not_claimed_again(tmp_path, monkeypatch):
-    async with scanned_host(tmp_path, monkeypatch) as host:
-        host.attached.append(make_container("web", await host.ipam.allocate("web", is_container=True)))
-        scan = asyncio.create_task(host.scan())
-        await asyncio.sleep(0)
-        host.ipam.container_destroyed("web")
-        assert await scan == {}
+async def test_address_that_was_added_to_the_bridge_is_leased_while_it_is_there_but_not_stored(host):
+    host.kernel.bridge.append(str(FLOATING))
+    assert (await host.tick(), host.store.owned()) == ({str(FLOATING.addr): [FLOATING]}, {})
+    host.kernel.bridge.clear()
+    assert await host.tick(2) == {}
+
+
+async def test_lease_of_an_ended_container_moves_to_the_port_that_has_its_address(host):
+    (ended, cidr), (port, own) = await host.attach("ended"), await host.attach("web")
+    host.kernel.delete_port(ended)
+    host.kernel.set_addresses(port, own, cidr)
+    host.dns.add("vip.weave.local.", "web", str(cidr.addr))
+    assert (await host.tick(), host.list_named()) == ({"web": [own, cidr]}, ["web", "web"])
+
+
+async def test_address_outside_the_range_can_be_claimed_once_its_container_has_ended(host):
+    await host.ipam.claim("first", OUTSIDE, is_container=True)
+    with pytest.raises(IpamError, match="already in use by first"):
+        await host.ipam.claim("second", OUTSIDE)
+    await host.tick()
+    await host.ipam.claim("second", OUTSIDE)
+    assert await host.tick() == {"second": [OUTSIDE]}
+
+
+@pytest.mark.parametrize("kind", [Kind.ATTACH, Kind.WEAVE_CIDR])
+async def test_ended_process_ends_the_names_and_only_the_port_of_weave_cidr(host, kind):
+    port, _ = await host.attach(host.kernel.create_namespace("a" * 64, process="7 1"), kind)
+    host.kernel.ended.add("7 1")
+    assert bool(await host.tick(5)) == (port in host.kernel.ports) == (kind is Kind.ATTACH)
+    assert host.list_named() == []
+
+
+async def test_names_for_other_addresses_end_with_the_last_interface(host):
+    ports = [(await host.add_pod("web", interface))[0] for interface in ("eth0", "eth1")]
+    host.dns.add("public.weave.local.", "web", str(OUTSIDE.addr))
+    for port, named in zip(ports, (["web"], []), strict=True):
+        host.kernel.delete_port(port)
+        await host.tick()
+        assert host.list_named() == named
+
+
+async def test_name_of_an_unknown_container_lasts_while_its_lease_is_in_use(host):
+    port = host.kernel.add_port(Identity("other"), await host.ipam.allocate("vm", is_container=True))
+    await Holders(host.table).prepare_name("vm", True)
+    host.dns.add("vm.weave.local.", "vm", str(OUTSIDE.addr))
+    await host.tick(2)
+    assert host.list_named() == ["vm"]
+    host.kernel.delete_port(port)
+    await host.tick()
+    assert host.list_named() == []
 
 
 @pytest.mark.parametrize("is_node", [False, True])
-async def test_cni_lease_ends_after_a_reboot_without_del_except_on_kubernetes(is_node, tmp_path, monkeypatch):
-    async with scanned_host(tmp_path, monkeypatch) as host:
-        for ident in ("gone", "running"):
-            host.endpoints.append(PodPort("weave", ident, "eth0", str(await host.ipam.allocate(ident))))
-        await host.ipam.allocate("reserved")
-        await host.scan()
-        del host.endpoints[0]
-        await host.start(is_node=is_node)
-        assert list(await host.scan(3)) == ["gone", "running", "reserved"]
-        assert list(await host.scan()) == ["gone", "running", "reserved"][not is_node :]
+async def test_cni_lease_ends_without_del_even_after_a_crash_except_on_kubernetes(host, is_node):
+    host.kernel.is_node = is_node
+    port, cidr = await host.add_pod("pod")
+    reserved = await host.ipam.allocate("ipam:other")
+    assert not await host.table.is_expiring(cidr.addr)
+    host.kernel.delete_port(port)
+    await host.restart(await host.back_up())
+    assert [await host.table.is_expiring(one.addr) for one in (cidr, reserved)] == [not is_node, False]
+    assert ("pod" in await host.tick(4)) == is_node
 
 
-async def test_address_that_was_added_to_the_bridge_is_leased_while_it_is_there(tmp_path, monkeypatch):
-    async with scanned_host(tmp_path, monkeypatch) as host:
-        exposed = await host.ipam.allocate("weave:expose")
-        added = exposed._replace(addr=exposed.addr + 1)
-        host.attached.append(make_container("weave:expose", exposed, added))
-        assert await host.scan() == {"weave:expose": [str(exposed)], str(added.addr): [str(added)]}
-        host.attached[-1] = make_container("weave:expose", exposed)
-        assert await host.scan(2) == {"weave:expose": [str(exposed)]}
+async def test_pods_that_come_and_go_during_a_reading_are_not_misjudged(node):
+    loop, (port, _) = asyncio.get_running_loop(), await node.add_pod("ended")
+
+    async def replace_pod():
+        node.kernel.after_reading = lambda: None
+        _, cidr = await node.add_pod("new")
+        node.dns.add("new.weave.local.", "new", str(cidr.addr))
+        await node.delete_pod("ended", port)
+
+    node.kernel.after_reading = lambda: asyncio.run_coroutine_threadsafe(replace_pod(), loop).result()
+    assert (list(await node.tick()), node.list_named()) == (["new"], ["new"])
 
 
-async def test_pod_of_kubernetes_gets_no_lease_for_an_address_that_it_added(tmp_path, monkeypatch):
-    async with scanned_host(tmp_path, monkeypatch) as host:
-        await host.start(is_node=True)
-        cidr = await host.ipam.allocate("pod")
-        host.endpoints.append(PodPort("weave", "pod", "eth0", str(cidr)))
-        host.attached.append(make_container("pod", cidr, cidr._replace(addr=cidr.addr + 1)))
-        assert await host.scan() == {"pod": [str(cidr)]}
-
-
-async def test_pod_of_kubernetes_keeps_an_adopted_lease_without_the_address(tmp_path, monkeypatch):
-    async with scanned_host(tmp_path, monkeypatch) as host:
-        reserved = await host.ipam.allocate("reserved")
-        cidr = str(reserved._replace(addr=reserved.addr + 1))
-        host.endpoints.append(PodPort("weave", "pod", "eth0", cidr))
-        host.attached.append(make_container("pod", cidr))
-        await host.start(is_node=True)
-        host.attached[:] = [make_container("pod")]
-        for _ in range(3):
-            assert (await host.scan()).get("pod") == [cidr]
-
-
-async def test_address_that_has_moved_to_another_host_keeps_its_connections():
-    async with hub("consensus=1") as made:
-        ipam, published = made.peers[1], []
-        moved, ended = [(await ipam.allocate(ident)).addr for ident in ("moved", "ended")]
-        bindings = SimpleNamespace(claims=lambda address: (PeerName(2 if address == moved.packed else 1),))
-        vacancies = Vacancies(PeerName(1), ipam, Families, bindings, logging.getLogger("test"))
-        vacancies._replica = SimpleNamespace(publish=published.append)
-        await ipam.delete("moved")
-        assert published == []
-        await ipam.delete("ended")
-        assert list(vacancies._table.own()) == [ended.packed]
-
-
-async def test_address_on_a_bridge_in_the_container_is_in_use(tmp_path, monkeypatch):
-    async with scanned_host(tmp_path, monkeypatch) as host:
-        first = await host.ipam.allocate("reserved")
-        cidr = str(first._replace(addr=first.addr + 1))
-        with namespace() as outer, namespace() as inner:
-            run_ip(
-                outer, "link add weave type bridge", f"link add port master weave type veth peer ethwe netns {inner}"
-            )
-            run_ip(inner, "link add br0 type bridge", "link set ethwe master br0", f"address add {cidr} dev br0")
-            host.attached += within(outer, lambda: discovery.list_containers("weave"))
-        assert (await host.scan(3))[inner] == [cidr]
-
-
-async def test_cni_lease_ends_although_no_scan_has_seen_its_port(tmp_path, monkeypatch):
-    async with scanned_host(tmp_path, monkeypatch) as host:
-        await host.ipam.allocate("brief")
-        host.component.watch_cni_port("brief")
-        await host.start()
-        assert await host.scan(4) == {}
-
-
-async def test_cni_holder_is_stored_at_once_and_off_the_event_loop(tmp_path, monkeypatch):
-    threads = queue.Queue()
-    monkeypatch.setattr(Store, "set_cni_holders", lambda store, idents: threads.put(threading.current_thread()))
-    async with scanned_host(tmp_path, monkeypatch) as host:
-        task = asyncio.create_task(host.component.list_tasks()["cni-holders"]())
-        host.component.watch_cni_port("brief")
-        assert await asyncio.to_thread(threads.get, timeout=60) is not threading.current_thread()
-        task.cancel()
-
-
-@pytest.mark.parametrize("leased_by", ["ADD", "an earlier release", "the start", "a scan"])
-async def test_pod_of_kubernetes_keeps_its_lease_without_a_port_until_del(leased_by, tmp_path, monkeypatch):
-    async with scanned_host(tmp_path, monkeypatch) as host:
-        await host.start(is_node=True)
-        cidr = str(await host.ipam.allocate("pod", is_container=leased_by == "an earlier release"))
-        if leased_by in ("the start", "a scan"):
-            await host.ipam.delete("pod")
-        host.endpoints.append(PodPort("weave", "pod", "eth0", cidr))
-        host.attached.append(make_container("pod", cidr))
-        await (host.scan() if leased_by == "a scan" else host.start(is_node=True))
-        host.attached[:], host.endpoints[:] = [], []
-        await host.start(is_node=True)
-        assert await host.scan(5) == {"pod": [cidr]}
-
-
-@pytest.mark.parametrize("is_node", [False, True])
-async def test_pod_on_another_bridge_regains_a_lost_lease_of_our_range(is_node, tmp_path, monkeypatch):
-    async with scanned_host(tmp_path, monkeypatch) as host:
-        cidr = await host.ipam.allocate("pod")
-        await host.ipam.delete("pod")
-        host.endpoints += [PodPort("second", "pod", "eth0", str(cidr)), PodPort("x", "foreign", "eth0", "192.0.2.1/24")]
-        await host.start(is_node=is_node)
-        assert list(host.ipam.owned()) == ["pod"]
-        assert await host.scan(5) == {"pod": [str(cidr)]}
-
-
-async def test_pod_of_weave_net_keeps_its_lease_when_it_replaces_its_address(tmp_path, monkeypatch):
-    sandbox = "a" * 64
-    async with scanned_host(tmp_path, monkeypatch) as host:
-        cidr = await host.ipam.allocate(sandbox)
-        pod = make_container(sandbox, cidr._replace(addr=cidr.addr + 1))
-        host.attached.append(pod._replace(port="vethweplaaaaaaa"))
-        await host.start(is_node=True)
-        assert str(cidr) in (await host.scan(3))[sandbox]
-        host.attached.clear()
-        assert str(cidr) in (await host.scan(3))[sandbox]
-
-
-async def test_pod_that_comes_and_goes_during_a_scan_leaves_no_lease(tmp_path, monkeypatch):
-    loop = asyncio.get_running_loop()
-
-    def list_after_add():
-        cidr = asyncio.run_coroutine_threadsafe(host.ipam.allocate("pod"), loop).result()
-        return [PodPort("weave", "pod", "eth0", str(cidr))]
-
-    def scan_after_del(bridge, proc):
-        asyncio.run_coroutine_threadsafe(host.ipam.delete("pod"), loop).result()
-        return []
-
-    async with scanned_host(tmp_path, monkeypatch) as host:
-        await host.start(is_node=True)
-        with monkeypatch.context() as patch:
-            patch.setattr(discovery, "list_endpoints", list_after_add)
-            patch.setattr(discovery, "scan_bridge", scan_after_del)
-            await host.scan()
-        assert await host.scan(5) == {}
-
-
-@pytest.mark.parametrize("interface", ["eth0", "ethwe"])
-@pytest.mark.parametrize("is_lost", [False, True])
-async def test_pod_of_weave_net_keeps_a_lease_that_a_router_has_claimed(is_lost, interface, tmp_path, monkeypatch):
-    """No DEL follows for `ethwe`, which `weave attach` has made."""
-    sandbox = "a" * 64
-    async with scanned_host(tmp_path, monkeypatch) as host:
-        cidr = await host.ipam.allocate(sandbox, is_container=True)
-        if is_lost:
-            await host.ipam.delete(sandbox)
-        host.attached.append(make_container(sandbox, cidr)._replace(port="vethweplaaaaaaa", interface=interface))
-        await host.start(is_node=True)
-        host.attached.clear()
-        assert await host.scan(5) == ({sandbox: [str(cidr)]} if interface == "eth0" else {})
-
-
-async def test_pod_on_another_bridge_takes_its_address_from_an_outdated_lease(tmp_path, monkeypatch):
-    async with scanned_host(tmp_path, monkeypatch) as host:
-        cidr = str(await host.ipam.allocate("ended"))
-        host.endpoints.append(PodPort("second", "pod", "eth0", cidr))
-        await host.start(is_node=True)
-        assert await host.scan(5) == {"pod": [cidr]}
-
-
-@pytest.mark.parametrize("is_container", [False, True])
-async def test_pod_of_weave_net_is_recognised_without_its_processes(is_container, tmp_path, monkeypatch):
-    """It keeps its own lease, and does not gain that of a pod which awaits DEL by taking its address."""
-    async with scanned_host(tmp_path, monkeypatch) as host:
-        own = await host.ipam.allocate("a" * 64, is_container=is_container)
-        taken = await host.ipam.allocate("b" * 64)
-        host.attached.append(make_container("netns:1", taken)._replace(port="vethweplaaaaaaa", interface="eth0"))
-        await host.start(is_node=True)
-        await host.scan(3)
-        host.attached.clear()
-        assert await host.scan(5) == {"a" * 64: [str(own)], "b" * 64: [str(taken)]}
-
-
-@pytest.mark.parametrize("count", [1, 20])
 @pytest.mark.parametrize("fault", ["lost port", "unleased address"])
-async def test_node_reads_no_port_while_its_bindings_match_its_leases(tmp_path, monkeypatch, count, fault):
-    bound, scans = [], []
-    async with scanned_host(tmp_path, monkeypatch) as host:
-        await host.start(is_node=True, list_bound=lambda: bound)
-        await host.scan()
-        monkeypatch.setattr(discovery, "scan_bridge", lambda bridge, proc: scans.append(bridge) or [])
-        bound += [(await host.ipam.allocate(f"pod{number}")).addr.packed for number in range(count)]
-        await host.component._scan_if_needed()
-        assert not scans
-        bound.pop() if fault == "lost port" else bound.append(bytes((10, 32, 0, 99)))
-        await host.component._scan_if_needed()
-        assert scans
+async def test_node_reads_no_port_while_its_bindings_match_its_leases(node, fault):
+    await node.tick()
+    node.bound += [(await node.add_pod(f"pod{number}"))[1].addr.packed for number in range(3)]
+    await node.component.reconcile_if_needed()
+    assert not node.kernel.ports_read
+    node.bound.pop() if fault == "lost port" else node.bound.append(FLOATING.addr.packed)
+    await node.component.reconcile_if_needed()
+    assert node.kernel.ports_read
+
+
+async def test_add_and_del_each_make_one_commit(node):
+    statements = []
+    node.store.file._connection.set_trace_callback(statements.append)
+    port, cidr = await node.add_pod("pod")
+    assert [record.granted for record in node.store.endpoints.load("")] == [{cidr.addr}]
+    await node.delete_pod("pod", port)
+    assert statements.count("COMMIT") == 2
+
+
+async def test_events_cost_the_same_beside_few_and_many_containers(host):
+    """The cost is the number of lines that run in the table and in the registry of names."""
+    costs = []
+
+    def count_line(frame, event, argument):
+        if not any(folder in frame.f_code.co_filename for folder in ("/weave_py/containers/", "/dns/")):
+            return None
+        costs[-1] += 1
+        return count_line
+
+    for others in (2, 40):
+        for number in range(others):
+            await host.attach(f"other-{others}-{number}")
+        await host.dns.flush_journal()
+        costs.append(0)
+        previous, host.kernel.ports_read = sys.gettrace(), 0
+        sys.settrace(count_line)
+        try:
+            await host.delete_pod("pod", (await host.add_pod("pod"))[0])
+            port, _ = await host.attach("web")
+            host.kernel.set_addresses(port)
+            await host.table.release("web")
+            host.kernel.delete_port(port)
+            await host.table.refresh("web")
+        finally:
+            sys.settrace(previous)
+        assert host.kernel.ports_read <= 3
+    assert 0 < costs[1] < costs[0] + 38

@@ -5,6 +5,7 @@ import errno
 import logging
 from collections import defaultdict
 from functools import partial
+from types import SimpleNamespace
 from unittest.mock import MagicMock, Mock
 
 import pytest
@@ -18,6 +19,7 @@ from mesh.overlay.bindings_wire import WITHDRAWN
 from tests.weave_py.ipam.hub import hub
 from tests.weave_py.kube.members import until
 from weave_py.containers import sweeps, vacancies
+from weave_py.ipam.inet6 import Families
 
 HOST, PEER = PeerName(1), PeerName(2)
 
@@ -211,3 +213,16 @@ async def test_failed_dump_refuses_only_an_address_that_was_released(pair, monke
 async def test_malformed_request_is_refused(pair, size):
     with pytest.raises(GossipError, match="no list of up to 8192 ranges"):
         pair.host._replica.on_unicast(PEER, b"\1\4" + bytes(size))
+
+
+async def test_address_that_has_moved_to_another_host_keeps_its_connections():
+    async with hub("consensus=1") as made:
+        ipam, published = made.peers[1], []
+        moved, ended = [(await ipam.allocate(ident)).addr for ident in ("moved", "ended")]
+        bindings = SimpleNamespace(claims=lambda address: (PeerName(2 if address == moved.packed else 1),))
+        component = vacancies.Vacancies(PeerName(1), ipam, Families, bindings, logging.getLogger("test"))
+        component._replica = SimpleNamespace(publish=published.append)
+        await ipam.delete("moved")
+        assert published == []
+        await ipam.delete("ended")
+        assert list(component._table.own()) == [ended.packed]

@@ -4,6 +4,7 @@ import contextlib
 import json
 import logging
 
+from tests.weave_py.containers.simulated_host import create_table
 from tests.weave_py.docker.engine import FakeEndpoints, FakeNetworkStore
 from tests.weave_py.ipam.hub import Hub
 from weave_py.docker.plugin import NetworkDriver
@@ -19,7 +20,12 @@ async def plugin(ports=None, networks=None, families=NO_IPV6, **hooks):
     hub = Hub()
     ipam = await hub.start(1, "consensus=1", Subnet.parse("10.32.0.0/12"))
     made = NetworkDriver(
-        ipam, ports or FakeEndpoints(), networks or FakeNetworkStore(), LOG, families=lambda: families, **hooks
+        create_table(ipam),
+        ports or FakeEndpoints(),
+        networks or FakeNetworkStore(),
+        LOG,
+        families=lambda: families,
+        **hooks,
     )
     try:
         yield made, ipam

@@ -4,9 +4,10 @@ import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from ipaddress import IPv4Address
+from unittest.mock import Mock
 
+from tests.weave_py.containers.simulated_host import create_table
 from tests.weave_py.docker.driver import LOG, plugin
-from tests.weave_py.docker.engine import FakeFlags
 from tests.weave_py.docker.stand_in import identifier, stand_in, until
 from weave_py.bridge.ports.attach import Attachment
 from weave_py.docker.attacher import Attacher
@@ -25,7 +26,7 @@ async def test_refused_mark_gets_no_address_and_one_line(tmp_path, caplog):
     many = " ".join(f"10.32.{number // 250}.{1 + number % 250}/12" for number in range(1000))
     async with stand_in(tmp_path) as engine, plugin() as (_, ipam):
         engine.images["marking"] = {"Config": {"Labels": {LABEL: "10.32.0.77/12"}}}
-        attacher = Attacher(ipam, FakeFlags(), "weave", LOG, connect=lambda *arguments, bridge: ATTACHED)
+        attacher = Attacher(ipam, create_table(ipam), "weave", LOG, connect=lambda *arguments, bridge: ATTACHED)
         for container in (marked(1, "10.32.0.77/12", "marking"), marked(2, many), marked(3, "", "removed")) * 2:
             assert await attacher.attach_container(Engine(engine.path), container) == ()
         assert not ipam.owned()
@@ -38,7 +39,7 @@ async def test_marked_container_does_not_get_the_static_address_of_a_stopped_one
         first, static = IPv4Address("10.32.0.1"), StaticAddresses(None, LOG)
         await static.add(first)
         attacher = Attacher(
-            ipam, FakeFlags(), "weave", LOG, connect=lambda *_, bridge: ATTACHED, list_avoided=static.list_ranges
+            ipam, create_table(ipam), "weave", LOG, connect=lambda *_, bridge: ATTACHED, list_avoided=static.list_ranges
         )
         assert await attacher.attach_container(Engine(engine.path), marked(1)) == (str(first + 1),)
 
@@ -54,7 +55,7 @@ async def test_blocked_attach_delays_neither_other_attaches_nor_the_plugin(tmp_p
 
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
     async with stand_in(tmp_path) as engine, plugin() as (made, ipam):
-        attacher = Attacher(ipam, FakeFlags(), "weave", LOG, connect=connect)
+        attacher = Attacher(ipam, create_table(ipam), "weave", LOG, connect=connect)
         first = asyncio.ensure_future(attacher.attach_container(Engine(engine.path), marked(1)))
         try:
             await until(blocked.is_set)
@@ -67,29 +68,41 @@ async def test_blocked_attach_delays_neither_other_attaches_nor_the_plugin(tmp_p
 
 
 async def test_request_is_served_once_for_each_start_of_the_container(tmp_path):
-    interface, flags = set(), FakeFlags()
+    interface = set()
 
     def connect(pid, addresses, bridge):
         interface.update(map(str, addresses))
         return ATTACHED
 
     async with stand_in(tmp_path) as engine, plugin() as (_, ipam):
+        table = create_table(ipam)
 
-        async def attach_by_new_router(container):
-            attacher = Attacher(ipam, flags, "weave", LOG, connect=connect, read_addresses=lambda pid: list(interface))
+        async def attach(container):
+            attacher = Attacher(ipam, table, "weave", LOG, connect=connect, read_addresses=lambda pid: list(interface))
             return await attacher.attach_container(Engine(engine.path), container)
 
         # No process has this number.
         container = marked(1 << 30, "net:default 10.32.0.9/12")
-        assert await attach_by_new_router(container) == ("10.32.0.1", "10.32.0.9")
+        assert await attach(container) == ("10.32.0.1", "10.32.0.9")
         interface.remove("10.32.0.1/12")
-        assert await attach_by_new_router(container) == ("10.32.0.9",)
+        assert await attach(container) == ("10.32.0.9",)
         interface.clear()
         interface.add("10.32.0.9/24")
-        assert (await attach_by_new_router(container), interface) == (("10.32.0.9",), {"10.32.0.9/24"})
+        assert (await attach(container), interface) == (("10.32.0.9",), {"10.32.0.9/24"})
         interface.clear()
-        assert (await attach_by_new_router(container), interface) == ((), set())
+        assert (await attach(container), interface) == ((), set())
         container["State"]["StartedAt"] = "later"
-        assert await attach_by_new_router(container) == ("10.32.0.1", "10.32.0.9")
-        await attach_by_new_router(marked(2))
-        assert container["Id"] not in str(flags)
+        assert await attach(container) == ("10.32.0.1", "10.32.0.9")
+
+
+async def test_detach_during_a_repeated_request_is_not_undone(tmp_path):
+    readings, connect = [["10.32.0.1/12"], []], Mock(return_value=ATTACHED)
+    async with stand_in(tmp_path) as engine, plugin() as (_, ipam):
+        attacher = Attacher(
+            ipam, create_table(ipam), "weave", LOG, connect=connect, read_addresses=lambda pid: readings.pop(0)
+        )
+        assert [await attacher.attach_container(Engine(engine.path), marked(1)) for _ in range(2)] == [
+            ("10.32.0.1",),
+            (),
+        ]
+        assert (connect.call_count, ipam.owned()) == (1, {})

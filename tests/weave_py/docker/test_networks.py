@@ -9,6 +9,7 @@ from ipaddress import IPv4Address, IPv6Network
 import pytest
 import uvloop
 
+from tests.weave_py.containers.simulated_host import create_table
 from tests.weave_py.docker.driver import LOG, plugin
 from tests.weave_py.docker.engine import FakeNetworkStore
 from tests.weave_py.docker.stand_in import identifier, running, stand_in, until
@@ -44,7 +45,7 @@ async def keeping(engine, **options):
     async with plugin() as (made, ipam):
         keeper = NetworkReconciler("10.32.0.0/12", made.ipam.reservations, FakeNetworkStore(), LOG, **options)
         watcher = ContainerWatcher(
-            engine.path, None, None, LOG, connected=[keeper.run], networks_changed=keeper.request_reconcile
+            engine.path, create_table(), LOG, connected=[keeper.run], networks_changed=keeper.request_reconcile
         )
         async with running(watcher.run()):
             yield keeper, ipam
@@ -165,12 +166,9 @@ async def test_mesh_addresses_on_another_driver_are_a_finding(engine):
 async def test_mesh_addresses_on_another_driver_stay_confirmed_without_the_engine(engine):
     endpoints, confirmed = {"web": {"IPv4Address": "10.40.0.5/24"}, "other": {"IPv4Address": ""}}, []
     engine.networks.append({**network("mixed", driver="bridge"), "Containers": endpoints})
-    async with keeping(engine, confirm_holders=confirmed.append) as (keeper, *_):
-        task = asyncio.create_task(keeper.foreign_leases.run())
+    async with keeping(engine, report_foreign=confirmed.append):
         await until(lambda: confirmed)
-    confirmed.clear()
-    await until(lambda: confirmed.count({"mixed": [IPv4Address("10.40.0.5")]}) > 5)
-    task.cancel()
+    assert confirmed[-1] == {IPv4Address("10.40.0.5")}
 
 
 async def test_options_that_an_old_network_ignores_are_logged(engine, caplog):
@@ -219,7 +217,7 @@ def test_stop_leaves_the_socket_of_systemd_and_removes_its_own(tmp_path, new_loo
         listeners = Listeners({path: open_unix_listener(path) for path in (passed, own)}, frozenset({passed}))
         host = DockerPlugin(
             DockerSettings("", "none", ()), listeners, RequestPolicy(), store, LOG,
-            bridge="weave", proc="/proc", ipam=None, dns=None, family_config=FamilyConfig(),
+            bridge="weave", proc="/proc", table=create_table(), family_config=FamilyConfig(),
         )  # fmt: skip
         await host.start()
         reader, writer = await asyncio.open_unix_connection(passed)
@@ -243,7 +241,7 @@ async def test_container_that_an_unconfirmed_move_has_kept_down_is_started_on_re
     with contextlib.closing(Store(str(tmp_path / "weave"))) as store:
         host = DockerPlugin(
             DockerSettings(engine.path, "none", ()), Listeners({}, frozenset()), RequestPolicy(), store, LOG,
-            bridge="absent", proc="/proc", ipam=None, dns=None, family_config=FamilyConfig(),
+            bridge="absent", proc="/proc", table=create_table(), family_config=FamilyConfig(),
         )  # fmt: skip
         async with running(host.run()):
             await until(lambda: engine.requests[f"/containers/{ident}/start"] == 1)

@@ -8,6 +8,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from tests.weave_py.containers.simulated_host import create_table
 from tests.weave_py.docker.driver import LOG, call, plugin
 from tests.weave_py.docker.engine import FakeEndpoints, FakeNetworkStore, captured
 from tests.weave_py.docker.stand_in import stand_in, until
@@ -241,7 +242,7 @@ async def test_containers_get_their_stored_addresses_after_a_power_failure():
     async with plugin() as (made, ipam):
         for name in ("one", "two"):
             await request_address(made, name=name)
-        again = NetworkDriver(ipam, FakeEndpoints(), FakeNetworkStore(), LOG)
+        again = NetworkDriver(create_table(ipam), FakeEndpoints(), FakeNetworkStore(), LOG)
         assert [(await request_address(again, name=name))[1]["Address"] for name in ("two", "three", "one")] == [
             "10.32.0.2/12", "10.32.0.3/12", "10.32.0.1/12"
         ]  # fmt: skip
@@ -315,7 +316,7 @@ async def test_malformed_call_gets_an_error_response(name, body, text):
 
 
 async def test_ipam_calls_fail_without_an_allocation_range():
-    made = NetworkDriver(None, FakeEndpoints(), FakeNetworkStore(), LOG)
+    made = NetworkDriver(create_table(), FakeEndpoints(), FakeNetworkStore(), LOG)
     status, answer = await made.handle_call("IpamDriver.RequestPool", b"{}")
     assert (status, "--ipalloc-range" in answer["Err"]) == (500, True)
     assert (await made.handle_call("NetworkDriver.Nonsense", b""))[0] == 404

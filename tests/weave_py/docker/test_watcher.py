@@ -2,20 +2,20 @@
 
 import asyncio
 import contextlib
-import json
 import logging
 
 import pytest
 
 from mesh.base.timers import Backoff
 from tests.dns.names import Rows, serving
+from tests.weave_py.containers.simulated_host import create_table
 from tests.weave_py.docker.driver import LOG, plugin
-from tests.weave_py.docker.engine import FakeFlags
 from tests.weave_py.docker.stand_in import identifier, running, stand_in, until
 from weave_py.bridge.ports.attach import Attachment
 from weave_py.docker import watcher
 from weave_py.docker.attacher import Attacher
 from weave_py.docker.engine import EngineError
+from weave_py.docker.running import RunningContainers
 
 WEB = "web.weave.local."
 IDENT = identifier(1)
@@ -35,9 +35,12 @@ async def engine(tmp_path):
 
 
 @contextlib.asynccontextmanager
-async def watching(engine, journal=None, leases=None, **hooks):
+async def watching(engine, journal=None, leases=None, stored_names=(), **hooks):
     async with serving(journal=journal or Rows()) as node:
-        made = watcher.ContainerWatcher(engine.path, node.service, leases, logging.getLogger("test"), **hooks)
+        table = create_table(leases, node.service)
+        if stored_names:
+            await RunningContainers(table).set_names(IDENT, 0, stored_names)
+        made = watcher.ContainerWatcher(engine.path, table, logging.getLogger("test"), **hooks)
         async with running(made.run()):
             await until(lambda: engine.requests["/containers/json"])
             yield node
@@ -81,14 +84,11 @@ async def test_a_container_that_returns_with_another_address_loses_the_stored_on
 
 
 async def test_container_that_was_renamed_while_no_router_ran_loses_only_its_former_name(engine):
-    store, rows = FakeFlags(), Rows()
-    engine.start(1, "10.32.0.1", name="web")
-    async with watching(engine, store=store):
-        await until(lambda: store)
+    rows = Rows()
     engine.start(1, "10.32.0.1", name="old")
     renamed, added_by_hand = ("old.weave.local.", "10.32.0.1"), ("www.weave.local.", "10.32.0.1")
     rows.rows = [(hostname, IDENT, "10.32.0.1") for hostname in (WEB, added_by_hand[0])]
-    async with watching(engine, rows, store=store) as node:
+    async with watching(engine, rows, stored_names=(WEB,)) as node:
         await until(lambda: renamed in node.names())
         assert node.names() == [renamed, added_by_hand]
 
@@ -198,7 +198,7 @@ async def test_container_is_attached_once_its_address_is_free(engine, caplog):
         await ipam.claim("predecessor", ipam.parse_cidr("10.32.0.77/12"))
         attacher = Attacher(
             ipam,
-            FakeFlags(),
+            create_table(ipam),
             "weave",
             LOG,
             connect=lambda *arguments, bridge: attachment,
@@ -212,22 +212,12 @@ async def test_container_is_attached_once_its_address_is_free(engine, caplog):
     assert caplog.text.count("already owned") == 1
 
 
-@pytest.mark.parametrize("text", ["{", "[]", '{"c": 1}'])
-async def test_damaged_state_is_rebuilt(engine, caplog, text):
-    store = FakeFlags({"docker names": text, "docker attachments": text})
-    Attacher(None, store, "weave", LOG)
-    engine.start(1, "10.32.0.1", name="web")
-    async with watching(engine, store=store):
-        await until(lambda: WEB in store["docker names"])
-    assert caplog.text.count("is damaged") == 2
-
-
 async def test_container_that_was_removed_while_no_router_ran_loses_names_and_lease(engine):
-    store, rows = FakeFlags({"docker names": json.dumps({IDENT: [WEB]})}), Rows()
+    rows = Rows()
     rows.rows = [(WEB, IDENT, "10.32.0.1")]
     async with plugin() as (_, ipam):
         await ipam.claim(IDENT, ipam.parse_cidr("10.32.0.1/12"), is_container=True)
-        async with watching(engine, rows, ipam, store=store) as node:
+        async with watching(engine, rows, ipam, stored_names=(WEB,)) as node:
             await until(lambda: not node.names() and not ipam.owned())
 
 

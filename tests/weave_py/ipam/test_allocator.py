@@ -26,7 +26,7 @@ def test_death_of_a_container_leaves_requests_of_others_pending() -> None:
     allocator = world.core(world.peers[1])
     for ident in ("dying", "running"):
         allocator.allocate(Allocate(ident, UNIVERSE, True))
-    allocator.container_died("dying", 1.0)
+    allocator.cancel_requests("dying")
     assert [operation.ident for operation in allocator.allocates] == ["running"]
 
 

@@ -200,8 +200,7 @@ def test_free_address_of_a_disputed_range_is_granted_only_to_the_rival(peer: Pee
 
 def test_report_lists_disputes_and_orphans() -> None:
     world, one, _ = both_use_it()
-    for now in (1.0, 2.0):
-        world.core(one).containers.reconcile({}, now)
+    world.core(one).orphans = ["c1", "released"]
     report = build_report(world.core(one), UNIVERSE)
     assert ["In use here: 10.0.0.1 (c1)" in text for text in report["Disputes"]] == [True]
     assert report["Orphans"] == ["c1"]

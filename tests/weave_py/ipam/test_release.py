@@ -51,11 +51,9 @@ async def test_first_ring_that_cannot_be_stored_is_the_reason_for_being_unready(
 async def test_addresses_found_at_a_start_with_a_full_disk_are_not_allocated_later() -> None:
     async with hub("consensus=1") as made:
         ipam, journal = made.peers[1], made.journals[1]
-        first = await ipam.allocate("dead")
+        await ipam.allocate("web")
         journal.trouble = "no space left on the disk"
-        ipam.claim_addresses_in_use(
-            [("web", first, True), ("db", ipam.parse_cidr("10.32.0.2/24"), True)], [("dead", first.addr)]
-        )
+        ipam.claim_addresses_in_use([("db", ipam.parse_cidr("10.32.0.2/24"), True)])
         with pytest.raises(Unavailable):
             await ipam.allocate("early")
         journal.trouble = None

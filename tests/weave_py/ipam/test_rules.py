@@ -191,32 +191,6 @@ def with_containers() -> tuple[World, Peer]:
     return world, peer
 
 
-def test_dead_container_keeps_its_address_for_a_while() -> None:
-    world, peer = with_containers()
-    allocator = world.core(peer)
-    allocator.container_died("c1", 100.0)
-    allocator.container_died("plain", 100.0)
-    allocator.tick(129.0)
-    assert world.held_by(peer, "c1")
-    allocator.tick(131.0)
-    assert not world.held_by(peer, "c1")
-    assert world.held_by(peer, "plain")
-
-
-def test_restarted_container_keeps_its_address() -> None:
-    world, peer = with_containers()
-    allocator = world.core(peer)
-    allocator.container_died("c1", 100.0)
-    allocator.containers.mark_alive("c1")
-    allocator.tick(200.0)
-    allocator.container_died("c1", 300.0)
-    allocator.allocate(Allocate("c1", UNIVERSE, True))
-    allocator.tick(400.0)
-    assert world.held_by(peer, "c1")
-    allocator.container_destroyed("c1")
-    assert not world.held_by(peer, "c1")
-
-
 def test_requests_of_a_dead_container_are_cancelled() -> None:
     world, peer = with_containers()
     allocator = world.core(peer)
@@ -226,40 +200,8 @@ def test_requests_of_a_dead_container_are_cancelled() -> None:
     allocator.ledger.release("c1", ip_address("10.0.0.1"))
     allocator.allocate(Allocate("other", subnet))
     allocator.allocates.append(waiting)
-    allocator.container_died("c1", 1.0)
+    allocator.cancel_requests("c1")
     assert waiting not in allocator.allocates
-
-
-def test_orphan_is_not_reported_once_it_is_released_or_found() -> None:
-    world, peer = with_containers()
-    allocator = world.core(peer)
-    for now in (10.0, 20.0):
-        allocator.containers.reconcile({}, now)
-    assert sorted(allocator.containers.list_orphans()) == ["c1", "plain"]
-    allocator.tick(41.0)
-    assert allocator.containers.list_orphans() == ["plain"]
-    allocator.containers.confirm_holders({"plain": []})
-    assert allocator.containers.list_orphans() == []
-
-
-def test_reconciliation_finds_leaked_leases() -> None:
-    world, peer = with_containers()
-    allocator = world.core(peer)
-    address = world.core(peer).ledger.leases.get("plain")[0].addr
-    assert allocator.containers.reconcile({"c1": []}, 10.0) == ["plain"]
-    assert allocator.containers.reconcile({"somebody": [address]}, 20.0) == ["c1"]
-    assert allocator.containers.list_orphans() == [], "one scan may miss a container that is starting"
-    allocator.containers.reconcile({"somebody": [address]}, 20.0)
-    assert allocator.containers.list_orphans() == ["c1"]
-    allocator.tick(49.0)
-    assert world.held_by(peer, "c1")
-    allocator.containers.reconcile({"c1": []}, 49.5)
-    allocator.tick(60.0)
-    assert world.held_by(peer, "c1")
-    allocator.containers.reconcile({}, 70.0)
-    allocator.tick(101.0)
-    assert not world.held_by(peer, "c1")
-    assert world.held_by(peer, "plain")
 
 
 def test_repeated_claim_marks_its_holder_as_a_container() -> None:
@@ -268,16 +210,6 @@ def test_repeated_claim_marks_its_holder_as_a_container() -> None:
     held = allocator.ledger.leases.get("plain")[0]
     allocator.claim(Claim("plain", held, is_container=True))
     assert allocator.ledger.leases.is_container("plain")
-
-
-def test_dead_containers_address_outside_the_range_can_be_claimed() -> None:
-    world, peer = with_containers()
-    allocator = world.core(peer)
-    outside = cidr("192.168.1.1/24")
-    allocator.claim(Claim("c1", outside))
-    allocator.container_died("c1", 1.0)
-    allocator.claim(Claim("c2", outside))
-    assert allocator.ledger.leases.holder(outside.addr) == "c2"
 
 
 # --- messages of peers ---

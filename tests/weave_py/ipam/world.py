@@ -603,8 +603,10 @@ def _heal_partition(world: World, peer: Peer) -> None:
 
 def _container_dies(world: World, peer: Peer) -> None:
     ident = world.rng.choice(IDENTS)
-    world.core(peer).container_died(ident, world.now + peer.offset)
+    world.core(peer).cancel_requests(ident)
     if world.core(peer).ledger.leases.is_container(ident):
+        for cidr in world.core(peer).ledger.leases.get(ident):
+            world.core(peer).release(ident, cidr.addr)
         world.forget(peer, ident)
         peer.held.pop(ident, None)
     world.pump(peer)

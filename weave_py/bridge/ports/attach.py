@@ -44,7 +44,7 @@ _CARRIER_POLL_S = 0.002
 class Attachment(NamedTuple):
     """The result of `attach`: the container's interface with all its `addresses`, of which `added` are new.
 
-    `created` is whether the interface is new. `host_interface` and `host_mac` describe its port.
+    `created` is whether the interface is new. `host_interface`, `host_mac` and `host_index` describe its port.
     """
 
     host_interface: str
@@ -55,6 +55,7 @@ class Attachment(NamedTuple):
     added: tuple[str, ...]
     created: bool
     host_mac: str = ""
+    host_index: int = 0
 
 
 def derive_veth_names(identity: str) -> tuple[str, str]:
@@ -69,6 +70,11 @@ def propose_veth_names(identity: str, interface: str, attempt: int = 0) -> tuple
     """Return the names for a container's interface. A further attempt follows only if they are taken."""
     is_default = interface == INTERFACE and attempt == 0
     return derive_veth_names(identity if is_default else f"{identity} {interface} {attempt}")
+
+
+def list_port_names(identity: str, interface: str) -> list[str]:
+    """Return all names that the port of a container's interface can have."""
+    return [propose_veth_names(identity, interface, attempt)[0] for attempt in range(_NAME_ATTEMPTS)]
 
 
 def attach(
@@ -150,6 +156,20 @@ def list_addresses(target: str | int) -> list[str]:
         return netns.run_in_namespace(namespace.descriptor, list_inside)
 
 
+def find_port_index(descriptor: int) -> int:
+    """Return the ifindex of the port that `attach` has made for a namespace, or 0. Raises HostError."""
+
+    def find_inside() -> Link | None:
+        # `attach` and `detach` report an interface that leads elsewhere.
+        with Rtnetlink() as guest, contextlib.suppress(HostError):
+            return _find_port(host, guest, descriptor, INTERFACE)
+        return None
+
+    with as_host_error("unable to inspect the container"), Rtnetlink() as host:
+        port = netns.run_in_namespace(descriptor, find_inside)
+    return 0 if port is None else port.index
+
+
 def _describe_target(target: str | int) -> str:
     return target if isinstance(target, str) else "the container"
 
@@ -217,7 +237,9 @@ class _VethSetup(NamedTuple):
             announce_addresses(self.interface, link.mac, addresses)
             _add_routes(guest, link.index, routes)
             rollback.pop_all()
-        return Attachment(port.name, self.interface, link.mac, link.mtu, current, added, existing is None, port.mac)
+        return Attachment(
+            port.name, self.interface, link.mac, link.mtu, current, added, existing is None, port.mac, port.index
+        )
 
     def _is_repetition(self, guest: Rtnetlink, port: Link, addresses: Sequence[Address]) -> bool:
         """Whether an existing port stems from an equal attach. One without an alias is unfinished, or Weave Net's."""

@@ -1,9 +1,9 @@
 """Discovers the containers on the bridge, by finding the network namespace at the other end of each port.
 
-So no list of our own is needed, and containers that a previous router or Weave Net 2.8 attached are found as well. A
-container is identified by the first of these that exists: the pod in the port's alias, the ID that a runtime gave it
-(in the cgroup of its oldest process), the name of its namespace, the inode of its namespace. Source: rtnetlink(7),
-cgroups(7), proc_pid_stat(5).
+`weave ps` uses this, since it needs no router, and so does the import of a port that has no record. A container is
+identified by the first of these that exists: the pod in the port's alias, the ID that a runtime gave it (in the cgroup
+of its oldest process), the name of its namespace, the inode of its namespace. Source: rtnetlink(7), cgroups(7),
+proc_pid_stat(5).
 """
 
 import contextlib
@@ -76,7 +76,7 @@ class AttachedContainer(NamedTuple):
 
 
 @dataclass(slots=True, eq=False, repr=False)
-class _NamespaceEntry:
+class NamespaceEntry:
     """A network namespace: a path to it, its inode, its name if it has one, and its processes."""
 
     path: str
@@ -143,12 +143,12 @@ def list_containers(
         if port.peer_nsid is not None and port_filter(port):
             ports_by_nsid.setdefault(port.peer_nsid, []).append(port)
 
-    def iter_namespaces() -> Iterator[_NamespaceEntry]:
-        yield from _list_namespaces(proc)
+    def iter_namespaces() -> Iterator[NamespaceEntry]:
+        yield from list_namespaces(proc)
         # The scan removes the ports that it has found, so most hosts need not read their mounts.
         remaining = (port for ports in ports_by_nsid.values() for port in ports)
         if any(port.name.startswith(PORT_PREFIX) and not parse_pod_alias(port.alias) for port in remaining):
-            yield from _list_mounted_namespaces()
+            yield from list_mounted_namespaces()
 
     attached: list[AttachedContainer] = []
     for namespace in iter_namespaces() if ports_by_nsid else ():
@@ -162,20 +162,6 @@ def list_undiscovered_ports(bridge: str, attached: Iterable[AttachedContainer]) 
     """Return the ports that lead to a namespace for which no container was discovered."""
     known = {container.port for container in attached}
     return [port.name for port in _list_ports(bridge) if port.peer_nsid is not None and port.name not in known]
-
-
-def disable_hairpin(attached: Iterable[AttachedContainer]) -> None:
-    """Turn hairpin mode off for containers that have bridged their interface. Raises OSError.
-
-    Their own floods would return, and their bridge would learn the senders' MAC addresses on the wrong port. Pods keep
-    the mode of their CNI configuration, because they need it for services.
-    """
-    names = [container.port for container in attached if container.bridged and not container.has_pod_alias]
-    if names:
-        with Rtnetlink() as host:
-            for port in map(host.get_link, names):
-                if port is not None and port.master is not None:
-                    host.set_port_flags(port.index, hairpin=False)
 
 
 def list_gateway_users(bridge: str, addresses: Collection[str]) -> list[AttachedContainer]:
@@ -206,43 +192,29 @@ def _list_gateways(path: str) -> set[str]:
 
 def identify_target(target: str) -> str:
     """Return the router's identifier for a container, which is given as for `attach`. Raises HostError."""
-    return _identify_container(_find_namespace(target), "/proc")
+    return identify_namespace(find_namespace(target), "/proc")
 
 
-def list_target_identifiers(target: str) -> list[str]:
-    """Return a container's identifier, then those that its namespace may have had before. Raises HostError."""
-    namespace = _find_namespace(target)
-    idents = _identify_container(namespace, "/proc"), namespace.name, f"{INODE_PREFIX}{namespace.inode}"
-    return list(dict.fromkeys(filter(None, idents)))
-
-
-def list_identifiers(proc: str = "/proc") -> dict[str, set[str]]:
-    """Return all that `identify_target` may have returned for each network namespace, including ours, by its path.
-
-    This reads the cgroup of every process in other namespaces, so it is slower than `scan`.
-    """
-    by_path = {f"{proc}/self/ns/net": {f"{INODE_PREFIX}{_read_inode('/proc/thread-self/ns/net')}"}}
-    for namespace in _list_namespaces(proc):
-        container_ids = (ident for pid in namespace.pids for ident in _CGROUP_ID.findall(_read_cgroups(pid, proc)))
-        by_path[namespace.path] = {namespace.name, f"{INODE_PREFIX}{namespace.inode}", *container_ids} - {""}
-    for namespace in _list_mounted_namespaces():
-        by_path.setdefault(namespace.path, {f"{INODE_PREFIX}{namespace.inode}"})
-    return by_path
+def map_container_ids(pids: Iterable[int], proc: str) -> dict[str, int]:
+    """Return each runtime's ID in the cgroups of these processes, with its oldest process."""
+    youngest_first = reversed(_sort_by_age(pids, proc))
+    return {ident: pid for pid in youngest_first for ident in _CGROUP_ID.findall(_read_cgroups(pid, proc))}
 
 
 def list_pids(target: str) -> list[int]:
     """Return the visible processes in a container's network namespace, oldest first. Raises HostError."""
-    return _sort_by_age(_find_namespace(target).pids, "/proc")
+    return _sort_by_age(find_namespace(target).pids, "/proc")
 
 
-def _find_namespace(target: str) -> _NamespaceEntry:
+def find_namespace(target: str) -> NamespaceEntry:
+    """Return the namespace of a container that is given as for `attach`. Raises HostError."""
     with netns.open_namespace(target) as container:
         inode = os.fstat(container.descriptor).st_ino
-    return next((entry for entry in _list_namespaces("/proc") if entry.inode == inode), _NamespaceEntry(target, inode))
+    return next((entry for entry in list_namespaces("/proc") if entry.inode == inode), NamespaceEntry(target, inode))
 
 
 def _scan_namespace(
-    namespace: _NamespaceEntry, ports_by_nsid: dict[int, list[Link]], proc: str, omitted: Collection[str]
+    namespace: NamespaceEntry, ports_by_nsid: dict[int, list[Link]], proc: str, omitted: Collection[str]
 ) -> list[AttachedContainer]:
     """Return the containers in one namespace, and remove their ports from `ports_by_nsid`."""
     with Path(namespace.path).open("rb") as file:
@@ -251,7 +223,7 @@ def _scan_namespace(
             return []
         ports = ports_by_nsid.pop(nsid)
         pods = [parse_pod_alias(port.alias) for port in ports]
-        ident = "" if all(pods) else _identify_container(namespace, proc)
+        ident = "" if all(pods) else identify_namespace(namespace, proc)
         ports = [port for port, pod in zip(ports, pods, strict=True) if (pod.ident if pod else ident) not in omitted]
         if not ports:
             return []
@@ -301,17 +273,19 @@ def _read_container_id(pid: int, proc: str) -> str:
 
 def _sort_by_age(pids: Iterable[int], proc: str) -> list[int]:
     """Put the owner of a namespace before the containers that have joined it. PIDs wrap, so they give no order."""
-
-    def read_start_time(pid: int) -> float:
-        try:
-            return int(Path(proc, str(pid), "stat").read_bytes().rpartition(b")")[2].split()[_START_TIME])
-        except (OSError, IndexError):
-            return math.inf
-
-    return sorted(pids, key=read_start_time)
+    return sorted(pids, key=lambda pid: read_start_time(pid, proc) or math.inf)
 
 
-def _identify_container(namespace: _NamespaceEntry, proc: str) -> str:
+def read_start_time(pid: int, proc: str) -> int | None:
+    """Return the start of a process in clock ticks since the boot; None if it cannot be read."""
+    try:
+        return int(Path(proc, str(pid), "stat").read_bytes().rpartition(b")")[2].split()[_START_TIME])
+    except (OSError, IndexError):
+        return None
+
+
+def identify_namespace(namespace: NamespaceEntry, proc: str) -> str:
+    """Return the current identifier of the container in a namespace."""
     for pid in _sort_by_age(namespace.pids, proc):
         if container_id := _read_container_id(pid, proc):
             return container_id
@@ -320,29 +294,29 @@ def _identify_container(namespace: _NamespaceEntry, proc: str) -> str:
     return namespace.name if has_chosen_name else f"{INODE_PREFIX}{namespace.inode}"
 
 
-def _list_namespaces(proc: str) -> list[_NamespaceEntry]:
+def list_namespaces(proc: str) -> list[NamespaceEntry]:
     """Return every network namespace but our own, those with names first."""
     own = _read_inode(f"/proc/self/task/{threading.get_native_id()}/ns/net")
-    by_inode: dict[int, _NamespaceEntry] = {}
+    by_inode: dict[int, NamespaceEntry] = {}
     for named in sorted(NETNS_DIRECTORY.iterdir()) if NETNS_DIRECTORY.is_dir() else []:
         inode = _read_inode(str(named))
         if inode is not None and inode != own:
             name = os.fsencode(named.name).decode(errors="backslashreplace")
-            by_inode.setdefault(inode, _NamespaceEntry(str(named), inode, name))
+            by_inode.setdefault(inode, NamespaceEntry(str(named), inode, name))
     for pid in sorted(int(name) for name in os.listdir(proc) if name.isdecimal()):
         path = f"{proc}/{pid}/ns/net"
         inode = _read_inode(path)
         if inode is not None and inode != own:
-            by_inode.setdefault(inode, _NamespaceEntry(path, inode)).pids.append(pid)
+            by_inode.setdefault(inode, NamespaceEntry(path, inode)).pids.append(pid)
     return list(by_inode.values())
 
 
-def _list_mounted_namespaces() -> Iterator[_NamespaceEntry]:
+def list_mounted_namespaces() -> Iterator[NamespaceEntry]:
     """Yield the network namespaces that are mounted at any path, except a runtime's: only processes show their ID."""
     for inode, escaped in _NETNS_MOUNT.findall(Path("/proc/thread-self/mountinfo").read_bytes()):
         path = os.fsdecode(_OCTAL_ESCAPE.sub(lambda match: bytes([int(match[1], 8)]), escaped))
         if not _GENERATED_NAME.fullmatch(os.path.basename(path)) and _read_inode(path) == int(inode):
-            yield _NamespaceEntry(path, int(inode))
+            yield NamespaceEntry(path, int(inode))
 
 
 def _read_inode(path: str) -> int | None:

@@ -1,16 +1,14 @@
-"""Decides when `weave attach`, `detach`, `expose` and `hide` take and release a lease.
+"""The side of `weave attach`, `detach`, `expose` and `hide` in the router's table of endpoints.
 
-Invariant: a lease begins before its address is put on an interface, and ends only when no interface depends on it.
-
-A command adds addresses only inside `LeaseHolder.acquire`, and calls `LeaseHolder.release` after it has removed some.
-Whether a lease then ends is read from the interfaces, never inferred from what the command has done. Both steps hold
-the holder's lock, so nobody else adds an address between that reading and the release. A command that is killed
-or cannot read the interfaces leaves at most an unused lease, which the next `detach` or `hide` releases.
+A command changes interfaces itself, since it must work without a router, which may not see its mounts or processes. It
+adds addresses only inside `EndpointClient.acquire`, and calls `release` after it has removed some. The router then
+reads the port and decides. The command reads the interfaces too, to tell the user why an address is refused or kept.
 
 A lease covers an IP address with any prefix, and the IPv6 address that is derived from it.
 """
 
 import contextlib
+import os
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 from ipaddress import ip_interface
@@ -22,19 +20,21 @@ from linux.netlink.links import list_addresses, list_links
 from mesh.base.text import sanitise_text
 from weave_py.bridge.expose import list_bridge_addresses
 from weave_py.bridge.find import find_bridge
-from weave_py.bridge.ports.discovery import INODE_PREFIX, list_target_identifiers, scan_bridge
+from weave_py.bridge.ports.attach import find_port_index
+from weave_py.bridge.ports.discovery import scan_bridge
+from weave_py.bridge.ports.identity import read_identity, read_process
 from weave_py.bridge.ports.owners import EXPOSED, INTERFACE, shorten_id
 from weave_py.console.address_arguments import AddressRequest
 from weave_py.console.client import CliError, NoRouterError, NotServedError, fetch_report
 from weave_py.console.families import fetch_families
-from weave_py.containers.holder_lock import lock_holder
 from weave_py.containers.lease_requests import (
-    delete_lease,
     delete_names,
     fetch_default_subnet,
     fetch_leases,
-    fetch_named_addresses,
+    find_holder,
+    give_up_address,
     look_up_leases,
+    report_attach,
     request_lease,
 )
 from weave_py.ipam.inet6 import Families
@@ -48,17 +48,19 @@ class Use(NamedTuple):
     borrower: str = ""
 
 
-class LeaseHolder:
+class EndpointClient:
     """The leases of one container, or of this host. Methods raise CliError and HostError.
 
-    `list_uses` reads all addresses that may depend on them, the holder's own first; with True, also those of other
-    holders. `aliases` are the name and the inode of the container's namespace, under which it may have got leases.
+    `list_uses` gets the holder, and reads all addresses that may depend on its leases, its own first; with True, also
+    the addresses of other holders. `evidence` lets the router recognise the container under a former identifier.
     """
 
-    def __init__(self, ident: str, list_uses: Callable[[bool], list[Use]], aliases: Sequence[str] = ()) -> None:
+    def __init__(self, ident: str, list_uses: Callable[[str, bool], list[Use]], evidence: Mapping[str, str]) -> None:
         self.ident = ident
-        self._aliases = aliases
         self._list_uses = list_uses
+        self._evidence = evidence
+        # The number of the attach in progress, if the router awaits its result.
+        self._request = 0
         self._families: Families | None = None
 
     @property
@@ -67,6 +69,11 @@ class LeaseHolder:
         if self._families is None or (self._families.prefix is None and 6 in self._families.order):
             self._families = fetch_families()
         return self._families
+
+    def resolve_holder(self) -> str:
+        """Replace the container's current identifier by the one under which the router knows it, and return that."""
+        self.ident, _ = find_holder(self.ident, self._evidence)
+        return self.ident
 
     def list_leases(self) -> list[str]:
         return fetch_leases().get(self.ident, [])
@@ -78,75 +85,48 @@ class LeaseHolder:
             if request.address is not None:
                 cidrs.append(str(request.address))
             else:
-                own = look_up_leases(self.ident, request.subnet)
-                leases = self.find_uses(own or self._look_up_previous(request, fetch_leases()))
+                leases = self.find_uses(look_up_leases(self.ident, request.subnet))
                 cidrs += (self._choose_prefix(lease, request.subnet, uses) for lease, uses in leases.items())
         return list(dict.fromkeys(cidrs))
 
     def find_uses(self, cidrs: Collection[str], *, of_all: bool = False) -> dict[str, list[Use]]:
         """Return the uses of each address's lease."""
-        uses = [(self._derive_lease_ip(use.cidr), use) for use in self._list_uses(of_all)] if cidrs else []
+        uses = [(self._derive_lease_ip(use.cidr), use) for use in self._list_uses(self.ident, of_all)] if cidrs else []
         return {cidr: [use for ip, use in uses if ip == self._derive_lease_ip(cidr)] for cidr in cidrs}
 
     @contextlib.contextmanager
     def acquire(self, requests: Sequence[AddressRequest]) -> Iterator[list[str]]:
         """Yield leased addresses as `ip/prefix`, for the block to add. After a failure, unused new leases end."""
-        if self.ident.startswith(INODE_PREFIX):
-            self._release_leftovers(requests)
+        self.ident, self._request = find_holder(self.ident, self._evidence, attaches=True)
         new: set[str] = set()
         try:
-            # The wait for an address must not block the command that would free one. Under the lock, the repeated
-            # requests return at once, unless another command has released a lease meanwhile.
-            self._request_leases(requests, new)
-            with lock_holder(self.ident):
+            try:
                 cidrs = self._request_leases(requests, new)
                 if self.ident != EXPOSED:
                     self._refuse_duplicates([cidr for cidr in cidrs if cidr not in new])
                 yield cidrs
+            finally:
+                self.report_port(0, ())
         except BaseException:
-            with contextlib.suppress(CliError, HostError, OSError), lock_holder(self.ident):
-                self._end_unused_leases(new)
+            with contextlib.suppress(CliError, HostError, OSError):
+                self._give_up_unused(new)
             raise
 
+    def report_port(self, port: int, cidrs: Collection[str]) -> list[str]:
+        """End the attach in progress. Return those of its addresses whose leases have ended meanwhile."""
+        number, self._request = self._request, 0
+        lost = report_attach(self.ident, number, port, list(map(_strip_prefix, cidrs)))
+        return [cidr for cidr in cidrs if _strip_prefix(cidr) in lost]
+
     def release(self, cidrs: Collection[str]) -> dict[str, Use]:
-        """End the leases and DNS records of addresses, as far as they are unused. Return a use of each other one."""
-        with lock_holder(self.ident):
-            kept = self._end_unused_leases(cidrs)
-            with contextlib.suppress(NoRouterError):
-                delete_names(self.ident, [cidr for cidr in cidrs if cidr not in kept or kept[cidr].borrower])
+        """Give up addresses and their DNS records, as far as they are unused. Return a use of each other one."""
+        kept = self._give_up_unused(cidrs)
+        with contextlib.suppress(NoRouterError):
+            delete_names(self.ident, [cidr for cidr in cidrs if cidr not in kept or kept[cidr].borrower])
         return kept
 
-    def remove_unused_names(self, in_use: Collection[str]) -> None:
-        """Remove the DNS records of other leases that no interface has. The leases stay for a further `attach`."""
-        for cidr, uses in self.find_uses(set(self.list_leases()).difference(in_use)).items():
-            if not uses:
-                delete_names(self.ident, list(map(str, self.families.interfaces(ip_interface(cidr)))))
-
-    def _release_leftovers(self, requests: Sequence[AddressRequest]) -> None:
-        """Linux reuses an inode at once, so unused leases and names may be those of an ended container."""
-        leftovers = self.list_leases()
-        # A lease outlasts its container's names, so names without any may be this container's own.
-        if not leftovers:
-            return
-        if not any(use.interface == INTERFACE and not use.borrower for use in self._list_uses(False)):
-            requested = {str(request.address.ip) for request in requests if request.address is not None}
-            leftovers += [ip for ip in fetch_named_addresses(self.ident) if ip not in requested]
-        self.release(leftovers)
-
-    def _look_up_previous(self, request: AddressRequest, held: Mapping[str, list[str]]) -> list[str]:
-        """Return the interface's leases among those `held`: a container's identifier may change after the attach."""
-        uses = [use for use in self._list_uses(False) if use.interface == INTERFACE and not use.borrower]
-        present = {self._derive_lease_ip(use.cidr) for use in uses}
-        holders = (ident for ident, cidrs in held.items() if present.intersection(map(_strip_prefix, cidrs)))
-        if request.address is not None:
-            ip = str(request.address.ip)
-            leases = [cidr for ident in holders for cidr in held[ident] if _strip_prefix(cidr) == ip]
-        else:
-            leases = [cidr for ident in holders for cidr in look_up_leases(ident, request.subnet)]
-        return [cidr for cidr in leases if _strip_prefix(cidr) in present]
-
     def _choose_prefix(self, lease: str, subnet: str, uses: Sequence[Use]) -> str:
-        """A lease keeps its first prefix, but a request for an overlapping subnet adds the address with its own."""
+        """Return a lease's address as a request for this subnet has added it. The lease keeps its first prefix."""
         leased = ip_interface(lease)
         others = {ip_interface(use.cidr) for use in uses if not use.borrower} - {
             leased,
@@ -159,35 +139,27 @@ class LeaseHolder:
 
     def _request_leases(self, requests: Sequence[AddressRequest], new: set[str]) -> list[str]:
         """Lease addresses in order, and add those to `new` that the holder did not have."""
-        leases, cidrs = fetch_leases(), []
-        held = set(map(_strip_prefix, leases.get(self.ident, ())))
-        of_aliases = {alias: leases[alias] for alias in self._aliases if alias in leases}
+        held, cidrs = set(map(_strip_prefix, self.list_leases())), []
         for request in requests:
-            if of_aliases and (previous := self._look_up_previous(request, of_aliases)):
-                network = ip_interface(request.address or request.subnet or fetch_default_subnet()).network
-                cidrs.append(f"{_strip_prefix(previous[0])}/{network.prefixlen}")
-                continue
             cidrs.append(cidr := request_lease(self.ident, request))
             if _strip_prefix(cidr) not in held:
                 new.add(cidr)
         return list(dict.fromkeys(cidrs))
 
     def _refuse_duplicates(self, cidrs: Sequence[str]) -> None:
-        """An earlier lease may serve the runtime's interface, or a previous namespace of the same name."""
+        """Refuse earlier leases that serve the runtime's interface, or another namespace with this identifier."""
         for cidr, uses in self.find_uses(cidrs, of_all=True).items():
             if uses and not any(use.interface == INTERFACE and not use.borrower for use in uses):
                 name = sanitise_text(shorten_id(self.ident))
                 place = f"{uses[0].interface} of {uses[0].borrower or name}"
                 raise CliError(f"{cidr} is already on {place}: to add an address to {name}, give another one")
 
-    def _end_unused_leases(self, cidrs: Collection[str]) -> dict[str, Use]:
+    def _give_up_unused(self, cidrs: Collection[str]) -> dict[str, Use]:
         kept = {cidr: uses[0] for cidr, uses in self.find_uses(cidrs).items() if uses}
         unused = {self._derive_lease_ip(cidr) for cidr in cidrs if cidr not in kept}
-        leases = fetch_leases() if unused else {}
-        for ident in (self.ident, *self._aliases):
-            for ip in map(_strip_prefix, leases.get(ident, ())):
-                if ip in unused:
-                    delete_lease(ident, ip)
+        for ip in map(_strip_prefix, self.list_leases() if unused else ()):
+            if ip in unused:
+                give_up_address(self.ident, ip)
         return kept
 
     def _derive_lease_ip(self, cidr: str) -> str:
@@ -199,18 +171,24 @@ def _strip_prefix(cidr: str) -> str:
 
 
 @contextlib.contextmanager
-def open_container(target: str) -> Iterator[LeaseHolder]:
+def open_container(target: str) -> Iterator[EndpointClient]:
     """Yield the holder of a container's leases. Errors of the host, also those of the block, become CliError."""
     with _as_cli_error(), netns.open_namespace(target) as namespace:
-        ident, *aliases = list_target_identifiers(target)
-        yield LeaseHolder(ident, partial(_list_container_uses, ident, namespace.descriptor), aliases)
+        identity, port = read_identity(target), find_port_index(namespace.descriptor)
+        evidence = {
+            "namespace": identity.cookie,
+            "process": identity.process,
+            "port": str(port),
+            "client": read_process(os.getpid(), "/proc"),
+        }
+        yield EndpointClient(identity.holder, partial(_list_container_uses, namespace.descriptor), evidence)
 
 
 @contextlib.contextmanager
-def open_host() -> Iterator[LeaseHolder]:
+def open_host() -> Iterator[EndpointClient]:
     """Like `open_container`, for this host's addresses on the bridge."""
     with _as_cli_error():
-        yield LeaseHolder(EXPOSED, lambda of_all: _list_host_uses())
+        yield EndpointClient(EXPOSED, lambda ident, of_all: _list_host_uses(), {})
 
 
 @contextlib.contextmanager
@@ -221,7 +199,7 @@ def _as_cli_error() -> Iterator[None]:
         raise CliError(str(error)) from error
 
 
-def _list_container_uses(ident: str, descriptor: int, of_all: bool) -> list[Use]:
+def _list_container_uses(descriptor: int, ident: str, of_all: bool) -> list[Use]:
     """List the addresses of all interfaces of a container, and of the containers on the bridge that hold no lease.
 
     One of those may have had this identifier before. The router itself withholds what other holders have on their

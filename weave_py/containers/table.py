@@ -1,0 +1,268 @@
+"""The table of this host's endpoints, through which every party attaches containers and gives up their addresses.
+
+An attach has three steps. `open_request` names the holder. IPAM then leases addresses, each of which enters the record
+before the commit, so that both are stored together. `close_request` names the port.
+
+No method here decides that a lease or a name ends. An event changes a record, the container's ports are read, and
+`reconcile` draws the conclusions. Use the table on the event loop only.
+"""
+
+import asyncio
+import logging
+import math
+import time
+from collections.abc import Callable, Collection, Iterable, Sequence
+from ipaddress import ip_interface
+
+from weave_py.bridge.ports.identity import Identity
+from weave_py.containers.effects import LeasesAndNames
+from weave_py.containers.host_reader import HostReader, Reading
+from weave_py.containers.problems import ADDRESSES_UNSTORED
+from weave_py.containers.reconcile import DeletePort, Observation, Occasion, Port, drop_released, reconcile
+from weave_py.containers.records import Changes, Records
+from weave_py.ipam.interfaces import EXPOSED, Address
+from weave_py.runtime.problems import Problem
+from weave_py.store.endpoint import (
+    ATTACHED_KINDS,
+    ENDED,
+    FLOATING_PORT,
+    HOST_PORT,
+    NO_PORT,
+    OTHER_DRIVERS,
+    Endpoint,
+    Kind,
+)
+from weave_py.store.endpoint_rows import EndpointRows
+from weave_py.store.file import StoreError
+
+
+class EndpointTable:
+    """The endpoints of one bridge.
+
+    `is_own_address` tells the host's addresses on the bridge from other programs' addresses. `list_restored` returns
+    the addresses that the router keeps there, even if they are missing at the moment.
+    """
+
+    def __init__(
+        self,
+        rows: EndpointRows,
+        leases: LeasesAndNames,
+        host: HostReader,
+        log: logging.Logger,
+        *,
+        is_own_address: Callable[[Address], bool] = lambda address: False,
+        list_restored: Callable[[], Iterable[Address]] = tuple,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self.records = Records(rows.stage)
+        self.leases = leases
+        self.host = host
+        self.clock = clock
+        self._rows = rows
+        self._log = log
+        self._is_own_address = is_own_address
+        self._list_restored = list_restored
+        self._other_drivers = Port()
+        self._unstored = Problem(ADDRESSES_UNSTORED, log, "containers'", threshold=3)
+        if leases.ipam is not None:
+            leases.ipam.on_granted = self.record_grant
+            leases.ipam.on_stored = self._forget_released
+            leases.ipam.find_yielding_holder = self._find_yielding_holder
+
+    # --- attaching ---
+
+    def open_request(
+        self, kind: Kind, identity: Identity, *, network: str | None = None, timeout: float = math.inf
+    ) -> int:
+        """Begin an attach, and return the request's number. It ends by `close_request`, or after `timeout` seconds."""
+        candidates = self.records.of_holder(identity.holder, *(ATTACHED_KINDS if kind in ATTACHED_KINDS else [kind]))
+        current = (one for one in candidates if (one.has_port or one.requests) and one.port != FLOATING_PORT)
+        if record := next((one for one in current if one.namespace in ("", identity.cookie) or kind is Kind.CNI), None):
+            # `weave attach` may add an address to the interface of WEAVE_CIDR, which still ends with its container.
+            record = record._replace(kind=kind, process=identity.process) if kind is Kind.WEAVE_CIDR else record
+        else:
+            ended = next((one for one in candidates if not (one.has_port or one.requests)), None)
+            record = (ended or self.records.draft(kind, identity.holder))._replace(
+                kind=kind, port=NO_PORT, process=identity.process, network=network, absent_since=None
+            )
+        number = self.records.take_number()
+        requests = {**record.requests, number: self.clock() + timeout}
+        self.records.put(record._replace(namespace=identity.cookie, requests=requests))
+        return number
+
+    def close_request(self, holder: str, number: int, port: int = NO_PORT, *, network: str | None = None) -> None:
+        """End an attach, which has succeeded if it has a port. If the request has expired, the port is imported."""
+        record = next((one for one in self.records.of_holder(holder) if number in one.requests), None)
+        if record is None:
+            return
+        requests = {key: deadline for key, deadline in record.requests.items() if key != number}
+        record = record._replace(requests=requests, pending=record.pending if requests else frozenset())
+        if port > 0 and record.kind is not Kind.BRIDGE:
+            # From now on the names end with the port, which an import may have seen before it was complete.
+            imported = [] if port == record.port else self.records.at_port(port)
+            for other in (*imported, *self.records.of_holder(holder, Kind.UNATTACHED)):
+                if not (other.addresses or other.requests):
+                    self.records.remove(other)
+            record = record._replace(port=port, network=network)
+        self.records.put(record)
+
+    def record_grant(self, holder: str, address: Address, is_container: bool) -> None:
+        """Enter an address that IPAM has just leased or confirmed. `is_container` is the flag of that request."""
+        records = self.records.of_holder(holder)
+        # CNI and `weave attach` may share a holder, and only the latter sets the flag.
+        request = next((one for one in records if one.requests and (one.kind in ATTACHED_KINDS) == is_container), None)
+        owner = next((one for one in records if address in one.addresses and _keeps_addresses(one)), None)
+        if request is not None:
+            request = request._replace(pending=request.pending | {address})
+            # A lease that a client has reserved under the container's identifier lasts until it is given up.
+            ends_with_port = request.kind is Kind.CNI or (is_container and self.leases.owned()[holder].is_container)
+            if ends_with_port and (owner is None or owner.id == request.id):
+                self.records.grant(request, frozenset([address]))
+            else:
+                self.records.put(request)
+        elif owner is None:
+            self.record_container_lease(holder, renewed=[address])
+        for record in self.records.of_holder(holder):
+            # The holder has returned, so its delay begins anew.
+            since = None if record.absent_since is None else self.clock()
+            self.records.put(record._replace(absent_since=since, releasing=record.releasing - {address}))
+
+    def record_container_lease(self, holder: str, renewed: Iterable[Address] = ()) -> None:
+        """If a lease ends with its container, let a record of the API follow its addresses that have no record."""
+        lease, records = self.leases.owned().get(holder), self.records.of_holder(holder)
+        if lease is None or not lease.is_container or holder.startswith("weave:"):
+            return
+        if addresses := self.leases.list_leased(holder).difference(*(one.addresses for one in records)).union(renewed):
+            record = next((one for one in records if one.kind is Kind.API), None)
+            self.records.grant(record or self.records.draft(Kind.API, holder), addresses)
+
+    def set_addresses_of_other_drivers(self, addresses: Iterable[Address]) -> None:
+        """Take the mesh's addresses in networks of Docker's other drivers, which have no port on the bridge."""
+        self._other_drivers = Port(addresses=frozenset(addresses))
+
+    # --- detaching ---
+
+    def mark_ended(self, holder: str, kind: Kind) -> None:
+        """Record that a runtime has ended an endpoint, and cancel the requests for which its holder waits."""
+        for record in self.records.of_holder(holder, kind):
+            self.records.put(record._replace(port=ENDED))
+        if self.leases.ipam is not None:
+            self.leases.ipam.cancel_requests(holder)
+
+    async def release(self, holder: str, addresses: Collection[Address] | None = None) -> None:
+        """Give up addresses, by default all of a holder. Unused ones are durably free on return. Raises IpamError."""
+        if self.leases.ipam is None:
+            return
+        remaining = self.leases.list_leased(holder) if addresses is None else frozenset(addresses)
+        for record in self.records.of_holder(holder):
+            if record.port != FLOATING_PORT:
+                own = remaining if record.port == HOST_PORT else remaining & record.addresses
+                self.records.put(record._replace(releasing=record.releasing | own))
+                remaining -= own
+        if remaining:
+            self.records.put(self.records.draft(Kind.API, holder)._replace(releasing=remaining))
+        await self.refresh(holder)
+        await self.leases.ipam.await_commit()
+        await self.refresh(holder)
+
+    async def is_expiring(self, address: Address) -> bool:
+        """Whether a leased address has lost its interface, and will be released for that reason."""
+        holder = self.leases.find_holder(address)
+        if holder is None or self.host.is_node:
+            return False
+        await self.refresh(holder)
+        records = self.records.of_holder(holder)
+        return any(address in one.addresses for one in records) and not any(one.has_port for one in records)
+
+    def _forget_released(self, holders: Collection[str], released: Collection[Address]) -> None:
+        self.records.note_releases(released)
+        for holder in holders:
+            for record in self.records.of_holder(holder):
+                self.records.put(drop_released(record, self.leases))
+
+    def _find_yielding_holder(self, ident: str, address: Address) -> str | None:
+        """Return the holder that loses an address to a claim.
+
+        `weave expose` takes over what another program has added to the bridge. Outside the range, where only the user
+        chooses addresses, an ended container's address is available at once.
+        """
+        if ident == EXPOSED and any(address in record.adopted for record in self.records.at_port(FLOATING_PORT)):
+            return str(address)
+        ipam, holder = self.leases.ipam, self.leases.find_holder(address)
+        if ipam is None or holder is None or holder == ident or ipam.universe.contains(address):
+            return None
+        records = self.records.of_holder(holder)
+        has_ended = bool(records) and all(one.absent_since is not None and not one.requests for one in records)
+        return holder if has_ended and ipam.owned()[holder].is_container else None
+
+    # --- reconciling ---
+
+    async def refresh(self, holder: str) -> None:
+        """Read what one container's records refer to, and reconcile them."""
+        while records := self.records.of_container(holder):
+            reading = Reading({})
+            with self.records.collect_changes() as changes:
+                if any(record.has_port or record.is_running for record in records):
+                    reading = await asyncio.to_thread(self.host.read_records, records)
+            if not changes.affect(holder):
+                seen = self.observe(reading, Occasion.EVENT, changes)
+                if not await self.apply(self.records.of_container(holder), seen):
+                    return
+
+    def observe(self, reading: Reading, occasion: Occasion, changes: Changes) -> Observation:
+        """Complete a reading with what only the event loop knows."""
+        ports = reading.ports | self._split_bridge(reading.bridge, occasion)
+        # The engine gives up an address before its list of endpoints is read again.
+        ports[OTHER_DRIVERS] = Port() if occasion is Occasion.EVENT else self._other_drivers
+        for index, port in ports.items() if changes.released else ():
+            if port is not None:
+                ports[index] = port._replace(cidrs=tuple(one for one in port.cidrs if one.addr not in changes.released))
+        outdated = {record.id for container in changes.containers for record in self.records.of_container(container)}
+        return Observation(occasion, ports, reading.ended, outdated)
+
+    async def apply(self, records: Sequence[Endpoint], seen: Observation) -> bool:
+        """Reconcile these records, and carry out the actions. Returns whether a port was deleted."""
+        remaining, actions = reconcile(records, self.leases, seen, self.clock(), is_node=self.host.is_node)
+        by_id = {record.id: record for record in remaining}
+        for record in records:
+            if record.id in by_id:
+                self.records.put(by_id[record.id])
+            else:
+                self.records.remove(record)
+        for action in actions:
+            if not isinstance(action, DeletePort):
+                self.leases.apply(action)
+        return any([await self._delete_port(action.port) for action in actions if isinstance(action, DeletePort)])
+
+    async def commit(self) -> None:
+        """Store the changed records now. After an error, which becomes a problem, the next commit includes them."""
+        with self._unstored.catch_errors(StoreError):
+            if self._rows.has_changes:
+                await asyncio.to_thread(self._rows.commit)
+
+    def _split_bridge(self, cidrs: Sequence[str] | None, occasion: Occasion) -> dict[int, Port | None]:
+        """Divide the bridge's addresses. Another program's must not become the host's, which the router restores."""
+        if cidrs is None:
+            return {HOST_PORT: None, FLOATING_PORT: None}
+        # The host's IPv6 addresses keep no lease: the router derived them, perhaps from an address that has left.
+        kept = [cidr for cidr in cidrs if ":" not in cidr or not self._is_own_address(ip_interface(cidr).ip)]
+        port = self.host.build_port(cidrs if occasion is Occasion.START else kept)
+        own = tuple(cidr for cidr in port.cidrs if self._is_own_address(cidr.addr))
+        addresses = port.addresses.union(self._list_restored() if occasion is Occasion.EVENT else ())
+        return {
+            HOST_PORT: Port(own, addresses),
+            FLOATING_PORT: Port(tuple(one for one in port.cidrs if one not in own)),
+        }
+
+    async def _delete_port(self, index: int) -> bool:
+        try:
+            await asyncio.to_thread(self.host.delete_port, index)
+        except OSError as error:
+            self._log.warning("unable to detach a container that has ended: %s", error)
+            return False
+        return True
+
+
+def _keeps_addresses(record: Endpoint) -> bool:
+    """Whether a record keeps an address that its holder requests again. An ended one hands it to the new request."""
+    return record.is_running or bool(record.requests) or record.kind is Kind.CNI
