@@ -100,13 +100,16 @@ class NameRegistry:
 
     # --- names of this host ---
 
-    def add(self, hostname: str, container: str, address: str) -> bool:
-        """Register a name. Returns False, and ignores it, if it is invalid or outside the domain. Raises ValueError."""
+    def add(self, hostname: str, container: str, address: str, *, is_primary: bool = False) -> bool:
+        """Register a name. Returns False, and ignores it, if it is invalid or outside the domain. Raises ValueError.
+
+        `is_primary`: a reverse lookup of the address gives this name.
+        """
         table, number = self._parse_address(address)
         if not is_valid_text(qualify_name(hostname)) or not is_valid_text(container):
             self._log.warning("Ignoring registration %.300r %s %.300r (%s)", hostname, address, container, VALID_TEXT)
             return False
-        entries = table.add(hostname, container, number)
+        entries = table.add(hostname, container, number, is_primary=is_primary)
         if not entries:
             self._log.info(
                 "Ignoring registration %s %s %s (not a subdomain of %s)", hostname, address, container, self.domain

@@ -29,6 +29,8 @@ _MASK = (1 << 64) - 1
 MAX_NAMES = 250_000
 # A higher version could overflow its 64 bits when we increment it, and the table could no longer be encoded.
 _MAX_VERSION = 2**62
+# From this version on, an entry is the name for reverse lookups. Weave Net relays it like any other version.
+_PRIMARY_VERSION = 10**9
 OnChange = Callable[[str, int], None]
 _Key = TypeVar("_Key")
 
@@ -171,22 +173,23 @@ class NameTable:
         return {identity.address for identity in self._by_name.get(name, ()) if identity.container == STATIC_CONTAINER}
 
     def hostnames(self, address: int) -> list[str]:
-        """The names of an address, in table order."""
+        """Return the names of an address in table order, with the primary ones first."""
         entries = [self._entries[identity] for identity in self._by_address.get(address, ())]
-        return [entry.hostname for entry in sorted(entries, key=table_order)]
+        entries.sort(key=lambda entry: (entry.version < _PRIMARY_VERSION, table_order(entry)))
+        return [entry.hostname for entry in entries]
 
     # --- own entries: each method returns the entries to broadcast ---
 
-    def add(self, hostname: str, container: str, address: int) -> list[NameEntry]:
+    def add(self, hostname: str, container: str, address: int, *, is_primary: bool = False) -> list[NameEntry]:
         """Register a name. Returns nothing, and does nothing, if it is not below the domain."""
         hostname = qualify_name(hostname)
         if not is_below(hostname, self.domain):
             return []
-        entry = NameEntry(hostname, self._ourself, container, address)
+        entry = NameEntry(hostname, self._ourself, container, address, _PRIMARY_VERSION if is_primary else 0)
         if known := self._find_entry(entry.identity):
-            if known.live:
+            if known.live and known.version >= entry.version:
                 return [known]
-            entry = entry._replace(version=known.version + 1)
+            entry = entry._replace(version=max(entry.version, known.version + 1))
         self._store_entry(entry)
         return [entry]
 

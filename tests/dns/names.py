@@ -128,10 +128,10 @@ class Node:
 
 @asynccontextmanager
 async def serving(
-    settings: NameSettings | None = None, journal: Rows | None = None, host: str = "127.0.0.1"
+    settings: NameSettings | None = None, journal: Rows | None = None, host: str = "127.0.0.1", number: int = 1
 ) -> AsyncIterator[Node]:
     """A node that answers at a free port of `host`."""
-    node = Node(1, settings, journal)
+    node = Node(number, settings, journal)
     await node.service.start((host, 0))
     try:
         yield node

@@ -49,17 +49,26 @@ def find_omitted_names(
     return list(dict.fromkeys(omitted))
 
 
+def derive_primary_name(container: Mapping[str, Any], domain: str) -> str:
+    """Return the qualified host name, which reverse lookups give if the container has a record for it."""
+    return _qualify_name(_read_host_name(container), domain)
+
+
+def _read_host_name(container: Mapping[str, Any]) -> str:
+    config = container.get("Config") or {}
+    hostname, domainname = str(config.get("Hostname") or ""), str(config.get("Domainname") or "")
+    return f"{hostname}.{domainname}" if hostname and domainname else hostname
+
+
 def _list_candidates(
     container: Mapping[str, Any], domain: str, on_mesh: Callable[[str], bool], attached: Sequence[str]
 ) -> list[tuple[str, list[str]]]:
     """List each of the container's mesh addresses with the names that the user gave it."""
     ident = str(container.get("Id") or "")
-    config = container.get("Config") or {}
     # A container's name may contain dots, which do not denote a domain.
     name = str(container.get("Name") or "").removeprefix("/").rstrip(".").lower()
     base_names = [name if not name or name.endswith(f".{domain.rstrip('.')}") else f"{name}.{domain}"]
-    hostname, domainname = str(config.get("Hostname") or ""), str(config.get("Domainname") or "")
-    base_names.append(f"{hostname}.{domainname}" if hostname and domainname else hostname)
+    base_names.append(_read_host_name(container))
     names_by_address: list[tuple[str, Sequence[Any]]] = [(address, base_names) for address in attached]
     for endpoint in ((container.get("NetworkSettings") or {}).get("Networks") or {}).values():
         if endpoint.get("IPAddress") and on_mesh(str(endpoint.get("EndpointID") or "")):

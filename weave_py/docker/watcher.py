@@ -20,7 +20,7 @@ from weave_py.containers.table import EndpointTable
 from weave_py.docker.engine import Engine, EngineError, ObjectNotFoundError, ResponseTooLargeError
 from weave_py.docker.errors import AddressUnavailableError
 from weave_py.docker.events import EngineEvent
-from weave_py.docker.names import MAX_NAMES, ContainerRecord, derive_records, find_omitted_names
+from weave_py.docker.names import MAX_NAMES, ContainerRecord, derive_primary_name, derive_records, find_omitted_names
 from weave_py.docker.running import RunningContainers
 from weave_py.docker.timing import TIMING
 
@@ -186,7 +186,7 @@ class ContainerWatcher:
             records = derive_records(container, domain, is_on_bridge, attached)
             if records != self._registered.get(ident):
                 self._log_omitted_names(ident, domain, find_omitted_names(container, domain, is_on_bridge, attached))
-            self._replace_records(ident, records)
+            self._replace_records(ident, records, derive_primary_name(container, domain))
 
     def _log_omitted_names(self, ident: str, domain: str, omitted: Sequence[str]) -> None:
         """Log invalid names. The plugin cannot refuse them, because the engine does not pass names to it."""
@@ -203,7 +203,7 @@ class ContainerWatcher:
             if (endpoint.get("GwPriority") or 0) > 0 and is_on_bridge(str(endpoint.get("EndpointID"))):
                 self._log.warning("Docker's container %.12s: --gw-priority has no effect without a gateway", ident)
 
-    def _replace_records(self, ident: str, records: frozenset[ContainerRecord]) -> None:
+    def _replace_records(self, ident: str, records: frozenset[ContainerRecord], primary: str) -> None:
         registered = self._registered.get(ident, frozenset())
         if self._names is None or not (records or registered):
             return
@@ -213,7 +213,7 @@ class ContainerWatcher:
             self._names.delete(hostname=name.hostname, container=ident, address=name.address)
         # All names are added again: the router removes names when their lease or container ends, which may be back.
         for name in sorted(records):
-            self._names.add(name.hostname, ident, name.address)
+            self._names.add(name.hostname, ident, name.address, is_primary=name.hostname == primary)
         if records:
             self._registered[ident] = records
         else:

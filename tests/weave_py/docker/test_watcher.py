@@ -5,8 +5,10 @@ import contextlib
 import logging
 
 import pytest
+from dnslib import DNSRecord
 
 from mesh.base.timers import Backoff
+from tests.dns.messages import make_query, send_query
 from tests.dns.names import Rows, serving
 from tests.weave_py.containers.simulated_host import create_table
 from tests.weave_py.docker.driver import LOG, plugin
@@ -228,3 +230,17 @@ async def test_container_that_awaits_its_restart_has_no_names(engine):
         engine.containers[IDENT]["State"]["Restarting"] = True
         engine.disconnect()
         await until(lambda: not node.names())
+
+
+@pytest.mark.parametrize("is_stored", [False, True])
+async def test_reverse_lookup_on_any_host_gives_the_host_name(engine, is_stored):
+    engine.start(1, "10.32.0.1", name="app")
+    engine.containers[IDENT]["Config"]["Hostname"] = "web"
+    rows = Rows()
+    rows.rows = [(WEB, IDENT, "10.32.0.1")] * is_stored
+    async with watching(engine, rows) as node, serving(number=2) as peer:
+        await until(lambda: len(node.names()) == 2)
+        peer.service.on_gossip(node.service.gossip())
+        for server in (node, peer):
+            response = DNSRecord.parse(await send_query(server, make_query("1.0.32.10.in-addr.arpa", "PTR")))
+            assert [str(record.rdata) for record in response.rr] == [WEB]
