@@ -22,7 +22,7 @@ from mesh.topology.peers import PeerEntry
 from tests.mesh.sim import Network, Node
 from tests.vectors import load
 from weave_py.agreement import gossip as agreement
-from weave_py.links import groups
+from weave_py.links import compat
 
 VECTORS = {vector["name"]: bytes.fromhex(vector["hex"]) for vector in load("mesh", "extensions.json")}
 HOST1, HOST2 = PeerName(0x020000000001), PeerName(0x020000000002)
@@ -97,9 +97,9 @@ def test_extension_message_matches_its_vector(name: str, encode: Any) -> None:
 
 
 def test_groups_of_older_routers_are_relayed_and_all_groups_are_requested() -> None:
-    theirs, user = VECTORS["groups"], groups.GroupGossip(Node(Network(), HOST1, ENTRY.uid).router)
+    theirs, user = VECTORS["groups"], compat.GroupGossip(Node(Network(), HOST1, ENTRY.uid).router)
     assert user.on_broadcast(HOST2, theirs) == theirs
-    assert theirs[:1] + b"\1" == groups.ALL_GROUPS, "the same format, and the flag for everything"
+    assert theirs[:1] + b"\1" == compat.ALL_GROUPS, "the same format, and the flag for everything"
 
 
 async def test_aegis_datagram_matches_its_vector() -> None:

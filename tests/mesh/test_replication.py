@@ -18,14 +18,14 @@ from mesh.overlay.bindings import BindingTable
 from mesh.session.messages import Tag, decode_gossip, decode_gossip_unicast
 from tests.mesh.overlay.fakes import mac
 from tests.mesh.sim import Clock, Network
-from weave_py.links import groups
+from weave_py.links import compat
 from weave_py.monitor import wire
 from weave_py.monitor.codec import MonitorCodec
 from weave_py.monitor.store import StateStore
 
 # One heartbeat, and the delays of some hops.
 REPAIR_S = 40
-CHANNELS = (bindings_wire.CHANNEL, wire.CHANNEL, groups.CHANNEL, "mixed")
+CHANNELS = (bindings_wire.CHANNEL, wire.CHANNEL, compat.CHANNEL, "mixed")
 
 
 class Host:
@@ -36,7 +36,7 @@ class Host:
         self.table, self.entries = BindingTable(name), StateStore(name, router.topology.ourself.uid, clock.now)
         self.bindings = Replica(bindings_wire.CHANNEL, router.open_channel, bindings_wire.BindingCodec(), self.table)
         self.view = Replica(wire.CHANNEL, router.open_channel, MonitorCodec(name), self.entries)
-        groups.GroupGossip(router).open_channels(router.open_channel)
+        compat.GroupGossip(router).open_channels(router.open_channel)
         self._time = 0
 
     def change(self, rng):
@@ -249,7 +249,7 @@ def test_pruning_router_learns_that_we_want_all_groups(monkeypatch):
     advertisement = (4, b"\1\1")
     mesh.run(16)
     mesh.start(1, older=True)
-    older = mesh.listen(1, groups.CHANNEL)
+    older = mesh.listen(1, compat.CHANNEL)
     assert mesh.run(6, lambda: advertisement in older.received)
     older.received.clear()
     mesh.start(4)

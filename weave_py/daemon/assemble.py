@@ -10,9 +10,9 @@ from weave_py.daemon.http_api import ApiBackend, HttpApi
 from weave_py.daemon.lifecycle import Lifecycle
 from weave_py.daemon.parts import Parts
 from weave_py.daemon.takeover import OldRulesCleanup
+from weave_py.links.compat import GroupGossip
 from weave_py.links.component import MeshComponent
 from weave_py.links.forwarding import Forwarding, WithoutIpam
-from weave_py.links.groups import GroupGossip
 from weave_py.links.known_servers import KnownServers
 from weave_py.links.mesh_mtu import MeshMtu
 from weave_py.links.tunnel_guard import TunnelGuard

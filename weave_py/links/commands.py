@@ -37,7 +37,7 @@ def _post_change(path: str, form: Sequence[tuple[str, str]] = ()) -> str:
 
 
 def _parse_status(response: str) -> dict[str, Any]:
-    """The router's response, with the lists that earlier releases omit."""
+    """Parse the router's response, and add the lists that 0.1.0 omits."""
     return {"Away": [], "Unfinished": [], **json.loads(response)}
 
 
