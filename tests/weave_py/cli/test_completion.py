@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from weave_py.cli import generate
+from script.generate_reference import generate_files
 
 DEPLOY = Path(__file__).parents[3] / "deploy"
 CASES = [
@@ -77,7 +77,7 @@ def run_shell(*command: str, env: dict[str, str]) -> set[str]:
 
 
 def test_generated_files_are_up_to_date() -> None:
-    for name, text in generate.generate_files().items():
+    for name, text in generate_files().items():
         assert (DEPLOY.parent / name).read_text() == text, "run script/generate"
 
 

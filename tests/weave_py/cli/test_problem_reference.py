@@ -3,7 +3,7 @@
 import re
 from collections import Counter
 
-from weave_py.cli.generate import format_problem_reference, list_problem_types
+from script.generate_reference import format_problem_reference, list_problem_types
 
 
 def test_codes_are_unique_and_in_kebab_case():

@@ -16,7 +16,8 @@ from weave_py.config.variables import VARIABLES
 from weave_py.npc.settings import NpcSettings
 from weave_py.runtime.problems import ProblemType
 
-_PACKAGE = Path(__file__).parent.parent
+_ROOT = Path(__file__).parents[1]
+_PACKAGE = _ROOT / "weave_py"
 _INTRODUCTION = """\
 # Problems
 
@@ -27,7 +28,6 @@ wording may change. An error means that something does not work; a warning, that
 inefficient. `…` stands for text that depends on the case, which `weave doctor` prints in full.
 """
 
-_ROOT = Path(__file__).parents[2]
 _CHART_FILES = _ROOT / "deploy/helm/weave-net/files"
 _HEADING = "# {}\n\n<!-- Written by script/generate from weave_py/{}. -->\n\n{}\n"
 _CONFIGURATION = """# Configuration
@@ -55,7 +55,7 @@ def list_problem_types() -> list[ProblemType]:
     types: set[ProblemType] = set()
     for path in sorted(_PACKAGE.rglob("*.py")):
         if path.name == "problems.py" or b"ProblemType(" in path.read_bytes():
-            name = ".".join(path.relative_to(_PACKAGE.parent).with_suffix("").parts).removesuffix(".__init__")
+            name = ".".join(path.relative_to(_ROOT).with_suffix("").parts).removesuffix(".__init__")
             for constant in vars(import_module(name)).values():
                 values = constant.values() if isinstance(constant, dict) else [constant]
                 types.update(value for value in values if isinstance(value, ProblemType))
