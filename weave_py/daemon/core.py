@@ -238,7 +238,7 @@ def _create_mesh(
         trusted_subnets=settings.trusted_subnets,
         mesh_degree=settings.mesh_degree,
         nat_traversal=settings.nat_traversal,
-        # Kubernetes itself says which nodes are expected.
+        # Kubernetes itself lists which nodes are expected.
         is_server=not prepared.on_kubernetes and settings.ipalloc_init.elector,
         overlay_subnets=() if settings.ipalloc_range is None else (ip_network(str(settings.ipalloc_range)),),
     )

@@ -44,7 +44,10 @@ class ProblemType(NamedTuple):
     line: str = ""
 
     def describe(self, subject: str = "", *, fix: Callable[[], str] | None = None, **values: object) -> Finding:
-        """Return one occurrence. `subject` tells it from others of this type, and stays while the values change."""
+        """Return one occurrence.
+
+        `subject` distinguishes it from others of this type, and stays while the values change.
+        """
         what, remedy = (
             sanitise_text(template.format(subject=subject, **values), MAX_CHARACTERS)
             for template in (self.text, self.remedy)
