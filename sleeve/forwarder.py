@@ -5,10 +5,11 @@ the clock and the log. Packing, encryption and sockets are in `sleeve.path.Packe
 """
 
 import asyncio
-from collections.abc import Mapping, Sequence
+import logging
+from collections.abc import Callable, Mapping, Sequence
 from ipaddress import ip_address
 from math import inf
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from mesh.base.interfaces import AttrValue, ConnectionParams
 from mesh.base.names import PeerName, address_text, peer_label
@@ -19,17 +20,14 @@ from mesh.overlay.datapath_selection import OVERLAYS_FEATURE
 from mesh.overlay.fragment import fragment, fragment6
 from mesh.overlay.frames import ETHERNET_HEADER, is_ipv6, is_special, parse_ipv4_header
 from mesh.overlay.icmp import IPV6_MIN_MTU, build_frag_needed, build_packet_too_big
-from mesh.overlay.interfaces import ForwarderEvents, LinkTraffic
+from mesh.overlay.interfaces import ForwarderEvents, FrameSink, LinkTraffic
 from sleeve.ecn import ECN_FEATURE
 from sleeve.link import Address, SleeveLink
-from sleeve.path import FRAME_OVERHEAD, DatagramError
+from sleeve.path import FRAME_OVERHEAD, DatagramError, PacketPath
 from sleeve.pmtu import MIN_MTU, PathMtu
 from sleeve.probes import SleeveProber
 from sleeve.timing import TIMING
 from sleeve.udp import interface_mtu, path_mtu
-
-if TYPE_CHECKING:
-    from sleeve.datapath import SleeveDataPath
 
 # After rekeying, the previous key is accepted this long. A peer that has not confirmed the new key by then is gone.
 _PREVIOUS_KEY_LIFETIME_S = 60.0
@@ -58,10 +56,28 @@ def _find_peer_limit(features: Mapping[str, str], own_mtu: int) -> int:
     return mtu if mtu is not None and mtu < own_mtu else MAX_MTU
 
 
+class ForwarderOwner(Protocol):
+    """`sleeve.datapath.SleeveDataPath`, as its forwarders use it."""
+
+    loop: asyncio.AbstractEventLoop
+    log: logging.Logger
+    ourself: PeerName
+    mtu: int
+    packets: PacketPath
+    sink: FrameSink
+    revision: int
+    on_address_learned: Callable[[PeerName], None]
+    on_link_moved: Callable[[PeerName, Address], None]
+
+    def register(self, forwarder: "SleeveForwarder") -> None: ...
+
+    def unregister(self, forwarder: "SleeveForwarder") -> None: ...
+
+
 class SleeveForwarder:
     """Sleeve on one connection (`mesh.overlay.interfaces.Forwarder`, `Standby`, `LinkEffects`, `ChannelEvents`)."""
 
-    def __init__(self, path: "SleeveDataPath", params: ConnectionParams, events: ForwarderEvents) -> None:
+    def __init__(self, path: ForwarderOwner, params: ConnectionParams, events: ForwarderEvents) -> None:
         self._path = path
         self._events = events
         self.peer = params.remote

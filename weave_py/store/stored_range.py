@@ -10,7 +10,8 @@ from typing import Any
 
 from mesh.base.names import PeerName
 from mesh.gob import GobError
-from weave_py.config.flags import Flag, Flags
+from weave_py.arguments.fields import Flag
+from weave_py.config.flags import Flags
 from weave_py.ipam import wire
 from weave_py.store.file import StoreError, query_read_only
 from weave_py.store.last_start import read_record
