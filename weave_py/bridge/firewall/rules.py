@@ -22,7 +22,7 @@ from weave_py.bridge.firewall import chains, dns_rules, forward_chain, isolated_
 from weave_py.bridge.firewall.plan import FirewallPlan, describe_chains
 from weave_py.bridge.foreign_rules.blockages import describe_blocking_chains
 
-TABLE, POLICY_TABLE = FIREWALL.name, POLICY.name
+TABLE = FIREWALL.name
 _TRIAL_CHAIN = "load_conntrack"
 _MESH_PORTS_KEY = (Key.PROTOCOL, Key.PORT)
 
@@ -176,7 +176,7 @@ class Firewall:
             is_unknown, self._has_write_failed = is_start or self._has_write_failed, True
             # Releases up to 0.3.0 have added peers without their ports.
             _ensure_table(plan, reads_ports=is_unknown, prunes_ports=is_start)
-            if is_unknown:
+            if is_unknown or not FIREWALL.exists():
                 _prepare_kernel()
             self._has_write_failed = False
             _ensure_accepts(plan)

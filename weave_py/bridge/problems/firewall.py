@@ -14,13 +14,13 @@ from socket import IPPROTO_TCP
 from linux.errors import HostError
 from linux.netlink.links import link_exists
 from linux.nft import readback
+from linux.nft.own_tables import POLICY
 from linux.nft.ruleset import Hook
 from linux.nft.wire import NftError
 from mesh.base.names import host_of
 from weave_py.bridge.expose import list_bridge_addresses
 from weave_py.bridge.firewall.dns_port import DNS_PORT
 from weave_py.bridge.firewall.docker_rules import GATEWAY_BRIDGE
-from weave_py.bridge.firewall.rules import POLICY_TABLE
 from weave_py.bridge.firewall.underlay_bridges import OpenReason
 from weave_py.bridge.foreign_rules import packets
 from weave_py.bridge.foreign_rules.blockages import describe_blocking_chains, list_interface_rules
@@ -120,7 +120,7 @@ def find_dropping_forward_chains(host: CheckedHost) -> Iterator[Finding]:
     """Forward chains whose default is to drop, and rules that cut off containers."""
     ipv6 = bool(host.sections.get("IPAM", {}).get("Range6"))
     try:
-        is_node = "Cluster" in host.sections or POLICY_TABLE in readback.list_tables()
+        is_node = "Cluster" in host.sections or POLICY.exists()
         blockages = describe_blocking_chains(host.bridge, ipv6=ipv6, is_node=is_node)
     except NftError:
         # The kernel has no nftables, which the feature probe reports.
