@@ -70,9 +70,9 @@ class Table(NamedTuple):
             try:
                 channel.commit(self._build_repair(description, differences))
             except NftError:
-                if self.is_shared or all(one.repair is not Repair.DELETE for one in differences):
+                if self.is_shared or all(one.repair in (Repair.ADD, Repair.REFILL) for one in differences):
                     raise
-                # Another program may have added objects that cannot be deleted by name, such as anonymous chains.
+                # Another program may have added objects that cannot be deleted by name, such as anonymous ones.
                 channel.commit([*self._build_removal(), *description.messages])
 
     def wake(self, session: NftSession) -> bool:

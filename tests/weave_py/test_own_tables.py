@@ -115,7 +115,7 @@ def test_table_is_written_once_and_again_after_a_foreign_rule(owner: str) -> Non
         within(host, keep := OWNERS[owner])
         assert_settled(host, keep)
         _, family, table, _, _, chain, *_ = run(*inside(host, "nft", "list chains")).split()
-        run(*inside(host, "nft", f'insert rule {family} {table} {chain} accept comment "intruder"'))
+        run(*inside(host, "nft", f'insert rule {family} {table} {chain} meta mark {{ 1, 3 }} comment "intruder"'))
         within(host, keep)
         assert "intruder" not in run(*inside(host, "nft", "list ruleset"))
         assert_settled(host, keep)
