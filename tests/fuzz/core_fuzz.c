@@ -162,6 +162,36 @@ static const uint8_t *draw_destination(const uint8_t *likely)
     return which < 200 ? likely : which < 230 ? ALL : UNKNOWN_MAC;
 }
 
+/* --- AEGIS, if FUZZ_AEGIS is set --- */
+
+/* The system's libsodium may lack the cipher. These stand-ins read and write the same bytes, but only authenticate. */
+static int append_tag(
+    uint8_t *sealed, unsigned long long *sealed_size, const uint8_t *plain, unsigned long long size,
+    const uint8_t *associated, unsigned long long associated_size, const uint8_t *unused, const uint8_t *nonce,
+    const uint8_t *key)
+{
+    memmove(sealed, plain, size);
+    return crypto_generichash_blake2b_salt_personal(sealed + size, AEGIS_TRAILER, sealed, size, key, 32, nonce, NULL);
+}
+
+static int verify_tag(
+    uint8_t *plain, unsigned long long *plain_size, uint8_t *unused, const uint8_t *sealed, unsigned long long size,
+    const uint8_t *associated, unsigned long long associated_size, const uint8_t *nonce, const uint8_t *key)
+{
+    uint8_t tag[AEGIS_TRAILER];
+    size -= sizeof tag;
+    crypto_generichash_blake2b_salt_personal(tag, sizeof tag, sealed, size, key, 32, nonce, NULL);
+    memcpy(plain, sealed, size);
+    return memcmp(tag, sealed + size, sizeof tag);
+}
+
+static session make_aegis_peer(const uint8_t *key)
+{
+    session peer = {.aegis = true, .header_size = AEGIS_HEADER, .trailer_size = AEGIS_TRAILER};
+    peer.keys = cipher_keys(&peer, key);
+    return peer;
+}
+
 /* --- the receive path --- */
 
 static void send_body(const uint8_t *body, uint32_t size)
@@ -172,8 +202,16 @@ static void send_body(const uint8_t *body, uint32_t size)
     put48(datagram, 2);
     for (int i = 0; i < 8; i++)
         nonce[16 + i] = datagram[6 + i] = (uint8_t)(number >> (56 - 8 * i));
-    crypto_secretbox_easy(datagram + 14, body, size, nonce, keys[stage ? draw() & 1 : current_key]);
-    size += SEALED_HEADER;
+    const uint8_t *key = keys[stage ? draw() & 1 : current_key];
+    if (link_->aegis) {
+        session peer = make_aegis_peer(key);
+        memcpy(datagram + AEGIS_HEADER, body, size);
+        size += AEGIS_HEADER + AEGIS_TRAILER;
+        cipher_seal(&peer, number, datagram, size);
+    } else {
+        crypto_secretbox_easy(datagram + 14, body, size, nonce, key);
+        size += SEALED_HEADER;
+    }
     uint8_t corruption = draw();
     bool corrupted = corruption > 240;
     if (corrupted)
@@ -338,8 +376,13 @@ static void from_udp(void)
         CHECK(size >= SEALED_HEADER && get48(datagram) == 1);
         CHECK((number & ~DF_BIT) == seen_numbers[number >> 63]++);
         memcpy(nonce + 16, datagram + 6, 8);
-        CHECK(crypto_secretbox_open_easy(body, datagram + 14, (unsigned long long)size - 14, nonce, keys[current_key]) == 0);
-        uint32_t at = 0, end = (uint32_t)size - SEALED_HEADER;
+        if (link_->aegis) {
+            session peer = make_aegis_peer(keys[current_key]);
+            CHECK(cipher_open(&peer, &peer.keys, datagram, (uint32_t)size, body));
+        } else {
+            CHECK(crypto_secretbox_open_easy(body, datagram + 14, (size_t)size - 14, nonce, keys[current_key]) == 0);
+        }
+        uint32_t at = 0, end = (uint32_t)size - link_->header_size - link_->trailer_size;
         while (at < end) {
             CHECK(end - at >= FRAME_HEADER && get48(body + at) == 1 && get48(body + at + 6) == 2);
             uint32_t length = get16(body + at + 12);
@@ -426,7 +469,8 @@ static void set_up(void)
     tap = ends[0];
     core_set_sockets(subject, 0, udp, udp_df);
     core_set_tap(subject, ends[1], 1);
-    link_ = session_new(subject, 7, 2, 7, keys[current_key], 1, 0);
+    core_enable_aegis(append_tag, verify_tag);
+    link_ = session_new(subject, 7, 2, 7, keys[current_key], 1, getenv("FUZZ_AEGIS") != NULL);
     session_listen(subject, link_);
     session_set_remote(subject, link_, 0, (const uint8_t *)&theirs.sin_addr, ntohs(theirs.sin_port), 0);
     session *plain = session_new(subject, 8, 3, UINT64_C(0x5ca1ab1e0ddba11), NULL, 1, 0);

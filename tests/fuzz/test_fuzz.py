@@ -83,6 +83,7 @@ def core_target(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.release
+@pytest.mark.parametrize("variables", [(), ("FUZZ_AEGIS=1",)], ids=["secretbox", "aegis"])
 @pytest.mark.parametrize(
     "flag",
     [
@@ -90,12 +91,12 @@ def core_target(tmp_path_factory: pytest.TempPathFactory) -> Path:
         pytest.param("-max_total_time=300", marks=[pytest.mark.release, pytest.mark.timeout(600)]),
     ],
 )
-def test_c_extension_loses_and_changes_no_frame(core_target: Path, flag: str, tmp_path: Path) -> None:
+def test_c_extension_loses_and_changes_no_frame(core_target: Path, flag: str, variables, tmp_path: Path) -> None:
     corpus = tmp_path / "seeds"
     corpus.mkdir()
     for number in range(20):
         (corpus / str(number)).write_bytes(Random(number).randbytes(300))
-    command = [str(core_target), flag, "-max_len=4000", "-len_control=0", "-rss_limit_mb=2048"]
+    command = ["env", *variables, str(core_target), flag, "-max_len=4000", "-len_control=0", "-rss_limit_mb=2048"]
     command += [f"-artifact_prefix={tmp_path}/", str(corpus)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=500, check=False, cwd=tmp_path)
     assert done.returncode == 0, done.stderr[-3000:]
