@@ -43,7 +43,7 @@ BRIDGE_MTU_BELOW_IPV6 = ProblemType(
     "mtu",
     Severity.ERROR,
     f"the MTU of {{bridge}} is {{mtu}}: IPv6 needs {_MIN_MTU}",
-    "raise the MTU of the network between the hosts, or remove --ipalloc-range6",
+    "raise the MTU of the network between the hosts, or turn IPv6 off with --ipalloc-range6=",
 )
 CONTAINERS_WITHOUT_IPV6 = ProblemType(
     "containers-without-ipv6",
