@@ -42,11 +42,13 @@ class SleeveDataPath:
         *,
         log: logging.Logger,
         mtu: int = MAX_MTU,
+        offers_aegis: bool = True,
     ) -> None:
         self.loop = loop
         self.ourself = topology.ourself
         self.log = log
         self.packets = packets
+        self.cipher = packets.cipher if offers_aegis else ""
         self.set_mtu(mtu)
         self.table = packets.table
         self._links: dict[PeerName, SleeveForwarder] = {}
@@ -80,7 +82,7 @@ class SleeveDataPath:
         return SleeveForwarder(self, params, events)
 
     def features(self) -> Mapping[str, str]:
-        cipher = {CIPHER_FEATURE: self.packets.cipher} if self.packets.cipher else {}
+        cipher = {CIPHER_FEATURE: self.cipher} if self.cipher else {}
         return {MTU_FEATURE: str(self.mtu), ECN_FEATURE: "1", **cipher}
 
     def set_passwords(self, passwords: Sequence[bytes]) -> None:

@@ -64,6 +64,7 @@ class ForwarderOwner(Protocol):
     ourself: PeerName
     mtu: int
     packets: PacketPath
+    cipher: str
     sink: FrameSink
     revision: int
     on_address_learned: Callable[[PeerName], None]
@@ -83,7 +84,7 @@ class SleeveForwarder:
         self.peer = params.remote
         self._label = peer_label(params.remote, params.remote_nickname)
         self._local = params.local_address[0]
-        cipher = path.packets.cipher if params.features.get(CIPHER_FEATURE) == path.packets.cipher else ""
+        cipher = path.cipher if params.features.get(CIPHER_FEATURE) == path.cipher else ""
         self.channel = path.packets.open_channel(params, self, cipher)
         self.cipher = self.channel.cipher
         # These effects of the link need no help from the forwarder.

@@ -27,7 +27,7 @@ from tests.namespaces import within
 from tests.releases import require_release
 from weave_py.monitor.probe import probe_address
 
-JUMBO = 8905
+JUMBO = 8898
 IP_MTU_DISCOVER, UDP_SEGMENT = 10, 103
 
 

@@ -12,7 +12,7 @@ from weave_py.links import mesh_mtu
 from weave_py.links.mesh_mtu import ALONE, SINCE_FEATURE, MeshMtu, choose_default_mtu, is_jumbo_by_default
 from weave_py.store.store import Store, StoredMtu
 
-JUMBO = 8905
+JUMBO = 8898
 WEAVE_NET = {"Overlays": "fastdp sleeve"}
 
 

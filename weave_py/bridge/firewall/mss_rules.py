@@ -9,20 +9,27 @@ from collections.abc import Iterator
 from fastdp.codec import DEFAULT_MTU
 from linux.nft import expressions as nf
 from mesh.overlay.frames import ETHERNET_HEADER, IPV6_HEADER
-from sleeve.path import AEGIS_OVERHEAD, FRAME_OVERHEAD
+from mesh.overlay.icmp import IPV6_MIN_MTU
+from sleeve.path import AEGIS_OVERHEAD, FRAME_OVERHEAD, SEALED_OVERHEAD
 from weave_py.bridge.firewall.plan import FirewallPlan, PlannedRule
 
 CHAIN = "clamp_mss"
 IS_SYN = nf.tcp_flags(nf.TcpFlag.SYN, nf.TcpFlag.SYN)
 _TCP_IP_HEADERS = {4: 40, 6: 60}
 _UDP_HEADER = 8
-# What the tunnel between clusters adds to a packet if it runs over IPv6, which is the worse case.
-_TUNNEL_OVERHEAD = IPV6_HEADER + _UDP_HEADER + AEGIS_OVERHEAD + FRAME_OVERHEAD + ETHERNET_HEADER
+# What the tunnel between clusters adds to a packet, apart from encryption. It may run over IPv6.
+_TUNNEL_HEADERS = IPV6_HEADER + _UDP_HEADER + FRAME_OVERHEAD + ETHERNET_HEADER
+
+
+def has_room_for_aegis(mtu: int) -> bool:
+    """Return whether a gateway's tunnel would still carry the 1280 bytes that IPv6 and QUIC count on."""
+    return mtu - _TUNNEL_HEADERS - AEGIS_OVERHEAD >= IPV6_MIN_MTU
 
 
 def clamp_for_gateway(mtu: int, version: int) -> nf.Expression:
     """Fit a connection of this IP version into the tunnel of a cluster gateway with this MTU."""
-    return nf.clamp_mss(mtu - _TUNNEL_OVERHEAD - _TCP_IP_HEADERS[version])
+    overhead = _TUNNEL_HEADERS + (AEGIS_OVERHEAD if has_room_for_aegis(mtu) else SEALED_OVERHEAD)
+    return nf.clamp_mss(mtu - overhead - _TCP_IP_HEADERS[version])
 
 
 def build_clamps(plan: FirewallPlan) -> Iterator[PlannedRule]:

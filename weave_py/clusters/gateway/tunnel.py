@@ -16,6 +16,7 @@ from mesh.session.connection import Connection
 from mesh.tcp import MeshService
 from weave_py import __version__
 from weave_py.bridge.device import MAX_TAP_MTU
+from weave_py.bridge.firewall.mss_rules import has_room_for_aegis
 from weave_py.bridge.tap import open_routed_tap
 from weave_py.clusters.gateway.context import OwnPod
 from weave_py.clusters.keys import ClusterKey, derive_peer_name
@@ -61,7 +62,8 @@ class GatewayTunnel(Component):
         uid, rng = secrets.randbits(64) or 1, random.Random(secrets.randbits(256))
         self.service = MeshService(config, uid=uid, rng=rng, log=log, timing=MESH_TIMING)
         mtu = min(pod.mtu, MAX_TAP_MTU)
-        host = HostDatapath(open_routed_tap(format_peer_name(config.name), mtu), None, mtu, EncryptionPlan(True))
+        tap = open_routed_tap(format_peer_name(config.name), mtu)
+        host = HostDatapath(tap, None, mtu, EncryptionPlan(True), offers_aegis=has_room_for_aegis(mtu))
         settings = Settings(["--no-dns", "--no-fastdp", f"--port={MESH_PORT}"], environment={})
         try:
             self._datapaths = build_datapaths(settings, host, self.service, log)

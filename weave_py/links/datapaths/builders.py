@@ -104,7 +104,10 @@ def _build_per_peer_vxlan(context: BuildContext) -> DataPath | None:
 
 
 def _build_sleeve(context: BuildContext) -> DataPath:
-    return SleeveDataPath(context.loop, context.topology, context.packets, mtu=context.host.mtu, log=context.log)
+    host = context.host
+    return SleeveDataPath(
+        context.loop, context.topology, context.packets, mtu=host.mtu, log=context.log, offers_aegis=host.offers_aegis
+    )
 
 
 def _build_tcp(context: BuildContext) -> DataPath | None:

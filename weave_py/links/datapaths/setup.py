@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from fastdp.codec import DEFAULT_MTU, IPV6_EXTRA_BYTES, OVERHEAD_BYTES
 from fastdp.errors import as_kernel_error
-from fastdp.esp import MAX_OVERHEAD_BYTES, UDP_HEADER_BYTES
+from fastdp.esp import MAX_OVERHEAD_BYTES
 from fastdp.inherited import InheritedPrograms, find_inherited
 from fastdp.ipsec import EncryptionPlan
 from fastdp.kernel import AttachedPrograms, KernelError, LoadedPrograms
@@ -44,6 +44,8 @@ if TYPE_CHECKING:
 
 # If the underlay's MTU is at least this, it supports jumbo frames.
 _MIN_JUMBO_MTU = 2000
+# Encrypted sleeve adds this much more to a packet than ESP does. ESP in UDP lies in between.
+_FALLBACK_BYTES = 15
 
 
 def fastdp_mtu(underlay: UnderlayLink, *, esp: bool) -> int:
@@ -65,9 +67,9 @@ def choose_mtu(underlays: Sequence[UnderlayLink], *, esp: bool) -> int:
 
 
 def choose_new_mesh_mtu(underlays: Sequence[UnderlayLink], *, esp: bool) -> int:
-    """Like `choose_mtu`, but with room for ESP in UDP. With jumbo frames it leaves that for a later password, too."""
+    """Like `choose_mtu`, but with room for the fallbacks of ESP. Jumbo frames leave it for a later password, too."""
     if esp or choose_mtu(underlays, esp=False) > DEFAULT_MTU:
-        return choose_mtu([underlay._replace(mtu=underlay.mtu - UDP_HEADER_BYTES) for underlay in underlays], esp=True)
+        return choose_mtu([underlay._replace(mtu=underlay.mtu - _FALLBACK_BYTES) for underlay in underlays], esp=True)
     return choose_mtu(underlays, esp=False)
 
 
@@ -82,6 +84,7 @@ class HostDatapath(NamedTuple):
     problem: str = ""  # why eBPF programs carry no links; empty with --no-fastdp
     inherited: InheritedPrograms | None = None  # the previous router's, which run until sleeve has taken over
     previous_mtu: int | None = None  # the bridge's before this start, if it existed
+    offers_aegis: bool = True  # whether sleeve may use this faster cipher, whose tag is longer
 
     @property
     def fastdp_problem(self) -> str:

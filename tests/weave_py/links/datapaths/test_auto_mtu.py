@@ -30,7 +30,7 @@ def test_auto_mtu_without_an_underlay_is_the_default() -> None:
 
 @pytest.mark.parametrize(
     ("underlay", "plain", "encrypted"),
-    [(1500, 1376, 1376), (1450, 1376, 1355), (1420, 1370, 1325), (1280, 1280, 1280), (9000, 8905, 8905)],
+    [(1500, 1376, 1376), (1450, 1376, 1348), (1420, 1370, 1318), (1280, 1280, 1280), (9000, 8898, 8898)],
 )
 def test_new_mesh_leaves_room_for_esp_in_udp(underlay: int, plain: int, encrypted: int) -> None:
     chosen = [choose_new_mesh_mtu([UnderlayLink(underlay, False)], esp=esp) for esp in (False, True)]
