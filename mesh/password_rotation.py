@@ -29,6 +29,7 @@ from mesh.base.errors import ProtocolError
 from mesh.base.interfaces import Gossip, Gossiper, GossipError
 from mesh.base.names import PeerName, format_peer_name, peer_name_from_bytes, peer_name_to_bytes
 from mesh.gossip.channels import PASSWORDS_CHANNEL
+from mesh.password_changes import change_passwords
 from mesh.router import Router
 
 MAX_PASSWORD_BYTES = 1024
@@ -276,7 +277,7 @@ class PasswordRotation(Gossiper):
 
     def _adopt_passwords(self, passwords: tuple[bytes, ...], holders: frozenset[PeerName]) -> None:
         self._store(passwords)
-        self._router.change_passwords(passwords, holders)
+        change_passwords(self._router, passwords, holders)
 
     def _other_peers(self) -> list[PeerName]:
         return [name for name in self._router.topology.names() if name != self._router.ourself]

@@ -1,12 +1,13 @@
-"""Makes the status rows (`mesh.base.status`) of the topology and of connections."""
+"""Makes the status (`mesh.base.status`) of a router, its topology and its connections."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple
 
+from mesh.base.config import MAX_PROTOCOL_VERSION
 from mesh.base.interfaces import AttrValue
-from mesh.base.status import ConnectionRow, PeerLinkRow, PeerRow
-from mesh.failover.status import ProbeStatus
+from mesh.base.status import ConnectionRow, MeshStatus, PeerCounts, PeerLinkRow, PeerRow
 from mesh.nat.status import explain_translated_path
+from mesh.router import Router
 from mesh.session.connection import Connection
 from mesh.topology.peers import Topology
 
@@ -30,7 +31,45 @@ class LinkStatus(NamedTuple):
     attrs: Mapping[str, AttrValue]
 
 
-def describe_link(connection: Connection, probes: ProbeStatus | None, *, crosses_nat: bool) -> LinkStatus:
+def read_status(router: Router, format_time: Callable[[float], str]) -> MeshStatus:
+    """Return the full status. `format_time` turns the scheduler's time into a date."""
+    routes = router.fresh_routes()
+    return read_overview(router, format_time)._replace(
+        peers=tuple(peer_rows(router.topology)),
+        unicast_routes=tuple(sorted(routes.unicast.items())),
+        broadcast_routes=tuple((source, routes.broadcast(source)) for source in sorted(routes.cached_broadcasts())),
+        overlay_diagnostics=router.overlay.diagnostics(),
+        counts=None,
+    )
+
+
+def read_overview(router: Router, format_time: Callable[[float], str]) -> MeshStatus:
+    """Return the status with the numbers of peers and links in place of their long lists, for frequent requests."""
+    config, connections = router.config, map(router.connections.__getitem__, sorted(router.connections))
+    encrypted = bool(router.passwords)
+    rows = (connection_row(each, describe_link(router, each), show_encryption=encrypted) for each in connections)
+    return MeshStatus(
+        protocol_min_version=config.min_protocol_version,
+        protocol_max_version=MAX_PROTOCOL_VERSION,
+        encryption=encrypted,
+        peer_discovery=config.discovery,
+        name=config.name,
+        nickname=config.nickname,
+        port=config.port,
+        peers=(),
+        unicast_routes=(),
+        broadcast_routes=(),
+        connections=(*rows, *router.connection_maker.status_rows(format_time)),
+        termination_count=router.termination_count,
+        targets=router.connection_maker.direct_peers,
+        overlay_diagnostics={},
+        trusted_subnets=tuple(str(subnet) for subnet in config.trusted_subnets),
+        counts=PeerCounts(len(router.topology), *router.topology.count_links()),
+    )
+
+
+def describe_link(router: Router, connection: Connection) -> LinkStatus:
+    probes, crosses_nat = router.failover.read_status(connection.name), router.nat.crosses_nat(connection.name)
     attrs = connection.overlay.attrs() if connection.overlay is not None else {"name": "none"}
     path = str(attrs.get("name", "none"))
     nat = "punched" if connection.punched else "nat" if crosses_nat else ""

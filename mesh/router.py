@@ -5,19 +5,17 @@ hundreds of routers on a virtual clock. Source: docs/protocol/handshake.md, "Add
 """
 
 import logging
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from random import Random
 
-from mesh import report
 from mesh.base import errors
-from mesh.base.config import LIMITS, MAX_PROTOCOL_VERSION, NO_PASSWORD, Limits, MeshConfig
+from mesh.base.config import LIMITS, NO_PASSWORD, Limits, MeshConfig
 from mesh.base.congestion import Congestion
 from mesh.base.context import Context
 from mesh.base.counters import RefusalReason, zeroed_counters
 from mesh.base.errors import MeshError
 from mesh.base.interfaces import Gossiper, Overlay
 from mesh.base.names import PeerName, address_text
-from mesh.base.status import MeshStatus, PeerCounts
 from mesh.base.timers import CoalescedCall, Scheduler, Timer
 from mesh.base.timing import TIMING, Timing
 from mesh.base.underlay import Underlay
@@ -104,7 +102,7 @@ class Router:
         # Connections that are part of the mesh, by peer.
         self.connections: dict[PeerName, Connection] = {}
         self._handshakes = HandshakeFactory(config, self.topology, entropy, context)
-        self._handshaking: set[Connection] = set()
+        self.handshaking: set[Connection] = set()
         self._pending_handshakes = PendingHandshakes(limits)
         self._congestion = Congestion(timing)
         self.refusals = zeroed_counters()
@@ -204,7 +202,7 @@ class Router:
     def all_connections(self) -> Iterable[Connection]:
         """Connections in every state, the handshake included."""
         yield from self.connections.values()
-        yield from self._handshaking
+        yield from self.handshaking
 
     def congestion_delay(self) -> float:
         """Seconds by which deferrable work is postponed (`mesh.base.congestion`)."""
@@ -230,7 +228,7 @@ class Router:
         handshake.sign_session = self.sign_session
         connection = Connection(self, wire, handshake, self._context, local=local, remote=remote, outbound=outbound)
         connection.punched = punched
-        self._handshaking.add(connection)
+        self.handshaking.add(connection)
         if not outbound:
             connection.log("connection accepted", logging.DEBUG)
             if (victim := self._pending_handshakes.add(connection)) is not None:
@@ -248,46 +246,12 @@ class Router:
         self.refusals[RefusalReason.CALLS_REFUSED] += not allowed
         return allowed
 
-    def change_passwords(self, passwords: tuple[bytes, ...], holders: Collection[PeerName]) -> None:
-        """Accept these passwords from now on. `holders` are the peers that are known to have the first one.
-
-        Connections of peers that proved none of them are closed; all others stay and are rekeyed.
-        """
-        previous, self.passwords = set(self.passwords), passwords
-        if not previous.issubset(passwords):
-            # A handshake accepts the passwords with which it began.
-            for connection in list(self._handshaking):
-                connection.close(MeshError("a password was withdrawn during the handshake"))
-        if not previous.issuperset(passwords):
-            self.connection_maker.retry_refused()
-            self.nat.retry_now()
-        for connection in list(self.connections.values()):
-            if connection.session_key is None:
-                if not self._accepts_unencrypted():
-                    connection.close(MeshError("the connection is not encrypted"))
-                continue
-            if connection.password not in passwords:
-                if connection.name in holders:
-                    connection.password = passwords[0]
-                else:
-                    connection.close(MeshError("the peer lacks the new password"))
-                    continue
-            connection.renew_key()
-
-    def encrypt_connections(self) -> None:
-        """Dial again the peers that we dialled without encryption. If one has our password, the new connection wins."""
-        dialling = {connection.address for connection in self._handshaking}
-        self.nat.encrypt_links()
-        for connection in [connection for connection in self.connections.values() if not connection.punched]:
-            if connection.session_key is None and connection.outbound and connection.address not in dialling:
-                self.connection_maker.dial_again(connection.address)
-
-    def _accepts_unencrypted(self) -> bool:
+    def accepts_unencrypted(self) -> bool:
         return self.config.password_optional or NO_PASSWORD in self.passwords
 
     def allows_cleartext(self, connection: Connection) -> bool:
         """Whether a handshake with this address may lead to unencrypted frames."""
-        return not self.passwords or self._accepts_unencrypted() or self.config.trusts(connection.remote[0])
+        return not self.passwords or self.accepts_unencrypted() or self.config.trusts(connection.remote[0])
 
     def on_addresses_changed(self, lost: set[str]) -> None:
         """Close the connections from addresses that this host has lost, and redial their peers."""
@@ -299,7 +263,7 @@ class Router:
         self.connection_maker.redial_lost_peers()
 
     def _make_handshake(self, remote: tuple[str, int], attempt: int, punched: bool) -> Handshake:
-        optional = self._accepts_unencrypted()
+        optional = self.accepts_unencrypted()
         if optional and attempt:
             # A second connection to an address is only worth having if it is encrypted, or replaces a stalled one.
             others = (other for other in self.connections.values() if other.remote == remote)
@@ -361,7 +325,7 @@ class Router:
         except MeshError:
             self.topology.release(name)
             raise
-        self._handshaking.discard(connection)
+        self.handshaking.discard(connection)
         self.connections[name] = connection
         connection.activate()
         self.states.on_connected(name, is_server=SERVER_FEATURE in features.raw)
@@ -424,7 +388,7 @@ class Router:
 
     def on_closed(self, connection: Connection, error: Exception) -> None:
         """Update the topology, and schedule the next attempt at the connection's target."""
-        self._handshaking.discard(connection)
+        self.handshaking.discard(connection)
         self._pending_handshakes.remove(connection)
         self.name_collisions.on_closed(connection)
         self.refusals[RefusalReason.VERSIONS_LOWERED] += isinstance(error, errors.DowngradeError)
@@ -519,46 +483,3 @@ class Router:
     def _gossip_periodically(self) -> None:
         self._gossip_timer = self._scheduler.call_later(self._timing.periodic_gossip, self._gossip_periodically)
         self._channels.gossip_periodically(is_metered=self.nat.crosses_nat)
-
-    # --- status ---
-
-    def describe_link(self, connection: Connection) -> report.LinkStatus:
-        probes = self.failover.read_status(connection.name)
-        return report.describe_link(connection, probes, crosses_nat=self.nat.crosses_nat(connection.name))
-
-    def status(self, format_time: Callable[[float], str]) -> MeshStatus:
-        """The full status. `format_time` turns the scheduler's time into a date."""
-        routes = self.fresh_routes()
-        return self.overview(format_time)._replace(
-            peers=tuple(report.peer_rows(self.topology)),
-            unicast_routes=tuple(sorted(routes.unicast.items())),
-            broadcast_routes=tuple((source, routes.broadcast(source)) for source in sorted(routes.cached_broadcasts())),
-            overlay_diagnostics=self.overlay.diagnostics(),
-            counts=None,
-        )
-
-    def overview(self, format_time: Callable[[float], str]) -> MeshStatus:
-        """The status with the numbers of peers and links in place of their long lists, for frequent requests."""
-        config, connections = self.config, map(self.connections.__getitem__, sorted(self.connections))
-        encrypted = bool(self.passwords)
-        rows = (
-            report.connection_row(each, self.describe_link(each), show_encryption=encrypted) for each in connections
-        )
-        return MeshStatus(
-            protocol_min_version=config.min_protocol_version,
-            protocol_max_version=MAX_PROTOCOL_VERSION,
-            encryption=encrypted,
-            peer_discovery=config.discovery,
-            name=config.name,
-            nickname=config.nickname,
-            port=config.port,
-            peers=(),
-            unicast_routes=(),
-            broadcast_routes=(),
-            connections=(*rows, *self.connection_maker.status_rows(format_time)),
-            termination_count=self.termination_count,
-            targets=self.connection_maker.direct_peers,
-            overlay_diagnostics={},
-            trusted_subnets=tuple(str(subnet) for subnet in config.trusted_subnets),
-            counts=PeerCounts(len(self.topology), *self.topology.count_links()),
-        )

@@ -28,6 +28,7 @@ from mesh.base.timing import TIMING, Timing
 from mesh.fwmark import get_mark, open_marked_socket
 from mesh.gossip.channels import GossipChannel
 from mesh.peering.address_book import DirectPeer, order_hosts
+from mesh.report import read_overview, read_status
 from mesh.router import Router
 from mesh.session.connection import Connection
 from mesh.tcp_stream import TcpStream, normalise_address
@@ -187,11 +188,11 @@ class MeshService:
             connection.wire.set_option(option, value)
 
     def status(self) -> MeshStatus:
-        return self.router.status(self.format_time)
+        return read_status(self.router, self.format_time)
 
     def overview(self) -> MeshStatus:
         """The status with the numbers of peers and links in place of their lists."""
-        return self.router.overview(self.format_time)
+        return read_overview(self.router, self.format_time)
 
     def format_time(self, when: float) -> str:
         """The loop's time as a date in the format that scripts parse: nanoseconds, and seconds since the start."""

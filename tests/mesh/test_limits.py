@@ -26,6 +26,7 @@ from mesh.base.names import PeerName, peer_name_to_bytes
 from mesh.base.text import MAX_TEXT_CHARACTERS, sanitise_text
 from mesh.base.timing import TIMING
 from mesh.password_rotation import PasswordRotation
+from mesh.report import read_status
 from mesh.session import messages
 from mesh.session.messages import ExtensionTag, Tag, encode_gossip, encode_gossip_unicast
 from mesh.tcp import MeshService
@@ -186,7 +187,7 @@ def test_peer_that_does_not_read_is_disconnected(monkeypatch: pytest.MonkeyPatch
 
 
 def dialled(node: Node) -> int:
-    return sum(row.outbound and row.state != "established" for row in node.router.status(str).connections)
+    return sum(row.outbound and row.state != "established" for row in read_status(node.router, str).connections)
 
 
 def test_total_links_and_targets_are_limited() -> None:
@@ -273,7 +274,7 @@ def test_text_from_peers_is_sanitised_on_receipt(raw: str, shown: str) -> None:
     network.clock.run(10)
     data = stream(described(2, 1, raw), DecodedEntry(PeerName(1000), raw, 7, 1, 1, True, {}))
     one.router.on_message(one.router.connections[PeerName(2)], Tag.GOSSIP, encode_gossip("topology", PeerName(2), data))
-    status = one.router.status(str)
+    status = read_status(one.router, str)
     assert {peer.nickname for peer in status.peers if peer.name != PeerName(1)} == {shown}
     repr(status).encode()
 

@@ -5,6 +5,8 @@ from random import Random
 import pytest
 
 from mesh.base.config import MAX_PASSWORDS, NO_PASSWORD, prefer_password
+from mesh.password_changes import encrypt_connections
+from mesh.report import read_overview
 from tests.mesh.sim import Network
 from tests.mesh.test_password_rotation import Mesh, mesh
 
@@ -18,7 +20,7 @@ def run_round(made: Mesh, number: int) -> None:
     router = made.network.nodes[number].router
     if len(router.passwords) > 1:
         if made.query(number).find_lagging_members():
-            router.encrypt_connections()
+            encrypt_connections(router)
             made.network.clock.run(1)
         else:
             made.rotations[number].retire_old_passwords()
@@ -80,7 +82,7 @@ def test_failed_attempts_to_encrypt_leave_the_connections_alone(number: int) -> 
     for _ in range(3):
         settle(made)
     assert router.connections == before
-    assert [row.state for row in router.overview(str).connections] == ["established"] * 2
+    assert [row.state for row in read_overview(router, str).connections] == ["established"] * 2
 
 
 def test_old_password_stays_for_an_absent_member_and_for_weave_net() -> None:
@@ -111,7 +113,7 @@ def test_peer_with_a_wrong_password_learns_the_cause_and_retries_with_a_new_one(
     late = made.add(2, password=b"wrong")
     late.connect([made.network.nodes[1]])
     made.network.clock.run(3000)
-    assert "Unable to decrypt" in late.router.overview(str).connections[0].info
+    assert "Unable to decrypt" in read_overview(late.router, str).connections[0].info
     adopt(made, 2, b"new")
     assert made.network.clock.run(10, lambda: bool(late.router.connections))
 

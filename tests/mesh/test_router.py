@@ -16,6 +16,7 @@ from mesh.base.names import PeerName, peer_name_to_bytes
 from mesh.base.timing import TIMING
 from mesh.gossip.channels import Surrogate
 from mesh.peering.address_book import DirectPeer
+from mesh.report import read_status
 from mesh.session.connection import Connection
 from mesh.session.messages import ExtensionTag, Tag
 from tests.effort import effort
@@ -86,7 +87,7 @@ def test_mutual_direct_peers_keep_one_connection_without_redialling() -> None:
     connection = next(iter(one.router.connections.values()))
     network.clock.run(3600)
     assert next(iter(one.router.connections.values())) is connection
-    rows = [row.state for node in (one, two) for row in node.router.status(str).connections]
+    rows = [row.state for node in (one, two) for row in read_status(node.router, str).connections]
     assert rows == ["established", "established"]
 
 
@@ -95,7 +96,7 @@ def test_own_address_is_dialled_only_once() -> None:
     node = network.add(1)
     node.connect([node])
     network.clock.run(60)
-    (row,) = node.router.status(str).connections
+    (row,) = read_status(node.router, str).connections
     assert row.state == "failed"
     assert row.info == "cannot connect to ourself, retry: never"
     assert node.router.termination_count == 0
@@ -112,7 +113,7 @@ def test_peer_with_our_name_is_reported_and_not_redialled() -> None:
     network.clock.run(5)
     one.connect([impostor])
     network.clock.run(5)
-    rows = [row for row in one.router.status(str).connections if row.state == "failed"]
+    rows = [row for row in read_status(one.router, str).connections if row.state == "failed"]
     assert rows[0].info == (
         'local "00:00:00:00:00:01(n1)" and remote "00:00:00:00:00:01(n1)" peer names collision, retry: never'
     )
@@ -133,7 +134,9 @@ def test_common_neighbour_notifies_both_hosts_of_name_collision() -> None:
     assert third.router.refusals[RefusalReason.NAME_COLLISIONS]
     assert first.router.name_collisions.current_collisions() == {name: ("10.9.9.9",)}
     assert copy.router.name_collisions.current_collisions() == {name: ("10.0.0.2",)}
-    (refused,) = [row for node in (first, copy) for row in node.router.status(str).connections if row.state == "failed"]
+    (refused,) = [
+        row for node in (first, copy) for row in read_status(node.router, str).connections if row.state == "failed"
+    ]
     assert "peer names collision: 10." in refused.info
     ended = third.router.termination_count
     network.clock.run(600)
@@ -295,7 +298,7 @@ def test_peer_with_wrong_password_is_refused() -> None:
     one, two = network.add(1, passwords=(b"a",)), network.add(2, passwords=(b"b",))
     two.connect([one])
     network.clock.run(1.5)
-    (row,) = two.router.status(str).connections
+    (row,) = read_status(two.router, str).connections
     assert row.info.startswith("Unable to decrypt TCP msg") or "reset" in row.info
 
 
@@ -304,7 +307,7 @@ def test_peer_without_password_is_refused() -> None:
     one, two = network.add(1, passwords=(b"a",)), network.add(2)
     two.connect([one])
     network.clock.run(1.5)
-    (row,) = two.router.status(str).connections
+    (row,) = read_status(two.router, str).connections
     assert row.info.startswith("no password specificed, but peer requested an encrypted connection")
 
 

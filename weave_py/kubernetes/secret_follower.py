@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 from mesh.base.config import NO_PASSWORD
 from mesh.base.names import peer_label
 from mesh.base.timers import Backoff
+from mesh.password_changes import encrypt_connections
 from weave_py.config.passwords import parse_password
 from weave_py.kube.client import KubeClient
 from weave_py.kube.events import EventRecorder
@@ -134,7 +135,7 @@ class SecretFollower:
             return
         self._waiting = [peer_label(name, nickname) for name, nickname in rotation.find_lagging_members().items()]
         if self._waiting:
-            self._router.encrypt_connections()
+            encrypt_connections(self._router)
             return
         rotation.retire_old_passwords()
         if NO_PASSWORD in passwords:

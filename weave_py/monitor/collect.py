@@ -31,7 +31,7 @@ from mesh.base.names import PeerName, format_peer_name, parse_peer_name
 from mesh.failover.status import LOSSY
 from mesh.overlay.interfaces import LinkTraffic
 from mesh.overlay.peer_paths import list_peer_paths, list_stalled_neighbours
-from mesh.report import LinkStatus
+from mesh.report import LinkStatus, describe_link
 from mesh.tcp import MeshService
 from weave_py import __version__
 from weave_py.bridge.ports.pod_names import read_port_names
@@ -151,7 +151,7 @@ class StateCollector:
         inputs = router.topology.ourself.version, revisions, limit
         if measure or inputs != self._inputs:
             self._inputs = inputs
-            links = {peer: router.describe_link(connection) for peer, connection in router.connections.items()}
+            links = {peer: describe_link(router, connection) for peer, connection in router.connections.items()}
             if measure:
                 self._measure_links(links, now)
             self._select_links(links, limit)

@@ -22,6 +22,7 @@ from mesh.gossip.replication import Replica
 from mesh.overlay.datapath_selection import DataPathConnection
 from mesh.overlay.interfaces import Forwarder
 from mesh.overlay.peer_paths import PeerPath, find_peer_path
+from mesh.report import describe_link
 from mesh.topology.peers import PeerEntry
 from mesh.topology.relays import RelayChooser
 from weave_py import __version__
@@ -361,7 +362,7 @@ class MeshMonitor:
     def find_active_path(self, neighbour: PeerName) -> str:
         """The name of the data path that carries frames to a neighbour."""
         connection = self._service.router.connections.get(neighbour)
-        return "none" if connection is None else self._service.router.describe_link(connection).path
+        return "none" if connection is None else describe_link(self._service.router, connection).path
 
     def _wake_readers(self) -> None:
         self.serial += 1

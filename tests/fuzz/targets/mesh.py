@@ -5,6 +5,7 @@ from random import Random
 from mesh import gob
 from mesh.base.names import PeerName
 from mesh.password_rotation import PasswordRotation
+from mesh.report import read_status
 from mesh.session.crypto import Opener
 from mesh.session.features import FEATURE_MAP, parse_features
 from mesh.session.handshake import FrameCodec, GobStreamCodec, Handshake
@@ -72,7 +73,7 @@ def _send_as_peer(data: bytes) -> None:
         link.send(data[0], data[3:end])
         data = data[end:]
     network.clock.run(5)
-    one.router.status(str)
+    read_status(one.router, str)
 
 
 def _load_vectors(file: str) -> list[bytes]:

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from mesh.nat import wire
 from mesh.nat.stream import ReliableStream
 from mesh.nat.wire import DatagramKind, Segment
+from mesh.report import read_status
 from tests.fuzz.target import Target
 from tests.mesh.nat.member import Member
 from tests.mesh.sim import Clock
@@ -41,7 +42,7 @@ def _send_messages(data: bytes) -> None:
     for record in _split_records(data):
         member.send_message(record)
     member.sites.clock.run(1)
-    member.target.router.status(str)
+    read_status(member.target.router, str)
     assert member.target.router.termination_count == 0, "the connection to the relay has ended"
 
 

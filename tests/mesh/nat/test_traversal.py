@@ -13,7 +13,9 @@ from mesh.base.names import PeerName
 from mesh.failover.links import Failover
 from mesh.nat.status import NatMapping, NatStatus
 from mesh.nat.wire import DatagramKind
+from mesh.password_changes import change_passwords, encrypt_connections
 from mesh.peering.address_book import DirectPeer
+from mesh.report import read_status
 from mesh.session.connection import Connection
 from tests.mesh.nat.sites import PORT, Gateway, Nat, SiteNode, Sites
 
@@ -100,7 +102,7 @@ def test_hole_is_punched_between_public_ipv6_addresses_whose_firewalls_drop_tcp(
     other.join(hub)
     assert sites.await_link(one, other, "punched", 15)
     sites.clock.run(30)
-    assert [row.state for row in one.router.status(str).connections] == ["established"] * 2
+    assert [row.state for row in read_status(one.router, str).connections] == ["established"] * 2
     assert hub.router.nat._punching is None
     sites.tcp_drops = set()
     assert sites.await_link(one, other, "tcp", 60)
@@ -212,7 +214,7 @@ def test_host_that_leaves_a_lan_ends_its_stale_connections_and_addresses(
     assert sites.clock.run(8, lambda: stale.closed)
     assert sites.await_link(office, laptop, "punched", 2) == (nat is KEEP)
     sites.clock.run(10)
-    rows = [row for node in (office, laptop) for row in node.router.status(str).connections]
+    rows = [row for node in (office, laptop) for row in read_status(node.router, str).connections]
     assert not [row for row in rows if row.address.startswith("192.168.")]
 
 
@@ -536,7 +538,7 @@ def test_host_that_a_reboot_has_moved_to_another_port_is_found_by_an_observer_or
 def test_tcp_connection_replaces_a_punched_link(degree: int | None) -> None:
     sites, _, one, other = punch_pair(mesh_degree=degree)
     sites.clock.run(30)
-    assert [row.state for row in one.router.status(str).connections] == ["established"] * 2
+    assert [row.state for row in read_status(one.router, str).connections] == ["established"] * 2
     assert not one.router.topology.ourself.links[PeerName(other.number)].outbound
     other.list_gateways()[0].forwards_tcp = True
     assert sites.await_link(one, other, "tcp", 12)
@@ -575,7 +577,7 @@ def test_punched_link_is_encrypted_and_rekeyed_and_follows_the_password() -> Non
     everybody = [PeerName(node.number) for node in (hub, one, other)]
     for passwords in ((b"new", b"old"), (b"new",)):
         for node in (hub, one, other):
-            node.router.change_passwords(passwords, everybody)
+            change_passwords(node.router, passwords, everybody)
         sites.clock.run(1)
     assert find_connection(one, other) is connection
     assert connection.rekeying is not None
@@ -590,7 +592,7 @@ def test_peers_without_a_common_password_get_no_link_until_they_have_one() -> No
     other.join(hub)
     assert not sites.await_link(one, other, "punched", 300)
     assert "Unable to decrypt" in explain(one, other) + explain(other, one)
-    other.router.change_passwords((b"new", b"old"), [])
+    change_passwords(other.router, (b"new", b"old"), [])
     assert sites.await_link(one, other, "punched", 3)
 
 
@@ -599,8 +601,8 @@ def test_unencrypted_link_is_replaced_only_when_both_ends_have_a_password() -> N
     plain = find_connection(one, other)
     for node in (one, other):
         assert find_connection(one, other) is plain
-        node.router.change_passwords((b"secret", NO_PASSWORD), [])
-        one.router.encrypt_connections()
+        change_passwords(node.router, (b"secret", NO_PASSWORD), [])
+        encrypt_connections(one.router)
         sites.clock.run(5)
     assert find_connection(one, other).punched
     assert find_connection(one, other).session_key is not None

@@ -8,6 +8,7 @@ import pytest
 from mesh.base.config import LIMITS, MeshConfig
 from mesh.base.errors import MeshError, RenegotiationError
 from mesh.base.names import PeerName
+from mesh.password_changes import encrypt_connections
 from mesh.peering.admission import REPLACES_FEATURE, check_duplicate, check_room
 from tests.mesh.sim import Network, Node, address_of
 
@@ -96,7 +97,7 @@ def test_router_at_its_degree_dials_a_direct_peer_that_no_relay_reaches() -> Non
 
 def test_encrypted_connection_is_not_dialled_again_for_encryption() -> None:
     network, dialler, _ = start_pair(passwords=(b"secret",))
-    dialler.router.encrypt_connections()
+    encrypt_connections(dialler.router)
     network.clock.run(5)
     assert count_terminations(network) == 0
 

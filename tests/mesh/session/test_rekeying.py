@@ -7,6 +7,7 @@ import pytest
 from mesh.base.errors import ProtocolError
 from mesh.base.names import PeerName
 from mesh.base.timing import TIMING
+from mesh.password_changes import change_passwords
 from mesh.session.crypto import Opener, Sealer
 from mesh.session.features import EXTENSIONS_FEATURE
 from mesh.session.handshake import FrameCodec, Handshake
@@ -108,7 +109,7 @@ def test_password_change_rekeys_only_peers_with_the_extension(
     assert network.clock.run(20, network.agree)
     ended = [node.router.termination_count for node in (one, two, three)]
     for node in (one, two, three):
-        node.router.change_passwords((b"next", b"secret"), ())
+        change_passwords(node.router, (b"next", b"secret"), ())
     network.clock.run(2 * TIMING.key_lifetime)
     keys = {
         (node.number, peer): len(link.overlay.keys)

@@ -27,6 +27,7 @@ from mesh.overlay.forwarding import FrameRouter
 from mesh.overlay.interfaces import DataPath, KernelForwardingTable, LinkTraffic, MtuNegotiation
 from mesh.overlay.peer_paths import PeerPath, list_peer_paths
 from mesh.overlay.table import DrainHold, TableChain, TableWriter
+from mesh.report import describe_link
 from mesh.router import Router
 from mesh.tcp import MeshService
 from sleeve.datapath import SleeveDataPath
@@ -73,7 +74,7 @@ def _describe_path(router: Router, path: PeerPath) -> "PathReport":
         return "" if name is None else router.nickname(name) or format_peer_name(name)
 
     connection = router.connections.get(path.peer)
-    status = None if connection is None else router.describe_link(connection)
+    status = None if connection is None else describe_link(router, connection)
     return {
         "Peer": format_peer_name(path.peer),
         "NickName": router.nickname(path.peer),
