@@ -124,6 +124,8 @@ def find_absent_servers(host: CheckedHost) -> Iterator[Finding]:
     ipam = host.sections.get("IPAM")
     if ipam is None or "CutOff" in host.sections or is_absence_a_fault(ipam, on_kubernetes="Cluster" in host.sections):
         return
+    if host.sections.get("HostKeys", {}).get("IsRevoked"):
+        return
     for peer in host.sections.get("Absent", ()):
         if peer["Missed"]:
             problem = SERVER_GONE if peer["State"] == "gone" else SERVER_ROUTER_AWAY

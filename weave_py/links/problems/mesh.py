@@ -15,6 +15,7 @@ from weave_py.links.problems.failures import (
     CONNECTION_FAILED,
     CONNECTION_LIMIT,
     CUT_OFF,
+    OWN_KEY_REVOKED,
     PEER_IN_OVERLAY,
     PEER_NAME_COLLISION,
     PEER_SILENT,
@@ -156,8 +157,11 @@ def find_failed_connections(host: CheckedHost) -> Iterator[Finding]:
         info = str(row["Info"])
         if row["State"] in _FAILED:
             problem, error, while_dialling = classify_failure(info, on_kubernetes="Cluster" in host.sections)
+            # Other findings report these two.
+            if problem is None or problem in (PEER_NAME_COLLISION, OWN_KEY_REVOKED):
+                continue
             # A peer behind NAT cannot be dialled, which is no error while a relay reaches it.
-            if problem is None or problem is PEER_NAME_COLLISION or (while_dialling and _is_relayed_across_nat(row)):
+            if while_dialling and _is_relayed_across_nat(row):
                 continue
             if _is_in_overlay(host, row["Address"]):
                 problem = PEER_IN_OVERLAY
