@@ -21,17 +21,22 @@ def find_authority(testbed):
     return testbed.directory / "config.keys/authority"
 
 
+def find_key(testbed, number):
+    """Only host 1 has its key beside the authority."""
+    return find_authority(testbed).with_name("host-key") if number == 1 else testbed.directory / f"key{number}"
+
+
 def invite(testbed, number):
-    """Write a new key for a host, and return the flag for it."""
+    """Write a host's current key, and return the flag for it."""
     with open_authority(find_authority(testbed), create=True) as authority:
         credentials = authority.issue_credentials(f"host{number}", parse_peer_name(peer_name(number)))
-    write_key_file(testbed.directory / f"key{number}", credentials)
-    return f"--key-file={testbed.directory}/key{number}"
+    write_key_file(find_key(testbed, number), credentials)
+    return f"--key-file={find_key(testbed, number)}"
 
 
 def start_with_key(testbed, number, peers, *flags, wait=True):
     """Start a router with the key that it had before, or else with a new one."""
-    path = testbed.directory / f"key{number}"
+    path = find_key(testbed, number)
     key = f"--key-file={path}" if path.exists() else invite(testbed, number)
     return testbed.start(number, peers, key, *flags, password="secret", wait=wait)
 

@@ -22,6 +22,7 @@ from tests.e2e.host_keys import (
     await_frames,
     await_revocation,
     find_authority,
+    find_key,
     invite,
     list_receivers,
     revoke,
@@ -77,7 +78,7 @@ def test_revoked_host_leaves_only_its_addresses_and_gets_them_back(state):
             wait_until("the host is missed", lambda: list_findings(one), 90, 2)
 
         output, code = revoke(testbed, one, "host2")
-        assert code == 0 and output.endswith(f"To free them: weave rmpeer {peer_name(2)}\n")
+        assert code == 0 and output.endswith(f"free them: weave rmpeer {peer_name(2)}\n")
         assert query_web(one) == NXDOMAIN and not list_findings(one)
         assert "Status: required" in one.get("/status") and "Revocations: 1\n" in one.get("/status")
 
@@ -85,13 +86,40 @@ def test_revoked_host_leaves_only_its_addresses_and_gets_them_back(state):
         testbed.underlay.cut(2, down=False)
         two = start_with_key(testbed, 2, [1], *FLAGS)
         wait_until("it learns why", lambda: "this host's key was revoked" in two.get("/status/connections"), 30)
-        assert "weave invite" in list_findings(two)["host-revoked"]
+        assert list(list_findings(two)) == ["host-revoked"]
 
         two.stop()
         invite(testbed, 2)
         two = start_with_key(testbed, 2, [1], *FLAGS)
         wait_until("the name is back", lambda: query_web(one) == NOERROR, 30)
         assert [f"{web.address}/12"] in two.list_allocations().values() and not list_findings(two)
+
+
+def test_revocation_works_with_an_old_authority_and_outlasts_the_state():
+    with cluster() as testbed:
+        one = start_with_key(testbed, 1, [])
+        invite(testbed, 2)
+        backup = find_authority(testbed).read_bytes()
+        revoke(testbed, one, "host2")
+        invite(testbed, 2)
+        find_authority(testbed).write_bytes(backup)
+        assert revoke(testbed, one, "host2")[1] == 0
+        one.stop()
+        one.reset_host()
+        start_with_key(testbed, 1, [])
+        two = start_with_key(testbed, 2, [1])
+        wait_until("its second key is refused", lambda: two.report()["HostKeys"]["IsRevoked"], 30)
+
+
+def test_revoke_fails_while_the_host_stays_connected_without_its_key():
+    with cluster() as testbed:
+        one = start_with_key(testbed, 1, [])
+        start_with_key(testbed, 2, [1], "--keys-optional")
+        invite(testbed, 3)
+        testbed.start(3, [2], password="secret")
+        testbed.await_routes()
+        output, code = revoke(testbed, one, "host3")
+        assert code == 1 and "(host3) is still connected" in output
 
 
 def test_member_with_a_full_disk_expels_at_once_and_confirms_when_it_has_stored(tmp_path):
@@ -106,6 +134,9 @@ def test_member_with_a_full_disk_expels_at_once_and_confirms_when_it_has_stored(
         assert code == 1 and "  host2 has not confirmed" in output and testbed.neighbours(2) == {1}
         (disk / "ballast").unlink()
         wait_until("it confirms", lambda: revoke(testbed, one, "host3")[1] == 0, 60)
+        for number in (1, 2):
+            testbed.routers[number].stop(kill=True)
+        assert start_with_key(testbed, 2, [], f"--db-prefix={disk}/weave").report()["HostKeys"]["Revocations"] == 1
 
 
 def test_mesh_goes_from_a_password_to_keys_and_back_under_traffic():
@@ -182,7 +213,7 @@ def test_wrong_requests_get_one_line_and_no_key_is_ever_shown():
             shown += b"".join(bundle.extractfile(member).read() for member in bundle)
         shown += b"".join(file.read_bytes() for file in one.directory.glob("weavedata.*"))
         assert b'"HostKeys"' in shown and b"the peer's host key was revoked" in shown
-        seeds = [read_key_file(testbed.directory / f"key{number}").seed for number in (1, 2)]
+        seeds = [read_key_file(find_key(testbed, number)).seed for number in (1, 2)]
         for seed in (*seeds, b64decode(json.loads(find_authority(testbed).read_text())["key"])):
             forms = [seed, seed.hex().encode(), repr(seed).encode(), *(b64encode(seed[at:][:24]) for at in range(3))]
             assert not any(form in shown for form in forms)

@@ -1,11 +1,8 @@
 """No frame of a revoked host arrives. In a kernel with ESP, its own kernel goes on sending without its router."""
 
-import os
-import signal
-
 import pytest
 
-from lab.net import attach_veth
+from lab.net import attach_veth, inside, run
 from lab.router import wait_until
 from lab.traffic import ping, pinging
 from tests.clusters import cluster
@@ -37,9 +34,12 @@ def test_revoked_relay_that_does_not_cooperate_is_cut_off(has_esp):
         one = testbed.routers[1]
         await_frames(containers, 2)
         assert ping(containers[1], "10.32.0.4")
-        os.kill(testbed.routers[2].pid, signal.SIGSTOP)
+        # It never learns of its revocation, and so goes on sending.
+        rules = "type filter hook input priority 0; iifname eth0 meta l4proto tcp drop;"
+        run(*inside(testbed.routers[2].host.namespace, "nft", f"table inet deaf {{ chain in {{ {rules} }}; }}"))
+        assert list_receivers(containers, 2)
         association = f"src {testbed.address(2)} dst"
-        assert not has_esp or (list_receivers(containers, 2) and association in ip(testbed, 4, "xfrm", "state"))
+        assert not has_esp or association in ip(testbed, 4, "xfrm", "state")
         with pinging(containers[1], "10.32.0.3"), start_revoke(testbed, one, "host2") as command:
             await_revocation(one, 2)
             assert not list_receivers(containers, 2)

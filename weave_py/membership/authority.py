@@ -1,11 +1,15 @@
 """The authority: one private key, in a file with the certificates and revocations that it has signed.
 
-Only commands read the file; the router never does. A certificate is stored before its token is shown, so that every
-token can be revoked. The hosts' private keys are not stored.
+Only commands read the file. The router reads a copy of the revocations, which thus outlast a loss of its state.
+
+A host's key is derived from the authority's key, its label, and the number of that label's revoked keys. So a backup of
+any age can revoke every host, once it has the mesh's revocations.
 """
 
 import contextlib
 import fcntl
+import hashlib
+import itertools
 import json
 import os
 from base64 import b64decode, b64encode
@@ -16,15 +20,17 @@ from linux.errors import as_host_error
 from linux.files import open_private, write_atomically
 from mesh.base.names import NAME_SIZE, PeerName, format_peer_name, peer_name_from_bytes
 from mesh.session.signatures import KEY_BYTES, PrivateKey
-from weave_py.membership.key_file import find_key_directory
+from weave_py.membership.key_file import REVOCATIONS_FILE, find_key_directory
 from weave_py.membership.statements import (
     Certificate,
     Credentials,
     MembershipError,
     Revocation,
+    encode_revocations,
     parse_label,
     sign_certificate,
     sign_revocation,
+    split_revocations,
     verify_certificate,
     verify_revocation,
 )
@@ -46,7 +52,7 @@ class Authority:
         return [certificate for certificate in self.certificates if certificate.key not in revoked]
 
     def issue_credentials(self, label: str, name: PeerName | None = None) -> Credentials:
-        """Make and certify a key. `name` is the peer name of a host that has one already.
+        """Certify a label's current key. `name` is the peer name of a host that has one already.
 
         Otherwise a label keeps its last peer name, and thus its addresses, also after a revocation.
         """
@@ -54,21 +60,42 @@ class Authority:
         owners = {certificate.name: certificate.label for certificate in self.certificates}
         if name is None:
             earlier = [each.name for each in self.certificates if each.label == label == owners[each.name]]
-            name = earlier[-1] if earlier else _generate_peer_name()
+            name = earlier[-1] if earlier else next(each for each in self._derive_names(label) if each not in owners)
         elif any(each.name == name and each.label != label for each in self.list_valid()):
             raise MembershipError(
                 f"the peer {format_peer_name(name)} was invited as {owners[name]}: use that name, or revoke it first"
             )
-        seed = os.urandom(KEY_BYTES)
+        revoked = {revocation.key for revocation in self.revocations}
+        seed = next(each for each in self._derive(b"weave host key", label) if PrivateKey(each).public not in revoked)
         certificate = sign_certificate(self._key, PrivateKey(seed).public, name, label)
-        self.certificates.append(certificate)
+        self.certificates = [*(each for each in self.certificates if each != certificate), certificate]
         self._write_file()
         return Credentials(self.public, seed, certificate)
 
     def revoke_label(self, label: str) -> None:
         """Revoke all keys that were issued for a label so far."""
-        self.revocations += [sign_revocation(self._key, each) for each in self.list_valid() if each.label == label]
+        latest = {each.key: each for each in self.list_valid() if each.label == label}
+        self.revocations += (sign_revocation(self._key, each) for each in latest.values())
         self._write_file()
+
+    def adopt_revocations(self, encoded: bytes) -> None:
+        """Add the mesh's revocations that a restored file lacks. Their labels may have been invited again since."""
+        known, valid = {revocation.encoded for revocation in self.revocations}, self.list_valid()
+        missing = (verify_revocation(self.public, entry) for entry in split_revocations(encoded) if entry not in known)
+        self.revocations += filter(None, missing)
+        for label in sorted({certificate.label for certificate in set(valid).difference(self.list_valid())}):
+            self.issue_credentials(label)
+
+    def _derive(self, purpose: bytes, label: str) -> Iterator[bytes]:
+        """Yield an endless sequence of secret values. Keyed BLAKE2b is a pseudorandom function (RFC 7693)."""
+        for number in itertools.count():
+            message = f"{label} {number}".encode()
+            yield hashlib.blake2b(message, key=self._seed, person=purpose, digest_size=KEY_BYTES).digest()
+
+    def _derive_names(self, label: str) -> Iterator[PeerName]:
+        """Yield locally administered unicast MAC addresses, since the bridge takes the peer name as its own."""
+        for value in self._derive(b"weave host name", label):
+            yield peer_name_from_bytes(bytes((value[0] & 0xFC | 0x02,)) + value[1:NAME_SIZE])
 
     def _write_file(self) -> None:
         document = {
@@ -79,6 +106,8 @@ class Authority:
         }
         with as_host_error(f"unable to write {self._path}"):
             write_atomically(self._path, json.dumps(document, indent=1).encode() + b"\n")
+            if self.revocations:
+                write_atomically(self._path.with_name(REVOCATIONS_FILE), encode_revocations(self.revocations))
 
 
 def find_authority_file() -> Path:
@@ -118,9 +147,3 @@ def _read_file(path: Path) -> Authority:
     authority.certificates += filter(None, certificates)
     authority.revocations += filter(None, revocations)
     return authority
-
-
-def _generate_peer_name() -> PeerName:
-    """Return a locally administered unicast MAC address, since the bridge takes the peer name as its own."""
-    first, *rest = os.urandom(NAME_SIZE)
-    return peer_name_from_bytes(bytes((first & 0xFC | 0x02, *rest)))

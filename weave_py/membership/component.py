@@ -9,7 +9,9 @@ import contextlib
 from base64 import b64decode, b64encode
 from collections.abc import Iterator, Mapping
 from functools import partial
+from pathlib import Path
 
+from linux.errors import as_host_error
 from mesh.base.names import format_peer_name
 from weave_py.agreement.gossip import compute_digest
 from weave_py.config.settings import Settings
@@ -17,7 +19,7 @@ from weave_py.daemon.core import PREPARE_COMPONENTS, ComponentFactory, Core
 from weave_py.http.messages import HttpError, HttpRoutes, Request, Response
 from weave_py.links.problems.failures import OWN_KEY_REVOKED, KeyRefusal
 from weave_py.membership.guard import CHANNEL, KeyGuard
-from weave_py.membership.key_file import read_router_key
+from weave_py.membership.key_file import REVOCATIONS_FILE, read_router_key
 from weave_py.membership.statements import Credentials, Revocation, encode_revocations, format_fingerprint
 from weave_py.runtime.component import Component, Detail, OpenChannel, Report, SubjectDigest
 from weave_py.runtime.finding import Severity
@@ -74,6 +76,11 @@ class HostKeys(Component):
     def open_channels(self, open_channel: OpenChannel) -> None:
         open_channel(CHANNEL, self._guard)
 
+    async def load(self) -> None:
+        path = Path(self._core.settings.key_file).with_name(REVOCATIONS_FILE)
+        with as_host_error(f"unable to read {path}"), contextlib.suppress(FileNotFoundError):
+            self._guard.merge_revocations(path.read_bytes())
+
     async def run(self) -> None:
         await self._writer.run()
 
@@ -95,9 +102,11 @@ class HostKeys(Component):
     async def _store_revocations(self) -> None:
         async with self._writing:
             if (digest := self._compute_digest()) != self._stored:
-                text = b64encode(encode_revocations(self._guard.revocations.values())).decode()
-                await asyncio.to_thread(self._core.store.set_flag, self._store_key, text)
+                await asyncio.to_thread(self._core.store.set_flag, self._store_key, self._format_revocations())
                 self._stored = digest
+
+    def _format_revocations(self) -> str:
+        return b64encode(encode_revocations(self._guard.revocations.values())).decode()
 
     def _compute_digest(self) -> SubjectDigest:
         """Hash the entries with their signatures, so that nobody can confirm a revocation before it exists."""
@@ -108,7 +117,11 @@ class HostKeys(Component):
         return {CHANNEL: self._stored} if self._core.settings.requires_keys else {}
 
     def add_routes(self, routes: HttpRoutes) -> None:
+        routes.add("GET", "/revocations", self._list_revocations)
         routes.add("POST", "/revocations", self._add_revocations, root_only=True)
+
+    async def _list_revocations(self, request: Request) -> Response:
+        return Response(self._format_revocations())
 
     async def _add_revocations(self, request: Request) -> Response:
         """Apply and store the entries, and ask the peers that have not confirmed them for their digests."""

@@ -19,10 +19,10 @@ from mesh.session.messages import Tag, encode_gossip
 from mesh.session.signatures import SIGNATURE_BYTES, PrivateKey, verify_signature
 from weave_py.links.problems.failures import KeyRefusal
 from weave_py.membership.statements import (
-    REVOCATION_BYTES,
     Credentials,
     Revocation,
     encode_revocations,
+    split_revocations,
     verify_certificate,
     verify_revocation,
 )
@@ -109,8 +109,8 @@ class KeyGuard(Gossiper):
         """Apply the entries, and return whether all are valid. It stops at a forgery, since each check is slow."""
         known = {revocation.encoded for revocation in self.revocations.values()}
         added, is_valid = [], True
-        for start in range(0, len(encoded), REVOCATION_BYTES):
-            if (entry := encoded[start : start + REVOCATION_BYTES]) in known:
+        for entry in split_revocations(encoded):
+            if entry in known:
                 continue
             if (revocation := verify_revocation(self._authority, entry)) is None:
                 is_valid = False

@@ -13,6 +13,7 @@ from weave_py.links.underlay import HostUnderlay
 from weave_py.membership.authority import find_authority_file, open_authority
 from weave_py.membership.configuration import format_flags
 from weave_py.membership.host import Host, derive_label, report_errors
+from weave_py.membership.revoke import fetch_revocations
 from weave_py.membership.setup import print_firewall_warnings
 from weave_py.membership.statements import Credentials, MembershipError, format_fingerprint, parse_label
 from weave_py.membership.token import MESH_FLAGS, Token, check_password, encode_token
@@ -20,7 +21,7 @@ from weave_py.runtime.report_types import Report
 
 
 def invite_host(name: str, *, via: Sequence[str] = ()) -> int:
-    """Print one line with a token, which has a new key if the mesh has an authority. Raises CliError."""
+    """Print one line with a token, which has a key if the mesh has an authority. Raises CliError."""
     with report_errors("invite"):
         label, host = parse_label(name), Host()
         if (report := host.report) is None:
@@ -70,10 +71,11 @@ def _find_own_address(settings: Flags) -> str:
 
 
 def _issue_credentials(label: str, report: Report) -> Credentials:
-    """Certify a new key. A peer of this name that has had none keeps its peer name, and thus its addresses."""
+    """Certify the label's key. A peer of this name that has had none keeps its peer name, and thus its addresses."""
     with open_authority(path := find_authority_file()) as authority:
         if format_fingerprint(authority.public) != report["HostKeys"]["Authority"]:
             raise MembershipError(f"{path} belongs to another mesh: run this command on the host that ran 'weave init'")
+        authority.adopt_revocations(fetch_revocations())
         names = _find_peers(label, report) - {certificate.name for certificate in authority.certificates}
         if len(names) > 1:
             raise MembershipError(f"{len(names)} peers are called {label}: give each its own --nickname first")

@@ -1,7 +1,7 @@
 """`weave revoke`: signs the revocation of a host, gives it to the router, and names the members that lack it."""
 
 import time
-from base64 import b64encode
+from base64 import b64decode, b64encode
 from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING
 
@@ -29,23 +29,33 @@ def revoke_host(name: str) -> int:
         label, keys = parse_label(name), _fetch_key_report()
         with open_authority(find_authority_file()) as authority:
             _check_request(authority, label, keys)
+            authority.adopt_revocations(fetch_revocations())
             authority.revoke_label(label)
     except HostError as error:
         raise CliError(f"weave revoke: {error}") from error
     members = {format_peer_name(each.name): each.label for each in authority.list_valid()}
     names = {format_peer_name(each.name) for each in authority.certificates if each.label == label} - members.keys()
     report = _await_confirmations(authority.revocations, names)
+    # A file from a backup lacks the hosts that were invited since.
+    certified = {format_peer_name(each.name) for each in authority.certificates}
+    members |= {peer["Name"]: peer["NickName"] for peer in report.get("Absent", ()) if peer["Name"] not in certified}
     gaps = _list_gaps(report, members, names)
     if gaps:
-        print(f"The key of {label} is revoked, but these hosts may still admit it:")
+        print(f"The key of {label} is revoked, but it may still reach some hosts:")
         print(*(f"  {escape_unprintable(line)}" for line in gaps), sep="\n")
         print("A router learns of the revocation as soon as it connects. Repeat this command to check again.")
     else:
         print(f"The key of {label} is revoked, and all hosts have confirmed that.")
     owners = {entry["Peer"] for entry in report.get("IPAM", {}).get("Entries") or () if entry["Size"]}
     if reserved := " ".join(sorted(names & owners)):
-        print(f"Its addresses stay reserved for the next 'weave invite {label}'. To free them: weave rmpeer {reserved}")
+        print(f"Its addresses stay reserved for the next 'weave invite {label}'.")
+        print(f"If it will never return, free them: weave rmpeer {reserved}")
     return 1 if gaps else 0
+
+
+def fetch_revocations() -> bytes:
+    """Return the revocations that the router has. Raises CliError."""
+    return b64decode(call_router("GET", "/revocations", checks_listener=True))
 
 
 def _fetch_key_report() -> "HostKeysReport":
@@ -70,7 +80,10 @@ def _check_request(authority: Authority, label: str, keys: "HostKeysReport") -> 
         raise HostError(f"{label} is this host: move {find_authority_file()} to another member, and revoke it there")
     if not any(certificate.label == label for certificate in authority.certificates):
         labels = sorted({certificate.label for certificate in authority.list_valid()})
-        raise HostError(f"no host was invited as {label}: the members are {abbreviate_names(labels, 20)}")
+        raise HostError(
+            f"no host was invited as {label}: the members are {abbreviate_names(labels, 20)}; if the authority is "
+            f"from an older backup, run 'weave invite {label}' first"
+        )
 
 
 def _await_confirmations(revocations: Sequence[Revocation], revoked: Collection[str]) -> "Report":
@@ -93,12 +106,14 @@ def _list_gaps(report: "Report", members: dict[str, str], revoked: Collection[st
         return [f"{own_label} has --keys-optional: until all hosts run without it, the password alone admits a host"]
     lines, reached = [], {own_label}
     for peer in report["Agreement"]["Peers"]:
-        if peer["Name"] in revoked:
-            continue
         label = members.get(peer["Name"], f"{peer['Name']}({peer['NickName']})")
         reached.add(label)
-        if peer["Says"] and _SUBJECT not in peer["Says"]:
+        if peer["Name"] in revoked:
+            lines.append(f"{label} is still connected to a member")
+        elif peer["Says"] and _SUBJECT not in peer["Says"]:
             lines.append(f"{label} does not require keys: it has --keys-optional, or no key")
         elif not peer["Says"] or any(difference["Subject"] == _SUBJECT for difference in peer["Differs"]):
             lines.append(f"{label} has not confirmed the revocation")
-    return sorted(lines + [f"{label} is unreachable, or has not joined" for label in set(members.values()) - reached])
+    for label in set(members.values()) - reached:
+        lines.append(f"{label} is unreachable; if it has left or will not join, revoke it too")
+    return sorted(lines)

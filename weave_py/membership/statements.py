@@ -19,7 +19,7 @@ from mesh.session.signatures import KEY_BYTES, SIGNATURE_BYTES, PrivateKey, veri
 
 _CERTIFICATE_CONTEXT, _REVOCATION_CONTEXT = b"weave host certificate 1\0", b"weave host revocation 1\0"
 _HOST_BYTES = KEY_BYTES + NAME_SIZE
-REVOCATION_BYTES = SIGNATURE_BYTES + _HOST_BYTES
+_REVOCATION_BYTES = SIGNATURE_BYTES + _HOST_BYTES
 _LABEL = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?")
 
 
@@ -93,6 +93,10 @@ def verify_revocation(authority: bytes, encoded: bytes) -> Revocation | None:
 
 def encode_revocations(revocations: Iterable[Revocation]) -> bytes:
     return b"".join(revocation.encoded for revocation in revocations)
+
+
+def split_revocations(encoded: bytes) -> list[bytes]:
+    return [encoded[start : start + _REVOCATION_BYTES] for start in range(0, len(encoded), _REVOCATION_BYTES)]
 
 
 def format_fingerprint(key: bytes) -> str:

@@ -42,6 +42,14 @@ def test_revocation_takes_all_keys_of_a_label_which_keeps_its_peer_name(path):
     assert first.certificate.name >> 40 & 3 == 2
 
 
+def test_backup_from_before_an_invitation_derives_the_same_key(path):
+    hub, backup = issue(path, "hub"), path.read_bytes()
+    laptop = issue(path, "laptop")
+    path.write_bytes(backup)
+    assert issue(path, "laptop") == laptop
+    assert laptop.seed not in (hub.seed, issue(path.with_name("other"), "laptop").seed)
+
+
 def test_peer_name_belongs_to_one_label_at_a_time(path):
     name = issue(path, "old").certificate.name
     with pytest.raises(HostError, match="was invited as old"):
