@@ -165,7 +165,7 @@ class IpamComponent(Component):
         return self.families().format_with_ipv6(ring_addresses)
 
     async def _rejoin_ring(self) -> None:
-        """Drop our ring and wait for that of other peers. Raises IpamError if containers use its addresses.
+        """Drop our ring and wait for the other peers' ring. Raises IpamError if containers use its addresses.
 
         The bridge's DNS address is freed. DNS is served there again once there is a ring.
         """

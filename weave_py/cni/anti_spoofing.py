@@ -88,7 +88,7 @@ class PodFilters:
         loop.call_later(_AFTER_CNI_RESPONSE_S, loop.run_in_executor, None, self._load_spare_program)
 
     async def reconcile_filters(self) -> None:
-        """Attach filters to all ports of pods that have none, and forget those of removed ports."""
+        """Attach filters to all ports of pods that have none, and forget the removed ports."""
         self._problem.set_error(await asyncio.to_thread(self._protect_all_ports))
 
     async def forget_removed_ports(self, container: str) -> None:
@@ -192,7 +192,7 @@ class PodFilters:
             attached = inherited or self._attach_filter(host, port)
             if attached is None:
                 return ""
-            # Recorded first: if the program of an earlier release cannot be replaced now, `restore` retries.
+            # Recorded first: if an outdated program cannot be replaced now, `restore` retries.
             filtered = _FilteredPort(port, attached, (port.peer_nsid, port.name if pod is None else pod.container))
             self._ports[port.index] = filtered
             self._by_container.setdefault(filtered.pod[1], set()).add(port.index)
@@ -207,7 +207,7 @@ class PodFilters:
         return ""
 
     def _reopen_mac(self, host: Rtnetlink, filtered: _FilteredPort) -> None:
-        """Reconsider a MAC address that an earlier release blocked; a chained plugin may have set it."""
+        """Reconsider a MAC address that the filter of 0.1.0 blocked; a chained plugin may have set it."""
         port = filtered.port
         if port.peer is not None and port.peer_nsid is not None:
             pod_link = host.get_link_in_namespace(port.peer, port.peer_nsid)

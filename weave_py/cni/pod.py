@@ -88,7 +88,7 @@ def attach_pod(
             filter_at_port=settings.on_own_bridge,
             exclusive=settings.exclusive,
         )
-        # A bridge without a fixed MAC address may have adopted that of the new port.
+        # A bridge without a fixed MAC address may have adopted the new port's address.
         master = get_link(settings.bridge)
     except (HostError, OSError) as error:
         if not link_exists(settings.bridge):

@@ -222,7 +222,7 @@ class Releaser:
             if alias and alias.belongs_to(network.name) and (alias.container, alias.interface) not in valid:
                 name = parse_pod_name(link.altnames)
                 await self._release_stale_attachment(network.bridge, alias.container, alias.interface, name)
-        # Also release addresses whose container has no port, and those of Weave Net's ports, which have no alias.
+        # Also release addresses whose container has no port, and addresses of Weave Net's ports, which have no alias.
         # A lease's network may be unknown, so the ports of every bridge count.
         aliases = {link.name: parse_pod_alias(link.alias) for link in await self._run_in_thread(list_links)}
         alive = {container for container, _ in valid} | {alias.container for alias in aliases.values() if alias}

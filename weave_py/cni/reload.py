@@ -1,6 +1,6 @@
 """Keeps a container's DNS names through `podman network reload`, which is a DEL and an ADD.
 
-DEL frees the address and so removes its names, also those of `weave dns-add`, which nobody would register again. They
+DEL frees the address and so removes its names, including any from `weave dns-add`, which nobody would add again. They
 return if the same interface soon gets the same address in the same namespace. So do its names for other addresses,
 which end with its last interface.
 """

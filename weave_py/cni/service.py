@@ -265,7 +265,7 @@ class CniService:
         return result
 
     async def _withdraw_announcement(self, request: ShimRequest, bridge: str) -> None:
-        """Have the rules of a failed ADD removed, unless they are those of an interface that exists."""
+        """Have the rules of a failed ADD removed, unless they belong to an interface that exists."""
         names = request.getenv("CONTAINERID"), request.getenv("IFNAME")
         if self._policy is not None and not await self._run_in_thread(pod.has_port, bridge, *names):
             await self._policy.report_removal(_identify_pod(request))

@@ -113,7 +113,7 @@ class EndpointClient:
             raise
 
     def report_port(self, port: int, cidrs: Collection[str]) -> list[str]:
-        """End the attach in progress. Return those of its addresses whose leases have ended meanwhile."""
+        """End the attach in progress. Return the addresses whose leases have ended meanwhile."""
         number, self._request = self._request, 0
         lost = report_attach(self.ident, number, port, list(map(_strip_prefix, cidrs)))
         return [cidr for cidr in cidrs if _strip_prefix(cidr) in lost]
@@ -172,7 +172,7 @@ def _strip_prefix(cidr: str) -> str:
 
 @contextlib.contextmanager
 def open_container(target: str) -> Iterator[EndpointClient]:
-    """Yield the holder of a container's leases. Errors of the host, also those of the block, become CliError."""
+    """Yield the holder of a container's leases. Errors of the host, also within the block, become CliError."""
     with _as_cli_error(), netns.open_namespace(target) as namespace:
         identity, port = read_identity(target), find_port_index(namespace.descriptor)
         evidence = {

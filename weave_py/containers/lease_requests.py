@@ -59,7 +59,7 @@ def find_holder(proposed: str, evidence: Mapping[str, str], *, attaches: bool = 
 
 
 def report_attach(holder: str, number: int, port: int = 0, ips: Sequence[str] = ()) -> list[str]:
-    """End an attach, and return those of its addresses that the holder has lost meanwhile.
+    """End an attach, and return the addresses that the holder has lost meanwhile.
 
     This raises nothing, since the router also finds the port by itself.
     """

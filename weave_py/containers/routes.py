@@ -57,7 +57,7 @@ class EndpointRoutes:
         return Response(to_json({"Holder": identity.holder, "Request": number}, indent=False) + "\n", kind=JSON)
 
     async def _end_attach(self, request: Request) -> Response:
-        """End an attach, and respond with those of its addresses that the holder has lost meanwhile."""
+        """End an attach, and respond with the addresses that the holder has lost meanwhile."""
         holder, addresses = request.path_variables["holder"], list(map(_parse_ip, request.form().get("address", ())))
         number, port = (int(_read_field(request, name) or 0) for name in ("request", "port"))
         self._table.close_request(holder, number, port)

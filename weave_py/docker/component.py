@@ -106,7 +106,7 @@ def _create_components(config: DockerSettings, listeners: Listeners, core: Core)
 class StoredNetworks:
     """The options of networks (`weave_py.docker.interfaces.NetworkStore`): from the state file, or from the engine.
 
-    The state file has all options as JSON. Earlier releases read and wrote only those for multicast and hairpin mode.
+    The state file has all options as JSON. 0.1.0 reads and writes only the options for multicast and hairpin mode.
     """
 
     def __init__(self, store: Store, host: "DockerPlugin") -> None:

@@ -4,7 +4,7 @@ The engine moves the other end into the container's sandbox (its network namespa
 Afterwards this module applies the settings that all containers of the mesh have.
 
 When a container exits, the engine moves the interface back to the host and asks the plugin to delete the pair. If no
-router is running then, the pair is abandoned, with both ends on the host. So is that of a container that is still
+router is running then, the pair is abandoned, with both ends on the host. So is the pair of a container that is still
 starting, however slowly, and only the engine can tell them apart.
 """
 

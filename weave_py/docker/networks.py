@@ -1,7 +1,7 @@
 """Reconciles the engine's networks: ensures that the network `weave` exists, and holds all reserved addresses.
 
-The networks are listed after each connection and each change. The router therefore also learns of networks that an
-earlier release created, or that were removed while no router was running.
+The networks are listed after each connection and each change. The router therefore also learns of networks that a
+previous router created, or that were removed while no router was running.
 """
 
 import asyncio
@@ -194,7 +194,7 @@ class NetworkReconciler:
         self._log.info("Created Docker's network %s: %s", NETWORK, self._subnet)
 
     async def _log_ignored_options(self) -> None:
-        """Log the options that still have no effect, because networks of an earlier release keep their behaviour."""
+        """Log the options that still have no effect, because networks of 0.1.0 keep their behaviour."""
         networks = {str(network.get("Id")): network for network in self._networks if network.get("Driver") in DRIVERS}
         for ident in networks.keys() - self._inspected:
             try:

@@ -1,7 +1,7 @@
 """Options of networks (`docker network create -o`) and of endpoints (`--driver-opt`); see docs/hosts/docker.md.
 
 The parsers return a problem, which is one line with the option and the reason, for each option that cannot be applied.
-The plugin refuses a call with problems, or only logs them if a refusal would break a network of an earlier release.
+The plugin refuses a call with problems, or only logs them if a refusal would break a network of 0.1.0.
 
 Sans-IO.
 """
@@ -54,7 +54,7 @@ class NetworkOptions(NamedTuple):
     foreign_addresses: bool = False  # another IPAM driver is accepted
     mtu: int = 0  # of the containers' interfaces; 0 for the bridge's MTU
     interface_prefix: str = "ethwe"
-    # Unsupported endpoint options are refused. Off for networks of earlier releases, whose containers must restart.
+    # Unsupported endpoint options are refused. Off for networks of 0.1.0, whose containers must restart.
     strict: bool = False
 
 

@@ -188,7 +188,7 @@ class NetworkDriver:
         response: dict[str, Any] = {"InterfaceName": names}
         if options.multicast and await self._join_multicast(endpoint, sandbox):
             response["StaticRoutes"] = [{"Destination": MULTICAST_RANGE, "RouteType": _ROUTE_TYPE_CONNECTED}]
-        # The existing route may be that of `weave attach`, whose removal the plugin does not see.
+        # The existing route may come from `weave attach`, whose removal the plugin does not see.
         needs_backup = "StaticRoutes" not in response and self._multicast.get(sandbox) == [endpoint]
         configure = self._configure_endpoint(endpoint, sandbox, backup_route=needs_backup)
         task = asyncio.get_running_loop().create_task(configure, name=endpoint)

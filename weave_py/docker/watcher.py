@@ -153,7 +153,7 @@ class ContainerWatcher:
         state = container.get("State") or {}
         # The engine also calls a container running while its restart policy delays the next start.
         if not state.get("Running") or state.get("Restarting"):
-            # Any other ID may be another runtime's, or that of a container which has yet to start.
+            # Any other ID may be another runtime's, or belong to a container that has yet to start.
             if ident in self._registered or self._running.find(ident):
                 self._end_container(ident, is_removed=not container)
             return

@@ -417,7 +417,7 @@ class Allocator:
         self._post_result(command)
 
     def rejoin(self, command: AllocatorCommand, spare: str | None) -> None:
-        """Drop our ring and wait for that of others. Raises IpamError if a holder outside `spare` has addresses."""
+        """Drop our ring and wait for the peers' ring. Raises IpamError if a holder outside `spare` has addresses."""
         if not self.ledger.ring:
             raise IpamError("there is no ring here to discard")
         self.ledger.drop_ring(spare)

@@ -327,7 +327,7 @@ class Ipam:
         self._allocator.bootstrap.expect_peers(refused_s)
 
     def set_quorum(self, quorum: int, *, awaits_peers: bool) -> None:
-        """Create the first ring once this many peers agree; with 0, only wait for that of others."""
+        """Create the first ring once this many peers agree; with 0, only wait for the peers' ring."""
         self._allocator.bootstrap.set_quorum(quorum, awaits_peers=awaits_peers)
         self._allocator.start_bootstrap()
         self.schedule_commit()

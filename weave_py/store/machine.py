@@ -1,6 +1,6 @@
 """Records on which machine the state belongs, and empties a state that is a copy of another host's.
 
-The record is a flag, which earlier releases ignore. It has the peer name, since they may change that.
+The record is a flag, which releases up to 0.3.0 ignore. It has the peer name, since they may change that.
 """
 
 import json

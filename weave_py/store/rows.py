@@ -8,7 +8,7 @@ from weave_py.ipam.inet6 import extract_ipv4
 from weave_py.ipam.interfaces import EXPOSED
 from weave_py.store.schema import Value, checksum
 
-# Names in the table `facts`. That of a flag, such as `DNS_ADDRESS`, follows the prefix `FLAG`.
+# Names in the table `facts`. A flag's name, such as `DNS_ADDRESS`, follows the prefix `FLAG`.
 FLAG, RING, DNS_ADDRESS, PEER_NAME = "flag:", "ring", "address of names", "peer name"
 _UPSERTS = {
     "facts": "INSERT INTO facts VALUES (?, ?, ?) ON CONFLICT (name) DO UPDATE SET"

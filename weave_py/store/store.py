@@ -75,7 +75,7 @@ class StoredExposure(NamedTuple):
 
 
 class StoredMtu(NamedTuple):
-    """The MTU of fastdp without `--mtu`. `is_alone` until the host has compared it with that of a peer."""
+    """The MTU of fastdp without `--mtu`. `is_alone` until the host has compared it with a peer's MTU."""
 
     mtu: int
     is_alone: bool
@@ -378,13 +378,13 @@ class Store:
         exposed = {IPv4Interface(cidr): masquerade for cidr, masquerade in rows.items()}
         records = HostRecords(exposed, IPv4Interface(dns) if dns else None)
         for cidr, masquerade, is_repaired in json.loads(self._read_text_fact(_INHERITED) or "[]"):
-            # Only the DNS server's was written with a row. Otherwise an earlier release has exposed or hidden it since.
+            # Only the DNS server's was written with a row. Otherwise 0.2.0 or older has exposed or hidden it since.
             if (cidr in rows) == (cidr == dns):
                 records = records.inherit(IPv4Interface(cidr), rows.get(cidr, masquerade), is_repaired=is_repaired)
         return records
 
     def set_host_records(self, records: HostRecords) -> None:
-        """Replace the records. Earlier releases restore all rows of `exposed`, so inherited addresses are a fact."""
+        """Replace the records. 0.2.0 restores all rows of `exposed`, so inherited addresses are a fact."""
         inherited = [(str(cidr), records.exposed[cidr], is_repaired) for cidr, is_repaired in records.inherited.items()]
         with self.file.transaction() as connection:
             connection.execute("DELETE FROM exposed")
@@ -464,7 +464,7 @@ class Store:
     ) -> None:
         """Store a changed ring (None: unchanged) and changed owners (None: removed) in one durable transaction.
 
-        With `rejoins`, the ring counts as lost until that of other peers arrives. The DNS names of the `released`
+        With `rejoins`, the ring counts as lost until the peers' ring arrives. The DNS names of the `released`
         addresses are deleted too, so that no crash leaves a name without its lease. The changed records of endpoints
         are part of the transaction.
         """

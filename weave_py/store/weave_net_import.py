@@ -8,7 +8,7 @@ from weave_py.store.rows import FLAG, PEER_NAME, RING, delete_host_addresses, re
 
 
 def import_state(connection: sqlite3.Connection, source: str) -> None:
-    """Replace the state with that of Weave Net, which stores no DNS names and no exposed addresses.
+    """Replace our state with Weave Net's, which has no DNS names and no exposed addresses.
 
     Ours stay, except for the host's addresses that Weave Net has freed: a container may have them now. Raises
     StoreError.

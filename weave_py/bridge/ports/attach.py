@@ -5,7 +5,7 @@ The container's offloads stay on, because the kernel segments and checksums fram
 Calls for one container are serialised by a lock on its namespace.
 
 In nested subnets, an interface has one IPv4 address with several prefixes. Linux allows an IPv6 address only one
-prefix, so it has that of the largest subnet.
+prefix, so it has the largest subnet's prefix.
 """
 
 import contextlib
@@ -95,7 +95,7 @@ def attach(
 ) -> Attachment:
     """Attach a container, given by name or by the descriptor of its namespace. Blocks for milliseconds.
 
-    `mtu` defaults to the bridge's. `identity` names the port on the host, and defaults to that of the target. `alias`
+    `mtu` defaults to the bridge's. `identity` names the port on the host, and defaults to the target's. `alias`
     is stored with the port. `mac` is the address of a new interface, by default a random one. `filter_at_port`
     moves the multicast filter out of the container if possible, which takes the port's clsact qdisc. With `exclusive`,
     an interface that was attached with another alias, address or namespace is refused. Raises HostError.

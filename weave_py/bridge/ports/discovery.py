@@ -46,8 +46,8 @@ class AttachedContainer(NamedTuple):
     """A container on the bridge, or this host itself (then `port` is the bridge).
 
     `namespace` is a path, `pid` a visible process in it, and `cidrs` are `ip/prefix`. Path and MAC address are empty
-    for a pod whose namespace is not visible. `bridged`: the interface is a port of a bridge inside the container,
-    which has `bridge_cidrs`. `pod` is the NAMESPACE/NAME of a Kubernetes pod.
+    for a pod whose namespace is not visible. If the interface is a port of a bridge inside the container, that
+    bridge has `bridge_cidrs`. `pod` is the NAMESPACE/NAME of a Kubernetes pod.
     """
 
     ident: str
@@ -57,7 +57,6 @@ class AttachedContainer(NamedTuple):
     interface: str
     mac: str
     cidrs: tuple[str, ...]
-    bridged: bool = False
     pod: str = ""
     bridge_cidrs: tuple[str, ...] = ()
     has_pod_alias: bool = False
@@ -235,13 +234,13 @@ def _scan_namespace(
         name = ident if pod is None else pod.ident
         container = AttachedContainer(name, port.name, namespace.path, pid, link.name, link.mac, tuple(cidrs))
         if bridge_cidrs is not None:
-            container = container._replace(bridged=True, bridge_cidrs=tuple(bridge_cidrs))
+            container = container._replace(bridge_cidrs=tuple(bridge_cidrs))
         attached.append(container._replace(pod=parse_pod_name(port.altnames), has_pod_alias=pod is not None))
     return attached
 
 
 def _read_veth_peers(ports: Iterable[Link]) -> Iterator[tuple[Link, Link, list[str], list[str] | None]]:
-    """In the container: yield each port with its peer, the peer's addresses, and those of its bridge, if any."""
+    """In the container: yield each port with its peer, the peer's addresses, and its bridge's addresses."""
     with Rtnetlink() as guest:
         for port in ports:
             if port.peer is not None and (link := guest.get_link_by_index(port.peer)):
