@@ -9,7 +9,7 @@ A lease covers an IP address with any prefix, and the IPv6 address that is deriv
 
 import contextlib
 import os
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from ipaddress import ip_interface
 from typing import NamedTuple
@@ -55,7 +55,9 @@ class EndpointClient:
     the addresses of other holders. `evidence` lets the router recognise the container under a former identifier.
     """
 
-    def __init__(self, ident: str, list_uses: Callable[[str, bool], list[Use]], evidence: Mapping[str, str]) -> None:
+    def __init__(
+        self, ident: str, list_uses: Callable[[str, bool], Iterable[Use]], evidence: Mapping[str, str]
+    ) -> None:
         self.ident = ident
         self._list_uses = list_uses
         self._evidence = evidence
@@ -89,9 +91,9 @@ class EndpointClient:
                 cidrs += (self._choose_prefix(lease, request.subnet, uses) for lease, uses in leases.items())
         return list(dict.fromkeys(cidrs))
 
-    def find_uses(self, cidrs: Collection[str], *, of_all: bool = False) -> dict[str, list[Use]]:
+    def find_uses(self, cidrs: Collection[str]) -> dict[str, list[Use]]:
         """Return the uses of each address's lease."""
-        uses = [(self._derive_lease_ip(use.cidr), use) for use in self._list_uses(self.ident, of_all)] if cidrs else []
+        uses = [(self._derive_lease_ip(use.cidr), use) for use in self._list_uses(self.ident, False)] if cidrs else []
         return {cidr: [use for ip, use in uses if ip == self._derive_lease_ip(cidr)] for cidr in cidrs}
 
     @contextlib.contextmanager
@@ -148,10 +150,17 @@ class EndpointClient:
 
     def _refuse_duplicates(self, cidrs: Sequence[str]) -> None:
         """Refuse earlier leases that serve the runtime's interface, or another namespace with this identifier."""
-        for cidr, uses in self.find_uses(cidrs, of_all=True).items():
-            if uses and not any(use.interface == INTERFACE and not use.borrower for use in uses):
+        for cidr in cidrs:
+            ip, elsewhere = self._derive_lease_ip(cidr), None
+            for use in (use for use in self._list_uses(self.ident, True) if self._derive_lease_ip(use.cidr) == ip):
+                if use.interface == INTERFACE and not use.borrower:
+                    # The attach is a repetition, so the other containers need not be read.
+                    elsewhere = None
+                    break
+                elsewhere = elsewhere or use
+            if elsewhere is not None:
                 name = sanitise_text(shorten_id(self.ident))
-                place = f"{uses[0].interface} of {uses[0].borrower or name}"
+                place = f"{elsewhere.interface} of {elsewhere.borrower or name}"
                 raise CliError(f"{cidr} is already on {place}: to add an address to {name}, give another one")
 
     def _give_up_unused(self, cidrs: Collection[str]) -> dict[str, Use]:
@@ -199,7 +208,7 @@ def _as_cli_error() -> Iterator[None]:
         raise CliError(str(error)) from error
 
 
-def _list_container_uses(descriptor: int, ident: str, of_all: bool) -> list[Use]:
+def _list_container_uses(descriptor: int, ident: str, of_all: bool) -> Iterator[Use]:
     """List the addresses of all interfaces of a container, and of the containers on the bridge that hold no lease.
 
     One of those may have had this identifier before. The router itself withholds what other holders have on their
@@ -211,11 +220,10 @@ def _list_container_uses(descriptor: int, ident: str, of_all: bool) -> list[Use]
 
     other_holders = set() if of_all else fetch_leases().keys() - {ident}
     with as_host_error("unable to read the addresses of containers"):
-        return netns.run_in_namespace(descriptor, list_inside) + [
-            Use(cidr, sanitise_text(found.interface), sanitise_text(shorten_id(found.ident)))
-            for found in scan_bridge(find_bridge(), omitted=other_holders)
-            for cidr in (*found.cidrs, *found.bridge_cidrs)
-        ]
+        yield from netns.run_in_namespace(descriptor, list_inside)
+        for found in scan_bridge(find_bridge(), omitted=other_holders):
+            for cidr in (*found.cidrs, *found.bridge_cidrs):
+                yield Use(cidr, sanitise_text(found.interface), sanitise_text(shorten_id(found.ident)))
 
 
 def _list_host_uses() -> list[Use]:

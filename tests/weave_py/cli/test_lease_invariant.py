@@ -219,9 +219,9 @@ def test_unusable_address_is_refused_and_leaves_no_lease(host: Host) -> None:
     assert host.add(host.holders[1], "10.32.0.255/12", "10.32.1.1/31", "10.32.2.1/32")
 
 
-def test_detach_does_not_enter_the_containers_of_other_holders(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_repeated_attach_and_detach_enter_no_other_container(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     _, container, other = host.holders
     assert host.add(container) and host.add(other)
     entered: list[object] = []
     monkeypatch.setattr(discovery, "_read_veth_peers", lambda ports: entered.extend(ports) or ())
-    assert host.remove(container) and not entered
+    assert host.add(container) and host.remove(container) and not entered
