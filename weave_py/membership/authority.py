@@ -125,7 +125,9 @@ def open_authority(path: Path, *, create: bool = False) -> Iterator[Authority]:
             if create:
                 path.parent.mkdir(0o755, parents=True, exist_ok=True)
             elif not path.exists():
-                raise MembershipError(f"{path} does not exist: run this command on the host that ran 'weave init'")
+                raise MembershipError(
+                    f"{path} does not exist: run this command on the host that ran 'weave init', or restore the file"
+                )
             fcntl.flock(stack.enter_context(open(f"{path}.lock", "ab", opener=open_private)), fcntl.LOCK_EX)
             authority = _read_file(path) if path.exists() else Authority(path, os.urandom(KEY_BYTES))
         yield authority
