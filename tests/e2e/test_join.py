@@ -41,7 +41,7 @@ def test_host_joins_repeats_returns_after_a_revocation_and_leaves(hosts: Hosts) 
     run_ok(hub, "ip link add docker0 up type bridge && ip address add 172.17.0.1/16 dev docker0")
     assert "does not survive a reboot" in run_ok(hub, "weave init --dns-domain corp.internal. --port 7000")
     line = invite(hub, "laptop")
-    assert "laptop.corp.internal (172.30." in run_ok(laptop, f'echo "{line}" | fold -w 30 | weave join --mtu 1300 -')
+    assert "laptop.corp.internal (172.30." in run_ok(laptop, f'echo "{line}" | fold -w 30 | weave join --mtu 1300 --ipalloc-init observer -')
     run_ok(laptop, 'ping -c 1 "$(weave dns-lookup hub)"')
     assert "DefaultSubnet: 172.30.0.0/17" in run_ok(laptop, "weave status")
     assert run_ok(laptop, "weave status targets; stat -c %a /etc/weave/*") == "192.168.1.11\n600\n600\n"
@@ -77,6 +77,7 @@ def test_host_joins_repeats_returns_after_a_revocation_and_leaves(hosts: Hosts) 
 def test_failed_command_says_why_and_leaves_a_new_host_as_it_was(hosts: Hosts) -> None:
     hub, laptop, third = hosts
     expect_refusal(hub, "weave invite laptop", "weave init")
+    expect_refusal(hub, "weave init hub", "--nickname")
     expect_refusal(hub, "weave init --trusted-subnets 10.0.0.0/8", "without a host's key")
     expect_refusal(hub, "weave init --host 192.168.1.99", "192.168.1.99")
     run_ok(hub, "weave init")

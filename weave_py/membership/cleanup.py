@@ -20,8 +20,9 @@ from weave_py.membership.token import MESH_FLAGS
 from weave_py.runtime.hooks import FINISH_RESET
 from weave_py.systemd import SOCKET_UNIT, UNIT
 
-_WRITTEN = (
+_MEMBERSHIP_FLAGS = (
     *MESH_FLAGS,
+    Flags.ipalloc_init,
     Flags.nickname,
     Flags.password_file,
     Flags.key_file,
@@ -45,7 +46,7 @@ def remove_membership(db_prefix: str) -> None:
         for unit in (SOCKET_UNIT, UNIT) if uses_systemd() else ():
             if run_systemctl("is-enabled", unit, check=False) == "enabled":
                 run_systemctl("disable", unit)
-        own = {flag: text for flag, text in configured.texts.items() if flag not in _WRITTEN}
+        own = {flag: text for flag, text in configured.texts.items() if flag not in _MEMBERSHIP_FLAGS}
         write_atomically(find_config_file(), render_config(own, ()))
         find_key_file().unlink(missing_ok=True)
         find_password_file().unlink(missing_ok=True)

@@ -27,6 +27,8 @@ def create_mesh(*arguments: str, keys_optional: bool = False) -> int:
     """Set up this host and the authority. Raises CliError, and then leaves the host as it was."""
     with report_errors("init"), lock_host():
         given = parse_router_flags(arguments)
+        if given.operands:
+            raise MembershipError("it takes only flags: name this host with --nickname, or use 'weave join'")
         host = Host(given.db_prefix)
         flags, passwords = merge_flags(host, given, keys_optional=keys_optional), _choose_passwords(host, given)
         if not host.has_state:
@@ -35,7 +37,7 @@ def create_mesh(*arguments: str, keys_optional: bool = False) -> int:
             raise MembershipError(
                 "this host is in a mesh without keys: add --keys-optional to introduce them, or run 'weave reset' first"
             )
-        label, peers = _choose_label(flags), list(dict.fromkeys([*host.configured.operands, *given.operands]))
+        label, peers = _choose_label(flags), host.configured.operands
         rollback = Rollback(host)
         with rollback.undo_on_failure():
             credentials = _certify_host(host, label, host.name or Flags(format_flags(flags)).name, rollback)
