@@ -102,7 +102,7 @@ def _start_router(flags: "Flags", environment: dict[str, str], log_path: Path, *
     if replacing:
         from weave_py.cli.replacement import check_replacement
 
-        check_replacement(flags, db_prefix)
+        check_replacement(flags, environment, db_prefix)
     previous_start = _check_previous_start(flags, environment, db_prefix, log_path)
     if replacing:
         environment["WEAVE_REPLACE"] = "1"

@@ -9,7 +9,7 @@ import errno
 import glob
 import os
 import socket
-from collections.abc import Iterator, Set
+from collections.abc import Iterator, Mapping, Set
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from itertools import combinations
 from pathlib import Path
@@ -42,10 +42,10 @@ class _Listener(NamedTuple):
         return ip.version == self.ip.version and (ip == self.ip or ip.is_unspecified or self.ip.is_unspecified)
 
 
-def check_replacement(flags: Flags, db_prefix: str) -> None:
+def check_replacement(flags: Flags, environment: Mapping[str, str], db_prefix: str) -> None:
     """Raise CliError unless a router with these valid flags can take the place of the running one."""
     _check_replaceable(db_prefix, flags.http_address)
-    settings = Settings(flags.arguments, password_file="")
+    settings = Settings(flags.arguments, environment, password_file="")
     for problem in map(split_peer, settings.peers):
         if isinstance(problem, str):
             raise CliError(f"weave launch: {problem}")

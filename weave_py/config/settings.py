@@ -1,6 +1,7 @@
 """The router's settings: the validated flags, and the values that depend on several flags or on the environment."""
 
 import os
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -106,12 +107,14 @@ class Settings(Flags):
             )
 
     def _check_key_flags(self) -> None:
-        if self.key_file and not self.passwords:
+        # Callers may keep the password file from being read.
+        if self.key_file and not (self.passwords or self.texts.get(Flags.password_file)):
             raise SettingsError("--key-file needs the mesh's password, too: give --password-file")
+        admits_version_1 = Flags.min_protocol_version in self.texts and self.min_protocol_version == 1
         without_proof = {
             Flags.password_optional.name: self.password_optional,
             Flags.trusted_subnets.name: self.trusted_subnets,
-            f"{Flags.min_protocol_version.name} 1": self.min_protocol_version == 1,
+            f"{Flags.min_protocol_version.name} 1": admits_version_1,
         }
         for name, is_given in without_proof.items():
             if is_given and self.requires_keys:
@@ -195,6 +198,9 @@ def normalize_peers(arguments: Sequence[str]) -> list[str]:
         peer = argument.strip().strip("\ufeff")
         if argument and not peer:
             continue
+        if re.search(r"weave(host)?[0-9]+-[\w-]{64}", peer):
+            # No label of a host name is so long. A peer's address would reach the log.
+            raise SettingsError("a token is not a peer: give it to 'weave join'")
         addresses = peer.replace(",", " ").replace(";", " ").split()
         if len(addresses) > 1 or peer[-1:] in (",", ";"):
             raise SettingsError(f"{argument!r} is not one peer: separate peers with spaces: {' '.join(addresses)}")
