@@ -30,8 +30,8 @@ def encode_frame(prefix: str, body: bytes) -> str:
 
 
 def strip_pasted(given: str) -> str:
-    """Remove white space, quotes and a byte order mark from a token."""
-    return "".join(given.split()).strip("\ufeff'\"")
+    """Remove white space, plain or typographic quotes, and a byte order mark from a token."""
+    return "".join(given.split()).strip("\ufeff'\"\u2018\u2019\u201a\u201c\u201d\u201e")
 
 
 def decode_frame(prefix: str, token: str) -> bytes:

@@ -1,4 +1,4 @@
-"""Finds out what this host has already: a configuration, a state, a router, a password and a key."""
+"""Finds out what this host has already: a configuration, a state, a router and a password."""
 
 import contextlib
 import os
@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from linux.errors import HostError
-from mesh.base.names import PeerName
+from mesh.base.names import InvalidPeerNameError, PeerName
 from weave_py.arguments.fields import InvalidValueError
 from weave_py.cli.lifecycle import find_db_prefix
 from weave_py.config.flags import FLAGS, ConfigError, FlagError, Flags
@@ -14,15 +14,17 @@ from weave_py.config.host_config import read_host_config
 from weave_py.config.passwords import PasswordError, read_password_file
 from weave_py.config.settings import SettingsError
 from weave_py.console.client import CliError, NoRouterError, fetch_report
+from weave_py.ipam.interfaces import IpamError
 from weave_py.membership.configuration import FlagTexts, is_set_up, read_configured_flags
-from weave_py.membership.key_file import read_key_file
-from weave_py.membership.statements import Credentials, MembershipError
+from weave_py.membership.statements import MembershipError
 from weave_py.runtime.report_types import Report
 from weave_py.store.file import derive_lock_path
 from weave_py.store.last_start import hash_passwords, read_record
 from weave_py.store.passwords import PasswordFile, read_used_password
 from weave_py.store.store import read_direct_peers, read_peer_name
 from weave_py.store.stored_range import find_stored_range, read_ring_owners
+
+_INPUT_ERRORS = (ConfigError, InvalidPeerNameError, InvalidValueError, IpamError, PasswordError, SettingsError)
 
 
 @contextlib.contextmanager
@@ -34,11 +36,9 @@ def report_errors(command: str) -> Iterator[None]:
         yield
     except FlagError as error:
         raise CliError(f"weave {command}: {error.reason}. {error.suggestion}".rstrip(". ")) from None
-    except (CliError, ConfigError, HostError, InvalidValueError, PasswordError, SettingsError) as error:
-        raise CliError(f"weave {command}: {error}") from None
     except BrokenPipeError:
         raise
-    except OSError as error:
+    except (CliError, HostError, OSError, *_INPUT_ERRORS) as error:
         raise CliError(f"weave {command}: {error}") from None
 
 
@@ -75,10 +75,6 @@ class Host:
         if self.report and len(self.report["Router"]["Peers"]) > 1:
             return True
         return bool(read_ring_owners(self.db_prefix) - {self.name} or read_direct_peers(self.db_prefix))
-
-    def read_credentials(self) -> Credentials | None:
-        path = self.flags.get(Flags.key_file)
-        return read_key_file(Path(path)) if path and os.path.exists(path) else None
 
     def find_passwords(self) -> tuple[bytes, ...]:
         """Return the passwords of the last router, the used one first; if it had none, the configured ones.

@@ -1,18 +1,20 @@
 """`weave init`: makes this host the first of a new mesh, or gives the mesh that it is in an authority."""
 
+import contextlib
 import secrets
 import socket
 from ipaddress import IPv4Interface, IPv4Network
 from pathlib import Path
 
+from linux.errors import HostError
 from linux.netlink.routes import find_route_overlap
-from mesh.base.names import PeerName
 from weave_py.config.flags import Flags
 from weave_py.config.passwords import parse_password, read_password_file
 from weave_py.console.terminal import print_hint
 from weave_py.membership.authority import find_authority_file, open_authority
-from weave_py.membership.configuration import FlagTexts, format_flags
+from weave_py.membership.configuration import FlagTexts, find_config_file, format_flags
 from weave_py.membership.host import Host, derive_label, report_errors
+from weave_py.membership.key_file import read_key_file
 from weave_py.membership.rollback import Rollback, lock_host
 from weave_py.membership.setup import Member, merge_flags, parse_router_flags, print_outcome, set_up_member
 from weave_py.membership.statements import Credentials, MembershipError, parse_label
@@ -33,18 +35,18 @@ def create_mesh(*arguments: str, keys_optional: bool = False) -> int:
         flags, passwords = merge_flags(host, given, keys_optional=keys_optional), _choose_passwords(host, given)
         if not host.has_state:
             flags = {**_choose_subnets(Flags(format_flags(flags))), **flags}
-        elif not keys_optional and host.read_credentials() is None and host.has_peers():
+        elif not keys_optional and Flags.key_file not in host.flags and host.has_peers():
             raise MembershipError(
                 "this host is in a mesh without keys: add --keys-optional to introduce them, or run 'weave reset' first"
             )
         label, peers = _choose_label(flags), host.configured.operands
         rollback = Rollback(host)
         with rollback.undo_on_failure():
-            credentials = _certify_host(host, label, host.name or Flags(format_flags(flags)).name, rollback)
+            credentials = _certify_host(host, label, Flags(format_flags(flags)), rollback)
             member = Member(label, passwords, credentials, flags, peers)
             addresses = set_up_member(host, member, rollback, awaits_link=bool(peers) and not host.has_state)
         print_outcome(label, addresses)
-    print_hint(f"Next: 'weave invite NAME' for each further host. Keep a backup of {find_authority_file().parent}.")
+    print_hint(f"Back up {find_authority_file().parent} and {find_config_file()}. Next: 'weave invite NAME'.")
     return 0
 
 
@@ -80,14 +82,25 @@ def _choose_subnets(flags: Flags) -> FlagTexts:
     return {Flags.ipalloc_range: text, Flags.ipalloc_default_subnet: str(subnet)}
 
 
-def _certify_host(host: Host, label: str, name: PeerName | None, rollback: Rollback) -> Credentials:
+def _certify_host(host: Host, label: str, flags: Flags, rollback: Rollback) -> Credentials:
     """Return this host's valid key, or a new one. An authority is created if there is none."""
-    path, present = find_authority_file(), host.read_credentials()
-    if not path.exists():
+    path, present = find_authority_file(), None
+    if flags.key_file:
+        # A lost or damaged key is issued again.
+        with contextlib.suppress(HostError):
+            present = read_key_file(Path(flags.key_file))
+    if is_new := not path.exists():
+        if flags.requires_keys:
+            raise MembershipError(
+                f"this host has joined a mesh, and lacks {path}: to start another mesh, run 'weave reset' first; to "
+                "replace a lost authority, give all hosts --keys-optional, and then invite each again"
+            )
         rollback.save_files([path, Path(f"{path}.lock")])
     with open_authority(path, create=True) as authority:
-        if present and present.authority != authority.public:
-            raise MembershipError("this host has joined a mesh: to start another, run 'weave reset' first")
-        if present and present.certificate in authority.list_valid() and present.certificate.label == label:
-            return present
-        return authority.issue_credentials(label, name)
+        if present and not is_new and present.authority != authority.public:
+            raise MembershipError(f"this host has joined a mesh, and {path} belongs to another: move that file away")
+        if present is None or present.certificate not in authority.list_valid():
+            return authority.issue_credentials(label, host.name or flags.name)
+        if present.certificate.label != label:
+            raise MembershipError(f"this host's key fixes its name, {present.certificate.label}: give that --nickname")
+        return present

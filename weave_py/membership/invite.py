@@ -79,6 +79,8 @@ def _issue_credentials(label: str, report: Report) -> Credentials:
         names = _find_peers(label, report) - {certificate.name for certificate in authority.certificates}
         if len(names) > 1:
             raise MembershipError(f"{len(names)} peers are called {label}: give each its own --nickname first")
+        if any(certificate.label == label for certificate in authority.list_valid()):
+            print_hint(f"{label} was invited before: this token is only for that host, or for its replacement.")
         return authority.issue_credentials(label, next(iter(names), None))
 
 

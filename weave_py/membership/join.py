@@ -10,15 +10,23 @@ from weave_py.arguments.parser import Other, Syntax, scan_arguments
 from weave_py.config.flags import FLAGS, Flags
 from weave_py.config.hide_argv import hide_argument
 from weave_py.console.terminal import print_hint
+from weave_py.membership.configuration import find_config_file
 from weave_py.membership.host import Host, derive_label, report_errors
 from weave_py.membership.rollback import Rollback, lock_host
-from weave_py.membership.setup import Member, merge_flags, parse_router_flags, print_outcome, set_up_member
+from weave_py.membership.setup import (
+    Member,
+    merge_flags,
+    parse_router_flags,
+    print_outcome,
+    print_warning,
+    set_up_member,
+)
 from weave_py.membership.statements import MembershipError
 from weave_py.membership.token import MESH_FLAGS, PREFIX, IncompleteTokenError, Token, decode_token
 
 _SET_BY_TOKEN = (*MESH_FLAGS, Flags.name, Flags.nickname, Flags.password, Flags.password_file)
 # What precedes the token in the output of `weave invite`.
-_COMMAND = re.compile(r"\A\W*weave\s+join\s+(--keys-optional\s+)?")
+_COMMAND = re.compile(r"\A\W*(?:sudo\s+)?weave\s+join\s+(--keys-optional\s+)?")
 _MAX_INPUT_BYTES = 1 << 17
 
 
@@ -37,6 +45,8 @@ def join_mesh(*arguments: str, keys_optional: bool = False) -> int:
             with rollback.undo_on_failure():
                 addresses = set_up_member(host, member, rollback, awaits_link=True)
         print_outcome(token.label, addresses)
+    if host.has_state and host.configured.operands not in ([], member.peers):
+        print_warning(f"PEERS in {find_config_file()} now lists {' '.join(member.peers)}: remove any that is wrong")
     return 0
 
 
@@ -76,14 +86,18 @@ def _plan_member(host: Host, token: Token, given: Flags, *, keys_optional: bool)
     if keys_optional and token.credentials is None:
         raise MembershipError("--keys-optional needs a token with a key: run 'weave init --keys-optional' on one host")
     flags = merge_flags(host, given, keys_optional=keys_optional)
-    # Without the mesh's own port, a peer is spelt as the host may know it already.
-    peers = [peer.removesuffix(f":{token.flags.get(Flags.port, Flags.port.default)}") for peer in token.peers]
-    if not host.has_state:
+    if host.has_state:
+        passwords, known = host.find_passwords(), host.configured.operands
+        _check_same_member(host, token, passwords)
+        # Peers dial this host at its present port.
+        flags = {**flags, **{flag: text for flag, text in token.flags.items() if flag is not Flags.port}}
+    else:
+        passwords, known = (token.password,), []
         own = {flag: text for flag, text in flags.items() if flag not in (*_SET_BY_TOKEN, Flags.key_file)}
-        return Member(token.label, [token.password], token.credentials, {**token.flags, **own}, peers)
-    passwords = host.find_passwords()
-    _check_same_member(host, token, passwords)
-    peers = list(dict.fromkeys([*host.configured.operands, *peers]))
+        flags = {**token.flags, **own}
+    # Without the router's own port, a peer is spelt as the host may know it already.
+    port = flags.get(Flags.port, Flags.port.default)
+    peers = list(dict.fromkeys([*known, *(peer.removesuffix(f":{port}") for peer in token.peers)]))
     return Member(token.label, passwords, token.credentials, flags, peers)
 
 

@@ -21,6 +21,7 @@ from weave_py.cli import setup_systemd
 from weave_py.cli.lifecycle import check_stoppable, run_systemctl, show_progress
 from weave_py.cli.reset import is_reset
 from weave_py.config.flags import Flags
+from weave_py.config.passwords import read_password_file
 from weave_py.config.settings import Settings
 from weave_py.console.client import JSON_TYPE, call_router, fetch_report
 from weave_py.console.timing import TIMING
@@ -89,7 +90,7 @@ def merge_flags(host: Host, given: Flags, *, keys_optional: bool) -> FlagTexts:
 def set_up_member(host: Host, member: Member, rollback: Rollback, *, awaits_link: bool) -> str:
     """Configure and start the router, expose the host, and return its addresses. A second run restarts nothing."""
     flags = _complete_flags(member)
-    _check_host(host, flags, member.peers)
+    _check_host(host, flags, member)
     files = {find_password_file(): b"".join(password + b"\n" for password in member.passwords)}
     if member.credentials:
         files[find_key_file()] = encode_key_file(member.credentials)
@@ -133,15 +134,17 @@ def _complete_flags(member: Member) -> FlagTexts:
     return flags
 
 
-def _check_host(host: Host, flags: FlagTexts, peers: Sequence[str]) -> None:
+def _check_host(host: Host, flags: FlagTexts, member: Member) -> None:
     # The password file may not exist yet.
-    settings = Settings([*format_flags(flags), *peers], {Flags.password.variable: "any"}, password_file="")
+    settings = Settings([*format_flags(flags), *member.peers], {}, password_file="")
     if settings.ipalloc_range is None:
         raise MembershipError("this host needs an address, but --ipalloc-range is empty: configure a range")
     if host.report:
         check_stoppable()
     if host.has_state:
         return
+    if (path := find_password_file()).exists() and member.passwords[0] not in read_password_file(str(path)).values:
+        raise MembershipError(f"{path} is from an earlier mesh: restore its {find_config_file()} too, or delete it")
     if not is_reset(host.db_prefix, DEFAULT_BRIDGE):
         raise MembershipError("this host has the bridge or state of another mesh: run 'weave reset --force' first")
     if overlap := find_route_overlap(IPv4Interface(str(settings.ipalloc_range)), settings.bridge, ignore_wider=True):
@@ -201,11 +204,13 @@ def print_outcome(label: str, addresses: str) -> None:
     name = f"{label}.{report['DNS']['Domain'].rstrip('.')}" if report.get("DNS") else label
     print(f"This host is {name} ({addresses}).", flush=True)
     if not service.uses_systemd():
-        _warn("without systemd, the router does not survive a reboot: run 'weave launch' at each boot")
+        print_warning("without systemd, the router does not survive a reboot: run 'weave launch' at each boot")
     if report.get("DNS") and identify_resolved() is None:
-        _warn(f"programs on this host resolve names like {name} only once systemd-resolved is installed and runs")
+        print_warning(
+            f"programs on this host resolve names like {name} only once systemd-resolved is installed and runs"
+        )
     elif report.get("DNS") and not _await_name(name):
-        _warn(f"programs on this host do not resolve {name}: check that /etc/resolv.conf names 127.0.0.53")
+        print_warning(f"programs on this host do not resolve {name}: check that /etc/resolv.conf names 127.0.0.53")
     print_firewall_warnings(report)
 
 
@@ -224,8 +229,8 @@ def print_firewall_warnings(report: Report) -> None:
     host = CheckedHost(report, bridge=find_bridge(), port=report["Router"]["Port"], root=True)
     checks = [check for check in CHECKS if check.subject in ("firewall", "forwarding")]
     for finding in run_checks(host, checks).findings:
-        _warn(f"{finding.what}. Remedy: {finding.remedy}")
+        print_warning(f"{finding.what}. Remedy: {finding.remedy}")
 
 
-def _warn(text: str) -> None:
+def print_warning(text: str) -> None:
     print(f"WARNING: {text}", file=sys.stderr)

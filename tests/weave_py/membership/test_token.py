@@ -11,6 +11,7 @@ from hypothesis import given, strategies
 
 from weave_py.config.environment_file import scan_statements, split_words
 from weave_py.config.flags import FlagError, Flags
+from weave_py.config.settings import Settings, SettingsError
 from weave_py.config.tokens import decode_frame, encode_frame
 from weave_py.membership.authority import open_authority
 from weave_py.membership.configuration import find_config_file, read_configured_flags, render_config, replace_lists
@@ -38,7 +39,9 @@ def test_token_carries_a_key_and_shows_no_secret(tmp_path: Path) -> None:
     assert "s3cret" not in repr(token) and repr(token.credentials.seed) not in repr(token)
 
 
-@pytest.mark.parametrize("pasted", [f"\ufeff{TEXT}\r\n", f" '{TEXT}' ", "\n  ".join(textwrap.wrap(TEXT, 7))])
+@pytest.mark.parametrize(
+    "pasted", [f"\ufeff{TEXT}\r\n", f" '{TEXT}' ", f"\u2018{TEXT}\u2019", "\n  ".join(textwrap.wrap(TEXT, 7))]
+)
 def test_white_space_and_quotes_do_no_harm(pasted: str) -> None:
     assert decode_token(pasted) == TOKEN
 
@@ -67,6 +70,11 @@ def test_bad_token_gets_one_line_that_does_not_quote_it(text: str, reason: str) 
     assert "\n" not in str(caught.value) and TEXT[12:24] not in str(caught.value)
 
 
+def test_token_is_refused_as_a_peer() -> None:
+    with pytest.raises(SettingsError, match=r"^a token is not a peer: give it to 'weave join'$"):
+        Settings([TEXT], {})
+
+
 def test_pieces_of_a_token_are_told_from_flags() -> None:
     flags, pieces = split_arguments(["--mtu", "1300", "weavehost1-A", "-bC", "--dE9", "--no-fastdp"])
     assert (flags.given, pieces) == ({"mtu": "1300", "no-fastdp": "true"}, ["weavehost1-A", "-bC", "--dE9"])
@@ -82,7 +90,7 @@ def test_unusable_flag_is_refused_without_the_token(flag: str, reason: str) -> N
 
 
 def test_input_ends_with_the_token_on_a_terminal_and_is_bounded_in_a_pipe() -> None:
-    line = f"weave join '{TEXT[:50]}\n{TEXT[50:]}'\n"
+    line = f"sudo weave join '{TEXT[:50]}\n{TEXT[50:]}'\n"
     master, slave = os.openpty()
     with open(master, "wb", buffering=0) as keyboard, open(slave, "rb") as terminal:
         keyboard.write(line.encode())
