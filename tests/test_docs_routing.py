@@ -64,7 +64,10 @@ def read_section(page: str, heading: str) -> str:
 
 def follow_section(page: str, heading: str, shells: dict[str, Shell], *hosts: str) -> str:
     text = read_section(page, heading)
-    follow_session(text, {host: shells[host] for host in hosts})
+    # These hosts have no systemd.
+    follow_session(
+        text.replace("systemctl restart weave", "weave launch --replace"), {host: shells[host] for host in hosts}
+    )
     return text
 
 
