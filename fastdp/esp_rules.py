@@ -20,8 +20,8 @@ from linux.nft import own_tables, readback
 from linux.nft.elements import Key
 from linux.nft.expressions import PacketField, TransportProtocol
 from linux.nft.features import has_input_at_postrouting
-from linux.nft.ruleset import Hook, Transaction
-from linux.nft.wire import NftError
+from linux.nft.ruleset import Description, Hook, Transaction
+from linux.nft.wire import NftError, NftSession
 from mesh.base.config import ROUTER_PRIORITY
 
 TABLE = own_tables.ESP.name
@@ -46,11 +46,32 @@ _ICMP_HEADER_BYTES, _VXLAN_FLAGS = 8, b"\x08"
 _EXTERNAL_DEVICE = "vxlan-{}"
 
 
-def ensure_rules(ports: Collection[int], peers: Collection[str], receivers: Mapping[int, int]) -> bool:
-    """Bring the table up to date, and return whether it differed. Raises NftError, OSError.
+class EspTable:
+    """Keeps the table. Comparing it takes milliseconds with many peers, so that is skipped while nothing changes."""
 
-    `receivers` has the local ports for ESP in UDP, by IP version.
-    """
+    def __init__(self) -> None:
+        self._arguments: object = None
+        self._description = own_tables.ESP.describe()
+        # The generation of the host's ruleset before the last successful comparison.
+        self._generation: int | None = None
+
+    def ensure(self, ports: Collection[int], peers: Collection[str], receivers: Mapping[int, int]) -> bool:
+        """Bring the table up to date, and return whether it differed. Raises NftError, OSError.
+
+        `receivers` has the local ports for ESP in UDP, by IP version.
+        """
+        if (arguments := (set(ports), set(peers), dict(receivers))) != self._arguments:
+            self._description = _describe_table(*arguments)
+            self._arguments, self._generation = arguments, None
+        with NftSession() as session:
+            if (generation := session.get_generation()) == self._generation:
+                return False
+            differences = own_tables.ESP.ensure(self._description, session)
+        self._generation = generation
+        return bool(differences)
+
+
+def _describe_table(ports: Collection[int], peers: Collection[str], receivers: Mapping[int, int]) -> Description:
     change = own_tables.ESP.describe()
     change.add_set(_PORTS, Key.PORT)
     change.add_elements(_PORTS, Key.PORT, sorted(map(str, ports)))
@@ -71,7 +92,7 @@ def ensure_rules(ports: Collection[int], peers: Collection[str], receivers: Mapp
         _add_sender_checks(change, ports)
     if receivers:
         _add_redirection(change, receivers)
-    return bool(own_tables.ESP.ensure(change))
+    return change
 
 
 def _add_icmp_checks(change: Transaction) -> None:

@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from fastdp import esp, udp
 from fastdp.codec import IPV6_EXTRA_BYTES, OVERHEAD_BYTES
-from fastdp.esp_rules import TABLE, ensure_rules
+from fastdp.esp_rules import TABLE, EspTable
 from fastdp.timing import TIMING
 from linux.netlink.xfrm import Xfrm, XfrmDirection, XfrmError, XfrmPolicy, XfrmState
 from linux.nft import own_tables
@@ -264,6 +264,7 @@ class Ipsec:
         self._log = log
         self._selectors: dict[TrafficSelector, _SelectorState] = {}
         self._ports = set(ports)
+        self._table = EspTable()
         # The sockets for ESP in UDP, by IP version.
         self._receivers: dict[int, socket.socket] = {}
         with _translate_errors():
@@ -448,7 +449,7 @@ class Ipsec:
     def _ensure_rules(self) -> bool:
         ports = self._ports | {selector.port for selector in self._selectors}
         receivers = {version: sock.getsockname()[1] for version, sock in self._receivers.items()}
-        return ensure_rules(ports, {selector.remote for selector in self._selectors}, receivers)
+        return self._table.ensure(ports, {selector.remote for selector in self._selectors}, receivers)
 
 
 def remove_ipsec_state() -> list[str]:

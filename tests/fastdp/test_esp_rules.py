@@ -3,13 +3,15 @@
 import contextlib
 import socket
 from collections.abc import Iterator
+from unittest.mock import patch
 
 import pytest
 
 from fastdp import esp
 from fastdp.codec import encode_packet
-from fastdp.esp_rules import count_cleartext_drops, ensure_rules
+from fastdp.esp_rules import EspTable, count_cleartext_drops
 from fastdp.udp import ESP_PORTS, open_esp_socket
+from linux.nft.wire import NftError, NftSession
 from tests.namespaces import namespace, run, within
 
 ENDS = {4: ("10.0.0.1", "10.0.0.2"), 6: ("fd00::1", "fd00::2")}
@@ -44,7 +46,7 @@ def test_only_esp_to_the_vxlan_port_reaches_the_receiver_behind_a_firewall(
     hosts: tuple[str, str], version: int, has_checksum: bool
 ) -> None:
     (here, there), (local, remote) = hosts, ENDS[version]
-    within(here, lambda: ensure_rules({6784}, {remote}, {version: ESP_PORTS[0]}))
+    within(here, lambda: EspTable().ensure({6784}, {remote}, {version: ESP_PORTS[0]}))
     with open_socket(here, version, ESP_PORTS[0]) as receiver, open_socket(there, version, 6784) as sender:
         sender.setsockopt(socket.SOL_SOCKET, _SO_NO_CHECK, not has_checksum)
         sender.sendto(VXLAN, (local, 6784))
@@ -61,7 +63,7 @@ def test_only_esp_to_the_vxlan_port_reaches_the_receiver_behind_a_firewall(
 @pytest.mark.parametrize("version", [4, 6])
 def test_esp_in_udp_leaves_and_vxlan_does_not(hosts: tuple[str, str], version: int) -> None:
     (here, there), (_, remote) = hosts, ENDS[version]
-    within(here, lambda: ensure_rules({6784}, {remote}, {}))
+    within(here, lambda: EspTable().ensure({6784}, {remote}, {}))
     with open_socket(here, version, 6784) as sender, open_socket(there, version, 6784) as receiver:
         for cleartext in (VXLAN, b""):
             with pytest.raises(PermissionError):
@@ -73,7 +75,7 @@ def test_esp_in_udp_leaves_and_vxlan_does_not(hosts: tuple[str, str], version: i
 @pytest.mark.parametrize("version", [4, 6])
 def test_icmp_error_to_a_peer_quotes_no_vxlan(hosts: tuple[str, str], version: int) -> None:
     (here, there), (local, remote) = hosts, ENDS[version]
-    within(here, lambda: ensure_rules({6784}, {remote}, {}))
+    within(here, lambda: EspTable().ensure({6784}, {remote}, {}))
     # Without ESP, the datagrams must be rejected before they are dropped as cleartext.
     firewall = "table inet fw { chain in { type filter hook input priority -10; meta l4proto udp reject; }; }"
     run("ip", "netns", "exec", here, "nft", firewall)
@@ -110,8 +112,24 @@ def test_socket_for_esp_takes_the_first_free_port(version: int) -> None:
 )
 def test_changed_rules_are_restored(damage: str) -> None:
     with namespace() as host:
-        within(host, lambda: ensure_rules({6784}, (), {}))
-        assert not within(host, lambda: ensure_rules({6784}, (), {}))
+        within(host, lambda: EspTable().ensure({6784}, (), {}))
+        assert not within(host, lambda: EspTable().ensure({6784}, (), {}))
         run("ip", "netns", "exec", host, "nft", damage)
-        assert within(host, lambda: ensure_rules({6784}, (), {}))
-        assert not within(host, lambda: ensure_rules({6784}, (), {}))
+        assert within(host, lambda: EspTable().ensure({6784}, (), {}))
+        assert not within(host, lambda: EspTable().ensure({6784}, (), {}))
+
+
+def test_table_is_read_only_after_a_change_of_the_ruleset_or_the_peers() -> None:
+    def ensure(*peers: str) -> bool:
+        return within(host, lambda: table.ensure({6784}, peers, {}))
+
+    table = EspTable()
+    with namespace() as host:
+        assert ensure() and not ensure()
+        with patch.object(NftSession, "dump", side_effect=NftError("unreadable", 0)):
+            assert not ensure()
+            with pytest.raises(NftError):
+                ensure("10.0.0.2")
+        assert ensure("10.0.0.2") and not ensure("10.0.0.2")
+        run("ip", "netns", "exec", host, "nft", "flush set inet weave_esp peers")
+        assert ensure("10.0.0.2")

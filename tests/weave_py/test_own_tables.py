@@ -84,7 +84,7 @@ OWNERS: dict[str, Callable[[], object]] = {
     "host": lambda: Firewall(PLAN).apply(),
     "node": keep_node_firewall,
     "isolated subnets": keep_isolated_subnets,
-    "esp": lambda: esp_rules.ensure_rules({6784}, ADDRESSES, {4: 4500, 6: 4501}),
+    "esp": lambda: esp_rules.EspTable().ensure({6784}, ADDRESSES, {4: 4500, 6: 4501}),
     "senders": lambda: senders.SenderPrograms.label_bridge(Mock(), "weave", ["vxlan-6784"]),
     "flow cache": keep_flow_cache,
     "gateway": keep_gateway,
