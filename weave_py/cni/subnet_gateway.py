@@ -32,6 +32,7 @@ from weave_py.runtime.timing import TIMING
 from weave_py.store.store import Store, StoreError
 
 _SUBNETS_KEY = "cni subnets"
+_STEP_PAUSE_S = 0.5  # rate limit, since our own change of the rules causes another step
 
 
 class SubnetGateway:
@@ -109,6 +110,7 @@ class SubnetGateway:
         text = " ".join(map(str, sorted(self._subnets)))
         if text != (await asyncio.to_thread(self._store.flag, _SUBNETS_KEY) or ""):
             await asyncio.to_thread(self._store.set_flag, _SUBNETS_KEY, text)
+        await asyncio.sleep(_STEP_PAUSE_S)
 
     async def _reconcile(self, *added: IPv4Network) -> None:
         async with self._exposure.lock:

@@ -3,13 +3,16 @@
 import asyncio
 import errno
 import logging
+import time
 from unittest.mock import Mock
 
 import pytest
 
 from lab.net import NETNS, inside, run
 from linux.netns import run_in_namespace
-from linux.nft import readback
+from linux.nft import audit, readback
+from linux.nft.expressions import accept
+from linux.nft.own_tables import FIREWALL
 from linux.nft.wire import NftError
 from tests.namespaces import namespace
 from weave_py.bridge.firewall import isolated_subnets
@@ -34,6 +37,30 @@ def test_flushed_ruleset_is_restored_without_waiting_for_the_interval(monkeypatc
     with namespace() as host:
         run(*inside(host, "nft", "add", "table", "inet", "weave"))
         run_in_namespace(str(NETNS / host), lambda: asyncio.run(flush_rules(host)))
+
+
+def test_rules_that_never_compare_equal_are_rewritten_at_a_limited_rate(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def measure_pause() -> float:
+        async def write_rules() -> None:
+            rules = FIREWALL.describe()
+            rules.add_chain("isolated")
+            rules.add_rule("isolated", accept())
+            if FIREWALL.ensure(rules):
+                await writes.put(time.monotonic())
+
+        exposure = Mock(bridge="weave", exposed=(), lock=asyncio.Lock(), restored=asyncio.Event())
+        exposure.restored.set()
+        gateway = SubnetGateway(exposure, Mock(flag=lambda name: ""), (), None, logging.getLogger())
+        monkeypatch.setattr(gateway, "_reconcile", write_rules)
+        writes, task = asyncio.Queue[float](), asyncio.create_task(gateway.run())
+        async with asyncio.timeout(60):
+            first, second = await writes.get(), await writes.get()
+        task.cancel()
+        return second - first
+
+    monkeypatch.setattr(audit, "_decode_plain_expression", lambda encoded: object())
+    with namespace() as host:
+        assert run_in_namespace(str(NETNS / host), lambda: asyncio.run(measure_pause())) > 0.4
 
 
 def test_unreadable_rules_do_not_count_as_absent(monkeypatch: pytest.MonkeyPatch) -> None:
