@@ -14,7 +14,7 @@ import re
 import struct
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from enum import Enum, StrEnum, auto
+from enum import IntEnum, StrEnum, auto
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -59,11 +59,15 @@ class Kind(StrEnum):
     COUNTER = auto()
 
 
-class Repair(Enum):
-    """What an object needs: to be created or completed, emptied and filled, deleted and created, or deleted."""
+class Repair(IntEnum):
+    """What an object needs: to be completed, emptied and filled, created, deleted and created, or deleted.
 
-    ADD = auto()
+    Each repair makes the earlier ones needless.
+    """
+
+    COMPLETE = auto()
     REFILL = auto()
+    ADD = auto()
     REPLACE = auto()
     DELETE = auto()
 
@@ -133,7 +137,8 @@ def compare_table(
     differences = list(_list_differences(description, expected, reader.contents))
     # A table in which nothing is wanted need not exist.
     if differences if state is None else state.is_dormant:
-        differences.insert(0, Difference(Kind.TABLE, table, Repair.ADD, "the table is gone"))
+        text = "the table is gone" if state is None else "the table is dormant"
+        differences.insert(0, Difference(Kind.TABLE, table, Repair.ADD, text))
     return differences
 
 
@@ -254,7 +259,7 @@ def _list_differences(description: Description, expected: _Contents, actual: _Co
         missing, surplus = len(wanted - present), 0 if name in description.open_sets else len(present - wanted)
         if missing or surplus:
             # A new interval may overlap an old one.
-            repair = Repair.REFILL if surplus or declaration[0] & SET_INTERVAL else Repair.ADD
+            repair = Repair.REFILL if surplus or declaration[0] & SET_INTERVAL else Repair.COMPLETE
             yield Difference(Kind.SET, name, repair, f"set {name}: {missing} elements missing, {surplus} too many")
 
 

@@ -22,7 +22,7 @@ from linux.nft.wire import NftError, NftMessage, NftSession
 
 
 class Table(NamedTuple):
-    """A table that we write. If it `is_shared`, several owners each describe some of its objects, and ignore the rest.
+    """A table of nftables. If it `is_shared`, several owners each describe some of its objects, and ignore the rest.
 
     Methods block, and raise NftError or OSError. Without a session, they act in the calling thread's namespace.
     """
@@ -62,7 +62,7 @@ class Table(NamedTuple):
     def repair(
         self, description: Description, differences: Sequence[Difference], session: NftSession | None = None
     ) -> None:
-        """Write the differing objects, which must use no anonymous sets. Of two entries for one, the later counts."""
+        """Write the differing objects, which must use no anonymous sets. Of two repairs, the greater is made."""
         if not differences:
             return
         with _use_session(session) as channel:
@@ -70,7 +70,7 @@ class Table(NamedTuple):
             try:
                 channel.commit(self._build_repair(description, differences))
             except NftError:
-                if self.is_shared or all(one.repair in (Repair.ADD, Repair.REFILL) for one in differences):
+                if self.is_shared or all(one.repair < Repair.REPLACE for one in differences):
                     raise
                 # Another program may have added objects that cannot be deleted by name, such as anonymous ones.
                 channel.commit([*self._build_removal(), *description.messages])
@@ -98,7 +98,7 @@ class Table(NamedTuple):
         return change.messages
 
     def _build_repair(self, description: Description, differences: Collection[Difference]) -> list[NftMessage]:
-        repairs = {(one.kind, one.name): one.repair for one in differences}
+        repairs = {(one.kind, one.name): one.repair for one in sorted(differences, key=lambda one: one.repair)}
         described = [(audit.identify_object(message), message) for message in description.messages]
         if Repair.REPLACE in repairs.values():
             # An object cannot be deleted while a rule refers to it.

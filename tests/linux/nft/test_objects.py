@@ -167,7 +167,7 @@ FOREIGN = [
     ("add counter inet weave_npc theirs", ["counter theirs: foreign"]),
     ("flush table inet weave_npc", ["rules of chain class", "rules of chain ingress"]),
     ("delete table inet weave_npc", ["the table is gone"]),
-    ("add table inet weave_npc { flags dormant; }", ["the table is gone"]),
+    ("add table inet weave_npc { flags dormant; }", ["the table is dormant"]),
     ("add chain inet weave_npc ingress { policy drop; }", ["chain ingress: changed"]),
 ]
 

@@ -47,9 +47,9 @@ class QueueTable:
         if not (differences := POLICY_NAMES.compare(description, self.channel)):
             return
         # The flow cache ends a pod's leases when it sees the pod's element, and a new server concerns all pods.
-        renewals = [Difference(Kind.SET, pod_set, Repair.REFILL) for pod_set, *_ in _FAMILIES.values()]
-        if {one.name for one in differences} - {one.name for one in renewals}:
-            differences = renewals + differences
+        pod_sets = [pod_set for pod_set, *_ in _FAMILIES.values()]
+        if any(one.name not in pod_sets for one in differences):
+            differences += [Difference(Kind.SET, name, Repair.REFILL) for name in pod_sets]
         try:
             POLICY_NAMES.repair(description, differences, self.channel)
         except NftError as error:

@@ -77,6 +77,7 @@ class EgressNames:
         self._tasks = asyncio.TaskGroup()
         self._changed = asyncio.Event()
         self._settled = asyncio.Event()
+        self._check_timer: asyncio.TimerHandle | None = None
         self._needs_repair = True
         self._is_paused = False
         self._failures = 0
@@ -328,8 +329,13 @@ class EgressNames:
             if kind == NLMSG_OVERRUN or kind & 0xFF == DELTABLE or changes_elements:
                 self._needs_repair = is_due = True
             is_due |= TABLE.encode() in payload
-        if is_due:
-            self._loop.call_later(TIMING.audit_debounce, self._schedule_reconcile)
+        # A single timer also limits the rate of writes, each of which causes a notification.
+        if is_due and self._check_timer is None:
+            self._check_timer = self._loop.call_later(TIMING.audit_debounce, self._on_check_due)
+
+    def _on_check_due(self) -> None:
+        self._check_timer = None
+        self._schedule_reconcile()
 
     # --- periodic work ---
 
