@@ -17,7 +17,7 @@ def _get_docker_bridge() -> str:
 
 def check_host() -> int:
     """`weave setup`. Unlike Weave Net's, it has nothing to download, so it only checks the router's requirements."""
-    from linux.nft import readback
+    from linux.nft.own_tables import FIREWALL
     from linux.nft.wire import NftError
 
     if os.geteuid() != 0:
@@ -27,7 +27,7 @@ def check_host() -> int:
     if shutil.which("ip") is None:
         print("the program 'ip' is missing: the router works without it, but troubleshooting needs it", file=sys.stderr)
     try:
-        readback.list_tables()
+        FIREWALL.exists()
     except (NftError, OSError) as error:
         raise CliError(f"this kernel has no nftables ({error}): load the nf_tables module") from error
     print_hint("Checked root privileges, /dev/net/tun and nftables: this host can run the router. Next: 'weave init'.")

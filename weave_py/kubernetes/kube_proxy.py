@@ -9,8 +9,8 @@ from collections.abc import AsyncIterator, Iterator, Sequence
 from ipaddress import ip_network
 from typing import Any, NamedTuple
 
-from linux.nft import readback
 from linux.nft.ruleset import Family
+from linux.nft.table import Table
 from linux.nft.wire import NftError
 from weave_py.bridge.foreign_rules import legacy
 from weave_py.bridge.foreign_rules.services import FILTER_CHAINS
@@ -75,7 +75,7 @@ def may_have_proxy_rules() -> bool:
     """Return False if this node has no rules of kube-proxy, in any mode, as with another proxy. Blocks."""
     try:
         return any(
-            "kube-proxy" in readback.list_tables(family) or readback.find_chain("nat", "KUBE-SERVICES", family)
+            Table("kube-proxy", family).exists() or Table("nat", family).has_chain("KUBE-SERVICES")
             for family in (Family.IP, Family.IP6)
         ) or not legacy.list_chains().isdisjoint(FILTER_CHAINS)
     except (NftError, OSError):

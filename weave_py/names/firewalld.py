@@ -13,8 +13,8 @@ from collections.abc import Collection
 
 from linux.errors import HostError, as_host_error
 from linux.netlink.session import Session
-from linux.nft import readback
 from linux.nft.events import watch_tables
+from linux.nft.table import Table
 from linux.nft.wire import NftError
 from weave_py.bridge.programs import find_program
 from weave_py.runtime.reconciler import Reconciler
@@ -59,7 +59,7 @@ def _open_addresses(addresses: Collection[str]) -> None:
         return
     failure = "unable to open the DNS server's address in firewalld"
     with as_host_error(failure, NftError, subprocess.SubprocessError):
-        if _TABLE not in readback.list_tables():
+        if not Table(_TABLE).exists():
             return
         command = [program, *(f"--add-rich-rule={_format_rule(address)}" for address in addresses)]
         result = subprocess.run(command, capture_output=True, text=True, timeout=_TIMEOUT_S, check=False)

@@ -13,8 +13,8 @@ from pathlib import Path
 
 from linux.netlink.links import list_links
 from linux.netlink.routes import find_route_overlap
-from linux.nft import readback
 from linux.nft.ruleset import Family
+from linux.nft.table import Table
 from linux.nft.wire import NftError
 from weave_py.bridge.foreign_rules import index, legacy
 from weave_py.bridge.programs import find_legacy_iptables
@@ -52,7 +52,7 @@ RANGE_OVERLAP = ProblemType(
 
 @dataclass(frozen=True, slots=True)
 class OtherNetwork:
-    """How to recognise another network: patterns for its devices, chains and nftables tables, and its agent's name.
+    """How to recognise another network: patterns for its devices and chains, and the names of its agent and tables.
 
     `programs` is the directory in which its eBPF programs are pinned. Removing it detaches them.
     """
@@ -61,14 +61,16 @@ class OtherNetwork:
     devices: tuple[str, ...]
     chains: str
     agent: str
-    tables: str = ""
+    tables: tuple[str, ...] = ()
     programs: str = ""
 
 
 NETWORKS = (
-    OtherNetwork("flannel", ("flannel.*", "flannel-v6.*", "cni0"), "FLANNEL-*", "flanneld", "flannel-ipv[46]"),
     OtherNetwork(
-        "Calico", ("vxlan.calico", "vxlan-v6.calico", "wireguard.cali", "cali*"), "cali-*", "calico-node", "calico"
+        "flannel", ("flannel.*", "flannel-v6.*", "cni0"), "FLANNEL-*", "flanneld", ("flannel-ipv4", "flannel-ipv6")
+    ),
+    OtherNetwork(
+        "Calico", ("vxlan.calico", "vxlan-v6.calico", "wireguard.cali", "cali*"), "cali-*", "calico-node", ("calico",)
     ),
     OtherNetwork(
         "Cilium",
@@ -82,7 +84,7 @@ NETWORKS = (
 
 def find_other_networks(host: CheckedHost) -> Iterator[Finding]:
     """The leftovers of other networks whose agent is not running."""
-    devices, chains, tables = [link.name for link in list_links()], _list_chains(), _list_tables()
+    devices, chains = [link.name for link in list_links()], _list_chains()
     for network in NETWORKS:
         leftovers, removal = [], []
         if matches := [name for name in devices if any(fnmatchcase(name, pattern) for pattern in network.devices)]:
@@ -92,10 +94,9 @@ def find_other_networks(host: CheckedHost) -> Iterator[Finding]:
             leftovers.append(f"chains {network.chains}")
             prefix = network.chains.rstrip("*")
             removal += [f"{program}-save | grep -v {prefix} | {program}-restore" for program in sorted(programs)]
-        for family, name in tables:
-            if fnmatchcase(name, network.tables):
-                leftovers.append(f"table {family} {name}")
-                removal.append(f"nft delete table {family} {name}")
+        for table in _find_tables(network.tables):
+            leftovers.append(str(table))
+            removal.append(f"nft delete {table}")
         if network.programs and (host.files / network.programs).is_dir():
             leftovers.append("eBPF programs")
             removal.append(f"rm -r {host.files / network.programs}")
@@ -117,12 +118,11 @@ def _list_chains() -> set[tuple[str, str]]:
     return chains
 
 
-def _list_tables() -> list[tuple[str, str]]:
-    """List the family and the name of every nftables table for IPv4 or IPv6."""
+def _find_tables(names: tuple[str, ...]) -> list[Table]:
+    """Return the nftables tables for IPv4 or IPv6 that have one of these names."""
+    tables = (Table(name, family) for family in (Family.IP, Family.IP6) for name in names)
     with contextlib.suppress(NftError):
-        return [
-            (family.name.lower(), name) for family in (Family.IP, Family.IP6) for name in readback.list_tables(family)
-        ]
+        return [table for table in tables if table.exists()]
     return []
 
 

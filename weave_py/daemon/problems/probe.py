@@ -11,7 +11,7 @@ import sys
 from collections.abc import Callable
 
 from linux.netlink.rtnetlink import Rtnetlink
-from linux.nft import readback
+from linux.nft.own_tables import FIREWALL
 from linux.nft.wire import NftError
 
 _TUNSETIFF, _TAP_WITHOUT_HEADER = 0x400454CA, 0x1002
@@ -34,7 +34,7 @@ def main() -> None:
             "bridge": lambda: host.add_bridge("probe-bridge", "02:00:00:00:00:01"),
             "veth": lambda: host.add_veth("probe-veth", 1500, "probe-peer"),
             "vxlan": lambda: host.add_vxlan("probe-vxlan", 1376, 6784),
-            "nftables": readback.list_tables,
+            "nftables": FIREWALL.exists,
         }
         for feature, attempt in probes.items():
             try:

@@ -11,8 +11,8 @@ from typing import NamedTuple
 
 from linux.netlink.rtnetlink import Link, Rtnetlink
 from linux.netlink.rtnetlink.address import RT_SCOPE_LINK, AddressEntry
-from linux.nft.readback import list_chains, list_tables
 from linux.nft.ruleset import Family
+from linux.nft.table import Table
 from weave_py.npc.model.ranges import Network
 from weave_py.npc.standalone.results import Attachment
 from weave_py.runtime.finding import abbreviate_names
@@ -136,6 +136,6 @@ def _list_faults(
 
 def list_other_controllers() -> list[str]:
     """Name the tables and chains of other policy controllers. Raises NftError."""
-    tables = [f"table inet {name}" for name in list_tables() if name in _OTHER_TABLES]
-    chains = {name for family in (Family.IP, Family.IP6) for name in list_chains("filter", family)}
-    return tables + [f"chain {name}" for name in _OTHER_CHAINS if name in chains]
+    tables = [f"table inet {name}" for name in _OTHER_TABLES if Table(name).exists()]
+    filters = [Table("filter", family) for family in (Family.IP, Family.IP6)]
+    return tables + [f"chain {name}" for name in _OTHER_CHAINS if any(table.has_chain(name) for table in filters)]
