@@ -80,13 +80,14 @@ class Element(NamedTuple):
 
 
 class SetEntry(NamedTuple):
-    """A set element's key, and its verdict if the set is a verdict map. `is_interval`: the set holds intervals."""
+    """A set element's key, and its verdict if the set is a verdict map. A catch-all element has an empty key."""
 
     key: bytes
-    is_interval: bool
     verdict: Attributes
     # The key is the first value after an interval.
     interval_end: bool = False
+    # In a concatenation of intervals, the last value of each field.
+    last: bytes = b""
 
 
 def list_tables(family: Family = Family.INET, channel: NftSession | None = None) -> tuple[str, ...]:
@@ -194,14 +195,12 @@ def list_set_entries(channel: NftSession, family: int, table: str, name: str) ->
     """Return the elements of a set or map, in a table of any family."""
     replies = _dump_if_exists(GETELEMENT, family, string(1, table) + string(2, name), f"set {table} {name}", channel)
     elements = [parse_attributes(item) for reply in replies for _, item in split_attributes(reply.get(3, b""))]
-    # An interval's end is a flag or a second key, and a catch-all element has a flag and no key.
-    is_interval = any(decode_be(element.get(3)) or 10 in element for element in elements)
     return [
         SetEntry(
             parse_attributes(element.get(1, b"")).get(1, b""),
-            is_interval,
             parse_attributes(parse_attributes(element.get(2, b"")).get(2, b"")),
             bool(decode_be(element.get(3)) & INTERVAL_END),
+            parse_attributes(element.get(10, b"")).get(1, b""),
         )
         for element in elements
     ]

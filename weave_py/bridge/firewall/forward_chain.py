@@ -19,12 +19,11 @@ from typing import NamedTuple
 
 from linux.errors import HostError
 from linux.nft import expressions as nf
-from linux.nft import readback
-from linux.nft.ruleset import ChainPolicy, Family, Hook, Transaction
+from linux.nft.ruleset import Family, Transaction
 from linux.nft.wire import NftError
 from weave_py.bridge.firewall.dns_port import DNS_PORT
 from weave_py.bridge.foreign_rules import legacy
-from weave_py.bridge.foreign_rules.chains import IP_VERSIONS, open_chain, open_legacy_chain
+from weave_py.bridge.foreign_rules.chains import IP_VERSIONS, find_filter_chain, open_chain, open_legacy_chain
 from weave_py.bridge.foreign_rules.closing_rule import ChainEnding
 from weave_py.bridge.foreign_rules.model import COMMENT_PREFIX, OTHER_INTERFACE, Chain, InstalledRule, Traffic, Verdict
 from weave_py.bridge.foreign_rules.tracing import match_exactly
@@ -162,16 +161,9 @@ def _are_in_place(accepts: Sequence[AcceptRule], chain: Chain, family: Family, f
 # --- iptables-nft ---
 
 
-def _find_nft_chain(family: Family, name: str) -> readback.BaseChain | None:
-    if (found := readback.find_chain(TABLE, name, family)) is None:
-        return None
-    drops = found.drops and not readback.is_dormant(TABLE, family)
-    return readback.BaseChain(family, TABLE, name, Hook[name], ChainPolicy.DROP if drops else ChainPolicy.ACCEPT)
-
-
 def _ensure_nft_rules(accepts: Sequence[AcceptRule], family: Family, name: str, is_node: bool) -> bool:
     for attempt in range(_ATTEMPTS):
-        if (base := _find_nft_chain(family, name)) is None:
+        if (base := find_filter_chain(family, name)) is None:
             return False
         with open_chain(base) as chain:
             accepts = _select_needed(accepts, chain)

@@ -31,6 +31,19 @@ def list_foreign_chains(hook: Hook, *, ipv6: bool = False) -> list[readback.Base
     ]
 
 
+def list_chains_for_version(hook: Hook, version: int) -> list[readback.BaseChain]:
+    """Return the foreign chains at a hook that the packets of an IP version pass. Raises NftError, OSError."""
+    return [base for base in list_foreign_chains(hook, ipv6=True) if IP_VERSIONS.get(base.family, version) == version]
+
+
+def find_filter_chain(family: Family, name: str) -> readback.BaseChain | None:
+    """Return a built-in chain of iptables-nft's table `filter`, if it exists. Raises NftError, OSError."""
+    if (found := readback.find_chain(FILTER_TABLE, name, family)) is None:
+        return None
+    drops = found.drops and not readback.is_dormant(FILTER_TABLE, family)
+    return readback.BaseChain(family, FILTER_TABLE, name, Hook[name], ChainPolicy.DROP if drops else ChainPolicy.ACCEPT)
+
+
 def is_iptables_chain(base: readback.BaseChain, table: str = FILTER_TABLE) -> bool:
     """Return whether iptables-nft manages this chain, as a part of the given table."""
     return base.family in IPTABLES and (base.table, base.name) == (table, base.hook.name)

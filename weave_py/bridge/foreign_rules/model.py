@@ -51,6 +51,8 @@ class Traffic(NamedTuple):
     destination_type: int | None = None
     # Conntrack's status bits; 0 for a new connection without NAT.
     status: int | None = None
+    # Whether a conntrack helper, such as the one for FTP, follows the connection or has expected it.
+    has_helper: bool | None = None
 
 
 # Returns whether traffic matches, or None if some of its flows may.

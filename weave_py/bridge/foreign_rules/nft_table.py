@@ -5,7 +5,7 @@ from functools import cache, partial
 
 from linux.netlink.codec import attribute, decode_be, decode_string, nested, string
 from linux.nft import readback
-from linux.nft.ruleset import Family
+from linux.nft.ruleset import SET_INTERVAL, Family
 from linux.nft.wire import NftSession
 from weave_py.bridge.foreign_rules import nftables
 from weave_py.bridge.foreign_rules.model import InstalledRule, Rule
@@ -25,7 +25,11 @@ class NftTable:
         sets = session.dump(readback.GETSET, family, string(1, name), f"the sets of table {name}")
         self._declared = {decode_string(found[2]): found.get(17, b"") + found.get(18, b"") for found in sets}
         self._key_sizes = {decode_string(found[2]): decode_be(found.get(5)) for found in sets}
+        self._flags = {decode_string(found[2]): decode_be(found.get(3)) for found in sets}
         self._of_elements = cache(partial(readback.read_element_expressions, session, family, name))
+
+    def has_intervals(self, name: str) -> bool:
+        return bool(self._flags.get(name, 0) & SET_INTERVAL)
 
     def list_entries(self, name: str) -> Sequence[readback.SetEntry]:
         return readback.list_set_entries(self._session, self._family, self._name, name)

@@ -6,6 +6,7 @@ import socket
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from itertools import pairwise
 from typing import Protocol
 
 from linux.netlink.codec import Attributes, decode_be, decode_string, parse_attributes
@@ -23,6 +24,7 @@ _PER_PACKET_META = {0: "length", 20: "cpu", 24: "random"}
 # A checkpoint also has another priority and packet type.
 _LINK_META = (2, 19)
 _CT_FIELDS = {0: "state", 2: "status", 3: "mark"}
+_CT_HELPER = 6
 _PER_PACKET_CT = {5: "ct expiration", 14: "ct packets", 15: "ct bytes", 16: "ct avgpkt"}
 _LINK_LAYER, _NETWORK, _TRANSPORT = 0, 1, 2
 # By base, offset and size.
@@ -59,7 +61,7 @@ _VERDICTS = {
     -5: Verdict.RETURN,
 }  # fmt: skip
 _VERDICT_REGISTER, _TCP_OPTION = 0, 1
-_REGISTER_BYTES = 4
+_REGISTER_BYTES, _INTERFACE_BYTES = 4, 16
 # The result and the flags of `fib daddr type`.
 _DESTINATION_TYPE = (3, 2)
 _COUNTER_OBJECT, _QUOTA_OBJECT, _LIMIT_OBJECT = 1, 2, 4
@@ -75,6 +77,8 @@ _PER_PACKET_TESTS = frozenset(("quota", "numgen"))
 
 class Sets(Protocol):
     """The sets and maps of a table."""
+
+    def has_intervals(self, name: str) -> bool: ...
 
     def list_entries(self, name: str) -> Sequence[SetEntry]: ...
 
@@ -110,12 +114,20 @@ def _is_in_intervals(value: bytes, entries: Sequence[SetEntry]) -> bool:
     return bool(boundaries) and max(boundaries)[1]
 
 
+def _is_in_interval(first: bytes, end: bytes | None, value: bytes) -> bool:
+    return first <= value and (end is None or value < end)
+
+
+def _is_field_between(field: str, first: bytes, last: bytes, value: object) -> bool:
+    return first <= _ENCODERS[field](value).ljust(_REGISTER_BYTES, b"\0") <= last
+
+
 def _read_value(attribute: bytes) -> bytes:
     return parse_attributes(attribute).get(1, b"")
 
 
 class _RuleParser:
-    """Follows the register that the next test reads. A concatenation fills several, and only `Sets` decides it."""
+    """Follows the register that the next test reads. A concatenation fills several."""
 
     def __init__(self, rule: Rule, sets: Sets) -> None:
         self.rule = rule
@@ -125,6 +137,8 @@ class _RuleParser:
         # The fields that were loaded since the last test; "" for a masked one.
         self._loads: list[str] = []
         self._pair: tuple[str, str] | None = None
+        # The fields that may fill more than one register.
+        self._sizes = {"input": _INTERFACE_BYTES, "output": _INTERFACE_BYTES}
 
     def add_expression(self, kind: str, options: Attributes) -> None:
         rule = self.rule
@@ -198,12 +212,32 @@ class _RuleParser:
 
     def expand_map(self, name: str) -> Iterator[Rule]:
         self._add_element_state(self._sets.read_expressions(name))
-        for entry in self._sets.list_entries(name):
-            if entry.verdict:
-                rule = dataclasses.replace(self.rule, conditions=list(self.rule.conditions))
-                self._require(rule, None if entry.is_interval else partial(operator.eq, entry.key))
-                _apply_verdict(rule, entry.verdict)
-                yield rule
+        entries, has_intervals = self._sets.list_entries(name), self._sets.has_intervals(name)
+        next_keys = dict(pairwise(sorted({entry.key for entry in entries}))) if has_intervals else {}
+        # The catch-all element applies only if no other one does.
+        for entry in sorted((entry for entry in entries if entry.verdict), key=lambda entry: not entry.key):
+            rule = dataclasses.replace(self.rule, conditions=list(self.rule.conditions))
+            if not entry.key:
+                self._require(rule, None)
+            elif len(self._loads) > 1:
+                self._require_concatenation(rule, entry)
+            elif has_intervals:
+                self._require(rule, partial(_is_in_interval, entry.key, next_keys.get(entry.key)))
+            else:
+                self._require(rule, partial(operator.eq, entry.key))
+            _apply_verdict(rule, entry.verdict)
+            yield rule
+
+    def _require_concatenation(self, rule: Rule, entry: SetEntry) -> None:
+        """Add a condition for each field of an element's key."""
+        sizes = [self._sizes.get(field, _REGISTER_BYTES) for field in self._loads]
+        if not set(self._loads).issubset(Traffic._fields) or sum(sizes) != len(entry.key):
+            self._require(rule, None)
+            return
+        first, last = entry.key, entry.last or entry.key
+        for field, size in zip(self._loads, sizes, strict=True):
+            rule.require(field, partial(_is_field_between, field, first[:size], last[:size]))
+            first, last = first[size:], last[size:]
 
     def _add_element_state(self, expressions: bytes) -> None:
         self.rule.counts |= b"counter\0" in expressions
@@ -225,6 +259,9 @@ class _RuleParser:
     def _add_ct(self, options: Attributes) -> None:
         key = decode_be(options[2])
         if 1 in options:
+            if key == _CT_HELPER:
+                # Without a helper, the kernel skips the rule.
+                self.rule.require("has_helper", bool)
             self._load(_CT_FIELDS.get(key, ""), _PER_PACKET_CT.get(key, ""))
         else:
             self.rule.alters = True
@@ -251,6 +288,7 @@ class _RuleParser:
         else:
             is_shared = offset + size <= {_LINK_LAYER: _ETHERNET_HEADER, _TRANSPORT: _PORTS}.get(base, 0)
         self._load(field, "" if field or is_shared else "a header field or the payload")
+        self._sizes[field] = max(size, _REGISTER_BYTES)
         self._pair = _FIELD_PAIRS.get((version, base, offset, size))
 
     def _add_fib(self, options: Attributes) -> None:
@@ -302,11 +340,11 @@ class _RuleParser:
         # A named set may be large, and rules can change it without a new generation.
         entries = self._sets.list_entries(name) if self._field and name.startswith("__set") else None
         inverted = bool(decode_be(options.get(5)))
-        if len(self._loads) > 1:
+        if len(self._loads) > 1 or entries is None or not all(entry.key for entry in entries):
             self._require_element(name, inverted)
-        elif entries and self._field == "port" and all(entry.is_interval and entry.key for entry in entries):
+        elif self._sets.has_intervals(name) and self._field == "port":
             self._finish_test(lambda port: _is_in_intervals(port, entries) != inverted, inverted=inverted)
-        elif entries is None or any(entry.is_interval for entry in entries):
+        elif self._sets.has_intervals(name):
             self._require_element(name, inverted)
         else:
             keys = {entry.key for entry in entries}

@@ -30,9 +30,9 @@ class Drop(NamedTuple):
         cause = "" if self.is_policy else f"the rule with handle {self.chain.rules[self.cause].handle}"
         return self._build_remedy(cause, [format_nft_accept(self.chain, self.place, match) for match in matches])
 
-    def build_iptables_remedy(self, name: str, *matches: str) -> Remedy:
+    def build_iptables_remedy(self, name: str, *matches: str, program: str = "iptables") -> Remedy:
         place = f"-I {name} {self.place + 1}" if self.place < len(self.chain.rules) else f"-A {name}"
-        commands = [f"iptables {place} {match} -j ACCEPT" for match in matches]
+        commands = [f"{program} {place} {match} -j ACCEPT" for match in matches]
         return self._build_remedy(f"rule {self.cause + 1}", commands)
 
     def _build_remedy(self, cause: str, commands: Sequence[str]) -> Remedy:

@@ -69,6 +69,8 @@ _IP_RANGE = struct.Struct("=16s16s16s16sB")
 _PHYSDEV = struct.Struct("=B31xB")
 # struct xt_policy_info: the flags, and their bit for `--pol none`.
 _POLICY, _POLICY_NONE = struct.Struct("=304xH"), 4
+# struct xt_helper_info begins with this field.
+_INVERTS_HELPER = slice(0, 4)
 # The bit of `--ctorigdstport`.
 _CONNTRACK_ORIGINAL_PORT = 1 << 9
 # struct xt_addrtype_info_v1: a bit for each type of source and of destination, and the flags.
@@ -197,6 +199,8 @@ def add_stored_match(rule: Rule, name: str, options: bytes) -> None:
             if flags & 1 << bit:
                 _require_range(rule, side, ends[2 * bit], ends[2 * bit + 1], bool(flags & 16 << bit))
         return None
+    elif name == "helper" and not any(options[_INVERTS_HELPER]):
+        rule.require("has_helper", bool)
     elif name == "physdev" and len(options) >= _PHYSDEV.size:
         rule.selects_few |= any(_PHYSDEV.unpack_from(options))
     elif name == "addrtype" and len(options) == _ADDRTYPE.size:

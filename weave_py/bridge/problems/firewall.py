@@ -8,12 +8,11 @@ import contextlib
 import subprocess
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from ipaddress import IPv4Address
+from ipaddress import IPv4Address, ip_address, ip_network
 from socket import IPPROTO_TCP
 
 from linux.errors import HostError
 from linux.netlink.links import link_exists
-from linux.nft import readback
 from linux.nft.own_tables import POLICY
 from linux.nft.ruleset import Hook
 from linux.nft.wire import NftError
@@ -27,18 +26,21 @@ from weave_py.bridge.foreign_rules.blockages import describe_blocking_chains, li
 from weave_py.bridge.foreign_rules.chains import (
     FIREWALLD_TABLE,
     is_iptables_chain,
+    list_chains_for_version,
     list_foreign_chains,
     open_chain,
 )
+from weave_py.bridge.foreign_rules.inbound import MeshPort, trace_inbound
 from weave_py.bridge.foreign_rules.model import Chain, Rule
 from weave_py.bridge.foreign_rules.remedies import Remedy, locate_drop
-from weave_py.bridge.foreign_rules.tracing import Outcome, Trace, trace_drops, trace_packet
+from weave_py.bridge.foreign_rules.tracing import Outcome, Trace, trace_packet
+from weave_py.bridge.programs import IPTABLES
 from weave_py.runtime.check import CheckedHost
 from weave_py.runtime.finding import Finding, Severity
 from weave_py.runtime.problems import ProblemType
 
-# The chain to which `ufw allow` and `ufw deny` append their rules.
-_UFW_USER_CHAIN = "ufw-user-input"
+# The chains to which `ufw allow` and `ufw deny` append their rules.
+_UFW_USER_CHAINS = ("ufw-user-input", "ufw6-user-input")
 _PERSIST = "add the rule to /etc/nftables.conf as well"
 _DELETE_UFW_RULE = "unless that is intended, find the rule with ufw status numbered, and run ufw delete NUMBER"
 
@@ -113,6 +115,13 @@ UFW_BLOCKS_PEERS = ProblemType(
     "ufw blocks the routers of other hosts: TCP port {port} is closed",
     "{remedy}",
 )
+IPTABLES_BLOCKS_PEERS = ProblemType(
+    "iptables-blocks-peers",
+    "firewall",
+    Severity.WARNING,
+    "{program} blocks the routers of other hosts: TCP port {port} is closed",
+    "{remedy}",
+)
 _FIX_TIMEOUT_S = 60.0  # for one command of `--fix`
 
 
@@ -138,8 +147,7 @@ def find_shared_bridges(host: CheckedHost) -> Iterator[Finding]:
 
 def find_unzoned_bridge(host: CheckedHost) -> Iterator[Finding]:
     """firewalld rejects traffic of interfaces that are in no zone, also between containers of this host."""
-    chains = (base for base in list_foreign_chains(Hook.FORWARD) if base.table == FIREWALLD_TABLE)
-    if not any(_lacks_zone(base, host.bridge) for base in chains):
+    if not _lacks_zone(host.bridge):
         return
     add = f"--zone=trusted --add-interface={host.bridge}"
     yield BRIDGE_WITHOUT_ZONE.describe(
@@ -149,12 +157,15 @@ def find_unzoned_bridge(host: CheckedHost) -> Iterator[Finding]:
     )
 
 
-def _lacks_zone(base: readback.BaseChain, bridge: str) -> bool:
+def _lacks_zone(bridge: str) -> bool:
     """Return whether a chain of firewalld may drop containers' packets, and has no rule for their bridge."""
-    between, _, _ = packets.build_forwarded(bridge, 4)
-    packet = packets.complete_packet(between[0], IPPROTO_TCP)
-    with open_chain(base) as chain:
-        return trace_packet(chain, packet).outcome is not Outcome.ACCEPTED and not list_interface_rules(chain, packet)
+    for base in (base for base in list_foreign_chains(Hook.FORWARD) if base.table == FIREWALLD_TABLE):
+        between, _, _ = packets.build_forwarded(bridge, 4)
+        packet = packets.complete_packet(between[0], IPPROTO_TCP)
+        with open_chain(base) as chain:
+            if trace_packet(chain, packet).outcome is not Outcome.ACCEPTED and not list_interface_rules(chain, packet):
+                return True
+    return False
 
 
 def find_dropped_dns(host: CheckedHost) -> Iterator[Finding]:
@@ -190,39 +201,44 @@ def _find_query_bridge(host: CheckedHost) -> str:
 
 
 def find_dropping_input_chains(host: CheckedHost) -> Iterator[Finding]:
-    """Hand-written input chains, as in /etc/nftables.conf, that drop traffic from containers or other hosts."""
-    unproven = host.report is not None and not _has_inbound(host)
-    for base in list_foreign_chains(Hook.INPUT):
+    """Hand-written input chains, as in /etc/nftables.conf, that drop containers' DNS queries."""
+    for base in list_foreign_chains(Hook.INPUT) if host.sections.get("DNS") else ():
         if is_iptables_chain(base) or base.table == FIREWALLD_TABLE:
             continue
         with open_chain(base) as chain:
-            if host.sections.get("DNS") and (trace := _trace_queries(host, chain, bridge := _find_query_bridge(host))):
+            if trace := _trace_queries(host, chain, bridge := _find_query_bridge(host)):
                 drop = locate_drop(chain, trace.position, bridge)
                 remedy = drop.build_nft_remedy(f"iifname {bridge} meta l4proto {{ tcp, udp }} th dport 53")
                 yield CHAIN_DROPS_DNS.describe(chain.name, remedy=remedy.text, fix=_build_fix(remedy))
-            if unproven and (trace := _trace_peers(host, chain)):
-                drop = locate_drop(chain, trace.position, host.bridge)
-                remedy = drop.build_nft_remedy(f"tcp dport {host.port}", f"udp dport {host.port}-{host.port + 1}")
-                yield CHAIN_BLOCKS_PEERS.describe(chain.name, port=host.port, remedy=remedy.text)
 
 
 def find_closed_mesh_ports(host: CheckedHost) -> Iterator[Finding]:
-    """firewalld or ufw block the routers of other hosts, as both do by default."""
-    if _has_inbound(host):
+    """Input chains that block the routers of other hosts, as firewalld and ufw do by default."""
+    if _has_inbound(host) or not list_foreign_chains(Hook.INPUT, ipv6=True):
         return
-    for base in list_foreign_chains(Hook.INPUT):
-        is_ufw = is_iptables_chain(base) and readback.find_chain(base.table, _UFW_USER_CHAIN, base.family) is not None
-        if not is_ufw and base.table != FIREWALLD_TABLE:
-            continue
+    mesh_port, port = _describe_mesh_port(host), host.port
+    version = mesh_port.choose_version()
+    for base in list_chains_for_version(Hook.INPUT, version):
         with open_chain(base) as chain:
-            trace = _trace_peers(host, chain)
-        if trace and not is_ufw:
-            add = f"--add-port={host.port}/tcp --add-port={host.port}-{host.port + 1}/udp"
-            yield FIREWALLD_BLOCKS_PEERS.describe(port=host.port, add=add)
-        elif trace and _jumps_to_ufw(trace.matched):
-            allow = f"ufw allow {host.port}/tcp && ufw allow {host.port}:{host.port + 1}/udp"
-            remedy = _DELETE_UFW_RULE if _jumps_to_ufw(trace.path) else allow
-            yield UFW_BLOCKS_PEERS.describe(port=host.port, remedy=remedy)
+            if (trace := mesh_port.trace_refusal(chain, version)) is None:
+                continue
+            drop = locate_drop(chain, trace.position, host.bridge, version)
+        if base.table == FIREWALLD_TABLE:
+            add = f"--add-port={port}/tcp --add-port={port}-{port + 1}/udp"
+            yield FIREWALLD_BLOCKS_PEERS.describe(port=port, add=add)
+        elif _jumps_to_ufw(trace.matched):
+            allow = f"ufw allow {port}/tcp && ufw allow {port}:{port + 1}/udp"
+            yield UFW_BLOCKS_PEERS.describe(port=port, remedy=_DELETE_UFW_RULE if _jumps_to_ufw(trace.path) else allow)
+        elif is_iptables_chain(base):
+            if "Cluster" in host.sections and version == 4:
+                # `find_closed_node_ports` reports this, with a remedy that admits only the other nodes.
+                continue
+            matches, program = (f"-p tcp --dport {port}", f"-p udp --dport {port}:{port + 1}"), IPTABLES[base.family]
+            remedy = drop.build_iptables_remedy(base.name, *matches, program=program)
+            yield IPTABLES_BLOCKS_PEERS.describe(program=program, port=port, remedy=remedy.text)
+        else:
+            remedy = drop.build_nft_remedy(f"tcp dport {port}", f"udp dport {port}-{port + 1}")
+            yield CHAIN_BLOCKS_PEERS.describe(chain.name, port=port, remedy=remedy.text)
 
 
 def _trace_queries(host: CheckedHost, chain: Chain, bridge: str) -> Trace | None:
@@ -231,19 +247,24 @@ def _trace_queries(host: CheckedHost, chain: Chain, bridge: str) -> Trace | None
     with contextlib.suppress(ValueError):
         address = IPv4Address(_get_dns_address(host))
         server = None if address.is_unspecified or address.is_loopback else address
-    traces = trace_drops(chain, packets.build_queries(bridge, server, DNS_PORT))
-    return max(traces, key=lambda trace: trace.position, default=None)
+    return trace_inbound(chain, packets.build_queries(bridge, server, DNS_PORT))
 
 
-def _trace_peers(host: CheckedHost, chain: Chain) -> Trace | None:
-    """If the chain closes the mesh's port to all other hosts, return the trace for the default route's interface."""
+def _describe_mesh_port(host: CheckedHost) -> MeshPort:
+    """Collect what the report says about peers. Its connections include the targets that are being retried."""
+    peers = []
+    for row in host.sections.get("Router", {}).get("Connections") or ():
+        # A target's name may not have been resolved.
+        with contextlib.suppress(ValueError):
+            peers.append(ip_address(host_of(row["Address"])))
+    ranges = host.sections.get("IPAM", {}).get("Range"), host.sections.get("IPAM", {}).get("Range6")
     bridges = host.sections.get("Exposure", {}).get("OpenBridges", ())
     underlay = {bridge["Name"] for bridge in bridges if bridge["Reason"] != OpenReason.VIRTUAL_MACHINE}
-    return next(iter(trace_drops(chain, packets.build_peer_connections(host.port, underlay))), None)
+    return MeshPort(host.port, peers, underlay, [ip_network(text, strict=False) for text in ranges if text])
 
 
 def _jumps_to_ufw(rules: Iterable[Rule]) -> bool:
-    return any(rule.jump == _UFW_USER_CHAIN for rule in rules)
+    return any(rule.jump in _UFW_USER_CHAINS for rule in rules)
 
 
 def _get_dns_address(host: CheckedHost) -> str:

@@ -50,7 +50,11 @@ def generate_nft(random: Random, *, is_modelled: bool) -> str:
         jumps = [f"{verb} {target}" for verb in ("jump", "goto") for target in _USER_CHAINS[:depth]]
         verdicts = ["accept", "accept", "drop", "return", *jumps]
         by_interface = f"iifname vmap {{ weave : {random.choice(verdicts)}, eth0 : {random.choice(verdicts)} }}"
-        rules = _generate_rules(random, groups, "!=", [*verdicts, "reject", "counter", by_interface])
+        first, second = random.choices(verdicts, k=2)
+        by_interval = f"th dport vmap {{ 1-53 : {first}, 54-{random.choice((6782, 6783))} : {second} }}"
+        by_pair = f"iifname . th dport vmap {{ weave . 53 : {first}, eth0 . 6783 : {second} }}"
+        maps = by_interface, by_interval, by_pair
+        rules = _generate_rules(random, groups, "!=", [*verdicts, "reject", "counter", *maps])
         # nft refuses a rule with both IP versions.
         lines += [*(rule for rule in rules if "ip6" not in rule or "ip " not in rule), "}"]
     return "\n".join([*lines, "}", ""])

@@ -36,7 +36,8 @@ def host() -> Iterator[str]:
 
 
 def found(host: str) -> list[Finding]:
-    return within(host, lambda: [*firewall.find_dropping_input_chains(CheckedHost(REPORT))])
+    checks = firewall.find_dropping_input_chains, firewall.find_closed_mesh_ports
+    return within(host, lambda: [finding for check in checks for finding in check(CheckedHost(REPORT))])
 
 
 @pytest.mark.parametrize("by_command", [True, False])

@@ -17,7 +17,12 @@ from weave_py.bridge.foreign_rules.chains import list_foreign_chains, open_chain
 from weave_py.bridge.foreign_rules.model import UNICAST
 from weave_py.bridge.foreign_rules.packets import ANY_PORT, INBOUND
 from weave_py.bridge.foreign_rules.tracing import Outcome, trace_packet
-from weave_py.bridge.problems.firewall import find_dropped_dns, find_dropping_forward_chains, find_dropping_input_chains
+from weave_py.bridge.problems.firewall import (
+    find_closed_mesh_ports,
+    find_dropped_dns,
+    find_dropping_forward_chains,
+    find_dropping_input_chains,
+)
 
 SEEDS = range(100)
 INTERFACES = {CONTAINER: "weave", PEER: "eth0"}
@@ -71,17 +76,19 @@ def test_reported_port_is_closed_until_the_remedies_have_run(site, program):
     reported = 0
     for seed in SEEDS:
         ruleset = load_ruleset(site, program, seed)
-        findings = site.check(find_dropped_dns, find_dropping_input_chains)
+        findings = site.check(find_dropped_dns, find_dropping_input_chains, find_closed_mesh_ports)
         assert any("DNS" in finding.what for finding in findings) != site.resolves(), ruleset
-        if blocks_peers := any(finding.code == "chain-blocks-peers" for finding in findings):
+        if blocks_peers := any(finding.code.endswith("blocks-peers") for finding in findings):
             assert not site.admits_peer(), ruleset
         for finding in findings:
             reported += 1
             commands = finding.remedy.rpartition(": ")[2].rpartition(", with ")[2]
             site.execute(commands.replace("iptables ", f"{NATIVE} "))
-        assert site.resolves() and not site.check(find_dropped_dns, find_dropping_input_chains), ruleset
+        assert site.resolves() and not site.check(
+            find_dropped_dns, find_dropping_input_chains, find_closed_mesh_ports
+        ), ruleset
         # A rule against certain sources stays in force.
-        assert not blocks_peers or site.admits_peer() or "ip saddr" in ruleset, ruleset
+        assert not blocks_peers or site.admits_peer() or "ip saddr" in ruleset or "-s " in ruleset, ruleset
     assert reported > len(SEEDS) / 4
 
 
@@ -108,10 +115,20 @@ def test_input_chain_is_reported_exactly_if_it_closes_a_port(site):
         "ip saddr 192.0.2.0/24 accept",
         "ip saddr { 10.0.0.0/8, 192.0.2.0/24 } accept",
         "ip saddr != @listed accept",
+        "ip saddr 127.0.0.0/8 accept; ip saddr 172.17.0.0/16 accept; ip saddr 10.32.0.0/12 accept",
+        f"ip saddr {PEER} accept",
+        'meta mark 0x1 accept; ct helper "ftp" accept',
+        "tcp dport 6783 meta mark set 1; meta mark 1 accept",
+        "th dport vmap { 54-6782 : accept, 6784-65535 : accept }",
+        "th dport vmap { 0-53 : drop, 54-6782 : drop, 6783-65535 : accept }",
+        "ip saddr vmap { 0.0.0.0/0 : accept }",
+        "th dport vmap { 53 : drop, * : accept }",
+        "meta l4proto . th dport vmap { tcp . 53 : accept, udp . 6783 : accept }",
+        f"iifname . ip daddr . th dport vmap {{ eth0 . {UPLINK} . 6783 : accept }}",
         "ip daddr 224.0.0.0/4 accept; fib daddr type broadcast accept; ct status dnat accept",
     ):
         write_chain(site, rules)
-        codes = {finding.code for finding in site.check(find_dropping_input_chains)}
+        codes = {finding.code for finding in site.check(find_dropping_input_chains, find_closed_mesh_ports)}
         assert ("chain-drops-dns" in codes) != site.resolves(), rules
         assert ("chain-blocks-peers" in codes) != site.admits_peer(), rules
 
@@ -120,7 +137,7 @@ def test_port_that_is_open_only_on_a_private_network_is_not_reported(site):
     site.execute("ip link add wan up type veth peer name modem; ip address add 198.51.100.1/24 dev wan")
     site.execute("ip route replace default dev wan")
     write_chain(site, "iifname { weave, eth0 } accept")
-    assert site.admits_peer() and not site.check(find_dropping_input_chains)
+    assert site.admits_peer() and not site.check(find_dropping_input_chains, find_closed_mesh_ports)
 
 
 def test_forward_chain_is_reported_exactly_if_its_default_stops_containers(site):
@@ -146,6 +163,6 @@ def test_check_reads_as_much_with_many_banned_hosts_as_with_few(site, monkeypatc
     for size in (2, 3000):
         write_chain(site, "ip saddr @listed drop", elements=",".join(f"11.{n >> 8}.{n & 255}.1" for n in range(size)))
         read.clear()
-        assert len(site.check(find_dropping_input_chains)) == 2
+        assert len(site.check(find_dropping_input_chains, find_closed_mesh_ports)) == 2
         counts.append(len(read))
     assert counts[0] == counts[1] > 0
