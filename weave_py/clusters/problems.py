@@ -127,7 +127,7 @@ def probe_cluster_dns() -> Finding | None:
     for _ in range(_DNS_ATTEMPTS):
         with contextlib.suppress(OSError, dnslib.DNSError), socket.socket(family, socket.SOCK_DGRAM) as udp:
             udp.settimeout(_DNS_TIMEOUT_S)
-            udp.connect(servers[0])
+            udp.connect((servers[0].host, servers[0].port))
             udp.send(dnslib.DNSRecord.question("dns-version.clusterset.local", "TXT").pack())
             if dnslib.DNSRecord.parse(udp.recv(512)).rr:
                 return None
