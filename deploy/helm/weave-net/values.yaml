@@ -119,7 +119,8 @@ cni:
 updates:
   # RollingUpdate, or OnDelete to replace each pod yourself.
   strategy: RollingUpdate
-  # How many nodes a rolling update changes at a time: a number or a percentage.
+  # How many nodes a rolling update changes at a time: a number or a percentage. A wrong value of any other setting can
+  # stop that many routers.
   nodesAtOnce: 1
   # Start a node's new pod before its old one ends, which shortens the outage of links over sleeve.
   # An update then no longer stops at a node that cannot reach any other.

@@ -12,7 +12,7 @@
 
 {{/*
 Refuses values that would be ignored or do harm without an error. The schema checks names and types, and the programs
-check their own settings: a rollout stops at the first node that refuses one.
+check their own settings: a rollout stops at the first nodes that refuse one.
 */}}
 {{- define "weave-net.validateValues" -}}
 {{- with .Values }}
@@ -44,6 +44,14 @@ check their own settings: a rollout stops at the first node that refuses one.
 {{- end }}
 {{- if and .ipam.range6 (int .mtu) (lt (int .mtu) 1280) }}
 {{- fail (printf "mtu: %v is too small for IPv6; give at least 1280, or remove ipam.range6" .mtu) }}
+{{- end }}
+{{- /* The router clears host bits, so a mistyped prefix would exempt far more than intended. */}}
+{{- range .noMasqueradeTo }}
+{{- if regexMatch `^(\d+\.){3}\d+/([12]?\d|3[0-2])$` . }}
+{{- if contains "1" (substr (atoi (base .)) 32 (include "weave-net.bits" .)) }}
+{{- fail (printf "noMasqueradeTo: %q is not a network; set the bits after its prefix to zero" .) }}
+{{- end }}
+{{- end }}
 {{- end }}
 {{- if and .bgp.peers (not .bgp.enabled) }}
 {{- fail "bgp.peers: there would be no routes to announce; set bgp.enabled=true, or remove the peers" }}
