@@ -12,7 +12,7 @@ from dataclasses import dataclass
 import pytest
 
 from lab.kubernetes.artifacts import IMAGE, PREVIOUS_COMMIT, PREVIOUS_IMAGE
-from lab.kubernetes.cluster import SYSTEM, Cluster
+from lab.kubernetes.cluster import SYSTEM, TIMEOUT_S, Cluster
 from lab.kubernetes.connectivity import await_connectivity, start_web_pods
 from lab.kubernetes.pods import Pod
 from lab.kubernetes.product import (
@@ -97,6 +97,15 @@ def site(start_cluster: Callable[..., Cluster]) -> Site:
 def _previous_release() -> None:
     if missing := find_missing_source(PREVIOUS_COMMIT):
         pytest.skip(missing)
+
+
+@pytest.mark.usefixtures("_previous_release")
+def test_plugin_checks_the_previous_release(site: Site) -> None:
+    """The image of 0.2.0 lacks some probes, and the image of 0.1.0 lacks all."""
+    assert set(site.list_router_images().values()) == {PREVIOUS_IMAGE}
+    done = site.cluster.run("kubectl", "weave", "check", f"--timeout={TIMEOUT_S:.0f}s", timeout=2 * TIMEOUT_S)
+    assert done.returncode == {"0.1.0": 1, "0.2.0": 3}.get(VERSIONS[PREVIOUS_COMMIT], 0), done.stdout + done.stderr
+    site.cluster.kubectl("delete", "namespaces", "--selector=weave.works/check", "--ignore-not-found")
 
 
 @pytest.mark.usefixtures("_previous_release")

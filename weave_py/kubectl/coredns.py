@@ -17,6 +17,7 @@ from weave_py.kubectl.objects import (
     get_field,
     get_pod_spec,
     get_variable,
+    serves_names,
 )
 from weave_py.kubectl.stub_domain import (
     COREFILE_KEY,
@@ -28,12 +29,28 @@ from weave_py.kubectl.stub_domain import (
     plan_addition,
     plan_removal,
 )
-from weave_py.kubectl.terminal import warn
+from weave_py.kubectl.terminal import ignore_signals, warn
+from weave_py.runtime.finding import Finding, Severity
+from weave_py.runtime.problems import ProblemType
 
 # `dns enable` records CoreDNS's ConfigMap on the Service. The chart records it on the DaemonSet, for each block.
 CONFIG_MAP_ANNOTATION = "weave.works/coredns-configmap"
 _DNS_BLOCK, _CLUSTERSET_BLOCK = "weave.works/coredns-block", "weave.works/clusterset-block"
 _SURGE = {"type": "RollingUpdate", "rollingUpdate": {"maxUnavailable": 0, "maxSurge": "100%"}}
+_BLOCK_MISSING = ProblemType(
+    "coredns-block-missing",
+    "names",
+    Severity.ERROR,
+    "the Corefile in the ConfigMap {config_map} no longer forwards {domain} to {address}",
+    "if another tool writes the Corefile, add the block to its source (docs/kubernetes/pods.md)",
+)
+_SERVICE_MISSING = ProblemType(
+    "dns-service-missing",
+    "names",
+    Severity.ERROR,
+    "the routers serve {domain}, but the Service weave-dns is missing",
+    "upgrade the Helm release again, or without Helm: kubectl weave dns enable",
+)
 
 
 def read_configured_domain(daemonset: Object | None) -> str:
@@ -55,6 +72,7 @@ class CoreDns:
             for name in (_DNS_BLOCK, _CLUSTERSET_BLOCK)
         )
         for_dns = for_dns or get_annotation(service, CONFIG_MAP_ANNOTATION)
+        self._serves_names = serves_names(find_container(daemonset))
         self._has_added_block = bool(for_dns)
         self.config_map: str = config_map or for_clusterset or for_dns or "coredns"
         self.mesh_domain = read_configured_domain(daemonset)
@@ -71,12 +89,23 @@ class CoreDns:
             raise PluginError(f"kube-system has no ConfigMap {self.config_map} with a Corefile: {remedy}")
         return maps
 
-    def has_lost_block(self) -> bool:
-        """Whether the block that the chart or `dns enable` added for the mesh's domain is gone or outdated."""
-        if not self._has_added_block or not (address := self.find_address(self.mesh_domain)):
-            return False
+    def find_problem(self) -> Finding | None:
+        """Check that the block and the Service, which the chart or `dns enable` added, still lead to the routers."""
+        domain, address = self.mesh_domain, self.find_address(self.mesh_domain)
+        # With a Service but no recorded ConfigMap, CoreDNS is left to the user.
+        if not self._serves_names or (address and not self._has_added_block):
+            return None
         maps = self._find_config_maps()
-        return maps is not None and is_block_missing(*maps, self.mesh_domain, address)
+        if maps is None or not is_block_missing(*maps, domain, address):
+            return None
+        if not address:
+            return _SERVICE_MISSING.describe(domain=domain)
+
+        def restore() -> str:
+            self.add_block(domain)
+            return f"restored the block for {domain}, which CoreDNS loads within two minutes"
+
+        return _BLOCK_MISSING.describe(fix=restore, config_map=self.config_map, domain=domain, address=address)
 
     def add_block(self, domain: str) -> str:
         """Forward the domain to its Service. Returns kubectl's confirmation, or "" if nothing has changed."""
@@ -123,10 +152,10 @@ class CoreDns:
 
     def _set_strategy(self, deployment: str, strategy: Object) -> None:
         operation = {"op": "replace", "path": "/spec/strategy", "value": strategy}
-        self._kubectl.patch(SYSTEM, deployment, "--type=json", patch=[operation])
+        self._kubectl.patch(SYSTEM, deployment, "--type=json", "--request-timeout=30s", patch=[operation])
 
     def _restore_strategy(self, deployment: str, strategy: Object) -> None:
-        with warn_on_failure(f"Set the strategy of {deployment} back to {json.dumps(strategy)}."):
+        with ignore_signals(), warn_on_failure(f"Set the strategy of {deployment} back to {json.dumps(strategy)}."):
             self._set_strategy(deployment, strategy)
 
     def _find_config_maps(self) -> tuple[Object, Object | None] | None:

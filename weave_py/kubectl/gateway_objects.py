@@ -17,6 +17,7 @@ from weave_py.kubectl.objects import (
     GATEWAY_SECRET,
     NAMESPACE,
     Object,
+    get_field,
     get_pod_spec,
     require_container,
 )
@@ -101,7 +102,10 @@ def build_manifest(
 def _inherit_from_routers(pod: Object, daemonset: Object | None, node_selector: dict[str, str] | None) -> None:
     router, router_pod = require_container(daemonset), get_pod_spec(daemonset)
     pod["containers"][0].update(image=router["image"], imagePullPolicy=router.get("imagePullPolicy"))
-    pod["imagePullSecrets"], pod["affinity"] = router_pod.get("imagePullSecrets"), router_pod.get("affinity")
+    pod["imagePullSecrets"] = router_pod.get("imagePullSecrets")
+    # The routers' anti-affinity to each other would keep the gateways off every node.
+    if node_affinity := get_field(router_pod, "affinity", "nodeAffinity"):
+        pod["affinity"] = {"nodeAffinity": node_affinity}
     pod["nodeSelector"] = node_selector or router_pod.get("nodeSelector")
     # A toleration of all taints would keep a replica on a dead or drained node.
     pod["tolerations"] += [toleration for toleration in router_pod.get("tolerations", ()) if toleration.get("key")]

@@ -63,12 +63,12 @@ _EXIT_BROKEN_PIPE = 141
 
 
 def main() -> None:
-    exit_on_signals()
     if isinstance(sys.stdout, io.TextIOWrapper):
         # kubectl writes to the same file, and the lines must stay in order.
         sys.stdout.reconfigure(line_buffering=True, errors="backslashreplace")
     try:
-        sys.exit(run_plugin(sys.argv[1:]))
+        with exit_on_signals():
+            sys.exit(run_plugin(sys.argv[1:]))
     except BrokenPipeError:
         # Python would report the error again when it flushes the output.
         os._exit(_EXIT_BROKEN_PIPE)

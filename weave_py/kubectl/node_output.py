@@ -25,7 +25,7 @@ _TOTALS = {
     "Versions": {str: int},
     "Links": {str: int},
     **dict.fromkeys(("PoorLinks", "RangeNumIPs", "ActiveIPs", "Problems"), int),
-    "Encryption": bool,
+    "Encryption": str,
     "Ranges": [str],
 }
 _MAX_BUNDLE_FILES, _MAX_BUNDLE_BYTES = 500, 1 << 29

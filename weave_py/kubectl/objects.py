@@ -59,6 +59,11 @@ def get_variable(container: Object, name: str) -> str:
     return find_named(container.get("env"), name).get("value") or ""
 
 
+def serves_names(router: Object) -> bool:
+    """Whether the router's container registers the names of pods."""
+    return get_variable(router, "WEAVE_KUBE_DNS_NAMES") == "1"
+
+
 def find_condition(item: Object, kind: str) -> Object:
     """Return a condition of a Node or Pod; empty if there is none."""
     return next((entry for entry in get_field(item, "status", "conditions") or () if entry["type"] == kind), {})

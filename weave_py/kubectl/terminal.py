@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import shutil
 import signal
 import sys
+from collections.abc import Iterator
 
 from mesh.base.text import sanitise_text
 
@@ -34,15 +36,37 @@ def clear_progress() -> None:
     show_progress("")
 
 
-def exit_on_signals() -> None:
+@contextlib.contextmanager
+def exit_on_signals() -> Iterator[None]:
     """Turn the first signal into SystemExit, so that commands clean up. A second Ctrl-C does not interrupt that."""
+    received = 0
 
-    def interrupt(received: int, frame: object) -> None:
-        for number in _SIGNALS:
-            signal.signal(number, signal.SIG_IGN)
-        sys.exit(128 + received)
+    def interrupt(number: int, frame: object) -> None:
+        nonlocal received
+        received = number
+        for other in _SIGNALS:
+            signal.signal(other, signal.SIG_IGN)
+        sys.exit(128 + number)
 
     for number in _SIGNALS:
         # nohup(1) must keep its effect.
         if signal.getsignal(number) != signal.SIG_IGN:
             signal.signal(number, interrupt)
+    try:
+        yield
+    finally:
+        # A shell ends its loop or script only if the signal itself has ended the command.
+        if received == signal.SIGINT:
+            signal.signal(signal.SIGINT, signal.SIG_DFL)
+            signal.raise_signal(signal.SIGINT)
+
+
+@contextlib.contextmanager
+def ignore_signals() -> Iterator[None]:
+    """Let a clean-up finish. The kubectl that it starts inherits this."""
+    handlers = {number: signal.signal(number, signal.SIG_IGN) for number in _SIGNALS}
+    try:
+        yield
+    finally:
+        for number, handler in handlers.items():
+            signal.signal(number, handler)

@@ -10,10 +10,10 @@ import time
 
 from weave_py import __version__
 from weave_py.console.client import JSON_TYPE, CliError, call_router
-from weave_py.kubectl.check.manifest import CheckRun, build_dns_annotations, build_manifest, choose_nodes, serves_names
+from weave_py.kubectl.check.manifest import CheckRun, build_dns_annotations, build_manifest, choose_nodes
 from weave_py.kubectl.check.report import report_checks
 from weave_py.kubectl.diagnosis import merge_diagnoses, report_diagnosis
-from weave_py.kubectl.objects import PluginError, build_list, find_container
+from weave_py.kubectl.objects import PluginError, build_list, find_container, serves_names
 from weave_py.kubectl.plugin_input import RUNNING_STATES, parse_plugin_input
 from weave_py.kubectl.redaction import redact_secrets
 

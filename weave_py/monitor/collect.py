@@ -123,9 +123,12 @@ class StateCollector:
         self.round_trips: dict[PeerName, float] = {}
         self._pod_names = PodNameCache(partial(read_port_names, sources.bridge))
 
-    @property
-    def is_encrypted(self) -> bool:
-        return bool(self._sources.service.router.passwords)
+    def describe_encryption(self) -> str:
+        """Return `enabled`, `disabled`, or `optional` while unencrypted connections are accepted too."""
+        router = self._sources.service.router
+        if not router.passwords:
+            return "disabled"
+        return "optional" if router.accepts_unencrypted() else "enabled"
 
     def collect_fields(self, now: float, *, measure: bool) -> Fields:
         """All current fields at the Unix time `now`. Without `measure`, links keep their last statistics."""

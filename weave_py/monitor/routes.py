@@ -86,7 +86,7 @@ async def _show_mesh(monitor: "MeshMonitor", request: Request) -> Response:
 
     def render() -> Response:
         if _wants_json(request) and request.flag("totals"):
-            return _json_response(text.count_totals(nodes) | {"Encryption": monitor.collector.is_encrypted})
+            return _json_response(text.count_totals(nodes) | {"Encryption": monitor.collector.describe_encryption()})
         if _wants_json(request) and request.flag("no-links"):
             return _json_response({"Nodes": text.describe_nodes(nodes, now)})
         if _wants_json(request):

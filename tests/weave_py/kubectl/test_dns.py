@@ -45,7 +45,7 @@ def test_unreadable_corefile_keeps_the_service_and_is_a_gap_for_the_doctor(enabl
     enabled.answer("configmap/other", Result(1))
     assert (enabled.run("dns disable")[0], enabled.list_changes()) == (1, [])
     code, output, _ = enabled.run("doctor")
-    assert code == 3 and "not checked on all nodes: CoreDNS" in output
+    assert code == 3 and "not checked on all nodes: CoreDNS (you must be able to get" in output
 
 
 def test_broken_corefile_leaves_the_routers_alone(enabled: StandIn) -> None:
@@ -82,3 +82,10 @@ def test_doctor_expects_the_charts_block_unless_coredns_is_left_to_the_user(heal
     healthy.add("Service", "weave-dns", spec={"clusterIP": ADDRESS})
     healthy.daemonset["metadata"]["annotations"]["weave.works/coredns-block"] = json.dumps({"configMap": config_map})
     assert healthy.run("doctor")[0] == code
+
+
+@pytest.mark.parametrize(("block", "is_found"), [("", True), (BLOCK, True), (HAND_MADE, False)])
+def test_doctor_misses_the_service_unless_the_user_forwards_the_domain(healthy: StandIn, block, is_found) -> None:
+    healthy.set_variable("WEAVE_KUBE_DNS_NAMES", "1")
+    healthy.coredns["data"]["Corefile"] += block
+    assert ("dns-service-missing" in healthy.run("doctor --fix --json")[1], healthy.patches) == (is_found, [])

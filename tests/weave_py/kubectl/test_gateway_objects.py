@@ -53,11 +53,13 @@ def test_pods_inherit_image_and_named_tolerations_but_no_privileges(daemonset: O
     router_pod, dedicated = daemonset["spec"]["template"]["spec"], {"key": "dedicated", "operator": "Exists"}
     router_pod["containers"][0]["image"], router_pod["imagePullSecrets"] = "example/weave:1", [{"name": "pull"}]
     router_pod["tolerations"].append(dedicated)
+    router_pod["affinity"] = {"nodeAffinity": {"a": 1}, "podAntiAffinity": {"b": 2}}
     spec = find_spec(build_manifest(daemonset, None), "Deployment")
     assert spec is not None
     pod = spec["template"]["spec"]
     (container,) = pod["containers"]
     assert (container["image"], pod["imagePullSecrets"]) == ("example/weave:1", [{"name": "pull"}])
+    assert pod["affinity"] == {"nodeAffinity": {"a": 1}}
     assert dedicated in pod["tolerations"]
     assert all("key" in toleration for toleration in pod["tolerations"])
     assert container["securityContext"]["capabilities"] == {"drop": ["ALL"], "add": ["NET_ADMIN"]}

@@ -9,7 +9,7 @@ TOTALS = {
     "Versions": {"0.4.0": 1, "0.3.0": 2},
     "Links": {"sleeve": 1, "fastdp IPsec": 2},
     "PoorLinks": 1,
-    "Encryption": True,
+    "Encryption": "enabled",
     "Ranges": ["10.32.0.0/12"],
     "RangeNumIPs": 1 << 20,
     "ActiveIPs": 12,

@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+import signal
 import subprocess
 from collections.abc import Callable
 from pathlib import Path
@@ -16,7 +17,7 @@ from tests.weave_py.kubectl.stand_in import ADDRESS, StandIn
 from weave_py.kubectl.objects import build_list
 
 OLDEST_PYTHON = "3.9"
-# The router `one` hangs in the doctor and in bundles.
+# The router `one` hangs in the doctor and in bundles. A signal arrives while `check` deletes its namespace.
 KUBECTL = r"""#!/bin/sh
 echo "$(printf '%s|' "$@")" >>calls
 case "$*" in
@@ -29,6 +30,7 @@ case "$*" in
     *"weave doctor"*) echo '{"Version": "1", "Findings": [], "NotChecked": {}, "Repaired": []}' ;;
     *"cluster plan") echo '{"items": [{"data": {"settings": "e30="}}]}' ;;
     *"--filename=-") cat >>submitted ;;
+    "delete namespace/"*) kill -TERM $PPID $$; echo deleted >>calls ;;
     *"npc try"*) cat ;;
     *"weave ui") echo http://127.0.0.1:7000/ui ;;
     *"weave report"*) echo output; printf '%s\n' reason "command terminated with exit code 7" >&2; exit 7 ;;
@@ -57,10 +59,11 @@ def start(python: Path, healthy: StandIn, tmp_path: Path) -> Start:
         (tmp_path / kind).write_text(json.dumps(build_list(item for item in healthy.objects if item["kind"] == kind)))
     (tmp_path / "kubectl").write_text(KUBECTL)
     (tmp_path / "kubectl").chmod(0o755)
-    plugin = shutil.copy(ZIPAPP, tmp_path)
+    # Tests that run in the background would pass on an ignored SIGINT.
+    plugin = "env", "--default-signal", shutil.copy(ZIPAPP, tmp_path)
     variables = {"PATH": f"{tmp_path}:{python.parent}:{os.defpath}", "PYTHONWARNINGS": "error"}
     pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
-    return lambda *arguments: subprocess.Popen([plugin, *arguments], env=variables, cwd=tmp_path, text=True, **pipes)
+    return lambda *arguments: subprocess.Popen([*plugin, *arguments], env=variables, cwd=tmp_path, text=True, **pipes)
 
 
 def finish(process: "subprocess.Popen[str]", stdin: str = "") -> tuple[int, str, str]:
@@ -86,6 +89,7 @@ class TestUnderOldestPython:
             ("logs --node n1", 0, "--all-containers"),
             ("ui", 0, "6784:7000"),
             ("check --node n2", 1, "test pods       FAILED"),
+            ("check --node n2", 1, "|\ndeleted\n"),
             ("report --bundle --node n2", 0, ".tar.gz"),
             ("dns enable", 0, "weave.local resolves"),
             ("cluster join a", 0, "cluster|await|"),
@@ -107,11 +111,12 @@ class TestUnderOldestPython:
         assert all(call.startswith("--context=my *|--kubeconfig=a b|") for call in calls)
         assert calls[-1].endswith(f"|--|weave|report|-f|{template}|")
 
-    def test_terminated_bundle_leaves_no_file_and_no_process(self, start: Start, tmp_path: Path) -> None:
+    @pytest.mark.parametrize(("number", "expected"), [(signal.SIGTERM, 143), (signal.SIGINT, -signal.SIGINT)])
+    def test_interrupted_bundle_leaves_no_file_or_process(self, start: Start, tmp_path: Path, number, expected) -> None:
         process = start("report", "--bundle", "-o", "bundle.tar.gz", "--timeout=1h")
         wait_until("a node hangs", (tmp_path / "hanging").exists, 60)
-        process.terminate()
+        process.send_signal(number)
         code, _, errors = finish(process)
-        assert code == 143 and "Traceback" not in errors
+        assert code == expected and "Traceback" not in errors
         assert not (tmp_path / "bundle.tar.gz").exists()
         assert not Path("/proc", (tmp_path / "hanging").read_text().strip()).exists()

@@ -87,3 +87,16 @@ def test_routers_choose_the_near_relay_by_what_nodes_report():
         assert trace_route(monitors[1].list_nodes(), PeerName(3), PeerName(4)) == [3, 2, 4]
 
     asyncio.run(simulate())
+
+
+@pytest.mark.parametrize(
+    ("settings", "mode"),
+    [
+        ({}, "disabled"),
+        ({"passwords": (b"a",)}, "enabled"),
+        ({"passwords": (b"a",), "password_optional": True}, "optional"),
+    ],
+)
+async def test_encryption_is_optional_while_cleartext_is_accepted(settings, mode):
+    network = Network()
+    assert add_monitor(network, network.add(1, **settings)).collector.describe_encryption() == mode

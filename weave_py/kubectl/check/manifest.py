@@ -52,11 +52,6 @@ def choose_nodes(nodes: list[str], randomness: random.Random, *, all_nodes: bool
     return nodes * 2 if len(nodes) == 1 else nodes
 
 
-def serves_names(router: Object) -> bool:
-    """Whether the router's container registers the names of pods."""
-    return get_variable(router, "WEAVE_KUBE_DNS_NAMES") == "1"
-
-
 def build_dns_annotations(domain: str, service: Object | None, now: float) -> dict[str, str]:
     """Return the annotations that make the pods probe WeaveDNS. `service` is weave-dns, and `now` a Unix time."""
     reload = 0

@@ -16,23 +16,12 @@ from typing import BinaryIO
 
 from weave_py.kubectl.client import EXIT_TIMEOUT, SYSTEM, Kubectl, parse_objects
 from weave_py.kubectl.commands.logs import build_logs_request
-from weave_py.kubectl.gateways import (
-    GATEWAY_SELECTOR,
-)
+from weave_py.kubectl.gateways import GATEWAY_SELECTOR
 from weave_py.kubectl.invocation import Invocation
-from weave_py.kubectl.node_output import (
-    read_bundle,
-)
-from weave_py.kubectl.objects import (
-    DAEMONSET,
-    PluginError,
-)
+from weave_py.kubectl.node_output import read_bundle
+from weave_py.kubectl.objects import DAEMONSET, PluginError
 from weave_py.kubectl.redaction import redact_secrets
-from weave_py.kubectl.routers import (
-    ROUTER_SELECTOR,
-    Router,
-    Routers,
-)
+from weave_py.kubectl.routers import ROUTER_SELECTOR, Router, Routers
 from weave_py.kubectl.terminal import warn
 
 _LOG_LIMIT = "--tail=20000"

@@ -21,31 +21,17 @@ from weave_py.kubectl.check.manifest import (
     build_dns_annotations,
     build_manifest,
     choose_nodes,
-    serves_names,
 )
 from weave_py.kubectl.check.report import report_checks
 from weave_py.kubectl.client import SYSTEM, Kubectl, KubectlError
 from weave_py.kubectl.coredns import read_configured_domain, warn_on_failure
 from weave_py.kubectl.invocation import Invocation
-from weave_py.kubectl.node_output import (
-    read_domain,
-    read_mesh,
-)
-from weave_py.kubectl.objects import (
-    Object,
-    PluginError,
-    build_list,
-    find_container,
-    get_field,
-)
+from weave_py.kubectl.node_output import read_domain, read_mesh
+from weave_py.kubectl.objects import Object, PluginError, build_list, find_container, get_field, serves_names
 from weave_py.kubectl.plugin_input import PluginInput, Section
-from weave_py.kubectl.routers import (
-    ROUTER_TIMEOUT_S,
-    Router,
-    Routers,
-)
+from weave_py.kubectl.routers import ROUTER_TIMEOUT_S, Router, Routers
 from weave_py.kubectl.stub_domain import DNS_SERVICE
-from weave_py.kubectl.terminal import clear_progress, show_progress, warn
+from weave_py.kubectl.terminal import clear_progress, ignore_signals, show_progress, warn
 
 # The probes of one pod may have to wait for CoreDNS.
 _PROBES_TIMEOUT_S = 240
@@ -159,7 +145,7 @@ class _TestPods:
         targets = ["pods,services,networkpolicies", *self._selection]
         if self._plan.has_own_namespace:
             targets = [f"namespace/{self._plan.namespace}"]
-        with warn_on_failure(f"Remove the test pods with: kubectl delete {' '.join(targets)}"):
+        with ignore_signals(), warn_on_failure(f"Remove the test pods with: kubectl delete {' '.join(targets)}"):
             self._kubectl.read("delete", *targets, "--ignore-not-found", "--wait=false", "--request-timeout=30s")
 
     def _list_objects(self) -> list[Object]:

@@ -19,19 +19,10 @@ from weave_py.kubectl.gateways import (
     leave_clusters,
 )
 from weave_py.kubectl.invocation import Invocation
-from weave_py.kubectl.node_output import (
-    read_token,
-)
-from weave_py.kubectl.objects import (
-    Object,
-    PluginError,
-    find_container,
-    get_variable,
-)
+from weave_py.kubectl.node_output import read_token
+from weave_py.kubectl.objects import Object, PluginError, find_container, get_variable
 from weave_py.kubectl.plugin_input import EXIT_START_OVER
-from weave_py.kubectl.routers import (
-    Routers,
-)
+from weave_py.kubectl.routers import Routers
 from weave_py.kubectl.terminal import warn
 
 _ACTIONS = ("invite", "join", "status", "accept", "revoke", "remove", "adopt", "leave")

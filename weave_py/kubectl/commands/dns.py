@@ -3,20 +3,10 @@
 from __future__ import annotations
 
 from weave_py.kubectl.client import SYSTEM, Kubectl, KubectlError
-from weave_py.kubectl.coredns import CONFIG_MAP_ANNOTATION, CoreDns, warn_on_failure
+from weave_py.kubectl.coredns import CONFIG_MAP_ANNOTATION, CoreDns
 from weave_py.kubectl.invocation import Invocation
-from weave_py.kubectl.objects import (
-    DAEMONSET,
-    ROUTER_CONTAINER,
-    Object,
-    PluginError,
-    get_field,
-    get_helm_release,
-)
-from weave_py.kubectl.routers import (
-    Routers,
-    refuse_standalone,
-)
+from weave_py.kubectl.objects import DAEMONSET, ROUTER_CONTAINER, Object, PluginError, get_field, get_helm_release
+from weave_py.kubectl.routers import Routers, refuse_standalone
 from weave_py.kubectl.stub_domain import DNS_SERVICE, build_dns_service
 from weave_py.kubectl.terminal import warn
 
@@ -55,10 +45,11 @@ def _add_service_and_block(kubectl: Kubectl, coredns: CoreDns) -> None:
     service = build_dns_service()
     service["metadata"]["annotations"] = {CONFIG_MAP_ANNOTATION: coredns.config_map}
     print(kubectl.submit("apply", [service]), end="")
-    with warn_on_failure("kubectl weave: CoreDNS is unchanged; 'kubectl weave dns disable' removes the Service again"):
+    try:
         print(coredns.add_block(coredns.mesh_domain), end="")
-        return
-    raise KubectlError
+    except (KubectlError, PluginError):
+        warn("CoreDNS is unchanged; 'kubectl weave dns disable' removes the Service again.")
+        raise
 
 
 def _set_router_variable(kubectl: Kubectl, daemonset: Object | None, assignment: str) -> None:

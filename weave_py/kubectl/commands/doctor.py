@@ -2,33 +2,16 @@
 
 from __future__ import annotations
 
-from weave_py.kubectl.check.manifest import (
-    serves_names,
-)
 from weave_py.kubectl.client import Kubectl, KubectlError
 from weave_py.kubectl.coredns import CoreDns, warn_on_failure
 from weave_py.kubectl.diagnosis import ClusterDiagnosis, build_cluster_finding, merge_diagnoses, report_diagnosis
-from weave_py.kubectl.gateways import (
-    find_deployment,
-)
+from weave_py.kubectl.gateways import find_deployment
 from weave_py.kubectl.invocation import Invocation
-from weave_py.kubectl.objects import (
-    PluginError,
-)
-from weave_py.kubectl.routers import (
-    Routers,
-)
+from weave_py.kubectl.objects import PluginError, serves_names
+from weave_py.kubectl.routers import Routers
 from weave_py.kubectl.terminal import warn
-from weave_py.runtime.finding import Severity
-from weave_py.runtime.problems import ProblemType
 
-_BLOCK_MISSING = ProblemType(
-    "coredns-block-missing",
-    "names",
-    Severity.ERROR,
-    "the Corefile in the ConfigMap {config_map} no longer forwards {domain} to {address}",
-    "if another tool writes the Corefile, add the block to its source (docs/kubernetes/pods.md)",
-)
+_NEEDED_RIGHTS = "you must be able to get its ConfigMaps, the Service weave-dns and the DaemonSet in kube-system"
 
 
 def run(kubectl: Kubectl, invocation: Invocation) -> int:
@@ -49,8 +32,10 @@ def run(kubectl: Kubectl, invocation: Invocation) -> int:
     if any(serves_names(router.container) for router in routers.running):
         try:
             _examine_corefile(CoreDns(kubectl, config_map), diagnosis, fix=fix)
-        except (KubectlError, PluginError) as error:
-            diagnosis["NotChecked"][f"CoreDNS ({str(error) or 'kubectl has failed'})"] = diagnosis["Nodes"]
+        except KubectlError:
+            diagnosis["NotChecked"][f"CoreDNS ({_NEEDED_RIGHTS})"] = diagnosis["Nodes"]
+        except PluginError as error:
+            diagnosis["NotChecked"][f"CoreDNS ({error})"] = diagnosis["Nodes"]
     text, code = report_diagnosis(diagnosis, as_json="--json" in invocation.arguments)
     print(text)
     return code
@@ -58,14 +43,12 @@ def run(kubectl: Kubectl, invocation: Invocation) -> int:
 
 def _examine_corefile(coredns: CoreDns, diagnosis: ClusterDiagnosis, *, fix: bool) -> None:
     """Add a lost block to the diagnosis, or restore it."""
-    if not coredns.has_lost_block():
-        return
-    domain, nodes = coredns.mesh_domain, diagnosis["Nodes"]
-    if fix:
+    found, repair = coredns.find_problem(), ""
+    if fix and found and found.fix:
         with warn_on_failure("CoreDNS is unchanged."):
-            coredns.add_block(domain)
-            diagnosis["Repaired"][f"restored the block for {domain}, which CoreDNS loads within two minutes"] = nodes
-            return
-    found = _BLOCK_MISSING.describe(config_map=coredns.config_map, domain=domain, address=coredns.find_address(domain))
-    diagnosis["Findings"].append(build_cluster_finding({**found.build_row(), "Fixable": True}, nodes))
-    diagnosis["Findings"].sort(key=lambda row: row["Severity"])
+            repair = found.fix()
+    if repair:
+        diagnosis["Repaired"][repair] = diagnosis["Nodes"]
+    elif found:
+        diagnosis["Findings"].append(build_cluster_finding(found.build_row(), diagnosis["Nodes"]))
+        diagnosis["Findings"].sort(key=lambda row: row["Severity"])

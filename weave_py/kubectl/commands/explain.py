@@ -4,15 +4,9 @@ from __future__ import annotations
 
 from weave_py.kubectl.client import Kubectl
 from weave_py.kubectl.invocation import Invocation
-from weave_py.kubectl.node_output import (
-    read_referral,
-)
-from weave_py.kubectl.objects import (
-    PluginError,
-)
-from weave_py.kubectl.routers import (
-    Routers,
-)
+from weave_py.kubectl.node_output import read_referral
+from weave_py.kubectl.objects import PluginError
+from weave_py.kubectl.routers import Routers
 
 
 def run(kubectl: Kubectl, invocation: Invocation) -> int:

@@ -13,14 +13,8 @@ from pathlib import Path
 
 from weave_py.kubectl.client import Kubectl
 from weave_py.kubectl.invocation import Invocation
-from weave_py.kubectl.objects import (
-    PluginError,
-)
-from weave_py.kubectl.routers import (
-    Router,
-    Routers,
-    run_weave,
-)
+from weave_py.kubectl.objects import PluginError
+from weave_py.kubectl.routers import Router, Routers, run_weave
 
 _EXPORT_TIMEOUT_S = 60
 _FOLLOW_INTERVAL_S = 2

@@ -4,13 +4,8 @@ from __future__ import annotations
 
 from weave_py.kubectl.client import SYSTEM, Kubectl
 from weave_py.kubectl.invocation import Invocation
-from weave_py.kubectl.objects import (
-    PluginError,
-)
-from weave_py.kubectl.routers import (
-    Router,
-    Routers,
-)
+from weave_py.kubectl.objects import PluginError
+from weave_py.kubectl.routers import Router, Routers
 
 
 def run(kubectl: Kubectl, invocation: Invocation) -> int:

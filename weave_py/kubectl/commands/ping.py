@@ -4,13 +4,8 @@ from __future__ import annotations
 
 from weave_py.kubectl.client import Kubectl
 from weave_py.kubectl.invocation import Invocation
-from weave_py.kubectl.objects import (
-    PluginError,
-)
-from weave_py.kubectl.routers import (
-    Routers,
-    run_weave,
-)
+from weave_py.kubectl.objects import PluginError
+from weave_py.kubectl.routers import Routers, run_weave
 from weave_py.kubectl.terminal import warn
 
 

@@ -9,22 +9,12 @@ import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 
-from weave_py.kubectl.check.manifest import (
-    serves_names,
-)
-from weave_py.kubectl.client import Kubectl
+from weave_py.kubectl.client import Kubectl, KubectlError
 from weave_py.kubectl.commands.weave import announce_router, check_command
-from weave_py.kubectl.coredns import CoreDns, warn_on_failure
+from weave_py.kubectl.coredns import CoreDns
 from weave_py.kubectl.invocation import Invocation
-from weave_py.kubectl.node_output import (
-    read_totals,
-)
-from weave_py.kubectl.objects import (
-    NPC_CONTAINER,
-    Object,
-    find_condition,
-    find_named,
-)
+from weave_py.kubectl.node_output import read_totals
+from weave_py.kubectl.objects import NPC_CONTAINER, Object, PluginError, find_condition, find_named, serves_names
 from weave_py.kubectl.plugin_input import EXIT_UNKNOWN_STEP
 from weave_py.kubectl.routers import (
     EXIT_OLD_IMAGE,
@@ -73,7 +63,7 @@ def _show_cluster(kubectl: Kubectl, routers: Routers) -> int:
             return run_weave(kubectl, router, "status")
         if totals := read_totals(result.text):
             # Like the doctor, this counts a problem once, however many nodes have it.
-            problems = totals["Problems"] + len(set(states.values()) - {"Ready"}) + _has_lost_block(kubectl, router)
+            problems = totals["Problems"] + len(set(states.values()) - {"Ready"}) + _has_dns_problem(kubectl, router)
             problems = max(problems, bool(unavailable or set(controllers.values()) - {"Ready"}))
             _print_rows(
                 [*_describe_totals(totals), ("Problems", f"{problems:d}; {_SEE_DOCTOR}" if problems else "none")]
@@ -84,10 +74,12 @@ def _show_cluster(kubectl: Kubectl, routers: Routers) -> int:
     return 1
 
 
-def _has_lost_block(kubectl: Kubectl, router: Router) -> bool:
-    with warn_on_failure("CoreDNS's Corefile was not checked."):
-        return serves_names(router.container) and CoreDns(kubectl).has_lost_block()
-    return False
+def _has_dns_problem(kubectl: Kubectl, router: Router) -> bool:
+    try:
+        return serves_names(router.container) and CoreDns(kubectl).find_problem() is not None
+    except (KubectlError, PluginError):
+        warn(f"CoreDNS was not checked; {_SEE_DOCTOR}")
+        return False
 
 
 def _find_unavailable_nodes(routers: Routers) -> dict[str, str]:
@@ -130,7 +122,7 @@ def _describe_totals(totals: Object) -> list[_Row]:
     return [
         ("Versions", ", ".join(versions)),
         ("Links", links),
-        ("Encryption", "enabled" if totals["Encryption"] else "disabled"),
+        ("Encryption", totals["Encryption"]),
         ("Range", f"{', '.join(totals['Ranges'])}; {use}" if totals["Ranges"] else "none"),
     ]
 

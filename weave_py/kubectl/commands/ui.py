@@ -6,12 +6,8 @@ import sys
 
 from weave_py.kubectl.client import SYSTEM, Kubectl
 from weave_py.kubectl.invocation import Invocation
-from weave_py.kubectl.node_output import (
-    read_ui_port,
-)
-from weave_py.kubectl.routers import (
-    Routers,
-)
+from weave_py.kubectl.node_output import read_ui_port
+from weave_py.kubectl.routers import Routers
 
 _DEFAULT_PORT = 6784
 

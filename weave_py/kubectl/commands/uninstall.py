@@ -13,26 +13,10 @@ from weave_py.kubectl.cleaning import build_cleaning_daemonset, build_cleaning_p
 from weave_py.kubectl.client import SYSTEM, Kubectl, parse_objects
 from weave_py.kubectl.coredns import CoreDns
 from weave_py.kubectl.corefile import GATEWAY_DOMAIN
-from weave_py.kubectl.gateways import (
-    has_gateway_objects,
-    leave_clusters,
-)
+from weave_py.kubectl.gateways import has_gateway_objects, leave_clusters
 from weave_py.kubectl.invocation import Invocation
-from weave_py.kubectl.objects import (
-    DAEMONSET,
-    Object,
-    PluginError,
-    get_annotation,
-    get_helm_release,
-    get_pod_spec,
-)
-from weave_py.kubectl.routers import (
-    ROUTER_SELECTOR,
-    ROUTER_TIMEOUT_S,
-    Router,
-    Routers,
-    refuse_standalone,
-)
+from weave_py.kubectl.objects import DAEMONSET, Object, PluginError, get_annotation, get_helm_release, get_pod_spec
+from weave_py.kubectl.routers import ROUTER_SELECTOR, ROUTER_TIMEOUT_S, Router, Routers, refuse_standalone
 from weave_py.kubectl.stub_domain import DNS_SERVICE
 from weave_py.kubectl.terminal import clear_progress, show_progress, warn
 

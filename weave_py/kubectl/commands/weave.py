@@ -6,14 +6,8 @@ import re
 
 from weave_py.kubectl.client import Kubectl
 from weave_py.kubectl.invocation import TOKEN_PREFIX, Invocation
-from weave_py.kubectl.objects import (
-    PluginError,
-)
-from weave_py.kubectl.routers import (
-    Router,
-    Routers,
-    run_weave,
-)
+from weave_py.kubectl.objects import PluginError
+from weave_py.kubectl.routers import Router, Routers, run_weave
 from weave_py.kubectl.terminal import warn
 
 _DONE_BY_DAEMONSET = re.compile(r"(launch|stop|reset|hand-back) |setup-")
@@ -36,7 +30,7 @@ def check_command(invocation: Invocation) -> None:
     """Raise PluginError if the command must not run in a router as it is."""
     command, node = invocation.command, invocation.get_single_node()
     # The API server logs the arguments of exec.
-    if re.search(TOKEN_PREFIX, " ".join([command, *invocation.arguments])):
+    if re.search(f"{TOKEN_PREFIX}|weavehost1-", " ".join([command, *invocation.arguments])):
         raise PluginError("only 'kubectl weave cluster join' takes a token")
     words = f"{command} {invocation.subcommand}"
     if _DONE_BY_DAEMONSET.match(words):
