@@ -9,7 +9,7 @@ from typing import NamedTuple, Protocol
 
 from mesh.base.errors import MeshError, PeerTimeoutError, ProtocolError
 from mesh.base.names import PeerName, address_text
-from mesh.base.timers import Scheduler
+from mesh.base.timers import CoalescedCall, Scheduler
 from mesh.nat import timing, wire
 from mesh.nat.checks import ConnectivityChecks
 from mesh.nat.destinations import UnverifiedDestinations
@@ -17,6 +17,7 @@ from mesh.nat.interfaces import Address, DatagramPort
 from mesh.nat.stream import ReliableStream
 from mesh.nat.wire import DatagramKind, Description, Segment
 from mesh.session.connection import Connection
+from mesh.session.crypto import KEY_SIZE, KeyPair
 
 _MAX_UNANSWERED = round(timing.CONSENT_TIMEOUT_S / timing.CONSENT_RETRY_S)
 # The connection is paused above the first number of unsent bytes, and resumed below the second, as on TCP.
@@ -195,3 +196,39 @@ class Association:
             connection.remote, connection.address = address, address_text(address)
             self._endpoint.port.move_link(self.peer, address)
         self._stream.on_path_restored()
+
+
+class Attempt:
+    """One exchange of candidates with a peer, and its checks. The offerer has no association before the answer."""
+
+    def __init__(
+        self, attempt_id: int, endpoint: Endpoint, on_timeout: Callable[[], None], *, is_offerer: bool
+    ) -> None:
+        self.id = attempt_id
+        self.is_offerer = is_offerer
+        self.association: Association | None = None
+        self.keys = KeyPair(endpoint.entropy(KEY_SIZE))
+        self._endpoint = endpoint
+        self._timeout = CoalescedCall(endpoint.scheduler, timing.ATTEMPT_TIMEOUT_S, on_timeout)
+
+    def restart_timeout(self) -> None:
+        self._timeout.cancel()
+        self._timeout.request()
+
+    def expects_answer(self, answer: Description) -> bool:
+        return self.id == answer.attempt_id and self.association is None
+
+    def associate(self, owner: AssociationOwner, peer: PeerName, theirs: Description) -> Association:
+        """Create the association from the peer's offer or answer. Raises ProtocolError."""
+        self.association = Association(owner, self._endpoint, peer, theirs, wire.derive_key(self.keys, theirs))
+        return self.association
+
+    def on_datagram(self, datagram: bytes, source: Address) -> None:
+        if self.association is not None:
+            self.association.on_datagram(datagram, source)
+
+    def end(self, link: Association | None = None) -> None:
+        """Stop the timeout, and abort the association unless it has become `link`."""
+        self._timeout.cancel()
+        if self.association is not None and self.association is not link:
+            self.association.abort()

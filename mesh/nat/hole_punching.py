@@ -24,14 +24,13 @@ from mesh.base.names import PeerName, address_text, peer_label
 from mesh.base.timers import CoalescedCall
 from mesh.base.underlay import is_public_ipv6
 from mesh.nat import timing, wire
-from mesh.nat.association import Association, Endpoint
+from mesh.nat.association import Association, Attempt, Endpoint
 from mesh.nat.interfaces import Address, TraversingRouter
 from mesh.nat.own_addresses import OwnAddresses
 from mesh.nat.rendezvous import choose_rendezvous, send_on_connection
 from mesh.nat.status import SAME_NAT_REASON
 from mesh.nat.wire import Description, MessageKind, Refusal
 from mesh.session.connection import Connection
-from mesh.session.crypto import KEY_SIZE, KeyPair
 
 # TCP goes first. The first offer follows this long after the time by which both ends have dialled.
 _OFFER_DELAY_S = 0.75
@@ -82,17 +81,6 @@ class _PeerState:
         self.retry_at, self.attempts = 0.0, 0
 
 
-@dataclass(slots=True)
-class _Attempt:
-    """An attempt, from the offer until a path is selected. The offerer has no association before the answer."""
-
-    id: int
-    keys: KeyPair
-    is_offerer: bool
-    timeout: CoalescedCall
-    association: Association | None = None
-
-
 class HolePunching:
     """All attempts and punched links of a router (`mesh.nat.association.AssociationOwner`)."""
 
@@ -112,7 +100,7 @@ class HolePunching:
         self.request_review = request_review
         self._endpoint = endpoint
         self._peers: dict[PeerName, _PeerState] = {}
-        self._attempts: dict[PeerName, _Attempt] = {}
+        self._attempts: dict[PeerName, Attempt] = {}
         self._links: dict[PeerName, Association] = {}
         self._next_review = CoalescedCall(context.scheduler, 0.0, request_review)
         self._mapping_changed_at = -inf
@@ -253,7 +241,8 @@ class HolePunching:
     # --- offer and answer ---
 
     def _send_offer(self, name: PeerName) -> None:
-        attempt = self._begin_attempt(name, self._rng.getrandbits(64), self._make_keys(), is_offerer=True)
+        attempt = self._create_attempt(name, self._rng.getrandbits(64), is_offerer=True)
+        self._begin_attempt(name, attempt)
         self._send_description(name, MessageKind.OFFER, attempt, self._state_of(name).wants_encryption)
 
     def on_offer(self, name: PeerName, offer: Description) -> None:
@@ -267,10 +256,10 @@ class HolePunching:
         if (refusal := self._check_offer(name, offer)) is not None:
             self._send_message(name, MessageKind.REFUSAL, wire.encode_notice(offer.attempt_id, refusal))
             return
-        keys = self._make_keys()
-        association = self._associate(name, keys, offer)
-        attempt = self._begin_attempt(name, offer.attempt_id, keys, is_offerer=False)
-        attempt.association = association
+        attempt = self._create_attempt(name, offer.attempt_id, is_offerer=False)
+        # An invalid offer must not end the running attempt.
+        association = self._associate(name, attempt, offer)
+        self._begin_attempt(name, attempt)
         if self._own.status.behind_nat:
             association.checks.open_mappings(self._state_of(name).opening_ttl)
         self._send_description(name, MessageKind.ANSWER, attempt, encrypted_only=False)
@@ -306,7 +295,7 @@ class HolePunching:
             self._state_of(name).has_extension = True
         if kind == MessageKind.ANSWER:
             answer = wire.decode_description(body)
-            if attempt is not None and attempt.id == answer.attempt_id and attempt.association is None:
+            if attempt is not None and attempt.expects_answer(answer):
                 self._on_answer(name, attempt, answer)
         elif kind in (MessageKind.REFUSAL, MessageKind.START):
             attempt_id, code = wire.decode_notice(body)
@@ -318,22 +307,18 @@ class HolePunching:
             elif attempt.association is not None:
                 attempt.association.checks.start()
 
-    def _on_answer(self, name: PeerName, attempt: _Attempt, answer: Description) -> None:
-        attempt.association = self._associate(name, attempt.keys, answer)
-        attempt.timeout.cancel()
-        attempt.timeout.request()
-        attempt.association.checks.start()
+    def _on_answer(self, name: PeerName, attempt: Attempt, answer: Description) -> None:
+        association = self._associate(name, attempt, answer)
+        attempt.restart_timeout()
+        association.checks.start()
         self._send_message(name, MessageKind.START, wire.encode_notice(attempt.id))
 
-    def _make_keys(self) -> KeyPair:
-        return KeyPair(self._endpoint.entropy(KEY_SIZE))
-
-    def _associate(self, name: PeerName, keys: KeyPair, theirs: Description) -> Association:
+    def _associate(self, name: PeerName, attempt: Attempt, theirs: Description) -> Association:
         # The new checks verify the peer's address in our LAN again, if it is still there.
         self._router.connection_maker.forget_earlier_addresses(name)
-        return Association(self, self._endpoint, name, self._own.remove_ours(theirs), wire.derive_key(keys, theirs))
+        return attempt.associate(self, name, self._own.remove_ours(theirs))
 
-    def _send_description(self, name: PeerName, kind: MessageKind, attempt: _Attempt, encrypted_only: bool) -> None:
+    def _send_description(self, name: PeerName, kind: MessageKind, attempt: Attempt, encrypted_only: bool) -> None:
         ours = Description(attempt.id, self._token, attempt.keys.public, self._own.list_offered(), encrypted_only)
         self._send_message(name, kind, wire.encode_description(ours))
 
@@ -343,18 +328,19 @@ class HolePunching:
 
     # --- attempts ---
 
-    def _begin_attempt(self, name: PeerName, attempt_id: int, keys: KeyPair, *, is_offerer: bool) -> _Attempt:
+    def _create_attempt(self, name: PeerName, attempt_id: int, *, is_offerer: bool) -> Attempt:
+        return Attempt(attempt_id, self._endpoint, partial(self._on_attempt_timeout, name), is_offerer=is_offerer)
+
+    def _begin_attempt(self, name: PeerName, attempt: Attempt) -> None:
         self._end_attempt(name, "")
-        timeout = CoalescedCall(self._scheduler, timing.ATTEMPT_TIMEOUT_S, partial(self._on_attempt_timeout, name))
-        timeout.request()
-        attempt = self._attempts[name] = _Attempt(attempt_id, keys, is_offerer, timeout)
+        self._attempts[name] = attempt
+        attempt.restart_timeout()
         state = self._state_of(name)
         if not self._had_link(state):
             state.opening_ttl = _OPENING_TTLS[state.attempts % len(_OPENING_TTLS)]
         state.attempts += 1
         state.was_behind_nat = bool(self._own.status.behind_nat)
         self.revision += 1
-        return attempt
 
     def _on_attempt_timeout(self, name: PeerName) -> None:
         association, state = self._attempts[name].association, self._state_of(name)
@@ -373,13 +359,9 @@ class HolePunching:
 
     def _end_attempt(self, name: PeerName, reason: str) -> None:
         """End the peer's attempt, if it has one. Without a new `reason` the previous one stays."""
-        attempt = self._attempts.pop(name, None)
-        if attempt is None:
-            return
-        attempt.timeout.cancel()
-        if attempt.association is not None and attempt.association is not self._links.get(name):
-            attempt.association.abort()
-        self._schedule_retry(name, reason)
+        if (attempt := self._attempts.pop(name, None)) is not None:
+            attempt.end(self._links.get(name))
+            self._schedule_retry(name, reason)
 
     def _schedule_retry(self, name: PeerName, reason: str) -> None:
         state = self._state_of(name)
@@ -397,8 +379,8 @@ class HolePunching:
         name = wire.read_sender(datagram)
         if name in self._links and self._links[name].on_datagram(datagram, source):
             return
-        if (attempt := self._attempts.get(name)) is not None and attempt.association is not None:
-            attempt.association.on_datagram(datagram, source)
+        if (attempt := self._attempts.get(name)) is not None:
+            attempt.on_datagram(datagram, source)
 
     def on_verified(self, association: Association, address: Address, mapped: Address) -> None:
         name, attempt = association.peer, self._find_attempt(association)
@@ -422,7 +404,7 @@ class HolePunching:
         if attempt is not None and not attempt.is_offerer:
             self._open_link(association, address, attempt=0)
 
-    def _find_attempt(self, association: Association) -> _Attempt | None:
+    def _find_attempt(self, association: Association) -> Attempt | None:
         attempt = self._attempts.get(association.peer)
         return attempt if attempt is not None and attempt.association is association else None
 

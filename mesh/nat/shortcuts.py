@@ -12,26 +12,22 @@ from functools import partial
 
 from mesh.base.context import Context
 from mesh.base.names import PeerName, address_text
-from mesh.base.timers import CoalescedCall, Timer
+from mesh.base.timers import Timer
 from mesh.nat import timing, wire
-from mesh.nat.association import Association, Endpoint
+from mesh.nat.association import Association, Attempt, Endpoint
 from mesh.nat.interfaces import Address, TraversingRouter
 from mesh.nat.own_addresses import OwnAddresses
 from mesh.nat.rendezvous import send_on_connection
 from mesh.nat.wire import Description, MessageKind
 from mesh.session.connection import Connection
-from mesh.session.crypto import KEY_SIZE, KeyPair
 
 
 @dataclass(slots=True)
 class _Search:
-    """One exchange of candidates and its checks. The offerer has no association before the answer."""
+    """An attempt, and the translated connection that it may replace."""
 
-    id: int
+    attempt: Attempt
     connection: Connection
-    keys: KeyPair
-    timeout: CoalescedCall
-    association: Association | None = None
 
 
 @dataclass(slots=True)
@@ -97,38 +93,33 @@ class Shortcuts:
     def on_answer(self, name: PeerName, answer: Description) -> None:
         """Raises ProtocolError."""
         search = self._searches.get(name)
-        if search is not None and search.id == answer.attempt_id and search.association is None:
+        if search is not None and search.attempt.expects_answer(answer):
             self._cancel_retry(search.connection)
             self._check_candidates(search, answer)
 
     def on_datagram(self, datagram: bytes, source: Address) -> None:
-        search = self._searches.get(wire.read_sender(datagram))
-        if search is not None and search.association is not None:
-            search.association.on_datagram(datagram, source)
+        if (search := self._searches.get(wire.read_sender(datagram))) is not None:
+            search.attempt.on_datagram(datagram, source)
 
     def _begin_search(self, connection: Connection, search_id: int) -> _Search:
         name = connection.name
         self._end_search(name)
-        timeout = CoalescedCall(self._scheduler, timing.ATTEMPT_TIMEOUT_S, partial(self._end_search, name))
-        timeout.request()
-        self._searches[name] = _Search(search_id, connection, KeyPair(self._endpoint.entropy(KEY_SIZE)), timeout)
+        attempt = Attempt(search_id, self._endpoint, partial(self._end_search, name), is_offerer=connection.outbound)
+        attempt.restart_timeout()
+        self._searches[name] = _Search(attempt, connection)
         return self._searches[name]
 
     def _send_description(self, search: _Search, kind: MessageKind) -> None:
         candidates = tuple(each for each in self._own.list_offered() if each.is_host)
-        ours = Description(search.id, self._token, search.keys.public, candidates, shortcut=True)
+        ours = Description(search.attempt.id, self._token, search.attempt.keys.public, candidates, shortcut=True)
         send_on_connection(self._router, search.connection, search.connection.name, kind, wire.encode_description(ours))
 
     def _check_candidates(self, search: _Search, theirs: Description) -> None:
-        key, theirs = wire.derive_key(search.keys, theirs), self._own.remove_ours(theirs)
-        search.association = Association(self, self._endpoint, search.connection.name, theirs, key)
-        search.association.checks.start()
+        search.attempt.associate(self, search.connection.name, self._own.remove_ours(theirs)).checks.start()
 
     def _end_search(self, name: PeerName) -> None:
         if (search := self._searches.pop(name, None)) is not None:
-            search.timeout.cancel()
-            if search.association is not None:
-                search.association.abort()
+            search.attempt.end()
 
     # --- events of associations ---
 
@@ -143,7 +134,7 @@ class Shortcuts:
 
     def on_closed(self, association: Association) -> None:
         search = self._searches.get(association.peer)
-        if search is not None and search.association is association:
+        if search is not None and search.attempt.association is association:
             self._end_search(association.peer)
 
     def request_review(self) -> None:
