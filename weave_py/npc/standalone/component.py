@@ -28,8 +28,9 @@ from weave_py.npc.settings import NpcSettings
 from weave_py.npc.standalone import problems
 from weave_py.npc.standalone.attachments import AttachmentWatch
 from weave_py.npc.standalone.gate import Gate, GatePlan, GateRules
+from weave_py.npc.standalone.ports import PortTracker, identify_pod
 from weave_py.npc.standalone.releases import ReleasedAddresses
-from weave_py.npc.standalone.results import format_pod_id, parse_pod_id
+from weave_py.npc.standalone.results import parse_pod_id
 from weave_py.npc.standalone.wiring import (
     ROUTED,
     Sandbox,
@@ -45,8 +46,6 @@ from weave_py.runtime.waiting import wait_for_event
 
 # The pause bounds the work if another program keeps changing the gate.
 _CHECK_PAUSE_S, _CHECK_INTERVAL_S = 0.2, 4.8
-# The time that a plugin gets to wire a new port, and that the runtime gets to finish CNI ADD. The port is closed.
-_WIRING_S, _RECORDING_S = 5.0, 60.0
 _WAITING_AFTER_S = 60.0
 _MASQUERADE_MEMORY_S = 600.0
 _NO_BRIDGE = "none"
@@ -87,16 +86,7 @@ class StandaloneNetwork(Extension):
         # Whether the gate may have to change. It does not for the pods of other nodes, unless a sandbox is closed.
         self._is_gate_due = True
         self._has_policies = False
-        # Whether a tested plugin has connected a pod since the start; and whether pods run here although none has.
-        self._is_recognised = self._is_unrecognised = False
-        # The pods that seem to run without a known sandbox, by ID.
-        self._missing: set[str] = set()
-        # Those that have, or had, a recorded port of a tested plugin.
-        self._connected: set[str] = set()
-        # The other ports that are past the time in which they may become pod ports.
-        self._settled_ports: frozenset[str] = frozenset()
-        # When each other port was first seen; None before the first survey.
-        self._ports_since: dict[str, float] | None = None
+        self._ports = PortTracker(self._gate.select_unopened)
         self._remote_networks: tuple[Network, ...] = ()
         self._check_due = asyncio.Event()
         self._masqueraded: tuple[int | None, float] = None, -math.inf
@@ -138,10 +128,10 @@ class StandaloneNetwork(Extension):
 
     def extend_status(self, status: dict[str, Any]) -> None:
         bridge = self._node.options.bridge
-        if self._is_recognised:
+        if self._ports.is_recognised:
             wiring = "routed veth pairs" if bridge == ROUTED else f"the bridge {bridge}"
         else:
-            wiring = "an unknown network" if self._is_unrecognised else "a network without pods on this node"
+            wiring = "an unknown network" if self._ports.is_unrecognised else "a network without pods on this node"
         limits = problems.describe_limits(self._wiring, bridge, self._networks, closes_new_pods=self._closes_new_pods)
         status["network"] = {"wiring": wiring, "limits": limits, "closesNewPods": self._closes_ports}
 
@@ -154,7 +144,7 @@ class StandaloneNetwork(Extension):
     def complete_node(self, node: Node) -> Node:
         """Add the addresses of tunnel and gateway. All nodes are taken to be connected as this one is."""
         self._nodes[node.name] = node
-        if self._is_unrecognised:
+        if self._ports.is_unrecognised:
             return node
         reserved = frozenset(network[offset].packed for network in node.pod_cidrs for offset in (0, 1))
         # A node's sockets also receive broadcast.
@@ -172,7 +162,7 @@ class StandaloneNetwork(Extension):
             self._model.put_node(self.complete_node(node))
         others = (node for name, node in self._nodes.items() if name != self._controller.node)
         self._remote_networks = _collapse_networks([network for node in others for network in node.pod_cidrs])
-        self._model.set_pod_networks(() if self._is_unrecognised else self._networks + self._remote_networks)
+        self._model.set_pod_networks(() if self._ports.is_unrecognised else self._networks + self._remote_networks)
 
     # --- around a commit ---
 
@@ -204,34 +194,16 @@ class StandaloneNetwork(Extension):
         return self._addresses
 
     def _survey_node(self, now: float) -> None:
-        earlier = self._wiring.tunnel_versions, self._is_unrecognised
+        earlier = self._wiring.tunnel_versions, self._ports.is_unrecognised
         wiring = self._wiring = read_wiring(self._networks, self._watch.attachments, self._wiring.sandboxes)
-        self._is_recognised |= bool(wiring.sandboxes)
-        self._track_ports(now)
-        recorded = {one.pod_id for one in self._watch.attachments} - wiring.foreign_pods
-        # These may have further attachments of any kind, as with Multus.
-        recorded.update(one.pod_id for one in wiring.sandboxes)
-        self._connected = (self._connected | recorded).intersection(map(_identify_pod, self._pods.values()))
-        self._missing = self._list_missing_pods(self._settled_ports)
-        self._is_unrecognised = not self._is_recognised and bool(self._missing)
-        if self._has_new_nodes or earlier != (wiring.tunnel_versions, self._is_unrecognised):
+        self._ports.update(wiring, {one.pod_id for one in self._watch.attachments}, self._pods.values(), now)
+        if self._has_new_nodes or earlier != (wiring.tunnel_versions, self._ports.is_unrecognised):
             self._update_nodes()
         self._record_sandboxes()
         if wiring.bridge:
             borrowed_bridges.record_bridge(wiring.bridge, self._borrowed)
             self._node.change_bridge(wiring.bridge)
         self._report_wiring(now)
-
-    def _list_missing_pods(self, open_ports: Set[str]) -> set[str]:
-        """A status counts as stale only if the pod's recorded port has gone, and no open one may be its next."""
-        wiring = self._wiring
-        pod_ids = {_identify_pod(pod) for pod in self._pods.values() if pod.addresses and not pod.lacks_sandbox}
-        if open_ports.isdisjoint(wiring.unrecorded_ports):
-            pod_ids -= self._connected - wiring.foreign_pods
-            if wiring.unrecorded_ports:
-                # A new status may have overtaken the result of a port that is still closed.
-                pod_ids &= self._missing | wiring.foreign_pods
-        return pod_ids.difference(one.pod_id for one in wiring.sandboxes)
 
     def _record_sandboxes(self) -> None:
         """Of two sandboxes with one address, the older has outlasted its CNI DEL."""
@@ -243,11 +215,12 @@ class StandaloneNetwork(Extension):
                 record = admitted.add_interface(*parse_pod_id(one.pod_id), one.port, one.addresses)
                 record.port_names[one.port] = one.port
         interfaces, connected = [one.port for one in self._sandboxes], {one.pod_id for one in self._sandboxes}
+        ports = self._ports
         # A pod whose port is unknown keeps the addresses of its status, for those packets that meet the rules. Any
         # other status without a sandbox is stale. The pod's ID stands for the interface.
-        missing = self._missing if self._closes_new_pods else self._list_missing_pods(self._wiring.other_ports)
+        missing = ports.missing_pods if self._closes_new_pods else ports.list_missing_pods(self._wiring.other_ports)
         for pod in sorted(self._pods.values(), key=lambda pod: pod.created, reverse=True):
-            if pod.addresses and (pod_id := _identify_pod(pod)) not in connected:
+            if pod.addresses and (pod_id := identify_pod(pod)) not in connected:
                 addresses = pod.addresses if pod_id in missing and taken.isdisjoint(pod.addresses) else ()
                 taken.update(addresses)
                 interfaces.append(pod_id)
@@ -255,7 +228,7 @@ class StandaloneNetwork(Extension):
         admitted.retain_interfaces(interfaces)
 
     def _find_owners(self, now: float) -> None:
-        pods = {_identify_pod(pod): pod for pod in (self._model.pods[key] for key in self._addresses)}
+        pods = {identify_pod(pod): pod for pod in (self._model.pods[key] for key in self._addresses)}
         owners = {one: pods[one.pod_id] for one in self._sandboxes if one.pod_id in pods}
         # Neither a start of weave-npc nor the first policy closes a running pod.
         if new := set(owners).difference(self._owners or ()):
@@ -267,25 +240,12 @@ class StandaloneNetwork(Extension):
         track = self._controller.catch_up.track_pod
         self._confirmed = {one for one, pod in owners.items() if track(pod, has_run=one in self._open).done.is_set()}
 
-    def _track_ports(self, now: float) -> None:
-        wiring, ports = self._wiring, self._wiring.other_ports
-        if self._ports_since is None:
-            # A start neither closes a port that works, nor opens one that is being set up.
-            self._ports_since = dict.fromkeys(ports - self._gate.select_unopened(ports), -math.inf)
-        since = self._ports_since = {port: self._ports_since.get(port, now) for port in ports}
-        expected = () if self._is_unrecognised else wiring.unrecorded_ports
-        self._settled_ports = frozenset(
-            port
-            for port in since
-            if not is_pod_port_name(port) or now - since[port] >= (_RECORDING_S if port in expected else _WIRING_S)
-        )
-
     # --- the gate ---
 
     @property
     def _has_gate(self) -> bool:
         """A node without pods needs it for its first one, and so does one whose pods ended with a reboot."""
-        has_foreign_pods = self._is_unrecognised and any(map(is_pod_port_name, self._settled_ports))
+        has_foreign_pods = self._ports.is_unrecognised and any(map(is_pod_port_name, self._ports.settled))
         return self._has_policies and bool(self._networks) and not has_foreign_pods
 
     @property
@@ -331,7 +291,7 @@ class StandaloneNetwork(Extension):
         rules = GateRules(
             self._networks, remote, options.bridge, wiring.vxlan_ports, wiring.has_ipip, self._closes_new_pods
         )
-        return GatePlan(rules, frozenset(one.port for one in self._open), self._settled_ports)
+        return GatePlan(rules, frozenset(one.port for one in self._open), self._ports.settled)
 
     # --- checks ---
 
@@ -369,8 +329,7 @@ class StandaloneNetwork(Extension):
 
     def _report_wiring(self, now: float) -> None:
         Problem(problems.UNTESTED_NETWORK, self._log).set_error("; ".join(self._list_faults()))
-        unrecorded = self._settled_ports & self._wiring.unrecorded_ports
-        Problem(problems.RESULTS_MISSING, self._log).set_error(_abbreviate_values(unrecorded))
+        Problem(problems.RESULTS_MISSING, self._log).set_error(_abbreviate_values(self._ports.overdue))
         found, expected = self._wiring.bridge.replace(ROUTED, _NO_BRIDGE), self._expected_bridge
         wrong = Problem(problems.WRONG_BRIDGE, self._log)
         wrong.set(found=found, expected=expected) if found and expected not in ("", found) else wrong.clear()
@@ -383,16 +342,12 @@ class StandaloneNetwork(Extension):
         if not self._networks:
             yield f"the Node {self._controller.node} has no spec.podCIDRs"
             return
-        if self._settled_ports & self._wiring.unrecorded_ports:
+        if self._ports.overdue:
             # That is reported, and explains the missing pods.
             return
-        if pods := [pod for pod in self._pods.values() if _identify_pod(pod) in self._missing]:
+        if pods := [pod for pod in self._pods.values() if identify_pod(pod) in self._ports.missing_pods]:
             networks = _abbreviate_values(self._networks)
             yield f"no port of a tested plugin in {networks} leads to {_abbreviate_values(pods)}"
-
-
-def _identify_pod(pod: Pod) -> str:
-    return format_pod_id(pod.namespace, pod.name, pod.uid)
 
 
 def _abbreviate_values(values: Iterable[object]) -> str:
