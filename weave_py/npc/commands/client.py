@@ -14,6 +14,10 @@ class NotRunningError(CliError):
     """weave-npc does not listen on its socket."""
 
 
+class RefusedError(CliError):
+    """weave-npc has responded with an error."""
+
+
 def send_request(request: Mapping[str, object]) -> Any:
     """The response of weave-npc. Raises CliError."""
     return next(stream_responses(request))
@@ -27,7 +31,7 @@ def stream_responses(request: Mapping[str, object]) -> Iterator[Any]:
             path, request, None if "follow" in request else TIMING.request_timeout
         ):
             if "error" in response:
-                raise CliError(str(response["error"]), EXIT_FAILED)
+                raise RefusedError(str(response["error"]), EXIT_FAILED)
             yield response["answer"]
     except (FileNotFoundError, ConnectionRefusedError) as error:
         raise NotRunningError(f"weave-npc does not run here: nobody answers at {path}") from error

@@ -19,7 +19,7 @@ from weave_py.console.client import JSON_TYPE, CliError, NoRouterError, NotServe
 from weave_py.console.durations import parse_duration
 from weave_py.console.timing import TIMING as CLI_TIMING
 from weave_py.npc.commands import flow_output
-from weave_py.npc.commands.client import EXIT_FAILED, send_request
+from weave_py.npc.commands.client import EXIT_FAILED, NotRunningError, RefusedError, send_request
 from weave_py.npc.commands.flow_output import BREAKS, OPENS
 from weave_py.npc.compiler.groups import JOINED_BY_KERNEL
 from weave_py.npc.flows import wire
@@ -79,30 +79,35 @@ def _show_flows(seconds: float, options: FlowOptions) -> int:
             polled_at = time.time()
             records, reports = _fetch_flows(FlowQuery(seconds, options.namespace), options)
             records = [record for record in records if not options.denied or record.key.denied or record.audit_rule]
-            _mark_guarded_ports(records)
+            notes = _mark_guarded_ports(records)
+            notes += flow_output.list_gaps(reports)
             if not options.follow:
                 flow_output.print_flows(records, reports, options.as_json)
-                flow_output.print_notes(
-                    [flow_output.describe_period(reports, seconds), *flow_output.list_gaps(reports)]
-                )
+                flow_output.print_notes([flow_output.describe_period(reports, seconds), *notes])
                 return 0
             new = [record for record in records if _identify_line(record) not in printed]
             flow_output.print_new_flows(new, options.as_json, with_headings=not printed)
             printed.update(map(_identify_line, new))
-            flow_output.print_notes(note for note in flow_output.list_gaps(reports) if note not in noted)
-            noted = set(flow_output.list_gaps(reports))
+            flow_output.print_notes(note for note in notes if note not in noted)
+            noted = set(notes)
             time.sleep(_FOLLOW_INTERVAL_S)
             seconds = time.time() - polled_at + _FOLLOW_OVERLAP_S
     except KeyboardInterrupt:
         return 0
 
 
-def _mark_guarded_ports(records: list[FlowRecord]) -> None:
-    # The request is unknown without HTTPPolicy, and a host that only shows the flows of others has no weave-npc.
-    with contextlib.suppress(CliError):
+def _mark_guarded_ports(records: list[FlowRecord]) -> list[str]:
+    """Mark the flows to which an HTTPPolicy applies. Return a note if weave-npc fails to answer."""
+    try:
         for page in wire.split_pages(records):
             for index in send_request({"ask": "guarded-flows", "table": wire.encode_table(page)}):
                 page[index].has_http_policy = True
+    except (NotRunningError, RefusedError):
+        # A host that only shows the flows of others has no weave-npc, and the request is unknown without HTTPPolicy.
+        pass
+    except CliError as error:
+        return [f"Flows to which an HTTPPolicy applies may not be marked: {error}"]
+    return []
 
 
 def _identify_line(record: FlowRecord) -> object:
