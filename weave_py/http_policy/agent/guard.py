@@ -172,9 +172,8 @@ class Guard:
             self._report = self._report._replace(enforced=kept)
 
     async def _apply_spec(self, spec: GuardSpec, peers: PeerAddresses) -> GuardReport:
-        spec = spec._replace(
-            ports=[port for port in spec.ports if port in spec.enforced or port not in self._unaudited]
-        )
+        """Make the proxies and the rules match the spec, and report what is in force."""
+        spec = self._omit_unaudited_ports(spec)
         sandbox = await self._open_sandbox()
         self._follow_servers(sandbox, spec)
         if self._is_leaving:
@@ -192,14 +191,25 @@ class Guard:
                 async with self._context.starts, self._listeners.lock_directory():
                     await self._start_proxy(sandbox, keys, spec, peers)
             except PortInUseError as error:
-                if error.port in spec.enforced or len(spec.ports) == 1:
-                    # The proxies end now, so only enforced ports may stay redirected.
-                    await asyncio.to_thread(sandbox.write_rules, spec.enforced, ())
-                    raise
-                self._unaudited[error.port] = f"a port is not audited, since {error}"
+                await self._give_up_port(sandbox, spec, error)
                 return await self._apply_spec(spec, peers)
         elif time.monotonic() >= self._next_check:
             await self._check_guard(sandbox, self._proxy, spec)
+        return self._build_report(sandbox, spec)
+
+    def _omit_unaudited_ports(self, spec: GuardSpec) -> GuardSpec:
+        ports = [port for port in spec.ports if port in spec.enforced or port not in self._unaudited]
+        return spec._replace(ports=ports)
+
+    async def _give_up_port(self, sandbox: PodSandbox, spec: GuardSpec, error: PortInUseError) -> None:
+        """Stop auditing a port whose listener cannot be bound. Raises `error` if it is enforced or the only one."""
+        if error.port in spec.enforced or len(spec.ports) == 1:
+            # The proxies end now, so only enforced ports may stay redirected.
+            await asyncio.to_thread(sandbox.write_rules, spec.enforced, ())
+            raise error
+        self._unaudited[error.port] = f"a port is not audited, since {error}"
+
+    def _build_report(self, sandbox: PodSandbox, spec: GuardSpec) -> GuardReport:
         warning = self._warning if time.monotonic() < self._warn_until else min(self._unaudited.values(), default="")
         is_confirmed = self._report and self._report.addresses == spec.addresses
         addresses = spec.addresses if is_confirmed else sandbox.select_own_addresses(spec.addresses)
