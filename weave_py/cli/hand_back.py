@@ -1,17 +1,20 @@
-"""`weave stop`, and the rollback to Weave Net 2.8 or an earlier release: `stop --hand-back` and `hand-back`."""
+"""`weave stop`, and the rollback to Weave Net 2.8 or an earlier schema: `stop --hand-back` and `hand-back`."""
 
 import contextlib
 import os
 import sys
 import tempfile
-from collections.abc import Callable
 from importlib import import_module
+from typing import TYPE_CHECKING
 
 from weave_py.bridge.find import find_bridge
 from weave_py.cli import lifecycle
 from weave_py.console.client import CliError, SynopsisError
 from weave_py.containers.commands import run_as_root
 from weave_py.store.store import Store, StoreError
+
+if TYPE_CHECKING:
+    from weave_py.daemon.hand_back import OffloadResult
 
 # deploy/hand-back gives this prefix on every node, also on one that joins later and has no state.
 _NODE_PREFIX = "/weavedb/weave-net"
@@ -32,8 +35,8 @@ def convert_state(*, db_prefix: str = "", schema: str = "") -> int:
     _require_state(db_prefix)
     _write_state(db_prefix, schema)
     if not schema and os.geteuid() == 0 and run_as_root(has_abandoned_data_path):
-        finish = _begin_host_rollback()
-        for line in finish():
+        bridge, completed = _begin_host_rollback()
+        for line in _finish_host_rollback(bridge, completed):
             print(line, file=sys.stderr)
     return 0
 
@@ -81,27 +84,31 @@ def _stop_and_roll_back(db_prefix: str) -> None:
     lifecycle.check_stoppable()
     _require_state(db_prefix)
     _require_space(db_prefix)
-    finish = _begin_host_rollback()
+    bridge, completed = _begin_host_rollback()
     lifecycle.stop_router()
     _write_state(db_prefix)
-    for line in finish():
+    for line in _finish_host_rollback(bridge, completed):
         print(line)
 
 
-def _begin_host_rollback() -> Callable[[], list[str]]:
-    """Do the slow part, which a running router tolerates. Return the rest, which reports what both have done.
+def _begin_host_rollback() -> tuple[str, "OffloadResult"]:
+    """Do the slow part, which a running router tolerates. Return the bridge's name and the changes made.
 
-    Containers on other hosts are unreachable from the router's stop until Weave Net runs.
+    Containers on other hosts are unreachable from the router's stop until Weave Net runs, so the modules for that
+    period are loaded here.
     """
-    from weave_py.daemon.hand_back import disable_container_offloads, hand_back
-    from weave_py.links.datapaths import encryption
+    from weave_py.daemon.hand_back import disable_container_offloads
 
+    import_module("weave_py.links.datapaths.encryption")
     import_module("weave_py.store.weave_net")
     bridge = find_bridge()
-    completed = run_as_root(lambda: disable_container_offloads(bridge))
+    return bridge, run_as_root(lambda: disable_container_offloads(bridge))
 
-    def finish() -> list[str]:
-        changes = run_as_root(lambda: hand_back(bridge, before=completed))
-        return [*changes, *(f"removed {name}" for name in run_as_root(encryption.remove_encryption))]
 
-    return finish
+def _finish_host_rollback(bridge: str, completed: "OffloadResult") -> list[str]:
+    """Remove the stopped router's data path and encryption. Return all changes, including the `completed` ones."""
+    from weave_py.daemon.hand_back import hand_back
+    from weave_py.links.datapaths.encryption import remove_encryption
+
+    changes = run_as_root(lambda: hand_back(bridge, before=completed))
+    return [*changes, *(f"removed {name}" for name in run_as_root(remove_encryption))]
