@@ -53,11 +53,8 @@ def discard_previous_range(settings: Settings, store: Store, log: logging.Logger
     text = "Deleting persisted data for IPAM range %s; our range is %s; a copy of the state is %s"
     log.warning(text, previous, universe, copy)
     outdated = [address for address in list_bridge_addresses(settings.bridge) if bounds.contains(int(address.ip))]
-    for derived in select_derived(list_bridge_addresses6(settings.bridge), outdated):
-        remove_address(settings.bridge, derived)
-    for address in outdated:
-        if remove_address(settings.bridge, address):
-            log.warning("Took %s from bridge %s: it is in the previous range", address, settings.bridge)
+    for address in _remove_from_bridge(settings.bridge, outdated):
+        log.warning("Took %s from bridge %s: it is in the previous range", address, settings.bridge)
     # Running containers know the DNS server's address, so it stays if the new subnet has it too.
     subnet = settings.ipalloc_default_subnet or universe
     if dns_address is not None and subnet.hosts.contains(int(ip := IPv4Interface(dns_address).ip)):
@@ -69,10 +66,15 @@ def _narrow_dns_address(settings: Settings, store: Store, universe: Subnet) -> N
     exposed, dns, _ = store.host_records()
     if dns is None or dns in exposed or dns.network.prefixlen >= universe.prefix_len or not universe.contains(dns.ip):
         return
-    for derived in select_derived(list_bridge_addresses6(settings.bridge), [dns]):
-        remove_address(settings.bridge, derived)
-    remove_address(settings.bridge, dns)
+    _remove_from_bridge(settings.bridge, [dns])
     store.set_dns_address(f"{dns.ip}/{(settings.ipalloc_default_subnet or universe).prefix_len}")
+
+
+def _remove_from_bridge(bridge: str, addresses: list[IPv4Interface]) -> list[IPv4Interface]:
+    """Remove addresses and their derived IPv6 addresses. Return those that the bridge had. Raises HostError."""
+    for derived in select_derived(list_bridge_addresses6(bridge), addresses):
+        remove_address(bridge, derived)
+    return [address for address in addresses if remove_address(bridge, address)]
 
 
 def _set_aside_host_addresses(store: Store, universe: str, contains: Callable[[int], bool]) -> None:
