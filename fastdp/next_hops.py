@@ -57,7 +57,7 @@ def resolve_next_hops(links: Iterable[Ends]) -> dict[Ends, NextHop]:
             return _examine_filters(filters, index, link.name, qdiscs.get(index, set()))
 
         for ends in links:
-            if (route := host.resolve_route(ends.remote, ends.local, ends.port)) is None:
+            if (route := host.resolve_route(ends.remote, ends.local, ends.port, mark=0)) is None:
                 hops[ends] = NextHop("there is no route to the peer")
                 continue
             hop = examine_interface(route.ifindex)._replace(is_gateway=bool(route.gateway))

@@ -22,7 +22,7 @@ _LOOPBACK_INDEX = 1
 def has_route(server: IPv4Address) -> bool:
     """Return whether a route other than ours leads to the server. Raises OSError."""
     with Rtnetlink() as container:
-        return container.find_output_interface(server) not in (None, _LOOPBACK_INDEX)
+        return container.find_output_interface(server, mark=0) not in (None, _LOOPBACK_INDEX)
 
 
 def add_redirect(server: IPv4Address, port: int) -> None:

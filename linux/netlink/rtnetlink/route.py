@@ -99,7 +99,7 @@ class RouteRequests(Session):
         )
         return {entry.route for entry in entries if entry.index == index}
 
-    def find_output_interface(self, address: IPv4Address | IPv6Address, *, mark: int = 0) -> int | None:
+    def find_output_interface(self, address: IPv4Address | IPv6Address, *, mark: int) -> int | None:
         """Return the index of the interface that leads to an address, as `ip route get` does; None without a route."""
         route = self.resolve_route(address, mark=mark)
         return None if route is None else route.ifindex
@@ -110,9 +110,12 @@ class RouteRequests(Session):
         source: IPv4Address | IPv6Address | None = None,
         udp_port: int = 0,
         *,
-        mark: int = 0,
+        mark: int,
     ) -> ResolvedRoute | None:
-        """Return the route of this host's packets to an address, as `ip route get` does; None if there is none."""
+        """Return the route of this host's packets to an address, as `ip route get` does; None if there is none.
+
+        `mark` is the packets' firewall mark. It has no default, since routing rules may select another table by it.
+        """
         family, bits = FAMILY_BY_VERSION[address.version], address.max_prefixlen
         request = _RTMSG.pack(family, bits, 0 if source is None else bits, 0, 0, 0, 0, 0, 0)
         request += attribute(_RTA_DST, address.packed) + (b"" if source is None else attribute(_RTA_SRC, source.packed))
@@ -136,7 +139,7 @@ class RouteRequests(Session):
         is_plain = kind == _RTN_UNICAST and _RTA_ENCAP not in attributes
         return ResolvedRoute(decode_u32(attributes[_RTA_OIF]), gateway, is_plain, attributes.get(_RTA_PREFSRC, b""))
 
-    def has_only_default_route(self, address: IPv4Address | IPv6Address, *, mark: int = 0) -> bool:
+    def has_only_default_route(self, address: IPv4Address | IPv6Address, *, mark: int) -> bool:
         """Return whether this host's packets to an address take a default route. Raises OSError without any route."""
         family, bits = FAMILY_BY_VERSION[address.version], address.max_prefixlen
         request = _RTMSG.pack(family, bits, 0, 0, 0, 0, 0, 0, _RTM_F_FIB_MATCH) + u32(_RTA_MARK, mark)

@@ -113,7 +113,8 @@ def _list_peer_traffic(host: CheckedHost, hook: Hook) -> Iterator[tuple[str, Tra
         for row in host.sections["Router"]["Connections"] or ():
             with contextlib.suppress(ValueError):
                 peer = IPv4Address(host_of(row["Address"]))
-                if not (index := kernel.find_output_interface(peer)) or (name := interface_name(index)) == "lo":
+                index = kernel.find_output_interface(peer, mark=0)
+                if not index or (name := interface_name(index)) == "lo":
                     continue
                 # Sleeve sends from the mesh's port, so the source port stays open.
                 new = INBOUND._replace(source_port=None)

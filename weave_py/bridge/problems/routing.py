@@ -70,7 +70,7 @@ def find_policy_routes(host: CheckedHost) -> Iterator[Finding]:
         for network, source in _list_routed_networks(exposed):
             # The kernel resolves the route, so all rules and tables are taken into account. Source: ip-rule(8).
             other = _pick_other_address(network, exposed)
-            if other is None or (index := kernel.find_output_interface(other)) == link.index:
+            if other is None or (index := kernel.find_output_interface(other, mark=0)) == link.index:
                 continue
             main_table = kernel.list_routes(FAMILY_BY_VERSION[network.version])
             routes = [(entry.route.destination, entry.index) for entry in main_table]
