@@ -20,6 +20,7 @@
 // Only a link that the daemon has written to `links` is used without a VXLAN device. It writes none for encrypted links,
 // so their packets always meet IPsec or sleeve.
 // Without the daemon, all packets return to the full path within seconds.
+#include "include/checkpoints.h"
 #include "include/checksum_offload.h"
 #include "include/conntrack_events.h"
 #include "include/direct_routing.h"

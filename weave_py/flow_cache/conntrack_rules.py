@@ -1,6 +1,6 @@
 """The nftables rules of the flow cache. Functions raise NftError, OSError.
 
-Checkpoints. The segments that keep conntrack up to date (fastdp/include/connections.h) are dropped as soon as it has
+Checkpoints. The segments that keep conntrack up to date (fastdp/include/checkpoints.h) are dropped as soon as it has
 seen them, so that they create no entry and meet no other rule. A copy that renews a lease must create no entry either:
 after an operator has deleted one, the copy of an answer would make the denied requests pass as replies. The same
 chain tags the packets that conntrack ignores. Policies judge each of those, so they earn only a short lease.
