@@ -168,9 +168,9 @@ class ContainerWatcher:
             self._register_names(ident, container, ())
             raise
         self._register_names(ident, container, attached)
-        await self._remove_former_names(ident, pid)
+        await self._remove_previous_names(ident, pid)
 
-    async def _remove_former_names(self, ident: str, pid: int) -> None:
+    async def _remove_previous_names(self, ident: str, pid: int) -> None:
         """Remove the names that a container has lost by a rename while no router ran, and store its current ones."""
         if self._names is None:
             return
