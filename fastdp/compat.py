@@ -1,4 +1,4 @@
-"""Takes over what older releases have left in the kernel. Each part names the last release that needs it."""
+"""Takes over what releases up to 0.3.0 have left in the kernel. Each part names the last release that needs it."""
 
 from collections import Counter
 from collections.abc import Mapping

@@ -100,7 +100,7 @@ class OffloadState:
         self._shared = shared
         self._maps: dict[str, BpfMap] = {}
         self._links: dict[int, bytes] = {}
-        # The map `links` of another release's programs, which accept direct packets until they are replaced.
+        # The map `links` of the programs of 0.2.0, which accept direct packets until they are replaced.
         self._older_links: BpfMap | None = None
         # For each key of the map `senders`, the short ids of the links that have it.
         self._senders: dict[bytes, set[int]] = {}
@@ -136,7 +136,7 @@ class OffloadState:
         return self._older_links is not None
 
     def clear_older_links(self) -> None:
-        """Stop another release's programs from accepting direct packets."""
+        """Stop the programs of 0.2.0 from accepting direct packets."""
         with self._map_lock, translate_errors():
             if (links := self._older_links) is not None:
                 self._older_links = None

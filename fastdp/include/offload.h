@@ -8,7 +8,7 @@
 #define NEXT TC_ACT_UNSPEC
 #define THIS_HOST 0                     // as the `host` of a binding
 #define NAME_FLAG (1ULL << 48)          // sets a peer's name apart from THIS_HOST
-#define VIA_SLEEVE 0x1000               // in an action's peers. No short id has it, so earlier releases' programs miss
+#define VIA_SLEEVE 0x1000               // in an action's peers. No short id has it, so the programs of 0.2.0 miss
 #define HASH_FACTOR 0x9e3779b97f4a7c15  // 2^64 divided by the golden ratio
 
 // Tags in `tc_index`, which packet rules cannot change. forwarding.h has those of the copies that renew leases.

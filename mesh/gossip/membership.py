@@ -1,4 +1,4 @@
-"""Tracks the peers' incarnations for replicated state, and detects whether the mesh has routers of older releases.
+"""Tracks the peers' incarnations for replicated state, and detects routers of Weave Net and 0.1.0 in the mesh.
 
 Older routers do not carry digests reliably: a relay that does not use a channel drops gossip that it has seen before,
 and 0.1.0 has no digests of the mesh monitor. A router with such a neighbour therefore broadcasts a notice, and while

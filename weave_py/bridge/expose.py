@@ -1,7 +1,6 @@
 """Puts this host's addresses on the bridge, with a gratuitous ARP and their firewall rules."""
 
 import contextlib
-from collections.abc import Collection
 from ipaddress import IPv4Interface, IPv6Interface
 
 from linux.errors import HostError, as_host_error
@@ -12,7 +11,7 @@ from weave_py.bridge.firewall.rules import Firewall
 from weave_py.bridge.ports.gratuitous_arp import announce_addresses
 
 # The kernel keeps this mark with each address that we add, whatever happens to the state and the rules.
-_PROTOCOL = 87
+ADDRESS_PROTOCOL = 87
 
 
 def apply_addresses(rules: Firewall, plan: FirewallPlan, named: IPv4Interface | None = None) -> None:
@@ -73,18 +72,7 @@ def list_marked_addresses(bridge: str) -> set[Address]:
     with Rtnetlink() as host:
         link = host.get_link(bridge)
         entries = () if link is None else host.dump_addresses(link.index, None)
-        return {entry.cidr for entry in entries if entry.protocol == _PROTOCOL}
-
-
-def mark_addresses(bridge: str, addresses: Collection[IPv4Interface]) -> None:
-    """Mark these addresses as ours if they lack the mark, which releases up to 0.2.0 did not set. Raises OSError."""
-    with Rtnetlink() as host:
-        link = host.get_link(bridge)
-        for entry in () if link is None else host.dump_addresses(link.index, None):
-            # No release has set a metric or a lifetime, and marking would reset the operator's values.
-            is_plain = entry.is_permanent and not (entry.protocol or entry.metric)
-            if is_plain and isinstance(cidr := entry.cidr, IPv4Interface) and cidr in addresses:
-                host.set_address_protocol(entry.ifindex, cidr, _PROTOCOL)
+        return {entry.cidr for entry in entries if entry.protocol == ADDRESS_PROTOCOL}
 
 
 def _list_addresses(bridge: str) -> list[str]:
@@ -107,7 +95,7 @@ def add_address(bridge: str, address: Address) -> None:
             raise HostError(f"bridge {bridge} does not exist: is the router running?")
         if isinstance(address, IPv6Interface):
             inet6.prepare_interface(bridge)
-        host.add_address(link.index, address, _PROTOCOL)
+        host.add_address(link.index, address, ADDRESS_PROTOCOL)
         announce_addresses(bridge, link.mac, [address])
 
 

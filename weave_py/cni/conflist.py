@@ -24,7 +24,7 @@ _MANAGED = "weave.works/managed"
 _CAPABILITIES = {"ips": True, "bandwidth": True, POD_ANNOTATIONS: True}
 _PORTMAP_ENTRY = {"type": PORTMAP, "capabilities": {"portMappings": True}, "snat": True}
 _SHIM_ENTRY = {**_PORTMAP_ENTRY, "type": PORTMAP_SHIM}
-# Earlier releases advised to add this plugin. It cannot limit a pod's egress, since anti-spoofing has the port's qdisc.
+# Release 0.1.0 advised to add this plugin. It cannot limit a pod's egress, since anti-spoofing has the port's qdisc.
 _BANDWIDTH_ENTRY = {"type": "bandwidth", "capabilities": {"bandwidth": True}}
 # The variable that sets each table of namespaces.
 _VARIABLES = {"annotationSources": "WEAVE_ANNOTATION_SOURCES", RESERVED_ADDRESSES: "WEAVE_RESERVED_ADDRESSES"}

@@ -1,6 +1,6 @@
 """Gives a record to each port that has none. This is the only place that guesses, and it does so once for each port.
 
-Such a port was made by Docker's plugin, by another program, by an older release or Weave Net, or while no router ran;
+Such a port was made by Docker's plugin, by another program, by Weave Net, before 0.4.0, or while no router ran;
 or the state file is lost or old. Its holder is the first of these that exists: the pod in its alias, the sandbox in
 Weave Net's name for it, an identifier of its namespace that holds one of its addresses or has names, and the current
 identifier of its namespace.

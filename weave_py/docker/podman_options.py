@@ -1,7 +1,7 @@
 """Validates the options of podman networks and containers: each option is either implemented or refused by name.
 
-podman stores what `create_network` returns, and passes it to every later call. Earlier releases accepted all options
-and ignored most. Their networks lack the marker `options_checked` and keep that behaviour, with a warning, so that
+podman stores what `create_network` returns, and passes it to every later call. Release 0.1.0 accepted all options
+and ignored most. Its networks lack the marker `options_checked` and keep that behaviour, with a warning, so that
 their containers still start. `addresses_checked`, which 0.2.0 did not write, does the same for static addresses.
 Sources: podman-network-create(1), podman-run(1), netavark's plugin API, docs/hosts/podman.md.
 """
@@ -97,7 +97,7 @@ def parse_attachment(request: Document) -> tuple[PodmanOptions, list[str]]:
 
 
 def check_addresses(network: Document, addresses: Sequence[str], subnet: IPv4Network) -> list[str]:
-    """Refuse static addresses outside a subnet; an earlier release's network gets warnings. Raises NetavarkError."""
+    """Refuse static addresses outside a subnet; a network from before 0.3.0 gets warnings. Raises NetavarkError."""
     refusals = [
         f"{'--ip' if address.version == 4 else '--ip6'} {address}: not an address of {subnet}; choose one of these"
         for address in map(ip_address, addresses)

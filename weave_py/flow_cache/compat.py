@@ -1,4 +1,4 @@
-"""What the flow cache does only for older releases."""
+"""What the flow cache does only for an upgrade from 0.2.0."""
 
 import contextlib
 import socket

@@ -14,8 +14,8 @@ from fastdp import senders
 from linux.bpf.elf import ObjectError
 from linux.nft.wire import NftError
 from mesh.base.notices import Notices
-from weave_py.bridge import packet_socket
-from weave_py.bridge.firewall import compat, router_cgroup
+from weave_py.bridge import compat, packet_socket
+from weave_py.bridge.firewall import router_cgroup
 from weave_py.bridge.tap import CONTROL_NAME, TAP_NAME
 from weave_py.bridge.vxlan.external import PREFIX
 from weave_py.config.settings import Settings

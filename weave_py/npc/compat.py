@@ -1,4 +1,4 @@
-"""Handles the sandboxes that releases up to 0.3.0 recorded without their pods' labels. Sans-IO."""
+"""Handles what releases up to 0.3.0 have left, mainly sandboxes recorded without their pods' labels. Sans-IO."""
 
 from typing import Any
 
@@ -10,6 +10,8 @@ from weave_py.npc.model.selector import EVERYTHING, Requirement, Selector
 from weave_py.npc.model.traffic import Direction
 from weave_py.npc.pod_snapshot import PodSnapshot
 
+# The sets of ended connections up to 0.2.0. Their elements have the current format.
+ENDED_SETS = ("ended4", "ended6")
 # A label and a policy's name. The API server refuses both, because of the parentheses.
 _UNIDENTIFIED = "(unidentified)"
 _DENY_UNIDENTIFIED = ClusterPolicy(

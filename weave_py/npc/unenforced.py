@@ -1,4 +1,4 @@
-"""Reports policies that are not enforced: foreign kinds, and new features on nodes with an older release."""
+"""Reports policies that are not enforced: foreign kinds, and new features on nodes with 0.2.0 or earlier."""
 
 import asyncio
 import logging

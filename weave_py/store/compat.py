@@ -1,8 +1,10 @@
 """Reads and writes the seven entries in which 0.3.0, the last release that needs them, describes its containers.
 
 Each is a JSON text in the table `facts`. `weave_py.containers.compat` converts them to and from records of endpoints.
+This module also recognises a state of 0.2.0 or earlier.
 """
 
+import contextlib
 import json
 import sqlite3
 from collections.abc import Callable, Mapping
@@ -10,8 +12,8 @@ from ipaddress import ip_address, ip_interface
 from typing import Any, NamedTuple
 
 from weave_py.store.endpoint import Served
-from weave_py.store.file import StateFile
-from weave_py.store.rows import FLAG, upsert_row
+from weave_py.store.file import StateFile, StoreError, query_read_only
+from weave_py.store.rows import FLAG, INHERITED, PEER_NAME, upsert_row
 
 
 class ContainerLists(NamedTuple):
@@ -66,3 +68,11 @@ def write_container_lists(connection: sqlite3.Connection, lists: ContainerLists)
             connection.execute("DELETE FROM facts WHERE name = ?", (name,))
         else:
             upsert_row(connection, "facts", name, json.dumps(value))
+
+
+def predates_host_records(prefix: str) -> bool:
+    """Return whether only releases up to 0.2.0 have run on a state, without opening a `Store`."""
+    with contextlib.suppress(StoreError):
+        query = "SELECT name FROM facts WHERE name IN (?, ?)"
+        return query_read_only(f"{prefix}data.sqlite", query, PEER_NAME, INHERITED) == [(PEER_NAME,)]
+    return False

@@ -36,7 +36,7 @@ class StartRecord(NamedTuple):
 
     `dismissed_link` identifies, by its time, the last event of an encrypted link before a start without a password.
     `is_unverified` means that this start had no password, and that the one before it is unknown.
-    `was_encrypted` means that this start was an earlier release's, and followed an encrypted one.
+    `was_encrypted` means that this start was made by 0.2.0 or earlier, and followed an encrypted one.
     `is_service` means that it had `--host-config`, so that `peers` are those of the configuration.
     `needs_key` means that it required host keys, so that the next start is refused without one.
     """
@@ -106,7 +106,7 @@ def _compare_flags(previous: Mapping[str, str], current: Mapping[str, str]) -> I
     """A flag that is given with its default equals one that is not."""
     for flag in FLAGS:
         old, new = (flags.get(flag.name, str(flag.default)) for flags in (previous, current))
-        # `weave launch` and the unit add --detect-docker by themselves, which those of earlier releases did not.
+        # `weave launch` and the unit add --detect-docker by themselves, which they did not in 0.1.0.
         if old != new and (flag is not Flags.detect_docker or flag.name in previous):
             # Such a default is a placeholder, as for the MTU.
             if flag.default_text and flag.default == "0":

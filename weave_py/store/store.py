@@ -25,6 +25,7 @@ from weave_py.store.host_records import HostRecords
 from weave_py.store.rows import (
     DNS_ADDRESS,
     FLAG,
+    INHERITED,
     PEER_NAME,
     RING,
     delete_addresses,
@@ -54,8 +55,8 @@ _RUNNING, _RELEASE, LOST = "running", "release", "lost"
 _REJOINS = "the ring of this host was discarded to join that of others"
 _RELEASES, _FLOATING = "last releases", "floating addresses"
 _HANDED_BACK, _WEAVE_NET = "handed back", "weave net file"
-_INHERITED, _LEFT_RANGE = "inherited addresses", "left range"
-ADDRESS_FACTS = _RELEASES, _FLOATING, _INHERITED
+_LEFT_RANGE = "left range"
+ADDRESS_FACTS = _RELEASES, _FLOATING, INHERITED
 _MESH_MTU = "mesh mtu"
 
 
@@ -103,14 +104,6 @@ def read_peer_name(prefix: str) -> PeerName | None:
 def read_direct_peers(prefix: str) -> list[str]:
     """Return the stored peers, in any order, without opening a `Store`. Raises StoreError."""
     return [str(row[0]) for row in query_read_only(f"{prefix}data.sqlite", "SELECT peer FROM direct_peers")]
-
-
-def predates_host_records(prefix: str) -> bool:
-    """Return whether only releases up to 0.2.0 have run on a state, without opening a `Store`."""
-    with contextlib.suppress(StoreError):
-        query = "SELECT name FROM facts WHERE name IN (?, ?)"
-        return query_read_only(f"{prefix}data.sqlite", query, PEER_NAME, _INHERITED) == [(PEER_NAME,)]
-    return False
 
 
 class Store:
@@ -371,13 +364,13 @@ class Store:
 
     def has_host_records(self) -> bool:
         """Whether `set_host_records` has written to this state, which releases up to 0.2.0 do not."""
-        return self._read_fact(_INHERITED) is not None
+        return self._read_fact(INHERITED) is not None
 
     def host_records(self) -> HostRecords:
         dns, rows = self.dns_address(), dict(self.exposed())
         exposed = {IPv4Interface(cidr): masquerade for cidr, masquerade in rows.items()}
         records = HostRecords(exposed, IPv4Interface(dns) if dns else None)
-        for cidr, masquerade, is_repaired in json.loads(self._read_text_fact(_INHERITED) or "[]"):
+        for cidr, masquerade, is_repaired in json.loads(self._read_text_fact(INHERITED) or "[]"):
             # Only the DNS server's was written with a row. Otherwise 0.2.0 or older has exposed or hidden it since.
             if (cidr in rows) == (cidr == dns):
                 records = records.inherit(IPv4Interface(cidr), rows.get(cidr, masquerade), is_repaired=is_repaired)
@@ -394,7 +387,7 @@ class Store:
                     upsert_row(connection, "exposed", str(address), records.exposed[address])
             if records.dns is not None:
                 upsert_row(connection, "facts", FLAG + DNS_ADDRESS, str(records.dns))
-            upsert_row(connection, "facts", _INHERITED, json.dumps(inherited))
+            upsert_row(connection, "facts", INHERITED, json.dumps(inherited))
 
     def exposed(self) -> list[StoredExposure]:
         """The host's own addresses on the bridge, in the order of their exposure."""

@@ -13,10 +13,11 @@ from mesh.gob import GobError
 from weave_py.arguments.fields import Flag
 from weave_py.config.flags import Flags
 from weave_py.ipam import wire
+from weave_py.store.compat import predates_host_records
 from weave_py.store.file import StoreError, query_read_only
 from weave_py.store.last_start import read_record
 from weave_py.store.rows import RING
-from weave_py.store.store import default_prefix, predates_host_records
+from weave_py.store.store import default_prefix
 
 
 def find_stored_range(flags: Flags) -> str | None:

@@ -8,7 +8,7 @@ overrule a drop in another table; `weave_py.bridge.firewall.forward_chain` handl
 
 All packets of the host pass the base chains, so those only select: by one cheap test, they jump to a guard or accept
 what no further rule concerns. A port is the cheapest test, since the kernel makes it without a function call. After a
-rollback, an earlier release leaves the chains that it does not know, so they must not jump to one that it may delete.
+rollback, releases up to 0.3.0 leave unknown chains, so these must not jump to one that such a release may delete.
 
 The mesh's ports are closed to containers, both on this host and, as their packets leave it, on other hosts. Peers trust
 a frame because of the host that it comes from, and with source NAT a container could spoof its host. The rule matches
@@ -24,8 +24,8 @@ from itertools import product
 
 from linux.nft import expressions as nf
 from linux.nft.ruleset import ChainType, Hook
+from weave_py.bridge import compat
 from weave_py.bridge.firewall import (
-    compat,
     dns_port,
     dns_rules,
     docker_rules,
@@ -278,7 +278,7 @@ def _build_input(plan: FirewallPlan) -> Iterator[PlannedRule]:
         control_port = (nf.port(plan.control_port), nf.protocol(nf.TransportProtocol.TCP), nf.ip_destination(_LOOPBACK))
         from_elsewhere = (*control_port, nf.from_this_host(negate=True))
         yield PlannedRule(f"control port {plan.control_port}, from elsewhere", (*from_elsewhere, nf.drop()))
-    # Earlier releases look for these rules in this chain.
+    # Releases up to 0.3.0 look for these rules in this chain.
     if from_containers := tuple(dns_rules.filter_input(plan)):
         yield PlannedRule(f"not from {plan.bridge!a}", (nf.in_interface(plan.bridge, negate=True), nf.accept()))
         yield from from_containers

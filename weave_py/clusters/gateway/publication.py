@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from mesh.base.timers import Backoff
+from weave_py.clusters.gateway import compat
 from weave_py.clusters.gateway.context import ReplicaContext
 from weave_py.clusters.names import GATEWAY_NAME, LABEL, MESH_PORT, OBJECT_NAME
 from weave_py.clusters.networks import choose_addresses, list_serving_nodes
@@ -48,7 +49,9 @@ class Publication(Component):
     def list_tasks(self) -> Tasks:
         tasks = {f"endpoints-ipv{version}": partial(self._publish_endpoint, version) for version in (4, 6)}
         image = {"image": self._follow_image} if self._follows_image else {}
-        return {**tasks, **image, "secret-owner": self._disown_secret}
+        disown = partial(compat.disown_secret, self._client, self._namespace)
+        owners = partial(self._handle_events, SECRETS, OBJECT_NAME, lambda secret: secret["metadata"], disown)
+        return {**tasks, **image, "secret-owner": owners}
 
     async def _publish_endpoint(self, version: int) -> None:
         endpoints = [
@@ -75,17 +78,6 @@ class Publication(Component):
         # The first write does not wait for the list.
         await retry_write(name, partial(write_slice, None), self._log)
         await self._handle_events(ENDPOINT_SLICES, name, lambda found: found.get("endpoints") or [], write_slice)
-
-    async def _disown_secret(self) -> None:
-        """0.2.0 made the routers' ClusterRole the Secret's owner, so Kubernetes would delete a restored backup."""
-
-        async def write_owners(change: Change) -> None:
-            owners = change.object.get("ownerReferences", []) if isinstance(change, Applied) else []
-            if (kept := [one for one in owners if (one["kind"], one["name"]) != ("ClusterRole", DAEMONSET)]) != owners:
-                patch = {"metadata": {"ownerReferences": kept}}
-                await self._client.merge(SECRETS, OBJECT_NAME, patch, namespace=self._namespace)
-
-        await self._handle_events(SECRETS, OBJECT_NAME, lambda secret: secret["metadata"], write_owners)
 
     async def _follow_image(self) -> None:
         async def write_image(change: Change) -> None:

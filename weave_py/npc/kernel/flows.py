@@ -29,6 +29,7 @@ from linux.nft.readback import (
 )
 from linux.nft.ruleset import Description, Hook, Transaction
 from linux.nft.wire import NftSession, as_nft_error
+from weave_py.npc import compat
 from weave_py.npc.compiler import control_ports, plan
 from weave_py.npc.model.link_local import is_link_local
 
@@ -64,8 +65,6 @@ _SENDERS = "{}-senders"
 # And one with the elements that only the server's node denies.
 _REMOTE = "{}-remote"
 _UDP_TIMEOUT = Path("/proc/sys/net/netfilter/nf_conntrack_udp_timeout_stream")
-# The sets of 0.2.0 and earlier, whose elements have the same format.
-_OLDER_SETS = ("ended4", "ended6")
 # Among the addresses of `stream_tracked_flows`, this prefix stands for all link-local ones.
 ANY_LINK_LOCAL = b"\xfe\x80"
 
@@ -220,7 +219,7 @@ def delete_unanswered(servers: Collection[bytes]) -> None:
 
 def list_ended() -> set[FlowConnection]:
     """Return the connections in the table's sets. Raises NftError."""
-    return {_decode_key(member.key) for name in (*_SETS, *_OLDER_SETS) for member in list_elements(TABLE, name)}
+    return {_decode_key(member.key) for name in (*_SETS, *compat.ENDED_SETS) for member in list_elements(TABLE, name)}
 
 
 def measure_silences() -> dict[FlowConnection, float]:
