@@ -1,8 +1,7 @@
 """Keeps a container's DNS names through `podman network reload`, which is a DEL and an ADD.
 
 DEL frees the address and so removes its names, including any from `weave dns-add`, which nobody would add again. They
-return if the same interface soon gets the same address in the same namespace. So do its names for other addresses,
-which end with its last interface.
+return if the same interface soon gets the same address in the same namespace.
 """
 
 from collections.abc import Collection
@@ -17,10 +16,9 @@ _RELOAD_S = 30.0  # from the DEL of a reload until the end of its ADD
 
 
 class _Saved(NamedTuple):
-    """Host names with their addresses, the addresses that were leased, and the monotonic time at which they expire."""
+    """Host names with their addresses, and the monotonic time at which they expire."""
 
     records: list[tuple[str, str]]
-    leased: Collection[str]
     until: float
 
 
@@ -31,12 +29,12 @@ class ReloadedNames:
         self._names = names
         self._saved: dict[tuple[str, ...], _Saved] = {}
 
-    def save_names(self, request: ShimRequest, leased: Collection[str], now: float) -> None:
-        """Remember a container's names before a DEL. `leased` has the addresses of all its interfaces."""
+    def save_names(self, request: ShimRequest, now: float) -> None:
+        """Remember a container's names before a DEL."""
         self._saved = {key: saved for key, saved in self._saved.items() if now < saved.until}
         container = request.getenv("CONTAINERID")
         if records := self._names.list_names(container):
-            self._saved[_identify_interface(request)] = _Saved(records, leased, now + _RELOAD_S)
+            self._saved[_identify_interface(request)] = _Saved(records, now + _RELOAD_S)
 
     def restore_names(self, request: ShimRequest, addresses: Collection[str], now: float) -> None:
         """Register the names of the addresses that an ADD has given back."""
@@ -44,7 +42,7 @@ class ReloadedNames:
         if saved is None or now >= saved.until:
             return
         for name, address in saved.records:
-            if address in addresses or address not in saved.leased:
+            if address in addresses:
                 self._names.add(name, request.getenv("CONTAINERID"), address)
 
 

@@ -198,9 +198,7 @@ class CniService:
                 warnings=(f"interface {request.getenv('IFNAME')} belongs to another network, and stays",)
             )
         if self._names is not None:
-            records = self._endpoints.records.of_container(request.getenv("CONTAINERID"))
-            leased = self._families().format_with_ipv6(ip for record in records for ip in record.addresses)
-            self._names.save_names(request, leased, time.monotonic())
+            self._names.save_names(request, time.monotonic())
         response = await self._releaser.delete(request)
         if self._policy is not None:
             await self._policy.report_removal(_identify_pod(request))

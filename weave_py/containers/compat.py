@@ -6,6 +6,7 @@ crash it finds none, as after an upgrade from 0.2.0: all leases and the names of
 
 from collections.abc import Iterable
 from ipaddress import ip_address
+from typing import TYPE_CHECKING
 
 from weave_py.bridge.ports.attach import derive_veth_names
 from weave_py.bridge.ports.identity import read_process
@@ -14,6 +15,9 @@ from weave_py.containers.host_reader import UnknownPort
 from weave_py.containers.table import EndpointTable
 from weave_py.store.compat import ContainerLists
 from weave_py.store.endpoint import ENDED, FLOATING_PORT, NO_PORT, Endpoint, Kind, Served
+
+if TYPE_CHECKING:
+    from weave_py.ipam.service import Ipam
 
 
 def import_containers(table: EndpointTable, lists: ContainerLists) -> None:
@@ -71,6 +75,13 @@ def complete_ports(table: EndpointTable, lists: ContainerLists, imported: Iterab
             for record in records.at_port(port.link.index):
                 if record.kind is Kind.ATTACH:
                     records.put(record._replace(kind=Kind.WEAVE_CIDR, process=_read_process(served, table.host.proc)))
+
+
+def unmark_pods(table: EndpointTable, ipam: "Ipam") -> None:
+    """Make the leases of pods last until DEL. A restart of 0.2.0, the last release that needs this, has marked them."""
+    for holder in list(ipam.owned()) if table.host.is_node else ():
+        if {record.kind for record in table.records.of_holder(holder) if record.is_running} == {Kind.CNI}:
+            ipam.keep_until_deleted(holder)
 
 
 def export_lists(records: Iterable[Endpoint]) -> ContainerLists:

@@ -135,11 +135,8 @@ class LocalContainers(Component):
             self._store.endpoints.stage_lists(NO_LISTS)
 
     def _prepare_leases(self, ipam: "Ipam", seen: Observation) -> None:
-        for holder in list(ipam.owned()):
-            kinds = {record.kind for record in self._records.of_holder(holder) if record.is_running}
-            # Releases up to 0.2.0, when they restarted, made the leases of pods end with their containers.
-            if self._table.host.is_node and kinds == {Kind.CNI}:
-                ipam.keep_until_deleted(holder)
+        compat.unmark_pods(self._table, ipam)
+        for holder in ipam.owned():
             self._table.record_container_lease(holder)
         in_use = {cidr.addr for port in seen.ports.values() if port for cidr in port.cidrs}
         if any(map(ipam.universe.contains, in_use.difference(ipam.list_presumed()))):

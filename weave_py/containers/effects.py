@@ -62,9 +62,8 @@ class LeasesAndNames:
     def is_named(self, address: Address) -> bool:
         return self.dns is not None and any(map(self.dns.list_containers_at, self._format_with_ipv6([address])))
 
-    def has_names(self, container: str) -> bool:
-        # Without DNS, the stored names stay for a later start.
-        return self.dns is None or bool(self.list_names(container))
+    def has_names(self, container: str) -> bool | None:
+        return None if self.dns is None else bool(self.list_names(container))
 
     # --- actions ---
 

@@ -43,10 +43,10 @@ class Holders:
                         [one for one in self._list_own(identity, port) if one.holder == other], own[0].holder
                     )
             return own[0].holder
-        if shares_processes:
-            await self._detach_lingering(identity)
+        if shares_processes and identity.cookie and self._list_namesakes(identity):
+            await self._table.detach_lingering(identity.holder, identity.cookie)
         await self._displace_namesakes(identity)
-        if attaches and identity.holder.startswith(INODE_PREFIX):
+        if attaches and not port and identity.holder.startswith(INODE_PREFIX):
             await self._end_predecessor(identity.holder)
         return identity.holder
 
@@ -55,11 +55,20 @@ class Holders:
         if container.startswith("weave:"):
             return
         await self._table.refresh(container)
-        if ends_with_container and not self._is_running(container):
-            found = await asyncio.to_thread(identities.search_by_identifier, container, self._table.host.proc)
-            if not self._is_running(container):
-                record = self._records.draft(Kind.UNATTACHED, container)
-                self._records.put(record._replace(namespace=found.cookie, process=found.process))
+        if not ends_with_container or (self._is_running(container) and not self._list_stopped(container)):
+            return
+        found = await asyncio.to_thread(identities.search_by_identifier, container, self._table.host.proc)
+        for record in self._list_stopped(container):
+            if record.namespace == found.cookie:
+                self._records.put(record._replace(process=found.process))
+        if not self._is_running(container):
+            record = self._records.draft(Kind.UNATTACHED, container)
+            self._records.put(record._replace(namespace=found.cookie, process=found.process))
+
+    def _list_stopped(self, container: str) -> list[Endpoint]:
+        """Return the ports that have outlived the process of a runtime's container, which may run there again."""
+        records = self._records.of_holder(container, Kind.ATTACH, Kind.FOREIGN) if is_container_id(container) else []
+        return [record for record in records if record.has_port and not record.process]
 
     def _is_running(self, container: str) -> bool:
         return any(
@@ -69,19 +78,6 @@ class Holders:
     def _list_own(self, identity: Identity, port: int) -> list[Endpoint]:
         records = {one.id: one for one in (*self._records.at_port(port), *self._records.in_namespace(identity.cookie))}
         return [one for one in records.values() if one.kind in _DERIVED_KINDS and (one.is_running or one.requests)]
-
-    async def _detach_lingering(self, identity: Identity) -> None:
-        """Delete the port of a predecessor that only closing sockets keep alive, so that its address is available."""
-        host = self._table.host
-        for record in self._list_namesakes(identity):
-            if record.kind in ATTACHED_KINDS and record.namespace and identity.cookie:
-                # If the new namespace is not visible either, the router lacks the host's mounts.
-                cookies = record.namespace, identity.cookie
-                if await asyncio.to_thread(identities.search_ended_namespaces, cookies, host.proc) == {
-                    record.namespace
-                }:
-                    await asyncio.to_thread(host.delete_port, record.port)
-                    await self._table.refresh(record.holder)
 
     async def _displace_namesakes(self, identity: Identity) -> None:
         """Take a holder from the running namespace that had this identifier before, and give it its inode instead.
@@ -101,7 +97,8 @@ class Holders:
         records = self._records.of_holder(identity.holder, *_DERIVED_KINDS)
         running = (one for one in records if one.is_running and one.namespace != identity.cookie)
         # Several namespaces share the ID of a running container that has created them.
-        return [one for one in running if not one.process and (one.namespace or one.kind in ATTACHED_KINDS)]
+        left = (one for one in running if not one.process or identities.has_ended(one.process, self._table.host.proc))
+        return [one for one in left if one.namespace or one.kind in ATTACHED_KINDS]
 
     async def _rename(self, records: list[Endpoint], successor: str, *, keeps_names: bool = True) -> None:
         """Move records of one holder to another, with their leases."""
@@ -109,7 +106,7 @@ class Holders:
             return
         holder, ipam = records[0].holder, self._leases.ipam
         for record in records:
-            self._records.put(record._replace(holder=successor))
+            self._records.put(record._replace(holder=successor, process=""))
         if ipam is not None and (lease := ipam.owned().get(holder)):
             for cidr in lease.cidrs:
                 if any(cidr.addr in record.addresses for record in records):

@@ -1,13 +1,15 @@
 """Reads the ports, processes and namespaces to which the records of endpoints refer. All methods block.
 
 A port's addresses are read by the ID of its peer's namespace (rtnetlink(7), IFA_TARGET_NETNSID), which needs neither a
-process nor a mount. Processes are searched only for a port without a record, and for an unattached container.
+process nor a mount. Processes are searched only for a port without a record, for an unattached container, and after a
+container's process has ended.
 """
 
 import contextlib
 import errno
-from collections.abc import Collection, Iterable, Sequence, Set
+from collections.abc import Collection, Iterable, Mapping, Sequence, Set
 from ipaddress import ip_interface
+from types import MappingProxyType
 from typing import NamedTuple
 
 from linux.netlink.rtnetlink import Link, Rtnetlink
@@ -37,12 +39,13 @@ class UnknownPort(NamedTuple):
 
 
 class Reading(NamedTuple):
-    """`ports` and `ended` are as in an `Observation`. `bridge` has the bridge's addresses, if they were read."""
+    """The fields of an `Observation`, the bridge's addresses if they were read, and the ports without a record."""
 
     ports: dict[int, Port | None]
     ended: Set[str] = frozenset()
     bridge: Sequence[str] | None = None
     unknown: Sequence[UnknownPort] = ()
+    restarted: Mapping[str, str] = MappingProxyType({})
 
 
 class HostReader:
@@ -62,7 +65,7 @@ class HostReader:
                 ports, _ = self._read_ports(host, filter(None, map(host.get_link_by_index, indexes)))
                 needs_bridge = any(record.port in (HOST_PORT, FLOATING_PORT) for record in records)
                 bridge = host.get_link(self._bridge) if needs_bridge else None
-                return Reading(ports, self._find_ended(records), _list_cidrs(host, bridge) if bridge else None)
+                return self._add_ended(Reading(ports, bridge=_list_cidrs(host, bridge) if bridge else None), records)
         except OSError:
             return Reading(dict.fromkeys(indexes))
 
@@ -76,7 +79,7 @@ class HostReader:
             ports, details = self._read_ports(host, selected)
             on_bridge = _list_cidrs(host, bridge) if bridge else None
         unknown = self._identify([port for port in details if port.link.index not in known], at_start)
-        return Reading(ports, self._find_ended(records), on_bridge, unknown)
+        return self._add_ended(Reading(ports, bridge=on_bridge, unknown=unknown), records)
 
     def delete_port(self, index: int) -> None:
         """Delete a veth pair, if it still exists. Raises OSError."""
@@ -143,11 +146,19 @@ class HostReader:
         found = identity.search_by_nsid(set(nsids.values()), self.proc)
         return [port._replace(identity=found.get(nsids.get(port.link.index, -1))) for port in ports]
 
-    def _find_ended(self, records: Collection[Endpoint]) -> set[str]:
+    def _add_ended(self, reading: Reading, records: Collection[Endpoint]) -> Reading:
+        """Add the processes and namespaces that have ended, and the containers that run again at the same place."""
         running = [record for record in records if record.is_running]
         ended = {one.process for one in running if one.process and identity.has_ended(one.process, self.proc)}
         cookies = {one.namespace for one in running if one.kind is Kind.UNATTACHED and not one.process} - {""}
-        return ended | identity.search_ended_namespaces(cookies, self.proc)
+        restarted = {}
+        for record in running:
+            keeps_port = record.port in reading.ports and record.kind is not Kind.WEAVE_CIDR
+            if record.process in ended and (keeps_port or record.kind is Kind.UNATTACHED):
+                found = identity.search_by_identifier(record.holder, self.proc)
+                if found.process and (found.cookie == record.namespace or not keeps_port):
+                    restarted[record.process] = found.process
+        return reading._replace(ended=ended | identity.search_ended_namespaces(cookies, self.proc), restarted=restarted)
 
 
 def _list_cidrs(host: Rtnetlink, link: Link, nsid: int | None = None) -> list[str]:

@@ -12,16 +12,18 @@ and for one container's records after an event. A record belongs to a port, so n
     the port lacks an adopted address               it is released after a delay, unless it has a name
     the container's process has ended               its names are removed; for WEAVE_CIDR, also its port
     the port is gone                                its names are removed, and its addresses are released after a delay
-    a client has given up an address                it is released, unless a port has it
+    a client has given up an address                it is released once no port has it
 
 A Kubernetes pod's addresses wait for DEL or GC, since the cluster lists them until then. An adopted address with a name
-stays, since a floating address comes back, and nobody would register its name again.
+stays, since a floating address comes back, and nobody would register its name again. For the same reason, a runtime's
+container loses its names only in a periodic run: the event may be the first half of a restart.
 
 An address leaves its record only when its release is stored. So an action that fails on a full disk recurs by itself.
 """
 
 from collections.abc import Iterable, Mapping, Set
 from enum import Enum, auto
+from types import MappingProxyType
 from typing import NamedTuple, Protocol
 
 from weave_py.ipam.interfaces import Address, Cidr
@@ -58,19 +60,22 @@ class Observation(NamedTuple):
     """What was read from the host. A port that is missing from `ports` is gone, and None means that it is unreadable.
 
     `ended` has the processes and namespaces of records that no longer exist. `outdated` has the IDs of the records
-    that changed during the reading, which wait for the next run.
+    that changed during the reading, which wait for the next run. `restarted` has the successors of ended processes.
     """
 
     occasion: Occasion
     ports: Mapping[int, Port | None]
     ended: Set[str] = frozenset()
     outdated: Set[int] = frozenset()
+    restarted: Mapping[str, str] = MappingProxyType({})
 
 
 class Leases(Protocol):
     """The questions that `reconcile` asks about leases and names."""
 
     def find_holder(self, address: Address) -> str | None: ...
+
+    def list_leased(self, holder: str) -> frozenset[Address]: ...
 
     def holds(self, holder: str, address: Address) -> bool:
         """Whether a holder has a lease in memory or on disk, or has a claim that awaits its answer."""
@@ -83,7 +88,8 @@ class Leases(Protocol):
 
     def is_named(self, address: Address) -> bool: ...
 
-    def has_names(self, container: str) -> bool: ...
+    def has_names(self, container: str) -> bool | None:
+        """Whether a container has names; None without DNS, when the stored ones stay for a later start."""
 
 
 class Claim(NamedTuple):
@@ -159,6 +165,8 @@ class _Run:
     def follow_port(self, record: Endpoint) -> Endpoint:
         """Update a record from its leases, the deadlines of its requests, and the existence of its port."""
         record = drop_released(record, self._leases)
+        if record.process in self._seen.restarted:
+            record = record._replace(process=self._seen.restarted[record.process])
         if record.requests and not self._leases.is_waiting(record.holder):
             requests = {number: deadline for number, deadline in record.requests.items() if self._now < deadline}
             record = record._replace(requests=requests, pending=record.pending if requests else frozenset())
@@ -213,8 +221,9 @@ class _Run:
         due = record.releasing - self._pending
         used = {ip for ip in due if ip in self._port_of}
         self.actions += (Release(record.holder, ip) for ip in sorted(due - used, key=int))
-        # An interface that still has the address needs its lease, also if it loses the address for a moment later.
-        return record._replace(releasing=record.releasing - used) if record.has_port else record
+        # The host's addresses are restored after a loss, and floating ones come back, so their release is void.
+        void = used if record.kind is Kind.BRIDGE else used & record.adopted
+        return record._replace(releasing=record.releasing - void) if record.has_port else record
 
     # --- records with a port ---
 
@@ -223,11 +232,12 @@ class _Run:
             record = record._replace(absent_since=None)
         if record.process in self._seen.ended:
             # A sidecar or a closing socket keeps the namespace alive.
-            self._remove_names(record)
+            if self._sees_all:
+                self._remove_names(record)
             if record.kind is Kind.WEAVE_CIDR:
                 self.actions.append(DeletePort(record.port))
                 return record
-            record = record._replace(process="")
+            record = record._replace(process="") if self._sees_all else record
         port = self._seen.ports[record.port]
         if port is None or not self._sees_all or record.kind is Kind.API:
             return record
@@ -266,16 +276,20 @@ class _Run:
     # --- records without a port ---
 
     def _keep_unattached(self, record: Endpoint) -> Endpoint | None:
-        if not (record.process or record.namespace or record.holder in self._present):
+        is_used = any(ip in self._port_of for ip in self._leases.list_leased(record.holder))
+        if not (record.process or record.namespace or is_used or record.holder in self._present):
             # No container has this identifier, and none uses its leases.
             self.actions.append(RemoveNames(record.container))
             return None
-        return record if self._leases.has_names(record.container) else None
+        return record if self._leases.has_names(record.container) is not False else None
 
     def _expire(self, record: Endpoint) -> Endpoint | None:
         unused = frozenset(ip for ip in record.addresses - self._pending if ip not in self._port_of)
         since = record.absent_since
         if since is None and record.port == ENDED:
+            may_restart = record.process or record.kind in (Kind.CNI, Kind.DOCKER, Kind.ENGINE)
+            if may_restart and not self._sees_all and self._leases.has_names(record.container):
+                return record
             self._remove_names(record)
             if record.kind is Kind.DOCKER:
                 # The holder of such a lease does not name its container.

@@ -62,6 +62,7 @@ class EndpointRoutes:
         number, port = (int(_read_field(request, name) or 0) for name in ("request", "port"))
         self._table.close_request(holder, number, port)
         lost = [str(address) for address in addresses if not self._table.leases.holds(holder, address)]
+        await self._table.refresh(holder)
         await self._table.commit()
         return Response(" ".join(lost))
 

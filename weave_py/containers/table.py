@@ -3,8 +3,9 @@
 An attach has three steps. `open_request` names the holder. IPAM then leases addresses, each of which enters the record
 before the commit, so that both are stored together. `close_request` names the port.
 
-No method here decides that a lease or a name ends. An event changes a record, the container's ports are read, and
-`reconcile` draws the conclusions. Use the table on the event loop only.
+An event changes a record, the container's ports are read, and `reconcile` decides what ends. It does not cover a new
+container that takes an identifier (`holders`) or an address outside the range, or outdated state (`importing`).
+Use the table on the event loop only.
 """
 
 import asyncio
@@ -14,7 +15,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Sequence
 from ipaddress import ip_interface
 
-from weave_py.bridge.ports.identity import Identity
+from weave_py.bridge.ports.identity import Identity, search_ended_namespaces
 from weave_py.containers.effects import LeasesAndNames
 from weave_py.containers.host_reader import HostReader, Reading
 from weave_py.containers.problems import ADDRESSES_UNSTORED
@@ -79,7 +80,9 @@ class EndpointTable:
         current = (one for one in candidates if (one.has_port or one.requests) and one.port != FLOATING_PORT)
         if record := next((one for one in current if one.namespace in ("", identity.cookie) or kind is Kind.CNI), None):
             # `weave attach` may add an address to the interface of WEAVE_CIDR, which still ends with its container.
-            record = record._replace(kind=kind, process=identity.process) if kind is Kind.WEAVE_CIDR else record
+            record = record._replace(
+                kind=kind if kind is Kind.WEAVE_CIDR else record.kind, process=identity.process or record.process
+            )
         else:
             ended = next((one for one in candidates if not (one.has_port or one.requests)), None)
             record = (ended or self.records.draft(kind, identity.holder))._replace(
@@ -95,6 +98,7 @@ class EndpointTable:
         record = next((one for one in self.records.of_holder(holder) if number in one.requests), None)
         if record is None:
             return
+        former = record.granted - record.pending
         requests = {key: deadline for key, deadline in record.requests.items() if key != number}
         record = record._replace(requests=requests, pending=record.pending if requests else frozenset())
         if port > 0 and record.kind is not Kind.BRIDGE:
@@ -103,6 +107,10 @@ class EndpointTable:
             for other in (*imported, *self.records.of_holder(holder, Kind.UNATTACHED)):
                 if not (other.addresses or other.requests):
                     self.records.remove(other)
+            if former and record.port == NO_PORT and record.kind in ATTACHED_KINDS:
+                # The container has returned without these addresses, so their names must end.
+                self.records.put(self.records.draft(record.kind, holder)._replace(port=ENDED, granted=former))
+                record = record.without(former)
             record = record._replace(port=port, network=network)
         self.records.put(record)
 
@@ -110,7 +118,8 @@ class EndpointTable:
         """Enter an address that IPAM has just leased or confirmed. `is_container` is the flag of that request."""
         records = self.records.of_holder(holder)
         # CNI and `weave attach` may share a holder, and only the latter sets the flag.
-        request = next((one for one in records if one.requests and (one.kind in ATTACHED_KINDS) == is_container), None)
+        requesters = ATTACHED_KINDS if is_container else (Kind.CNI, Kind.BRIDGE)
+        request = next((one for one in records if one.requests and one.kind in requesters), None)
         owner = next((one for one in records if address in one.addresses and _keeps_addresses(one)), None)
         if request is not None:
             request = request._replace(pending=request.pending | {address})
@@ -165,6 +174,17 @@ class EndpointTable:
         await self.leases.ipam.await_commit()
         await self.refresh(holder)
 
+    async def detach_lingering(self, holder: str, *visible: str) -> None:
+        """Delete a holder's ports whose namespaces only closing sockets keep alive. Raises OSError.
+
+        If the router does not find the namespaces with the cookies `visible`, it lacks the host's mounts and refrains.
+        """
+        for record in self.records.of_holder(holder, *ATTACHED_KINDS):
+            if record.has_port and record.namespace not in ("", *visible):
+                ended = await asyncio.to_thread(search_ended_namespaces, (record.namespace, *visible), self.host.proc)
+                if ended == {record.namespace} and await self._delete_port(record.port):
+                    await self.refresh(holder)
+
     async def is_expiring(self, address: Address) -> bool:
         """Whether a leased address has lost its interface, and will be released for that reason."""
         holder = self.leases.find_holder(address)
@@ -192,7 +212,8 @@ class EndpointTable:
         if ipam is None or holder is None or holder == ident or ipam.universe.contains(address):
             return None
         records = self.records.of_holder(holder)
-        has_ended = bool(records) and all(one.absent_since is not None and not one.requests for one in records)
+        ended = ((one.port == ENDED or one.absent_since is not None) and not one.requests for one in records)
+        has_ended = bool(records) and all(ended)
         return holder if has_ended and ipam.owned()[holder].is_container else None
 
     # --- reconciling ---
@@ -218,7 +239,7 @@ class EndpointTable:
             if port is not None:
                 ports[index] = port._replace(cidrs=tuple(one for one in port.cidrs if one.addr not in changes.released))
         outdated = {record.id for container in changes.containers for record in self.records.of_container(container)}
-        return Observation(occasion, ports, reading.ended, outdated)
+        return Observation(occasion, ports, reading.ended, outdated, reading.restarted)
 
     async def apply(self, records: Sequence[Endpoint], seen: Observation) -> bool:
         """Reconcile these records, and carry out the actions. Returns whether a port was deleted."""

@@ -26,7 +26,7 @@ class RunningContainers:
         return next(iter(self._table.records.of_holder(ident, Kind.ENGINE)), None)
 
     async def note_start(self, ident: str, pid: int) -> None:
-        """Clean up after a previous start of a running container, before this one gets names or addresses."""
+        """Remove the interface of a running container's previous start, before this one gets names or addresses."""
         await self._table.refresh(ident)
         if self.find(ident) is not None:
             self._table.records.put(self._describe(ident, pid))
@@ -38,9 +38,12 @@ class RunningContainers:
         """Reconcile a container after its exit. A removed one does not return, so it gives up its addresses."""
         await self._table.refresh(ident)
         if is_removed and self._table.leases.list_leased(ident):
+            await self._table.detach_lingering(ident)
+            # A floating address may have moved to another container, which only a periodic run sees.
+            adopted = (record.adopted for record in self._table.records.of_holder(ident))
             # IPAM logs a failed commit, and the table repeats the release.
             with contextlib.suppress(IpamError):
-                await self._table.release(ident)
+                await self._table.release(ident, self._table.leases.list_leased(ident).difference(*adopted))
 
     async def set_names(self, ident: str, pid: int, hostnames: tuple[str, ...]) -> None:
         self._table.records.put(self._describe(ident, pid)._replace(runtime_names=hostnames))

@@ -5,13 +5,16 @@ import sys
 
 import pytest
 
+from weave_py.bridge.ports import identity as identities
 from weave_py.bridge.ports.docker_port import DockerPort
 from weave_py.bridge.ports.identity import Identity
 from weave_py.containers.holders import Holders
+from weave_py.docker.running import RunningContainers
 from weave_py.ipam.interfaces import Cidr, IpamError
 from weave_py.store.endpoint import Kind
 
 FLOATING, OUTSIDE = Cidr.parse("10.32.0.99/12"), Cidr.parse("192.0.2.1/24")
+ID = "a" * 64
 
 
 async def test_ended_container_loses_its_names_at_once_and_its_address_after_30_s(host):
@@ -116,10 +119,62 @@ async def test_address_outside_the_range_can_be_claimed_once_its_container_has_e
 
 @pytest.mark.parametrize("kind", [Kind.ATTACH, Kind.WEAVE_CIDR])
 async def test_ended_process_ends_the_names_and_only_the_port_of_weave_cidr(host, kind):
-    port, _ = await host.attach(host.kernel.create_namespace("a" * 64, process="7 1"), kind)
+    port, _ = await host.attach(host.kernel.create_namespace(ID, process="7 1"), kind)
     host.kernel.ended.add("7 1")
     assert bool(await host.tick(5)) == (port in host.kernel.ports) == (kind is Kind.ATTACH)
     assert host.list_named() == []
+
+
+@pytest.mark.parametrize("kind", [Kind.ATTACH, Kind.WEAVE_CIDR])
+@pytest.mark.parametrize("keeps_address", [False, True])
+async def test_restarted_container_keeps_the_names_of_the_address_that_it_gets_again(host, kind, keeps_address):
+    port, cidr = await host.attach(host.kernel.create_namespace(ID, process="7 1"), kind)
+    host.kernel.ended.add("7 1")
+    await RunningContainers(host.table).clean_up(ID, is_removed=False)
+    host.kernel.ports.pop(port, None)
+    await host.table.refresh(ID)
+    number = host.table.open_request(kind, restarted := host.kernel.create_namespace(ID, process="8 2"))
+    await host.ipam.claim(ID, cidr := cidr if keeps_address else FLOATING, is_container=True)
+    host.table.close_request(ID, number, host.kernel.add_port(restarted, cidr))
+    await host.tick()
+    assert host.list_named() == [ID] * keeps_address
+
+
+async def test_names_end_with_each_start_of_a_container_in_a_lasting_namespace(host, monkeypatch):
+    _, cidr = await host.attach(container := host.kernel.create_namespace(ID, process="7 1"))
+    monkeypatch.setattr(identities, "search_by_identifier", lambda *_: container._replace(process="8 2"))
+    for process in ("7 1", "8 2"):
+        await Holders(host.table).prepare_name(ID, True)
+        host.dns.add("www.weave.local.", ID, str(cidr.addr))
+        host.kernel.ended.add(process)
+        await host.tick()
+        assert host.list_named() == []
+
+
+async def test_removed_container_frees_its_address_despite_closing_sockets_but_no_floating_one(host):
+    (removed, cidr), (port, own) = await host.attach(ID), await host.attach("web")
+    host.kernel.set_addresses(removed, cidr, FLOATING)
+    await host.tick()
+    host.kernel.set_addresses(removed, cidr)
+    host.kernel.set_addresses(port, own, FLOATING)
+    host.dns.add("vip.weave.local.", "web", str(FLOATING.addr))
+    await RunningContainers(host.table).clean_up(ID, is_removed=True)
+    assert host.ipam.find_holder(cidr.addr) is None
+    assert (await host.tick(), host.list_named()) == ({"web": [own, FLOATING]}, ["web", "web"])
+
+
+async def test_address_that_is_given_up_while_in_use_is_released_with_its_port(host):
+    port, cidr = await host.attach("web")
+    await host.table.release("web")
+    assert await host.tick() == {"web": [cidr]}
+    host.kernel.delete_port(port)
+    assert await host.tick() == {}
+
+
+async def test_attach_keeps_the_lease_of_a_port_that_awaits_its_import(host):
+    container, cidr = host.kernel.create_namespace("netns:1"), await host.ipam.allocate("netns:1", is_container=True)
+    await Holders(host.table).resolve(container, host.kernel.add_port(container, cidr), attaches=True)
+    assert host.ipam.find_holder(cidr.addr) == "netns:1"
 
 
 async def test_names_for_other_addresses_end_with_the_last_interface(host):
@@ -131,8 +186,9 @@ async def test_names_for_other_addresses_end_with_the_last_interface(host):
         assert host.list_named() == named
 
 
-async def test_name_of_an_unknown_container_lasts_while_its_lease_is_in_use(host):
-    port = host.kernel.add_port(Identity("other"), await host.ipam.allocate("vm", is_container=True))
+@pytest.mark.parametrize("is_container", [False, True])
+async def test_name_of_an_unknown_container_lasts_while_its_lease_is_in_use(host, is_container):
+    port = host.kernel.add_port(Identity("other"), await host.ipam.allocate("vm", is_container=is_container))
     await Holders(host.table).prepare_name("vm", True)
     host.dns.add("vm.weave.local.", "vm", str(OUTSIDE.addr))
     await host.tick(2)

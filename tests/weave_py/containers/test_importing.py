@@ -136,3 +136,11 @@ def test_pod_on_any_bridge_counts_in_our_range_and_on_kubernetes_only_with_its_a
             outer, lambda: HostReader("weave", "/proc", UNIVERSE, is_node=is_node).read_all([], at_start=True)
         )
     assert [port.cidrs for port in reading.ports.values()] == [expected]
+
+
+@pytest.mark.parametrize(("cookie", "expected"), [("same", {"0 1": "8 2"}), ("other", {})])
+def test_container_that_runs_again_in_its_namespace_continues_its_record(monkeypatch, cookie, expected):
+    monkeypatch.setattr(identity, "search_by_identifier", lambda ident, proc: identity.Identity(ident, cookie, "8 2"))
+    # The loopback interface stands in for the port, and no process has the PID 0.
+    record = Endpoint(1, Kind.ATTACH, SANDBOX, port=1, namespace="same", process="0 1")
+    assert HostReader("weave", "/proc", UNIVERSE).read_records([record]).restarted == expected
