@@ -89,12 +89,13 @@ def _certify_host(host: Host, label: str, flags: Flags, rollback: Rollback) -> C
         # A lost or damaged key is issued again.
         with contextlib.suppress(HostError):
             present = read_key_file(Path(flags.key_file))
-    if is_new := not path.exists():
-        if flags.requires_keys:
-            raise MembershipError(
-                f"this host has joined a mesh, and lacks {path}: to start another mesh, run 'weave reset' first; to "
-                "replace a lost authority, give all hosts --keys-optional, and then invite each again"
-            )
+    if (is_new := not path.exists()) and flags.requires_keys:
+        raise MembershipError(
+            f"this host has joined a mesh, and lacks {path}: to start another mesh, run 'weave reset' first; to "
+            "replace a lost authority, give all hosts --keys-optional, and then invite each again"
+        )
+    # Beside a running router, `weave revoke` may change the file meanwhile, which must not be undone.
+    if is_new or not host.report:
         rollback.save_files([path, Path(f"{path}.lock")])
     with open_authority(path, create=True) as authority:
         if present and not is_new and present.authority != authority.public:
