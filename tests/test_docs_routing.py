@@ -129,6 +129,8 @@ def test_systemd_resolved_resolves_the_names_of_hosts() -> None:
     with start_sites() as (_, shells):
         laptop = shells["laptop"]
         start_resolved(laptop)
+        # The router needs the unpacked resolvectl on its path.
+        run_ok(laptop, "weave launch --replace")
         follow_section("hosts/operating.md", "Reach hosts by name", shells, "laptop")
         # On a Docker host, the server's address is not one of the bridge.
         run_ok(laptop, "ip link add docker0 up type bridge && ip address add 172.17.0.1/16 dev docker0")
