@@ -73,18 +73,15 @@ class Authority:
         return Credentials(self.public, seed, certificate)
 
     def revoke_label(self, label: str) -> None:
-        """Revoke all keys that were issued for a label so far."""
-        latest = {each.key: each for each in self.list_valid() if each.label == label}
-        self.revocations += (sign_revocation(self._key, each) for each in latest.values())
+        """Revoke a label's current key, even if it is not listed: a restored file lacks the later invitations."""
+        self.revocations.append(sign_revocation(self._key, self.issue_credentials(label).certificate))
         self._write_file()
 
     def adopt_revocations(self, encoded: bytes) -> None:
-        """Add the mesh's revocations that a restored file lacks. Their labels may have been invited again since."""
-        known, valid = {revocation.encoded for revocation in self.revocations}, self.list_valid()
+        """Add the mesh's revocations that a restored file lacks."""
+        known = {revocation.encoded for revocation in self.revocations}
         missing = (verify_revocation(self.public, entry) for entry in split_revocations(encoded) if entry not in known)
         self.revocations += filter(None, missing)
-        for label in sorted({certificate.label for certificate in set(valid).difference(self.list_valid())}):
-            self.issue_credentials(label)
 
     def _derive(self, purpose: bytes, label: str) -> Iterator[bytes]:
         """Yield an endless sequence of secret values. Keyed BLAKE2b is a pseudorandom function (RFC 7693)."""

@@ -46,6 +46,7 @@ def revoke_host(name: str) -> int:
         print("A router learns of the revocation as soon as it connects. Repeat this command to check again.")
     else:
         print(f"The key of {label} is revoked, and all hosts have confirmed that.")
+    print(f"Back up {find_authority_file().parent} again, since an older backup lacks this revocation.")
     owners = {entry["Peer"] for entry in report.get("IPAM", {}).get("Entries") or () if entry["Size"]}
     if reserved := " ".join(sorted(names & owners)):
         print(f"Its addresses stay reserved for the next 'weave invite {label}'.")

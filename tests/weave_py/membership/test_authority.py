@@ -50,6 +50,17 @@ def test_backup_from_before_an_invitation_derives_the_same_key(path):
     assert laptop.seed not in (hub.seed, issue(path.with_name("other"), "laptop").seed)
 
 
+def test_backup_from_before_a_second_invitation_revokes_its_key(path):
+    issue(path, "laptop")
+    with open_authority(path) as authority:
+        authority.revoke_label("laptop")
+    backup, replacement = path.read_bytes(), issue(path, "laptop")
+    path.write_bytes(backup)
+    with open_authority(path) as authority:
+        authority.revoke_label("laptop")
+    assert replacement.certificate.key in {revocation.key for revocation in authority.revocations}
+
+
 def test_peer_name_belongs_to_one_label_at_a_time(path):
     name = issue(path, "old").certificate.name
     with pytest.raises(HostError, match="was invited as old"):
