@@ -17,7 +17,7 @@ from weave_py.membership.host import Host, derive_label, report_errors
 from weave_py.membership.key_file import read_key_file
 from weave_py.membership.rollback import Rollback, lock_host
 from weave_py.membership.setup import Member, merge_flags, parse_router_flags, print_outcome, set_up_member
-from weave_py.membership.statements import Credentials, MembershipError, parse_label
+from weave_py.membership.statements import Credentials, MembershipError, format_fingerprint, parse_label
 from weave_py.membership.token import check_password
 
 _PASSWORD_BYTES = 24
@@ -44,10 +44,20 @@ def create_mesh(*arguments: str, keys_optional: bool = False) -> int:
         with rollback.undo_on_failure():
             credentials = _certify_host(host, label, Flags(format_flags(flags)), rollback)
             member = Member(label, passwords, credentials, flags, peers)
-            addresses = set_up_member(host, member, rollback, awaits_link=bool(peers) and not host.has_state)
+            addresses = set_up_member(host, member, rollback, awaits_link=_expects_link(host, credentials))
         print_outcome(label, addresses)
     print_hint(f"Back up {find_authority_file().parent} and {find_config_file()}. Next: 'weave invite NAME'.")
     return 0
+
+
+def _expects_link(host: Host, credentials: Credentials) -> bool:
+    """Return whether a peer must admit this host: it is new and was given peers, or it replaces their authority."""
+    if not host.has_state:
+        return bool(host.configured.operands)
+    keys = host.report.get("HostKeys") if host.report else None
+    if keys is None:
+        return Flags.key_file in host.flags and bool(host.configured.operands)
+    return keys["Authority"] != format_fingerprint(credentials.authority) and host.has_peers()
 
 
 def _choose_label(flags: FlagTexts) -> str:
@@ -92,7 +102,8 @@ def _certify_host(host: Host, label: str, flags: Flags, rollback: Rollback) -> C
     if (is_new := not path.exists()) and flags.requires_keys:
         raise MembershipError(
             f"this host has joined a mesh, and lacks {path}: to start another mesh, run 'weave reset' first; to "
-            "replace a lost authority, give all hosts --keys-optional, and then invite each again"
+            "replace a lost authority, add --keys-optional to the configuration of all hosts, run "
+            "'weave init --keys-optional' on only one, and invite the others again"
         )
     # Beside a running router, `weave revoke` may change the file meanwhile, which must not be undone.
     if is_new or not host.report:

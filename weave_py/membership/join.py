@@ -90,7 +90,8 @@ def _plan_member(host: Host, token: Token, given: Flags, *, keys_optional: bool)
         passwords, known = host.find_passwords(), host.configured.operands
         _check_same_member(host, token, passwords)
         # Peers dial this host at its present port.
-        flags = {**flags, **{flag: text for flag, text in token.flags.items() if flag is not Flags.port}}
+        own = {flag: text for flag, text in flags.items() if flag not in MESH_FLAGS or flag is Flags.port}
+        flags = {**own, **{flag: text for flag, text in token.flags.items() if flag is not Flags.port}}
     else:
         passwords, known = (token.password,), []
         own = {flag: text for flag, text in flags.items() if flag not in (*_SET_BY_TOKEN, Flags.key_file)}

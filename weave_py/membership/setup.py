@@ -175,7 +175,7 @@ def _await_link() -> None:
         if "established" in states:
             return
         reason = _explain_connections(rows) or reason
-        if time.monotonic() - started_at > (_REFUSAL_TIMEOUT_S if states <= {"failed"} else _LINK_TIMEOUT_S):
+        if time.monotonic() - started_at > (_REFUSAL_TIMEOUT_S if states == {"failed"} else _LINK_TIMEOUT_S):
             raise MembershipError(reason)
         time.sleep(TIMING.start_poll_interval)
 
