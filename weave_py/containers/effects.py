@@ -59,8 +59,9 @@ class LeasesAndNames:
         ipam = self.ipam
         return ipam is not None and (at_start or ipam.ready) and (not in_range or ipam.universe.contains(address))
 
-    def is_named(self, address: Address) -> bool:
-        return self.dns is not None and any(map(self.dns.list_containers_at, self._format_with_ipv6([address])))
+    def list_containers_at(self, address: Address) -> set[str]:
+        dns = self.dns
+        return set() if dns is None else set().union(*map(dns.list_containers_at, self._format_with_ipv6([address])))
 
     def has_names(self, container: str) -> bool | None:
         return None if self.dns is None else bool(self.list_names(container))

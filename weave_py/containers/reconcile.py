@@ -86,7 +86,8 @@ class Leases(Protocol):
     def may_claim(self, address: Address, *, at_start: bool, in_range: bool) -> bool:
         """Whether a claim makes sense now. With `in_range`, only for an address of the allocation range."""
 
-    def is_named(self, address: Address) -> bool: ...
+    def list_containers_at(self, address: Address) -> set[str]:
+        """Return the containers that have a name for an address."""
 
     def has_names(self, container: str) -> bool | None:
         """Whether a container has names; None without DNS, when the stored ones stay for a later start."""
@@ -175,7 +176,9 @@ class _Run:
         if record.has_port:
             has_ended = record.port not in self._seen.ports
         else:
-            has_ended = record.is_running and not self._seen.ended.isdisjoint((record.process, record.namespace))
+            # An event may come between the two halves of a restart.
+            may_end = record.is_running and (self._sees_all or not record.process)
+            has_ended = may_end and not self._seen.ended.isdisjoint((record.process, record.namespace))
         return record._replace(port=ENDED) if has_ended and not record.requests else record
 
     def _follow_addresses(self, record: Endpoint) -> Endpoint:
@@ -267,7 +270,9 @@ class _Run:
 
     def _release_missing(self, record: Endpoint) -> Endpoint:
         missing = (ip for ip in record.adopted - self._pending if ip not in self._port_of)
-        since = {ip: record.missing_since.get(ip, self._now) for ip in missing if not self._leases.is_named(ip)}
+        since = {
+            ip: record.missing_since.get(ip, self._now) for ip in missing if not self._leases.list_containers_at(ip)
+        }
         for ip in sorted(since, key=int):
             if self._now + _JITTER_S >= since[ip] + ADOPTED_DELAY_S:
                 self.actions.append(Release(record.get_holder(ip), ip, "its interface no longer has it"))

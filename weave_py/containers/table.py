@@ -86,7 +86,7 @@ class EndpointTable:
         else:
             ended = next((one for one in candidates if not (one.has_port or one.requests)), None)
             record = (ended or self.records.draft(kind, identity.holder))._replace(
-                kind=kind, port=NO_PORT, process=identity.process, network=network, absent_since=None
+                kind=kind, process=identity.process, network=network
             )
         number = self.records.take_number()
         requests = {**record.requests, number: self.clock() + timeout}
@@ -107,11 +107,11 @@ class EndpointTable:
             for other in (*imported, *self.records.of_holder(holder, Kind.UNATTACHED)):
                 if not (other.addresses or other.requests):
                     self.records.remove(other)
-            if former and record.port == NO_PORT and record.kind in ATTACHED_KINDS:
+            if former and not record.has_port and record.kind in ATTACHED_KINDS:
                 # The container has returned without these addresses, so their names must end.
                 self.records.put(self.records.draft(record.kind, holder)._replace(port=ENDED, granted=former))
                 record = record.without(former)
-            record = record._replace(port=port, network=network)
+            record = record._replace(port=port, network=network, absent_since=None)
         self.records.put(record)
 
     def record_grant(self, holder: str, address: Address, is_container: bool) -> None:
@@ -159,10 +159,10 @@ class EndpointTable:
             self.leases.ipam.cancel_requests(holder)
 
     async def release(self, holder: str, addresses: Collection[Address] | None = None) -> None:
-        """Give up addresses, by default all of a holder. Unused ones are durably free on return. Raises IpamError."""
+        """Give up addresses, by default a holder's own. Unused ones are durably free on return. Raises IpamError."""
         if self.leases.ipam is None:
             return
-        remaining = self.leases.list_leased(holder) if addresses is None else frozenset(addresses)
+        remaining = self._list_unshared(holder) if addresses is None else frozenset(addresses)
         for record in self.records.of_holder(holder):
             if record.port != FLOATING_PORT:
                 own = remaining if record.port == HOST_PORT else remaining & record.addresses
@@ -173,6 +173,15 @@ class EndpointTable:
         await self.refresh(holder)
         await self.leases.ipam.await_commit()
         await self.refresh(holder)
+
+    def _list_unshared(self, holder: str) -> frozenset[Address]:
+        """Return a holder's addresses, except floating ones for which another container has a name.
+
+        That container may have the address now, which only a periodic run sees. A pod has no floating address.
+        """
+        records = () if self.host.is_node else self.records.of_holder(holder)
+        shared = {ip for one in records for ip in one.adopted if self.leases.list_containers_at(ip) - {one.container}}
+        return self.leases.list_leased(holder) - shared
 
     async def detach_lingering(self, holder: str, *visible: str) -> None:
         """Delete a holder's ports whose namespaces only closing sockets keep alive. Raises OSError.

@@ -39,11 +39,9 @@ class RunningContainers:
         await self._table.refresh(ident)
         if is_removed and self._table.leases.list_leased(ident):
             await self._table.detach_lingering(ident)
-            # A floating address may have moved to another container, which only a periodic run sees.
-            adopted = (record.adopted for record in self._table.records.of_holder(ident))
             # IPAM logs a failed commit, and the table repeats the release.
             with contextlib.suppress(IpamError):
-                await self._table.release(ident, self._table.leases.list_leased(ident).difference(*adopted))
+                await self._table.release(ident)
 
     async def set_names(self, ident: str, pid: int, hostnames: tuple[str, ...]) -> None:
         self._table.records.put(self._describe(ident, pid)._replace(runtime_names=hostnames))

@@ -163,6 +163,34 @@ async def test_removed_container_frees_its_address_despite_closing_sockets_but_n
     assert (await host.tick(), host.list_named()) == ({"web": [own, FLOATING]}, ["web", "web"])
 
 
+async def test_del_frees_adopted_addresses_unless_another_container_has_named_them(host):
+    (pod, cidr), (port, own) = await host.add_pod("pod"), await host.attach("web")
+    host.kernel.set_addresses(pod, cidr, FLOATING, "10.32.0.98/12")
+    await host.tick()
+    host.kernel.set_addresses(port, own, FLOATING)
+    host.dns.add("vip.weave.local.", "web", str(FLOATING.addr))
+    await host.delete_pod("pod", pod)
+    assert (await host.tick(), host.list_named()) == ({"web": [own, FLOATING]}, ["web", "web"])
+
+
+async def test_exit_of_an_unattached_container_leaves_its_record_to_the_periodic_run(host):
+    host.table.records.put(record := host.table.records.draft(Kind.UNATTACHED, ID)._replace(process="7 1"))
+    host.dns.add("www.weave.local.", ID, str(OUTSIDE.addr))
+    host.kernel.ended.add("7 1")
+    await RunningContainers(host.table).clean_up(ID, is_removed=False)
+    assert host.table.records.of_holder(ID) == [record]
+    await host.tick()
+    assert host.list_named() == []
+
+
+async def test_failed_attach_does_not_keep_the_names_of_an_ended_container(host):
+    host.kernel.delete_port((await host.attach(host.kernel.create_namespace(ID, process="7 1")))[0])
+    await host.table.refresh(ID)
+    host.table.close_request(ID, host.table.open_request(Kind.ATTACH, Identity(ID)))
+    await host.tick()
+    assert host.list_named() == []
+
+
 async def test_address_that_is_given_up_while_in_use_is_released_with_its_port(host):
     port, cidr = await host.attach("web")
     await host.table.release("web")
