@@ -123,3 +123,10 @@ def test_diverted_isolated_subnet_is_found_and_corrected(host: str, subnet: str,
     assert found(host) == []
     run(*ip, "route", "add", part, "dev", "vpn0")
     assert found(host) == []
+
+
+def test_joined_host_needs_no_forwarding_for_attached_containers(host: str) -> None:
+    run("ip", "netns", "exec", host, "sysctl", "-w", "net.ipv4.ip_forward=0")
+    run("ip", "-n", host, "link", "add", "port", "master", "weave", "type", "veth")
+    exposed, joined = {"Exposure": {"Addresses": ["10.32.0.1/12"]}}, {"HostKeys": {}}
+    assert [len(found(host, exposed | more)) for more in ({}, joined, joined | PODS)] == [1, 0, 1]
