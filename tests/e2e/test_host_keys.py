@@ -203,8 +203,10 @@ def test_copied_disk_does_not_displace_its_original(monkeypatch):
 
 def test_wrong_requests_get_one_line_and_no_key_is_ever_shown():
     with cluster(launched=True) as testbed:
+        (testbed.directory / "revocations").write_text("damaged")
         one, two = (start_with_key(testbed, n, [3 - n], "--log-level=debug") for n in (1, 2))
         testbed.await_links(mesh_links(2))
+        assert "revocations has invalid entries" in two.log
         for label, reason in (("host1", "is this host"), ("host9", "the members are host1, host2"), ("a b", "invalid")):
             output, code = revoke(testbed, one, label)
             assert code == 1 and reason in output and output.count("\n") == 1

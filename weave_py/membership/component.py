@@ -79,7 +79,8 @@ class HostKeys(Component):
     async def load(self) -> None:
         path = Path(self._core.settings.key_file).with_name(REVOCATIONS_FILE)
         with as_host_error(f"unable to read {path}"), contextlib.suppress(FileNotFoundError):
-            self._guard.merge_revocations(path.read_bytes())
+            if not self._guard.merge_revocations(path.read_bytes()):
+                self._core.log.warning("%s has invalid entries: the next 'weave revoke' writes it again", path)
 
     async def run(self) -> None:
         await self._writer.run()
