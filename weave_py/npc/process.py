@@ -20,6 +20,7 @@ from pathlib import Path
 import uvloop
 
 from linux.files import open_private
+from linux.nft.own_tables import POLICY_NAMES
 from linux.nft.wire import NftError
 from linux.privileges import CAP_NET_ADMIN, become_user
 from weave_py import __version__
@@ -207,3 +208,4 @@ def _remove_rules(log: logging.Logger) -> None:
     with contextlib.closing(PolicyTable()) as table:
         if table.remove():
             log.info("EXPECT_NPC=0: the rules are removed")
+    POLICY_NAMES.remove()

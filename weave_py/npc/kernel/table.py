@@ -180,10 +180,12 @@ class PolicyTable:
         return read_counters(self._counter_channel, TABLE)
 
     def remove(self) -> bool:
-        """Remove all tables of network policy; returns whether there were any. Raises NftError."""
+        """Remove the tables that enforce policy; returns whether there were any. Raises NftError."""
         present = self.exists()
         for table in own_tables.list_declared(TABLE):
-            table.remove(self._channel)
+            # The owner of this one first stops its learner.
+            if table is not own_tables.POLICY_NAMES:
+                table.remove(self._channel)
         self._frames = FrameTable(self._channel)
         self.refused = {}
         return present
