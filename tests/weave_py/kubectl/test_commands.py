@@ -44,6 +44,7 @@ REFUSALS = {
     "npc --json clear": "name it with --node",
     "reset --force --node n1": "use 'kubectl weave uninstall'",
     "setup-cni": "the DaemonSet does the work of 'setup-cni'",
+    "invite laptop": "is for hosts outside Kubernetes",
     "logs --node n5": "n5 has no router pod",
     "report --bundle -o absent/file": "absent/file cannot be created",
     "report --bundle -o .": ". exists",

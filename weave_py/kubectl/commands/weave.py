@@ -32,6 +32,8 @@ def check_command(invocation: Invocation) -> None:
     # The API server logs the arguments of exec.
     if re.search(f"{TOKEN_PREFIX}|weavehost1-", " ".join([command, *invocation.arguments])):
         raise PluginError("only 'kubectl weave cluster join' takes a token")
+    if command in ("init", "invite", "join", "revoke"):
+        raise PluginError(f"'{command}' is for hosts outside Kubernetes; to join clusters, use 'kubectl weave cluster'")
     words = f"{command} {invocation.subcommand}"
     if _DONE_BY_DAEMONSET.match(words):
         remedy = "to remove the network, use 'kubectl weave uninstall'"
