@@ -31,6 +31,7 @@ from tests.e2e.joined_nodes import (
     observe_source,
     start_nodes,
 )
+from weave_py.bridge.firewall.chains import FROM_CLUSTERS
 from weave_py.clusters.commands.request import StepRequest
 from weave_py.clusters.commands.status import describe_clusters
 from weave_py.cni.pod import list_pod_ports
@@ -121,7 +122,9 @@ def check_alias_from_the_underlay(scene: Scene) -> None:
 def check_failover_and_its_reversal(scene: Scene) -> None:
     """After the reversal, the conntrack entries on the gateway's node would be far behind."""
     nodes, client, _ = scene
-    list_rules = partial(run, *inside(nodes.get_host(1), "nft", "--handle", "list", "chain", "inet", "weave", "output"))
+    list_rules = partial(
+        run, *inside(nodes.get_host(1), "nft", "--handle", "list", "chain", "inet", "weave", FROM_CLUSTERS)
+    )
     with contextlib.ExitStack() as stack:
         connections = []
         for address in (*FAR, *SERVICE):
