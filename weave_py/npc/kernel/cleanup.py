@@ -2,6 +2,7 @@
 
 import contextlib
 
+from linux.nft.own_tables import POLICY_NAMES
 from linux.nft.ruleset import Family
 from linux.nft.table import Table
 from weave_py.npc.kernel.borrowed_bridges import restore_bridges
@@ -17,5 +18,6 @@ def remove_tables() -> bool:
     for gate in GATES:
         gate.remove()
     restore_bridges()
+    POLICY_NAMES.remove()
     with contextlib.closing(PolicyTable()) as policies:
         return policies.remove()
