@@ -6,7 +6,6 @@ fails, the process logs the traceback and exits with status 1, so that the kubel
 """
 
 import asyncio
-import contextlib
 import errno
 import fcntl
 import logging
@@ -20,7 +19,6 @@ from pathlib import Path
 import uvloop
 
 from linux.files import open_private
-from linux.nft.own_tables import POLICY_NAMES
 from linux.nft.wire import NftError
 from linux.privileges import CAP_NET_ADMIN, become_user
 from weave_py import __version__
@@ -33,7 +31,7 @@ from weave_py.npc.api_proxy import ApiProxy
 from weave_py.npc.compiler.plan import Hook
 from weave_py.npc.components import NodeResources, assemble
 from weave_py.npc.extension import CREATE_EXTENSION, PREPARE_EXTENSION
-from weave_py.npc.kernel.table import PolicyTable
+from weave_py.npc.kernel.cleanup import remove_policy_tables
 from weave_py.npc.node import choose_hook
 from weave_py.npc.server import bind_control_socket
 from weave_py.npc.settings import NpcSettings
@@ -205,7 +203,5 @@ async def _remove_restored_rules(settings: NpcSettings, lock: int | None, log: l
 
 
 def _remove_rules(log: logging.Logger) -> None:
-    with contextlib.closing(PolicyTable()) as table:
-        if table.remove():
-            log.info("EXPECT_NPC=0: the rules are removed")
-    POLICY_NAMES.remove()
+    if remove_policy_tables():
+        log.info("EXPECT_NPC=0: the rules are removed")

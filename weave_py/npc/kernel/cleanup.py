@@ -18,6 +18,12 @@ def remove_tables() -> bool:
     for gate in GATES:
         gate.remove()
     restore_bridges()
-    POLICY_NAMES.remove()
+    return remove_policy_tables()
+
+
+def remove_policy_tables() -> bool:
+    """Remove the tables of policies and of DNS names, and return whether there were policy rules. Raises NftError."""
     with contextlib.closing(PolicyTable()) as policies:
-        return policies.remove()
+        had_rules = policies.remove()
+    POLICY_NAMES.remove()
+    return had_rules
