@@ -22,7 +22,7 @@ from weave_py.store.file import derive_lock_path
 from weave_py.store.last_start import hash_passwords, read_record
 from weave_py.store.passwords import PasswordFile, read_used_password
 from weave_py.store.store import read_direct_peers, read_peer_name
-from weave_py.store.stored_range import find_stored_range, read_ring_owners
+from weave_py.store.stored_range import find_range_settings, read_ring_owners
 
 _INPUT_ERRORS = (ConfigError, InvalidPeerNameError, InvalidValueError, IpamError, PasswordError, SettingsError)
 
@@ -66,7 +66,8 @@ class Host:
             # The service has the defaults of `weave launch` too.
             self.flags |= {flag: text for flag, text in self.last_flags.items() if text != flag.launch_default}
             self.flags.pop(Flags.detect_docker, None)
-        if (stored := find_stored_range(Flags([f"--db-prefix={self.db_prefix}"]))) is not None:
+        settings = find_range_settings(Flags([f"--db-prefix={self.db_prefix}"]))
+        if (stored := settings.get(Flags.ipalloc_range)) is not None:
             self.flags.setdefault(Flags.ipalloc_range, stored)
         self.router_environment = self._read_router_environment()
 

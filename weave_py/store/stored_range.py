@@ -5,7 +5,6 @@ It takes no lock, because the router that is being replaced may still run.
 
 import contextlib
 import os
-from collections.abc import Mapping
 from typing import Any
 
 from mesh.base.names import PeerName
@@ -20,34 +19,30 @@ from weave_py.store.rows import RING
 from weave_py.store.store import default_prefix
 
 
-def find_stored_range(flags: Flags) -> str | None:
-    """Return the range as a value of its flag, which is empty if allocation was turned off; None if none is stored."""
-    recorded = _read_last_flags(flags).get(Flags.ipalloc_range.name)
-    # The ring exists only since the first allocation, but the record may be older than a rollback.
-    return "" if recorded == "" else _read_ring_range(_get_prefix(flags)) or recorded
-
-
 def find_range_settings(flags: Flags) -> dict[Flag[Any], str]:
-    """Return the stored range, if there is one, with its default subnet and IPv6 settings unless `flags` have them."""
-    stored, recorded = find_stored_range(flags), _read_last_flags(flags)
+    """Return the stored range, if there is one, with its default subnet and IPv6 settings unless `flags` have them.
+
+    The range is empty if allocation was turned off.
+    """
+    prefix = _get_prefix(flags)
+    record = read_record(prefix)
+    recorded = record.flags if record and record.flags else {}
+    last_range = recorded.get(Flags.ipalloc_range.name)
+    # The ring exists only since the first allocation, but the record may be older than a rollback.
+    stored = "" if last_range == "" else _read_ring_range(prefix) or last_range
     if stored is None:
         return {}
     dependents: list[Flag[Any]] = [Flags.ipalloc_default_subnet]
     if Flags.ipalloc_range6 not in flags.texts:
         dependents += Flags.ipalloc_range6, Flags.family_order
     kept = {flag: recorded[flag.name] for flag in dependents if flag.name in recorded and flag not in flags.texts}
-    return {Flags.ipalloc_range: stored, **(kept if stored == recorded.get(Flags.ipalloc_range.name) else {})}
+    return {Flags.ipalloc_range: stored, **(kept if stored == last_range else {})}
 
 
 def has_started_before(flags: Flags) -> bool:
     """Return whether a router has run on this state. Releases up to 0.2.0 left no record of that."""
     prefix = _get_prefix(flags)
     return read_record(prefix) is not None or predates_host_records(prefix)
-
-
-def _read_last_flags(flags: Flags) -> Mapping[str, str]:
-    record = read_record(_get_prefix(flags))
-    return record.flags if record and record.flags else {}
 
 
 def read_ring_owners(prefix: str) -> set[PeerName]:
