@@ -4,16 +4,19 @@ import os
 import sys
 from pathlib import Path
 
+from mesh.fwmark import set_mark
 from weave_py.arguments.fields import ExpectedError
 from weave_py.bridge.find import find_bridge
 from weave_py.cli.lifecycle import DEFAULT_PORT, find_db_prefix, has_router_died, is_unit_restarting
-from weave_py.config.values import parse_port
+from weave_py.config.flags import Flags
+from weave_py.config.values import parse_fwmark, parse_port
 from weave_py.console.client import CliError, SynopsisError, fetch_report, find_api_address
 from weave_py.console.terminal import print_hint, print_result
 from weave_py.console.timing import TIMING
 from weave_py.daemon import examine
 from weave_py.runtime.check import CheckedHost
 from weave_py.runtime.finding import choose_exit_code
+from weave_py.store.last_start import read_record
 
 _KUBERNETES_SUBJECTS = ("pods", "cluster", "policy")
 
@@ -32,6 +35,9 @@ def diagnose(
     if fix and not is_root:
         raise CliError("'weave doctor --fix' changes this host: run it as root")
     db_prefix = db_prefix or find_db_prefix()
+    # The checks must find the routes that the router's packets take.
+    if (start := read_record(db_prefix)) and start.flags:
+        set_mark(parse_fwmark(start.flags.get(Flags.fwmark.name, "")))
     if service_fails := is_unit_restarting():
         print("systemd is restarting the service: 'journalctl -u weave' shows why it has ended", file=sys.stderr)
 

@@ -44,3 +44,15 @@ def test_rule_is_reported_until_its_remedy_has_run(program, rules, code):
         for finding in findings:
             run("ip", "netns", "exec", name, "sh", "-c", finding.remedy.partition(": ")[2])
         assert within(name, list_findings) == []
+
+
+@pytest.mark.parametrize(("mark", "codes"), [(0, []), (0x57, [CLOSED])])
+def test_rules_are_traced_on_the_interface_that_the_fwmark_selects(monkeypatch, mark, codes):
+    monkeypatch.setattr("mesh.fwmark._mark", mark)
+    with namespace() as name:
+        for interface, table in (("eth0", "main"), ("eth1", "87")):
+            run_ip(name, f"link add {interface} up type bridge")
+            run_ip(name, f"route add default dev {interface} table {table}")
+        run_ip(name, "rule add fwmark 0x57 lookup 87")
+        run("ip", "netns", "exec", name, "iptables", "-A", "OUTPUT", "-o", "eth1", "-p", "tcp", "-j", "DROP")
+        assert within(name, lambda: [finding.code for finding in find_closed_node_ports(NODE)]) == codes

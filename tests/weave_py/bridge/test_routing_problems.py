@@ -1,11 +1,15 @@
 """The doctor's checks of routes that lead through the overlay."""
 
+import json
+
 import pytest
 
 from lab.net import run_ip
 from tests.namespaces import namespace, within
 from weave_py.bridge.problems.routing import find_absent_gateways, find_peers_behind_bridge
-from weave_py.runtime.check import CheckedHost
+from weave_py.cli import doctor
+from weave_py.daemon.examine import run_checks
+from weave_py.runtime.check import Check, CheckedHost
 from weave_py.store.last_start import Encryption, StartRecord, write_record
 
 
@@ -21,15 +25,19 @@ def laptop():
 
 
 @pytest.mark.parametrize(("flags", "count"), [({}, 1), ({"--fwmark": "0x58"}, 1), ({"--fwmark": "0x57"}, 0)])
-def test_peer_whose_route_enters_the_bridge_is_reported_with_fwmark(laptop, tmp_path, flags, count):
+def test_peer_whose_route_enters_the_bridge_is_reported_with_fwmark(
+    laptop, tmp_path, monkeypatch, capsys, flags, count
+):
     (tmp_path / "data.sqlite").touch()
     write_record(f"{tmp_path}/", StartRecord(flags, Encryption.OFF))
     rows = [{"Address": "198.51.100.2:6783", "State": "retrying"}, {"Address": "hub.invalid", "State": "failed"}]
-    host = CheckedHost({"Router": {"Connections": rows}}, prefix=f"{tmp_path}/")
-    findings = within(laptop, lambda: list(find_peers_behind_bridge(host)))
-    assert ["198.51.100.2:6783" in finding.what and "--fwmark" in finding.remedy for finding in findings] == [
-        True
-    ] * count
+    checks = [Check("connections", find_peers_behind_bridge)]
+    monkeypatch.setattr("mesh.fwmark._mark", 0)
+    monkeypatch.setattr(doctor, "fetch_report", lambda timeout: {"Router": {"Connections": rows}})
+    monkeypatch.setattr(doctor.examine, "run_checks", lambda host: run_checks(host, checks))
+    within(laptop, lambda: doctor.diagnose(db_prefix=f"{tmp_path}/", as_json=True))
+    findings = json.loads(capsys.readouterr().out)["Findings"]
+    assert ["198.51.100.2:6783" in row["What"] and "--fwmark" in row["Remedy"] for row in findings] == [True] * count
 
 
 @pytest.mark.parametrize(("size", "is_known", "count"), [(3, False, 1), (2, False, 0), (3, True, 0)])

@@ -27,6 +27,7 @@ from weave_py.bridge.foreign_rules.packets import INBOUND, find_link_index
 from weave_py.bridge.foreign_rules.remedies import format_nft_accept
 from weave_py.bridge.foreign_rules.tracing import Outcome, trace_packet
 from weave_py.bridge.programs import find_legacy_iptables
+from weave_py.bridge.uplinks import find_interface
 from weave_py.runtime.check import CheckedHost
 from weave_py.runtime.finding import Finding, Severity, abbreviate_names
 from weave_py.runtime.problems import ProblemType
@@ -113,7 +114,7 @@ def _list_peer_traffic(host: CheckedHost, hook: Hook) -> Iterator[tuple[str, Tra
         for row in host.sections["Router"]["Connections"] or ():
             with contextlib.suppress(ValueError):
                 peer = IPv4Address(host_of(row["Address"]))
-                index = kernel.find_output_interface(peer, mark=0)
+                index = find_interface(kernel, peer)
                 if not index or (name := interface_name(index)) == "lo":
                     continue
                 # Sleeve sends from the mesh's port, so the source port stays open.

@@ -13,14 +13,12 @@ from linux.netlink.rtnetlink import Address, Rtnetlink
 from linux.netlink.rtnetlink.address import FAMILY_BY_VERSION
 from linux.netlink.rtnetlink.route import RT_TABLE_LOCAL, RT_TABLE_MAIN
 from mesh.base.names import host_of
+from mesh.fwmark import get_mark
 from weave_py.bridge.expose import list_bridge_addresses, list_bridge_addresses6
 from weave_py.bridge.firewall.isolated_subnets import Network, list_subnets
-from weave_py.config.flags import Flags
-from weave_py.config.values import parse_fwmark
 from weave_py.runtime.check import CheckedHost
 from weave_py.runtime.finding import Finding, Severity
 from weave_py.runtime.problems import ProblemType
-from weave_py.store.last_start import read_record
 
 CONTAINERS_DIVERTED = ProblemType(
     "containers-diverted",
@@ -121,13 +119,12 @@ def _add_bypass_rule(network: Network, priority: int, command: str) -> str:
 def find_peers_behind_bridge(host: CheckedHost) -> Iterator[Finding]:
     """Failed connections that a route with a gateway, as to an exit node, leads into the overlay."""
     failed = [row for row in host.sections["Router"]["Connections"] or () if row["State"] in ("failed", "retrying")]
-    if not failed or (link := get_link(host.bridge)) is None or (start := read_record(host.prefix)) is None:
+    if not failed or (link := get_link(host.bridge)) is None:
         return
-    mark = parse_fwmark((start.flags or {}).get(Flags.fwmark.name, ""))
     for row in failed:
         # A name that does not resolve has no route.
         with contextlib.suppress(ValueError), as_host_error("unable to look up routes"), Rtnetlink() as kernel:
-            route = kernel.resolve_route(ip_address(host_of(row["Address"])), mark=mark)
+            route = kernel.resolve_route(ip_address(host_of(row["Address"])), mark=get_mark())
             if route is not None and route.ifindex == link.index and route.gateway:
                 yield PEER_BEHIND_BRIDGE.describe(row["Address"], bridge=host.bridge)
 
