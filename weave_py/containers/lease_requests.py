@@ -7,6 +7,7 @@ import threading
 from collections.abc import Iterator, Mapping, Sequence
 
 from weave_py.bridge.ports.owners import EXPOSED
+from weave_py.console import compat
 from weave_py.console.address_arguments import AddressRequest
 from weave_py.console.client import CliError, NoRouterError, NotServedError, build_path, call_router, fetch_report
 from weave_py.console.timing import TIMING
@@ -50,8 +51,7 @@ def request_lease(holder: str, request: AddressRequest) -> str:
 
 def find_holder(proposed: str, evidence: Mapping[str, str], *, attaches: bool = False) -> tuple[str, int]:
     """Return a container's holder, and the number of the attach that begins; 0 if there is none to report."""
-    # Releases up to 0.3.0 have no table of endpoints.
-    with contextlib.suppress(NotServedError, NoRouterError):
+    with contextlib.suppress(NoRouterError), compat.ignore_missing_endpoints():
         form = [*evidence.items(), ("attach", str(attaches).lower())]
         response = json.loads(call_router("POST", build_path("endpoints", proposed), form))
         return response["Holder"], response["Request"]
@@ -75,8 +75,7 @@ def give_up_address(holder: str, ip: str) -> None:
     try:
         call_router("DELETE", build_path("endpoints", holder, ip))
     except NotServedError:
-        # Releases up to 0.3.0 free it unconditionally.
-        call_router("DELETE", _build_ip_path(holder, ip))
+        compat.free_address(holder, ip)
 
 
 def delete_names(container_id: str, cidrs: Sequence[str], **query: str) -> None:

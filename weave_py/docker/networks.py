@@ -13,10 +13,11 @@ from itertools import permutations
 from typing import TYPE_CHECKING, Any
 
 from mesh.base.notices import Notices
+from weave_py.docker.compat import IgnoredOptions
 from weave_py.docker.engine import Engine, EngineError, ObjectNotFoundError
 from weave_py.docker.errors import PluginError
 from weave_py.docker.interfaces import EngineState, NetworkStore
-from weave_py.docker.options import MULTICAST, NetworkOptions, escape_text, parse_options
+from weave_py.docker.options import MULTICAST, escape_text
 from weave_py.docker.plugin import DRIVERS, MESH_DRIVER
 from weave_py.docker.problems import DOCKER_NETWORK_REFUSED
 from weave_py.docker.reservations import AUXILIARY, GATEWAY, Reservation, Reservations
@@ -67,7 +68,6 @@ class NetworkReconciler:
         self._range = IPv4Network(ipalloc_range)
         self._subnet = subnet
         self._reservations = reservations
-        self._stored = stored
         self._log = log
         self._prefix = prefix
         self._prefix_pending = prefix_pending
@@ -79,7 +79,7 @@ class NetworkReconciler:
         )
         self._has_converged = self._has_checked_range = False
         self._networks: Sequence[_Network] = ()
-        self._inspected: set[str] = set()
+        self._ignored_options = IgnoredOptions(stored, log)
         # Whether this process created the network before the IPv6 prefix was known.
         self._provisional = False
         self._refusal = Problem(DOCKER_NETWORK_REFUSED, log, threshold=3)
@@ -114,7 +114,7 @@ class NetworkReconciler:
             return
         await self._ensure_default(engine)
         await self._record_inner_subnets()
-        await self._log_ignored_options()
+        await self._ignored_options.log_new(self._networks)
         self._has_converged = await self._reserve_addresses() and not self._refusal.is_set
         await self._read_foreign_endpoints(engine)
 
@@ -192,24 +192,6 @@ class NetworkReconciler:
         )
         self._provisional = self._prefix_pending and prefix is None
         self._log.info("Created Docker's network %s: %s", NETWORK, self._subnet)
-
-    async def _log_ignored_options(self) -> None:
-        """Log the options that still have no effect, because networks of 0.1.0 keep their behaviour."""
-        networks = {str(network.get("Id")): network for network in self._networks if network.get("Driver") in DRIVERS}
-        for ident in networks.keys() - self._inspected:
-            try:
-                stored = await self._stored.load_options(ident)
-            except PluginError:
-                # The network was removed meanwhile.
-                continue
-            for name, value in ({} if stored.strict else networks[ident].get("Options") or {}).items():
-                parsed, problems = parse_options({name: value})
-                if problems or (parsed.mtu, parsed.interface_prefix) != (0, NetworkOptions().interface_prefix):
-                    self._log.warning(
-                        "Docker's network %s was created by an earlier release and ignores its option %s",
-                        *(escape_text(str(networks[ident].get("Name"))), escape_text(name)),
-                    )
-        self._inspected = set(networks)
 
     async def _reserve_addresses(self) -> bool:
         reservations = {reservation for network in self._networks for reservation in _find_reservations(network)}
