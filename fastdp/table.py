@@ -156,7 +156,7 @@ class KernelTable:
     def expel_peer(self, name: PeerName) -> set[bytes]:
         """Refuse and return the addresses without a link that may be this peer's, and drop the entries behind them.
 
-        An inherited address is among them, since only its own kernel's answers say whose it is.
+        An inherited address is among them, since only its own kernel's answers identify its owner.
         """
         proved = {address for peer, address in self._addresses.items() if peer != name}
         addresses = {address for address, count in self._link_counts.items() if not count} - proved

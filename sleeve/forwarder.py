@@ -336,7 +336,7 @@ class SleeveForwarder:
             cached = path_mtu(remote, local)
             if cached is not None:
                 return interface_mtu(remote, local) or cached, cached
-        # The kernel tells nothing about a link-local address without its scope.
+        # The kernel reports nothing about a link-local address without its scope.
         return (IPV6_MIN_MTU, IPV6_MIN_MTU) if ip_address(remote[0]).is_link_local and ":" in remote[0] else None
 
     def on_mtu_verified(self, mtu: int) -> None:

@@ -18,7 +18,7 @@ PODS_PER_NODE = 30
 class Load(NamedTuple):
     """A cluster. `churn` is the number of pods replaced in a second.
 
-    The `entries` in conntrack include the open `connections`, which come from as many nodes as `partners` says.
+    The `entries` in conntrack include the open `connections`, which come from `partners` nodes.
     """
 
     nodes: int

@@ -1,7 +1,7 @@
 """A simulated peer that sends the router whatever the router sends to it, in its own name.
 
 A full mesh is symmetric, so this gives the router the heartbeats, probes, digests and updates of a real peer, at the
-rates of its own release. Its topology entry is made up, and so is what `remote_node` says about its pods.
+rates of its own release. Its topology entry is made up, and so is what `remote_node` publishes about its pods.
 """
 
 import asyncio

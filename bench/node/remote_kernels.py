@@ -137,9 +137,9 @@ class RemoteKernels:
 
 def _answer_solicitation(frame: bytes) -> bytes:
     """Return the solicited neighbour advertisement. Source: RFC 4861, section 4.4."""
-    asker, target = frame[22:38], frame[62:78]
+    sender, target = frame[22:38], frame[62:78]
     message = bytearray((_ADVERTISEMENT, 0, 0, 0, 0x60, 0, 0, 0)) + target + b"\2\1" + make_mac(target)
-    pseudo_header = target + asker + struct.pack(">II", len(message), socket.IPPROTO_ICMPV6)
+    pseudo_header = target + sender + struct.pack(">II", len(message), socket.IPPROTO_ICMPV6)
     message[2:4] = checksum(pseudo_header + message).to_bytes(2)
-    header = struct.pack(">IHBB", 6 << 28, len(message), socket.IPPROTO_ICMPV6, 255) + target + asker
+    header = struct.pack(">IHBB", 6 << 28, len(message), socket.IPPROTO_ICMPV6, 255) + target + sender
     return frame[6:12] + make_mac(target) + _IPV6 + header + message

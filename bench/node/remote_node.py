@@ -1,4 +1,4 @@
-"""A simulated node: what its router, its weave-npc and its kubelet tell the cluster about its pods."""
+"""A simulated node: what its router, its weave-npc and its kubelet publish about its pods."""
 
 import asyncio
 import time
@@ -134,7 +134,7 @@ class RemoteNode:
     # --- the mesh monitor ---
 
     async def run_monitor(self, nodes: int) -> None:
-        """Tick as often as `MeshMonitor.tick_interval` says. In release 0.3.0, all routers do so at the same time."""
+        """Tick once in each `MeshMonitor.tick_interval`. In release 0.3.0, all routers do so at the same time."""
         while True:
             uid = 0 if self._is_old else self.mirror.uid
             await asyncio.sleep(until_tick(uid, 10 * max(1, round(nodes / 100)), time.time()))

@@ -44,7 +44,7 @@ _TIMED_ADDS, _MAX_ADD_PHASE_S = 11, 15.0
 
 
 class Case(NamedTuple):
-    """The options of a run. `is_old` says that the `build` is release 0.3.0. Times and limits of 0 are off."""
+    """The options of a run. `is_old` means that the `build` is release 0.3.0. Times and limits of 0 are off."""
 
     load: Load
     build: Path

@@ -73,7 +73,7 @@ class Repair(IntEnum):
 
 
 class Difference(NamedTuple):
-    """An object that differs from its description. `text` says how, for a log."""
+    """An object that differs from its description. `text` describes the difference, for a log."""
 
     kind: Kind
     name: str

@@ -1,4 +1,4 @@
-"""A router that cannot keep up with its control TAP still tells healthy links from failed ones."""
+"""A router that cannot keep up with its control TAP still distinguishes healthy links from failed ones."""
 
 import socket
 import time

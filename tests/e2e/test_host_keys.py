@@ -155,25 +155,25 @@ def test_mesh_goes_from_a_password_to_keys_and_back_under_traffic():
             exchanges = session.exchanges
             wait_until("the connection goes on", lambda: session.has_exchanged(exchanges + 20), 60)
 
-        def assert_revoke_says(text, code):
+        def assert_revoke_prints(text, code):
             result = revoke(testbed, testbed.routers[1], "host3")
             assert text in result[0] and result[1] == code
 
         await_frames(containers, 1)
         with run_echo_session(containers[1], containers[2], "10.32.0.2") as session:
-            assert_revoke_says("this mesh has no host keys", 1)
+            assert_revoke_prints("this mesh has no host keys", 1)
             restart(1, keys[1], "--keys-optional")
-            assert_revoke_says("host1 has --keys-optional", 1)
+            assert_revoke_prints("host1 has --keys-optional", 1)
             assert list(list_findings(testbed.routers[1])) == ["keys-optional"]
             assert testbed.routers[1].report()["HostKeys"]["PeersWithoutKey"] == [peer_name(2)]
             restart(2, keys[2], "--keys-optional")
             restart(1, keys[1])
-            assert_revoke_says("host2 does not require keys", 1)
+            assert_revoke_prints("host2 does not require keys", 1)
             # A member cannot change the password of a router that requires keys.
             assert json.loads(testbed.routers[2].post("/password"))["Lacking"]
             assert testbed.routers[1].request("POST", "/password").status == 409
             restart(2, keys[2])
-            assert_revoke_says("all hosts have confirmed", 0)
+            assert_revoke_prints("all hosts have confirmed", 0)
             with pytest.raises(LabError, match="no key is given"):
                 restart(1)
             restart(1, keys[1], "--keys-optional")

@@ -76,7 +76,7 @@ def test_host_joins_repeats_returns_after_a_revocation_and_leaves(hosts: Hosts) 
     await_ping(laptop, "third")
 
 
-def test_failed_command_says_why_and_leaves_a_new_host_as_it_was(hosts: Hosts) -> None:
+def test_failed_command_prints_why_and_leaves_a_new_host_as_it_was(hosts: Hosts) -> None:
     hub, laptop, third = hosts
     expect_refusal(hub, "weave invite laptop", "weave init")
     expect_refusal(hub, "weave init --ipalloc-range 10.9.0.1/16", "10.9.0.1/16")

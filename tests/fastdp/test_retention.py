@@ -49,7 +49,7 @@ def test_answers_and_traffic_do_not_keep_a_neighbour_whose_router_runs(is_neighb
     assert expired is expires
 
 
-def test_router_is_away_only_while_its_kernel_says_so():
+def test_router_is_away_only_while_its_kernel_reports_it():
     retention = retain()
     retention.record_answer(SHORT_ID, PEER, awaits_router=True)
     retention.count_round()

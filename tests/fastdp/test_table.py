@@ -629,7 +629,7 @@ def test_retained_peer_keeps_its_flood_tree_while_the_topology_has_a_detour() ->
     assert world.tree(ONE) == FloodTree((SHORTS[TWO],), False)
 
 
-def test_former_neighbour_is_admitted_for_the_grace_period_after_its_entry_gave_way() -> None:
+def test_previous_neighbour_is_admitted_for_the_grace_period_after_its_entry_gave_way() -> None:
     world = start_world(ONE, TWO)
     stop_router(world, ONE)
     world.answering.clear()

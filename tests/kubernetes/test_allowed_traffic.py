@@ -33,7 +33,7 @@ _POLICIES: dict[str, dict[str, Any]] = {
     "all-pods": {"ingress": [{"from": _ALL_PODS}], "egress": [{"to": _ALL_PODS}]},
 }
 
-# Each says what was tried, and whether it has worked.
+# Each records what was tried, and whether it has worked.
 Observations = Iterator[tuple[str, bool]]
 
 

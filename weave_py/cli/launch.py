@@ -178,7 +178,7 @@ def _print_blocking_chains(bridge: str) -> None:
 
 
 def _print_failed_join(address: str) -> None:
-    """Wait briefly for a connection, and say why there is none. It is no error, since the router keeps dialling."""
+    """Wait briefly for a connection, and print why there is none. It is no error, as the router keeps dialling."""
     from weave_py.links.problems.failures import explain_targets
 
     deadline = time.monotonic() + TIMING.join_timeout

@@ -1,4 +1,4 @@
-"""Decides which links of the gateways' mesh may exist, and tells a refused gateway why. Sans-IO.
+"""Decides which links of the gateways' mesh may exist, and sends a refused gateway the reason. Sans-IO.
 
 Each end signs the session key with its cluster's key, in a feature of the handshake. A link exists only while the
 roster has that key. The password is the set's identifier, which grants nothing.

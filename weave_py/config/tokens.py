@@ -2,7 +2,7 @@
 
     a prefix, and base64url without padding of: u16 size of all, the body, CRC-32 of all before
 
-People paste tokens, so a truncated one is told from a damaged one. No error quotes a token.
+People paste tokens, so a truncated one is distinguished from a damaged one. No error quotes a token.
 """
 
 import base64
@@ -16,7 +16,7 @@ _HOST_NAME = re.compile(r"(?:[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?\.)*[a-z](?:[a-
 
 
 class FramingError(Exception):
-    """A token was not copied correctly. With `is_incomplete`, more text may mend it."""
+    """A token was not copied correctly. With `is_incomplete`, more text may complete it."""
 
     def __init__(self, text: str, *, is_incomplete: bool = False) -> None:
         super().__init__(text)

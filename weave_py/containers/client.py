@@ -2,7 +2,7 @@
 
 A command changes interfaces itself, since it must work without a router, which may not see its mounts or processes. It
 adds addresses only inside `EndpointClient.acquire`, and calls `release` after it has removed some. The router then
-reads the port and decides. The command reads the interfaces too, to tell the user why an address is refused or kept.
+reads the port and decides. The command reads the interfaces too, to explain why an address is refused or kept.
 
 A lease covers an IP address with any prefix, and the IPv6 address that is derived from it.
 """
@@ -52,7 +52,7 @@ class EndpointClient:
     """The leases of one container, or of this host. Methods raise CliError and HostError.
 
     `list_uses` gets the holder, and reads all addresses that may depend on its leases, its own first; with True, also
-    the addresses of other holders. `evidence` lets the router recognise the container under a former identifier.
+    the addresses of other holders. `evidence` lets the router recognise the container under a previous identifier.
     """
 
     def __init__(

@@ -49,7 +49,7 @@ def import_containers(table: EndpointTable, lists: ContainerLists) -> None:
         if served is not None and served != record.served:
             record = record._replace(port=NO_PORT, process=_read_process(served, proc))
         elif not (record.served or record.runtime_names):
-            # Only the engine can tell whether it runs. Until then, its ports decide about its names.
+            # Only the engine knows whether it runs. Until then, its ports decide about its names.
             record = record._replace(port=ENDED, absent_since=table.clock())
         records.put(record._replace(served=served, runtime_names=names))
 

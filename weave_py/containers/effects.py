@@ -1,4 +1,4 @@
-"""Connects `reconcile` to IPAM and DNS: answers its questions, and carries out its actions on leases and names.
+"""Connects `reconcile` to IPAM and DNS: answers its queries, and carries out its actions on leases and names.
 
 A DNS record never outlives its address. The commit that ends a lease also deletes the address's stored records, and
 `IpamComponent.remove_names` withdraws them from the mesh before the address can get a new holder.
@@ -43,7 +43,7 @@ class LeasesAndNames:
         """Return a container's host names, each with its address."""
         return [] if self.dns is None else self.dns.list_names(container)
 
-    # --- questions ---
+    # --- queries ---
 
     def find_holder(self, address: Address) -> str | None:
         return None if self.ipam is None else self.ipam.find_holder(address)

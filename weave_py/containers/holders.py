@@ -43,9 +43,9 @@ class Holders:
                         [one for one in self._list_own(identity, port) if one.holder == other], own[0].holder
                     )
             return own[0].holder
-        if shares_processes and identity.cookie and self._list_namesakes(identity):
+        if shares_processes and identity.cookie and self._list_collisions(identity):
             await self._table.detach_lingering(identity.holder, identity.cookie)
-        await self._displace_namesakes(identity)
+        await self._resolve_collision(identity)
         if attaches and not port and identity.holder.startswith(INODE_PREFIX):
             await self._end_predecessor(identity.holder)
         return identity.holder
@@ -79,21 +79,21 @@ class Holders:
         records = {one.id: one for one in (*self._records.at_port(port), *self._records.in_namespace(identity.cookie))}
         return [one for one in records.values() if one.kind in _DERIVED_KINDS and (one.is_running or one.requests)]
 
-    async def _displace_namesakes(self, identity: Identity) -> None:
+    async def _resolve_collision(self, identity: Identity) -> None:
         """Take a holder from the running namespace that had this identifier before, and give it its inode instead.
 
         That namespace keeps its names if it was renamed. If it was deleted, they would lead clients to a leftover.
         """
-        if not (records := self._list_namesakes(identity)):
+        if not (records := self._list_collisions(identity)):
             return
         cookie = records[0].namespace
         is_renamed = bool(cookie) and await asyncio.to_thread(identities.is_mounted, cookie)
         successor = f"{INODE_PREFIX}{identities.parse_inode(cookie)}" if cookie else f"port:{records[0].port}"
         await self._table.refresh(successor)
-        if records := [record for record in self._list_namesakes(identity) if record.namespace == cookie]:
+        if records := [record for record in self._list_collisions(identity) if record.namespace == cookie]:
             await self._rename(records, successor, keeps_names=is_renamed)
 
-    def _list_namesakes(self, identity: Identity) -> list[Endpoint]:
+    def _list_collisions(self, identity: Identity) -> list[Endpoint]:
         records = self._records.of_holder(identity.holder, *_DERIVED_KINDS)
         running = (one for one in records if one.is_running and one.namespace != identity.cookie)
         # Several namespaces share the ID of a running container that has created them.

@@ -45,7 +45,7 @@ class PortImport:
         pending = frozenset().union(*(record.pending for record in self._records))
         sandboxes = {derive_weave_net_port_name(one): one for one in self._leases.owned() if is_container_id(one)}
         # A namespace that is known by its cookie keeps its holder, even if another one has that name now.
-        for port in sorted(self._reading.unknown, key=lambda port: not self._list_former_holders(port.identity)):
+        for port in sorted(self._reading.unknown, key=lambda port: not self._list_previous_holders(port.identity)):
             is_known = any(record.kind is not Kind.API for record in self._records.at_port(port.link.index))
             if not is_known and pending.isdisjoint(self._list_addresses(port.link.index)):
                 self._import_port(port, sandboxes.get(port.link.name, ""))
@@ -63,7 +63,7 @@ class PortImport:
             return
         for holder in holders:
             self._bind_port(port, kind, holder)
-        # Only the lease tells what Weave Net's ADD gave a pod, which may have changed its interface since.
+        # Only the lease records what Weave Net's ADD gave a pod, which may have changed its interface since.
         lease = self._leases.owned().get(sandbox) if self._is_node else None
         cidrs = (*map(str, lease.cidrs if lease else ()), *port.cidrs)
         container = AttachedContainer(holders[0], link.name, link.name, None, port.interface, "", cidrs)
@@ -96,7 +96,7 @@ class PortImport:
             holders += (holder for holder in ending if not self._list_attached(holder))
             return holders[:1] or [docker.ident if docker else f"port:{port.link.index}"]
         candidates = dict.fromkeys(
-            (*self._list_former_holders(identity), identity.holder, *sorted(identity.identifiers))
+            (*self._list_previous_holders(identity), identity.holder, *sorted(identity.identifiers))
         )
         free = [holder for holder in candidates if not self._is_taken(holder, identity)]
         holders += (holder for holder in free if holder in leased)
@@ -105,7 +105,7 @@ class PortImport:
             identity.holder if identity.holder in free else f"{INODE_PREFIX}{parse_inode(identity.cookie)}"
         ]
 
-    def _list_former_holders(self, identity: Identity | None) -> list[str]:
+    def _list_previous_holders(self, identity: Identity | None) -> list[str]:
         records = self._records.in_namespace(identity.cookie) if identity else []
         return [record.holder for record in records if record.kind in (Kind.ATTACH, Kind.FOREIGN, Kind.UNATTACHED)]
 
@@ -125,12 +125,12 @@ class PortImport:
         identity, addresses = port.identity or Identity(holder), self._list_addresses(port.link.index)
         records = self._records.of_holder(holder)
         kinds = (Kind.CNI,) if kind is Kind.CNI else (*ATTACHED_KINDS, Kind.FOREIGN, Kind.DOCKER, Kind.UNATTACHED)
-        former = next((one for one in records if one.kind in kinds and one.port not in self._reading.ports), None)
-        if former is not None and not self._keeps_names(former, identity, addresses):
-            is_last = not any(one.is_running and one.id != former.id for one in self._records.of_container(holder))
-            self._leases.apply(RemoveNames(former.container, None if is_last else former.addresses - addresses))
+        previous = next((one for one in records if one.kind in kinds and one.port not in self._reading.ports), None)
+        if previous is not None and not self._keeps_names(previous, identity, addresses):
+            is_last = not any(one.is_running and one.id != previous.id for one in self._records.of_container(holder))
+            self._leases.apply(RemoveNames(previous.container, None if is_last else previous.addresses - addresses))
         pod = parse_pod_alias(port.link.alias)
-        record = (former or self._records.draft(kind, holder))._replace(
+        record = (previous or self._records.draft(kind, holder))._replace(
             kind=kind,
             port=port.link.index,
             namespace=identity.cookie,
@@ -147,14 +147,14 @@ class PortImport:
         elsewhere = (one.addresses for one in self._list_attached(holder))
         self._records.grant(record, granted.difference(record.adopted, *elsewhere))
 
-    def _keeps_names(self, former: Endpoint, identity: Identity, addresses: frozenset[Address]) -> bool:
+    def _keeps_names(self, previous: Endpoint, identity: Identity, addresses: frozenset[Address]) -> bool:
         """Whether the names of a record whose port is gone are valid for a new port with its holder."""
         # Another release, or a client of the API, may have registered the new container's names.
-        if any(ip_address(text) in addresses for _, text in self._leases.list_names(former.container)):
+        if any(ip_address(text) in addresses for _, text in self._leases.list_names(previous.container)):
             return True
-        if former.namespace and identity.cookie and former.namespace != identity.cookie:
+        if previous.namespace and identity.cookie and previous.namespace != identity.cookie:
             return False
-        return former.port in (NO_PORT, ENDED) or not former.addresses.isdisjoint(addresses)
+        return previous.port in (NO_PORT, ENDED) or not previous.addresses.isdisjoint(addresses)
 
     # --- at the start, the ports override the stored state ---
 

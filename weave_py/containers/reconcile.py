@@ -71,7 +71,7 @@ class Observation(NamedTuple):
 
 
 class Leases(Protocol):
-    """The questions that `reconcile` asks about leases and names."""
+    """The queries of `reconcile` about leases and names."""
 
     def find_holder(self, address: Address) -> str | None: ...
 

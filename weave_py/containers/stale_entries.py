@@ -45,7 +45,7 @@ def _pack_ranges(numbers: RangeSet, families: Families) -> Container[bytes]:
 def find_entries(numbers: RangeSet, families: Families) -> Entries:
     """Return the entries whose client or server has one of the addresses. The kernel walks its whole table."""
     addresses = _pack_ranges(numbers, families)
-    found: Entries = defaultdict(list, {one.address: [] for one in _list_former_endpoints(addresses)})
+    found: Entries = defaultdict(list, {one.address: [] for one in _list_removed_endpoints(addresses)})
     if is_active():
         with Conntrack() as conntrack:
             for entry in conntrack.list_entries(addresses):
@@ -57,7 +57,7 @@ def find_entries(numbers: RangeSet, families: Families) -> Entries:
 def delete_entries(found: Entries) -> int:
     """Delete exactly these entries, and no later ones of their addresses. Returns their number."""
     # IPVS comes first, since its connections would create conntrack entries again.
-    for destination in _list_former_endpoints(found):
+    for destination in _list_removed_endpoints(found):
         # kube-proxy may have deleted it, or its service.
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):
             ipvs.delete_destination(destination)
@@ -65,10 +65,10 @@ def delete_entries(found: Entries) -> int:
         return sum(conntrack.delete_entry(entry) for entries in found.values() for entry in entries)
 
 
-def _list_former_endpoints(addresses: Container[bytes]) -> list[ipvs.Destination]:
+def _list_removed_endpoints(addresses: Container[bytes]) -> list[ipvs.Destination]:
     """Return the draining IPVS destinations that have connections at these packed addresses.
 
-    kube-proxy deletes a former UDP or SCTP endpoint at once. A TCP endpoint stays with the weight 0 until its
+    kube-proxy deletes a removed UDP or SCTP endpoint at once. A TCP endpoint stays with the weight 0 until its
     connections have timed out, and their segments would reach the next owner. The kernel cannot delete single
     connections, but it forwards nothing to a deleted destination, and expires them (`expire_nodest_conn`, which kube-
     proxy sets).

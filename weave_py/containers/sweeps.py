@@ -1,6 +1,6 @@
 """Deletes the conntrack entries of vacant addresses, and never one of an address's next owner.
 
-An entry does not show its age, and the news of a vacancy may be old when a slow router reads it. A *sweep* therefore
+An entry does not show its age, and the notice of a vacancy may be old when a slow router reads it. A *sweep* therefore
 has three steps, whose order makes it safe at any speed:
 
 1. It lists the entries of all addresses that are due, in one walk of the table.
@@ -146,7 +146,7 @@ class Sweeper:
         return seconds
 
     async def _delete_confirmed(self, suspects: dict[PeerName, RangeSet], found: Entries, stop: asyncio.Event) -> None:
-        """Delete the entries of the addresses that are vacant. Hosts that do not say so before `stop` stay due."""
+        """Delete the entries of the addresses that are vacant. Hosts that do not confirm before `stop` stay due."""
         answers = {host: self._select_vacant(host, _list_numbers(runs)) for host, runs in suspects.items() if runs}
         asked = [host for host in answers if answers[host] is None and host in self.channel.membership.peers]
 

@@ -40,7 +40,7 @@ from weave_py.store.file import StoreError
 class EndpointTable:
     """The endpoints of one bridge.
 
-    `is_own_address` tells the host's addresses on the bridge from other programs' addresses. `list_restored` returns
+    `is_own_address` returns whether an address on the bridge is ours or another program's. `list_restored` returns
     the addresses that the router keeps there, even if they are missing at the moment.
     """
 
@@ -98,7 +98,7 @@ class EndpointTable:
         record = next((one for one in self.records.of_holder(holder) if number in one.requests), None)
         if record is None:
             return
-        former = record.granted - record.pending
+        previous = record.granted - record.pending
         requests = {key: deadline for key, deadline in record.requests.items() if key != number}
         record = record._replace(requests=requests, pending=record.pending if requests else frozenset())
         if port > 0 and record.kind is not Kind.BRIDGE:
@@ -107,10 +107,10 @@ class EndpointTable:
             for other in (*imported, *self.records.of_holder(holder, Kind.UNATTACHED)):
                 if not (other.addresses or other.requests):
                     self.records.remove(other)
-            if former and not record.has_port and record.kind in ATTACHED_KINDS:
+            if previous and not record.has_port and record.kind in ATTACHED_KINDS:
                 # The container has returned without these addresses, so their names must end.
-                self.records.put(self.records.draft(record.kind, holder)._replace(port=ENDED, granted=former))
-                record = record.without(former)
+                self.records.put(self.records.draft(record.kind, holder)._replace(port=ENDED, granted=previous))
+                record = record.without(previous)
             record = record._replace(port=port, network=network, absent_since=None)
         self.records.put(record)
 

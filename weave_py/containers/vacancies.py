@@ -75,7 +75,7 @@ class Vacancies(Component):
         self._serials = itertools.count(_ANSWERS_QUERIES << 40)
         self._older_peers: set[PeerName] = set()
         self._ring: Ring | None = None
-        # Our addresses that all hosts were told to sweep after their last owner, and those that they sweep now.
+        # Our addresses that all hosts were asked to sweep after their last owner, and those that they sweep now.
         self._swept, self._sweeping = RangeSet(), RangeSet()
         self._released_at: dict[int, float] = {}
         # The addresses whose pods wait for a sweep. They are leased, but still vacant.

@@ -45,7 +45,7 @@ class NetworkReconciler:
     """`subnet` is the default subnet. `prefix` returns the IPv6 prefix, which may appear later if `prefix_pending`.
 
     `report_foreign` gets the mesh's addresses in networks of other drivers, which may outlive the engine.
-    `ipalloc_range` is the range from which the routers allocate. `static` is told the subnets that lie within others.
+    `ipalloc_range` is the range from which the routers allocate. `static` receives the subnets that lie within others.
     """
 
     _engine: Engine
@@ -158,7 +158,7 @@ class NetworkReconciler:
             await self._static.set_subnets(nested)
 
     async def _ensure_default(self, engine: Engine) -> None:
-        """Create the network. Replace an unused one that is provisional, or has the subnet of a former range."""
+        """Create the network. Replace an unused one that is provisional, or has the subnet of a previous range."""
         default, prefix = self._find_default(), self._prefix()
         # The range changes only at a start. A network that appears later is the operator's choice.
         is_first_pass, self._has_checked_range = not self._has_checked_range, True

@@ -1,6 +1,6 @@
 """Enters the starts and exits of Docker's containers in the table of endpoints.
 
-A container has a record once the router has given it names, or addresses for WEAVE_CIDR. The record tells the next
+A container has a record once the router has given it names, or addresses for WEAVE_CIDR. The record shows the next
 router which names came from the engine, and which start of the container has been served.
 """
 

@@ -184,7 +184,7 @@ class CoreDns:
 
 @contextlib.contextmanager
 def warn_on_failure(advice: str) -> Iterator[None]:
-    """Let the command continue if the block fails, and tell the user what is left to do."""
+    """Let the command continue if the block fails, and print what is left to do."""
     try:
         yield
     except KubectlError:

@@ -48,7 +48,7 @@ def choose_nodes_to_reset(nodes: Collection[Object], rings: Mapping[str, Hashabl
     """
     groups: dict[Hashable, list[Object]] = {}
     for node in nodes:
-        # A Node that was deleted and has registered again no longer has its former ring.
+        # A Node that was deleted and has registered again no longer has its previous ring.
         if condition_of(node, NETWORK_UNAVAILABLE) is None or NOT_STARTED.is_set_on(node):
             continue
         if name_of(node) in rings:

@@ -64,7 +64,7 @@ def _fetch_key_report() -> "HostKeysReport":
     try:
         keys = fetch_report().get("HostKeys")
     except NoRouterError:
-        raise HostError("nothing was revoked, since no router runs here to tell the others: start it") from None
+        raise HostError("nothing was revoked, since no router runs here to notify the others: start it") from None
     if keys is None:
         raise HostError(
             "this mesh has no host keys, so no single host can be expelled: restart all other hosts with a new "

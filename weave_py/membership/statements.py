@@ -28,7 +28,7 @@ class MembershipError(HostError):
 
 
 class Certificate(NamedTuple):
-    """Says that the holder of `key` is the peer `name`. `encoded` includes the signature."""
+    """Certifies that the holder of `key` is the peer `name`. `encoded` includes the signature."""
 
     key: bytes
     name: PeerName
@@ -37,7 +37,7 @@ class Certificate(NamedTuple):
 
 
 class Revocation(NamedTuple):
-    """Says that `key` admits nobody. `name` tells routers without a link to its holder which peer is leaving."""
+    """Declares that `key` admits nobody. `name` identifies its holder for routers that have no link to it."""
 
     key: bytes
     name: PeerName
@@ -100,7 +100,7 @@ def split_revocations(encoded: bytes) -> list[bytes]:
 
 
 def format_fingerprint(key: bytes) -> str:
-    """Return a short hash by which people can tell two public keys apart."""
+    """Return a short hash by which people can compare two public keys."""
     return hashlib.sha256(key).hexdigest()[:16]
 
 

@@ -1,4 +1,4 @@
-"""What commands tell the user of a host: why a join fails, the table of hosts, and no words of Kubernetes."""
+"""What commands print on a host: why a join fails, the table of hosts, and no words of Kubernetes."""
 
 import contextlib
 import os

@@ -116,7 +116,7 @@ def test_try_sends_a_local_file_with_the_namespace_of_the_context(healthy: Stand
     assert healthy.inputs == ["from the file", "from the pipe"]
 
 
-def test_without_routers_flows_pass_through_the_plugin_and_no_node_speaks_for_another(healthy: StandIn) -> None:
+def test_without_routers_flows_pass_through_the_plugin_and_no_node_poses_as_another(healthy: StandIn) -> None:
     healthy.containers[:] = [{"name": "weave-npc", "args": ["--standalone"]}]
     healthy.answer("one export", Result(0, b"{}\n@node n2 Ready\n"))
     assert healthy.run("npc try -", b"policies")[0] == 0

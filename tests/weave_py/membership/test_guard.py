@@ -149,7 +149,7 @@ def test_revocation_passes_around_a_relay_that_withholds_it(mesh):
     assert [number for number, node in mesh.nodes.items() if node.router.knows(2)] == [2]
 
 
-def test_revoked_router_learns_why_and_tells_the_hosts_behind_it(mesh):
+def test_revoked_router_learns_why_and_notifies_the_hosts_behind_it(mesh):
     mesh.start(1)
     mesh.start(2, 1)
     mesh.start(3, 2)

@@ -75,7 +75,7 @@ def test_token_is_refused_as_a_peer() -> None:
         Settings([TEXT], {})
 
 
-def test_pieces_of_a_token_are_told_from_flags() -> None:
+def test_pieces_of_a_token_are_distinguished_from_flags() -> None:
     flags, pieces = split_arguments(["--mtu", "1300", "weavehost1-A", "-bC", "--dE9", "--no-fastdp"])
     assert (flags.given, pieces) == ({"mtu": "1300", "no-fastdp": "true"}, ["weavehost1-A", "-bC", "--dE9"])
 

@@ -58,7 +58,7 @@ def test_rules_and_explanations_agree_on_a_node(block: dict[str, Any], is_on: bo
         assert explain(nodes.model, source, "shop/db", "80")[0].allowed == is_allowed
 
 
-def test_former_bridge_address_loses_its_permission_and_its_connections() -> None:
+def test_previous_bridge_address_loses_its_permission_and_its_connections() -> None:
     nodes = Nodes(make_model(_NODES), "n1")
     nodes.update()
     put_node(nodes.model, "10.32.0.7")

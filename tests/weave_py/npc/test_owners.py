@@ -107,7 +107,7 @@ class Place:
         wait_until(f"the Nodes list {'their' if with_pods else 'no'} pods", lambda: all(map(matches, nodes)), TIMEOUT_S)
 
     def disconnect_daemon(self, node: int) -> None:
-        """Restart weave-npc where its router does not find it, so that only the API server can tell it about pods."""
+        """Restart weave-npc where its router does not find it, so that it learns of pods only from the API server."""
         daemon = self.daemons[node]
         daemon.stop()
         # The state files keep their names, which do not include the socket's suffix.
@@ -116,7 +116,7 @@ class Place:
         daemon.program = make_program(router_absent_after=0.0)
         daemon.start()
         read = partial(self.server.objects.get, "nodes", f"n{node}")
-        wait_until("its Node says so", lambda: '"mesh":false' in str(read()), TIMEOUT_S)
+        wait_until("its Node shows that", lambda: '"mesh":false' in str(read()), TIMEOUT_S)
         self.await_annotations(with_pods=True)
 
     def add_node_of_0_3_0(self) -> None:
@@ -186,7 +186,7 @@ def test_sandbox_of_a_deleted_pod_stays_confined_until_del(place: Place) -> None
     wait_until("the policy is in force", is_confined, TIMEOUT_S)
     place.force_deletion("yard/forced", 1)
     assert is_confined() and place.probe(near, forced.addresses, False)
-    # Neither a namesake, nor the end of its namespace, nor a restart opens it.
+    # Neither a pod with the same name, nor the end of its namespace, nor a restart opens it.
     place.start_pod("yard/forced", 1, uid="2")
     place.server.objects.remove("namespaces", "yard")
     place.restart_daemons()
@@ -267,7 +267,7 @@ def test_life_of_a_pod_writes_to_its_node_only_beside_0_3_0_or_for_an_heir(place
     place.daemons[2].stop(signal.SIGKILL)
     place.daemons[2].start()
     assert place.probe(without_status, db.addresses, True) and place.probe(heir, db.addresses, False)
-    # Until the other node's weave-npc says that its router is gone, it would miss what goes through the mesh.
+    # Until the other node's weave-npc publishes that its router is gone, it would miss what goes through the mesh.
     place.daemons[2].stop()
     place.made.routers[2].stop(kill=True)
     place.made.await_links({1: set()})

@@ -278,7 +278,7 @@ def _build_input(plan: FirewallPlan) -> Iterator[PlannedRule]:
         control_port = (nf.port(plan.control_port), nf.protocol(nf.TransportProtocol.TCP), nf.ip_destination(_LOOPBACK))
         from_elsewhere = (*control_port, nf.from_this_host(negate=True))
         yield PlannedRule(f"control port {plan.control_port}, from elsewhere", (*from_elsewhere, nf.drop()))
-    # Releases up to 0.3.0 look for these rules in this chain.
+    # Releases up to 0.3.0 expect these rules in this chain.
     if from_containers := tuple(dns_rules.filter_input(plan)):
         yield PlannedRule(f"not from {plan.bridge!a}", (nf.in_interface(plan.bridge, negate=True), nf.accept()))
         yield from from_containers

@@ -1,6 +1,6 @@
 """Builds the rules that clamp the maximum segment size (MSS) of TCP connections that leave the overlay.
 
-A mesh may have chosen jumbo frames by itself. That says nothing about the paths to other networks, where ICMP errors
+A mesh may have chosen jumbo frames by itself. That proves nothing about the paths to other networks, where ICMP errors
 are often lost (RFC 2923), so those connections get the MSS of the default MTU. The flow cache never takes a SYN.
 """
 
@@ -36,7 +36,7 @@ def build_clamps(plan: FirewallPlan) -> Iterator[PlannedRule]:
     """Yield the rules for forwarded SYNs."""
     if not plan.clamps_mss:
         return
-    # A gateway clamps by its pod's MTU, and cannot tell whether the operator has chosen that.
+    # A gateway clamps by its pod's MTU, and does not know whether the operator has chosen that.
     for alias in plan.aliases:
         clamp = clamp_for_gateway(DEFAULT_MTU, alias.version)
         yield PlannedRule(f"to {alias}", (nf.ip_destination(str(alias)), clamp))

@@ -82,7 +82,7 @@ class Rule:
 
     It `remembers` if it writes what other rules can read, such as a set of banned addresses. With `tests_link`, it
     depends on a MAC address or a bridge port. It `excepts_interface` if it matches all interfaces but some, as
-    `! -o wg0` does; loopback, which forwards nothing, does not count. It `selects_few` if it looks for listed hosts,
+    `! -o wg0` does; loopback, which forwards nothing, does not count. It `selects_few` if it matches listed hosts,
     excessive rates or unusual headers. It `has_matched` if its counter is above zero.
     """
 
@@ -104,7 +104,7 @@ class Rule:
     literals: tuple[str, ...] = ()
 
     def require(self, attribute: str, test: Callable[..., bool], *, inverted: bool = False) -> None:
-        """Add a condition on a field of `Traffic`. `inverted` says that the test excludes the values that it names."""
+        """Add a condition on a field of `Traffic`. `inverted` means that the test excludes the values that it names."""
 
         def condition(traffic: Traffic) -> bool | None:
             return None if (value := getattr(traffic, attribute)) is None else test(value)

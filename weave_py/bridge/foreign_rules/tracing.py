@@ -2,7 +2,7 @@
 
 A rule is *undecided* if it tests a field that the packet leaves open, or something that is not modelled, such as an
 ipset. Both possibilities are then followed, and the outcome is unknown unless they agree. So a firewall that may admit
-the packet is never said to drop it.
+the packet is never reported to drop it.
 """
 
 from collections.abc import Callable, Iterable, Sequence

@@ -251,7 +251,7 @@ def _trace_queries(host: CheckedHost, chain: Chain, bridge: str) -> Trace | None
 
 
 def _describe_mesh_port(host: CheckedHost) -> MeshPort:
-    """Collect what the report says about peers. Its connections include the targets that are being retried."""
+    """Collect the report's facts about peers. Its connections include the targets that are being retried."""
     peers = []
     for row in host.sections.get("Router", {}).get("Connections") or ():
         # A target's name may not have been resolved.

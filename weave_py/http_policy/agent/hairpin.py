@@ -1,7 +1,7 @@
 """Lets a proxy recognise its own pod as a client.
 
 kube-proxy masquerades a pod that reaches itself through a Service, so that it looks like the node or like a client of a
-node port. Only the node can tell them apart. For guarded ports, its table translates the source first:
+node port. Only the node can distinguish them. For guarded ports, its table translates the source first:
 
     pod -> Service        kube-proxy's DNAT
     pod -> pod            SNAT to a reserved address, here

@@ -11,7 +11,7 @@ from weave_py.kubectl.objects import ROUTER_CONTAINER, Object, get_pod_spec, get
 
 # The NetworkPolicy allows the first port, which also serves UDP, and denies the second.
 OPEN_PORT, DENIED_PORT = 8080, 8081
-# Tells a client its source address, and answers after a half-close.
+# Sends a client its source address, and answers after a half-close.
 STREAM_PORT = 8082
 # Each pod probes all others, so the work grows with the square of this number.
 MAX_NODES = 6
@@ -19,7 +19,7 @@ MAX_NODES = 6
 # Routers warn of unknown annotations with the prefix weave.works/.
 DOMAIN_ANNOTATION, RELOAD_ANNOTATION = "check.weave.works/domain", "check.weave.works/reload"
 RUN_LABEL, POD_LABEL, ISOLATED_LABEL = "weave.works/check", "weave.works/check-pod", "weave.works/check-isolated"
-# The kubelet updates a ConfigMap's files within 90 s, and CoreDNS looks for changes every 45 s at most.
+# The kubelet updates a ConfigMap's files within 90 s, and CoreDNS polls for changes every 45 s at most.
 _COREDNS_RELOAD_S = 150
 _NOBODY = 65534
 

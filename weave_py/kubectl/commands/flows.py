@@ -70,7 +70,7 @@ def _read_policies(path: str) -> bytes:
 
 
 def _export_flows(kubectl: Kubectl, routers: Routers, query: Sequence[str]) -> bytes:
-    """Return one round. Each node's output is indented, so that it cannot speak for another node."""
+    """Return one round. Each node's output is indented, so that it cannot pose as another node."""
 
     def export(router: Router) -> str:
         lines = [f"@node {router.node} {router.state}"]

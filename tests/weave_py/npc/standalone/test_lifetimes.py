@@ -162,7 +162,7 @@ def test_deleted_pods_keep_their_rules_across_a_restart_until_del(bed: Bed) -> N
     wait_until("the address is withdrawn", lambda: NEW not in str(bed.objects.get("nodes", "n1")), WAIT_S)
 
 
-def test_doctor_says_that_a_silent_node_closes_new_pods_only_under_a_policy(bed: Bed) -> None:
+def test_doctor_reports_that_a_silent_node_closes_new_pods_only_under_a_policy(bed: Bed) -> None:
     def diagnose() -> str:
         (finding,) = find_unenforced_policy(CheckedHost(), bed.daemon.socket)
         return finding.what
