@@ -60,14 +60,14 @@ _REFUSALS = {
         "connections",
         Severity.WARNING,
         "gossip contains more peers than a mesh can have ({times})",
-        "a peer sends invalid data: find it in 'weave status peers', and change the password to exclude it",
+        "a peer sends invalid data: find it in 'weave status peers', and revoke its key or change the password",
     ),
     "views-refused": ProblemType(
         "monitor-state-limit",
         "connections",
         Severity.WARNING,
         "nodes report more state than the mesh monitor can hold ({times})",
-        "a peer sends invalid data: find it in 'weave status mesh', and change the password to exclude it",
+        "a peer sends invalid data: find it in 'weave status mesh', and revoke its key or change the password",
     ),
     "messages-refused": ProblemType(
         "malformed-messages",
