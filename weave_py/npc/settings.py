@@ -47,7 +47,7 @@ class NpcSettings(FlagSet):
     metrics_address = Flag("--metrics-addr", str, "address of metrics and readiness", "address:port", default=":6781")
     log_level = Flag("--log-level", lambda text: one_of(*_LOG_LEVELS)(text.lower()),
         f"least severe messages to log: {', '.join(_LOG_LEVELS)}", "level", default="info")
-    allow_multicast = Flag("--allow-mcast", _parse_switch, "allow multicast; =false drops it", default="true")
+    allow_multicast = Flag("--allow-mcast", _parse_switch, "exempt multicast from NetworkPolicy", default="true")
     standalone = Flag("--standalone", _parse_switch, "run without the router, over Flannel or the plugin bridge or ptp")
     cni_results = Flag("--cni-results", str, "with --standalone, where the container runtime keeps the results of CNI",
         "directory", default="/var/lib/cni/results")
