@@ -44,8 +44,8 @@ Flags of the router, `weaver`. Give them to
 `--flag value` and `--flag=value` are the same. Durations have a unit: `90s`, `1h30m`. Other pages have the
 [flags of `weave-npc`](npc-flags.md) and the [options of commands](commands.md).
 
-`weaver`, and so the systemd unit, does not read `WEAVE_PORT`, `WEAVE_MTU`, `WEAVE_NO_FASTDP`, `WEAVE_FLOW_CACHE`,
-`WEAVE_DIRECT_ROUTING` and `WEAVE_STATUS_ADDR`, and logs a warning if one is set.
+The systemd service has the defaults of `weave launch`, except `--http-users root`. It ignores `WEAVE_PORT`,
+`WEAVE_MTU`, `WEAVE_NO_FASTDP`, `WEAVE_FLOW_CACHE`, `WEAVE_DIRECT_ROUTING` and `WEAVE_STATUS_ADDR`, with a warning.
 Any value of `WEAVE_NO_FASTDP` turns fastdp off, even `false`, as in Weave Net.
 """
 
@@ -139,7 +139,8 @@ def _format_command(command: commands.Command) -> Iterator[str]:
     }
     if rows := [(f"`{name}`", _escape_text(text)) for name, text in {**command.subcommands, **options}.items()]:
         yield _format_table(("argument", "meaning"), rows)
-    yield "For example:\n\n" + "".join(f"    {line}\n" for line in command.examples)
+    if list(command.examples) != [f"weave {command.name}"]:
+        yield "For example:\n\n" + "".join(f"    {line}\n" for line in command.examples)
 
 
 def _generate_npc_flags() -> str:
