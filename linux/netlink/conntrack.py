@@ -6,13 +6,15 @@ Source: linux/netfilter/nfnetlink_conntrack.h.
 import contextlib
 import errno
 import socket
+import struct
 import sys
 from collections.abc import Collection, Container, Iterator, Mapping
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 from linux.netlink import codec
-from linux.netlink.session import Session
+from linux.netlink.session import Prefilter, Session
 
 _COUNT_SYSCTL = Path("/proc/sys/net/netfilter/nf_conntrack_count")
 # The multicast group that announces each entry that expires or is deleted.
@@ -37,6 +39,10 @@ _ADDRESS_SIZES: dict[int, int] = {socket.AF_INET: 4, socket.AF_INET6: 16}
 # A message begins with its two tuples, and a tuple with its source. These are the offsets of the first one's length,
 # which fits into one byte, and of its source.
 _TUPLE_LENGTH, _SOURCE = 4 if sys.byteorder == "little" else 5, 16
+# The length of a tuple with ports and without a zone. For a message with such tuples, these layouts give its size and
+# type, that length, and the two sources.
+_USUAL_LENGTH4, _USUAL_LENGTH6 = 52, 76
+_SOURCES4, _SOURCES6 = struct.Struct("=IH14xH10x4s48x4s"), struct.Struct("=IH14xH10x16s60x16s")
 _CTA_FILTER, _FILTER_BY_SOURCE = 25, 0x01
 # The kernel walks its table twice for each address. Beyond this number, one dump of all entries is faster.
 _MAX_FILTERED_ADDRESSES = 3
@@ -94,9 +100,10 @@ class Conntrack(Session):
     ) -> Iterator[bytes]:
         """Like `list_entries`, but leave `parse_entry` to the caller, since it costs ten times as much as the dump."""
         status = codec.be32(_CTA_STATUS, 0) + codec.be32(_CTA_STATUS_MASK, _IPS_SEEN_REPLY) if only_unanswered else b""
+        prefilter: Prefilter = bytes if addresses is None else partial(_drop_other_entries, addresses)
         # Few entries are unanswered, so further walks of the table would cost more than they save.
         for request, clients, servers in _plan_dumps(addresses, may_filter=not only_unanswered):
-            for message in self._dumps.stream_dump(_CT_GET, request + status):
+            for message in self._dumps.stream_dump(_CT_GET, request + status, prefilter):
                 if not (size := _ADDRESS_SIZES.get(message[0])):
                     continue
                 if addresses is not None:
@@ -199,6 +206,21 @@ def _plan_dumps(
     # For IPv6, most kernels invert the filter's comparison (`ctnetlink_filter_match_tuple`).
     if any(len(one) == 16 for one in addresses):
         yield codec.encode_nfgenmsg(socket.AF_INET6), addresses, addresses
+
+
+def _drop_other_entries(addresses: Container[bytes], datagram: bytes) -> bytes:
+    """Remove the usual entries that have none of these sources. This loop runs for each entry of the table."""
+    kept, offset, last = [], 0, len(datagram) - _SOURCES6.size
+    while offset <= last:
+        size, kind, length, client, server = _SOURCES4.unpack_from(datagram, offset)
+        if kind != _CT_NEW:
+            break
+        if length == _USUAL_LENGTH6:
+            _, _, _, client, server = _SOURCES6.unpack_from(datagram, offset)
+        if client in addresses or server in addresses or _USUAL_LENGTH4 != length != _USUAL_LENGTH6:
+            kept.append(datagram[offset : offset + size])
+        offset += size
+    return b"".join(kept) + datagram[offset:]
 
 
 def _encode_source_filter(direction: int, address: bytes) -> bytes:

@@ -10,7 +10,7 @@ import os
 import socket
 import struct
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple, Self
 
 from linux.netlink import codec
@@ -29,6 +29,8 @@ _MAX_SEQUENCE = 0x7FFFFFFF
 
 # Message type, flags and payload.
 Request = tuple[int, int, bytes]
+# Returns a datagram without the messages that are not wanted.
+Prefilter = Callable[[bytes], bytes]
 
 
 class Notification(NamedTuple):
@@ -144,17 +146,19 @@ class Session:
             if time.monotonic() > deadline:
                 raise OSError(errno.EINTR, "concurrent changes kept interrupting the netlink dump")
 
-    def stream_dump(self, kind: int, payload: bytes) -> Iterator[bytes]:
+    def stream_dump(self, kind: int, payload: bytes, prefilter: Prefilter = bytes) -> Iterator[bytes]:
         """Yield the payloads of a dump as they arrive, without repeating it. Send no other request meanwhile."""
         # The kernel starts no dump before an abandoned one has been read.
         self.drain()
-        for reply_kind, _, _, reply in self._exchange_messages([(kind, NLM_F_DUMP, payload)]):
+        for reply_kind, _, _, reply in self._exchange_messages([(kind, NLM_F_DUMP, payload)], prefilter):
             if reply_kind in (NLMSG_DONE, NLMSG_ERROR):
                 _raise_on_error(reply)
                 return
             yield reply
 
-    def _exchange_messages(self, requests: Sequence[Request]) -> Iterator[tuple[int, int, int, bytes]]:
+    def _exchange_messages(
+        self, requests: Sequence[Request], prefilter: Prefilter = bytes
+    ) -> Iterator[tuple[int, int, int, bytes]]:
         """Send requests, then yield type, flags, position of the request, and payload of each reply."""
         first = 1 if self._sequence + len(requests) > _MAX_SEQUENCE else self._sequence + 1
         self._sequence = first + len(requests) - 1
@@ -170,7 +174,7 @@ class Session:
                 if error.errno != errno.ENOBUFS:
                     raise
                 continue
-            for kind, flags, sequence, payload in codec.split_messages(datagram):
+            for kind, flags, sequence, payload in codec.split_messages(prefilter(datagram)):
                 if first <= sequence <= self._sequence:
                     yield kind, flags, sequence - first, payload
 

@@ -5,6 +5,7 @@ from ipaddress import IPv4Interface, ip_address
 
 import pytest
 
+from linux.netlink import codec
 from linux.netlink.conntrack import Conntrack, delete_udp_entries
 from tests.conntrack import add_entries, record_dumped
 from tests.namespaces import namespace, run, within
@@ -45,12 +46,15 @@ def test_entry_in_another_zone_is_deleted() -> None:
 
 @pytest.mark.parametrize("prefixes", [["10.0.0."], ["fd00::"], ["10.0.0.", "fd00::"]])
 @pytest.mark.parametrize("hosts", [(), (1,), (1, 2), (1, 2, *range(50, 90))])
-def test_entries_are_listed_once_by_client_or_server(prefixes: list[str], hosts: tuple[int, ...]) -> None:
+@pytest.mark.parametrize("zone", [0, 7])
+def test_entries_are_listed_once_by_client_or_server(prefixes: list[str], hosts: tuple[int, ...], zone: int) -> None:
     wanted = {ip_address(f"{prefix}{host}").packed for prefix in prefixes for host in hosts}
     with namespace() as host, within(host, Conntrack) as conntrack:
         for prefix in ("10.0.0.", "fd00::"):
             for client, service, server in ((1, 2, 2), (1, 1, 1), (3, 9, 1), (4, 1, 5), (2, 6, 6), (7, 8, 8)):
-                add_entries(conntrack, f"{prefix}{client}", f"{prefix}{server}", service=f"{prefix}{service}")
+                add_entries(
+                    conntrack, f"{prefix}{client}", f"{prefix}{server}", service=f"{prefix}{service}", zone=zone
+                )
         everything = list(conntrack.list_entries())
         assert len(everything) == 12
         expected = [one for one in everything if wanted & {one.original.source, one.reply.source}]
@@ -63,6 +67,17 @@ def test_kernel_sends_only_the_entries_of_a_wanted_ipv4_address(others: int) -> 
         add_entries(conntrack, "10.0.0.1", "10.0.0.2", 3)
         add_entries(conntrack, "10.0.0.3", "10.0.0.2", others)
         assert len(list(conntrack.list_entries({ip_address("10.0.0.1").packed}))) == len(dumped) == 3
+
+
+@pytest.mark.parametrize("prefix", ["10.0.0.", "fd00::"])
+def test_unwanted_entries_of_a_full_dump_are_not_split(prefix: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    read, split = [], codec.split_messages
+    with namespace() as host, within(host, Conntrack) as conntrack:
+        add_entries(conntrack, f"{prefix}1", f"{prefix}20", 3)
+        add_entries(conntrack, f"{prefix}30", f"{prefix}20", 500)
+        monkeypatch.setattr(codec, "split_messages", lambda data: (read.append(1) or one for one in split(data)))
+        assert len(list(conntrack.list_entries({ip_address(f"{prefix}{host}").packed for host in range(9)}))) == 3
+    assert len(read) == 3 + 1
 
 
 def test_entries_can_be_deleted_during_a_listing_that_follows_an_abandoned_one() -> None:
