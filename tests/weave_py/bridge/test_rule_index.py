@@ -3,7 +3,7 @@
 import errno
 import logging
 from contextlib import closing
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -92,6 +92,15 @@ def test_changed_service_keeps_the_versions(mode):
         assert model.read_rule_versions() == versions
 
     run_on_host(scenario, None if mode == "nft" else mode)
+
+
+def test_versions_are_read_without_a_new_socket():
+    async def scenario(model, execute):
+        versions = model.read_rule_versions()
+        with patch("socket.socket", side_effect=AssertionError):
+            assert model.read_rule_versions() == versions
+
+    run_on_host(scenario, None)
 
 
 @pytest.mark.parametrize("program", [NATIVE, LEGACY, "ip6tables-legacy"])

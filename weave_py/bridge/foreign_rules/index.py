@@ -50,9 +50,13 @@ class RuleIndex:
     """The index of the creating thread's namespace, for any thread in it. Raises NftError, OSError."""
 
     def __init__(self) -> None:
-        self._events = watch_other_tables(_IGNORED)
+        with contextlib.ExitStack() as sessions:
+            self._events = sessions.enter_context(watch_other_tables(_IGNORED))
+            # It stays open, since closing a netfilter socket waits for other programs' transactions.
+            self._queries = sessions.enter_context(NftSession())
+            self.close = sessions.pop_all().close
         self._legacy = LegacyVersion()
-        # Guards the fields below, and is never held for long.
+        # Guards the sessions and the fields below, and is never held for long.
         self._lock = threading.Lock()
         self._changes = self._filter_changes = self._losses = 0
         self._tables: set[TableRecord] = set()
@@ -73,9 +77,6 @@ class RuleIndex:
         finally:
             _SHARED.pop(namespace, None)
             self.close()
-
-    def close(self) -> None:
-        self._events.close()
 
     def read_versions(self) -> RuleVersions:
         """This lists no chains, so the event loop may call it."""
@@ -131,15 +132,14 @@ class RuleIndex:
         self._compare_tables()
 
     def _compare_rules(self, family: int, table: str, chain: str) -> None:
-        with NftSession() as session:
-            listed = readback.list_rule_expressions(session, family, table, chain)
+        listed = readback.list_rule_expressions(self._queries, family, table, chain)
         rules = [[expression for expression in rule if expression[0] != "counter"] for _, rule in listed]
         if rules != self._rewritten.get((family, table, chain)):
             self._rewritten[family, table, chain] = rules
             self._record_change(family, table)
 
     def _compare_tables(self) -> None:
-        previous, self._tables = self._tables, set(readback.list_all_tables())
+        previous, self._tables = self._tables, set(readback.list_all_tables(self._queries))
         changed = previous ^ self._tables
         names = {table.name for table in changed}
         # weave-npc replaces its tables in ordinary use, whereas a flush or load also replaces others.
