@@ -116,7 +116,7 @@ def _encode_name(text: str) -> bytes:
 class BpfMap:
     """An open eBPF map. Keys and values are bytes, and errors are raised as BpfError."""
 
-    __slots__ = ("_key", "_value", "descriptor", "info")
+    __slots__ = ("_element", "_key", "_value", "descriptor", "info")
 
     def __init__(self, descriptor: int) -> None:
         self.descriptor = descriptor
@@ -126,6 +126,11 @@ class BpfMap:
             size = (size + 7) // 8 * 8 * count_possible_cpus()
         self._key = ctypes.create_string_buffer(max(self.info.key_size, 1))
         self._value = ctypes.create_string_buffer(size)
+        key = ctypes.addressof(self._key) if self.info.key_size else 0
+        # The attributes of a lookup or an update.
+        self._element = ctypes.create_string_buffer(
+            _ELEMENT.pack(descriptor, key, ctypes.addressof(self._value), 0), _ELEMENT.size
+        )
 
     @classmethod
     def create(cls, info: MapInfo) -> "BpfMap":
@@ -174,16 +179,13 @@ class BpfMap:
         return self._read_value(_Command.LOOKUP_AND_DELETE)
 
     def _read_value(self, command: _Command) -> bytes | None:
-        key = 0 if self.info.key_size == 0 else ctypes.addressof(self._key)
-        attributes = _ELEMENT.pack(self.descriptor, key, ctypes.addressof(self._value), 0)
-        return self._value.raw if _call_on_element(command, attributes) else None
+        return self._value.raw if _call_on_element(command, self._element) else None
 
     def set(self, key: bytes, value: bytes) -> None:
         """Write a value, replacing an existing one."""
         self._key.raw = key
         self._value.raw = value
-        attributes = _ELEMENT.pack(self.descriptor, ctypes.addressof(self._key), ctypes.addressof(self._value), 0)
-        _call(_Command.UPDATE, attributes)
+        _call(_Command.UPDATE, self._element)
 
     def delete(self, key: bytes) -> None:
         """Delete a key, if it exists."""
