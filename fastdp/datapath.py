@@ -54,13 +54,13 @@ class EbpfDataPath(VxlanDataPath):
         self.kernel = kernel
         kernel.maps["bridge_mtu"].set(maps.KEY.pack(0), maps.KEY.pack(mtu))
         self._lost_events = 0
-        # The links' traffic counters as last read, and when they were read.
+        # The links' traffic counters as last read, when they were read, and when they last showed new frames.
         self._traffic: list[bytes] = []
-        self._traffic_read_at = -inf
+        self._traffic_read_at = self._frames_seen_at = -inf
         self._counted_links = 0
         self._links_by_index: dict[int, set[FastForwarder]] = {}
         # All counters, and the turn of the event loop in which they were read.
-        self._counters, self._counters_read_at = (b"", b""), -inf
+        self._counters, self._counters_read_at = b"", -inf
         self._encryption = encryption
         if encryption.required:
             kernel.offload.clear_links()
@@ -225,8 +225,8 @@ class EbpfDataPath(VxlanDataPath):
     def read_link_counters(self, index: int) -> LinkCounters:
         # A report asks for every link, and each reading copies the counters of all links and CPUs.
         if self._counters_read_at != (now := self.loop.time()):
-            self._counters, self._counters_read_at = (self.kernel.read_cpus(), self.kernel.read_floods()), now
-        return LinkCounters.unpack(*self._counters, index)
+            self._counters, self._counters_read_at = self.kernel.read_totals(), now
+        return LinkCounters.unpack(self._counters, index)
 
     def set_link_mtu(self, index: int, mtu: int) -> None:
         self.kernel.maps["link_mtus"].set(maps.KEY.pack(index), maps.KEY.pack(mtu if mtu < self.mtu else 0))
@@ -254,6 +254,7 @@ class EbpfDataPath(VxlanDataPath):
         for index, frames in maps.count_new_frames(previous, traffic).items():
             for link in self._links_by_index.get(index, ()):
                 link.prober.add_frames(*frames)
+                self._frames_seen_at = self._traffic_read_at
 
     def read_upcalls(self) -> None:
         """Handle a batch of the frames that the kernel has passed up."""
@@ -308,7 +309,9 @@ class EbpfDataPath(VxlanDataPath):
         for port in self.kernel.list_lost_ports():
             self._recreate_device(port)
         self.underlay.tick()
-        self._count_frames()
+        # While any link is busy, failure detection has the frames of all links counted.
+        if self.loop.time() - self._frames_seen_at > TIMING.kernel_poll - _TRAFFIC_AGE_S:
+            self._count_frames()
         self._read_learned_macs()
 
     def _read_announcement_time(self, key: bytes) -> float | None:

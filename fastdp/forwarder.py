@@ -43,6 +43,7 @@ PER_PEER_FEATURE = "FastdpDirect"
 PORT_FEATURE = "FastdpPort"
 # The most frames to read in one turn of the event loop, and the buffer for one of them.
 BATCH_FRAMES, MAX_FRAME_BYTES = 64, 65536 + 64
+_COUNTER_NAMES = tuple(name.replace("_", "-") for name in LinkCounters._fields)
 
 
 class VxlanDataPath(ABC):
@@ -296,10 +297,10 @@ class FastForwarder:
         return self.link.reason
 
     def read_traffic(self) -> LinkTraffic:
-        counts = self.read_counts()
+        counters = self._read_counters()
         # Every VXLAN packet carries one frame.
-        frames = counts["frames-in"], counts["frames-out"]
-        return LinkTraffic(counts["bytes-in"], counts["bytes-out"], *frames, *frames)
+        frames = counters.frames_in, counters.frames_out
+        return LinkTraffic(counters.bytes_in, counters.bytes_out, *frames, *frames)
 
     # --- calls from the data path ---
 
@@ -308,10 +309,16 @@ class FastForwarder:
         self.route = self.route._replace(link=index)
         self._counters_at_start = self._path.read_link_counters(index)
 
-    def read_counts(self) -> Counter[str]:
+    def read_counts(self) -> dict[str, int]:
         """Return frames, bytes and errors since the link began. Links to the same address are counted together."""
-        counters = self._path.read_link_counters(self.route.link).since(self._counters_at_start)
-        return self.counts + Counter({name.replace("_", "-"): count for name, count in counters._asdict().items()})
+        counts = (*self.counts.items(), *zip(_COUNTER_NAMES, self._read_counters(), strict=True))
+        return {name: count for name, count in counts if count}
+
+    def _read_counters(self) -> LinkCounters:
+        """Return the traffic of the kernel and of our socket. A device that was replaced counts from zero again."""
+        kernel = self._path.read_link_counters(self.route.link).since(self._counters_at_start)
+        pairs = zip(_COUNTER_NAMES, kernel, strict=True)
+        return LinkCounters(*[max(0, count + self.counts.get(name, 0)) for name, count in pairs])
 
     def on_heartbeat(self, frame: bytes) -> bool:
         """Handle a special frame from the peer. Return whether it was a heartbeat of this connection."""

@@ -14,7 +14,16 @@ from pathlib import Path
 from fastdp import compat
 from fastdp.errors import KernelError as KernelError
 from fastdp.errors import translate_errors
-from fastdp.maps import KEY, LEARNED, OFFLOAD_LAYOUT, ProgramConfig, slice_traffic, unpack_counts
+from fastdp.maps import (
+    KEY,
+    LEARNED,
+    MAX_LINKS,
+    OFFLOAD_LAYOUT,
+    ProgramConfig,
+    slice_traffic,
+    sum_traffic,
+    unpack_counts,
+)
 from fastdp.offload import Offload
 from fastdp.offload_filters import FILTER_NAME
 from fastdp.offload_state import OFFLOAD_MAPS
@@ -242,6 +251,10 @@ class AttachedPrograms:
     def read_traffic(self, links: int, *, with_floods: bool) -> list[bytes]:
         """Return each CPU's counters of the links with an index below `links`. The flood counters come last."""
         return slice_traffic(self.read_cpus(), self.read_floods() if with_floods else b"", links)
+
+    def read_totals(self) -> bytes:
+        """Return the traffic of all links, for `LinkCounters.unpack`."""
+        return sum_traffic(self.read_traffic(MAX_LINKS, with_floods=True))
 
     def read_cpus(self) -> bytes:
         return self.maps["cpus"].get(KEY.pack(0)) or b""

@@ -4,6 +4,7 @@ Numbers are in host byte order. A host's address has 16 bytes: IPv6, or IPv4 as 
 """
 
 import mmap
+import operator
 import struct
 import sys
 from collections import Counter
@@ -183,17 +184,12 @@ class LinkCounters(NamedTuple):
     bytes_in: int = 0
 
     @classmethod
-    def unpack(cls, cpus: bytes, floods: bytes, link: int) -> "LinkCounters":
-        """Return a link's counters, summed over the per-CPU values of the maps `cpus` and `floods`."""
-        rows = (
-            _TRAFFIC.unpack_from(values, offset)
-            for values, first, size in ((cpus, _LINKS, CPU_SIZE), (floods, 0, FLOODS_SIZE))
-            for offset in range(first + link * _TRAFFIC.size, len(values), size)
-        )
-        return cls(*map(sum, zip(*rows, strict=True)))
+    def unpack(cls, totals: bytes, link: int) -> "LinkCounters":
+        """Return a link's counters from the result of `sum_traffic`."""
+        return cls(*_TRAFFIC.unpack_from(totals, link * _TRAFFIC.size))
 
     def since(self, earlier: "LinkCounters") -> "LinkCounters":
-        return LinkCounters(*(now - then for now, then in zip(self, earlier, strict=True)))
+        return LinkCounters(*map(operator.sub, self, earlier))
 
 
 class RecordedReply(NamedTuple):
@@ -223,6 +219,11 @@ def slice_traffic(cpus: bytes, floods: bytes, links: int) -> list[bytes]:
         for values, first, size in ((cpus, _LINKS, CPU_SIZE), (floods, 0, FLOODS_SIZE))
         for offset in range(first, len(values), size)
     ]
+
+
+def sum_traffic(traffic: list[bytes]) -> bytes:
+    """Add up the CPUs' counters from `slice_traffic`, as long integers: no counter overflows into the next."""
+    return sum(int.from_bytes(one, sys.byteorder) for one in traffic).to_bytes(MAX_LINKS * _TRAFFIC.size, sys.byteorder)
 
 
 def count_new_frames(before: list[bytes], after: list[bytes]) -> dict[int, tuple[int, int]]:

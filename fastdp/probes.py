@@ -97,9 +97,9 @@ class KernelProbes:
         """Count frames from a neighbour as an answer: kernels of 0.1.0, or without eBPF, give no other."""
         previous = self._frames_in
         neighbours = {short_id: route for short_id, route in retained.items() if route.is_neighbour}
-        counters = (self._kernel.read_cpus(), self._kernel.read_floods()) if neighbours else (b"", b"")
+        counters = self._kernel.read_totals() if neighbours else b""
         self._frames_in = {
-            short_id: LinkCounters.unpack(*counters, route.link).frames_in for short_id, route in neighbours.items()
+            short_id: LinkCounters.unpack(counters, route.link).frames_in for short_id, route in neighbours.items()
         }
         for short_id, frames in self._frames_in.items():
             if frames > previous.get(short_id, frames):

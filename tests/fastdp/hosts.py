@@ -157,4 +157,4 @@ def unicast(target: str, source: str) -> bytes:
 
 
 def read_link_counters(kernel: AttachedPrograms, link: int) -> LinkCounters:
-    return LinkCounters.unpack(kernel.read_cpus(), kernel.read_floods(), link)
+    return LinkCounters.unpack(kernel.read_totals(), link)

@@ -5,7 +5,7 @@ import os
 import socket
 import time
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
@@ -282,3 +282,13 @@ def test_floods_count_as_traffic_of_links_but_as_activity_only_of_few(lab: Lab, 
     assert read_link_counters(lab.kernel, 1).frames_in == 1 and read_link_counters(lab.kernel, 3).frames_out
     EbpfDataPath._count_frames(path)
     assert link.prober.add_frames.called == (count == 16)
+
+
+def test_poll_counts_frames_unless_failure_detection_has_just_found_some() -> None:
+    path = MagicMock(_traffic=[bytes(32)], _links=[ONE], _links_by_index={0: [Mock()]})
+    path.kernel.read_traffic.return_value, path.loop.time.return_value = [b"\1" * 32], 0.0
+    EbpfDataPath._count_frames(path)
+    for now, counts in ((0.2, False), (0.25, True)):
+        path.loop.time.return_value = now
+        EbpfDataPath._poll_kernel(path)
+        assert path._count_frames.called == counts
