@@ -116,7 +116,8 @@ def _merge_fields(fields: Fields, update: StateUpdate) -> Fields:
     kept = dict(fields)
     for key in update.removed:
         kept.pop(key, None)
-    return {**kept, **update.changed}
+    kept.update(update.changed)
+    return kept
 
 
 class StateStore:

@@ -8,9 +8,10 @@ Source: docs/protocol/extensions.md, "View".
 import json
 import re
 import zlib
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from functools import lru_cache
-from itertools import accumulate, chain
+from itertools import accumulate
 from sys import getsizeof
 from types import MappingProxyType
 from typing import Any, NamedTuple, NoReturn, cast
@@ -157,8 +158,10 @@ def fit_answer(answer: Any) -> Any:
 def measure_fields(fields: Fields, keys: Iterable[str]) -> int:
     """The bytes of memory that the fields with these keys take, assuming that none is interned."""
     present = [key for key in keys if key in fields]
-    values = [fields[key] for key in present]
-    return _SLOT_BYTES * len(present) + sum(map(getsizeof, chain(present, values, *values)))
+    # Most links of a node have equal values.
+    values = Counter(fields[key] for key in present)
+    value_bytes = sum(count * sum(map(getsizeof, value), getsizeof(value)) for value, count in values.items())
+    return _SLOT_BYTES * len(present) + sum(map(getsizeof, present)) + value_bytes
 
 
 def decode(message: bytes) -> Message | None:
