@@ -67,6 +67,8 @@ class ProbeHistory:
 
     def estimate_current_loss(self, now: float) -> float | None:
         """Return the loss that is reported to users: without outages, and without what preceded a repair."""
+        if len(self._probes) < _MIN_SAMPLES:
+            return None
         results = _drop_before_repair(self._list_results(now, excluded=self._find_outages()))
         loss = _compute_loss(results)
         # While smaller frames arrive, no retries follow a lost sample, so a short outage is only a series of those.

@@ -5,6 +5,7 @@ router (`FrameSink`), which asks the `ForwardingTopology` for the next hop and a
 Source: docs/protocol/sleeve.md, "Forwarding"; docs/protocol/gossip.md, "Overlay control".
 """
 
+import operator
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple, Protocol, runtime_checkable
 
@@ -58,7 +59,7 @@ class LinkTraffic(NamedTuple):
     frames_out: int = 0
 
     def plus(self, other: "LinkTraffic") -> "LinkTraffic":
-        return LinkTraffic(*map(sum, zip(self, other, strict=True)))
+        return LinkTraffic(*map(operator.add, self, other))
 
 
 class Forwarder(OverlayConnection, Protocol):

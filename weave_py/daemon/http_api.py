@@ -47,6 +47,8 @@ class ApiBackend(NamedTuple):
         # Both steps take time for each link, so peers are served in between.
         await asyncio.sleep(0)
         families = list(list_families(report, self.list_metrics()))
+        # The rendering can reuse its megabytes.
+        del report
         return await asyncio.get_running_loop().run_in_executor(_RENDERER, _render_families, families)
 
     async def connect(self, peers: list[str], replace: bool) -> list[str]:

@@ -11,7 +11,8 @@ from weave_py.runtime.metrics import MetricFamily
 
 # Above this many series, the least recently seen ones are evicted. They restart at zero if they return.
 _MAX_SERIES = 100_000
-Labels = tuple[tuple[str, str], ...]
+# A family's name, the names of the labels, and their values. Nested tuples would take megabytes in a large mesh.
+_Series = tuple[str, ...]
 
 
 class MonotonicCounters:
@@ -24,23 +25,24 @@ class MonotonicCounters:
 
     def __init__(self) -> None:
         # The last reading of each family's series.
-        self._readings: dict[str, dict[Labels, float]] = {}
-        self._totals: OrderedDict[tuple[str, Labels], float] = OrderedDict()
+        self._readings: dict[str, dict[_Series, float]] = {}
+        self._totals: OrderedDict[_Series, float] = OrderedDict()
 
     def accumulate(self, family: MetricFamily) -> MetricFamily:
         """Replace a counter's readings by totals. Readings with equal labels are added; other types pass unchanged."""
         if family.kind != "counter":
             return family
-        readings: dict[Labels, float] = {}
-        for _, pairs, value in family.samples:
-            labels = tuple(pairs.items())
-            readings[labels] = readings.get(labels, 0) + value
+        readings: dict[_Series, float] = {}
+        label_sets = {}
+        for _, labels, value in family.samples:
+            series = (family.name, *labels, *labels.values())
+            readings[series], label_sets[series] = readings.get(series, 0) + value, labels
         before, self._readings[family.name] = self._readings.get(family.name, {}), readings
         samples = []
-        for labels, reading in readings.items():
-            total = self._totals.pop((family.name, labels), 0.0) + max(0, reading - before.get(labels, 0))
-            self._totals[family.name, labels] = total
-            samples.append(("_total", dict(labels), total))
+        for series, reading in readings.items():
+            total = self._totals.pop(series, 0.0) + max(0, reading - before.get(series, 0))
+            self._totals[series] = total
+            samples.append(("_total", label_sets[series], total))
         while len(self._totals) > _MAX_SERIES:
             self._totals.popitem(last=False)
         return family._replace(samples=samples)

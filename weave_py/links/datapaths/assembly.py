@@ -27,7 +27,6 @@ from mesh.overlay.forwarding import FrameRouter
 from mesh.overlay.interfaces import DataPath, KernelForwardingTable, LinkTraffic, MtuNegotiation
 from mesh.overlay.peer_paths import PeerPath, list_peer_paths
 from mesh.overlay.table import DrainHold, TableChain, TableWriter
-from mesh.report import describe_link
 from mesh.router import Router
 from mesh.tcp import MeshService
 from sleeve.datapath import SleeveDataPath
@@ -73,8 +72,7 @@ def _describe_path(router: Router, path: PeerPath) -> "PathReport":
     def format_label(name: PeerName | None) -> str:
         return "" if name is None else router.nickname(name) or format_peer_name(name)
 
-    connection = router.connections.get(path.peer)
-    status = None if connection is None else describe_link(router, connection)
+    status = router.failover.read_status(path.peer)
     return {
         "Peer": format_peer_name(path.peer),
         "NickName": router.nickname(path.peer),
@@ -83,7 +81,7 @@ def _describe_path(router: Router, path: PeerPath) -> "PathReport":
         "InsteadOf": format_label(path.instead_of),
         "Reason": path.reason,
         "Address": path.address,
-        "Connected": connection is not None,
+        "Connected": path.peer in router.connections,
         "AcrossNAT": path.across_nat,
         "RoundTripSeconds": None if status is None else status.round_trip,
         "Loss": None if status is None else status.loss,
@@ -250,7 +248,8 @@ class DataPaths:
         totals: dict[PeerName, LinkTraffic] = {}
         for path in self._paths:
             for link in path.links():
-                totals[link.peer] = totals.get(link.peer, LinkTraffic()).plus(link.read_traffic())
+                peer, traffic = link.peer, link.read_traffic()
+                totals[peer] = totals[peer].plus(traffic) if peer in totals else traffic
         return totals
 
     def find_cipher(self, peer: PeerName) -> str:
