@@ -104,12 +104,12 @@ class Conntrack(Session):
         # Few entries are unanswered, so further walks of the table would cost more than they save.
         for request, clients, servers in _plan_dumps(addresses, may_filter=not only_unanswered):
             for message in self._dumps.stream_dump(_CT_GET, request + status, prefilter):
-                if not (size := _ADDRESS_SIZES.get(message[0])):
+                if message[0] not in _ADDRESS_SIZES:
                     continue
                 if addresses is not None:
-                    client, reply = message[_SOURCE : _SOURCE + size], _SOURCE + message[_TUPLE_LENGTH]
+                    client, server = parse_sources(message)
                     # An entry between two of the addresses is taken from its client's dump.
-                    if not (client in clients if client in addresses else message[reply : reply + size] in servers):
+                    if not (client in clients if client in addresses else server in servers):
                         continue
                 # Before 5.15, Linux ignores the status in the request.
                 if not (only_unanswered and _is_answered(message)):
@@ -135,6 +135,11 @@ class Conntrack(Session):
     def delete_entry(self, entry: ConntrackEntry) -> bool:
         """Delete an entry; return whether it still existed."""
         return self.try_execute(_CT_DELETE, entry.selector, tolerate=errno.ENOENT)
+
+    def delete_listed(self, message: bytes) -> bool:
+        """Like `delete_entry`, for a result of `list_messages`."""
+        selector = _encode_selector(message[0], codec.parse_attributes(message, codec.NFGENMSG_SIZE))
+        return self.try_execute(_CT_DELETE, selector, tolerate=errno.ENOENT)
 
     def forget_acknowledgements(self, entry: ConntrackEntry) -> None:
         """Make a TCP entry accept any reset, until it sees an acknowledgement in its window."""
@@ -180,13 +185,24 @@ def delete_udp_entries(port: int) -> int:
 def parse_entry(message: bytes) -> ConntrackEntry:
     family, attributes = message[0], codec.parse_attributes(message, codec.NFGENMSG_SIZE)
     original, reply = attributes[_CTA_TUPLE_ORIG], attributes[_CTA_TUPLE_REPLY]
-    selector = codec.encode_nfgenmsg(family) + codec.nested(_CTA_TUPLE_ORIG, original)
-    for kind in attributes.keys() & (_CTA_ID, _CTA_ZONE):
-        selector += codec.attribute(kind, attributes[kind])
+    selector = _encode_selector(family, attributes)
     tuples = _parse_tuple(family, original), _parse_tuple(family, reply)
     master = attributes.get(_CTA_TUPLE_MASTER)
     is_picked_up = _is_picked_up(attributes.get(_CTA_PROTOINFO, b""))
     return ConntrackEntry(*tuples, selector, _parse_tuple(family, master) if master else None, is_picked_up)
+
+
+def parse_sources(message: bytes) -> tuple[bytes, bytes]:
+    """Return the packed addresses of an entry's client, and of its server after DNAT."""
+    size, reply = _ADDRESS_SIZES[message[0]], _SOURCE + message[_TUPLE_LENGTH]
+    return message[_SOURCE : _SOURCE + size], message[reply : reply + size]
+
+
+def _encode_selector(family: int, attributes: Mapping[int, bytes]) -> bytes:
+    selector = codec.encode_nfgenmsg(family) + codec.nested(_CTA_TUPLE_ORIG, attributes[_CTA_TUPLE_ORIG])
+    for kind in attributes.keys() & (_CTA_ID, _CTA_ZONE):
+        selector += codec.attribute(kind, attributes[kind])
+    return selector
 
 
 def _plan_dumps(

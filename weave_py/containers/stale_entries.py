@@ -9,7 +9,7 @@ from collections.abc import Container, Mapping
 from dataclasses import dataclass
 
 from linux.netlink import ipvs
-from linux.netlink.conntrack import Conntrack, ConntrackEntry, is_active
+from linux.netlink.conntrack import Conntrack, is_active, parse_sources
 from linux.netlink.links import link_exists
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.ranges import RangeSet
@@ -17,8 +17,8 @@ from weave_py.ipam.ranges import RangeSet
 _KUBE_PROXY_DEVICE = "kube-ipvs0"
 # Up to this many addresses are put into a set, in which a lookup is much faster than in ranges.
 _MAX_ENUMERATED = 4096
-# By packed address. An address that only IPVS remembers has no entries.
-Entries = Mapping[bytes, list[ConntrackEntry]]
+# The kernel's messages, by packed address. An address that only IPVS remembers has no entries.
+Entries = Mapping[bytes, list[bytes]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,8 +48,8 @@ def find_entries(numbers: RangeSet, families: Families) -> Entries:
     found: Entries = defaultdict(list, {one.address: [] for one in _list_removed_endpoints(addresses)})
     if is_active():
         with Conntrack() as conntrack:
-            for entry in conntrack.list_entries(addresses):
-                for address in filter(addresses.__contains__, {entry.original.source, entry.reply.source}):
+            for entry in conntrack.list_messages(addresses):
+                for address in filter(addresses.__contains__, set(parse_sources(entry))):
                     found[address].append(entry)
     return found
 
@@ -62,7 +62,7 @@ def delete_entries(found: Entries) -> int:
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):
             ipvs.delete_destination(destination)
     with Conntrack() as conntrack:
-        return sum(conntrack.delete_entry(entry) for entries in found.values() for entry in entries)
+        return sum(conntrack.delete_listed(entry) for entries in found.values() for entry in entries)
 
 
 def _list_removed_endpoints(addresses: Container[bytes]) -> list[ipvs.Destination]:

@@ -12,6 +12,9 @@ from tests.namespaces import namespace, run, within
 from weave_py.bridge.device import ensure_bridge
 from weave_py.bridge.firewall.plan import FirewallPlan
 from weave_py.bridge.firewall.rules import Firewall
+from weave_py.containers.stale_entries import delete_entries, find_entries
+from weave_py.containers.sweeps import collect_ranges
+from weave_py.ipam.inet6 import Families
 
 
 def test_udp_conntrack_entries_of_one_port_are_deleted() -> None:
@@ -85,3 +88,15 @@ def test_entries_can_be_deleted_during_a_listing_that_follows_an_abandoned_one()
         add_entries(conntrack, "10.0.0.1", "10.0.0.2", 600)
         next(conntrack.list_entries())
         assert sum(map(conntrack.delete_entry, conntrack.list_entries())) == 600
+
+
+def test_sweep_deletes_the_entries_that_it_found_and_no_others() -> None:
+    vacant = collect_ranges([int(ip_address("10.0.0.1"))])
+    with namespace() as host, within(host, Conntrack) as conntrack:
+        add_entries(conntrack, "10.0.0.1", "10.0.0.2", zone=7)
+        add_entries(conntrack, "10.0.0.3", "10.0.0.1", service="10.96.0.1")
+        add_entries(conntrack, "10.0.0.3", "10.0.0.4")
+        found = within(host, lambda: find_entries(vacant, Families()))
+        add_entries(conntrack, "10.0.0.1", "10.0.0.5")
+        assert within(host, lambda: delete_entries(found)) == 2
+        assert {entry.reply.source[-1] for entry in conntrack.list_entries()} == {4, 5}
