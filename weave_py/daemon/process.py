@@ -46,7 +46,7 @@ from weave_py.links.datapaths import setup as datapath_setup
 from weave_py.links.mesh_mtu import choose_default_mtu
 from weave_py.log import format_options_line
 from weave_py.runtime.errors import StartError
-from weave_py.runtime.supervisor import Supervisor
+from weave_py.runtime.supervisor import supervise_process
 from weave_py.store.last_start import StartRecord, keep_record
 from weave_py.store.passwords import PasswordFile
 from weave_py.store.store import Store, StoreError
@@ -133,13 +133,8 @@ def _find_move(settings: Settings, store: Store, log: logging.Logger) -> "Unconf
 async def _run_daemon(
     settings: Settings, prepared: Prepared, move: "UnconfirmedMove | None", log: logging.Logger
 ) -> NoReturn:
-    loop, stopping = asyncio.get_running_loop(), asyncio.Event()
-    supervisor = Supervisor(stopping.set, log)
-    supervisor.observe_loop(loop)
-    supervisor.observe_log()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stopping.set)
-    loop.add_signal_handler(signal.SIGQUIT, _dump_tasks)
+    supervisor, stopping = supervise_process(log)
+    asyncio.get_running_loop().add_signal_handler(signal.SIGQUIT, _dump_tasks)
     # This handler also works while the event loop hangs, and then calls the one above.
     faulthandler.register(signal.SIGQUIT, all_threads=True, chain=True)
     async with assemble(settings, prepared, supervisor, log).running():

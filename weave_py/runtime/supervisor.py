@@ -15,6 +15,7 @@ import asyncio
 import contextlib
 import logging
 import math
+import signal
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator
@@ -199,3 +200,14 @@ class Supervisor(Component):
 
     def list_failures(self) -> list[str]:
         return self.fatal_failures
+
+
+def supervise_process(log: logging.Logger) -> tuple[Supervisor, asyncio.Event]:
+    """Supervise the running loop and the log. The event is set by SIGTERM, by SIGINT, or if a task keeps failing."""
+    loop, stopping = asyncio.get_running_loop(), asyncio.Event()
+    supervisor = Supervisor(stopping.set, log)
+    supervisor.observe_loop(loop)
+    supervisor.observe_log()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(number, stopping.set)
+    return supervisor, stopping

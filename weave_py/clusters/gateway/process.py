@@ -7,7 +7,6 @@ state, and the kubelet sees no restart that it would delay.
 import asyncio
 import logging
 import os
-import signal
 import sys
 import time
 from collections.abc import Sequence
@@ -51,7 +50,7 @@ from weave_py.runtime.daemon import Daemon
 from weave_py.runtime.errors import StartError
 from weave_py.runtime.problems import list_problems
 from weave_py.runtime.report import build_finding_row, to_json
-from weave_py.runtime.supervisor import Supervisor
+from weave_py.runtime.supervisor import Supervisor, supervise_process
 from weave_py.runtime.waiting import run_until_first_ends
 
 # How long the active gateway waits for its Secret.
@@ -189,12 +188,7 @@ def _read_lease_timing() -> LeaseTiming:
 async def _run_replica(name: str, node: str, timing: LeaseTiming, log: logging.Logger) -> NoReturn:
     pod = read_pod(name, node)
     require_forwarding(pod)
-    loop, stopping = asyncio.get_running_loop(), asyncio.Event()
-    supervisor = Supervisor(stopping.set, log)
-    supervisor.observe_loop(loop)
-    supervisor.observe_log()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stopping.set)
+    supervisor, stopping = supervise_process(log)
     async with KubeClient(locate_api_server(), agent="weave-gateway") as client:
         context = ReplicaContext(client, NAMESPACE, log, pod)
         replica = GatewayReplica(context, supervisor, timing)
