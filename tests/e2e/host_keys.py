@@ -54,9 +54,10 @@ def revoke(testbed, router, label):
 
 
 def await_revocation(router, number):
-    """Return two seconds after a router has learned that a host is revoked."""
+    """Return as soon as a router has handled the revocation of a host."""
     wait_until("the revocation arrives", lambda: f"peer {peer_name(number)} was revoked" in router.log, 120, 0.05)
-    time.sleep(2)
+    # The router logs first, and answers only after the rest of that work.
+    wait_until("the router answers", router.is_responding, 240)
 
 
 def list_receivers(containers, sender):

@@ -58,7 +58,8 @@ def test_revocation_ends_punched_links_and_frames_over_tcp():
                 pinging(wan.containers[home], hub.overlay),
                 start_revoke(wan, wan.routers[hub], f"host{revoked.number}") as command,
             ):
-                await_revocation(wan.routers[hub], revoked.number)
+                for member in {hub, home, office} - {revoked}:
+                    await_revocation(wan.routers[member], revoked.number)
                 assert not list_receivers(wan.containers, revoked)
                 assert "all hosts have confirmed" in command.communicate()[0]
 

@@ -1,4 +1,8 @@
-"""No frame of a revoked host arrives. In a kernel with ESP, its own kernel goes on sending without its router."""
+"""No frame of a revoked host arrives. In a kernel with ESP, its own kernel goes on sending without its router.
+
+An emulated router can stall for seconds, so each must refuse the frames from the moment at which it has the revocation.
+How soon it has that is tested on a virtual clock, in tests/weave_py/membership/test_guard.py.
+"""
 
 import pytest
 
@@ -41,7 +45,8 @@ def test_revoked_relay_that_does_not_cooperate_is_cut_off(has_esp):
         association = f"src {testbed.address(2)} dst"
         assert not has_esp or association in ip(testbed, 4, "xfrm", "state")
         with pinging(containers[1], "10.32.0.3"), start_revoke(testbed, one, "host2") as command:
-            await_revocation(one, 2)
+            for number in (1, 3, 4):
+                await_revocation(testbed.routers[number], 2)
             assert not list_receivers(containers, 2)
             assert not has_esp or association not in ip(testbed, 4, "xfrm", "state")
             assert "all hosts have confirmed" in command.communicate()[0] and command.returncode == 0

@@ -149,6 +149,18 @@ def test_revocation_passes_around_a_relay_that_withholds_it(mesh):
     assert [number for number, node in mesh.nodes.items() if node.router.knows(2)] == [2]
 
 
+@pytest.mark.parametrize("seconds", [0, 5, 59.9, 61, 95])
+def test_revocation_is_not_delayed_while_the_links_of_the_relay_time_out(mesh, seconds):
+    for number, peers in {1: [], 2: [1], 3: [1], 4: [2, 3]}.items():
+        mesh.start(number, *peers)
+    assert len(mesh.list_links(after=1)) == 4
+    mesh.partition([2], [1, 3, 4])
+    mesh.clock.run(seconds)
+    mesh.guards[1].merge_revocations(revocation_of(2))
+    mesh.clock.run(0.1)
+    assert mesh.guards[4].revocations and set(mesh.nodes[4].router.connections) == {3}
+
+
 def test_revoked_router_learns_why_and_notifies_the_hosts_behind_it(mesh):
     mesh.start(1)
     mesh.start(2, 1)
