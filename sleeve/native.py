@@ -13,10 +13,9 @@ import socket
 import threading
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import cache
 from math import inf
 from typing import Any
-
-from nacl import _sodium
 
 from mesh.base.interfaces import ConnectionParams
 from mesh.base.names import UNKNOWN, PeerName
@@ -54,15 +53,18 @@ _MAX_RECORDS_PER_TURN = 64
 _SINGLE_THREAD_CPUS = 2
 
 
-def _enable_aegis() -> bool:
-    """Pass the AEGIS-256 functions of PyNaCl's libsodium to the C extension, and return whether to use the cipher."""
+@cache
+def _enable_aegis() -> None:
+    """Pass the AEGIS-256 functions of PyNaCl's libsodium to the C extension. Only encrypted links need that library."""
+    from nacl import _sodium
+
     # Until it is initialised, libsodium does not use the AES instructions.
     _sodium.lib.sodium_init()
     encrypt, decrypt = (
         ffi.cast(f"aegis_{name}_function *", _sodium.ffi.addressof(_sodium.lib, f"crypto_aead_aegis256_{name}"))
         for name in ("encrypt", "decrypt")
     )
-    return bool(lib.core_enable_aegis(encrypt, decrypt))
+    lib.core_enable_aegis(encrypt, decrypt)
 
 
 def _index_counters(names: Sequence[str]) -> dict[str, int]:
@@ -115,6 +117,8 @@ class NativeChannel:
         self.serial = next(path.serials)
         self.peer, key = params.remote, params.session_key
         secret, uid = ffi.NULL if key is None else key, params.connection_uid
+        if key is not None and cipher == AEGIS:
+            _enable_aegis()
         self.session = lib.session_new(path.core, self.serial, self.peer, uid, secret, params.outbound, cipher == AEGIS)
         if self.session == ffi.NULL:
             raise MemoryError("no memory for a sleeve session")
@@ -307,7 +311,7 @@ class NativePath:
     """The packet path in C (`sleeve.path.PacketPath`). Binds its UDP port; raises OSError if it is taken."""
 
     name = "native"
-    cipher = AEGIS if _enable_aegis() else ""
+    cipher = AEGIS if lib.core_enable_aegis(ffi.NULL, ffi.NULL) else ""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, ourself: PeerName, host: str, port: int) -> None:
         self._loop = loop

@@ -264,29 +264,29 @@ def load_program(kind: int, name: str, instructions: bytes, licence: str, types:
     func_info = b"" if types is None else b"".join(_FUNCTION.pack(*function) for function in types.functions)
     functions = ctypes.create_string_buffer(func_info, len(func_info))
     licence_buffer = ctypes.create_string_buffer(licence.encode())
-    log = ctypes.create_string_buffer(_LOG_SIZE)
 
     btf_fields = (0, 0, 0, 0)
     if types is not None and types.functions:
         btf_fields = (types.descriptor, _FUNCTION.size, ctypes.addressof(functions), len(types.functions))
 
-    def encode_attributes(level: int) -> bytes:
-        size, log_address = (_LOG_SIZE, ctypes.addressof(log)) if level else (0, 0)
+    def encode_attributes(log_address: int = 0) -> bytes:
+        level, size = (1, _LOG_SIZE) if log_address else (0, 0)
         return _PROG_LOAD.pack(
             kind, len(instructions) // 8, ctypes.addressof(code), ctypes.addressof(licence_buffer), level, size,
             log_address, 0, 0, _encode_name(name), 0, 0, *btf_fields,
         )  # fmt: skip
 
     try:
-        return _call(_Command.PROG_LOAD, encode_attributes(0))
+        return _call(_Command.PROG_LOAD, encode_attributes())
     except BpfError as error:
         if error.errno == errno.EPERM:
             raise BpfError(
                 error.errno, f"program {name}: {error.strerror}; loading needs CAP_BPF and CAP_NET_ADMIN"
             ) from error
         first_error = error
+    log = ctypes.create_string_buffer(_LOG_SIZE)
     try:
-        return _call(_Command.PROG_LOAD, encode_attributes(1))
+        return _call(_Command.PROG_LOAD, encode_attributes(ctypes.addressof(log)))
     except BpfError:
         log_tail = log.value.decode(errors="replace").strip().splitlines()[-12:]
         raise BpfError(

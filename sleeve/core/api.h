@@ -81,7 +81,7 @@ typedef int aegis_encrypt_function(
 typedef int aegis_decrypt_function(
     uint8_t *plain, unsigned long long *plain_size, uint8_t *unused, const uint8_t *ciphertext, unsigned long long size,
     const uint8_t *associated, unsigned long long associated_size, const uint8_t *nonce, const uint8_t *key);
-/* Call once, before any session with `aegis`. Returns whether this processor can use AEGIS-256. */
+/* Returns whether this processor can use AEGIS-256. The functions may be NULL until a session encrypts with it. */
 int core_enable_aegis(aegis_encrypt_function *, aegis_decrypt_function *);
 /* `uid` identifies the connection. Heartbeats that carry it are accepted from any address. */
 session *session_new(

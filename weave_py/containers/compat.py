@@ -8,9 +8,8 @@ from collections.abc import Iterable
 from ipaddress import ip_address
 from typing import TYPE_CHECKING
 
-from weave_py.bridge.ports.attach import derive_veth_names
 from weave_py.bridge.ports.identity import read_process
-from weave_py.bridge.ports.owners import is_container_id
+from weave_py.bridge.ports.owners import PORT_PREFIX, is_container_id
 from weave_py.containers.host_reader import UnknownPort
 from weave_py.containers.table import EndpointTable
 from weave_py.store.compat import ContainerLists
@@ -67,7 +66,7 @@ def complete_ports(table: EndpointTable, lists: ContainerLists, imported: Iterab
         if record := next((one for one in attached if address <= one.addresses), attached[0] if attached else None):
             records.grant(record, address)
             records.put(record._replace(granted=record.granted - address, adopted=record.adopted | address))
-    by_port = {derive_veth_names(str(served.pid))[0]: served for served in lists.served.values()}
+    by_port = {f"{PORT_PREFIX}{served.pid}": served for served in lists.served.values()}
     for port in imported:
         served = by_port.get(port.link.name)
         wanted = table.host.build_port(served.cidrs if served else ()).addresses

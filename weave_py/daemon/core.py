@@ -20,7 +20,6 @@ from weave_py.bridge.exposure import Exposure
 from weave_py.bridge.firewall.plan import FirewallPlan
 from weave_py.bridge.firewall.underlay_bridges import find_underlay
 from weave_py.bridge.host_model import HostModel
-from weave_py.cni.policy_client import PolicyClient
 from weave_py.cni.start_check import StartCheck
 from weave_py.config.passwords import PasswordError
 from weave_py.config.settings import Settings, SettingsError
@@ -185,7 +184,7 @@ def create_core(
         stays_ready=prepared.on_kubernetes,
         is_connected=lambda: any(connection.established for connection in router.connections.values()),
     )
-    start_check = StartCheck(readiness.has_ring, PolicyClient() if settings.expect_npc else None)
+    start_check = StartCheck(readiness.has_ring, parts.policy_client() if parts.policy_client else None)
     list_members = dict if ipam is None else ipam.list_owners
     passwords = Passwords(router, prepared.passwords, settings, datapaths.set_passwords, list_members)
     return Core(

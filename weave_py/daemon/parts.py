@@ -8,6 +8,7 @@ if TYPE_CHECKING:
     from weave_py.addresses.component import IpamComponent
     from weave_py.cni.component import Pods
     from weave_py.cni.owner_relay import OwnerRelay
+    from weave_py.cni.policy_client import PolicyClient
     from weave_py.containers.bound_addresses import BoundAddresses
     from weave_py.containers.vacancies import Vacancies
     from weave_py.names.component import DnsComponent
@@ -22,6 +23,7 @@ class Parts:
     names: "type[DnsComponent] | None" = None
     pods: "type[Pods] | None" = None
     owner_relay: "type[OwnerRelay] | None" = None
+    policy_client: "type[PolicyClient] | None" = None
 
     def __init__(self, settings: Settings) -> None:
         if settings.ipalloc_range is not None:
@@ -40,5 +42,6 @@ class Parts:
             self.pods = Pods
         if settings.expect_npc:
             from weave_py.cni.owner_relay import OwnerRelay
+            from weave_py.cni.policy_client import PolicyClient
 
-            self.owner_relay = OwnerRelay
+            self.owner_relay, self.policy_client = OwnerRelay, PolicyClient

@@ -39,7 +39,6 @@ from weave_py.names.firewalld import FirewalldRules
 from weave_py.names.host_names import renumber_host_names
 from weave_py.names.networks import ContainerNetworks
 from weave_py.names.report import list_dns_families
-from weave_py.names.resolved import ResolvedLink
 from weave_py.runtime.component import Component, Detail, OpenChannel, Report, SubjectDigest, Tasks
 from weave_py.runtime.errors import ExposeError, StartError
 from weave_py.runtime.metrics import MetricFamily
@@ -104,6 +103,8 @@ class DnsComponent(Component):
         self._list_away = router.states.list_away
         self._watchers = {} if networks is None else {"dns-scopes": networks.run}
         if settings.systemd_resolved:
+            from weave_py.names.resolved import ResolvedLink
+
             self._watchers["dns-resolved"] = ResolvedLink(bridge, settings.names.domain, self.service, log).run
         exposure.serves_dns_at = self._may_listen_at
         if ipam is not None:

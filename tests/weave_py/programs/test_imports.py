@@ -44,6 +44,13 @@ def test_router_without_a_key_imports_nothing_of_membership() -> None:
     assert imported(program.format(["--password=x", "--key-file=key"]), modules) == modules
 
 
+def test_default_router_imports_nothing_for_features_that_are_off() -> None:
+    settings = "process.Settings(['--ipalloc-range=10.32.0.0/12', '--plugin=false'])"
+    program = f"from weave_py.daemon import process\nprocess.import_modules({settings})"
+    unused = {"nacl", "weave_py.bridge.ports.attach", "weave_py.cni.policy_client", "weave_py.names.resolved"}
+    assert imported(program, {"weave_py.names.component", *unused}) == {"weave_py.names.component"}
+
+
 def test_dns_imports_neither_cffi_nor_a_large_library() -> None:
     assert imported("import weave_py.names.component", {*LATE, "cffi"}) == set()
 
