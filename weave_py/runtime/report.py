@@ -6,7 +6,7 @@ Source: docs/reference/api.md.
 
 import json
 import re
-import time
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 from mesh.base.names import format_peer_name
@@ -109,7 +109,7 @@ def format_time(seconds: float) -> str:
     """Format a Unix time as Go's JSON writes it: UTC, nanoseconds without trailing zeros."""
     whole, fraction = divmod(round(seconds * 1e9), 10**9)
     tail = f".{fraction:09d}".rstrip("0") if fraction else ""
-    return time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(whole)) + tail + "Z"
+    return datetime.fromtimestamp(whole, UTC).strftime("%Y-%m-%dT%H:%M:%S") + tail + "Z"
 
 
 # Go's escapes, and the characters that would control a terminal or change the direction of writing.
