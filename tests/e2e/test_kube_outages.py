@@ -175,7 +175,7 @@ def test_all_nodes_keep_naming_the_smaller_ring_while_nodes_of_the_larger_one_le
 
 def test_probe_scrape_and_condition_do_not_list_the_links_of_the_mesh(kube: Kube) -> None:
     program = (
-        "import os, runpy, mesh.router; mesh.router.report.peer_rows = lambda topology: os._exit(1); "
+        "import os, runpy, mesh.report; mesh.report.peer_rows = lambda topology: os._exit(1); "
         "runpy.run_module('weave_py.programs.kube', run_name='__main__')"
     )
     router = join(kube, 1, program=(sys.executable, "-c", program))
