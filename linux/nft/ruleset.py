@@ -86,8 +86,9 @@ class Transaction:
     """Changes to one table. They are committed atomically when the `with` block ends, which may raise NftError."""
 
     def __init__(self, table: str, family: Family = Family.INET) -> None:
-        self._table = table
         self._family = family
+        self._table_attribute = string(1, table)
+        self._table_description = f"{family.name.lower()} {table}"
         # The messages to be sent, in order.
         self.messages: list[NftMessage] = []
         self._set_ids = itertools.count(1)
@@ -100,8 +101,8 @@ class Transaction:
             commit(self.messages)
 
     def _add_message(self, kind: int, flags: int, body: bytes, noun: str, *names: str) -> None:
-        description = " ".join((noun, self._family.name.lower(), self._table, *names))
-        self.messages.append(NftMessage(kind, self._family, flags, string(1, self._table) + body, description))
+        description = " ".join((noun, self._table_description, *names))
+        self.messages.append(NftMessage(kind, self._family, flags, self._table_attribute + body, description))
 
     # --- tables ---
 
@@ -151,7 +152,6 @@ class Transaction:
 
     def delete_chain(self, name: str) -> None:
         """Delete an existing chain with its rules; no rule may jump to it."""
-        self.flush_chain(name)
         self._add_message(DELCHAIN, 0, string(3, name), "chain", name)
 
     # --- rules ---
