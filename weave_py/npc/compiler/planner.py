@@ -172,7 +172,7 @@ class Planner:
         self._tiers.update(dirty.cluster_policies)
         self._name_sets.update(affected, self._locals)
         if affected:
-            self._ingress_filtered = self._list_ingress_filtered_pods()
+            self._update_ingress_filtered(affected)
             self._classes.remove_unused()
         self.remote_ingress.update(dirty, pods, self._ingress_filtered)
         self._sets.remove_unused()
@@ -192,13 +192,16 @@ class Planner:
         self.remote_ingress.record_review(change)
         return change
 
-    def _list_ingress_filtered_pods(self) -> dict[PodKey, tuple[bytes, ...]]:
+    def _update_ingress_filtered(self, affected: set[PodKey]) -> None:
         deniable = self._tiers.list_deniable_receivers()
-        return {
-            key: local.addresses
-            for key, local in self._locals.items()
-            if Direction.INGRESS in local.classes or local.addresses[0] in deniable
-        }
+        # `RemoteIngress` compares the new mapping with the previous one.
+        filtered = self._ingress_filtered = self._ingress_filtered.copy()
+        for key in affected:
+            local = self._locals.get(key)
+            if local and (Direction.INGRESS in local.classes or local.addresses[0] in deniable):
+                filtered[key] = local.addresses
+            else:
+                filtered.pop(key, None)
 
     def _update_closed_ports(self) -> None:
         update_closed_ports(self._editor, self._model.closed_ports)

@@ -74,6 +74,8 @@ class PodClasses:
         self._locals_in: dict[str, set[PodKey]] = {}
         self._classes: dict[ClassKey, PodClass] = {}
         self._active: dict[SetUser, _ActivePolicy] = {}
+        # The classes that have lost a pod since `remove_unused`.
+        self._shrunk: set[PodClass] = set()
         self._review: set[PodKey] = set()
 
     def list_affected_pods(self, policies: Iterable[PolicyKey]) -> set[PodKey]:
@@ -104,6 +106,7 @@ class PodClasses:
             for direction, pod_class in list(local.classes.items()):
                 if classes.get(direction) != pod_class.policies:
                     pod_class.pods.discard(key)
+                    self._shrunk.add(pod_class)
                     del local.classes[direction]
                     self._map_addresses(direction, local.addresses, None)
             lost = tuple(address for address in local.addresses if address not in addresses)
@@ -227,14 +230,18 @@ class PodClasses:
 
     def remove_unused(self) -> None:
         """Remove classes without pods, and policies without classes."""
-        for key in [key for key, pod_class in self._classes.items() if not pod_class.pods]:
-            empty = self._classes.pop(key)
+        for empty in (pod_class for pod_class in self._shrunk if not pod_class.pods):
+            del self._classes[empty.direction, empty.policies]
             self._names.free(empty.stem)
             self._editor.drop_chain(empty.name)
             self._editor.drop_counter(empty.name)
             for policy in empty.policies:
-                self._active[policy, empty.direction].classes.discard(empty)
-        for user in [user for user, active in self._active.items() if not active.classes]:
+                self._release_policy((policy, empty.direction), empty)
+        self._shrunk.clear()
+
+    def _release_policy(self, user: SetUser, pod_class: PodClass) -> None:
+        self._active[user].classes.remove(pod_class)
+        if not self._active[user].classes:
             unused = self._active.pop(user)
             self._names.free(unused.stem)
             self._editor.drop_chain(unused.chain)
