@@ -61,7 +61,7 @@ def _describe_skew(clock: str, seconds: float) -> Finding:
 
 
 def find_diverged_peers(host: CheckedHost) -> Iterator[Finding]:
-    """Peers whose replicated state has not converged with ours."""
+    """Peers whose replicated state has not converged with ours. That of a silent peer is merely outdated."""
     remedies = {
         "topology": "compare 'weave status connections' on both hosts: updates of one do not reach the other",
         "ring": "see 'weave status ipam' and the log on both hosts; they describe the conflict and its remedy",
@@ -71,9 +71,10 @@ def find_diverged_peers(host: CheckedHost) -> Iterator[Finding]:
         "view": "compare 'weave status mesh' on both hosts: updates of some host do not reach one of them",
         "revocations": "run 'weave doctor' on both hosts: one of them may be unable to write its state",
     }
+    silent = host.silent_peers
     for peer in host.sections.get("Agreement", {}).get("Peers", ()):
         for difference in peer["Differs"]:
-            if difference["Lasting"]:
+            if difference["Lasting"] and peer["Name"] not in silent:
                 subject, theirs, ours = difference["Subject"], difference["Theirs"], difference["Ours"]
                 what = f"has disagreed about the {subject} since {difference['Since']}"
                 counts = f" ({theirs['Count']} entries, ours {ours['Count']})"

@@ -255,7 +255,7 @@ def test_clock_skew_is_blamed_on_the_minority() -> None:
     assert what.startswith("the clock of 00:00:00:00:00:09 is 4000 s behind; its DNS records are ignored")
 
 
-def test_only_lasting_differences_are_reported() -> None:
+def test_only_lasting_differences_of_answering_peers_are_reported() -> None:
     difference = {
         "Subject": "ring",
         "Since": "2026-01-01T00:00:00Z",
@@ -263,7 +263,10 @@ def test_only_lasting_differences_are_reported() -> None:
         "Ours": {"Digest": "2", "Count": 5},
     }
     assert examined(report(Agreement=agreement(peer(differs={**difference, "Lasting": False})))) == ()
-    assert found(report(Agreement=agreement(peer(differs={**difference, "Lasting": True})))) == [
+    lasting = agreement(peer(differs={**difference, "Lasting": True}))
+    silent = [{"Name": "00:00:00:00:00:02", "GivenAddress": ""}]
+    assert "peer-diverged" not in {one.code for one in examined(report(Agreement=lasting, Silent=silent))}
+    assert found(report(Agreement=lasting)) == [
         (
             "error",
             "agreement",
