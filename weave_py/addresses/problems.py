@@ -106,6 +106,9 @@ def find_ring_problems(host: CheckedHost) -> Iterator[Finding]:
         removal = f"'weave rmpeer {peer}' on one host only"
         if nickname in host.sections.get("Cluster", {}).get("DownNodes", ()):
             removal = f"'kubectl delete node {nickname}'"
+        elif "Cluster" in host.sections:
+            # A router takes over a deleted node's ranges, and a second takeover would dispute them.
+            removal = f"'kubectl delete node {nickname}' and wait a minute; if it was never a node, run {removal}"
         share = size / ipam["RangeNumIPs"]
         yield RANGE_OWNER_UNREACHABLE.describe(peer, share=share, nickname=nickname, removal=removal)
     ports = host.sections.get("CNI", {}).get("Guards", {}).get("Ports", ())

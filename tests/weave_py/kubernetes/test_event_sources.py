@@ -106,6 +106,7 @@ def test_node_that_is_powered_off_causes_one_finding_and_no_event_of_the_doctor(
     hosts = [CheckedHost({**report, "Cluster": {"DownNodes": down}}) for down in ({}, {"n2": "10.0.0.2"})]
     unnoticed, noticed = ([*find_failed_connections(host), *find_ring_problems(host)] for host in hosts)
     assert len(unnoticed) == 4
+    assert "run 'kubectl delete node n2' and wait" in unnoticed[-1].remedy
     assert [one.remedy for one in noticed] == [
         "start it again; if it has left permanently, run 'kubectl delete node n2'"
     ]
