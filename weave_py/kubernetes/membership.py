@@ -7,7 +7,6 @@ succeeds. Only then is the node no longer dialled. API errors only cause delays;
 """
 
 import asyncio
-import contextlib
 import logging
 import time
 from collections.abc import Awaitable, Callable, Collection, Sequence
@@ -38,6 +37,7 @@ _REGISTERING = "registering this node's peer"
 _FOUNDING_INTERVAL_S = 2.0  # between reads of the ConfigMap while there is no ring
 # An incomplete reclaim is retried after one to two times this value.
 _RECLAIM_RETRY_S = 60.0
+_SPARED_INTERVAL_S = 1.0  # between checks whether a deleted node's peer is still in the mesh
 # Routers may not watch the ConfigMap of peers, so each reads it after one to two times this value.
 _REGISTRY_INTERVAL_S = 60.0
 _UNAVAILABLE_INTERVAL_S = 1.0  # between polls of the router's health while the node takes no pods
@@ -166,11 +166,17 @@ class Membership:
             incomplete = not await self._retry_operation("removing peers of nodes that are gone", self._reclaim_once)
             if self.nodes.synced:
                 await self._update_targets()
-            with contextlib.suppress(TimeoutError):
-                retry = _RECLAIM_RETRY_S * (1 + self._rng.random()) if incomplete else None
-                async with asyncio.timeout(retry):
-                    await self._departed.wait()
-                await self._sleep(_MAX_RECLAIM_DELAY_S * self._rng.random())
+            if incomplete:
+                await self._await_reclaim_retry()
+            else:
+                await self._departed.wait()
+            await self._sleep(_MAX_RECLAIM_DELAY_S * self._rng.random())
+
+    async def _await_reclaim_retry(self) -> None:
+        """Wait until another attempt may succeed. A Node is often deleted before its connections have timed out."""
+        deadline = self._clock() + _RECLAIM_RETRY_S * (1 + self._rng.random())
+        while self._clock() < deadline and not (self._departed.is_set() or self._registry.has_spared_peer_left()):
+            await self._sleep(_SPARED_INTERVAL_S)
 
     async def _join_ring(self) -> None:
         """Register our peer, and return once the router has a ring, without which it can take over no addresses."""

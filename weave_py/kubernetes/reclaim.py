@@ -48,6 +48,8 @@ class PeerRegistry:
         self._log = log
         # The UID of the ConfigMap that listed our peer when we last looked.
         self._listed_in: str | None = None
+        # The peers that the last `reclaim` has spared, because they were still in the mesh.
+        self._spared: set[str] = set()
 
     async def was_own_peer_removed(self) -> bool:
         """Whether other peers are listed but ours is not. They then took over our ranges, so our stored state is stale.
@@ -143,6 +145,7 @@ class PeerRegistry:
         Returns False if some remain, because another node holds their lock or they are still connected. Retry later.
         """
         for _ in range(_MAX_PASSES):
+            self._spared.clear()
             document = await self._read_config_map()
             nodes = await self._find_nodes(document, watched)
             if self.own.node not in nodes:
@@ -159,6 +162,10 @@ class PeerRegistry:
                 return False
         return False
 
+    def has_spared_peer_left(self) -> bool:
+        """Whether a peer that was still connected at the last `reclaim` has left the mesh."""
+        return not all(map(self._reachable, self._spared))
+
     async def _find_nodes(self, document: Object, watched: Collection[str]) -> set[str]:
         """Return the names of the existing nodes. A watch may lack a new one, so each absence is confirmed."""
         if not watched:
@@ -172,6 +179,7 @@ class PeerRegistry:
     async def _remove_departed(self, departed: RegistryEntry, remove_peer: Callable[[str], Awaitable[None]]) -> bool:
         """Remove one peer; False if another node holds the lock for it."""
         if self._reachable(departed.peer):
+            self._spared.add(departed.peer)
             self._log.info(
                 "[kube] peer %s is still connected, although its node %s was removed", departed.peer, departed.node
             )

@@ -2,7 +2,7 @@
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from random import Random
 from unittest.mock import Mock
 
@@ -23,7 +23,12 @@ from weave_py.kubernetes.reclaim import PeerRegistry
 
 @contextlib.asynccontextmanager
 async def member(
-    server: ApiServer, router: Router, *, fast: float = 200.0, targets: tuple[str, ...] = ()
+    server: ApiServer,
+    router: Router,
+    *,
+    fast: float = 200.0,
+    targets: tuple[str, ...] = (),
+    reachable: Callable[[str], bool] = lambda peer: False,
 ) -> AsyncIterator[Membership]:
     """Runs it; its clock and its waits go `fast` times as fast."""
     loop = asyncio.get_running_loop()
@@ -32,7 +37,7 @@ async def member(
         await asyncio.sleep(seconds / fast)
 
     async with KubeClient(ApiConfig(server.url)) as client:
-        registry = PeerRegistry(client, OWN, rng=Random(1), sleep=sleep)
+        registry = PeerRegistry(client, OWN, reachable=reachable, rng=Random(1), sleep=sleep)
         made = Membership(
             client,
             registry,
@@ -66,6 +71,20 @@ async def test_new_node_is_dialled_and_deleted_node_is_reclaimed() -> None:
             server.objects.remove("nodes", "n2")
             await until(lambda: len(router.calls) >= 4)
             assert router.calls[2:] == [OTHER.peer, (("10.0.0.3",), True)]
+
+
+async def test_node_deleted_while_connected_is_reclaimed_when_its_peer_leaves(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("weave_py.kubernetes.membership._RECLAIM_RETRY_S", 1e9)
+    async with ApiServer() as server:
+        put(server, 1)
+        async with KubeClient(ApiConfig(server.url)) as client:
+            await PeerRegistry(client, OTHER).register_own_peer()
+        router, reachable = Router(), Mock(return_value=True)
+        async with member(server, router, reachable=reachable):
+            await until(lambda: reachable.called)
+            assert OTHER.peer not in router.calls
+            reachable.return_value = False
+            await until(lambda: OTHER.peer in router.calls)
 
 
 async def test_node_deleted_while_unwatched_is_reclaimed() -> None:
