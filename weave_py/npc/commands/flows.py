@@ -126,14 +126,15 @@ def _try_policies(path: str, seconds: float, options: FlowOptions) -> int:
     except PolicyFileError as error:
         raise CliError(str(error)) from error
     records, reports = _fetch_flows(FlowQuery(seconds), options)
-    changed = list(_find_changes(policy_file.policies, records))
+    nonce = secrets.randbits(48)
+    changed = _omit_calls_without_endpoints(list(_find_changes(policy_file.policies, records)), nonce)
     broken = [record for record in changed if not record.key.denied]
     unseen = [*_list_undecided(policy_file.policies, records, broken), *_list_unenforced()]
     unseen += (f"The file's {kind} was not tried: nobody enforces that kind." for kind in sorted(policy_file.foreign))
     if "HTTPPolicy" in policy_file.skipped:
         unseen.append("The file's HTTPPolicy was not tried, since no requests are recorded: apply it for audit.")
     unseen += _list_floods(policy_file.policies, records)
-    at_risk = _find_clients_at_risk(policy_file.policies, records, seconds)
+    at_risk = _find_clients_at_risk(policy_file.policies, records, seconds, nonce)
     unseen += _list_notes(at_risk, Evidence.SUSPECTED)
     flow_output.print_flows(changed, reports, options.as_json, is_trial=True, unseen=unseen)
     if not options.as_json:
@@ -150,6 +151,17 @@ def _try_policies(path: str, seconds: float, options: FlowOptions) -> int:
         notes.append("An address has a DNS name only once a policy lists that name: apply the file for audit first.")
     flow_output.print_notes(notes)
     return _EXIT_BREAKS if broken else flow_output.rate_completeness(reports, unseen)
+
+
+def _omit_calls_without_endpoints(records: list[FlowRecord], nonce: int) -> list[FlowRecord]:
+    """Omit the flows that kept a cluster IP as their destination: without an endpoint, they fail under any policy.
+
+    A cluster IP on which the node itself listens, as for NodeLocal DNS, is recorded as that node.
+    """
+    outside = {one.key.destination for one in records if one.key.destination.kind is EndpointKind.ADDRESS}
+    cluster_ips = set(send_request({"ask": "cluster-ips", "nonce": nonce})) if outside else set()
+    services = {end for end in outside if end.address.hex() in cluster_ips}
+    return [one for one in records if one.key.destination not in services]
 
 
 def _is_unnamed_address(record: FlowRecord) -> bool:
@@ -206,7 +218,7 @@ def _limits_ingress(policy: dict[str, Any]) -> bool:
 
 
 def _find_clients_at_risk(
-    policies: list[dict[str, Any]], records: list[FlowRecord], seconds: float
+    policies: list[dict[str, Any]], records: list[FlowRecord], seconds: float, nonce: int
 ) -> list[HiddenClient]:
     """Return the flows, recorded or not, that the policies deny once a pod runs on another node."""
     clients = [
@@ -217,7 +229,7 @@ def _find_clients_at_risk(
         if one.to_own_node and not (one.may_be_probes or one.key.denied)
         if EndpointKind.NODE in (one.key.source.kind, one.key.destination.kind)
     ]
-    clients += _fetch_hidden_clients(_list_affected_namespaces(policies), records, seconds)
+    clients += _fetch_hidden_clients(_list_affected_namespaces(policies), records, seconds, nonce)
     exposed = {key.destination for one in clients if (key := one.record.key).source == WORLD}
     outside: dict[str, list[str]] = {}
     for key in (one.key for one in records if one.key.source.address and not one.key.denied):
@@ -279,7 +291,7 @@ def _learn_policies(namespace: str, seconds: float, options: FlowOptions) -> int
     enforced = contents[namespace]["enforced"]
     controllers, unseen = _fetch_selectors(contents)
     pod_networks = list(map(ip_network, send_request({"ask": "networks"})))
-    hidden = _fetch_hidden_clients({namespace}, records, seconds)
+    hidden = _fetch_hidden_clients({namespace}, records, seconds, secrets.randbits(48))
     records = [one for one in records if not one.may_be_probes]
     policies = learning.learn_policies(namespace, records, present, enforced, controllers, pod_networks)
     if not records and not contents[namespace]["workloads"]:
@@ -319,13 +331,15 @@ def _fetch_selectors(namespaces: Iterable[str]) -> tuple[dict[str, list[tuple[st
     return controllers, []
 
 
-def _fetch_hidden_clients(namespaces: set[str], records: list[FlowRecord], seconds: float) -> list[HiddenClient]:
+def _fetch_hidden_clients(
+    namespaces: set[str], records: list[FlowRecord], seconds: float, nonce: int
+) -> list[HiddenClient]:
     allowed = (one for one in records if one.key.port > 0 and not (one.key.denied or one.may_be_probes))
     arrived = [one for one in allowed if not namespaces or any(map(one.key.involves, namespaces))]
     # One outside address stands for all, and the oldest record remains.
     arrived.sort(key=lambda one: -one.first)
     distinct = {(one.key.source._replace(address=b""), *one.key[1:], one.to_own_node): one for one in arrived}
-    start, nonce = time.time() - seconds, secrets.randbits(48)
+    start = time.time() - seconds
     pages = wire.split_pages(replace(one, first=max(one.first, start)) for one in distinct.values())
     requests: list[dict[str, Any]] = [
         {"ask": "hidden-clients", "namespaces": sorted(namespaces), "arrivals": list_arrivals(arrived)},

@@ -18,11 +18,12 @@ from weave_py.npc.timing import TIMING
 
 async def fetch_exposure(client: KubeClient, model: Model) -> Exposure | None:
     """Read the Services that outside clients can reach; None if they or their endpoints cannot be listed."""
-    exposure = Exposure({}, set(), {}, {})
+    exposure = Exposure({}, set(), {}, {}, set())
     try:
         async with asyncio.timeout(TIMING.service_list_timeout):
             async for service in list_services(client):
                 spec, namespace = service["spec"], service["metadata"]["namespace"]
+                exposure.cluster_ips.update(filter(None, map(pack_address, spec.get("clusterIPs") or ())))
                 if spec.get("type") not in ("NodePort", "LoadBalancer") and not spec.get("externalIPs"):
                     continue
                 exposure.changed[namespace] = max(exposure.changed.get(namespace, 0.0), _read_change_time(service))

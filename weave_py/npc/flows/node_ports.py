@@ -38,7 +38,7 @@ class ExposedPort(NamedTuple):
 class Exposure(NamedTuple):
     """The Services that outside clients can reach. `node_ports` are pairs of a protocol and a port.
 
-    The rest is by namespace. `changed` is the Unix time before which its Services may have been different.
+    The dictionaries are by namespace. `changed` is the Unix time before which its Services may have differed.
     """
 
     ports: dict[str, list[ExposedPort]]
@@ -46,6 +46,8 @@ class Exposure(NamedTuple):
     changed: dict[str, float]
     # The ports of Services with `externalTrafficPolicy: Local`, which masquerade no outside client.
     local_ports: dict[str, list[ExposedPort]]
+    # Those of all Services, whether exposed or not.
+    cluster_ips: set[bytes]
 
 
 def select_candidates(model: Model, records: Iterable[FlowRecord]) -> Iterator[FlowRecord]:

@@ -15,6 +15,7 @@
 {"ask": "node-ports", "table": {...}, "nonce": 1}              the same for the forms that these flows may take if they
                                                                came through a node port; pages with one `nonce` share a
                                                                list of the Services
+{"ask": "cluster-ips", "nonce": 1}                             the cluster IPs in that list, in hexadecimal
 {"ask": "try-moved", "policies": [...], "table": {...},        the indexes of such flows that break if their pod moves;
  "outside": {server: [address, ...]}, "aliases": [...]}        the recorded clients of node ports, and joined clusters
 """
@@ -71,6 +72,7 @@ FLOW_TOPICS = (
     "workloads",
     "hidden-clients",
     "node-ports",
+    "cluster-ips",
 )
 _CONTROLLERS = (DEPLOYMENTS, STATEFUL_SETS, DAEMON_SETS)
 _MAX_PENDING_PAGES = 16
@@ -123,6 +125,9 @@ class FlowRequests:
                     return _encode_clients(list_hidden_clients(self._model, namespaces, arrivals))
                 case "node-ports":
                     return _encode_clients(await self._list_node_port_clients(request))
+                case "cluster-ips":
+                    exposure = await self._fetch_exposure(request)
+                    return [address.hex() for address in exposure.cluster_ips] if exposure else []
                 case "workloads":
                     return self._list_workloads(list(map(wire.read_text, request["namespaces"])))
         except wire.FormatError as error:
@@ -135,10 +140,13 @@ class FlowRequests:
     async def _list_node_port_clients(self, request: Request) -> Iterable[HiddenClient]:
         if not (candidates := list(select_candidates(self._model, wire.decode_table(request["table"])))):
             return ()
+        clients = list_node_port_clients(self._model, candidates, await self._fetch_exposure(request))
+        return {one.record.key: one for one in clients}.values()
+
+    async def _fetch_exposure(self, request: Request) -> Exposure | None:
         if (nonce := wire.read_number(request["nonce"], 2**63)) not in self._exposure:
             self._exposure = {nonce: await fetch_exposure(self._client, self._model)}
-        clients = list_node_port_clients(self._model, candidates, self._exposure[nonce])
-        return {one.record.key: one for one in clients}.values()
+        return self._exposure[nonce]
 
     async def _try_after_move(self, request: Request) -> list[int]:
         if not has_several_nodes(self._model):

@@ -169,6 +169,20 @@ def test_result_is_incomplete_only_if_probes_can_hide_a_known_pod(
 
 
 @pytest.mark.parametrize(
+    ("destination", "code"),
+    [("10.96.0.10", 0), ("203.0.113.9", 1), (NODES["2"]._replace(address=pack("10.96.0.10")), 1)],
+    ids=["Service without endpoints", "outside server", "node that listens on the cluster IP"],
+)
+def test_call_to_a_service_without_endpoints_cannot_break(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, destination: str | FlowEndpoint, code: int
+) -> None:
+    model, records = make_cluster(make_pod("shop/web", WEB)), [make_record("shop/web", destination)]
+    policy = make_policy("closed", {"podSelector": {}, "policyTypes": ["Egress"]})
+    (file := tmp_path / "file").write_text(json.dumps(policy))
+    assert run_command(monkeypatch, model, records, "try", str(file), service={"clusterIPs": ["10.96.0.10"]}) == code
+
+
+@pytest.mark.parametrize(
     ("sources", "port", "service", "is_named"),
     [
         ("2", 80, None, False),
