@@ -36,7 +36,7 @@ def find_requested_addresses(
     """List the addresses that a container requests, in the forms `ip:` and `net:`. Raises MarkError.
 
     `container` and `image` are the engine's descriptions. With `attach_all`, an unmarked container requests the default
-    subnet. `warn` gets the reason why a mark is ignored.
+    subnet, as those of Weave Net's proxy always do. `warn` gets the reason why a mark is ignored.
     """
     marks, image_marks = _find_marks(container), set(_find_marks(image))
     user_marks = [mark for mark in marks if mark not in image_marks]
@@ -50,8 +50,18 @@ def find_requested_addresses(
             warn(f"{name} is ignored outside the networks bridge and none: in compose, add network_mode: bridge")
         return ()
     if not user_marks:
-        return (_DEFAULT,) if attach_all else ()
+        return (_DEFAULT,) if attach_all or _was_created_by_proxy(container) else ()
     return _parse_mark(name, text)
+
+
+def _was_created_by_proxy(container: Mapping[str, Any]) -> bool:
+    """Whether Weave Net's proxy has given a container its entry point, which waits for the interface at each start.
+
+    An image can have that entry point too, but not the mount.
+    """
+    entry_point = (container.get("Config") or {}).get("Entrypoint") or []
+    mounts = (container.get("HostConfig") or {}).get("Binds") or []
+    return entry_point[:1] == ["/w/w"] and any(str(mount).endswith(":/w:ro") for mount in mounts)
 
 
 def _find_marks(description: Mapping[str, Any]) -> list[tuple[str, str]]:

@@ -61,6 +61,21 @@ def test_label_of_the_user_takes_precedence_over_the_variable_of_the_image():
         assert decide(container(variable, works_weave_cidr=""), image) == (("net:default",), "")
 
 
+@pytest.mark.parametrize(
+    ("variables", "entry_point", "mounts", "wanted"),
+    [
+        ((), ["/w/w", "nginx"], ["/srv:/srv", "/volume:/w:ro"], ("net:default",)),
+        (("WEAVE_CIDR=10.32.1.5/12",), ["/w/w"], ["/volume:/w:ro"], ("ip:10.32.1.5/12",)),
+        ((), ["/w/w"], None, ()),
+        ((), None, ["/volume:/w:ro"], ()),
+    ],
+)
+def test_container_of_weave_nets_proxy_needs_no_mark(variables, entry_point, mounts, wanted):
+    document = container(*variables)
+    document["Config"]["Entrypoint"], document["HostConfig"]["Binds"] = entry_point, mounts
+    assert decide(document) == (wanted, "")
+
+
 def test_image_may_opt_out():
     assert decide(container("WEAVE_CIDR=none"), container("WEAVE_CIDR=none"), attach_all=True) == ((), "")
 
