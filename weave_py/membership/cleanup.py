@@ -1,4 +1,4 @@
-"""Undoes `weave init` and `weave join` in `weave reset`, or the host would return to the mesh at its next boot."""
+"""Keeps the router from returning to the mesh at the next boot, after `weave reset` or a hand-back."""
 
 import sys
 
@@ -17,7 +17,7 @@ from weave_py.membership.host import report_errors
 from weave_py.membership.key_file import find_key_file
 from weave_py.membership.service import uses_systemd
 from weave_py.membership.token import MESH_FLAGS
-from weave_py.runtime.hooks import FINISH_RESET
+from weave_py.runtime.hooks import FINISH_RESET, HAND_BACK
 from weave_py.systemd import SOCKET_UNIT, UNIT
 
 _MEMBERSHIP_FLAGS = (
@@ -29,6 +29,20 @@ _MEMBERSHIP_FLAGS = (
     Flags.keys_optional,
     Flags.systemd_resolved,
 )
+
+
+def _disable_units() -> list[str]:
+    """Disable the enabled units, and return their names. Raises CliError."""
+    units = (SOCKET_UNIT, UNIT) if uses_systemd() else ()
+    if enabled := [unit for unit in units if run_systemctl("is-enabled", unit, check=False) == "enabled"]:
+        run_systemctl("disable", *enabled)
+    return enabled
+
+
+@HAND_BACK.register
+def hand_back(bridge: str) -> list[str]:
+    """Disable the service, which would start before Weave Net's container, and with an outdated ring."""
+    return [f"{unit} from the units that start at boot" for unit in _disable_units()]
 
 
 @FINISH_RESET.register
@@ -43,9 +57,7 @@ def remove_membership(db_prefix: str) -> None:
         return
     with report_errors("reset"):
         # First, since a router without these flags would admit anybody.
-        for unit in (SOCKET_UNIT, UNIT) if uses_systemd() else ():
-            if run_systemctl("is-enabled", unit, check=False) == "enabled":
-                run_systemctl("disable", unit)
+        _disable_units()
         own = {flag: text for flag, text in configured.texts.items() if flag not in _MEMBERSHIP_FLAGS}
         write_atomically(find_config_file(), render_config(own, ()))
         find_key_file().unlink(missing_ok=True)
