@@ -116,9 +116,15 @@ def find_cni_conflicts(host: CheckedHost) -> Iterator[Finding]:
             yield from map(Finding.decode_fields, record["findings"])
         except (ValueError, KeyError, TypeError, AttributeError) as error:
             raise HostError(f"{path} is damaged: {RESTART_ROUTERS}") from error
-    else:
+    elif not _has_weave_net_plugin(locations[0].plugins):
         installed = [location for location in locations if (location.configurations / CONFIGURATION).exists()]
         yield from find_install_problems(installed, host.files)
+
+
+def _has_weave_net_plugin(directory: Path) -> bool:
+    """Weave Net's `weave launch` installs its plugin and configuration on every host, also on one without pods."""
+    link = directory / "weave-net"
+    return link.is_symlink() and os.readlink(link).startswith("weave-plugin-2.")
 
 
 def find_install_problems(

@@ -38,6 +38,11 @@ class CheckedHost(NamedTuple):
         return self.report or {}
 
     @property
+    def runs_weave_net(self) -> bool:
+        """Whether the router that answers is Weave Net's, as before a migration."""
+        return self.sections.get("Version", "").startswith("2.") and "Bridge" not in self.sections
+
+    @property
     def silent_peers(self) -> dict[str, str]:
         """The peers that count as absent although they are still listed, by name, with the addresses of given ones."""
         return {peer["Name"]: peer["GivenAddress"] for peer in self.sections.get("Silent", ())}

@@ -268,6 +268,19 @@ def test_runtime_directories_are_found_through_symlinks_and_imports(tmp_path: Pa
     assert find_cni_directories(tmp_path) == [CniDirectories(tmp_path / "opt/cni/bin", tmp_path / "etc/cni/net.d")]
 
 
+def test_doctor_ignores_the_files_of_weave_net_until_our_plugin_is_installed(tmp_path: Path) -> None:
+    host, (location,) = CheckedHost(files=tmp_path), find_cni_directories(tmp_path)
+    location.plugins.mkdir(parents=True)
+    location.configurations.mkdir(parents=True)
+    (location.plugins / "weave-plugin-2.8.1").touch()
+    (location.plugins / "weave-net").symlink_to("weave-plugin-2.8.1")
+    document = {"cniVersion": "0.3.0", "name": "weave", "plugins": [{"type": "weave-net"}, {"type": "portmap"}]}
+    (location.configurations / "10-weave.conflist").write_text(json.dumps(document))
+    assert list(find_cni_conflicts(host)) == []
+    install_all([location], "1.2", None)
+    assert any("portmap" in finding.what for finding in find_cni_conflicts(host))
+
+
 def test_doctor_reports_competing_configuration_and_missing_plugin(tmp_path: Path) -> None:
     """On a node that was set up: an old network's file, and a runtime that was installed afterwards."""
     host = CheckedHost(files=tmp_path)

@@ -501,6 +501,18 @@ def test_missing_address_that_a_start_found_is_left_to_the_operator() -> None:
     assert f"weave hide {address}" in finding.remedy
 
 
+def test_devices_of_a_running_weave_net_are_no_findings() -> None:
+    def list_codes(host: CheckedHost) -> list[str]:
+        return [finding.code for finding in (*devices.find_missing_objects(host), *state.find_weave_net_devices(host))]
+
+    theirs, ours = CheckedHost(report()), CheckedHost(report(Version="0.3.0", Bridge={}))
+    with namespace() as place:
+        run("ip", "-n", place, "link", "add", "weave", "type", "bridge")
+        run("ip", "-n", place, "link", "add", "vethwe-datapath", "type", "veth", "peer", "vethwe-bridge")
+        assert within(place, lambda: list_codes(theirs)) == []
+        assert within(place, lambda: list_codes(ours)) == ["router-port-missing", "weave-net-devices"]
+
+
 def test_missing_bridge_objects_and_repeated_repairs_are_reported() -> None:
     exposure = {"Addresses": [{"Address": "10.32.0.1/12", "Masquerade": True}], "NamesAddress": "10.32.0.1/12"}
     repairs = [{"Time": format_time(time.time() - age), "What": "the bridge was down"} for age in (9000, 3, 2, 1)]

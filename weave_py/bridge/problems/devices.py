@@ -86,7 +86,7 @@ def find_missing_objects(host: CheckedHost) -> Iterator[Finding]:
                 address, bridge=host.bridge, remedy=choice if address in found else BRIDGE_MISSING.remedy
             )
     # A router that has failures retries every second, and then lists a port that it cannot restore among them.
-    if get_link(TAP_NAME) is None and not failures:
+    if get_link(TAP_NAME) is None and not failures and not host.runs_weave_net:
         yield ROUTER_PORT_MISSING.describe()
 
 

@@ -98,7 +98,7 @@ def find_low_space(path: str, free: int) -> Iterator[Finding]:
 def find_weave_net_devices(host: CheckedHost) -> Iterator[Finding]:
     """Unused devices of Weave Net 2.8."""
     unused = [link.name for link in list_links() if _WEAVE_NET_DEVICES.get(link.name) == link.kind]
-    if unused:
+    if unused and not host.runs_weave_net:
         removal = " && ".join(f"ip link del {name}" for name in unused)
         yield WEAVE_NET_DEVICES.describe(unused=", ".join(unused), removal=removal)
 
