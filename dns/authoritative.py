@@ -200,6 +200,14 @@ class Zone:
             )
         return _NOT_AUTHORITATIVE
 
+    def may_learn_soon(self, name: bytes) -> bool:
+        """Whether a query's name, full or short, may be among those that other hosts have yet to send."""
+        if not self.is_incomplete():
+            return False
+        if name[0] + 2 == len(name):
+            name = name[:-1] + self.wire
+        return name != self.wire and name.endswith(self.wire) and name not in self._names
+
     def _has_zone_at_label(self, name: bytes) -> bool:
         """Whether the zone's name begins at a label boundary of `name`, and no earlier label is the root."""
         position, domain = 0, len(name) - len(self.wire)

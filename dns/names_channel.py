@@ -46,6 +46,7 @@ class NameChannel(Gossiper):
         self._log = log
         self.sender: Gossip | None = None
         self._pending: list[NameEntry] = []
+        self._has_received_table = False
         # The entries that wait for their origin, with the retries left. `on_early` must schedule `retry_early`.
         self._early: dict[NameEntry, int] = {}
         self.on_early: Callable[[], None] = lambda: None
@@ -55,6 +56,11 @@ class NameChannel(Gossiper):
         self._seen: set[bytes] = set()
         # For each peer whose messages were refused: its clock skew in seconds, and when a message last showed it.
         self._skews: dict[PeerName, tuple[int, int]] = {}
+
+    @property
+    def has_gossip(self) -> bool:
+        """Whether a peer has sent its table, and no entry still waits for its origin."""
+        return self._has_received_table and not self._early
 
     @property
     def skews(self) -> dict[PeerName, int]:
@@ -98,6 +104,7 @@ class NameChannel(Gossiper):
         if theirs is None:
             return None
         received = self._merge_message(theirs)
+        self._has_received_table = True
         if envelope is not None and not (received.updates or received.ours or received.unknown_origins):
             if len(self._seen) >= _MAX_SEEN:
                 self._seen.pop()

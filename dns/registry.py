@@ -226,6 +226,11 @@ class NameRegistry:
 
     # --- gossip ---
 
+    @property
+    def has_gossip(self) -> bool:
+        """Whether a peer's names have been merged. An empty table is gossiped only for IPv4."""
+        return self._channel4.has_gossip
+
     def on_unicast(self, sender: PeerName, message: bytes) -> None:
         """This channel has no unicasts."""
 

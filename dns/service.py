@@ -31,6 +31,9 @@ from mesh.tcp import LoopScheduler
 if TYPE_CHECKING:
     from dns.report_types import DnsEntry, DnsReport
 
+# How long a query waits for the mesh's names after a restart. CoreDNS gives up after 2 s.
+_GOSSIP_WAIT_S = 1.5
+
 
 class StatusEntry(NamedTuple):
     """An entry of the registry as status shows it, with its address as text."""
@@ -207,8 +210,15 @@ class NameService(NameRegistry):
         if query is None:
             self.counts["no-query"] += 1
             return False
-        self._answer_query(query, client, forward)
+        if self.zone.may_learn_soon(query.name):
+            self._loop.call_later(_GOSSIP_WAIT_S, self._answer_delayed_query, query, client, forward)
+        else:
+            self._answer_query(query, client, forward)
         return True
+
+    def _answer_delayed_query(self, query: Query, client: DnsClient, forward: bool) -> None:
+        # A server that has stopped meanwhile must not open new upstream sockets.
+        self._answer_query(query, client, forward and bool(self._endpoints))
 
     def _answer_query(self, query: Query, client: DnsClient, forward: bool, scope: Scope | None = None) -> None:
         answer = self.zone.answer(query, client.tcp, client.address, scope)

@@ -65,9 +65,14 @@ class PeerStates:
     def list_away(self) -> list[PeerName]:
         return [name for name in self._away if not self._topology.knows(name)]
 
-    def is_resuming(self) -> bool:
-        """Whether this router has just restarted, and its kernel forwards to peers that it has not reached yet."""
-        return bool(self._retained) and self._scheduler.now() < self._started_at + self._timing.restart_grace
+    def is_resuming(self, *, has_gossip: bool) -> bool:
+        """Whether this router has just restarted, and may still lack what its peers have announced.
+
+        That holds while its kernel forwards to peers that it has not reached. Sleeve and a reboot leave no such
+        entries, so it also holds for a router that remembers servers, until the caller has received their gossip.
+        """
+        is_waiting = bool(self._retained) or (bool(self.servers) and not has_gossip)
+        return is_waiting and self._scheduler.now() < self._started_at + self._timing.restart_grace
 
     # --- events ---
 

@@ -1,15 +1,19 @@
 """The name service: gossip among several, names that survive restarts, names that end with their container."""
 
+import asyncio
 import json
 from typing import Any
 
 import pytest
+from dnslib import DNSRecord
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dns import journal
+from dns.message import encode_name
 from dns.settings import NameSettings, parse_listen_address
 from mesh.base.names import PeerName
+from tests.dns.messages import make_query, send_query
 from tests.dns.names import NOW, Node, Rows, serving
 from tests.vectors import ROOT
 from tests.weave_py.ipam.hub import until
@@ -74,6 +78,32 @@ async def test_digest_without_a_peer_equals_that_of_a_router_that_has_dropped_it
     two.service.container_died("10.32.0.3")
     await exchange(one, two)
     assert one.service.digest()[1] == 3 and one.service.digest(without=[PeerName(2)]) == alone
+
+
+@pytest.mark.parametrize("name", ["db", "DB.weave.local"])
+async def test_query_after_a_restart_waits_for_the_names_of_peers(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("dns.service._GOSSIP_WAIT_S", 0.01)
+    other = Node(2)
+    other.service.add("db.weave.local", "c2", "10.32.0.2")
+    async with serving() as node:
+
+        def is_incomplete() -> bool:
+            # The names arrive just after the query.
+            asyncio.get_running_loop().call_soon(node.service.on_gossip, other.service.gossip())
+            return not node.service.has_gossip
+
+        node.service.zone.is_incomplete = is_incomplete
+        response = DNSRecord.parse(await send_query(node, make_query(name)))
+        assert [str(record.rdata) for record in response.rr] == ["10.32.0.2"]
+        assert node.service.has_gossip
+
+
+async def test_known_and_foreign_names_do_not_wait_for_gossip() -> None:
+    service = Node(1).service
+    service.add("web.weave.local", "c1", "10.32.0.1")
+    service.zone.is_incomplete = lambda: True
+    names = ["web.", "web.weave.local.", "weave.local.", "example.com.", ".", "db."]
+    assert [name for name in names if service.zone.may_learn_soon(encode_name(name))] == ["db."]
 
 
 async def test_names_survive_a_restart() -> None:

@@ -4,6 +4,8 @@ import json
 import socket
 import time
 
+import pytest
+
 from dns.message import NOERROR, NXDOMAIN, SERVFAIL, encode_name
 from lab.net import inside, run
 from lab.router import RANGE, peer_name, socket_in, wait_until
@@ -61,11 +63,13 @@ def test_names_resolve_for_as_long_as_the_kernel_forwards():
         assert list_absent(one) == {peer_name(2): ("gone", True)}
 
 
-def test_restarted_router_denies_no_name_before_it_could_learn_it():
+@pytest.mark.parametrize("has_kernel_entries", [True, False])
+def test_restarted_router_denies_no_name_before_it_could_learn_it(has_kernel_entries):
     with cluster(ipam=RANGE, dns=True, fastdp=True) as testbed:
         wait_until("frames pass", start_pair(testbed), 30)
         testbed.routers[2].stop()
         testbed.routers[1].stop()
+        testbed.fastdp = has_kernel_entries
         assert query_web(testbed.start(1, [], *FLAGS)) == SERVFAIL
 
 

@@ -99,7 +99,7 @@ class DnsComponent(Component):
             networks=networks,
             scan_networks=lambda: scan_client_networks(bridge, universe, list_mesh_hosts(router.topology)),
         )
-        self.service.zone.is_incomplete = router.states.is_resuming
+        self.service.zone.is_incomplete = lambda: router.states.is_resuming(has_gossip=self.service.has_gossip)
         self._list_away = router.states.list_away
         self._watchers = {} if networks is None else {"dns-scopes": networks.run}
         if settings.systemd_resolved:

@@ -64,10 +64,18 @@ def test_removed_peer_gets_no_grace(delay):
     assert (states.read_state(PEER), dropped) == (PeerState.GONE, [PEER])
 
 
-def test_router_resumes_only_with_inherited_entries_and_only_for_the_grace():
+def test_router_resumes_with_inherited_entries_only_for_the_grace():
     network, states, _ = start_pair()
-    assert not states.is_resuming()
+    assert not states.is_resuming(has_gossip=True)
     states.on_probe_round({None: False})
-    assert states.is_resuming()
+    assert states.is_resuming(has_gossip=True)
     network.clock.run(10)
-    assert not states.is_resuming()
+    assert not states.is_resuming(has_gossip=True)
+
+
+@pytest.mark.parametrize("is_server", [False, True])
+def test_router_awaits_gossip_only_from_servers_and_only_for_the_grace(is_server):
+    network, states, _ = start_pair(is_server=is_server)
+    assert (states.is_resuming(has_gossip=False), states.is_resuming(has_gossip=True)) == (is_server, False)
+    network.clock.run(10)
+    assert not states.is_resuming(has_gossip=False)
