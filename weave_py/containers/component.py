@@ -10,7 +10,7 @@ from weave_py.bridge.ports.owners import HolderKind, classify_holder
 from weave_py.containers import compat
 from weave_py.containers.holders import Holders
 from weave_py.containers.importing import PortImport
-from weave_py.containers.reconcile import Observation, Occasion, drop_released
+from weave_py.containers.reconcile import RELEASE_DELAY_S, Observation, Occasion, drop_released
 from weave_py.containers.records import Changes
 from weave_py.containers.routes import EndpointRoutes
 from weave_py.containers.stale_state import list_lease_mismatches
@@ -61,8 +61,8 @@ class LocalContainers(Component):
         self._reconciler = Reconciler(self.name, self.reconcile_if_needed, log, interval=TIMING.container_scan)
         self._skippable_runs = 0
         self._is_loaded = False
-        # The holders that the last run has not found.
-        self._missing: set[str] = set()
+        # The holders that the last run has not found, each with the time of the first such run.
+        self._missing: dict[str, float] = {}
         if self._dns is not None:
             self._dns.prepare_owner, self._dns.store_owner = self._holders.prepare_name, table.commit
 
@@ -173,7 +173,7 @@ class LocalContainers(Component):
         return bound == {cidr.addr.packed for lease in self._ipam.owned().values() for cidr in lease.cidrs}
 
     def _report_orphans(self, seen: Observation) -> None:
-        """Report the holders that two runs in a row have not found. One run may miss a container that is starting."""
+        """Report the holders that are still missing when the addresses of an ended container would be released."""
         if self._ipam is None:
             return
         present, used = {one.holder for one in self._records if one.has_port or one.requests}, _list_used(seen)
@@ -184,8 +184,9 @@ class LocalContainers(Component):
             if holder not in present
             and not any(cidr.addr in used or classify_holder(holder, cidr.addr) in reserved for cidr in lease.cidrs)
         }
-        self._ipam.set_orphans(missing & self._missing)
-        self._missing = missing
+        now = self._table.clock()
+        self._missing = {holder: self._missing.get(holder, now) for holder in missing}
+        self._ipam.set_orphans(holder for holder in missing if now >= self._missing[holder] + RELEASE_DELAY_S)
 
 
 def _is_settled_on_node(record: Endpoint) -> bool:

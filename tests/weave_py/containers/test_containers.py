@@ -22,6 +22,7 @@ async def test_ended_container_loses_its_names_at_once_and_its_address_after_30_
     host.kernel.delete_port(port)
     assert (await host.tick(), host.list_named()) == ({"web": [cidr]}, [])
     assert await host.tick(2) == {"web": [cidr]}
+    assert host.ipam.report()["Orphans"] is None
     assert await host.tick() == {}
 
 
