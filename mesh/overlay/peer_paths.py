@@ -31,7 +31,8 @@ class PeerPath(NamedTuple):
 
     `via` is the first relay, and `instead_of` the one that the lowest name would give, if that is another. `reason`
     is why there is no ordinary direct link; it is empty if none is expected, or if one is being set up. `address` is
-    the address of the connection or the target that stands for the peer in the status.
+    the address of the connection or the target that stands for the peer in the status. `targets` are all addresses
+    at which a peer without a connection is dialled, such as its gateway's and the one in its LAN.
     """
 
     peer: PeerName
@@ -41,6 +42,7 @@ class PeerPath(NamedTuple):
     reason: str = ""
     address: str = ""
     across_nat: bool = False
+    targets: tuple[str, ...] = ()
 
 
 def list_peer_paths(router: Router) -> list[PeerPath]:
@@ -82,7 +84,9 @@ class _PathDescriber:
             path = PeerPath(peer, PathKind.RELAYED, hop, None if default == hop else default)
         if connection is not None:
             return path._replace(reason=self._explain_unused_link(connection), address=connection.address)
-        target = self._find_target(peer)
+        targets = self._list_targets(peer)
+        target = targets[0] if targets else None
+        path = path._replace(targets=tuple(row.address for row in targets))
         # Without discovery, only the given peers are expected to have links.
         nat_reason = router.nat.explain_missing_link(peer) if target or router.config.discovery else ""
         reason = nat_reason or _explain_failure(target)
@@ -97,11 +101,11 @@ class _PathDescriber:
             return ""
         return "the peer finds that UDP does not pass" if connection.established else "UDP does not pass"
 
-    def _find_target(self, peer: PeerName) -> ConnectionRow | None:
-        """Return the target without a connection that has a host address under which others list the peer."""
+    def _list_targets(self, peer: PeerName) -> list[ConnectionRow]:
+        """Return the targets without a connection that have a host address under which others list the peer."""
         if not self._targets:
-            return None
-        return next((self._targets[host] for host in self._hosts.get(peer, ()) if host in self._targets), None)
+            return []
+        return [self._targets[host] for host in dict.fromkeys(self._hosts.get(peer, ())) if host in self._targets]
 
     @cached_property
     def _targets(self) -> Mapping[str, ConnectionRow]:

@@ -73,6 +73,7 @@ class PathReport(TypedDict):
     InsteadOf: str
     Reason: str
     Address: str
+    Targets: NotRequired[list[str]]
     Connected: bool
     AcrossNAT: bool
     RoundTripSeconds: float | None
@@ -156,6 +157,7 @@ class ForwardingReport(TypedDict, total=False):
     TCPFallback: dict[str, int]
     Paths: list[PathReport] | None
     NAT: NatReport
+    Server: bool  # false for an observer, and on Kubernetes
     Failover: dict[str, int]
 
 

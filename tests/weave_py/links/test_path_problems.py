@@ -4,11 +4,15 @@ import pytest
 
 from mesh.base.status import ConnectionRow
 from mesh.nat.status import SAME_NAT_REASON
+from mesh.report import read_status
+from tests.mesh.nat.sites import Nat, Sites
 from tests.weave_py.runtime.paths import BEHIND_NAT, ESTABLISHED, FAILED, WITHDRAWN, make_path, make_report
 from weave_py.daemon.checks import CHECKS
 from weave_py.daemon.examine import build_document, format_document, run_checks
+from weave_py.links.datapaths.assembly import build_sections
 from weave_py.links.problems.mesh import find_failed_connections
 from weave_py.runtime.check import CheckedHost
+from weave_py.runtime.report import build_report
 
 
 def examine(report):
@@ -43,6 +47,16 @@ def examine(report):
 )
 def test_each_kind_of_detour_has_one_finding(row, path, findings):
     assert [f"{found['Severity']} {found['What']}" for found in examine(make_report(row, path))["Findings"]] == findings
+
+
+def test_relayed_office_is_no_error_at_its_public_or_private_addresses():
+    sites = Sites()
+    hub, office, laptop = sites.start_star(Nat.PORT_PRESERVING, Nat.SYMMETRIC)
+    sites.add_host(beside=office).join(hub)
+    sites.clock.run(300)
+    report = build_report(read_status(laptop.router, str), build_sections(laptop.router), "")
+    assert len([row for row in report["Router"]["Connections"] if row["State"] in ("failed", "retrying")]) == 3
+    assert [found.what for found in find_failed_connections(CheckedHost(report))] == []
 
 
 @pytest.mark.parametrize("is_full", [False, True])

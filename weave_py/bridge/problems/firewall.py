@@ -214,7 +214,7 @@ def find_dropping_input_chains(host: CheckedHost) -> Iterator[Finding]:
 
 def find_closed_mesh_ports(host: CheckedHost) -> Iterator[Finding]:
     """Input chains that block the routers of other hosts, as firewalld and ufw do by default."""
-    if _has_inbound(host) or not list_foreign_chains(Hook.INPUT, ipv6=True):
+    if _has_inbound(host) or _is_observer_behind_nat(host) or not list_foreign_chains(Hook.INPUT, ipv6=True):
         return
     mesh_port, port = _describe_mesh_port(host), host.port
     version = mesh_port.choose_version()
@@ -275,6 +275,15 @@ def _has_inbound(host: CheckedHost) -> bool:
     """Whether a peer has connected to this router, which proves that the mesh's port is open."""
     rows = host.sections.get("Router", {}).get("Connections") or ()
     return any(row["State"] == "established" and not row["Outbound"] for row in rows)
+
+
+def _is_observer_behind_nat(host: CheckedHost) -> bool:
+    """Such a host, usually a laptop, dials its peers, and should not open ports in the networks that it visits."""
+    router = host.sections.get("Router")
+    if router is None or router.get("Server", True) or "Cluster" in host.sections:
+        return False
+    # Without a connection, a router cannot detect its NAT.
+    return router["NAT"]["BehindNAT"] is not False
 
 
 def _build_fix(remedy: Remedy) -> Callable[[], str] | None:

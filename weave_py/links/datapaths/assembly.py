@@ -64,6 +64,7 @@ def build_sections(router: Router) -> "ForwardingReport":
             "PreservesPort": nat.preserves_port,
             "AcceptsConnections": nat.accepts_connections,
         },
+        "Server": router.config.is_server,
         "Failover": dict(sorted(router.failover.counts.items())),
     }
 
@@ -81,6 +82,7 @@ def _describe_path(router: Router, path: PeerPath) -> "PathReport":
         "InsteadOf": format_label(path.instead_of),
         "Reason": path.reason,
         "Address": path.address,
+        "Targets": list(path.targets),
         "Connected": path.peer in router.connections,
         "AcrossNAT": path.across_nat,
         "RoundTripSeconds": None if status is None else status.round_trip,

@@ -146,11 +146,12 @@ def find_failed_connections(host: CheckedHost) -> Iterator[Finding]:
         if address and host_of(address) not in excused:
             yield PEER_SILENT.describe(address, error="it answers neither this host nor a relay")
     # Peers behind one gateway share its address.
-    absent = {path["Address"] for path in paths} - {path["Address"] for path in paths if path["Peer"] not in silent}
+    absent = _collect_addresses(paths) - _collect_addresses(path for path in paths if path["Peer"] not in silent)
     if relayed := _find_relayed_at_limit(host):
         yield RELAYED_AT_LIMIT.describe(names=abbreviate_names(sorted(p["NickName"] or p["Peer"] for p in relayed)))
-    explained = absent | {path["Address"] for path in relayed}
-    detoured = {path["Address"] for path in paths if path["Kind"] == "relayed"}
+    explained = absent | _collect_addresses(relayed)
+    detoured = _collect_addresses(path for path in paths if path["Kind"] == "relayed")
+    behind_nat = _collect_addresses(path for path in paths if path["Kind"] == "relayed" and path["AcrossNAT"])
     for row in rows:
         if row["Address"] in explained:
             continue
@@ -161,7 +162,7 @@ def find_failed_connections(host: CheckedHost) -> Iterator[Finding]:
             if problem is None or problem in (PEER_NAME_COLLISION, OWN_KEY_REVOKED):
                 continue
             # A peer behind NAT cannot be dialled, which is no error while a relay reaches it.
-            if while_dialling and _is_relayed_across_nat(row):
+            if while_dialling and row["Address"] in behind_nat:
                 continue
             if _is_in_overlay(host, row["Address"]):
                 problem = PEER_IN_OVERLAY
@@ -190,8 +191,8 @@ def _is_in_overlay(host: CheckedHost, address: str) -> bool:
     return ipam is not None and any(ip in ip_network(text) for text in (ipam.get("Range"), ipam.get("Range6")) if text)
 
 
-def _is_relayed_across_nat(row: "ConnectionReport") -> bool:
-    return any(path["Kind"] == "relayed" and path["AcrossNAT"] for path in row.get("Paths", ()))
+def _collect_addresses(paths: "Iterable[PathReport]") -> set[str]:
+    return {address for path in paths for address in (path["Address"], *path.get("Targets", ()))}
 
 
 def find_main_failure(rows: Iterable[tuple[str, str, str]]) -> Finding | None:

@@ -18,6 +18,16 @@ def check(site, *peers, **sections):
     return within(site.host, lambda: list(find_closed_mesh_ports(host)))
 
 
+def test_only_an_observer_behind_nat_needs_no_open_port(site):
+    load_ufw(site, "-A ufw-user-input -p tcp --dport 22 -j ACCEPT")
+    laptop = {"Server": False, "NAT": {"BehindNAT": True}}
+    assert not check(site, Router=laptop)
+    assert not check(site, Router=laptop | {"NAT": {"BehindNAT": None}})
+    assert check(site, Router=laptop | {"Server": True})
+    assert check(site, Router=laptop | {"NAT": {"BehindNAT": False}})
+    assert check(site, Router=laptop, Cluster={})
+
+
 def test_open_vpn_counts_only_if_a_peer_is_routed_through_it(site):
     site.execute("ip tuntap add vpn mode tun; ip address add 100.64.0.1/10 dev vpn; ip link set vpn up")
     site.execute("ip link set lo up")
