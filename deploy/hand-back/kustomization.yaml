@@ -33,12 +33,16 @@ patches:
                   - {name: hand-back-netns, mountPath: /run/netns, mountPropagation: HostToContainer}
                   - {name: hand-back-cni-conf, mountPath: /host/etc/cni/net.d}
             containers:
-              # Without the device `datapath`, Weave Net refuses the bridge unless fastdp is turned off.
+              # Without the device `datapath`, Weave Net refuses an existing bridge unless fastdp is turned off.
               - name: weave
                 command:
                   - sh
                   - -c
-                  - '[ -e /sys/class/net/datapath ] || export WEAVE_NO_FASTDP=1; exec /home/weave/launch.sh'
+                  - |
+                    if [ -e /sys/class/net/weave ] && [ ! -e /sys/class/net/datapath ]; then
+                      export WEAVE_NO_FASTDP=1
+                    fi
+                    exec /home/weave/launch.sh
             volumes:
               - {name: hand-back-netns, hostPath: {path: /run/netns, type: DirectoryOrCreate}}
               - {name: hand-back-cni-conf, hostPath: {path: /etc/cni/net.d, type: DirectoryOrCreate}}

@@ -54,17 +54,19 @@ def test_saved_daemon_set_applies_without_a_conflict(patched: dict[str, Any]) ->
         server.objects.update(server.objects.resource("daemonsets"), "kube-system", "weave-net", patched)
 
 
-@pytest.mark.parametrize("device", [True, False])
-def test_weave_net_starts_without_fastdp_if_its_datapath_is_gone(patched: dict[str, Any], device: bool) -> None:
-    """After a restart of the node it would end again and again, and the node be cut off."""
+@pytest.mark.parametrize(("devices", "value"), [(["weave", "datapath"], ""), (["weave"], "1"), ([], "")])
+def test_fastdp_is_off_only_for_a_bridge_without_datapath(
+    patched: dict[str, Any], devices: list[str], value: str
+) -> None:
+    """After a reboot, Weave Net must create the type of bridge that it accepts under the operator's own manifest."""
     [container] = patched["spec"]["template"]["spec"]["containers"]
     *shell, script = container["command"]
     asked = script.replace("exec /home/weave/launch.sh", 'echo "no fastdp: $WEAVE_NO_FASTDP"')
     assert asked != script
     with namespace() as host:
-        if device:
-            run("ip", "-n", host, "link", "add", "datapath", "type", "bridge")
-        assert run(*inside(host, *shell, asked)).strip() == f"no fastdp: {'' if device else '1'}".strip()
+        for device in devices:
+            run("ip", "-n", host, "link", "add", device, "type", "bridge")
+        assert run(*inside(host, *shell, asked)).strip() == f"no fastdp: {value}".strip()
 
 
 @pytest.mark.parametrize(("version", "name"), [("1.0.0", "10-weave.conflist.before"), ("0.3.0", "10-weave.conflist")])
