@@ -155,6 +155,9 @@ def _is_catch_all(trace: Trace, packet: Traffic) -> bool:
 
 def _describe_node_rules(chain: Chain, version: int, program: str, bridge: str) -> Iterator[Blockage]:
     """Describe the rules before ours that cut off all pods, and the drops behind ours that pods never meet."""
+    # Weave Net's rules enforce policy until ours replace them, and the remedy would bypass them.
+    if any(rule.jump == "WEAVE-NPC" for entry in chain.entries for rule in entry):
+        return
     for kind, verb, position in _find_pod_drops(chain, _list_preceding(chain), version, bridge):
         command = f"{program} -I FORWARD {position + 1} {_POD_TRAFFIC[kind].format(bridge)} -j ACCEPT"
         yield Blockage(

@@ -157,6 +157,14 @@ def test_rule_that_cannot_be_judged_is_named_once_it_has_dropped_packets(node):
         assert len(texts) == 3 and all(text.startswith("rule 2 of ") and "may drop" in text for text in texts)
 
 
+def test_drop_behind_weave_nets_policy_chain_is_not_named(node):
+    node.change("-N WEAVE-NPC")
+    node.write_chain(["-o weave -j WEAVE-NPC", "-o weave -j DROP"])
+    assert node.list_findings() == []
+    node.change("-D FORWARD -o weave -j WEAVE-NPC")
+    assert node.list_findings()
+
+
 def test_range_of_all_addresses_is_named_without_a_counted_packet(node):
     node.write_chain([f"-m iprange --src-range {'1::-ffff::' if '6' in node.program else '1.0.0.0-223.0.0.0'} -j DROP"])
     assert node.list_findings()
