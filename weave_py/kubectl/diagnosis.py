@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypedDict
 
 from weave_py.kubectl.node_output import read_diagnosis
-from weave_py.kubectl.plugin_input import RUNNING_STATES, Section
+from weave_py.kubectl.plugin_input import RUNNING_STATES, WEAVE_NET, Section
 from weave_py.kubectl.terminal import escape_line
 from weave_py.runtime.finding import (
     RESTART_ROUTERS,
@@ -117,7 +117,10 @@ def describe_other_release(node: Section, version: str) -> str:
 
 
 def _list_findings(node: Section, program: str) -> Iterator[Mapping[str, Any]]:
-    if node.detail not in RUNNING_STATES:
+    if node.detail == WEAVE_NET:
+        problem = NO_DIAGNOSIS._replace(severity=Severity.WARNING, remedy="finish the migration")
+        yield problem.describe(error="the router is Weave Net's").build_row()
+    elif node.detail not in RUNNING_STATES:
         remedy = _ROUTER_REMEDIES.get(node.detail, _DEFAULT_ROUTER_REMEDY)
         yield _NO_ROUTER.describe(program=program, state=node.detail, remedy=remedy).build_row()
     elif (document := read_diagnosis(node)) is None:

@@ -14,6 +14,8 @@ from weave_py.kubectl.objects import Object, PluginError
 
 # The states of a node in which its router runs.
 RUNNING_STATES = ("Ready", "NotReady")
+# The state of a node whose router has no doctor.
+WEAVE_NET = "WeaveNet"
 EXIT_UNKNOWN_STEP = 2
 # The exit codes by which a step of `cluster` asks the plugin to delete the Secret and the gateways first, and to apply
 # the objects and then repeat the step.

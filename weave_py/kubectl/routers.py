@@ -24,7 +24,7 @@ from weave_py.kubectl.objects import (
     get_field,
     get_pod_spec,
 )
-from weave_py.kubectl.plugin_input import RUNNING_STATES, Section
+from weave_py.kubectl.plugin_input import RUNNING_STATES, WEAVE_NET, Section, find_document
 from weave_py.kubectl.terminal import warn
 
 ROUTER_SELECTOR = f"--selector=name={DAEMONSET}"
@@ -53,6 +53,11 @@ class Router(NamedTuple):
     @property
     def container(self) -> Object:
         return find_named(self.pod["spec"]["containers"], _choose_container(self.pod))
+
+    @property
+    def is_weave_net(self) -> bool:
+        """Whether the pod's image has the name of Weave Net's, as during a migration or a rollback."""
+        return "/weave-kube" in self.container.get("image", "")
 
     def build_exec(self, *command: str, options: Sequence[str] = ()) -> list[str]:
         """Return kubectl's arguments for running a command in the router's container."""
@@ -145,6 +150,8 @@ class Routers:
             if not router.is_running:
                 return Section("doctor", router.node, router.state, "")
             result = self._kubectl.attempt(*router.build_exec(*command), timeout=timeout)
+            if router.is_weave_net and not find_document(result.text):
+                return Section("doctor", router.node, WEAVE_NET, "")
             return Section("doctor", router.node, router.state, f"{result.text}\n{result.errors}")
 
         return self._kubectl.map_concurrently(diagnose, list(routers), "Examining the nodes")
@@ -212,8 +219,9 @@ def _choose_container(pod: Object) -> str:
     return NPC_CONTAINER if _is_standalone(pod["spec"]) else ROUTER_CONTAINER
 
 
-def _rank_router(router: Router) -> tuple[bool, bool, str]:
-    return router.state == "Ready", router.is_running, router.pod["metadata"]["creationTimestamp"]
+def _rank_router(router: Router) -> tuple[bool, bool, bool, str]:
+    created = router.pod["metadata"]["creationTimestamp"]
+    return router.state == "Ready", router.is_running, not router.is_weave_net, created
 
 
 def quote_reason(reason: str | None) -> str:

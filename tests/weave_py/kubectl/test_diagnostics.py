@@ -45,6 +45,20 @@ def test_other_499_nodes_are_examined_while_one_hangs(empty: StandIn) -> None:
     assert "did not run: no answer\n        on: m0\n" in output and "checked: 499 of 500 nodes" in output
 
 
+def test_pods_of_weave_net_share_one_warning_and_get_no_other_command(empty: StandIn) -> None:
+    add_nodes(empty, 1)
+    for node in ("w1", "w2"):
+        empty.add_node(node)
+        pod = empty.add_router(f"real-{node}", node)
+        pod["spec"]["containers"] = [{"name": "weave", "image": "weaveworks/weave-kube:2.8.1"}]
+        empty.answer(f"real-{node}", Result(1, errors=f"exec {node}: executable file not found"))
+    empty.answer("pod0", encode(HEALTHY))
+    code, output, _ = empty.run("doctor")
+    assert code == 3
+    assert output.startswith("warning pod: 'weave doctor' did not run: the router is Weave Net's\n        on: w1, w2\n")
+    assert empty.run("status ipam")[0] == 0 and empty.last_exec[0] == "pod0"
+
+
 def test_doctor_prints_json_while_no_router_runs(empty: StandIn) -> None:
     empty.add_node("n1")
     empty.add_router("one", "n1", "CrashLoopBackOff")
