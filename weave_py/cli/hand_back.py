@@ -34,7 +34,13 @@ def convert_state(*, db_prefix: str = "", schema: str = "") -> int:
     db_prefix = db_prefix or lifecycle.find_db_prefix()
     _require_state(db_prefix)
     _write_state(db_prefix, schema)
-    if not schema and os.geteuid() == 0 and run_as_root(has_abandoned_data_path):
+    if schema or os.geteuid() != 0:
+        return 0
+    # A copy of a state can be converted while the service runs.
+    if lifecycle.uses_systemd() and os.path.realpath(db_prefix) == os.path.realpath(lifecycle.find_db_prefix()):
+        lifecycle.stop_units()
+        _disable_service()
+    if run_as_root(has_abandoned_data_path):
         bridge, completed = _begin_host_rollback()
         for line in _finish_host_rollback(bridge, completed):
             print(line, file=sys.stderr)
@@ -89,6 +95,13 @@ def _stop_and_roll_back(db_prefix: str) -> None:
     _write_state(db_prefix)
     for line in _finish_host_rollback(bridge, completed):
         print(line)
+    _disable_service()
+
+
+def _disable_service() -> None:
+    """At the next boot it would start before Weave Net's container, and with an outdated ring."""
+    for unit in lifecycle.disable_units():
+        print(f"disabled {unit}", file=sys.stderr)
 
 
 def _begin_host_rollback() -> tuple[str, "OffloadResult"]:

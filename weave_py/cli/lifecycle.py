@@ -84,6 +84,20 @@ def stop_units() -> bool:
     return True
 
 
+def disable_units() -> list[str]:
+    """Disable the units that would start the router at boot, and return their names. Raises CliError."""
+    units = (SOCKET_UNIT, UNIT) if uses_systemd() else ()
+    if enabled := [unit for unit in units if run_systemctl("is-enabled", unit, check=False) == "enabled"]:
+        run_systemctl("disable", *enabled)
+    return enabled
+
+
+def uses_systemd() -> bool:
+    """Return whether the service runs this router. Another configuration or run directory selects another one."""
+    is_default = not os.environ.get("WEAVE_CONFIG") and get_run_directory() == DEFAULT_RUN_DIRECTORY
+    return is_default and SYSTEMD_RUN_DIR.is_dir()
+
+
 def _is_service_selected() -> bool:
     """Another run directory selects another router, unless the service is the one that answers. Raises CliError."""
     if get_run_directory() == DEFAULT_RUN_DIRECTORY:

@@ -1,9 +1,9 @@
-"""Keeps the router from returning to the mesh at the next boot, after `weave reset` or a hand-back."""
+"""Undoes `weave init` and `weave join` in `weave reset`, or the host would return to the mesh at its next boot."""
 
 import sys
 
 from linux.files import write_atomically
-from weave_py.cli.lifecycle import find_db_prefix, run_systemctl
+from weave_py.cli.lifecycle import disable_units, find_db_prefix
 from weave_py.config.flags import ConfigError, FlagError, Flags
 from weave_py.membership.authority import find_authority_file
 from weave_py.membership.configuration import (
@@ -15,10 +15,8 @@ from weave_py.membership.configuration import (
 )
 from weave_py.membership.host import report_errors
 from weave_py.membership.key_file import find_key_file
-from weave_py.membership.service import uses_systemd
 from weave_py.membership.token import MESH_FLAGS
-from weave_py.runtime.hooks import FINISH_RESET, HAND_BACK
-from weave_py.systemd import SOCKET_UNIT, UNIT
+from weave_py.runtime.hooks import FINISH_RESET
 
 _MEMBERSHIP_FLAGS = (
     *MESH_FLAGS,
@@ -29,20 +27,6 @@ _MEMBERSHIP_FLAGS = (
     Flags.keys_optional,
     Flags.systemd_resolved,
 )
-
-
-def _disable_units() -> list[str]:
-    """Disable the enabled units, and return their names. Raises CliError."""
-    units = (SOCKET_UNIT, UNIT) if uses_systemd() else ()
-    if enabled := [unit for unit in units if run_systemctl("is-enabled", unit, check=False) == "enabled"]:
-        run_systemctl("disable", *enabled)
-    return enabled
-
-
-@HAND_BACK.register
-def hand_back(bridge: str) -> list[str]:
-    """Disable the service, which would start before Weave Net's container, and with an outdated ring."""
-    return [f"{unit} from the units that start at boot" for unit in _disable_units()]
 
 
 @FINISH_RESET.register
@@ -57,7 +41,7 @@ def remove_membership(db_prefix: str) -> None:
         return
     with report_errors("reset"):
         # First, since a router without these flags would admit anybody.
-        _disable_units()
+        disable_units()
         own = {flag: text for flag, text in configured.texts.items() if flag not in _MEMBERSHIP_FLAGS}
         write_atomically(find_config_file(), render_config(own, ()))
         find_key_file().unlink(missing_ok=True)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from linux.errors import HostError
 from linux.files import write_atomically
-from weave_py.cli.lifecycle import run_systemctl
+from weave_py.cli.lifecycle import run_systemctl, uses_systemd
 from weave_py.cli.reset import remove_router
 from weave_py.console.client import CliError, call_router
 from weave_py.log import FILE_VARIABLE
@@ -89,7 +89,7 @@ class Rollback:
                 keep_record(host.db_prefix, host.record)
             else:
                 remove_router(host.db_prefix, force=True)
-        if service.uses_systemd():
+        if uses_systemd():
             run_systemctl("daemon-reload")
             run_systemctl("reset-failed", UNIT, check=False)
         if self._active_units:

@@ -8,17 +8,11 @@ from collections.abc import Mapping
 
 from weave_py.bridge.programs import find_program
 from weave_py.cli.launch import extract_exit_reason
-from weave_py.cli.lifecycle import read_router_pid, run_systemctl, stop_router, stop_units
+from weave_py.cli.lifecycle import read_router_pid, run_systemctl, stop_router, stop_units, uses_systemd
 from weave_py.config.flags import Flags
-from weave_py.console.client import DEFAULT_RUN_DIRECTORY, CliError, get_run_directory
+from weave_py.console.client import CliError
 from weave_py.console.timing import TIMING
-from weave_py.systemd import SOCKET_UNIT, SYSTEMD_RUN_DIR, UNIT
-
-
-def uses_systemd() -> bool:
-    """Return whether the service runs this router. Another configuration or run directory selects another one."""
-    is_default = not os.environ.get("WEAVE_CONFIG") and get_run_directory() == DEFAULT_RUN_DIRECTORY
-    return is_default and SYSTEMD_RUN_DIR.is_dir()
+from weave_py.systemd import SOCKET_UNIT, UNIT
 
 
 def list_needed_units() -> list[str]:

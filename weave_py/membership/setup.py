@@ -18,7 +18,7 @@ from linux.netlink.routes import find_route_overlap
 from weave_py.bridge.device import DEFAULT_BRIDGE
 from weave_py.bridge.find import find_bridge
 from weave_py.cli import setup_systemd
-from weave_py.cli.lifecycle import check_stoppable, run_systemctl, show_progress
+from weave_py.cli.lifecycle import check_stoppable, run_systemctl, show_progress, uses_systemd
 from weave_py.cli.reset import is_reset
 from weave_py.config.flags import Flags
 from weave_py.config.passwords import read_password_file
@@ -203,7 +203,7 @@ def print_outcome(label: str, addresses: str) -> None:
     report = fetch_report()
     name = f"{label}.{report['DNS']['Domain'].rstrip('.')}" if report.get("DNS") else label
     print(f"This host is {name} ({addresses}).", flush=True)
-    if not service.uses_systemd():
+    if not uses_systemd():
         print_warning("without systemd, the router does not survive a reboot: run 'weave launch' at each boot")
     if report.get("DNS") and identify_resolved() is None:
         print_warning(

@@ -3,10 +3,12 @@
 import contextlib
 import shutil
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from tests.disks import fill, small_disk
+from tests.namespaces import namespace, within
 from tests.vectors import ROOT
 from weave_py.cli import lifecycle, main
 from weave_py.store import weave_net
@@ -22,6 +24,30 @@ def test_hand_back_writes_weave_nets_state_file(tmp_path: Path, capsys: pytest.C
     assert main.run(["hand-back", "--db-prefix", prefix]) == 0
     assert capsys.readouterr().out == f"{prefix}data.db\n"
     assert weave_net.read(f"{prefix}data.db") == weave_net.read(str(SAMPLE))
+
+
+@pytest.mark.root
+@pytest.mark.parametrize(
+    ("command", "configured", "changes"),
+    [
+        ("hand-back", "weave", ["stop", "disable"]),
+        ("stop --hand-back", "weave", ["stop", "disable"]),
+        ("hand-back", "other", []),
+        ("hand-back --schema 1", "weave", []),
+    ],
+)
+def test_hand_back_of_the_hosts_state_stops_and_disables_the_units(command, configured, changes, tmp_path, monkeypatch):
+    shutil.copy(SAMPLE, tmp_path / "weavedata.db")
+    systemctl = Mock(side_effect=lambda verb, *_, **__: {"is-enabled": "enabled", "is-active": "active"}.get(verb, ""))
+    monkeypatch.setattr(lifecycle, "run_systemctl", systemctl)
+    monkeypatch.setattr(lifecycle, "SYSTEMD_RUN_DIR", tmp_path)
+    monkeypatch.setattr(lifecycle, "DEFAULT_RUN_DIRECTORY", lifecycle.get_run_directory())
+    monkeypatch.setattr(lifecycle, "find_db_prefix", lambda: f"{tmp_path}/{configured}")
+    monkeypatch.delenv("WEAVE_CONFIG", raising=False)
+    with namespace() as place:
+        assert within(place, lambda: main.run([*command.split(), f"--db-prefix={tmp_path}/weave"])) == 0
+    units = ("weave-docker.socket", "weave.service")
+    assert [call.args[0] for call in systemctl.mock_calls if call.args[1:] == units] == changes
 
 
 def test_hand_back_with_schema_makes_a_backup_first(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
