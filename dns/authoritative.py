@@ -226,10 +226,10 @@ class Zone:
         v4, v6 = self._v4.addresses(lower), self._v6.addresses(lower)
         apex = name == self.wire and not short
         if not v4 and not v6 and not apex:
+            if name and self.is_incomplete():
+                return build_response(query, tcp, rcode=message.SERVFAIL)
             if short:
                 return NotAuthoritative(message.NXDOMAIN)
-            if self.is_incomplete():
-                return build_response(query, tcp, rcode=message.SERVFAIL)
             rcode = message.NOERROR if name in self._ancestors else message.NXDOMAIN
             return build_response(
                 query, tcp, rcode=rcode, authoritative=True, authority=[self._build_soa_record(query.name)]

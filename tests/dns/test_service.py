@@ -5,7 +5,7 @@ import json
 from typing import Any
 
 import pytest
-from dnslib import DNSRecord
+from dnslib import RCODE, DNSRecord
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -96,6 +96,15 @@ async def test_query_after_a_restart_waits_for_the_names_of_peers(name: str, mon
         response = DNSRecord.parse(await send_query(node, make_query(name)))
         assert [str(record.rdata) for record in response.rr] == ["10.32.0.2"]
         assert node.service.has_gossip
+
+
+@pytest.mark.parametrize("name", ["db", "db.weave.local"])
+async def test_name_is_not_denied_while_those_of_peers_are_missing(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("dns.service._GOSSIP_WAIT_S", 0.01)
+    async with serving() as node:
+        assert DNSRecord.parse(await send_query(node, make_query(name))).header.rcode == RCODE.NXDOMAIN
+        node.service.zone.is_incomplete = lambda: True
+        assert DNSRecord.parse(await send_query(node, make_query(name))).header.rcode == RCODE.SERVFAIL
 
 
 async def test_known_and_foreign_names_do_not_wait_for_gossip() -> None:
