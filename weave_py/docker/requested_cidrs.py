@@ -39,6 +39,9 @@ def find_requested_addresses(
     subnet, as those of Weave Net's proxy always do. `warn` gets the reason why a mark is ignored.
     """
     marks, image_marks = _find_marks(container), set(_find_marks(image))
+    if is_from_proxy := _was_created_by_proxy(container):
+        # The proxy has honoured the image's variable, so the container must stay in that subnet.
+        image_marks = {(name, text) for name, text in image_marks if name != VARIABLE}
     user_marks = [mark for mark in marks if mark not in image_marks]
     name, text = (user_marks or marks or [("", "")])[-1]
     if text.strip() == _NONE:
@@ -50,7 +53,7 @@ def find_requested_addresses(
             warn(f"{name} is ignored outside the networks bridge and none: in compose, add network_mode: bridge")
         return ()
     if not user_marks:
-        return (_DEFAULT,) if attach_all or _was_created_by_proxy(container) else ()
+        return (_DEFAULT,) if attach_all or is_from_proxy else ()
     return _parse_mark(name, text)
 
 

@@ -73,7 +73,7 @@ def test_label_of_the_user_takes_precedence_over_the_variable_of_the_image():
 def test_container_of_weave_nets_proxy_needs_no_mark(variables, entry_point, mounts, wanted):
     document = container(*variables)
     document["Config"]["Entrypoint"], document["HostConfig"]["Binds"] = entry_point, mounts
-    assert decide(document) == (wanted, "")
+    assert decide(document) == decide(document, container(*variables)) == (wanted, "")
 
 
 def test_image_may_opt_out():
