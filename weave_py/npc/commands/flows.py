@@ -291,8 +291,9 @@ def _learn_policies(namespace: str, seconds: float, options: FlowOptions) -> int
     enforced = contents[namespace]["enforced"]
     controllers, unseen = _fetch_selectors(contents)
     pod_networks = list(map(ip_network, send_request({"ask": "networks"})))
-    hidden = _fetch_hidden_clients({namespace}, records, seconds, secrets.randbits(48))
-    records = [one for one in records if not one.may_be_probes]
+    nonce = secrets.randbits(48)
+    hidden = _fetch_hidden_clients({namespace}, records, seconds, nonce)
+    records = _omit_calls_without_endpoints([one for one in records if not one.may_be_probes], nonce)
     policies = learning.learn_policies(namespace, records, present, enforced, controllers, pod_networks)
     if not records and not contents[namespace]["workloads"]:
         raise CliError(f"the namespace {namespace} has neither pods nor observed flows")

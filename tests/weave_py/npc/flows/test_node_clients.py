@@ -182,6 +182,14 @@ def test_call_to_a_service_without_endpoints_cannot_break(
     assert run_command(monkeypatch, model, records, "try", str(file), service={"clusterIPs": ["10.96.0.10"]}) == code
 
 
+def test_call_to_a_service_without_endpoints_is_not_learned(monkeypatch, capsys):
+    records = [make_record("shop/web", destination) for destination in ("10.96.0.10", "203.0.113.9")]
+    model = make_cluster(make_pod("shop/web", WEB))
+    run_command(monkeypatch, model, records, "learn", "shop", service={"clusterIPs": ["10.96.0.10"]})
+    output = capsys.readouterr().out
+    assert "203.0.113.9" in output and "10.96.0.10" not in output
+
+
 @pytest.mark.parametrize(
     ("sources", "port", "service", "is_named"),
     [
