@@ -71,7 +71,6 @@ def test_added_node_is_dialled_and_deleted_node_is_reclaimed(kube: Kube, reboots
     del kube.testbed.routers[3]
     kube.testbed.await_links(mesh_links(2))
     kube.api.objects.remove("nodes", node(3))
-    # If the peer still counted as connected at the first attempt, reclaiming is retried after one or two minutes.
     wait_until("host 3 is no longer listed", lambda: peer_name(3) not in kube.listed(), 180)
     await_one_ring(kube.testbed)
     assert set(owners(kube.testbed.routers[1])) == {1, 2}
