@@ -20,6 +20,8 @@ from weave_py.runtime.errors import StartError
 from weave_py.runtime.metrics import MetricFamily, list_families
 
 _HTTP_STOP_TIMEOUT_S = 2.0
+# After a pause of zero, a scrape would go on before the tasks that peers' messages have woken.
+_SCRAPE_PAUSE_S = 0.01
 # A large mesh has thousands of series. With one thread, the counters get their readings in order.
 _RENDERER = ThreadPoolExecutor(1)
 
@@ -45,7 +47,7 @@ class ApiBackend(NamedTuple):
     async def metrics(self) -> bytes:
         report = self.report(lists=False)
         # Both steps take time for each link, so peers are served in between.
-        await asyncio.sleep(0)
+        await asyncio.sleep(_SCRAPE_PAUSE_S)
         families = list(list_families(report, self.list_metrics()))
         # The rendering can reuse its megabytes.
         del report
