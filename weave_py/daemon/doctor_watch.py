@@ -34,6 +34,8 @@ _FIRST_ROUND_S = 30.0
 _RECHECK_S = 15.0
 _ROUNDS_TO_CONFIRM = 2
 _MAX_SKIPPED_ROUNDS = 9
+# All heartbeats of a large mesh arrive at an aligned tick. A round at that moment would add its stall to theirs.
+_TICK_OFFSET_S = 2.5
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -100,7 +102,7 @@ class DoctorWatch:
         for _ in range(min(interval_scale(before[0][1]) ** 2 - 1, _MAX_SKIPPED_ROUNDS)):
             if self._tracked or (self._mesh(), self._symptoms()) != before:
                 break
-            await asyncio.sleep(until_aligned_tick(_INTERVAL_S, time.time()))
+            await asyncio.sleep(until_aligned_tick(_INTERVAL_S, time.time() - _TICK_OFFSET_S))
             if read_version() != version:
                 break
 
