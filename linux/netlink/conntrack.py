@@ -41,7 +41,7 @@ _ADDRESS_SIZES: dict[int, int] = {socket.AF_INET: 4, socket.AF_INET6: 16}
 _TUPLE_LENGTH, _SOURCE = 4 if sys.byteorder == "little" else 5, 16
 # The length of a tuple with ports and without a zone. For a message with such tuples, these layouts give its size and
 # type, that length, and the two sources.
-_USUAL_LENGTH4, _USUAL_LENGTH6 = 52, 76
+_USUAL_LENGTHS = _USUAL_LENGTH4, _USUAL_LENGTH6 = 52, 76
 _SOURCES4, _SOURCES6 = struct.Struct("=IH14xH10x4s48x4s"), struct.Struct("=IH14xH10x16s60x16s")
 _CTA_FILTER, _FILTER_BY_SOURCE = 25, 0x01
 # The kernel walks its table twice for each address. Beyond this number, one dump of all entries is faster.
@@ -233,7 +233,7 @@ def _drop_other_entries(addresses: Container[bytes], datagram: bytes) -> bytes:
             break
         if length == _USUAL_LENGTH6:
             _, _, _, client, server = _SOURCES6.unpack_from(datagram, offset)
-        if client in addresses or server in addresses or _USUAL_LENGTH4 != length != _USUAL_LENGTH6:
+        if client in addresses or server in addresses or length not in _USUAL_LENGTHS:
             kept.append(datagram[offset : offset + size])
         offset += size
     return b"".join(kept) + datagram[offset:]
