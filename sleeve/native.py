@@ -311,7 +311,7 @@ class NativePath:
     """The packet path in C (`sleeve.path.PacketPath`). Binds its UDP port; raises OSError if it is taken."""
 
     name = "native"
-    cipher = AEGIS if lib.core_enable_aegis(ffi.NULL, ffi.NULL) else ""
+    cipher = AEGIS if lib.core_has_aes_instructions() else ""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, ourself: PeerName, host: str, port: int) -> None:
         self._loop = loop

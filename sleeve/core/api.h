@@ -81,8 +81,10 @@ typedef int aegis_encrypt_function(
 typedef int aegis_decrypt_function(
     uint8_t *plain, unsigned long long *plain_size, uint8_t *unused, const uint8_t *ciphertext, unsigned long long size,
     const uint8_t *associated, unsigned long long associated_size, const uint8_t *nonce, const uint8_t *key);
-/* Returns whether this processor can use AEGIS-256. The functions may be NULL until a session encrypts with it. */
-int core_enable_aegis(aegis_encrypt_function *, aegis_decrypt_function *);
+/* Whether libsodium uses the processor's AES instructions. Without them, AEGIS is slower than secretbox. */
+int core_has_aes_instructions(void);
+/* Call once, before any session encrypts with `aegis`. */
+void core_enable_aegis(aegis_encrypt_function *, aegis_decrypt_function *);
 /* `uid` identifies the connection. Heartbeats that carry it are accepted from any address. */
 session *session_new(
     core *, uint32_t serial, uint64_t peer, uint64_t uid, const uint8_t *key, int outbound, int aegis);

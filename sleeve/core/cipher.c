@@ -19,21 +19,19 @@
 static aegis_encrypt_function *aegis_encrypt;
 static aegis_decrypt_function *aegis_decrypt;
 
-/* Whether libsodium uses the processor's AES instructions. Without them, AEGIS is slower than secretbox. */
-static bool has_aes_instructions(void)
+int core_has_aes_instructions(void)
 {
 #ifdef __aarch64__
-    return getauxval(AT_HWCAP) & HWCAP_AES;
+    return (getauxval(AT_HWCAP) & HWCAP_AES) != 0;
 #else
     return sodium_init() >= 0 && sodium_runtime_has_aesni() && sodium_runtime_has_avx();
 #endif
 }
 
-int core_enable_aegis(aegis_encrypt_function *encrypt, aegis_decrypt_function *decrypt)
+void core_enable_aegis(aegis_encrypt_function *encrypt, aegis_decrypt_function *decrypt)
 {
     aegis_encrypt = encrypt;
     aegis_decrypt = decrypt;
-    return has_aes_instructions();
 }
 
 session_keys cipher_keys(const session *s, const uint8_t key[32])
