@@ -13,6 +13,7 @@ from dataclasses import replace
 from fnmatch import fnmatch
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -24,6 +25,7 @@ from tests.weave_py.bridge.iptables import NATIVE, iptables, works
 from tests.weave_py.runtime import captures
 from weave_py.addresses.problems import find_ring_problems
 from weave_py.bridge.problems import devices, firewall, inet6
+from weave_py.daemon import doctor_watch
 from weave_py.daemon.checks import CHECKS, SUBJECTS
 from weave_py.daemon.doctor_watch import DoctorWatch
 from weave_py.daemon.examine import CheckResult, apply_fixes, build_document, format_document, run_checks
@@ -388,6 +390,15 @@ def test_finding_is_confirmed_and_resolved_after_two_rounds(caplog: pytest.LogCa
     found_at, gone_at = caplog.messages
     assert found_at.startswith("Found: 2048 KiB are free on the disk of /s; remedy: free some space")
     assert gone_at == "Resolved: 1024 KiB are free on the disk of /s"
+
+
+async def test_skipped_rounds_of_a_large_mesh_end_between_its_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
+    now, sleep = 617.0, AsyncMock()
+    monkeypatch.setattr(doctor_watch, "asyncio", Mock(sleep=sleep))
+    monkeypatch.setattr(doctor_watch, "time", Mock(time=lambda: now))
+    watch = DoctorWatch(CheckedHost, lambda: (0, 500), tuple, logging.getLogger("test"))
+    await watch._skip_idle_rounds(lambda: "changed", "before")
+    assert 1 < (now + sleep.call_args.args[0]) % 5 < 4
 
 
 def test_flapping_finding_is_confirmed() -> None:
