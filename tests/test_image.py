@@ -123,7 +123,11 @@ def test_rollback_adds_one_init_container_to_weave_nets_manifest(tmp_path: Path)
     assert rendered["spec"]["updateStrategy"] == {"type": "OnDelete"}
     assert [one["image"] for one in added] == [f"weave-py:{__version__}"]
     assert [one["name"] for one in spec["initContainers"]] == ["weave-hand-back", "weave-init"]
-    assert {one["image"] for one in spec["containers"]} == {"weave-kube:2.8.1"}
+    assert [(one["name"], one["image"]) for one in spec["containers"]] == [
+        ("weave", "weave-kube:2.8.1"),
+        ("weave-hand-back-policy", f"weave-py:{__version__}"),
+        ("weave-npc", "weave-kube:2.8.1"),
+    ]
 
 
 def test_overlap_patch_probes_the_status_address_of_the_waiting_pod() -> None:

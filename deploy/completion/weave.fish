@@ -84,6 +84,7 @@ complete -c weave -n '__fish_seen_subcommand_from launch' -a '(weave status targ
 complete -c weave -n __fish_use_subcommand -a stop -d 'stop the router; containers keep their addresses, and the kernel keeps forwarding'
 complete -c weave -n '__fish_seen_subcommand_from stop' -l hand-back -d 'prepare state and host for a rollback to Weave Net 2.8'
 complete -c weave -n '__fish_seen_subcommand_from stop' -l db-prefix -d 'with --hand-back: the state file is PREFIXdata.sqlite'
+complete -c weave -n '__fish_seen_subcommand_from stop' -l keep-policy -d 'with --hand-back: keep weave-npc"s rules, until "weave npc clear"'
 complete -c weave -n __fish_use_subcommand -a reset -d 'leave the mesh: give addresses to a peer, stop the router, remove bridge, interfaces, rules and state'
 complete -c weave -n '__fish_seen_subcommand_from reset' -l force -d 'clean up even if no router runs; then run "weave rmpeer" on another host'
 complete -c weave -n '__fish_seen_subcommand_from reset' -l db-prefix -d 'the state file is PREFIXdata.sqlite'

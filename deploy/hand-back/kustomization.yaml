@@ -1,5 +1,6 @@
 # Rollback to Weave Net 2.8 (docs/migrate.md). Save its manifest beside this file as weave-net.yaml. The patch adds
-# a weave_py init container, which converts the state and the node for Weave Net.
+# a weave_py init container, which converts the state and the node for Weave Net. Our rules for network policy stay
+# in force until Weave Net has written its own, and a further container then removes them.
 resources: [weave-net.yaml]
 images:
   - {name: weave-py, newName: weave-py, newTag: 0.3.0}
@@ -22,7 +23,7 @@ patches:
                   - sh
                   - -ec
                   - |
-                    weave stop --hand-back --db-prefix /weavedb/weave-net
+                    weave stop --hand-back --keep-policy --db-prefix /weavedb/weave-net
                     file=/host/etc/cni/net.d/10-weave.conflist
                     if [ -e $file ] && ! grep -Eq '"cniVersion"\s*:\s*"0\.[123]\.0"' $file; then
                       mv -v $file $file.before
@@ -43,6 +44,10 @@ patches:
                       export WEAVE_NO_FASTDP=1
                     fi
                     exec /home/weave/launch.sh
+              - name: weave-hand-back-policy
+                image: weave-py
+                command: [weave-kube, hand-back-policy]
+                securityContext: {privileged: true}
             volumes:
               - {name: hand-back-netns, hostPath: {path: /run/netns, type: DirectoryOrCreate}}
               - {name: hand-back-cni-conf, hostPath: {path: /etc/cni/net.d, type: DirectoryOrCreate}}

@@ -117,6 +117,7 @@ _ROUTER = (
         options=(
             CommandOption("--hand-back", "prepare state and host for a rollback to Weave Net 2.8", keyword="rollback"),
             CommandOption("--db-prefix", f"with --hand-back: {_STATE_FILE}", "prefix"),
+            CommandOption("--keep-policy", "with --hand-back: keep weave-npc's rules, until 'weave npc clear'"),
         ),
         examples=("weave stop",),
     ),

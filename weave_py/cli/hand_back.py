@@ -75,17 +75,19 @@ def _write_state(db_prefix: str, schema: str = "") -> None:
         raise CliError(str(error)) from error
 
 
-def stop(*, rollback: bool = False, db_prefix: str | None = None) -> int:
+def stop(*, rollback: bool = False, db_prefix: str | None = None, keep_policy: bool = False) -> int:
     if rollback:
-        _stop_and_roll_back(db_prefix or lifecycle.find_db_prefix())
+        _stop_and_roll_back(db_prefix or lifecycle.find_db_prefix(), keeps_policy=keep_policy)
     elif db_prefix is not None:
         raise SynopsisError("--db-prefix needs --hand-back")
+    elif keep_policy:
+        raise SynopsisError("--keep-policy needs --hand-back")
     else:
         lifecycle.stop_router()
     return 0
 
 
-def _stop_and_roll_back(db_prefix: str) -> None:
+def _stop_and_roll_back(db_prefix: str, *, keeps_policy: bool) -> None:
     """Stop the router, then prepare state and host for Weave Net. Containers keep their interfaces and addresses."""
     lifecycle.check_stoppable()
     _require_state(db_prefix)
@@ -93,7 +95,7 @@ def _stop_and_roll_back(db_prefix: str) -> None:
     bridge, completed = _begin_host_rollback()
     lifecycle.stop_router()
     _write_state(db_prefix)
-    for line in _finish_host_rollback(bridge, completed):
+    for line in _finish_host_rollback(bridge, completed, keeps_policy=keeps_policy):
         print(line)
     _disable_service()
 
@@ -118,10 +120,10 @@ def _begin_host_rollback() -> tuple[str, "OffloadResult"]:
     return bridge, run_as_root(lambda: disable_container_offloads(bridge))
 
 
-def _finish_host_rollback(bridge: str, completed: "OffloadResult") -> list[str]:
+def _finish_host_rollback(bridge: str, completed: "OffloadResult", *, keeps_policy: bool = False) -> list[str]:
     """Remove the stopped router's data path and encryption. Return all changes, including the `completed` ones."""
     from weave_py.daemon.hand_back import hand_back
     from weave_py.links.datapaths.encryption import remove_encryption
 
-    changes = run_as_root(lambda: hand_back(bridge, before=completed))
+    changes = run_as_root(lambda: hand_back(bridge, before=completed, keeps_policy=keeps_policy))
     return [*changes, *(f"removed {name}" for name in run_as_root(remove_encryption))]

@@ -50,7 +50,7 @@ def has_abandoned_data_path() -> bool:
     return rules.has_rules() or any(external.is_ours(link, None) or per_peer.is_per_peer_vxlan(link) for link in links)
 
 
-def hand_back(bridge: str, before: OffloadResult | None = None) -> list[str]:
+def hand_back(bridge: str, before: OffloadResult | None = None, *, keeps_policy: bool = False) -> list[str]:
     """Finish the rollback, with no router running. Return a report of what was done and is left. Raises HostError.
 
     `before` is the result of `disable_container_offloads`, if that was called. It is called again if there are new
@@ -71,6 +71,7 @@ def hand_back(bridge: str, before: OffloadResult | None = None) -> list[str]:
         *devices,
         *labels,
         *rules.remove_rules(),
+        *(() if keeps_policy else rules.remove_policy_rules()),
     )
     if before is None or not _list_container_ports(bridge) <= before.ports:
         before = disable_container_offloads(bridge)

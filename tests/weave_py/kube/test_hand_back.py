@@ -1,7 +1,10 @@
 """Rollback to Weave Net on a cluster: its saved DaemonSet, as deploy/hand-back patches it."""
 
+import logging
+import os
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -9,9 +12,14 @@ import pytest
 import yaml
 
 from lab.net import inside, run
-from tests.namespaces import namespace
+from lab.router import wait_until
+from linux.nft.own_tables import POLICY
+from tests.namespaces import namespace, within
+from tests.weave_py.bridge.iptables import iptables, works
 from tests.weave_py.kube.api_server import serving
 from tests.weave_py.kube.kubectl import KUBECTL
+from weave_py.kubernetes.policy_hand_back import hand_back_policy
+from weave_py.store.store import Store
 
 pytestmark = [
     pytest.mark.release,
@@ -59,7 +67,7 @@ def test_fastdp_is_off_only_for_a_bridge_without_datapath(
     patched: dict[str, Any], devices: list[str], value: str
 ) -> None:
     """After a reboot, Weave Net must create the type of bridge that it accepts under the operator's own manifest."""
-    [container] = patched["spec"]["template"]["spec"]["containers"]
+    container, _ = patched["spec"]["template"]["spec"]["containers"]
     *shell, script = container["command"]
     asked = script.replace("exec /home/weave/launch.sh", 'echo "no fastdp: $WEAVE_NO_FASTDP"')
     assert asked != script
@@ -82,3 +90,45 @@ def test_configuration_that_weave_net_refuses_is_moved_aside(
     for _ in range(2):
         run(*shell, "weave() { :; }\n" + script.replace("/host/etc/cni/net.d", str(directory)))
         assert [path.name for path in directory.iterdir()] == [name]
+
+
+def test_policy_rules_outlast_the_init_container_until_weave_net_runs(patched: dict[str, Any], tmp_path: Path) -> None:
+    pod = patched["spec"]["template"]["spec"]
+    *shell, script = pod["initContainers"][0]["command"]
+    Store(f"{tmp_path}/weave-net").close()
+    variables = ("env", f"PATH={Path(sys.executable).parent}:{os.environ['PATH']}", f"WEAVE_RUN_DIR={tmp_path}")
+    with namespace() as host:
+        run(*inside(host, "nft", "add", "table", "inet", POLICY.name))
+        run(*inside(host, *variables, *shell, script.replace("/weavedb", str(tmp_path))))
+        assert within(host, POLICY.exists)
+        with subprocess.Popen(inside(host, *variables, *pod["containers"][1]["command"])) as container:
+            try:
+                iptables(host, "iptables-nft", "-N", "WEAVE-CANARY")
+                wait_until("the rules are removed", lambda: not within(host, POLICY.exists), timeout=120)
+                with pytest.raises(subprocess.TimeoutExpired):
+                    container.wait(1)
+            finally:
+                container.terminate()
+
+
+@pytest.mark.parametrize("program", ["iptables-nft", "iptables-legacy"])
+@pytest.mark.parametrize(
+    "chains",
+    ["NPC CANARY NPC-EGRESS-DEFAULT", "NPC NPC-EGRESS-DEFAULT CANARY", "EXPOSE CANARY"],
+    ids=["router first", "controller first", "no controller"],
+)
+def test_policy_rules_are_removed_only_after_all_of_weave_net_has_started(program: str, chains: str) -> None:
+    pending, pauses = chains.split(), []
+
+    def create_next_chain(seconds: float) -> None:
+        assert POLICY.exists() and len(pauses) < 10
+        pauses.append(seconds)
+        if pending:
+            iptables(host, program, "-N", f"WEAVE-{pending.pop(0)}")
+
+    with namespace() as host:
+        works(host, program)
+        run(*inside(host, "nft", "add", "table", "inet", POLICY.name))
+        within(host, lambda: hand_back_policy(logging.getLogger("test"), create_next_chain))
+        assert not within(host, POLICY.exists)
+    assert pauses == [*(1 for _ in chains.split()), 10]

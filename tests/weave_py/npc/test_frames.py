@@ -36,7 +36,7 @@ from tests.weave_py.npc.frames import (
 )
 from tests.weave_py.npc.nodes_kernel import Node
 from tests.weave_py.npc.site import BRIDGE, Probe, Site
-from weave_py.bridge.firewall.rules import remove_rules
+from weave_py.bridge.firewall.rules import remove_policy_rules
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import Hook
 from weave_py.npc.model.cluster import Model
@@ -433,4 +433,4 @@ def test_daemon_reports_tagged_frames_and_restores_the_table(place: Site) -> Non
             run(*inside(place.hosts["n1"], "nft", "delete", "table", "bridge", "weave_npc"))
             wait_until("the table is restored", lambda: not find_tagged(place, NEAR[0], DB[0], TAGS), 30)
             daemon.stop()
-            assert "table bridge weave_npc" in place.on_host("n1", remove_rules)
+            assert "table bridge weave_npc" in place.on_host("n1", remove_policy_rules)

@@ -217,11 +217,17 @@ def has_rules() -> bool:
         return False
 
 
+def remove_policy_rules() -> list[str]:
+    """Delete weave-npc's tables, and return their names. Raises HostError."""
+    with _as_rules_error("remove"):
+        return [str(table) for table in list_declared(POLICY.name) if table.remove()]
+
+
 def remove_rules() -> list[str]:
-    """Delete all our rules, also from other programs' chains, and return their names. Raises HostError."""
+    """Delete the router's rules, also from other programs' chains, and return their names. Raises HostError."""
     with _as_rules_error("remove"):
         isolated_subnets.remove_routes()
-        removed = [str(table) for table in (FIREWALL, *list_declared(POLICY.name)) if table.remove()]
+        removed = [str(FIREWALL)] if FIREWALL.remove() else []
         if forward_chain.ensure_accepts(()):
             removed.append(f"rules of {forward_chain.TABLE} {forward_chain.CHAIN}")
         if forward_chain.ensure_dns_accepts(()):
