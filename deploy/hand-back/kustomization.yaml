@@ -3,7 +3,7 @@
 # in force until Weave Net has written its own, and a further container then removes them.
 resources: [weave-net.yaml]
 images:
-  - {name: weave-py, newName: weave-py, newTag: 0.3.0}
+  - {name: weave-py, newName: weave-py, newTag: 0.4.0}
 patches:
   - target: {kind: DaemonSet, name: weave-net}
     patch: |
