@@ -47,6 +47,9 @@ patches:
               - name: weave-hand-back-policy
                 image: weave-py
                 command: [weave-kube, hand-back-policy]
+                readinessProbe:
+                  exec: {command: [sh, -c, "! nft --terse list table inet weave_npc >/dev/null"]}
+                  timeoutSeconds: 10
                 securityContext: {privileged: true}
             volumes:
               - {name: hand-back-netns, hostPath: {path: /run/netns, type: DirectoryOrCreate}}

@@ -42,8 +42,11 @@ def hand_back_policy(log: logging.Logger, sleep: Callable[[float], None]) -> Non
     log.info("Waiting for Weave Net's packet rules")
     while not _has_weave_net_started():
         sleep(_POLL_INTERVAL_S)
-    sleep(_CONTROLLER_SYNC_S)
-    log.info("Weave Net has started; removed %s", ", ".join(remove_policy_rules()) or "nothing")
+    try:
+        sleep(_CONTROLLER_SYNC_S)
+    finally:
+        # SIGTERM ends the wait, and the next pod may lack this container.
+        log.info("Weave Net has started; removed %s", ", ".join(remove_policy_rules()) or "nothing")
 
 
 def _has_weave_net_started() -> bool:

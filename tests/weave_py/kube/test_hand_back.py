@@ -100,11 +100,13 @@ def test_policy_rules_outlast_the_init_container_until_weave_net_runs(patched: d
     with namespace() as host:
         run(*inside(host, "nft", "add", "table", "inet", POLICY.name))
         run(*inside(host, *variables, *shell, script.replace("/weavedb", str(tmp_path))))
-        assert within(host, POLICY.exists)
+        probe = inside(host, *pod["containers"][1]["readinessProbe"]["exec"]["command"])
+        assert within(host, POLICY.exists) and subprocess.call(probe) == 1
         with subprocess.Popen(inside(host, *variables, *pod["containers"][1]["command"])) as container:
             try:
                 iptables(host, "iptables-nft", "-N", "WEAVE-CANARY")
                 wait_until("the rules are removed", lambda: not within(host, POLICY.exists), timeout=120)
+                assert subprocess.call(probe) == 0
                 with pytest.raises(subprocess.TimeoutExpired):
                     container.wait(1)
             finally:
@@ -132,3 +134,17 @@ def test_policy_rules_are_removed_only_after_all_of_weave_net_has_started(progra
         within(host, lambda: hand_back_policy(logging.getLogger("test"), create_next_chain))
         assert not within(host, POLICY.exists)
     assert pauses == [*(1 for _ in chains.split()), 10]
+
+
+@pytest.mark.parametrize("has_started", [False, True])
+def test_deleted_pod_leaves_the_policy_rules_only_if_weave_net_has_not_started(has_started: bool) -> None:
+    def terminate_while_waiting() -> None:
+        with pytest.raises(SystemExit):
+            hand_back_policy(logging.getLogger("test"), sys.exit)
+
+    with namespace() as host:
+        run(*inside(host, "nft", "add", "table", "inet", POLICY.name))
+        if has_started:
+            iptables(host, "iptables-nft", "-N", "WEAVE-CANARY")
+        within(host, terminate_while_waiting)
+        assert within(host, POLICY.exists) != has_started
