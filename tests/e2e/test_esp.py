@@ -182,11 +182,17 @@ def test_encrypted_flow_survives_a_killed_router() -> None:
 
 
 def test_flushed_xfrm_state_is_restored_without_leaking_plaintext() -> None:
+    def flush_and_send() -> bool:
+        for what in ("state", "policy"):
+            ip(testbed, 1, "xfrm", what, "flush")
+        send_marked(attached[1], attached[2], "10.32.0.2")
+        return bool(fastdp(testbed, 1)["Drops"]["clear-out"])
+
     with cluster(fastdp=True) as testbed:
         attached = start_encrypted(testbed, 2)
         with capture_packets(testbed.underlay, 1, MARK) as wire:
-            for what in ("state", "policy"):
-                ip(testbed, 1, "xfrm", what, "flush")
+            # The router's periodic check can restore the policy before the first datagram is sent.
+            wait_until("the rules drop a packet that has no policy", flush_and_send, BACK)
             for _ in range(10):
                 send_marked(attached[1], attached[2], "10.32.0.2")
             # New keys arrive so quickly that polling may miss the gap, so the number of path changes is checked.
@@ -194,7 +200,6 @@ def test_flushed_xfrm_state_is_restored_without_leaking_plaintext() -> None:
             wait_until("both ends return to fastdp", lambda: all_fast(testbed), 2 * BACK)
             assert ping(attached[1], "10.32.0.2")
         assert wire.clear == 0 and wire.marked == 0, wire.first
-        assert fastdp(testbed, 1)["Drops"]["clear-out"] > 0
 
 
 def test_removed_table_and_policy_are_restored() -> None:
