@@ -31,11 +31,11 @@ kinds = (".conf", ".conflist", ".json")
 first = min(path for path in pathlib.Path("/etc/cni/net.d").iterdir() if path.suffix in kinds)
 network, result = json.loads(first.read_text()), None
 cni = {"CNI_COMMAND": "ADD", "CNI_CONTAINERID": sys.argv[1], "CNI_NETNS": "/run/netns/" + sys.argv[1]}
-environment = {**os.environ, **cni, "CNI_IFNAME": "eth0", "CNI_PATH": "/opt/cni/bin"}
+environment = {**os.environ, **cni, "CNI_IFNAME": "eth0", "CNI_PATH": "/usr/lib/cni"}
 for plugin in network["plugins"]:
     given = {**plugin, "name": network["name"], "cniVersion": network["cniVersion"], "prevResult": result}
     text = json.dumps({key: value for key, value in given.items() if value is not None})
-    command = ["/opt/cni/bin/" + plugin["type"]]
+    command = ["/usr/lib/cni/" + plugin["type"]]
     done = subprocess.run(command, input=text, capture_output=True, text=True, env=environment)
     if done.returncode:
         sys.exit(done.stdout + done.stderr)
@@ -51,7 +51,8 @@ def host() -> Iterator[Machine]:
     unpacked = run("script/debian-release", "bookworm", "containernetworking-plugins", timeout=600).strip()
     with machine() as instance:
         instance.install()
-        shutil.copytree(f"{unpacked}/root/usr/lib/cni", instance.root / "opt/cni/bin")
+        # The machine has Debian's containerd, which looks for plugins in this directory.
+        shutil.copytree(f"{unpacked}/root/usr/lib/cni", instance.root / "usr/lib/cni")
         (instance.root / "etc/cni/net.d").mkdir(parents=True)
         (instance.root / "etc/cni/net.d/10-flannel.conflist").write_text(FLANNEL)
         instance.boot()

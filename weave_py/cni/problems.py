@@ -31,6 +31,7 @@ _REPLACE_IN_POD = "kubectl -n kube-system set env daemonset/weave-net -c weave-i
 _RESET_FILE = "replace the file by the default, which has no other plugins: mv {path} {path}.old; then run: {setup}"
 # It lies beside the plugin, where the uninstallation of every release removes it.
 _RECORD = "weave-init.json"
+_DEBIAN_PORTMAP = "/usr/lib/cni/portmap"
 _CAPABILITY_EFFECTS = {
     POD_ANNOTATIONS: "the annotations weave.works/... of pods have no effect",
     "bandwidth": "weave-net does not limit the bandwidth of pods",
@@ -72,8 +73,8 @@ PORTMAP_MISSING = ProblemType(
     "pods",
     Severity.WARNING,
     "{subject} is missing: pods with host ports do not start",
-    "install the CNI plugins there; on Debian and Ubuntu: apt-get install -y containernetworking-plugins && "
-    "install /usr/lib/cni/portmap {subject}; then run: {setup}",
+    "install the CNI plugins there; on Debian and Ubuntu: apt-get install -y containernetworking-plugins{copy}; "
+    "then run: {setup}",
 )
 CHAINED_PLUGIN_MISSING = ProblemType(
     "chained-plugin-missing",
@@ -191,7 +192,9 @@ def _check_location(
     if not all((location.plugins / name).exists() for name in own):
         yield CNI_PLUGIN_MISSING.describe(name_on_node(location.plugins), setup=setup)
     if PORTMAP_SHIM in types and not has_plugin(PORTMAP):
-        yield PORTMAP_MISSING.describe(name_on_node(location.plugins / PORTMAP), setup=setup)
+        wanted = name_on_node(location.plugins / PORTMAP)
+        copy = "" if wanted == _DEBIAN_PORTMAP else f" && install {_DEBIAN_PORTMAP} {wanted}"
+        yield PORTMAP_MISSING.describe(wanted, copy=copy, setup=setup)
     for name in sorted(types - own):
         if not has_plugin(name):
             yield CHAINED_PLUGIN_MISSING.describe(name, path=name_on_node(path), setup=setup)

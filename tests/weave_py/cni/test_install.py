@@ -152,6 +152,17 @@ def test_missing_portmap_is_reported(tmp_path: Path) -> None:
     assert list(list_problems(tmp_path)) == ["portmap-missing"]
 
 
+@pytest.mark.parametrize(
+    ("directory", "copy"),
+    [("usr/lib/cni", ""), ("opt/cni/bin", " && install /usr/lib/cni/portmap /opt/cni/bin/portmap")],
+)
+def test_remedy_copies_debians_portmap_only_to_another_directory(tmp_path: Path, directory: str, copy: str) -> None:
+    locations = [CniDirectories(tmp_path / directory, tmp_path)]
+    install_all(locations, "1.2", None, root=tmp_path)
+    (finding,) = find_install_problems(locations, tmp_path, in_pod=True)
+    assert f"containernetworking-plugins{copy}; then run" in finding.remedy
+
+
 # As each network writes it; an old cluster of kubenet's kind has a single plugin.
 LEFT = {
     "10-flannel.conflist": ((ROOT / "cni/10-flannel.conflist").read_text(), "the network 'cbr0' of bridge"),
