@@ -69,6 +69,9 @@ def pytest_sessionstart(session: pytest.Session) -> None:
         reset_environment()
         os.umask(0o022)
         session.config.add_cleanup(enter_sandbox())
+    else:
+        # Legacy iptables has one lock for all network namespaces, and without -w it may fail if that is taken.
+        os.environ["XTABLES_LOCKFILE"] = f"/run/xtables-{session.config.workerinput['workerid']}.lock"
 
 
 @pytest.hookimpl(wrapper=True)

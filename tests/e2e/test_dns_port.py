@@ -136,7 +136,7 @@ def test_names_survive_a_reload_of_nftables(site, reload):
     wait_until("names resolve", lambda: site.query() == site.query(tcp=True) == OF_MESH, 30)
 
 
-@pytest.mark.parametrize("iptables", ["iptables-nft", "iptables-legacy"])
+@pytest.mark.parametrize("iptables", ["iptables-nft", "iptables-legacy -w 5"])
 def test_queries_pass_the_policy_of_iptables_but_not_a_rule(site, iptables):
     site.run(f"{iptables} -A INPUT -i lo -j ACCEPT")
     router = site.start()
