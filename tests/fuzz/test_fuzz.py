@@ -43,17 +43,13 @@ def test_c_extension_and_python_agree_on_fuzzed_input(flag: str, tmp_path: Path)
 
 @pytest.mark.release
 @NO_ATHERIS
-@pytest.mark.parametrize(
-    "flag",
-    [
-        "-runs=5000",
-        pytest.param("-max_total_time=300", marks=[pytest.mark.release, pytest.mark.timeout(600)]),
-    ],
-)
+@pytest.mark.timeout(1500)
+@pytest.mark.parametrize("flag", ["-runs=5000", "-max_total_time=300"])
 def test_parsers_raise_only_their_own_errors_and_have_linear_cost(flag: str, tmp_path: Path) -> None:
-    command = [sys.executable, "-m", "tests.fuzz.fuzz_bytes", flag, f"-artifact_prefix={tmp_path}/"]
+    """libFuzzer limits the time of each input. Instrumenting the modules beforehand takes minutes on a busy machine."""
+    command = [sys.executable, "-m", "tests.fuzz.fuzz_bytes", flag, "-timeout=60", f"-artifact_prefix={tmp_path}/"]
     environment = {**os.environ, "TMPDIR": str(tmp_path)}
-    done = subprocess.run(command, capture_output=True, text=True, timeout=500, check=False, cwd=ROOT, env=environment)
+    done = subprocess.run(command, capture_output=True, text=True, check=False, cwd=ROOT, env=environment)
     assert done.returncode == 0, done.stderr[-3000:]
 
 
