@@ -41,7 +41,8 @@ def test_join_and_loss_of_a_tenth_of_peers_reach_every_router(count: int) -> Non
     assert min(degrees) >= DEGREE - 2
     assert sorted(degrees)[count // 2] <= 2 * DEGREE
     network.add(count + 1, mesh_degree=DEGREE, conn_limit=0).connect([network.nodes[1]])
-    assert network.clock.run(KNOWN_WITHIN, network.agree)
+    # The new router dials its neighbours in rounds, and all topologies are equal only briefly between two of them.
+    assert network.clock.run(KNOWN_WITHIN, network.agree, check=0.02)
     network.clock.run(40)
     for number in network.rng.sample(sorted(network.nodes), count // 10):
         network.nodes[number].die()
