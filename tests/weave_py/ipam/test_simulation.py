@@ -13,6 +13,8 @@ from tests.weave_py.ipam.world import INITS, World
 
 NORMAL_STEPS = effort(20_000, 3000)
 LONG_STEPS = 1_000_000
+# The long run is divided into cases, so that the cores share it.
+SHARES = 4
 
 
 def simulate(seed: int, steps: int, *, mixed: bool = False) -> int:
@@ -48,12 +50,12 @@ def administer(seed: int, rounds: int) -> int:
     return world.steps
 
 
-def run(steps: int, first_seed: int) -> int:
+def run(steps: int, first_seed: int, stride: int = 1) -> int:
     """All kinds of worlds until there were so many events."""
     done, seed = 0, first_seed
     while done < steps:
         done += simulate(seed, 500) + simulate(seed, 500, mixed=True) + administer(seed, 3)
-        seed += 1
+        seed += stride
     return done
 
 
@@ -68,9 +70,8 @@ def test_random_simulations_keep_the_invariants(capsys: pytest.CaptureFixture[st
 
 
 @pytest.mark.release
-@pytest.mark.timeout(7200)
-def test_million_simulated_steps_keep_the_invariants(capsys: pytest.CaptureFixture[str]) -> None:
-    done = run(LONG_STEPS, first_seed=1000)
-    with capsys.disabled():
-        print(f" [{done} simulated steps]", end="")
-    assert done >= LONG_STEPS
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize("share", range(SHARES))
+def test_million_simulated_steps_keep_the_invariants(share: int) -> None:
+    steps = LONG_STEPS // SHARES
+    assert run(steps, first_seed=1000 + share, stride=SHARES) >= steps
