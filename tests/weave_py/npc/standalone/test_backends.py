@@ -40,6 +40,8 @@ def connect_nodes(bed: Bed, backend: str) -> None:
         bed.run(f"ip route add {route} dev {_DEVICE}", node)
         if backend == "wireguard":
             bed.place.on_host(node, partial(_add_wireguard_peer, keys[own], keys[other], remote, subnet))
+    # If both ends of WireGuard send first, their handshakes can cross, and are repeated only after 5 s.
+    bed.run(f"ping -c 1 -w {WAIT_S} {_REMOTE_TUNNEL}")
 
 
 def _add_wireguard_peer(own: PrivateKey, other: PrivateKey, address: str, subnet: str) -> None:
