@@ -54,12 +54,15 @@ def test_container_cannot_inject_vxlan_with_its_hosts_address(password: str | No
         assert not arrives(testbed, attached[1], attached[2], identifier)
         assert testbed.routers[1].report()["Exposure"]["Drops"]["to-mesh-ports"] >= 5
 
-        def without_the_rule() -> bool:
-            """The router restores the rule within ten seconds, so each attempt removes it again."""
-            run(*inside(host.namespace, "nft", "flush", "chain", "inet", "weave", "forward"))
+        # With ESP, a second rule drops forwarded packets that the IPsec policy selects.
+        chains = ["weave forward", *(["weave_esp senders"] if password else [])]
+
+        def without_the_rules() -> bool:
+            """The router restores the rules within ten seconds, so each attempt removes them again."""
+            run(*inside(host.namespace, "nft", "; ".join(f"flush chain inet {chain}" for chain in chains)))
             return arrives(testbed, attached[1], attached[2], identifier)
 
-        wait_until("the frame arrives without the rule", without_the_rule, BACK)
+        wait_until("the frame arrives without the rules", without_the_rules, BACK)
 
 
 @pytest.mark.skipif(not NO_ESP, reason="this kernel has ESP: a kernel without CONFIG_INET_ESP")
