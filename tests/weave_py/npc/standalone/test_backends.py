@@ -8,7 +8,7 @@ from nacl.public import PrivateKey
 from pyroute2 import WireGuard
 
 from lab.kubernetes.other_networks import VXLAN_PORT, list_pod_cidrs
-from lab.net import LabError, run
+from lab.net import LabError, inside, run
 from lab.router import wait_until
 from tests.weave_py.npc.site import Probe
 from tests.weave_py.npc.standalone.bed import FREE, NEW, REMOTE, THIRD, WAIT_S, Bed
@@ -40,8 +40,9 @@ def connect_nodes(bed: Bed, backend: str) -> None:
         bed.run(f"ip route add {route} dev {_DEVICE}", node)
         if backend == "wireguard":
             bed.place.on_host(node, partial(_add_wireguard_peer, keys[own], keys[other], remote, subnet))
-    # If both ends of WireGuard send first, their handshakes can cross, and are repeated only after 5 s.
-    bed.run(f"ping -c 1 -w {WAIT_S} {_REMOTE_TUNNEL}")
+    if backend == "wireguard":
+        # If both ends send at once, their handshakes can cross, and are repeated only after 5 s.
+        run(*inside(bed.place.pods[REMOTE], "ping", "-c1", f"-w{WAIT_S}", "10.244.1.0"))
 
 
 def _add_wireguard_peer(own: PrivateKey, other: PrivateKey, address: str, subnet: str) -> None:
