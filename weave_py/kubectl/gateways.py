@@ -169,8 +169,9 @@ def leave_clusters(kubectl: Kubectl, router: Router | None, timeout: int = LEAVE
         warn(f"Your ServiceExports stay, and so do their CRDs. To delete both: {command}")
     elif not foreign_imports:
         kubectl.delete("crds", _OWN_CRD_SELECTOR)
-    kinds = "clusterrolebindings,clusterroles,validatingadmissionpolicybindings,validatingadmissionpolicies"
-    kubectl.delete(kinds, GATEWAY_SELECTOR)
+    kubectl.delete("clusterrolebindings,clusterroles", GATEWAY_SELECTOR)
+    # Up to Kubernetes 1.30.3, a selector that matches none of these fails.
+    kubectl.delete("validatingadmissionpolicybindings,validatingadmissionpolicies", GATEWAY_NAME)
     kinds = "poddisruptionbudgets,endpointslices,leases,networkpolicies,rolebindings,roles,serviceaccounts,services"
     kubectl.delete(SYSTEM, kinds, GATEWAY_SELECTOR)
 

@@ -32,7 +32,8 @@ def test_nodes_that_are_not_clean_are_named_and_given_up_only_with_force(mixed: 
     assert "node/n4 NOT cleaned: the node is unreachable\n" in errors
     assert mixed.run("uninstall --yes --force")[0] == 1
     assert ("annotate", "nodes", "--all", f"{BRIDGE_ADDRESSES}-", f"{POD_ADDRESSES}-") in mixed.calls
-    assert [change for change in mixed.list_changes() if ".x" in change] == ["delete validatingadmissionpolicies.x"]
+    admission = [change for change in mixed.list_changes() if ".x" in change]
+    assert admission == ["delete validatingadmissionpolicies.x/weave-net"]
     assert mixed.patches[-1][1]["data"] == {"Corefile": CLUSTER}
 
 

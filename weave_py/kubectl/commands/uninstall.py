@@ -132,9 +132,9 @@ def _delete_objects(kubectl: Kubectl, daemonset: Object | None) -> None:
     for selector in (ROUTER_SELECTOR, f"--selector=app.kubernetes.io/name={DAEMONSET}"):
         kubectl.delete(SYSTEM, "configmaps,jobs,serviceaccounts,roles,rolebindings", selector)
         kubectl.delete("clusterroles,clusterrolebindings", selector)
-    # Kubernetes has admission policies from 1.30 on.
+    # Kubernetes has admission policies from 1.30 on. Up to 1.30.3, a selector that matches none of them fails.
     for kind in _list_served_kinds(kubectl, "admissionregistration.k8s.io", "validatingadmissionpolic"):
-        kubectl.delete(kind, ROUTER_SELECTOR)
+        kubectl.delete(f"{kind}/{DAEMONSET}")
     # A router that has not ended would restore the ConfigMap as long as it has its permissions.
     kubectl.delete(SYSTEM, f"configmap/{DAEMONSET}")
     if release := get_helm_release(daemonset):
