@@ -70,6 +70,13 @@ def test_plans_send_no_command_to_a_router_that_is_away() -> None:
             assert not away & {host for action in commands for host in (action.host, action.other)}, step
 
 
+@pytest.mark.parametrize("removal", [Kind.REMOVE_CONTROL_TAP, Kind.REMOVE_SLEEVE_TAP])
+def test_plans_remove_a_tap_only_after_its_router_is_back(removal: Kind) -> None:
+    plan = make_plan(1, Options(steps=40, data_paths="fastdp", kinds=(removal, Kind.STOP)))
+    pairs = {tuple(fault.kind for fault in step.faults) for step in plan.steps if len(step.faults) == 2}
+    assert pairs == {(Kind.STOP, removal)}
+
+
 @pytest.mark.parametrize(
     ("kinds", "variant", "expected"),
     [

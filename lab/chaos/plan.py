@@ -90,6 +90,8 @@ PATH_MTU = frozenset((Kind.DROP_LARGE, Kind.LOWER_MTU))
 _NEED_FASTDP = frozenset((Kind.REMOVE_VXLAN, Kind.REMOVE_QDISC, Kind.REMOVE_CONTROL_TAP, Kind.CUT_VXLAN))
 # The router has to repair these faults by itself.
 REMOVALS = _NEED_FASTDP - {Kind.CUT_VXLAN} | {Kind.FLUSH_RULES, Kind.REMOVE_SLEEVE_TAP, Kind.RESET_PORT_FLAGS}
+# A TAP device exists only while its router runs.
+_ON_A_TAP = frozenset((Kind.REMOVE_CONTROL_TAP, Kind.REMOVE_SLEEVE_TAP))
 _ON_A_LINK = frozenset((Kind.FORGET, Kind.ISOLATE_PAIR, Kind.CUT_LINK, Kind.CUT_UDP_ONE_WAY))
 _ON_TWO_HOSTS = frozenset((Kind.RMPEER, Kind.NAT, Kind.SYMMETRIC_NAT))
 # The other kinds test only the router that they hit, so they spare older routers.
@@ -318,7 +320,8 @@ def _choose_faults(
                 placements = [hosts for hosts in placements if first.hosts.isdisjoint(hosts)]
             if placements:
                 second = _make_fault(rng, other, placements)
-                return (second, first) if kind is Kind.ROTATE_PASSWORD else (first, second)
+                needs_router = kind is Kind.ROTATE_PASSWORD or (kind in _ON_A_TAP and other in ROUTER_AWAY)
+                return (second, first) if needs_router else (first, second)
     return (first,)
 
 
