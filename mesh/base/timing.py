@@ -83,6 +83,8 @@ class Timing(NamedTuple):
     retry_spacing: float = 0.05
     # How long a connected peer has to answer when another router arrives under its name.
     incumbent_timeout: float = 2.0
+    # How long a cloned host may stay connected under its original's name after a notice, while its router stops.
+    rename_timeout: float = 15.0
     # A name collision counts as resolved after this time without a recurrence. It exceeds the longest retry delay.
     collision_memory: float = 720.0
 

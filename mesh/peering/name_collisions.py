@@ -62,8 +62,8 @@ class NameCollisions(Gossiper):
         self._collisions: dict[PeerName, tuple[float, tuple[str, ...]]] = {}
         # Each waiting newcomer, with the connection on which its incumbent was asked.
         self._newcomers: dict[Connection, Connection] = {}
-        # The incumbents that have had a notice, and are still connected.
-        self._notified: set[Connection] = set()
+        # The time of the first notice to each incumbent that is still connected.
+        self._notified_at: dict[Connection, float] = {}
         self._superseded_entries = 0
         # Whether this router's state comes from another machine, which may still run.
         self.is_moved = False
@@ -136,22 +136,23 @@ class NameCollisions(Gossiper):
                 self._refuse_newcomer(new, hop)
 
     def _refuse_newcomer(self, new: Connection, hop: Connection) -> None:
-        """A host whose state has moved renames itself on a notice, so nobody else reports that collision."""
+        """A host whose state has moved renames itself on a notice, so others report it only if it fails to."""
         first_host = hop.remote[0] if hop.name == new.name else f"a host behind {hop.remote[0]}"
         self._refusals[RefusalReason.NAME_COLLISIONS] += 1
         if _is_moved(new):
             _notify_peer(new, first_host, refused=True)
         else:
-            if not _is_moved(hop) or hop in self._notified:
+            now = self._scheduler.now()
+            notified_at = self._notified_at.setdefault(hop, now)
+            if not _is_moved(hop) or now - notified_at > self._timing.rename_timeout:
                 self._record_collision(new.name, first_host, new.remote[0])
                 _notify_peer(new, first_host, refused=True)
-            self._notified.add(hop)
             _notify_peer(hop, new.remote[0], refused=False)
         new.close(NameCollisionError(f"peer names collision: {first_host} and {new.remote[0]} are both {new.label}"))
 
     def on_closed(self, connection: Connection) -> None:
         self._newcomers.pop(connection, None)
-        self._notified.discard(connection)
+        self._notified_at.pop(connection, None)
         for new, hop in self._newcomers.items():
             if hop is connection:
                 self._scheduler.call_later(0.0, partial(self._end_wait, new))

@@ -2,17 +2,18 @@
 
 import pytest
 
+from mesh.base.counters import RefusalReason
 from mesh.base.names import PeerName
 from tests.mesh.failover.probed import ProbedHost, ProbedMesh
 from tests.mesh.faults import Shape
 
-ORIGINAL, COPY_UID = PeerName(1), 77
+ORIGINAL, COPY_UID, COPY_ADDRESS = PeerName(1), 77, "10.9.9.9:6783"
 
 
 def start_copy(mesh, peer, *, is_moved, discovery=False):
     """Connect a copy of the first host to a peer. Return a list that grows when it learns of its original."""
     copy, collisions = ProbedHost(mesh, ORIGINAL, COPY_UID, discovery=discovery), []
-    copy.address = "10.9.9.9:6783"
+    copy.address = COPY_ADDRESS
     mesh.by_address[copy.address] = copy
     copy.router.name_collisions.is_moved = is_moved
     copy.router.name_collisions.on_own_collision = lambda: collisions.append(True)
@@ -83,6 +84,19 @@ def test_moved_incumbent_is_reported_only_if_it_keeps_its_name():
     reports = [mesh.nodes[number].router.name_collisions.current_collisions for number in (1, 2)]
     assert mesh.clock.run(3, lambda: bool(collisions), check=0.01) and not any(report() for report in reports)
     assert mesh.clock.run(30, lambda: all(report() for report in reports))
+
+
+def test_moved_incumbent_that_stops_slowly_is_not_reported_when_the_original_redials():
+    mesh = ProbedMesh(Shape.CHAIN, 2)
+    mesh.host(ORIGINAL).die()
+    start_copy(mesh, 2, is_moved=True)
+    mesh.clock.run(5)
+    original, peer = mesh.add(1), mesh.nodes[2]
+    original.connect([peer])
+    assert mesh.clock.run(10, lambda: peer.router.refusals[RefusalReason.NAME_COLLISIONS] == 3)
+    mesh.by_address[COPY_ADDRESS].die()
+    assert mesh.clock.run(30, lambda: ORIGINAL in peer.router.connections and not has_admitted_copy(mesh, 2))
+    assert not any(node.router.name_collisions.current_collisions() for node in (original, peer))
 
 
 def test_rebooted_host_does_not_wait_for_its_previous_incarnation():
