@@ -136,7 +136,7 @@ class NameCollisions(Gossiper):
                 self._refuse_newcomer(new, hop)
 
     def _refuse_newcomer(self, new: Connection, hop: Connection) -> None:
-        """A host whose state has moved renames itself on a notice, so others report it only if it fails to."""
+        """A host whose state has moved renames itself on a notice, so it is reported only if it stays connected."""
         first_host = hop.remote[0] if hop.name == new.name else f"a host behind {hop.remote[0]}"
         self._refusals[RefusalReason.NAME_COLLISIONS] += 1
         if _is_moved(new):
