@@ -119,6 +119,12 @@ class Kubectl:
         """Return KIND/NAME for each object that exists."""
         return self.read("get", "--output=name", "--ignore-not-found", *arguments).split()
 
+    def list_served_kinds(self, group: str, *prefixes: str) -> list[str]:
+        """Return the server's kinds with these prefixes. A request for any other fails despite --ignore-not-found."""
+        # Discovery reports an error if an aggregated API is down, as it is without a pod network.
+        kinds = self.attempt("api-resources", f"--api-group={group}", "--output=name").text.split()
+        return [kind for kind in kinds if kind.startswith(prefixes)]
+
     def submit(self, verb: str, objects: Iterable[Object]) -> str:
         """Create or apply objects, and return kubectl's confirmation."""
         return self.read(verb, "--filename=-", stdin=json.dumps(build_list(objects)))
@@ -135,6 +141,12 @@ class Kubectl:
         deleted = self.read("delete", *arguments, "--ignore-not-found")
         if deleted.strip() != "No resources found":
             print(deleted, end="")
+
+    def delete_admission_policy(self, name: str) -> None:
+        """Delete a ValidatingAdmissionPolicy and its binding of the same name."""
+        # Kubernetes has these kinds from 1.30 on. Up to 1.30.3, a selector that matches none of their objects fails.
+        for kind in self.list_served_kinds("admissionregistration.k8s.io", "validatingadmissionpolic"):
+            self.delete(f"{kind}/{name}")
 
     def map_concurrently(
         self, request: Callable[[_Item], _Value], items: Sequence[_Item], activity: str = ""

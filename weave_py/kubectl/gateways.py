@@ -170,8 +170,7 @@ def leave_clusters(kubectl: Kubectl, router: Router | None, timeout: int = LEAVE
     elif not foreign_imports:
         kubectl.delete("crds", _OWN_CRD_SELECTOR)
     kubectl.delete("clusterrolebindings,clusterroles", GATEWAY_SELECTOR)
-    # Up to Kubernetes 1.30.3, a selector that matches none of these fails.
-    kubectl.delete("validatingadmissionpolicybindings,validatingadmissionpolicies", GATEWAY_NAME)
+    kubectl.delete_admission_policy(GATEWAY_NAME)
     kinds = "poddisruptionbudgets,endpointslices,leases,networkpolicies,rolebindings,roles,serviceaccounts,services"
     kubectl.delete(SYSTEM, kinds, GATEWAY_SELECTOR)
 

@@ -156,11 +156,18 @@ def test_commands_leave_the_objects_of_the_chart_alone(cluster: StandIn) -> None
 
 def test_leave_needs_no_router_to_delete_every_kind_and_the_block(joined: StandIn) -> None:
     joined.answer("exec", Result(1))
+    joined.answer("api-resources", Result(0, b"validatingadmissionpolicies\nvalidatingadmissionpolicybindings\n"))
     joined.coredns["data"]["Corefile"] += HAND_MADE.replace("weave.local", "clusterset.local")
     code, output, errors = joined.run("cluster leave")
     assert (code, output) == (0, "configmap/coredns patched\n") and errors.startswith("No other cluster could be")
     deleted = {name_kind(word) for call in joined.calls if call[0] == "delete" for word in ",".join(call).split(",")}
     assert {item["kind"].lower() for item in build_manifest(joined.daemonset, GatewayExposure())} <= deleted
+
+
+def test_leave_names_no_admission_policy_on_a_server_without_that_kind(joined: StandIn) -> None:
+    joined.answer("api-resources", Result(0, b"validatingwebhookconfigurations\n"))
+    assert joined.run("cluster leave")[0] == 0
+    assert not [change for change in joined.list_changes() if "validating" in change]
 
 
 @pytest.mark.parametrize(("crd", "kind"), [(EXPORTS, "ServiceExport"), (IMPORTS, "ServiceImport")])

@@ -126,26 +126,18 @@ def _explain_failure(kubectl: Kubectl, router: Router) -> str:
 
 def _delete_objects(kubectl: Kubectl, daemonset: Object | None) -> None:
     """Delete the installation's objects. The DaemonSet is last, so that an interrupted run can be repeated."""
-    for kind in _list_served_kinds(kubectl, "monitoring.coreos.com", "podmonitors.", "prometheusrules."):
+    for kind in kubectl.list_served_kinds("monitoring.coreos.com", "podmonitors.", "prometheusrules."):
         kubectl.delete(SYSTEM, f"{kind}/{DAEMONSET}")
     kubectl.delete(SYSTEM, "daemonset/weave-http", f"service/{DNS_SERVICE}", "secret/weave-passwd")
     for selector in (ROUTER_SELECTOR, f"--selector=app.kubernetes.io/name={DAEMONSET}"):
         kubectl.delete(SYSTEM, "configmaps,jobs,serviceaccounts,roles,rolebindings", selector)
         kubectl.delete("clusterroles,clusterrolebindings", selector)
-    # Kubernetes has admission policies from 1.30 on. Up to 1.30.3, a selector that matches none of them fails.
-    for kind in _list_served_kinds(kubectl, "admissionregistration.k8s.io", "validatingadmissionpolic"):
-        kubectl.delete(f"{kind}/{DAEMONSET}")
+    kubectl.delete_admission_policy(DAEMONSET)
     # A router that has not ended would restore the ConfigMap as long as it has its permissions.
     kubectl.delete(SYSTEM, f"configmap/{DAEMONSET}")
     if release := get_helm_release(daemonset):
         _delete_helm_records(kubectl, release, get_annotation(daemonset, "meta.helm.sh/release-namespace"))
     kubectl.delete(*_DAEMONSET)
-
-
-def _list_served_kinds(kubectl: Kubectl, group: str, *prefixes: str) -> list[str]:
-    # Discovery reports an error if an aggregated API is down, as it is without a pod network.
-    kinds = kubectl.attempt("api-resources", f"--api-group={group}", "--output=name").text.split()
-    return [kind for kind in kinds if kind.startswith(prefixes)]
 
 
 def _delete_helm_records(kubectl: Kubectl, release: str, namespace: str) -> None:
