@@ -35,6 +35,11 @@ class DockerHost:
     def run(self, line):
         return run(*inside(self.host, "sh", "-ec", line))
 
+    def add_dnat(self):
+        """Send all queries to the container's gateway."""
+        for chain in ("PREROUTING", "OUTPUT"):
+            self.run(f"iptables-nft -t nat -A {chain} -p udp --dport 53 -j DNAT --to-destination 172.18.0.1")
+
     def query(self, name=MESH_NAME, server=SERVER, *, tcp=False, client=None):
         """Return the addresses in the response, or the type of the error."""
         kind, message = socket.SOCK_STREAM if tcp else socket.SOCK_DGRAM, DNSRecord.question(name).pack()
@@ -105,13 +110,21 @@ def test_server_at_the_same_address_still_answers_for_other_domains(site, addres
 
 
 def test_published_port_does_not_take_the_queries_but_the_operators_dnat_does(site):
-    for chain in ("PREROUTING", "OUTPUT"):
-        site.run(f"iptables-nft -t nat -A {chain} -p udp --dport 53 -j DNAT --to-destination 172.18.0.1")
+    site.add_dnat()
+    # The router recognises conntrack by its entries, which a host with any traffic has.
+    site.run("bash -c 'echo > /dev/udp/172.18.0.2/9'")
     site.start()
     with site.run_other_server("0.0.0.0"):
         assert site.query() == site.query(client=site.host) == OF_MESH
     with site.run_other_server("172.18.0.1"):
         assert site.query() == OF_HOST
+
+
+def test_published_port_loses_the_queries_once_conntrack_has_entries(site):
+    site.add_dnat()
+    site.start()
+    with site.run_other_server("0.0.0.0"):
+        wait_until("the router answers", lambda: site.query() == OF_MESH, 30)
 
 
 def test_rules_of_a_killed_router_leave_the_port_to_its_successor(site):
