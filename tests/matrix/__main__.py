@@ -36,7 +36,7 @@ _START = (
     "tests/weave_py/runtime/test_supervisor.py",
     "tests/weave_py/docker/test_networks.py",
 )
-_WITH_ENGINE = ("engine", "compose", "options_engine", "unit")
+_WITH_ENGINE = ("engine", "compose", "compose_names", "options_engine", "unit")
 # The cache of script/debian-release.
 _RELEASES = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "weave_py/debian")
 _PYTHON_LIBRARIES = (

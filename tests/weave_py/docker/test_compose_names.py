@@ -47,6 +47,16 @@ def resolve(host: DockerHost, container: str, name: str) -> set[str]:
     return parse_addresses(host.docker("exec", container, "nslookup", name, check=False))
 
 
+def write_shop(host: DockerHost):
+    """Write the project. For an engine that may not forward the worker's queries, add the remedy of docs/dns.md."""
+    project = host.project("shop", SERVICE + SHOP)
+    if host.engine_release < 26:
+        (project / "resolv.conf").write_text("nameserver 172.17.0.1\n")
+        mount = "worker: {volumes: ['./resolv.conf:/etc/resolv.conf:ro'], "
+        host.project("shop", SERVICE + SHOP.replace("worker: {", mount))
+    return project
+
+
 def test_answers_follow_the_networks_of_the_container() -> None:
     with docker_hosts(2, "cn") as (one, two):
         flags = ("--ipalloc-init=consensus=2", "--ipalloc-range6", "fd12::/64")
@@ -56,7 +66,7 @@ def test_answers_follow_the_networks_of_the_container() -> None:
             host.launch(peer.host.address, *flags)
         one.compose(one.project("shop", SERVICE + SHOP), "up", "-d", "app", "db")
         one.compose(one.project("blog", SERVICE + BLOG), "up", "-d", "db")
-        two.compose(two.project("shop", SERVICE + SHOP), "up", "-d", "proxy", "worker")
+        two.compose(write_shop(two), "up", "-d", "proxy", "worker")
         two.compose(two.project("blog", SERVICE + BLOG), "up", "-d", "web")
         app_front, app_back = (one.address("shop-app-1", network) for network in ("shop_front", "shop_back"))
         shop_db, blog_db = one.address("shop-db-1", "shop_back"), one.address("blog-db-1", "blog_blog")
