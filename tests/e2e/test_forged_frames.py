@@ -1,6 +1,7 @@
 """A container forges a VXLAN packet from behind its host's NAT, to a peer that trusts that host."""
 
 import contextlib
+import signal
 import socket
 import struct
 
@@ -56,13 +57,14 @@ def test_container_cannot_inject_vxlan_with_its_hosts_address(password: str | No
 
         # With ESP, a second rule drops forwarded packets that the IPsec policy selects.
         chains = ["weave forward", *(["weave_esp senders"] if password else [])]
-
-        def without_the_rules() -> bool:
-            """The router restores the rules within ten seconds, so each attempt removes them again."""
+        # A running router would restore the rules at once.
+        router = testbed.routers[1].process
+        router.send_signal(signal.SIGSTOP)
+        try:
             run(*inside(host.namespace, "nft", "; ".join(f"flush chain inet {chain}" for chain in chains)))
-            return arrives(testbed, attached[1], attached[2], identifier)
-
-        wait_until("the frame arrives without the rules", without_the_rules, BACK)
+            wait_until("the frame arrives", lambda: arrives(testbed, attached[1], attached[2], identifier), BACK)
+        finally:
+            router.send_signal(signal.SIGCONT)
 
 
 @pytest.mark.skipif(not NO_ESP, reason="this kernel has ESP: a kernel without CONFIG_INET_ESP")
