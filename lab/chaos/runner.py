@@ -22,7 +22,7 @@ from lab.chaos.faults import INJECTORS, Phases, Site, UnavailableError
 from lab.chaos.flows import Flows
 from lab.chaos.frames import HEALING_LIMIT_S, Expectation, Judge, Timeline, derive_expectation
 from lab.chaos.inspection import Inspector
-from lab.chaos.plan import PATH_MTU, Fault, Plan, Release, Step
+from lab.chaos.plan import PATH_MTU, Fault, Kind, Plan, Release, Step
 from lab.chaos.probes import Prober
 from lab.chaos.services import Services
 from lab.chaos.starvation import Limit, Sampler, Starvation
@@ -223,7 +223,13 @@ class Runner:
         inspector = self._inspector
 
         def check_names(snapshot: Snapshot) -> list[str]:
-            return list(checks.check_names(snapshot)) or list(inspector.check_answers(snapshot))
+            try:
+                return list(checks.check_names(snapshot)) or list(inspector.check_answers(snapshot))
+            except ConnectionRefusedError:
+                # Packet rules lead port 53 to the server, so after a flush it is closed until they are restored.
+                if Kind.FLUSH_RULES not in outcome.step.kinds:
+                    raise
+                return ["a name server refuses queries"]
 
         pending: dict[str, tuple[Check, float]] = {
             "links": (checks.check_links, _STATE_LIMIT_S),
