@@ -99,6 +99,11 @@ def build_manifest(
     return [*chart["crds"], *owned]
 
 
+def is_admission_object(item: Object) -> bool:
+    """Whether this is the policy that limits the gateway's permission to change its Deployment, or its binding."""
+    return bool(item["apiVersion"] == f"{_ADMISSION_GROUP}/v1")
+
+
 def _inherit_from_routers(pod: Object, daemonset: Object | None, node_selector: dict[str, str] | None) -> None:
     router, router_pod = require_container(daemonset), get_pod_spec(daemonset)
     pod["containers"][0].update(image=router["image"], imagePullPolicy=router.get("imagePullPolicy"))

@@ -14,7 +14,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from weave_py.kubectl.client import SYSTEM, Kubectl, KubectlError, Result
-from weave_py.kubectl.gateway_objects import CRD_KIND, GatewayExposure, build_manifest, build_secret, read_exposure
+from weave_py.kubectl.gateway_objects import (
+    CRD_KIND,
+    GatewayExposure,
+    build_manifest,
+    build_secret,
+    is_admission_object,
+    read_exposure,
+)
 from weave_py.kubectl.node_output import Plan, read_plan
 from weave_py.kubectl.objects import (
     DAEMONSET,
@@ -39,6 +46,9 @@ _SECRET, _SERVICE = f"secret/{GATEWAY_SECRET}", f"service/{GATEWAY_NAME}"
 # Unlike a client-side apply, this copies no Secret into an annotation. Validation would first download the schemas.
 _APPLY = ("apply", "--server-side", "--force-conflicts", "--validate=false", "--field-manager=kubectl-weave")
 _MAX_ATTEMPTS = 5
+_NO_ADMISSION_POLICIES = (
+    "this cluster has no ValidatingAdmissionPolicies: upgrade it to Kubernetes 1.30, or set the chart's clusters.name"
+)
 
 
 @dataclass
@@ -120,11 +130,19 @@ class Steps:
 
     def _apply(self, objects: Sequence[Object]) -> bool:
         """Apply the objects. Returns False if somebody else has changed the Secret."""
-        result = self._kubectl.attempt(*_APPLY, "--filename=-", stdin=json.dumps(build_list(objects)))
-        if result.code and "has been modified" not in result.errors:
+        # kubectl continues after a refused object, so it gets the permissions only once their limits are accepted.
+        limits = [item for item in objects if is_admission_object(item)]
+        for batch in filter(None, (limits, [item for item in objects if item not in limits])):
+            result = self._kubectl.attempt(*_APPLY, "--filename=-", stdin=json.dumps(build_list(batch)))
+            if not result.code:
+                continue
+            if "has been modified" in result.errors:
+                return False
+            if 'no matches for kind "ValidatingAdmissionPolicy"' in result.errors:
+                raise PluginError(_NO_ADMISSION_POLICIES)
             sys.stderr.write(result.errors)
             raise KubectlError
-        return not result.code
+        return True
 
     def _build_objects(self, plan: Plan, state: Sequence[Object]) -> list[Object]:
         change, by_kind = self._change, {item["kind"]: item for item in state}

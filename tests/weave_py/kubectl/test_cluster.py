@@ -19,6 +19,7 @@ pytestmark = pytest.mark.gate
 FOREIGN = define("ClusterRoleBinding", "foreign")
 PLAN = build_list([define("Secret", "other", data={"settings": "e30=", "members": "e30="}), FOREIGN])
 EXPORTS, IMPORTS = "serviceexports.multicluster.x-k8s.io", "serviceimports.multicluster.x-k8s.io"
+ADMISSION_KINDS = ["ValidatingAdmissionPolicy", "ValidatingAdmissionPolicyBinding"]
 
 
 @pytest.fixture
@@ -56,9 +57,21 @@ def test_plugin_applies_its_own_copy_of_the_planned_objects(cluster: StandIn, li
     tampered = json.dumps(build_list([*plan.objects, FOREIGN])).replace("weave-py:test", "other:1")
     cluster.answer("plan", Result(0, tampered.replace("kube-system", "other").encode()))
     assert cluster.run(f"cluster {line}")[0] == 0
-    assert cluster.submitted == plan.objects
+    assert cluster.submitted == sorted(plan.objects, key=lambda item: item["kind"] not in ADMISSION_KINDS)
     # A restored backup would name a ClusterRole that is gone, and be deleted with the cluster's key.
-    assert "ownerReferences" not in cluster.submitted[0]["metadata"]
+    assert "ownerReferences" not in next(item["metadata"] for item in cluster.submitted if item["kind"] == "Secret")
+
+
+@pytest.mark.parametrize(
+    ("refusal", "message"),
+    [('no matches for kind "ValidatingAdmissionPolicy" in version', "Kubernetes 1.30"), ("forbidden", "forbidden")],
+)
+@pytest.mark.parametrize("line", ["invite", "join a"])
+def test_gateway_gets_no_permission_if_its_policy_is_refused(cluster: StandIn, line, refusal, message) -> None:
+    cluster.answer("apply", Result(1, errors=f"{refusal}\n"))
+    code, output, errors = cluster.run(f"cluster {line}")
+    assert (code, output, errors.count("\n")) == (1, "", 1) and message in errors
+    assert [item["kind"] for item in cluster.submitted] == ADMISSION_KINDS
 
 
 @pytest.mark.parametrize("line", ["remove east", "revoke", "adopt", "accept 10.0.0.0/8", "leave"])
@@ -82,17 +95,17 @@ def test_token_reaches_the_router_only_on_standard_input(cluster: StandIn, opera
     result = cluster.run(f"cluster join --name east {operand}", "weave1-se\r\ncret\r\n".encode(encoding))
     assert parse_request(cluster.inputs[0]).operand.lstrip("'") == "weave1-secret"
     assert "weave1-" not in repr((cluster.calls, result))
-    assert [call[1] for call in cluster.calls if call[0] == "apply"] == ["--server-side"]
+    assert {call[1] for call in cluster.calls if call[0] == "apply"} == {"--server-side"}
 
 
 def test_invite_repeats_its_plan_and_prints_only_the_token(cluster: StandIn) -> None:
     cluster.add("EndpointSlice", "gateways", {"kubernetes.io/service-name": "weave-clusterset-dns"})
     cluster.add("NetworkPolicy", "deny")
     cluster.answer("plan", encode(PLAN, 4), encode(PLAN))
-    cluster.answer("apply", Result(0), Result(1, errors="the object has been modified"), Result(0))
+    cluster.answer("apply", *[Result(0)] * 3, Result(1, errors="the object has been modified"), Result(0))
     assert cluster.run("cluster invite --name=west --timeout=1m5s") == (0, "weave1-token\n", "")
     assert cluster.list_changes() == [
-        *("plan", "apply") * 3,
+        *("plan", "apply", "apply") * 3,
         *("patch configmap/coredns", "patch deployment/coredns", "rollout restart"),
         *("await", "rollout status", "patch deployment/coredns", "token"),
     ]
