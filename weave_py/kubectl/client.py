@@ -143,9 +143,10 @@ class Kubectl:
             print(deleted, end="")
 
     def delete_admission_policy(self, name: str) -> None:
-        """Delete a ValidatingAdmissionPolicy and its binding of the same name."""
+        """Delete the binding of this name, and then its ValidatingAdmissionPolicy."""
         # Kubernetes has these kinds from 1.30 on. Up to 1.30.3, a selector that matches none of their objects fails.
-        for kind in self.list_served_kinds("admissionregistration.k8s.io", "validatingadmissionpolic"):
+        kinds = self.list_served_kinds("admissionregistration.k8s.io", "validatingadmissionpolic")
+        for kind in sorted(kinds, key=lambda kind: "bindings" not in kind):
             self.delete(f"{kind}/{name}")
 
     def map_concurrently(
