@@ -95,7 +95,7 @@ def test_token_reaches_the_router_only_on_standard_input(cluster: StandIn, opera
     result = cluster.run(f"cluster join --name east {operand}", "weave1-se\r\ncret\r\n".encode(encoding))
     assert parse_request(cluster.inputs[0]).operand.lstrip("'") == "weave1-secret"
     assert "weave1-" not in repr((cluster.calls, result))
-    assert {call[1] for call in cluster.calls if call[0] == "apply"} == {"--server-side"}
+    assert [call[1] for call in cluster.calls if call[0] == "apply"] == ["--server-side"] * 2
 
 
 def test_invite_repeats_its_plan_and_prints_only_the_token(cluster: StandIn) -> None:
