@@ -183,6 +183,8 @@ class AgreementGossip(Gossiper):
 
     def on_peers(self, appeared: Collection[PeerName], ended: Collection[PeerName]) -> None:
         """Compare soon after peers have come or gone (`mesh.gossip.membership.Subscriber`)."""
+        for name in ended:
+            self._agreement.forget_peer(name)
         self._schedule_comparison(soon=True)
 
     def on_heartbeat(self) -> None:

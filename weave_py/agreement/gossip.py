@@ -301,6 +301,11 @@ class Agreement:
         self._queries = {name: self._queries[name] for name in names if name in self._queries}
         self._peers = {name: self._peers[name] for name in names if name in self._peers}
 
+    def forget_peer(self, name: PeerName) -> None:
+        """Forget an incarnation that has ended. Its successor may be Weave Net, which never replaces the record."""
+        self._queries.pop(name, None)
+        self._peers.pop(name, None)
+
     def _compare_subjects(self, peer: _PeerState, now: float) -> None:
         for subject in SUBJECTS:
             # A neighbour's gossip is compared with our state at the time it was sent.

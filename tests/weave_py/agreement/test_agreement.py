@@ -165,6 +165,20 @@ def test_weave_net_neighbour_is_compared_by_its_gossip() -> None:
     assert agreement.report([(THREE, "new")], 1091.0)["Peers"][0]["Says"] == ["ring"]
 
 
+def test_record_of_a_peer_ends_when_weave_net_replaces_it() -> None:
+    """The peer never leaves the topology, and Weave Net sends no record that would replace the last one."""
+    ours, channel = {"ring": SubjectDigest(1, 1), "view": SubjectDigest(2, 1)}, agreement_gossip.IPAM_CHANNEL
+    readers = {channel: ("ring", lambda message: ours["ring"])}
+    user = AgreementGossip(read_digests=lambda: ours, list_peers=lambda: OTHERS, uid=1, readers=readers)
+    for name, _ in OTHERS:
+        user.on_broadcast(name, encode_record(DigestRecord(int(name), 1, {**ours, "view": SubjectDigest(3, 2)})))
+    user.on_peers(appeared=[TWO], ended=[TWO])
+    user.on_neighbour_gossip(TWO, channel, b"")
+    replaced, unchanged = user.report()["Peers"]
+    assert (replaced["Says"], replaced["ByGossip"], replaced["Differs"]) == (["ring"], True, [])
+    assert [difference["Subject"] for difference in unchanged["Differs"]] == ["view"]
+
+
 def test_forged_peers_beyond_the_limit_are_not_stored() -> None:
     agreement = Agreement()
     for number in range(LIMITS.peers + 100):
