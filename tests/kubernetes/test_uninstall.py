@@ -14,7 +14,7 @@ from lab.router import wait_until
 
 PASSWORD, LITERAL_PASSWORD = "hunter2-in-the-secret", "hunter2-in-a-variable"
 PLACEHOLDER = "/etc/cni/net.d/zz-weave-removed.conflist"
-# Not compared: kube-proxy's rules, and the empty chains that portmap shares between all networks.
+# Not compared: kube-proxy's rules for other Services, and the empty chains that portmap shares between all networks.
 DESCRIBE_NODE = """
 ls /sys/class/net; ip route; ip rule; ip xfrm state; ip xfrm policy; tc qdisc
 nft list tables | grep inet
@@ -28,6 +28,15 @@ def describe_node(cluster: Cluster, node: Node) -> set[str]:
     conditions = (entry["type"] for entry in document["status"]["conditions"])
     annotations = (name for name in document["metadata"].get("annotations", {}) if "weave" in name)
     return {*node.run("sh", "-c", DESCRIBE_NODE, check=False).splitlines(), *conditions, *annotations}
+
+
+def await_removal_of_dns_service(cluster: Cluster) -> None:
+    """Wait for kube-proxy, which removes the rules of a deleted Service at its next synchronization."""
+
+    def is_removed() -> bool:
+        return not any(f"{SYSTEM}/weave-dns" in node.run("iptables-save") for node in cluster.nodes)
+
+    wait_until("kube-proxy has no rules for the Service weave-dns", is_removed, TIMEOUT_S)
 
 
 def assert_bundle_is_complete_and_has_no_password(cluster: Cluster, path: Path) -> None:
@@ -91,6 +100,7 @@ def test_nodes_are_restored_and_their_pods_can_be_deleted(
     assert_manifest_undoes_a_failed_removal(cluster)
     cluster.kubectl("weave", "uninstall", "--yes", f"--image={image}")
     assert cluster.get_object("configmap", "coredns")["data"] == corefile
+    await_removal_of_dns_service(cluster)
     assert [describe_node(cluster, node) for node in cluster.nodes] == [lines | {PLACEHOLDER} for lines in before]
 
     cluster.apply(define_pod("shop", "late", cluster.nodes[1]))
