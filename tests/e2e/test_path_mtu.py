@@ -178,7 +178,8 @@ def test_sleeve_returns_on_a_connection_that_fastdp_kept_alive() -> None:
         for number in (1, 2):
             testbed.underlay.clear(number)
             drop(testbed, number, "udp dport 6784")
-        wait_until("sleeve", lambda: none_fast(testbed), 30)
+        # TCP may carry the frames until sleeve's next heartbeat, which is up to 3 s away.
+        wait_until("sleeve", lambda: none_fast(testbed) and paths(testbed, 1) == {"host2": "sleeve"}, 30)
         await_full_size(attached)
         assert terminations(testbed) == ended and paths(testbed, 1) == {"host2": "sleeve"}
 
