@@ -6,16 +6,20 @@
 
 All calls raise `ApiError` if the server rejects the request, and `KubeError` if it is unreachable or its response is
 malformed. Objects are plain dictionaries. If the server rejects our token and the token file has a new one, the request
-is repeated. Source: Kubernetes API concepts.
+is repeated. So is a forbidden request just after an outage, since a restarted server forbids everything until it has
+loaded its RBAC rules. Source: Kubernetes API concepts.
 """
 
+import asyncio
 import contextlib
 import json
+import math
 import os
 import socket
 import ssl
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping, Sequence
+from http import HTTPStatus
 from typing import Any, Self
 
 import aiohttp
@@ -58,6 +62,8 @@ class KubeClient:
         self._server = config.url.partition("//")[2].partition("/")[0].rpartition("@")[2] or config.url
         self._credentials = Credentials(config, clock)
         self._agent = agent
+        self._clock = clock
+        self._may_be_starting_until = -math.inf
         self._session: aiohttp.ClientSession | None = None
 
     async def __aenter__(self) -> Self:
@@ -221,11 +227,37 @@ class KubeClient:
         content_type: str = _JSON,
     ) -> AsyncIterator[aiohttp.ClientResponse]:
         """Yield a successful response with its body unread. Raises ApiError."""
+        has_reloaded_token = False
+        while True:
+            async with await self._fetch_response(method, path, body, query, timeout, content_type) as response:
+                if 200 <= response.status < 300:
+                    yield response
+                    return
+                error = _parse_api_error(response, await _read_body(response, _MAX_ERROR_BYTES))
+            if error.status == HTTPStatus.UNAUTHORIZED and not has_reloaded_token and self._credentials.reload_token():
+                has_reloaded_token = True
+            elif error.status == HTTPStatus.FORBIDDEN and self._clock() < self._may_be_starting_until:
+                await asyncio.sleep(TIMING.server_start_retry)
+            elif error.status == PROXY_FAILURE and self._proxy_socket:
+                raise TransportError(error.message)
+            else:
+                raise error
+
+    async def _fetch_response(
+        self,
+        method: str,
+        path: str,
+        body: bytes | None,
+        query: Mapping[str, str],
+        timeout: aiohttp.ClientTimeout | None,
+        content_type: str,
+    ) -> aiohttp.ClientResponse:
+        """Make one attempt, and note when a server that was unreachable answers again."""
         assert self._session is not None, "the client is not open"
-        for is_retry in (False, True):
-            headers = self._credentials.headers() | ({"Content-Type": content_type} if body is not None else {})
-            limits: dict[str, Any] = {} if timeout is None else {"timeout": timeout}
-            async with self._session.request(
+        headers = self._credentials.headers() | ({"Content-Type": content_type} if body is not None else {})
+        limits: dict[str, Any] = {} if timeout is None else {"timeout": timeout}
+        try:
+            response = await self._session.request(
                 method,
                 self._url + path,
                 params=query,
@@ -234,16 +266,12 @@ class KubeClient:
                 ssl=self._credentials.tls_context(),
                 allow_redirects=False,
                 **limits,
-            ) as response:
-                if response.status == 401 and not is_retry and self._credentials.reload_token():
-                    continue
-                if not 200 <= response.status < 300:
-                    error = _parse_api_error(response, await _read_body(response, _MAX_ERROR_BYTES))
-                    if self._proxy_socket and error.status == PROXY_FAILURE:
-                        raise TransportError(error.message)
-                    raise error
-                yield response
-                return
+            )
+        except aiohttp.ClientConnectionError:
+            self._may_be_starting_until = math.inf
+            raise
+        self._may_be_starting_until = min(self._may_be_starting_until, self._clock() + TIMING.server_start)
+        return response
 
 
 @contextlib.contextmanager

@@ -16,6 +16,9 @@ class Timing(NamedTuple):
     retry: Backoff = Backoff(1.0, 30.0, jitter=(0.5, 1.0))
     connect_timeout: float = 10.0
     request_timeout: float = 30.0
+    # For this long after an unreachable server answers again, forbidden requests are repeated at the second interval.
+    server_start: float = 10.0
+    server_start_retry: float = 1.0
     # The range of a watch's random `timeoutSeconds`. If the server does not end the watch, we do after the grace time.
     watch_timeout: tuple[int, int] = (300, 600)
     watch_grace: float = 30.0

@@ -14,7 +14,7 @@ from tests.weave_py.kube.api_server import ApiServer
 from tests.weave_py.kube.certificate import self_signed, signed_by
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig, Credentials, in_cluster_config
-from weave_py.kube.errors import ApiConfigError, ApiError, KubeError
+from weave_py.kube.errors import ApiConfigError, ApiError, KubeError, TransportError
 from weave_py.kube.lines import LineSplitter
 from weave_py.kube.resource import CONFIG_MAPS, NETWORK_POLICIES, NODES, PODS
 from weave_py.kube.timing import TIMING, retry_delay
@@ -124,6 +124,37 @@ async def test_request_to_a_silent_server_times_out(monkeypatch: pytest.MonkeyPa
 
 @pytest.mark.release
 @pytest.mark.skipif(not shutil.which("openssl"), reason="openssl is not installed: apt-get install openssl")
+async def test_forbidden_request_is_repeated_only_just_after_an_outage(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("weave_py.kube.client.TIMING", TIMING._replace(server_start_retry=0))
+    async with ApiServer() as server:
+        # Each request takes one second.
+        client = KubeClient(ApiConfig(server.url), clock=lambda: len(server.requests))
+
+        async def count_attempts(refusals: int) -> int:
+            before = len(server.requests)
+            server.fail(403, times=refusals)
+            with pytest.raises(ApiError, match="403"):
+                await client.list(PODS)
+            return len(server.requests) - before
+
+        async def fail_to_connect() -> None:
+            server.drop(method="POST")
+            with pytest.raises(TransportError):
+                await client.create(CONFIG_MAPS, MAP, "kube-system")
+
+        async with client:
+            assert await count_attempts(1) == 1
+
+            await fail_to_connect()
+            server.fail(403, times=3)
+            assert (await client.create(CONFIG_MAPS, MAP, "kube-system"))["metadata"]["name"] == "weave-net"
+
+            await fail_to_connect()
+            attempts = int(TIMING.server_start) + 1
+            assert await count_attempts(attempts) == attempts, "a right that is really missing is reported"
+            assert await count_attempts(1) == 1
+
+
 async def test_server_certificate_is_verified_with_the_cluster_ca(tmp_path: Path) -> None:
     certificate, context = self_signed(tmp_path)
     async with ApiServer(tls=context) as server:
