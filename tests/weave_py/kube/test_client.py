@@ -122,8 +122,6 @@ async def test_request_to_a_silent_server_times_out(monkeypatch: pytest.MonkeyPa
             await client.list(NODES)
 
 
-@pytest.mark.release
-@pytest.mark.skipif(not shutil.which("openssl"), reason="openssl is not installed: apt-get install openssl")
 async def test_forbidden_request_is_repeated_only_just_after_an_outage(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("weave_py.kube.client.TIMING", TIMING._replace(server_start_retry=0))
     async with ApiServer() as server:
@@ -155,6 +153,8 @@ async def test_forbidden_request_is_repeated_only_just_after_an_outage(monkeypat
             assert await count_attempts(1) == 1
 
 
+@pytest.mark.release
+@pytest.mark.skipif(not shutil.which("openssl"), reason="openssl is not installed: apt-get install openssl")
 async def test_server_certificate_is_verified_with_the_cluster_ca(tmp_path: Path) -> None:
     certificate, context = self_signed(tmp_path)
     async with ApiServer(tls=context) as server:
