@@ -3,13 +3,16 @@
 A foreign filter or qdisc is never replaced. Finding and removing need no loaded programs. All functions raise OSError.
 """
 
+import contextlib
 import errno
 
 from fastdp.anti_spoofing import program_name
 from fastdp.compat import OLDER_HOST_IN, OLDER_LINK_IN
 from linux.bpf import tc, tcx
 from linux.bpf.syscall import get_program_info
+from linux.netlink.codec import NLM_F_EXCL
 from linux.netlink.links import list_links
+from linux.netlink.traffic_control import INGRESS, TrafficControl
 
 FILTER_NAME = "weave-offload"
 # At the ingress, all other filters must see a packet before it is redirected. At the egress, none may see the copy that
@@ -35,6 +38,16 @@ def ensure_program(index: int, direction: str, program: int) -> bool:
         if name != get_program_info(program).name:
             tcx.remove_program(index, name, direction)
     return changed | _remove_filter(index, direction)
+
+
+def prepare_port(host: TrafficControl, index: int, bridge: int) -> None:
+    """Give a port the clsact qdisc before containers use it, if the bridge shows that our programs will be tc filters.
+
+    Adding the qdisc with the programs would drop some of a container's first packets. A failure costs only those.
+    """
+    with contextlib.suppress(OSError):
+        if any(entry.name == FILTER_NAME for entry in host.list_filters(bridge, INGRESS)):
+            host.add_clsact(index, NLM_F_EXCL)
 
 
 def _list_own_programs(index: int, direction: str) -> list[str]:

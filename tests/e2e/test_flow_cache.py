@@ -21,7 +21,10 @@ from tests.e2e.cached_flows import SERVICE, TIMEOUT_S, Container, Flow, Mesh, ca
 from tests.namespaces import within
 from tests.weave_py.cni.plugin import CONFLIST, Plugin
 from weave_py.bridge.ports.attach import detach
+from weave_py.bridge.ports.docker_port import derive_port_name
+from weave_py.bridge.tap import TAP_NAME
 from weave_py.daemon.hand_back import hand_back
+from weave_py.docker.endpoint import KernelEndpoints
 from weave_py.npc.kernel import flows
 
 KERNEL = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
@@ -257,6 +260,33 @@ def test_cached_port_has_no_qdisc_and_can_get_an_ingress_qdisc(site: Site) -> No
     mesh.execute(1, "tc", "qdisc", "add", "dev", container.port, "ingress")
     wait_until("the port is excluded", lambda: container.port in mesh.report(1)["UncachedPorts"], TIMEOUT_S)
     assert mesh.count_full_path(flow, 1) >= 100
+
+
+def test_first_container_loses_no_datagram_when_its_port_gets_tc_filters() -> None:
+    """Without CAP_SYS_ADMIN the routers cannot use tcx, as before Linux 6.6."""
+    with cached_mesh(without=["sys_admin"]) as mesh:
+        client = mesh.add_container(2)
+        container = mesh.add_container(1)
+        flow = mesh.connect(client, container, SOCK_DGRAM)
+
+        def is_cached_after_echoes() -> bool:
+            flow.echo(2000)
+            return container.port in mesh.report(1)["Ports"]
+
+        wait_until("the port is cached", is_cached_after_echoes, TIMEOUT_S, interval=0)
+
+
+def test_docker_port_and_tap_have_the_qdisc_for_tc_filters_before_a_container_starts() -> None:
+    with cached_mesh(without=["sys_admin"]) as mesh:
+        host = mesh.testbed.underlay.host(1).namespace
+        within(host, lambda: KernelEndpoints("weave").create("network", "endpoint", "10.47.0.1/12", ""))
+        for device in (derive_port_name("endpoint"), TAP_NAME):
+            assert "clsact" in mesh.execute(1, "tc", "qdisc", "show", "dev", device)
+
+
+def test_port_gets_no_qdisc_while_the_cache_is_off() -> None:
+    with cached_mesh("off", without=["sys_admin"]) as mesh:
+        assert "clsact" not in mesh.execute(1, "tc", "qdisc", "show", "dev", mesh.add_container(1).port)
 
 
 def test_pod_with_a_bandwidth_limit_keeps_the_full_path(site: Site) -> None:

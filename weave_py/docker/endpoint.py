@@ -16,9 +16,11 @@ from collections.abc import Collection, Iterator
 from functools import partial
 from ipaddress import IPv4Interface, IPv4Network, IPv6Address, ip_interface
 
+from fastdp.offload_filters import prepare_port
 from linux import netns
 from linux.errors import HostError, as_host_error
 from linux.netlink.rtnetlink import Link, Route, Rtnetlink
+from linux.netlink.traffic_control import TrafficControl
 from linux.sysctl import disable_accept_ra
 from weave_py.bridge.expose import list_bridge_addresses
 from weave_py.bridge.ports import multicast_filter as multicast
@@ -50,7 +52,7 @@ class KernelEndpoints:
         """
         port, guest = derive_port_name(endpoint), derive_guest_name(endpoint)
         self._created_at[port] = time.monotonic()
-        with as_host_error(f"unable to create {port}"), Rtnetlink() as host:
+        with as_host_error(f"unable to create {port}"), Rtnetlink() as host, TrafficControl() as filters:
             bridge = self._find_bridge(host)
             if _is_name_taken(host, endpoint):
                 raise HostError(f"interface {port} belongs to another container: start this container again")
@@ -60,6 +62,7 @@ class KernelEndpoints:
             port_link, guest_link = host.get_link(port), host.get_link(guest)
             if port_link is None or guest_link is None:
                 raise HostError(f"{port} was removed while it was being configured")
+            prepare_port(filters, port_link.index, bridge.index)
             try:
                 if 0 < mtu < bridge.mtu:
                     host.set_mtu(guest_link.index, mtu)

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Set
 
 from fastdp.errors import KernelError
 from fastdp.offload import Offload
-from fastdp.offload_filters import detach_offload
+from fastdp.offload_filters import detach_offload, prepare_port
 from linux.netlink.codec import NLMSG_OVERRUN
 from linux.netlink.links import interface_exists
 from linux.netlink.rtnetlink import Link, Rtnetlink
@@ -102,8 +102,8 @@ class PortPrograms:
                 elif ports.pop(index, None) is not None:
                     detach_offload(index)
                     self._offload.revoke_leases((index,))
-            if ports:
-                self._attach_shared(filters, master)
+            if bridge is not None:
+                self._attach_shared(filters, master, has_ports=bool(ports))
         self.ports, self._index = ports, master
         self._port_by_peer = {peer: index for peer, index in self._port_by_peer.items() if index in ports}
 
@@ -161,14 +161,19 @@ class PortPrograms:
             detach_offload(port.index)
         self._offload.revoke_leases((port.index,))
 
-    def _attach_shared(self, filters: TrafficControl, bridge: int) -> None:
-        """Attach the programs of the bridge and of sleeve's TAP, unless a qdisc is in the way."""
+    def _attach_shared(self, filters: TrafficControl, bridge: int, *, has_ports: bool) -> None:
+        """Attach the programs of the bridge and of sleeve's TAP, unless a qdisc is in the way.
+
+        The bridge gets its program before the first container, since `prepare_port` looks for it.
+        """
         with contextlib.suppress(KernelError):
             self._offload.attach_bridge(bridge)
         with contextlib.suppress(KernelError, OSError):
             tap = socket.if_nametoindex(TAP_NAME)
+            if not has_ports:
+                prepare_port(filters, tap, bridge)
             # Cached packets pass the TAP's qdisc and egress filters.
-            if has_foreign_ingress(filters, tap):
+            elif has_foreign_ingress(filters, tap):
                 self._offload.attach_plain_port(tap)
             else:
                 self._offload.attach_tap(tap)

@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from ipaddress import IPv4Network, IPv6Interface, ip_interface
 from typing import NamedTuple
 
+from fastdp.offload_filters import prepare_port
 from linux import netns
 from linux.errors import HostError, as_host_error
 from linux.netlink.rtnetlink import Address, Link, Route, Rtnetlink
@@ -108,7 +109,7 @@ def attach(
         netns.open_namespace(target) as namespace,
         netns.lock_namespace(namespace),
         Rtnetlink() as host,
-        TrafficControl() if filter_at_port else contextlib.nullcontext() as port_filters,
+        TrafficControl() as filters,
         as_host_error(f"unable to attach {_describe_target(target)}", NftError),
     ):
         master = host.get_link(bridge)
@@ -116,7 +117,9 @@ def attach(
             raise HostError(f"bridge {bridge} does not exist: is the router running?")
         check_mtu(master, mtu)
         identity = identity or namespace.identity
-        setup = _VethSetup(host, namespace, identity, master, interface, hairpin, alias, mac, port_filters, exclusive)
+        setup = _VethSetup(
+            host, filters, namespace, identity, master, interface, hairpin, alias, mac, filter_at_port, exclusive
+        )
         attachment = netns.run_in_namespace(
             namespace.descriptor, lambda: setup.run(mtu or master.mtu, addresses, all_routes)
         )
@@ -199,9 +202,10 @@ def _find_port(host: Rtnetlink, guest: Rtnetlink, descriptor: int, interface: st
 
 
 class _VethSetup(NamedTuple):
-    """One attach. It runs in the container's namespace; `host` and `guest` are sessions in the two namespaces."""
+    """One attach. It runs in the container's namespace; the sessions `host` and `filters` belong to the host's."""
 
     host: Rtnetlink
+    filters: TrafficControl
     namespace: netns.OpenNamespace
     identity: str
     bridge: Link
@@ -209,7 +213,7 @@ class _VethSetup(NamedTuple):
     hairpin: bool
     alias: str
     mac: str
-    port_filters: TrafficControl | None
+    filter_at_port: bool
     exclusive: bool
 
     def run(self, mtu: int, addresses: Sequence[Address], routes: Sequence[Route]) -> Attachment:
@@ -249,9 +253,9 @@ class _VethSetup(NamedTuple):
 
     def _filter_multicast(self, port: Link, addresses: Sequence[str]) -> None:
         # Only the rules in the container drop router advertisements, and only they work without cls_bpf.
-        if self.port_filters is not None and not accepts_advertisements(self.interface):
+        if self.filter_at_port and not accepts_advertisements(self.interface):
             with contextlib.suppress(OSError):
-                multicast_filter.apply_port_filter(self.port_filters, port.index, addresses)
+                multicast_filter.apply_port_filter(self.filters, port.index, addresses)
                 return
         multicast_filter.apply_filter(self.interface, addresses)
 
@@ -262,6 +266,7 @@ class _VethSetup(NamedTuple):
         port = self.host.get_link(name)
         if port is None:
             raise HostError(f"port {name} was removed meanwhile")
+        prepare_port(self.filters, port.index, self.bridge.index)
         return port
 
     def _connect_port(self, port: Link) -> None:
