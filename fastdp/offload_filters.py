@@ -12,7 +12,7 @@ from linux.bpf import tc, tcx
 from linux.bpf.syscall import get_program_info
 from linux.netlink.codec import NLM_F_EXCL
 from linux.netlink.links import list_links
-from linux.netlink.traffic_control import INGRESS, TrafficControl
+from linux.netlink.traffic_control import EGRESS, INGRESS, TrafficControl
 
 FILTER_NAME = "weave-offload"
 # At the ingress, all other filters must see a packet before it is redirected. At the egress, none may see the copy that
@@ -45,8 +45,13 @@ def prepare_port(host: TrafficControl, index: int, bridge: int) -> None:
 
     Adding the qdisc with the programs would drop some of a container's first packets. A failure costs only those.
     """
+
+    def has_filter(parent: int) -> bool:
+        return any(entry.name == FILTER_NAME for entry in host.list_filters(bridge, parent))
+
     with contextlib.suppress(OSError):
-        if any(entry.name == FILTER_NAME for entry in host.list_filters(bridge, INGRESS)):
+        # A bridge with our filters in both directions is an underlay, whose ports are not cached.
+        if has_filter(INGRESS) and not has_filter(EGRESS):
             host.add_clsact(index, NLM_F_EXCL)
 
 

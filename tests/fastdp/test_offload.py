@@ -30,7 +30,7 @@ from fastdp.maps import (
     unpack_address,
     unpack_upcall,
 )
-from fastdp.offload_filters import detach_offload, has_offload, list_underlays
+from fastdp.offload_filters import FILTER_NAME, detach_offload, has_offload, list_underlays, prepare_port
 from fastdp.offload_maps import (
     Acceptance,
     Exit,
@@ -42,6 +42,7 @@ from linux.bpf import syscall, tc, tcx
 from linux.errors import HostError
 from linux.netlink.links import get_link
 from linux.netlink.rtnetlink import Rtnetlink
+from linux.netlink.traffic_control import TrafficControl
 from tests.conntrack import TIME_WAIT, read_states
 from tests.fastdp.hosts import read_link_counters
 from tests.fastdp.offload_lab import (
@@ -68,7 +69,7 @@ from tests.fastdp.offload_lab import (
     sum_words,
     underlay_mac,
 )
-from tests.namespaces import within
+from tests.namespaces import namespace, within
 from weave_py.bridge.repair import BridgeSpec
 from weave_py.bridge.vxlan.external import remove_vxlans
 from weave_py.flow_cache.cached_ports import remove_flow_cache
@@ -1185,6 +1186,23 @@ def test_foreign_qdisc_and_filters_are_left_alone_without_tcx(lab, monkeypatch):
         assert not detach_offload(second)
 
     within(node.namespace, check)
+
+
+@pytest.mark.parametrize(("directions", "has_qdisc"), [(["ingress"], True), (["ingress", "egress"], False)])
+def test_new_port_gets_a_qdisc_on_a_cached_bridge_but_not_on_an_underlay(lab, directions, has_qdisc):
+    program = lab.nodes[1].kernel.loaded.forwarding["egress"]
+
+    def check():
+        run("ip", "link", "add", "br0", "type", "bridge")
+        run("ip", "link", "add", "port0", "type", "veth", "peer", "name", "peer0")
+        bridge, port = map(socket.if_nametoindex, ("br0", "port0"))
+        tc.attach(bridge, dict.fromkeys(directions, program), name=FILTER_NAME)
+        with TrafficControl() as filters:
+            prepare_port(filters, port, bridge)
+            assert ("clsact" in filters.list_qdiscs().get(port, ())) == has_qdisc
+
+    with namespace() as host:
+        within(host, check)
 
 
 def test_foreign_filter_in_the_place_of_ours_on_the_vxlan_device_is_named_and_no_failure(lab):

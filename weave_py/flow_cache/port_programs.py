@@ -164,7 +164,7 @@ class PortPrograms:
     def _attach_shared(self, filters: TrafficControl, bridge: int, *, has_ports: bool) -> None:
         """Attach the programs of the bridge and of sleeve's TAP, unless a qdisc is in the way.
 
-        The bridge gets its program before the first container, since `prepare_port` looks for it.
+        The bridge gets its program even without ports, since `prepare_port` looks for it.
         """
         with contextlib.suppress(KernelError):
             self._offload.attach_bridge(bridge)
