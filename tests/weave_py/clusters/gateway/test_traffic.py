@@ -181,8 +181,10 @@ def learn_path_mtu(pod: Pod, address: str, below: int) -> int:
 
     def is_lower() -> bool:
         size = below - (48 if ":" in address else 28)
-        pod.run("ping", "-c", "1", "-W", "0.2", "-M", "do", "-s", str(size), address, check=False)
-        learned.extend(map(int, re.findall(r" mtu (\d+)", pod.run("ip", "route", "get", address))))
+        output = pod.run("ping", "-c", "1", "-W", "0.2", "-M", "do", "-s", str(size), address, check=False)
+        route = pod.run("ip", "route", "get", address)
+        # Below its minimum, which can be 1280, Linux locks the route at that. Only the error then shows the MTU.
+        learned.extend(map(int, re.findall(r"mtu (?:= )?(\d+)", output if " mtu lock " in route else route)))
         return learned[-1] < below
 
     wait_until("the sender learns a path MTU", is_lower, TIMEOUT_S)
