@@ -39,13 +39,16 @@ SIZE = 300_000
 
 
 @contextlib.contextmanager
-def watched(testbed: Cluster, number: int, password: str | None) -> Iterator[PacketCounts]:
-    """Capture a host's underlay traffic. All of it must be ESP with a password, and none without."""
+def watched(testbed: Cluster, number: int, password: str | None, *, exempt: str = "") -> Iterator[PacketCounts]:
+    """Capture a host's underlay traffic. All of it must be ESP with a password, and none without.
+
+    The address `exempt` may send unencrypted VXLAN, though not the marked datagrams.
+    """
     testbed.underlay.host(number)
     with capture_packets(testbed.underlay, number, MARK) as wire:
         yield wire
     if password:
-        assert wire.clear == 0 and wire.marked == 0 and wire.esp > 100, wire.first
+        assert wire.senders.keys() <= {exempt} and wire.marked == 0 and wire.esp > 100, wire.first
     else:
         assert wire.esp == 0 and wire.clear > 100 and wire.marked > 0
 
@@ -91,7 +94,11 @@ def test_each_kind_relays_for_the_other(password: str | None) -> None:
 @PASSWORDS
 @pytest.mark.parametrize("victim", [1, 2], ids=["real-restarts", "ours-restarts"])
 def test_fastdp_recovers_after_either_router_is_killed(victim: int, password: str | None) -> None:
-    with cluster([1], REAL, fastdp=True) as testbed, watched(testbed, 2, password):
+    """A starting Weave Net removes its IPsec policies before its old flows, which meanwhile send in the clear."""
+    with (
+        cluster([1], REAL, fastdp=True) as testbed,
+        watched(testbed, 2, password, exempt=testbed.underlay.host(1).address if victim == 1 else ""),
+    ):
         testbed.start_all(2, password=password)
         testbed.await_links(mesh_links(2))
         attached = attach_all(testbed)
