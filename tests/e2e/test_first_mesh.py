@@ -111,7 +111,7 @@ def test_two_packaged_hosts_join_survive_reboots_and_part(hosts: tuple[Machine, 
     hub.boot()
     await_output(laptop, SSH, "hub")
     await_output(laptop, FETCH, "database")
-    # The router tells systemd-resolved its address only every two seconds, and the hub can boot faster than that.
+    # The router sends its address to systemd-resolved only every two seconds, and the hub can boot faster than that.
     await_output(hub, "resolvectl dns weave | grep -oF 172.17.0.1", "172.17.0.1")
     shell(hub, "ping -c 1 laptop.weave.local")
     for host, command in ((hub, "weave init"), (laptop, line)):
