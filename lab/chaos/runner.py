@@ -135,6 +135,7 @@ class Runner:
         self._replenish_containers(1)
         self._check_state(outcome, timeline.healed)
         if math.inf not in outcome.times.values():
+            self._await_late_failovers(outcome, timeline.healed)
             self._open_flows(outcome)
             self._check_doctor(outcome, timeline.healed, on_all_hosts=is_last)
         self._check_frames(outcome, expectation, timeline)
@@ -265,6 +266,18 @@ class Runner:
             if not pending:
                 return
             time.sleep(_POLL_S * min(1 + polls // 4, 3))
+
+    def _await_late_failovers(self, outcome: Outcome, healed: float) -> None:
+        """Check the data paths again when the healing's time is over, so that the next step is not blamed for it.
+
+        A link that is still considered silent can pass every check on its old data path, and only then change to TCP.
+        """
+
+        def check_paths() -> Iterator[str]:
+            return checks.check_data_paths(self._inspector.take_snapshot())
+
+        _sleep_until(healed + HEALING_LIMIT_S)
+        self._await_check(outcome, "paths", check_paths, Limit(self._starvation, healed, _PATHS_LIMIT_S), _POLL_S)
 
     def _remove_abandoned_names(self, outcome: Outcome) -> None:
         """Remove the names that an older router would keep for ever, as its operator has to."""
