@@ -61,7 +61,8 @@ def _list_headlines(tables: Mapping[str, Table]) -> Iterator[Sequence[Value]]:
             ours, other = (table.get_value(row, table.header.index(title)) for row in (our_row, other_row))
             yield label, ours, other, _divide(ours, other), other_row
     if cni := tables.get("cni"):
-        yield _CNI_ROW, *(cni.get_value(_CNI_ROW, column) for column in (1, 2, 3)), cni.header[2]
+        figures = (cni.get_value(_CNI_ROW, column) for column in (1, 2, 3))
+        yield "CNI ADD without the policy controller, ms", *figures, cni.header[2]
 
 
 def _divide(ours: Value, other: Value) -> Value:
