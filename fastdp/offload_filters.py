@@ -1,6 +1,7 @@
 """Attaches, finds and removes the programs of offload.bpf.c on interfaces that others may use too.
 
-A foreign filter or qdisc is never replaced. Finding and removing need no loaded programs. All functions raise OSError.
+A foreign filter or qdisc is never replaced. Finding and removing need no loaded programs. All functions except
+`prepare_port` raise OSError.
 """
 
 import contextlib
