@@ -61,7 +61,7 @@ def _list_headlines(tables: Mapping[str, Table]) -> Iterator[Sequence[Value]]:
             ours, other = (table.get_value(row, table.header.index(title)) for row in (our_row, other_row))
             yield label, ours, other, _divide(ours, other), other_row
     if cni := tables.get("cni"):
-        figures = (cni.get_value(_CNI_ROW, column) for column in (1, 2, 3))
+        figures = [cni.get_value(_CNI_ROW, column) for column in (1, 2, 3)]
         yield "CNI ADD without the policy controller, ms", *figures, cni.header[2]
 
 
