@@ -259,6 +259,8 @@ def test_each_program_works_with_the_other_of_the_first_release(shop, order, tmp
         with monkeypatch.context() as environment:
             environment.setenv("PYTHONPATH", str(tmp_path))
             environment.setenv("PYTHONSAFEPATH", "1")
+            # The proxies of that release need a working directory that they may enter, as its image has.
+            environment.setattr(shop, "working_directory", "/")
             replace_programs()
         tables = run_in(shop.node.namespace, "nft", "list", "tables")
         replace_programs()

@@ -98,7 +98,13 @@ class Proxy:
             *("haproxy", "-db", "-f", configuration),
         ]
         self._process = subprocess.Popen(
-            command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, pass_fds=inherited
+            command,
+            # HAProxy ends if its user may not enter the working directory.
+            cwd="/",
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            pass_fds=inherited,
         )
         self._cleanup.callback(self._process.wait)
         self._cleanup.callback(self._process.kill)
