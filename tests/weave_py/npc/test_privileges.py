@@ -3,6 +3,8 @@
 import os
 import re
 import signal
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -19,6 +21,8 @@ _AS_ROOT_IN_THE_POD = ("setpriv", "--bounding-set=-all")
 
 @pytest.fixture
 def node() -> Iterator[Node]:
+    if subprocess.call(["setpriv", f"--reuid={USER}", "test", "-x", sys.executable]):
+        pytest.fail(f"other users cannot run {sys.executable}: move the checkout or its Python")
     with make_site() as made, run_node(*made, f"--user={USER}") as running:
         running.await_learning()
         yield running
