@@ -14,8 +14,8 @@ _CHECKOUT = Path(__file__).resolve().parents[1]
 EARLY_BUILD, FINAL_BUILD = "b939ac1", "a41a6b5"
 # 0.2.0, the first build with the flow cache. It routes directly by default.
 FAST_PATH_BUILD = "f112ab78"
-LATEST_RELEASE = "903ec068"
-VERSIONS = {EARLY_BUILD: "0.1.0", FINAL_BUILD: "0.1.0", FAST_PATH_BUILD: "0.2.0", LATEST_RELEASE: "0.3.0"}
+LATEST_RELEASE = "171cc47c"
+VERSIONS = {EARLY_BUILD: "0.1.0", FINAL_BUILD: "0.1.0", FAST_PATH_BUILD: "0.2.0", LATEST_RELEASE: "0.4.0"}
 RELEASES = tuple(VERSIONS)
 _GIT = ("git", "-c", f"safe.directory={_CHECKOUT}", "-C", str(_CHECKOUT))
 _BUILD_TIMEOUT_S = 300
