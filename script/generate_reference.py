@@ -44,7 +44,7 @@ Flags of the router, `weaver`. Give them to
 `--flag value` and `--flag=value` are the same. Durations have a unit: `90s`, `1h30m`. Other pages have the
 [flags of `weave-npc`](npc-flags.md) and the [options of commands](commands.md).
 
-The systemd service has the defaults of `weave launch`, except `--http-users root`. It ignores `WEAVE_PORT`,
+The systemd service has the defaults of `weave launch`. It ignores `WEAVE_PORT`,
 `WEAVE_MTU`, `WEAVE_NO_FASTDP`, `WEAVE_FLOW_CACHE`, `WEAVE_DIRECT_ROUTING` and `WEAVE_STATUS_ADDR`, with a warning.
 Any value of `WEAVE_NO_FASTDP` turns fastdp off, even `false`, as in Weave Net.
 """

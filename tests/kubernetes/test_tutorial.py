@@ -82,11 +82,12 @@ def _fetch(cluster: Cluster, namespace: str, pod: str, host: str) -> str:
 
 
 def _check_web_ui(cluster: Cluster) -> None:
-    """The service map gets its flows through the forwarded port."""
+    """The service map gets its flows through the forwarded port, which changes nothing."""
     command = ("curl", "--silent", "--fail", "--header", "Accept: application/json", "http://127.0.0.1:16784/flows")
     with subprocess.Popen([*cluster.enter, "kubectl", "weave", "ui", "--port=16784"], stdout=subprocess.DEVNULL) as ui:
         try:
             wait_until("the flows are served", lambda: "intruder" in cluster.run(*command).stdout, TIMEOUT_S, 0.5)
+            assert "404" in cluster.run("curl", "--silent", "-X", "POST", "http://127.0.0.1:16784/forget").stdout
         finally:
             ui.terminate()
 

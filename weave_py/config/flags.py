@@ -151,7 +151,7 @@ class ApiFlags(FlagSet):
     metrics_address = Flag("--metrics-addr", str, "serve metrics only", "address:port",
         example="0.0.0.0:9782", default_text="none")
     http_users = Flag("--http-users", values.parse_http_users,
-        "users who may change the router through the HTTP API: all or root", "users", default="all", example="root")
+        "users who may change the router through the HTTP API: all or root", "users", default="root", example="all")
     http_names = Flag("--http-names", parse_list, "additional host names that HTTP clients may use, comma-separated",
         "name", example="node1.example.com", default_text="the host name")
     ready_patience = Flag("--ready-patience", values.parse_time_limit,

@@ -11,7 +11,7 @@ from weave_py.config.settings import Settings
 from weave_py.daemon import ready
 from weave_py.daemon import routes as server
 from weave_py.http.listeners import is_local
-from weave_py.http.messages import HttpRoutes
+from weave_py.http.messages import HttpRoutes, Request, Response
 from weave_py.http.request_policy import RequestPolicy
 from weave_py.http.server import HttpConnection, HttpServer
 from weave_py.links.direct_peers import DirectPeers
@@ -82,6 +82,8 @@ class HttpApi(Component):
         self._log = log
         self._settings = settings
         self._servers: list[HttpServer] = []
+        self._ui_address = ""
+        self._opening_ui = asyncio.Lock()
 
     async def start(self) -> None:
         status, metrics = self._settings.status_address, self._settings.metrics_address
@@ -101,6 +103,18 @@ class HttpApi(Component):
 
     def add_status_routes(self, routes: HttpRoutes) -> None:
         routes.add("GET", "/ready", self._readiness.show_readiness)
+
+    def add_routes(self, routes: HttpRoutes) -> None:
+        routes.add("POST", "/ui-listener", self._open_ui_listener)
+
+    async def _open_ui_listener(self, request: Request) -> Response:
+        """Return a loopback address at which not even root changes anything. Unlike the status port, it has flows."""
+        async with self._opening_ui:
+            if not self._ui_address:
+                routes = self._build_routes(read_only=False).select_read_only()
+                self._servers.append(listener := await server.listen(routes, "127.0.0.1:0", self._log, self._policy))
+                self._ui_address = f"127.0.0.1:{listener.port}"
+        return Response(self._ui_address)
 
     def report(self, detail: Detail) -> Report:
         return {"HTTP": {**self._policy.report(), "Address": self._settings.http_address}}

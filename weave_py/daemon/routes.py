@@ -172,7 +172,9 @@ def create_server(routes: HttpRoutes, policy: RequestPolicy[HttpConnection], log
 def _check_user(route: HttpRoute, policy: RequestPolicy[HttpConnection]) -> None:
     """Check the permission of a client that is not root on this host. Raises HttpError."""
     if route.changes and policy.root_only:
-        raise HttpError(403, "only root may change this router (--http-users root)", "not-root")
+        raise HttpError(
+            403, "only root may change this router: use sudo, or start it with --http-users all", "not-root"
+        )
     if route.root_only:
         raise HttpError(403, "only root on the router's host may do this: use sudo", "not-root")
 

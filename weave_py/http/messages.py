@@ -223,6 +223,14 @@ class HttpRoutes:
         route = HttpRoute(handler, method not in _READ_METHODS if changes is None else changes, root_only, endless)
         self._paths.setdefault(tuple(path.split("/")[1:]), {})[method] = route
 
+    def select_read_only(self) -> "HttpRoutes":
+        """Return a table with only the GET routes that change nothing."""
+        selected = HttpRoutes()
+        for path, methods in self._paths.items():
+            if "GET" in methods and not methods["GET"].changes:
+                selected._paths[path] = {"GET": methods["GET"]}
+        return selected
+
     def find(self, request: Request) -> HttpRoute:
         """Find the request's route, and store the path's variables in the request. Raises HttpError."""
         segments = [unquote(segment) for segment in request.path.split("/")[1:]]

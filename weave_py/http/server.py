@@ -265,6 +265,11 @@ class HttpServer:
         """Add a listening server of the event loop, to be closed together with this one."""
         self._listeners.append(listener)
 
+    @property
+    def port(self) -> int:
+        """The TCP port of the first listener."""
+        return int(self._listeners[0].sockets[0].getsockname()[1])
+
     async def cleanup(self) -> None:
         """Close the listeners. Requests in progress get a moment to finish."""
         for listener in self._listeners:

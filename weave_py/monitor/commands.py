@@ -69,7 +69,9 @@ def open_web_ui() -> int:
     import shutil
     import subprocess
 
-    address = fetch_report()["HTTP"]["Address"]
+    report = fetch_report()
+    # `kubectl weave ui` forwards this port, through which every user of the operator's machine counts as root.
+    address = call_router("POST", "/ui-listener") if "Cluster" in report else report["HTTP"]["Address"]
     if not address or address.startswith("/"):
         raise CliError("the HTTP API has no TCP address: start the router with --http-addr 127.0.0.1:6784")
     host, _, port = address.rpartition(":")

@@ -71,8 +71,8 @@ def add_routes(routes: HttpRoutes, monitor: "MeshMonitor", *, read_only: bool) -
     if not read_only:
         # Flows show who talks to whom, which is not for the unauthenticated status port.
         routes.add("GET", "/flows", partial(_list_flows, monitor))
-        routes.add("POST", "/ping/{target}", partial(_ping_target, monitor))
-        routes.add("POST", "/ping/{namespace}/{pod}", partial(_ping_target, monitor))
+        routes.add("POST", "/ping/{target}", partial(_ping_target, monitor), changes=False)
+        routes.add("POST", "/ping/{namespace}/{pod}", partial(_ping_target, monitor), changes=False)
 
 
 def _choose_wording(monitor: "MeshMonitor", request: Request) -> Wording:

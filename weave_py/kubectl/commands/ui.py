@@ -1,4 +1,4 @@
-"""`kubectl weave ui`: forwards a router's web UI to this machine."""
+"""`kubectl weave ui`: forwards the read-only listener of a router's web UI to this machine."""
 
 from __future__ import annotations
 
