@@ -7,7 +7,6 @@ caches cold for both. Source: RFC 5452 §9.2, connect(2).
 """
 
 import asyncio
-import codecs
 import logging
 import os
 import select
@@ -22,6 +21,7 @@ from dns.forwarder import QueryForwarder
 from dns.mmsg import disconnect
 from dns.resolv_conf import UpstreamServer, parse_resolv_conf
 from mesh.base.notices import Notices
+from mesh.base.text import decode_text
 
 # A server that drops TCP must leave the other servers a part of `--dns-fallback-timeout`.
 _TCP_CONNECT_S = 2.0
@@ -248,8 +248,6 @@ class ResolvConf:
             return False
         self._version = version
         self._error.replace()
-        # Editors on Windows put a byte order mark first, or write UTF-16.
-        encoding = "utf-16" if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
-        self.servers = parse_resolv_conf(content.decode(encoding, "replace"), self._own_host)
+        self.servers = parse_resolv_conf(decode_text(content, "replace"), self._own_host)
         self._log.info("upstream DNS servers: %s", ", ".join(map(str, self.servers)) or "none")
         return True

@@ -1,9 +1,10 @@
-"""Sanitises text from peers when it is received, so that it is safe to display and to log.
+"""Decodes people's files, and sanitises text from peers so that it is safe to display and to log.
 
 A nickname may be any bytes. Control characters, bidirectional marks and bytes that are not UTF-8 are escaped, and long
 text is truncated.
 """
 
+import json
 import re
 
 # Host names have 64 characters at most, names in DNS 253.
@@ -31,3 +32,11 @@ def _escape_match(match: re.Match[str]) -> str:
     code = ord(match[0])
     # A byte that is not UTF-8, as `surrogateescape` keeps it.
     return f"\\x{code - 0xDC00:02x}" if 0xDC80 <= code <= 0xDCFF else match[0].encode("unicode_escape").decode()
+
+
+def decode_text(content: bytes, errors: str) -> str:
+    """Decode a file that a person has saved as UTF-8 or UTF-16, with or without a byte-order mark.
+
+    `errors` is the handler of `bytes.decode`; `surrogateescape` preserves other bytes. Raises UnicodeDecodeError.
+    """
+    return content.decode(json.detect_encoding(content), errors)

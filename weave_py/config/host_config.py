@@ -6,7 +6,6 @@ wants none: each statement is understood, and none mentions a password anywhere 
 mistake causes only a remark, and the file means what it means to systemd.
 """
 
-import codecs
 import os
 import re
 from collections.abc import Iterator, Mapping
@@ -14,6 +13,7 @@ from dataclasses import dataclass, field
 from itertools import islice, pairwise
 from pathlib import Path
 
+from mesh.base.text import decode_text
 from weave_py.config.environment_file import Statement, scan_statements, split_words
 from weave_py.config.flags import FLAGS, ConfigError, Flags
 from weave_py.config.variables import VARIABLES
@@ -136,12 +136,13 @@ def _extract_log_file(text: str) -> tuple[str, list[str]]:
 def read_config_text(path: str) -> str:
     """Return a file's text with LF as its line ends. Raises ConfigError."""
     try:
-        content = Path(path).read_bytes()
+        # Values go into the environment, where they must have the file's bytes in any locale.
+        text = os.fsdecode(decode_text(Path(path).read_bytes(), "surrogateescape").encode(errors="surrogateescape"))
     except OSError as error:
         remedy = "; run this command as root" if isinstance(error, PermissionError) and os.geteuid() else ""
         raise ConfigError(f"unable to read {path}: {error.strerror}{remedy}") from error
-    is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    text = content.decode("utf-16", "replace") if is_utf16 else os.fsdecode(content.removeprefix(codecs.BOM_UTF8))
+    except UnicodeDecodeError as error:
+        raise ConfigError(f"{path} is damaged {error.encoding.upper()}: save it as UTF-8") from None
     if "\0" in text:
         raise ConfigError(f"{path} contains NUL bytes: save it as UTF-8")
     return re.sub(r"\r\n?", "\n", text)

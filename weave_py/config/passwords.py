@@ -10,7 +10,7 @@ import os
 from pathlib import Path
 from typing import NamedTuple
 
-_UTF16 = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
+from mesh.base.text import decode_text
 
 
 class PasswordError(Exception):
@@ -30,17 +30,14 @@ class GivenPasswords(NamedTuple):
 def read_password_file(path: str) -> GivenPasswords:
     """Read a file with one password on each line; blank lines are ignored. Raises PasswordError."""
     try:
-        content = Path(path).read_bytes()
+        content = decode_text(Path(path).read_bytes(), "surrogateescape").encode(errors="surrogateescape")
     except OSError as error:
         raise PasswordError(f"unable to read --password-file {path}: {error.strerror}") from error
-    try:
-        if content.startswith(_UTF16):
-            content = content.decode("utf-16").encode()
-    except UnicodeDecodeError:
-        raise PasswordError(f"--password-file {path} is damaged UTF-16: save it as UTF-8") from None
+    except UnicodeDecodeError as error:
+        raise PasswordError(f"--password-file {path} is damaged {error.encoding.upper()}: save it as UTF-8") from None
     if b"\0" in content:
         raise PasswordError(f"--password-file {path} contains NUL bytes: save it as UTF-8")
-    lines = content.removeprefix(codecs.BOM_UTF8).splitlines()
+    lines = content.splitlines()
     values = tuple(line for line in lines if line.strip())
     if not values:
         raise PasswordError(f"--password-file {path} holds no password")

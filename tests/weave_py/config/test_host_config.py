@@ -250,8 +250,14 @@ def test_no_restart_is_accepted_without_effect(read):
 def test_missing_or_binary_file_is_refused(read, tmp_path):
     with pytest.raises(ConfigError, match=r"unable to read .*: No such file"):
         read_host_config({"WEAVE_CONFIG": str(tmp_path / "none")})
-    with pytest.raises(ConfigError, match="save it as UTF-8"):
-        read(b"P\0E\0")
+    for content, cause in ((b"PE\0", "contains NUL bytes"), ("PEERS=a".encode("utf-16")[:-1], "damaged UTF-16-LE")):
+        with pytest.raises(ConfigError, match=f"{cause}: save it as UTF-8"):
+            read(content)
+
+
+@pytest.mark.parametrize("password", [b"s\xe9cret", b"s\xc3\xa9cret"], ids=["Latin-1", "UTF-8"])
+def test_password_keeps_its_bytes(read, password):
+    assert os.fsencode(read(b"WEAVE_PASSWORD=%b\r\n" % password).variables["WEAVE_PASSWORD"]) == password
 
 
 def test_options_of_launch_are_accepted(read):

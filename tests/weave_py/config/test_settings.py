@@ -85,6 +85,7 @@ def test_password_comes_from_file_then_flag_then_variable(tmp_path: Path) -> Non
         (b"\xef\xbb\xbfs\xc3\xa9cret\r\n  \r\nold\r\n", ["s\u00e9cret", "old"]),
         ("\ufeffs\u00e9cret\r\nold".encode("utf-16-le"), ["s\u00e9cret", "old"]),
         ("\ufeffs\u00e9cret\n".encode("utf-16-be"), ["s\u00e9cret"]),
+        ("s\u00e9cret".encode("utf-16-le"), ["s\u00e9cret"]),
     ],
 )
 def test_password_file_from_windows_is_decoded(tmp_path: Path, content: bytes, passwords: list[str]) -> None:
@@ -108,9 +109,10 @@ def test_suspicious_password_is_kept_with_a_remark(tmp_path: Path) -> None:
     assert parsed.remarks[0].startswith("the password in WEAVE_PASSWORD ends with a line break")
     assert settings("--password= x").remarks[0].startswith("the password in --password begins with a blank")
     assert settings(WEAVE_PASSWORD="two words").remarks == ()
-    file.write_bytes("secret".encode("utf-16-le"))
-    with pytest.raises(SettingsError, match="contains NUL bytes: save it as UTF-8"):
-        settings("--password-file", str(file))
+    for content, cause in ((b"sec\0ret", "contains NUL bytes"), ("secret".encode("utf-16")[:-1], "damaged UTF-16-LE")):
+        file.write_bytes(content)
+        with pytest.raises(SettingsError, match=f"{cause}: save it as UTF-8"):
+            settings("--password-file", str(file))
 
 
 def test_peers_are_trimmed_and_lists_of_peers_refused() -> None:

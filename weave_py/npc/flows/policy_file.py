@@ -1,10 +1,9 @@
 """Reads policies from a file as `kubectl apply -f` does. Sans-IO.
 
-A file is UTF-8, or UTF-16 with a byte order mark. It holds YAML documents or a sequence of JSON objects, each of which
-may be a list. Objects of other kinds are skipped. Of two policies with one name, the later one counts.
+A file holds YAML documents or a sequence of JSON objects, each of which may be a list. Objects of other kinds are
+skipped. Of two policies with one name, the later one counts.
 """
 
-import codecs
 import json
 import re
 from collections.abc import Iterator
@@ -13,7 +12,7 @@ from typing import Any
 
 import yaml
 
-from mesh.base.text import quoted, sanitise_text
+from mesh.base.text import decode_text, quoted, sanitise_text
 from weave_py.npc.flows import policy_schema
 from weave_py.npc.model import cluster_policy, policy
 from weave_py.npc.model.errors import PolicyError
@@ -87,7 +86,7 @@ def read_policy_file(content: bytes, name: str, namespace: str) -> PolicyFile:
     try:
         if len(content) > MAX_FILE_BYTES:
             raise PolicyError(f"the file is larger than {MAX_FILE_BYTES >> 20} MiB")
-        documents = _parse_documents(_decode_text(content))
+        documents = _parse_documents(_read_text(content))
         for number in range(1, len(content) + 2):
             place = f"{name}: document {number}"
             if (document := next(documents, StopIteration)) is StopIteration:
@@ -104,10 +103,9 @@ def read_policy_file(content: bytes, name: str, namespace: str) -> PolicyFile:
     return result
 
 
-def _decode_text(content: bytes) -> str:
-    is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+def _read_text(content: bytes) -> str:
     try:
-        text = content.decode("utf-16" if is_utf16 else "utf-8")
+        text = decode_text(content, "strict")
     except UnicodeDecodeError as error:
         raise PolicyError(f"byte {error.start} is not {error.encoding.upper()}; save the file as UTF-8") from None
     # Concatenated files have a byte order mark each.
