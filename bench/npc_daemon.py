@@ -2,7 +2,7 @@
 
     python -m bench.npc_daemon              10,000 pods, 100 of them ours, 1,000 policies, 100 namespaces
 
-Release 0.2.0 runs beside it, and gets each change in turn. Each has a fake API server and a network namespace.
+The latest release runs beside it, and gets each change in turn. Each has a fake API server and a network namespace.
 """
 
 import argparse
@@ -28,7 +28,7 @@ from bench.references import OURS
 from bench.tables import Table, report_tables
 from bench.tunnels import read_cpu_seconds
 from lab.net import inside, run
-from lab.releases import FAST_PATH_BUILD, VERSIONS, choose_tested_build, extract_source, make_program_command
+from lab.releases import LATEST_RELEASE, LATEST_VERSION, choose_tested_build, extract_source, make_program_command
 from lab.router import wait_until
 from linux.netns import run_in_namespace
 
@@ -82,12 +82,12 @@ def main() -> None:
         objects_file, release = Path(directory, "objects.json"), Path(directory, "release")
         objects_file.write_text(json.dumps(objects))
         release.mkdir()
-        extract_source(FAST_PATH_BUILD, release)
+        extract_source(LATEST_RELEASE, release)
         builds = enumerate((choose_tested_build(), release))
         results = measure(options, [Node(stack, build, objects_file, number) for number, build in builds])
     title = f"{options.pods:,} pods, {options.local:,} of them on this node; {options.policies:,} policies"
     rows = [(label, ours, theirs, ours / theirs if theirs else None) for label, (ours, theirs) in results.items()]
-    report_tables(Table("policy", (title, OURS, f"release {VERSIONS[FAST_PATH_BUILD]}", "ratio"), rows))
+    report_tables(Table("policy", (title, OURS, f"release {LATEST_VERSION}", "ratio"), rows))
 
 
 def measure(options: argparse.Namespace, nodes: list[Node]) -> dict[str, list[float]]:

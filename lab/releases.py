@@ -1,4 +1,4 @@
-"""The earlier releases of weave_py, taken from this clone's history."""
+"""The latest release of weave_py, from which hosts upgrade, taken from this clone's history."""
 
 import os
 import shutil
@@ -10,23 +10,9 @@ from pathlib import Path
 from lab.net import run
 
 _CHECKOUT = Path(__file__).resolve().parents[1]
-# The commits of the two builds of 0.1.0.
-EARLY_BUILD, FINAL_BUILD = "b939ac1", "a41a6b5"
-# 0.2.0, the first build with the flow cache. It routes directly by default.
-FAST_PATH_BUILD = "f112ab78"
-LATEST_RELEASE = "171cc47c"
-VERSIONS = {EARLY_BUILD: "0.1.0", FINAL_BUILD: "0.1.0", FAST_PATH_BUILD: "0.2.0", LATEST_RELEASE: "0.4.0"}
-RELEASES = tuple(VERSIONS)
+LATEST_RELEASE, LATEST_VERSION = "171cc47c", "0.4.0"
 _GIT = ("git", "-c", f"safe.directory={_CHECKOUT}", "-C", str(_CHECKOUT))
 _BUILD_TIMEOUT_S = 300
-
-
-def choose_previous_release() -> str:
-    """Return the commit that WEAVE_TEST_PREVIOUS names, by default the latest release's. Raises ValueError."""
-    commit = os.environ.get("WEAVE_TEST_PREVIOUS") or LATEST_RELEASE
-    if commit not in RELEASES:
-        raise ValueError(f"WEAVE_TEST_PREVIOUS={commit} is unknown: use {' or '.join(RELEASES)}, or unset it")
-    return commit
 
 
 def find_missing_source(commit: str) -> str | None:
@@ -64,7 +50,7 @@ def choose_tested_build() -> Path:
 
 
 def make_program_command(build: Path, program: str) -> list[str]:
-    """Return the command for one of a build's programs, such as `weave-kube`, whose module depends on the release."""
+    """Return the command for one of a build's programs, such as `weave-kube`."""
     entry_point = tomllib.loads((build / "pyproject.toml").read_text())["project"]["scripts"][program]
     module, function = entry_point.split(":")
     code = f"import sys, {module}; sys.exit({module}.{function}())"

@@ -148,8 +148,7 @@ class Router:
         if self.foreign is None:
             dropped = ",".join(f"-{capability}" for capability in self.without)
             setpriv = ["setpriv", "--bounding-set", dropped] if dropped else []
-            old_layout = self.build is not None and (self.build / "weave_py/weaver.py").exists()
-            return [*setpriv, sys.executable, "-m", "weave_py.weaver" if old_layout else "weave_py.programs.weaver"]
+            return [*setpriv, sys.executable, "-m", "weave_py.programs.weaver"]
         unshare = ["unshare", "--pid", "--fork", "--mount-proc", "--kill-child=KILL", self.foreign]
         return [*unshare, "--weave-bridge", "weave", "--datapath", "datapath", "--docker-api=", "--port", "6783"]
 

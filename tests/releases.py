@@ -1,4 +1,4 @@
-"""Provides the earlier releases to tests of upgrades."""
+"""Provides the latest release to tests of upgrades."""
 
 import os
 import sys

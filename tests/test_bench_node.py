@@ -14,7 +14,6 @@ def test_node_under_all_loads_keeps_its_connections_its_links_and_its_readiness(
     case = Case(
         load=Load(nodes=5, local_pods=2, policies=2, services=10, entries=300, connections=20, partners=1, churn=2.0),
         build=ROOT,
-        is_old=False,
         directory=tmp_path,
         seconds=10,
         cpu_limit=0,

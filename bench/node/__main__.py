@@ -1,4 +1,4 @@
-"""Measures the DaemonSet's programs on a busy Kubernetes node, beside those of release 0.3.0.
+"""Measures the DaemonSet's programs on a busy Kubernetes node, beside those of the latest release.
 
     script/bench node                                        50 and 500 nodes; about ten minutes
     script/bench node --sizes large --alone --profile DIR
@@ -28,10 +28,9 @@ from bench.node.layout import LOADS
 from bench.node.scenario import ADD_TIME, Case, Scenario
 from bench.tables import Table, Value, report_tables
 from lab.net import ISOLATE, LabError, require_root, run
-from lab.releases import VERSIONS, build_release
+from lab.releases import LATEST_RELEASE, LATEST_VERSION, build_release
 from weave_py.runtime.limits import raise_descriptor_limit
 
-_OLD_RELEASE = "903ec068"
 _ISOLATED = "--isolated"
 
 
@@ -70,8 +69,7 @@ def measure_build(options: argparse.Namespace, build: Path, directory: Path) -> 
         case = Case(
             load=LOADS[size]._replace(churn=LOADS[size].churn * options.churn, **overrides),
             build=build,
-            is_old=is_old,
-            directory=directory / (f"{size}-{VERSIONS[_OLD_RELEASE]}" if is_old else size),
+            directory=directory / (f"{size}-{LATEST_VERSION}" if is_old else size),
             seconds=options.seconds,
             cpu_limit=options.cpu_limit,
             dual_stack=options.dual_stack,
@@ -91,7 +89,7 @@ def build_table(sizes: list[str], ours: dict[str, dict[str, float]], old: dict[s
     header = ["measurement"]
     rows: dict[str, list[Value]] = {label: [label] for label in ours[sizes[0]]}
     for size in sizes:
-        header += [f"{LOADS[size].nodes:,} nodes", *([VERSIONS[_OLD_RELEASE], "ratio"] if old else [])]
+        header += [f"{LOADS[size].nodes:,} nodes", *([LATEST_VERSION, "ratio"] if old else [])]
         for label, row in rows.items():
             row.append(value := ours[size][label])
             if old:
@@ -104,7 +102,7 @@ def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
     add("--sizes", nargs="+", choices=list(LOADS)[1:], default=["usual", "large"], help="50, 500 or 1,000 nodes")
-    add("--alone", action="store_true", help="leave out release 0.3.0")
+    add("--alone", action="store_true", help="leave out the latest release")
     add("--seconds", type=float, default=60.0, help="duration of the measurement (default 60)")
     add("--churn", type=float, default=1.0, metavar="FACTOR", help="replace pods this many times as often")
     add("--connections", type=int, metavar="N", help="open this many; the other conntrack entries are idle")
@@ -132,7 +130,7 @@ def main() -> None:
         if not options.alone:
             # weave-npc imports modules after it has become another user.
             (build := Path(temporary)).chmod(0o755)
-            build_release(_OLD_RELEASE, build)
+            build_release(LATEST_RELEASE, build)
             run(sys.executable, str(build / "weave_py/cni/build_shim.py"), str(build / "weave_py"))
             old = measure_build(options, build, directory)
     report_tables(build_table(options.sizes, ours, old))

@@ -60,10 +60,3 @@ class ClusterObjects(Objects):
         before, stored[key] = stored.get(key), document
         self._publish_change(resource, Change(self._version, before, document))
         del self._history[resource][:-_MAX_HISTORY]
-
-
-def annotate_pods(pods: Iterable[Pod]) -> dict[str, str]:
-    """Return the annotation in which a node of release 0.3.0 lists its pods."""
-    rows = {f"{pod.namespace}/{pod.name}": [pod.uid, *map(str, pod.addresses)] for pod in pods}
-    document = {"boot": BOOT_ID, "outdated": {}, "pods": rows}
-    return {POD_ADDRESSES: json.dumps(document, separators=(",", ":"))}

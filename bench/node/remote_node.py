@@ -13,7 +13,6 @@ from bench.node.mirror import Mirror
 from bench.node.remote_kernels import encode_arp_request
 from fastdp.codec import DEFAULT_MTU
 from lab.router import RANGE, peer_name
-from mesh.base.config import DEFAULT_PORT
 from mesh.gossip.replication import Codec, Update, Updates, Version
 from mesh.overlay.bindings_wire import WITHDRAWN, BindingCodec, Macs
 from mesh.overlay.owners import OwnerCodec, Rows
@@ -28,23 +27,18 @@ _ATTACHED, _DETACHED = "{} {} ", "{}  {}"
 _VACANCY_S = 600.0
 # All nodes together report this many links to the mesh monitor.
 _REPORTED_LINKS = 150_000
-# Release 0.3.0 announces momentary vacancies for this many addresses at once, with this serial number.
-_CLEARED_AHEAD, _PRECAUTION = 64, bytes.fromhex("feffffffffff")
 
 
 class RemoteNode:
-    """The node with this `number`, which owns the addresses of `span`. One that `is_old` runs release 0.3.0."""
+    """The node with this `number`, which owns the addresses of `span`."""
 
     mirror: Mirror
 
-    def __init__(
-        self, number: int, span: Range, objects: api.ClusterObjects, *, is_old: bool, dual_stack: bool
-    ) -> None:
+    def __init__(self, number: int, span: Range, objects: api.ClusterObjects, *, dual_stack: bool) -> None:
         self.number = number
         self.pods: set[Pod] = set()
         self._span = span
         self._objects = objects
-        self._is_old = is_old
         self._dual_stack = dual_stack
         self._allocated = 0
         self._versions = Counter[str]()
@@ -60,9 +54,10 @@ class RemoteNode:
         return Pod(serial, self.number, team, (IPv4Address(address), POD_RANGE6[address])[: 1 + self._dual_stack])
 
     def write_node(self) -> None:
-        pods = api.annotate_pods(self.pods) if self._is_old else api.PODS_IN_MESH
         self._objects.write_node(
-            self.number, {BRIDGE_ADDRESSES: str(IPv4Address(self._span.start)), **pods}, is_ready=bool(self._versions)
+            self.number,
+            {BRIDGE_ADDRESSES: str(IPv4Address(self._span.start)), **api.PODS_IN_MESH},
+            is_ready=bool(self._versions),
         )
 
     def announce_state(self) -> None:
@@ -80,10 +75,6 @@ class RemoteNode:
         """Do what follows CNI ADD."""
         self.pods.add(pod)
         address = pod.addresses[0]
-        if self._is_old and pod.serial % _CLEARED_AHEAD == 0:
-            ahead = [(address + offset).packed for offset in range(_CLEARED_AHEAD)]
-            self._publish("vacancies", dict.fromkeys(ahead, _PRECAUTION))
-            self._publish("vacancies", dict.fromkeys(ahead, WITHDRAWN))
         if self._vacant_since.pop(address.packed, None):
             self._publish("vacancies", {address.packed: WITHDRAWN})
         self._publish("bindings", {one.packed: make_mac(one.packed) for one in pod.addresses})
@@ -97,7 +88,7 @@ class RemoteNode:
         self.pods.remove(pod)
         self._publish("bindings", {one.packed: WITHDRAWN for one in pod.addresses})
         self._publish_owners([pod], _DETACHED)
-        serial = (b"\0" if self._is_old else b"\2") + pod.serial.to_bytes(5)
+        serial = b"\2" + pod.serial.to_bytes(5)
         self._publish("vacancies", {pod.addresses[0].packed: serial})
         self._vacant_since[pod.addresses[0].packed] = time.monotonic()
         self._on_pods_changed()
@@ -114,15 +105,10 @@ class RemoteNode:
 
     def _on_pods_changed(self) -> None:
         self.mirror.mesh.ring_versions[self.mirror.name] += 1
-        if self._is_old:
-            self.write_node()
 
     def _publish_owners(self, pods: Iterable[Pod], row: str) -> None:
-        if not self._is_old:
-            rows = {
-                f"{pod.namespace}/{pod.name}": row.format(pod.uid, ",".join(map(str, pod.addresses))) for pod in pods
-            }
-            self._publish("owners", {"": f"{name_node(self.number)} {api.BOOT_ID} {time.monotonic_ns()}", **rows})
+        rows = {f"{pod.namespace}/{pod.name}": row.format(pod.uid, ",".join(map(str, pod.addresses))) for pod in pods}
+        self._publish("owners", {"": f"{name_node(self.number)} {api.BOOT_ID} {time.monotonic_ns()}", **rows})
 
     def _publish(self, channel: str, changes: Macs | Rows) -> None:
         codec: Codec[Any] = OwnerCodec() if channel == "owners" else BindingCodec()
@@ -134,10 +120,9 @@ class RemoteNode:
     # --- the mesh monitor ---
 
     async def run_monitor(self, nodes: int) -> None:
-        """Tick once in each `MeshMonitor.tick_interval`. In release 0.3.0, all routers do so at the same time."""
+        """Tick once in each `MeshMonitor.tick_interval`."""
         while True:
-            uid = 0 if self._is_old else self.mirror.uid
-            await asyncio.sleep(until_tick(uid, 10 * max(1, round(nodes / 100)), time.time()))
+            await asyncio.sleep(until_tick(self.mirror.uid, 10 * max(1, round(nodes / 100)), time.time()))
             self._report_to_monitor()
 
     def _report_to_monitor(self) -> None:
@@ -156,9 +141,8 @@ class RemoteNode:
     def _describe_links(self) -> Iterator[tuple[str, monitor.FieldValue]]:
         others = [other for other in self.mirror.mesh.mirrors.values() if other is not self.mirror]
         for other in others[: _REPORTED_LINKS // (len(others) + 2)]:
-            port = DEFAULT_PORT if (self.number + other.number) % 2 else 32768 + self.number
-            name, address = peer_name(other.number), f"{other.host}:{port}" if self._is_old else ""
-            yield f"link:{name}", ("established", "fastdp", "", DEFAULT_MTU, "", address)
+            name = peer_name(other.number)
+            yield f"link:{name}", ("established", "fastdp", "", DEFAULT_MTU, "", "")
             yield f"rate:{name}", (0.0005, 0, 0.0, 0.0)
 
 

@@ -44,11 +44,10 @@ _TIMED_ADDS, _MAX_ADD_PHASE_S = 11, 15.0
 
 
 class Case(NamedTuple):
-    """The options of a run. `is_old` means that the `build` is release 0.3.0. Times and limits of 0 are off."""
+    """The options of a run. Times and limits of 0 are off."""
 
     load: Load
     build: Path
-    is_old: bool
     directory: Path
     seconds: float
     cpu_limit: float
@@ -68,7 +67,7 @@ class Scenario:
         self._objects = api.ClusterObjects()
         self._server = ApiServer(self._objects, bind=(GATEWAY, API_PORT))
         self._remotes = {
-            number: RemoteNode(number, span, self._objects, is_old=case.is_old, dual_stack=case.dual_stack)
+            number: RemoteNode(number, span, self._objects, dual_stack=case.dual_stack)
             for number, span in divide_pod_range(case.load.nodes).items()
             if number != REAL_NODE
         }
@@ -99,7 +98,6 @@ class Scenario:
                 dual_stack=case.dual_stack,
                 profiles=case.profiles,
             )
-            # In this order, release 0.3.0 is not overloaded before the load begins.
             short_id = await self._node.read_short_id()
             await self._node.await_policy()
             if self._remotes:

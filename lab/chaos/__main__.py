@@ -64,8 +64,7 @@ def _parse_kinds(text: str) -> tuple[Kind, ...]:
 
 
 def _parse_checkout(text: str) -> Path:
-    # Earlier releases have the router's program at the top of the package.
-    if not any(Path(text, "weave_py", program).is_file() for program in ("programs/weaver.py", "weaver.py")):
+    if not Path(text, "weave_py/programs/weaver.py").is_file():
         raise argparse.ArgumentTypeError(f"{text} is not a checkout of weave_py: it lacks weave_py/programs/weaver.py")
     return Path(text).resolve()
 

@@ -11,11 +11,11 @@ from lab.kubernetes import cgroups, images
 from lab.kubernetes.cache import CACHE, compute_digest, ensure_entry, open_section, prune_section
 from lab.kubernetes.programs import DEFAULT_VERSION, can_provide_programs, install_programs
 from lab.net import run
-from lab.releases import choose_previous_release, extract_source, find_missing_source
+from lab.releases import LATEST_RELEASE, extract_source, find_missing_source
 
 CHECKOUT = Path(__file__).resolve().parents[2]
 FILES = Path(__file__).with_name("files")
-PREVIOUS_COMMIT = choose_previous_release()
+PREVIOUS_COMMIT = LATEST_RELEASE
 # The names under which every node has the images. The checkout's image has the name that manifest and chart default to.
 IMAGE = "weave-py:0.4.0"
 PREVIOUS_IMAGE = f"weave-py:{PREVIOUS_COMMIT}"

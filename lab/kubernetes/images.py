@@ -3,7 +3,6 @@
 A Debian 13 with Python stands in for the Dockerfile's base image: the same versions, but not the same bytes.
 """
 
-import re
 import shutil
 import tempfile
 from collections.abc import Iterator
@@ -15,8 +14,6 @@ from lab.net import run
 BUILD_TIMEOUT_S = 1200
 # Whatever the command mounts or starts ends with it, and the command ends with its caller.
 CONFINED = ("setpriv", "--pdeathsig", "KILL", "unshare", "--mount", "--pid", "--kill-child", "--mount-proc")
-# The Dockerfile of b939ac1 has no argument for its base image.
-_FIXED_BASE = re.compile(rb"(?<=^FROM )python:\S+", re.MULTILINE)
 _BASE_RECIPE = r"""
 mmdebstrap --quiet --variant=apt --include=ca-certificates,python3,python3-dev,python3-venv \
     --dpkgopt=force-unsafe-io --dpkgopt='path-exclude=/usr/share/doc/*' --dpkgopt='path-exclude=/usr/share/man/*' \
@@ -51,7 +48,6 @@ def build_image(description: str, source: Path, base: str, dockerfile: str = "Do
     """Return the name of the image that a directory yields on `base`, and build it if its content is new."""
     # The files are read once, so that an edit during the build cannot get into an image with the old digest.
     files = {path: path.read_bytes() for path in sorted({source / dockerfile, *list_context(source)})}
-    files[source / dockerfile] = _FIXED_BASE.sub(base.encode(), files[source / dockerfile])
     modes = {path: 0o755 if path.stat().st_mode & 0o100 else 0o644 for path in files}
     listing = [f"{path.relative_to(source)} {mode}" for path, mode in modes.items()]
     digest = compute_digest(base, dockerfile, *listing, *files.values())

@@ -6,6 +6,7 @@ import shutil
 import pytest
 
 from lab.net import run
+from lab.releases import LATEST_RELEASE
 from lab.router import RANGE, Router, peer_name, wait_until
 from tests.clusters import cluster, mesh_links
 from tests.e2e.fast_links import all_fast
@@ -137,8 +138,8 @@ def test_reset_of_an_unconfirmed_copy_leaves_the_ranges_to_its_original(testbed)
     assert list_ranges(copy) == ranges
 
 
-def test_state_rolls_back_to_0_3_0_and_a_copy_yields_among_such_routers(testbed):
-    build, ranges = require_release("903ec068"), list_ranges(testbed.routers[1])
+def test_state_rolls_back_to_the_latest_release_and_a_copy_yields_among_such_routers(testbed):
+    build, ranges = require_release(LATEST_RELEASE), list_ranges(testbed.routers[1])
     testbed.routers[1].stop()
     one, original = testbed.start(1, [], *FLAGS, build=build), testbed.start(2, [1], *FLAGS, build=build)
     await_neighbours(one, 1)

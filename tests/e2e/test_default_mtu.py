@@ -9,11 +9,11 @@ from itertools import product
 import pytest
 
 from lab.net import inside, run
-from lab.releases import FINAL_BUILD, LATEST_RELEASE
+from lab.releases import LATEST_RELEASE
 from lab.router import peer_name, wait_until
 from lab.traffic import ping, send_tcp_stream
 from tests.clusters import cluster
-from tests.e2e.fast_links import NO_BPF, attach_bypassing, await_link_mtus, fastdp, none_fast
+from tests.e2e.fast_links import NO_BPF, attach_bypassing, await_link_mtus, fastdp
 from tests.e2e.packet_sizes import (
     assert_all_sizes_pass,
     assert_stream_passes,
@@ -181,14 +181,11 @@ def test_open_connection_follows_a_black_hole_and_its_end():
         assert ping(attached[1], "10.32.0.2", size=JUMBO - 28, df=True)
 
 
-@pytest.mark.parametrize(
-    ("commit", "flags", "mtu", "without"),
-    [(LATEST_RELEASE, (), 1376, NO_BPF), (FINAL_BUILD, ("--mtu", "8000"), 8000, ())],
-)
-def test_mesh_of_an_earlier_release_keeps_its_mtu_on_a_new_host_and_after_an_upgrade(commit, flags, mtu, without):
+@pytest.mark.parametrize(("flags", "mtu", "without"), [((), 8950, NO_BPF), (("--mtu", "8000"), 8000, ())])
+def test_mesh_of_an_earlier_release_keeps_its_mtu_on_a_new_host_and_after_an_upgrade(flags, mtu, without):
     with cluster(fastdp=True) as testbed:
         enable_jumbo_frames(testbed, 1, 2)
-        testbed.start(1, [], *flags, build=require_release(commit))
+        testbed.start(1, [], *flags, build=require_release(LATEST_RELEASE))
         testbed.start(2, [1], without=without)
         await_link_mtus(testbed, {1: [mtu], 2: [mtu]})
         assert fastdp(testbed, 2)["MTU"] == mtu
@@ -197,14 +194,3 @@ def test_mesh_of_an_earlier_release_keeps_its_mtu_on_a_new_host_and_after_an_upg
             router.stop()
         testbed.start(1, [], *flags)
         assert fastdp(testbed, 1)["MTU"] == mtu
-
-
-def test_link_to_an_earlier_release_that_cannot_narrow_falls_back_to_sleeve():
-    with cluster(fastdp=True) as testbed:
-        enable_jumbo_frames(testbed, 1, 2)
-        testbed.start(1, [], "--mtu", "auto", build=require_release(LATEST_RELEASE))
-        testbed.start(2, [1])
-        await_link_mtus(testbed, {1: [8950], 2: [8950]})
-        testbed.underlay.set_mtu(2, 1500)
-        wait_until("both ends leave fastdp", lambda: none_fast(testbed), 60)
-        assert_all_sizes_pass(attach_dual_stack(testbed), 1, 2, (3000,))

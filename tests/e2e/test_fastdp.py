@@ -8,7 +8,6 @@ import pytest
 from fastdp.ipsec import find_esp_problem
 from fastdp.maps import MAX_MTU, pack_host
 from lab.net import inside, load_factor, run
-from lab.releases import FINAL_BUILD
 from lab.router import wait_until, weave
 from lab.traffic import ping, run_echo_session, send_tcp_stream
 from tests.clusters import Cluster, chain_links, cluster, mesh_links
@@ -29,7 +28,6 @@ from tests.e2e.fast_links import (
     started,
 )
 from tests.frames import assert_floods_arrive_once
-from tests.releases import require_release
 from tests.traffic import assert_all_traffic_passes
 from weave_py.bridge.device import MAX_TAP_MTU
 
@@ -283,21 +281,6 @@ def test_link_between_link_local_addresses_says_why_it_uses_sleeve() -> None:
         testbed.start(2, ["[fe80::1%eth0]"])
         wait_until("the link is established", lambda: testbed.neighbours(2) == {1}, 60)
         assert "link-local" in reason(testbed, 2)
-
-
-def test_heartbeats_to_a_peer_without_probes_take_the_way_of_frames() -> None:
-    with cluster(fastdp=True) as testbed:
-        host = testbed.underlay.host(1).namespace
-        drop_vxlan_of_devices(host)
-        testbed.start(1, [], wait=False)
-        testbed.start(2, [1], build=require_release(FINAL_BUILD))
-        wait_until("router 1 answers", testbed.routers[1].is_responding, 60)
-        attached = containers(testbed)
-        wait_until("sleeve carries the frames", lambda: ping(attached[1], "10.32.0.2") and none_fast(testbed), BACK)
-        run(*inside(host, "nft", "delete table inet owner"))
-        wait_until("the link uses fastdp", lambda: all_fast(testbed), BACK)
-        run("ip", "-n", host, "route", "add", testbed.address(2), "dev", "eth0", "mtu", "1200")
-        wait_until("the route's MTU is noticed", lambda: "path MTU 1200" in reason(testbed, 1), BACK)
 
 
 def test_firewall_that_passes_only_the_routers_sockets_moves_the_link_to_sleeve() -> None:

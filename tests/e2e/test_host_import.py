@@ -6,9 +6,8 @@ import re
 import pytest
 
 from lab.net import LabError, inside, run, run_ip
-from lab.releases import FAST_PATH_BUILD
+from lab.releases import LATEST_RELEASE
 from lab.router import RANGE, peer_name, wait_until
-from lab.traffic import ping
 from tests.clusters import cluster, mesh_links
 from tests.releases import require_release
 from tests.weave_py.bridge.views import addresses
@@ -70,20 +69,6 @@ def test_returning_host_yields_only_an_address_that_has_another_holder(host, rin
         wait_until("the dispute ends", lambda: not router.report()["IPAM"]["Disputes"], 60)
         assert "gateway" not in router.get("/status/dns")
         assert f"{router.weave('expose').strip()}/12" != cidr
-
-
-def test_ipv6_only_host_stays_open_after_an_upgrade_until_it_is_hidden():
-    flags = "--ipalloc-range6", "auto", "--ip-families", "6"
-    with cluster(ipam=RANGE, dns=True) as testbed:
-        router = testbed.start(1, [], *flags, build=require_release(FAST_PATH_BUILD))
-        container, server = testbed.attach(1).namespace, router.await_dns_address()
-        run_ip(router.host.namespace, "address add fe80::1/64 dev weave nodad")
-        assert ping(container, server)
-        for is_open in (True, False):
-            router.stop()
-            router = testbed.start(1, [], *flags)
-            assert ping(container, server, count=1) == ping(container, "fe80::1%ethwe", count=1) == is_open
-            router.weave("hide")
 
 
 def test_commands_report_what_they_have_not_done():
@@ -220,7 +205,7 @@ def test_floating_address_leaves_with_its_lease_and_its_ipv6_address(router_stat
 
 
 def test_floating_address_leaves_and_returns_after_a_rollback():
-    previous, floating = require_release(FAST_PATH_BUILD), "10.32.0.99/12"
+    previous, floating = require_release(LATEST_RELEASE), "10.32.0.99/12"
     with cluster(ipam=RANGE) as testbed:
         namespace = testbed.underlay.host(1).namespace
 
@@ -284,20 +269,6 @@ def test_migration_with_a_mistyped_range_keeps_what_weave_net_exposed():
         assert not addresses(namespace, "weave")
         testbed.start(1, [])
         assert addresses(namespace, "weave") == {cidr}, "the other one may have floated to another host"
-
-
-@pytest.mark.skipif(KERNEL < (6, 4), reason="needs Linux 6.4 to change the protocol of an address")
-def test_address_of_an_earlier_release_is_repaired_after_a_loss_of_the_state():
-    with cluster(ipam=RANGE) as testbed:
-        router = testbed.start(1, [], build=require_release(FAST_PATH_BUILD))
-        router.weave("expose", "10.32.0.7/12", "--without-masquerade")
-        router.stop()
-        testbed.start(1, []).stop()
-        for path in router.directory.glob("weavedata.*"):
-            path.unlink()
-        namespace = testbed.start(1, []).host.namespace
-        run_ip(namespace, "address del 10.32.0.7/12 dev weave")
-        wait_until("it is repaired", lambda: "10.32.0.7/12" in addresses(namespace, "weave"), 20)
 
 
 @pytest.mark.parametrize("mistake", [("--ipalloc-range", "10.64.0.0/12"), ("--name", "0a:00:00:00:00:09")])

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from lab.net import inside, run
-from lab.releases import FAST_PATH_BUILD, LATEST_RELEASE, make_program_command
+from lab.releases import LATEST_RELEASE, make_program_command
 from lab.router import RANGE, Router, peer_name, wait_until
 from lab.traffic import ping
 from tests.clusters import cluster, mesh_links
@@ -69,16 +69,12 @@ def list_remedies(router: Router) -> dict[str, str]:
     return {row["Code"]: row["Remedy"] for row in rows}
 
 
-def start_earlier_release(kube: Kube, number: int) -> Router:
-    return join(kube, number, program=make_program_command(require_release(FAST_PATH_BUILD), "weave-kube"))
-
-
 def start_latest_release(kube: Kube, number: int) -> Router:
     return join(kube, number, program=make_program_command(require_release(LATEST_RELEASE), "weave-kube"))
 
 
 @pytest.mark.gate("join")
-@pytest.mark.parametrize("start_founder", [join, start_earlier_release, start_latest_release])
+@pytest.mark.parametrize("start_founder", [join, start_latest_release])
 def test_node_that_joins_while_the_founder_is_off_waits_for_its_ring(kube: Kube, start_founder) -> None:
     await_ready(start_founder(kube, 1))
     power_off(kube, 1)
@@ -123,11 +119,10 @@ def test_node_with_a_wrong_password_advises_no_deletion_of_healthy_nodes(kube: K
     assert "delete" not in kube.condition_message(2)
 
 
-@pytest.mark.parametrize("start_release", [start_earlier_release, start_latest_release])
 @pytest.mark.parametrize("is_first", [True, False])
-def test_new_cluster_with_an_earlier_release_gets_one_ring(kube: Kube, start_release, is_first: bool) -> None:
+def test_new_cluster_with_an_earlier_release_gets_one_ring(kube: Kube, is_first: bool) -> None:
     kube.add(2)
-    for number, start in enumerate((start_release, join) if is_first else (join, start_release), 1):
+    for number, start in enumerate((start_latest_release, join) if is_first else (join, start_latest_release), 1):
         start(kube, number)
     await_working_cluster(kube)
 

@@ -2,14 +2,14 @@
 
 import pytest
 
-from lab.releases import FAST_PATH_BUILD, FINAL_BUILD
+from lab.releases import LATEST_RELEASE
 from lab.router import wait_until
 from tests.clusters import cluster
 from tests.e2e.test_upgrade import count_stored_events
 from tests.releases import require_release
 
 
-@pytest.mark.parametrize("commit", [FAST_PATH_BUILD, FINAL_BUILD])
+@pytest.mark.parametrize("commit", [LATEST_RELEASE])
 @pytest.mark.parametrize("is_rollback", [False, True], ids=["upgrade", "after a rollback"])
 def test_router_whose_links_were_encrypted_needs_a_flag_to_start_without_a_password(commit, is_rollback):
     with cluster() as testbed:
@@ -36,7 +36,7 @@ def store_encrypted_link(testbed, build):
 def test_encrypted_links_after_a_rollback_count_although_the_last_run_had_none():
     with cluster() as testbed:
         testbed.start(1, []).stop()
-        store_encrypted_link(testbed, build := require_release(FINAL_BUILD))
+        store_encrypted_link(testbed, build := require_release(LATEST_RELEASE))
         alone = testbed.start(1, [], password="secret", build=build)
         wait_until(
             "its start is stored", lambda: count_stored_events(alone)["start", "", "router 0.1.0 started"] == 2, 60
@@ -48,7 +48,7 @@ def test_encrypted_links_after_a_rollback_count_although_the_last_run_had_none()
 
 def test_unencrypted_router_that_stores_no_events_is_replaced_whatever_the_older_ones_say():
     with cluster() as testbed:
-        store_encrypted_link(testbed, build := require_release(FINAL_BUILD))
+        store_encrypted_link(testbed, build := require_release(LATEST_RELEASE))
         router = testbed.start(1, [], "--no-events", build=build)
         router.launch([], "--replace", "--no-events")
         router.process.wait(120)

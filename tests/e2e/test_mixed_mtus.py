@@ -6,7 +6,7 @@ import socket
 import pytest
 
 from lab.net import run
-from lab.releases import FINAL_BUILD
+from lab.releases import LATEST_RELEASE
 from lab.router import wait_until
 from lab.traffic import send_datagrams
 from tests.clusters import cluster
@@ -109,7 +109,7 @@ def test_open_connections_survive_restarts_that_change_the_mtu(large, mtu):
 
 @pytest.mark.parametrize("earlier", [1, 2], ids=["sleeve only", "fastdp"])
 def test_earlier_release_loses_no_size(earlier):
-    build = require_release(FINAL_BUILD)
+    build = require_release(LATEST_RELEASE)
     with cluster(fastdp=True) as testbed:
         testbed.start(1, [], *SLEEVE, build=build if earlier == 1 else None)
         testbed.start(2, [1], build=build if earlier == 2 else None)
@@ -117,7 +117,7 @@ def test_earlier_release_loses_no_size(earlier):
 
 
 def test_link_to_an_earlier_release_takes_its_smaller_mtu():
-    build = require_release(FINAL_BUILD)
+    build = require_release(LATEST_RELEASE)
     with cluster(fastdp=True) as testbed:
         testbed.start(1, [], "--mtu", "1400")
         testbed.start(2, [1], build=build)

@@ -372,7 +372,6 @@ def test_rollback_and_second_upgrade_keep_leases_and_names(unnamed_namespace: st
         run("ip", "-n", web.namespace, "address", "add", "10.32.0.99/12", "dev", "ethwe")
         wait_until("the address is adopted", lambda: "10.32.0.99" in router.get("/ip"), 40)
         if not crashes:
-            # 0.3.0 knows these two only from the lists that a clean stop writes.
             router.weave("dns-add", "192.0.2.3", testbed.underlay.container(3), "-h", "unattached")
             run("ip", "netns", "del", name)
 

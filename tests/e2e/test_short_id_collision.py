@@ -12,7 +12,6 @@ from mesh.base.names import parse_peer_name
 from mesh.topology.short_ids import default_short_id
 from tests.clusters import cluster
 from tests.e2e.fast_links import NO_BPF, all_fast, containers, fastdp
-from tests.releases import require_release
 
 pytestmark = [pytest.mark.timeout(600)]
 THIRD = 1
@@ -62,20 +61,14 @@ def find_name_with_short_id(first_byte, short_id):
     return next(name for name in names if default_short_id(parse_peer_name(name)) == short_id)
 
 
-@pytest.mark.parametrize("release", ["a41a6b5", pytest.param(None, id="weave-net", marks=NEEDS_WEAVE_NET)])
+@NEEDS_WEAVE_NET
 @pytest.mark.parametrize("first_byte", ["42", "c2"], ids=["we-win", "we-lose"])
-def test_collision_with_an_older_router_is_resolved(release, first_byte):
-    with cluster([] if release else [1], WEAVE_NET, fastdp=bool(release)) as testbed:
-        older = testbed.start(1, [], "--name", OLDER_NAME, build=release and require_release(release))
+def test_collision_with_weave_net_is_resolved(first_byte):
+    with cluster([1], WEAVE_NET) as testbed:
+        older = testbed.start(1, [], "--name", OLDER_NAME)
         (short_id,) = read_short_ids(older).values()
         ours = testbed.start(2, [1], "--name", find_name_with_short_id(first_byte, short_id))
         wait_until("the ids differ", lambda: len(set(read_short_ids(ours).values())) == 2, 60)
         wait_until("the routers agree", lambda: read_short_ids(ours) == read_short_ids(older), 60)
-        if release and read_short_ids(older)[OLDER_NAME] != short_id:
-            # Until it restarts, 0.1.0 drops frames from its previous id as its own.
-            older.stop()
-            testbed.start(1, [2], "--name", OLDER_NAME, build=older.build)
-        if release:
-            wait_until("the link uses fastdp", lambda: all_fast(testbed), 60)
         one, _ = map(testbed.container, (1, 2))
         wait_until("the containers reach each other", partial(ping, one, "10.32.0.2"), 20)

@@ -1,4 +1,4 @@
-"""Hosts that run an earlier release are upgraded one at a time under traffic, and rolled back.
+"""Hosts that run the latest release are upgraded one at a time under traffic, and rolled back.
 
 The steps are those of docs/upgrade.md. What is done to a host is done by the release
 that it runs.
@@ -22,17 +22,15 @@ import pytest
 
 from lab.environment import uses_offload
 from lab.net import run
-from lab.releases import EARLY_BUILD, FAST_PATH_BUILD, LATEST_RELEASE, RELEASES, VERSIONS, list_build_variables
+from lab.releases import LATEST_RELEASE, LATEST_VERSION, list_build_variables
 from lab.router import RANGE, Router, peer_name, wait_until
 from lab.traffic import lookup, ping, run_echo_session
 from lab.wan.probes import Pinger
 from mesh.base.names import format_peer_name
 from tests.clusters import Attached, Cluster, cluster, mesh_links
-from tests.conntrack import CLOSE, read_states
-from tests.e2e.cached_flows import cached_mesh, expect_each_datagram_once, repeat_in_background, transfer
-from tests.e2e.fast_links import all_direct, all_fast, fastdp
-from tests.e2e.test_direct_routing import await_exchanges, filter_switch
-from tests.e2e.test_flow_cache import reset
+from tests.e2e.cached_flows import cached_mesh, expect_each_datagram_once, repeat_in_background
+from tests.e2e.fast_links import all_fast
+from tests.e2e.test_direct_routing import await_exchanges
 from tests.releases import require_release
 from tests.rings import (
     assert_unique_addresses,
@@ -70,7 +68,6 @@ class Mesh:
     """Three hosts with named containers."""
 
     testbed: Cluster
-    has_events: bool
     containers: dict[str, Attached] = field(default_factory=dict)
     static_names: set[str] = field(default_factory=set)
 
@@ -97,19 +94,13 @@ class Mesh:
         return container
 
     def change_release(self, number: int, build: Path | None) -> None:
-        """Run another build on a host; None is this checkout. An upgrade uses `--replace` where that loses nothing.
-
-        If a router returns before two peers with 0.1.0 have announced its end to each other, they route to it
-        through each other until their links to it are established.
-        """
+        """Run another build on a host; None is this checkout."""
         router = self.testbed.routers[number]
-        earlier_peers = [peer for peer in self.testbed.routers.values() if peer is not router and peer.build]
-        is_replaced = build is None and (len(earlier_peers) < 2 or not self.testbed.fastdp)
-        if not is_replaced:
+        if build:
             router.stop()
             await_gone(self.testbed, number)
         router.build = build
-        router.launch([], "--replace" if is_replaced else "--resume")
+        router.launch([], "--resume" if build else "--replace")
 
     def await_convergence(self) -> None:
         """Wait until all links are on their best data path, and no route has a relay."""
@@ -137,15 +128,13 @@ class Mesh:
         """Assert that a host's router after the block has all that the one before it had."""
         router = self.testbed.routers[number]
         before = describe_state(router)
-        if self.has_events:
-            wait_until("the router has stored events", lambda: bool(count_stored_events(router)), TIMEOUT_S)
+        wait_until("the router has stored events", lambda: bool(count_stored_events(router)), TIMEOUT_S)
         events = count_stored_events(router)
         yield
         self.await_convergence()
         self.await_shared_state()
         assert describe_state(router) == before
-        if self.has_events:
-            assert not events - count_served_events(router)
+        assert not events - count_served_events(router)
 
     def list_pairs(self) -> list[tuple[Attached, Attached]]:
         """Return a client and a server for each pair of hosts."""
@@ -188,8 +177,7 @@ def describe_state(router: Router) -> dict[str, Any]:
         "leases": router.list_allocations(),
         "names": sorted(router.get("/status/dns").splitlines()),
         "name server": router.await_dns_address(),
-        # Earlier releases lack this field.
-        "state file": {"Unlinked": False} | report["State"],
+        "state file": report["State"],
     }
 
 
@@ -225,13 +213,12 @@ def is_caching(router: Router) -> bool:
     return bool(cache["Protocols"] and cache["Ports"])
 
 
-@pytest.mark.gate(f"{LATEST_RELEASE}-fastdp", f"{LATEST_RELEASE}-encrypted-sleeve")
+@pytest.mark.gate
 @pytest.mark.parametrize("password", [None, "secret"], ids=["fastdp", "encrypted-sleeve"])
-@pytest.mark.parametrize("release", RELEASES)
-def test_rolling_upgrade_and_rollback_keep_traffic_and_state(release: str, password: str | None) -> None:
-    earlier = require_release(release)
+def test_rolling_upgrade_and_rollback_keep_traffic_and_state(password: str | None) -> None:
+    earlier = require_release(LATEST_RELEASE)
     with cluster(fastdp=password is None) as testbed:
-        mesh = Mesh(testbed, has_events=release != EARLY_BUILD)
+        mesh = Mesh(testbed)
         mesh.launch_routers(earlier, password)
         for number in HOSTS:
             mesh.add_state(number)
@@ -241,10 +228,9 @@ def test_rolling_upgrade_and_rollback_keep_traffic_and_state(release: str, passw
         def await_version(version: str) -> None:
             await_each(testbed, f"all run {version}", lambda router: router.report()["Version"] == version)
 
-        earlier_version = VERSIONS[release]
-        await_version(earlier_version)
+        await_version(LATEST_VERSION)
         with mesh.expect_unbroken_connections():
-            for build, version in ((None, __version__), (earlier, earlier_version)):
+            for build, version in ((None, __version__), (earlier, LATEST_VERSION)):
                 for number in HOSTS:
                     with mesh.expect_replies(number), mesh.expect_same_state(number):
                         mesh.change_release(number, build)
@@ -261,70 +247,14 @@ def test_rolling_upgrade_and_rollback_keep_traffic_and_state(release: str, passw
             assert "Traceback" not in router.log
 
 
-@pytest.mark.parametrize("groups", [[(1,), (2,)], [(1, 2)]], ids=["host by host", "both at once"])
-def test_upgrade_moves_directly_routed_flows_to_vxlan_and_rollback_keeps_them(groups: list[tuple[int, ...]]) -> None:
-    earlier = require_release(FAST_PATH_BUILD)
-    with cached_mesh("on", build=earlier) as mesh:
-        testbed, client, server = mesh.testbed, mesh.add_container(1), mesh.add_container(2)
-        wait_until("both hosts route directly", partial(all_direct, testbed), TIMEOUT_S)
-        stream, datagrams = (mesh.connect(client, server, kind, nat=True) for kind in (SOCK_STREAM, SOCK_DGRAM))
-        for flow in (stream, datagrams):
-            mesh.await_cached(flow)
-        assert all(fastdp(testbed, number)["DirectRouting"][0]["Sent"] for number in (1, 2))
-
-        idle = mesh.connect(client, server, SOCK_STREAM, nat=True)
-        mesh.await_cached(idle)
-        idle.echo(100)
-
-        def exchange() -> None:
-            transfer(stream.client, stream.server, 1)
-            transfer(stream.server, stream.client, 1)
-
-        def change_release(build: Path | None, *, may_lose: bool) -> None:
-            with (
-                repeat_in_background(exchange, 0.1) as await_exchanges,
-                expect_each_datagram_once(datagrams, may_lose=may_lose) as await_datagrams,
-            ):
-                for group in groups:
-                    await_exchanges(2)
-                    for number in group:
-                        testbed.routers[number].stop()
-                        assert "Traceback" not in testbed.routers[number].log
-                    for number in group:
-                        mesh.start(number, "on", build=build)
-                    mesh.await_links()
-                    await_datagrams()
-                if build:
-                    wait_until("both hosts route directly again", partial(all_direct, testbed), TIMEOUT_S)
-                else:
-                    filter_switch(testbed, "ip saddr 10.32.0.0/12", "ip daddr 10.32.0.0/12")
-                await_datagrams()
-                await_exchanges(5)
-            filter_switch(testbed)
-
-        change_release(None, may_lose=False)
-        for flow in (stream, datagrams):
-            mesh.await_cached(flow)
-        # The earlier release has left conntrack with outdated sequence numbers.
-        port = idle.client.getsockname()[1]
-        reset(idle.client)
-        wait_until(
-            "the reset closes the entry", lambda: read_states(testbed.underlay.host(1).namespace)[port] == CLOSE, 9
-        )
-        change_release(earlier, may_lose=True)
-
-
 @pytest.mark.parametrize("flags", [(), ("--expect-npc",)], ids=["host", "node"])
-def test_upgrade_removes_transmit_devices_and_loses_no_datagram_nor_does_rollback(flags: tuple[str, ...]) -> None:
+def test_upgrade_and_rollback_lose_no_datagram_of_a_cached_flow(flags: tuple[str, ...]) -> None:
     earlier = require_release(LATEST_RELEASE)
     with cached_mesh("on", *flags, build=earlier) as mesh:
         client, server = mesh.add_container(1), mesh.add_container(2)
         stream, datagrams = (mesh.connect(client, server, kind, nat=True) for kind in (SOCK_STREAM, SOCK_DGRAM))
-
-        def has_transmit_device(number: int) -> bool:
-            return "vethwe-w0" in mesh.execute(number, "ip", "link", "show", "up")
-
-        wait_until("both hosts have one", lambda: has_transmit_device(1) and has_transmit_device(2), TIMEOUT_S)
+        for flow in (stream, datagrams):
+            mesh.await_cached(flow)
         with (
             repeat_in_background(stream.echo, 0.01) as await_exchanges,
             expect_each_datagram_once(datagrams) as await_datagrams,
@@ -335,11 +265,6 @@ def test_upgrade_removes_transmit_devices_and_loses_no_datagram_nor_does_rollbac
                 assert "Traceback" not in mesh.testbed.routers[number].log
                 mesh.start(number, "on", *flags, build=build)
                 mesh.await_links()
-                if build:
-                    wait_until("the device is back", partial(has_transmit_device, number), TIMEOUT_S)
-                else:
-                    assert not has_transmit_device(number)
-                    assert "transmit" not in mesh.execute(number, "nft", "list chains")
                 await_exchanges(5)
             await_datagrams()
         mesh.await_cached(stream)

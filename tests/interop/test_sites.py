@@ -1,10 +1,10 @@
-"""Dead links and hole punching beside older routers: Weave Net 2.8 and weave_py 0.1.0."""
+"""Dead links and hole punching beside older routers: Weave Net 2.8 and the latest release."""
 
 import os
 
 import pytest
 
-from lab.releases import FINAL_BUILD
+from lab.releases import LATEST_RELEASE
 from lab.wan import scenarios
 from lab.wan.gateway import Nat
 from lab.wan.scenarios import build_triangle
@@ -16,8 +16,8 @@ NEEDS_REAL = pytest.mark.skipif(not REAL, reason="no Weave Net 2.8 router: WEAVE
 WEAVE_NET = "weave-net"
 OLDER = [
     pytest.param(WEAVE_NET, PASSWORD, id=WEAVE_NET, marks=NEEDS_REAL),
-    pytest.param(FINAL_BUILD, PASSWORD, id="earlier"),
-    pytest.param(FINAL_BUILD, None, id="earlier-vxlan"),
+    pytest.param(LATEST_RELEASE, PASSWORD, id="earlier"),
+    pytest.param(LATEST_RELEASE, None, id="earlier-vxlan"),
 ]
 # Far below the 60 s after which a silent connection times out.
 LIMIT_S = 25.0

@@ -1,4 +1,4 @@
-"""Two clusters that 0.2.0 has joined are upgraded, rolled back and upgraded again under traffic.
+"""Two clusters that the latest release has joined are upgraded, rolled back and upgraded again under traffic.
 
 West is installed by Helm, and east from the manifest. Both are then managed as docs/clusters/operating.md says.
 """
@@ -20,7 +20,7 @@ from lab.kubernetes.cluster import SYSTEM, TIMEOUT_S, Cluster
 from lab.kubernetes.cluster_set import ClusterSet
 from lab.kubernetes.pods import ECHO_PORT, Pod, define_pod, start_pods
 from lab.kubernetes.product import CHART, await_network, list_adoption_options
-from lab.releases import FAST_PATH_BUILD, find_missing_source
+from lab.releases import find_missing_source
 from lab.router import wait_until
 from tests.kubernetes.test_upgrade import apply_current_manifest, apply_previous_manifest
 
@@ -45,8 +45,6 @@ def test_joined_clusters_are_upgraded_and_taken_over_by_helm(cluster_set: Cluste
         _upgrade_release(west, "clusters.name=west", "clusters.service.type=NodePort")
     assert [gateways.read_status(cluster)["local"]["aliases"] for cluster in (west, east)] == aliases
     await_answer()
-    had_shared_secret = PREVIOUS_COMMIT == FAST_PATH_BUILD
-    assert ("All members have left" in east.kubectl("weave", "cluster", "status")) == had_shared_secret
 
     east.kubectl("weave", "cluster", "leave")
     assert east.list_objects("serviceexports", namespace="default")

@@ -1,4 +1,4 @@
-"""Today's plugin beside the shell scripts of earlier releases, in one cluster with today's image."""
+"""Today's plugin beside that of the latest release, in one cluster with today's image."""
 
 import json
 import re
@@ -13,13 +13,11 @@ from lab.kubernetes.cluster import SYSTEM, TIMEOUT_S, Cluster
 from lab.kubernetes.pods import define_pod, start_pods
 from lab.kubernetes.product import DAEMONSET, install_manifest
 from lab.kubernetes.programs import install_python
-from lab.releases import FAST_PATH_BUILD
+from lab.releases import LATEST_RELEASE
 from lab.router import wait_until
 from tests.releases import require_release
 from weave_py import __version__
 
-# 0.3.0, the last release whose plugin is a shell script.
-LAST_SCRIPT = "903ec068"
 TIMEOUT = f"--timeout={TIMEOUT_S:.0f}s"
 # Tokens, and the aliases that derive from a cluster's key.
 _RANDOM = re.compile(r"weave2-\S+|\b2[45]\d\.[\d.]+/\d+ *")
@@ -37,8 +35,8 @@ def site(start_cluster: Callable[..., Cluster]) -> Cluster:
 
 
 def run_plugin(cluster: Cluster, line: str, commit: str = "") -> tuple[int, str]:
-    """Return the exit code and output of a release's script, by default of today's plugin under Python 3.9."""
-    program = [require_release(commit) / "deploy/kubectl-weave"] if commit else [install_python("3.9"), ZIPAPP]
+    """Return the exit code and output of a release's plugin, by default today's, under Python 3.9."""
+    program = install_python("3.9"), require_release(commit) / "deploy/kubectl-weave" if commit else ZIPAPP
     done = cluster.run(*map(str, program), *line.split(), timeout=2 * TIMEOUT_S)
     print(commit, line, done.stderr)
     assert "Traceback" not in done.stderr
@@ -59,17 +57,10 @@ def run_on_terminal(cluster: Cluster, line: str) -> str:
         f"check {TIMEOUT}",
     ],
 )
-def test_script_and_plugin_give_the_same_result(site: Cluster, line: str) -> None:
+def test_both_plugins_give_the_same_result(site: Cluster, line: str) -> None:
     result = run_plugin(site, line)
-    assert result == run_plugin(site, line, LAST_SCRIPT)
+    assert result == run_plugin(site, line, LATEST_RELEASE)
     assert result[0] == 0 or not line.startswith("check")
-
-
-def test_script_of_0_2_0_checks_the_network(site: Cluster) -> None:
-    assert run_plugin(site, "doctor", FAST_PATH_BUILD) == run_plugin(site, "doctor")
-    code, output = run_plugin(site, f"check {TIMEOUT}", FAST_PATH_BUILD)
-    # That script does not prepare these two probes.
-    assert (code, re.findall(r"(?m)^(\S.*?)  +(?:unknown|skipped) ", output)) == (3, ["node port", "UDP failover"])
 
 
 def test_bundles_have_the_same_files(site: Cluster, tmp_path: Path) -> None:
@@ -79,7 +70,7 @@ def test_bundles_have_the_same_files(site: Cluster, tmp_path: Path) -> None:
         with tarfile.open(path) as archive:
             return {member.name.partition("/")[2] for member in archive if member.size}
 
-    assert list_files("") == list_files(LAST_SCRIPT) >= list_files(FAST_PATH_BUILD) > {"cluster/installation.json"}
+    assert list_files("") == list_files(LATEST_RELEASE) > {"cluster/installation.json"}
 
 
 def test_status_on_a_terminal_shows_the_cluster(site: Cluster) -> None:
@@ -103,7 +94,7 @@ def test_doctor_restores_a_block_that_another_tool_has_dropped(site: Cluster) ->
 @pytest.mark.parametrize(
     "lines", [("dns disable", "dns enable"), (f"cluster invite --name=west {TIMEOUT}", "cluster leave")]
 )
-def test_scripts_and_plugin_make_and_undo_the_same_changes(site: Cluster, lines: tuple[str, str]) -> None:
+def test_both_plugins_make_and_undo_the_same_changes(site: Cluster, lines: tuple[str, str]) -> None:
     def run_lines(commit: str) -> list[str]:
         results = [run_plugin(site, line, commit) for line in lines]
         assert [code for code, _ in results] == [0, 0]
@@ -111,17 +102,16 @@ def test_scripts_and_plugin_make_and_undo_the_same_changes(site: Cluster, lines:
         # Kubernetes generates the names of these objects, and may delete them before the plugin does.
         return [re.sub(r"(?m)^(replicaset|endpointslice).*\n", "", output) for _, output in results]
 
-    assert run_lines("") == run_lines(LAST_SCRIPT)
-    run_lines(FAST_PATH_BUILD)
+    assert run_lines("") == run_lines(LATEST_RELEASE)
 
 
-def test_scripts_and_plugin_uninstall_alike(site: Cluster) -> None:
+def test_both_plugins_uninstall_alike(site: Cluster) -> None:
     """This test is the last, since it ends the cluster's network."""
     image = site.get_object("daemonset", "weave-net")["spec"]["template"]["spec"]["containers"][0]["image"]
     results = []
-    for commit in (FAST_PATH_BUILD, LAST_SCRIPT, LAST_SCRIPT, ""):
+    for commit in (LATEST_RELEASE, LATEST_RELEASE, ""):
         results.append(run_plugin(site, f"uninstall --yes --image={image}", commit))
         wait_until("the pods are gone", lambda: not site.list_objects("pods", "-lname=weave-net"), TIMEOUT_S, 0.5)
     assert {code for code, _ in results} == {0}
-    # The earlier runs also deleted the installation's own objects.
+    # The first run also deleted the installation's own objects.
     assert results[-1] == results[-2]

@@ -1,7 +1,4 @@
-"""An installation by manifest is upgraded, adopted by Helm and rolled back under traffic. IPv4, with iptables.
-
-WEAVE_TEST_PREVIOUS selects the release that is installed first.
-"""
+"""An installation by manifest is upgraded, adopted by Helm and rolled back under traffic. IPv4, with iptables."""
 
 import json
 import re
@@ -25,7 +22,7 @@ from lab.kubernetes.product import (
     read_manifest,
     run_weave,
 )
-from lab.releases import VERSIONS, find_missing_source
+from lab.releases import find_missing_source
 from tests.kubernetes.traffic import (
     await_refusal_without_endpoints,
     create_echo_service,
@@ -79,7 +76,6 @@ def upgrade_only_the_image(cluster: Cluster) -> None:
     await_network(cluster)
     status = run_weave(cluster, cluster.nodes[0], "npc", "status")
     assert status.startswith("ready"), status
-    assert VERSIONS[PREVIOUS_COMMIT] != "0.1.0" or "/var/lib/weave/npc" in status, status
 
 
 @pytest.fixture(scope="module")
@@ -101,10 +97,9 @@ def _previous_release() -> None:
 
 @pytest.mark.usefixtures("_previous_release")
 def test_plugin_checks_the_previous_release(site: Site) -> None:
-    """The image of 0.2.0 lacks some probes, and the image of 0.1.0 lacks all."""
     assert set(site.list_router_images().values()) == {PREVIOUS_IMAGE}
     done = site.cluster.run("kubectl", "weave", "check", f"--timeout={TIMEOUT_S:.0f}s", timeout=2 * TIMEOUT_S)
-    assert done.returncode == {"0.1.0": 1, "0.2.0": 3}.get(VERSIONS[PREVIOUS_COMMIT], 0), done.stdout + done.stderr
+    assert done.returncode == 0, done.stdout + done.stderr
     site.cluster.kubectl("delete", "namespaces", "--selector=weave.works/check", "--ignore-not-found")
 
 

@@ -10,8 +10,6 @@ from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
 from pathlib import Path, PurePath
 
-from lab.releases import FAST_PATH_BUILD
-
 ROOT = Path(__file__).parents[2]
 LIMIT_S = 30 * 60
 
@@ -142,11 +140,8 @@ def _divide_files() -> Iterator[Part]:
 
 
 def _list_repetitions(parts: Mapping[str, Part]) -> Iterator[Part]:
-    for name, version, variables in (
-        ("cluster-upgrade", "0.2.0", {"WEAVE_TEST_PREVIOUS": FAST_PATH_BUILD}),
-        ("cluster-install", "helm-3", {"WEAVE_TEST_KUBERNETES": "1.30"}),
-    ):
-        yield replace(parts[name], name=f"{name}-{version}", sources="deploy", variables=variables)
+    variables = {"WEAVE_TEST_KUBERNETES": "1.30"}
+    yield replace(parts["cluster-install"], name="cluster-install-helm-3", sources="deploy", variables=variables)
     for subject, rows in _MATRIX.items():
         yield Part(f"matrix-{subject}", tuple(rows.split()), script="script/test-matrix")
     arguments = ("--release", "tests/interop/test_open_vswitch.py")

@@ -8,13 +8,12 @@ import sys
 
 import pytest
 
-from lab.releases import EARLY_BUILD, FAST_PATH_BUILD, FINAL_BUILD, list_build_variables
+from lab.releases import LATEST_RELEASE, list_build_variables
 from lab.router import wait_until
 from tests.namespaces import run
 from tests.releases import require_release
 from weave_py.cli.launch_flags import RouterCommand
 from weave_py.cli.lifecycle import find_db_prefix
-from weave_py.daemon.earlier_start import find_previous_start
 
 pytestmark = pytest.mark.release
 
@@ -100,9 +99,8 @@ def test_launch_prints_every_setting_that_differs(site):
 
 
 @pytest.mark.parametrize("flag", ["--replace", "--resume"])
-@pytest.mark.parametrize("commit", [EARLY_BUILD, FAST_PATH_BUILD, FINAL_BUILD])
-def test_upgrade_knows_the_settings_of_an_earlier_release(site, commit, flag):
-    earlier = dict(assignment.split("=", 1) for assignment in list_build_variables(require_release(commit)))
+def test_upgrade_knows_the_settings_of_an_earlier_release(site, flag):
+    earlier = dict(assignment.split("=", 1) for assignment in list_build_variables(require_release(LATEST_RELEASE)))
     assert site.launch("--conn-limit=7", "--nickname=hub rack:3", WEAVE_PASSWORD="s3cret", **earlier)[0] == 0
     if flag == "--resume":
         site.weave("stop")
@@ -114,23 +112,8 @@ def test_upgrade_knows_the_settings_of_an_earlier_release(site, commit, flag):
     assert site.launch("--resume", WEAVE_PASSWORD="s3cret", **earlier)[0] == 0
 
 
-@pytest.mark.parametrize("commit", [EARLY_BUILD, FAST_PATH_BUILD, FINAL_BUILD])
-def test_unit_keeps_the_encryption_of_an_earlier_releases_last_launch(site, commit):
-    earlier = dict(assignment.split("=", 1) for assignment in list_build_variables(require_release(commit)))
-    prefix, log = f"{site.directory}/weave", site.directory / "log/weaver.log"
-    assert site.launch(WEAVE_PASSWORD="s3cret", **earlier)[0] == 0
-    site.weave("stop")
-    weaver = ["ip", "netns", "exec", site.host, sys.executable, "-m", "weave_py.programs.weaver", "--db-prefix", prefix]
-    environment = {**os.environ, "WEAVE_LOG_DIR": str(log.parent)}
-    refused = subprocess.run(weaver, env=environment, capture_output=True, text=True, timeout=120, check=False)
-    assert "belongs to an encrypted mesh" in refused.stderr
-    assert site.launch(WEAVE_LOG_DIR=f"{site.directory}/journal", **earlier)[0] == 0
-    site.weave("stop")
-    assert find_previous_start(prefix, log) is None
-
-
 def test_password_that_was_set_during_a_rollback_is_kept(site):
-    earlier = dict(assignment.split("=", 1) for assignment in list_build_variables(require_release(FAST_PATH_BUILD)))
+    earlier = dict(assignment.split("=", 1) for assignment in list_build_variables(require_release(LATEST_RELEASE)))
     assert site.launch()[0] == 0
     site.weave("stop")
     assert site.launch(WEAVE_PASSWORD="s3cret", **earlier)[0] == 0
@@ -158,19 +141,6 @@ def test_password_file_is_found_in_the_current_directory(site, tmp_path, monkeyp
     assert site.launch("--password-file", "pw")[::2] == (0, "") and read_status(site)[0]
 
 
-def test_earlier_release_that_logs_no_start_does_not_lose_its_password_silently(site):
-    earlier = dict(assignment.split("=", 1) for assignment in list_build_variables(require_release(FAST_PATH_BUILD)))
-    assert site.launch("--log-level=warning", WEAVE_PASSWORD="s3cret", **earlier)[0] == 0
-    site.weave("stop")
-    assert "the previous start is unknown" in site.launch()[2]
-    assert "the previous start is unknown" in (site.directory / "log/weaver.log").read_text()
-    assert "the previous start is unknown" in site.weave("doctor")[1]
-    assert site.launch("--replace")[::2] == (0, "") and "the previous start" not in site.weave("doctor")[1]
-    site.weave("stop")
-    assert site.launch("--log-level=warning", WEAVE_PASSWORD="s3cret", **earlier)[0] == 0
-    assert "belongs to an encrypted mesh" in site.launch("--replace")[2]
-
-
 def test_configured_log_and_state_are_used(site, tmp_path, monkeypatch):
     (tmp_path / "config").write_text(f"WEAVE_FLAGS=--db-prefix {tmp_path}/weave --log-file {tmp_path}/own.log")
     monkeypatch.setenv("WEAVE_CONFIG", str(tmp_path / "config"))
@@ -189,7 +159,7 @@ def test_address_stays_exposed_although_the_first_launch_failed(site):
 
 
 def test_launch_finds_the_state_at_a_relative_prefix(site):
-    earlier = dict(assignment.split("=", 1) for assignment in list_build_variables(require_release(FINAL_BUILD)))
+    earlier = dict(assignment.split("=", 1) for assignment in list_build_variables(require_release(LATEST_RELEASE)))
     prefix = f"--db-prefix={site.directory.relative_to('/')}/weave"
     assert site.launch(prefix, "--conn-limit=7", **earlier)[0] == 0
     site.weave("stop")
@@ -200,13 +170,13 @@ def test_launch_finds_the_state_at_a_relative_prefix(site):
 @pytest.mark.parametrize("password", ["", "s3cret"])
 @pytest.mark.parametrize("flags", [["--replace"], []])
 def test_launch_names_what_was_set_during_a_rollback(site, flags, password):
-    earlier = dict(assignment.split("=", 1) for assignment in list_build_variables(require_release(FINAL_BUILD)))
+    earlier = dict(assignment.split("=", 1) for assignment in list_build_variables(require_release(LATEST_RELEASE)))
     assert site.launch(WEAVE_PASSWORD=password)[0] == 0
     site.weave("stop")
     assert site.launch("--conn-limit=7", "127.0.0.8", WEAVE_PASSWORD=password * 2, **earlier)[0] == 0
     if not flags:
         site.weave("stop")
-    expected = ["the password of the previous start is unknown, and may differ"] if password else []
+    expected = ["the password differs from that of the previous start"] if password else []
     expected += ["--conn-limit was 7 and is now 1024", "the list of peers was 127.0.0.8 and is now 127.0.0.9"]
     errors = site.launch(*flags, "127.0.0.9", WEAVE_PASSWORD=password)[2]
     assert errors.splitlines() == [f"WARNING: {line}." for line in expected]
@@ -214,31 +184,6 @@ def test_launch_names_what_was_set_during_a_rollback(site, flags, password):
         re.findall("Changed since the previous start: (.*)", (site.directory / "log/weaver.log").read_text())
         == expected
     )
-
-
-def test_unit_says_what_is_unknown_after_a_rollback_without_a_log(site):
-    earlier = dict(assignment.split("=", 1) for assignment in list_build_variables(require_release(FINAL_BUILD)))
-    assert site.launch("--conn-limit=7", WEAVE_PASSWORD="one")[0] == 0
-    site.weave("stop")
-    assert site.launch("127.0.0.8", WEAVE_PASSWORD="two", **earlier)[0] == 0
-    site.weave("stop")
-    weaver = ["ip", "netns", "exec", site.host, sys.executable, "-m", "weave_py.programs.weaver", "--no-dns"]
-    weaver += ["--http-addr=127.0.0.1:6784", f"--db-prefix={site.directory}/weave"]
-    environment = {**os.environ, "WEAVE_LOG_DIR": f"{site.directory}/journal"}
-    refused = subprocess.run(weaver, env=environment, capture_output=True, text=True, timeout=120, check=False)
-    assert "belongs to an encrypted mesh" in refused.stderr
-    with subprocess.Popen(
-        weaver, env=environment | {"WEAVE_PASSWORD": "one"}, stderr=subprocess.PIPE, text=True
-    ) as router:
-        try:
-            wait_until("the router answers", lambda: site.weave("status")[0] == 0, 120)
-        finally:
-            router.terminate()
-        assert re.findall("Changed since the previous start: (.*)", router.communicate()[1]) == [
-            "encryption was unknown and is now on",
-            "the flags of the previous start are unknown, and may differ",
-            "the list of peers was 127.0.0.8 and is now empty",
-        ]
 
 
 def test_failed_launch_leaves_the_previous_start_known(site):
@@ -265,10 +210,9 @@ def test_value_that_is_ambiguous_in_the_log_is_no_difference(site):
         site.weave("stop")
 
 
-@pytest.mark.parametrize("commit", [EARLY_BUILD, FINAL_BUILD, FAST_PATH_BUILD])
 @pytest.mark.parametrize("keeps_peers", [False, True])
-def test_upgrade_names_the_peers_that_it_drops(site, commit, keeps_peers):
-    earlier = dict(assignment.split("=", 1) for assignment in list_build_variables(require_release(commit)))
+def test_upgrade_names_the_peers_that_it_drops(site, keeps_peers):
+    earlier = dict(assignment.split("=", 1) for assignment in list_build_variables(require_release(LATEST_RELEASE)))
     peers = ("127.0.0.9:9", "127.0.0.8")
     assert site.launch(*peers, **earlier)[0] == 0
     site.weave("stop")

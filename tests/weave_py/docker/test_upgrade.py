@@ -1,4 +1,4 @@
-"""A Docker host is upgraded from the first release that had the plugin, and rolled back, while its containers run."""
+"""A Docker host is upgraded from the latest release, and rolled back, while its containers run."""
 
 import json
 import sys
@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from lab.releases import FINAL_BUILD, list_build_variables
+from lab.releases import LATEST_RELEASE, LATEST_VERSION, list_build_variables
 from lab.router import Router, peer_name, wait_until
 from tests.releases import require_release
 from tests.weave_py.docker.docker_host import DockerHost, docker_hosts
@@ -45,7 +45,7 @@ def replace_container(host: DockerHost, router: Router, addresses: dict[str, str
 
 
 def test_upgrade_and_rollback_keep_networks_leases_and_names() -> None:
-    earlier = require_release(FINAL_BUILD)
+    earlier = require_release(LATEST_RELEASE)
     with docker_hosts(1, "wu") as (host,):
         router = Router(host.host, host.directory)
         launch_build(host, earlier)
@@ -57,7 +57,7 @@ def test_upgrade_and_rollback_keep_networks_leases_and_names() -> None:
         await_names(router, addresses)
         leases = router.list_allocations()
         assert sum(ident.startswith("docker:") for ident in leases) == 2 and f"weave:gateway:{GATEWAY}" in leases
-        assert router.report()["Version"] == "0.1.0"
+        assert router.report()["Version"] == LATEST_VERSION
 
         launch_build(host, None, "--replace")
         await_names(router, addresses)
@@ -68,14 +68,14 @@ def test_upgrade_and_rollback_keep_networks_leases_and_names() -> None:
         host.weave("stop")
         launch_build(host, earlier)
         await_names(router, addresses)
-        assert (router.report()["Version"], router.list_allocations()) == ("0.1.0", leases)
+        assert (router.report()["Version"], router.list_allocations()) == (LATEST_VERSION, leases)
         replace_container(host, router, addresses, "second", "third")
 
 
 @pytest.mark.timeout(500)
 def test_upgrade_gives_a_static_address_to_no_other_container() -> None:
     with docker_hosts(1, "wu") as (host,):
-        launch_build(host, require_release(FINAL_BUILD))
+        launch_build(host, require_release(LATEST_RELEASE))
         host.start_engine()
         wait_until("the network weave", lambda: "weavemesh" in host.docker("network", "ls"), TIMEOUT_S)
         host.container("web")

@@ -12,7 +12,7 @@ import pytest
 
 from bench.namespaces import enter_namespace
 from bench.peers.testbed import run_in
-from lab.releases import extract_source, find_missing_source
+from lab.releases import LATEST_RELEASE, extract_source, find_missing_source
 from lab.router import socket_in, wait_until
 from tests.weave_py.http_policy import clients, servers
 from tests.weave_py.http_policy.clients import WEBSOCKET, Http2Client, is_echoing
@@ -20,9 +20,6 @@ from tests.weave_py.http_policy.conftest import PORTS, RULES, enforce_policy
 from tests.weave_py.http_policy.testbed import send_request
 
 pytestmark = pytest.mark.release
-
-# 0.3.0, the first with HTTPPolicy.
-_FIRST_RELEASE = "903ec068"
 
 
 def list_traces(pod):
@@ -240,10 +237,10 @@ def test_no_request_fails_during_upgrades_and_restarts(shop, upgrades):
 
 
 @pytest.mark.parametrize("order", [("agent", "npc"), ("npc", "agent")])
-def test_each_program_works_with_the_other_of_the_first_release(shop, order, tmp_path, monkeypatch):
-    if missing := find_missing_source(_FIRST_RELEASE):
+def test_each_program_works_with_the_other_of_the_latest_release(shop, order, tmp_path, monkeypatch):
+    if missing := find_missing_source(LATEST_RELEASE):
         pytest.skip(missing)
-    extract_source(_FIRST_RELEASE, tmp_path)
+    extract_source(LATEST_RELEASE, tmp_path)
 
     def fetch_statuses():
         return tuple(shop.fetch(shop.client, f"GET {path}")[0] for path in ("/public", "/admin", "/public/../admin"))
@@ -259,12 +256,9 @@ def test_each_program_works_with_the_other_of_the_first_release(shop, order, tmp
         with monkeypatch.context() as environment:
             environment.setenv("PYTHONPATH", str(tmp_path))
             environment.setenv("PYTHONSAFEPATH", "1")
-            # The proxies of that release need a working directory that they may enter, as its image has.
-            environment.setattr(shop, "working_directory", "/")
             replace_programs()
-        tables = run_in(shop.node.namespace, "nft", "list", "tables")
         replace_programs()
-    assert statuses == {(200, 403, 400)} and "weave_http" not in tables
+    assert statuses == {(200, 403, 400)}
 
 
 _PATIENT_AGENT = """

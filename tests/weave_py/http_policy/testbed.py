@@ -41,7 +41,6 @@ class Shop:
     def __init__(self, cleanup: contextlib.ExitStack) -> None:
         self.directory = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="weave-http-")))
         # Only root may enter it, which must not stop the proxies.
-        self.working_directory = self.directory
         self.bed = bed = Testbed(f"hp{os.getpid()}-{next(_NUMBERS)}", self.directory, cleanup)
         self.api = weave_nodes.start_api_server(bed)
         self.api.objects.install(HTTP_POLICIES)
@@ -66,7 +65,7 @@ class Shop:
         environment = {**os.environ, "WEAVE_NPC_SOCKET": self._locate_socket(self.node)}
         words = inside(place.namespace, *command)
         with (self.directory / f"{log}.log").open("ab") as file:
-            process = subprocess.Popen(words, cwd=self.working_directory, stdout=file, stderr=file, env=environment)
+            process = subprocess.Popen(words, cwd=self.directory, stdout=file, stderr=file, env=environment)
         self.bed.cleanup.callback(process.wait)
         self.bed.cleanup.callback(process.kill)
         return process

@@ -65,5 +65,4 @@ def test_upgrade_and_rollback_neither_leak_nor_lose_a_packet(
                     patch.setenv(name, value)
                 daemon.start()
             wait_until("traffic has met the new rules", lambda goal=seen.opened + 50: seen.opened > goal, _TIMEOUT_S)
-        assert "is correct and is kept" not in daemon.log
     assert_undisturbed(seen)

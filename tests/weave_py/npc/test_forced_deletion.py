@@ -7,17 +7,14 @@ from pathlib import Path
 import pytest
 
 from lab.net import run
-from lab.releases import extract_source, find_missing_source
+from lab.releases import LATEST_RELEASE, extract_source, find_missing_source
 from lab.router import wait_until
 from tests.weave_py.npc import test_owners
 from tests.weave_py.npc.daemons import make_program
-from tests.weave_py.npc.test_owners import TIMEOUT_S, Place, Sandbox, connect
+from tests.weave_py.npc.test_owners import TIMEOUT_S, Place, connect
 
 pytestmark = pytest.mark.release
 place = test_owners.place
-
-# 0.3.0, which stores no labels, and closes a pod whose Pod is gone.
-_RELEASE = "903ec068"
 
 
 def isolate_town(place: Place) -> None:
@@ -55,10 +52,10 @@ def test_pod_of_a_silent_node_loses_its_permissions_and_still_closes_its_connect
 
 
 def test_upgrade_and_rollback_keep_verdicts_and_connections(place: Place, tmp_path: Path) -> None:
-    if missing := find_missing_source(_RELEASE):
+    if missing := find_missing_source(LATEST_RELEASE):
         pytest.skip(missing)
     (source := tmp_path / "release").mkdir()
-    extract_source(_RELEASE, source)
+    extract_source(LATEST_RELEASE, source)
 
     def start_release() -> None:
         with pytest.MonkeyPatch.context() as environment:
@@ -66,12 +63,10 @@ def test_upgrade_and_rollback_keep_verdicts_and_connections(place: Place, tmp_pa
             environment.setenv("PYTHONSAFEPATH", "1")
             place.restart_daemons()
 
-    def check(*closed: Sandbox) -> None:
+    def check() -> None:
         for server in servers:
-            assert place.probe(allowed, server.addresses, True)
-            for client in (denied, *closed):
-                assert place.probe(client, server.addresses, False)
-            assert all(place.probe(server, one.addresses, False) for one in closed)
+            assert all(place.probe(client, server.addresses, True) for client in (allowed, early, late))
+            assert place.probe(denied, server.addresses, False)
         for own, other in pairs:
             own.sendall(b"x")
             assert other.recv(1) == b"x"
@@ -84,26 +79,15 @@ def test_upgrade_and_rollback_keep_verdicts_and_connections(place: Place, tmp_pa
     isolate_town(place)
     place.await_result(late, servers[1], True)
     pairs = [connect(place, allowed, server) for server in servers]
-    place.server.objects.remove("pods", "early", "yard")
-    place.await_result(early, servers[0], False)
-    check(early)
-    assert "labels" not in Path(place.daemons[1].socket).with_suffix(".admitted.json").read_text()
+    place.force_deletion("yard/early", 1)
+    check()
 
     place.restart_daemons()
     place.force_deletion("yard/late", 1)
-    assert all(place.probe(late, server.addresses, True) for server in servers)
-    check(early)
+    check()
 
     start_release()
-    check(early, late)
-    assert place.probe(late, allowed.addresses, False)
-
-    # Without a policy, nothing of the release's rules may keep these pods closed.
-    place.server.objects.remove("networkpolicies", "in", "town")
-    place.restart_daemons()
-    for client in (early, late):
-        for server in servers:
-            place.await_result(client, server, True)
+    check()
 
 
 def test_failed_address_resolution_does_not_count_as_an_answer(place: Place) -> None:

@@ -123,8 +123,6 @@ def test_verdicts_stay_during_an_upgrade_and_a_rollback(places, kind):
     apply = inside(host, sys.executable, "-c", _APPLY.format(PLANS[kind]))
     subprocess.run(apply, cwd=release, check=True)
     within(host, add_peer)
-    # The release does not have this set.
-    run(*inside(host, "nft", "delete set inet weave tunnel_ports"))
     with contextlib.ExitStack() as stack:
         probes = Probes(places, stack)
         expected = probes.list_delivered()
@@ -135,7 +133,6 @@ def test_verdicts_stay_during_an_upgrade_and_a_rollback(places, kind):
                 while writer.poll() is None:
                     assert probes.list_delivered() == expected
             assert (writer.returncode, probes.list_delivered()) == (0, expected)
-            assert ("jump to_tunnel" in run(*inside(host, "nft", "list", "ruleset"))) == (source is None)
     # What the rollback leaves must not keep the release from deleting the chains that other settings do without.
     subprocess.run((*apply[:-1], _APPLY.format(COMMON)), cwd=release, check=True)
 

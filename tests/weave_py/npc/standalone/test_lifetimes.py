@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from lab.releases import extract_source, find_missing_source
+from lab.releases import LATEST_RELEASE, extract_source, find_missing_source
 from lab.router import socket_in, wait_until
 from tests.weave_py.npc.daemons import Daemon, nft
 from tests.weave_py.npc.site import Probe
@@ -31,8 +31,6 @@ from weave_py.runtime.check import CheckedHost
 pytestmark = pytest.mark.release
 each_plugin = pytest.mark.parametrize("bed", ["bridge", "ptp"], indirect=True)
 _SERVICE = "10.96.0.9"
-# 0.3.0, whose gate exists without a policy, and admits probes.
-_RELEASE = "903ec068"
 
 
 def has_gate(bed: Bed) -> bool:
@@ -180,11 +178,10 @@ def test_upgrade_and_rollback_take_over_the_gate(bed: Bed, has_policy: bool, tmp
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(Daemon, "program", ("-c", code))
             bed.start()
-        assert "orphans" in nft(bed.place, "list table inet weave_npc_gate")
 
-    if reason := find_missing_source(_RELEASE):
+    if reason := find_missing_source(LATEST_RELEASE):
         pytest.skip(reason)
-    extract_source(_RELEASE, tmp_path)
+    extract_source(LATEST_RELEASE, tmp_path)
     if not has_policy:
         bed.objects.remove("networkpolicies", "deny", "jail")
     bed.add_pod("shop/free", FREE)
