@@ -70,11 +70,12 @@ def remove_tap_filter(descriptor: int) -> None:
     fcntl.ioctl(descriptor, _TUNSETFILTEREBPF, struct.pack("i", _NO_PROGRAM))
 
 
-def remove_labels(bridge: str) -> list[str]:
-    """Undo `label_bridge`, and return the removed table. Raises NftError, OSError."""
-    removed = [str(SENDER_LABELS)] if SENDER_LABELS.remove() else []
+def remove_labels(bridge: str) -> None:
+    """Undo `label_bridge`. Raises NftError, OSError."""
+    rules = SENDER_LABELS.describe()
+    rules.absent_chains.add(_CHAIN)
+    SENDER_LABELS.ensure(rules)
     if (link := get_link(bridge)) is not None:
         tcx.remove_program(link.index, _LABEL, "egress")
         if any(entry.name == _LABEL for entry in tc.list_filters(link.index, "egress")):
             tc.detach(link.index, "egress", tc.FIRST_PRIORITY)
-    return removed

@@ -60,6 +60,8 @@ CHANGED_VALUES: Object = {
     "flowCache": "auto",
     "directRouting": "routed",
     "noMasqueradeTo": ["10.1.0.0/16", "fd00:1::/48"],
+    "routeFrom": ["192.168.7.0/24", "fd00:7::/64"],
+    "routeTo": ["192.168.8.0/24"],
     "bgp": {
         "enabled": True,
         "table": 4000000000,
@@ -224,6 +226,8 @@ def test_values_reach_the_settings_of_the_programs(changed: dict[tuple[str, str]
     assert router.password_optional and not router.no_dns and router.dns_domain.startswith("mesh.internal")
     assert (router.flow_cache, router.direct_routing, router.export_routes) == ("auto", "routed", 4000000000)
     assert list(map(str, router.no_masq_to)) == CHANGED_VALUES["noMasqueradeTo"]
+    assert list(map(str, router.route_from)) == CHANGED_VALUES["routeFrom"]
+    assert list(map(str, router.route_to)) == CHANGED_VALUES["routeTo"]
     policy = parse_settings(get_container(changed, "weave-npc")["args"], get_variables(changed, "weave-npc"))
     assert list(map(str, policy.closed_networks)) == ["10.64.0.0/16", "fd12:3456::/64"]
     assert (policy.counts_flows, len(policy.dns_servers), policy.dns_min_ttl) == (False, 2, 600)
@@ -344,6 +348,7 @@ def test_jobs_start_on_any_live_node_and_are_not_taken_for_routers(changed: dict
         ("dns.configMap=kube-system/coredns", "dns/configMap", "pattern"),
         ("cni.confDir=/", "cni/confDir", "pattern"),
         ("updates.nodesAtOnce=200%", "updates/nodesAtOnce", "pattern"),
+        ("routeFrom={192.168.7.0/2}", "routeFrom", '/2" is not a network'),
         ("noMasqueradeTo={10.1.2.3/32,10.1.2.3/1}", "noMasqueradeTo", '/1" is not a network'),
         ("mtu=big", "mtu", "auto"),
         ("mtu=1200,ipam.range6=auto", "mtu", "1280"),

@@ -117,7 +117,10 @@ def test_rules_of_the_exit_node_keep_a_link_in_the_kernel() -> None:
         with open_shells(wan) as shells:
             office, laptop = shells.values()
             run_ip(wan.core, f"rule add from {INTERNET} to {client.public} blackhole")
-            run_ok(office, "weave launch && weave expose -h office1 && sysctl -w net.ipv4.ip_forward=1")
+            run_ok(
+                office,
+                "weave launch --route-to 0.0.0.0/0 && weave expose -h office1 && sysctl -w net.ipv4.ip_forward=1",
+            )
             run_ok(laptop, f"weave launch --fwmark 0x57 {wan.hosts[0].public} && weave expose")
             recreate_bridge(laptop, read_section("hosts/routing.md", "Exit node"), "ip route replace|for rule|ip rule")
             run_ok(laptop, f"weave launch --replace --fwmark 0x57 {wan.hosts[0].public}")

@@ -41,6 +41,7 @@ complete -c weave -n '__fish_seen_subcommand_from launch' -l expect-npc -d 'weav
 complete -c weave -n '__fish_seen_subcommand_from launch' -l no-masq-local -d 'keep the source address of traffic to local containers'
 complete -c weave -n '__fish_seen_subcommand_from launch' -l no-masq-to -d 'keep containers" source addresses in traffic to these networks, comma-separated'
 complete -c weave -n '__fish_seen_subcommand_from launch' -l route-from -d 'once exposed, route into the mesh for machines in these networks, comma-separated'
+complete -c weave -n '__fish_seen_subcommand_from launch' -l route-to -d 'once exposed, route the mesh"s other hosts to these networks, comma-separated'
 complete -c weave -n '__fish_seen_subcommand_from launch' -l export-routes -d 'list this host"s container addresses in this routing table, for a BGP daemon'
 complete -c weave -n '__fish_seen_subcommand_from launch' -l ipalloc-range -d 'network for container addresses, the same on all hosts; a host keeps it; empty: allocate none'
 complete -c weave -n '__fish_seen_subcommand_from launch' -l ipalloc-default-subnet -d 'subnet of the range for containers that request no other'

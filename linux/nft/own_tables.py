@@ -14,7 +14,7 @@ def _declare(name: str, family: Family = Family.INET, *, is_shared: bool = False
 
 
 FIREWALL = _declare("weave", is_shared=True)
-SENDER_LABELS = _declare("weave", Family.BRIDGE)
+SENDER_LABELS = _declare("weave", Family.BRIDGE, is_shared=True)
 ESP = _declare("weave_esp")
 FLOW_CACHE = _declare("weave_flow_cache")
 GATEWAY = _declare("weave_gateway")

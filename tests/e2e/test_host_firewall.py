@@ -1,4 +1,4 @@
-"""An exposed host obeys its operator's rules, and routes into an encrypted mesh only for the named networks."""
+"""An exposed host obeys its operator's rules, and routes into the mesh only for the named networks."""
 
 import asyncio
 import logging
@@ -185,14 +185,14 @@ def test_lan_behind_a_bridge_is_refused_unlike_local_containers(laptop):
     await_ping(laptop.machine, CONTAINER)
 
 
-@pytest.mark.parametrize(
-    ("flags", "is_node"),
-    [((), False), (("--password=p",), True), (("--password=p", "--export-routes=200"), False)],
-    ids=["unencrypted", "kubernetes", "bgp"],
-)
-def test_other_routers_route_for_every_machine(flags, is_node):
-    settings = Settings([f"--ipalloc-range={RANGE}", "--no-dns", *flags], {})
-    assert plan_rules(settings, is_node=is_node).route_from is None
+@pytest.mark.parametrize("is_node", [False, True])
+def test_only_exported_routes_are_consent_for_every_machine(is_node):
+    def plan_sources(*flags):
+        return plan_rules(Settings([f"--ipalloc-range={RANGE}", "--no-dns", *flags], {}), is_node=is_node).route_from
+
+    assert plan_sources("--password=p") == plan_sources("--password-optional") == ()
+    assert plan_sources("--password=p", "--export-routes=200") is None
+    assert len(plan_sources("--password=p", "--export-routes=200", "--route-from=192.168.1.0/24")) == 1
 
 
 @pytest.mark.parametrize("program", [NATIVE, LEGACY])
@@ -203,7 +203,7 @@ def test_rule_of_the_operator_applies_whoever_wrote_last(laptop, program):
     works(laptop.host, program)
     for rule in ("-P FORWARD DROP", "-N DOCKER-USER", "-A FORWARD -j DOCKER-USER", "-A DOCKER-USER -i lan -j DROP"):
         iptables(laptop.host, program, *rule.split())
-    laptop.start()
+    laptop.start("--route-from=192.168.1.0/24", password="s3cret")
     await_ping(laptop.host, CONTAINER), await_ping(laptop.host, MACHINE)
     assert not pings(laptop.machine, CONTAINER)
     iptables(laptop.host, program, "-F", "DOCKER-USER")

@@ -9,7 +9,16 @@ import contextlib
 import logging
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
-from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Address, IPv6Interface, IPv6Network, ip_network
+from ipaddress import (
+    IPv4Address,
+    IPv4Interface,
+    IPv4Network,
+    IPv6Address,
+    IPv6Interface,
+    IPv6Network,
+    ip_address,
+    ip_network,
+)
 
 from linux.errors import HostError
 from linux.netlink import conntrack
@@ -25,11 +34,11 @@ from weave_py.bridge.firewall import forward_chain, isolated_subnets
 from weave_py.bridge.firewall.chains import FROM_CLUSTERS
 from weave_py.bridge.firewall.docker_rules import list_network_bridges
 from weave_py.bridge.firewall.plan import DockerBridge, FirewallPlan
-from weave_py.bridge.firewall.rules import TABLE, Firewall
+from weave_py.bridge.firewall.rules import TABLE, Firewall, has_inbound_filter
 from weave_py.bridge.firewall.underlay_bridges import UnderlayBridges, may_change_uplinks
 from weave_py.bridge.forwarding6 import enable_ipv6_forwarding
 from weave_py.bridge.host_model import HostModel
-from weave_py.bridge.problems.devices import RULES_NOT_RESTORED
+from weave_py.bridge.problems.devices import ROUTING_UNRESTRICTED, RULES_NOT_RESTORED
 from weave_py.bridge.unicast import describe_unusable
 from weave_py.http.messages import HttpRoutes, Request, Response
 from weave_py.ipam.inet6 import Families
@@ -43,7 +52,7 @@ from weave_py.store.store import Store, StoreError
 
 _RULES_CHECK_PAUSE_S = 0.5  # rate limit, for programs that add many addresses
 _RULES_RETRY_S = 2.0
-_ALIASES_KEY = "cluster-aliases"
+_ALIASES_KEY, _NODES_KEY = "cluster-aliases", "node-addresses"
 
 
 class Exposure(Component):
@@ -89,6 +98,7 @@ class Exposure(Component):
         # Set by `load`. Until then, neither the bridge nor the plan need have the recorded addresses.
         self.restored = asyncio.Event()
         self.failure = Problem(RULES_NOT_RESTORED, log, threshold=3)
+        self._unmarked = Problem(ROUTING_UNRESTRICTED, log)
         self.records = store.host_records() if records is None else records
         # The exposed addresses that date from before this start, each with whether the bridge had lost it.
         self.carried_over: dict[IPv4Interface, bool] = {}
@@ -173,6 +183,8 @@ class Exposure(Component):
                 "Drops": {"to-mesh-ports": self._rules.count_dropped()},
                 "RouteFrom": None if plan.route_from is None else list(map(str, plan.route_from)),
                 "NotRouted": self._rules.count_unrouted(),
+                "RouteTo": list(map(str, plan.route_to or ())),
+                "NotRoutedOut": self._rules.count_unrouted(outbound=True),
             }
         }
 
@@ -185,6 +197,7 @@ class Exposure(Component):
             await asyncio.to_thread(self._restore_addresses)
         except (HostError, StoreError, OSError) as error:
             self._log.error("%s", error)
+        self._unmarked.set_error(self._rules.marks_error)
         self.restored.set()
 
     async def run(self) -> None:
@@ -200,13 +213,15 @@ class Exposure(Component):
         reconciler = Reconciler(
             self.name, step, self._log, interval=TIMING.rules_check, retry=_RULES_RETRY_S, poll=poll
         )
+        # On a node, each change of a policy would wake us.
+        is_urgent = bool(self._rules.plan.route_from) or not self._rules.plan.is_node
         with contextlib.ExitStack() as stack:
             # A kernel without nftables is reported when the rules are written.
             with contextlib.suppress(OSError):
                 tables.append(stack.enter_context(watch_tables(forward_chain.TABLE)))
-                if self._rules.plan.route_from is not None or not self._rules.plan.is_node:
+                if is_urgent:
                     tables.append(stack.enter_context(watch_tables(TABLE)))
-            if self.docker_bridge or self._rules.plan.route_from is not None:
+            if self.docker_bridge or is_urgent:
                 stack.enter_context(self._host.observe(lambda events: reconciler.wake(), is_ipv4_address_change))
             # The mesh's ports are closed to a bridge until it is known to have the uplink.
             stack.enter_context(self._host.observe(lambda events: reconciler.wake(), may_change_uplinks))
@@ -231,6 +246,7 @@ class Exposure(Component):
         finally:
             if self.docker_address != previous_address:
                 self.on_docker_changed()
+        self._unmarked.set_error(self._rules.marks_error)
         if is_suspect and not self.failure.is_set:
             self._obstacles.replace(*await asyncio.to_thread(self._rules.describe_blocking_chains))
         # The version of a legacy table is its content, which a second flush would bring back.
@@ -252,8 +268,8 @@ class Exposure(Component):
                 # Containers cache this MAC address, which otherwise changes with the bridge's ports.
                 pin_mac(docker.name)
             self._rules.update_plan(docker=docker)
-        if (has_foreign := _has_foreign_address(self._rules.plan)) != self._rules.plan.has_foreign_address:
-            self._rules.update_plan(has_foreign_address=has_foreign)
+        if (foreign := _list_foreign_addresses(self._rules.plan)) != self._rules.plan.foreign:
+            self._rules.update_plan(foreign=foreign)
         if not self._rules.plan.tracking and conntrack.is_active():
             self._rules.update_plan(tracking=True)
 
@@ -281,9 +297,9 @@ class Exposure(Component):
         plan = host_addresses.derive_ipv6(plan, None, host_expose.list_bridge_addresses6(self.bridge))
         # The first rules already have all exceptions, so that a restart interrupts nothing.
         plan = plan._replace(isolated=frozenset(isolated_subnets.list_subnets()))
-        self._rules = Firewall(
-            plan._replace(underlay=self._scan_underlay(), has_foreign_address=_has_foreign_address(plan))
-        )
+        if plan.nodes is None:
+            plan = plan._replace(nodes=self._load_nodes())
+        self._rules = Firewall(plan._replace(underlay=self._scan_underlay(), foreign=_list_foreign_addresses(plan)))
         try:
             self._rules.apply()
             self._adapt_rules()
@@ -291,6 +307,13 @@ class Exposure(Component):
             for address in self.records.list_restored():
                 host_expose.add_address(self.bridge, address)
         compat.mark_addresses(self.bridge, exposed.keys() - self.records.inherited.keys(), host_expose.ADDRESS_PROTOCOL)
+
+    def _load_nodes(self) -> frozenset[IPv4Address | IPv6Address] | None:
+        """Return None if the previous router has routed for every machine. That goes on until the Nodes are listed."""
+        stored = self._store.flag(_NODES_KEY)
+        if stored is None and self.carried_over and not has_inbound_filter():
+            return None
+        return frozenset(map(ip_address, (stored or "").split()))
 
     # --- changes ---
 
@@ -349,6 +372,18 @@ class Exposure(Component):
 
         await self._apply_change("write the packet rules", replace_aliases)
 
+    async def set_nodes(self, addresses: frozenset[IPv4Address | IPv6Address]) -> None:
+        """Route these machines of the cluster into the overlay, also after a start without the API server."""
+
+        def replace_nodes() -> None:
+            if addresses != self._rules.plan.nodes:
+                self._rules.update_plan(nodes=addresses)
+            if (text := " ".join(sorted(map(str, addresses)))) != self._store.flag(_NODES_KEY):
+                self._store.set_flag(_NODES_KEY, text)
+
+        await self.restored.wait()
+        await self._apply_change("route for the cluster's nodes", replace_nodes)
+
     def set_isolated_subnets(self, subnets: frozenset[IPv4Network | IPv6Network]) -> None:
         """Leave these subnets' packets to their own filter. Call it in a thread, under `lock`. Raises HostError."""
         if subnets != self._rules.plan.isolated:
@@ -393,12 +428,14 @@ class Exposure(Component):
         self._applied_families = families
 
 
-def _has_foreign_address(plan: FirewallPlan) -> bool:
-    """Return whether the bridge has an address that the plan lacks; False if the host routes for every machine."""
-    if plan.route_from is None:
-        return False
-    present = {*host_expose.list_bridge_addresses(plan.bridge), *host_expose.list_bridge_addresses6(plan.bridge)}
-    return not present <= set(host_addresses.list_addresses(plan))
+def _list_foreign_addresses(plan: FirewallPlan) -> tuple[IPv4Interface | IPv6Interface, ...]:
+    """Return the bridge's addresses that the plan lacks; none if no rule depends on them."""
+    if plan.route_from is None and plan.route_to is None:
+        return ()
+    present: list[IPv4Interface | IPv6Interface] = [*host_expose.list_bridge_addresses(plan.bridge)]
+    present += host_expose.list_bridge_addresses6(plan.bridge)
+    own = host_addresses.list_addresses(plan)
+    return tuple(address for address in present if address not in own)
 
 
 def _parse_cidr(cidr: str) -> IPv4Interface:

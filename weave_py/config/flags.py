@@ -94,7 +94,10 @@ class FrameFlags(FlagSet):
         example="10.1.0.0/16,fd00:1::/48")
     route_from = Flag("--route-from", values.parse_networks,
         "once exposed, route into the mesh for machines in these networks, comma-separated", "networks",
-        example="192.168.1.0/24", default_text="all; with a password none, except with weave-kube or --export-routes")
+        example="192.168.1.0/24", default_text="a cluster's nodes; all with --export-routes")
+    route_to = Flag("--route-to", values.parse_networks,
+        "once exposed, route the mesh's other hosts to these networks, comma-separated", "networks",
+        example="192.168.1.0/24", default_text="none")
     export_routes = Flag("--export-routes", values.parse_route_table,
         "list this host's container addresses in this routing table, for a BGP daemon", "table",
         example="200", default_text="no export")
@@ -243,7 +246,7 @@ USUAL: tuple[Flag[Any], ...] = (
     MeshFlags.resume,
 )  # fmt: skip
 # The lists of a repeated flag add up. Of the flags that Weave Net or 0.2.0 had, the last value counts.
-CUMULATIVE_FLAGS = frozenset((MeshFlags.excluded_underlay, FrameFlags.route_from))
+CUMULATIVE_FLAGS = frozenset((MeshFlags.excluded_underlay, FrameFlags.route_from, FrameFlags.route_to))
 
 
 class ConfigError(Exception):

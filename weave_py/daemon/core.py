@@ -203,8 +203,8 @@ def _describe_host(settings: Settings, store: Store) -> CheckedHost:
 
 def plan_rules(settings: Settings, *, is_node: bool = False) -> FirewallPlan:
     """Return the packet rules that follow from the flags alone. `is_node` means Kubernetes."""
-    is_node = is_node or settings.expect_npc
-    routes_for_all = not settings.route_from and (is_node or settings.export_routes or not settings.passwords)
+    on_kubernetes, is_node = is_node, is_node or settings.expect_npc
+    routes_for_all = settings.export_routes and not settings.route_from
     return FirewallPlan(
         settings.bridge,
         control_port=find_port_to_block(settings.http_address),
@@ -214,6 +214,8 @@ def plan_rules(settings: Settings, *, is_node: bool = False) -> FirewallPlan:
         no_masq_to=settings.no_masq_to,
         vxlan_port=settings.port + 1 if settings.fastdp else None,
         route_from=None if routes_for_all else tuple(dict.fromkeys((*settings.route_from, *settings.no_masq_to))),
+        route_to=settings.route_to,
+        nodes=None if on_kubernetes else frozenset(),
         is_node=is_node,
         distrusts_net_raw=is_node or bool(settings.passwords),
         dscp=settings.dscp,

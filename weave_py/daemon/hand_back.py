@@ -59,7 +59,7 @@ def hand_back(bridge: str, before: OffloadResult | None = None, *, keeps_policy:
     of_features = [name for remove in _FEATURE_STEPS for name in remove(bridge)]
     devices = *external.remove_vxlans(bridge), *per_peer.remove_all(bridge)
     with as_host_error(f"unable to change {bridge}", NftError):
-        labels = remove_labels(bridge)
+        remove_labels(bridge)
     opened = [
         f"Weave Net exposes the DNS address in {network}: to close this host again, run its 'weave hide net:{network}'"
         for network in sorted(rules.read_exposure().closed)
@@ -69,7 +69,6 @@ def hand_back(bridge: str, before: OffloadResult | None = None, *, keeps_policy:
         *remove_derived_addresses(bridge),
         *of_features,
         *devices,
-        *labels,
         *rules.remove_rules(),
         *(() if keeps_policy else rules.remove_policy_rules()),
     )

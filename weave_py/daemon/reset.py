@@ -64,7 +64,7 @@ def reset_host(bridge: str) -> list[str]:
     with as_host_error("unable to remove everything", NftError), Rtnetlink() as host:
         removed = [link.name for link in _select_links(host.list_links(), bridge) if _delete_link(host, link)]
         removed += external.remove_underlay_programs(bridge) + of_features
-        removed += remove_labels(bridge)
+        remove_labels(bridge)
         return removed + rules.remove_rules() + rules.remove_policy_rules() + remove_weave_net_rules(bridge)
 
 

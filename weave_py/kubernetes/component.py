@@ -32,6 +32,7 @@ from weave_py.kubernetes.pods import LocalPods
 from weave_py.kubernetes.port_names import name_existing_ports
 from weave_py.kubernetes.reclaim import PeerRegistry
 from weave_py.kubernetes.registry import RegistryEntry
+from weave_py.kubernetes.routed_nodes import RoutedNodes
 from weave_py.kubernetes.secret_follower import SecretFollower
 from weave_py.monitor.component import MonitorComponent
 from weave_py.runtime.component import Component, Detail, Report, Tasks
@@ -84,6 +85,7 @@ class ClusterMember(Component):
         self._secret = None
         if environment.password_secret and isinstance(stored := core.passwords.stored, SecretPasswordFile):
             self._secret = SecretFollower(environment.password_secret, core.passwords, stored, self._events, log)
+        self._routed = RoutedNodes(core.exposure.set_nodes, log)
         self.ranges = RangeMonitor(self.environment, self._log)
 
     async def start(self) -> None:
@@ -95,6 +97,7 @@ class ClusterMember(Component):
 
     def list_tasks(self) -> Tasks:
         tasks: dict[str, Callable[[], Awaitable[None]]] = {"kube-expose": self._expose_host}
+        tasks["kube-routed-nodes"] = partial(self._routed.run, self.client)
         if self.client is not None:
             tasks["kube-nodes"] = partial(self._watch_nodes, self.client)
             tasks["kube-events"] = partial(self._events.run, self.client)
@@ -178,6 +181,7 @@ class ClusterMember(Component):
             list_bridge_addresses=lambda: [str(cidr.ip) for cidr in self._core.exposure.list_addresses()],
             log=self._log,
         )
+        self._membership.on_change = self._routed.on_node_changed
         await self._membership.run()
 
     async def _expose_host(self) -> None:

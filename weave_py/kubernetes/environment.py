@@ -27,6 +27,8 @@ _OPTIONAL_FLAGS = {
     "WEAVE_DIRECT_ROUTING": Flags.direct_routing.name,
     "WEAVE_EXPORT_ROUTES": Flags.export_routes.name,
     "WEAVE_NO_MASQ_TO": Flags.no_masq_to.name,
+    "WEAVE_ROUTE_FROM": Flags.route_from.name,
+    "WEAVE_ROUTE_TO": Flags.route_to.name,
 }
 
 

@@ -103,6 +103,7 @@ class Membership:
         self.nodes = Informer(NODES, trim_node, clock=clock, sleep=sleep)
         # The addresses of the nodes whose kubelet is not alive, by their names.
         self.down_nodes: dict[str, str] = {}
+        self.on_change: Callable[[Change], None] = lambda change: None
         self._departed = asyncio.Event()
         self._nodes_listed = asyncio.Event()
         # The operations that are being retried, each with its last error.
@@ -131,6 +132,7 @@ class Membership:
 
     async def _on_node_changed(self, change: Change) -> None:
         """Dial new nodes at once, and signal deletions to `_reclaim_addresses`."""
+        self.on_change(change)
         if isinstance(change, Applied | Deleted):
             self.down_nodes.pop(name_of(change.object), None)
         if isinstance(change, Deleted):

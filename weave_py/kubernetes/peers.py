@@ -56,6 +56,11 @@ def address_of(node: Object) -> str:
     return f"[{address}]" if ":" in address else address
 
 
+def list_node_addresses(node: Object) -> list[str]:
+    """All IP addresses of a node."""
+    return [text for family in (4, 6) for kind in _ADDRESS_TYPES for text in _list_addresses(node, kind, family)]
+
+
 def _list_addresses(node: Object, kind: str, family: int) -> list[str]:
     entries = (node.get("status") or {}).get("addresses") or []
     texts = (str(entry.get("address")) for entry in entries if entry.get("type") == kind)
@@ -75,12 +80,7 @@ def is_own(node: Object, own_node: str, own_addresses: Collection[str]) -> bool:
     """Whether the node is ours, by its name or by one of this host's addresses."""
     if name_of(node) == own_node:
         return True
-    return any(
-        address in own_addresses
-        for family in (4, 6)
-        for kind in _ADDRESS_TYPES
-        for address in _list_addresses(node, kind, family)
-    )
+    return any(address in own_addresses for address in list_node_addresses(node))
 
 
 def runs_router(node: Object) -> bool:

@@ -251,6 +251,8 @@ class ExposureReport(TypedDict):
     BridgedPeers: list[BridgedPeer]
     RouteFrom: NotRequired[list[str] | None]  # None: all networks
     NotRouted: NotRequired[int]  # packets from other networks since the router's start
+    RouteTo: NotRequired[list[str]]
+    NotRoutedOut: NotRequired[int]  # the same for packets of other hosts to other networks
     Drops: dict[str, int]
 
 

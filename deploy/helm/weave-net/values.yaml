@@ -44,6 +44,12 @@ directRouting: "off"
 # of the node's (docs/hosts/routing.md). For example: [10.1.0.0/16]
 noMasqueradeTo: []
 
+# Networks whose machines may reach pods by a route through a node. Nodes and API servers always may, as may every machine
+# with `bgp.enabled` while this is empty (docs/hosts/routing.md). For example: [192.168.7.0/24]
+routeFrom: []
+# Networks to which a node routes not only its own pods, but all hosts of the mesh.
+routeTo: []
+
 # Announces each node's pod addresses to your routers (docs/hosts/routing.md).
 bgp:
   # Keep the node's prefixes in the routing table `table`, which nothing else on the node may use.

@@ -14,9 +14,6 @@ The mesh's ports are closed to containers, both on this host and, as their packe
 a frame because of the host that it comes from, and with source NAT a container could spoof its host. The rule matches
 the kind of the input interface, so it covers bridges that do not exist yet; `weave_py.bridge.firewall.underlay_bridges`
 finds the exceptions. `weave_py.bridge.firewall.tunnel_guard` closes the peers' ports to this host's processes.
-
-In an encrypted mesh, a host routes into the overlay only for the networks that its operator has named, since
-their machines need no password.
 """
 
 from collections.abc import Iterator
@@ -32,6 +29,7 @@ from weave_py.bridge.firewall import (
     mss_rules,
     nat_rules,
     router_cgroup,
+    routing_rules,
     socket_rules,
     tunnel_guard,
 )
@@ -42,10 +40,6 @@ INPUT, FORWARD, NAT = "input", "forward", "postrouting"
 PREROUTING, OUTPUT, UNROUTABLE = "prerouting", "output", "nowhere"
 # The regular chain for packets from a bridge to the mesh's ports.
 FROM_BRIDGES = "from_bridges"
-# The regular chain for packets that this host routes into the overlay.
-INTO_MESH = "into_mesh"
-# The regular chain for packets with a pod's source that arrive on another interface than the bridge.
-OFF_BRIDGE = "off_bridge"
 # The regular chains for packets to this host's ports of the tunnel, for VXLAN among them, and for IPv6 at two hooks.
 TO_TUNNEL, TO_VXLAN, OUTPUT6, FORWARD6 = "to_tunnel", "to_vxlan", "output6", "forward6"
 FROM_CLUSTERS, FROM_SOCKETS = "from_clusters", "from_sockets"
@@ -65,7 +59,7 @@ HOOKS = {
     **dns_port.HOOKS,
 }
 MESH_PORTS = "mesh_ports"
-DROP_COUNTER, ROUTING_COUNTER = "to_mesh_ports", "not_routed"
+DROP_COUNTER = "to_mesh_ports"
 _LOOPBACK = "127.0.0.1"
 # The MAC addresses that IEEE 802.1D reserves, and their mask.
 _BRIDGE_GROUPS = "0180c2000000", "fffffffffff0"
@@ -78,9 +72,8 @@ def build_chains(plan: FirewallPlan) -> dict[str, tuple[PlannedRule, ...]]:
         FROM_BRIDGES: tuple(_filter_bridges(plan)),
         **socket_rules.build_regular_chains(plan, cgroups),
         **dns_port.build_chains(plan),
-        INTO_MESH: tuple(_filter_routed(plan)),
-        docker_rules.CHAIN: tuple(docker_rules.filter_networks(plan, ROUTING_COUNTER)),
-        OFF_BRIDGE: tuple(_filter_pod_sources(plan)),
+        **routing_rules.build_regular_chains(plan),
+        docker_rules.CHAIN: tuple(docker_rules.filter_networks(plan, routing_rules.INBOUND_COUNTER)),
         TO_TUNNEL: tuple(_filter_tunnel_ports(plan)),
         TO_VXLAN: tuple(_filter_vxlan(plan)),
         OUTPUT6: tuple(_filter_output6(plan)),
@@ -90,7 +83,7 @@ def build_chains(plan: FirewallPlan) -> dict[str, tuple[PlannedRule, ...]]:
         OUTPUT: tuple(_build_output(plan, knows_cgroup=bool(cgroups))),
         FROM_SOCKETS: tuple(socket_rules.filter_sockets(plan)),
         FROM_CLUSTERS: tuple(_filter_clusters(plan)),
-        UNROUTABLE: tuple(_build_unroutable(plan)),
+        UNROUTABLE: (*routing_rules.restore_mark(plan), *_build_unroutable(plan)),
         INPUT: tuple(_build_input(plan)),
         FORWARD: tuple(_build_forward(plan)),
         NAT: tuple(nat_rules.build_nat(plan)),
@@ -116,41 +109,10 @@ def _build_notrack(plan: FirewallPlan, between_hosts: nf.Expression) -> Iterator
 
 
 def _build_prerouting(plan: FirewallPlan) -> Iterator[PlannedRule]:
-    off_bridge = nf.in_interface(plan.bridge, negate=True)
     yield from _refuse_flooded_unicast(plan)
-    for net in _list_confined_networks(plan):
-        yield PlannedRule(f"{net} off the bridge", (nf.ip_source(net), off_bridge, nf.jump(OFF_BRIDGE)))
-    # This comes last, since it gives a packet the state by which OFF_BRIDGE recognises the host's own.
-    yield from _build_notrack(plan, off_bridge)
-
-
-def _list_confined_networks(plan: FirewallPlan) -> list[str]:
-    """Return the networks whose packets are checked if they arrive on another interface than the bridge."""
-    networks = (*plan.list_networks(), *plan.list_networks6())
-    return list(map(str, networks)) if plan.is_node else []
-
-
-def _filter_pod_sources(plan: FirewallPlan) -> Iterator[PlannedRule]:
-    """Drop the packets that this node would route into the tunnel as a pod's (reverse path filter, RFC 3704)."""
-    if not _list_confined_networks(plan):
-        return
-    refuse = (nf.counter(), nf.drop())
-    # Conntrack has not run yet, so only a packet that has passed the hook OUTPUT has a state.
-    is_injected = (nf.in_interface("lo"), nf.ct_state(nf.ConntrackState.INVALID), nf.from_this_host(negate=True))
-    yield PlannedRule("written to lo", (*is_injected, *refuse))
-    # A load balancer in one of these networks may return a pod's packet unchanged.
-    if plan.no_masq_to:
-        return
-    masqueraded = set(map(str, (*plan.list_masqueraded(), *plan.list_networks6(masqueraded=True))))
-    for net in _list_confined_networks(plan):
-        if net not in masqueraded:
-            yield PlannedRule(f"{net} is routed", (nf.ip_source(net), nf.return_to_caller()))
-    # The underlay may use a part of the pods' range, which then has a route of its own.
-    refuse_forged = (nf.source_behind(plan.bridge), *refuse)
-    for bridge in plan.underlay.bridges:
-        yield PlannedRule(f"from machines on {bridge.name!a}", (nf.in_interface(bridge.name), *refuse_forged))
-    yield PlannedRule("from a bridge that may be joined", (nf.in_interface_kind("bridge"), nf.return_to_caller()))
-    yield PlannedRule("from other machines", refuse_forged)
+    yield from routing_rules.select_mesh_sources(plan)
+    # This comes last, since it gives a packet the state by which those rules recognise the host's own.
+    yield from _build_notrack(plan, nf.in_interface(plan.bridge, negate=True))
 
 
 def _refuse_flooded_unicast(plan: FirewallPlan) -> Iterator[PlannedRule]:
@@ -278,6 +240,7 @@ def _build_input(plan: FirewallPlan) -> Iterator[PlannedRule]:
         control_port = (nf.port(plan.control_port), nf.protocol(nf.TransportProtocol.TCP), nf.ip_destination(_LOOPBACK))
         from_elsewhere = (*control_port, nf.from_this_host(negate=True))
         yield PlannedRule(f"control port {plan.control_port}, from elsewhere", (*from_elsewhere, nf.drop()))
+    yield from routing_rules.select_input(plan)
     # Releases up to 0.3.0 expect these rules in this chain.
     if from_containers := tuple(dns_rules.filter_input(plan)):
         yield PlannedRule(f"not from {plan.bridge!a}", (nf.in_interface(plan.bridge, negate=True), nf.accept()))
@@ -304,29 +267,8 @@ def _filter_crossing(plan: FirewallPlan) -> Iterator[PlannedRule]:
         yield PlannedRule(f"from bridges {packets}", (match, nf.jump(FROM_BRIDGES)))
     yield from docker_rules.isolate_default_bridge(plan)
     yield from docker_rules.select_networks(plan)
-    if plan.restricts_routing:
-        routed = (nf.in_interface(plan.bridge, negate=True), nf.out_interface(plan.bridge))
-        yield PlannedRule("routed into the overlay", (*routed, nf.jump(INTO_MESH)))
+    yield from routing_rules.select_forwarded(plan)
     yield from dns_rules.filter_forwarded(plan)
-
-
-def _filter_routed(plan: FirewallPlan) -> Iterator[PlannedRule]:
-    """Drop what other machines send into the overlay. A DNAT rule is the operator's consent."""
-    if not plan.restricts_routing:
-        return
-    refuse = (nf.named_counter(ROUTING_COUNTER), nf.drop())
-    if plan.tracks_routed:
-        # Not every established packet: a connection from a network must end when that is no longer named.
-        yield PlannedRule("replies", (nf.ct_is_reply(), nf.return_to_caller()))
-        yield PlannedRule("related packets", (nf.ct_state(nf.ConntrackState.RELATED), nf.return_to_caller()))
-        yield PlannedRule("related connections", (nf.ct_is_expected(), nf.return_to_caller()))
-        yield PlannedRule("forwarded ports", (nf.ct_has_dnat(), nf.return_to_caller()))
-    for net in map(str, plan.route_from or ()):
-        yield PlannedRule(f"from {net}", (nf.ip_source(net), nf.return_to_caller()))
-    for bridge in plan.underlay.bridges:
-        yield PlannedRule(f"from machines on {bridge.name!a}", (nf.in_interface(bridge.name), *refuse))
-    yield PlannedRule("from this host's containers", (nf.in_interface_kind("bridge"), nf.return_to_caller()))
-    yield PlannedRule("from other machines", refuse)
 
 
 def _build_unroutable(plan: FirewallPlan) -> Iterator[PlannedRule]:

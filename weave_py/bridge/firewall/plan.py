@@ -1,7 +1,7 @@
 """The inputs and the output of the functions that build the rules of the table `inet weave`."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from ipaddress import IPv4Interface, IPv4Network, IPv6Interface, IPv6Network
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Address, IPv6Interface, IPv6Network
 from typing import NamedTuple
 
 from linux.nft import expressions as nf
@@ -56,9 +56,10 @@ class FirewallPlan(NamedTuple):
     the `underlay`. `local`, with `no_masq_local`: the networks whose addresses are on this host. `vxlan_port`: the UDP
     port of the fast data path, or None. `tracking`: whether conntrack is active, for any reason. `no_masq_to`: the
     networks that route to containers, so that packets to them keep their source address. `aliases`: the address ranges
-    of joined Kubernetes clusters. `route_from`: the networks whose machines this host routes into the overlay; None for
-    all. `is_node`: the host is a node of Kubernetes. `distrusts_net_raw`: it is a node or has a password, so
-    that the IP sockets of processes with CAP_NET_RAW are checked too. `dscp`: that of the tunnel's outer headers.
+    of joined Kubernetes clusters. `route_from` and `route_to`: the networks from which this host routes into the
+    overlay, and to which it routes for other hosts; None for all. `is_node`: the host is a node of Kubernetes.
+    `distrusts_net_raw`: it is a node or has a password, so that the IP sockets of processes with CAP_NET_RAW are
+    checked too. `dscp`: that of the tunnel's outer headers.
     """
 
     bridge: str
@@ -80,12 +81,15 @@ class FirewallPlan(NamedTuple):
     no_masq_to: tuple[IPv4Network | IPv6Network, ...] = ()
     aliases: tuple[IPv4Network | IPv6Network, ...] = ()
     route_from: tuple[IPv4Network | IPv6Network, ...] | None = None
+    route_to: tuple[IPv4Network | IPv6Network, ...] | None = None
+    # The addresses of the cluster's Nodes and API servers, which count like `route_from`; None while they are unknown.
+    nodes: frozenset[IPv4Address | IPv6Address] | None = frozenset()
     # A node also distrusts its underlay and `lo`, to which processes with CAP_NET_RAW can write.
     is_node: bool = False
     distrusts_net_raw: bool = False
     dscp: int = 0
-    # Another program's address on the bridge gives this host a route into the overlay too.
-    has_foreign_address: bool = False
+    # Other programs' addresses on the bridge give this host a route into the overlay too.
+    foreign: tuple[IPv4Interface | IPv6Interface, ...] = ()
     router_uid: int = 0
     # The addresses at which the DNS server answers on port 53 without binding it.
     dns_servers: tuple[str, ...] = ()
@@ -97,7 +101,7 @@ class FirewallPlan(NamedTuple):
     @property
     def restricts_routing(self) -> bool:
         """Whether `route_from` has rules. They exist before the host can route, since any program may add a route."""
-        return self.route_from is not None
+        return self.route_from is not None and self.nodes is not None
 
     @property
     def isolates_docker_networks(self) -> bool:
@@ -105,13 +109,9 @@ class FirewallPlan(NamedTuple):
         return bool(self.docker and self.docker.networks and self.list_routed()) and not self.is_node
 
     @property
-    def counts_unrouted(self) -> bool:
-        return self.restricts_routing or self.isolates_docker_networks
-
-    @property
     def tracks_routed(self) -> bool:
         """Whether those rules pass replies. That starts conntrack, which a host without an address is spared."""
-        return bool(self.tracking or self.exposed or self.exposed6 or self.has_foreign_address)
+        return bool(self.tracking or self.exposed or self.exposed6 or self.foreign)
 
     def list_networks(self) -> tuple[IPv4Network, ...]:
         """Return the exposed networks, in order and without duplicates."""
@@ -134,6 +134,11 @@ class FirewallPlan(NamedTuple):
     def list_addresses6(self) -> tuple[IPv6Interface, ...]:
         """Return the host's IPv6 addresses, exposed or not."""
         return tuple(dict.fromkeys(filter(None, (*(self.exposed6 or {}), self.dns_only6))))
+
+    def list_own_ips(self) -> list[str]:
+        """Return all IP addresses of this host in the overlay."""
+        addresses = (*(self.exposed or {}), self.dns_only, *self.list_addresses6(), *self.foreign)
+        return list(dict.fromkeys(str(address.ip) for address in addresses if address))
 
     def iter_unexposed(self) -> Iterator[tuple[IPv4Interface | IPv6Interface, Sequence[IPv4Network | IPv6Network]]]:
         """Yield each DNS address whose network is not wholly exposed, with the routed networks of its family."""

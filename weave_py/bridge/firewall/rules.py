@@ -15,10 +15,18 @@ from linux.nft import expressions as nf
 from linux.nft import readback
 from linux.nft.audit import Difference, Kind, Repair
 from linux.nft.elements import Key, SetMember, encode_key
-from linux.nft.own_tables import FIREWALL, POLICY, list_declared
+from linux.nft.own_tables import FIREWALL, POLICY, SENDER_LABELS, list_declared
 from linux.nft.ruleset import ChainType, Description, Hook, Transaction
 from linux.nft.wire import NftError, NftSession
-from weave_py.bridge.firewall import chains, dns_rules, forward_chain, isolated_subnets, nat_rules, tunnel_guard
+from weave_py.bridge.firewall import (
+    chains,
+    dns_rules,
+    forward_chain,
+    isolated_subnets,
+    nat_rules,
+    routing_rules,
+    tunnel_guard,
+)
 from weave_py.bridge.firewall.plan import FirewallPlan, describe_chains
 from weave_py.bridge.foreign_rules.blockages import describe_blocking_chains
 
@@ -46,8 +54,7 @@ def _describe_table(plan: FirewallPlan, ports: Collection[int]) -> Description:
         description.add_elements(nat_rules.LOCAL, Key.IPV4, map(str, collapse_addresses(plan.local)), interval=True)
         description.add_set(nat_rules.LOCAL6, Key.IPV6, interval=True)
         description.add_elements(nat_rules.LOCAL6, Key.IPV6, map(str, collapse_addresses(plan.local6)), interval=True)
-    if plan.counts_unrouted:
-        description.add_counter(chains.ROUTING_COUNTER)
+    routing_rules.add_objects(description, plan)
     if plan.mesh_port is not None:
         description.add_counter(chains.DROP_COUNTER)
         description.add_set(chains.MESH_PORTS, _MESH_PORTS_KEY)
@@ -121,13 +128,15 @@ class Firewall:
         self._lock = threading.Lock()
         self._has_write_failed = False
         # What earlier routers refused, perhaps with other networks.
-        self._unrouted_before = 0
+        self._unrouted_before = dict.fromkeys((routing_rules.INBOUND_COUNTER, routing_rules.OUTBOUND_COUNTER), 0)
+        # Why the tunnel's frames are not marked; empty if they are.
+        self.marks_error = ""
 
     def apply(self) -> None:
         """Put the plan in force at a start. No peer may be added meanwhile. Raises HostError."""
         with self._lock:
             self._apply_plan(self.plan, is_start=True)
-            self._unrouted_before = _read_counter(chains.ROUTING_COUNTER)
+            self._unrouted_before = {name: _read_counter(name) for name in self._unrouted_before}
 
     def update_plan(self, **changes: object) -> None:
         """Change fields of the plan and apply it. Raises HostError; the previous plan then stays in force."""
@@ -150,8 +159,9 @@ class Firewall:
             if self._has_write_failed:
                 self._apply_plan(self.plan)
             if missing := _ensure_table(self.plan, reads_ports=True):
-                self._unrouted_before = min(self._unrouted_before, _read_counter(chains.ROUTING_COUNTER))
-            return missing + _ensure_accepts(self.plan)
+                before = self._unrouted_before
+                self._unrouted_before = {name: min(count, _read_counter(name)) for name, count in before.items()}
+            return missing + self._ensure_marks() + _ensure_accepts(self.plan)
 
     def describe_blocking_chains(self) -> list[str]:
         """Describe, with a remedy, each foreign chain that drops the overlay's packets. Raises HostError."""
@@ -167,9 +177,10 @@ class Firewall:
         """Return how many packets from containers to the mesh's ports were dropped since the table was created."""
         return _read_counter(chains.DROP_COUNTER)
 
-    def count_unrouted(self) -> int:
-        """Return how many packets of other machines were not routed into the overlay since `apply`."""
-        return max(0, _read_counter(chains.ROUTING_COUNTER) - self._unrouted_before) if self.plan.counts_unrouted else 0
+    def count_unrouted(self, *, outbound: bool = False) -> int:
+        """Return how many packets were not routed into the overlay, or out of it, since `apply`."""
+        name = routing_rules.OUTBOUND_COUNTER if outbound else routing_rules.INBOUND_COUNTER
+        return max(0, _read_counter(name) - self._unrouted_before[name])
 
     def _apply_plan(self, plan: FirewallPlan, *, is_start: bool = False) -> None:
         with _as_rules_error("write"):
@@ -178,8 +189,20 @@ class Firewall:
             _ensure_table(plan, reads_ports=is_unknown, prunes_ports=is_start)
             if is_unknown or not FIREWALL.exists():
                 _prepare_kernel()
+            if is_unknown:
+                self._ensure_marks()
             self._has_write_failed = False
             _ensure_accepts(plan)
+
+    def _ensure_marks(self) -> tuple[str, ...]:
+        """Return the chain if it had to be written. A kernel without the bridge family still gets all other rules."""
+        if self.plan.route_to is None:
+            return ()
+        try:
+            differences, self.marks_error = SENDER_LABELS.ensure(routing_rules.describe_marks()), ""
+        except NftError as error:
+            differences, self.marks_error = [], str(error)
+        return tuple(f"chain bridge {TABLE} {one.name}" for one in differences if one.kind is Kind.CHAIN)
 
 
 class InstalledExposure(NamedTuple):
@@ -217,6 +240,15 @@ def has_rules() -> bool:
         return False
 
 
+def has_inbound_filter() -> bool:
+    """Return whether the installed rules limit the machines for which this host routes into the overlay."""
+    try:
+        return FIREWALL.has_chain(routing_rules.INTO_MESH)
+    except (NftError, OSError):
+        # This is reported when the rules are written.
+        return False
+
+
 def remove_policy_rules() -> list[str]:
     """Delete weave-npc's tables, and return their names. Raises HostError."""
     with _as_rules_error("remove"):
@@ -228,6 +260,8 @@ def remove_rules() -> list[str]:
     with _as_rules_error("remove"):
         isolated_subnets.remove_routes()
         removed = [str(FIREWALL)] if FIREWALL.remove() else []
+        if SENDER_LABELS.remove():
+            removed.append(str(SENDER_LABELS))
         if forward_chain.ensure_accepts(()):
             removed.append(f"rules of {forward_chain.TABLE} {forward_chain.CHAIN}")
         if forward_chain.ensure_dns_accepts(()):

@@ -27,6 +27,13 @@ BRIDGE_NOT_RESTORED = ProblemType(
     "remove the cause; the router then restores it by itself",
     summary="the router cannot restore a device, an address or a rule",
 )
+ROUTING_UNRESTRICTED = ProblemType(
+    "routing-unrestricted",
+    "routes",
+    Severity.WARNING,
+    "if this host forwards, it routes other hosts of the mesh to all networks, regardless of --route-to: {error}",
+    "use a kernel with CONFIG_NF_TABLES_BRIDGE",
+)
 RULES_NOT_RESTORED = ProblemType(
     "rules-not-restored",
     "bridge",

@@ -31,9 +31,8 @@ PACKETS_NOT_ROUTED = ProblemType(
     "packets-not-routed",
     "routes",
     Severity.WARNING,
-    "refused to route {packets} of other machines or Docker networks into the mesh",
-    "if they may enter it without the password, start the router with --route-from {networks}; otherwise remove "
-    "their route through this host",
+    "refused to route {packets} {direction}",
+    "if that traffic is wanted, start the router with {setting}; otherwise remove the senders' route through this host",
 )
 
 
@@ -58,11 +57,21 @@ def find_open_mesh(host: CheckedHost) -> Iterator[Finding]:
 
 
 def find_unrouted_packets(host: CheckedHost) -> Iterator[Finding]:
-    """Machines outside `--route-from` use this host as their gateway to the mesh."""
-    exposure = host.sections.get("Exposure")
-    if exposure is not None and (count := exposure.get("NotRouted")):
-        networks = ",".join([*(exposure.get("RouteFrom") or ()), "NETWORK"])
-        yield PACKETS_NOT_ROUTED.describe(packets=pluralize(count, "packet"), networks=networks)
+    """Machines use this host as a gateway between the mesh and a network that no flag names."""
+    if (exposure := host.sections.get("Exposure")) is None:
+        return
+    inbound = "--route-from", "routeFrom", "of other machines or Docker networks into the mesh"
+    outbound = "--route-to", "routeTo", "of other hosts out of the mesh"
+    for (flag, value, direction), count, named in (
+        (inbound, exposure.get("NotRouted"), exposure.get("RouteFrom")),
+        (outbound, exposure.get("NotRoutedOut"), exposure.get("RouteTo")),
+    ):
+        if count:
+            setting = f"{flag} {','.join([*(named or ()), 'NETWORK'])}"
+            if "Cluster" in host.sections:
+                setting += f" (Helm: {value}; manifest: WEAVE_{flag[2:].replace('-', '_').upper()})"
+            packets = pluralize(count, "packet")
+            yield PACKETS_NOT_ROUTED.describe(flag, packets=packets, direction=direction, setting=setting)
 
 
 def _list_underlay_addresses(bridge: str) -> set[str]:

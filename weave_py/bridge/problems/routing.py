@@ -159,7 +159,8 @@ def find_disabled_forwarding(host: CheckedHost) -> Iterator[Finding]:
         # `weave join` exposes every host, so there the address is no sign that containers are routed through it.
         ports = () if "HostKeys" in host.sections else list_bridge_ports(host.bridge)
         has_containers = any(port.kind == "veth" for port in ports)
-        is_gateway = has_containers or bool(exposure.get("RouteFrom")) or "RouteExport" in host.sections
+        names_networks = bool(exposure.get("RouteFrom") or exposure.get("RouteTo"))
+        is_gateway = has_containers or names_networks or "RouteExport" in host.sections
     pods = host.sections.get("CNI", {}).get("Calls", {}).get("ADD")
     setting = _find_disabled_sysctl(host.bridge) if is_gateway or pods else ""
     if setting:

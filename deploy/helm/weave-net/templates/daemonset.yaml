@@ -118,6 +118,8 @@ spec:
                   "WEAVE_DIRECT_ROUTING" (and (ne $directRouting "off") $directRouting)
                   "WEAVE_EXPORT_ROUTES" (and $bgp.enabled (int64 $bgp.table))
                   "WEAVE_NO_MASQ_TO" (join "," .Values.noMasqueradeTo)
+                  "WEAVE_ROUTE_FROM" (join "," .Values.routeFrom)
+                  "WEAVE_ROUTE_TO" (join "," .Values.routeTo)
                   "WEAVE_KUBE_DNS_NAMES" (ternary "1" "" .Values.dns.enabled)
                   "WEAVE_STATUS_ADDR" (ternary "127.0.0.1:6786" "" $overlap)
                   "EXPECT_NPC" (ternary "" "0" $policy.enabled)

@@ -1,6 +1,6 @@
 """Administrators save the live ruleset in /etc/nftables.conf, so a reload brings back our rules of that day."""
 
-from ipaddress import ip_interface, ip_network
+from ipaddress import ip_address, ip_interface, ip_network
 
 import pytest
 
@@ -17,6 +17,7 @@ PLAN = FirewallPlan(
     vxlan_port=6784,
     tracking=True,
     route_from=(),
+    route_to=(),
     docker=DockerBridge("docker0", "172.17.0.1"),
     no_masq_local=True,
     dns_only=ip_interface("10.64.0.1/12"),
@@ -49,13 +50,15 @@ CHANGES = {
     "distrusts_net_raw": True,
     "is_node": True,
     "route_from": (ip_network("192.168.1.0/24"),),
+    "route_to": (ip_network("192.168.2.0/24"),),
+    "nodes": frozenset(map(ip_address, ("192.0.2.7", "2001:db8::7"))),
+    "foreign": (ip_interface("10.96.0.1/24"),),
 }
 
 
-# `has_foreign_address` changes no rule on an exposed host.
-@pytest.mark.parametrize("field", sorted(set(FirewallPlan._fields) - {"has_foreign_address"}))
+@pytest.mark.parametrize("field", FirewallPlan._fields)
 def test_outdated_rules_are_replaced(field):
-    firewall = Firewall(PLAN)
+    firewall = Firewall(PLAN._replace(is_node=field == "nodes"))
     with namespace() as host:
         list_ruleset = inside(host, "nft", "list", "ruleset")
         within(host, firewall.apply)

@@ -26,6 +26,8 @@ mtu: ""
 flowCache: "on"
 directRouting: "off"
 noMasqueradeTo: []
+routeFrom: []
+routeTo: []
 bgp: {enabled: false, table: 6783, peers: [], localAs: 64512, resources: {requests: {cpu: 10m, memory: 20Mi}}}
 encryption: {enabled: false, optional: false}
 dns: {enabled: false, domain: weave.local, configMap: coredns}
