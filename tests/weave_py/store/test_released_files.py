@@ -64,7 +64,8 @@ def test_state_has_its_peers_addresses_names_and_events(vector, store: Store) ->
     assert sorted(map(list, store.names())) == vector["names"]
     records = store.host_records()
     assert [[str(address), masquerade] for address, masquerade in records.exposed.items()] == vector["exposed"]
-    assert str(records.dns.ip) == vector["dns"]
+    # An address on Docker's bridge is not stored.
+    assert (records.dns and str(records.dns.ip)) == vector["dns"]
     assert len(EventTable(store.file).read(0, MAX_EVENTS)) == vector["events"]
     assert store.was_running() == vector["name"].endswith("killed")
 
