@@ -311,8 +311,15 @@ class KubeCluster:
         inherited = {name: os.environ[name] for name in ("PATH", "PYTHONPATH", "HOME", "LANG") if name in os.environ}
         api = {"WEAVE_KUBE_API": self.api.url, "WEAVE_KUBE_TOKEN_FILE": str(self._directory / account)}
         build = self.gateway_build if account == GATEWAY_NAME else None
-        module = "weave_py.programs.kube.launch" if build else "weave_py.programs.kube"
-        command = [*prefix, "env", *list_build_variables(build), sys.executable, "-m", module, *arguments]
+        command = [
+            *prefix,
+            "env",
+            *list_build_variables(build),
+            sys.executable,
+            "-m",
+            "weave_py.programs.kube",
+            *arguments,
+        ]
         with log.open("ab") as output:
             process = subprocess.Popen(
                 command,

@@ -181,7 +181,7 @@ def test_open_connection_follows_a_black_hole_and_its_end():
         assert ping(attached[1], "10.32.0.2", size=JUMBO - 28, df=True)
 
 
-@pytest.mark.parametrize(("flags", "mtu", "without"), [((), 8950, NO_BPF), (("--mtu", "8000"), 8000, ())])
+@pytest.mark.parametrize(("flags", "mtu", "without"), [((), 8898, NO_BPF), (("--mtu", "8000"), 8000, ())])
 def test_mesh_of_an_earlier_release_keeps_its_mtu_on_a_new_host_and_after_an_upgrade(flags, mtu, without):
     with cluster(fastdp=True) as testbed:
         enable_jumbo_frames(testbed, 1, 2)

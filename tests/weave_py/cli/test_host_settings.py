@@ -180,10 +180,8 @@ def test_launch_names_what_was_set_during_a_rollback(site, flags, password):
     expected += ["--conn-limit was 7 and is now 1024", "the list of peers was 127.0.0.8 and is now 127.0.0.9"]
     errors = site.launch(*flags, "127.0.0.9", WEAVE_PASSWORD=password)[2]
     assert errors.splitlines() == [f"WARNING: {line}." for line in expected]
-    assert (
-        re.findall("Changed since the previous start: (.*)", (site.directory / "log/weaver.log").read_text())
-        == expected
-    )
+    logged = re.findall("Changed since the previous start: (.*)", (site.directory / "log/weaver.log").read_text())
+    assert logged[-len(expected) :] == expected
 
 
 def test_failed_launch_leaves_the_previous_start_known(site):

@@ -65,8 +65,9 @@ def test_upgrade_and_rollback_keep_verdicts_and_connections(place: Place, tmp_pa
 
     def check() -> None:
         for server in servers:
-            assert all(place.probe(client, server.addresses, True) for client in (allowed, early, late))
-            assert place.probe(denied, server.addresses, False)
+            assert place.probe(allowed, server.addresses, True) and place.probe(denied, server.addresses, False)
+        # Only its own node has stored the labels of a deleted pod.
+        assert all(place.probe(client, servers[0].addresses, True) for client in (early, late))
         for own, other in pairs:
             own.sendall(b"x")
             assert other.recv(1) == b"x"
