@@ -14,8 +14,7 @@ neither the flow cache nor direct routing, in:
 Where no condition forbids the cache, the routers' counters must show that it carries the flow. A stray segment is
 judged by its effect, and unacknowledged data after 4 s. Only these differences are permitted:
 
-- With `--flow-cache on`, a rule that judges single packets may be bypassed if `weave doctor` names it. With `auto`,
-  that holds for a rule that only counts.
+- A rule that only counts may be bypassed if `weave doctor` names it.
 - With `on`, conntrack may believe a FIN or RST outside the window of an uncached connection, if `weave doctor` names
   `tcp_be_liberal`. After such a FIN and the server's RST, a reused port gets a new translation.
 - With direct routing, outer headers are not compared, filters that expect VXLAN are left out, and a change takes 3 s.

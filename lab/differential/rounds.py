@@ -403,7 +403,7 @@ class Round:
             if not (site.is_active and Trait.FORBIDS_CACHE in site.traits):
                 continue
             counts = Trait.COUNTS in site.traits
-            may_bypass = Trait.RULE in site.traits and variant.flow_cache in (("on", "") if counts else ("on",))
+            may_bypass = Trait.RULE in site.traits and counts and variant.flow_cache in ("on", "")
             if (Trait.EXPECTS_VXLAN in site.traits and variant.routes_directly) or (
                 may_bypass and self._is_named_by_doctor(site.host, site.fields["audit"])
             ):

@@ -68,15 +68,29 @@ def test_auto_enforces_a_rate_limit_and_caches_again_without_it(mesh: Mesh) -> N
     mesh.await_cached(flow)
 
 
-def test_doctor_names_the_rate_limit_that_on_bypasses() -> None:
+def test_on_yields_to_a_rule_that_drops_large_datagrams_and_still_caches_tcp() -> None:
     with cached_mesh("on") as mesh:
         flow, *_ = open_cached_flow(mesh, 2)
-        router = mesh.testbed.routers[1]
-        with limit_rate(mesh, flow):
-            finding = "chain inet test foreign (limit), which judges single packets"
-            wait_until("the doctor names the rule", lambda: finding in router.weave("doctor", check=False), TIMEOUT_S)
-            assert mesh.report(1)["Protocols"] == ["tcp", "udp"]
-        wait_until("the rule is forgotten", lambda: not mesh.report(1)["JudgingRules"], TIMEOUT_S)
+        port, large = flow.server.getsockname()[1], bytes(1200)
+
+        def count_large_arrivals() -> int:
+            for message in (b"small", large) * 25:
+                flow.client.send(message)
+            arrived = []
+            while select.select([flow.server], [], [], 0.1 * load_factor())[0]:
+                arrived.append(flow.server.recv(2000))
+            assert b"small" in arrived
+            return arrived.count(large)
+
+        assert count_large_arrivals() == 25
+        rule = f"FORWARD -p udp --dport {port} -m length --length 1000:65535 -j DROP".split()
+        mesh.execute(1, "iptables", "-I", *rule)
+        wait_until("the rule is found", lambda: mesh.report(1)["JudgingRules"], TIMEOUT_S)
+        assert not any(count_large_arrivals() for _ in range(10))
+        assert mesh.report(1)["Protocols"] == ["tcp"]
+        assert "judges single packets" in mesh.testbed.routers[1].weave("doctor", check=False)
+        mesh.execute(1, "iptables", "-D", *rule)
+        mesh.await_cached(flow)
 
 
 @pytest.mark.parametrize(

@@ -227,8 +227,6 @@ class FlowCache(Component):
             return f"a program captures the packets of {observers.captured}"
         if obstacles := self._programs.shared_obstacles:
             return min(obstacles.values())
-        if self._mode == "on":
-            return ""
         judging = observers.rules[protocol].judging
         return observers.problem or (f"{min(judging)} judges single packets" if judging else "")
 

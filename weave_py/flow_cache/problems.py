@@ -41,20 +41,6 @@ FLOW_CACHE_FULL = ProblemType(
 TCP_NOT_CACHED = ProblemType(
     "tcp-not-cached", "kernel", Severity.WARNING, "TCP is not cached, which costs CPU time: {problem}", "{remedy}"
 )
-RULES_NOT_SCANNED = ProblemType(
-    "rules-not-scanned",
-    "kernel",
-    Severity.WARNING,
-    "the flow cache may bypass rules that judge single packets: {problem}",
-    "start the router with --flow-cache auto, which caches nothing that reaches the rule",
-)
-JUDGING_RULE_BYPASSED = ProblemType(
-    "judging-rule-bypassed",
-    "kernel",
-    Severity.WARNING,
-    "the flow cache bypasses {subject}, which judges single packets",
-    "start the router with --flow-cache auto, which caches nothing that reaches the rule",
-)
 COUNTING_RULE_BYPASSED = ProblemType(
     "counting-rule-bypassed",
     "kernel",
@@ -100,15 +86,10 @@ def _count_frames(host: CheckedHost) -> int:
 
 
 def find_bypassed_rules(host: CheckedHost) -> Iterator[Finding]:
-    """Foreign rules that need every packet see only samples of cached flows."""
+    """Foreign rules that count or log packets see only samples of cached flows."""
     cache = host.sections.get("FlowCache")
     if cache is None or not cache["Protocols"]:
         return
-    if cache["Mode"] == "on":
-        if problem := cache.get("RulesProblem"):
-            yield RULES_NOT_SCANNED.describe(problem=problem)
-        for rule in cache.get("JudgingRules", ()):
-            yield JUDGING_RULE_BYPASSED.describe(rule)
     for rule in cache.get("CountingRules", ()):
         yield COUNTING_RULE_BYPASSED.describe(rule)
 

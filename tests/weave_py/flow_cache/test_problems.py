@@ -41,19 +41,16 @@ def test_uncached_flows_are_findings(mode: str, cache: dict[str, Any], frames: i
     assert [finding.what for finding in find_uncached_flows(CheckedHost(report))] == expected
 
 
-JUDGES = "the flow cache bypasses rule 1, which judges single packets"
 COUNTS = "the flow cache bypasses rule 2, which therefore counts or logs too few packets"
 RULES = {"Protocols": ["tcp"], "JudgingRules": ["rule 1"], "CountingRules": ["rule 2"]}
-UNREAD = {"Protocols": ["udp"], "RulesProblem": "no iptables"}
 
 
 @pytest.mark.parametrize(
     ("mode", "cache", "expected"),
     [
-        ("on", RULES, [JUDGES, COUNTS]),
+        ("on", RULES, [COUNTS]),
         ("auto", RULES, [COUNTS]),
         ("on", {**RULES, "Protocols": []}, []),
-        ("on", UNREAD, ["the flow cache may bypass rules that judge single packets: no iptables"]),
         pytest.param("on", {"Protocols": ["udp"]}, [], id="earlier router"),
     ],
 )
