@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from dns import message
 from dns.entries import qualify_name
+from dns.interfaces import HOST_CONTAINER, STATIC_CONTAINER
 from dns.message import Query, build_response, decode_name, encode_name, encode_opt, encode_record, response_flags
 from dns.reachability import UNKNOWN_SCOPE, NameAddresses, Scope
 from dns.table import NameTable
@@ -225,6 +226,16 @@ class Zone:
         lower = text.lower() if text is not None else ""
         v4, v6 = self._v4.addresses(lower), self._v6.addresses(lower)
         apex = name == self.wire and not short
+        scope = None
+        has_records = {message.A: v4, message.AAAA: v6, message.ANY: v4 or v6}.get(query.rtype)
+        if (short and (v4 or v6)) or (
+            has_records and NameAddresses(v4, v6).depend_on_client(ipv6=query.rtype == message.AAAA)
+        ):
+            if (scope := known_scope or self.get_scope(client)) is None:
+                return None
+            owners = (STATIC_CONTAINER, HOST_CONTAINER) if short else (STATIC_CONTAINER,)
+            static = self._v4.addresses_of(lower, *owners) | self._v6.addresses_of(lower, *owners)
+            v4, v6 = NameAddresses(v4, v6).select(scope, static, is_short=short)
         if not v4 and not v6 and not apex:
             if name and self.is_incomplete():
                 return build_response(query, tcp, rcode=message.SERVFAIL)
@@ -234,13 +245,6 @@ class Zone:
             return build_response(
                 query, tcp, rcode=rcode, authoritative=True, authority=[self._build_soa_record(query.name)]
             )
-        scope = None
-        has_records = {message.A: v4, message.AAAA: v6, message.ANY: v4 or v6}.get(query.rtype)
-        if has_records and NameAddresses(v4, v6).depend_on_client(ipv6=query.rtype == message.AAAA):
-            if (scope := known_scope or self.get_scope(client)) is None:
-                return None
-            static = self._v4.static_addresses(lower) | self._v6.static_addresses(lower)
-            v4, v6 = NameAddresses(v4, v6).select(scope, static)
         answers: list[bytes] = []
         # ANY is answered with a single type of record (RFC 8482 §4.1).
         if query.rtype == message.A or (query.rtype == message.ANY and v4):

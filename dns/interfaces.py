@@ -8,6 +8,8 @@ if TYPE_CHECKING:
 
 # The container of static names, which stay until a user removes them.
 STATIC_CONTAINER = "weave:extern"
+# The container of the names of a host's own addresses.
+HOST_CONTAINER = "weave:expose"
 
 
 class NameJournal(Protocol):

@@ -21,7 +21,6 @@ from dns.entries import (
     qualify_name,
     table_order,
 )
-from dns.interfaces import STATIC_CONTAINER
 from mesh.base.names import PeerName
 
 _MASK = (1 << 64) - 1
@@ -168,9 +167,9 @@ class NameTable:
         """The distinct addresses of a lower-cased name."""
         return list(dict.fromkeys(identity.address for identity in self._by_name.get(name, ())))
 
-    def static_addresses(self, name: str) -> set[int]:
-        """The addresses of a lower-cased name that were registered without a container."""
-        return {identity.address for identity in self._by_name.get(name, ()) if identity.container == STATIC_CONTAINER}
+    def addresses_of(self, name: str, *containers: str) -> set[int]:
+        """The addresses of a lower-cased name that were registered for one of these containers."""
+        return {identity.address for identity in self._by_name.get(name, ()) if identity.container in containers}
 
     def hostnames(self, address: int) -> list[str]:
         """Return the names of an address in table order, with the primary ones first."""

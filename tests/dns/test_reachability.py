@@ -9,7 +9,7 @@ from ipaddress import ip_address, ip_network
 import pytest
 from dnslib import RCODE, DNSRecord
 
-from dns.interfaces import STATIC_CONTAINER
+from dns.interfaces import HOST_CONTAINER, STATIC_CONTAINER
 from dns.reachability import UNKNOWN_SCOPE, Scope, make_scope
 from dns.settings import NameSettings
 from linux.netlink.peer_addresses import MAX_ADDRESSES
@@ -82,6 +82,8 @@ async def test_answer_has_the_addresses_in_the_client_s_networks(current: bool) 
             cases = [(scope, expected - {removed}) for scope, expected in cases if scope.v4 or not scope.v6]
         for networks.scope, expected in cases:
             for name, edns, tcp in (("db.weave.local", {}, False), ("DB", {"udp_len": 1232}, False), ("db", {}, True)):
+                if "." not in name and networks.scope == scope_of("10.42.0.0/24"):
+                    expected = {LEGACY}
                 replies = [await send_query(node, make_query(name, rtype, **edns), tcp) for rtype in ("A", "AAAA")]
                 assert addresses_in(replies[0]) | addresses_in(replies[1]) == expected
                 assert [RCODE[reply[3] & 15] for reply in replies] == ["NOERROR"] * 2
@@ -117,8 +119,35 @@ async def test_shared_ipv6_prefix_does_not_lead_to_another_project() -> None:
     ]
     # The second round is answered from memory.
     for networks.scope, expected in cases * 2:
-        reply = await send_query(node, make_query("db", "AAAA"))
+        reply = await send_query(node, make_query("db.weave.local", "AAAA"))
         assert (RCODE[reply[3] & 15], addresses_in(reply)) == ("NOERROR", expected)
+    await node.service.stop()
+
+
+@pytest.mark.parametrize(
+    ("owner", "networks", "expected"),
+    [
+        ("blog", ("10.40.0.0/24", "fd12::/64"), set()),
+        ("blog", ("fd99::/64",), set()),
+        ("blog", ("10.41.0.0/24", "fd12::/64"), {BLOG, BLOG6}),
+        ("blog", ("fd12::/64",), {BLOG6}),
+        ("blog", (), {BLOG, BLOG6}),
+        (HOST_CONTAINER, ("10.40.0.0/24",), {BLOG, BLOG6}),
+        (STATIC_CONTAINER, ("10.40.0.0/24",), {BLOG, BLOG6}),
+    ],
+)
+async def test_short_name_gives_no_container_of_another_network(owner, networks, expected) -> None:
+    clients = FixedNetworks()
+    node = Node(1, networks=clients)
+    await node.service.start(("127.0.0.1", 0))
+    for address in (BLOG, BLOG6):
+        node.service.add("db.weave.local", owner, address)
+    # The first round fills the cache with the responses to the host itself.
+    for clients.scope, wanted in ((UNKNOWN_SCOPE, {BLOG, BLOG6}), *[(scope_of(*networks), expected)] * 2):
+        replies = [await send_query(node, make_query("db", rtype)) for rtype in ("A", "AAAA")]
+        assert addresses_in(replies[0]) | addresses_in(replies[1]) == wanted
+        assert {RCODE[reply[3] & 15] for reply in replies} == {"NOERROR" if wanted else "NXDOMAIN"}
+    assert addresses_in(await send_query(node, make_query("db.weave.local"))) == {BLOG}
     await node.service.stop()
 
 

@@ -79,7 +79,7 @@ def test_answers_follow_the_networks_of_the_container() -> None:
         # A service on two networks, and two projects with the same service.
         assert resolve(two, "shop-proxy-1", "app") == {app_front}
         assert resolve(two, "blog-web-1", "db") == resolve(two, "blog-web-1", "db.weave.local") == blog_dbs
-        assert resolve(two, "blog-web-1", "app") == {app_front, app_back}, "none is in its networks"
+        assert resolve(two, "blog-web-1", "app.weave.local") == {app_front, app_back}, "none is in its networks"
 
         # An internal network resolves the mesh's names and reaches nothing else.
         wait_until("names on the internal network", lambda: resolve(two, "shop-worker-1", "db") == {shop_db}, 60)
@@ -89,8 +89,8 @@ def test_answers_follow_the_networks_of_the_container() -> None:
         assert resolve(two, "shop-worker-1", "secret.example.com") == forwarded == set()
 
         # Each of these containers gets the same address on Docker's bridge as the one before.
-        for network, expected in (("blog_blog", blog_dbs), ("shop_front", {shop_db, *blog_dbs})) * 2:
-            output = two.docker("run", "--rm", "--network", network, "busybox", "nslookup", "db")
+        for network, expected in (("blog_blog", blog_dbs), ("shop_front", set())) * 2:
+            output = two.docker("run", "--rm", "--network", network, "busybox", "nslookup", "db", check=False)
             assert parse_addresses(output) == expected
 
         two.kill_router()
