@@ -87,6 +87,8 @@ class NameService(NameRegistry):
         self._settings = settings
         self.counts: Counter[str] = Counter()
         self.clients = ClientPolicy(scan_networks, parse_networks(settings.clients), self._loop.time, self.counts)
+        # Whether a client, by its packed address, may resolve other domains.
+        self.may_forward: Callable[[bytes], bool] = lambda client: True
         self._networks = networks
         if networks is not None:
             self.zone.get_scope = networks.get_scope
@@ -227,7 +229,7 @@ class NameService(NameRegistry):
             self._networks.request_scope(client.address, partial(self._answer_query, query, client, forward))
         elif not isinstance(answer, NotAuthoritative):
             client.send(answer)
-        elif forward:
+        elif forward and self.may_forward(client.address):
             self._reload_resolv_conf()
             self._forwarder.resolve(query, client, answer.rcode)
         else:

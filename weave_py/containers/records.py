@@ -61,6 +61,9 @@ class Records:
     def in_namespace(self, cookie: str) -> list[Endpoint]:
         return self._select(("namespace", cookie))
 
+    def with_address(self, address: Address) -> list[Endpoint]:
+        return self._select(("address", address))
+
     def put(self, record: Endpoint) -> None:
         self._replace(record.id, record)
 
@@ -125,6 +128,8 @@ def _list_keys(record: Endpoint) -> Iterator[_Key]:
         yield "port", record.port
     if record.namespace:
         yield "namespace", record.namespace
+    for address in record.addresses:
+        yield "address", address
 
 
 def _select_stored(record: Endpoint | None) -> tuple[object, ...]:

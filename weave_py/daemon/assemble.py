@@ -64,6 +64,7 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
         addresses or WithoutIpam(datapaths.drop_peer),
         bound,
         core.names or _create_name_retraction(core),
+        _create_internal_containers(core),
         containers,
         core.bindings,
         vacancies,
@@ -93,6 +94,14 @@ def _create_name_retraction(core: Core) -> Component | None:
     from weave_py.names.retraction import NameRetraction
 
     return NameRetraction(core.router, core.log)
+
+
+def _create_internal_containers(core: Core) -> Component | None:
+    if core.dns is None:
+        return None
+    from weave_py.names.internal import InternalContainers
+
+    return InternalContainers(core.dns, core.endpoints.records, core.store)
 
 
 def _create_containers(core: Core) -> LocalContainers:

@@ -91,9 +91,11 @@ def handle_setup(namespace: str, request: Document) -> dict[str, Any]:
     domains = _register_names(request, addresses)
     servers = _await_dns_server() if domains and options.dns else []
     try:
+        if options.is_internal:
+            _report_internal(namespace, request)
         netns.run_in_namespace(namespace, lambda: _store_name(name, request["container_name"]))
         netns.run_in_namespace(namespace, lambda: _adjust_routes(name, options, result["ips"], servers))
-    except (HostError, NetavarkError, OSError) as error:
+    except (CliError, HostError, NetavarkError, OSError) as error:
         # netavark does not call `handle_teardown` after a failed `handle_setup`.
         handle_teardown(namespace, request)
         raise NetavarkError(str(error)) from error
@@ -114,6 +116,13 @@ def handle_teardown(namespace: str, request: Document) -> None:
 
 def _print_warning(text: str) -> None:
     print(f"weave: {text}", file=sys.stderr)
+
+
+def _report_internal(namespace: str, request: Document) -> None:
+    """Have the router's DNS server, if it has one, forward none of the container's queries. Raises CliError."""
+    with contextlib.suppress(NotServedError):
+        path = build_path("internal", request["container_id"], request["network"]["name"])
+        call_router("PUT", path, [("netns", os.path.abspath(namespace))])
 
 
 def _register_names(request: Document, addresses: Sequence[str]) -> list[str]:

@@ -58,6 +58,7 @@ class PodmanOptions(NamedTuple):
     dns: bool = True
     addresses: tuple[str, ...] = ()
     mac: str = ""
+    is_internal: bool = False
 
 
 def create_network(network: Document) -> dict[str, Any]:
@@ -175,6 +176,7 @@ def _parse_network(network: Document) -> PodmanOptions:
         metric=metric,
         routes=tuple(map(_parse_route, network.get("routes") or ())),
         dns=_parse_boolean(options, "dns"),
+        is_internal=bool(network.get("internal")),
     )
 
 

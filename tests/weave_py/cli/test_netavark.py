@@ -4,6 +4,8 @@ import contextlib
 import itertools
 import json
 import re
+import select
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -15,7 +17,7 @@ from unittest.mock import Mock
 import pytest
 
 from lab.net import NETNS, LabError, inside, run
-from lab.router import RANGE, Router, wait_until
+from lab.router import RANGE, Router, socket_in, wait_until
 from lab.traffic import lookup, ping
 from tests.clusters import cluster
 from tests.namespaces import namespace
@@ -178,6 +180,43 @@ def test_internal_network_reaches_only_the_name_server(router: Router) -> None:
         (server,) = result["dns_server_ips"]
         assert not any(route.startswith("default") for route in list_routes(netns_name))
         assert lookup(netns_name, "job.weave.local", server) == ["10.40.0.1"]
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("fields", [{"subnets": [SUBNET]}, {"dns_enabled": False}], ids=["own subnet", "no DNS"])
+def test_queries_of_an_internal_container_are_not_forwarded(fields: dict[str, Any]) -> None:
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        host = testbed.underlay.host(1).namespace
+        flags = f"--socket={testbed.directory}/h1/weaver.sock", "--ipalloc-range6=fd12::/64", "--dns-upstream=127.0.0.9"
+        router = testbed.start(1, [], *flags, password="secret")
+        with (
+            socket_in(host, socket.SOCK_DGRAM) as upstream,
+            attach(router, {"name": "open"}) as (ordinary, _),
+            attach(router, {"internal": True, **fields}, "db") as (internal, _),
+        ):
+            upstream.bind(("127.0.0.9", 53))
+            server = router.await_dns_address()
+
+            def is_forwarded(container: str, label: str) -> bool:
+                for protocol in ("+notcp", "+tcp"):
+                    query = (f"@{server}", f"{label}.example.com", protocol, "+tries=1", "+time=1")
+                    run(*inside(container, "dig", *query), check=False)
+                received = b""
+                while select.select([upstream], [], [], 0)[0]:
+                    received += upstream.recv(2000).lower()
+                return label.encode() in received
+
+            for _ in ("before a restart", "after it"):
+                assert lookup(internal, "db.weave.local", server)
+                assert not is_forwarded(internal, "private")
+                wait_until("others are forwarded", lambda: is_forwarded(ordinary, "public"), 30)
+                router.stop(kill=True)
+                router = testbed.start(1, [], *flags, password="secret")
+                router.await_dns_address()
+            # What netavark's driver `bridge` sets up for a further network.
+            run("ip", "-n", internal, "link", "add", "eth1", "up", "type", "veth", "peer", "name", "outer")
+            run("ip", "-n", internal, "route", "add", "default", "dev", "eth1")
+            wait_until("it has a way out", lambda: is_forwarded(internal, "routed"), 30)
 
 
 @pytest.mark.release
