@@ -112,7 +112,7 @@ def assemble(
 ) -> Daemon:
     daemon = Daemon(None, supervisor)
     metrics = NpcMetrics(daemon.metrics)
-    options = Options(hook, settings.bridge, settings.allow_multicast, settings.closed_networks, settings.counts_flows)
+    options = Options(hook, settings.bridge, settings.closed_networks, settings.counts_flows)
     controller = Controller(
         Model(blocks_match_bridges=settings.blocks_match_bridges),
         settings.node_name,

@@ -237,7 +237,6 @@ class RequestHandlers:
             explanation = explain_query(
                 controller.model,
                 query,
-                multicast=options.multicast,
                 closed=options.closed,
                 link_local=link_local,
                 proposals=bool(request.get("whyNot")),

@@ -378,7 +378,8 @@ class ConnectionReview:
     def _is_allowed(self, flow: flows.Flow, node_addresses: Collection[bytes], names: tuple[str, ...]) -> bool:
         """Whether this node's rules allow a connection. Between a node and its pods, only cluster policies apply."""
         model = self._rules.model
-        if flow.source in node_addresses:
+        # A group never replies, so the rules judge each of its datagrams.
+        if flow.source in node_addresses or model.is_group(flow.destination):
             return True
         ends = (flow.source, flow.destination)
         via_gateway = any(model.is_external_address(end) and end not in node_addresses for end in ends)
@@ -389,7 +390,7 @@ class ConnectionReview:
         model, options = self._rules.model, self._rules.options
         connection = PolicyConnection(flow.source, flow.destination, flow.protocol, flow.port, via_gateway=via_gateway)
         ends = Ends(model.owner(flow.source), model.owner(flow.destination), names)
-        return judge(model, connection, multicast=options.multicast, closed=options.closed, ends=ends)
+        return judge(model, connection, closed=options.closed, ends=ends)
 
 
 def orient_flow(model: Model, tracked: flows.TrackedFlow) -> flows.TrackedFlow:

@@ -47,7 +47,7 @@ class NpcSettings(FlagSet):
     metrics_address = Flag("--metrics-addr", str, "address of metrics and readiness", "address:port", default=":6781")
     log_level = Flag("--log-level", lambda text: one_of(*_LOG_LEVELS)(text.lower()),
         f"least severe messages to log: {', '.join(_LOG_LEVELS)}", "level", default="info")
-    allow_multicast = Flag("--allow-mcast", _parse_switch, "exempt multicast from NetworkPolicy", default="true")
+    allow_multicast = Flag("--allow-mcast", _parse_switch, "must be false: policies always apply to multicast")
     standalone = Flag("--standalone", _parse_switch, "run without the router, over Flannel or the plugin bridge or ptp")
     cni_results = Flag("--cni-results", str, "with --standalone, where the container runtime keeps the results of CNI",
         "directory", default="/var/lib/cni/results")
@@ -122,6 +122,8 @@ def parse_settings(arguments: Sequence[str], environment: Mapping[str, str]) -> 
         raise UsageError(f"flag provided but not defined: {unknown[0]}")
     if not settings.node_name:
         raise UsageError("no node name: give --node-name or HOSTNAME")
+    if settings.allow_multicast:
+        raise UsageError("--allow-mcast would pass the policies: remove it, and allow UDP between the pods")
     if settings.drop_unknown:
         cidrs = [cidr.strip() for cidr in settings.pod_ranges.split(",")]
         settings.closes_pod_subnet = FROM_CLUSTER in cidrs

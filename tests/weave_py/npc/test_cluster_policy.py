@@ -163,7 +163,9 @@ def test_set_of_a_deny_rule_is_never_left_out_when_the_kernel_refuses_it() -> No
 def test_tiers_apply_to_multicast_unless_a_network_policy_isolates_the_sender() -> None:
     group = connect(FRONT, "239.1.1.1", 5000, Protocol.UDP)
     for tier, isolated, allowed in (("Admin", True, False), ("Baseline", False, False), ("Baseline", True, True)):
-        model = shop(cluster_policy("p", egress("Deny", EVERYWHERE), tier=tier), *[isolate({})] * isolated)
+        allow = isolate({})
+        allow["spec"]["egress"] = [{"to": [{"podSelector": {}}]}]
+        model = shop(cluster_policy("p", egress("Deny", EVERYWHERE), tier=tier), *[allow] * isolated)
         assert (judge(model, group).allowed, plan_nodes(model).passes(group)) == (allowed, allowed)
 
 

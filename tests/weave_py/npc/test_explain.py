@@ -93,7 +93,6 @@ def test_a_denial_has_a_reason_for_every_rule() -> None:
         ("shop/db", "shop/db", "a pod reaches itself"),
         ("node:n1", "shop/db", "a pod and its own node reach each other"),
         ("shop/db", "192.0.2.11", "a pod and its own node reach each other"),
-        ("shop/front", "224.0.0.251", "multicast is allowed"),
     ],
 )
 def test_exempt_connection_names_its_exemption(source: str, destination: str, exempt: str) -> None:

@@ -258,15 +258,12 @@ def test_deny_rule_applies_to_each_pods_copy_of_group_traffic(place: Site, hook:
         assert list_received_groups(place, NEAR, DB, port=PORT + 1) == _GROUPS
 
 
-def test_isolated_pod_receives_only_the_groups_that_it_joins_or_that_a_rule_allows(place: Site) -> None:
+def test_isolated_pod_receives_only_the_groups_that_a_rule_allows(place: Site) -> None:
     unrelated = cluster_policy("in", ingress("Deny", namespace("blog")), subject=_ONLY_DB)
     for documents in ((_ISOLATE,), (_ISOLATE, unrelated)):
         with enforce(place, *documents):
-            assert list_received_groups(place, NEAR, DB) == set(_CHOSEN)
-    with enforce(place, _ISOLATE):
-        assert list_received_groups(place, NEAR, DB, source6="fe80::5") == set(_CHOSEN)
-    with enforce(place, _ISOLATE, multicast=False):
-        assert list_received_groups(place, NEAR, DB) == set()
+            assert list_received_groups(place, NEAR, DB) == set()
+            assert list_received_groups(place, NEAR, DB, source6="fe80::5") == set()
     allow = policy("front", {"matchLabels": {"app": "front"}})
     allow["spec"]["ingress"][0]["ports"] = [{"protocol": "UDP", "port": PORT}]
     with enforce(place, allow):
@@ -317,7 +314,7 @@ def test_replies_reach_an_address_that_could_be_a_broadcast_address(place: Site)
 
 def test_group_traffic_reaches_no_unknown_port_that_might_be_denied_it(place: Site) -> None:
     with enforce(place, _ISOLATE, knows_ports=False):
-        assert list_received_groups(place, NEAR, DB) == set(_CHOSEN)
+        assert list_received_groups(place, NEAR, DB) == set()
     with enforce(place, _DENY_INGRESS) as (node, _, model):
         model.ports = {port: addresses for port, addresses in model.ports.items() if port != place.ports[DB[0]]}
         node.follow(model.take_dirty())
@@ -355,12 +352,14 @@ def test_lingering_pod_receives_the_same_groups_and_tags(place: Site, is_denied:
 
 def test_saved_ruleset_judges_group_traffic_alike(place: Site) -> None:
     deny = cluster_policy("in", ingress("Deny", namespace("ops")), subject=_ONLY_DB)
-    with enforce(place, _ISOLATE, deny):
+    allow = policy("front", {"matchLabels": {"app": "front"}})
+    allow["spec"]["ingress"][0]["ports"] = [{"protocol": "UDP", "port": PORT}]
+    with enforce(place, allow, deny):
         for family in ("bridge", "inet"):
             saved = run(*inside(place.hosts["n1"], "nft", "list", "table", family, "weave_npc"))
             run(*inside(place.hosts["n1"], "nft", "-f", "-"), stdin=f"delete table {family} weave_npc\n{saved}")
         assert list_received_groups(place, NEAR, DB) == set()
-        assert list_received_groups(place, FRONT, DB) == set(_CHOSEN)
+        assert list_received_groups(place, FRONT, DB) == _GROUPS
 
 
 def make_icmp6(destination: str, kind: int, hops: int) -> bytes:

@@ -44,7 +44,7 @@ _ISOLATE_EGRESS = {
 # Each policy applies to shop/db alone. With it: whether link-local multicast passes, and whether pods reach n1.
 _CASES = {
     "ingress": (_ISOLATE_INGRESS, True, True),
-    "egress": (_ISOLATE_EGRESS, True, True),
+    "egress": (_ISOLATE_EGRESS, False, True),
     "admin-ingress": (cluster_policy("a", ingress("Deny", namespace("ops")), subject=_ONLY_DB), True, True),
     "admin-egress": (
         cluster_policy("a", egress("Deny", namespace("ops")), egress("Accept", EVERYWHERE), subject=_ONLY_DB),

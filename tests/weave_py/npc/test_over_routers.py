@@ -179,7 +179,7 @@ def test_denied_multicast_group_reaches_no_node(place: Site) -> None:
     assert len(members) == 2
     with contextlib.ExitStack() as stack:
         for name in place.hosts:
-            node = Node(place, name, model, Options(multicast=False))
+            node = Node(place, name, model, Options())
             stack.callback(node.close)
             node.start(dirty)
         receivers = {

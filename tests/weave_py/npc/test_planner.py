@@ -190,11 +190,10 @@ def test_hash_collision_gives_distinct_names(monkeypatch: pytest.MonkeyPatch) ->
     assert shop.passes("10.32.1.2", "10.32.1.1") and not shop.passes("10.32.1.3", "10.32.1.1")
 
 
-def test_multicast_is_filtered_unless_it_is_exempt() -> None:
+def test_pod_that_may_send_nothing_sends_no_multicast() -> None:
     alone = {"podSelector": {}, "policyTypes": ["Egress"]}
-    deny = {"metadata": {"namespace": "shop", "name": "p"}, "spec": alone}
-    assert Shop(deny).passes("10.32.1.1", "224.0.0.251")
-    assert not Shop(deny, options=Options(multicast=False)).passes("10.32.1.1", "224.0.0.251")
+    assert Shop().passes("10.32.1.1", "224.0.0.251")
+    assert not Shop({"metadata": {"namespace": "shop", "name": "p"}, "spec": alone}).passes("10.32.1.1", "224.0.0.251")
 
 
 ISOLATE_EGRESS = {
@@ -215,7 +214,7 @@ def test_postrouting_hook_adds_an_anti_spoofing_chain() -> None:
     chains = Shop(ISOLATE_EGRESS, options=Options(Hook.POSTROUTING)).nodes.kernels["n1"].chains
     assert {(name, chain.base.hook.value, chain.base.priority) for name, chain in chains.items() if chain.base} == {
         ("egress-forwarded", "forward", -5),
-        ("egress", "postrouting", 94),
+        ("egress", "postrouting", 93),
         ("ingress", "postrouting", 95),
         ("forged", "prerouting", -300),
     }

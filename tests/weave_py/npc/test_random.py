@@ -1,7 +1,7 @@
 """Random clusters: an updated plan equals a new one, and agrees with the model."""
 
 from dataclasses import replace
-from ipaddress import ip_network
+from ipaddress import ip_address, ip_network
 from typing import Any
 
 import pytest
@@ -12,9 +12,11 @@ from tests.effort import effort
 from tests.weave_py.npc.clusters import PAIRS, World, changes, cluster_changes, connections
 from tests.weave_py.npc.nodes import Nodes
 from weave_py.npc.compiler.base_chains import Options
-from weave_py.npc.compiler.plan import Hook
+from weave_py.npc.compiler.groups import HAS_NO_TAG
+from weave_py.npc.compiler.plan import Base, Hook
 from weave_py.npc.compiler.planner import Planner
 from weave_py.npc.explain.simulate import plan_accepts
+from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.traffic import Protocol
 from weave_py.npc.model.verdict import PolicyConnection, judge
 
@@ -89,6 +91,24 @@ def check_senders_node(nodes: Nodes, probe: PolicyConnection, options: Options) 
             assert plan_accepts(nodes.kernels[sender.node], probe, nodes.model.learned) == verdict.allowed
 
 
+def check_copy(planner: Planner, model: Model, copy: PolicyConnection) -> None:
+    """The receiver's node applies the sender's egress rules, and the sender's node passes what a receiver may get."""
+    verdict, rules = judge(model, copy), planner.plan
+    sender = verdict.egress.pod
+    if sender is None or verdict.ingress.pod is None or verdict.exemption:
+        return
+    if copy.destination in planner.group_egress.receivers:
+        chain = replace(rules.chains["group-egress-copy"], base=Base(Hook.INPUT, 0))
+        # An untagged copy of a local sender would be the node's own.
+        tagged = tuple(rule for rule in chain.rules if HAS_NO_TAG not in rule.matches)
+        alone = {name: replace(one, base=None) for name, one in rules.chains.items()}
+        alone[chain.name] = replace(chain, rules=tagged)
+        assert plan_accepts(replace(rules, chains=alone), copy, to_node=True) == verdict.egress.allowed
+    if sender.node == "n1":
+        datagram = replace(copy, destination=copy.group, group=b"")
+        assert plan_accepts(rules, datagram) == judge(model, datagram).allowed
+
+
 @settings(max_examples=effort(20, 4))
 @given(histories | tiered_histories)
 def test_incremental_plan_of_the_ports_equals_a_new_one(history: list[list[tuple[Any, ...]]]) -> None:
@@ -96,8 +116,12 @@ def test_incremental_plan_of_the_ports_equals_a_new_one(history: list[list[tuple
         planner.update(model.take_dirty())
         fresh = Planner(model, "n1")
         fresh.remote_ingress.is_tracking = planner.remote_ingress.is_active and not planner._ingress_filtered
+        fresh.group_egress.is_tracking = planner.group_egress.is_active and not planner.group_egress.receivers
         fresh.update(model.all_keys())
         assert (planner.plan, planner.plan.frames) == (fresh.plan, fresh.plan.frames)
+        for pair in PAIRS:
+            group = ip_address("224.2.2.3" if len(pair.source) == 4 else "ff0e::2").packed
+            check_copy(planner, model, replace(pair, protocol=Protocol.UDP, port=53, group=group))
 
     world = World(pods_linger=True)
     world.populate()

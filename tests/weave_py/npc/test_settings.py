@@ -16,12 +16,12 @@ def test_log_levels_of_weave_net_are_accepted_in_any_case(line: str, level: str)
     assert parse_settings(line.split(), NODE).log_level == level
 
 
-@pytest.mark.parametrize(
-    ("line", "allowed"),
-    [("", True), ("--allow-mcast --bridge b", True), ("--allow-mcast FALSE", False), ("-allow-mcast=f", False)],
-)
-def test_allow_mcast_takes_an_optional_value(line: str, allowed: bool) -> None:
-    assert parse_settings(line.split(), NODE).allow_multicast is allowed
+def test_allow_mcast_is_accepted_only_as_false() -> None:
+    for line in ("--allow-mcast FALSE", "-allow-mcast=f"):
+        parse_settings(line.split(), NODE)
+    for line in ("--allow-mcast --bridge b", "--allow-mcast=true"):
+        with pytest.raises(UsageError, match="--allow-mcast would pass the policies: remove it"):
+            parse_settings(line.split(), NODE)
 
 
 def test_extra_args_win_and_ignored_flags_are_listed() -> None:

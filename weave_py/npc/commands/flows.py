@@ -21,13 +21,13 @@ from weave_py.console.timing import TIMING as CLI_TIMING
 from weave_py.npc.commands import flow_output
 from weave_py.npc.commands.client import EXIT_FAILED, NotRunningError, RefusedError, send_request
 from weave_py.npc.commands.flow_output import BREAKS, OPENS
-from weave_py.npc.compiler.groups import JOINED_BY_KERNEL
 from weave_py.npc.flows import wire
 from weave_py.npc.flows.gathering import ClusterFlows, FlowQuery, NodePages, NodeReport, decode_cluster_flows
 from weave_py.npc.flows.node_clients import Evidence, HiddenClient, add_surpluses, list_arrivals
 from weave_py.npc.flows.records import ALIAS, WORLD, EndpointKind, FlowEndpoint, FlowRecord
 from weave_py.npc.flows.timing import TIMING
 from weave_py.npc.model import selector
+from weave_py.npc.model.multicast import MULTICAST
 from weave_py.npc.model.traffic import Protocol
 
 # `weave npc flows -f`: between two queries, and by how much they overlap.
@@ -194,20 +194,22 @@ def _list_undecided(
 
 def _list_floods(policies: list[dict[str, Any]], records: list[FlowRecord]) -> Iterator[str]:
     """Yield a note for each broadcast or multicast whose copies the policies may deny. Only its sender is recorded."""
-    if not (limiting := list(filter(_limits_ingress, policies))):
+    if not (limiting := list(filter(_limits_copies, policies))):
         return
     namespaces = _list_affected_namespaces(limiting)
     subnets = [_ALL_IPV4, *map(ip_network, send_request({"ask": "networks"}))]
     floods = [ip_network(one.broadcast_address) for one in subnets if one.version == 4]
-    for groups, unchosen in JOINED_BY_KERNEL.items():
-        # Only cluster policies apply to the groups that a pod has joined.
-        floods += map(ip_network, unchosen if namespaces else [groups])
+    floods += map(ip_network, MULTICAST)
     for record in records:
         key = record.key
         is_sent = key.protocol == Protocol.UDP and key.destination.address and not key.denied
         is_near = not namespaces or key.source.namespace in namespaces
         if is_sent and is_near and any(ip_address(key.destination.address) in one for one in floods):
-            yield f"The line {_describe_line(record)} may have unrecorded receivers: each needs an ingress rule for it."
+            yield f"The line {_describe_line(record)} may have unrecorded receivers: the policies must allow each."
+
+
+def _limits_copies(policy: dict[str, Any]) -> bool:
+    return _limits_ingress(policy) or any(rule.get("to") for rule in policy.get("spec", {}).get("egress") or ())
 
 
 def _limits_ingress(policy: dict[str, Any]) -> bool:

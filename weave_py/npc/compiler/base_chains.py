@@ -6,9 +6,10 @@ from dataclasses import dataclass, replace
 from weave_py.npc.compiler import groups, plan
 from weave_py.npc.model.cluster_policy import Tier
 from weave_py.npc.model.link_local import ANONYMOUS_SOURCES, LINK_LOCAL, NO_FILTER, LinkLocalFilter
+from weave_py.npc.model.multicast import IGMP, MULTICAST
 from weave_py.npc.model.ranges import Network
 from weave_py.npc.model.traffic import Direction, Protocol
-from weave_py.npc.model.verdict import MLD_HOP_LIMIT, MLD_TYPES, MULTICAST, ND_HOP_LIMIT, ND_TYPES
+from weave_py.npc.model.verdict import MLD_HOP_LIMIT, MLD_TYPES, ND_HOP_LIMIT, ND_TYPES
 
 # The names of the verdict maps of isolated addresses, by direction and address size in bytes.
 ISOLATED = {
@@ -30,9 +31,10 @@ OWN_ADDRESS = {
     Direction.EGRESS: {4: plan.Field.SOURCE4, 16: plan.Field.SOURCE6},
 }
 _BOTH_ADDRESSES = {4: (plan.Field.SOURCE4, plan.Field.DESTINATION4), 16: (plan.Field.SOURCE6, plan.Field.DESTINATION6)}
+# Between these runs the chain of `group_egress`.
 _PRIORITIES = {
-    plan.Hook.FORWARD: {Direction.EGRESS: -5, Direction.INGRESS: -4},
-    plan.Hook.POSTROUTING: {Direction.EGRESS: 94, Direction.INGRESS: 95},
+    plan.Hook.FORWARD: {Direction.EGRESS: -5, Direction.INGRESS: -3},
+    plan.Hook.POSTROUTING: {Direction.EGRESS: 93, Direction.INGRESS: 95},
 }
 _CHAINS = {Direction.INGRESS: "ingress", Direction.EGRESS: "egress"}
 _INGRESS_IPV6 = "ingress-ipv6"
@@ -48,6 +50,13 @@ ACCEPT_RUNNING = tuple(
     plan.Rule((plan.Established(), kind), (plan.Accept(),))
     for kind in (plan.LaterSegment(), plan.IpProtocol(Protocol.UDP))
 )
+# What no policy can deny.
+_ACCEPT_IGMP = plan.Rule((plan.IpProtocol(IGMP), plan.ToNetwork(MULTICAST[0])), (plan.Accept(),), "IGMP")
+_ACCEPT_ICMP6 = (
+    plan.Rule((plan.Icmp6Types(ND_TYPES, ND_HOP_LIMIT),), (plan.Accept(),), "neighbour discovery"),
+    plan.Rule((plan.Icmp6Types(MLD_TYPES, MLD_HOP_LIMIT), plan.ToNetwork(MULTICAST[1])), (plan.Accept(),), "MLD"),
+)
+ACCEPT_DISCOVERY = (_ACCEPT_IGMP, *_ACCEPT_ICMP6)
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +68,6 @@ class Options:
 
     hook: plan.Hook = plan.Hook.FORWARD
     bridge: str = "weave"
-    multicast: bool = True
     closed: tuple[Network, ...] = ()
     counts_flows: bool = True
 
@@ -137,11 +145,15 @@ def make_base(direction: Direction, options: Options) -> plan.Base:
     return plan.Base(options.hook, _PRIORITIES[options.hook][direction])
 
 
+def make_group_base(options: Options) -> plan.Base:
+    return plan.Base(options.hook, _PRIORITIES[options.hook][Direction.EGRESS] + 1)
+
+
 def make_node_chain(options: Options, tiers: Sequence[Tier]) -> plan.Chain:
     """Create the base chain for packets to this node, to which only the egress rules of cluster policies apply."""
     ends: list[plan.Match] = [plan.ToNetwork(LINK_LOCAL), *map(plan.FromNetwork, ANONYMOUS_SOURCES)]
     link_local = ((end, plan.InInterface(options.bridge)) for end in ends)
-    rules = (_ACCEPT_ESTABLISHED, *_make_ipv6_rules(link_local), *_jump_to_tiers(Direction.EGRESS, tiers))
+    rules = (_ACCEPT_ESTABLISHED, _ACCEPT_IGMP, *_make_ipv6_rules(link_local), *_jump_to_tiers(Direction.EGRESS, tiers))
     return plan.Chain(TO_NODE, rules, plan.Base(plan.Hook.INPUT, _AFTER_IPVS))
 
 
@@ -163,9 +175,7 @@ def name_tier_chain(tier: Tier, direction: Direction) -> str:
 
 def _make_ipv6_rules(link_local: Iterable[tuple[plan.Match, ...]]) -> Iterator[plan.Rule]:
     """What no policy can deny, and the `link_local` packets that none can allow."""
-    accept = (plan.Accept(),)
-    yield plan.Rule((plan.Icmp6Types(ND_TYPES, ND_HOP_LIMIT),), accept, "neighbour discovery")
-    yield plan.Rule((plan.Icmp6Types(MLD_TYPES, MLD_HOP_LIMIT), plan.ToNetwork(MULTICAST[1])), accept, "MLD")
+    yield from _ACCEPT_ICMP6
     for matches in link_local:
         yield plan.Rule(matches, (plan.Jump(LINK_LOCAL_DROPS),))
 
@@ -192,7 +202,6 @@ def _match_link_local(options: Options, link_local: LinkLocalFilter) -> Iterator
 def _make_base_rules(
     direction: Direction, options: Options, tiers: Sequence[Tier], has_receivers: bool
 ) -> Iterator[plan.Rule]:
-    accept = (plan.Accept(),)
     yield _ACCEPT_ESTABLISHED
     if options.hook is plan.Hook.POSTROUTING:
         yield ACCEPT_OWN_NODE
@@ -200,14 +209,10 @@ def _make_base_rules(
         yield plan.Rule((plan.FromNetwork("::/0"),), (plan.Jump(_INGRESS_IPV6),))
     else:
         yield from _make_ipv6_rules(())
+    yield _ACCEPT_IGMP
     if has_receivers:
         yield plan.Rule((groups.IS_TAGGED,), (plan.Jump(groups.RECEIVERS),), "broadcast and multicast")
     yield from _jump_to_tiers(direction, tiers)
-    if options.multicast:
-        for group in MULTICAST:
-            yield plan.Rule((plan.ToNetwork(group),), accept, "multicast")
-        for matches in groups.match_chosen_groups(tracked=True) if has_receivers and tiers else ():
-            yield plan.Rule((groups.IS_TAGGED, *matches), accept, "multicast")
     for size, name in SELF.items():
         yield plan.Rule((plan.InSet(_BOTH_ADDRESSES[size], name),), (make_accept(direction),), "pods reach themselves")
     for size, name in ISOLATED[direction].items():

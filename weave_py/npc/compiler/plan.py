@@ -365,21 +365,15 @@ class VerdictMap:
 class FilteredPodPort(NamedTuple):
     """A filtered pod's port on the bridge. `tag` is the tc priority of its copies of group traffic, or 0 (`groups`).
 
-    `siblings` are the pod's addresses on its other interfaces, which it accepts on this one too.
+    `siblings` are the pod's addresses on its other interfaces, which it accepts on this one too. Unless
+    `is_filtered`, only other pods' egress rules concern the port.
     """
 
     name: str
     addresses: tuple[bytes, ...]
     tag: int = 0
     siblings: frozenset[bytes] = frozenset()
-
-
-@dataclass(frozen=True, slots=True)
-class UnknownPorts:
-    """Any port but the `known` ones might lead to a pod to which group traffic can be denied."""
-
-    known: frozenset[str]
-    passes_chosen_groups: bool
+    is_filtered: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -387,14 +381,19 @@ class FramePlan:
     """What the table `bridge weave_npc` follows from.
 
     `filtered` are the addresses of the local pods that a policy applies to, and `ports` their ports, as far as known.
-    In the `closed` networks, unknown addresses are dropped.
+    In the `closed` networks, unknown addresses are dropped. If there are `known_ports`, any other might lead to a pod
+    to which group traffic can be denied.
     """
 
     filtered: frozenset[bytes] = frozenset()
     ports: frozenset[FilteredPodPort] = frozenset()
     pod_networks: tuple[Network, ...] = ()
     closed: tuple[Network, ...] = ()
-    unknown_ports: UnknownPorts | None = None
+    known_ports: frozenset[str] | None = None
+
+    @property
+    def needs_table(self) -> bool:
+        return bool(self.filtered or self.closed or self.ports) or self.known_ports is not None
 
     @property
     def has_all_ports(self) -> bool:

@@ -5,7 +5,8 @@ events may be merged. It
 1. moves the changed pods, and the pods of relabelled namespaces, between the shared sets;
 2. moves local pods between classes (`pod_classes`), including all in the namespace of a changed policy;
 3. compiles the policies that changed or are used for the first time;
-4. updates the tiers of cluster policies (`tiers`), the sets of DNS names (`NameSets`) and `remote_ingress`;
+4. updates the tiers of cluster policies (`tiers`), the sets of DNS names (`NameSets`), `remote_ingress` and
+   `group_egress`;
 5. garbage-collects classes, policy chains and sets, in this order.
 
 Steps 1 and 2 remove all old entries before they add new ones, since an address can pass from one pod to another within
@@ -20,8 +21,9 @@ from weave_py.npc.compiler import base_chains as base
 from weave_py.npc.compiler import groups, plan
 from weave_py.npc.compiler.base_chains import KNOWN
 from weave_py.npc.compiler.closed_ports import update_closed_ports
+from weave_py.npc.compiler.group_egress import GroupEgress
 from weave_py.npc.compiler.ipvs_replies import update_ipvs_replies
-from weave_py.npc.compiler.plan import Change, ElementSet, FramePlan, Plan
+from weave_py.npc.compiler.plan import Chain, Change, ElementSet, FramePlan, Plan
 from weave_py.npc.compiler.plan_edit import PlanEditor
 from weave_py.npc.compiler.pod_classes import LocalPod, PodClasses
 from weave_py.npc.compiler.pod_sets import ADDRESS_KEYS, PodSets
@@ -124,6 +126,8 @@ class Planner:
         self._tiers = Tiers(model, self._editor, self._sets)
         self._name_sets = NameSets(model, self._editor)
         self.remote_ingress = RemoteIngress(model, node, self._editor, self._sets)
+        self.group_egress = GroupEgress(model, self._editor, self._sets, options)
+        self._local_addresses: dict[PodKey, tuple[bytes, ...]] = {}
         self._base_layout: object = None
         self._node_state: object = None
         self._port_inputs: object = None
@@ -173,12 +177,15 @@ class Planner:
         self._name_sets.update(affected, self._locals)
         if affected:
             self._update_ingress_filtered(affected)
+            self._local_addresses = {key: local.addresses for key, local in self._locals.items()}
             self._classes.remove_unused()
         self.remote_ingress.update(dirty, pods, self._ingress_filtered)
+        # Without a port, no copy has a tag.
+        self.group_egress.update(dirty, pods, self._local_addresses if self._model.ports else {})
         self._sets.remove_unused()
-        earlier_frames = self.plan.frames
+        earlier_frames, of_groups = self.plan.frames, (self.group_egress.is_active, self.group_egress.receivers)
         # Most updates are about the pods of other nodes.
-        node_state = dict(self._model.ports), self._model.pod_networks, self._model.closed_ports
+        node_state = dict(self._model.ports), self._model.pod_networks, self._model.closed_ports, of_groups
         if affected or node_state != self._node_state:
             self._node_state = node_state
             self._update_closed_ports()
@@ -215,25 +222,30 @@ class Planner:
         filtered = frozenset(self.list_filtered_addresses()).union(one.address for one in model.closed_ports)
         isolated = {key for name in base.ISOLATED[Direction.INGRESS].values() for key in self.plan.maps[name].chains}
         deniable = self._tiers.list_deniable_receivers()
-        pods = [local.addresses for local in self._locals.values()]
+        pods, tagged = list(self._local_addresses.values()), self.group_egress.receivers
+        is_active = self.group_egress.is_active
         # Most changes of labels and policies leave the same pods filtered.
-        inputs = dict(model.ports), model.pod_networks, pods, filtered, isolated, deniable
+        inputs = dict(model.ports), model.pod_networks, pods, filtered, isolated, deniable, tagged, is_active
         if inputs == self._port_inputs:
             return
         self._port_inputs = inputs
-        ports = list(groups.plan_ports(model.ports, pods, filtered, isolated, deniable))
-        unknown = groups.plan_unknown_ports(model.ports, isolated, deniable, multicast=options.multicast)
-        networks = model.pod_networks if filtered or options.closed else ()
-        self.plan.frames = FramePlan(filtered, frozenset(ports), networks, options.closed, unknown)
-        receivers = [port for port in ports if port.tag]
-        groups.update_receiver_maps(self._editor, receivers)
-        if bool(receivers) == (groups.RECEIVERS in self.plan.chains):
-            return
-        for chain in (
-            groups.make_receivers_chain(base.LINK_LOCAL_DROPS, multicast=options.multicast),
-            groups.make_restore_chain(base.make_base(Direction.INGRESS, options)),
+        ports = list(groups.plan_ports(model.ports, pods, filtered, isolated, deniable, tagged))
+        known = groups.plan_unknown_ports(model.ports, isolated | deniable | tagged)
+        networks = model.pod_networks if filtered or options.closed or tagged else ()
+        self.plan.frames = FramePlan(filtered, frozenset(ports), networks, options.closed, known)
+        with_tag = [port for port in ports if port.tag]
+        groups.update_receiver_maps(self._editor, with_tag, is_needed=bool(with_tag) or is_active)
+        for chain, is_needed in (
+            (groups.make_receivers_chain(base.LINK_LOCAL_DROPS), any(map(groups.is_receiver, ports))),
+            (groups.make_restore_chain(base.make_base(Direction.INGRESS, options)), bool(with_tag)),
         ):
-            self._editor.put_chain(chain) if receivers else self._editor.drop_chain(chain.name)
+            self._keep_chain(chain, is_needed)
+
+    def _keep_chain(self, chain: Chain, is_needed: bool) -> None:
+        if is_needed:
+            self._editor.put_chain(chain)
+        elif chain.name in self.plan.chains:
+            self._editor.drop_chain(chain.name)
 
     def _update_base_chains(self) -> None:
         """Keep base chains and jumps to tiers only while they can drop a packet, since each slows all traffic."""
@@ -243,7 +255,7 @@ class Planner:
         has_receivers = groups.RECEIVERS in self.plan.chains
         link_local = self.link_local = LinkLocalFilter(
             unicast=filters_ingress or filters_egress,
-            multicast=bool(egress_tiers) if self._options.multicast else filters_egress,
+            multicast=filters_egress,
             to_node=self._tiers.can_deny_node(),
         )
         has_remote = self.remote_ingress.is_active
@@ -266,10 +278,7 @@ class Planner:
             (base.make_node_chain(self._options, egress_tiers), link_local.to_node),
             (base.make_link_local_chain(), link_local.unicast),
         ):
-            if is_needed:
-                self._editor.put_chain(chain)
-            elif chain.name in self.plan.chains:
-                self._editor.drop_chain(chain.name)
+            self._keep_chain(chain, is_needed)
         if link_local.unicast != (base.LINK_LOCAL_DROPS in self.plan.counters):
             (self._editor.add_counter if link_local.unicast else self._editor.drop_counter)(base.LINK_LOCAL_DROPS)
 

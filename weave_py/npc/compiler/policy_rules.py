@@ -11,6 +11,7 @@ from itertools import groupby, islice
 from weave_py.npc.compiler.base_chains import make_accept
 from weave_py.npc.compiler.plan import Field, FromNetwork, InSet, Match, PortsIn, Rule, ToNetwork
 from weave_py.npc.compiler.pod_sets import IpBlocks, NamedPorts, SetIdentity
+from weave_py.npc.model.multicast import derive_group_rule
 from weave_py.npc.model.policy import IpBlockPeer, NamePeer, NodePeer, PodPeer, Policy, PolicyRule
 from weave_py.npc.model.ranges import Network, merge_ip_blocks
 from weave_py.npc.model.selector import EVERYTHING
@@ -38,8 +39,16 @@ def compile_rules(policy: Policy, direction: Direction, set_name: SetName) -> tu
     return tuple(
         Rule(matches, (make_accept(direction),), f"{policy}#{policy.label_rule(direction, number)}")
         for number, rule in enumerate(policy.rules.get(direction, ()))
-        for matches in combine_conditions(rule, direction, set_name)
+        for traffic in list_allowed_traffic(rule, direction)
+        for matches in combine_conditions(traffic, direction, set_name)
     )
+
+
+def list_allowed_traffic(rule: PolicyRule, direction: Direction) -> Iterator[PolicyRule]:
+    """Yield what a rule that does not deny matches on its subject's node."""
+    yield rule
+    if direction is Direction.EGRESS and (to_groups := derive_group_rule(rule)):
+        yield to_groups
 
 
 def combine_conditions(rule: PolicyRule, direction: Direction, set_name: SetName) -> Iterator[tuple[Match, ...]]:
@@ -80,7 +89,7 @@ def combine_unknown_conditions(
 def _cluster_peer_conditions(rule: PolicyRule, direction: Direction, set_name: SetName) -> Iterator[_Condition]:
     blocks = [peer for peer in rule.peers if isinstance(peer, IpBlockPeer)]
     versions = [block.network.version for block in blocks]
-    single = [block for block in blocks if versions.count(block.network.version) == 1]
+    single = [block for block in blocks if versions.count(block.network.version) == 1 and not block.exceptions]
     for block in single:
         yield (ToNetwork(str(block.network)),), block.network.max_prefixlen // 8
     others = tuple(peer for peer in rule.peers if peer not in single)

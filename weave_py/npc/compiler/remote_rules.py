@@ -1,9 +1,9 @@
-"""Compiles the ingress rules of other nodes' pods for `remote_ingress`: each policy once, whatever it selects.
+"""Compiles the rules of other nodes' pods for `remote_pods`: each policy once, whatever it selects.
 
-TCP is left out, and so is a peer that selects no sender. A NetworkPolicy has a chain if a rule remains. The rules of
-cluster policies form a tree for each tier as in `tiers`, where the subject is a set of the whole cluster's pods.
+TCP is left out, and so is a peer that selects no counterpart. A NetworkPolicy has a chain if a rule remains. The rules
+of cluster policies form a tree for each tier as in `tiers`, where the subject is a set of the whole cluster's pods.
 
-A packet reaches the chains of NetworkPolicies in two steps: through the *bucket* of its destination's namespace, and
+A packet reaches the chains of NetworkPolicies in two steps: through the *bucket* of its subject's namespace, and
 then through the set of each policy's pods. A verdict map would need one step, but the kernel validates all its
 elements whenever one is added, and for every new rule.
 """
@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from weave_py.npc.compiler import plan
-from weave_py.npc.compiler.base_chains import OWN_ADDRESS, REMOTE_INGRESS
+from weave_py.npc.compiler.base_chains import OWN_ADDRESS
 from weave_py.npc.compiler.naming import NameAllocator
 from weave_py.npc.compiler.plan import Chain, InSet, Rule
 from weave_py.npc.compiler.plan_edit import PlanEditor
@@ -24,21 +24,37 @@ from weave_py.npc.compiler.port_index import build_index
 from weave_py.npc.compiler.tiers import make_denial_log
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.cluster_policy import Action, ClusterPolicy, Tier
-from weave_py.npc.model.objects import PodKey
-from weave_py.npc.model.policy import PodPeer, Policy, PolicyKey, PolicyRule
+from weave_py.npc.model.multicast import names_group
+from weave_py.npc.model.objects import Pod, PodKey
+from weave_py.npc.model.policy import IpBlockPeer, Peer, PodPeer, Policy, PolicyKey, PolicyRule
 from weave_py.npc.model.traffic import Direction, Protocol
 
-DENIED = "remote-denied"
-BUCKETS = tuple(f"remote-bucket{number}" for number in range(16))
-_INGRESS = Direction.INGRESS
+_BUCKETS = 16
+
+
+class Scope(NamedTuple):
+    """The rules of one direction. `name` is that of their base chain and counter; `prefix` begins the other names."""
+
+    direction: Direction
+    name: str
+    prefix: str
+    counts_flows: bool
+
+    @property
+    def denied(self) -> str:
+        return f"{self.prefix}-denied"
+
+    def make_denied_chain(self, name: str, log: plan.Log) -> Chain:
+        return Chain(name, (Rule((), (plan.Count(self.name), log)), Rule((), (plan.Drop(self.counts_flows),))))
 
 
 class _Clause(NamedTuple):
-    """A rule without TCP."""
+    """A rule without TCP. With `group`, it matches all copies for that group."""
 
     traffic: PolicyRule
     action: Action
     comment: str
+    group: tuple[plan.Match, ...] = ()
 
 
 @dataclass(slots=True, eq=False)
@@ -51,43 +67,52 @@ class _RemotePolicy:
     source: Policy | ClusterPolicy
     stem: str
     clauses: tuple[_Clause, ...] = ()
-    peers: set[PodPeer] = field(default_factory=set)
+    peers: set[Peer] = field(default_factory=set)
     chain: Chain | None = None
     entry_rules: tuple[Rule, ...] = ()
 
 
 class _Selection(NamedTuple):
-    """The senders that a peer selects, and the policies whose clauses have it."""
+    """The counterparts that a peer selects, and the policies whose clauses have it."""
 
-    senders: set[PodKey]
+    counterparts: set[PodKey]
     policies: set[PolicyKey]
 
 
 class RemoteRules:
     """The key of a cluster policy has an empty namespace."""
 
-    def __init__(self, model: Model, editor: PlanEditor, sets: PodSets) -> None:
+    def __init__(self, scope: Scope, model: Model, editor: PlanEditor, sets: PodSets) -> None:
+        self.buckets = tuple(f"{scope.prefix}-bucket{number}" for number in range(_BUCKETS))
+        self._scope = scope
+        self._direction = scope.direction
         self._model = model
         self._editor = editor
         self._sets = sets
         self._names = NameAllocator()
         self._policies: dict[PolicyKey, _RemotePolicy] = {}
-        self._peers: dict[PodPeer, _Selection] = {}
+        self._peers: dict[Peer, _Selection] = {}
         self._trees: dict[Tier, tuple[Chain, ...]] = {}
         # The NetworkPolicies that have a chain.
-        self._buckets: dict[str, set[PolicyKey]] = {name: set() for name in BUCKETS}
+        self._buckets: dict[str, set[PolicyKey]] = {name: set() for name in self.buckets}
+
+    def choose_bucket(self, namespace: str) -> str:
+        return self.buckets[zlib.crc32(namespace.encode()) % _BUCKETS]
 
     def has_chain(self, key: PolicyKey) -> bool:
-        """Whether a NetworkPolicy allows the senders anything."""
-        return key in self._buckets[choose_bucket(key[0])]
+        """Whether a NetworkPolicy allows the counterparts anything."""
+        return key in self._buckets[self.choose_bucket(key[0])]
 
     def list_used_buckets(self) -> tuple[str, ...]:
         """Each has a chain of its name."""
         return tuple(name for name, policies in self._buckets.items() if policies)
 
     def get_tier_chain(self, tier: Tier) -> str:
-        """Empty if no rule of the tier could match a sender."""
-        return _name_tier_chain(tier) if self._trees.get(tier) else ""
+        """Empty if no rule of the tier could match a counterpart."""
+        return self._name_tier_chain(tier) if self._trees.get(tier) else ""
+
+    def _name_tier_chain(self, tier: Tier) -> str:
+        return f"{self._scope.prefix}-{tier.value.lower()}"
 
     def list_policies(self) -> list[PolicyKey]:
         return list(self._policies)
@@ -95,17 +120,19 @@ class RemoteRules:
     def update(
         self,
         changed: Mapping[PolicyKey, Policy | ClusterPolicy | None],
-        senders: Collection[PodKey],
-        changed_senders: set[PodKey],
+        counterparts: Collection[PodKey],
+        altered: set[PodKey],
     ) -> None:
         """Add, replace or, for None, remove policies."""
         for key, source in changed.items():
             if source is not None and key not in self._policies:
-                self._policies[key] = _RemotePolicy(source, self._names.allocate([*key]))
+                self._policies[key] = _RemotePolicy(source, self._names.allocate([*key, self._direction.value]))
             if policy := self._policies.get(key):
-                policy.source, policy.clauses = source or policy.source, tuple(_list_clauses(source))
-                self._hold_peers(key, senders)
-        stale = {key for key in changed if key in self._policies}.union(self._select_senders(changed_senders, senders))
+                policy.source, policy.clauses = source or policy.source, tuple(_list_clauses(source, self._direction))
+                self._hold_peers(key, counterparts)
+        stale = {key for key in changed if key in self._policies}.union(
+            self._select_counterparts(altered, counterparts)
+        )
         self._write_buckets([key for key in stale if self._compile_policy(self._policies[key]) and key[0]])
         for key in stale:
             if key in changed and changed[key] is None:
@@ -113,12 +140,13 @@ class RemoteRules:
         if any(not namespace for namespace, _ in stale):
             self._write_trees()
 
-    def _hold_peers(self, key: PolicyKey, senders: Iterable[PodKey]) -> None:
+    def _hold_peers(self, key: PolicyKey, counterparts: Iterable[PodKey]) -> None:
         policy, model = self._policies[key], self._model
-        peers = {peer for clause in policy.clauses for peer in clause.traffic.peers if isinstance(peer, PodPeer)}
+        peers = {peer for clause in policy.clauses for peer in clause.traffic.peers if self._is_selective(peer)}
         for peer in peers - policy.peers:
             if peer not in self._peers:
-                self._peers[peer] = _Selection({one for one in senders if model.is_peer(peer, model.pods[one])}, set())
+                selected = {one for one in counterparts if self._selects(peer, model.pods[one])}
+                self._peers[peer] = _Selection(selected, set())
             self._peers[peer].policies.add(key)
         for peer in policy.peers - peers:
             self._peers[peer].policies.remove(key)
@@ -126,59 +154,75 @@ class RemoteRules:
                 del self._peers[peer]
         policy.peers = peers
 
-    def _select_senders(self, keys: set[PodKey], senders: Collection[PodKey]) -> Iterator[PolicyKey]:
-        """Match these present or previous senders again.
+    def _is_selective(self, peer: Peer) -> bool:
+        """Whether a peer is left out unless it selects a counterpart. SNAT can give a sender any address."""
+        return isinstance(peer, PodPeer) or (self._direction is Direction.EGRESS and not names_group(peer))
+
+    def _selects(self, peer: Peer, pod: Pod) -> bool:
+        if isinstance(peer, IpBlockPeer):
+            return any(address in peer for address in self._model.addresses(pod.key))
+        return isinstance(peer, PodPeer) and self._model.is_peer(peer, pod)
+
+    def _select_counterparts(self, keys: set[PodKey], counterparts: Collection[PodKey]) -> Iterator[PolicyKey]:
+        """Match these present or previous counterparts again.
 
         Yield the policies of each peer that ends or begins to match.
         """
-        pods = [self._model.pods[key] for key in keys if key in senders]
+        pods = [self._model.pods[key] for key in keys if key in counterparts]
         for peer, (selected, policies) in self._peers.items() if keys else ():
-            had_senders = bool(selected)
+            had_counterparts = bool(selected)
             selected -= keys
-            selected.update([pod.key for pod in pods if self._model.is_peer(peer, pod)])
-            if had_senders != bool(selected):
+            selected.update([pod.key for pod in pods if self._selects(peer, pod)])
+            if had_counterparts != bool(selected):
                 yield from policies
 
     def _compile_policy(self, policy: _RemotePolicy) -> bool:
         """Returns whether its entry rules have changed."""
         held: set[SetIdentity] = set()
+        direction, scope = self._direction, self._scope
 
         def set_name(identity: SetIdentity, size: int) -> str:
-            identity = replace(identity, local=False) if isinstance(identity, NamedPorts) else identity
+            if isinstance(identity, NamedPorts):
+                identity = replace(identity, local=direction is Direction.EGRESS)
             held.add(identity)
             return self._sets.ensure_set(identity, size)
 
         before, earlier_entry, clauses = policy.chain, policy.entry_rules, list(self._select_clauses(policy))
         if isinstance(source := policy.source, ClusterPolicy):
-            denied = make_denied_chain(f"{DENIED}-{policy.stem}", make_denial_log(source, _INGRESS))
-            policy.entry_rules = tuple(_compile_tier_rules(source, clauses, denied.name, set_name))
+            denied = scope.make_denied_chain(f"{scope.denied}-{policy.stem}", make_denial_log(source, direction))
+            policy.entry_rules = tuple(_compile_tier_rules(source, direction, clauses, denied.name, set_name))
             policy.chain = denied if any(clause.action is Action.DENY for clause in clauses) else None
         else:
             rules = tuple(
-                Rule(matches, (plan.Accept(),), clause.comment)
+                Rule((*matches, *clause.group), (plan.Accept(),), clause.comment)
                 for clause in clauses
-                for matches in combine_conditions(clause.traffic, _INGRESS, set_name)
+                for matches in combine_conditions(clause.traffic, direction, set_name)
             )
             policy.chain = Chain(f"{plan.REMOTE_POLICY}{policy.stem}", rules) if rules else None
             policy.entry_rules = (
-                tuple(_compile_entry_rules(source, policy.chain.name, set_name)) if policy.chain else ()
+                tuple(_compile_entry_rules(source, direction, policy.chain.name, set_name)) if policy.chain else ()
             )
-        self._sets.hold((("remote/", policy.stem), _INGRESS), held)
+        self._sets.hold((("remote/", policy.stem), direction), held)
         self._editor.replace_chains(filter(None, [before]), filter(None, [policy.chain]))
         return earlier_entry != policy.entry_rules
 
     def _select_clauses(self, policy: _RemotePolicy) -> Iterator[_Clause]:
         for clause in policy.clauses:
             listed = clause.traffic.peers
-            peers = tuple(peer for peer in listed if not isinstance(peer, PodPeer) or self._peers[peer].senders)
+            peers = tuple(peer for peer in listed if not self._is_selective(peer) or self._peers[peer].counterparts)
             if peers or not listed:
                 yield clause._replace(traffic=replace(clause.traffic, peers=peers))
+            for block in listed if self._direction is Direction.EGRESS else ():
+                if isinstance(block, IpBlockPeer) and names_group(block):
+                    excepted = (plan.TrackedToNetwork(str(one), negate=True) for one in block.exceptions)
+                    group = plan.TrackedToNetwork(str(block.network)), *excepted
+                    yield clause._replace(traffic=replace(clause.traffic, peers=()), group=group)
 
     def _write_buckets(self, changed: Collection[PolicyKey]) -> None:
         for key in changed:
-            bucket = self._buckets[choose_bucket(key[0])]
+            bucket = self._buckets[self.choose_bucket(key[0])]
             bucket.add(key) if self._policies[key].entry_rules else bucket.remove(key)
-        for name in {choose_bucket(namespace) for namespace, _ in changed}:
+        for name in {self.choose_bucket(namespace) for namespace, _ in changed}:
             rules = tuple(rule for key in sorted(self._buckets[name]) for rule in self._policies[key].entry_rules)
             self._editor.put_chain(Chain(name, rules)) if rules else self._editor.drop_chain(name)
 
@@ -187,29 +231,17 @@ class RemoteRules:
         for tier in Tier:
             policies = filter(None, (self._policies.get(("", one.name)) for one in ranked if one.tier is tier))
             rules = [rule for policy in policies for rule in policy.entry_rules]
-            tree = tuple(build_index(_name_tier_chain(tier), rules)) if rules else ()
+            tree = tuple(build_index(self._name_tier_chain(tier), rules)) if rules else ()
             self._editor.replace_chains(self._trees.get(tier, ()), tree)
             self._trees[tier] = tree
 
 
-def choose_bucket(namespace: str) -> str:
-    return BUCKETS[zlib.crc32(namespace.encode()) % len(BUCKETS)]
-
-
-def make_denied_chain(name: str, log: plan.Log) -> Chain:
-    return Chain(name, (Rule((), (plan.Count(REMOTE_INGRESS), log)), Rule((), (plan.Drop(counted=True),))))
-
-
-def _name_tier_chain(tier: Tier) -> str:
-    return f"remote-{tier.value.lower()}"
-
-
-def _list_clauses(policy: Policy | ClusterPolicy | None) -> Iterator[_Clause]:
+def _list_clauses(policy: Policy | ClusterPolicy | None, direction: Direction) -> Iterator[_Clause]:
     rules: list[tuple[PolicyRule | None, Action]] = []
     if isinstance(policy, Policy):
-        rules += ((rule, Action.ACCEPT) for rule in policy.rules[_INGRESS])
+        rules += ((rule, Action.ACCEPT) for rule in policy.rules[direction])
     elif policy is not None and policy.subject is not None and not policy.audit:
-        rules += ((rule.traffic, rule.action) for rule in policy.rules.get(_INGRESS, ()))
+        rules += ((rule.traffic, rule.action) for rule in policy.rules.get(direction, ()))
     for number, (rule, action) in enumerate(rules):
         if rule is not None:
             ports = tuple(span for span in rule.ports if span.protocol is not Protocol.TCP)
@@ -218,23 +250,23 @@ def _list_clauses(policy: Policy | ClusterPolicy | None) -> Iterator[_Clause]:
                 yield _Clause(PolicyRule(rule.peers, ports, named), action, f"{policy}#{number}")
 
 
-def _compile_entry_rules(policy: Policy, chain: str, set_name: SetName) -> Iterator[Rule]:
-    for size, destination in OWN_ADDRESS[_INGRESS].items():
+def _compile_entry_rules(policy: Policy, direction: Direction, chain: str, set_name: SetName) -> Iterator[Rule]:
+    for size, end in OWN_ADDRESS[direction].items():
         pods = set_name(PodPeer(policy.namespace, None, policy.target), size)
-        yield Rule((InSet((destination,), pods),), (plan.Jump(chain),))
+        yield Rule((InSet((end,), pods),), (plan.Jump(chain),))
 
 
 def _compile_tier_rules(
-    policy: ClusterPolicy, clauses: Iterable[_Clause], denied: str, set_name: SetName
+    policy: ClusterPolicy, direction: Direction, clauses: Iterable[_Clause], denied: str, set_name: SetName
 ) -> Iterator[Rule]:
     verdicts: dict[Action, plan.Action] = {
         Action.ACCEPT: plan.Accept(),
         Action.DENY: plan.Goto(denied),
         Action.PASS: plan.Return(),
     }
-    for traffic, action, comment in clauses:
+    for traffic, action, comment, group in clauses:
         assert policy.subject is not None
-        for matches, matched_size in combine_cluster_conditions(traffic, _INGRESS, set_name):
+        for matches, matched_size in combine_cluster_conditions(traffic, direction, set_name):
             for size in ADDRESS_KEYS if matched_size is None else (matched_size,):
-                subject = InSet((OWN_ADDRESS[_INGRESS][size],), set_name(policy.subject, size))
-                yield Rule((*matches, subject), (verdicts[action],), comment)
+                subject = InSet((OWN_ADDRESS[direction][size],), set_name(policy.subject, size))
+                yield Rule((*matches, *group, subject), (verdicts[action],), comment)

@@ -20,7 +20,11 @@ from weave_py.npc.compiler.naming import NameAllocator
 from weave_py.npc.compiler.plan import Chain, Change, ElementSet, InSet, Rule
 from weave_py.npc.compiler.plan_edit import PlanEditor
 from weave_py.npc.compiler.pod_sets import ADDRESS_KEYS, PodSets, SetIdentity, SetUser
-from weave_py.npc.compiler.policy_rules import combine_cluster_conditions, combine_unknown_conditions
+from weave_py.npc.compiler.policy_rules import (
+    combine_cluster_conditions,
+    combine_unknown_conditions,
+    list_allowed_traffic,
+)
 from weave_py.npc.compiler.port_index import build_index, get_ports
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.cluster_policy import Action, ClusterPolicy, ClusterRule, Tier
@@ -194,7 +198,10 @@ class Tiers:
         }
         rules: list[_SizedRule] = []
         for number, rule in enumerate(policy.rules[direction]):
-            conditions = list(combine_cluster_conditions(rule.traffic, direction, set_name) if rule.traffic else ())
+            matched = [rule.traffic] if rule.traffic else []
+            if rule.traffic and rule.action is not Action.DENY:
+                matched = list(list_allowed_traffic(rule.traffic, direction))
+            conditions = [one for part in matched for one in combine_cluster_conditions(part, direction, set_name)]
             if (traffic := rule.select_unknown_traffic(direction)) is not None:
                 conditions += combine_unknown_conditions(traffic, direction, self._model.pod_networks, set_name)
             comment = f"{policy}#{number}"

@@ -27,6 +27,7 @@ from weave_py.npc.model.verdict import (
     Verdict,
     judge,
 )
+from weave_py.runtime.finding import abbreviate_names
 
 _SIDE_LABELS = {Direction.EGRESS: "egress of", Direction.INGRESS: "ingress to"}
 _PARTICIPLES = {Action.ACCEPT.value: "accepted", Action.DENY.value: "denied", Action.PASS.value: "passed on"}
@@ -109,18 +110,20 @@ def explain_query(
     model: Model,
     query: ExplainQuery,
     *,
-    multicast: bool = True,
     closed: tuple[Network, ...] = (),
     link_local: LinkLocalFilter = NO_FILTER,
     proposals: bool = False,
 ) -> Explanation:
     """Explain the verdict of `judge` on one query. With `proposals`, add a change that would allow the connection."""
-    verdict = judge(model, query.connection, multicast=multicast, closed=closed, link_local=link_local)
+    verdict = judge(model, query.connection, closed=closed, link_local=link_local)
+    if verdict.allowed and model.is_group(query.connection.destination):
+        query = _find_receivers(model, query)
+        verdict = judge(model, query.connection, closed=closed, link_local=link_local)
     if verdict.link_local:
         # No policy can change this verdict.
         proposals = False
     else:
-        query = replace(query, notes=(*query.notes, *_list_notes(model, query, verdict, multicast, closed)))
+        query = replace(query, notes=(*query.notes, *_list_notes(model, query, verdict, closed)))
 
     def explain_side(end: End, side: Side) -> ExplainedSide:
         proposal = propose(model, side, query.connection) if proposals and not verdict.allowed else None
@@ -130,19 +133,37 @@ def explain_query(
     return Explanation(query, verdict, egress, ingress)
 
 
-def _list_notes(
-    model: Model, query: ExplainQuery, verdict: Verdict, multicast: bool, closed: tuple[Network, ...]
-) -> Iterator[str]:
+def _find_receivers(model: Model, query: ExplainQuery) -> ExplainQuery:
+    """Name the pods whose copies of a group's datagram pass. If there is none, return the query for one copy."""
+    connection, group = query.connection, query.destination
+    copies = {
+        str(pod): replace(connection, destination=address, group=group.address)
+        for key, pod in sorted(model.pods.items())
+        for address in model.addresses(key)
+        if len(address) == len(group.address) and pod is not query.source.pod
+    }
+    if not copies:
+        return query
+    if receivers := [name for name, copy in copies.items() if judge(model, copy).allowed]:
+        note = f"copies may reach {len(receivers)} of {len(copies)} other pods: {abbreviate_names(receivers)}"
+        return replace(query, notes=(*query.notes, note))
+    name, copy = next(iter(copies.items()))
+    receiver = End(name, copy.destination, model.owner(copy.destination), "")
+    note = f"no other pod may get a copy of a datagram to {group}; this is the verdict on one copy"
+    return replace(query, destination=receiver, connection=copy, notes=(*query.notes, note))
+
+
+def _list_notes(model: Model, query: ExplainQuery, verdict: Verdict, closed: tuple[Network, ...]) -> Iterator[str]:
     """Note where the verdict would be different: for a node's bridge, through a Service, or with audited policies."""
     source = query.source
     is_bridge = source.node and source.address not in model.nodes[source.node]
     if is_bridge and verdict.ingress.policies and not (verdict.allowed or model.blocks_match_bridges):
         yield "an ipBlock with the node's own address admits it only if networkPolicy.ipBlocksMatchBridges is set"
     if query.connection.loopback:
-        hairpin = judge(model, replace(query.connection, loopback=False), multicast=multicast, closed=closed)
+        hairpin = judge(model, replace(query.connection, loopback=False), closed=closed)
         if not hairpin.allowed:
             yield f"through a Service ({BACKEND}{query.destination.argument}) it is denied: {hairpin.reason}"
-    audited = judge(model, query.connection, multicast=multicast, closed=closed, audit=True)
+    audited = judge(model, query.connection, closed=closed, audit=True)
     if audited.allowed != verdict.allowed:
         outcome = "allowed" if audited.allowed else "denied"
         yield f"if the audited policies were enforced, it would be {outcome}: {audited.reason}"

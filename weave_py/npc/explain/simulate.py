@@ -75,8 +75,9 @@ def _evaluate_match(plan: Plan, match: Match, connection: PolicyConnection, lear
         case nft.Icmp6Types(types, hop_limit):
             has_type = any(first <= connection.icmp_type <= last for first, last in types)
             return connection.protocol == ICMP6 and connection.hop_limit == hop_limit and has_type
-        case nft.ToNetwork(network, negate):
-            destination, parsed = ip_address(connection.destination), ip_network(network)
+        case nft.ToNetwork(network, negate) | nft.TrackedToNetwork(network, negate):
+            group = connection.group if isinstance(match, nft.TrackedToNetwork) else b""
+            destination, parsed = ip_address(group or connection.destination), ip_network(network)
             return destination.version == parsed.version and (destination in parsed) != negate
         case nft.FromNetwork(network):
             return ip_address(connection.source) in ip_network(network)
@@ -92,8 +93,8 @@ def _evaluate_match(plan: Plan, match: Match, connection: PolicyConnection, lear
             return negate
         case nft.NotRouted():
             return True
-        case nft.Established() | nft.Untracked() | nft.FromOwnNode() | nft.TrackedToNetwork():
-            # The packet is new, has no address of this node as its source, and is not for a group.
+        case nft.Established() | nft.Untracked() | nft.FromOwnNode():
+            # The packet is new, and has no address of this node as its source.
             return False
 
 

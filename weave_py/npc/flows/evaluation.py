@@ -60,14 +60,13 @@ class PolicySet(NamedTuple):
         return self._replace(model=model)
 
     def decide(self, connection: PolicyConnection, ends: Ends, *, to_own_node: bool) -> Decision:
-        multicast, closed = self.options.multicast, self.options.closed
         if ends.source is not None:
             # The recorded pod may have run on another node than the one that represents it.
             node = self.model.node_of(connection.destination) if to_own_node else ""
             ends = Ends(replace(ends.source, node=node), ends.destination, ends.names)
         elif ends.destination is not None:
             ends = Ends(None, replace(ends.destination, node=""), ends.names)
-        verdict = judge(self.model, connection, multicast=multicast, closed=closed, audit=self.audit, ends=ends)
+        verdict = judge(self.model, connection, closed=self.options.closed, audit=self.audit, ends=ends)
         # A node has addresses that the cluster does not know, such as NodeLocal DNS's address.
         if to_own_node and not verdict.egress.denied_by_tier:
             return Decision(True, PolicyExemption.OWN_NODE.value, None)

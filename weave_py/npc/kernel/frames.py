@@ -6,7 +6,7 @@ therefore dropped if the policies could forbid them without the tag; those betwe
 
 Packets from 0.0.0.0 belong to no pod, though every pod may send them. Only DHCP and IGMP need that address.
 
-Only this table sees ports. It therefore also marks each pod's copy of broadcast and multicast for the ingress rules
+Only this table sees ports. It therefore also marks each pod's copy of broadcast and multicast for the policies
 (`weave_py.npc.compiler.groups`).
 
 The table exists only while it has something to protect. Rules that name no address apply to the ports of filtered pods,
@@ -24,12 +24,13 @@ from linux.nft.elements import Key, KeyType, SetMember
 from linux.nft.own_tables import POLICY_FRAMES
 from linux.nft.ruleset import Description, Family, Hook, Transaction
 from linux.nft.wire import NftSession
-from weave_py.npc.compiler.groups import JOINED_BY_KERNEL, RECEIVERS, list_broadcast_addresses
-from weave_py.npc.compiler.plan import TABLE, FilteredPodPort, FramePlan, Log, UnknownPorts
+from weave_py.npc.compiler.groups import RECEIVERS, list_broadcast_addresses
+from weave_py.npc.compiler.plan import TABLE, FilteredPodPort, FramePlan, Log
 from weave_py.npc.model.link_local import ANONYMOUS_SOURCES, LINK_LOCAL
+from weave_py.npc.model.multicast import MULTICAST
 from weave_py.npc.model.ranges import Network
 from weave_py.npc.model.traffic import Direction
-from weave_py.npc.model.verdict import ICMP6, MLD_HOP_LIMIT, MLD_TYPES, MULTICAST, ND_HOP_LIMIT, ND_TYPES
+from weave_py.npc.model.verdict import ICMP6, MLD_HOP_LIMIT, MLD_TYPES, ND_HOP_LIMIT, ND_TYPES
 
 FRAME_TABLE = str(POLICY_FRAMES)
 # The chain that counts, logs and drops tagged frames.
@@ -37,13 +38,13 @@ TAG_DROPS = "vlan-tag"
 _COMMENT = "frames that network policy cannot judge; rewritten by weave-npc"
 _TAGGED, _TWO_TAGS, _TWO_TAGS_PODS = "tagged", "two-tags", "two-tags-pods"
 _CONTAINERS, _TWO_TAGS_CONTAINERS, _ANONYMOUS = "containers", "two-tags-containers", "anonymous"
-_GROUPS, _TWO_TAGS_GROUPS, _TO_GROUP = "tagged-groups", "two-tags-groups", "to-group"
+_GROUPS, _TWO_TAGS_GROUPS = "tagged-groups", "two-tags-groups"
 _TO_SUBNET, _FLOODED = "to-subnet", "flooded"
 _UNKNOWN_PORT, _TWO_TAGS_UNKNOWN_PORT = "unknown-port", "two-tags-unknown-port"
 _BASE_CHAINS = {"forward": Hook.FORWARD, "input": Hook.INPUT}
 _CHAINS = (
     _TAGGED, _TWO_TAGS, _TWO_TAGS_PODS, _CONTAINERS, _TWO_TAGS_CONTAINERS, _GROUPS, _TWO_TAGS_GROUPS, TAG_DROPS,
-    _ANONYMOUS, _TO_GROUP, RECEIVERS, _TO_SUBNET, _FLOODED, _UNKNOWN_PORT, _TWO_TAGS_UNKNOWN_PORT,
+    _ANONYMOUS, RECEIVERS, _TO_SUBNET, _FLOODED, _UNKNOWN_PORT, _TWO_TAGS_UNKNOWN_PORT,
 )  # fmt: skip
 _PRIORITY = -200
 _PORT_PREFIX = "vethwepl"
@@ -81,7 +82,7 @@ class FrameTable:
     def replace(self, plan: FramePlan) -> None:
         """Write the whole table, or remove it if the plan needs none."""
         self._written = None
-        if plan.filtered or plan.closed:
+        if plan.needs_table:
             self._channel.commit(_build_table(plan).messages)
         else:
             POLICY_FRAMES.remove(self._channel)
@@ -92,7 +93,7 @@ class FrameTable:
         before = self._written
         if before == after:
             return
-        if before is None or not before.filtered or not after.filtered:
+        if before is None or not before.needs_table or not after.needs_table:
             self.replace(after)
             return
         change = Transaction(TABLE, Family.BRIDGE)
@@ -111,7 +112,7 @@ class FrameTable:
 
     def audit(self, plan: FramePlan) -> list[str]:
         """The objects that differ from the plan; empty if none."""
-        if plan.filtered or plan.closed:
+        if plan.needs_table:
             differences = explain_differences(POLICY_FRAMES.compare(_build_table(plan), self._channel))
         else:
             differences = ["left over"] if POLICY_FRAMES.exists(self._channel) else []
@@ -124,7 +125,8 @@ def _has_only_new_pods(before: FramePlan, after: FramePlan) -> bool:
         before.filtered <= after.filtered
         and before.ports <= after.ports
         and (before.pod_networks, before.closed) == (after.pod_networks, after.closed)
-        and before.unknown_ports == after.unknown_ports
+        and before.known_ports == after.known_ports
+        and (bool(before.filtered), bool(before.ports)) == (bool(after.filtered), bool(after.ports))
         and before.has_all_ports == after.has_all_ports
     )
 
@@ -148,10 +150,11 @@ def _fill_table(change: Transaction, plan: FramePlan) -> None:
     rules = [*_list_unicast_rules(plan), *_list_tag_rules(plan.closed), *_list_flood_rules(plan)]
     if plan.filtered:
         rules += _list_container_rules(knows_ports=plan.has_all_ports)
+    if plan.filtered or plan.ports:
         rules += _list_group_rules()
-    if unknown := plan.unknown_ports:
-        change.add_members(_KNOWN_PORTS, Key.INTERFACE, (SetMember(nf.encode_ifname(name)) for name in unknown.known))
-        rules += _list_unknown_port_rules(unknown, plan.pod_networks)
+    if (known := plan.known_ports) is not None:
+        change.add_members(_KNOWN_PORTS, Key.INTERFACE, (SetMember(nf.encode_ifname(name)) for name in known))
+        rules += _list_unknown_port_rules(plan.pod_networks)
     for chain, expressions in rules:
         change.add_rule(chain, expressions)
     _add_pods(change, plan.filtered, plan.ports)
@@ -164,7 +167,8 @@ def _add_pods(change: Transaction, addresses: Collection[bytes], ports: Collecti
     for address in addresses:
         for rule in _encode_pod_rules(address):
             change.add_rule(_TWO_TAGS_PODS, rule)
-    change.add_members(_PORTS, Key.INTERFACE, (SetMember(nf.encode_ifname(port.name)) for port in ports))
+    names = (nf.encode_ifname(port.name) for port in ports if port.is_filtered)
+    change.add_members(_PORTS, Key.INTERFACE, map(SetMember, names))
     for port in ports:
         if port.tag:
             change.add_rule(RECEIVERS, nf.out_interface(port.name), nf.set_priority(port.tag), nf.return_to_caller())
@@ -232,7 +236,7 @@ def _list_unicast_rules(plan: FramePlan) -> Iterator[tuple[str, nf.Expression]]:
 
     has_source = _match_type(_ETHERTYPES[4], 1) + exclude(_SOURCE, _UNSPECIFIED)
     yield "input", has_source + nf.to_macs(*_UNICAST_MACS) + nf.accept()
-    if plan.unknown_ports:
+    if plan.known_ports is not None:
         return
     is_unicast = has_source + exclude(_DESTINATION, _UNSPECIFIED) + exclude(_DESTINATION, _ABOVE_UNICAST)
     # This match comes last, since nft would otherwise take it for implied, and omit it from a saved ruleset.
@@ -276,14 +280,13 @@ def _list_group_rules() -> Iterator[tuple[str, nf.Expression]]:
     # No set can be used behind a second tag.
     yield _TWO_TAGS_GROUPS, _match_type(_ETHERTYPES[4], 2) + nf.jump(TAG_DROPS)
     for group in _ANY_GROUP:
-        yield "forward", _match_network(group, _DESTINATION, 1) + nf.jump(_TO_GROUP)
+        yield "forward", _match_network(group, _DESTINATION, 1) + nf.jump(RECEIVERS)
     yield "forward", to_subnet + nf.jump(_TO_SUBNET)
     # TCP accepts no broadcast.
     yield _TO_SUBNET, nf.protocol(socket.IPPROTO_TCP) + nf.return_to_caller()
     # If this copy were allowed, it would create a conntrack entry for the other pod.
     yield _TO_SUBNET, _match_filtered_destination() + nf.counter() + nf.drop()
-    yield _TO_SUBNET, nf.jump(_TO_GROUP)
-    yield _TO_GROUP, nf.out_interface_in(_PORTS) + nf.jump(RECEIVERS)
+    yield _TO_SUBNET, nf.jump(RECEIVERS)
 
 
 def _match_filtered_destination() -> nf.Expression:
@@ -309,9 +312,7 @@ def _list_flood_rules(plan: FramePlan) -> Iterator[tuple[str, nf.Expression]]:
     yield from ((_FLOODED, match + nf.counter() + nf.drop()) for match in matches)
 
 
-def _list_unknown_port_rules(
-    unknown: UnknownPorts, pod_networks: Collection[Network]
-) -> Iterator[tuple[str, nf.Expression]]:
+def _list_unknown_port_rules(pod_networks: Collection[Network]) -> Iterator[tuple[str, nf.Expression]]:
     """The rules that drop the copies of broadcast and multicast whose receiver cannot be told."""
     refuse, leave = nf.counter() + nf.drop(), nf.return_to_caller()
     for tags, (caller, chain) in enumerate((("forward", _UNKNOWN_PORT), (_TWO_TAGS, _TWO_TAGS_UNKNOWN_PORT)), 1):
@@ -322,9 +323,6 @@ def _list_unknown_port_rules(
     to_multicast = _match_network(ip_network(MULTICAST[0]), _DESTINATION, 1)
     yield _UNKNOWN_PORT, to_multicast + nf.protocol(socket.IPPROTO_IGMP) + leave
     yield _UNKNOWN_PORT, _match_filtered_destination() + leave
-    for chosen, exceptions in JOINED_BY_KERNEL.items() if unknown.passes_chosen_groups else ():
-        yield from ((_UNKNOWN_PORT, _match_network(ip_network(one), _DESTINATION, 1) + refuse) for one in exceptions)
-        yield _UNKNOWN_PORT, _match_network(ip_network(chosen), _DESTINATION, 1) + leave
     for tags, chain in enumerate((_UNKNOWN_PORT, _TWO_TAGS_UNKNOWN_PORT), 1):
         for group in _list_node_groups(pod_networks):
             yield chain, _match_network(group, _DESTINATION, tags) + refuse

@@ -317,6 +317,14 @@ class Model(PodModel):
         is_known = address in self._nodes_at or (owner is not None and owner.namespace in self.namespaces)
         return not is_known and self.in_pod_networks(address)
 
+    def is_group(self, address: bytes) -> bool:
+        """Whether it is a multicast address, or a broadcast address of the pods."""
+        ip = ip_address(address)
+        if ip.is_multicast or address == b"\xff" * 4:
+            return True
+        subnets = self.list_pod_subnets() if len(address) == 4 and address[3] == 255 else ()
+        return any(ip == subnet.broadcast_address for subnet in subnets)
+
     def node_of(self, address: bytes) -> str:
         """The node with this address; empty if there is none."""
         return min(self._nodes_at.get(address, ("",)))

@@ -17,6 +17,7 @@ from ipaddress import ip_address
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.cluster_policy import Action, ClusterPolicy, ClusterRule, Tier
 from weave_py.npc.model.link_local import NO_FILTER, LinkLocalFilter
+from weave_py.npc.model.multicast import IGMP, derive_group_rule, is_chosen_group, names_group
 from weave_py.npc.model.objects import Pod
 from weave_py.npc.model.policy import IpBlockPeer, NamedPort, NamePeer, NodePeer, Peer, Policy, PolicyRule
 from weave_py.npc.model.ranges import Network
@@ -24,7 +25,6 @@ from weave_py.npc.model.traffic import Direction, PortRange
 from weave_py.npc.names.patterns import matches_pattern
 
 ICMP, ICMP6 = 1, 58
-MULTICAST = ("224.0.0.0/4", "ff00::/8")
 # Without neighbour discovery and MLD, a pod cannot resolve any neighbour. They are exempt only in the form that stays
 # on the link: a routed packet never has the hop limit 255 (RFC 4861), and MLD goes to a group with the hop limit 1.
 ND_TYPES, ND_HOP_LIMIT = ((133, 137),), 255
@@ -40,6 +40,7 @@ class PolicyConnection:
     A pod reaches itself either through a Service, or by `loopback`, where the packet never leaves the pod.
     `to_own_node`: the source's node has the destination, even if its Node does not list that, as with NodeLocal DNS.
     `via_gateway`: an end is an ExternalIP that the pod's node does not have itself, so the packets are forwarded.
+    With `group`, the packet is the destination's copy of one to that address (`weave_py.npc.model.multicast`).
     """
 
     source: bytes
@@ -51,6 +52,7 @@ class PolicyConnection:
     hop_limit: int = 64
     to_own_node: bool = False
     via_gateway: bool = False
+    group: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +69,6 @@ class PolicyExemption(Enum):
 
     SELF = "a pod reaches itself"
     OWN_NODE = "a pod and its own node reach each other"
-    MULTICAST = "multicast is allowed"
     DISCOVERY = "neighbour discovery and multicast listening are never filtered"
 
 
@@ -202,20 +203,19 @@ def judge(
     model: Model,
     connection: PolicyConnection,
     *,
-    multicast: bool = True,
     closed: tuple[Network, ...] = (),
     audit: bool = False,
     ends: Ends | None = None,
     link_local: LinkLocalFilter = NO_FILTER,
 ) -> Verdict:
-    """Evaluate the policies for a connection. With `multicast`, multicast is exempt.
+    """Evaluate the policies for a connection.
 
     Connections to unknown addresses in the `closed` networks are denied. Those from a node are not, since the node may
     run a container with that address. With `audit`, audited policies count as enforced. `ends` replaces the present
     owners of the addresses, for a connection of the past. `link_local` is the filter of the node that sees the packet.
     """
     ends = ends or Ends(model.owner(connection.source), model.owner(connection.destination))
-    exemption = _find_exemption(model, connection, ends.source, ends.destination, multicast)
+    exemption = _find_exemption(model, connection, ends.source, ends.destination)
     # A pod's node always reaches the pod, or the kubelet's probes would fail.
     from_own_node = exemption is PolicyExemption.OWN_NODE and ends.source is None
     tiered = not (from_own_node or connection.loopback or exemption is PolicyExemption.DISCOVERY)
@@ -250,20 +250,20 @@ def _is_closed_destination(model: Model, connection: PolicyConnection, closed: t
 
 
 def _is_discovery(connection: PolicyConnection) -> bool:
-    if connection.protocol != ICMP6:
+    if connection.protocol not in (IGMP, ICMP6):
         return False
     is_to_group = ip_address(connection.destination).is_multicast
+    if connection.protocol == IGMP:
+        return is_to_group and len(connection.destination) == 4
     types = {ND_HOP_LIMIT: ND_TYPES, MLD_HOP_LIMIT: MLD_TYPES if is_to_group else ()}.get(connection.hop_limit, ())
     return any(first <= connection.icmp_type <= last for first, last in types)
 
 
 def _find_exemption(
-    model: Model, connection: PolicyConnection, source: Pod | None, destination: Pod | None, multicast: bool
+    model: Model, connection: PolicyConnection, source: Pod | None, destination: Pod | None
 ) -> PolicyExemption | None:
     if _is_discovery(connection):
         return PolicyExemption.DISCOVERY
-    if multicast and ip_address(connection.destination).is_multicast:
-        return PolicyExemption.MULTICAST
     if source is not None and connection.source == connection.destination:
         return PolicyExemption.SELF
     if connection.to_own_node:
@@ -298,7 +298,7 @@ def _find_matches(
 ) -> Iterator[RuleMatch]:
     for policy in policies:
         for number, rule in enumerate(policy.rules[direction]):
-            if matched := _match_rule(model, rule, direction, connection, ends):
+            if matched := _match_allowing_rule(model, rule, direction, connection, ends):
                 yield RuleMatch(policy, number, *matched)
 
 
@@ -310,12 +310,23 @@ def _find_tier_match(
     is_unknown = model.is_unknown(address, other)
     for policy in policies:
         for number, rule in enumerate(policy.rules.get(direction, ())):
-            if rule.traffic is not None and (matched := _match_rule(model, rule.traffic, direction, connection, ends)):
+            match_rule = _match_rule if rule.action is Action.DENY else _match_allowing_rule
+            if rule.traffic is not None and (matched := match_rule(model, rule.traffic, direction, connection, ends)):
                 return TierMatch(policy, number, rule, *matched)
             traffic = rule.select_unknown_traffic(direction) if is_unknown else None
             if traffic is not None and (matched := _match_rule(model, traffic, direction, connection, ends)):
                 return TierMatch(policy, number, rule, *matched, is_unknown=True)
     return None
+
+
+def _match_allowing_rule(
+    model: Model, rule: PolicyRule, direction: Direction, connection: PolicyConnection, ends: Ends
+) -> tuple[Peer | None, PortRange | NamedPort | None] | None:
+    matched = _match_rule(model, rule, direction, connection, ends)
+    if matched or direction is Direction.INGRESS or not is_chosen_group(connection.destination):
+        return matched
+    to_groups = derive_group_rule(rule)
+    return _match_rule(model, to_groups, direction, connection, ends) if to_groups else None
 
 
 def _match_rule(
@@ -332,8 +343,14 @@ def _match_rule(
             return None
     is_ingress = direction is Direction.INGRESS
     address, other = (connection.source, ends.source) if is_ingress else (connection.destination, ends.destination)
+    group = b"" if is_ingress else connection.group
     for peer in rule.peers:
+        if group and isinstance(peer, NamePeer):
+            # The receiver's node does not know the addresses of the sender's names.
+            continue
         if peer_matches(model, peer, address, other, ends.names):
+            return peer, port
+        if group and names_group(peer) and peer_matches(model, peer, group, None):
             return peer, port
     return None if rule.peers else (None, port)
 

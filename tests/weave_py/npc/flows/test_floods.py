@@ -13,7 +13,7 @@ from weave_py.npc.model.objects import parse_node
 
 @pytest.mark.parametrize(
     ("address", "code"),
-    [("10.47.255.255", 3), ("255.255.255.255", 3), ("224.0.0.1", 3), ("239.1.1.1", 0), ("203.0.113.255", 0)],
+    [("10.47.255.255", 3), ("255.255.255.255", 3), ("224.0.0.1", 3), ("239.1.1.1", 3), ("203.0.113.255", 0)],
 )
 def test_try_and_learn_name_a_flood_that_ingress_rules_apply_to(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, address: str, code: int
