@@ -83,18 +83,20 @@ class AddressMonitor:
         return {index for index, reported in self._reported.items() if not changed.isdisjoint(reported)}
 
     def _read_stale_indices(self) -> set[int] | None:
-        """Return our interfaces that the notifications concern, directly or by their veth peers; None after an
+        """Return our interfaces that the notifications concern, directly or by their containers; None after an
         overflow.
         """
-        port_by_peer: dict[tuple[int | None, int], int] = {peer: port for port, peer in self._peers.items()}
+        # A filter permits the addresses of all interfaces of its container.
+        ports_by_nsid: dict[int | None, list[int]] = {}
+        for port, (nsid, _) in self._peers.items():
+            ports_by_nsid.setdefault(nsid, []).append(port)
         stale, overflowed = set(), False
         for event in self._session.read_notifications():
             if event.kind == NLMSG_OVERRUN:
                 overflowed = True
             else:
                 # A namespace may have an nsid for itself, so one of our own indices can come with an nsid, too.
-                index = parse_ifindex(event)
-                stale.add(port_by_peer.get((event.nsid, index), index))
+                stale.update(ports_by_nsid.get(event.nsid) or [parse_ifindex(event)])
         return None if overflowed else stale - {0}
 
     def _read_port(self, host: Rtnetlink, index: int, bridge: int) -> InterfaceAddresses | None:

@@ -1,7 +1,8 @@
 """Advertises the IP-to-MAC bindings of this host's containers, and sends gratuitous ARPs for addresses that move.
 
 1. `weave_py.bridge.address_monitor` reports what changed on the bridge. For a pod, only addresses that its
-   anti-spoofing filter allows are advertised (`filter_updates`).
+   anti-spoofing filter allows are advertised (`filter_updates`). Other containers' filters follow their addresses
+   (`container_filters`).
 2. An address is advertised (`mesh.gossip.replication`) only if its container answers an ARP or ND probe for it. A real
    server behind a direct-routing load balancer has the shared address, but does not answer.
 3. A new address is announced by gratuitous ARP or unsolicited neighbour advertisement, since containers would go on
@@ -31,6 +32,7 @@ from mesh.router import Router
 from weave_py.bridge.address_monitor import AddressMonitor, InterfaceAddresses
 from weave_py.bridge.ports.address_probe import find_owners
 from weave_py.bridge.ports.gratuitous_arp import announce_bindings
+from weave_py.containers.container_filters import ContainerFilters
 from weave_py.containers.filter_updates import FilterUpdates
 from weave_py.containers.mac_owners import MacOwners
 from weave_py.containers.problems import BINDINGS_NOT_ADVERTISED
@@ -62,8 +64,9 @@ class Bindings(Component):
     _addresses: AddressMonitor
     _filters: FilterUpdates
 
-    def __init__(self, bridge: str, router: Router, log: logging.Logger) -> None:
+    def __init__(self, bridge: str, router: Router, log: logging.Logger, proc: str = "/proc") -> None:
         self._bridge = bridge
+        self._containers = ContainerFilters(proc, log)
         self._router = router
         self._log = log
         self._loop = asyncio.get_running_loop()
@@ -127,6 +130,7 @@ class Bindings(Component):
                     for address in self.list_duplicates()
                 },
                 "DuplicateMACs": {mac.hex(":"): hosts for mac, hosts in self._list_duplicate_macs().items()},
+                "Filtered": self._containers.report(),
                 "Problems": [BINDINGS_NOT_ADVERTISED.text.format(error=error)] if error else [],
             }
         }
@@ -202,7 +206,10 @@ class Bindings(Component):
 
     async def _scan_addresses(self) -> None:
         try:
-            interfaces = self._interfaces | await asyncio.to_thread(_scan_bridge, self._addresses, self._filters)
+            changes = await asyncio.to_thread(_scan_bridge, self._addresses, self._filters, self._containers)
+            if (delay := self._containers.plan_retry(time.monotonic())) is not None:
+                self._scanner.wake(max(delay, TIMING.binding_settle))
+            interfaces = self._interfaces | changes
             self._blocked_macs = {interface.mac for interface in self._filters.blocked.values()}
             self._awaits_mac = bool(self._filters.waiting)
             self._interfaces = {port: interface for port, interface in interfaces.items() if interface is not None}
@@ -298,11 +305,14 @@ def _announce_sole_owners(bridge: str, macs: dict[bytes, bytes], ports: dict[byt
     announce_bindings(bridge, [(mac, ip_interface(address), answers[address, mac]) for address, mac in sole])
 
 
-def _scan_bridge(addresses: AddressMonitor, filters: FilterUpdates) -> dict[int, InterfaceAddresses | None]:
+def _scan_bridge(
+    addresses: AddressMonitor, filters: FilterUpdates, containers: ContainerFilters
+) -> dict[int, InterfaceAddresses | None]:
     """Return the changed interfaces by port; None for one that has nothing to advertise. Raises OSError."""
     changes = {**filters.blocked, **addresses.read_changes()}
     with Rtnetlink() as host:
         bridge = host.get_link_by_index(addresses.index) if addresses.index else None
+        containers.update(host, changes, time.monotonic())
         for port, interface in changes.items():
             filters.forget_port(port)
             if interface is None or bridge is None or port == bridge.index:

@@ -8,6 +8,7 @@ import contextlib
 import os
 import sys
 from collections.abc import Callable, Sequence
+from functools import partial
 from ipaddress import IPv4Interface
 from typing import TYPE_CHECKING, TypeVar
 
@@ -151,7 +152,7 @@ def attach(
     as_json: bool = False,
 ) -> int:
     requests, target = _parse_requests_and_target(operands)
-    if any_source and _disable_anti_spoofing(target):
+    if any_source and not requests and _disable_anti_spoofing(target):
         return 0
     from weave_py.bridge.bypass import MARK
     from weave_py.bridge.ports import attach as veth
@@ -163,9 +164,10 @@ def attach(
     alias, multicast = MARK if bypass else "", not no_multicast_route
     with open_container(target) as holder, holder.acquire(to_ring_requests(requests) or [AddressRequest()]) as cidrs:
         addresses = to_interface_addresses(cidrs, holder.families)
-        attachment = veth.attach(
-            target, addresses, bridge=find_bridge(), multicast_route=multicast, hairpin=hairpin, alias=alias
-        )
+        connect = partial(veth.attach, bridge=find_bridge(), multicast_route=multicast, hairpin=hairpin, alias=alias)
+        attachment = connect(target, addresses, filters_sources=True)
+        if any_source:
+            _disable_anti_spoofing(target)
         if lost := holder.report_port(attachment.host_index, cidrs):
             veth.detach(target, to_interface_addresses(lost, holder.families))
             raise CliError(f"the lease of {lost[0]} ended before {target} had the address: attach it again")
@@ -181,7 +183,7 @@ def attach(
 
 
 def _disable_anti_spoofing(target: str) -> bool:
-    """Let a pod, which has a network already, send from any address. Returns False if the target is not a pod."""
+    """Let an attached container send from any address. Returns False if it has no anti-spoofing filter."""
     from weave_py.containers import filter_commands
 
     try:

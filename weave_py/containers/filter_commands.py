@@ -9,7 +9,7 @@ from weave_py.bridge.ports.pod_port import MAX_POD_NAME, parse_pod_alias, parse_
 
 
 def allow_any_source(target: str) -> bool:
-    """Let a pod send from any address for its lifetime. False if it has no filter. Raises HostError, OSError."""
+    """Let a container send from any address for its lifetime. False if it has no filter. Raises HostError, OSError."""
     filters = [port_filter for port in _find_ports(target) if (port_filter := anti_spoofing.find_filter(port.index))]
     for port_filter in filters:
         port_filter.permit_any_source()
@@ -46,6 +46,6 @@ def describe_drops() -> list[str]:
             owner = "" if pod is None else f" of pod {parse_pod_name(port.altnames) or pod.container}"
             lines.append(
                 f"port {port.name}{owner} dropped {total} frame{'s' * (total > 1)} under addresses that are not the "
-                f"pod's: {details}"
+                f"{'container' if pod is None else 'pod'}'s: {details}"
             )
     return lines

@@ -47,6 +47,20 @@ SPOOFED_SOURCES = ProblemType(
     "if it needs them, 'weave attach --any-source {target}' allows them for this pod, and {lasting} for new pods;"
     " 'weave npc drops' shows the kinds of frames",
 )
+CONTAINERS_UNFILTERED = ProblemType(
+    "containers-unfiltered",
+    "pods",
+    Severity.WARNING,
+    "containers can take the addresses of others: {error}",
+    "use a kernel with eBPF, and give the router CAP_BPF",
+)
+CONTAINER_SOURCES_SPOOFED = ProblemType(
+    "container-sources-spoofed",
+    "pods",
+    Severity.WARNING,
+    "{count} frames of container {container} were dropped at {subject}: their source addresses are not its own",
+    "if it routes for others, run 'weave attach --any-source {container}', or start it with --cap-add NET_ADMIN",
+)
 MESH_PORT_DROPS = ProblemType(
     "mesh-port-drops",
     "pods",
@@ -71,7 +85,10 @@ SPOOFED_DATAGRAMS = ProblemType(
 
 
 def find_spoofed_sources(host: CheckedHost) -> Iterator[Finding]:
-    """Pods whose frames the anti-spoofing filter drops, and hosts on which that filter does not work."""
+    """Containers whose frames the anti-spoofing filter drops, and hosts on which that filter does not work."""
+    for row in host.sections.get("Bindings", {}).get("Filtered", ()):
+        if (count := sum(row["Dropped"].values())) >= _MIN_DROPS:
+            yield CONTAINER_SOURCES_SPOOFED.describe(row["Port"], count=count, container=row["Container"])
     filters = host.sections.get("CNI", {}).get("Guards")
     if filters is None:
         return

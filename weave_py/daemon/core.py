@@ -139,7 +139,7 @@ def create_core(
         router = mesh.router
         daemon = Daemon(router.open_channel, supervisor)
         router.states.on_gone = daemon.on_peer_gone
-        bindings = Bindings(bridge, router, log)
+        bindings = Bindings(bridge, router, log, settings.proc_path)
         raw_sockets = RawSocketGuard(settings, prepared.host, log, is_node=plan.is_node)
         datapaths = build_datapaths(
             settings,

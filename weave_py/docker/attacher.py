@@ -31,6 +31,7 @@ _ATTACH_TIMEOUT_S = 60.0  # for an address of a container that is attached after
 _DEFAULT = "default"
 _REMEMBERED_WARNINGS = 256
 _PARALLEL_ATTACHES = 64
+_attach_filtered = partial(attach, filters_sources=True)
 
 
 class Attacher:
@@ -44,7 +45,7 @@ class Attacher:
         log: logging.Logger,
         *,
         attach_all: bool = False,
-        connect: Callable[..., Attachment] = attach,
+        connect: Callable[..., Attachment] = _attach_filtered,
         read_addresses: Callable[[str], Sequence[str]] = list_addresses,
         families: Callable[[], Families] = Families,
         list_avoided: Callable[[Subnet], tuple[Range, ...]] = lambda subnet: (),

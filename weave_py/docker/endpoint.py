@@ -12,10 +12,11 @@ import contextlib
 import errno
 import os
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from functools import partial
 from ipaddress import IPv4Interface, IPv4Network, IPv6Address, ip_interface
 
+from fastdp.anti_spoofing import attach_filter
 from fastdp.offload_filters import prepare_port
 from linux import netns
 from linux.errors import HostError, as_host_error
@@ -45,7 +46,9 @@ class KernelEndpoints:
         # The monotonic time at which this process created each port.
         self._created_at: dict[str, float] = {}
 
-    def create(self, network: str, endpoint: str, cidr: str, mac: str, hairpin: bool = True, mtu: int = 0) -> str:
+    def create(
+        self, network: str, endpoint: str, cidr: str, mac: str, hairpin: bool = True, mtu: int = 0, ipv6: str = ""
+    ) -> str:
         """Create the pair, replacing any that an aborted start left behind. Raises HostError.
 
         Returns the MAC address of the container's interface, to which `mtu` applies if it is lower than the bridge's.
@@ -67,6 +70,7 @@ class KernelEndpoints:
                 if 0 < mtu < bridge.mtu:
                     host.set_mtu(guest_link.index, mtu)
                 host.set_alias(port_link.index, DockerPort(network, endpoint, cidr).alias())
+                _attach_source_filter(port_link, guest_link, filter(None, (cidr, ipv6)))
                 host.set_master(port_link.index, bridge.index)
                 host.set_port_flags(port_link.index, hairpin=hairpin)
                 host.set_up(port_link.index)
@@ -200,6 +204,14 @@ class KernelEndpoints:
                     raise
                 namespace = stack.enter_context(netns.open_namespace(found[0].namespace))
             yield namespace
+
+
+def _attach_source_filter(port: Link, guest: Link, cidrs: Iterable[str]) -> None:
+    """The engine does not tell a container's capabilities; see `weave_py.containers.container_filters`."""
+    mac, addresses = bytes.fromhex(guest.mac.replace(":", "")), [ip_interface(cidr).ip for cidr in cidrs]
+    # That module tries again, and reports a kernel that refuses the program.
+    with contextlib.suppress(OSError):
+        attach_filter(port.index, mac, addresses).close()
 
 
 def _to_ring_address(cidr: str) -> str:

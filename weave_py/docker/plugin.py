@@ -18,7 +18,7 @@ from linux.nft.wire import NftError
 from weave_py.bridge.ports.docker_port import derive_guest_name
 from weave_py.bridge.ports.multicast_filter import MULTICAST_RANGE
 from weave_py.containers.table import EndpointTable
-from weave_py.docker.calls import decode_call, read_cidr, read_mac, read_object, read_objects, read_text
+from weave_py.docker.calls import decode_call, parse_address6, read_cidr, read_mac, read_object, read_objects, read_text
 from weave_py.docker.endpoint import KernelEndpoints
 from weave_py.docker.errors import PluginError
 from weave_py.docker.interfaces import Document, EngineState, FetchEngineState, FlagStore, NetworkStore
@@ -173,9 +173,9 @@ class NetworkDriver:
         problems, uncertain = check_endpoint_options(read_object(call, "Options"))
         self._handle_problems(problems, strict=options.strict)
         self._handle_problems(uncertain, strict=False)
-        mac = await asyncio.to_thread(
-            self._endpoints.create, network, endpoint, str(cidr or ""), requested_mac, options.hairpin, options.mtu
-        )
+        ipv6 = read_text(interface, "AddressIPv6").partition("/")[0]
+        create = partial(self._endpoints.create, network, endpoint, str(cidr or ""), requested_mac)
+        mac = await asyncio.to_thread(create, options.hairpin, options.mtu, ipv6 and str(parse_address6(ipv6)))
         if self.ipam is not None and cidr is not None:
             self.ipam.allocator.confirm_address(cidr.ip)
         # The response must not repeat a MAC address that the engine chose, because the engine treats that as a change.

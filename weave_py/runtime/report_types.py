@@ -272,6 +272,12 @@ class BridgeReport(TypedDict):
     Failures: list[str]
 
 
+class FilteredContainer(TypedDict):
+    Port: str
+    Container: str
+    Dropped: dict[str, int]
+
+
 class BindingsReport(TypedDict):
     """The table of address bindings. Its maps give the hosts that claim an address."""
 
@@ -280,6 +286,7 @@ class BindingsReport(TypedDict):
     Contested: dict[str, list[str]]
     Duplicates: dict[str, list[str]]
     DuplicateMACs: dict[str, list[str]]
+    Filtered: NotRequired[list[FilteredContainer]]  # containers other than pods that sent from foreign addresses
     Problems: list[str]
 
 

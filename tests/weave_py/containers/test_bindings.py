@@ -16,7 +16,7 @@ async def test_first_scan_announces_only_containers_that_are_younger_than_the_ro
     monitor = SimpleNamespace(index=2, fileno=quiet.fileno, close=quiet.close)
     monkeypatch.setattr(socket, "if_nameindex", lambda: [(2, "weave"), (3, "vethwepl1")])
     monkeypatch.setattr(bindings, "AddressMonitor", lambda bridge: monitor)
-    monkeypatch.setattr(bindings, "_scan_bridge", lambda addresses, filters: {3: older, 4: younger})
+    monkeypatch.setattr(bindings, "_scan_bridge", lambda *_: {3: older, 4: younger})
     monkeypatch.setattr(bindings, "_probe_ports", lambda bridge, claims: claims)
     monkeypatch.setattr(
         bindings,

@@ -47,7 +47,9 @@ class FakeEndpoints:
     # The ports by the addresses that containers have added themselves.
     floating: dict[str, str] = field(default_factory=dict)
 
-    def create(self, network: str, endpoint: str, cidr: str, mac: str, hairpin: bool = True, mtu: int = 0) -> str:
+    def create(
+        self, network: str, endpoint: str, cidr: str, mac: str, hairpin: bool = True, mtu: int = 0, ipv6: str = ""
+    ) -> str:
         self.made[endpoint] = cidr
         self.macs[endpoint] = mac or "2a:00:00:00:00:01"
         return self.macs[endpoint]

@@ -11,7 +11,7 @@ prefix, so it has the largest subnet's prefix.
 import contextlib
 import hashlib
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from ipaddress import IPv4Network, IPv6Interface, ip_interface
 from typing import NamedTuple
 
@@ -24,10 +24,11 @@ from linux.netlink.traffic_control import TrafficControl
 from linux.nft.wire import NftError
 from linux.sysctl import accepts_advertisements, disable_accept_ra
 from weave_py.bridge import inet6
-from weave_py.bridge.ports import multicast_filter
+from weave_py.bridge.ports import multicast_filter, source_filter
 from weave_py.bridge.ports.gratuitous_arp import announce_addresses
 from weave_py.bridge.ports.owners import INTERFACE as INTERFACE
 from weave_py.bridge.ports.owners import PORT_PREFIX
+from weave_py.bridge.ports.pod_port import parse_pod_alias
 from weave_py.bridge.unicast import describe_unusable
 from weave_py.ipam.inet6 import extract_ipv4, merge_ipv6_prefixes
 
@@ -93,13 +94,15 @@ def attach(
     mac: str = "",
     filter_at_port: bool = False,
     exclusive: bool = False,
+    filters_sources: bool = False,
 ) -> Attachment:
     """Attach a container, given by name or by the descriptor of its namespace. Blocks for milliseconds.
 
     `mtu` defaults to the bridge's. `identity` names the port on the host, and defaults to the target's. `alias`
     is stored with the port. `mac` is the address of a new interface, by default a random one. `filter_at_port`
     moves the multicast filter out of the container if possible, which takes the port's clsact qdisc. With `exclusive`,
-    an interface that was attached with another alias, address or namespace is refused. Raises HostError.
+    an interface that was attached with another alias, address or namespace is refused. `filters_sources` gives a
+    container without CAP_NET_ADMIN an anti-spoofing filter. Raises HostError.
     """
     for address in addresses:
         if reason := describe_unusable(address):
@@ -110,6 +113,7 @@ def attach(
         netns.lock_namespace(namespace),
         Rtnetlink() as host,
         TrafficControl() as filters,
+        open("/proc/thread-self/ns/net", "rb") as own,
         as_host_error(f"unable to attach {_describe_target(target)}", NftError),
     ):
         master = host.get_link(bridge)
@@ -117,9 +121,13 @@ def attach(
             raise HostError(f"bridge {bridge} does not exist: is the router running?")
         check_mtu(master, mtu)
         identity = identity or namespace.identity
-        setup = _VethSetup(
-            host, filters, namespace, identity, master, interface, hairpin, alias, mac, filter_at_port, exclusive
-        )
+
+        def filter_sources(port: Link) -> None:
+            if filters_sources:
+                netns.run_in_namespace(own.fileno(), lambda: source_filter.follow_addresses(host, port, protects=True))
+
+        options = hairpin, alias, mac, filter_at_port, exclusive, filter_sources
+        setup = _VethSetup(host, filters, namespace, identity, master, interface, *options)
         attachment = netns.run_in_namespace(
             namespace.descriptor, lambda: setup.run(mtu or master.mtu, addresses, all_routes)
         )
@@ -134,17 +142,20 @@ def detach(
     """Remove addresses, by default all, and with the last one the interface. Return those removed, as `ip/prefix`."""
     with netns.open_namespace(target) as namespace, netns.lock_namespace(namespace), Rtnetlink() as host:
 
-        def detach_inside() -> tuple[str, ...]:
+        def detach_inside() -> tuple[Link | None, tuple[str, ...]]:
             with Rtnetlink() as guest:
                 port = _find_port(host, guest, namespace.descriptor, interface)
                 if port is not None and port.peer is not None:
-                    return _remove_addresses(guest, interface, port.peer, addresses)
+                    return port, _remove_addresses(guest, interface, port.peer, addresses)
             # The interface is gone, but its multicast filter may be left.
             multicast_filter.apply_filter(interface, ())
-            return ()
+            return None, ()
 
         with as_host_error(f"unable to detach {_describe_target(target)}", NftError):
-            return netns.run_in_namespace(namespace.descriptor, detach_inside)
+            port, removed = netns.run_in_namespace(namespace.descriptor, detach_inside)
+            if port is not None and host.get_link_by_index(port.index) and not parse_pod_alias(port.alias):
+                source_filter.follow_addresses(host, port, protects=False)
+            return removed
 
 
 def list_addresses(target: str | int) -> list[str]:
@@ -215,6 +226,7 @@ class _VethSetup(NamedTuple):
     mac: str
     filter_at_port: bool
     exclusive: bool
+    filter_sources: Callable[[Link], None]
 
     def run(self, mtu: int, addresses: Sequence[Address], routes: Sequence[Route]) -> Attachment:
         """Perform all steps. If one fails, the new addresses and a new interface are removed again."""
@@ -236,6 +248,7 @@ class _VethSetup(NamedTuple):
             rollback.callback(_replace_addresses, guest, link.index, current, previous)
             added = _replace_addresses(guest, link.index, previous, current)
             self._filter_multicast(port, current)
+            self.filter_sources(port)
             guest.set_up(link.index)
             _await_forwarding(self.host, port.index)
             announce_addresses(self.interface, link.mac, addresses)
