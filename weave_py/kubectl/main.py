@@ -33,7 +33,7 @@ Commands:
                                   make weave.local resolve from every pod, or undo that
   cluster invite --name <name> [--address <host>[:<port>] ...] [--port <port>] [--load-balancer] [--alias <cidr> ...]
                  [--accept <cidr> ...] [--expires <duration>] [--uses <number>]
-                                  open this cluster to others, and print the token with which they join
+                                  open this cluster to others, and print a token; by default for one within 24h
   cluster join --name <name> [--alias <cidr> ...] [--accept <cidr> ...] <token> | -
                                   join the cluster that printed the token; - reads it from standard input
   cluster status [--json]         each cluster's link, alias and exports

@@ -175,13 +175,13 @@ def test_refused_cluster_corrects_its_name_with_the_same_single_use_token() -> N
     assert_all_connected(world.all)
 
 
-def test_options_of_invite_limit_only_their_own_token() -> None:
+def test_token_admits_one_cluster_for_a_day_unless_its_options_differ() -> None:
     west, before = Clusters().add("west"), time.time()
-    for line in "invite", "invite --expires 15m --uses 1", "invite":
+    for line in "invite", "invite --expires 15m --uses 3", "invite":
         west.settings = plan_settings(line, export_secret(west), define_service())
-    limited, unlimited = west.settings.invitations
-    assert before + 900 <= limited.expires_at <= time.time() + 901
-    assert (limited.uses, unlimited.uses, unlimited.expires_at) == (1, 0, 0)
+    assert len({one.secret for one in west.settings.invitations}) == 3
+    for one, (uses, seconds) in zip(west.settings.invitations, [(1, 86400), (3, 900), (1, 86400)], strict=True):
+        assert one.uses == uses and before + seconds <= one.expires_at <= time.time() + seconds + 1
 
 
 def test_holder_of_a_token_cannot_stand_in_for_its_inviter() -> None:

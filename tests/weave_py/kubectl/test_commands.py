@@ -67,6 +67,7 @@ REFUSALS = {
     "cluster invite --node-selector a=b": "label a node with a=b first",
     "cluster join --token weave1-abc": "--token is kubectl's option",
     "join weavehost1-abc": "takes a token",
+    "status weavehost2-abc": "takes a token",
     "join weave1-abc": "only 'kubectl weave cluster join' takes a token",
 }
 

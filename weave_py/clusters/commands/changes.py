@@ -139,8 +139,8 @@ def build_token(request: StepRequest) -> tuple[str, str]:
     planned = next(map(read_settings, request.given.select_objects("Plan")), settings).invitations
     if not planned or (invitation := planned[-1]) not in roster.list_invitations():
         raise ClusterError("the token has expired or was revoked meanwhile: repeat the command")
-    clusters = pluralize(invitation.uses, "cluster") if invitation.uses else "any number of clusters"
-    end = time.strftime("%F %T UTC", time.gmtime(invitation.expires_at)) if invitation.expires_at else "it is revoked"
+    clusters = pluralize(invitation.uses, "cluster")
+    end = time.strftime("%F %T UTC", time.gmtime(invitation.expires_at))
     listener = f"port {exposure.port} of {'every node' if exposure.type == 'NodePort' else 'its load balancer'}"
     explanation = (
         f"{settings.name} listens on TCP and UDP {listener}. Other clusters dial {', '.join(settings.addresses)}.\n"
@@ -182,16 +182,14 @@ def _plan_invitation(
 
 
 def _add_invitation(request: StepRequest, roster: Roster | None, entropy: Entropy) -> tuple[Invitation, ...]:
-    """The valid invitations, and this command's as the last. One without limits is used again."""
-    text, uses = request.get_value("--expires"), request.get_number("--uses", "a number of clusters")
+    """The valid invitations, and this command's as the last."""
+    text, uses = request.values.get("--expires", ["24h"])[-1], request.get_number("--uses", "a number of clusters") or 1
     try:
-        expires_at = 0 if text is None else math.ceil(time.time() + min(parse_duration(text), _MAX_LIFETIME_S))
+        expires_at = math.ceil(time.time() + min(parse_duration(text), _MAX_LIFETIME_S))
     except ExpectedError:
-        raise ClusterError(f"--expires: expected a duration such as 15m, got {quote_value(text or '')}") from None
+        raise ClusterError(f"--expires: expected a duration such as 15m, got {quote_value(text)}") from None
     valid, removals = (roster.list_invitations(), roster.count_removed()) if roster else ([], 0)
-    unlimited = (one for one in valid if not (one.expires_at or one.uses or expires_at or uses))
-    new = next(unlimited, Invitation(entropy(SECRET_BYTES), removals, expires_at, uses))
-    return *(one for one in valid if one != new), new
+    return *valid, Invitation(entropy(SECRET_BYTES), removals, expires_at, uses)
 
 
 def _parse_addresses(request: StepRequest, exposure: GatewayExposure) -> tuple[str, ...]:

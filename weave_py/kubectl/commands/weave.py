@@ -30,7 +30,7 @@ def check_command(invocation: Invocation) -> None:
     """Raise PluginError if the command must not run in a router as it is."""
     command, node = invocation.command, invocation.get_single_node()
     # The API server logs the arguments of exec.
-    if re.search(f"{TOKEN_PREFIX}|weavehost1-", " ".join([command, *invocation.arguments])):
+    if re.search(f"{TOKEN_PREFIX}|weavehost[0-9]+-", " ".join([command, *invocation.arguments])):
         raise PluginError("only 'kubectl weave cluster join' takes a token")
     if command in ("init", "invite", "join", "revoke"):
         raise PluginError(f"'{command}' is for hosts outside Kubernetes; to join clusters, use 'kubectl weave cluster'")
