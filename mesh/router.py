@@ -30,7 +30,7 @@ from mesh.peering.address_book import LostConnection
 from mesh.peering.connection_maker import ConnectionMaker
 from mesh.peering.name_collisions import MOVED_FEATURE, UID_CHANNEL, NameCollisions
 from mesh.peering.pending_handshakes import PendingHandshakes
-from mesh.session.connection import Connection, Wire
+from mesh.session.connection import AcceptInvitee, Connection, Wire
 from mesh.session.features import has_extension
 from mesh.session.handshake import Handshake, SessionSigner
 from mesh.session.messages import ExtensionTag, Tag
@@ -87,6 +87,7 @@ class Router:
         # For a mesh whose peers have keys. The second raises MeshError to refuse a peer, before that has any effect.
         self.sign_session: SessionSigner | None = None
         self.authenticate_peer: Callable[[Connection], None] = lambda connection: None
+        self.accept_invitee: AcceptInvitee | None = None
         self.underlay = Underlay()
         self._context = context = Context(scheduler, rng, timing, limits, log)
         self._scheduler, self._rng, self._timing, self._limits, self._log = context
@@ -231,6 +232,7 @@ class Router:
         self.handshaking.add(connection)
         if not outbound:
             connection.log("connection accepted", logging.DEBUG)
+            connection.accept_invitee = self.accept_invitee
             if (victim := self._pending_handshakes.add(connection)) is not None:
                 self.refusals[RefusalReason.CALLERS_REPLACED] += 1
                 victim.close(MeshError("dropped for a newer connection"))

@@ -37,6 +37,7 @@ class Feature(NamedTuple):
 FEATURES = (
     Feature("bgp", ("component", "report", "problems", "cleanup", "launch")),
     Feature("flow_cache", ("component", "report", "problems", "cleanup")),
+    Feature("invitations", ("component",)),
     Feature("membership", ("component", "cleanup", "launch"), runs=lambda settings: bool(settings.key_file)),
     Feature("monitor", ("component",)),
     Feature("npc", ("problems",)),

@@ -5,6 +5,8 @@ complete -c weave -n __fish_use_subcommand -a init -d 'create an encrypted mesh 
 complete -c weave -n '__fish_seen_subcommand_from init' -l keys-optional -d 'admit peers without a key, while a mesh with a password gets keys'
 complete -c weave -n __fish_use_subcommand -a invite -d 'print the command with which another host joins'
 complete -c weave -n '__fish_seen_subcommand_from invite' -l via -d 'where the new host reaches the mesh; repeatable'
+complete -c weave -n '__fish_seen_subcommand_from invite' -l expires -d 'how long the token is valid'
+complete -c weave -n '__fish_seen_subcommand_from invite' -l uses -d 'how many hosts may join; several are named NAME-1, NAME-2, ...'
 complete -c weave -n __fish_use_subcommand -a join -d 'join a mesh with a token of "weave invite", and start the service'
 complete -c weave -n '__fish_seen_subcommand_from join' -l keys-optional -d 'admit peers without a key, while a mesh with a password gets keys'
 complete -c weave -n __fish_use_subcommand -a launch -d 'start the router in the background and wait until it answers'

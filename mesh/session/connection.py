@@ -35,6 +35,9 @@ from mesh.session.rekeying import Rekeying
 
 # The payload of a heartbeat whose sender offers slow heartbeats. Other releases ignore it.
 _SLOW_OFFER = b"\1"
+# The first byte of a request for an invitation, with which no handshake begins.
+_INVITEE_MARK = b"i"
+AcceptInvitee = Callable[["Connection"], Callable[[bytes], None]]
 
 
 class Wire(Protocol):
@@ -95,12 +98,54 @@ class Connection:
     """A connection to one peer. `address` is the peer's, as text (`ip:port`, IPv6 in brackets)."""
 
     __slots__ = (
-        "_codec", "_deferred", "_handshake", "_has_keepalive", "_limits", "_log", "_offers_slow", "_owner",
-        "_peer_offers_slow", "_scheduler", "_timer", "_timing", "_unverified", "address", "announced_version",
-        "bytes_in", "bytes_out", "encrypted_overlay", "ended_by_peer", "ephemeral_keys", "error", "established",
-        "features", "has_slow_heartbeats", "last_received_at", "local", "opened_at", "outbound", "outbox", "overlay",
-        "password", "paused", "punched", "rekeying", "remote", "session_key", "state", "supports_deltas",
-        "supports_digests", "supports_early_entries", "uid", "version", "was_sent_full_state", "wire", "withdrawn",
+        "_codec",
+        "_deferred",
+        "_handshake",
+        "_has_keepalive",
+        "_invitee",
+        "_is_answered",
+        "_limits",
+        "_log",
+        "_offers_slow",
+        "_owner",
+        "_peer_offers_slow",
+        "_scheduler",
+        "_timer",
+        "_timing",
+        "_unverified",
+        "accept_invitee",
+        "address",
+        "announced_version",
+        "bytes_in",
+        "bytes_out",
+        "encrypted_overlay",
+        "ended_by_peer",
+        "ephemeral_keys",
+        "error",
+        "established",
+        "features",
+        "has_slow_heartbeats",
+        "last_received_at",
+        "local",
+        "opened_at",
+        "outbound",
+        "outbox",
+        "overlay",
+        "password",
+        "paused",
+        "punched",
+        "rekeying",
+        "remote",
+        "session_key",
+        "state",
+        "supports_deltas",
+        "supports_digests",
+        "supports_early_entries",
+        "uid",
+        "version",
+        "was_sent_full_state",
+        "wire",
+        "withdrawn",
     )  # fmt: skip
 
     def __init__(
@@ -157,6 +202,10 @@ class Connection:
         # Unless the peer ended the stream, it may still hold the connection after we have closed it.
         self.ended_by_peer = False
         self.error: Exception | None = None
+        # Takes over an inbound stream that begins with `_INVITEE_MARK`, and returns the receiver of its bytes.
+        self.accept_invitee: AcceptInvitee | None = None
+        self._invitee: Callable[[bytes], None] | None = None
+        self._is_answered = False
         self.bytes_in = 0
         self.bytes_out = 0
 
@@ -213,6 +262,12 @@ class Connection:
         except MeshError as error:
             self.close(error)
 
+    def answer_invitee(self, response: bytes) -> None:
+        """Send the response to a host that redeems an invitation. It closes the stream, which is then no failure."""
+        if not self.closed:
+            self._is_answered = True
+            self.wire.send(response)
+
     def close(self, error: Exception) -> None:
         """End the connection for this reason; a second call changes nothing."""
         if self.state is ConnectionState.CLOSED:
@@ -223,7 +278,7 @@ class Connection:
         if identified or self.outbound:
             during = "" if identified else " during handshake"
             self.log(f"connection shutting down due to error{during}: {error}")
-        else:
+        elif not self._is_answered:
             self._owner.on_handshake_failed(self, error)
         self._cancel_timeout()
         if (identified and not isinstance(error, RefusalError)) or self.silent:
@@ -281,6 +336,11 @@ class Connection:
 
     def _process_bytes(self, data: bytes) -> None:
         if self._codec is None:
+            if self.accept_invitee and self.bytes_in == len(data) and data.startswith(_INVITEE_MARK):
+                self._invitee = self.accept_invitee(self)
+            if self._invitee:
+                self._invitee(data)
+                return
             rest = self._feed_handshake(data)
             if rest is None:
                 return

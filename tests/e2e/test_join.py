@@ -9,9 +9,11 @@ from tests.console_sessions import Shell, await_success, open_hosts, run_ok
 pytestmark = pytest.mark.timeout(600)
 
 Hosts = tuple[Shell, ...]
-CONFIGURATION = "find /etc/weave /etc/default/weave -type f 2>/dev/null | sort | xargs -r sha256sum"
+# A failed join keeps the file with which it can be repeated.
+CONFIGURATION = "find /etc/weave /etc/default/weave -type f ! -name '*.pending' 2>/dev/null | sort | xargs -r sha256sum"
+OBJECTS = "ls -AI weave /etc; ls -A /var/lib; ip -brief link; nft list tables"
 # A running router changes its own objects, so its pid stands for them.
-EVERYTHING = f"{CONFIGURATION}; cat /run/weave/weaver.pid || (ls -A /etc /var/lib; ip -brief link; nft list tables)"
+EVERYTHING = f"{CONFIGURATION}; cat /run/weave/weaver.pid || ({OBJECTS})"
 
 
 @pytest.fixture
@@ -46,7 +48,7 @@ def test_host_joins_repeats_returns_after_a_revocation_and_leaves(hosts: Hosts) 
     )
     run_ok(laptop, 'ping -c 1 "$(weave dns-lookup hub)"')
     assert "DefaultSubnet: 172.30.0.0/17" in run_ok(laptop, "weave status")
-    assert run_ok(laptop, "weave status targets; stat -c %a /etc/weave/*") == "192.168.1.11\n600\n600\n"
+    assert run_ok(laptop, "weave status targets; stat -c %a /etc/weave/*") == "192.168.1.11\n600\n600\n600\n"
 
     for shell, command in ((hub, "weave init"), (laptop, line)):
         before = run_ok(shell, EVERYTHING)
@@ -71,7 +73,8 @@ def test_host_joins_repeats_returns_after_a_revocation_and_leaves(hosts: Hosts) 
     run_ok(third, "weave init")
     expect_refusal(laptop, other := invite(third, "laptop"), "another password or range")
     run_ok(laptop, "weave reset")
-    assert run_ok(laptop, "ls /etc/weave; grep -e -- /etc/default/weave").split() == ["--mtu=1300"]
+    leftovers = run_ok(laptop, "ls /etc/weave; grep -e -- /etc/default/weave").split()
+    assert leftovers == ["invitation.pending", "--mtu=1300"]
     run_ok(laptop, other)
     await_ping(laptop, "third")
 
@@ -85,21 +88,24 @@ def test_failed_command_prints_why_and_leaves_a_new_host_as_it_was(hosts: Hosts)
     expect_refusal(hub, "weave init --host 192.168.1.99", "192.168.1.99")
     run_ok(hub, "weave init")
     expect_refusal(hub, "weave invite laptop --via http://hub", "invalid --via")
-    expect_refusal(laptop, misled := invite(hub, "laptop --via 192.168.1.13"), "connection refused")
-    before = run_ok(laptop, EVERYTHING)
-    run_ok(laptop, f"{misled} & until weave status; do sleep 0.1; done; kill -HUP $!; ! wait $!")
-    assert run_ok(laptop, EVERYTHING) == before
+    expect_refusal(laptop, invite(hub, "laptop --via 192.168.1.13"), "connection refused", "ls -A /etc")
 
     line = invite(hub, "laptop")
     run_ok(laptop, "ip route add 10.40.0.0/16 via 192.168.1.1")
     expect_refusal(laptop, line, "overlaps the route 10.40.0.0/16")
     run_ok(laptop, "ip route del 10.40.0.0/16")
-    run_ok(hub, "weave revoke laptop")
-    expect_refusal(laptop, line, "revoked")
+    run_ok(hub, "weave stop")
+    before = run_ok(laptop, EVERYTHING)
+    run_ok(laptop, f"{line} & until weave status; do sleep 0.1; done; kill -HUP $!; ! wait $!")
+    assert run_ok(laptop, EVERYTHING) == before
+    run_ok(hub, "weave launch && weave revoke laptop")
+    expect_refusal(laptop, line, "key was revoked")
 
-    run_ok(laptop, line := invite(hub, "laptop"))
+    expect_refusal(laptop, (line := invite(hub, "laptop")) + " --host 192.168.1.99", "192.168.1.99")
+    expect_refusal(third, line, "is used up")
+    run_ok(laptop, line)
     ranges = run_ok(hub, "weave report -f '{{json .IPAM.Entries}}'; echo")
-    expect_refusal(third, line, "each host needs a token")
+    expect_refusal(third, invite(hub, "laptop"), "each host needs a token")
     assert run_ok(hub, "weave report -f '{{json .IPAM.Entries}}'; echo") == ranges
     await_ping(hub, "laptop")
 
@@ -112,7 +118,7 @@ def test_hub_changes_the_domain_and_recovers_from_lost_files(hosts: Hosts) -> No
     expect_refusal(laptop, "weave init --keys-optional", "no connection to 192.168.1.11", CONFIGURATION)
     expect_refusal(hub, "weave init --nickname gate", "fixes its name")
     run_ok(hub, "echo damaged > /etc/weave/host-key; weave init --dns-domain corp.internal.")
-    assert "remove any that is wrong" in run_ok(laptop, invite(hub, "laptop --via 192.168.1.13"))
+    assert "remove any that is wrong" in run_ok(laptop, invite(hub, "laptop --via 192.168.1.13 --via 192.168.1.11"))
     await_ping(laptop, "hub.corp.internal")
 
     run_ok(hub, "rm /etc/weave/authority")

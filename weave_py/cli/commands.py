@@ -84,9 +84,11 @@ _ROUTER = (
         options=(
             CommandOption("--via", "where the new host reaches the mesh; repeatable", "peer", "this host's address",
                           repeated=True),
+            CommandOption("--expires", "how long the token is valid", "duration", "24h"),
+            CommandOption("--uses", "how many hosts may join; several are named NAME-1, NAME-2, ...", "number", "1"),
         ),
-        examples=("weave invite laptop", "weave invite laptop --via hub.example.com"),
-        notes=("The token is for one host and does not expire. Keep it as secret as a password.",),
+        examples=("weave invite laptop", "weave invite laptop --via hub.example.com", "weave invite edge --uses 50"),
+        notes=("Keep the token secret until it is used. It replaces an earlier one of that name.",),
     ),
     Command(
         "join", "join a mesh with a token of 'weave invite', and start the service",

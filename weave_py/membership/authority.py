@@ -13,7 +13,7 @@ import itertools
 import json
 import os
 from base64 import b64decode, b64encode
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from linux.errors import as_host_error
@@ -56,7 +56,17 @@ class Authority:
 
         Otherwise a label keeps its last peer name, and thus its addresses, also after a revocation.
         """
-        label = parse_label(label)
+        credentials = self._certify(parse_label(label), name)
+        self._write_file()
+        return credentials
+
+    def issue_several(self, labels: Iterable[str]) -> list[Credentials]:
+        """Like `issue_credentials` for each label, with one write."""
+        issued = [self._certify(parse_label(label), None) for label in labels]
+        self._write_file()
+        return issued
+
+    def _certify(self, label: str, name: PeerName | None) -> Credentials:
         owners = {certificate.name: certificate.label for certificate in self.certificates}
         if name is None:
             earlier = [each.name for each in self.certificates if each.label == label == owners[each.name]]
@@ -69,7 +79,6 @@ class Authority:
         seed = next(each for each in self._derive(b"weave host key", label) if PrivateKey(each).public not in revoked)
         certificate = sign_certificate(self._key, PrivateKey(seed).public, name, label)
         self.certificates = [*(each for each in self.certificates if each != certificate), certificate]
-        self._write_file()
         return Credentials(self.public, seed, certificate)
 
     def revoke_label(self, label: str) -> None:

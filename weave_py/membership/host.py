@@ -71,6 +71,11 @@ class Host:
             self.flags.setdefault(Flags.ipalloc_range, stored)
         self.router_environment = self._read_router_environment()
 
+    @property
+    def label(self) -> str:
+        """The name of this host in its mesh; empty if it is unknown."""
+        return derive_label(self.report["Router"]["NickName"] if self.report else self.flags.get(Flags.nickname, ""))
+
     def has_peers(self) -> bool:
         """Return whether the state belongs to a mesh with other hosts."""
         if self.report and len(self.report["Router"]["Peers"]) > 1:

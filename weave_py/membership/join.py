@@ -11,7 +11,8 @@ from weave_py.config.flags import FLAGS, Flags
 from weave_py.config.hide_argv import hide_argument
 from weave_py.console.terminal import print_hint
 from weave_py.membership.configuration import find_config_file
-from weave_py.membership.host import Host, derive_label, report_errors
+from weave_py.membership.host import Host, report_errors
+from weave_py.membership.redeem import fetch_grant, finish_invitation, read_grant
 from weave_py.membership.rollback import Rollback, lock_host
 from weave_py.membership.setup import (
     Member,
@@ -22,7 +23,15 @@ from weave_py.membership.setup import (
     set_up_member,
 )
 from weave_py.membership.statements import MembershipError
-from weave_py.membership.token import MESH_FLAGS, PREFIX, IncompleteTokenError, Token, decode_token
+from weave_py.membership.token import (
+    GRANT_PREFIX,
+    MESH_FLAGS,
+    TOKEN_PREFIX,
+    Grant,
+    IncompleteTokenError,
+    Token,
+    decode_token,
+)
 
 _SET_BY_TOKEN = (*MESH_FLAGS, Flags.name, Flags.nickname, Flags.password, Flags.password_file)
 # What precedes the token in the output of `weave invite`.
@@ -41,10 +50,13 @@ def join_mesh(*arguments: str, keys_optional: bool = False) -> int:
         keys_optional |= any(_COMMAND.findall(text)) or given.keys_optional
         with lock_host():
             host = Host(given.db_prefix)
-            member, rollback = _plan_member(host, token, given, keys_optional=keys_optional), Rollback(host)
+            grant = _obtain_grant(host, token)
+            member, rollback = _plan_member(host, grant, given, keys_optional=keys_optional), Rollback(host)
             with rollback.undo_on_failure():
                 addresses = set_up_member(host, member, rollback, awaits_link=True)
-        print_outcome(token.label, addresses)
+            if isinstance(token, Token):
+                finish_invitation(token)
+        print_outcome(grant.label, addresses)
     if host.has_state and host.configured.operands not in ([], member.peers):
         print_warning(f"PEERS in {find_config_file()} now lists {' '.join(member.peers)}: remove any that is wrong")
     return 0
@@ -58,7 +70,7 @@ def split_arguments(arguments: Sequence[str]) -> tuple[Flags, list[str]]:
         if isinstance(flag, Other):
             # A piece may begin with hyphens too.
             (words if re.fullmatch(r"--[a-z][a-z6-]{2,}(=.*)?", text) else pieces).append(text)
-        elif text.startswith(PREFIX):
+        elif text.startswith((TOKEN_PREFIX, GRANT_PREFIX)):
             raise MembershipError(f"{flag.name} needs a value before the token")
         else:
             words.append(f"{flag.name}={text}")
@@ -82,34 +94,52 @@ def read_input(stream: BinaryIO) -> str:
     return content.decode(errors="replace")
 
 
-def _plan_member(host: Host, token: Token, given: Flags, *, keys_optional: bool) -> Member:
-    if keys_optional and token.credentials is None:
+def _obtain_grant(host: Host, token: Token | Grant) -> Grant:
+    """Use an invitation, unless this host has done so before, or is certainly not the one that it is for."""
+    if isinstance(token, Grant):
+        return token
+    if grant := read_grant(token):
+        return grant
+    if token.authority and host.has_state and host.label not in ("", token.name):
+        raise _refuse_other_peer(host)
+    return fetch_grant(token)
+
+
+def _plan_member(host: Host, grant: Grant, given: Flags, *, keys_optional: bool) -> Member:
+    if keys_optional and grant.credentials is None:
         raise MembershipError("--keys-optional needs a token with a key: run 'weave init --keys-optional' on one host")
     flags = merge_flags(host, given, keys_optional=keys_optional)
     if host.has_state:
         passwords, known = host.find_passwords(), host.configured.operands
-        _check_same_member(host, token, passwords)
+        _check_same_member(host, grant, passwords)
         # Peers dial this host at its present port.
         own = {flag: text for flag, text in flags.items() if flag not in MESH_FLAGS or flag is Flags.port}
-        flags = {**own, **{flag: text for flag, text in token.flags.items() if flag is not Flags.port}}
+        flags = {**own, **{flag: text for flag, text in grant.flags.items() if flag is not Flags.port}}
     else:
-        passwords, known = (token.password,), []
+        passwords, known = (grant.password,), []
         own = {flag: text for flag, text in flags.items() if flag not in (*_SET_BY_TOKEN, Flags.key_file)}
-        flags = {**token.flags, **own}
+        flags = {**grant.flags, **own}
     # Without the router's own port, a peer is spelt as the host may know it already.
     port = flags.get(Flags.port, Flags.port.default)
-    peers = list(dict.fromkeys([*known, *(peer.removesuffix(f":{port}") for peer in token.peers)]))
-    return Member(token.label, passwords, token.credentials, flags, peers)
+    peers = list(dict.fromkeys([*known, *(peer.removesuffix(f":{port}") for peer in grant.peers)]))
+    return Member(grant.label, passwords, grant.credentials, flags, peers)
 
 
-def _check_same_member(host: Host, token: Token, passwords: Sequence[bytes]) -> None:
-    """Raise MembershipError unless the host's state stays valid with this token."""
-    reset = "weave reset" if host.report else "weave reset --force"
-    if token.password not in passwords or host.flags.get(Flags.ipalloc_range) != token.flags[Flags.ipalloc_range]:
+def _check_same_member(host: Host, grant: Grant, passwords: Sequence[bytes]) -> None:
+    """Raise MembershipError unless the host's state stays valid with this grant."""
+    reset = _name_reset(host)
+    if grant.password not in passwords or host.flags.get(Flags.ipalloc_range) != grant.flags[Flags.ipalloc_range]:
         raise MembershipError(f"this host is in a mesh with another password or range: leave it with '{reset}' first")
-    if token.credentials and token.credentials.certificate.name != host.name:
-        own = derive_label(host.report["Router"]["NickName"]) if host.report else "NAME"
-        raise MembershipError(
-            f"this host is in the mesh already, but not as the token's peer: run 'weave invite {own}' while it is "
-            f"connected, or leave with '{reset}' first"
-        )
+    if grant.credentials and grant.credentials.certificate.name != host.name:
+        raise _refuse_other_peer(host)
+
+
+def _refuse_other_peer(host: Host) -> MembershipError:
+    return MembershipError(
+        f"this host is in a mesh already, but not as the token's peer: run 'weave invite {host.label or 'NAME'}' while "
+        f"it is connected, or leave with '{_name_reset(host)}' first"
+    )
+
+
+def _name_reset(host: Host) -> str:
+    return "weave reset" if host.report else "weave reset --force"

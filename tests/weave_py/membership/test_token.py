@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from hypothesis import given, strategies
 
+from mesh.base.names import PeerName
 from weave_py.config.environment_file import scan_statements, split_words
 from weave_py.config.flags import FlagError, Flags
 from weave_py.config.settings import Settings, SettingsError
@@ -17,26 +18,39 @@ from weave_py.membership.authority import open_authority
 from weave_py.membership.configuration import find_config_file, read_configured_flags, render_config, replace_lists
 from weave_py.membership.join import read_input, split_arguments
 from weave_py.membership.statements import MembershipError
-from weave_py.membership.token import PREFIX, Token, decode_token, encode_token
+from weave_py.membership.token import GRANT_PREFIX, TOKEN_PREFIX, Grant, Token, decode_token, encode_grant, encode_token
 
 RANGE = {Flags.ipalloc_range: "10.32.0.0/12"}
-TOKEN = Token("laptop", b'$(s3cret) "\xff', None, ("hub.example.com:6783", "[2001:db8::1]:7000"), RANGE)
+GRANT = Grant("laptop", b'$(s3cret) "\xff', None, ("hub.example.com:6783", "[2001:db8::1]:7000"), RANGE)
+TOKEN = Token("laptop", b"s3cret.." * 4, PeerName(1), b"", GRANT.peers)
 TEXT = encode_token(TOKEN)
 
 
 def test_token_has_the_documented_fields_and_ignores_later_ones() -> None:
+    body = b"\0\1a\0\x20" + b"s" * 32 + b"\0\6\0\0\0\0\0\7\0\1A\0\7h:1 i:2" + b"\0\5later"
+    token = Token("a", b"s" * 32, PeerName(7), b"A", ("h:1", "i:2"))
+    assert decode_token(encode_frame("weavehost2-", body)) == token
+    assert decode_frame(TOKEN_PREFIX, encode_token(token)) == body[:-7]
+
+
+def test_grant_is_the_token_of_0_4_0() -> None:
     body = b"\0\1a\0\2pw\0\0\0\7h:1 i:2\0\1R\0\1S\0\1P\0\1F\0\1D\0\1N" + b"\0\5later"
     flags = "--ipalloc-range=R --ipalloc-default-subnet=S --ipalloc-range6=P --ip-families=F --dns-domain=D"
-    token = Token("a", b"pw", None, ("h:1", "i:2"), Flags(flags.split()).texts | {Flags.port: "N"})
-    assert decode_token(encode_frame("weavehost1-", body)) == token
-    assert decode_frame(PREFIX, encode_token(token)) == body[:-7]
+    grant = Grant("a", b"pw", None, ("h:1", "i:2"), Flags(flags.split()).texts | {Flags.port: "N"})
+    assert decode_token(encode_frame("weavehost1-", body)) == grant
+    assert decode_frame(GRANT_PREFIX, encode_grant(grant)) == body[:-7]
 
 
-def test_token_carries_a_key_and_shows_no_secret(tmp_path: Path) -> None:
+def test_grant_needs_the_tokens_secret_and_its_authority(tmp_path: Path) -> None:
     with open_authority(tmp_path / "authority", create=True) as authority:
-        token = replace(TOKEN, credentials=authority.issue_credentials("laptop"))
-    assert decode_token(encode_token(token)) == token
-    assert "s3cret" not in repr(token) and repr(token.credentials.seed) not in repr(token)
+        grant = replace(GRANT, credentials=authority.issue_credentials("laptop"))
+    token = replace(TOKEN, authority=authority.public)
+    encrypted = token.encrypt_grant(grant)
+    assert token.decrypt_grant(encrypted) == grant
+    for other in (replace(token, secret=token.proof_key), replace(token, authority=bytes(32)), TOKEN):
+        assert other.decrypt_grant(encrypted) is None
+    assert token.decrypt_grant(token.encrypt_grant(GRANT)) is token.decrypt_grant(b"") is None
+    assert "s3cret" not in repr((token, grant)) and repr(grant.credentials.seed) not in repr(grant)
 
 
 @pytest.mark.parametrize(
@@ -53,15 +67,17 @@ def test_white_space_and_quotes_do_no_harm(pasted: str) -> None:
         ("192.168.1.11", "does not begin"),
         (TEXT[:60], "truncated after 60"),
         (TEXT[:30] + TEXT[30:].swapcase(), "damaged"),
-        (TEXT.replace("host1-", "host2-"), "later release"),
-        (TEXT.replace("host1-", "2-"), "for a cluster"),
-        (encode_token(replace(TOKEN, label="a --no-dns")), "invalid host name"),
-        (encode_token(replace(TOKEN, password=b"one\ntwo")), "not one line"),
-        (encode_token(replace(TOKEN, password=b"")), "not one line"),
-        (encode_token(replace(TOKEN, peers=())), "malformed"),
+        (TEXT.replace("host2-", "host3-"), "later release"),
+        (TEXT.replace("host2-", "2-"), "for a cluster"),
+        (encode_token(replace(TOKEN, secret=b"short")), "malformed"),
         (encode_token(replace(TOKEN, peers=("--password-optional",))), "malformed"),
-        (encode_token(replace(TOKEN, flags={})), "malformed"),
-        (encode_token(replace(TOKEN, flags=RANGE | {Flags.dns_domain: 'a"\nLD_PRELOAD="b'})), "malformed"),
+        (encode_grant(replace(GRANT, label="a --no-dns")), "invalid host name"),
+        (encode_grant(replace(GRANT, password=b"one\ntwo")), "not one line"),
+        (encode_grant(replace(GRANT, password=b"")), "not one line"),
+        (encode_grant(replace(GRANT, peers=())), "malformed"),
+        (encode_grant(replace(GRANT, peers=("--password-optional",))), "malformed"),
+        (encode_grant(replace(GRANT, flags={})), "malformed"),
+        (encode_grant(replace(GRANT, flags=RANGE | {Flags.dns_domain: 'a"\nLD_PRELOAD="b'})), "malformed"),
     ],
 )
 def test_bad_token_gets_one_line_that_does_not_quote_it(text: str, reason: str) -> None:
@@ -86,7 +102,7 @@ def test_pieces_of_a_token_are_distinguished_from_flags() -> None:
 def test_unusable_flag_is_refused_without_the_token(flag: str, reason: str) -> None:
     with pytest.raises((MembershipError, FlagError), match=reason) as caught:
         split_arguments([flag, TEXT])
-    assert PREFIX not in str(caught.value)
+    assert TOKEN_PREFIX not in str(caught.value)
 
 
 def test_input_ends_with_the_token_on_a_terminal_and_is_bounded_in_a_pipe() -> None:
