@@ -348,7 +348,7 @@ class Controller:
         for name, text in self.table.refused.items():
             self._log.error("refused by the kernel, its pods stay isolated: %s: %s", name, text)
         Problem(problems.RULES_REFUSED, self._log).set_error("; ".join(self.table.refused.values()))
-        self.review.schedule(self.planner.list_filtered_addresses())
+        self.review.schedule(self.planner.list_filtered_addresses() | self.planner.hidden_clients.list_backends())
 
     async def _is_in_kernel(self, plan: Plan) -> bool:
         """Other programs' transactions can keep interrupting this read, but not the write that replaces it."""

@@ -2,8 +2,8 @@
 
 The rules judge only a connection's first packet. So after a commit, the tracked connections of the addresses that may
 have lost a permission are judged again by the model. A node judges only what its own rules enforce, which
-include `remote_ingress`. They accept what a conntrack helper has announced, so such a connection is allowed as long as
-its control connection is.
+include `remote_ingress` and `hidden_clients`. They accept what a conntrack helper has announced, so such a connection
+is allowed as long as its control connection is.
 
 The packets of a denied connection are dropped in both directions, until it is allowed again or conntrack has forgotten
 it. Its entry stays, since only that tells the client from the server: any later review reaches the same verdict, also
@@ -99,6 +99,8 @@ class ConnectionReview:
         # The ended ones that only the server's node denies, and the sources with which all ended ones arrive there.
         self._remote: set[flows.FlowConnection] = set()
         self._sources: dict[flows.FlowConnection, bytes] = {}
+        # The ended ones whose client their server sees as a node.
+        self._hidden: set[flows.FlowConnection] = set()
         # Whether no connection is ended, and no running review may end one.
         self._is_idle = False
         self._untracked: set[flows.FlowConnection] = set()
@@ -199,6 +201,8 @@ class ConnectionReview:
         sources |= {one.connection: one.entry.reply.destination for one in tracked if not one.masters}
         connections = {one for one in connections if one.flow in denied and denied.issuperset(masters.get(one, ()))}
         connections -= await self._select_unidentified(connections - earlier)
+        hidden = await self._select_denied_hidden(self._list_hidden(tracked) | (self._hidden & earlier))
+        connections |= hidden
         remote = await self._select_denied_by_server(sources) - connections
         connections |= remote
         ended = {one async for one in iterate_in_slices(connections, _REVIEW_SLICE_S) if not self._is_two_way(*one)}
@@ -218,6 +222,7 @@ class ConnectionReview:
         is_written = ended == in_kernel == self._ended.keys() and remote & ended == self._remote
         # If a write fails, the next review must know the connections whose entries are gone.
         self._ended = {one: self._ended.get(one) or self._identify_owners(one.flow) for one in ended}
+        self._hidden = hidden & ended
         self._masters = {one: masters[one] for one in ended & masters.keys()}
         self._sources = {one: sources[one] for one in (ended & sources.keys()) - unwanted}
         self._active_at = {
@@ -255,6 +260,7 @@ class ConnectionReview:
             batch = [orient_flow(self._rules.model, one) for one in batch]
             denied = await self._select_denied({one.flow for one in batch}, node_addresses, bridge_addresses, {})
             remote = await self._select_denied_by_server({one.connection: one.entry.reply.destination for one in batch})
+            remote |= await self._select_denied_hidden(self._list_hidden(batch))
             suspects += (
                 one for one in batch if one.flow in denied or one.connection in remote or one.connection in ended
             )
@@ -356,6 +362,25 @@ class ConnectionReview:
             if not self._judge_flow(flow, ()).ingress.allowed
         }
         return {one for one, flow in arriving.items() if flow in denied}
+
+    def _list_hidden(self, tracked: Iterable[flows.TrackedFlow]) -> set[flows.FlowConnection]:
+        """Return the connections that `hidden_clients` judges."""
+        rules, hidden = self._rules, set()
+        for one in tracked:
+            if one.is_redirected and rules.planner.hidden_clients.covers(one.flow.destination):
+                node = rules.model.node_of(one.flow.source)
+                if node != rules.node and (node or one.entry.reply.destination != one.flow.source):
+                    hidden.add(one.connection)
+        return hidden
+
+    async def _select_denied_hidden(self, hidden: set[flows.FlowConnection]) -> set[flows.FlowConnection]:
+        def is_denied(flow: flows.Flow) -> bool:
+            is_node = bool(model.node_of(flow.source))
+            connection = PolicyConnection(flow.source, flow.destination, flow.protocol, flow.port, may_hide_pod=is_node)
+            return judge(model, connection).ingress.denied_by_tier
+
+        model = self._rules.model
+        return {one async for one in iterate_in_slices(hidden, _REVIEW_SLICE_S) if is_denied(one.flow)}
 
     def _identify_owners(self, flow: flows.Flow) -> tuple[str, str]:
         client, server = map(self._rules.model.owner, (flow.source, flow.destination))

@@ -50,6 +50,7 @@ _UNICAST, _LOCAL_ADDRESS, _UNREACHABLE = 1, 2, 7
 # struct xt_conntrack_mtinfo3: the fields to compare, which are inverted, and the states; the rest means "any".
 _XT_CONNTRACK = struct.Struct("=146xHHH16x")
 _XT_CONNTRACK_REVISION, _XT_CONNTRACK_STATE = 3, 1
+_CT_DESTINATION = {4: 20, 6: 22}
 _CT_STATE, _CT_DIRECTION, _CT_STATUS, _CT_DESTINATION_PORT = 0, 1, 2, 12
 _IPS_EXPECTED, _IPS_CONFIRMED, _IPS_DST_NAT = 1 << 0, 1 << 3, 1 << 5
 _IPS_HELPER = 1 << 13
@@ -237,6 +238,13 @@ def ct_source_in(name: str, version: int) -> Expression:
     """Packets of a connection whose client, before SNAT, is in a set."""
     original_source = (be32(2, CT_SOURCE[version]), attribute(3, bytes((CT_ORIGINAL,))))
     load = match_family(version) + encode_expression("ct", be32(1, REGISTER), *original_source)
+    return load + match_set(name, negate=False)
+
+
+def ct_original_destination_in(name: str, version: int) -> Expression:
+    """Packets of a connection whose destination, before DNAT, is in a set."""
+    original_destination = (be32(2, _CT_DESTINATION[version]), attribute(3, bytes((CT_ORIGINAL,))))
+    load = match_family(version) + encode_expression("ct", be32(1, REGISTER), *original_destination)
     return load + match_set(name, negate=False)
 
 

@@ -169,20 +169,24 @@ def test_tiers_apply_to_multicast_unless_a_network_policy_isolates_the_sender() 
         assert (judge(model, group).allowed, plan_nodes(model).passes(group)) == (allowed, allowed)
 
 
-def test_node_without_subjects_has_the_plan_of_a_cluster_without_cluster_policies() -> None:
+def test_node_without_subjects_has_rules_only_for_the_hidden_clients_of_deny_rules() -> None:
     model = shop()
     nodes, plain = plan_nodes(model), plan_nodes(shop()).kernels["n1"]
     on_n2 = {
         "pods": {"podSelector": {"matchLabels": {"app": "cart"}}, "namespaceSelector": namespace("shop")["namespaces"]}
     }
-    rules = ingress("Deny", namespace("ops")), egress("Deny", ALL_NODES)
+    rules = ingress("Pass", namespace("ops")), egress("Deny", ALL_NODES)
     apply_object(model, "ClusterNetworkPolicy", cluster_policy("p", *rules, subject=on_n2))
     nodes.update()
     assert nodes.kernels["n1"] == plain
     assert {name for name, chain in nodes.kernels["n2"].chains.items() if chain.base} == {"ingress", "egress", TO_NODE}
+    denial = cluster_policy("p", ingress("Deny", namespace("ops")), subject=on_n2)
+    apply_object(model, "ClusterNetworkPolicy", denial)
+    nodes.update()
+    assert {name for name, chain in nodes.kernels["n1"].chains.items() if chain.base} == {"ingress", "hidden-clients"}
     delete_object(model, "ClusterNetworkPolicy", "p")
     nodes.update()
-    assert nodes.kernels["n2"] == plan_nodes(shop()).kernels["n2"]
+    assert nodes.kernels == plan_nodes(shop()).kernels
 
 
 def test_packets_to_the_node_pass_no_chain_while_no_rule_can_deny_them() -> None:

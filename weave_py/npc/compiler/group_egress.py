@@ -15,7 +15,7 @@ from weave_py.npc.compiler.plan import Chain, InSet, Rule
 from weave_py.npc.compiler.plan_edit import PlanEditor
 from weave_py.npc.compiler.pod_sets import PodSets
 from weave_py.npc.compiler.remote_pods import RemotePods
-from weave_py.npc.compiler.remote_rules import Scope
+from weave_py.npc.compiler.remote_rules import RemoteRules, Scope
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.multicast import MULTICAST
 from weave_py.npc.model.objects import PodKey
@@ -33,7 +33,7 @@ class GroupEgress(RemotePods):
     """Call `update` with all local pods. No connection needs a review, since a group never replies."""
 
     def __init__(self, model: Model, editor: PlanEditor, sets: PodSets, options: base.Options) -> None:
-        super().__init__(_SCOPE, model, editor, sets)
+        super().__init__(RemoteRules(_SCOPE, model, editor, sets), model, editor, sets)
         self._options = options
         # The local pods whose copies need a tag.
         self.receivers: frozenset[bytes] = frozenset()

@@ -38,6 +38,7 @@ _HOOKS = {
     plan.Hook.FORWARD: Hook.FORWARD,
     plan.Hook.POSTROUTING: Hook.POSTROUTING,
 }
+_LOOK_UPS = (plan.InSet, plan.TrackedFromSet)
 _NOT_NEW = nf.ConntrackState(sum(nf.ConntrackState) - nf.ConntrackState.NEW)
 # Thousands of rules are made of far fewer matches and actions, and encoding one takes longer than its look-up.
 _CACHED_EXPRESSIONS = 8192
@@ -195,7 +196,7 @@ def _add_chain(transaction: Transaction, name: str, base: plan.Base | None) -> N
 
 def _add_rules(transaction: Transaction, chain: str, rules: Iterable[Rule], without: Collection[str] = ()) -> None:
     for rule in rules:
-        if not without or not any(isinstance(match, plan.InSet) and match.name in without for match in rule.matches):
+        if not without or not any(isinstance(one, _LOOK_UPS) and one.name in without for one in rule.matches):
             matches = [_translate_match(transaction, match) for match in rule.matches]
             transaction.add_rule(chain, *matches, *map(_translate_action, rule.actions), comment=rule.comment)
 
@@ -231,6 +232,8 @@ def _translate_plain_match(match: plan.Match) -> nf.Expression:
             return nf.ct_destination(network, negate=negate)
         case plan.TrackedFromSet(size, name):
             return nf.ct_source_in(name, 4 if size == 4 else 6)
+        case plan.DialledInSet(size, name):
+            return nf.ct_original_destination_in(name, 4 if size == 4 else 6)
         case plan.SimultaneousOpen():
             return nf.tcp_flags(nf.TcpFlag.SYN, nf.TcpFlag.SYN | nf.TcpFlag.ACK) + nf.ct_is_reply()
         case plan.LaterSegment():

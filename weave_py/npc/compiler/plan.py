@@ -187,6 +187,14 @@ class TrackedFromSet:
 
 
 @dataclass(frozen=True, slots=True)
+class DialledInSet:
+    """The destination before DNAT is in a set of addresses of this size."""
+
+    size: int
+    name: str
+
+
+@dataclass(frozen=True, slots=True)
 class SimultaneousOpen:
     """A TCP SYN without ACK that conntrack takes for a reply."""
 
@@ -196,7 +204,7 @@ class LaterSegment:
     """Any TCP segment but a SYN without ACK."""
 
 
-_ConntrackMatch = Established | TrackedFromSet | SimultaneousOpen
+_ConntrackMatch = Established | TrackedFromSet | DialledInSet | SimultaneousOpen
 _GroupMatch = HasPriority | New | Untracked | TrackedToNetwork
 _HeaderMatch = Icmp6Types | ToNetwork | FromNetwork | InSet | PortsIn | IpProtocol | LaterSegment
 Match = _ConntrackMatch | FromOwnNode | NotRouted | InInterface | OutInterface | _HeaderMatch | _GroupMatch

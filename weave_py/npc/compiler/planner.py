@@ -5,8 +5,8 @@ events may be merged. It
 1. moves the changed pods, and the pods of relabelled namespaces, between the shared sets;
 2. moves local pods between classes (`pod_classes`), including all in the namespace of a changed policy;
 3. compiles the policies that changed or are used for the first time;
-4. updates the tiers of cluster policies (`tiers`), the sets of DNS names (`NameSets`), `remote_ingress` and
-   `group_egress`;
+4. updates the tiers of cluster policies (`tiers`), the sets of DNS names (`NameSets`), `remote_ingress`,
+   `group_egress` and `hidden_clients`;
 5. garbage-collects classes, policy chains and sets, in this order.
 
 Steps 1 and 2 remove all old entries before they add new ones, since an address can pass from one pod to another within
@@ -22,6 +22,7 @@ from weave_py.npc.compiler import groups, plan
 from weave_py.npc.compiler.base_chains import KNOWN
 from weave_py.npc.compiler.closed_ports import update_closed_ports
 from weave_py.npc.compiler.group_egress import GroupEgress
+from weave_py.npc.compiler.hidden_clients import HiddenClients
 from weave_py.npc.compiler.ipvs_replies import update_ipvs_replies
 from weave_py.npc.compiler.plan import Chain, Change, ElementSet, FramePlan, Plan
 from weave_py.npc.compiler.plan_edit import PlanEditor
@@ -127,6 +128,7 @@ class Planner:
         self._name_sets = NameSets(model, self._editor)
         self.remote_ingress = RemoteIngress(model, node, self._editor, self._sets)
         self.group_egress = GroupEgress(model, self._editor, self._sets, options)
+        self.hidden_clients = HiddenClients(model, node, self._editor, self._sets)
         self._local_addresses: dict[PodKey, tuple[bytes, ...]] = {}
         self._base_layout: object = None
         self._node_state: object = None
@@ -182,6 +184,7 @@ class Planner:
         self.remote_ingress.update(dirty, pods, self._ingress_filtered)
         # Without a port, no copy has a tag.
         self.group_egress.update(dirty, pods, self._local_addresses if self._model.ports else {})
+        self.hidden_clients.follow(dirty, pods)
         self._sets.remove_unused()
         earlier_frames, of_groups = self.plan.frames, (self.group_egress.is_active, self.group_egress.receivers)
         # Most updates are about the pods of other nodes.
@@ -197,6 +200,7 @@ class Planner:
         self._classes.record_review(change)
         self._tiers.record_review(change)
         self.remote_ingress.record_review(change)
+        self.hidden_clients.record_review(change)
         return change
 
     def _update_ingress_filtered(self, affected: set[PodKey]) -> None:

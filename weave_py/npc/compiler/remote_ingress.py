@@ -20,7 +20,7 @@ from weave_py.npc.compiler.plan import Chain, InSet, Rule
 from weave_py.npc.compiler.plan_edit import PlanEditor
 from weave_py.npc.compiler.pod_sets import PodSets
 from weave_py.npc.compiler.remote_pods import RemotePods
-from weave_py.npc.compiler.remote_rules import Scope
+from weave_py.npc.compiler.remote_rules import RemoteRules, Scope
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.objects import PodKey
 from weave_py.npc.model.policy import NodePeer
@@ -31,7 +31,7 @@ from weave_py.npc.model.verdict import ICMP, ICMP6
 _INGRESS = Direction.INGRESS
 _SCOPE = Scope(_INGRESS, REMOTE_INGRESS, "remote", counts_flows=True)
 _LEFT_TO_DESTINATION = (Protocol.TCP, ICMP, ICMP6)
-_ALL_NODES, _NODES_USER = NodePeer(EVERYTHING), (("remote/", "nodes"), _INGRESS)
+_ALL_NODES, _NODES_USER = NodePeer(EVERYTHING), ((_SCOPE.user_namespace, "nodes"), _INGRESS)
 _AFTER_SNAT = 101
 _ACCEPT = (plan.Accept(),)
 
@@ -40,7 +40,7 @@ class RemoteIngress(RemotePods):
     """Call `update` with the senders, and then `record_review` with the resulting change."""
 
     def __init__(self, model: Model, node: str, editor: PlanEditor, sets: PodSets) -> None:
-        super().__init__(_SCOPE, model, editor, sets, node)
+        super().__init__(RemoteRules(_SCOPE, model, editor, sets), model, editor, sets, node)
 
     def covers(self, source: bytes, destination: bytes, protocol: int) -> bool:
         """Whether the rules judge such a connection. Its source is that before SNAT."""

@@ -1,4 +1,4 @@
-"""Follows the pods of other nodes whose rules this node applies too, for `remote_ingress` and `group_egress`.
+"""Follows the pods of other nodes whose rules this node applies too, such as for `remote_ingress`.
 
 The *subjects* are the pods to which the rules of one direction can deny something, and the *counterparts* are the local
 pods at the other end. The subjects are in a set, and `remote_rules` has the policies that could match a counterpart.
@@ -14,7 +14,7 @@ from weave_py.npc.compiler.base_chains import OWN_ADDRESS
 from weave_py.npc.compiler.plan import Chain, ElementSet, InSet, Rule
 from weave_py.npc.compiler.plan_edit import PlanEditor
 from weave_py.npc.compiler.pod_sets import ADDRESS_KEYS, PodSets
-from weave_py.npc.compiler.remote_rules import RemoteRules, Scope
+from weave_py.npc.compiler.remote_rules import RemoteRules
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.cluster_policy import Action, ClusterPolicy, Tier
 from weave_py.npc.model.objects import PodKey
@@ -34,11 +34,12 @@ class _Placement(NamedTuple):
 
 
 class RemotePods(ABC):
-    """The pods of `skipped_node` are no subjects. What the chain of the policies does not accept must be denied."""
+    """The pods of `skipped_node` are no subjects. The chain of the policies returns for an isolated subject."""
 
     def __init__(
-        self, scope: Scope, model: Model, editor: PlanEditor, sets: PodSets, skipped_node: str | None = None
+        self, rules: RemoteRules, model: Model, editor: PlanEditor, sets: PodSets, skipped_node: str | None = None
     ) -> None:
+        scope = rules.scope
         # Whether the subjects are being followed.
         self.is_tracking = False
         self._scope = scope
@@ -47,7 +48,7 @@ class RemotePods(ABC):
         self._skipped_node = skipped_node
         self._editor = editor
         self._sets = sets
-        self._rules = RemoteRules(scope, model, editor, sets)
+        self._rules = rules
         self._policies_chain = f"{scope.prefix}-policies"
         self._subject_sets = {4: f"{scope.prefix}4", 16: f"{scope.prefix}6"}
         # A subject is also in one group: its bucket, or this one if no NetworkPolicy isolates it.
@@ -77,16 +78,19 @@ class RemotePods(ABC):
     @abstractmethod
     def _drop_objects(self) -> None: ...
 
-    @abstractmethod
-    def _follow_counterparts(self, counterparts: Mapping[PodKey, tuple[bytes, ...]]) -> None:
+    def _follow_counterparts(self, counterparts: Mapping[PodKey, tuple[bytes, ...]]) -> None:  # noqa: B027
         """Called when they have changed."""
+
+    def _is_needed(self, counterparts: Mapping[PodKey, tuple[bytes, ...]]) -> bool:
+        return bool(counterparts)
 
     def update(self, dirty: DirtyKeys, pods: set[PodKey], counterparts: Mapping[PodKey, tuple[bytes, ...]]) -> None:
         """Apply changes of the model. `pods` are those that have changed, or whose namespace has."""
         self._review.clear()
-        if counterparts or self.is_tracking:
+        is_needed = self._is_needed(counterparts)
+        if is_needed or self.is_tracking:
             self._apply_changes(dirty, pods, counterparts)
-            self.is_tracking = bool(counterparts) or self.is_active
+            self.is_tracking = is_needed or self.is_active
 
     def _apply_changes(
         self, dirty: DirtyKeys, pods: set[PodKey], counterparts: Mapping[PodKey, tuple[bytes, ...]]
@@ -103,7 +107,7 @@ class RemotePods(ABC):
         if not self.is_active:
             return
         self._place_pods(affected, desired)
-        if not had_any:
+        if counterparts and not had_any:
             # Each connection that the rules judge has a new counterpart, which is reviewed below.
             self._review.clear()
         self._rules.update(self._list_changed_policies(dirty, was_active), counterparts, changed)
@@ -163,8 +167,11 @@ class RemotePods(ABC):
             if pod.namespace not in deniable_in:
                 subjects = (one for one in self._deniable if model.in_namespaces(one, pod.namespace))
                 deniable_in[pod.namespace] = {subject.pods for subject in subjects}
+            is_deniable = any(selector.matches(pod.labels) for selector in deniable_in[pod.namespace])
+            if not (is_deniable or self._scope.has_network_policies):
+                continue
             is_isolated = any(self._direction in policy.rules for policy in model.policies_selecting(pod))
-            if is_isolated or any(selector.matches(pod.labels) for selector in deniable_in[pod.namespace]):
+            if is_isolated or is_deniable:
                 yield (
                     key,
                     self._describe_pod(
@@ -251,14 +258,16 @@ class RemotePods(ABC):
             comment = f"pods with {self._direction.name.lower()} rules"
             self._editor.add_set(ElementSet(self._subject_sets[size], key, comment=comment))
         self._editor.add_counter(scope.name)
-        log = plan.Log(f"wnpc:{self._direction.value}:{scope.name}")
-        self._editor.put_chain(scope.make_denied_chain(scope.denied, log))
+        if scope.has_network_policies:
+            log = plan.Log(f"wnpc:{self._direction.value}:{scope.name}")
+            self._editor.put_chain(scope.make_denied_chain(scope.denied, log))
         self._add_objects()
 
     def _drop_common_objects(self) -> None:
         self._drop_objects()
-        for name in (self._policies_chain, self._scope.denied):
-            self._editor.drop_chain(name)
+        self._editor.drop_chain(self._policies_chain)
+        if self._scope.has_network_policies:
+            self._editor.drop_chain(self._scope.denied)
         self._editor.drop_counter(self._scope.name)
         self._write_groups(set())
         for name in self._subject_sets.values():

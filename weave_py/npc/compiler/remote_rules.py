@@ -39,17 +39,24 @@ class Scope(NamedTuple):
     name: str
     prefix: str
     counts_flows: bool
+    # Without this, the subjects are only those of Deny rules, and an isolated one is allowed what no Admin rule denies.
+    has_network_policies: bool = True
 
     @property
     def denied(self) -> str:
         return f"{self.prefix}-denied"
 
+    @property
+    def user_namespace(self) -> str:
+        """Stands for the namespace of a set's user. No namespace has such a name."""
+        return f"{self.prefix}/"
+
     def make_denied_chain(self, name: str, log: plan.Log) -> Chain:
         return Chain(name, (Rule((), (plan.Count(self.name), log)), Rule((), (plan.Drop(self.counts_flows),))))
 
 
-class _Clause(NamedTuple):
-    """A rule without TCP. With `group`, it matches all copies for that group."""
+class Clause(NamedTuple):
+    """A rule as it applies here. With `group`, it matches all copies for that group."""
 
     traffic: PolicyRule
     action: Action
@@ -66,7 +73,7 @@ class _RemotePolicy:
 
     source: Policy | ClusterPolicy
     stem: str
-    clauses: tuple[_Clause, ...] = ()
+    clauses: tuple[Clause, ...] = ()
     peers: set[Peer] = field(default_factory=set)
     chain: Chain | None = None
     entry_rules: tuple[Rule, ...] = ()
@@ -84,7 +91,7 @@ class RemoteRules:
 
     def __init__(self, scope: Scope, model: Model, editor: PlanEditor, sets: PodSets) -> None:
         self.buckets = tuple(f"{scope.prefix}-bucket{number}" for number in range(_BUCKETS))
-        self._scope = scope
+        self.scope = scope
         self._direction = scope.direction
         self._model = model
         self._editor = editor
@@ -112,7 +119,7 @@ class RemoteRules:
         return self._name_tier_chain(tier) if self._trees.get(tier) else ""
 
     def _name_tier_chain(self, tier: Tier) -> str:
-        return f"{self._scope.prefix}-{tier.value.lower()}"
+        return f"{self.scope.prefix}-{tier.value.lower()}"
 
     def list_policies(self) -> list[PolicyKey]:
         return list(self._policies)
@@ -128,7 +135,7 @@ class RemoteRules:
             if source is not None and key not in self._policies:
                 self._policies[key] = _RemotePolicy(source, self._names.allocate([*key, self._direction.value]))
             if policy := self._policies.get(key):
-                policy.source, policy.clauses = source or policy.source, tuple(_list_clauses(source, self._direction))
+                policy.source, policy.clauses = source or policy.source, tuple(self._list_clauses(source))
                 self._hold_peers(key, counterparts)
         stale = {key for key in changed if key in self._policies}.union(
             self._select_counterparts(altered, counterparts)
@@ -153,6 +160,12 @@ class RemoteRules:
             if not self._peers[peer].policies:
                 del self._peers[peer]
         policy.peers = peers
+
+    def _list_clauses(self, policy: Policy | ClusterPolicy | None) -> Iterator[Clause]:
+        return _list_datagram_clauses(policy, self._direction)
+
+    def _adapt_match(self, match: plan.Match) -> plan.Match:
+        return match
 
     def _is_selective(self, peer: Peer) -> bool:
         """Whether a peer is left out unless it selects a counterpart. SNAT can give a sender any address."""
@@ -179,7 +192,7 @@ class RemoteRules:
     def _compile_policy(self, policy: _RemotePolicy) -> bool:
         """Returns whether its entry rules have changed."""
         held: set[SetIdentity] = set()
-        direction, scope = self._direction, self._scope
+        direction, scope = self._direction, self.scope
 
         def set_name(identity: SetIdentity, size: int) -> str:
             if isinstance(identity, NamedPorts):
@@ -190,7 +203,10 @@ class RemoteRules:
         before, earlier_entry, clauses = policy.chain, policy.entry_rules, list(self._select_clauses(policy))
         if isinstance(source := policy.source, ClusterPolicy):
             denied = scope.make_denied_chain(f"{scope.denied}-{policy.stem}", make_denial_log(source, direction))
-            policy.entry_rules = tuple(_compile_tier_rules(source, direction, clauses, denied.name, set_name))
+            policy.entry_rules = tuple(
+                replace(rule, matches=tuple(map(self._adapt_match, rule.matches)))
+                for rule in _compile_tier_rules(source, direction, clauses, denied.name, set_name)
+            )
             policy.chain = denied if any(clause.action is Action.DENY for clause in clauses) else None
         else:
             rules = tuple(
@@ -202,11 +218,11 @@ class RemoteRules:
             policy.entry_rules = (
                 tuple(_compile_entry_rules(source, direction, policy.chain.name, set_name)) if policy.chain else ()
             )
-        self._sets.hold((("remote/", policy.stem), direction), held)
+        self._sets.hold(((scope.user_namespace, policy.stem), direction), held)
         self._editor.replace_chains(filter(None, [before]), filter(None, [policy.chain]))
         return earlier_entry != policy.entry_rules
 
-    def _select_clauses(self, policy: _RemotePolicy) -> Iterator[_Clause]:
+    def _select_clauses(self, policy: _RemotePolicy) -> Iterator[Clause]:
         for clause in policy.clauses:
             listed = clause.traffic.peers
             peers = tuple(peer for peer in listed if not self._is_selective(peer) or self._peers[peer].counterparts)
@@ -236,7 +252,7 @@ class RemoteRules:
             self._trees[tier] = tree
 
 
-def _list_clauses(policy: Policy | ClusterPolicy | None, direction: Direction) -> Iterator[_Clause]:
+def _list_datagram_clauses(policy: Policy | ClusterPolicy | None, direction: Direction) -> Iterator[Clause]:
     rules: list[tuple[PolicyRule | None, Action]] = []
     if isinstance(policy, Policy):
         rules += ((rule, Action.ACCEPT) for rule in policy.rules[direction])
@@ -247,7 +263,7 @@ def _list_clauses(policy: Policy | ClusterPolicy | None, direction: Direction) -
             ports = tuple(span for span in rule.ports if span.protocol is not Protocol.TCP)
             named = tuple(port for port in rule.named if port.protocol is not Protocol.TCP)
             if ports or named or rule.portless:
-                yield _Clause(PolicyRule(rule.peers, ports, named), action, f"{policy}#{number}")
+                yield Clause(PolicyRule(rule.peers, ports, named), action, f"{policy}#{number}")
 
 
 def _compile_entry_rules(policy: Policy, direction: Direction, chain: str, set_name: SetName) -> Iterator[Rule]:
@@ -257,7 +273,7 @@ def _compile_entry_rules(policy: Policy, direction: Direction, chain: str, set_n
 
 
 def _compile_tier_rules(
-    policy: ClusterPolicy, direction: Direction, clauses: Iterable[_Clause], denied: str, set_name: SetName
+    policy: ClusterPolicy, direction: Direction, clauses: Iterable[Clause], denied: str, set_name: SetName
 ) -> Iterator[Rule]:
     verdicts: dict[Action, plan.Action] = {
         Action.ACCEPT: plan.Accept(),

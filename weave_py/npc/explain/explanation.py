@@ -159,6 +159,10 @@ def _list_notes(model: Model, query: ExplainQuery, verdict: Verdict, closed: tup
     is_bridge = source.node and source.address not in model.nodes[source.node]
     if is_bridge and verdict.ingress.policies and not (verdict.allowed or model.blocks_match_bridges):
         yield "an ipBlock with the node's own address admits it only if networkPolicy.ipBlocksMatchBridges is set"
+    if source.node and verdict.allowed:
+        hidden = judge(model, replace(query.connection, may_hide_pod=True), closed=closed)
+        if not hidden.allowed:
+            yield f"through another node's port it is denied, since it might be any pod: {hidden.reason}"
     if query.connection.loopback:
         hairpin = judge(model, replace(query.connection, loopback=False), closed=closed)
         if not hairpin.allowed:

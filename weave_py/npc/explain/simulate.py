@@ -67,6 +67,8 @@ def _evaluate_match(plan: Plan, match: Match, connection: PolicyConnection, lear
             return all(parts) and _in_set(plan, name, element(*parts), learned) != negate
         case nft.TrackedFromSet(size, name):
             return len(connection.source) == size and _in_set(plan, name, connection.source, learned)
+        case nft.DialledInSet(size, name):
+            return len(connection.destination) == size and _in_set(plan, name, connection.destination, learned)
         case nft.SimultaneousOpen() | nft.LaterSegment():
             return False
         case nft.PortsIn(ranges):

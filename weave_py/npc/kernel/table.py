@@ -31,6 +31,7 @@ from weave_py.npc.compiler.plan import (
     Base,
     Chain,
     Change,
+    DialledInSet,
     ElementSet,
     InSet,
     Jump,
@@ -198,11 +199,11 @@ def _is_dispensable(name: str, plan: Plan, refused: Collection[str]) -> bool:
     if name not in plan.sets:
         return name in plan.chains and name.startswith((POLICY, REMOTE_POLICY))
     return all(
-        _only_allows(rule.actions[-1])
+        _only_allows(rule.actions[-1]) and not isinstance(part, DialledInSet)
         for chain in plan.chains.values()
         for rule in chain.rules
         for part in rule.matches + rule.actions
-        if isinstance(part, InSet | TrackedFromSet | SetDestination) and part.name == name
+        if isinstance(part, InSet | TrackedFromSet | DialledInSet | SetDestination) and part.name == name
     )
 
 

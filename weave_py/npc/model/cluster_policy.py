@@ -42,6 +42,7 @@ _SECTIONS = {
 }
 _MAX_PRIORITY = 1000
 _ALL_TRAFFIC = PolicyRule((), (), ())
+_ALL_PODS = PodPeer(None, EVERYTHING, EVERYTHING)
 
 
 class Tier(Enum):
@@ -77,6 +78,12 @@ class ClusterRule:
         if self.action is not Action.DENY or not traffic or not any(isinstance(p, PodPeer) for p in traffic.peers):
             return None
         return _ALL_TRAFFIC if traffic.named and direction is Direction.EGRESS else replace(traffic, peers=())
+
+    @property
+    def matches_hidden_pod(self) -> bool:
+        """Whether the rule matches a node that may have masqueraded a pod: it denies some pods, or selects all."""
+        peers = self.traffic.peers if self.traffic else ()
+        return _ALL_PODS in peers or (self.action is Action.DENY and any(isinstance(one, PodPeer) for one in peers))
 
 
 @dataclass(frozen=True, slots=True)

@@ -40,6 +40,7 @@ class PolicyConnection:
     A pod reaches itself either through a Service, or by `loopback`, where the packet never leaves the pod.
     `to_own_node`: the source's node has the destination, even if its Node does not list that, as with NodeLocal DNS.
     `via_gateway`: an end is an ExternalIP that the pod's node does not have itself, so the packets are forwarded.
+    `may_hide_pod`: the source is a node that has dialled another node's port, and may have masqueraded a pod.
     With `group`, the packet is the destination's copy of one to that address (`weave_py.npc.model.multicast`).
     """
 
@@ -52,6 +53,7 @@ class PolicyConnection:
     hop_limit: int = 64
     to_own_node: bool = False
     via_gateway: bool = False
+    may_hide_pod: bool = False
     group: bytes = b""
 
 
@@ -217,7 +219,7 @@ def judge(
     ends = ends or Ends(model.owner(connection.source), model.owner(connection.destination))
     exemption = _find_exemption(model, connection, ends.source, ends.destination)
     # A pod's node always reaches the pod, or the kubelet's probes would fail.
-    from_own_node = exemption is PolicyExemption.OWN_NODE and ends.source is None
+    from_own_node = exemption is PolicyExemption.OWN_NODE and ends.source is None and not connection.may_hide_pod
     tiered = not (from_own_node or connection.loopback or exemption is PolicyExemption.DISCOVERY)
     return Verdict(
         exemption,
@@ -314,6 +316,8 @@ def _find_tier_match(
             if rule.traffic is not None and (matched := match_rule(model, rule.traffic, direction, connection, ends)):
                 return TierMatch(policy, number, rule, *matched)
             traffic = rule.select_unknown_traffic(direction) if is_unknown else None
+            if is_ingress and connection.may_hide_pod and rule.traffic and rule.matches_hidden_pod:
+                traffic = replace(rule.traffic, peers=())
             if traffic is not None and (matched := _match_rule(model, traffic, direction, connection, ends)):
                 return TierMatch(policy, number, rule, *matched, is_unknown=True)
     return None
