@@ -33,12 +33,14 @@ def allows_request(method: str, path: str, query: Mapping[str, str]) -> bool:
 
 
 @UPDATE_MODEL.register
-async def update_model(model: Model, client: KubeClient, log: logging.Logger) -> None:
+async def update_model(model: Model, on_change: Callable[[], None], client: KubeClient, log: logging.Logger) -> None:
     """Run until cancelled."""
 
     def update_aliases() -> None:
         others = gateway.status.others if gateway.status else ()
-        model.aliases = tuple(Alias(one.name, alias) for one in others for alias in one.aliases)
+        if (aliases := tuple(Alias(one.name, alias) for one in others for alias in one.aliases)) != model.aliases:
+            model.set_aliases(aliases)
+            on_change()
 
     too_open, captured, reviewed = Problem(OPEN_POLICIES, log), Problem(CAPTURED_POLICIES, log), None
     gateway = GatewayWatch(update_aliases, log)
@@ -96,7 +98,8 @@ def _list_blocks(policies: Iterable[Policy | ClusterPolicy], network: Network) -
         for rule in (rule for listed in policy.rules.values() for rule in listed):
             allowed = (None if rule.action is Action.DENY else rule.traffic) if isinstance(rule, ClusterRule) else rule
             blocks = (peer for peer in (allowed.peers if allowed else ()) if isinstance(peer, IpBlockPeer))
-            yield str(policy), [block.network for block in blocks if not is_within(network, block.exceptions)]
+            enforced = (block.without_aliases([network]) for block in blocks)
+            yield str(policy), [block.network for block in enforced if not is_within(network, block.exceptions)]
 
 
 def _includes_alias(blocks: Iterable[Network], alias: Network) -> bool:

@@ -277,7 +277,8 @@ class ClusterWatch(Component):
 
     async def _watch_aliases(self) -> None:
         updates = UPDATE_MODEL.load()
-        await asyncio.gather(*(update(self._controller.model, self._client, self._log) for update in updates))
+        model, on_change = self._controller.model, self._controller.schedule_commit
+        await asyncio.gather(*(update(model, on_change, self._client, self._log) for update in updates))
 
     async def _monitor_api_server(self) -> None:
         """Report as degraded while the API server is unreachable. The rules then stay as they are."""

@@ -55,7 +55,7 @@ ExtensionFactory = Callable[[NpcParts], Extension | None]
 CREATE_EXTENSION: Hook[ExtensionFactory] = Hook("policy")
 # For a feature that must act while weave-npc is still root. The function that it returns is called later.
 PREPARE_EXTENSION: Hook[Callable[[NpcSettings], ExtensionFactory | None]] = Hook("policy")
-# A task that keeps a part of the model up to date.
-UPDATE_MODEL: Hook[Callable[[Model, KubeClient, logging.Logger], Awaitable[None]]] = Hook("policy")
+# A task that keeps a part of the model up to date. It calls the given function after a change that needs a commit.
+UPDATE_MODEL: Hook[Callable[[Model, Callable[[], None], KubeClient, logging.Logger], Awaitable[None]]] = Hook("policy")
 # Takes the method, path and query of a request to the API server, and returns whether the feature needs it.
 ALLOWS_REQUEST: Hook[Callable[[str, str, Mapping[str, str]], bool]] = Hook("policy")

@@ -3,13 +3,16 @@
 import asyncio
 import logging
 from dataclasses import replace
-from ipaddress import ip_network
+from ipaddress import ip_address, ip_network
 
 import pytest
 
 from tests.weave_py.clusters.test_cluster_commands import SETTINGS, STATUS, TOKEN, define_object, format_input, run_step
 from tests.weave_py.kube.api_server import ApiServer, serving
+from tests.weave_py.npc.cases import Cluster
+from tests.weave_py.npc.nodes import Nodes
 from weave_py.clusters import policy
+from weave_py.clusters.aliases import ALIAS_SPACE
 from weave_py.clusters.commands.outcome import list_policy_warnings
 from weave_py.clusters.commands.request import parse_request
 from weave_py.clusters.secret import encode_settings
@@ -19,9 +22,11 @@ from weave_py.kube.config import ApiConfig
 from weave_py.kube.resource import Object
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.policy import parse
+from weave_py.npc.model.verdict import PolicyConnection, judge
 from weave_py.npc.problems import describe_problems
 
 INTERNET = {"cidr": "0.0.0.0/0", "except": ["10.0.0.0/8"]}
+EVERYTHING = {"cidr": "0.0.0.0/0", "except": ["169.254.0.0/16", "10.0.0.7/32"]}
 
 
 def define_policy(*blocks: Object) -> Object:
@@ -38,10 +43,11 @@ def define_cluster_policy(action: str) -> Object:
 @pytest.mark.parametrize(
     ("document", "is_named"),
     [
-        (define_policy(INTERNET), True),
-        (define_policy(INTERNET | {"except": ["248.0.0.0/12"]}), True),
-        (define_policy(INTERNET | {"except": ["240.0.0.0/4"]}), False),
-        (define_policy(INTERNET, {"cidr": "248.0.0.0/6"}), False),
+        (define_policy(INTERNET), False),
+        (define_policy(EVERYTHING), True),
+        (define_policy(EVERYTHING | {"except": ["248.0.0.0/12"]}), True),
+        (define_policy(EVERYTHING | {"except": ["240.0.0.0/4"]}), False),
+        (define_policy(EVERYTHING, {"cidr": "248.0.0.0/6"}), False),
         (define_policy({"cidr": "248.16.0.0/12"}, {"cidr": "::/0"}), False),
         (define_cluster_policy("Accept"), True),
         (define_cluster_policy("Deny"), False),
@@ -61,8 +67,8 @@ def test_first_invitation_names_a_policy_that_overlaps_an_accepted_range(cidr: s
     assert ["ci/out" in line and "172.16.0.0/12" in line for line in lines] == [True] * count
 
 
-@pytest.mark.parametrize("block", [INTERNET, {"cidr": "10.0.0.0/8"}])
-def test_join_succeeds_and_names_the_policy_for_the_internet_or_the_accepted_range(
+@pytest.mark.parametrize("block", [EVERYTHING, {"cidr": "10.0.0.0/8"}])
+def test_join_succeeds_and_names_the_policy_for_all_addresses_or_the_accepted_range(
     block: Object, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     settings = replace(SETTINGS, accepted=(ip_network("10.0.0.0/8"),))
@@ -76,10 +82,54 @@ def test_join_succeeds_and_names_the_policy_for_the_internet_or_the_accepted_ran
     assert "An ipBlock of ci/out includes other clusters" in capsys.readouterr().err
 
 
+def enforce_blocks(*blocks: Object) -> Nodes:
+    peers = [{"ipBlock": block} for block in blocks]
+    spec = {"ingress": [{"from": peers}], "egress": [{"to": peers}]}
+    model = Model()
+    Cluster({"fixture": "base", "policies": [{"metadata": {"namespace": "shop", "name": "p"}, "spec": spec}]}, model)
+    return Nodes(model, "n1")
+
+
+def is_allowed(nodes: Nodes, address: object) -> bool:
+    """Whether shop/db and the address reach each other. Both directions, the rules and the model must agree."""
+    nodes.update()
+    other = ip_address(str(address)).packed
+    pod = ip_address("10.32.1.3" if len(other) == 4 else "fd00:32:1::3").packed
+    connections = [PolicyConnection(*ends, 6, 443) for ends in ((pod, other), (other, pod))]
+    (verdict,) = {*map(nodes.passes, connections), *(judge(nodes.model, one).allowed for one in connections)}
+    return verdict
+
+
+def test_block_for_the_internet_includes_no_default_alias_unless_another_names_it() -> None:
+    for alias in (ALIAS_SPACE[5], ALIAS_SPACE[-5]):
+        assert not is_allowed(enforce_blocks(INTERNET), alias)
+        assert not is_allowed(enforce_blocks(INTERNET | {"except": ["10.32.0.0/12"]}), alias)
+        assert is_allowed(enforce_blocks(INTERNET, {"cidr": str(ALIAS_SPACE)}), alias)
+        assert is_allowed(enforce_blocks(EVERYTHING), alias)
+    assert is_allowed(enforce_blocks(INTERNET), "203.0.113.9")
+
+
+async def test_block_for_the_internet_excepts_any_alias_while_its_cluster_is_joined() -> None:
+    aliases = ip_network("172.20.0.0/16"), ip_network("fd77:1:2::/108")
+    nodes, changed = enforce_blocks(INTERNET, {"cidr": "::/0", "except": ["fd00:32::/32"]}), asyncio.Event()
+    async with ApiServer() as api, KubeClient(ApiConfig(api.url)) as client, asyncio.TaskGroup() as tasks:
+        metadata = {"name": "weave-clusters", "namespace": "kube-system", "labels": {"name": "weave-gateway"}}
+        api.objects.put("pods", {"metadata": metadata, "spec": {"serviceAccountName": "weave-gateway"}})
+        task = tasks.create_task(policy.update_model(nodes.model, changed.set, client, logging.getLogger(__name__)))
+        for others in ((replace(STATUS.others[0], aliases=aliases),), ()):
+            status = encode_status(replace(STATUS, others=others))
+            api.objects.put("configmaps", {"metadata": metadata, "data": {"status": status}})
+            await asyncio.wait_for(changed.wait(), 60)
+            changed.clear()
+            assert [is_allowed(nodes, alias[5]) for alias in aliases] == [not others] * 2
+            assert is_allowed(nodes, "2001:db8::9") and is_allowed(nodes, "172.21.0.5")
+        task.cancel()
+
+
 async def test_policy_is_a_finding_until_it_is_corrected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(policy, "_REVIEW_INTERVAL_S", 0.01)
     model = Model()
-    model.put_policy(parse(define_policy(INTERNET)))
+    model.put_policy(parse(define_policy(EVERYTHING)))
 
     async def await_finding(line: str | None) -> None:
         while describe_problems(fails_ready=False).get("policies-include-clusters") != line:
@@ -89,10 +139,10 @@ async def test_policy_is_a_finding_until_it_is_corrected(monkeypatch: pytest.Mon
         metadata = {"name": "weave-clusters", "namespace": "kube-system", "labels": {"name": "weave-gateway"}}
         api.objects.put("configmaps", {"metadata": metadata, "data": {"status": encode_status(STATUS)}})
         api.objects.put("pods", {"metadata": metadata, "spec": {"serviceAccountName": "weave-gateway"}})
-        task = tasks.create_task(policy.update_model(model, client, logging.getLogger(__name__)))
+        task = tasks.create_task(policy.update_model(model, lambda: None, client, logging.getLogger(__name__)))
         async with asyncio.timeout(60):
             await await_finding("an ipBlock of ci/out includes the pods of west")
-            model.put_policy(parse(define_policy(INTERNET | {"except": ["248.0.0.0/6"]})))
+            model.put_policy(parse(define_policy(EVERYTHING | {"except": ["248.0.0.0/6"]})))
             await await_finding(None)
         task.cancel()
 

@@ -39,8 +39,8 @@ class Model(PodModel):
     """Namespaces, pods, policies and nodes, with the indexes that selectors need.
 
     `nodes` has the addresses in each node's status. `learned` has the addresses of each DNS name pattern, as last read
-    from this node's kernel. `policy_version` grows with each change of a policy, a namespace or a node. `aliases` only
-    serve to describe addresses: no rule depends on them. `pod_networks` are those in which pods have their addresses.
+    from this node's kernel. `policy_version` grows with each change of a policy, a namespace or a node. No block for
+    the Internet includes the `aliases`. `pod_networks` are those in which pods have their addresses.
     `ports` has the addresses behind each port of this node's pods, by its name.
     """
 
@@ -61,6 +61,8 @@ class Model(PodModel):
         self._node_objects: dict[str, Node] = {}
         # The cluster policies in the order of their evaluation; None after a change.
         self._ranked: list[ClusterPolicy] | None = None
+        # The NetworkPolicies before the aliases were excepted.
+        self._declared: dict[PolicyKey, Policy] = {}
         self._kept_namespaces: set[str] = set()
         self._kept_policies: set[PolicyKey] = set()
 
@@ -83,6 +85,7 @@ class Model(PodModel):
         """A model in which these policies are added or replaced. It shares all other objects: only read it."""
         other = copy.copy(self)
         other.policies, other.cluster_policies = dict(self.policies), dict(self.cluster_policies)
+        other._declared = dict(self._declared)
         other._pod_selectors, other._dirty = self._pod_selectors.copy(), DirtyKeys()
         for policy in policies:
             other.put_policy(policy) if isinstance(policy, Policy) else other.put_cluster_policy(policy)
@@ -167,7 +170,16 @@ class Model(PodModel):
 
     # --- policies ---
 
+    def set_aliases(self, aliases: tuple[Alias, ...]) -> None:
+        if aliases != self.aliases:
+            self.aliases = aliases
+            for policy in list(self._declared.values()):
+                self.put_policy(policy)
+
     def put_policy(self, new: Policy) -> None:
+        self._declared[new.key] = new
+        if self.aliases:
+            new = new.without_aliases([alias.network for alias in self.aliases])
         if self.blocks_match_bridges:
             new = new.with_node_bridges()
         previous = self.policies.get(new.key)
@@ -187,7 +199,7 @@ class Model(PodModel):
             return
         lingering = (self.pods[one] for one in self._admitted if one[0] == key[0] and self.pods[one].is_lingering)
         keepers = [pod.key for pod in lingering if previous in self.policies_selecting(pod)]
-        del self.policies[key]
+        del self.policies[key], self._declared[key]
         self._pod_selectors.discard(previous.namespace, previous.target, key)
         self._dirty.policies.add(key)
         self.policy_version += 1

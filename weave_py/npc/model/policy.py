@@ -4,7 +4,7 @@ The API server's defaults are applied here too. Parsing fails closed: a policy w
 and allows nothing, and one with an invalid podSelector isolates its whole namespace. The policy records the error.
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 from ipaddress import ip_address, ip_network
@@ -19,6 +19,12 @@ from weave_py.npc.model.traffic import ALL_PORTS, Direction, PortRange, Protocol
 
 # For each direction: its name in `policyTypes`, the field of its rules, and the field of a rule's peers.
 _SECTIONS = {Direction.INGRESS: ("Ingress", "ingress", "from"), Direction.EGRESS: ("Egress", "egress", "to")}
+# RFC 1918, RFC 6598 and RFC 4193.
+_PRIVATE = tuple(map(ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7")))
+# The reserved addresses that stand for the pods of joined clusters by default.
+_ALIAS_SPACE = ip_network("248.0.0.0/6")
+# A smaller exception names single hosts.
+_MIN_SUBNET_ADDRESSES = 256
 
 PolicyKey = tuple[str, str]
 
@@ -50,6 +56,22 @@ class IpBlockPeer:
     def __contains__(self, address: bytes) -> bool:
         ip = ip_address(address)
         return ip in self.network and not any(ip in excepted for excepted in self.exceptions)
+
+    @property
+    def is_internet(self) -> bool:
+        """Whether it is all addresses except a private network. Its author does not mean another cluster's pods."""
+        subnets = (one for one in self.exceptions if one.num_addresses >= _MIN_SUBNET_ADDRESSES)
+        return not self.network.prefixlen and any(one.overlaps(private) for one in subnets for private in _PRIVATE)
+
+    def without_aliases(self, aliases: Iterable[Network]) -> "IpBlockPeer":
+        """The same block, which also excepts these networks if it stands for the Internet."""
+        if not self.is_internet:
+            return self
+        exceptions = list(self.exceptions)
+        for alias in (alias for alias in aliases if alias.version == self.network.version):
+            if not any(one.overlaps(alias) and one.prefixlen <= alias.prefixlen for one in exceptions):
+                exceptions.append(alias)
+        return replace(self, exceptions=tuple(exceptions))
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,6 +165,15 @@ class Policy:
     def without_rules(self, error: str) -> "Policy":
         """The same policy without its rules, so that it isolates its pods and allows nothing."""
         return replace(self, rules=dict.fromkeys(self.rules, ()), error=error, name_patterns=frozenset())
+
+    def without_aliases(self, aliases: Collection[Network]) -> "Policy":
+        """The same policy, whose blocks for the Internet except these networks."""
+
+        def narrow(rule: PolicyRule) -> PolicyRule:
+            peers = (peer.without_aliases(aliases) if isinstance(peer, IpBlockPeer) else peer for peer in rule.peers)
+            return replace(rule, peers=tuple(peers))
+
+        return replace(self, rules={direction: tuple(map(narrow, rules)) for direction, rules in self.rules.items()})
 
     def with_node_bridges(self) -> "Policy":
         """The same policy, whose ingress rules also admit the bridge addresses of the nodes in their ipBlocks."""
@@ -269,7 +300,8 @@ def _parse_ip_block(document: Mapping[str, Any], path: str) -> IpBlockPeer:
     for excepted in exceptions:
         if excepted.version != network.version:
             raise PolicyError(f"{path}.except: {excepted} is not of the same address family as {network}")
-    return IpBlockPeer(network, exceptions)
+    # Unlike other aliases, these are excepted before weave-npc has learned of any cluster.
+    return IpBlockPeer(network, exceptions).without_aliases((_ALIAS_SPACE,))
 
 
 def parse_cidr(text: object, path: str) -> Network:
