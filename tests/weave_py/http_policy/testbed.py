@@ -39,8 +39,8 @@ class Shop:
     """`client` (app=front) and `other` are on the first node, `server` (app=api) and `local` (front) on the second."""
 
     def __init__(self, cleanup: contextlib.ExitStack) -> None:
+        # The programs run in it. Only root may enter it, which must not stop the proxies.
         self.directory = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="weave-http-")))
-        # Only root may enter it, which must not stop the proxies.
         self.bed = bed = Testbed(f"hp{os.getpid()}-{next(_NUMBERS)}", self.directory, cleanup)
         self.api = weave_nodes.start_api_server(bed)
         self.api.objects.install(HTTP_POLICIES)
