@@ -74,6 +74,7 @@ class JoinedNodes:
             WEAVE_NO_FASTDP="",
             WEAVE_FLOW_CACHE="on" if number == 1 and uses_offload() else "off",
             IPALLOC_RANGE6="fd32::/64",
+            WEAVE_ROUTE_FROM="fd00::/8",
         )
 
     def start_pod(self, number: int, name: str, *, is_gateway: bool = False) -> Pod:

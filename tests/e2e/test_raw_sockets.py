@@ -78,13 +78,19 @@ class Mesh:
         wait_until("the frame arrives", lambda: self.delivers(*arguments, **options), TIMEOUT_S)
 
 
+# The guards must hold even for machines that may enter the mesh.
+_ROUTES_ALL = "--route-from=0.0.0.0/0"
+
+
 @contextlib.contextmanager
 def start_mesh(kind, *node_flags, without=()):
     secret = {} if kind in _WITHOUT_PASSWORD else {"password": "secret"}
     with create_cgroup() as cgroup, cluster(fastdp=True) as testbed:
-        testbed.start(PLAIN_HOST, [], *_FLAGS[kind], "--route-from=0.0.0.0/0", **secret)
+        testbed.start(PLAIN_HOST, [], *_FLAGS[kind], _ROUTES_ALL, **secret)
         with enter_cgroup(cgroup):
-            testbed.start(NODE, [PLAIN_HOST], *_FLAGS[kind], *node_flags, "--expect-npc", without=without, **secret)
+            testbed.start(
+                NODE, [PLAIN_HOST], *_FLAGS[kind], *node_flags, "--expect-npc", _ROUTES_ALL, without=without, **secret
+            )
         testbed.await_links({1: {2}, 2: {1}})
         containers = {number: testbed.container(number) for number in (1, 2)}
         for number in containers:
@@ -244,13 +250,13 @@ def test_guard_outlives_the_router_is_repaired_and_is_removed_from_a_plain_host(
         testbed, node = mesh.testbed, mesh.get_host(NODE)
         run(*inside(node, "nft", "flush", "ruleset"))
         run("ip", "-n", node, "link", "delete", "weave")
-        wait_until("the table is back", lambda: "bridge weave" in run(*inside(node, "nft", "list tables")), TIMEOUT_S)
+        wait_until("the table is back", lambda: "past tc" in run(*inside(node, "nft", "list ruleset")), TIMEOUT_S)
         assert not mesh.delivers(*flood)
         testbed.routers[NODE].stop()
         assert not mesh.delivers(*flood)
         testbed.start(NODE, [PLAIN_HOST], *_FLAGS["VXLAN"], password="secret")
         mesh.await_delivery(*flood)
-        assert "bridge weave" not in run(*inside(node, "nft", "list tables"))
+        assert "past tc" not in run(*inside(node, "nft", "list ruleset"))
 
 
 @_NEEDS_ESP

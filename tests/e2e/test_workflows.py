@@ -239,7 +239,7 @@ def test_w16_exposed_host_reaches_and_routes_to_containers() -> None:
     """An exposed host has a DNS name and routes for other hosts with NAT. `weave hide` undoes both."""
     subnet = "10.33.9.0/24"
     with cluster(ipam=RANGE, dns=True) as testbed:
-        testbed.start_all(2, "--ipalloc-default-subnet", "10.32.0.0/16")
+        testbed.start_all(2, "--ipalloc-default-subnet", "10.32.0.0/16", "--route-from", f"{testbed.address(3)}/32")
         testbed.await_links(mesh_links(2))
         router, host = testbed.routers[1], testbed.underlay.host(1).namespace
         far = testbed.attach(2)
@@ -359,7 +359,7 @@ def _names_address(router: Router) -> str:
 def test_w18_flushed_firewall_rules_are_restored() -> None:
     """The rules of an exposed host are back within 20 seconds."""
     with cluster(ipam=RANGE) as testbed:
-        testbed.start_all(2)
+        testbed.start_all(2, "--route-from", f"{testbed.address(3)}/32")
         testbed.await_links(mesh_links(2))
         host, far = testbed.underlay.host(1).namespace, testbed.attach(2)
         testbed.await_routes()

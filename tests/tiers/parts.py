@@ -105,6 +105,7 @@ _IN_GUESTS = {
     ),
     "revocation": ("tests/e2e/test_revocation.py", "fastdp weave_py/membership"),
     "senders": ("tests/e2e/test_local_senders.py tests/e2e/test_forged_frames.py", ""),
+    "balancers": ("tests/e2e/test_ipvs_clients.py", "weave_py/bridge"),
     "raw-sockets": ("tests/e2e/test_raw_sockets.py", ""),
     "policy": ("tests/weave_py/npc/test_ipvs.py tests/weave_py/npc/standalone/test_backends.py", ""),
     "other": (

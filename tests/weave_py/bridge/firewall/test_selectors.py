@@ -128,11 +128,16 @@ def test_verdicts_stay_during_an_upgrade_and_a_rollback(places, kind):
         expected = probes.list_delivered()
         assert {"router to 10.99.0.2 6784", "peer to fd99::1 6784", "pod to 10.32.0.3 6784"} <= expected
         assert expected.isdisjoint({"host to 10.99.0.2 6784", "peer to fd99::1 7001", "pod to 10.32.0.1 6784"})
+        # Unlike the release, a host refuses its mesh address and the mesh's sources to other machines.
+        strangers = ("peer as ", "peer to 10.32.0.1 ", "peer to fd32::1 ") if kind == "encrypted" else ()
+        left = (probe for probe in expected if " to 10.99.0.2 " not in probe and " to fd99::2 " not in probe)
+        closed = {probe for probe in left if probe.startswith(strangers)}
+        assert bool(closed) == bool(strangers)
         for source in (None, release, None):
             with subprocess.Popen(apply, cwd=source) as writer:
                 while writer.poll() is None:
-                    assert probes.list_delivered() == expected
-            assert (writer.returncode, probes.list_delivered()) == (0, expected)
+                    assert probes.list_delivered() | closed == expected
+            assert (writer.returncode, probes.list_delivered()) == (0, expected if source else expected - closed)
     # What the rollback leaves must not keep the release from deleting the chains that other settings do without.
     subprocess.run((*apply[:-1], _APPLY.format(COMMON)), cwd=release, check=True)
 
