@@ -1,7 +1,7 @@
 # Rollback to Weave Net 2.8 (docs/migrate.md). Save its manifest beside this file as weave-net.yaml. The patch adds
 # a weave_py init container, which converts the state and the node for Weave Net. Our rules for network policy stay
-# in force until Weave Net has written its own, and a further container then removes them.
-resources: [weave-net.yaml]
+# in force until Weave Net enforces the policies, and the DaemonSet of policy.yaml then removes them.
+resources: [weave-net.yaml, policy.yaml]
 images:
   - {name: weave-py, newName: weave-py, newTag: 0.4.0}
 patches:
@@ -44,13 +44,6 @@ patches:
                       export WEAVE_NO_FASTDP=1
                     fi
                     exec /home/weave/launch.sh
-              - name: weave-hand-back-policy
-                image: weave-py
-                command: [weave-kube, hand-back-policy]
-                readinessProbe:
-                  exec: {command: [sh, -c, "! nft --terse list table inet weave_npc >/dev/null"]}
-                  timeoutSeconds: 10
-                securityContext: {privileged: true}
             volumes:
               - {name: hand-back-netns, hostPath: {path: /run/netns, type: DirectoryOrCreate}}
               - {name: hand-back-cni-conf, hostPath: {path: /etc/cni/net.d, type: DirectoryOrCreate}}

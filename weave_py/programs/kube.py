@@ -35,7 +35,7 @@ _SUBCOMMANDS = {
         "kubernetes.reset", "run_reset", "remove weave from this node, after the DaemonSet was deleted"
     ),
     "hand-back-policy": _Subcommand(
-        "kubernetes.policy_hand_back", "run_policy_hand_back", "remove weave-npc's rules once Weave Net has started"
+        "kubernetes.policy_hand_back", "run_policy_hand_back", "remove weave-npc's rules once Weave Net has its own"
     ),
     "coredns": _Subcommand(
         "kubernetes.coredns", "run_coredns", "add or remove the Service weave-dns and its block in CoreDNS"

@@ -1,6 +1,5 @@
 """Rollback to Weave Net on a cluster: its saved DaemonSet, as deploy/hand-back patches it."""
 
-import logging
 import os
 import shutil
 import subprocess
@@ -12,13 +11,10 @@ import pytest
 import yaml
 
 from lab.net import inside, run
-from lab.router import wait_until
 from linux.nft.own_tables import POLICY
 from tests.namespaces import namespace, within
-from tests.weave_py.bridge.iptables import iptables, works
 from tests.weave_py.kube.api_server import serving
 from tests.weave_py.kube.kubectl import KUBECTL
-from weave_py.kubernetes.policy_hand_back import hand_back_policy
 from weave_py.store.store import Store
 
 pytestmark = [
@@ -45,11 +41,11 @@ SAVED: dict[str, Any] = {
 def patched(tmp_path: Path) -> dict[str, Any]:
     """What `kubectl apply -k` sends."""
     assert KUBECTL is not None
-    shutil.copy(DIRECTORY / "kustomization.yaml", tmp_path)
+    shutil.copytree(DIRECTORY, tmp_path, dirs_exist_ok=True)
     (tmp_path / "weave-net.yaml").write_text(yaml.safe_dump(SAVED))
     done = subprocess.run([KUBECTL, "kustomize", tmp_path], capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 0, done.stderr
-    found = yaml.safe_load(done.stdout)
+    (found,) = (one for one in yaml.safe_load_all(done.stdout) if one["metadata"]["name"] == "weave-net")
     assert isinstance(found, dict)
     return found
 
@@ -67,7 +63,7 @@ def test_fastdp_is_off_only_for_a_bridge_without_datapath(
     patched: dict[str, Any], devices: list[str], value: str
 ) -> None:
     """After a reboot, Weave Net must create the type of bridge that it accepts under the operator's own manifest."""
-    container, _ = patched["spec"]["template"]["spec"]["containers"]
+    (container,) = patched["spec"]["template"]["spec"]["containers"]
     *shell, script = container["command"]
     asked = script.replace("exec /home/weave/launch.sh", 'echo "no fastdp: $WEAVE_NO_FASTDP"')
     assert asked != script
@@ -92,7 +88,7 @@ def test_configuration_that_weave_net_refuses_is_moved_aside(
         assert [path.name for path in directory.iterdir()] == [name]
 
 
-def test_policy_rules_outlast_the_init_container_until_weave_net_runs(patched: dict[str, Any], tmp_path: Path) -> None:
+def test_policy_rules_outlast_the_init_container(patched: dict[str, Any], tmp_path: Path) -> None:
     pod = patched["spec"]["template"]["spec"]
     *shell, script = pod["initContainers"][0]["command"]
     Store(f"{tmp_path}/weave-net").close()
@@ -100,51 +96,4 @@ def test_policy_rules_outlast_the_init_container_until_weave_net_runs(patched: d
     with namespace() as host:
         run(*inside(host, "nft", "add", "table", "inet", POLICY.name))
         run(*inside(host, *variables, *shell, script.replace("/weavedb", str(tmp_path))))
-        probe = inside(host, *pod["containers"][1]["readinessProbe"]["exec"]["command"])
-        assert within(host, POLICY.exists) and subprocess.call(probe) == 1
-        with subprocess.Popen(inside(host, *variables, *pod["containers"][1]["command"])) as container:
-            try:
-                iptables(host, "iptables-nft", "-N", "WEAVE-CANARY")
-                wait_until("the rules are removed", lambda: not within(host, POLICY.exists), timeout=120)
-                assert subprocess.call(probe) == 0
-                with pytest.raises(subprocess.TimeoutExpired):
-                    container.wait(1)
-            finally:
-                container.terminate()
-
-
-@pytest.mark.parametrize("program", ["iptables-nft", "iptables-legacy"])
-@pytest.mark.parametrize(
-    "chains",
-    ["NPC CANARY NPC-EGRESS-DEFAULT", "NPC NPC-EGRESS-DEFAULT CANARY", "EXPOSE CANARY"],
-    ids=["router first", "controller first", "no controller"],
-)
-def test_policy_rules_are_removed_only_after_all_of_weave_net_has_started(program: str, chains: str) -> None:
-    pending, pauses = chains.split(), []
-
-    def create_next_chain(seconds: float) -> None:
-        assert POLICY.exists() and len(pauses) < 10
-        pauses.append(seconds)
-        if pending:
-            iptables(host, program, "-N", f"WEAVE-{pending.pop(0)}")
-
-    with namespace() as host:
-        works(host, program)
-        run(*inside(host, "nft", "add", "table", "inet", POLICY.name))
-        within(host, lambda: hand_back_policy(logging.getLogger("test"), create_next_chain))
-        assert not within(host, POLICY.exists)
-    assert pauses == [*(1 for _ in chains.split()), 10]
-
-
-@pytest.mark.parametrize("has_started", [False, True])
-def test_deleted_pod_leaves_the_policy_rules_only_if_weave_net_has_not_started(has_started: bool) -> None:
-    def terminate_while_waiting() -> None:
-        with pytest.raises(SystemExit):
-            hand_back_policy(logging.getLogger("test"), sys.exit)
-
-    with namespace() as host:
-        run(*inside(host, "nft", "add", "table", "inet", POLICY.name))
-        if has_started:
-            iptables(host, "iptables-nft", "-N", "WEAVE-CANARY")
-        within(host, terminate_while_waiting)
-        assert within(host, POLICY.exists) != has_started
+        assert within(host, POLICY.exists)

@@ -57,16 +57,17 @@ def _list_legacy_chains() -> Iterator[tuple[str, str, str]]:
 
 def list_weave_net_masqueraded() -> set[str] | None:
     """Return the networks that 2.8's `weave expose` masquerades; None if iptables does not show its chain."""
-    rules = _read_chain("nat", "WEAVE")
+    rules = read_chain("nat", "WEAVE")
     return set(re.findall(r"-A WEAVE -s (\S+) ! -d \1 -j MASQUERADE", rules)) if rules else None
 
 
 def list_weave_net_forwarded() -> set[str]:
     """Return the networks that 2.8's `weave expose` has opened, which it omits if there is a policy controller."""
-    return set(re.findall(r"-A WEAVE-EXPOSE -d (\S+) -j ACCEPT", _read_chain("filter", "WEAVE-EXPOSE")))
+    return set(re.findall(r"-A WEAVE-EXPOSE -d (\S+) -j ACCEPT", read_chain("filter", "WEAVE-EXPOSE")))
 
 
-def _read_chain(table: str, chain: str) -> str:
+def read_chain(table: str, chain: str) -> str:
+    """Return the rules of a chain in both backends, as `iptables -S` prints them; empty if neither has it."""
     rules = ""
     legacy = [program for program, name in _list_legacy_tables() if name == table]
     for program in filter(None, (*legacy, find_program("iptables-nft"))):
