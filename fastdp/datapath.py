@@ -83,7 +83,8 @@ class EbpfDataPath(VxlanDataPath):
             return None, self._encryption.problem
         try:
             served = [format_host(address) for address in self.kernel.maps["sources"].list_keys()]
-            return Ipsec(served, self.loop.call_later, self.log, self._needs_associations, self.kernel.ports), ""
+            ports, lifetime = self.kernel.ports, self._encryption.lifetime
+            return Ipsec(served, self.loop.call_later, self.log, self._needs_associations, ports, lifetime), ""
         except IpsecError as error:
             self.log.warning("encrypted links are carried over sleeve only: %s", error)
             return None, str(error)

@@ -36,6 +36,7 @@ _NOBODY = PeerName(0)
 # A trial survives some loss. Its packets begin with flags that neither VXLAN nor the rule for ESP in UDP accepts.
 _TRIAL_PACKETS, _TRIAL_FLAGS = 3, b"\x80"
 _CHECK_S = 10.0  # between two checks of the policies and rules
+_RENEWALS_PER_LIFETIME = 10
 
 
 class IpsecError(Exception):
@@ -110,7 +111,7 @@ class EspSession:
             self.ipsec.ensure_receiver(selector.local)
         spi = xfrm.allocate_spi(selector.remote, selector.local, REQID, esp.UDP_SPIS if in_udp else esp.PLAIN_SPIS)
         state = XfrmState(selector.remote, selector.local, spi, REQID, udp_port=selector.port if in_udp else 0)
-        xfrm.update_sa(state, esp.derive_key(self.key, nonce, self.ourself))
+        xfrm.update_sa(state._replace(lifetime=self.ipsec.lifetime), esp.derive_key(self.key, nonce, self.ourself))
         return state, esp.pack_key_message(nonce, spi)
 
     def _prune_inbound(self) -> None:
@@ -144,7 +145,8 @@ class EspSession:
         nonce, spi = esp.unpack_key_message(payload)
         udp_port = self.selector.port if self.supports_udp and spi in esp.UDP_SPIS else 0
         state = XfrmState(self.selector.local, self.selector.remote, spi, REQID, udp_port=udp_port)
-        self.ipsec.xfrm.add_sa(state, esp.derive_key(self.peer_key, nonce, self.peer))
+        key = esp.derive_key(self.peer_key, nonce, self.peer)
+        self.ipsec.xfrm.add_sa(state._replace(lifetime=self.ipsec.lifetime), key)
         return state
 
     @property
@@ -237,11 +239,16 @@ def find_esp_problem() -> str:
 
 
 class EncryptionPlan(NamedTuple):
-    """Whether links must be encrypted, except those to trusted addresses. `problem` is why the kernel cannot do it."""
+    """Whether links must be encrypted, except those to trusted addresses. `problem` is why the kernel cannot do it.
+
+    With a `lifetime`, associations end that many seconds after their last renewal, since a kernel without its router
+    learns of no revocation. The policies and rules stay, so nothing then passes in the clear.
+    """
 
     required: bool
     problem: str = ""
     is_trusted: Callable[[str], bool] = lambda address: False
+    lifetime: int = 0
 
 
 class Ipsec:
@@ -258,7 +265,9 @@ class Ipsec:
         log: logging.Logger,
         is_served: Callable[[str], bool] = lambda remote: False,
         ports: Iterable[int] = (),
+        lifetime: int = 0,
     ) -> None:
+        self.lifetime = lifetime
         self._is_served = is_served
         self._later = later
         self._log = log
@@ -273,6 +282,17 @@ class Ipsec:
             self._adopt_state(frozenset(served))
             self._ensure_rules()
         later(_CHECK_S, self._restore_state)
+        if lifetime:
+            self._renew_associations()
+
+    def _renew_associations(self) -> None:
+        self._later(self.lifetime / _RENEWALS_PER_LIFETIME, self._renew_associations)
+        try:
+            for state in self.xfrm.list_sas():
+                if state.reqid == REQID:
+                    self.xfrm.renew_sa(state, self.lifetime)
+        except XfrmError as error:
+            self._log.error("unable to renew the keys of encrypted links: %s", error)
 
     def _restore_state(self) -> None:
         """Restore policies and rules that other programs removed. A link that lost its associations rekeys itself."""

@@ -8,6 +8,7 @@ import errno
 import os
 import socket
 import struct
+import time
 from collections.abc import Iterator
 from enum import IntEnum
 from ipaddress import IPv4Address, ip_address
@@ -27,7 +28,7 @@ _ESP, _UDP = socket.IPPROTO_ESP, socket.IPPROTO_UDP
 _MODE_TRANSPORT, _STATE_ESN = 0, 128
 _REPLAY_WINDOW_PACKETS = 256
 _ALGORITHM, _ICV_BITS = b"rfc4106(gcm(aes))", 128
-_UNLIMITED_LIFETIME = struct.pack("=4Q4Q", *(4 * [2**64 - 1]), 0, 0, 0, 0)
+_ALGORITHM_KEY_BYTES = 36
 # SPIs below 256 are reserved.
 _ALL_SPIS = range(0x100, 1 << 32)
 _UDP_ENCAP, _UDP_ENCAP_ESPINUDP = 100, 2
@@ -41,6 +42,8 @@ _PORTS = struct.Struct(">HHHH")
 _ID = struct.Struct("=16s4sB3x")
 # selector, id, saddr, limits, bytes, packets, times, statistics, sequence, reqid, family, mode, window, flags.
 _STATE = struct.Struct(f"={_SELECTOR.size}s{_ID.size}s16s64s4Q5IHBBB7x")
+# The soft and the hard limit of bytes, of packets, of seconds since the addition, and of seconds since the first use.
+_LIMITS = struct.Struct("=8Q")
 _STATE_ID = struct.Struct("=16s4sHBx")
 _POLICY = struct.Struct(f"={_SELECTOR.size}s64s32xIIBBBB4x")
 _POLICY_ID = struct.Struct(f"={_SELECTOR.size}sIB3x")
@@ -70,7 +73,8 @@ class XfrmDirection(IntEnum):
 class XfrmState(NamedTuple):
     """The SA for packets from `source` to `target` with this SPI, and its counters. `reqid` identifies its owner.
 
-    With a `udp_port`, its packets are encapsulated in UDP (RFC 3948) from and to that port.
+    With a `udp_port`, its packets are encapsulated in UDP (RFC 3948) from and to that port. The kernel deletes it
+    `lifetime` seconds after the Unix time `added_at`; 0 means never.
     """
 
     source: str
@@ -82,6 +86,8 @@ class XfrmState(NamedTuple):
     replayed: int = 0
     integrity_failures: int = 0
     udp_port: int = 0
+    added_at: int = 0
+    lifetime: int = 0
 
 
 class XfrmPolicy(NamedTuple):
@@ -123,6 +129,14 @@ class Xfrm(Session):
         """Add an SA. Fails if one with the same target and SPI exists."""
         with _as_xfrm_error(f"unable to add the association {state.spi:08x}"):
             self.execute(_NEWSA, _encode_keyed_state(state, key), NLM_F_CREATE | NLM_F_EXCL)
+
+    def renew_sa(self, state: XfrmState, seconds: int) -> None:
+        """Let a listed SA expire this long from now, if it still exists. Its key and its counters stay."""
+        lifetime = max(0, int(time.time()) - state.added_at) + seconds
+        # The request needs a key, which the kernel ignores unless the SA has none yet.
+        request = _encode_keyed_state(state._replace(lifetime=lifetime), os.urandom(_ALGORITHM_KEY_BYTES))
+        with _as_xfrm_error(f"unable to renew the association {state.spi:08x}", missing_ok=True):
+            self.execute(_UPDSA, request)
 
     def delete_sa(self, state: XfrmState) -> None:
         """Delete an SA, if it exists."""
@@ -202,10 +216,12 @@ def _encode_state(state: XfrmState, flags: int = 0) -> bytes:
     family, source = _get_family(state.target), _encode_address(state.source)
     any_packet = _SELECTOR.pack(bytes(16), bytes(16), bytes(8), family, 0, 0, 0, 0, 0)
     xfrm_id = _ID.pack(_encode_address(state.target), state.spi.to_bytes(4, "big"), _ESP)
-    counters = (0,) * 8
-    return _STATE.pack(
-        any_packet, xfrm_id, source, _UNLIMITED_LIFETIME, *counters, state.reqid, family, _MODE_TRANSPORT, 0, flags
-    )
+    limits, counters = _encode_limits(state.lifetime), (0,) * 8
+    return _STATE.pack(any_packet, xfrm_id, source, limits, *counters, state.reqid, family, _MODE_TRANSPORT, 0, flags)
+
+
+def _encode_limits(lifetime: int) -> bytes:
+    return _LIMITS.pack(*(4 * [2**64 - 1]), 0, lifetime, 0, 0)
 
 
 def _encode_keyed_state(state: XfrmState, key: bytes) -> bytes:
@@ -219,15 +235,16 @@ def _encode_keyed_state(state: XfrmState, key: bytes) -> bytes:
 def _parse_state(payload: bytes) -> XfrmState:
     fields = _STATE.unpack_from(payload)
     target, spi, _ = _ID.unpack(fields[1])
-    byte_count, packets = fields[4:6]
+    byte_count, packets, added_at = fields[4:7]
     _window, replayed, failed, _sequence, reqid, family = fields[8:14]
     addresses = _decode_address(fields[2], family), _decode_address(target, family)
     _, _, port = _ENCAP.unpack_from(parse_attributes(payload, _STATE.size).get(_XFRMA_ENCAP, bytes(_ENCAP.size)))
-    return XfrmState(*addresses, decode_be(spi), reqid, byte_count, packets, replayed, failed, decode_be(port))
+    counters, lifetime = (byte_count, packets, replayed, failed), _LIMITS.unpack(fields[3])[5]
+    return XfrmState(*addresses, decode_be(spi), reqid, *counters, decode_be(port), added_at, lifetime)
 
 
 def _encode_policy(policy: XfrmPolicy) -> bytes:
-    return _POLICY.pack(_encode_selector(policy), _UNLIMITED_LIFETIME, 0, 0, policy.direction, 0, 0, 0)
+    return _POLICY.pack(_encode_selector(policy), _encode_limits(0), 0, 0, policy.direction, 0, 0, 0)
 
 
 def _encode_selector(policy: XfrmPolicy) -> bytes:

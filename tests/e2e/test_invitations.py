@@ -26,7 +26,7 @@ def test_used_token_admits_nobody_while_its_host_is_off(hosts: Hosts) -> None:
     replaced, line = invite(hub, "laptop"), invite(hub, "laptop")
     expect_refusal(thief, replaced, "was replaced")
     run_ok(hub, "weave launch --replace")
-    run_ok(laptop, f"{line} && weave stop")
+    assert "nine more minutes" in run_ok(laptop, f"{line} && script -qec 'weave stop' /dev/null")
     run_ok(hub, "weave launch --replace")
     expect_refusal(thief, line, "is used up")
     run_ok(laptop, line)

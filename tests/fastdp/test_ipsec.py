@@ -4,6 +4,7 @@ Needs a kernel with ESP: `script/test-guest`.
 """
 
 import logging
+import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
@@ -283,3 +284,29 @@ def test_trial_in_udp_arrives_without_changing_the_keys_of_traffic() -> None:
         wait_until("a packet arrives", lambda: receiver.ipsec.xfrm.get_sa(receiver.trial).packets, 20)
         assert receiver.close_trial()
         assert [within(name, lambda: (spis(), policies())) for name in (here, there)] == before
+
+
+def test_associations_expire_only_with_a_lifetime_and_without_renewal(
+    host: Callable[[Callable[[], None]], None],
+) -> None:
+    def list_ends() -> list[int]:
+        with Xfrm() as xfrm:
+            return [state.lifetime and state.added_at + state.lifetime for state in xfrm.list_sas()]
+
+    def work() -> None:
+        session(World().start(), 0x1111)
+        assert list_ends() == [0, 0]
+        world, started_at = World(), int(time.time())
+        session(ipsec := Ipsec([THERE], world.later, LOG, lambda remote: True, lifetime=600), 0x2222)
+        first = list_ends()
+        assert len(first) == 4 and all(started_at + 599 <= end <= time.time() + 601 for end in first)
+        wait_until("the clock advances", lambda: time.time() + 600 > max(first) + 2, 20)
+        world.until(60)
+        assert min(list_ends()) > max(first)
+        installed = policies()
+        for state in ipsec.xfrm.list_sas():
+            ipsec.xfrm.renew_sa(state, 1)
+        wait_until("the kernel deletes them", lambda: not spis(), 60)
+        assert policies() == installed
+
+    host(work)

@@ -10,7 +10,9 @@ from typing import TYPE_CHECKING
 from weave_py.bridge.find import find_bridge
 from weave_py.cli import lifecycle
 from weave_py.console.client import CliError, SynopsisError
+from weave_py.console.terminal import print_hint
 from weave_py.containers.commands import run_as_root
+from weave_py.store.last_start import read_record
 from weave_py.store.store import Store, StoreError
 
 if TYPE_CHECKING:
@@ -83,7 +85,10 @@ def stop(*, rollback: bool = False, db_prefix: str | None = None, keep_policy: b
     elif keep_policy:
         raise SynopsisError("--keep-policy needs --hand-back")
     else:
+        record = read_record(lifecycle.find_db_prefix()) if sys.stderr.isatty() else None
         lifecycle.stop_router()
+        if record and record.needs_key:
+            print_hint("With host keys, the kernel forwards for nine more minutes: start the router by then.")
     return 0
 
 

@@ -27,7 +27,7 @@ def test_security_associations_appear_in_ip_xfrm_and_are_removed(version: int) -
             with pytest.raises(XfrmError, match="c1234567"):
                 xfrm.add_sa(outward, KEY)
             assert {state.spi for state in xfrm.list_sas()} == {spi, 0xC1234567}
-            assert xfrm.get_sa(outward) == outward
+            assert xfrm.get_sa(outward)._replace(added_at=0) == outward
 
     with namespace() as name:
         within(name, work)
@@ -37,6 +37,25 @@ def test_security_associations_appear_in_ip_xfrm_and_are_removed(version: int) -
         assert "flag esn" in shown and "replay_window 256, bitmap-length 8" in shown and f"reqid {REQID}" in shown
         within(name, remove_ipsec_state)
         assert run("ip", "-n", name, "xfrm", "state") == ""
+
+
+@pytest.mark.parametrize("udp_port", [0, 6784])
+@pytest.mark.parametrize("version", [4, 6])
+def test_renewal_changes_only_the_lifetime_and_revives_nothing(version: int, udp_port: int) -> None:
+    def work() -> None:
+        with Xfrm() as xfrm:
+            xfrm.add_sa(XfrmState(*ENDS[version], 0x1234, REQID, udp_port=udp_port), KEY)
+            (before,) = xfrm.list_sas()
+            xfrm.renew_sa(before, 600)
+            (after,) = xfrm.list_sas()
+            assert after.lifetime >= 600 and after._replace(lifetime=0) == before
+            assert KEY.hex() in run("ip", "-n", name, "xfrm", "state")
+            xfrm.delete_sa(after)
+            xfrm.renew_sa(after, 600)
+            assert not xfrm.list_sas()
+
+    with namespace() as name:
+        within(name, work)
 
 
 @pytest.mark.parametrize("version", [4, 6])

@@ -13,6 +13,9 @@ from mesh.base.config import NO_PASSWORD
 from weave_py.bridge.vxlan.external import PREFIX
 from weave_py.config.settings import Settings
 
+# Enough for an upgrade, and the longest that the kernel of a stopped router serves a revoked host.
+_KEYED_LIFETIME_S = 600
+
 
 def plan_encryption(settings: Settings, log: logging.Logger) -> EncryptionPlan:
     """Decide whether the kernel encrypts frames. If it does not, remove the previous router's IPsec state."""
@@ -23,7 +26,8 @@ def plan_encryption(settings: Settings, log: logging.Logger) -> EncryptionPlan:
         return is_optional or any(ip_address(address) in subnet for subnet in settings.trusted_subnets)
 
     if settings.passwords and settings.fastdp:
-        return EncryptionPlan(True, ipsec.find_esp_problem(), is_trusted)
+        lifetime = _KEYED_LIFETIME_S if settings.requires_keys else 0
+        return EncryptionPlan(True, ipsec.find_esp_problem(), is_trusted, lifetime)
     discard_ipsec_state(log)
     return EncryptionPlan(False)
 
