@@ -117,8 +117,8 @@ def test_kinds_that_do_not_apply_are_refused() -> None:
     assert done.returncode == 2 and "none of the faults rotate-password applies" in done.stderr
 
 
-@pytest.mark.parametrize(("program", "code"), [("programs/weaver.py", 0), ("weaver.py", 0), ("other.py", 2)])
-def test_beside_build_accepts_checkouts_of_both_layouts_only(program: str, code: int, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("program", "code"), [("programs/weaver.py", 0), ("weaver.py", 2), ("other.py", 2)])
+def test_beside_build_accepts_checkouts_of_the_current_layout_only(program: str, code: int, tmp_path: Path) -> None:
     (tmp_path / "weave_py/programs").mkdir(parents=True)
     (tmp_path / "weave_py" / program).touch()
     done = run_chaos("--seed", "1", "--beside-build", str(tmp_path), "--plan")
