@@ -27,8 +27,8 @@ _RETRY_S, _PAUSE_S = 10.0, 1.0
 _TIMEOUT_S = 15.0
 _REFUSALS: dict[int, str] = {
     Status.UNKNOWN: "the invitation has expired, or was replaced or revoked: get a new one with 'weave invite {name}'",
-    Status.USED: "the invitation for {name} is used up: get a new one with 'weave invite', or if a stranger has used "
-    "it, expel that host with 'weave revoke'",
+    Status.USED: "the invitation for {name} is used up: unless your own hosts have used it, run 'weave revoke {name}'; "
+    "then get a new one with 'weave invite'",
 }
 _OBSTACLES: dict[int, str] = {
     Status.UNREACHABLE: "{address} does not reach the inviting host: start that host's router, and repeat this command",
