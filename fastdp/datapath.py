@@ -8,7 +8,7 @@ import asyncio
 import logging
 import os
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from math import inf
 
 from fastdp import maps
@@ -125,7 +125,7 @@ class EbpfDataPath(VxlanDataPath):
         if ":" in remote and not is_weave_py(params):
             raise OverlayError("the underlay is IPv6")
         if params.session_key is not None and self._ipsec is None:
-            raise OverlayError(f"encrypted without ESP: {self._ipsec_problem}")
+            raise OverlayError(f"encrypted without ESP: {self._ipsec_problem or 'this host has encryption turned off'}")
         if self.mtu > maps.MAX_MTU:
             raise OverlayError(f"the MTU {self.mtu} exceeds {maps.MAX_MTU}, the most that eBPF carries")
         if len(self._links) >= maps.MAX_HOPS:
@@ -163,13 +163,13 @@ class EbpfDataPath(VxlanDataPath):
         section["Limits"] = list(self.underlay.programs.limits) or None
         return {"Fastdp": section, "ESPProblem": self._ipsec_problem}
 
-    def set_passwords(self, passwords: Sequence[bytes]) -> None:
-        if passwords and not self._encryption.required:
+    def set_passwords(self, passwords: Sequence[bytes], holders: Collection[PeerName], *, encrypts: bool) -> None:
+        if encrypts and not self._encryption.required:
             self.underlay.stop_cleartext()
             # Unencrypted links continue until the mesh replaces their connections.
             self._encryption = self._encryption._replace(required=True, problem=find_esp_problem())
             self._ipsec, self._ipsec_problem = self._start_ipsec()
-        self._probes.set_passwords(passwords)
+        self._probes.set_passwords(passwords, holders)
 
     def set_mtu(self, mtu: int) -> None:
         super().set_mtu(mtu)

@@ -51,17 +51,17 @@ class KernelProbes:
         if self._timer is not None:
             self._timer.cancel()
 
-    def set_passwords(self, passwords: Collection[bytes]) -> None:
+    def set_passwords(self, passwords: Collection[bytes], holders: Collection[PeerName]) -> None:
         """Record the passwords that the router accepts, at its start and after each change.
 
-        A retained peer has no connection on which it could prove that it knows a new password.
+        A retained peer has no connection on which it could prove that it knows a new password. `holders` have done so.
         """
         hashes = b"".join(hashlib.blake2b(password).digest() for password in sorted(passwords))
         password_hash = hashlib.blake2b(hashes, digest_size=8).digest() if passwords else bytes(8)
         if self._passwords is None and password_hash != self._password_hash:
             self._table.retention.limit_to_grace()
         elif self._passwords is not None and self._passwords.difference(passwords):
-            self._table.retention.revoke_all()
+            self._table.retention.revoke_all(holders)
             self._table.on_outdated()
         self._passwords, self._password_hash = frozenset(passwords), password_hash
 

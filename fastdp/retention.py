@@ -5,7 +5,7 @@ is probed once a round along its own path, and stays while the peer's kernel ans
 router that was itself suspended expires nobody. Source: docs/protocol/vxlan.md, "Kernel probes".
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 
 from fastdp.timing import TIMING
@@ -42,12 +42,13 @@ class Retention:
         self._removed: set[PeerName] = set()
         # Peers that lose their connections for a withdrawn password leave the topology within these rounds.
         self._refusing_rounds = 0
+        self._exempt: frozenset[PeerName] = frozenset()
         # Receives each round's result (`mesh.topology.states.PeerStates.on_probe_round`).
         self.on_round: Callable[[Mapping[PeerName | None, bool]], None] = lambda retained: None
 
     def is_revoked(self, entry: RetainedEntry) -> bool:
         """Return whether the peer may have been excluded from the mesh."""
-        return self._refusing_rounds > 0 or entry.name in self._removed
+        return (self._refusing_rounds > 0 and entry.name not in self._exempt) or entry.name in self._removed
 
     def is_expired(self, entry: RetainedEntry) -> bool:
         expired = entry.silent_rounds >= SILENT_ROUNDS or entry.detour_rounds >= _DETOUR_ROUNDS
@@ -97,9 +98,9 @@ class Retention:
         """Allow retention again for a peer that has joined the mesh."""
         self._removed.discard(name)
 
-    def revoke_all(self) -> None:
-        """Retain no peer that is away now or leaves soon."""
-        self._refusing_rounds = SILENT_ROUNDS
+    def revoke_all(self, exempt: Collection[PeerName] = ()) -> None:
+        """Retain no peer that is away now or leaves soon, unless it is exempt."""
+        self._refusing_rounds, self._exempt = SILENT_ROUNDS, frozenset(exempt)
 
     def limit_to_grace(self) -> None:
         """Let the current entries end after the grace period, whether their peers answer or not."""

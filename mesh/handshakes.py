@@ -32,7 +32,7 @@ class HandshakeFactory:
     def __init__(
         self, config: MeshConfig, topology: Topology, entropy: Callable[[int], bytes], context: Context
     ) -> None:
-        self._config = config
+        self.config = config
         self._topology = topology
         self._entropy = entropy
         self._rng, self._timing = context.rng, context.timing
@@ -48,7 +48,7 @@ class HandshakeFactory:
         optional: bool,
     ) -> Handshake:
         """The handshake with a host. `attempt` is 0 if it dialled. With `optional`, it may end without encryption."""
-        config, ourself = self._config, self._topology.ourself
+        config, ourself = self.config, self._topology.ourself
         valid = tuple(filter(None, passwords))
         if valid and attempt:
             # Each attempt begins with another of the valid passwords, since the last one may have been refused.

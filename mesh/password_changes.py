@@ -2,7 +2,7 @@
 
 from collections.abc import Collection
 
-from mesh.base.errors import MeshError
+from mesh.base.errors import MeshError, RenegotiationError
 from mesh.base.names import PeerName
 from mesh.router import Router
 
@@ -32,6 +32,14 @@ def change_passwords(router: Router, passwords: tuple[bytes, ...], holders: Coll
                 connection.close(MeshError("the peer lacks the new password"))
                 continue
         connection.renew_key()
+
+
+def close_cleartext_connections(router: Router) -> None:
+    """Close the connections that rely on a subnet which is no longer trusted. They are dialled again at once."""
+    for connection in list(router.all_connections()):
+        is_cleartext = connection.session_key is not None and not connection.encrypted_overlay
+        if (is_cleartext or not connection.active) and not router.config.trusts(connection.remote[0]):
+            connection.close(RenegotiationError("reconnecting with encryption"))
 
 
 def encrypt_connections(router: Router) -> None:

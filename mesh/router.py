@@ -248,6 +248,10 @@ class Router:
         self.refusals[RefusalReason.CALLS_REFUSED] += not allowed
         return allowed
 
+    def reconfigure(self, config: MeshConfig) -> None:
+        """Use other trusted subnets or protocol versions for the next connections."""
+        self.config = self._handshakes.config = config
+
     def accepts_unencrypted(self) -> bool:
         return self.config.password_optional or NO_PASSWORD in self.passwords
 

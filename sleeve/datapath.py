@@ -4,7 +4,7 @@ import asyncio
 import logging
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from mesh.base.interfaces import SLOW_HEARTBEAT_S, ConnectionParams, OverlayError
@@ -85,7 +85,7 @@ class SleeveDataPath:
         cipher = {CIPHER_FEATURE: self.cipher} if self.cipher else {}
         return {MTU_FEATURE: str(self.mtu), ECN_FEATURE: "1", **cipher}
 
-    def set_passwords(self, passwords: Sequence[bytes]) -> None:
+    def set_passwords(self, passwords: Sequence[bytes], holders: Collection[PeerName], *, encrypts: bool) -> None:
         """Do nothing: sleeve uses only the session keys of its connections."""
 
     def drop_peer(self, name: PeerName) -> None:

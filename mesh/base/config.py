@@ -54,6 +54,10 @@ class MeshConfig(NamedTuple):
     def is_at_limit(self, connections: int) -> bool:
         return 0 < self.conn_limit <= connections
 
+    @property
+    def trusts_all(self) -> bool:
+        return any(subnet.version == 4 and not subnet.prefixlen for subnet in self.trusted_subnets)
+
     def trusts(self, host: str) -> bool:
         """Whether a host is in one of the trusted subnets."""
         try:

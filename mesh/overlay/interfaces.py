@@ -145,8 +145,11 @@ class DataPath(Protocol):
     def report(self) -> Mapping[str, object]:
         """Return the data path's sections of the report's `Router`, by key."""
 
-    def set_passwords(self, passwords: Sequence[bytes]) -> None:
-        """Accept these mesh passwords from now on. Session keys arrive through the forwarders instead."""
+    def set_passwords(self, passwords: Sequence[bytes], holders: Collection[PeerName], *, encrypts: bool) -> None:
+        """Accept these mesh passwords from now on, and with `encrypts` prepare for encrypted frames.
+
+        `holders` are the peers that have proved the first password. Session keys arrive through the forwarders.
+        """
 
     def drop_peer(self, name: PeerName) -> None:
         """Release whatever outlives the connection to a peer, because the peer was removed from the mesh."""

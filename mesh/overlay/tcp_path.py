@@ -6,7 +6,7 @@ heartbeats, so frames are dropped rather than queued when it is behind. Source: 
 """
 
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from enum import IntEnum, IntFlag
 from typing import NamedTuple, Protocol
 
@@ -306,7 +306,7 @@ class TcpDataPath:
     def report(self) -> Mapping[str, object]:
         return {"TCPFallback": dict(sorted(self.counts.items()))}
 
-    def set_passwords(self, passwords: Sequence[bytes]) -> None:
+    def set_passwords(self, passwords: Sequence[bytes], holders: Collection[PeerName], *, encrypts: bool) -> None:
         """Do nothing: the data path has no keys of its own."""
 
     def drop_peer(self, name: PeerName) -> None:

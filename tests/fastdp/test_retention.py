@@ -28,6 +28,13 @@ def test_answer_of_another_peer_with_the_same_short_id_prolongs_nothing(name, si
     assert retention.entries[SHORT_ID].silent_rounds == silent_rounds
 
 
+def test_withdrawn_password_spares_the_peers_that_have_the_new_one():
+    retention = Retention()
+    retention.revoke_all([PEER])
+    entries = (RetainedEntry(name, frozenset()) for name in (PEER, PeerName(2), None))
+    assert list(map(retention.is_revoked, entries)) == [False, True, True]
+
+
 def test_withdrawn_password_revokes_entries_for_exactly_the_grace_period():
     retention, revoked = Retention(), []
     retention.revoke_all()

@@ -10,7 +10,7 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from weave_py.arguments.fields import RefusedValueError
+from weave_py.arguments.fields import InvalidValueError, RefusedValueError
 from weave_py.config.flags import CUMULATIVE_FLAGS, FLAGS, ConfigError, FlagError, Flags
 from weave_py.config.host_config import FLAGS_VARIABLE, HostConfig, read_host_config, rename_old_flag
 from weave_py.config.settings import KEEP_PEERS_VARIABLE, Settings, SettingsError
@@ -38,6 +38,8 @@ class RouterCommand:
             config = read_host_config(environment)
         configured = _parse_flags(config.list_arguments({}), f"{_PROGRAM}: {config.path}")
         given = _parse_flags(list(map(rename_old_flag, arguments)), _PROGRAM)
+        with _report_config_error():
+            given.read_optional_variable(environment)
         _drop_overridden(configured, given, environment)
         for flag, suffix in _PATH_FLAGS.items():
             if path := given.texts.get(flag):
@@ -63,7 +65,7 @@ class RouterCommand:
 def _report_config_error() -> Iterator[None]:
     try:
         yield
-    except ConfigError as error:
+    except (ConfigError, InvalidValueError) as error:
         raise CliError(f"{_PROGRAM}: {error}") from None
 
 
@@ -147,6 +149,7 @@ def _check_settings(arguments: Sequence[str], environment: Mapping[str, str]) ->
         password_file = Path("/", flags.password_file)
         is_readable_twice = not os.path.exists(password_file) or os.path.isfile(password_file)
         Settings(arguments, environment, password_file=str(password_file) if is_readable_twice else "")
+        flags.read_optional_variable(environment)
     except FlagError as error:
         error.reason = _explain_variable(error.__cause__, environment) or error.reason
         raise CliError(error.describe(_PROGRAM, plain=True)) from None

@@ -10,11 +10,12 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from mesh.base.config import DEFAULT_CONNECTION_LIMIT, DEFAULT_PORT
-from weave_py.arguments.fields import Flag, FlagSet, RefusedValueError, one_of
+from weave_py.arguments.fields import Flag, FlagSet, InvalidValueError, RefusedValueError, one_of
 from weave_py.arguments.parser import MissingValueError, Other, Syntax, scan_arguments
 from weave_py.config import values
 from weave_py.config.values import parse_count, parse_duration, parse_list, parse_negated_switch, parse_switch
 
+OPTIONAL_VARIABLE = "WEAVE_PASSWORD_OPTIONAL"
 _REDACTED = "<redacted>"
 _MAX_INTEGER_DIGITS = 20
 
@@ -34,7 +35,7 @@ class MeshFlags(FlagSet):
     password = Flag("--password", str, "password of the mesh; a file or the variable keeps it out of the shell history",
         "text", example="s3cret", variable="WEAVE_PASSWORD")
     password_optional = Flag("--password-optional", parse_switch,
-        "accept peers without a password, to migrate to or from encryption; also permits a start without one")
+        "let everybody join without a password, unencrypted; a router that is given none then has none")
     key_file = Flag("--key-file", str, "this host's key, which 'weave join' writes; peers must then prove theirs",
         "file", example="/etc/weave/host-key")
     keys_optional = Flag("--keys-optional", parse_switch,
@@ -292,6 +293,14 @@ class Flags(MeshFlags, FrameFlags, AddressFlags, DnsFlags, ApiFlags, DockerFlags
         """The given values by flag name without dashes, sorted, with secrets redacted."""
         texts = self.texts | {secret: _REDACTED for secret in (Flags.password, Flags.token) if secret in self.texts}
         return dict(sorted((flag.name.lstrip("-"), text) for flag, text in texts.items()))
+
+    def read_optional_variable(self, environment: Mapping[str, str]) -> None:
+        """Let the variable stand for `--password-optional`, unless that is given. Raises InvalidValueError."""
+        if (text := environment.get(OPTIONAL_VARIABLE)) and Flags.password_optional not in self.texts:
+            if text not in values.BOOLEANS:
+                raise InvalidValueError(f"{OPTIONAL_VARIABLE}: expected 1 or 0, got {text!r}")
+            if parse_switch(text):
+                self.texts[Flags.password_optional], self.password_optional = "true", True
 
     @property
     def requires_keys(self) -> bool:

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from mesh.base.text import decode_text
 from weave_py.config.environment_file import Statement, scan_statements, split_words
-from weave_py.config.flags import FLAGS, ConfigError, Flags
+from weave_py.config.flags import FLAGS, OPTIONAL_VARIABLE, ConfigError, Flags
 from weave_py.config.variables import VARIABLES
 
 FLAGS_VARIABLE, PEERS_VARIABLE = "WEAVE_FLAGS", "PEERS"
@@ -186,6 +186,8 @@ def _mentions_password(assignment: Statement) -> bool:
     """Return whether the typed text has the word "password", even misspelt, or the name has a synonym of it."""
     if assignment.name == Flags.password.variable:
         return bool(assignment.decode_value())
+    if assignment.name == OPTIONAL_VARIABLE:
+        return False
     words = re.findall("[a-z]+", _WITHOUT_PASSWORD.sub("", assignment.text).lower())
     # A stray character splits the word in two.
     candidates = [*words, *map("".join, pairwise(words))]

@@ -23,6 +23,7 @@ EXIT_USAGE = 125
 KEEP_PEERS_VARIABLE = "WEAVE_KEEP_PEERS"
 # Characters that word processors and web pages substitute for '--'.
 _TYPOGRAPHIC_DASHES = ("\u2013", "\u2014", "\u2212")
+_ALL_NETWORKS = "0.0.0.0/0,::/0"
 _DEFAULT_DOCKER_BRIDGE = "docker0"
 # Paths that exist where Docker is installed, even while its engine does not run.
 _DOCKER_PATHS = ("/var/run/docker.sock", "/run/docker", "/var/lib/docker/network")
@@ -57,6 +58,8 @@ class Settings(Flags):
     dns_address: tuple[str, int] | None = None
     # The public key that must have certified every peer, once `--key-file` has been read.
     required_authority = b""
+    # Whether the password only authenticates peers, and frames stay in the clear.
+    is_cleartext = False
 
     def __init__(
         self, arguments: Sequence[str], environment: Mapping[str, str] = os.environ, *, password_file: str | None = None
@@ -68,6 +71,7 @@ class Settings(Flags):
         self.peers = tuple(normalize_peers(self.operands))
         self.keeps_peers = self.host_config or bool(environment.get(KEEP_PEERS_VARIABLE))
         try:
+            self.read_optional_variable(environment)
             self._check_combinations()
             self._derive_values(environment)
             self._check_key_flags()
@@ -147,6 +151,17 @@ class Settings(Flags):
         # Protocol version 1 sends peer names before the password is proved.
         if self.passwords and Flags.min_protocol_version not in self.texts:
             self.min_protocol_version = 2
+
+    def set_cleartext(self, is_cleartext: bool) -> None:
+        """Let a password only authenticate peers, by trusting all networks. Call it again after a first password."""
+        self.is_cleartext = is_cleartext
+        text = _ALL_NETWORKS if is_cleartext and self.passwords else self.texts.get(Flags.trusted_subnets, "")
+        self.trusted_subnets = Flags.trusted_subnets.parse_value(text)
+
+    @property
+    def encrypts(self) -> bool:
+        """Whether the data paths must be able to encrypt frames."""
+        return bool(self.passwords) and not self.is_cleartext
 
     def _validate_flags(self, flags: Iterable[Flag[Any]]) -> None:
         for flag in flags:

@@ -16,6 +16,7 @@ class Variable(NamedTuple):
 VARIABLES = (
     Variable("WEAVE_CONFIG", "weave launch, weaver --host-config", "the host's configuration",
              "/etc/default/weave", "/srv/weave/config"),
+    Variable("WEAVE_PASSWORD_OPTIONAL", "weave launch, weaver, weave-kube", "1: as --password-optional"),
     Variable("WEAVE_RUN_DIR", "weave", "directory of the router's pid file and unix socket",
              "/run/weave", "/run/weave-test"),
     Variable("WEAVE_LOG_DIR", "weave launch", "directory of weaver.log", "/var/log/weave", "/var/log"),

@@ -186,7 +186,7 @@ def create_core(
     )
     start_check = StartCheck(readiness.has_ring, parts.policy_client() if parts.policy_client else None)
     list_members = dict if ipam is None else ipam.list_owners
-    passwords = Passwords(router, prepared.passwords, settings, datapaths.set_passwords, list_members)
+    passwords = Passwords(router, prepared.passwords, settings, datapaths, list_members)
     return Core(
         settings, prepared.on_kubernetes, plan.is_node, log, daemon, store, mesh, peers, passwords, prepared.host,
         host_model, datapaths, raw_sockets, exposure, bindings, ipam, names, endpoints, anti_entropy, doctor, readiness,

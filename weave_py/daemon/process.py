@@ -99,7 +99,7 @@ def run_router(
             features.append(move.create_components)
         host = datapath_setup.prepare_host_datapath(settings, name, tap, log, preloaded, default_mtu)
         log.info("Bridge type is bridge")
-        if settings.passwords:
+        if settings.encrypts:
             log.info("Communication between peers via untrusted networks is encrypted.")
         else:
             log.info("Communication between peers is unencrypted.")

@@ -2,47 +2,67 @@
 
 import os
 from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING
 
 from mesh.base.names import PeerName
+from mesh.password_changes import close_cleartext_connections
 from mesh.password_rotation import PasswordRotation
 from mesh.router import Router
 from weave_py.config.settings import Settings
 from weave_py.http.messages import HttpRoutes
 from weave_py.links import password_routes
+from weave_py.links.datapaths.assembly import DataPaths
 from weave_py.runtime.component import Component, Detail, OpenChannel, Report
 from weave_py.store.passwords import PasswordFile
 
+if TYPE_CHECKING:
+    from weave_py.runtime.report_types import ListenerReport
+
 
 class Passwords(Component):
-    """`set_passwords` is called with the valid passwords. `list_members` includes unreachable peers."""
+    """The router's passwords. `list_members` includes unreachable peers."""
 
     def __init__(
         self,
         router: Router,
         stored: PasswordFile,
         settings: Settings,
-        set_passwords: Callable[[Sequence[bytes]], None],
+        datapaths: DataPaths,
         list_members: Callable[[], Mapping[PeerName, str]],
     ) -> None:
-        def change_passwords(passwords: Sequence[bytes]) -> None:
-            stored.keep(passwords)
-            set_passwords(passwords)
-            if not router.passwords:
-                settings.set_passwords(tuple(passwords))
-                router.config = router.config._replace(min_protocol_version=settings.min_protocol_version)
-
         self.router = router
         self.stored = stored
         # Lines about a password that is valid but probably a mistake.
         self.remarks = settings.remarks
-        self._host = settings.host
-        self.rotation = PasswordRotation(router, change_passwords, os.urandom, list_members)
+        self._settings = settings
+        self._datapaths = datapaths
+        self.rotation = PasswordRotation(router, self._change_passwords, os.urandom, list_members)
         stored.record_use(router.passwords)
         # A member could give each host another password, and so split the mesh before its own revocation arrives.
         self._rotates = not settings.requires_keys
         # The kernel retains the previous router's peers only if they had to prove the same.
         authority = settings.required_authority
-        set_passwords((*router.passwords, authority) if authority else router.passwords)
+        proofs = (*router.passwords, authority) if authority else router.passwords
+        datapaths.set_passwords(proofs, (), encrypts=settings.encrypts)
+
+    def _change_passwords(self, passwords: Sequence[bytes]) -> None:
+        self.stored.keep(passwords)
+        self._settings.set_passwords(tuple(passwords))
+        self._apply_settings(is_cleartext=self._settings.is_cleartext)
+
+    def encrypt_frames(self) -> None:
+        """Encrypt the frames of a router whose password has only authenticated its peers."""
+        self._apply_settings(is_cleartext=False)
+        close_cleartext_connections(self.router)
+
+    def _apply_settings(self, *, is_cleartext: bool) -> None:
+        settings = self._settings
+        settings.set_cleartext(is_cleartext)
+        # The router still has the previous passwords, to which the peers' proofs refer.
+        holders = self.rotation.holders() if self.router.passwords[:1] == settings.passwords[:1] else ()
+        self._datapaths.set_passwords(settings.passwords, holders, encrypts=settings.encrypts)
+        version, subnets = settings.min_protocol_version, settings.trusted_subnets
+        self.router.reconfigure(self.router.config._replace(min_protocol_version=version, trusted_subnets=subnets))
 
     def open_channels(self, open_channel: OpenChannel) -> None:
         if self._rotates:
@@ -55,5 +75,11 @@ class Passwords(Component):
             password_routes.add_refusals(routes)
 
     def report(self, detail: Detail) -> Report:
-        is_required = bool(self.router.passwords) and not self.router.config.password_optional
-        return {"Remarks": list(self.remarks), "Listener": {"Host": self._host, "RequiresPassword": is_required}}
+        is_open = self.router.config.password_optional
+        listener: ListenerReport = {
+            "Host": self._settings.host,
+            "RequiresPassword": bool(self.router.passwords) and not is_open,
+            "IsOpen": is_open,
+            "EncryptsFrames": self._settings.encrypts,
+        }
+        return {"Remarks": list(self.remarks), "Listener": listener}

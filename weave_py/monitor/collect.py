@@ -126,7 +126,7 @@ class StateCollector:
     def describe_encryption(self) -> str:
         """Return `enabled`, `disabled`, or `optional` while unencrypted connections are accepted too."""
         router = self._sources.service.router
-        if not router.passwords:
+        if not router.passwords or router.config.trusts_all:
             return "disabled"
         return "optional" if router.accepts_unencrypted() else "enabled"
 

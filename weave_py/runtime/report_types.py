@@ -423,6 +423,8 @@ class ClusterSetReport(TypedDict):
 class ListenerReport(TypedDict):
     Host: str  # empty: all addresses
     RequiresPassword: bool
+    IsOpen: bool  # everybody may join without a password
+    EncryptsFrames: bool  # apart from those within the trusted subnets
 
 
 class HostKeysReport(TypedDict):

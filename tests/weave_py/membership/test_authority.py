@@ -126,10 +126,10 @@ def test_required_keys_exclude_flags_that_need_no_proof(flag):
 def test_data_paths_see_required_keys_as_a_change_of_passwords(path, is_optional):
     """Otherwise the kernel would retain a host without a key for as long as that host's router is stopped."""
     write_key_file(key_file := path.with_name("host-key"), issue(path, "laptop"))
-    settings, calls = Settings(["--password=x", f"--key-file={key_file}", f"--keys-optional={is_optional}"], {}), []
+    settings, paths = Settings(["--password=x", f"--key-file={key_file}", f"--keys-optional={is_optional}"], {}), Mock()
     prepare_components(settings)
-    Passwords(Mock(passwords=settings.passwords), Mock(), settings, calls.append, dict)
-    assert (calls == [(b"x",)]) == is_optional
+    Passwords(Mock(passwords=settings.passwords), Mock(), settings, paths, dict)
+    assert (paths.set_passwords.call_args.args[0] == (b"x",)) == is_optional
 
 
 def test_key_needs_a_password():

@@ -11,7 +11,7 @@ import contextlib
 import logging
 import socket
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -194,10 +194,10 @@ class DataPaths:
     def list_vxlan_ports(self) -> set[int]:
         return {port for path in self._vxlan for port in path.list_ports()}
 
-    def set_passwords(self, passwords: Sequence[bytes]) -> None:
+    def set_passwords(self, passwords: Sequence[bytes], holders: Collection[PeerName], *, encrypts: bool) -> None:
         """Accept these passwords from now on."""
         for path in self._paths:
-            path.set_passwords(passwords)
+            path.set_passwords(passwords, holders, encrypts=encrypts)
 
     def drop_peer(self, name: PeerName) -> None:
         """Stop forwarding to a peer that was removed from the mesh (`weave rmpeer`)."""

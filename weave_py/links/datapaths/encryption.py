@@ -25,7 +25,7 @@ def plan_encryption(settings: Settings, log: logging.Logger) -> EncryptionPlan:
     def is_trusted(address: str) -> bool:
         return is_optional or any(ip_address(address) in subnet for subnet in settings.trusted_subnets)
 
-    if settings.passwords and settings.fastdp:
+    if settings.encrypts and settings.fastdp:
         lifetime = _KEYED_LIFETIME_S if settings.requires_keys else 0
         return EncryptionPlan(True, ipsec.find_esp_problem(), is_trusted, lifetime)
     discard_ipsec_state(log)

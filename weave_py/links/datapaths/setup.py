@@ -160,7 +160,7 @@ def _set_up_best_path(
     preloaded: LoadedPrograms | None,
     default_mtu: int,
 ) -> HostDatapath:
-    encrypted = bool(settings.passwords) or has_ipsec_state()
+    encrypted = settings.encrypts or has_ipsec_state()
     if encrypted and not settings.fastdp:
         # The previous router's frames would leave unencrypted as soon as the IPsec state is removed.
         remove_devices(settings.bridge)

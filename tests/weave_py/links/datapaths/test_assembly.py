@@ -66,7 +66,7 @@ class PigeonPath(FakePath):
     def report(self):
         return {"Pigeon": {"Birds": 3}}
 
-    def set_passwords(self, passwords):
+    def set_passwords(self, passwords, holders, *, encrypts):
         self.calls.append(("passwords", passwords))
 
     def drop_peer(self, name):
@@ -115,7 +115,7 @@ def test_further_data_path_is_announced_selected_reported_and_closed(flags, over
             pigeon.revision += 1
             assert datapaths.revision != revision
 
-            datapaths.set_passwords([b"secret"])
+            datapaths.set_passwords([b"secret"], (), encrypts=True)
             datapaths.drop_peer(NEIGHBOUR)
         finally:
             datapaths.close()
