@@ -41,6 +41,11 @@ def peer_name(number: int) -> str:
     return f"0a:00:00:00:{number >> 8:02x}:{number & 0xFF:02x}"
 
 
+def select_open_mesh(flags: Sequence[str]) -> list[str]:
+    """Return the flag for a mesh without a password, unless these flags decide on the password."""
+    return [] if any(flag.startswith("--password") for flag in flags) else ["--password-optional"]
+
+
 @dataclass(frozen=True, slots=True)
 class Response:
     """A response of the HTTP API."""
@@ -55,7 +60,8 @@ class Router:
 
     `foreign` is the path of another router program, and `build` the directory of another build of weave_py. `ipam` is
     the allocation range; without one, IPAM is off. Without `fastdp` only sleeve is used. `without` lists the
-    capabilities that are dropped from the process.
+    capabilities that are dropped from the process. With the `password` None the mesh is open, and with an empty one the
+    router's defaults apply.
     """
 
     host: Host
@@ -88,7 +94,15 @@ class Router:
     def start(self, peers: Sequence[str], *flags: str) -> None:
         """Start the router with these peers and additional flags, without waiting for it."""
         self.directory.mkdir(parents=True, exist_ok=True)
-        command = [*inside(self.host.namespace), *self._program(), *self.flags(), *self._isolate_root(), *flags, *peers]
+        command = [
+            *inside(self.host.namespace),
+            *self._program(),
+            *self.flags(),
+            *self._isolate_root(),
+            *self._open_mesh(flags),
+            *flags,
+            *peers,
+        ]
         environment = {**os.environ, "CHECKPOINT_DISABLE": "1", "WEAVE_PASSWORD": self.password or ""}
         if self.build is not None:
             environment["PYTHONPATH"] = os.pathsep.join(filter(None, (str(self.build), environment.get("PYTHONPATH"))))
@@ -105,7 +119,11 @@ class Router:
 
     def launch(self, peers: Sequence[str], *flags: str) -> None:
         """Start the router as an operator does, with `weave launch`, which waits until the API responds."""
-        self.launched = int(self.weave("launch", *self.flags(), *self._isolate_root(), *flags, *peers))
+        own_flags = *self.flags(), *self._isolate_root(), *self._open_mesh(flags)
+        self.launched = int(self.weave("launch", *own_flags, *flags, *peers))
+
+    def _open_mesh(self, flags: Sequence[str]) -> list[str]:
+        return select_open_mesh(flags) if self.password is None and self.foreign is None else []
 
     def _isolate_root(self) -> list[str]:
         """Create this host's own root directory, and return the flags that isolate the router from the machine's files.

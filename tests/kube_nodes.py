@@ -47,6 +47,8 @@ def start_node(
         "WEAVE_NO_FASTDP": "1",
         "EXPECT_NPC": "0",
         "EXTRA_ARGS": f"--name {peer_name(number)}",
+        # A test that sets neither a password nor its Secret has an open mesh.
+        "WEAVE_PASSWORD_OPTIONAL": "" if any(name.startswith("WEAVE_PASSWORD") for name in environment) else "1",
         **read_offload_settings(),
         **environment,
     }

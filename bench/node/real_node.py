@@ -75,7 +75,7 @@ class RealNode:
         common |= {"IPALLOC_RANGE": str(POD_RANGE), "IPALLOC_RANGE6": str(POD_RANGE6) if dual_stack else ""}
         router = {"WEAVE_KUBE_API": url, "HOST_ROOT": str(_STATE), "DB_PREFIX": str(_STATE / "router")}
         router["IPALLOC_INIT"] = "seed=" + ",".join(map(peer_name, range(1, nodes + 1)))
-        router["EXTRA_ARGS"] = f"--name {peer_name(REAL_NODE)}"
+        router["EXTRA_ARGS"] = f"--name {peer_name(REAL_NODE)} --password-optional"
         npc = {"EXTRA_ARGS": f"--api-server {url}", "WEAVE_FLOW_HISTORY": str(_STATE / "npc/flows.jsonl.gz")}
         defaults = _read_variables(build)
         self.router = Program("kube", directory, defaults["weave"] | common | router, profiles=profiles)

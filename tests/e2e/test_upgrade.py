@@ -78,7 +78,7 @@ class Mesh:
             host, directory = testbed.underlay.host(number), testbed.directory / f"h{number}"
             # The flow cache needs this qdisc, and Linux drops an interface's outgoing packets while it adds one.
             run("tc", "-n", host.namespace, "qdisc", "add", "dev", "eth0", "clsact")
-            settings = {"password": password, "ipam": RANGE, "dns": True, "fastdp": testbed.fastdp}
+            settings = {"password": password or "", "ipam": RANGE, "dns": True, "fastdp": testbed.fastdp}
             testbed.routers[number] = ReleaseRouter(host, directory, build=build, **settings)
             testbed.routers[number].launch([testbed.address(other) for other in HOSTS if other != number])
         self.await_convergence()

@@ -63,7 +63,7 @@ _PATTERNS = (
     ("host-keys", _in("e2e", "host_keys revocation"), "mesh weave_py/membership"),
     ("outages", _in("e2e", "absent_router return healing failover"), "mesh fastdp"),
     ("sites", _in("e2e", "sites") + _in("", "docs_sites"), "mesh"),
-    ("upgrade", _in("e2e", "upgrade replace lost_password host_import"), f"weave_py/daemon {_DATA_PATHS} {_STATE}"),
+    ("upgrade", _in("e2e", "upgrade replace default_password host_import"), f"weave_py/daemon {_DATA_PATHS} {_STATE}"),
     ("reboots", _in("e2e", "reboots"), "weave_py/cli weave_py/config weave_py/docker weave_py/names examples/compose"),
     ("joining", _in("e2e", "join invitations first_mesh"), "weave_py/membership weave_py/invitations"),
     ("state", _in("e2e", "state* restore name_* dns_address workflows"), f"dns weave_py/names {_STATE}"),

@@ -93,7 +93,7 @@ def _explain_write_error(error: OSError) -> CliError:
 
 
 def _start_router(flags: "Flags", environment: dict[str, str], log_path: Path, *, replacing: bool) -> int:
-    from weave_py.store.last_start import keep_record
+    from weave_py.store.last_start import GENERATED, has_state, keep_record
     from weave_py.store.store import default_prefix
 
     address, previous_pid = flags.http_address, read_router_pid()
@@ -103,6 +103,7 @@ def _start_router(flags: "Flags", environment: dict[str, str], log_path: Path, *
         from weave_py.cli.replacement import check_replacement
 
         check_replacement(flags, environment, db_prefix)
+    had_state = has_state(db_prefix)
     previous_start = _check_previous_start(flags, environment, db_prefix, log_path)
     if replacing:
         environment["WEAVE_REPLACE"] = "1"
@@ -127,6 +128,8 @@ def _start_router(flags: "Flags", environment: dict[str, str], log_path: Path, *
         raise
     finally:
         _print_differences(previous_start, db_prefix)
+    if not (had_state or flags.password_optional or _has_password(flags, environment)):
+        print(f"{GENERATED}.", file=sys.stderr)
     _print_blocking_chains(flags.bridge)
     _print_failed_join(address)
     # The router may be restarting under a new name.
@@ -148,13 +151,16 @@ def _check_previous_start(
     from weave_py.store import last_start
 
     previous = find_previous_start(db_prefix, log_path, find_default_log())
-    has_password = bool(flags.password or flags.password_file or environment.get("WEAVE_PASSWORD"))
     try:
-        if not last_start.verify_encryption(flags, db_prefix, previous, has_password=has_password):
+        if not last_start.verify_encryption(flags, db_prefix, previous, has_password=_has_password(flags, environment)):
             print(f"WARNING: {last_start.UNVERIFIED}: {last_start.UNVERIFIED_REMEDY}.", file=sys.stderr)
     except SettingsError as error:
         raise CliError(f"weave launch: {error}") from None
     return previous
+
+
+def _has_password(flags: "Flags", environment: Mapping[str, str]) -> bool:
+    return bool(flags.password or flags.password_file or environment.get("WEAVE_PASSWORD"))
 
 
 def _print_differences(previous: "StartRecord | None", db_prefix: str) -> None:

@@ -12,6 +12,8 @@ from typing import NamedTuple
 
 from mesh.base.text import decode_text
 
+_RANDOM_BYTES = 24
+
 
 class PasswordError(Exception):
     """There is no usable password; the text is one line."""
@@ -25,6 +27,11 @@ class GivenPasswords(NamedTuple):
 
     def __repr__(self) -> str:
         return f"GivenPasswords(remarks={self.remarks!r})"
+
+
+def generate_password() -> bytes:
+    """Return a random password that needs no quotes in a shell or a configuration."""
+    return os.urandom(_RANDOM_BYTES).hex().encode()
 
 
 def read_password_file(path: str) -> GivenPasswords:

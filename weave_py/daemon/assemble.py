@@ -13,6 +13,7 @@ from weave_py.daemon.takeover import OldRulesCleanup
 from weave_py.links.compat import GroupGossip
 from weave_py.links.component import MeshComponent
 from weave_py.links.forwarding import Forwarding, WithoutIpam
+from weave_py.links.known_peers import create_known_peers
 from weave_py.links.known_servers import KnownServers
 from weave_py.links.mesh_mtu import MeshMtu
 from weave_py.links.tunnel_guard import TunnelGuard
@@ -60,6 +61,7 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
         TunnelGuard(router, datapaths, core.peers.list_ips, core.host_model.read_rule_versions, log),
         core.peers,
         KnownServers(router.states, core.store, log),
+        create_known_peers(router, core.store, core.peers.list_ips, log),
         MeshComponent(core.mesh, core.peers, datapaths, supervisor.start_tasks, log),
         addresses or WithoutIpam(datapaths.drop_peer),
         bound,

@@ -15,12 +15,35 @@ from weave_py.bridge.foreign_rules.weave_net import list_weave_net_forwarded, li
 from weave_py.bridge.host_addresses import select_derived
 from weave_py.bridge.host_import import Evidence, StateOrigin, import_records
 from weave_py.bridge.ports.discovery import EXPOSED
-from weave_py.config.settings import Settings
+from weave_py.config.passwords import PasswordError, generate_password
+from weave_py.config.settings import Settings, SettingsError
 from weave_py.ipam.inet6 import ring_cidrs
 from weave_py.store import last_start
 from weave_py.store.events import read_last_links
 from weave_py.store.host_records import HostRecords
+from weave_py.store.passwords import read_generated_passwords, store_generated_password
 from weave_py.store.store import Store, StoreError, default_prefix
+
+
+def provide_password(settings: Settings, prefix: str, log: logging.Logger) -> None:
+    """Give a host that was given no password the one that it has generated; a first host generates it now.
+
+    Call `last_start.verify_encryption` first. Raises SettingsError.
+    """
+    if settings.passwords or settings.password_optional:
+        return
+    state = f"{prefix}data.sqlite"
+    try:
+        if not read_generated_passwords(state) and not last_start.has_state(prefix):
+            store_generated_password(state, generate_password())
+            log.info("%s", last_start.GENERATED)
+        settings.set_passwords(read_generated_passwords(state))
+    except PasswordError as error:
+        raise SettingsError(str(error)) from None
+    except OSError as error:
+        raise SettingsError(f"unable to store a password beside {state}: {error.strerror}") from None
+    if not settings.passwords:
+        log.warning("%s: %s", last_start.NO_PASSWORD_TEXT, last_start.NO_PASSWORD_REMEDY)
 
 
 def open_store(settings: Settings, log: logging.Logger) -> Store:

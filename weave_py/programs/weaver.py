@@ -36,6 +36,7 @@ def _apply_host_config(arguments: list[str]) -> list[str]:
     os.environ.update(config.select_unset(os.environ))
     arguments = [*arguments, *config.list_arguments(os.environ)]
     flags, log = Flags(arguments), configure_logging("info")
+    flags.read_optional_variable(os.environ)
     for remark in config.check_password(flags, os.environ):
         log.warning("%s", remark)
     if Flags.ipalloc_range in flags.texts:
@@ -51,6 +52,7 @@ def _apply_host_config(arguments: list[str]) -> list[str]:
 
 def _run_command(arguments: list[str]) -> int:
     from weave_py import __version__
+    from weave_py.arguments.fields import InvalidValueError
     from weave_py.config.flags import ConfigError, FlagError, Flags
     from weave_py.config.hide_argv import hide_argument
     from weave_py.config.settings import EXIT_USAGE, Settings, SettingsError
@@ -61,7 +63,7 @@ def _run_command(arguments: list[str]) -> int:
         if flags.host_config:
             arguments = _apply_host_config(arguments)
             flags = Flags(arguments)
-    except ConfigError as error:
+    except (ConfigError, InvalidValueError) as error:
         configure_logging("info").critical("%s", error)
         return 1
     except FlagError as error:
@@ -95,6 +97,7 @@ def _run_command(arguments: list[str]) -> int:
     from mesh.base.names import format_peer_name
     from weave_py.daemon import identity, process
     from weave_py.daemon.earlier_start import find_encrypted_weave_net, find_previous_start
+    from weave_py.daemon.startup import provide_password
     from weave_py.store import last_start
     from weave_py.store.store import default_prefix
 
@@ -114,6 +117,7 @@ def _run_command(arguments: list[str]) -> int:
         weave_net = find_encrypted_weave_net(prefix, settings.http_address)
         previous = weave_net or find_previous_start(prefix, find_default_log())
         is_verified = last_start.verify_encryption(settings, prefix, previous, has_password=bool(settings.passwords))
+        provide_password(settings, prefix, log)
     except SettingsError as error:
         log.critical("%s", error)
         return 1

@@ -73,6 +73,13 @@ class EventTable:
         return [StoredEvent(*row) for row in reversed(self._file.query_unlocked(query, since, most))]
 
 
+def list_linked_peers(query: Callable[[str], Sequence[Sequence[Any]]]) -> list[str]:
+    """Return the names of the peers that have had a link, by a query of the state file. A damaged table has none."""
+    with contextlib.suppress(StoreError):
+        return [str(peer) for (peer,) in query("SELECT DISTINCT peer FROM events WHERE kind = 'link'")]
+    return []
+
+
 class LastLinks(NamedTuple):
     """The links of the last run that had any. `encrypted_at` is the time of the last event of an encrypted one."""
 

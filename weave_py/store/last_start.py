@@ -14,14 +14,22 @@ from typing import NamedTuple
 
 from linux.files import rename_durably, write_new
 from weave_py.config.flags import FLAGS, Flags
+from weave_py.config.passwords import PasswordError
 from weave_py.config.settings import Settings, SettingsError
 from weave_py.store.events import LastLinks
 from weave_py.store.file import derive_lock_path
+from weave_py.store.passwords import read_generated_passwords
 
 # These say how one start goes, not how the router runs. The password is recorded as a digest.
 _UNRECORDED = (Flags.resume, Flags.host_config, Flags.password, Flags.print_peer_name, Flags.version, Flags.help)
 UNVERIFIED = "no password is given, and the previous start is unknown"
 UNVERIFIED_REMEDY = "if it had one, restart the router with that password"
+GENERATED = (
+    "This host has generated a password for its mesh: add hosts with 'weave invite', or restart with "
+    "--password-optional to let everybody join"
+)
+NO_PASSWORD_TEXT = "this mesh has no password, so its traffic can be read and forged, and new peers are refused"
+NO_PASSWORD_REMEDY = "give all hosts a password, as docs/encryption.md says, or admit a peer with 'weave connect'"
 
 
 class Encryption(StrEnum):
@@ -115,7 +123,7 @@ def _compare_flags(previous: Mapping[str, str], current: Mapping[str, str]) -> I
 
 
 def verify_encryption(flags: Flags, prefix: str, previous: StartRecord | None, *, has_password: bool) -> bool:
-    """Raise SettingsError if a start would open an encrypted mesh by accident. Returns False if that is unknown."""
+    """Raise SettingsError if a start lacks the password or key that it needs. Returns False if that is unknown."""
     if previous is not None and previous.needs_key and not (flags.key_file or flags.keys_optional):
         path = (previous.flags or {}).get(Flags.key_file.name, "FILE")
         raise SettingsError(
@@ -124,6 +132,11 @@ def verify_encryption(flags: Flags, prefix: str, previous: StartRecord | None, *
         )
     if has_password or flags.password_optional:
         return True
+    try:
+        if read_generated_passwords(f"{prefix}data.sqlite"):
+            return True
+    except PasswordError as error:
+        raise SettingsError(str(error)) from None
     if previous is not None and previous.needs_password:
         source = (previous.flags or {}).get(Flags.password_file.name)
         remedy = f"give {Flags.password_file.name} {source}" if source else f"set {Flags.password.variable}"
@@ -133,8 +146,17 @@ def verify_encryption(flags: Flags, prefix: str, previous: StartRecord | None, *
         )
     if previous is not None:
         return previous.encryption is not Encryption.UNKNOWN
-    # The second is Weave Net's state, which this start would import.
-    return not any(os.path.exists(prefix + name) for name in ("data.sqlite", "data.db"))
+    if flags.operands and not has_state(prefix):
+        raise SettingsError(
+            "peers are given, but no password: use 'weave invite' on a member and 'weave join' here, set "
+            f"{Flags.password.variable}, or add {Flags.password_optional.name} for a mesh that everybody may join"
+        )
+    return not has_state(prefix)
+
+
+def has_state(prefix: str) -> bool:
+    """Return whether a router has run at this prefix: ours, or Weave Net, whose state a start imports."""
+    return any(os.path.exists(prefix + name) for name in ("data.sqlite", "data.db"))
 
 
 def read_record(prefix: str) -> StartRecord | None:

@@ -19,7 +19,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from lab.net import LabError, Underlay, run
-from lab.router import RANGE, peer_name, wait_until
+from lab.router import RANGE, peer_name, select_open_mesh, wait_until
 from tests.unprivileged import NEEDS_ROOT
 
 CACHE = Path(os.environ.get("WEAVE_TEST_PACKAGES", "/var/tmp/weave-packages"))
@@ -235,7 +235,8 @@ class DockerHost:
         """A router, as an operator starts it."""
         # All hosts of a test share one machine id.
         name = peer_name(self.host.number)
-        self.weave("launch", "--no-fastdp", "--name", name, "--docker-api", _SOCKET, "--db-prefix", self.state, *words)
+        flags = "--no-fastdp", "--name", name, "--docker-api", _SOCKET, "--db-prefix", self.state
+        self.weave("launch", *flags, *select_open_mesh(words), *words)
 
     def start_by_socket_unit(self, delay: float) -> "subprocess.Popen[bytes]":
         """A router as systemd starts it with `weave-docker.socket`: its sockets listen `delay` seconds earlier."""

@@ -6,7 +6,13 @@ from pathlib import Path
 import pytest
 
 from weave_py.config.passwords import PasswordError
-from weave_py.store.passwords import PasswordFile, SecretPasswordFile, read_newest_password
+from weave_py.store.passwords import (
+    PasswordFile,
+    SecretPasswordFile,
+    read_generated_passwords,
+    read_newest_password,
+    store_generated_password,
+)
 
 
 def test_stored_passwords_apply_until_the_operator_gives_another(tmp_path: Path) -> None:
@@ -51,7 +57,7 @@ def start(directory: Path, given: bytes, *, optional: bool = False, cleartext: b
         ([b"b", b"a"], b"a", (b"b", b"a")),
         ([b"c", b"b"], b"b", (b"c", b"b")),
         ([b"b"], b"c", (b"c", b"b")),
-        ([b"b"], b"", ()),
+        ([b"b"], b"", (b"b",)),
     ],
 )
 def test_upgrade_keeps_the_password_of_an_earlier_rotation(
@@ -73,11 +79,19 @@ def test_only_a_changed_secret_changes_the_passwords(tmp_path: Path) -> None:
     assert start(tmp_path, b"b").current() == (b"b", b"by hand")
 
 
-def test_encryption_outlasts_the_secret_unless_it_was_made_optional(tmp_path: Path) -> None:
+def test_password_outlasts_the_secret_even_in_an_open_mesh(tmp_path: Path) -> None:
     start(tmp_path, b"a")
-    assert [start(tmp_path, b"").current() for _ in range(2)] == [(b"a",), (b"a",)]
-    assert start(tmp_path, b"", optional=True).current() == (b"a",)
-    assert start(tmp_path, b"").current() == ()
+    assert [start(tmp_path, b"", optional=optional).current() for optional in (False, True, False)] == [(b"a",)] * 3
+
+
+def test_generated_password_follows_rotations_and_ends_with_a_start_without_it(tmp_path: Path) -> None:
+    store_generated_password(state := str(tmp_path / "new/data.sqlite"), b"generated")
+    stored = PasswordFile(state, read_generated_passwords(state))
+    assert stored.current() == (b"generated",)
+    stored.keep([b"rotated"])
+    assert read_generated_passwords(state) == (b"rotated",)
+    PasswordFile(state, [b"given"]).record_use([b"given"])
+    assert read_generated_passwords(state) == ()
 
 
 def test_first_password_is_optional_only_after_an_unencrypted_router(tmp_path: Path) -> None:

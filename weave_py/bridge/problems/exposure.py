@@ -8,7 +8,7 @@ from mesh.base.underlay import is_public
 from weave_py.runtime.check import CheckedHost
 from weave_py.runtime.finding import Finding, Severity, abbreviate_names, pluralize
 from weave_py.runtime.problems import ProblemType
-from weave_py.store.last_start import UNVERIFIED, UNVERIFIED_REMEDY, read_record
+from weave_py.store.last_start import NO_PASSWORD_REMEDY, NO_PASSWORD_TEXT, UNVERIFIED, UNVERIFIED_REMEDY, read_record
 
 ENCRYPTION_UNVERIFIED = ProblemType(
     "encryption-unverified",
@@ -18,6 +18,7 @@ ENCRYPTION_UNVERIFIED = ProblemType(
     f"{UNVERIFIED_REMEDY}; otherwise this ends with the next start",
     event_reason="PasswordProblem",
 )
+NO_PASSWORD = ProblemType("no-password", "password", Severity.WARNING, NO_PASSWORD_TEXT, NO_PASSWORD_REMEDY)
 OPEN_MESH = ProblemType(
     "open-mesh",
     "password",
@@ -37,22 +38,27 @@ PACKETS_NOT_ROUTED = ProblemType(
 
 
 def find_open_mesh(host: CheckedHost) -> Iterator[Finding]:
-    """The router accepts peers without a password on an address that the Internet may reach, or perhaps by accident."""
+    """The mesh has no password, or is open to everybody on an address that the Internet may reach."""
     listener, router = host.sections.get("Listener"), host.sections["Router"]
     if listener is None or listener["RequiresPassword"]:
         return
     if (start := read_record(host.prefix)) is not None and start.is_unverified:
         yield ENCRYPTION_UNVERIFIED.describe()
+    if not listener["IsOpen"]:
+        # A node's finding on its Secret names the cause.
+        if "Cluster" not in host.sections and (len(router["Peers"]) > 1 or router["Targets"]):
+            yield NO_PASSWORD.describe()
+        return
     is_bound = listener["Host"] and not ip_address(listener["Host"]).is_unspecified
     addresses = {listener["Host"]} if is_bound else _list_underlay_addresses(host.bridge)
     if (nat := router.get("NAT")) and nat["BehindNAT"] and nat["AcceptsConnections"]:
         addresses.update(nat["PublicAddresses"])
     if public := sorted(filter(is_public, addresses)):
-        remedy = "give all routers a password (--password-file), or listen on a private address (--host)"
+        remedy = "restart without --password-optional, or listen on a private address (--host)"
         if router["Encryption"]:
             remedy = "once all peers have the password, restart this router without --password-optional"
         elif "Cluster" in host.sections:
-            remedy = "turn encryption on: see docs/encryption.md"
+            remedy = "remove --password-optional, or the chart's value encryption.optional"
         yield OPEN_MESH.describe(port=router["Port"], public=abbreviate_names(public), remedy=remedy)
 
 

@@ -63,6 +63,9 @@ CONNECTION_REFUSED = _declare_failure(
     "connection-refused", "check that the router is running there, and that the port is right"
 )
 CONNECTION_FAILED = _declare_failure("connection-failed", "see the log of the router at the other end")
+PASSWORD_MISMATCH = _declare_failure(
+    "password-mismatch", "the passwords differ: give both the same password, or use 'weave invite'", "PasswordMismatch"
+)
 OWN_KEY_REVOKED = _declare_failure("own-key-revoked", "get a new token with 'weave invite', and run 'weave join' here")
 _PEER_KEY_REFUSED = _declare_failure(
     "peer-key-refused", "'weave forget' the address and remove it from PEERS, or let that host join with a new token"
@@ -81,14 +84,14 @@ _FAILURES: dict[str, ProblemType | None] = {
     "no such host": _declare_failure(
         "peer-name-unresolved", "this host cannot resolve the name: correct it, or use an IP address"
     ),
-    "Unable to decrypt TCP msg": _declare_failure(
-        "password-mismatch", "the passwords differ: give both the same password", "PasswordMismatch"
-    ),
+    "Unable to decrypt TCP msg": PASSWORD_MISMATCH,
     "no password specificed": _declare_failure(
         "password-missing", "give this router the password that the peer has", "PasswordMismatch"
     ),
     "peer requested an unencrypted": _declare_failure(
-        "peer-password-missing", "give the peer the password", "PasswordMismatch"
+        "peer-password-missing",
+        "give the peer the password, or start this router with --password-optional",
+        "PasswordMismatch",
     ),
     **{text: OWN_KEY_REVOKED if text is KeyRefusal.OWN_REVOKED else _PEER_KEY_REFUSED for text in KeyRefusal},
     "peer names collision": PEER_NAME_COLLISION,
