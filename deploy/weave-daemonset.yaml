@@ -16,6 +16,22 @@ metadata:
     app.kubernetes.io/component: network
     app.kubernetes.io/instance: "weave-net"
 ---
+# The routers write the mesh's password into this Secret. A password from a template would be in the release's history,
+# and would change with every rendering. To choose one yourself, create the Secret weave-passwd.
+apiVersion: v1
+kind: Secret
+metadata:
+  name: weave-mesh
+  namespace: kube-system
+  labels:
+    name: weave-net
+    app.kubernetes.io/name: weave-net
+    app.kubernetes.io/component: network
+    app.kubernetes.io/instance: "weave-net"
+  annotations:
+    helm.sh/resource-policy: keep
+type: Opaque
+---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -123,6 +139,11 @@ rules:
     resources: [secrets]
     resourceNames: [weave-passwd]
     verbs: [get, list, watch]
+  # The first router generates the password. The right to create Secrets would yield tokens of other accounts.
+  - apiGroups: [""]
+    resources: [secrets]
+    resourceNames: [weave-mesh]
+    verbs: [get, list, watch, update]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -225,7 +246,7 @@ spec:
               valueFrom: {fieldRef: {apiVersion: v1, fieldPath: status.hostIP}}
             - {name: INIT_CONTAINER, value: "true"}
             - {name: HOST_ROOT, value: /host}
-            # Encryption: kubectl -n kube-system create secret generic weave-passwd --from-literal=weave-passwd=PASSWORD
+            # Without the Secret weave-passwd, the routers generate a password, and keep it in weave-mesh.
             - name: WEAVE_PASSWORD
               valueFrom: {secretKeyRef: {name: weave-passwd, key: weave-passwd, optional: true}}
             - {name: WEAVE_PASSWORD_SECRET, value: weave-passwd}

@@ -300,12 +300,24 @@ def test_without_network_policy_the_controller_removes_its_rules() -> None:
     assert len(objects["PodMonitor", "weave-net"]["spec"]["podMetricsEndpoints"]) == 1
 
 
-def test_encryption_renders_no_password_and_restarts_no_pod() -> None:
+def test_defaults_render_an_empty_secret_that_the_routers_may_fill_and_no_job() -> None:
     """GitOps tools render again and again, without the cluster."""
-    objects = render({"encryption": {"enabled": True}})
-    assert "Secret" not in {kind for kind, _ in objects}
-    assert get_pod(objects) == get_pod(render({}))
-    assert [rule["verbs"] for rule in objects["Role", "weave-net-secret"]["rules"]] == [["create"]]
+    objects = render({})
+    secret = objects["Secret", "weave-mesh"]
+    assert set(secret) == {"apiVersion", "kind", "metadata", "type"} and secret["type"] == "Opaque"
+    assert secret["metadata"]["annotations"] == {"helm.sh/resource-policy": "keep"}
+    assert "Job" not in {kind for kind, _ in objects}
+    rules = [rule for rule in objects["Role", "weave-net"]["rules"] if "secrets" in rule["resources"]]
+    assert {name: rule["verbs"] for rule in rules for name in rule["resourceNames"]} == {
+        "weave-passwd": ["get", "list", "watch"],
+        "weave-mesh": ["get", "list", "watch", "update"],
+    }
+
+
+@pytest.mark.parametrize(("enabled", "text"), [(None, None), (True, "true"), (False, "false")])
+def test_encryption_is_passed_to_the_router_only_if_it_is_set(enabled: bool | None, text: str | None) -> None:
+    router = get_pod(render({"encryption": {"enabled": enabled}}))["spec"]["containers"][0]
+    assert {one["name"]: one.get("value") for one in router["env"]}.get("WEAVE_ENCRYPTION") == text
 
 
 def is_tolerated(spec: Object, key: str, effect: str) -> bool:
@@ -318,7 +330,7 @@ def is_tolerated(spec: Object, key: str, effect: str) -> bool:
 
 def test_jobs_start_on_any_live_node_and_are_not_taken_for_routers(changed: dict[tuple[str, str], Object]) -> None:
     pods = [one["spec"]["template"] for (kind, _), one in changed.items() if kind == "Job"]
-    assert len(pods) == 3
+    assert len(pods) == 2
     for pod in pods:
         spec = pod["spec"]
         assert spec["hostNetwork"]
@@ -477,7 +489,7 @@ def test_declared_membership_has_gateways_and_leaves_their_secret_to_a_hook() ->
                 "argocd.argoproj.io/sync-options": "Prune=false",
                 "kustomize.toolkit.fluxcd.io/prune": "disabled",
             }
-    assert "Secret" not in {kind for kind, _ in objects}
+    assert [name for kind, name in objects if kind == "Secret"] == ["weave-mesh"]
     (hook,) = objects["Job", "weave-net-clusters-secret"]["spec"]["template"]["spec"]["containers"]
     assert hook["args"] == ["gateway", "create-secret"]
     rules = objects["Role", "weave-gateway"]["rules"]

@@ -43,7 +43,21 @@ patches:
                     if [ -e /sys/class/net/weave ] && [ ! -e /sys/class/net/datapath ]; then
                       export WEAVE_NO_FASTDP=1
                     fi
+                    if [ -z "$WEAVE_PASSWORD" ] && [ "$MESH_PASSWORD_USE" = required ]; then
+                      export WEAVE_PASSWORD="${MESH_PASSWORD:?the Secret weave-mesh has no password}"
+                      if [ "$MESH_FRAMES" = cleartext ]; then
+                        export EXTRA_ARGS="$EXTRA_ARGS --trusted-subnets=0.0.0.0/0,::/0"
+                      fi
+                    fi
                     exec /home/weave/launch.sh
+                # The password that our routers have generated, and how they use it.
+                env:
+                  - name: MESH_PASSWORD
+                    valueFrom: {secretKeyRef: {name: weave-mesh, key: weave-passwd, optional: true}}
+                  - name: MESH_PASSWORD_USE
+                    valueFrom: {configMapKeyRef: {name: weave-net, key: password, optional: true}}
+                  - name: MESH_FRAMES
+                    valueFrom: {configMapKeyRef: {name: weave-net, key: frames, optional: true}}
             volumes:
               - {name: hand-back-netns, hostPath: {path: /run/netns, type: DirectoryOrCreate}}
               - {name: hand-back-cni-conf, hostPath: {path: /etc/cni/net.d, type: DirectoryOrCreate}}

@@ -32,7 +32,7 @@ Then try:
   kubectl weave status
   kubectl weave check
   kubectl weave ui
-  helm -n kube-system upgrade weave-net {{chart}} --reuse-values --set encryption.enabled=true
+  helm -n kube-system upgrade weave-net {{chart}} --reuse-values --set httpPolicy.enabled=true
 Logs of the control plane and the nodes:  {{logs}}
 Stop and remove:                          {_COMMAND} --down"""
 _NEXT_STEPS_OF_SEVERAL = f"""\

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from lab.net import inside, run
-from lab.router import RANGE, Router, peer_name, wait_until
+from lab.router import RANGE, Router, wait_until
 from lab.traffic import ping
 from tests.clusters import cluster, mesh_links
 from tests.kube_nodes import Kube, kubernetes, node
@@ -23,17 +23,24 @@ def kube(tmp_path: Path) -> Iterator[Kube]:
         for number in (1, 2):
             testbed.underlay.host(number)
             kube_cluster.add(number)
+        write_secret(kube_cluster, "", "weave-mesh")
         yield kube_cluster
         for router in testbed.routers.values():
             assert "Traceback" not in router.log, router.log
 
 
-def write_secret(kube: Kube, password: str) -> None:
-    content = {"weave-passwd": base64.b64encode(password.encode()).decode()}
-    kube.api.objects.put("secrets", {"metadata": {"name": "weave-passwd", "namespace": "kube-system"}, "data": content})
+def write_secret(kube: Kube, password: str, name: str = "weave-passwd") -> None:
+    content = {"weave-passwd": base64.b64encode(password.encode()).decode()} if password else {}
+    kube.api.objects.put("secrets", {"metadata": {"name": name, "namespace": "kube-system"}, "data": content})
 
 
-def start(kube: Kube, number: int, password: str, **variables: str) -> Router:
+def read_mesh_password(kube: Kube) -> str:
+    content = kube.api.objects.get("secrets", "weave-mesh", "kube-system").get("data") or {}
+    return base64.b64decode(content.get("weave-passwd", "")).decode()
+
+
+def start(kube: Kube, number: int, password: str = "", **variables: str) -> Router:
+    """Start a node with the manifest's variables. `password` is that of the Secret weave-passwd."""
     return kube.start(number, WEAVE_PASSWORD=password, WEAVE_PASSWORD_SECRET="weave-passwd", **variables)
 
 
@@ -61,7 +68,7 @@ def await_condition(kube: Kube, number: int, condition: str) -> None:
 
 def test_secret_turns_encryption_on_rotates_it_and_never_turns_it_off(kube: Kube) -> None:
     testbed = kube.testbed
-    first, second = (start(kube, number, "", WEAVE_NO_FASTDP="") for number in (1, 2))
+    first, second = (start(kube, number, WEAVE_NO_FASTDP="", WEAVE_ENCRYPTION="0") for number in (1, 2))
     testbed.await_links(mesh_links(2))
     await_one_ring(testbed)
     one, (address,) = testbed.attach(1).namespace, testbed.attach(2).addresses
@@ -72,6 +79,7 @@ def test_secret_turns_encryption_on_rotates_it_and_never_turns_it_off(kube: Kube
         return ["table bridge weave " in rules, "ICMPv4 type 5" in rules]
 
     assert all(list_guards())
+    assert [row["Info"].split()[0] for row in first.report()["Router"]["Connections"]] == ["unencrypted"]
     write_secret(kube, "hunter-one\n")
     for number in (1, 2):
         await_event(kube, node(number), "EncryptionEnabled")
@@ -99,36 +107,33 @@ def test_secret_turns_encryption_on_rotates_it_and_never_turns_it_off(kube: Kube
     assert first.report()["Remarks"] == []
 
     kube.api.objects.remove("secrets", "weave-passwd", "kube-system")
-    await_event(kube, node(1), "PasswordSecretMissing")
     second.stop()
     second = start(kube, 2, "")
     testbed.await_links(mesh_links(2))
+    await_state(kube, "in use", 1, 2)
+    assert read_mesh_password(kube) == "hunter-two"
+    assert second.report()["Router"]["Connections"][0]["Info"].split()[0] == "encrypted"
+
+    write_secret(kube, "", "weave-mesh")
+    wait_until("the routers fill the Secret again", lambda: read_mesh_password(kube) == "hunter-two", TIMEOUT_S)
+    kube.api.objects.remove("secrets", "weave-mesh", "kube-system")
+    await_event(kube, node(1), "PasswordSecretMissing")
     await_state(kube, "missing", 1, 2)
-    assert second.report()["Router"]["Encryption"]
     assert "hunter" not in first.log + second.log + str(kube.api.objects.all("events"))
 
 
-def test_update_that_brings_the_first_password_keeps_the_mesh_and_can_be_undone(kube: Kube) -> None:
+def test_update_that_brings_the_first_password_keeps_the_mesh(kube: Kube) -> None:
     testbed = kube.testbed
-
-    def update(password: str, *flags: str) -> None:
-        for number in (1, 2):
-            testbed.routers[number].stop()
-            start(
-                kube, number, password, WEAVE_NO_FASTDP="", EXTRA_ARGS=" ".join(("--name", peer_name(number), *flags))
-            )
-            testbed.await_links(mesh_links(2))
 
     for number in (1, 2):
         kube.start(number, WEAVE_NO_FASTDP="")
     await_one_ring(testbed)
     write_secret(kube, "first")
-    update("first")
+    for number in (1, 2):
+        testbed.routers[number].stop()
+        start(kube, number, "first", WEAVE_NO_FASTDP="")
+        testbed.await_links(mesh_links(2))
     await_state(kube, "in use", 1, 2)
-    update("first", "--password-optional")
-    kube.api.objects.remove("secrets", "weave-passwd", "kube-system")
-    update("")
-    assert not any(router.report()["Router"]["Encryption"] for router in testbed.routers.values())
 
 
 def test_node_with_a_stale_secret_takes_no_pods_until_the_secret_is_mended(kube: Kube) -> None:

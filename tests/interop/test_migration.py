@@ -18,6 +18,7 @@ from lab.router import RANGE, Router, peer_name, wait_until
 from lab.silence import OutageMeter
 from lab.traffic import EchoSession, ping, run_echo_session
 from tests.clusters import Attached, Cluster, cluster, mesh_links
+from tests.e2e.test_kube_secret import await_state, read_mesh_password, start, write_secret
 from tests.interop.state import owned, prefix, ring
 from tests.kube_nodes import await_ready, kubernetes, node, start_node
 from tests.rings import assert_unique_addresses, await_one_ring
@@ -72,7 +73,7 @@ def migrate(testbed: Cluster, number: int, *, real: bool) -> Router:
     else:
         assert router.stop() == 0
     testbed.foreign = testbed.foreign | {number} if real else testbed.foreign - {number}
-    return testbed.start(number, others)
+    return testbed.start(number, others, password="")
 
 
 def pings_all(attached: dict[int, Attached]) -> None:
@@ -186,6 +187,20 @@ def test_mesh_migrates_host_by_host_without_breaking_connections() -> None:
             assert "Received update for IP range I own" not in router.log and "conflict" not in router.log
 
 
+def test_migrated_hub_keeps_the_peers_that_dial_it_and_admits_no_other() -> None:
+    with cluster([1, 2, 3], REAL, ipam=RANGE) as testbed:
+        testbed.start(1, []).await_ring()
+        testbed.start(2, [1], "--no-discovery")
+        testbed.attach(2)
+        assert testbed.routers[1].stop() == 0
+        testbed.foreign -= {1}
+        hub = testbed.start(1, [], password="")
+        testbed.await_links(mesh_links(2))
+        testbed.start(3, [1], "--no-discovery")
+        wait_until("the stranger is refused", lambda: "(host3) has no password, and is new" in hub.log, 60)
+        assert hub.list_established_peers() == {peer_name(2)}
+
+
 def test_cluster_migrates_node_by_node_and_keeps_its_peer_list(tmp_path: Path) -> None:
     """The peer list is as Weave Net left it. No listed peer is treated as new or as deleted."""
     with cluster([1, 2, 3], REAL, ipam=RANGE) as testbed, kubernetes(testbed, tmp_path) as kube:
@@ -199,6 +214,7 @@ def test_cluster_migrates_node_by_node_and_keeps_its_peer_list(tmp_path: Path) -
         listed = {"kube-peers.weave.works/peers": json.dumps({"Peers": entries})}
         meta = {"name": "weave-net", "namespace": "kube-system", "annotations": listed}
         kube.api.objects.put("configmaps", {"metadata": meta})
+        write_secret(kube, "", "weave-mesh")
         for number in (1, 2, 3):
             kube.add(number)
         one, three = attached[1], attached[3]
@@ -208,7 +224,7 @@ def test_cluster_migrates_node_by_node_and_keeps_its_peer_list(tmp_path: Path) -
                 held = owned(testbed.routers[number])
                 assert testbed.routers[number].stop() == 0
                 testbed.foreign -= {number}
-                ours = kube.start(number, EXTRA_ARGS="", IPALLOC_RANGE=RANGE)
+                ours = start(kube, number, EXTRA_ARGS="", IPALLOC_RANGE=RANGE)
                 testbed.await_links(mesh_links(3))
                 await_ready(ours)
                 assert ours.report()["Router"]["Name"] == peer_name(number)
@@ -226,6 +242,16 @@ def test_cluster_migrates_node_by_node_and_keeps_its_peer_list(tmp_path: Path) -
         )
         for router in testbed.routers.values():
             assert "taken over from" not in router.log and "Peer not in list" not in router.log
+
+        # The migration has given the cluster a password. These are the flags that deploy/hand-back derives from it.
+        await_state(kube, "in use", 1, 2, 3)
+        (first := testbed.routers[1]).stop()
+        first.weave("hand-back", "--db-prefix", prefix(first))
+        testbed.foreign |= {1}
+        back = testbed.start(1, [2, 3], "--trusted-subnets=0.0.0.0/0,::/0", password=read_mesh_password(kube))
+        testbed.await_links(mesh_links(3))
+        pings_all(attached)
+        assert back.get("/status/connections").count(" unencrypted ") == 2
 
 
 def test_weave_kube_waits_for_a_running_weave_net_router(tmp_path: Path) -> None:

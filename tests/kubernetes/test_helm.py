@@ -81,8 +81,8 @@ def test_values_give_names_and_a_password_and_the_hooks_leave_nothing_behind(
         cluster.helm("upgrade", "weave-net", CHART, "--reuse-values", f"--set={value}")
 
     corefile = read_data("configmap", "coredns")
-    install_chart(cluster, "encryption.enabled=true", "dns.enabled=true", "ipam.range=10.32.0.0/16", "ipam.range6=auto")
-    password = read_data("secret", "weave-passwd")
+    install_chart(cluster, "dns.enabled=true", "ipam.range=10.32.0.0/16", "ipam.range6=auto")
+    password = read_data("secret", "weave-mesh")
     assert list_names("jobs,roles,services") == {"Role/weave-net", "Service/weave-dns"}
     assert_names_follow_the_pods(cluster)
 
@@ -98,7 +98,7 @@ def test_values_give_names_and_a_password_and_the_hooks_leave_nothing_behind(
     cluster.helm("uninstall", "weave-net")
     assert read_data("configmap", "coredns") == corefile
     assert list_names("jobs,roles,rolebindings,serviceaccounts,services,daemonsets") == set()
-    assert read_data("secret", "weave-passwd") == password
+    assert read_data("secret", "weave-mesh") == password
     refused = cluster.run("helm", "--namespace", SYSTEM, "install", "weave-net", CHART, "--set=ipam.range=cluster")
     assert refused.returncode != 0 and "set ipam.range=10.32.0.0/16" in refused.stderr
     cluster.helm("install", "weave-net", CHART, "--dry-run=server", "--set=ipam.range=10.32.0.0/16")
@@ -109,23 +109,23 @@ def test_rendered_chart_gives_names_and_can_be_applied_again(start_cluster: Call
     corefile = cluster.get_object("configmap", "coredns")["data"]
 
     def apply(*options: str) -> None:
-        values = "--set=dns.enabled=true,encryption.enabled=true"
+        values = "--set=dns.enabled=true"
         rendered = cluster.helm("template", "weave-net", CHART, "--kube-version=1.30.0", values, *options)
         cluster.kubectl("apply", "-f", "-", stdin=rendered)
         await_network(cluster)
         cluster.kubectl("wait", "-n", SYSTEM, "jobs", "--all", "--for=condition=Complete", f"--timeout={TIMEOUT_S}s")
 
     apply()
-    password = cluster.get_object("secret", "weave-passwd")["data"]
+    password = cluster.get_object("secret", "weave-mesh")["data"]
     apply("--set=podLabels.team=network")
-    assert cluster.get_object("secret", "weave-passwd")["data"] == password
+    assert cluster.get_object("secret", "weave-mesh")["data"] == password
     create_namespace(cluster, "shop")
     (pod,) = start_pods(cluster, define_pod("shop", "one", cluster.nodes[0]))
     await_answer(pod, "one", pod)
 
     cluster.kubectl("weave", "uninstall", "--yes")
     assert cluster.get_object("configmap", "coredns")["data"] == corefile
-    assert cluster.list_objects("jobs,roles,serviceaccounts,services", "--selector=name=weave-net") == []
+    assert cluster.list_objects("jobs,roles,serviceaccounts,services,secrets", "--selector=name=weave-net") == []
 
 
 def test_default_range_is_that_of_kube_proxy_and_stays(start_cluster: Callable[..., Cluster]) -> None:

@@ -12,7 +12,7 @@ from lab.kubernetes.product import await_network, list_offload_options, run_weav
 from tests.e2e.esp import NO_ESP
 from tests.kubernetes import test_faults as faults
 from tests.kubernetes.fault_site import Site
-from tests.kubernetes.test_encryption import await_events, list_lost_pings, list_routers, write_password
+from tests.kubernetes.test_encryption import await_events, list_routers, watch_pings, write_password
 from tests.kubernetes.test_helm import await_answer
 from tests.kubernetes.test_pages import read_sections
 from tests.kubernetes.test_recovery import fetch_report, reboot_node
@@ -85,7 +85,7 @@ def test_rolling_update_keeps_connections_and_turns_http_policy_on(site, isolate
 
 
 def test_new_password_loses_no_packet(site):
-    with list_lost_pings(*site.pods) as lost:
+    with watch_pings(*site.pods) as lost:
         write_password(site.cluster, "another password")
         await_events(site.cluster, "PasswordRotated")
     assert lost == []

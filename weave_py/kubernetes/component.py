@@ -84,7 +84,7 @@ class ClusterMember(Component):
         self._pods = LocalPods(environment.node, universe, dns, self._find_holders, self._events, log)
         self._secret = None
         if environment.password_secret and isinstance(stored := core.passwords.stored, SecretPasswordFile):
-            self._secret = SecretFollower(environment.password_secret, core.passwords, stored, self._events, log)
+            self._secret = SecretFollower(environment, core, stored, own_entry, self._events, log)
         self._routed = RoutedNodes(core.exposure.set_nodes, log)
         self.ranges = RangeMonitor(self.environment, self._log)
 
@@ -108,7 +108,7 @@ class ClusterMember(Component):
             tasks["kube-pods"] = partial(self._pods.run, self.client)
             tasks["kube-ranges"] = partial(self.ranges.run, self.client, self.list_pod_ranges, self.list_nodes)
             if self._secret is not None:
-                tasks["kube-secret"] = partial(self._secret.watch_secret, self.client)
+                tasks["kube-secret"] = partial(self._secret.watch_secrets, self.client)
                 tasks["kube-password"] = self._secret.reconciler.run
         return tasks
 

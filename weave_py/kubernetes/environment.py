@@ -11,6 +11,7 @@ from ipaddress import IPv4Network, IPv6Network
 from mesh.base.config import DEFAULT_CONNECTION_LIMIT
 from weave_py.arguments.parser import Other, Syntax, scan_arguments
 from weave_py.config.flags import Flags
+from weave_py.config.values import BOOLEANS
 from weave_py.console.address_arguments import AddressRequest, parse_address_request
 from weave_py.console.client import CliError
 from weave_py.kube import DEFAULT_RANGE, FROM_CLUSTER, FROM_MESH, NPC_OFF_VALUES
@@ -62,6 +63,8 @@ class KubeEnvironment:
     registers_pod_names: bool
     status_address: str
     password_secret: SecretKey | None
+    # Whether frames are encrypted with a generated password; None leaves the cluster as it is.
+    encrypts: bool | None
     api_server_url: str
     api_service_host: str
     proxy_urls: tuple[str, ...]
@@ -169,6 +172,7 @@ def parse_environment(environment: Mapping[str, str]) -> KubeEnvironment:
         prepares_node=get_variable("INIT_CONTAINER") != "true",
         registers_pod_names=names,
         password_secret=_parse_secret(get_variable("WEAVE_PASSWORD_SECRET")),
+        encrypts=_parse_encryption(get_variable("WEAVE_ENCRYPTION")),
         status_address=get_variable("WEAVE_STATUS_ADDR"),
         api_server_url=get_variable("WEAVE_KUBE_API"),
         api_service_host=get_variable("KUBERNETES_SERVICE_HOST"),
@@ -186,6 +190,12 @@ def _parse_exposed_addresses(text: str) -> tuple[AddressRequest, ...]:
         return tuple(map(parse_address_request, text.split()))
     except CliError as error:
         raise KubeEnvironmentError(f"WEAVE_EXPOSE_IP: {error}") from None
+
+
+def _parse_encryption(text: str) -> bool | None:
+    if text and text not in BOOLEANS:
+        raise KubeEnvironmentError(f"WEAVE_ENCRYPTION: expected 1 or 0, got {text!r}")
+    return BOOLEANS.get(text)
 
 
 def _parse_secret(text: str) -> SecretKey | None:

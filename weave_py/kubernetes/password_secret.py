@@ -1,4 +1,4 @@
-"""Names the Secret that holds the mesh's password, and how a router's passwords can relate to it. Sans-IO."""
+"""Names the Secrets that hold the mesh's password, and how a router's passwords can relate to them. Sans-IO."""
 
 import re
 from enum import StrEnum
@@ -24,6 +24,10 @@ class SecretKey(NamedTuple):
         if match is None:
             raise ValueError(f"{text!r} does not name a Secret: expected NAME or NAME/KEY, such as weave-passwd")
         return cls(match[1], match[2] or _DEFAULT_KEY)
+
+
+# The routers fill this Secret themselves, and use it unless the operator's has a password.
+MESH_SECRET = SecretKey("weave-mesh", _DEFAULT_KEY)
 
 
 class SecretState(StrEnum):

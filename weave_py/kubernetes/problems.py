@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 
 from linux import sysctl
 from linux.netlink.rtnetlink import Rtnetlink
-from weave_py.kubernetes.password_secret import SecretKey, SecretState
+from weave_py.kubernetes.password_secret import SecretState
 from weave_py.runtime.check import Check, CheckedHost
 from weave_py.runtime.finding import EDIT_PROXY, RESTART_PROXY, Finding, Severity
 from weave_py.runtime.hooks import LIST_CHECKS
@@ -94,8 +94,8 @@ SECRET_MISSING = ProblemType(
     "secret-missing",
     "password",
     Severity.WARNING,
-    "the Secret {name} or its key is missing: this node stays encrypted, but new nodes cannot join",
-    "create it again, with any password in its key {key}; to turn encryption off, see docs/encryption.md",
+    "the Secret {name} is missing, or this node cannot fill it, so new nodes cannot join: {error}",
+    "apply the manifest or upgrade the chart again; the routers then write their password into it",
     event_reason="PasswordProblem",
 )
 OLD_PASSWORD_ACCEPTED = ProblemType(
@@ -110,8 +110,9 @@ UNENCRYPTED_ACCEPTED = ProblemType(
     "unencrypted-accepted",
     "password",
     Severity.ERROR,
-    "unencrypted connections are still accepted for {peers}",
-    "start or restart their routers, delete Nodes that are gone, or run 'weave password finish --force'",
+    "known peers may still connect without the password, because {peers} lack it",
+    "upgrade or start those nodes, and delete Nodes that are gone; give other hosts the password of "
+    "'weave password show'; or lock them out with 'weave password finish --force' on each node",
     event_reason="PasswordProblem",
 )
 SECRET_FORBIDDEN = ProblemType(
@@ -195,7 +196,7 @@ def find_secret_problems(host: CheckedHost) -> Iterator[Finding]:
         case SecretState.STALE:
             yield SECRET_STALE.describe(name=name)
         case SecretState.MISSING:
-            yield SECRET_MISSING.describe(name=name, key=SecretKey.parse(name).key)
+            yield SECRET_MISSING.describe(name=name, error=secret["Error"])
         case SecretState.ROTATING if waiting:
             yield OLD_PASSWORD_ACCEPTED.describe(peers=peers)
         case SecretState.ENCRYPTING if waiting:
@@ -209,9 +210,10 @@ def find_secret_problems(host: CheckedHost) -> Iterator[Finding]:
 def find_unguarded_raw_sockets(host: CheckedHost) -> Iterator[Finding]:
     """The kernel cannot tell the router's sockets from those of a pod with `hostNetwork`.
 
-    Without a password that is no finding, since such a pod can write the tunnel's packets to the underlay.
+    Without encryption that is no finding, since such a pod can write the tunnel's packets to the underlay.
     """
-    if (guard := host.sections.get("RawSocketGuard")) and guard["Problem"] and host.sections["Router"]["Encryption"]:
+    guard, listener = host.sections.get("RawSocketGuard"), host.sections.get("Listener")
+    if guard and guard["Problem"] and listener and listener["EncryptsFrames"]:
         yield RAW_SOCKETS_UNGUARDED.describe(problem=guard["Problem"])
 
 

@@ -16,7 +16,7 @@ from weave_py.kube.pod_subnet import CHOSEN_RANGE_ANNOTATION, find_mesh_range
 from weave_py.kube.resource import CONFIG_MAPS, NODES, Object
 from weave_py.kubernetes import registry
 from weave_py.kubernetes.peers import name_of
-from weave_py.kubernetes.registry import RegistryEntry, RingRecord
+from weave_py.kubernetes.registry import RegistryEntry, RingRecord, SecurityRecord
 from weave_py.kubernetes.subcommand import find_object
 
 _LOG = logging.getLogger("weave.kube")
@@ -87,6 +87,14 @@ class PeerRegistry:
             return registry.with_range(document, choose(document), CHOSEN_RANGE_ANNOTATION)
 
         return str((await self._edit_config_map(record))["metadata"]["annotations"][CHOSEN_RANGE_ANNOTATION])
+
+    async def record_security(self, choose: Callable[[Object], SecurityRecord]) -> SecurityRecord:
+        """Record and return what `choose` derives from the ConfigMap. It is called again after a conflict."""
+
+        def record(document: Object) -> Object | None:
+            return registry.with_security(document, choose(document))
+
+        return choose(await self._edit_config_map(record, pauses=False))
 
     async def offer_stored_range(self, stored: str) -> bool:
         """Offer the range of our ring to a cluster without peers. False if a new node has chosen another one first."""

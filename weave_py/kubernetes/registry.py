@@ -1,8 +1,9 @@
 """The format of the ConfigMap that lists a cluster's peers and holds the locks for their removal. Sans-IO.
 
-`kube-system/weave-net` has only annotations. Weave Net 2.8 reads and writes them too, so their values must match byte
-for byte. Three annotations are ours, and 2.8 preserves them unread. One has the number of nodes that began the first
+Weave Net 2.8 reads and writes the annotations of `kube-system/weave-net` too, so their values must match byte for
+byte. Three annotations are ours, and 2.8 preserves them unread. One has the number of nodes that began the first
 ring, and whether a ring exists. The others have the range, for new nodes, weave-npc and the Helm chart.
+The `SecurityRecord` is in the ConfigMap's data, from which deploy/hand-back takes variables.
 """
 
 import json
@@ -33,6 +34,32 @@ class RingRecord(NamedTuple):
 
     nodes: int
     founded: bool
+
+
+class SecurityRecord(NamedTuple):
+    """How a cluster uses its password."""
+
+    # The password only authenticates peers.
+    is_cleartext: bool
+    # Some members have no password yet.
+    is_migrating: bool
+
+
+def read_security(document: Object) -> SecurityRecord | None:
+    """The record; None if no router with a password has run in this cluster."""
+    content = document.get("data") or {}
+    if "frames" not in content:
+        return None
+    return SecurityRecord(content["frames"] == "cleartext", content.get("password") == "optional")
+
+
+def with_security(document: Object, record: SecurityRecord) -> Object | None:
+    """The document with this record; None if it has that already."""
+    if read_security(document) == record:
+        return None
+    frames = "cleartext" if record.is_cleartext else "encrypted"
+    password = "optional" if record.is_migrating else "required"
+    return {**document, "data": {**(document.get("data") or {}), "frames": frames, "password": password}}
 
 
 def _get_annotations(document: Object) -> dict[str, str]:

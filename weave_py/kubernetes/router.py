@@ -3,8 +3,9 @@
 1. The address range must be unused on this host.
 2. `takeover` waits until the previous router has ended, ours or Weave Net's. All modules are imported before, since
    pods may have no connectivity from then on.
-3. `node` queries the cluster for the other nodes, for whether the stored state is still valid, and for the range.
-4. The router runs, with a component from `node` that watches the cluster.
+3. `mesh_secret` finds the password.
+4. `node` queries the cluster for the other nodes, for whether the stored state is still valid, and for the range.
+5. The router runs, with a component from `node` that watches the cluster.
 
 A new pod must pass its readiness probes while it waits for the node's old pod to exit. With `maxSurge` in its update
 strategy, a DaemonSet stops the old pod once the new one is ready. Both use hostNetwork. If the old router listens on
@@ -23,8 +24,7 @@ from threading import Thread
 
 from mesh.base.names import format_peer_name
 from weave_py.bridge.tap import lock_host
-from weave_py.config.passwords import PasswordError
-from weave_py.config.settings import Settings, SettingsError
+from weave_py.config.settings import Settings
 from weave_py.daemon import process
 from weave_py.daemon.identity import choose_peer_name
 from weave_py.daemon.startup import open_store
@@ -38,12 +38,11 @@ from weave_py.kube.config import ApiConfig
 from weave_py.kubernetes import init
 from weave_py.kubernetes.environment import KubeEnvironment
 from weave_py.kubernetes.manual_targets import ManualTargets
+from weave_py.kubernetes.mesh_secret import PasswordSource
 from weave_py.kubernetes.node import CREATE_NODE_COMPONENTS, LocalNode
 from weave_py.kubernetes.ranges import check_ranges, resolve_ranges
-from weave_py.links.datapaths.encryption import forwards_cleartext
+from weave_py.kubernetes.registry import RegistryEntry
 from weave_py.log import configure_logging
-from weave_py.store.passwords import SecretPasswordFile
-from weave_py.store.store import Store
 
 _KUBE_OLD_POD_TIMEOUT_S = 120.0  # the cluster gives the old pod half a minute
 
@@ -93,6 +92,8 @@ def run_router(
         store = open_store(initial_settings, log)
         tap = lock_host()
         name = choose_peer_name(initial_settings, store, log)
+        own_entry = RegistryEntry(format_peer_name(name), environment.node)
+        passwords = PasswordSource(environment, config, own_entry, initial_settings, store, log).open_passwords()
         if environment.needs_pod_subnet:
             environment = asyncio.run(resolve_ranges(environment, config, store, log))
         node = LocalNode(environment, config, name, log)
@@ -101,22 +102,8 @@ def run_router(
         manual = ManualTargets(store, peers)
         peers = list(dict.fromkeys([*peers, *manual.stored]))
         settings = Settings(environment.build_arguments(peers, count, [*arguments, "--name", format_peer_name(name)]))
-        passwords = _open_passwords(settings, store, log) if environment.password_secret and config else None
+        if passwords is not None:
+            settings.set_passwords(passwords.current())
+            settings.set_cleartext(passwords.is_cleartext)
         create_components = partial(node.create_components, manual=manual, awaits_targets=bool(settings.ready_patience))
         return process.run_router(settings, log, create_components, store, preloaded, passwords, tap)
-
-
-def _open_passwords(settings: Settings, store: Store, log: logging.Logger) -> SecretPasswordFile | None:
-    """Load the passwords of a router that follows the Secret, and put them into the settings. Raises SettingsError."""
-    if settings.password or settings.password_file:
-        log.info("WEAVE_PASSWORD_SECRET is not followed, since a flag gives the password")
-        return None
-    given = settings.passwords[0] if settings.passwords else b""
-    try:
-        stored = SecretPasswordFile(
-            store.path, given, optional=settings.password_optional, was_unencrypted=lambda: forwards_cleartext(settings)
-        )
-    except PasswordError as error:
-        raise SettingsError(str(error)) from None
-    settings.set_passwords(stored.current())
-    return stored

@@ -1,4 +1,4 @@
-"""Keeps the router's passwords in step with a Kubernetes Secret.
+"""Keeps the router's passwords in step with a Kubernetes Secret: the operator's, or else `weave-mesh`.
 
 Each node reads the Secret by itself, so no password is sent over the mesh. A changed one is added to those that the
 router accepts, and becomes the preferred one. The others are retired once every member of the mesh prefers it too.
@@ -6,13 +6,15 @@ Until then any two nodes share a password, in whatever order they see the change
 
 A router without a password does the same, with `NO_PASSWORD` as the old one. Only a change of the Secret counts, so a
 stale Secret does not undo `weave password rotate`, and a deleted or empty one changes nothing.
+
+Routers copy the operator's password to `weave-mesh`, so that deleting the operator's Secret brings back no old one.
 """
 
 import asyncio
-import base64
 import contextlib
 import logging
 import os
+from functools import partial
 from http import HTTPStatus
 from typing import TYPE_CHECKING
 
@@ -20,14 +22,19 @@ from mesh.base.config import NO_PASSWORD
 from mesh.base.names import peer_label
 from mesh.base.timers import Backoff
 from mesh.password_changes import encrypt_connections
-from weave_py.config.passwords import parse_password
+from weave_py.config.flags import Flags
+from weave_py.config.passwords import generate_password, parse_password
+from weave_py.daemon.core import Core
 from weave_py.kube.client import KubeClient
+from weave_py.kube.errors import KubeError
 from weave_py.kube.events import EventRecorder
 from weave_py.kube.informer import Change, Informer
 from weave_py.kube.resource import SECRETS, Object
-from weave_py.kubernetes.password_secret import SecretKey, SecretState
-from weave_py.kubernetes.registry import NAMESPACE
-from weave_py.links.passwords import Passwords
+from weave_py.kubernetes.environment import KubeEnvironment
+from weave_py.kubernetes.mesh_secret import edit_mesh_secret, read_password
+from weave_py.kubernetes.password_secret import MESH_SECRET, SecretKey, SecretState
+from weave_py.kubernetes.reclaim import PeerRegistry
+from weave_py.kubernetes.registry import NAMESPACE, RegistryEntry, SecurityRecord, read_security
 from weave_py.runtime.reconciler import Reconciler
 from weave_py.store.passwords import SecretPasswordFile
 
@@ -40,63 +47,73 @@ _KUBE_PASSWORD_POLL_S = 0.05
 
 
 class SecretFollower:
-    """Follows one key of a Secret. `watch_secret` and `reconciler` run as two tasks."""
+    """Follows the Secrets of a node. `watch_secrets` and `reconciler` run as two tasks."""
 
     def __init__(
         self,
-        secret: SecretKey,
-        passwords: Passwords,
+        environment: KubeEnvironment,
+        core: Core,
         stored: SecretPasswordFile,
+        own_entry: RegistryEntry,
         events: EventRecorder,
         log: logging.Logger,
     ) -> None:
-        self._secret = secret
-        self._passwords = passwords
-        self._router, self._rotation = passwords.router, passwords.rotation
+        assert environment.password_secret is not None
+        self._own_secret = environment.password_secret
+        self._encrypts = environment.encrypts
+        self._core = core
+        self._router, self._rotation = core.router, core.passwords.rotation
         self._stored = stored
+        self._own_entry = own_entry
         self._events = events
         self._log = log
-        self._informer = Informer(SECRETS, self._read_password, namespace=NAMESPACE, name=secret.name)
-        # The Secret's password: None until the API server has answered, and empty if there is none.
+        self._client: KubeClient | None = None
+        self._informers = {
+            secret: Informer(SECRETS, partial(read_password, secret), namespace=NAMESPACE, name=secret.name)
+            for secret in (self._own_secret, MESH_SECRET)
+        }
+        # The Secret in use, and its password: None until the API server has answered, and empty if there is none.
+        self._secret = self._own_secret
         self._password: bytes | None = None
-        # Whether the router's password came from the Secret. The variable may also be a literal, or another Secret's.
-        self._is_source = not stored.source
+        # Whether the router's password is from a Secret that it follows. WEAVE_PASSWORD may also be a literal.
+        self._is_source = not os.environ.get(Flags.password.variable)
+        self._was_cleartext = stored.is_cleartext
+        self._recorded: SecurityRecord | None = None
         self.reconciler = Reconciler("kube-password", self._converge, log)
         # The number of runs since the Secret last changed.
         self._rounds = 0
         self._waiting: list[str] = []
-        self._store_error = ""
+        self._store_error = self._write_error = ""
 
-    def _read_password(self, secret: Object) -> bytes:
-        """The value byte for byte, as the kubelet puts it into a variable: a final line break is part of it."""
-        return base64.b64decode((secret.get("data") or {}).get(self._secret.key) or "")
+    async def watch_secrets(self, client: KubeClient) -> None:
+        """Watch the Secrets until cancelled."""
+        self._client = client
+        async with asyncio.TaskGroup() as tasks:
+            for informer in self._informers.values():
+                # A restarted task begins with a new list.
+                informer.restart_list()
+                tasks.create_task(informer.run(client, self._on_secret_changed))
 
-    async def watch_secret(self, client: KubeClient) -> None:
-        """Watch the Secret until cancelled."""
-        # A restarted task begins with a new list.
-        self._informer.restart_list()
-        await self._informer.run(client, self._on_secret_changed)
+    def _get_password(self, secret: SecretKey) -> bytes | None:
+        """Return a Secret's password: None until it is listed, and empty if it has none."""
+        informer = self._informers[secret]
+        return informer.objects.get((NAMESPACE, secret.name), b"") if informer.synced else None
 
     def _on_secret_changed(self, change: Change) -> None:
-        password = self._informer.objects.get((NAMESPACE, self._secret.name), b"")
-        if not self._informer.synced or password == self._password:
-            return
-        self._password = password
-        self._is_source |= bool(password)
-        self._rounds = 0
         self.reconciler.wake()
-        if self._find_state() is SecretState.MISSING:
-            name, key = self._secret
-            text = f"the Secret {name} or its key {key} is missing or empty: this node stays encrypted"
-            self._log.warning("[kube] %s", text)
-            self._events.record_node_event("PasswordSecretMissing", text)
+        own = self._get_password(self._own_secret)
+        self._is_source |= bool(own)
+        self._secret = MESH_SECRET if own == b"" and self._is_source else self._own_secret
+        if (password := self._get_password(self._secret)) != self._password:
+            self._password, self._rounds = password, 0
 
     async def _converge(self) -> None:
-        """Adopt a new password, and retire the old ones if that is safe."""
+        """Adopt a new password, retire the old ones if that is safe, and update the cluster's records."""
         self._rounds += 1
         self.reconciler.wake(_KUBE_PASSWORD_ROUND.delay(self._rounds))
         try:
             self._adopt_password()
+            await self._update_cluster()
             await self._retire_passwords()
             self._store_error = ""
         except OSError as error:
@@ -106,24 +123,62 @@ class SecretFollower:
 
     def _adopt_password(self) -> None:
         """Store the passwords, and use the Secret's if it has changed. Raises OSError."""
-        password, before = self._password, self._router.passwords
-        if not password or password == self._stored.source:
-            self._stored.keep(before)
+        password, before, stored = self._password, self._router.passwords, self._stored
+        if password and stored.is_cleartext and self._secret != MESH_SECRET:
+            stored.is_cleartext = False
+            self._core.passwords.encrypt_frames()
+        if not password or password == stored.source:
+            stored.keep(before)
             return
-        passwords = self._stored.update_source(password, before)
-        self._passwords.remarks = parse_password(os.fsdecode(password), f"the Secret {self._secret}").remarks
-        for remark in self._passwords.remarks:
+        passwords = stored.update_source(password, before)
+        self._core.passwords.remarks = parse_password(os.fsdecode(password), f"the Secret {self._secret}").remarks
+        for remark in self._core.passwords.remarks:
             self._log.warning("%s", remark)
         if passwords != before:
             self._rotation.set_passwords(passwords)
-            old = "the old one is" if before else "unencrypted connections are"
+            old = "the old one is" if before else "known peers without one are"
             text = f"using the new password in the Secret {self._secret}; {old} accepted until all nodes have it"
             self._announce("PasswordChanged", text)
+
+    async def _update_cluster(self) -> None:
+        """Record how the password is used, and then fill `weave-mesh`. A failure is retried in the next round."""
+        if self._client is None or self._password is None:
+            return
+        passwords, present = self._router.passwords, self._get_password(MESH_SECRET)
+        if not passwords and self._router.config.password_optional:
+            return
+        ours = SecurityRecord(self._stored.is_cleartext, NO_PASSWORD in (passwords or (NO_PASSWORD,)))
+        try:
+            if ours != self._recorded:
+                peers = PeerRegistry(self._client, self._own_entry, log=self._log)
+                await peers.record_security(partial(self._merge_record, ours))
+                self._recorded = ours
+            if self._is_source and present is not None and (not present or present != self._password):
+                await edit_mesh_secret(self._client, self._choose_shared_password)
+            self._write_error = ""
+        except KubeError as error:
+            if not self._write_error:
+                text = f"unable to update the Secret {MESH_SECRET.name} or the ConfigMap: {error}"
+                self._log.warning("[kube] %s", text)
+                self._events.record_node_event("PasswordSecretMissing", text)
+            self._write_error = str(error)
+
+    def _merge_record(self, ours: SecurityRecord, document: Object) -> SecurityRecord:
+        """Only WEAVE_ENCRYPTION=0 makes the record less strict, so that a node with an old state changes nothing."""
+        theirs = read_security(document) or ours
+        is_cleartext = ours.is_cleartext and (theirs.is_cleartext or self._encrypts is False)
+        return SecurityRecord(is_cleartext, ours.is_migrating and theirs.is_migrating)
+
+    def _choose_shared_password(self, present: bytes) -> bytes:
+        own, passwords = self._get_password(self._own_secret), self._router.passwords
+        return own or present or (passwords[0] if passwords else generate_password())
 
     async def _retire_passwords(self) -> None:
         """Query the peers, and retire the old passwords if none needs them. Raises OSError."""
         passwords, rotation = self._router.passwords, self._rotation
-        if len(passwords) < 2 or passwords[0] != self._stored.source:
+        # The ring lists the members. A new node that lacks it would miss those that have no password.
+        is_premature = NO_PASSWORD in passwords and not self._core.readiness.has_ring()
+        if len(passwords) < 2 or passwords[0] != self._stored.source or is_premature:
             self._waiting = []
             return
         rotation.query_peers()
@@ -138,7 +193,11 @@ class SecretFollower:
             encrypt_connections(self._router)
             return
         rotation.retire_old_passwords()
-        if NO_PASSWORD in passwords:
+        self.reconciler.wake()
+        if NO_PASSWORD in passwords and self._stored.is_cleartext:
+            self._announce("PasswordRequired", "all nodes have the password: this node refuses peers without it")
+        elif NO_PASSWORD in passwords or self._was_cleartext != self._stored.is_cleartext:
+            self._was_cleartext = False
             self._announce("EncryptionEnabled", "all nodes have the password: this node's links are encrypted")
         else:
             self._announce(
@@ -153,12 +212,12 @@ class SecretFollower:
         passwords, source = self._router.passwords, self._stored.source
         if self._store_error:
             return SecretState.NOT_STORED
-        if self._informer.error and self._informer.error.status == HTTPStatus.FORBIDDEN:
+        if (error := self._informers[self._secret].error) and error.status == HTTPStatus.FORBIDDEN:
             return SecretState.FORBIDDEN
+        if self._password == b"" and self._is_source and self._write_error:
+            return SecretState.MISSING
         if not passwords:
             return SecretState.UNUSED
-        if self._password == b"" and self._is_source:
-            return SecretState.MISSING
         if self._password and self._password == source != passwords[0]:
             return SecretState.STALE
         if len(passwords) > 1 and passwords[0] == source:
@@ -171,5 +230,5 @@ class SecretFollower:
             "Name": str(self._secret),
             "State": self._find_state().value,
             "Waiting": self._waiting,
-            "Error": self._store_error or str(self._informer.error or ""),
+            "Error": self._store_error or self._write_error or str(self._informers[self._secret].error or ""),
         }

@@ -49,7 +49,6 @@ _SUBCOMMANDS = {
     "http": _Subcommand("http_policy.agent.process", "run_agent", "run the proxies of HTTPPolicy on this node"),
     "http-off": _Subcommand("http_policy.turn_off", "run_turn_off", "remove those proxies from all nodes"),
     "gateway": _Subcommand("clusters.gateway.process", "run_gateway", "connect this cluster to others"),
-    "secret": _Subcommand("kubernetes.secret", "run_secret", "create the Secret weave-passwd with a random password"),
 }
 
 

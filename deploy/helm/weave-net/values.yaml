@@ -65,10 +65,10 @@ bgp:
     requests: {cpu: 10m, memory: 20Mi}
 
 encryption:
-  # Links are encrypted once the Secret weave-passwd exists (docs/encryption.md). true: create it with a
-  # random password if it is missing. The chart never changes or deletes it, so false does not turn encryption off.
-  enabled: false
-  # Also accept peers without a password. This is a step in turning encryption off.
+  # Whether frames are encrypted (docs/encryption.md); peers must prove the mesh's password in either case. Unset: a new
+  # cluster encrypts, and an existing one stays as it is. With the Secret weave-passwd, frames are always encrypted.
+  enabled: null
+  # Let everybody join without the password, unencrypted. A cluster that has no password then generates none.
   optional: false
 
 dns:

@@ -73,6 +73,25 @@ def test_fastdp_is_off_only_for_a_bridge_without_datapath(
         assert run(*inside(host, *shell, asked)).strip() == f"no fastdp: {value}".strip()
 
 
+@pytest.mark.parametrize(
+    ("variables", "expected"),
+    [
+        ("", "|--own"),
+        ("MESH_PASSWORD=a MESH_PASSWORD_USE=optional MESH_FRAMES=cleartext", "|--own"),
+        ("MESH_PASSWORD=a MESH_PASSWORD_USE=required MESH_FRAMES=encrypted", "a|--own"),
+        (
+            "MESH_PASSWORD=a MESH_PASSWORD_USE=required MESH_FRAMES=cleartext",
+            "a|--own --trusted-subnets=0.0.0.0/0,::/0",
+        ),
+        ("MESH_PASSWORD=a MESH_PASSWORD_USE=required MESH_FRAMES=encrypted WEAVE_PASSWORD=b", "b|--own"),
+    ],
+)
+def test_weave_net_gets_the_password_that_all_nodes_require(patched, variables, expected) -> None:
+    *shell, script = patched["spec"]["template"]["spec"]["containers"][0]["command"]
+    asked = script.replace("exec /home/weave/launch.sh", 'echo "$WEAVE_PASSWORD|$EXTRA_ARGS"')
+    assert run("env", "EXTRA_ARGS=--own", *variables.split(), *shell, asked).strip() == expected
+
+
 @pytest.mark.parametrize(("version", "name"), [("1.0.0", "10-weave.conflist.before"), ("0.3.0", "10-weave.conflist")])
 def test_configuration_that_weave_net_refuses_is_moved_aside(
     patched: dict[str, Any], tmp_path: Path, version: str, name: str

@@ -66,7 +66,7 @@ def run(kubectl: Kubectl, invocation: Invocation) -> int:
 def _confirm(kubectl: Kubectl) -> None:
     server = kubectl.read("config", "view", "--minify", "--output=jsonpath={.clusters[0].cluster.server}")
     warn(f"This ends the network of all pods in the cluster at {server.strip()}.")
-    warn("It deletes the routers, their state on every node, and the Secret weave-passwd.")
+    warn("It deletes the routers, their state on every node, and the Secrets with their password.")
     print('Type "yes" to continue: ', end="", file=sys.stderr, flush=True)
     answer = sys.stdin.buffer.readline() if sys.stdin else b""
     if answer.strip() != b"yes":
@@ -128,7 +128,7 @@ def _delete_objects(kubectl: Kubectl, daemonset: Object | None) -> None:
     """Delete the installation's objects. The DaemonSet is last, so that an interrupted run can be repeated."""
     for kind in kubectl.list_served_kinds("monitoring.coreos.com", "podmonitors.", "prometheusrules."):
         kubectl.delete(SYSTEM, f"{kind}/{DAEMONSET}")
-    kubectl.delete(SYSTEM, "daemonset/weave-http", f"service/{DNS_SERVICE}", "secret/weave-passwd")
+    kubectl.delete(SYSTEM, "daemonset/weave-http", f"service/{DNS_SERVICE}", "secret/weave-passwd", "secret/weave-mesh")
     for selector in (ROUTER_SELECTOR, f"--selector=app.kubernetes.io/name={DAEMONSET}"):
         kubectl.delete(SYSTEM, "configmaps,jobs,serviceaccounts,roles,rolebindings", selector)
         kubectl.delete("clusterroles,clusterrolebindings", selector)

@@ -79,7 +79,7 @@ check their own settings: a rollout stops at the first nodes that refuse one.
 {{- range $field := list "router" "networkPolicy" "init" }}
 {{- /* Variables that other parts of the chart depend on. */}}
 {{- $values := dict "IPALLOC_RANGE" "ipam.range" "IPALLOC_RANGE6" "ipam.range6" "EXPECT_NPC" "networkPolicy.enabled"
-      "WEAVE_PASSWORD" "the Secret weave-passwd" "WEAVE_PASSWORD_SECRET" "the Secret weave-passwd"
+      "WEAVE_ENCRYPTION" "encryption.enabled" "WEAVE_PASSWORD" "the Secret weave-passwd" "WEAVE_PASSWORD_SECRET" "the Secret weave-passwd"
       "EXTRA_ARGS" "extraArgs" "NODE_ROOT" "cni.detectDirectories" "WEAVE_FLOW_CACHE" "flowCache" }}
 {{- range (get $.Values $field).extraEnv }}
 {{- if hasKey $values .name }}
@@ -127,11 +127,6 @@ check their own settings: a rollout stops at the first nodes that refuse one.
 {{- end }}
 {{- if and $variables.WEAVE_PASSWORD (ne (dig "WEAVE_PASSWORD" "valueFrom" "secretKeyRef" "name" "" $variables) "weave-passwd") }}
 {{- fail "WEAVE_PASSWORD: the running routers do not take it from the Secret weave-passwd; move it there first" }}
-{{- end }}
-{{- /* Routers of earlier releases read the Secret only when they start. */}}
-{{- if and .Values.encryption.enabled (not .Values.encryption.optional) (not $variables.WEAVE_PASSWORD_SECRET)
-      (not (lookup "v1" "Secret" "kube-system" "weave-passwd")) }}
-{{- fail "encryption.enabled: the running routers would be cut off; install without it, and set it after the rollout" }}
 {{- end }}
 {{- else }}
 {{- /* Pods keep their addresses while no router runs, as after `helm uninstall`. */}}

@@ -97,7 +97,7 @@ spec:
               valueFrom: {fieldRef: {apiVersion: v1, fieldPath: status.hostIP}}
             - {name: INIT_CONTAINER, value: "true"}
             - {name: HOST_ROOT, value: /host}
-            # Encryption: kubectl -n kube-system create secret generic weave-passwd --from-literal=weave-passwd=PASSWORD
+            # Without the Secret weave-passwd, the routers generate a password, and keep it in weave-mesh.
             - name: WEAVE_PASSWORD
               valueFrom: {secretKeyRef: {name: weave-passwd, key: weave-passwd, optional: true}}
             - {name: WEAVE_PASSWORD_SECRET, value: weave-passwd}
@@ -113,6 +113,7 @@ spec:
                   "IPALLOC_RANGE6" .Values.ipam.range6
                   "WEAVE_RESERVED_ADDRESSES" (and (not .Values.ipam.range) $reserved (toJson $reserved))
                   "WEAVE_IP_FAMILIES" (and (contains "6" $families) $families)
+                  "WEAVE_ENCRYPTION" (and (kindIs "bool" .Values.encryption.enabled) (toString .Values.encryption.enabled))
                   "WEAVE_MTU" .Values.mtu
                   "WEAVE_FLOW_CACHE" (include "weave-net.mode" .Values.flowCache)
                   "WEAVE_DIRECT_ROUTING" (and (ne $directRouting "off") $directRouting)

@@ -1,14 +1,3 @@
-{{- /*
-The password is generated in the cluster. One from a template would be in the release's history, and would change with
-every `helm template`, which GitOps tools run without access to the cluster.
-*/}}
-{{- if and .Values.encryption.enabled (not (lookup "v1" "Secret" "kube-system" "weave-passwd")) }}
-{{- $rules := list (dict "apiGroups" (list "") "resources" (list "secrets") "verbs" (list "create")) }}
----
-{{ include "weave-net.job" (dict "root" . "name" "weave-net-secret" "events" "pre-install,pre-upgrade"
-     "arguments" (list "secret" "create") "rules" $rules) }}
-{{- end }}
-
 {{- range $name, $kind := dict "dns" "coredns" "clusterset" "clusterset" }}
 {{- $block := include (printf "weave-net.%sBlock" $kind) $ }}
 {{- if $block }}

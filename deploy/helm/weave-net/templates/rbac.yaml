@@ -106,6 +106,11 @@ rules:
     resources: [secrets]
     resourceNames: [weave-passwd]
     verbs: [get, list, watch]
+  # The first router generates the password. The right to create Secrets would yield tokens of other accounts.
+  - apiGroups: [""]
+    resources: [secrets]
+    resourceNames: [weave-mesh]
+    verbs: [get, list, watch, update]
   {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1

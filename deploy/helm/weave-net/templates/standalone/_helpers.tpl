@@ -29,7 +29,7 @@ noMasqueradeTo: []
 routeFrom: []
 routeTo: []
 bgp: {enabled: false, table: 6783, peers: [], localAs: 64512, resources: {requests: {cpu: 10m, memory: 20Mi}}}
-encryption: {enabled: false, optional: false}
+encryption: {enabled: null, optional: false}
 dns: {enabled: false, domain: weave.local, configMap: coredns}
 clusters: {name: "", tokenSecret: "", aliases: [], accept: [], addresses: [], nodeSelector: {}}
 antiSpoofing: {annotationSources: {}}
