@@ -134,7 +134,7 @@ complete -c weave -n '__fish_seen_subcommand_from attach' -l rewrite-hosts -d 'w
 complete -c weave -n '__fish_seen_subcommand_from attach' -l add-host -d 'another entry for its /etc/hosts'
 complete -c weave -n '__fish_seen_subcommand_from attach' -l no-multicast-route -d 'add no multicast route through this interface'
 complete -c weave -n '__fish_seen_subcommand_from attach' -l bypass -d 'fastest path: bypass the bridge and every packet filter of this host'
-complete -c weave -n '__fish_seen_subcommand_from attach' -l any-source -d 'remove the anti-spoofing filter, if the CNI plugin has set one'
+complete -c weave -n '__fish_seen_subcommand_from attach' -l any-source -d 'let it send from any address, if it has the anti-spoofing filter'
 complete -c weave -n '__fish_seen_subcommand_from attach' -l json -d 'print JSON, for programs'
 complete -c weave -n '__fish_seen_subcommand_from attach' -a '(ip netns list 2>/dev/null | cut -d" " -f1)'
 complete -c weave -n '__fish_seen_subcommand_from attach' -a '(echo net:default)'

@@ -20,6 +20,7 @@ from tests.e2e.fast_links import all_fast
 from tests.e2e.neighbours import await_bindings, cached, change, forget, mac_of, pin_neighbour_cache
 from weave_py.addresses.problems import find_duplicate_addresses
 from weave_py.bridge.ports.discovery import is_container_port
+from weave_py.bridge.ports.pod_port import PodPort
 from weave_py.runtime.check import CheckedHost
 
 _ALL, _IPV4 = 3, 0x0800
@@ -149,6 +150,7 @@ def test_a_pod_cannot_have_its_host_claim_a_foreign_address() -> None:
 
         def attach_filter() -> None:
             (port,) = filter(is_container_port, list_links())
+            run("ip", "link", "set", port.name, "alias", PodPort("weave", "spoofer", "ethwe", "10.32.0.3/12").alias())
             guard.attach_filter(
                 port.index, mac, [ip_address(text) for text in ("10.32.0.3", "fd32::3", "10.32.0.33")]
             ).close()

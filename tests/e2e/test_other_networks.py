@@ -141,6 +141,17 @@ def test_neighbour_reaches_the_mesh_address_of_a_host_only_from_a_named_network(
             await_exchange(site.machine, site.hub, version)
 
 
+def test_exposed_address_of_the_uplink_stays_open_unlike_a_mesh_address_on_the_uplink():
+    with open_site() as site:
+        # A DHCP server could assign this.
+        run_ip(site.laptop.namespace, f"addr add {site.laptop.addresses[0]}/32 dev lan")
+        site.router.weave("expose", f"{GATEWAY[0]}/24")
+        for _ in range(2):
+            await_exchange(site.machine, site.laptop, 0, GATEWAY[0])
+            assert_refused(site.router, "NotRouted", site.machine, site.laptop, site.laptop.addresses[0])
+            site.restart()
+
+
 def test_source_in_the_mesh_is_refused_from_the_lan_unless_the_host_routes_it_there():
     with open_site() as site:
         for version in VERSIONS:

@@ -22,6 +22,7 @@ from ipaddress import (
 
 from linux.errors import HostError
 from linux.netlink import conntrack
+from linux.netlink.rtnetlink import Rtnetlink
 from linux.netlink.rtnetlink.events import is_ipv4_address_change
 from linux.netlink.session import Session
 from linux.nft.events import watch_tables
@@ -268,8 +269,8 @@ class Exposure(Component):
                 # Containers cache this MAC address, which otherwise changes with the bridge's ports.
                 pin_mac(docker.name)
             self._rules.update_plan(docker=docker)
-        if (foreign := _list_foreign_addresses(self._rules.plan)) != self._rules.plan.foreign:
-            self._rules.update_plan(foreign=foreign)
+        if (found := _read_other_addresses(self._rules.plan)) != self._rules.plan:
+            self._rules.update_plan(foreign=found.foreign, shared=found.shared)
         if not self._rules.plan.tracking and conntrack.is_active():
             self._rules.update_plan(tracking=True)
 
@@ -299,7 +300,7 @@ class Exposure(Component):
         plan = plan._replace(isolated=frozenset(isolated_subnets.list_subnets()))
         if plan.nodes is None:
             plan = plan._replace(nodes=self._load_nodes())
-        self._rules = Firewall(plan._replace(underlay=self._scan_underlay(), foreign=_list_foreign_addresses(plan)))
+        self._rules = Firewall(_read_other_addresses(plan._replace(underlay=self._scan_underlay())))
         try:
             self._rules.apply()
             self._adapt_rules()
@@ -428,14 +429,19 @@ class Exposure(Component):
         self._applied_families = families
 
 
-def _list_foreign_addresses(plan: FirewallPlan) -> tuple[IPv4Interface | IPv6Interface, ...]:
-    """Return the bridge's addresses that the plan lacks; none if no rule depends on them."""
+def _read_other_addresses(plan: FirewallPlan) -> FirewallPlan:
+    """Return the plan with its `foreign` and `shared` addresses, if a rule depends on them."""
     if plan.route_from is None and plan.route_to is None:
-        return ()
+        return plan
     present: list[IPv4Interface | IPv6Interface] = [*host_expose.list_bridge_addresses(plan.bridge)]
     present += host_expose.list_bridge_addresses6(plan.bridge)
     own = host_addresses.list_addresses(plan)
-    return tuple(address for address in present if address not in own)
+    plan = plan._replace(foreign=tuple(address for address in present if address not in own))
+    with Rtnetlink() as host:
+        bridge = host.get_link(plan.bridge)
+        others = [one.cidr.ip for one in host.dump_addresses(0, None) if bridge is None or one.ifindex != bridge.index]
+    unallocated = (ip for ip in others if ip.version == 4 and not (plan.allocated and ip in plan.allocated))
+    return plan._replace(shared=frozenset(map(str, unallocated)).intersection(plan.list_own_ips()))
 
 
 def _parse_cidr(cidr: str) -> IPv4Interface:

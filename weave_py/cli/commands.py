@@ -247,7 +247,7 @@ _CONTAINERS = (
             CommandOption("--add-host", "another entry for its /etc/hosts", "name:ip", repeated=True),
             CommandOption("--no-multicast-route", "add no multicast route through this interface"),
             CommandOption("--bypass", "fastest path: bypass the bridge and every packet filter of this host"),
-            CommandOption("--any-source", "remove the anti-spoofing filter, if the CNI plugin has set one"),
+            CommandOption("--any-source", "let it send from any address, if it has the anti-spoofing filter"),
             _JSON,
         ),
         examples=("weave attach web", "weave attach net:10.40.1.0/24 10.32.0.5/12 web"),

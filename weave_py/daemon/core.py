@@ -6,7 +6,7 @@ import random
 import secrets
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from ipaddress import ip_network
+from ipaddress import IPv4Network, ip_network
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -215,6 +215,7 @@ def plan_rules(settings: Settings, *, is_node: bool = False) -> FirewallPlan:
         vxlan_port=settings.port + 1 if settings.fastdp else None,
         route_from=None if routes_for_all else tuple(dict.fromkeys((*settings.route_from, *settings.no_masq_to))),
         route_to=settings.route_to,
+        allocated=None if settings.ipalloc_range is None else IPv4Network(str(settings.ipalloc_range)),
         nodes=None if on_kubernetes else frozenset(),
         is_node=is_node,
         distrusts_net_raw=is_node or bool(settings.passwords),

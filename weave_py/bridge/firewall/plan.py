@@ -90,6 +90,10 @@ class FirewallPlan(NamedTuple):
     dscp: int = 0
     # Other programs' addresses on the bridge give this host a route into the overlay too.
     foreign: tuple[IPv4Interface | IPv6Interface, ...] = ()
+    # The addresses that both the bridge and another interface have. Those in `allocated` never count as such, since a
+    # DHCP server could otherwise open them.
+    shared: frozenset[str] = frozenset()
+    allocated: IPv4Network | None = None
     router_uid: int = 0
     # The addresses at which the DNS server answers on port 53 without binding it.
     dns_servers: tuple[str, ...] = ()

@@ -87,7 +87,9 @@ def restore_mark(plan: FirewallPlan) -> Iterator[PlannedRule]:
 def select_input(plan: FirewallPlan) -> Iterator[PlannedRule]:
     from_elsewhere = (nf.in_interface(plan.bridge, negate=True), nf.in_interface("lo", negate=True))
     for address in plan.list_own_ips() if plan.restricts_routing else ():
-        yield PlannedRule(f"routed to {address}", (nf.ip_destination(address), *from_elsewhere, nf.jump(INTO_MESH)))
+        # An operator who has exposed the address of the uplink must not be locked out.
+        if address not in plan.shared:
+            yield PlannedRule(f"routed to {address}", (nf.ip_destination(address), *from_elsewhere, nf.jump(INTO_MESH)))
 
 
 def select_forwarded(plan: FirewallPlan) -> Iterator[PlannedRule]:

@@ -52,11 +52,13 @@ CHANGES = {
     "route_from": (ip_network("192.168.1.0/24"),),
     "route_to": (ip_network("192.168.2.0/24"),),
     "nodes": frozenset(map(ip_address, ("192.0.2.7", "2001:db8::7"))),
+    "shared": frozenset({"10.32.0.1"}),
     "foreign": (ip_interface("10.96.0.1/24"),),
 }
 
 
-@pytest.mark.parametrize("field", FirewallPlan._fields)
+# `allocated` changes the rules only through `shared`.
+@pytest.mark.parametrize("field", sorted(set(FirewallPlan._fields) - {"allocated"}))
 def test_outdated_rules_are_replaced(field):
     firewall = Firewall(PLAN._replace(is_node=field == "nodes"))
     with namespace() as host:
