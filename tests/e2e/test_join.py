@@ -162,3 +162,26 @@ def test_launched_mesh_invites_with_its_password_and_then_gets_keys(hosts: Hosts
         assert run_ok(shell, "weave report -f '{{.HostKeys.Required}}'").strip() == "true"
     assert run_ok(laptop, "grep -q conn-limit=77 /etc/default/weave && weave expose") == address
     await_ping(third, "laptop")
+
+
+def test_hosts_that_were_launched_without_options_invite_and_join(hosts: Hosts) -> None:
+    hub, laptop, third = hosts
+    for shell in hosts:
+        run_ok(shell, "weave launch && ip netns add web")
+    address, _ = (run_ok(shell, "weave attach /run/netns/web").strip() for shell in (hub, laptop))
+    password = run_ok(hub, "weave password show")
+    line = invite(hub, "laptop 2>/dev/null")
+    assert line.startswith("weave join ") and "\n" not in line
+    assert run_ok(hub, "weave report -f '{{.HostKeys.Required}}'").strip() == "true"
+    assert run_ok(hub, "cat /etc/weave/mesh-password") == password
+
+    expect_refusal(laptop, line, "has 1 container")
+    run_ok(laptop, "weave detach /run/netns/web && weave expose 10.32.7.7/12")
+    state = CONFIGURATION + "; weave password show; weave report -f '{{.Router.Name}}'; hostname -I | xargs -n1 | sort"
+    expect_refusal(laptop, f"{line} --host 192.168.1.99", "192.168.1.99", state)
+    run_ok(laptop, line)
+    await_success(laptop, f"ping -c 1 -W 1 {address}")
+
+    password = run_ok(third, "weave password show")
+    run_ok(third, "weave init")
+    assert run_ok(third, "cat /etc/weave/mesh-password") == password

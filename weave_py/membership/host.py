@@ -1,6 +1,7 @@
 """Finds out what this host has already: a configuration, a state, a router and a password."""
 
 import contextlib
+import copy
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -18,9 +19,9 @@ from weave_py.ipam.interfaces import IpamError
 from weave_py.membership.configuration import FlagTexts, is_set_up, read_configured_flags
 from weave_py.membership.statements import MembershipError
 from weave_py.runtime.report_types import Report
-from weave_py.store.file import derive_lock_path
+from weave_py.store.file import derive_lock_path, query_read_only
 from weave_py.store.last_start import hash_passwords, read_record
-from weave_py.store.passwords import PasswordFile, read_used_password
+from weave_py.store.passwords import PasswordFile, read_generated_passwords, read_used_password
 from weave_py.store.store import read_direct_peers, read_peer_name
 from weave_py.store.stored_range import find_range_settings, read_ring_owners
 
@@ -81,6 +82,23 @@ class Host:
         if self.report and len(self.report["Router"]["Peers"]) > 1:
             return True
         return bool(read_ring_owners(self.db_prefix) - {self.name} or read_direct_peers(self.db_prefix))
+
+    def is_standalone(self) -> bool:
+        """Return whether the router has generated its password, and nobody has made a mesh of this host since."""
+        if not self.has_state or Flags.key_file in self.flags or is_set_up(self.configured):
+            return False
+        return bool(read_generated_passwords(f"{self.db_prefix}data.sqlite")) and not self.has_peers()
+
+    def count_containers(self) -> int:
+        """Return how many holders of addresses the state has, apart from the host and the gateways of its networks."""
+        query = "SELECT ident FROM owned WHERE ident NOT LIKE 'weave:%'"
+        return len(query_read_only(f"{self.db_prefix}data.sqlite", query))
+
+    def without_state(self) -> "Host":
+        """Return this host as it is after the removal of its router and state. It keeps its flags."""
+        fresh = copy.copy(self)
+        fresh.has_state, fresh.report, fresh.name, fresh.record, fresh.last_flags = False, None, None, None, {}
+        return fresh
 
     def find_passwords(self) -> tuple[bytes, ...]:
         """Return the passwords of the last router, the used one first; if it had none, the configured ones.

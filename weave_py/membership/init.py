@@ -25,7 +25,7 @@ _PASSWORD_BYTES = 24
 _MAX_DIVIDED_PREFIX = 24
 
 
-def create_mesh(*arguments: str, keys_optional: bool = False) -> int:
+def create_mesh(*arguments: str, keys_optional: bool = False, is_inviting: bool = False) -> int:
     """Set up this host and the authority. Raises CliError, and then leaves the host as it was."""
     with report_errors("init"), lock_host():
         given = parse_router_flags(arguments)
@@ -46,7 +46,8 @@ def create_mesh(*arguments: str, keys_optional: bool = False) -> int:
             member = Member(label, passwords, credentials, flags, peers)
             addresses = set_up_member(host, member, rollback, awaits_link=_expects_link(host, credentials))
         print_outcome(label, addresses)
-    print_hint(f"Back up {find_authority_file().parent} and {find_config_file()}. Next: 'weave invite NAME'.")
+    next_step = "" if is_inviting else " Next: 'weave invite NAME'."
+    print_hint(f"Back up {find_authority_file().parent} and {find_config_file()}.{next_step}")
     return 0
 
 

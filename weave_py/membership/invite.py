@@ -6,6 +6,7 @@ import math
 import os
 import re
 import socket
+import sys
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from linux.netlink.rtnetlink import Rtnetlink
@@ -15,12 +16,13 @@ from weave_py.arguments.fields import ExpectedError
 from weave_py.config.flags import Flags
 from weave_py.config.tokens import normalize_address
 from weave_py.config.values import parse_duration
-from weave_py.console.client import build_path, call_router
+from weave_py.console.client import build_path, call_router, fetch_report
 from weave_py.console.terminal import print_hint
 from weave_py.links.underlay import HostUnderlay
 from weave_py.membership.authority import Authority, find_authority_file, open_authority
 from weave_py.membership.configuration import format_flags
 from weave_py.membership.host import Host, derive_label, report_errors
+from weave_py.membership.init import create_mesh
 from weave_py.membership.revoke import fetch_revocations, withdraw_invitation
 from weave_py.membership.setup import print_firewall_warnings
 from weave_py.membership.statements import Credentials, MembershipError, format_fingerprint, parse_label
@@ -44,6 +46,12 @@ def invite_host(name: str, *, via: Sequence[str] = (), expires: str = "24h", use
             raise MembershipError(f"{name} is the name of this host: give the name of the new one")
         settings = Flags(format_flags(host.last_flags))
         peers = tuple(_parse_peer(text, settings.port) for text in via or [_find_own_address(settings)])
+        # Host keys exclude trusted subnets.
+        if host.is_standalone() and not settings.trusted_subnets:
+            # Scripts take the whole standard output as the command.
+            with contextlib.redirect_stdout(sys.stderr):
+                create_mesh(is_inviting=True)
+            host, report = Host(), fetch_report()
         with _open_own_authority(report) as authority:
             inviter = parse_peer_name(report["Router"]["Name"])
             token = Token(name, os.urandom(SECRET_BYTES), inviter, authority.public if authority else b"", peers)

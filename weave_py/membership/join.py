@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import BinaryIO
 
 from weave_py.arguments.parser import Other, Syntax, scan_arguments
+from weave_py.cli.lifecycle import check_stoppable
 from weave_py.config.flags import FLAGS, Flags
 from weave_py.config.hide_argv import hide_argument
 from weave_py.console.terminal import print_hint
@@ -32,6 +33,7 @@ from weave_py.membership.token import (
     Token,
     decode_token,
 )
+from weave_py.runtime.finding import pluralize
 
 _SET_BY_TOKEN = (*MESH_FLAGS, Flags.name, Flags.nickname, Flags.password, Flags.password_file)
 # What precedes the token in the output of `weave invite`.
@@ -49,10 +51,13 @@ def join_mesh(*arguments: str, keys_optional: bool = False) -> int:
         token = decode_token(_COMMAND.sub("", text))
         keys_optional |= any(_COMMAND.findall(text)) or given.keys_optional
         with lock_host():
-            host = Host(given.db_prefix)
+            present = Host(given.db_prefix)
+            host = _vacate_host(present, given) if present.is_standalone() else present
             grant = _obtain_grant(host, token)
-            member, rollback = _plan_member(host, grant, given, keys_optional=keys_optional), Rollback(host)
+            member, rollback = _plan_member(host, grant, given, keys_optional=keys_optional), Rollback(present)
             with rollback.undo_on_failure():
+                if host is not present:
+                    rollback.discard_state()
                 addresses = set_up_member(host, member, rollback, awaits_link=True)
             if isinstance(token, Token):
                 finish_invitation(token)
@@ -92,6 +97,20 @@ def read_input(stream: BinaryIO) -> str:
                 decode_token(_COMMAND.sub("", content.decode(errors="replace")))
                 break
     return content.decode(errors="replace")
+
+
+def _vacate_host(host: Host, given: Flags) -> Host:
+    """Return a standalone host as a new one. Raises MembershipError if containers would lose their addresses."""
+    if count := host.count_containers():
+        raise MembershipError(
+            f"this host's own network has {pluralize(count, 'container')}, whose addresses may be in use in the mesh: "
+            f"stop or detach them ('weave ps'), or remove that network with '{_name_reset(host)}'"
+        )
+    if given.db_prefix not in ("", host.db_prefix):
+        raise MembershipError("this host has run with another --db-prefix: leave it out, or run 'weave reset'")
+    if host.report:
+        check_stoppable()
+    return host.without_state()
 
 
 def _obtain_grant(host: Host, token: Token | Grant) -> Grant:

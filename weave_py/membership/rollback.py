@@ -2,6 +2,7 @@
 
 import contextlib
 import fcntl
+import glob
 import os
 import signal
 import stat
@@ -9,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from linux.errors import HostError
-from linux.files import write_atomically
+from linux.files import PRIVATE_DIRECTORY, write_atomically
 from weave_py.cli.lifecycle import run_systemctl, uses_systemd
 from weave_py.cli.reset import remove_router
 from weave_py.console.client import CliError, call_router
@@ -17,6 +18,7 @@ from weave_py.log import FILE_VARIABLE
 from weave_py.membership import service
 from weave_py.membership.configuration import find_config_file, format_flags
 from weave_py.membership.host import Host
+from weave_py.runtime.hooks import PREPARE_RESET
 from weave_py.store.last_start import keep_record
 from weave_py.systemd import UNIT
 
@@ -44,7 +46,19 @@ class Rollback:
         self._host = host
         self._active_units = service.list_active_units()
         self._files = contextlib.ExitStack()
+        self._keeps_state = host.has_state
         self.has_replaced_router = False
+
+    def discard_state(self) -> None:
+        """Remove the router and its state, which an undo restores. Raises CliError."""
+        self.has_replaced_router = True
+        if report := self._host.report:
+            for prepare_reset in PREPARE_RESET.load():
+                prepare_reset(report)
+        service.stop_any_router()
+        self.save_files(map(Path, glob.glob(glob.escape(f"{self._host.db_prefix}data.sqlite") + "*")))
+        self._keeps_state = False
+        remove_router(self._host.db_prefix, force=True)
 
     def save_files(self, paths: Iterable[Path]) -> None:
         """Remember the files' contents, or that they and their directories do not exist."""
@@ -84,7 +98,7 @@ class Rollback:
         with self._files:
             if not self.has_replaced_router:
                 return
-            if host.has_state:
+            if self._keeps_state:
                 service.stop_any_router()
                 keep_record(host.db_prefix, host.record)
             else:
@@ -105,6 +119,7 @@ class Rollback:
 
 def _restore_file(path: Path, content: bytes, mode: int) -> None:
     if not path.exists() or path.read_bytes() != content:
+        path.parent.mkdir(PRIVATE_DIRECTORY, parents=True, exist_ok=True)
         write_atomically(path, content, mode)
 
 
