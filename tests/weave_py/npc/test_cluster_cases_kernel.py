@@ -153,7 +153,12 @@ def test_policy_that_is_inserted_before_others_leaves_their_chains_unchanged() -
 
     for priority in range(1, 30):
         add_policy(priority)
-    assert add_policy(0) == {"admin-ingress", "admin-ingress-tcp-0-65535", "admin-ingress-tcp-443-443", "remote-admin"}
+    indexes = {
+        f"{tier}{ports}" for tier in ("admin-ingress", "hidden-admin") for ports in ("", "-tcp-0-65535", "-tcp-443-443")
+    }
+    assert add_policy(0) == {*indexes, "remote-admin"}
+    # Each policy has only its two jumps in them.
+    assert max(len(planner.plan.chains[name].rules) for name in indexes) <= 2 * 30 + 1
 
 
 def test_learned_addresses_survive_the_replacement_of_the_table(place: Site) -> None:

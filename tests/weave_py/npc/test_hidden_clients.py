@@ -121,6 +121,21 @@ def test_hidden_client_meets_the_ports_tiers_and_order_of_the_rules(place: Site)
             check_paths(place, dict(zip((own_node, other_node), results, strict=True)))
 
 
+def test_many_policies_judge_hidden_clients_alike(place: Site) -> None:
+    """Long lists of rules are folded into a chain for each policy."""
+    unrelated = [ingress("Deny", namespace(f"n{number}"), protocols=[tcp(_PORT + 1)]) for number in range(3)]
+    rules = *unrelated, *(ingress("Accept", namespace(f"n{number}")) for number in range(6))
+    subjects = namespace("shop"), {"namespaces": {}}
+    policies = [cluster_policy(f"p{rank}", *rules, priority=rank, subject=subjects[rank % 2]) for rank in range(12)]
+    last = cluster_policy(
+        "z", *rules, ingress("Pass", namespace("blog")), ingress("Deny", {"namespaces": {}}), priority=99
+    )
+    with enforce(place, *policies, last):
+        assert "hidden-admin-run-" in run(*inside(place.hosts["n2"], "nft", "list", "table", "inet", "weave_npc"))
+        paths = {("blog", "n2"): True, ("blog", "n1"): False, ("ops", "bridge of n2"): False, ("outside", "n2"): True}
+        check_paths(place, {(*ends, _NODE_PORT): result for ends, result in paths.items()})
+
+
 def test_saved_ruleset_judges_hidden_clients_alike(place: Site) -> None:
     with enforce(place, _DENY):
         for host in place.hosts.values():

@@ -19,6 +19,7 @@ from weave_py.npc.model.traffic import Direction
 
 ADDRESS_KEYS = {4: Key.ADDRESS4, 16: Key.ADDRESS6}
 PORT_KEYS = {4: Key.ADDRESS4_PROTOCOL_PORT, 16: Key.ADDRESS6_PROTOCOL_PORT}
+POD_SET_PREFIXES = {4: "p4", 16: "p6"}
 _FAMILY = {4: "4", 16: "6"}
 # The index scope of selectors that span namespaces. No namespace has this name.
 _CLUSTER = ""

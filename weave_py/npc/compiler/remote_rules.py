@@ -18,10 +18,10 @@ from weave_py.npc.compiler.base_chains import OWN_ADDRESS
 from weave_py.npc.compiler.naming import NameAllocator
 from weave_py.npc.compiler.plan import Chain, InSet, Rule
 from weave_py.npc.compiler.plan_edit import PlanEditor
-from weave_py.npc.compiler.pod_sets import ADDRESS_KEYS, NamedPorts, PodSets, SetIdentity
+from weave_py.npc.compiler.pod_sets import ADDRESS_KEYS, POD_SET_PREFIXES, NamedPorts, PodSets, SetIdentity
 from weave_py.npc.compiler.policy_rules import SetName, combine_cluster_conditions, combine_conditions
 from weave_py.npc.compiler.port_index import build_index
-from weave_py.npc.compiler.tiers import make_denial_log
+from weave_py.npc.compiler.tiers import fold_subjects, locate_subject, make_denial_log
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.cluster_policy import Action, ClusterPolicy, Tier
 from weave_py.npc.model.multicast import names_group
@@ -247,9 +247,10 @@ class RemoteRules:
         for tier in Tier:
             policies = filter(None, (self._policies.get(("", one.name)) for one in ranked if one.tier is tier))
             rules = [rule for policy in policies for rule in policy.entry_rules]
-            tree = tuple(build_index(self._name_tier_chain(tier), rules)) if rules else ()
-            self._editor.replace_chains(self._trees.get(tier, ()), tree)
-            self._trees[tier] = tree
+            tree = build_index(self._name_tier_chain(tier), rules) if rules else ()
+            chains = tuple(part for chain in tree for part in fold_subjects(chain, self._direction, POD_SET_PREFIXES))
+            self._editor.replace_chains(self._trees.get(tier, ()), chains)
+            self._trees[tier] = chains
 
 
 def _list_datagram_clauses(policy: Policy | ClusterPolicy | None, direction: Direction) -> Iterator[Clause]:
@@ -285,4 +286,5 @@ def _compile_tier_rules(
         for matches, matched_size in combine_cluster_conditions(traffic, direction, set_name):
             for size in ADDRESS_KEYS if matched_size is None else (matched_size,):
                 subject = InSet((OWN_ADDRESS[direction][size],), set_name(policy.subject, size))
-                yield Rule((*matches, *group, subject), (verdicts[action],), comment)
+                at = locate_subject(Rule(matches, ()))
+                yield Rule((*matches[:at], subject, *matches[at:], *group), (verdicts[action],), comment)

@@ -10,7 +10,7 @@ direction. Policies with equal subjects share it, since the kernel searches all 
 A policy without local subjects has no objects, so its first subject costs as much as creating the policy.
 """
 
-from collections.abc import Collection, Container, Iterator
+from collections.abc import Collection, Container, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from itertools import groupby
 
@@ -69,7 +69,7 @@ class _ActiveSection:
 
     def add_subject(self, rule: Rule, size: int | None) -> Iterator[Rule]:
         """Restrict a rule to the subjects."""
-        at = _locate_subject(rule)
+        at = locate_subject(rule)
         for each in self.subject_sets if size is None else (size,):
             subject = InSet((OWN_ADDRESS[self.direction][each],), self.subject_sets[each].name)
             yield Rule((*rule.matches[:at], subject, *rule.matches[at:]), rule.actions, rule.comment)
@@ -253,7 +253,7 @@ class Tiers:
                 before, chains = self._indexes.get(name, ((), ()))
                 if rules != before or bool(sections) != bool(chains):
                     tree = build_index(name, rules) if sections else ()
-                    new = tuple(part for chain in tree for part in _fold_subjects(chain, direction))
+                    new = tuple(part for chain in tree for part in fold_subjects(chain, direction, _SUBJECT_PREFIXES))
                     self._editor.replace_chains(chains, new)
                     self._indexes[name] = rules, new
 
@@ -300,8 +300,11 @@ def make_denial_log(policy: ClusterPolicy, direction: Direction) -> plan.Log:
     return plan.Log(f"wnpc:{direction.value}:{policy}"[:_MAX_LOG_PREFIX])
 
 
-def _fold_subjects(chain: Chain, direction: Direction) -> Iterator[Chain]:
-    """Move a long chain's runs with one subject into chains of their own. Yields those, and then what remains."""
+def fold_subjects(chain: Chain, direction: Direction, prefixes: Mapping[int, str]) -> Iterator[Chain]:
+    """Move a long chain's runs with one subject into chains of their own. Yields those, and then what remains.
+
+    `prefixes` begin the names of the subjects' sets, by address size.
+    """
     if len(chain.rules) <= _MAX_UNFOLDED_RULES:
         yield chain
         return
@@ -315,7 +318,7 @@ def _fold_subjects(chain: Chain, direction: Direction) -> Iterator[Chain]:
             name = f"{chain.name}-run-{names.allocate(run[0].comment)}"
             # Without their subjects, the two families' copies of a rule are equal.
             yield Chain(name, tuple(rule for rule, _ in groupby(map(_remove_subject, run))))
-            for size, prefix in _SUBJECT_PREFIXES.items():
+            for size, prefix in prefixes.items():
                 rules.append(Rule((InSet((OWN_ADDRESS[direction][size],), f"{prefix}-{stem}"),), (plan.Jump(name),)))
             # `return` ends only the run's chain, so the Pass rules are repeated to end the tier.
             run = passes
@@ -323,21 +326,21 @@ def _fold_subjects(chain: Chain, direction: Direction) -> Iterator[Chain]:
     yield Chain(chain.name, tuple(rules))
 
 
-def _locate_subject(rule: Rule) -> int:
+def locate_subject(rule: Rule) -> int:
     """Return the position of the subject's match, which follows the port match if there is one."""
     return int(get_ports(rule) is not None)
 
 
 def _get_subject_stem(rule: Rule) -> str:
     """Empty for a branch of the tree."""
-    match rule.matches[_locate_subject(rule) :]:
+    match rule.matches[locate_subject(rule) :]:
         case (InSet(name=name), *_):
             return name.partition("-")[2]
     return ""
 
 
 def _remove_subject(rule: Rule) -> Rule:
-    at = _locate_subject(rule)
+    at = locate_subject(rule)
     return Rule(rule.matches[:at] + rule.matches[at + 1 :], rule.actions, rule.comment)
 
 
