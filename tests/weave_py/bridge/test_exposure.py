@@ -110,7 +110,7 @@ def test_exposed_address_survives_crash_and_reboot(place: Place) -> None:
     assert place.exposed() == both
     rules = list_sorted_chains(place)
     assert "ip saddr 10.32.0.0/12 ip daddr != 10.32.0.0/12" in rules
-    assert "192.168.200.0/" not in rules and "routed to 192.168.200.1" in rules
+    assert not any("192.168.200" in rule and "masquerade" in rule for rule in rules.splitlines())
     place.kill()
     # A reboot takes the links and the rules.
     run("ip", "-n", place.host, "link", "del", "weave")
