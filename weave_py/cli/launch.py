@@ -128,8 +128,6 @@ def _start_router(flags: "Flags", environment: dict[str, str], log_path: Path, *
         raise
     finally:
         _print_differences(previous_start, db_prefix)
-    if not (had_state or flags.password_optional or _has_password(flags, environment)):
-        print(f"{GENERATED}.", file=sys.stderr)
     _print_blocking_chains(flags.bridge)
     _print_failed_join(address)
     # The router may be restarting under a new name.
@@ -138,6 +136,8 @@ def _start_router(flags: "Flags", environment: dict[str, str], log_path: Path, *
         print(f"not available in this version, going on without: {feature}", file=sys.stderr)
     print(process.pid, flush=True)
     print_hint(f"The router runs with this pid and logs to {log_path}. Next: 'weave status', 'weave attach <target>'.")
+    if not (had_state or flags.password_optional or _has_password(flags, environment)):
+        print_hint(f"{GENERATED}.")
     print_hint("It does not survive a reboot. 'weave init' or 'weave join' makes it a service of systemd.")
     return 0
 
