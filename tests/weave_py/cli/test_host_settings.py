@@ -127,10 +127,11 @@ def test_doctor_warns_of_an_unencrypted_router_on_a_public_address(site):
         return OPEN in site.weave("doctor")[1]
 
     run("ip", "-n", site.host, "addr", "add", "192.168.1.2/32", "dev", "lo")
-    assert site.launch()[0] == 0 and not is_reported()
+    assert site.launch("--password-optional")[0] == 0 and not is_reported()
     run("ip", "-n", site.host, "addr", "add", "198.51.100.2/32", "dev", "lo")
     assert is_reported()
-    assert site.launch("--replace", "--host=192.168.1.2")[0] == 0 and not is_reported()
+    assert site.launch("--replace", "--password-optional", "--host=192.168.1.2")[0] == 0 and not is_reported()
+    assert site.launch("--replace")[0] == 0 and not is_reported()
     assert site.launch("--replace", "--password-optional", WEAVE_PASSWORD="s3cret")[0] == 0 and is_reported()
     assert site.launch("--replace", WEAVE_PASSWORD="s3cret")[0] == 0 and not is_reported()
 
@@ -171,7 +172,7 @@ def test_launch_finds_the_state_at_a_relative_prefix(site):
 @pytest.mark.parametrize("flags", [["--replace"], []])
 def test_launch_names_what_was_set_during_a_rollback(site, flags, password):
     earlier = dict(assignment.split("=", 1) for assignment in list_build_variables(require_release(LATEST_RELEASE)))
-    assert site.launch(WEAVE_PASSWORD=password)[0] == 0
+    assert site.launch(WEAVE_PASSWORD=password, WEAVE_PASSWORD_OPTIONAL="" if password else "1")[0] == 0
     site.weave("stop")
     assert site.launch("--conn-limit=7", "127.0.0.8", WEAVE_PASSWORD=password * 2, **earlier)[0] == 0
     if not flags:

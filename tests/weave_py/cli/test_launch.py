@@ -181,7 +181,7 @@ def test_password_from_a_pipe_is_left_for_the_router(site: Site) -> None:
 
 
 def test_router_that_exits_during_its_start_is_reported(site: Site) -> None:
-    code, output, errors = site.launch("1.2.3.4:x-y")
+    code, output, errors = site.launch("--password-optional", "1.2.3.4:x-y")
     assert (code, output) == (1, "")
     assert errors.startswith('the router exited during its start: invalid peer name "1.2.3.4:x-y"')
 
@@ -364,7 +364,7 @@ def test_router_of_systemd_is_not_replaced(tmp_path: Path, monkeypatch: pytest.M
 
 
 def test_unresolvable_peer_is_a_failed_target_and_a_finding(site: Site) -> None:
-    assert site.launch("nosuch.invalid")[0] == 0
+    assert site.launch("--password-optional", "nosuch.invalid")[0] == 0
     assert site.weave("status", "targets") == (0, "nosuch.invalid\n", "")
     wait_until("it is tried", lambda: "lookup nosuch.invalid: " in site.weave("status", "connections")[1], 30)
     assert "failed" in site.weave("status", "connections")[1]
@@ -378,7 +378,7 @@ def test_unresolvable_peer_is_a_failed_target_and_a_finding(site: Site) -> None:
 
 def test_waiting_attach_prints_the_reason(site: Site) -> None:
     """It does so without a terminal too, as in a systemd unit or in CI."""
-    assert site.launch("--ipalloc-init", "consensus=3", "192.0.2.9")[0] == 0
+    assert site.launch("--password-optional", "--ipalloc-init", "consensus=3", "192.0.2.9")[0] == 0
     with namespace() as container:
         command = ["ip", "netns", "exec", site.host, sys.executable, "-m", "weave_py.cli", "attach", container]
         with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as waiting:

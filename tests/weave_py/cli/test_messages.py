@@ -62,7 +62,7 @@ def run_on_terminal(site, *arguments):
     ("peer", "flag", "cause"),
     [
         ("10.99.0.1", "--password=wrong", "the passwords differ"),
-        ("10.99.0.1", "--ipalloc-init=observer", "give this router the password that the peer has"),
+        ("10.99.0.1", "--password-optional", "give this router the password that the peer has"),
         ("10.99.0.1:9", "--password=right", "connection refused"),
     ],
 )

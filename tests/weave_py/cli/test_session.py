@@ -56,7 +56,7 @@ def launch(site: Site, *flags: str) -> None:
 
 
 def test_real_router_reproduces_the_captured_session(site: Site) -> None:
-    launch(site, "--dns-listen-address", "127.0.0.1:53")
+    launch(site, "--password-optional", "--dns-listen-address", "127.0.0.1:53")
     assert site.ok("prime") == ""
     # In the capture, the first address of the range was already allocated.
     assert site.ok("attach", site.container) == "10.32.0.1\n"
@@ -66,7 +66,8 @@ def test_real_router_reproduces_the_captured_session(site: Site) -> None:
         if arguments == "expose ip:192.168.200.1/24 --without-masquerade":
             both = {"10.32.0.2/12", "10.33.7.1/24", "192.168.200.1/24"}
             assert addresses(site.host, "weave") == both
-            assert "192.168.200" not in ruleset(site.host)
+            (guard,) = (rule for rule in ruleset(site.host).splitlines() if "192.168.200" in rule)
+            assert "jump into_mesh" in guard
             assert site.ok("dns-lookup", "gw") == "10.33.7.1\n"
             assert site.ok("status", "dns").split()[:3] == ["gw", "10.33.7.1", "weave:expose"]
     assert addresses(site.host, "weave") == set()

@@ -37,7 +37,7 @@ def test_bad_flags_are_refused_as_by_weave_net() -> None:
     done = program("--min-protocol-version", "3")
     assert done.returncode == 1
     assert re.fullmatch(r"FATA: \S+ \S+ --min-protocol-version must be in range \[1,2\]\n", done.stderr)
-    done = program("1.2.3.4:x-y")
+    done = program("--password-optional", "1.2.3.4:x-y")
     assert done.returncode == 1
     assert done.stderr.endswith(' invalid peer name "1.2.3.4:x-y", should be host[:port]\n')
     done = program("--version")
@@ -158,7 +158,7 @@ def silent_resolver(place: str) -> Iterator[str]:
 
 
 def test_silent_resolver_delays_neither_start_nor_stop(silent_resolver: str, tmp_path: Path) -> None:
-    router = Started(silent_resolver, tmp_path, "slow.example.org")
+    router = Started(silent_resolver, tmp_path, "--password-optional", "slow.example.org")
     try:
         assert router.notices.recv(100) == b"READY=1"
         time.sleep(0.2)
