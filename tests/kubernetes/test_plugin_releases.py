@@ -26,7 +26,8 @@ _RANDOM = re.compile(r"weave2-\S+|\b2[45]\d\.[\d.]+/\d+ *")
 @pytest.fixture(scope="module")
 def site(start_cluster: Callable[..., Cluster]) -> Cluster:
     cluster = start_cluster(nodes=2)
-    install_manifest(cluster, "WEAVE_KUBE_DNS_NAMES=1")
+    # Encrypted links depend on the kernel's modules.
+    install_manifest(cluster, "WEAVE_KUBE_DNS_NAMES=1", "WEAVE_ENCRYPTION=0")
     # This spares `dns enable` and `dns disable` their rollouts.
     cluster.kubectl("patch", "-n", SYSTEM, DAEMONSET, "-p", '{"spec": {"updateStrategy": {"type": "OnDelete"}}}')
     cluster.kubectl("weave", "dns", "enable")

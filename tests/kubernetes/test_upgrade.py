@@ -2,7 +2,7 @@
 
 import json
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 
@@ -11,18 +11,21 @@ import pytest
 from lab.kubernetes.artifacts import IMAGE, PREVIOUS_COMMIT, PREVIOUS_IMAGE
 from lab.kubernetes.cluster import SYSTEM, TIMEOUT_S, Cluster
 from lab.kubernetes.connectivity import await_connectivity, start_web_pods
+from lab.kubernetes.node import Node
 from lab.kubernetes.pods import Pod
 from lab.kubernetes.product import (
     CHART,
     DAEMONSET,
     MANIFEST,
     await_network,
+    find_router_pod,
     list_adoption_options,
     list_offload_options,
     read_manifest,
     run_weave,
 )
 from lab.releases import find_missing_source
+from lab.router import wait_until
 from tests.kubernetes.traffic import (
     await_refusal_without_endpoints,
     create_echo_service,
@@ -48,6 +51,13 @@ class Site:
         """Return the name and the image of each pod of the DaemonSet."""
         pods = self.cluster.list_objects("pods", "--selector=name=weave-net")
         return {pod["metadata"]["name"]: pod["spec"]["containers"][0]["image"] for pod in pods}
+
+    def await_secret_state(self, state: str, nodes: Sequence[Node]) -> None:
+        def list_states() -> set[str]:
+            query = ("report", "-f", "{{.Cluster.Secret.State}}")
+            return {run_weave(self.cluster, node, *query, check=False).strip() for node in nodes}
+
+        wait_until(f"the Secret is {state}", lambda: list_states() == {state}, TIMEOUT_S, interval=1)
 
     def describe_state(self) -> list[object]:
         """Return each router's peer name, ring, and whether it has lost its state file."""
@@ -104,12 +114,28 @@ def test_plugin_checks_the_previous_release(site: Site) -> None:
 
 
 @pytest.mark.usefixtures("_previous_release")
+def test_upgrade_that_is_stopped_halfway_and_rolled_back_loses_no_traffic(site: Site) -> None:
+    cluster, node = site.cluster, site.cluster.nodes[0]
+    halted = re.sub(r" +rollingUpdate: .*\n", "", read_manifest()).replace("type: RollingUpdate", "type: OnDelete")
+    with site.expect_undisturbed_traffic():
+        cluster.kubectl("apply", "-f", "-", stdin=halted)
+        cluster.kubectl("delete", "pod", "--namespace", SYSTEM, find_router_pod(cluster, node)["metadata"]["name"])
+        wait_until("the node has a new pod", lambda: IMAGE in site.list_router_images().values(), TIMEOUT_S)
+        site.await_secret_state("encrypting", [node])
+        await_connectivity(cluster, site.pods)
+        apply_previous_manifest(cluster)
+        await_connectivity(cluster, site.pods)
+    assert run_weave(cluster, node, "report", "-f", "{{.Router.Encryption}}").strip() == "false"
+
+
+@pytest.mark.usefixtures("_previous_release")
 def test_upgrade_from_the_previous_release_loses_no_traffic(site: Site) -> None:
     assert set(site.list_router_images().values()) == {PREVIOUS_IMAGE}
     state = site.describe_state()
     with site.expect_undisturbed_traffic():
         upgrade_only_the_image(site.cluster)
         apply_current_manifest(site.cluster)
+        site.await_secret_state("in use", site.cluster.nodes)
         await_connectivity(site.cluster, site.pods)
     assert set(site.list_router_images().values()) == {IMAGE}
     assert site.describe_state() == state
@@ -141,6 +167,9 @@ def test_rollback_to_the_previous_release_loses_no_traffic(site: Site) -> None:
     apply_current_manifest(site.cluster)
     state = site.describe_state()
     with site.expect_undisturbed_traffic():
+        # The manual's step for a cluster that has got its password by the upgrade.
+        site.cluster.kubectl("set", "env", "-n", SYSTEM, DAEMONSET, "-c", "weave", "WEAVE_PASSWORD_OPTIONAL=1")
+        await_network(site.cluster)
         apply_previous_manifest(site.cluster)
         await_connectivity(site.cluster, site.pods)
     assert set(site.list_router_images().values()) == {PREVIOUS_IMAGE}
