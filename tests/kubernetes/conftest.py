@@ -87,7 +87,13 @@ def cluster(artifacts: Artifacts) -> Cluster:
     """The shared cluster: three nodes, dual stack, kube-proxy in PROXY_MODE. A test leaves it as it found it."""
     if _SLOT.shared is None:
         started = _SLOT.start_cluster(artifacts, Settings(nodes=3, dual_stack=True, proxy_mode=PROXY_MODE))
-        install_chart(started, "ipam.range6=auto", f"antiSpoofing.annotationSources.vpn={{{FLOATING}}}")
+        # Without encryption, links use the kernel whether or not it has ESP. test_user_path.py covers the default.
+        install_chart(
+            started,
+            "encryption.enabled=false",
+            "ipam.range6=auto",
+            f"antiSpoofing.annotationSources.vpn={{{FLOATING}}}",
+        )
         _SLOT.shared = started
     return _SLOT.shared
 

@@ -17,7 +17,7 @@ from weave_py.kubernetes.peers import NETWORK_UNAVAILABLE, condition_of, name_of
 @pytest.fixture(scope="module")
 def pair(start_cluster: Callable[..., Cluster]) -> Cluster:
     cluster = start_cluster(nodes=2)
-    install_manifest(cluster)
+    install_manifest(cluster, "WEAVE_ENCRYPTION=0")
     return cluster
 
 

@@ -39,13 +39,13 @@ Observations = Iterator[tuple[str, bool]]
 
 def test_programs_notice_neither_weave_npc_nor_policies_that_allow_them(start_cluster: Callable[..., Cluster]) -> None:
     cluster = start_cluster(nodes=2)
-    install_chart(cluster, "networkPolicy.enabled=false")
+    install_chart(cluster, "encryption.enabled=false", "networkPolicy.enabled=false")
     create_namespace(cluster, _NAMESPACE)
     with contextlib.ExitStack() as stack:
         application = Application(cluster, stack)
         control = dict(application.observe_lives())
         assert control == dict.fromkeys(control, True)
-        install_chart(cluster, "networkPolicy.enabled=true")
+        install_chart(cluster, "encryption.enabled=false", "networkPolicy.enabled=true")
         assert dict(application.observe_lives()) == control, "without a policy"
         for name, rules in _POLICIES.items():
             _replace_policy(cluster, name, rules)
