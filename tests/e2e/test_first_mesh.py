@@ -135,7 +135,7 @@ def test_init_turns_a_launched_router_of_a_virtual_environment_into_the_service(
     files = shell(hub, "find /etc /usr/local | sort")
     assert "192.0.2.99" in shell(hub, "! weave init --host 192.0.2.99")
     assert shell(hub, "find /etc /usr/local | sort") == files
-    assert "Encryption: disabled" in hub.weave("status")
+    assert "HostKeys" not in hub.weave("report")
 
     assert "only once systemd-resolved" in shell(hub, "weave init")
     assert shell(hub, "systemctl is-enabled weave weave-docker.socket") == "enabled\ndisabled\n"
@@ -149,3 +149,20 @@ def test_init_turns_a_launched_router_of_a_virtual_environment_into_the_service(
     hub.weave("reset")
     hub.reboot()
     assert shell(hub, "! systemctl is-active weave; ls /etc/weave") == "inactive\nauthority\nauthority.lock\n"
+
+
+def test_services_without_a_configuration_invite_and_join(hosts: tuple[Machine, Machine]) -> None:
+    hub, laptop = hosts
+    for host in hosts:
+        host.boot()
+        install_package(host)
+        host.start_docker()
+        shell(host, "systemctl enable --now weave-docker.socket weave")
+        await_output(host, "docker network inspect weave --format '{{.Name}}'", "weave")
+        shell(host, "docker run --detach --name web --network weave --stop-signal KILL busybox httpd -f -h /etc")
+    address = shell(hub, "docker inspect web --format '{{.NetworkSettings.Networks.weave.IPAddress}}'").strip()
+    line = hub.weave("invite", "laptop")
+    assert "has 1 container" in shell(laptop, f"! {line}")
+    shell(laptop, f"docker rm --force web; {line}")
+    fetch = f"docker run --rm --network weave busybox wget -T 5 -qO /dev/null http://{address}/hostname && echo fetched"
+    await_output(laptop, fetch, "fetched")
