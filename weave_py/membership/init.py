@@ -25,7 +25,14 @@ _PASSWORD_BYTES = 24
 _MAX_DIVIDED_PREFIX = 24
 
 
-def create_mesh(*arguments: str, keys_optional: bool = False, is_inviting: bool = False) -> int:
+def create_mesh(*arguments: str, keys_optional: bool = False) -> int:
+    """`weave init`. Raises CliError."""
+    set_up_first_host(*arguments, keys_optional=keys_optional)
+    print_hint("Next: 'weave invite NAME'.")
+    return 0
+
+
+def set_up_first_host(*arguments: str, keys_optional: bool = False) -> None:
     """Set up this host and the authority. Raises CliError, and then leaves the host as it was."""
     with report_errors("init"), lock_host():
         given = parse_router_flags(arguments)
@@ -46,9 +53,7 @@ def create_mesh(*arguments: str, keys_optional: bool = False, is_inviting: bool 
             member = Member(label, passwords, credentials, flags, peers)
             addresses = set_up_member(host, member, rollback, awaits_link=_expects_link(host, credentials))
         print_outcome(label, addresses)
-    next_step = "" if is_inviting else " Next: 'weave invite NAME'."
-    print_hint(f"Back up {find_authority_file().parent} and {find_config_file()}.{next_step}")
-    return 0
+    print_hint(f"Back up {find_authority_file().parent} and {find_config_file()}.")
 
 
 def _expects_link(host: Host, credentials: Credentials) -> bool:

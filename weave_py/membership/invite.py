@@ -22,7 +22,7 @@ from weave_py.links.underlay import HostUnderlay
 from weave_py.membership.authority import Authority, find_authority_file, open_authority
 from weave_py.membership.configuration import format_flags
 from weave_py.membership.host import Host, derive_label, report_errors
-from weave_py.membership.init import create_mesh
+from weave_py.membership.init import set_up_first_host
 from weave_py.membership.revoke import fetch_revocations, withdraw_invitation
 from weave_py.membership.setup import print_firewall_warnings
 from weave_py.membership.statements import Credentials, MembershipError, format_fingerprint, parse_label
@@ -50,7 +50,7 @@ def invite_host(name: str, *, via: Sequence[str] = (), expires: str = "24h", use
         if host.is_standalone() and not settings.trusted_subnets:
             # Scripts take the whole standard output as the command.
             with contextlib.redirect_stdout(sys.stderr):
-                create_mesh(is_inviting=True)
+                set_up_first_host()
             host, report = Host(), fetch_report()
         with _open_own_authority(report) as authority:
             inviter = parse_peer_name(report["Router"]["Name"])
