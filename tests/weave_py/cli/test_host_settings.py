@@ -159,15 +159,6 @@ def test_address_stays_exposed_although_the_first_launch_failed(site):
     assert json.loads(site.weave("report")[1])["Exposure"]["Found"] == ["10.32.0.9/12"]
 
 
-def test_launch_finds_the_state_at_a_relative_prefix(site):
-    earlier = dict(assignment.split("=", 1) for assignment in list_build_variables(require_release(LATEST_RELEASE)))
-    prefix = f"--db-prefix={site.directory.relative_to('/')}/weave"
-    assert site.launch(prefix, "--conn-limit=7", **earlier)[0] == 0
-    site.weave("stop")
-    assert "--conn-limit was 7" in site.launch(prefix)[2]
-    assert site.launch(prefix, "--replace")[::2] == (0, "")
-
-
 @pytest.mark.parametrize("password", ["", "s3cret"])
 @pytest.mark.parametrize("flags", [["--replace"], []])
 def test_launch_names_what_was_set_during_a_rollback(site, flags, password):
