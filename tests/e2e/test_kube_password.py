@@ -109,6 +109,19 @@ def test_upgrade_loses_no_ping_when_it_is_stopped_halfway_rolled_back_and_comple
     assert list_frames(replace(kube, 1)) == list_frames(add_node(kube, 5)) == {"encrypted"}
 
 
+def test_new_cluster_on_nodes_with_the_state_of_an_unencrypted_one_encrypts(kube):
+    for number in (1, 2):
+        first = replace(kube, number, WEAVE_ENCRYPTION="0")
+    assert list_frames(first) == {"unencrypted"} and "Encryption: disabled" in first.get("/status")
+    for number in (1, 2):
+        kube.testbed.routers.pop(number).stop()
+    kube.api.objects.remove("configmaps", "weave-net", "kube-system")
+    write_secret(kube, "", "weave-mesh")
+    routers = [start(kube, number) for number in (1, 2)]
+    wait_until("the nodes encrypt", lambda: all(list_frames(one) == {"encrypted"} for one in routers), TIMEOUT_S)
+    assert read_record(kube)["frames"] == "encrypted" and "Encryption: enabled" in routers[0].get("/status")
+
+
 def test_new_node_that_is_the_first_of_this_release_joins_the_old_ones(kube):
     with start_old_cluster(kube) as lost:
         add_node(kube, 3)
@@ -141,6 +154,8 @@ def test_rollback_of_a_completed_upgrade_keeps_the_cluster_together(kube, is_pre
         routers = [replace(kube, number, is_old=True) for number in (1, 2)]
     assert [router.report()["Router"]["Encryption"] for router in routers] == [not is_prepared] * 2
     assert lost == [] or not is_prepared
+    replace(kube, 1)
+    assert read_record(kube)["password"] == ("optional" if is_prepared else "required")
 
 
 def test_host_outside_the_cluster_stays_and_is_named_while_a_second_one_is_refused(kube):

@@ -137,7 +137,11 @@ class PasswordSource:
             # A router records this before it lists its peer, so those that are listed now have had no password.
             is_migrating = not password and bool(registry.listed_peers(document))
             encrypts = not is_migrating if self._environment.encrypts is None else self._environment.encrypts
-            return registry.read_security(document) or SecurityRecord(not encrypts, is_migrating)
+            record = registry.read_security(document)
+            # This node has run without the password since the record was written, so the cluster was rolled back.
+            if record and self._has_run:
+                return record._replace(is_migrating=True)
+            return record or SecurityRecord(not encrypts, is_migrating)
 
         record = await PeerRegistry(api, self._own_entry, log=self._log).record_security(choose_record)
         return password or await edit_mesh_secret(api, lambda present: present or generate_password()), record

@@ -79,6 +79,7 @@ class SecretFollower:
         self._is_source = not os.environ.get(Flags.password.variable)
         self._was_cleartext = stored.is_cleartext
         self._recorded: SecurityRecord | None = None
+        self._cluster_encrypts = False
         self.reconciler = Reconciler("kube-password", self._converge, log)
         # The number of runs since the Secret last changed.
         self._rounds = 0
@@ -124,7 +125,8 @@ class SecretFollower:
     def _adopt_password(self) -> None:
         """Store the passwords, and use the Secret's if it has changed. Raises OSError."""
         password, before, stored = self._password, self._router.passwords, self._stored
-        if password and stored.is_cleartext and self._secret != MESH_SECRET:
+        is_chosen = bool(password) and self._secret != MESH_SECRET
+        if stored.is_cleartext and (is_chosen or self._cluster_encrypts):
             stored.is_cleartext = False
             self._core.passwords.encrypt_frames()
         if not password or password == stored.source:
@@ -151,8 +153,9 @@ class SecretFollower:
         try:
             if ours != self._recorded:
                 peers = PeerRegistry(self._client, self._own_entry, log=self._log)
-                await peers.record_security(partial(self._merge_record, ours))
-                self._recorded = ours
+                record = await peers.record_security(partial(self._merge_record, ours))
+                self._recorded, self._cluster_encrypts = ours, not record.is_cleartext
+                self.reconciler.wake()
             if self._is_source and present is not None and (not present or present != self._password):
                 await edit_mesh_secret(self._client, self._choose_shared_password)
             self._write_error = ""
@@ -165,7 +168,8 @@ class SecretFollower:
 
     def _merge_record(self, ours: SecurityRecord, document: Object) -> SecurityRecord:
         """Only WEAVE_ENCRYPTION=0 makes the record less strict, so that a node with an old state changes nothing."""
-        theirs = read_security(document) or ours
+        # A cluster without a record is new, unless it is about to get its first password.
+        theirs = read_security(document) or SecurityRecord(ours.is_migrating, ours.is_migrating)
         is_cleartext = ours.is_cleartext and (theirs.is_cleartext or self._encrypts is False)
         return SecurityRecord(is_cleartext, ours.is_migrating and theirs.is_migrating)
 

@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 class Passwords(Component):
     """The router's passwords. `list_members` includes unreachable peers."""
 
+    in_overview = True
+
     def __init__(
         self,
         router: Router,

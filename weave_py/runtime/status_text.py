@@ -57,11 +57,13 @@ def _summarize_router(report: "Report") -> str:
     router = report["Router"]
     oldest, newest = router["ProtocolMinVersion"], router["ProtocolMaxVersion"]
     versions = f"weave {newest}" if oldest == newest else f"weave {oldest}..{newest}"
+    # A cluster's password may only authenticate its nodes.
+    encrypts = report["Listener"]["EncryptsFrames"] if "Listener" in report else router["Encryption"]
     return format_line("Version", f"{report['Version']} (version check update disabled)") + format_section(
         ("Service", "router"),
         ("Protocol", versions),
         ("Name", f"{router['Name']}({router['NickName']})"),
-        ("Encryption", _format_switch(router["Encryption"])),
+        ("Encryption", _format_switch(encrypts)),
         ("PeerDiscovery", _format_switch(router["PeerDiscovery"])),
         ("Targets", len(router["Targets"] or ())),
         ("Connections", _count_connections(router)),
