@@ -67,6 +67,9 @@ def find_missing_features(host: CheckedHost) -> Iterator[Finding]:
 def find_disabled_fastdp(host: CheckedHost) -> Iterator[Finding]:
     """fastdp is enabled, but cannot run or cannot encrypt on this kernel."""
     router = host.sections.get("Router", {})
+    # A host that runs alone has a password, but sends no frames.
+    if router.get("ESPProblem") and not router.get("Connections"):
+        return
     is_encrypting = any((row["Attrs"] or {}).get("encrypted") for row in router.get("Connections") or ())
     # Links within trusted subnets need no ESP.
     if (problem := router.get("ESPProblem")) and (is_encrypting or not router.get("TrustedSubnets")):
