@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from mesh.base.text import decode_text
 
-_RANDOM_BYTES = 24
+_RANDOM_BYTES = 32
 
 
 class PasswordError(Exception):

@@ -11,12 +11,12 @@ Only root may make changes, since whoever sets the password can join the mesh.
 import asyncio
 import json
 import math
-import secrets
 from weakref import WeakKeyDictionary
 
 from mesh.base.names import InvalidPeerNameError, PeerName, format_peer_name, parse_peer_name
 from mesh.password_rotation import PasswordRotation, RotationError
 from mesh.router import Router
+from weave_py.config.passwords import generate_password
 from weave_py.http.messages import JSON, HttpError, HttpRoutes, Request, Response
 
 # How long to wait for the peers' answers, and how often to check for them.
@@ -62,7 +62,7 @@ def add_routes(routes: HttpRoutes, router: Router, rotation: PasswordRotation) -
         # A new password is sent only to peers whose answers prove that they have a valid one.
         await report_progress()
         try:
-            given = rotation.rotate(password or secrets.token_urlsafe(32).encode())
+            given = rotation.rotate(password or generate_password())
         except RotationError as error:
             raise HttpError(409, str(error)) from error
         except OSError as error:

@@ -20,7 +20,7 @@ from weave_py.membership.configuration import FlagTexts, is_set_up, read_configu
 from weave_py.membership.statements import MembershipError
 from weave_py.runtime.report_types import Report
 from weave_py.store.file import derive_lock_path, query_read_only
-from weave_py.store.last_start import hash_passwords, read_record
+from weave_py.store.last_start import has_state, hash_passwords, read_record
 from weave_py.store.passwords import PasswordFile, read_generated_passwords, read_used_password
 from weave_py.store.store import read_direct_peers, read_peer_name
 from weave_py.store.stored_range import find_range_settings, read_ring_owners
@@ -57,7 +57,7 @@ class Host:
             raise MembershipError("this host is a Kubernetes node, whose router the DaemonSet configures")
         self.configured = read_configured_flags()
         self.db_prefix = db_prefix if db_prefix and not self.report else find_db_prefix()
-        self.has_state = any(os.path.exists(self.db_prefix + name) for name in ("data.sqlite", "data.db"))
+        self.has_state = has_state(self.db_prefix)
         self.name: PeerName | None = read_peer_name(self.db_prefix)
         self.record = read_record(self.db_prefix)
         recorded = (self.record and self.record.flags) or {}

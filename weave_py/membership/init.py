@@ -1,7 +1,6 @@
 """`weave init`: makes this host the first of a new mesh, or gives the mesh that it is in an authority."""
 
 import contextlib
-import secrets
 import socket
 from ipaddress import IPv4Interface, IPv4Network
 from pathlib import Path
@@ -9,7 +8,7 @@ from pathlib import Path
 from linux.errors import HostError
 from linux.netlink.routes import find_route_overlap
 from weave_py.config.flags import Flags
-from weave_py.config.passwords import parse_password, read_password_file
+from weave_py.config.passwords import generate_password, parse_password, read_password_file
 from weave_py.console.terminal import print_hint
 from weave_py.membership.authority import find_authority_file, open_authority
 from weave_py.membership.configuration import FlagTexts, find_config_file, format_flags
@@ -20,7 +19,6 @@ from weave_py.membership.setup import Member, merge_flags, parse_router_flags, p
 from weave_py.membership.statements import Credentials, MembershipError, format_fingerprint, parse_label
 from weave_py.membership.token import check_password
 
-_PASSWORD_BYTES = 24
 # A smaller range is not worth dividing.
 _MAX_DIVIDED_PREFIX = 24
 
@@ -82,7 +80,7 @@ def _choose_passwords(host: Host, given: Flags) -> tuple[bytes, ...]:
             raise MembershipError("this host is in a mesh without a password: turn encryption on, or run 'weave reset'")
         if chosen.values and chosen.values[0] not in present:
             raise MembershipError("this host is in a mesh with another password: give none, or run 'weave reset'")
-    return tuple(map(check_password, chosen.values or present or [secrets.token_urlsafe(_PASSWORD_BYTES).encode()]))
+    return tuple(map(check_password, chosen.values or present or [generate_password()]))
 
 
 def _choose_subnets(flags: Flags) -> FlagTexts:

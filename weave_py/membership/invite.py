@@ -138,7 +138,8 @@ def _create_seats(host: Host, token: Token, count: int, authority: Authority | N
         keys = [*authority.issue_several(labels)] if authority else keys
     elif authority:
         if token.name in issued:
-            print_hint(f"{token.name} was invited before, and gets the same key: if that has leaked, revoke it first.")
+            text = f"{token.name} was invited before, and gets the same key: if that has leaked, revoke it first."
+            print(text, file=sys.stderr)
         keys = [authority.issue_credentials(token.name, _find_keyless_peer(token.name, known, authority))]
     seats = []
     for label, key in zip(labels, keys, strict=True):
