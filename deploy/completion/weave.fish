@@ -18,7 +18,7 @@ complete -c weave -n '__fish_seen_subcommand_from launch' -l name -d 'peer name:
 complete -c weave -n '__fish_seen_subcommand_from launch' -l nickname -d 'display name of this peer'
 complete -c weave -n '__fish_seen_subcommand_from launch' -l password-file -d 'file with one password per line: the first is used, all are accepted'
 complete -c weave -n '__fish_seen_subcommand_from launch' -l password -d 'password of the mesh; a file or the variable keeps it out of the shell history'
-complete -c weave -n '__fish_seen_subcommand_from launch' -l password-optional -d 'let everybody join without a password, unencrypted; a router that is given none then has none'
+complete -c weave -n '__fish_seen_subcommand_from launch' -l password-optional -d 'let everybody join without a password, unencrypted; a first host then generates none'
 complete -c weave -n '__fish_seen_subcommand_from launch' -l key-file -d 'this host"s key, which "weave join" writes; peers must then prove theirs'
 complete -c weave -n '__fish_seen_subcommand_from launch' -l keys-optional -d 'accept peers without a key, to migrate to or from host keys; also permits a start without one'
 complete -c weave -n '__fish_seen_subcommand_from launch' -l trusted-subnets -d 'do not encrypt frames to peers in these networks, comma-separated; set it on both sides'

@@ -37,6 +37,10 @@ def test_first_host_generates_a_password_and_keeps_it(launched):
         testbed.start(1, [], **DEFAULTS)
         testbed.start(2, [1], password=password)
         testbed.await_links(mesh_links(2))
+        testbed.routers[1].stop()
+        testbed.start(1, [], "--password-optional")
+        testbed.start(3, [1])
+        testbed.await_links({1: {2, 3}})
 
 
 def test_new_host_with_peers_and_no_password_is_refused_each_time():

@@ -35,7 +35,7 @@ class MeshFlags(FlagSet):
     password = Flag("--password", str, "password of the mesh; a file or the variable keeps it out of the shell history",
         "text", example="s3cret", variable="WEAVE_PASSWORD")
     password_optional = Flag("--password-optional", parse_switch,
-        "let everybody join without a password, unencrypted; a router that is given none then has none")
+        "let everybody join without a password, unencrypted; a first host then generates none")
     key_file = Flag("--key-file", str, "this host's key, which 'weave join' writes; peers must then prove theirs",
         "file", example="/etc/weave/host-key")
     keys_optional = Flag("--keys-optional", parse_switch,

@@ -30,11 +30,11 @@ def provide_password(settings: Settings, prefix: str, log: logging.Logger) -> No
 
     Call `last_start.verify_encryption` first. Raises SettingsError.
     """
-    if settings.passwords or settings.password_optional:
+    if settings.passwords:
         return
     state = f"{prefix}data.sqlite"
     try:
-        if not read_generated_passwords(state) and not last_start.has_state(prefix):
+        if not (read_generated_passwords(state) or last_start.has_state(prefix) or settings.password_optional):
             store_generated_password(state, generate_password())
             log.info("%s", last_start.GENERATED)
         settings.set_passwords(read_generated_passwords(state))
@@ -42,7 +42,7 @@ def provide_password(settings: Settings, prefix: str, log: logging.Logger) -> No
         raise SettingsError(str(error)) from None
     except OSError as error:
         raise SettingsError(f"unable to store a password beside {state}: {error.strerror}") from None
-    if not settings.passwords:
+    if not (settings.passwords or settings.password_optional):
         log.warning("%s: %s", last_start.NO_PASSWORD_TEXT, last_start.NO_PASSWORD_REMEDY)
 
 

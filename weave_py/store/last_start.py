@@ -29,7 +29,7 @@ GENERATED = (
     "--password-optional to let everybody join"
 )
 NO_PASSWORD_TEXT = "this mesh has no password, so its traffic can be read and forged, and new peers are refused"
-NO_PASSWORD_REMEDY = "give all hosts a password, as docs/encryption.md says, or admit a peer with 'weave connect'"
+NO_PASSWORD_REMEDY = "give all hosts a password (docs/encryption.md); 'weave connect' admits a peer that the log names"
 
 
 class Encryption(StrEnum):

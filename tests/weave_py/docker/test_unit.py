@@ -16,7 +16,7 @@ SOON = 60.0
 def start_unit(host: DockerHost, *peers: str) -> None:
     flags = ["--name", peer_name(host.host.number), "--db-prefix", host.state, "--no-fastdp"]
     flags += ["--docker-api", "/run/docker/docker.sock", "--metrics-addr", "0.0.0.0:7000"]
-    flags += ["--ipalloc-range", RANGE, "--ipalloc-init", "consensus=2"]
+    flags += ["--ipalloc-range", RANGE, "--ipalloc-init", "consensus=2", "--password=secret"]
     command = shlex.join([sys.executable, "-m", "weave_py.programs.weaver", *read_unit_flags(), *flags, *peers])
     host.run("sh", "-c", f"setsid -f {command} </dev/null >{host.directory}/weaver.log 2>&1")
     wait_until("the router answers", lambda: "router" in host.weave("status", check=False), SOON)
