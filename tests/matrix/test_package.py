@@ -118,7 +118,7 @@ def test_move_from_a_wheel_and_upgrade_keep_the_traffic() -> None:
         new.boot()
         old.install(build=build)
         install_package(new)
-        new.write("/etc/default/weave", f"PEERS={underlay.host(1).address}\n")
+        new.write("/etc/default/weave", f"PEERS={underlay.host(1).address}\nWEAVE_PASSWORD_OPTIONAL=1\n")
         for host in (old, new):
             host.run("systemctl", "enable", "--now", *UNITS, timeout=SOON)
         old_address, new_address = old.weave("expose").strip(), new.weave("expose").strip()
