@@ -23,7 +23,8 @@ def hosts() -> Iterator[Hosts]:
 
 
 def invite(hub: Shell, arguments: str) -> str:
-    return run_ok(hub, f"weave invite {arguments}").strip()
+    """Return the printed command, which a warning may precede."""
+    return run_ok(hub, f"weave invite {arguments}").splitlines()[-1]
 
 
 def expect_refusal(shell: Shell, command: str, reason: str, unchanged: str = EVERYTHING) -> None:

@@ -10,6 +10,8 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from mesh.base.text import decode_text
+
 _CONTAINERD_FILES = (
     "etc/containerd/config.toml",
     "var/lib/rancher/k3s/agent/etc/containerd/config.toml",
@@ -115,7 +117,7 @@ def _get_table(document: object, name: str) -> Mapping[str, Any]:
 def _read_toml(path: Path) -> Mapping[str, Any]:
     """Read a TOML file. A missing or invalid one counts as empty, because its runtime cannot start with it either."""
     try:
-        text = path.read_text(encoding="utf-8-sig", errors="replace")
+        text = decode_text(path.read_bytes(), "replace")
     except (OSError, ValueError):
         return {}
     # Imported late, because most hosts have no such file.

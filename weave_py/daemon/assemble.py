@@ -35,6 +35,9 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
         ipam, families = addresses.service, addresses.families
         bound = parts.bound_addresses(ipam, families, core.bindings, core.store, router.knows, log)
         vacancies = parts.vacancies(router.ourself, ipam, families, core.bindings.table, log)
+    internal = None
+    if core.dns is not None and parts.internal_containers:
+        internal = parts.internal_containers(core.dns, core.endpoints.records, core.store)
     if parts.pods:
         pods = parts.pods(
             settings,
@@ -66,7 +69,7 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
         addresses or WithoutIpam(datapaths.drop_peer),
         bound,
         core.names or _create_name_retraction(core),
-        _create_internal_containers(core),
+        internal,
         containers,
         core.bindings,
         vacancies,
@@ -96,14 +99,6 @@ def _create_name_retraction(core: Core) -> Component | None:
     from weave_py.names.retraction import NameRetraction
 
     return NameRetraction(core.router, core.log)
-
-
-def _create_internal_containers(core: Core) -> Component | None:
-    if core.dns is None:
-        return None
-    from weave_py.names.internal import InternalContainers
-
-    return InternalContainers(core.dns, core.endpoints.records, core.store)
 
 
 def _create_containers(core: Core) -> LocalContainers:

@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from weave_py.containers.bound_addresses import BoundAddresses
     from weave_py.containers.vacancies import Vacancies
     from weave_py.names.component import DnsComponent
+    from weave_py.names.internal import InternalContainers
 
 
 class Parts:
@@ -21,6 +22,7 @@ class Parts:
     bound_addresses: "type[BoundAddresses] | None" = None
     vacancies: "type[Vacancies] | None" = None
     names: "type[DnsComponent] | None" = None
+    internal_containers: "type[InternalContainers] | None" = None
     pods: "type[Pods] | None" = None
     owner_relay: "type[OwnerRelay] | None" = None
     policy_client: "type[PolicyClient] | None" = None
@@ -34,8 +36,9 @@ class Parts:
             self.ipam, self.bound_addresses, self.vacancies = IpamComponent, BoundAddresses, Vacancies
         if settings.names is not None:
             from weave_py.names.component import DnsComponent
+            from weave_py.names.internal import InternalContainers
 
-            self.names = DnsComponent
+            self.names, self.internal_containers = DnsComponent, InternalContainers
         if settings.socket_path:
             from weave_py.cni.component import Pods
 

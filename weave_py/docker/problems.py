@@ -169,7 +169,7 @@ async def _query_engine(path: str) -> Mapping[str, Any]:
 def _read_pools(path: Path) -> Iterator[tuple[str, IPv4Network]]:
     """The IPv4 networks in the engine's settings. Invalid ones are skipped, since the engine refuses them itself."""
     try:
-        settings: Any = json.loads(path.read_text(encoding="utf-8-sig"))
+        settings: Any = json.loads(path.read_bytes())
     except (OSError, ValueError):
         return
     if not isinstance(settings, Mapping):
