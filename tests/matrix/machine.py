@@ -66,7 +66,8 @@ mount -o remount,bind,ro "$root/proc/sys"
 mount -t sysfs sysfs "$root/sys"
 mount -o remount,bind,ro "$root/sys"
 mount -t tmpfs tmpfs "$root/run"
-mount -t tmpfs tmpfs "$root/dev"
+# In a sticky directory, not even root may redirect output to a device that has another owner.
+mount -t tmpfs -o mode=755 tmpfs "$root/dev"
 mkdir -p "$root/dev/net" "$root/dev/pts" "$root/dev/shm"
 for node in null zero full random urandom tty net/tun; do
     touch "$root/dev/$node"; mount --bind "/dev/$node" "$root/dev/$node"
