@@ -71,6 +71,7 @@ _CASES: dict[str, tuple[list[Document], set[tuple[Pod, Pod]]]] = {
     "closed shop, denied guest": ([_CLOSED_SHOP, isolate("ops", ingress=[], egress=[])], _OF_NEAR),
     "closed shop, open guest": ([_CLOSED_SHOP], _OF_NEAR - {(NEAR, FAR), (FAR, NEAR)}),
     "remote sender": ([isolate("blog", egress=to_shop_and_blog(_PORT))], {(FAR, NEAR)}),
+    "equal rules": ([isolate(name, egress=to_shop_and_blog(_PORT)) for name in ("blog", "ops")], {(FAR, NEAR)}),
     "another port": ([isolate("blog", egress=to_shop_and_blog(53))], list_from(FAR)),
     "the Internet": ([isolate("ops", egress=[{"to": _INTERNET}])], list_from(NEAR)),
     "Admin Deny": ([cluster_policy("p", egress("Deny", namespace("ops")), **_BLOG)], {(FAR, NEAR)}),

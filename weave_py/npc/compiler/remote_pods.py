@@ -14,7 +14,7 @@ from weave_py.npc.compiler.base_chains import OWN_ADDRESS
 from weave_py.npc.compiler.plan import Chain, ElementSet, InSet, Rule
 from weave_py.npc.compiler.plan_edit import PlanEditor
 from weave_py.npc.compiler.pod_sets import ADDRESS_KEYS, PodSets
-from weave_py.npc.compiler.remote_rules import RemoteRules
+from weave_py.npc.compiler.remote_rules import RemoteRules, name_group_set
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.cluster_policy import Action, ClusterPolicy, Tier
 from weave_py.npc.model.objects import PodKey
@@ -26,7 +26,7 @@ from weave_py.npc.model.selector import EVERYTHING, Labels, Selector
 class _Placement(NamedTuple):
     """A pod, as far as its verdicts depend on it. A counterpart has no group."""
 
-    group: str
+    groups: frozenset[str]
     addresses: tuple[bytes, ...]
     uid: str
     labels: Labels
@@ -52,8 +52,8 @@ class RemotePods(ABC):
         self._policies_chain = f"{scope.prefix}-policies"
         self._subject_sets = {4: f"{scope.prefix}4", 16: f"{scope.prefix}6"}
         # A subject is also in one group: its bucket, or this one if no NetworkPolicy isolates it.
+        # Each of its shared rules is a further group.
         self._unisolated = f"{scope.prefix}-unisolated"
-        self._group_sets = {one: {4: f"{one}-4", 16: f"{one}-6"} for one in (self._unisolated, *self._rules.buckets)}
         self._counterparts: Mapping[PodKey, tuple[bytes, ...]] = {}
         self._placed_counterparts: dict[PodKey, _Placement] = {}
         # The subjects of the cluster policies with a Deny rule.
@@ -61,6 +61,8 @@ class RemotePods(ABC):
         self._placed: dict[PodKey, _Placement] = {}
         # The selector of each NetworkPolicy that isolates pods, by namespace and name.
         self._targets: dict[str, dict[str, Selector]] = {}
+        # The shared rules of those that have any.
+        self._shared: dict[PolicyKey, tuple[str, ...]] = {}
         self._layout: object = None
         # The groups that have rules, and therefore sets.
         self._groups: set[str] = set()
@@ -98,7 +100,7 @@ class RemotePods(ABC):
         changed = (counterparts.keys() ^ self._counterparts.keys()) | (counterparts.keys() & pods)
         affected = pods | self._list_affected_pods(dirty)
         had_any, self._counterparts = bool(self._counterparts), counterparts
-        present = {key: self._describe_pod(key, "") for key in changed if key in counterparts}
+        present = {key: self._describe_pod(key, frozenset()) for key in changed if key in counterparts}
         _, altered = _replace_placements(self._placed_counterparts, changed, present)
         desired = dict(self._classify_pods(affected))
         was_active = self.is_active
@@ -116,10 +118,10 @@ class RemotePods(ABC):
             return
         if changed or not was_active:
             self._follow_counterparts(counterparts)
+        self._write_groups({self._unisolated, *self._rules.list_used_buckets(), *self._rules.list_used_shared()})
         layout = self._rules.list_used_buckets(), *map(self._rules.get_tier_chain, Tier)
         if layout != self._layout or not was_active:
             self._layout = layout
-            self._write_groups({self._unisolated, *self._rules.list_used_buckets()})
             self._editor.put_chain(Chain(self._policies_chain, tuple(self._make_policy_rules())))
         self._review.update(*(counterparts.values() if dirty.cluster_policies else altered))
 
@@ -131,27 +133,39 @@ class RemotePods(ABC):
         if dirty.cluster_policies or not self.is_tracking:
             self._deniable = set(filter(None, map(self._find_deniable_subject, model.cluster_policies.values())))
         if not self.is_tracking:
-            self._targets = {}
+            self._targets, self._shared = {}, {}
             for policy in filter(self._isolates, model.policies.values()):
                 self._targets.setdefault(policy.namespace, {})[policy.key[1]] = policy.target
+                self._replace_shared(policy.key, policy)
             return set(model.pods)
         pods = {pod for key in dirty.policies for pod in self._update_target(key)}
         subjects = before ^ self._deniable if dirty.cluster_policies else ()
         return pods.union(pod.key for subject in subjects for pod in model.peers(subject))
 
     def _update_target(self, key: PolicyKey) -> set[PodKey]:
-        """Return the pods that may begin or cease to be isolated. Those to which it allowed something are reviewed."""
+        """Return the pods whose groups may change. Those to which it allowed something are reviewed."""
         (namespace, name), policy = key, self._find_policy(key)
         targets = self._targets.pop(namespace, {})
         before, after = targets.pop(name, None), policy.target if policy else None
         if self._rules.has_chain(key):
             self._review.update(*map(self._model.addresses, self._select_pods(namespace, before) & self._placed.keys()))
-        is_same = before == after or EVERYTHING in targets.values()
+        is_covered = EVERYTHING in targets.values()
         if after is not None:
             targets[name] = after
         if targets:
             self._targets[namespace] = targets
-        return set() if is_same else self._select_pods(namespace, before) ^ self._select_pods(namespace, after)
+        earlier_shared = self._replace_shared(key, policy)
+        if earlier_shared != self._shared.get(key, ()):
+            return self._select_pods(namespace, before) | self._select_pods(namespace, after)
+        if before == after or (is_covered and not earlier_shared):
+            return set()
+        return self._select_pods(namespace, before) ^ self._select_pods(namespace, after)
+
+    def _replace_shared(self, key: PolicyKey, policy: Policy | None) -> tuple[str, ...]:
+        earlier = self._shared.pop(key, ())
+        if shared := self._rules.list_shared(policy):
+            self._shared[key] = shared
+        return earlier
 
     def _select_pods(self, namespace: str, target: Selector | None) -> set[PodKey]:
         return set() if target is None else {pod.key for pod in self._model.peers(PodPeer(namespace, None, target))}
@@ -160,6 +174,8 @@ class RemotePods(ABC):
         """Yield the subjects among these pods."""
         model = self._model
         deniable_in: dict[str, set[Selector]] = {}
+        # Pods with the same groups share one object, to save memory.
+        distinct: dict[frozenset[str], frozenset[str]] = {}
         for key in keys:
             pod = model.pods.get(key)
             if pod is None or pod.node == self._skipped_node or not model.addresses(key):
@@ -170,18 +186,15 @@ class RemotePods(ABC):
             is_deniable = any(selector.matches(pod.labels) for selector in deniable_in[pod.namespace])
             if not (is_deniable or self._scope.has_network_policies):
                 continue
-            is_isolated = any(self._direction in policy.rules for policy in model.policies_selecting(pod))
-            if is_isolated or is_deniable:
-                yield (
-                    key,
-                    self._describe_pod(
-                        key, self._rules.choose_bucket(pod.namespace) if is_isolated else self._unisolated
-                    ),
-                )
+            policies = [policy for policy in model.policies_selecting(pod) if self._direction in policy.rules]
+            if policies or is_deniable:
+                group = self._rules.choose_bucket(pod.namespace) if policies else self._unisolated
+                groups = frozenset((group,)).union(*(self._shared.get(policy.key, ()) for policy in policies))
+                yield key, self._describe_pod(key, distinct.setdefault(groups, groups))
 
-    def _describe_pod(self, key: PodKey, group: str) -> _Placement:
+    def _describe_pod(self, key: PodKey, groups: frozenset[str]) -> _Placement:
         model, pod = self._model, self._model.pods[key]
-        return _Placement(group, model.addresses(key), pod.uid, pod.labels, model.namespaces.get(pod.namespace))
+        return _Placement(groups, model.addresses(key), pod.uid, pod.labels, model.namespaces.get(pod.namespace))
 
     def _place_pods(self, keys: Iterable[PodKey], desired: Mapping[PodKey, _Placement]) -> None:
         before, altered = _replace_placements(self._placed, keys, desired)
@@ -195,8 +208,8 @@ class RemotePods(ABC):
         for placement in placements:
             for address in placement.addresses:
                 yield self._get_set(self._subject_sets[len(address)]), address
-                if placement.group in self._groups:
-                    yield self._get_set(self._group_sets[placement.group][len(address)]), address
+                for group in placement.groups & self._groups:
+                    yield self._get_set(name_group_set(group, len(address))), address
 
     # --- policies ---
 
@@ -223,13 +236,12 @@ class RemotePods(ABC):
 
     def _make_policy_rules(self) -> Iterator[Rule]:
         admin, baseline = map(self._rules.get_tier_chain, (Tier.ADMIN, Tier.BASELINE))
-        unisolated = self._group_sets[self._unisolated]
         if admin:
             yield Rule((), (plan.Jump(admin),))
         for size, end in OWN_ADDRESS[self._direction].items():
             for bucket in self._rules.list_used_buckets():
-                yield Rule((InSet((end,), self._group_sets[bucket][size]),), (plan.Goto(bucket),))
-            yield Rule((InSet((end,), unisolated[size], negate=True),), (plan.Return(),))
+                yield Rule((InSet((end,), name_group_set(bucket, size)),), (plan.Goto(bucket),))
+            yield Rule((InSet((end,), name_group_set(self._unisolated, size), negate=True),), (plan.Return(),))
         if baseline:
             yield Rule((), (plan.Jump(baseline),))
         yield Rule((), (plan.Accept(),))
@@ -243,12 +255,15 @@ class RemotePods(ABC):
 
     def _write_groups(self, groups: set[str]) -> None:
         for group in self._groups - groups:
-            for name in self._group_sets[group].values():
-                self._editor.drop_set(name)
-        for group in groups - self._groups:
-            addresses = [address for one in self._placed.values() if one.group == group for address in one.addresses]
-            for size, name in self._group_sets[group].items():
-                self._editor.add_set(target := ElementSet(name, ADDRESS_KEYS[size]))
+            for size in ADDRESS_KEYS:
+                self._editor.drop_set(name_group_set(group, size))
+        new: dict[str, list[bytes]] = {group: [] for group in groups - self._groups}
+        for placement in self._placed.values() if new else ():
+            for group in filter(new.__contains__, placement.groups):
+                new[group] += placement.addresses
+        for group, addresses in new.items():
+            for size, key in ADDRESS_KEYS.items():
+                self._editor.add_set(target := ElementSet(name_group_set(group, size), key))
                 self._editor.add_elements(target, {address for address in addresses if len(address) == size})
         self._groups = groups
 

@@ -6,11 +6,16 @@ of cluster policies form a tree for each tier as in `tiers`, where the subject i
 A packet reaches the chains of NetworkPolicies in two steps: through the *bucket* of its subject's namespace, and
 then through the set of each policy's pods. A verdict map would need one step, but the kernel validates all its
 elements whenever one is added, and for every new rule.
+
+Most namespaces repeat the same egress rules, such as one for DNS. So what an egress rule allows regardless of its
+namespace has a *shared* chain, which is named after the content. `remote_pods` keeps a set of the pods with that rule.
 """
 
 import zlib
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
+from hashlib import blake2b
 from typing import NamedTuple
 
 from weave_py.npc.compiler import plan
@@ -56,12 +61,13 @@ class Scope(NamedTuple):
 
 
 class Clause(NamedTuple):
-    """A rule as it applies here. With `group`, it matches all copies for that group."""
+    """A rule as it applies here. With `group`, it matches all copies for that group. `shared` names a chain."""
 
     traffic: PolicyRule
     action: Action
     comment: str
     group: tuple[plan.Match, ...] = ()
+    shared: str = ""
 
 
 @dataclass(slots=True, eq=False)
@@ -76,6 +82,7 @@ class _RemotePolicy:
     clauses: tuple[Clause, ...] = ()
     peers: set[Peer] = field(default_factory=set)
     chain: Chain | None = None
+    shared_chains: tuple[Chain, ...] = ()
     entry_rules: tuple[Rule, ...] = ()
 
 
@@ -102,6 +109,7 @@ class RemoteRules:
         self._trees: dict[Tier, tuple[Chain, ...]] = {}
         # The NetworkPolicies that have a chain.
         self._buckets: dict[str, set[PolicyKey]] = {name: set() for name in self.buckets}
+        self._shared_users: Counter[str] = Counter()
 
     def choose_bucket(self, namespace: str) -> str:
         return self.buckets[zlib.crc32(namespace.encode()) % _BUCKETS]
@@ -109,6 +117,15 @@ class RemoteRules:
     def has_chain(self, key: PolicyKey) -> bool:
         """Whether a NetworkPolicy allows the counterparts anything."""
         return key in self._buckets[self.choose_bucket(key[0])]
+
+    def list_shared(self, policy: Policy | None) -> tuple[str, ...]:
+        """The names of a policy's shared rules, including those that match no counterpart."""
+        clauses = self._list_clauses(policy) if self._direction is Direction.EGRESS else ()
+        return tuple(clause.shared for clause in clauses if clause.shared)
+
+    def list_used_shared(self) -> set[str]:
+        """Each has a chain of its name."""
+        return set(self._shared_users)
 
     def list_used_buckets(self) -> tuple[str, ...]:
         """Each has a chain of its name."""
@@ -162,7 +179,10 @@ class RemoteRules:
         policy.peers = peers
 
     def _list_clauses(self, policy: Policy | ClusterPolicy | None) -> Iterator[Clause]:
-        return _list_datagram_clauses(policy, self._direction)
+        clauses = _list_datagram_clauses(policy, self._direction)
+        if isinstance(policy, Policy) and self._direction is Direction.EGRESS:
+            return iter(dict.fromkeys(part for clause in clauses for part in _split_shared(clause)))
+        return clauses
 
     def _adapt_match(self, match: plan.Match) -> plan.Match:
         return match
@@ -182,10 +202,12 @@ class RemoteRules:
         Yield the policies of each peer that ends or begins to match.
         """
         pods = [self._model.pods[key] for key in keys if key in counterparts]
+        namespaces = {None, *(pod.namespace for pod in pods)}
         for peer, (selected, policies) in self._peers.items() if keys else ():
             had_counterparts = bool(selected)
             selected -= keys
-            selected.update([pod.key for pod in pods if self._selects(peer, pod)])
+            if not isinstance(peer, PodPeer) or peer.namespace in namespaces:
+                selected.update([pod.key for pod in pods if self._selects(peer, pod)])
             if had_counterparts != bool(selected):
                 yield from policies
 
@@ -209,18 +231,25 @@ class RemoteRules:
             )
             policy.chain = denied if any(clause.action is Action.DENY for clause in clauses) else None
         else:
-            rules = tuple(
-                Rule((*matches, *clause.group), (plan.Accept(),), clause.comment)
-                for clause in clauses
-                for matches in combine_conditions(clause.traffic, direction, set_name)
-            )
-            policy.chain = Chain(f"{plan.REMOTE_POLICY}{policy.stem}", rules) if rules else None
-            policy.entry_rules = (
-                tuple(_compile_entry_rules(source, direction, policy.chain.name, set_name)) if policy.chain else ()
-            )
+            own = f"{plan.REMOTE_POLICY}{policy.stem}"
+            chains = _compile_chains(clauses, own, direction, set_name)
+            policy.chain = chains.pop(own, None)
+            self._hold_shared_chains(policy, tuple(chains.values()))
+            policy.entry_rules = tuple(_compile_entry_rules(policy, source, direction, set_name))
         self._sets.hold(((scope.user_namespace, policy.stem), direction), held)
         self._editor.replace_chains(filter(None, [before]), filter(None, [policy.chain]))
         return earlier_entry != policy.entry_rules
+
+    def _hold_shared_chains(self, policy: _RemotePolicy, chains: tuple[Chain, ...]) -> None:
+        for chain in chains:
+            self._shared_users[chain.name] += 1
+            self._editor.put_chain(chain)
+        for chain in policy.shared_chains:
+            self._shared_users[chain.name] -= 1
+            if not self._shared_users[chain.name]:
+                del self._shared_users[chain.name]
+                self._editor.drop_chain(chain.name)
+        policy.shared_chains = chains
 
     def _select_clauses(self, policy: _RemotePolicy) -> Iterator[Clause]:
         for clause in policy.clauses:
@@ -239,7 +268,8 @@ class RemoteRules:
             bucket = self._buckets[self.choose_bucket(key[0])]
             bucket.add(key) if self._policies[key].entry_rules else bucket.remove(key)
         for name in {self.choose_bucket(namespace) for namespace, _ in changed}:
-            rules = tuple(rule for key in sorted(self._buckets[name]) for rule in self._policies[key].entry_rules)
+            policies = (self._policies[key] for key in sorted(self._buckets[name]))
+            rules = tuple(dict.fromkeys(rule for policy in policies for rule in policy.entry_rules))
             self._editor.put_chain(Chain(name, rules)) if rules else self._editor.drop_chain(name)
 
     def _write_trees(self) -> None:
@@ -267,10 +297,42 @@ def _list_datagram_clauses(policy: Policy | ClusterPolicy | None, direction: Dir
                 yield Clause(PolicyRule(rule.peers, ports, named), action, f"{policy}#{number}")
 
 
-def _compile_entry_rules(policy: Policy, direction: Direction, chain: str, set_name: SetName) -> Iterator[Rule]:
+def _split_shared(clause: Clause) -> Iterator[Clause]:
+    """Separate the peers in the policy's own namespace from the rest, which other policies may have too."""
+    peers = clause.traffic.peers
+    own = tuple(peer for peer in peers if isinstance(peer, PodPeer) and peer.namespace is not None)
+    if own:
+        yield clause._replace(traffic=replace(clause.traffic, peers=own))
+    if len(own) < len(peers) or not peers:
+        traffic = replace(clause.traffic, peers=tuple(peer for peer in peers if peer not in own))
+        # The digest is too long for a policy's author to find a collision.
+        digest = blake2b(repr(traffic).encode(), digest_size=20).hexdigest()
+        yield Clause(traffic, clause.action, "", shared=f"{plan.REMOTE_POLICY}{digest}")
+
+
+def name_group_set(group: str, size: int) -> str:
+    """The set of the subjects in a bucket, or of those with a shared rule."""
+    return f"{group}-{4 if size == 4 else 6}"
+
+
+def _compile_chains(clauses: Iterable[Clause], own: str, direction: Direction, set_name: SetName) -> dict[str, Chain]:
+    rules: dict[str, list[Rule]] = {}
+    for clause in clauses:
+        for matches in combine_conditions(clause.traffic, direction, set_name):
+            rule = Rule((*matches, *clause.group), (plan.Accept(),), clause.comment)
+            rules.setdefault(clause.shared or own, []).append(rule)
+    return {name: Chain(name, tuple(listed)) for name, listed in rules.items()}
+
+
+def _compile_entry_rules(
+    policy: _RemotePolicy, source: Policy, direction: Direction, set_name: SetName
+) -> Iterator[Rule]:
     for size, end in OWN_ADDRESS[direction].items():
-        pods = set_name(PodPeer(policy.namespace, None, policy.target), size)
-        yield Rule((InSet((end,), pods),), (plan.Jump(chain),))
+        for chain in policy.shared_chains:
+            yield Rule((InSet((end,), name_group_set(chain.name, size)),), (plan.Jump(chain.name),))
+        if policy.chain:
+            pods = set_name(PodPeer(source.namespace, None, source.target), size)
+            yield Rule((InSet((end,), pods),), (plan.Jump(policy.chain.name),))
 
 
 def _compile_tier_rules(
@@ -281,7 +343,7 @@ def _compile_tier_rules(
         Action.DENY: plan.Goto(denied),
         Action.PASS: plan.Return(),
     }
-    for traffic, action, comment, group in clauses:
+    for traffic, action, comment, group, _ in clauses:
         assert policy.subject is not None
         for matches, matched_size in combine_cluster_conditions(traffic, direction, set_name):
             for size in ADDRESS_KEYS if matched_size is None else (matched_size,):
