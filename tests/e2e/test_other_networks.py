@@ -69,6 +69,14 @@ def await_exchange(source, target, version, address=""):
         wait_until(f"{address} answers {source.namespace}", is_answered, 60)
 
 
+def await_forwarded(source, front, target):
+    with open_sockets(source.namespace, target.namespace, target.addresses[0]) as (client, server):
+        client.settimeout(60), server.settimeout(60)
+        client.sendto(b"request", (front, PORT))
+        server.sendto(*server.recvfrom(16))
+        assert client.recv(16) == b"request"
+
+
 def assert_refused(router, counter, source, target, address, sender=""):
     """The router counts more datagrams of one flow than the flow cache needs to learn it, and none arrives."""
 
@@ -206,15 +214,36 @@ def test_forwarded_ports_cross_in_both_directions():
         outbound = f"iifname weave udp dport {PORT} dnat to {MACHINE[0]}"
         chain = f"chain ports {{ type nat hook prerouting priority dstnat; {inbound}; {outbound}; }}"
         run(*inside(site.laptop.namespace, "nft", f"table ip mine {{ {chain}; }}"))
-        for source, target, front in (
-            (site.machine, site.hub, GATEWAY),
-            (site.hub, site.machine, site.laptop.addresses),
-        ):
-            with open_sockets(source.namespace, target.namespace, target.addresses[0]) as (client, server):
-                client.settimeout(60), server.settimeout(60)
-                client.sendto(b"request", (front[0], PORT))
-                server.sendto(*server.recvfrom(16))
-                assert client.recv(16) == b"request"
+        await_forwarded(site.machine, GATEWAY[0], site.hub)
+        await_forwarded(site.hub, site.laptop.addresses[0], site.machine)
+
+
+def test_port_that_is_published_on_the_mesh_address_is_closed_to_networks_that_are_not_named():
+    def is_refused():
+        before = site.router.report()["Exposure"]["NotRouted"]
+        client.sendto(b"request", (published, PORT))
+        with pytest.raises(TimeoutError):
+            server.recv(16)
+        return site.router.report()["Exposure"]["NotRouted"] > before
+
+    with open_site() as site:
+        published, backend = site.laptop.addresses[0], site.container.addresses[0]
+        rules = (
+            f"ip daddr {front} udp dport {PORT} dnat to {to}"
+            for front, to in ((published, backend), (GATEWAY[0], published))
+        )
+        chain = f"chain ports {{ type nat hook prerouting priority dstnat; {'; '.join(rules)}; }}"
+        run(*inside(site.laptop.namespace, "nft", f"table ip mine {{ {chain}; }}"))
+        await_forwarded(site.machine, GATEWAY[0], site.laptop)
+        with open_sockets(site.machine.namespace, site.container.namespace, backend) as (client, server):
+            wait_until("a new connection is refused", is_refused, 60)
+            site.restart(f"--route-from={LAN}")
+            client.sendto(b"request", (published, PORT))
+            server.settimeout(60)
+            server.sendto(*server.recvfrom(16))
+            server.settimeout(0.1)
+            site.restart()
+            wait_until("the open connection is refused", is_refused, 60)
 
 
 def test_last_release_routes_as_before_after_a_rollback_and_the_upgrade_closes_again():

@@ -47,7 +47,7 @@ _RAW_PRIORITY, _MANGLE_PRIORITY = -300, -150
 HOOKS = {
     PREROUTING: (Hook.PREROUTING, _RAW_PRIORITY, ChainType.FILTER),
     OUTPUT: (Hook.OUTPUT, _RAW_PRIORITY, ChainType.FILTER),
-    # After conntrack, and before the DNAT rules of node ports and host ports.
+    # After conntrack, and before the DNAT rules of node ports and published ports. 0.4.0 must know the name.
     FROM_CLUSTERS: (Hook.PREROUTING, _MANGLE_PRIORITY, ChainType.FILTER),
     # After the DNAT rules that translate a service's address to that of a pod.
     UNROUTABLE: (Hook.PREROUTING, 0, ChainType.FILTER),
@@ -82,7 +82,7 @@ def build_chains(plan: FirewallPlan) -> dict[str, tuple[PlannedRule, ...]]:
         PREROUTING: tuple(_build_prerouting(plan)),
         OUTPUT: tuple(_build_output(plan, knows_cgroup=bool(cgroups))),
         FROM_SOCKETS: tuple(socket_rules.filter_sockets(plan)),
-        FROM_CLUSTERS: tuple(_filter_clusters(plan)),
+        FROM_CLUSTERS: (*_filter_clusters(plan), *routing_rules.select_own_addresses(plan)),
         UNROUTABLE: (*routing_rules.restore_mark(plan), *_build_unroutable(plan)),
         INPUT: tuple(_build_input(plan)),
         FORWARD: tuple(_build_forward(plan)),
@@ -240,7 +240,6 @@ def _build_input(plan: FirewallPlan) -> Iterator[PlannedRule]:
         control_port = (nf.port(plan.control_port), nf.protocol(nf.TransportProtocol.TCP), nf.ip_destination(_LOOPBACK))
         from_elsewhere = (*control_port, nf.from_this_host(negate=True))
         yield PlannedRule(f"control port {plan.control_port}, from elsewhere", (*from_elsewhere, nf.drop()))
-    yield from routing_rules.select_input(plan)
     # Releases up to 0.3.0 expect these rules in this chain.
     if from_containers := tuple(dns_rules.filter_input(plan)):
         yield PlannedRule(f"not from {plan.bridge!a}", (nf.in_interface(plan.bridge, negate=True), nf.accept()))

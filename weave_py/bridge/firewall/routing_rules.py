@@ -4,7 +4,8 @@
     in          routed to the bridge, or to this host's address on it       `route_from`, Nodes, this host's containers
     out         from other hosts of the mesh, routed off the bridge         `route_to`
 
-Replies pass in both directions, and a DNAT rule is the operator's consent.
+Replies pass in both directions, and a DNAT rule is the operator's consent. This host's address is judged before DNAT,
+since a port that is published there is meant for the mesh.
 
 The IP hooks see only the bridge as the input interface, so a chain of the bridge family marks what comes from the
 tunnel. Unlike a list of local addresses, that is right from a container's first packet on, and needs no router. Frames
@@ -84,7 +85,8 @@ def restore_mark(plan: FirewallPlan) -> Iterator[PlannedRule]:
         yield PlannedRule("from the tunnel", (*has_lost_mark, nf.set_mark(_TUNNEL_MARK, _TUNNEL_MARK)))
 
 
-def select_input(plan: FirewallPlan) -> Iterator[PlannedRule]:
+def select_own_addresses(plan: FirewallPlan) -> Iterator[PlannedRule]:
+    """Yield the rules for the hook PREROUTING, after conntrack and before DNAT."""
     from_elsewhere = (nf.in_interface(plan.bridge, negate=True), nf.in_interface("lo", negate=True))
     for address in plan.list_own_ips() if plan.restricts_routing else ():
         # An operator who has exposed the address of the uplink must not be locked out.
@@ -105,13 +107,13 @@ def select_forwarded(plan: FirewallPlan) -> Iterator[PlannedRule]:
 # --- the regular chains ---
 
 
-def _pass_invited(plan: FirewallPlan) -> Iterator[PlannedRule]:
+def _pass_invited(plan: FirewallPlan, *dnat_conditions: nf.Expression) -> Iterator[PlannedRule]:
     if plan.tracks_routed:
         # Not every established packet: a connection must end when its network is no longer named.
         yield PlannedRule("replies", (nf.ct_is_reply(), nf.return_to_caller()))
         yield PlannedRule("related packets", (nf.ct_state(nf.ConntrackState.RELATED), nf.return_to_caller()))
         yield PlannedRule("related connections", (nf.ct_is_expected(), nf.return_to_caller()))
-        yield PlannedRule("forwarded ports", (nf.ct_has_dnat(), nf.return_to_caller()))
+        yield PlannedRule("forwarded ports", (*dnat_conditions, nf.ct_has_dnat(), nf.return_to_caller()))
 
 
 def _pass_named_sources(plan: FirewallPlan) -> Iterator[PlannedRule]:
@@ -122,7 +124,8 @@ def _pass_named_sources(plan: FirewallPlan) -> Iterator[PlannedRule]:
 def _filter_inbound(plan: FirewallPlan) -> Iterator[PlannedRule]:
     if not plan.restricts_routing:
         return
-    yield from _pass_invited(plan)
+    # A packet for this host's address has no output interface yet, so its connection's DNAT does not admit it.
+    yield from _pass_invited(plan, nf.out_interface(plan.bridge))
     yield from _pass_named_sources(plan)
     for version, (name, _, source) in _NODES.items() if plan.is_node else ():
         yield PlannedRule(f"from the cluster, IPv{version}", (nf.in_set((source,), name), nf.return_to_caller()))
