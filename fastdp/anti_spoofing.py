@@ -45,6 +45,7 @@ class SourceOrigin(IntFlag):
     OTHER_INTERFACE = 4
     KERNEL = 8
     CLUSTER_GATEWAY = 16
+    ALLOCATED = 32
 
 
 class FilterState(NamedTuple):
@@ -109,11 +110,20 @@ class PortFilter:
                 desired |= {_pack_prefix(source), _pack_prefix(derive_link_local(source).packed)}
             else:
                 desired.add(_pack_prefix(source.network_address.packed, source.prefixlen))
+        self._write_origin(origin, desired, None)
+
+    def set_allocated(self, addresses: Iterable[Address], *, is_allocated: bool = True) -> None:
+        """Add addresses to the origin ALLOCATED, or remove them from it."""
+        keys = {_pack_prefix(address.packed) for address in addresses}
+        self._write_origin(SourceOrigin.ALLOCATED, keys if is_allocated else set(), keys)
+
+    def _write_origin(self, origin: SourceOrigin, desired: set[bytes], scope: set[bytes] | None) -> None:
+        """Among the keys in `scope`, by default all, give exactly the `desired` ones this origin."""
         prefixes = self._maps.get(_PREFIXES)
         if prefixes is None:
             return
         current = {key: (prefixes.get(key) or b"\0")[0] for key in prefixes.list_keys()}
-        for key in current.keys() | desired:
+        for key in (current.keys() if scope is None else current.keys() & scope) | desired:
             origins = current.get(key, 0) & ~int(origin) | (origin if key in desired else 0)
             if not origins:
                 prefixes.delete(key)

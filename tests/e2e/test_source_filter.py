@@ -45,8 +45,8 @@ class Mesh:
     def await_ping(self, source, device=""):
         wait_until("the hub answers", lambda: ping(source, self.hub, count=1, device=device), 60)
 
-    def start_container(self, *wrapper):
-        name = self.stack.enter_context(namespace())
+    def start_container(self, *wrapper, name=""):
+        name = name or self.stack.enter_context(namespace())
         process = self.stack.enter_context(subprocess.Popen(inside(name, *wrapper, "sleep", "infinity")))
         self.stack.callback(process.kill)
         wait_until("the container runs", lambda: Path(f"/proc/{process.pid}/comm").read_text() == "sleep\n", 60)
@@ -120,17 +120,47 @@ def test_filter_follows_addresses_with_and_without_a_router():
         wait_until("the address is refused", lambda: not mesh.takes_address(container, "10.32.0.78"), 60)
 
 
+def test_allocated_address_is_permitted_off_the_interface_until_it_is_detached():
+    with open_mesh() as mesh:
+        container = mesh.start_container(*WITHOUT_NET_ADMIN)
+        allocated = ("10.32.0.75", "10.32.0.76", "10.32.0.77")
+        for address in allocated:
+            mesh.router.weave("attach", f"{address}/12", container)
+        run_ip(container, "addr add 10.32.0.78/32 dev ethwe")
+        wait_until("the address is permitted", lambda: mesh.takes_address(container, "10.32.0.78"), 60)
+        # gVisor does this, and then uses the addresses in its own stack.
+        run_ip(container, "addr flush dev ethwe to 10.32.0.0/12", "addr add 10.32.0.79/32 dev ethwe")
+        wait_until("the filter has followed", lambda: not mesh.takes_address(container, "10.32.0.78"), 60)
+        assert all(mesh.takes_address(container, address) for address in allocated)
+        mesh.router.weave("detach", "10.32.0.76/12", container)
+        assert [mesh.takes_address(container, address) for address in allocated] == [True, False, True]
+
+
+def test_container_that_starts_after_the_attach_is_filtered_at_its_next_change():
+    with open_mesh() as mesh:
+        container = mesh.stack.enter_context(namespace())
+        before = mesh.router.report()["Bindings"]["Own"]
+        mesh.router.weave("attach", container)
+        wait_until("the router has seen the port", lambda: mesh.router.report()["Bindings"]["Own"] > before, 60)
+        mesh.start_container(*WITHOUT_NET_ADMIN, name=container)
+        run_ip(container, "addr add 10.32.0.78/32 dev lo")
+        wait_until("the container is filtered", lambda: not mesh.takes_address(container), 60)
+        mesh.await_ping(container)
+
+
 def test_container_of_the_last_release_gets_its_filter_at_the_upgrade():
     release = require_release(LATEST_RELEASE)
     with open_mesh(release) as mesh:
         plain, capable = mesh.start_container(*WITHOUT_NET_ADMIN), mesh.start_container()
-        for container in (plain, capable):
-            run(
+        own_stack = mesh.start_container(*WITHOUT_NET_ADMIN)
+        for container in (plain, capable, own_stack):
+            address = run(
                 *inside(mesh.host, "env", "-C", str(release), sys.executable, "-m", "weave_py.cli", "attach", container)
             )
+        run_ip(own_stack, "addr flush dev ethwe")
         assert mesh.takes_address(plain)
         mesh.router.stop()
         mesh.restart()
         wait_until("the container is filtered", lambda: not mesh.takes_address(plain), 60)
         mesh.await_ping(plain)
-        assert mesh.takes_address(capable)
+        assert mesh.takes_address(capable) and mesh.takes_address(own_stack, address.strip())

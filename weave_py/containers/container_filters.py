@@ -45,7 +45,7 @@ class ContainerFilters:
         # The ports that were found to need no filter, and why others have none.
         self._unfiltered: set[int] = set()
         self._errors: dict[int, str] = {}
-        # Since when each filtered port has been waiting for its container's program.
+        # Since when each port has been waiting for its container's program.
         self._starting_since: dict[int, float] = {}
         self._undecided: set[int] = set()
 
@@ -99,8 +99,13 @@ class ContainerFilters:
         port_filter = find_filter(port.index)
         if port_filter is None and is_capable is False:
             port_filter = source_filter.attach_filter(host, port)
+        # A namespace that has neither a process nor a filter may never get a program, so it waits for its next change.
+        is_starting = is_capable is None and (namespace is not None or port_filter is not None)
+        if is_starting and now < self._starting_since.setdefault(port.index, now) + _STARTUP_S:
+            self._undecided.add(port.index)
         if port_filter is None:
-            self._unfiltered.add(port.index)
+            if is_capable:
+                self._unfiltered.add(port.index)
             return
         container = port.name if namespace is None else shorten_id(identify_namespace(namespace, self._proc))
         self._replace_filter(port.index, _Filtered(port.name, container, port_filter))
@@ -109,8 +114,6 @@ class ContainerFilters:
             return
         port_filter.restore(port.index)
         source_filter.permit_configured(host, port, port_filter)
-        if is_capable is None and now < self._starting_since.setdefault(port.index, now) + _STARTUP_S:
-            self._undecided.add(port.index)
 
     def _replace_filter(self, index: int, new: _Filtered | None) -> None:
         with self._lock:

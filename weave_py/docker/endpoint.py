@@ -210,8 +210,8 @@ def _attach_source_filter(port: Link, guest: Link, cidrs: Iterable[str]) -> None
     """The engine does not tell a container's capabilities; see `weave_py.containers.container_filters`."""
     mac, addresses = bytes.fromhex(guest.mac.replace(":", "")), [ip_interface(cidr).ip for cidr in cidrs]
     # That module tries again, and reports a kernel that refuses the program.
-    with contextlib.suppress(OSError):
-        attach_filter(port.index, mac, addresses).close()
+    with contextlib.suppress(OSError), contextlib.closing(attach_filter(port.index, mac, addresses)) as port_filter:
+        port_filter.set_allocated(addresses)
 
 
 def _to_ring_address(cidr: str) -> str:

@@ -13,13 +13,13 @@ OTHER, OTHER_MAC = "10.47.0.9", "02:00:00:00:00:01"
 
 
 def test_only_containers_with_net_admin_announce_other_addresses():
-    def announce(interface):
-        return "sh", "-c", f"/bin/busybox arping -U -c 1 -w 1 -I {interface} -s {OTHER} {OTHER}; true"
+    def announce(interface, address=OTHER):
+        return "sh", "-c", f"/bin/busybox arping -U -c 1 -w 1 -I {interface} -s {address} {address}; true"
 
-    def takes_address(*command):
-        run_ip(namespace, f"neigh replace {OTHER} lladdr {OTHER_MAC} dev weave nud stale")
+    def takes_address(*command, address=OTHER):
+        run_ip(namespace, f"neigh replace {address} lladdr {OTHER_MAC} dev weave nud stale")
         host.docker(*command)
-        return OTHER_MAC not in run("ip", "-n", namespace, "neigh", "show", OTHER)
+        return OTHER_MAC not in run("ip", "-n", namespace, "neigh", "show", address)
 
     with docker_hosts(1, "wf") as (host,):
         start(host, 1, "--ipalloc-range6", "fd12::/64", "--password", "s3cret")
@@ -46,3 +46,11 @@ def test_only_containers_with_net_admin_announce_other_addresses():
         assert pings(host, "plain-ethwe0", gateway)
         assert not takes_address("exec", "plain-ethwe0", *announce("ethwe0"))
         assert takes_address("exec", "capable-ethwe0", *announce("ethwe0"))
+
+        # gVisor takes the address off the interface, and uses it in its own stack.
+        own = host.container("own-stack", *unbound)
+        ip = ("nsenter", "-n", "-t", host.docker("inspect", "-f", "{{.State.Pid}}", "own-stack"), "ip", "address")
+        host.run(*ip, "del", f"{own}/12", "dev", "ethwe0")
+        host.run(*ip, "add", f"{OTHER}/12", "dev", "ethwe0")
+        wait_until("the filter has followed", lambda: takes_address("exec", "own-stack", *announce("ethwe0")), 60)
+        assert takes_address("exec", "own-stack", *announce("ethwe0", own), address=own)

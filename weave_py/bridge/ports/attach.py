@@ -133,6 +133,8 @@ def attach(
         )
         if attachment.created:
             disable_accept_ra(attachment.host_interface)
+        if filters_sources:
+            source_filter.set_allocated(attachment.host_index, (one.ip for one in addresses), is_allocated=True)
         return attachment
 
 
@@ -152,6 +154,9 @@ def detach(
             return None, ()
 
         with as_host_error(f"unable to detach {_describe_target(target)}", NftError):
+            # This comes first, since the removal makes the router write to the filter too.
+            if addresses and interface == INTERFACE and (index := find_port_index(namespace.descriptor)):
+                source_filter.set_allocated(index, (one.ip for one in addresses), is_allocated=False)
             port, removed = netns.run_in_namespace(namespace.descriptor, detach_inside)
             if port is not None and host.get_link_by_index(port.index) and not parse_pod_alias(port.alias):
                 source_filter.follow_addresses(host, port, protects=False)

@@ -2,7 +2,11 @@
 
 CAP_NET_RAW, which containers have by default, suffices to take another's address by a gratuitous ARP. Configuring an
 address takes CAP_NET_ADMIN. So the filter of a container without that capability permits whatever is configured in its
-namespace, and needs no record of its own. A container with it may route or bridge for others, and is not filtered.
+namespace. A container with it may route or bridge for others, and is not filtered.
+
+The filter also keeps the allocated addresses until they are detached, since a runtime such as gVisor takes them off the
+interface and uses them in a stack of its own.
+
 Source: capabilities(7), proc_pid_stat(5), ioctl_ns(2).
 """
 
@@ -11,14 +15,15 @@ import errno
 import fcntl
 import os
 import re
-from collections.abc import Collection
-from ipaddress import ip_network
+from collections.abc import Collection, Iterable
+from ipaddress import ip_address, ip_network
 from pathlib import Path
 
 from fastdp import anti_spoofing
 from fastdp.anti_spoofing import PortFilter, SourceOrigin
 from linux.netlink.rtnetlink import Link, Rtnetlink
 from weave_py.bridge.ports.discovery import NamespaceEntry, list_namespaces, map_container_ids, read_start_time
+from weave_py.bridge.ports.docker_port import parse_docker_alias
 
 _CAP_NET_ADMIN = 1 << 12
 _BOUNDING_SET = re.compile(rb"^CapBnd:\s*(\w+)$", re.MULTILINE)
@@ -69,14 +74,33 @@ def _has_net_admin(process: Path) -> bool | None:
     return None if is_starting else True
 
 
-def attach_filter(host: Rtnetlink, port: Link) -> PortFilter:
-    """Attach a filter to the port of a container, without interrupting its traffic. Raises OSError."""
+def attach_filter(host: Rtnetlink, port: Link) -> PortFilter | None:
+    """Attach a filter to the port of a container, without interrupting its traffic. Raises OSError.
+
+    Return None if the interface has no address, since those that the container uses are then unknown.
+    """
     mac, addresses = _read_sources(host, port)
-    return anti_spoofing.attach_filter(port.index, mac, addresses)
+    configured = (entry.cidr.ip for entry in host.dump_addresses(port.peer or 0, port.peer_nsid))
+    allocated = [address for address in configured if not address.is_link_local][:_MAX_ADDRESSES]
+    if not allocated:
+        return None
+    # The runtime may have taken only the IPv4 address.
+    if (endpoint := parse_docker_alias(port.alias)) and endpoint.address:
+        allocated.append(ip_address(endpoint.address))
+    port_filter = anti_spoofing.attach_filter(port.index, mac, list(dict.fromkeys((*allocated, *addresses))))
+    port_filter.set_allocated(allocated)
+    return port_filter
+
+
+def set_allocated(port: int, addresses: Iterable[anti_spoofing.Address], *, is_allocated: bool) -> None:
+    """Tell a port's filter, if it has one, of addresses that are attached or detached. Raises OSError."""
+    if (port_filter := anti_spoofing.find_filter(port)) is not None:
+        with contextlib.closing(port_filter):
+            port_filter.set_allocated(addresses, is_allocated=is_allocated)
 
 
 def permit_configured(host: Rtnetlink, port: Link, port_filter: PortFilter) -> None:
-    """Permit exactly the sources that the container has now. Raises OSError."""
+    """Permit exactly the sources that the container has now, besides the allocated ones. Raises OSError."""
     mac, addresses = _read_sources(host, port)
     port_filter.permit(SourceOrigin.OWN, [mac, *map(ip_network, addresses)])
     state = port_filter.read()
@@ -97,8 +121,8 @@ def follow_addresses(host: Rtnetlink, port: Link, *, protects: bool) -> None:
         for namespace in find_namespaces(host, [port.peer_nsid], "/proc").values():
             # The router tries again, and reports a kernel that refuses the program.
             with contextlib.suppress(OSError):
-                if has_net_admin(namespace, "/proc") is False:
-                    attach_filter(host, port).close()
+                if has_net_admin(namespace, "/proc") is False and (port_filter := attach_filter(host, port)):
+                    port_filter.close()
 
 
 def _read_sources(host: Rtnetlink, port: Link) -> tuple[bytes, list[anti_spoofing.Address]]:
