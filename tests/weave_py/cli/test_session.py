@@ -66,8 +66,8 @@ def test_real_router_reproduces_the_captured_session(site: Site) -> None:
         if arguments == "expose ip:192.168.200.1/24 --without-masquerade":
             both = {"10.32.0.2/12", "10.33.7.1/24", "192.168.200.1/24"}
             assert addresses(site.host, "weave") == both
-            (guard,) = (rule for rule in ruleset(site.host).splitlines() if "192.168.200" in rule)
-            assert "jump into_mesh" in guard
+            rules = "\n".join(rule for rule in ruleset(site.host).splitlines() if "192.168.200" in rule)
+            assert "jump into_mesh" in rules and "masquerade" not in rules
             assert site.ok("dns-lookup", "gw") == "10.33.7.1\n"
             assert site.ok("status", "dns").split()[:3] == ["gw", "10.33.7.1", "weave:expose"]
     assert addresses(site.host, "weave") == set()
