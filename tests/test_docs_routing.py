@@ -121,7 +121,7 @@ def test_rules_of_the_exit_node_keep_a_link_in_the_kernel() -> None:
                 office,
                 "weave launch --route-to 0.0.0.0/0 && weave expose -h office1 && sysctl -w net.ipv4.ip_forward=1",
             )
-            run_ok(laptop, f"weave launch --fwmark 0x57 {wan.hosts[0].public} && weave expose")
+            run_ok(laptop, f"weave launch --password-optional --fwmark 0x57 {wan.hosts[0].public} && weave expose")
             recreate_bridge(laptop, read_section("hosts/routing.md", "Exit node"), "ip route replace|for rule|ip rule")
             run_ok(laptop, f"weave launch --replace --fwmark 0x57 {wan.hosts[0].public}")
             await_success(laptop, "weave status connections | grep 'established.*fastdp'")

@@ -90,8 +90,7 @@ def test_peer_that_has_answered_is_explained_first():
         ("d:6783", "failed", "Unable to decrypt TCP msg, retry: soon"),
     ]
     assert explain_targets(rows) == [
-        "no connection to d:6783: Unable to decrypt TCP msg; the passwords differ: give both the same password, "
-        "or use 'weave invite'",
+        "no connection to d:6783: Unable to decrypt TCP msg; the passwords differ: give both the same password",
         "no answer from a:6783 yet; check the address, and that its TCP port is open",
     ]
 

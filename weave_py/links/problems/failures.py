@@ -64,7 +64,7 @@ CONNECTION_REFUSED = _declare_failure(
 )
 CONNECTION_FAILED = _declare_failure("connection-failed", "see the log of the router at the other end")
 PASSWORD_MISMATCH = _declare_failure(
-    "password-mismatch", "the passwords differ: give both the same password, or use 'weave invite'", "PasswordMismatch"
+    "password-mismatch", "the passwords differ: give both the same password", "PasswordMismatch"
 )
 OWN_KEY_REVOKED = _declare_failure("own-key-revoked", "get a new token with 'weave invite', and run 'weave join' here")
 _PEER_KEY_REFUSED = _declare_failure(
