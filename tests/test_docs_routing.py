@@ -119,7 +119,8 @@ def test_rules_of_the_exit_node_keep_a_link_in_the_kernel() -> None:
             run_ip(wan.core, f"rule add from {INTERNET} to {client.public} blackhole")
             run_ok(
                 office,
-                "weave launch --route-to 0.0.0.0/0 && weave expose -h office1 && sysctl -w net.ipv4.ip_forward=1",
+                "weave launch --password-optional --route-to 0.0.0.0/0 && weave expose -h office1"
+                " && sysctl -w net.ipv4.ip_forward=1",
             )
             run_ok(laptop, f"weave launch --password-optional --fwmark 0x57 {wan.hosts[0].public} && weave expose")
             recreate_bridge(laptop, read_section("hosts/routing.md", "Exit node"), "ip route replace|for rule|ip rule")
