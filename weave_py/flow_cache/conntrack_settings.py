@@ -19,7 +19,7 @@ from linux import sysctl
 from linux.errors import as_host_error
 from linux.netlink.rtnetlink import Link, Rtnetlink
 from linux.nft import readback
-from linux.nft.own_tables import FLOW_CACHE
+from linux.nft.own_tables import FLOW_CACHE, SENDER_LABELS
 from linux.nft.ruleset import Family
 from linux.nft.wire import NftError
 from weave_py.flow_cache import compat, conntrack_rules
@@ -72,8 +72,9 @@ class ConntrackSettings:
                 raise OSError(errno.ENODEV, f"bridge {self._bridge} is gone")
             self._save_values(host, bridge, {})
             self.has_br_netfilter = _has_br_netfilter(host, bridge)
-            # Rules of the family `bridge` can enable conntrack without br_netfilter.
-            self.is_tracked = self.has_br_netfilter or bool(readback.list_tables(Family.BRIDGE))
+            # Rules of the family `bridge` can enable conntrack without br_netfilter. Our labels do not.
+            tables = set(readback.list_tables(Family.BRIDGE)) - {SENDER_LABELS.name}
+            self.is_tracked = self.has_br_netfilter or bool(tables)
             self.long_lease = _fit_lease_to_timeouts() if self.is_tracked else _LONG_LEASE_S
             obstacle = self._require_liberal(host, bridge) if self.is_tracked else None
             if self.has_br_netfilter:
