@@ -53,6 +53,7 @@ def test_manifest_keeps_the_names_and_selector_of_weave_net() -> None:
     kinds = [(one["kind"], one["metadata"]["name"], one["metadata"].get("namespace")) for one in documents()]
     assert kinds == [
         ("ServiceAccount", "weave-net", "kube-system"),
+        ("Secret", "weave-mesh", "kube-system"),
         ("ClusterRole", "weave-net", None),
         ("ClusterRoleBinding", "weave-net", None),
         ("Role", "weave-net", "kube-system"),

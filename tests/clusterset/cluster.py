@@ -295,6 +295,7 @@ class KubeCluster:
             "DB_PREFIX": str(directory / "weave"),
             "WEAVE_SOCKET": str(directory / "socket"),
             "WEAVE_MTU": "1376",
+            "WEAVE_PASSWORD_OPTIONAL": "1",
             "EXPECT_NPC": "0",
             "EXTRA_ARGS": f"--name {peer_name(host.number)}",
             **read_offload_settings(),

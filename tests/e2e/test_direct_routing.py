@@ -363,10 +363,12 @@ def test_password_added_at_run_time_ends_direct_routing(tmp_path: Path) -> None:
         for number in (1, 2):
             testbed.underlay.host(number)
             kube.add(number)
+        write_secret(kube, "", "weave-mesh")
         for number in (1, 2):
             kube.start(
                 number,
                 WEAVE_NO_FASTDP="",
+                WEAVE_ENCRYPTION="0",
                 WEAVE_PASSWORD="",
                 WEAVE_PASSWORD_SECRET="weave-passwd",
                 WEAVE_DIRECT_ROUTING="auto",
