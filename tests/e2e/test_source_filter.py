@@ -164,3 +164,16 @@ def test_container_of_the_last_release_gets_its_filter_at_the_upgrade():
         wait_until("the container is filtered", lambda: not mesh.takes_address(plain), 60)
         mesh.await_ping(plain)
         assert mesh.takes_address(capable) and mesh.takes_address(own_stack, address.strip())
+
+
+def test_exemption_of_a_namespace_without_a_process_holds_for_its_later_programs():
+    with open_mesh() as mesh:
+        exempt, other = (mesh.stack.enter_context(namespace()) for _ in range(2))
+        mesh.router.weave("attach", "--any-source", exempt)
+        mesh.router.weave("attach", other)
+        for name in (exempt, other):
+            mesh.start_container(*WITHOUT_NET_ADMIN, name=name)
+        mesh.router.stop()
+        mesh.restart()
+        wait_until("the router has judged the containers", lambda: not mesh.takes_address(other), 60)
+        assert mesh.takes_address(exempt)

@@ -156,6 +156,7 @@ def attach(
         return 0
     from weave_py.bridge.bypass import MARK
     from weave_py.bridge.ports import attach as veth
+    from weave_py.bridge.ports.source_filter import ensure_filter
     from weave_py.containers import etc_hosts
     from weave_py.containers.client import open_container
 
@@ -167,6 +168,7 @@ def attach(
         connect = partial(veth.attach, bridge=find_bridge(), multicast_route=multicast, hairpin=hairpin, alias=alias)
         attachment = connect(target, addresses, filters_sources=True)
         if any_source:
+            ensure_filter(attachment.host_index)
             _disable_anti_spoofing(target)
         if lost := holder.report_port(attachment.host_index, cidrs):
             veth.detach(target, to_interface_addresses(lost, holder.families))

@@ -92,6 +92,15 @@ def attach_filter(host: Rtnetlink, port: Link) -> PortFilter | None:
     return port_filter
 
 
+def ensure_filter(index: int) -> None:
+    """Give a port a filter, in which an exemption can be stored for the container's later programs."""
+    # A kernel that refuses the program filters nothing.
+    with contextlib.suppress(OSError), Rtnetlink() as host:
+        port = host.get_link_by_index(index)
+        if port_filter := anti_spoofing.find_filter(index) or (port and attach_filter(host, port)):
+            port_filter.close()
+
+
 def set_allocated(port: int, addresses: Iterable[anti_spoofing.Address], *, is_allocated: bool) -> None:
     """Tell a port's filter, if it has one, of addresses that are attached or detached. Raises OSError."""
     if (port_filter := anti_spoofing.find_filter(port)) is not None:
