@@ -155,6 +155,8 @@ class Host:
 
     # --- in place of `Ipsec` ---
 
+    lifetime = 0
+
     def ensure_receiver(self, local: str) -> None:
         if self.receiver_problem:
             raise IpsecError(self.receiver_problem)
