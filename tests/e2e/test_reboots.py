@@ -1,6 +1,7 @@
 """Two hosts with systemd, Docker, Compose and ufw keep a service reachable by name through their everyday changes."""
 
 import contextlib
+import json
 import os
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -159,7 +160,9 @@ def test_service_is_reachable_by_name_after_each_change(shop: Shop, on_server: S
 
     assert client.weave("status", "targets") == f"{shop.server_address}\n"
     assert "shop-db-1" in server.run("script", "--quiet", "--command", "weave ps", os.devnull)
-    assert "live-restore" in server.weave("doctor", "--verbose")
+    assert "live-restore" in server.run("weave", "doctor", "--verbose", check=False)
     for host in (server, client):
         assert host.run("ufw", "status").startswith("Status: active")
-        assert host.weave("doctor").endswith("; no findings\n")
+        # The previous release has formed this mesh without a password.
+        findings = json.loads(host.run("weave", "doctor", "--json", check=False))["Findings"]
+        assert [finding["Code"] for finding in findings] == ["no-password"]
