@@ -71,7 +71,7 @@ def test_rotated_password_reaches_all_peers_and_survives_a_restart() -> None:
             assert ping(one, "10.32.0.2", count=2)
         assert [router.report()["Router"]["TerminationCount"] for router in routers.values()] == ended
         shown = routers[1].weave("password", "show")
-        assert len(shown.strip()) == 43
+        assert len(shown.strip()) == 64
         assert shown == routers[2].weave("password", "show")
         assert shown.strip() not in json.dumps(routers[1].report())
         # The router restarts with its original password.
