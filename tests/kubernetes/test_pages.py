@@ -26,9 +26,12 @@ from lab.router import wait_until
 
 MAIN_PAGE, OPERATING_PAGE, PODS_PAGE = "kubernetes/install.md", "kubernetes/operating.md", "kubernetes/pods.md"
 UPGRADE_PAGE, MIGRATION_PAGE = "upgrade.md", "migrate.md"
+ROLLBACK = "Roll back a cluster"
 OLD_CLUSTERS = "With the manifest, before Kubernetes 1.30"
 _BLOCK_COMMAND = re.compile(r"(?m)^ {4,}((?:kubectl|helm|sed|cp) .*)$")
 _CHECK_NAME = re.compile(r"(?m)^ *(\S.*?) {2,}(?:passed|warning) ")
+_UNTIL_HAND_BACK = re.compile(r"(?m)^ {4,}((?:cp|kubectl apply|kubectl .* delete pod) .*)$")
+_AFTER_HAND_BACK = re.compile(r"(?m)^ {4,}(kubectl delete .*)$")
 _EXEC_COMMAND = re.compile(r"(?m)^ {4,}(kubectl .* exec .*)$")
 
 
@@ -55,7 +58,7 @@ class Reader:
         commands = pattern.findall(read_sections(page)[heading])
         assert commands, f"{page}, {heading}: no command"
         # These apply manifests for earlier versions of Kubernetes.
-        may_warn = heading == OLD_CLUSTERS or (page, heading) == (MIGRATION_PAGE, "Roll back a cluster")
+        may_warn = heading == OLD_CLUSTERS or (page, heading) == (MIGRATION_PAGE, ROLLBACK)
         for command in commands:
             messages = self._run_command(command)
             assert "Warning:" not in messages or may_warn, f"{command}\n{messages}"
@@ -138,4 +141,12 @@ def test_installation_by_manifest_takes_all_changes(start_cluster: Callable[...,
     reader.follow_section(MAIN_PAGE, OLD_CLUSTERS)
     await_network(cluster)
     # The DaemonSet stands in for that of Weave Net, of which there is no image.
-    reader.follow_page(MIGRATION_PAGE)
+    reader.follow_page(MIGRATION_PAGE, without=(ROLLBACK,))
+    await_network(cluster)
+    reader.follow_section(MIGRATION_PAGE, ROLLBACK, _UNTIL_HAND_BACK)
+    # Since Weave Net never starts, the node keeps our policy rules. tests/interop has the other case.
+    logs = ("logs", "--namespace=kube-system", "daemonset/weave-hand-back")
+    waiting = "Weave Net has not started on this node"
+    wait_until("the hand-back waits", lambda: waiting in cluster.kubectl(*logs, check=False), TIMEOUT_S, 1)
+    assert "inet weave_npc" in cluster.nodes[0].run("nft", "list", "tables")
+    reader.follow_section(MIGRATION_PAGE, ROLLBACK, _AFTER_HAND_BACK)
