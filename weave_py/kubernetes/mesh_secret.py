@@ -129,7 +129,7 @@ class PasswordSource:
                 return b"", SecurityRecord(is_cleartext=True, is_migrating=True)
 
     async def _agree_on_password(self, api: KubeClient) -> tuple[bytes, SecurityRecord]:
-        password = await edit_mesh_secret(api, lambda present: present)
+        password = read_password(MESH_SECRET, await api.get(SECRETS, MESH_SECRET.name, NAMESPACE))
         if not password and self._settings.password_optional:
             return b"", SecurityRecord(is_cleartext=True, is_migrating=True)
 
