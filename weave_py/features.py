@@ -8,6 +8,7 @@ A feature is one package. It registers functions with hooks, in files that are i
     file                                its hooks are declared in
     component                           weave_py.daemon.core
     report, problems, cleanup, launch   weave_py.runtime.hooks and weave_py.runtime.metrics
+    monitor                             weave_py.monitor.policy and weave_py.monitor.routes
     node                                weave_py.kubernetes.node
     commands                            weave_py.kubernetes.plugin
     policy                              weave_py.npc.extension
@@ -41,6 +42,7 @@ FEATURES = (
     Feature("membership", ("component", "cleanup", "launch"), runs=lambda settings: bool(settings.key_file)),
     Feature("monitor", ("component",)),
     Feature("npc", ("problems",)),
+    Feature("npc.flows", ("monitor",)),
     Feature("http_policy", ("policy",)),
     Feature("npc.standalone", ("policy",)),
     Feature("kubernetes", ("problems",)),

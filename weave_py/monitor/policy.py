@@ -1,12 +1,16 @@
 """Polls this node's weave-npc for the state of network policy, and passes it the queries of peers."""
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
+from weave_py.features import Hook
 from weave_py.monitor.timing import TIMING
 from weave_py.monitor.wire import FieldValue, truncate_text
 from weave_py.runtime import npc_client
+
+# Answers a peer's query for a page of this node's flows.
+READ_FLOW_PAGE: Hook[Callable[[Mapping[str, Any]], Awaitable[Any]]] = Hook("monitor")
 
 # Between two polls of weave-npc.
 _POLICY_POLL_S = 15.0
@@ -53,13 +57,5 @@ class PolicyPoller:
 
     async def read_flows(self, arguments: Mapping[str, Any]) -> Any:
         """Answer a peer's query: a page of this node's flows, or the reason why there is none. Raises ValueError."""
-        from weave_py.npc.flows.gathering import FlowQuery
-        from weave_py.npc.flows.timing import TIMING as FLOW_TIMING
-
-        query = FlowQuery.parse(arguments)
-        try:
-            return await query_npc({"ask": "flows", **query._asdict()}, FLOW_TIMING.page_timeout)
-        except OSError as error:
-            return {"error": f"its weave-npc does not answer: {error.strerror or 'timed out'}"}
-        except ValueError as error:
-            return {"error": truncate_text(str(error))}
+        [read_page] = READ_FLOW_PAGE.load()
+        return await read_page(arguments)

@@ -10,12 +10,13 @@ import json
 import math
 import time
 import zlib
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from functools import lru_cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from mesh.base.names import PeerName, format_peer_name
+from weave_py.features import Hook
 from weave_py.http.messages import JSON, NOT_FOUND, Client, HttpError, HttpRoutes, Request, Response
 from weave_py.monitor.wording import FOR_HOSTS, FOR_KUBERNETES, FOR_SCRIPTS, Wording
 from weave_py.runtime.report import to_json
@@ -27,6 +28,9 @@ if TYPE_CHECKING:
 # Between two updates of the web UI, and between two keep-alives while there is no update.
 _UI_UPDATE_S = 0.5
 _UI_KEEPALIVE_S = 15.0
+# Returns the document of the route `/flows`.
+LIST_FLOWS: Hook[Callable[["MeshMonitor", Request], Awaitable[dict[str, Any]]]] = Hook("monitor")
+
 _STATIC = Path(__file__).with_name("static")
 _CONTENT_TYPES = {
     ".html": "text/html; charset=utf-8",
@@ -143,9 +147,8 @@ async def _list_events(monitor: "MeshMonitor", request: Request) -> Response:
 
 
 async def _list_flows(monitor: "MeshMonitor", request: Request) -> Response:
-    from weave_py.monitor import flow_routes
-
-    document = await flow_routes.list_flows(monitor, request)
+    [list_flows] = LIST_FLOWS.load()
+    document = await list_flows(monitor, request)
     return await request.client.run_in_thread(partial(_json_response, document, request))
 
 

@@ -14,11 +14,11 @@ from tests.weave_py.monitor.synthetic import SyntheticMesh
 from tests.weave_py.monitor.test_queries import REMOTES, USER, call
 from tests.weave_py.npc.flows.samples import NOW, make_model, make_page, make_record
 from weave_py.http.messages import HttpError
-from weave_py.monitor import flow_routes as route
 from weave_py.monitor import wire as view
 from weave_py.monitor.mesh import build_node
 from weave_py.monitor.policy import PolicyPoller
 from weave_py.npc.compiler.base_chains import Options
+from weave_py.npc.flows import monitor as route
 from weave_py.npc.flows.gathering import ClusterFlows, FlowQuery, NodePages, decode_cluster_flows
 from weave_py.npc.flows.history import Coverage, FlowHistory
 from weave_py.npc.flows.records import MAX_RECORDS, FlowRecord
@@ -97,8 +97,7 @@ async def test_full_history_arrives_in_pages_and_missing_nodes_are_named(
     nodes[mesh.peers[4]] = build_node(nodes[mesh.peers[4]].topology, None)
     mesh.list_nodes, mesh.query = lambda: nodes, query
     monkeypatch.setenv("WEAVE_NPC_SOCKET", str(tmp_path / "s"))
-    monkeypatch.setattr(route, "TIMING", TIMING._replace(page_interval=0))
-    monkeypatch.setattr("weave_py.npc.flows.timing.TIMING", TIMING._replace(page_timeout=300))
+    monkeypatch.setattr(route, "TIMING", TIMING._replace(page_interval=0, page_timeout=300))
     monkeypatch.setattr("weave_py.npc.flows.requests.time", SimpleNamespace(time=lambda: NOW))
     server = ControlServer(bind_control_socket(tmp_path / "s"), answer, answer, logging.getLogger("test"))
     await server.start()

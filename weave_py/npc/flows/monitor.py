@@ -1,15 +1,21 @@
-"""The route `/flows`: asks all nodes for their observed flows, and merges them. It is imported at the first request."""
+"""The router's part: answers peers' queries for observed flows, and merges all nodes' answers for the route `/flows`.
+
+The mesh monitor imports this file at the first such request.
+"""
 
 import asyncio
 import contextlib
 import secrets
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from mesh.base.names import PeerName
 from weave_py.http.messages import HttpError, Request
 from weave_py.monitor import journal
 from weave_py.monitor.mesh import MeshNode
-from weave_py.monitor.policy import query_npc
+from weave_py.monitor.policy import READ_FLOW_PAGE, query_npc
+from weave_py.monitor.routes import LIST_FLOWS
+from weave_py.monitor.wire import truncate_text
 from weave_py.npc.flows.gathering import ClusterFlows, FlowQuery, NodePages
 from weave_py.npc.flows.timing import TIMING
 
@@ -17,8 +23,21 @@ if TYPE_CHECKING:
     from weave_py.monitor.service import MeshMonitor
 
 
+@READ_FLOW_PAGE.register
+async def read_page(arguments: Mapping[str, Any]) -> Any:
+    """Return a page of this node's flows, or the reason why there is none. Raises ValueError."""
+    query = FlowQuery.parse(arguments)
+    try:
+        return await query_npc({"ask": "flows", **query._asdict()}, TIMING.page_timeout)
+    except OSError as error:
+        return {"error": f"its weave-npc does not answer: {error.strerror or 'timed out'}"}
+    except ValueError as error:
+        return {"error": truncate_text(str(error))}
+
+
+@LIST_FLOWS.register
 async def list_flows(monitor: "MeshMonitor", request: Request) -> dict[str, Any]:
-    """Raises HttpError."""
+    """Return the merged flows of all nodes. Raises HttpError."""
     if not request.client.source.is_root:
         raise HttpError(403, "flows are shown to root only: use sudo, or 'kubectl weave ui'", "not-root")
     arguments = request.query()
