@@ -1,7 +1,7 @@
 """Creates files that only their owner can open, and replaces files atomically and durably.
 
 Read permission is enough to lock a file, so a file that others can read also lets them block its owner.
-Source: fcntl(2), "Advisory record locking"; fsync(2).
+Source: fcntl(2), "Advisory record locking"; fsync(2); memfd_create(2).
 """
 
 import os
@@ -9,11 +9,23 @@ import stat
 from pathlib import Path
 
 PRIVATE_FILE, PRIVATE_DIRECTORY = 0o600, 0o700
+_MFD_CLOEXEC = 1
 
 
 def open_private(path: str | Path, flags: int) -> int:
     """An `opener` for `open` that creates files with mode 0600. Raises OSError."""
     return os.open(path, flags | os.O_CLOEXEC, PRIVATE_FILE)
+
+
+def create_memory_file(name: str) -> int:
+    """Return the descriptor of a new anonymous file, which is closed on exec. Raises OSError."""
+    # A Python that was built for an old glibc, as the Debian package's, lacks `os.memfd_create`.
+    import ctypes
+
+    descriptor: int = ctypes.CDLL(None, use_errno=True).memfd_create(name.encode(), _MFD_CLOEXEC)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return descriptor
 
 
 def make_private(path: str | Path) -> None:

@@ -19,6 +19,7 @@ from pathlib import Path
 from string import Template
 
 from linux.errors import HostError
+from linux.files import create_memory_file
 from weave_py.http_policy.agent.hairpin import RESERVED_SOURCES
 from weave_py.http_policy.agent.listeners import ListenerKey
 from weave_py.http_policy.agent.sandbox import PodSandbox
@@ -71,7 +72,7 @@ class Proxy:
             inherited = [sandbox.descriptor, control.fileno(), *(one.fileno() for one in listeners.values())]
 
             def pass_file(lines: Iterable[str]) -> str:
-                file = files.enter_context(os.fdopen(os.memfd_create("haproxy"), "w"))
+                file = files.enter_context(os.fdopen(create_memory_file("haproxy"), "w"))
                 file.writelines(f"{line}\n" for line in lines)
                 file.flush()
                 inherited.append(file.fileno())

@@ -28,6 +28,8 @@ from weave_py.links.datapaths.setup import HostDatapath, read_underlay_options
 
 # Without this limit the kernel would queue megabytes of frames ahead of gossip and heartbeats.
 _KERNEL_BACKLOG = 32 << 10
+# From linux/tcp.h. A Python that was built with old headers, as the Debian package's, lacks the constant.
+_TCP_NOTSENT_LOWAT = 25
 
 
 class TcpStreams:
@@ -42,7 +44,7 @@ class TcpStreams:
     def prepare_for_frames(self, peer: PeerName) -> None:
         connection = self._service.router.connections.get(peer)
         if connection is not None:
-            self._service.set_tcp_option(connection, socket.TCP_NOTSENT_LOWAT, _KERNEL_BACKLOG)
+            self._service.set_tcp_option(connection, _TCP_NOTSENT_LOWAT, _KERNEL_BACKLOG)
             # Loss makes both the outer and the inner TCP back off, unless the outer one ignores it as BBR does.
             self._service.set_tcp_option(connection, socket.TCP_CONGESTION, b"bbr")
 
