@@ -2,13 +2,15 @@
 
 # The minor version is the image's, for which deploy/requirements.txt pins the hashes.
 cpython=3.13.15 openssl=3.6.5
+# Ubuntu 22.04, the oldest system for the package, has this glibc.
+glibc_limit=2.35
 declare -A debian_architectures=([x86_64]=amd64 [aarch64]=arm64)
 prefix=/usr/lib/weave-py stdlib=lib/python${cpython%.*}
 
 # install_wheels MACHINE DIRECTORY PIP_ARGUMENT...
 install_wheels() {
     quietly python -m pip install --no-deps --no-compile --only-binary :all: --python-version "${cpython%.*}" \
-        --platform={manylinux2014,manylinux_2_{17..36}}_"$1" --target "$2" "${@:3}"
+        --platform={manylinux2014,manylinux_2_{17..35}}_"$1" --target "$2" "${@:3}"
 }
 
 # compile_modules RUNTIME DIRECTORY: users cannot write bytecode there, and what root writes would outlast a removal.
@@ -45,9 +47,16 @@ prepare_runtime() {
     touch "$runtime.complete"
 }
 
+# find_lowest_glibc DIRECTORY: print the first version that has all that the programs and libraries in it need.
+find_lowest_glibc() {
+    # Packed relocations (DT_RELR) came with 2.36.
+    find "$1" -type f \( -name python3 -o -name '*.so' -o -name '*.so.*' \) -exec readelf --version-info {} + \
+        | sed -n 's/GLIBC_ABI_DT_RELR/GLIBC_2.36/; s/.*Name: GLIBC_\([0-9][0-9.]*\) .*/\1/p' | sort --version-sort | tail -1
+}
+
 # build_deb MACHINE: from its wheel.
 build_deb() {
-    local tree=$work/deb-$1/tree runtimes
+    local tree=$work/deb-$1/tree runtimes lowest_glibc
     runtimes=$tools/runtimes/$(cat "$work"/source/{script/deb.sh,deploy/requirements.txt} | sha256sum | cut -c1-12)
     prepare_runtime "$(uname -m)"
     prepare_runtime "$1"
@@ -63,6 +72,10 @@ build_deb() {
     # These lists of files depend on the build directory, and dpkg has its own.
     rm "$packages"/*.dist-info/RECORD
 
+    lowest_glibc=$(find_lowest_glibc "$tree/runtime")
+    dpkg --compare-versions "$lowest_glibc" le-nl $glibc_limit \
+        || die "the package for $1 needs glibc '$lowest_glibc', above $glibc_limit: choose an older build of what was updated"
+    sed -i "s/@GLIBC@/$lowest_glibc/" "$tree/debian/control"
     printf 'weave-py (%s) unstable; urgency=medium\n\n  * See CHANGELOG.md.\n\n -- %s  %s\n' "$version" \
         "$(sed -n 's/^Maintainer: //p' "$tree/debian/control")" "$(date -uRd "@$SOURCE_DATE_EPOCH")" >"$tree/debian/changelog"
     cp "$work/source/CHANGELOG.md" "$tree"
