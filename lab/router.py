@@ -166,7 +166,9 @@ class Router:
         if self.foreign is None:
             dropped = ",".join(f"-{capability}" for capability in self.without)
             setpriv = ["setpriv", "--bounding-set", dropped] if dropped else []
-            return [*setpriv, sys.executable, "-m", "weave_py.programs.weaver"]
+            # The gate names the Debian package's Python, which runs its own copy of the router.
+            python = os.environ.get("WEAVE_TEST_PYTHON", sys.executable)
+            return [*setpriv, python, "-m", "weave_py.programs.weaver"]
         unshare = ["unshare", "--pid", "--fork", "--mount-proc", "--kill-child=KILL", self.foreign]
         return [*unshare, "--weave-bridge", "weave", "--datapath", "datapath", "--docker-api=", "--port", "6783"]
 

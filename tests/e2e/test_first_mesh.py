@@ -79,6 +79,27 @@ def hosts() -> Iterator[tuple[Machine, Machine]]:
         yield hub, laptop
 
 
+@pytest.mark.gate
+def test_packaged_host_joins_through_a_gateway_that_blocks_udp() -> None:
+    if missing := find_missing_prerequisite():
+        pytest.skip(missing)
+    with create_wan() as wan, contextlib.ExitStack() as stack:
+        public, private = wan.add_host("hub"), wan.add_host("laptop", Nat.PORT_CHANGING)
+        private.gateway.block_udp()
+        hub = stack.enter_context(machine("hub", partial(wan.renew_host, public)))
+        laptop = stack.enter_context(machine("debian", partial(wan.renew_host, private)))
+        for host in (hub, laptop):
+            host.boot()
+            install_package(host)
+        start_resolved(laptop)
+        key = shell(laptop, "ssh-keygen -q -t ed25519 -N '' -f ~/.ssh/id_ed25519; cat ~/.ssh/id_ed25519.pub")
+        hub.write("/root/.ssh/authorized_keys", key)
+        shell(hub, "systemctl start ssh; weave init")
+        shell(laptop, hub.weave("invite", "laptop"))
+        assert shell(laptop, SSH) == "hub\n"
+        assert " tcp " in laptop.weave("status", "connections")
+
+
 def test_two_packaged_hosts_join_survive_reboots_and_part(hosts: tuple[Machine, Machine]) -> None:
     hub, laptop = hosts
     for host in hosts:

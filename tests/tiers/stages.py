@@ -15,7 +15,6 @@ _WORKERS = 3 * len(os.sched_getaffinity(0))
 _CHECKS = ("ruff check --quiet .", "ruff format --quiet --check .", "mypy --no-error-summary", "lint-imports --no-logo")
 # A cluster starves beside other tests, and chaos has fixed time limits.
 CLUSTER_TESTS, _CHAOS_TESTS = "tests/kubernetes", "tests/e2e/test_chaos.py"
-_SYSTEM_TESTS = "tests/e2e/test_reboots.py"
 _GATE = ("--tier=gate", "--strict-skips")
 _ESP_TEST = "tests/e2e/test_esp.py::test_encrypted_link_carries_traffic_in_the_kernel"
 
@@ -39,6 +38,17 @@ def _prepare_system() -> bool:
     return _run(_PYTHON, "-m", "tests.matrix.machine")
 
 
+def _prepare_package() -> bool:
+    """The same for the Debian package."""
+    return _run(_PYTHON, "-m", "tests.matrix.package")
+
+
+def _imports(arguments: Sequence[str], module: str) -> bool:
+    """Whether one of the named test files imports from this module."""
+    paths = (ROOT / argument.partition("::")[0] for argument in arguments)
+    return any(os.path.isfile(path) and f"from {module} import" in path.read_text() for path in paths)
+
+
 def install_packages(option: str) -> bool:
     """Run script/bootstrap."""
     return _run("script/bootstrap", option)
@@ -50,7 +60,9 @@ def run_tests(arguments: Sequence[str], variables: Mapping[str, str] | None = No
         return _prepare_cluster(variables=variables) and _run_pytest(*arguments, workers=0, variables=variables)
     if any(_CHAOS_TESTS in argument for argument in arguments):
         return _run_pytest(*arguments, workers=0, variables=variables)
-    if any(_SYSTEM_TESTS in argument for argument in arguments) and not _prepare_system():
+    if _imports(arguments, "tests.matrix.machine") and not _prepare_system():
+        return False
+    if _imports(arguments, "tests.matrix.package") and not _prepare_package():
         return False
     alone = (f"--ignore={CLUSTER_TESTS}", f"--ignore={_CHAOS_TESTS}")
     return _run_pytest(*alone, *arguments, workers=_WORKERS, variables=variables)
@@ -80,16 +92,17 @@ def _run_check(command: str) -> str:
 
 
 def _prepare_gate() -> bool:
-    with ThreadPoolExecutor(2) as pool:
+    with ThreadPoolExecutor(3) as pool:
         guest, system = pool.submit(_run, "script/test-guest", "--prepare"), pool.submit(_prepare_system)
-        return _prepare_cluster("--without-previous") and guest.result() and system.result()
+        package = pool.submit(_prepare_package)
+        return _prepare_cluster("--without-previous") and guest.result() and system.result() and package.result()
 
 
 GATE: dict[str, Stage] = {
     "quick": lambda: run_quick_stage("--strict-skips"),
     "images": _prepare_gate,
     "hosts": lambda: run_tests(_GATE),
-    "guest": lambda: _run("script/test-guest", "--strict-skips", _ESP_TEST),
+    "guest": lambda: _run("script/test-guest", "--strict-skips", _ESP_TEST, variables={"WEAVE_GUEST_PACKAGE": "1"}),
     "chaos": lambda: run_tests([*_GATE, _CHAOS_TESTS]),
     "cluster": lambda: _run_pytest(*_GATE, "--exitfirst", "--durations=5", CLUSTER_TESTS, workers=0),
 }
