@@ -33,6 +33,15 @@ from mesh.overlay.interfaces import Forwarder, ForwarderEvents, ForwardingTopolo
 _TRAFFIC_AGE_S = 0.02
 
 
+def load_links_class(options: UnderlayOptions) -> type[UnderlayLinks]:
+    """Return the class that manages the links' entries. Only a router that routes directly imports that feature."""
+    if not options.routes_directly:
+        return UnderlayLinks
+    from fastdp.direct.links import DirectLinks
+
+    return DirectLinks
+
+
 class EbpfDataPath(VxlanDataPath):
     """All links that the eBPF programs serve (`mesh.overlay.interfaces.DataPath`)."""
 
@@ -64,7 +73,8 @@ class EbpfDataPath(VxlanDataPath):
         self._encryption = encryption
         if encryption.required:
             kernel.offload.clear_links()
-        self.underlay = UnderlayLinks(loop, kernel.offload, underlay, self.ourself, self.short_id, mtu, log)
+        links_class = load_links_class(underlay)
+        self.underlay = links_class(loop, kernel.offload, underlay, self.ourself, self.short_id, mtu, log)
         self._ipsec, self._ipsec_problem = self._start_ipsec()
         self.table: KernelTable = KernelTable(
             kernel.maps,
@@ -173,7 +183,7 @@ class EbpfDataPath(VxlanDataPath):
 
     def set_mtu(self, mtu: int) -> None:
         super().set_mtu(mtu)
-        self.underlay.set_mtu(mtu)
+        self.underlay.mtu = mtu
         self.kernel.maps["bridge_mtu"].set(maps.KEY.pack(0), maps.KEY.pack(mtu))
 
     def drop_peer(self, name: PeerName) -> None:

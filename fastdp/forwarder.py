@@ -165,7 +165,7 @@ class FastForwarder:
         self.features = params.features
         # The MTU of the peer's bridge. If that announces none, it is 0 until the length of a heartbeat shows it.
         self.peer_mtu = parse_announced_mtu(params.features) or 0
-        # Whether containers' IP packets leave without encapsulation, and why some or all do not (`fastdp.underlay`).
+        # Whether containers' IP packets leave without encapsulation, and why some or all do not (`fastdp.direct`).
         self.direct, self.direct_reason = False, "this host has no eBPF"
         self.esp = esp
         self.cipher = "" if esp is None else "IPsec"

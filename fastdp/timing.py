@@ -14,10 +14,10 @@ class Timing(NamedTuple):
     # How often learned MAC addresses are read from the kernel, and the eBPF data path's devices are checked.
     kernel_poll: float = 0.25
     # Direct routing: the interval of rounds on a link in use, and how long a round lets the kernel send directly. The
-    # lease bounds the loss when a filter appears.
+    # lifetime bounds the loss when a filter appears.
     direct_round: float = 1.0
-    direct_lease: float = 2.5
-    # Direct packets are accepted this long after their link has ended, since the peer's lease may still run.
+    direct_lifetime: float = 2.5
+    # Direct packets are accepted this long after their link has ended, since the peer's path may not have expired.
     direct_linger: float = 5.0
 
 

@@ -36,7 +36,7 @@ class UnderlayHops:
         self._outdated: set[Ends] = set()
         self._job: asyncio.Future[dict[Ends, NextHop]] | None = None
         # When the interfaces that no link uses lose the program.
-        self._sweep_at: float | None = loop.time() + TIMING.direct_linger
+        self._prune_at: float | None = loop.time() + TIMING.direct_linger
 
     @property
     def is_open(self) -> bool:
@@ -62,25 +62,25 @@ class UnderlayHops:
         """Mark one link of each next hop, which shows the changes of its interface that the kernel does not report."""
         self._outdated.update({hop: ends for ends, hop in self._hops.items()}.values())
 
-    def start_job(self, now: float, *, may_sweep: bool) -> None:
-        """Resolve what is outdated. With `may_sweep`, interfaces that no link uses may lose the program."""
+    def start_job(self, now: float, *, may_prune: bool) -> None:
+        """Resolve what is outdated. With `may_prune`, interfaces that no link uses may lose the program."""
         # Notifications wait for a running job, whose result they may outdate.
         if self._job is not None:
             return
         if self._watch is not None and self._watch.has_changed(hop.ifindex for hop in self._hops.values()):
             self.mark_all_outdated()
-        sweep = may_sweep and self._sweep_at is not None and now >= self._sweep_at
+        prune = may_prune and self._prune_at is not None and now >= self._prune_at
         # Until a link has been looked up, any interface may be the right one.
-        sweep = sweep and (not self._needs_program or bool(self._hops))
-        if not (sweep or (self._outdated and self._watch is not None)):
+        prune = prune and (not self._needs_program or bool(self._hops))
+        if not (prune or (self._outdated and self._watch is not None)):
             return
         current = self._list_ends()
         self._hops = {ends: hop for ends, hop in self._hops.items() if ends in current}
         outdated: set[Ends] = set()
         if self._watch is not None:
             outdated, self._outdated = self._outdated & current, set()
-        used = self._list_used_interfaces() if sweep else None
-        self._sweep_at = None if sweep else self._sweep_at
+        used = self._list_used_interfaces() if prune else None
+        self._prune_at = None if prune else self._prune_at
         self._job = self._loop.run_in_executor(None, self._resolve_and_attach, outdated, used)
         self._job.add_done_callback(self._finish_job)
 
@@ -107,7 +107,7 @@ class UnderlayHops:
         replaced = {self._hops[ends] for ends, hop in resolved.items() if self._hops.get(ends, hop) != hop}
         self._outdated.update(ends for ends, hop in self._hops.items() if hop in replaced and ends not in resolved)
         self._hops |= resolved
-        if self._sweep_at is None and self._programs.attached - self._list_used_interfaces():
+        if self._prune_at is None and self._programs.attached - self._list_used_interfaces():
             # On a port of the bridge or bond that is now in use, the program would take its packets first.
-            self._sweep_at = self._loop.time() + TIMING.direct_linger
+            self._prune_at = self._loop.time() + TIMING.direct_linger
         self._on_resolved(self._hops)

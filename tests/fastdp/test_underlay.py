@@ -7,19 +7,21 @@ from types import SimpleNamespace
 
 import pytest
 
-from fastdp import direct_prober, underlay_hops, underlay_programs
-from fastdp.direct_codec import FEATURE, ON_LINK, ROUTED
+from fastdp import underlay_hops, underlay_programs
+from fastdp.datapath import load_links_class
+from fastdp.direct import prober
+from fastdp.direct.codec import FEATURE, ON_LINK, ROUTED
 from fastdp.kernel import KernelError
 from fastdp.maps import KernelPathKind, KernelRoute, pack_host
 from fastdp.next_hops import NextHop
 from fastdp.offload_maps import Acceptance, DirectCounters, Exit
 from fastdp.timing import TIMING
-from fastdp.underlay import NEXT_HOP_REFRESH_S, UnderlayLinks, UnderlayOptions
+from fastdp.underlay import NEXT_HOP_REFRESH_S, UnderlayOptions
 from mesh.base.names import PeerName
 from mesh.gossip.replication import Update, Version
 from mesh.overlay.bindings import BindingTable
 from mesh.overlay.bridge_mtu import MTU_FEATURE
-from tests.fastdp.test_direct_link import reflect
+from tests.fastdp.test_direct_path import reflect
 
 US = PeerName(1)
 
@@ -40,22 +42,23 @@ class Host:
         # An entry and a program of the previous router.
         self.entries, self.programs = {4000: None}, {77}
         self.counters, self.hops, self.exits, self.sightings, self.short_ids = {}, {}, {}, {}, {}
-        self.has_older_links = self.filters_changed = False
+        self.filters_changed = False
         self.probes, self.in_flight, self.passes = Counter(), [], lambda frame: True
         self.attach_error = ""
         watch = SimpleNamespace(has_changed=self._take_change)
         monkeypatch.setattr(underlay_hops, "FilterWatch", lambda: watch)
-        monkeypatch.setattr(direct_prober, "_open_packet_socket", lambda: self)
+        monkeypatch.setattr(prober, "_open_packet_socket", lambda: self)
         monkeypatch.setattr(underlay_hops, "resolve_next_hops", self._resolve)
         monkeypatch.setattr(underlay_programs, "list_underlays", lambda: list(self.programs))
         monkeypatch.setattr(underlay_programs, "remove_programs", self.programs.remove)
         self.set_link, self.delete_link = self.entries.__setitem__, self.entries.pop
         self.list_links, self.read_direct_counters = self.entries.keys, self.counters.copy
         options, log = UnderlayOptions(mode, encapsulate), logging.getLogger()
-        self.links = UnderlayLinks(self, self, options, US, lambda name: self.short_ids.get(name, name), 1376, log)
+        make_links = load_links_class(options)
+        self.links = make_links(self, self, options, US, lambda name: self.short_ids.get(name, name), 1376, log)
         self.bindings = BindingTable(US)
         self.bindings.set_own({bytes((10, 32, 0, 1)): b"own..."})
-        self.links.set_bindings(self.bindings)
+        self.links.bindings = self.bindings
 
     def time(self) -> float:
         return self.now
@@ -67,9 +70,6 @@ class Host:
 
     def renew_links(self, now: float, routes_directly: bool) -> None:
         self.renewed_at = now
-
-    def clear_older_links(self) -> None:
-        self.has_older_links = False
 
     def send_vxlan(self, number: int) -> None:
         if way := self.exits.get(number, make_exit(number)):
@@ -106,7 +106,7 @@ class Host:
         link = SimpleNamespace(
             peer=PeerName(number), route=route, port=6784, connection_uid=7, esp=esp, reason="", log_event=print,
             features={FEATURE: feature, MTU_FEATURE: str(mtu)}, link=SimpleNamespace(full_path_mtu=1426),
-            send_special=lambda _: self.send_vxlan(number),
+            send_special=lambda _: self.send_vxlan(number), direct=False,
         )  # fmt: skip
         self.advertise(number, bytes((10, 32, 0, number)))
         self.links.add_link(link)
@@ -176,15 +176,6 @@ def test_peer_with_another_mtu_is_not_routed_to_directly(host: Host) -> None:
     link = host.connect(2, mtu=1300)
     host.run(5)
     assert not host.sends_directly(2) and link.direct_reason == "the peer has another MTU"
-
-
-def test_programs_of_the_previous_release_stay_until_its_peers_leases_have_ended(host: Host) -> None:
-    host.has_older_links = True
-    host.connect(2)
-    host.run(TIMING.direct_lease)
-    assert host.programs == {77} and host.has_older_links
-    host.run(2 * TIMING.direct_linger)
-    assert host.programs == {2} and not host.has_older_links
 
 
 def test_each_ip_family_is_proven_on_its_own(host: Host) -> None:
@@ -267,12 +258,12 @@ def test_link_on_hold_stops_routing_directly_and_is_proven_again(host: Host) -> 
     assert host.sends_directly(2)
 
 
-def test_ended_link_only_accepts_until_the_peers_lease_is_over(host: Host) -> None:
+def test_ended_link_only_accepts_until_the_peers_path_has_expired(host: Host) -> None:
     links = host.connect(2), host.connect(3)
     host.run(6)
     host.links.remove_link(links[0], linger=True)
     host.links.remove_link(links[1], linger=False)
-    host.run(TIMING.direct_lease)
+    host.run(TIMING.direct_lifetime)
     (entry,) = host.entries.values()
     assert (entry.name, entry.accept, entry.encapsulate, entry.direct_until) == (2, Acceptance.PACKETS, False, (0, 0))
     host.run(TIMING.direct_linger)
@@ -352,7 +343,7 @@ def test_inherited_entries_end_after_a_while_and_the_program_too_if_it_is_turned
     if not containers:
         host.bindings.set_own({})
     host.connect(2)
-    host.run(TIMING.direct_lease)
+    host.run(TIMING.direct_lifetime)
     assert (list(host.entries), host.programs) == ([4000], {77})
     host.run(TIMING.direct_linger)
     assert not (host.entries or host.probes or host.renewed_at) and host.programs == (set() if containers else {77})
@@ -378,7 +369,7 @@ def test_idle_links_share_four_rounds_a_second_and_traffic_brings_one_back(host:
 
 
 @pytest.mark.parametrize("count", [1, 3, 9])
-def test_idle_links_of_a_small_mesh_keep_their_leases(host: Host, count: int) -> None:
+def test_idle_links_of_a_small_mesh_keep_their_paths(host: Host, count: int) -> None:
     numbers = range(2, 2 + count)
     for number in numbers:
         host.connect(number)

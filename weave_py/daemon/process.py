@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, NoReturn
 
 import uvloop
 
+from fastdp.datapath import load_links_class
 from fastdp.kernel import LoadedPrograms
 from linux import netns
 from linux.errors import HostError
@@ -162,6 +163,7 @@ def _dump_tasks() -> None:
 def import_modules(settings: Settings) -> None:
     """Import the modules that a router with these settings needs."""
     preload_packet_path()
+    load_links_class(datapath_setup.read_underlay_options(settings))
     if settings.passwords:
         load_nacl()
     Parts(settings)

@@ -2,7 +2,7 @@
 
 import json
 
-from fastdp.direct_codec import parse_direct_reply
+from fastdp.direct.codec import parse_direct_reply
 from fastdp.esp import KeyMessageError, unpack_key_message
 from mesh.base.names import PeerName
 from mesh.overlay.fragment import fragment

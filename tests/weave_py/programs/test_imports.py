@@ -51,6 +51,13 @@ def test_default_router_imports_nothing_for_features_that_are_off() -> None:
     assert imported(program, {"weave_py.names.component", *unused}) == {"weave_py.names.component"}
 
 
+def test_router_imports_direct_routing_only_with_its_flag() -> None:
+    program = "from weave_py.daemon import process\nprocess.import_modules(process.Settings(['--direct-routing={}']))"
+    modules = {"fastdp.direct", "fastdp.per_peer"}
+    assert imported(program.format("off"), modules) == set()
+    assert imported(program.format("auto"), modules) == {"fastdp.direct"}
+
+
 def test_dns_imports_neither_cffi_nor_a_large_library() -> None:
     assert imported("import weave_py.names.component", {*LATE, "cffi"}) == set()
 

@@ -89,7 +89,7 @@ def _build_ebpf_vxlan(context: BuildContext) -> DataPath | None:
         (restore_tap, kernel.restore_programs, kernel.check_devices, path.underlay.programs.restore)
     )
     if context.bindings is not None:
-        path.underlay.set_bindings(context.bindings)
+        path.underlay.bindings = context.bindings
     return path
 
 

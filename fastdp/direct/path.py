@@ -8,8 +8,8 @@ reflected, and fails after a number of attempts.
     direct       a round fails                      failed
     failed       three rounds in a row succeed      direct
 
-In the state `direct`, each successful round grants the kernel a *lease*. Only the lease lets packets leave without
-encapsulation, so the kernel returns to VXLAN in time even if the router is stopped or slow. The state, in contrast,
+In the state `direct`, each successful round renews the path's *lifetime* in the kernel. Packets leave without
+encapsulation only within it, so the kernel returns to VXLAN even if the router is stopped or slow. The state, however,
 counts attempts instead of seconds, and does not change because the router got no CPU time.
 
 Rounds take the addresses of both hosts in turn, new ones first. A pair that has failed is kept, so that a filter for a
@@ -20,12 +20,12 @@ from collections.abc import Collection
 from enum import Enum, auto
 from typing import NamedTuple
 
-from fastdp.direct_codec import DirectProbeKind
+from fastdp.direct.codec import DirectProbeKind
 from fastdp.timing import TIMING
 from mesh.base.timers import Backoff
 
-# A path in use gets attempts until its lease ends. Any other is only monitored, since it may never work.
-_ATTEMPTS_IN_USE = round((TIMING.direct_lease - TIMING.direct_round) / TIMING.kernel_poll)
+# A path in use gets attempts until it expires. Any other is only monitored, since it may never work.
+_ATTEMPTS_IN_USE = round((TIMING.direct_lifetime - TIMING.direct_round) / TIMING.kernel_poll)
 _ATTEMPTS = 2
 _ROUNDS_TO_RECOVER = 3
 _BACKOFF = Backoff(TIMING.kernel_poll, 8.0)  # after a failed round
@@ -64,11 +64,12 @@ class _AddressRotation:
 
 
 class DirectPath:
-    """One IP family on one link. `lease` is the time until which the kernel may send directly."""
+    """One IP family on one link."""
 
     def __init__(self) -> None:
         self.state = DirectState.UNPROVEN
-        self.lease = 0.0
+        # Until this time the kernel may send directly.
+        self.valid_until = 0.0
         # The number of the open round, or None.
         self.serial: int | None = None
         # The kinds of probe that the last failed round lost.
@@ -98,7 +99,7 @@ class DirectPath:
         if self._attempts < (_ATTEMPTS_IN_USE if self.state is DirectState.DIRECT else _ATTEMPTS):
             self._attempts += 1
             return Attempt(self._sources.current, self._destinations.current, sorted(self._unanswered))
-        self.serial, self.lease, self.lost = None, 0.0, sorted(self._unanswered)
+        self.serial, self.valid_until, self.lost = None, 0.0, sorted(self._unanswered)
         self._successes, self._failures = 0, self._failures + 1
         self._retry_at = now + _BACKOFF.delay(self._failures)
         if self.state is DirectState.DIRECT:
@@ -106,7 +107,7 @@ class DirectPath:
         return None
 
     def on_reply(self, serial: int, kind: DirectProbeKind) -> bool:
-        """Handle a reflected probe. Return whether the lease was extended."""
+        """Handle a reflected probe. Return whether the path's lifetime was renewed."""
         if serial != self.serial:
             return False
         self._unanswered.discard(kind)
@@ -118,5 +119,5 @@ class DirectPath:
         if self.state is DirectState.FAILED and self._successes < _ROUNDS_TO_RECOVER:
             return False
         # A late reply proves only that the path worked when the probe was sent.
-        self.state, self.lease, self.lost = DirectState.DIRECT, self._started_at + TIMING.direct_lease, ()
+        self.state, self.valid_until, self.lost = DirectState.DIRECT, self._started_at + TIMING.direct_lifetime, ()
         return True

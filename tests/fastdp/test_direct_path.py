@@ -4,8 +4,8 @@ from collections.abc import Callable, Sequence
 
 import pytest
 
-from fastdp.direct_codec import DirectProbeKind, ProbeMarker, encode_direct_probe, parse_direct_reply
-from fastdp.direct_link import Attempt, DirectPath, DirectState
+from fastdp.direct.codec import DirectProbeKind, ProbeMarker, encode_direct_probe, parse_direct_reply
+from fastdp.direct.path import Attempt, DirectPath, DirectState
 from fastdp.timing import TIMING
 from mesh.overlay.frames import checksum
 from tests.vectors import load
@@ -72,20 +72,20 @@ def test_path_gets_no_lease_while_one_kind_of_probe_is_lost(filtered: DirectProb
     prober = Prober()
     prober.passes = lambda attempt, kind: kind is not filtered
     prober.run(120)
-    assert (prober.states, prober.path.lease, prober.path.lost) == ([DirectState.UNPROVEN], 0, [filtered])
+    assert (prober.states, prober.path.valid_until, prober.path.lost) == ([DirectState.UNPROVEN], 0, [filtered])
     assert len(prober.attempts) < 50 and not prober.path.is_undecided
 
 
 def test_filter_ends_the_lease_within_3_s_and_three_rounds_restore_it() -> None:
     prober = Prober()
     prober.run(4.25)
-    assert prober.now < prober.path.lease < prober.now + 3
+    assert prober.now < prober.path.valid_until < prober.now + 3
     prober.passes = lambda attempt, kind: False
     prober.run(3)
-    assert (prober.path.state, prober.path.lease) == (DirectState.FAILED, 0)
+    assert (prober.path.state, prober.path.valid_until) == (DirectState.FAILED, 0)
     prober.run(60)
     prober.passes, before = lambda attempt, kind: True, len(prober.attempts)
-    while not prober.path.lease:
+    while not prober.path.valid_until:
         prober.run(TIMING.kernel_poll)
     assert len(prober.attempts) - before == 3 and prober.now < 167.25 + 12
     assert (prober.path.state, prober.path.lost) == (DirectState.DIRECT, ())
@@ -107,7 +107,7 @@ def test_suspended_router_keeps_its_state_but_late_replies_grant_no_lease() -> N
     assert path.attempt([ONE], [TWO], 101.0) and path.attempt([ONE], [TWO], 500.0)
     assert not any(path.on_reply(8, kind) for kind in DirectProbeKind)
     assert [path.on_reply(9, kind) for kind in DirectProbeKind] == [False, False, False, True]
-    assert (path.state, path.lease) == (DirectState.DIRECT, 101.0 + TIMING.direct_lease)
+    assert (path.state, path.valid_until) == (DirectState.DIRECT, 101.0 + TIMING.direct_lifetime)
 
 
 def test_addresses_are_probed_in_turn_and_new_ones_first() -> None:

@@ -1,45 +1,42 @@
-"""What is known about the underlay's path to one neighbour. `fastdp.underlay` and its prober share it."""
+"""What direct routing knows about the path to one neighbour. The links and their prober share it."""
 
 from dataclasses import dataclass, field
 
-from fastdp.direct_link import DirectPath, DirectState
+from fastdp.direct.path import DirectPath, DirectState
 from fastdp.forwarder import FastForwarder
-from fastdp.next_hops import Ends, NextHop
-from fastdp.offload_maps import Exit, KernelLink
+from fastdp.offload_maps import Exit
+from fastdp.underlay import Neighbour
 
 # IP families by the length of their addresses, in the order of `KernelLink.direct_until`.
 FAMILIES = {4: "IPv4", 16: "IPv6"}
 NO_ADDRESSES = "this host or the peer has no container address"
-_NOT_RESOLVED = NextHop("the next hop is not known yet")
 
 
 @dataclass(slots=True, eq=False, repr=False)
-class Neighbour:
-    """One link. `refusal` is why it never routes directly, and `entry` what the kernel has under `short_id`.
+class DirectNeighbour:
+    """A link whose two ends offer direct routing."""
 
-    `exit` is how its VXLAN packets were last seen to leave the host, and `is_diverted` that they no longer are.
-    """
-
-    link: FastForwarder
-    ends: Ends
-    refusal: str
-    hop: NextHop = _NOT_RESOLVED
+    underlay: Neighbour
+    # How the link's VXLAN packets were last seen to leave the host.
     exit: Exit | None = None
+    # VXLAN packets no longer leave through the expected interface.
     is_diverted: bool = False
+    # Another host has the same exit, so the next hop is a gateway that answers ARP for both.
     shares_exit: bool = False
+    # A change of this number moves all open TCP connections to VXLAN.
     epoch: int = 0
-    paths: dict[int, DirectPath] = field(default_factory=dict)
-    short_id: int | None = None
-    entry: KernelLink | None = None
-    usable: bool = False
-    may_send: bool = True
-    packets: int = 0
+    paths: dict[int, DirectPath] = field(default_factory=dict)  # by the keys of `FAMILIES`
+    packets: int = 0  # the kernel's count of outgoing packets, as last read
     in_use_until: float = 0.0
-    fallbacks: int = 0
+    fallbacks: int = 0  # how often lost probes have returned the link to VXLAN
+
+    @property
+    def link(self) -> FastForwarder:
+        return self.underlay.link
 
     @property
     def is_routed(self) -> bool:
-        return self.hop.is_gateway or self.shares_exit
+        return self.underlay.hop.is_gateway or self.shares_exit
 
     def forget_paths(self) -> None:
         """Make the link prove its paths anew. TCP segments may take another way meanwhile, so a new epoch begins."""
@@ -52,9 +49,9 @@ class Neighbour:
 
     def explain_paths(self) -> str:
         """Return why a link without obstacles does not route every IP family directly, or ""."""
-        if not self.may_send:
+        if not self.underlay.may_send:
             return "the router has a password"
-        if not self.usable:
+        if not self.underlay.usable:
             return "fastdp does not work"
         if not self.paths:
             return NO_ADDRESSES

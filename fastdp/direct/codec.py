@@ -10,7 +10,6 @@ from typing import NamedTuple
 
 from mesh.overlay.frames import ETHERNET_HEADER, checksum
 
-# weave_py 0.2.0 announces "DirectRouting", but does not keep its host's packets from passing for its containers'.
 FEATURE = "DirectRouting2"
 # The values of the feature: only on one segment, or also through gateways.
 ON_LINK, ROUTED = "on-link", "routed"
