@@ -14,8 +14,9 @@ from math import inf
 from fastdp import maps
 from fastdp.codec import parse_probe_reply, parse_probe_serial, split_vni
 from fastdp.esp import UDP_FEATURE
+from fastdp.esp_session import EspSession, IpsecError, TrafficSelector
 from fastdp.forwarder import BATCH_FRAMES, MAX_FRAME_BYTES, PER_PEER_FEATURE, FastForwarder, VxlanDataPath, is_weave_py
-from fastdp.ipsec import EncryptionPlan, EspSession, Ipsec, IpsecError, TrafficSelector, find_esp_problem
+from fastdp.ipsec import EncryptionPlan, Ipsec, find_esp_problem
 from fastdp.kernel import AttachedPrograms, KernelError
 from fastdp.maps import KernelPathKind, KernelRoute, LinkCounters, UpcallReason, format_host, pack_host
 from fastdp.probes import KernelProbes

@@ -4,8 +4,8 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from fastdp.esp_rules import count_cleartext_drops
+from fastdp.esp_session import IpsecError
 from fastdp.forwarder import FastForwarder, VxlanDataPath
-from fastdp.ipsec import IpsecError
 from fastdp.kernel import AttachedPrograms
 from fastdp.maps import DROPS, NO_SHORT_ID, format_host, unpack_address
 from fastdp.table import KernelTable

@@ -4,8 +4,8 @@ from collections.abc import Callable
 
 from fastdp.codec import ControlTag, encode_heartbeat, encode_packet
 from fastdp.esp import KeyMessageError
+from fastdp.esp_session import EspSession, IpsecError
 from fastdp.esp_trials import EspFault, EspTrials
-from fastdp.ipsec import EspSession, IpsecError
 from fastdp.link import FastLink
 from mesh.base.timers import LinkTimer, Loop
 

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 from fastdp import udp
 from fastdp.codec import ControlTag, encode_heartbeat, encode_heartbeat_probe, encode_packet, make_vni
 from fastdp.esp import UDP_FEATURE, UDP_HEADER_BYTES, KeyMessageError, packet_overhead
-from fastdp.ipsec import EspSession, IpsecError
+from fastdp.esp_session import EspSession, IpsecError
 from fastdp.kernel import KernelError
 from fastdp.link import FastLink
 from fastdp.link_probes import FastProber

@@ -1,4 +1,4 @@
-"""Encrypts links with IPsec in the kernel (XFRM): security associations, policies, and rules that drop cleartext.
+"""Keeps a host's IPsec state (XFRM): the policies, the rules that drop cleartext, and the links' `EspSession`s.
 
 For each pair of hosts and UDP port, a policy in each direction demands ESP before the first packet. Outgoing packets
 are dropped until the peer's key is known. The policies select by port, so unlike Weave Net 2.8's they need no mark and
@@ -9,206 +9,27 @@ of an ended link stay until the kernel's table has dropped the peer. Source: doc
 import contextlib
 import logging
 import os
-import secrets
 import socket
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from ipaddress import ip_address
 from typing import NamedTuple
 
 from fastdp import esp, udp
-from fastdp.codec import IPV6_EXTRA_BYTES, OVERHEAD_BYTES
 from fastdp.esp_rules import TABLE, EspTable
+from fastdp.esp_session import REQID, EspSession, IpsecError, TrafficSelector, as_ipsec_error
 from fastdp.timing import TIMING
 from linux.netlink.xfrm import Xfrm, XfrmDirection, XfrmError, XfrmPolicy, XfrmState
 from linux.nft import own_tables
-from linux.nft.wire import NftError
 from mesh.base.names import PeerName
 
-# Identifies our associations and policies: "weav" as a number.
-REQID = 0x77656176
 # The mark of Weave Net 2.8's policies: value and mask.
 WEAVE_NET_MARK = (0x20000, 0x20000)
 # How long the associations of an ended link are kept at least, and the interval at which that is checked again.
 _LINGER_S = TIMING.grace + 1.0
-_NOBODY = PeerName(0)
-# A trial survives some loss. Its packets begin with flags that neither VXLAN nor the rule for ESP in UDP accepts.
-_TRIAL_PACKETS, _TRIAL_FLAGS = 3, b"\x80"
 _CHECK_S = 10.0  # between two checks of the policies and rules
 _RENEWALS_PER_LIFETIME = 10
-
-
-class IpsecError(Exception):
-    """The kernel cannot encrypt. The message is one line for people."""
-
-
-class TrafficSelector(NamedTuple):
-    """A traffic selector: the packets between two hosts to one UDP port."""
-
-    local: str
-    remote: str
-    port: int
-
-    def inbound(self) -> XfrmPolicy:
-        """Return the policy for incoming packets, which accepts any of our associations."""
-        return XfrmPolicy(XfrmDirection.IN, self.remote, self.local, self.port, 0, REQID)
-
-    def outbound(self, spi: int) -> XfrmPolicy:
-        """Return the policy for outgoing packets: they use this association (0: any of ours), or are dropped."""
-        return XfrmPolicy(XfrmDirection.OUT, self.local, self.remote, self.port, spi, REQID)
-
-    def policies(self, spi: int) -> tuple[XfrmPolicy, XfrmPolicy]:
-        return self.inbound(), self.outbound(spi)
-
-
-@dataclass(slots=True, eq=False, repr=False)
-class EspSession:
-    """The security associations of one connection; the latest inbound one is last. All methods raise IpsecError.
-
-    Our keys are derived from `key`, the session key, and the peer's from `peer_key`. The two differ for a moment during
-    rekeying. `supports_udp`: the peer has announced ESP in UDP. `receives_in_udp`: our keys request it.
-    """
-
-    ipsec: "Ipsec"
-    selector: TrafficSelector
-    key: bytes = b""
-    peer_key: bytes = b""
-    ourself: PeerName = _NOBODY
-    peer: PeerName = _NOBODY
-    supports_udp: bool = False
-    receives_in_udp: bool = False
-    inbound: list[XfrmState] = field(default_factory=list)
-    outbound: XfrmState | None = None
-    trial: XfrmState | None = None
-    ended: bool = False
-    link_works: Callable[[], bool] = lambda: False
-
-    def open(self) -> bytes:
-        """Block cleartext, and hold back packets until the peer's key is known. Return the message for the peer."""
-        self.ipsec.add_session(self)
-        return self.create_inbound_key()
-
-    def create_inbound_key(self) -> bytes:
-        """Create a key for incoming packets, and return the message for the peer. The current key stays valid."""
-        with _translate_errors():
-            self.ipsec.xfrm.set_policy(self.selector.inbound())
-            state, message = self._add_inbound(self.receives_in_udp)
-            self.inbound.append(state)
-            self._prune_inbound()
-        return message
-
-    def switch_encapsulation(self, in_udp: bool) -> bytes:
-        """Like `create_inbound_key`, for packets with this encapsulation from now on."""
-        self.receives_in_udp = in_udp
-        self.ipsec.after_linger(self._remove_old_inbound)
-        return self.create_inbound_key()
-
-    def _add_inbound(self, in_udp: bool) -> tuple[XfrmState, bytes]:
-        """Add an association for incoming packets. Return it, and the message that announces its key."""
-        xfrm, selector, nonce = self.ipsec.xfrm, self.selector, secrets.token_bytes(esp.NONCE_BYTES)
-        if in_udp:
-            self.ipsec.ensure_receiver(selector.local)
-        spi = xfrm.allocate_spi(selector.remote, selector.local, REQID, esp.UDP_SPIS if in_udp else esp.PLAIN_SPIS)
-        state = XfrmState(selector.remote, selector.local, spi, REQID, udp_port=selector.port if in_udp else 0)
-        xfrm.update_sa(state._replace(lifetime=self.ipsec.lifetime), esp.derive_key(self.key, nonce, self.ourself))
-        return state, esp.pack_key_message(nonce, spi)
-
-    def _prune_inbound(self) -> None:
-        """Keep the latest association and one older one: the last that received packets, or else the first.
-
-        The peer may not know the newer ones, since its control connection can be interrupted together with the link.
-        """
-        *older, latest = self.inbound
-        if len(older) > 1:
-            used = [state for state in older if self._has_received(state)]
-            survivor = used[-1] if used else older[0]
-            for state in older:
-                if state is not survivor:
-                    self.ipsec.xfrm.delete_sa(state)
-            self.inbound = [survivor, latest]
-
-    def _has_received(self, state: XfrmState) -> bool:
-        current = self.ipsec.xfrm.get_sa(state)
-        return current is not None and current.packets > 0
-
-    def install_outbound_key(self, payload: bytes) -> None:
-        """Use the key in the peer's message for outgoing packets. Also raises esp.KeyMessageError."""
-        previous = self.outbound
-        with _translate_errors():
-            self.outbound = self._add_outbound(payload)
-            self.ipsec.set_outbound_spi(self, self.outbound.spi)
-            if previous is not None:
-                self.ipsec.xfrm.delete_sa(previous)
-
-    def _add_outbound(self, payload: bytes) -> XfrmState:
-        nonce, spi = esp.unpack_key_message(payload)
-        udp_port = self.selector.port if self.supports_udp and spi in esp.UDP_SPIS else 0
-        state = XfrmState(self.selector.local, self.selector.remote, spi, REQID, udp_port=udp_port)
-        key = esp.derive_key(self.peer_key, nonce, self.peer)
-        self.ipsec.xfrm.add_sa(state._replace(lifetime=self.ipsec.lifetime), key)
-        return state
-
-    @property
-    def sends_in_udp(self) -> bool:
-        return self.outbound is not None and self.outbound.udp_port != 0
-
-    def use_key(self) -> None:
-        """Finish rekeying: the peer has the new session key too. Packets under the old one arrive for a while."""
-        self.peer_key = self.key
-        self.ipsec.after_linger(self._remove_old_inbound)
-
-    def _remove_old_inbound(self) -> None:
-        *older, latest = self.inbound
-        if self._has_received(latest) and not self.ended:
-            for state in older:
-                self.ipsec.xfrm.delete_sa(state)
-            self.inbound = [latest]
-
-    def open_trial(self, in_udp: bool) -> bytes:
-        """Create a key for one trial of an encapsulation (`fastdp.esp_trials`), and return the message for the peer."""
-        with _translate_errors():
-            self.trial, message = self._add_inbound(in_udp)
-        return message
-
-    def send_trial(self, payload: bytes, size: int) -> None:
-        """Send datagrams of `size` bytes under the peer's trial key. Also raises esp.KeyMessageError."""
-        with _translate_errors():
-            state = self._add_outbound(payload)
-            # Packets that cannot be sent are lost, which is what the peer wants to find out.
-            policy = self.selector.outbound(state.spi)
-            with contextlib.suppress(OSError), udp.connect_socket(*self.selector, policy) as sock:
-                for _ in range(_TRIAL_PACKETS):
-                    sock.send(_TRIAL_FLAGS.ljust(size, b"\0"))
-            self.ipsec.xfrm.delete_sa(state)
-
-    def close_trial(self) -> bool:
-        """Remove the trial's key, and return whether a packet has arrived under it."""
-        state, self.trial = self.trial, None
-        if state is None:
-            return False
-        with _translate_errors():
-            has_arrived = self._has_received(state)
-            self.ipsec.xfrm.delete_sa(state)
-        return has_arrived
-
-    def read_mtu_in_udp(self) -> int | None:
-        """Return the largest container MTU that fits the kernel's path MTU with ESP in UDP; None if it is unknown."""
-        overhead = OVERHEAD_BYTES + (IPV6_EXTRA_BYTES if ":" in self.selector.remote else 0)
-        with contextlib.suppress(OSError), udp.connect_socket(*self.selector) as sock:
-            # The kernel's value excludes what the current association adds.
-            return udp.read_path_mtu(sock) - overhead - (0 if self.sends_in_udp else esp.UDP_HEADER_BYTES)
-        return None
-
-    def close(self) -> None:
-        self.ipsec.end_session(self)
-
-    def read_associations(self) -> tuple[XfrmState | None, XfrmState | None]:
-        """Return the inbound and the outbound association with their counters, or None for one that is missing."""
-        states = (self.inbound[-1] if self.inbound else None, self.outbound)
-        with _translate_errors():
-            inbound, outbound = (None if state is None else self.ipsec.xfrm.get_sa(state) for state in states)
-        return inbound, outbound
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -276,7 +97,7 @@ class Ipsec:
         self._table = EspTable()
         # The sockets for ESP in UDP, by IP version.
         self._receivers: dict[int, socket.socket] = {}
-        with _translate_errors():
+        with as_ipsec_error():
             self.xfrm = Xfrm()
             _remove_weave_net_state(self.xfrm)
             self._adopt_state(frozenset(served))
@@ -298,7 +119,7 @@ class Ipsec:
         """Restore policies and rules that other programs removed. A link that lost its associations rekeys itself."""
         self._later(_CHECK_S, self._restore_state)
         try:
-            with _translate_errors():
+            with as_ipsec_error():
                 installed = frozenset(self.xfrm.list_policies())
                 missing = [policy for policy in self._list_policies() if policy not in installed]
                 for policy in missing:
@@ -361,14 +182,14 @@ class Ipsec:
         """Block cleartext on this UDP port too."""
         if port not in self._ports:
             self._ports.add(port)
-            with _translate_errors():
+            with as_ipsec_error():
                 self._ensure_rules()
 
     def ensure_receiver(self, local: str) -> None:
         """Accept ESP in UDP in the family of this address, until the router ends."""
         version = ip_address(local).version
         if version not in self._receivers:
-            with _translate_errors():
+            with as_ipsec_error():
                 self._receivers[version] = udp.open_esp_socket(version)
                 self._ensure_rules()
 
@@ -382,7 +203,7 @@ class Ipsec:
             entry.sessions.append(session)
             return
         self._selectors[selector] = _SelectorState([session])
-        with _translate_errors():
+        with as_ipsec_error():
             self._ensure_rules()
             self.xfrm.set_policy(selector.outbound(0))
 
@@ -421,7 +242,7 @@ class Ipsec:
 
     def _run_logged(self, remove: Callable[[], None]) -> None:
         try:
-            with _translate_errors():
+            with as_ipsec_error():
                 remove()
         except IpsecError as error:
             self._log.error("unable to remove the state of an encrypted link: %s", error)
@@ -474,7 +295,7 @@ class Ipsec:
 
 def remove_ipsec_state() -> list[str]:
     """Remove all IPsec state of weave_py and of Weave Net 2.8, and describe what was removed. Raises IpsecError."""
-    with _translate_errors():
+    with as_ipsec_error():
         removed = [str(own_tables.ESP)] if own_tables.ESP.remove() else []
         try:
             xfrm = Xfrm()
@@ -505,11 +326,3 @@ def _remove_weave_net_state(xfrm: Xfrm) -> int:
     for state in states:
         xfrm.delete_sa(state)
     return len(old) + len(states)
-
-
-@contextlib.contextmanager
-def _translate_errors() -> Iterator[None]:
-    try:
-        yield
-    except (XfrmError, NftError, OSError) as error:
-        raise IpsecError(f"IPsec: {error}") from error

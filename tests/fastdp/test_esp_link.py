@@ -14,9 +14,9 @@ import pytest
 from fastdp import esp, udp
 from fastdp.codec import ControlTag
 from fastdp.diagnostics import _describe_esp
+from fastdp.esp_session import EspSession, IpsecError, TrafficSelector
 from fastdp.esp_trials import ESP_RETURN_S
 from fastdp.forwarder import HEALTH_FEATURE, FastForwarder
-from fastdp.ipsec import EspSession, IpsecError, TrafficSelector
 from fastdp.maps import KernelPathKind, KernelRoute, LinkCounters
 from fastdp.timing import TIMING
 from linux.netlink.xfrm import XfrmState

@@ -12,7 +12,8 @@ import pytest
 
 from fastdp import esp
 from fastdp.esp_rules import TABLE
-from fastdp.ipsec import EspSession, Ipsec, TrafficSelector, find_esp_problem, remove_ipsec_state
+from fastdp.esp_session import EspSession, TrafficSelector
+from fastdp.ipsec import Ipsec, find_esp_problem, remove_ipsec_state
 from lab.router import wait_until
 from linux.netlink.xfrm import Xfrm, XfrmDirection, XfrmPolicy
 from linux.nft import readback

@@ -3,7 +3,8 @@
 import pytest
 
 from fastdp import esp, ipsec
-from fastdp.ipsec import REQID, find_esp_problem, remove_ipsec_state
+from fastdp.esp_session import REQID
+from fastdp.ipsec import find_esp_problem, remove_ipsec_state
 from linux.netlink.xfrm import Xfrm, XfrmDirection, XfrmError, XfrmPolicy, XfrmState
 from tests.namespaces import namespace, run, within
 

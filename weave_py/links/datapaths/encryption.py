@@ -4,8 +4,9 @@ import logging
 from ipaddress import ip_address
 
 from fastdp import ipsec
+from fastdp.esp_session import IpsecError
 from fastdp.inherited import find_inherited
-from fastdp.ipsec import EncryptionPlan, IpsecError
+from fastdp.ipsec import EncryptionPlan
 from linux.errors import HostError
 from linux.nft import own_tables
 from linux.nft.wire import NftError
