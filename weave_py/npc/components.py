@@ -37,7 +37,7 @@ from weave_py.npc.names.patterns import NameRules
 from weave_py.npc.names.servers import TrustedServers
 from weave_py.npc.names.service import EgressNames, Enforcement
 from weave_py.npc.node import NodeMonitor
-from weave_py.npc.publication import AddressPublisher
+from weave_py.npc.publisher import AddressPublisher
 from weave_py.npc.server import ControlServer
 from weave_py.npc.settings import NpcSettings
 from weave_py.npc.timing import TIMING

@@ -147,6 +147,10 @@ class Controller:
         return self.synced and (self.network is None or self.network.has_synced) and not self.degraded
 
     @property
+    def expects_router(self) -> bool:
+        return self.network is None
+
+    @property
     def has_policies(self) -> bool:
         """Whether any verdict in the cluster can depend on the owner of an address."""
         return bool(self.options.closed or self.model.policies) or any(

@@ -29,7 +29,7 @@ from weave_py.npc.model.traffic import Direction
 from weave_py.npc.model.verdict import PolicyConnection, PolicyExemption, Side, Verdict
 from weave_py.npc.names.service import EgressNames
 from weave_py.npc.node import NodeMonitor
-from weave_py.npc.publication import AddressPublisher
+from weave_py.npc.publisher import AddressPublisher
 from weave_py.npc.review import orient_flow
 from weave_py.npc.server import Answer, Request, RequestError
 from weave_py.npc.service_lookup import describe_service
@@ -246,7 +246,6 @@ class RequestHandlers:
             sender = explanation.verdict.egress.pod
             if sender and sender.node != controller.node and controller.model.name_patterns_of(sender):
                 document["askNode"] = sender.node
-                # The kubectl-weave of 0.2.0 matches these words.
                 note = f"only node {sender.node} knows the addresses that DNS has given to {sender}: ask there"
                 document["notes"] = [*explanation.query.notes, note]
             document |= await self._describe_unseen(query, explanation.verdict, bool(document.get("askNode")))
@@ -269,8 +268,8 @@ class RequestHandlers:
         unseen += query.describe_unseen()
         if service := await describe_service(self._client, query):
             unseen.append(service)
-        if nodes := self._unenforced.list_older_nodes(pods):
-            unseen.append(problems.OLDER_NODES.line.format(nodes=", ".join(nodes)))
+        if nodes := self._unenforced.list_unconfirmed_nodes(pods):
+            unseen.append(problems.UNCONFIRMED_NODES.line.format(nodes=", ".join(nodes)))
         if (faults := self._describe_rule_faults()) and any(pod.node == self._controller.node for pod in pods):
             unseen += (f"the kernel of {self._controller.node}: {fault}" for fault in faults)
             nodes.append(self._controller.node)

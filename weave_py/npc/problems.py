@@ -76,7 +76,6 @@ _UNTIL_RESTART = "nothing is filtered until weave-npc starts again"
 CLEARED = declare_failure("cleared", "rules were removed by hand", _UNTIL_RESTART)._replace(
     remedy=f"{_UNTIL_RESTART}: {RESTART_ROUTERS}"
 )
-DEGRADED = declare_failure("degraded", summary="the weave-npc of an earlier release is not ready")
 CLUSTER_POLICIES_FORBIDDEN = declare_failure(
     "cluster-policies", _ONLY_NETWORK_POLICIES, "add {rule} to the ClusterRole of weave-npc"
 )._replace(text=_ONLY_NETWORK_POLICIES, fails_ready=False)
@@ -96,7 +95,7 @@ FOREIGN_POLICIES_UNREAD = declare_warning(
     "the cluster may have policies that nobody enforces, since {resources} cannot be read",
     "apply the current manifest, whose ClusterRole may list and watch them",
 )._replace(code="npc-foreign-policies-unseen")
-OLDER_NODES = declare_warning(
+UNCONFIRMED_NODES = declare_warning(
     "older-nodes",
     "weave-npc on {nodes} is of an older release or does not run, and may ignore cluster policies, names and audit",
     "upgrade weave-net on these nodes",
@@ -141,13 +140,11 @@ def find_unenforced_policy(host: CheckedHost, path: str = "") -> Iterator[Findin
         return
     try:
         status = next(npc_client.stream_responses(path, {"ask": "status"}, _NPC_TIMEOUT_S), {})["answer"]
-        degraded = status["degraded"]
+        findings = status["problems"]
     except (OSError, ValueError, KeyError) as failure:
         yield NPC_NOT_ANSWERING.describe(path=path, failure=failure)
         return
-    yield from map(Finding.decode_fields, status.get("problems", ()))
-    if "problems" not in status:
-        yield from (DEGRADED.describe(key, error=text) for key, text in degraded.items())
+    yield from map(Finding.decode_fields, findings)
     if nodes := status.get("unpublishedNodes"):
         yield _choose_unpublished_problem(status).describe(nodes=abbreviate_names(nodes))
 

@@ -1,4 +1,4 @@
-"""Reports policies that are not enforced: foreign kinds, and new features on nodes with 0.2.0 or earlier."""
+"""Reports policies that are not enforced: foreign kinds, and our own features on nodes without our weave-npc."""
 
 import asyncio
 import logging
@@ -69,12 +69,12 @@ class UnenforcedPolicies(Component):
         if resources := self._name_unread_resources():
             yield problems.FOREIGN_POLICIES_UNREAD.line.format(resources=resources)
 
-    def list_older_nodes(self, pods: Iterable[Pod]) -> list[str]:
+    def list_unconfirmed_nodes(self, pods: Iterable[Pod]) -> list[str]:
         """Return the nodes of those pods whose policies need a feature that their node is not known to have."""
         model = self._controller.model
         if not model.cluster_policies and not any(one.audit or one.name_patterns for one in model.policies.values()):
             return []
-        # Releases up to 0.2.0 do not publish their pods' addresses.
+        # Weave Net's weave-npc does not publish its pods' addresses.
         unconfirmed, found = set(model.list_unpublished_nodes()) - {self._controller.node}, []
         for pod in pods if unconfirmed else ():
             if pod.node in unconfirmed and (
@@ -107,15 +107,16 @@ class UnenforcedPolicies(Component):
         foreign = Problem(problems.FOREIGN_POLICIES_EXIST, self._log)
         # A list, and a node's publication, may be under way.
         unread = Problem(problems.FOREIGN_POLICIES_UNREAD, self._log, threshold=2)
-        older = Problem(problems.OLDER_NODES, self._log, threshold=2)
+        unconfirmed = Problem(problems.UNCONFIRMED_NODES, self._log, threshold=2)
         await self._controller.wait_until_listed(NETWORK_POLICY)
         while True:
             await asyncio.sleep(TIMING.api_check_interval)
-            nodes = self.list_older_nodes(self._controller.model.pods.values()) if self._controller.synced else []
+            pods = self._controller.model.pods.values()
+            nodes = self.list_unconfirmed_nodes(pods) if self._controller.synced else []
             kinds = ",".join(kind.resource_name for kind in self._kinds.values() if kind.objects)
             for problem, field, text in (
                 (foreign, "objects", self._name_objects()),
                 (unread, "resources", self._name_unread_resources()),
-                (older, "nodes", abbreviate_names(nodes)),
+                (unconfirmed, "nodes", abbreviate_names(nodes)),
             ):
                 problem.set(**{field: text, "kinds": kinds}) if text else problem.clear()

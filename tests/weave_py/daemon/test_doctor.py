@@ -453,23 +453,20 @@ def test_degraded_or_silent_policy_controller_is_reported(tmp_path: Path) -> Non
     assert [*policy.find_unenforced_policy(CheckedHost(), str(path))] == [], "there is no weave-npc here"
     Problem(policy.UNKNOWN_NODE, logging.getLogger()).set(node="HOST1")
     Problem(policy.DROPS_NOT_LOGGED, logging.getLogger()).set(error="busy")
-    older = {"degraded": policy.describe_problems(fails_ready=True)}
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as server:
         server.bind(str(path))
         server.listen()
 
         def answer() -> None:
-            for status in (older | {"problems": policy.encode_findings()}, older):
-                with server.accept()[0] as caller:
-                    assert caller.recv(100) == b'{"ask": "status"}\n'
-                    caller.sendall(json.dumps({"answer": status}).encode() + b"\n")
+            with server.accept()[0] as caller:
+                assert caller.recv(100) == b'{"ask": "status"}\n'
+                caller.sendall(json.dumps({"answer": {"problems": policy.encode_findings()}}).encode() + b"\n")
 
         thread = threading.Thread(target=answer)
         thread.start()
-        found, (of_older,) = ([*policy.find_unenforced_policy(CheckedHost(), str(path))] for _ in range(2))
+        found = [*policy.find_unenforced_policy(CheckedHost(), str(path))]
         thread.join()
     assert found == [record.finding for record in list_problems()]
-    assert of_older.what == f"{found[0].what}: {found[0].remedy}"
     (gone,) = policy.find_unenforced_policy(CheckedHost(), str(path))
     assert "weave-npc does not answer" in gone.what
 

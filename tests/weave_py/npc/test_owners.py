@@ -119,8 +119,8 @@ class Place:
         wait_until("its Node shows that", lambda: '"mesh":false' in str(read()), TIMEOUT_S)
         self.await_annotations(with_pods=True)
 
-    def add_node_of_0_3_0(self) -> None:
-        annotations = {POD_ADDRESSES: '{"boot":"","outdated":{},"pods":{}}'}
+    def add_node_without_router(self) -> None:
+        annotations = {POD_ADDRESSES: '{"boot":"","mesh":false}'}
         self.server.objects.put("nodes", {"metadata": {"name": "n3", "annotations": annotations}})
 
     def restart_daemons(self) -> None:
@@ -242,13 +242,13 @@ def test_other_nodes_know_a_pod_without_its_status(place: Place) -> None:
 
 
 @pytest.mark.release
-def test_life_of_a_pod_writes_to_its_node_only_beside_0_3_0_or_for_an_heir(place: Place) -> None:
+def test_life_of_a_pod_writes_to_its_node_only_beside_a_node_without_router_or_for_an_heir(place: Place) -> None:
     def count_writes() -> int:
         return sum(one.method == "PATCH" and "/nodes/" in one.path for one in place.server.requests)
 
     put_policy(place, ingress("Deny", namespace("yard")))
     db = place.start_pod("shop/db", 2)
-    place.add_node_of_0_3_0()
+    place.add_node_without_router()
     place.await_annotations(with_pods=True)
     place.server.objects.remove("nodes", "n3")
     place.await_annotations(with_pods=False)
@@ -321,7 +321,8 @@ def test_doctor_names_the_nodes_that_publish_no_addresses(place: Place) -> None:
 @pytest.mark.release
 @pytest.mark.parametrize("known_by", ["annotation", "status"])
 def test_heir_of_an_address_waits_for_its_publication_after_a_restart_too(place: Place, known_by: str) -> None:
-    place.add_node_of_0_3_0()
+    put_policy(place, ingress("Deny", namespace("yard")))
+    place.add_node_without_router()
     place.await_annotations(with_pods=True)
     place.start_pod("town/first", 1)
     if known_by == "status":

@@ -1,7 +1,6 @@
 """Which owners a node believes, when another one's publications come through the mesh and through its Node."""
 
 import asyncio
-import math
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -15,10 +14,14 @@ from tests.weave_py.npc.test_model import ADDRESS, a_pod, owner, publish
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.objects import Carrier, Node, PodAddresses, format_pod_addresses_annotation
 from weave_py.npc.model.publications import Publication
-from weave_py.npc.publication import AddressPublisher
+from weave_py.npc.publication import PublicationState
+from weave_py.npc.publisher import AddressPublisher
+from weave_py.npc.timing import TIMING
 
 PEER = PeerName(2)
 IN_MESH = '{"boot":"now","mesh":true}'
+WITHOUT_ROUTER = '{"boot":"now","mesh":false}'
+SETTLED = TIMING.mesh_settles_after
 
 
 def give_to(name):
@@ -51,16 +54,6 @@ def test_newer_copy_counts_in_any_order_and_outlasts_both_carriers(annotated, ex
     assert owner(node.model) == expected
     node.receive(2, give_to("a"))
     assert owner(node.model) == expected
-
-
-def test_annotation_of_0_3_0_overrides_the_mesh_until_the_next_upgrade():
-    node = Receiver()
-    node.receive(2, give_to("a"))
-    publish(node.model, '{"boot":"now","pods":{"shop/b":["b","10.32.0.5"]}}')
-    node.receive(3, give_to("a"))
-    assert owner(node.model) == "b"
-    publish(node.model, IN_MESH)
-    assert owner(node.model) == "a"
 
 
 def test_node_is_awaited_until_a_publication_of_its_present_boot_arrives():
@@ -114,67 +107,119 @@ def test_malformed_update_is_refused(body):
         OwnerCodec().decode(PEER, b"\1\4" + body)
 
 
-def make_publisher(has_policies=True):
-    """It has a router and a settled mesh."""
-    model, client = Model(), AsyncMock()
+def make_cluster(has_policies=True):
+    model = Model()
     publish(model, IN_MESH)
     own = Node("n1", {}, frozenset(), frozenset(), "now", carrier=Carrier.MESH)
-    controller = Mock(model=model, own_node=own, pod_addresses=give_to("b"), has_policies=has_policies, network=None)
-    publisher = AddressPublisher(client, controller, Mock())
-    publisher._set_router(Mock(is_closing=lambda: False))
-    publisher._mesh_settles_at = 0.0
-    return publisher, controller, client
+    return Mock(model=model, own_node=own, pod_addresses={}, has_policies=has_policies, expects_router=True)
+
+
+def connect_router(cluster):
+    """Return the state of a node without pods, whose mesh has settled at SETTLED."""
+    state = PublicationState(cluster, 0.0)
+    state.on_router_connected(0.0)
+    commit(state, {}, SETTLED)
+    return state
+
+
+def commit(state, pods, now):
+    state.on_commit(pods, now)
+    return state.take_changes(now)
+
+
+def test_carrier_follows_the_router_after_a_delay():
+    state = PublicationState(make_cluster(has_policies=False), 0.0)
+    commit(state, {}, 1.0)
+    absent = TIMING.router_absent_after
+    assert (state.plan_write(absent - 1), state.find_deadline(1.0)) == (None, absent)
+    assert state.plan_write(absent) == (Carrier.ANNOTATION, None)
+    state.on_written(state.plan_write(absent))
+    state.on_router_connected(100.0)
+    assert state.plan_write(100.0) == (Carrier.MESH, None)
+    state.on_written(state.plan_write(100.0))
+    state.on_router_lost(200.0)
+    assert state.plan_write(200.0 + absent - 1) is None
+    assert state.plan_write(200.0 + absent) == (Carrier.ANNOTATION, None)
+
+
+def test_node_on_another_plugins_network_awaits_no_router():
+    cluster = make_cluster(has_policies=False)
+    cluster.expects_router = False
+    state = PublicationState(cluster, 0.0)
+    commit(state, {}, 0.0)
+    assert state.plan_write(0.0) == (Carrier.ANNOTATION, None)
+
+
+def test_router_gets_each_change_once_and_everything_after_a_reconnection():
+    state = connect_router(make_cluster())
+    assert commit(state, give_to("a"), SETTLED) == {"": f"n1 now {state.own.version}", "shop/a": "a 10.32.0.5 "}
+    assert commit(state, give_to("a"), SETTLED + 1) is None
+    state.on_router_lost(SETTLED + 2)
+    assert state.take_changes(SETTLED + 2) is None
+    state.on_router_connected(SETTLED + 3)
+    assert "shop/a" in state.take_changes(SETTLED + 3)
 
 
 @pytest.mark.parametrize("has_policies", [False, True])
-@pytest.mark.parametrize("cause", ["none", "0.3.0", "other without router", "no router", "departure", "stale status"])
-async def test_node_lists_its_pods_only_while_another_may_miss_them(cause, has_policies):
-    publisher, controller, client = make_publisher(has_policies)
-    model, pods = controller.model, controller.pod_addresses
-    others = {"0.3.0": '{"boot":"now","pods":{}}', "other without router": '{"boot":"now","mesh":false}'}
-    publish(model, others.get(cause, IN_MESH), "n2")
-    if cause == "stale status":
-        apply_object(model, "Pod", a_pod("a"))
-        pods["shop", "a"] = PodAddresses("a", (), (ADDRESS,))
-    if cause == "no router":
-        publisher._set_router(None)
-    publisher._router_due_at, publisher._mesh_settles_at = math.inf, math.inf if cause == "departure" else 0.0
-    await publisher._follow_commit()
-    await publisher._write_annotation()
-    is_needed = cause == "0.3.0" or (has_policies and cause != "none")
-    assert ["shop/b" in str(call) for call in client.patch.call_args_list] == [True] * is_needed
+@pytest.mark.parametrize("cause", ["none", "other without router", "no router", "new router", "departure"])
+def test_node_lists_its_pods_only_while_another_may_miss_them(cause, has_policies):
+    state = connect_router(cluster := make_cluster(has_policies))
+    publish(cluster.model, WITHOUT_ROUTER if cause == "other without router" else IN_MESH, "n2")
+    if cause in ("no router", "new router"):
+        state.on_router_lost(SETTLED)
+    if cause == "new router":
+        state.on_router_connected(SETTLED)
+    if cause == "departure":
+        state.on_peer_left(SETTLED)
+    commit(state, give_to("b"), SETTLED + 1)
+    is_needed = has_policies and cause != "none"
+    assert state.plan_write(SETTLED + 1) == ((Carrier.MESH, give_to("b")) if is_needed else None)
+
+
+def test_list_of_pods_is_withdrawn_when_the_mesh_has_settled():
+    state = connect_router(make_cluster())
+    state.on_peer_left(SETTLED)
+    commit(state, give_to("b"), SETTLED)
+    state.on_written(state.plan_write(SETTLED))
+    assert state.plan_write(SETTLED) is None
+    settled = state.find_deadline(SETTLED)
+    state.take_changes(settled)
+    assert (settled, state.plan_write(settled)) == (2 * SETTLED, (Carrier.MESH, None))
 
 
 @pytest.mark.parametrize(
     ("owners", "has_policies", "waits"),
     [("ab", True, True), ("abb", True, True), ("bb", True, False), ("ab", False, False)],
 )
-async def test_only_an_heir_under_a_policy_waits_for_the_annotation(owners, has_policies, waits):
-    publisher, controller, client = make_publisher(has_policies)
-    for name in owners:
-        publisher._mesh_settles_at = 0.0
+def test_only_an_heir_under_a_policy_waits_for_the_annotation(owners, has_policies, waits):
+    state = connect_router(make_cluster(has_policies))
+    for number, name in enumerate(owners, 2):
         for pods in ({}, give_to(name)):
-            controller.pod_addresses = pods
-            await publisher._follow_commit()
+            commit(state, pods, now := number * SETTLED)
+    assert (not state.is_published(now) and state.may_be_mistaken(("shop", "b"), [ADDRESS])) == waits
+
+
+def test_node_causes_writes_only_once_it_is_ready():
+    state = connect_router(cluster := make_cluster())
+    for is_ready in (False, True):
+        cluster.model.put_node(Node("n2", {}, frozenset(), frozenset(), carrier=Carrier.ANNOTATION, is_ready=is_ready))
+        assert (state.plan_write(SETTLED) is not None) == is_ready
+
+
+async def test_waiting_pod_starts_once_the_annotation_lists_it():
+    controller, client = make_cluster(), AsyncMock()
+    controller.after_commit, controller.pod_addresses = [], give_to("b")
+    publisher = AddressPublisher(client, controller, Mock())
+    await controller.after_commit[0]()
     writing = asyncio.create_task(publisher.run())
     await publisher.wait_until_replaced(("shop", "b"), [ADDRESS])
     writing.cancel()
-    assert ["shop/b" in str(call) for call in client.patch.call_args_list] == [True] * waits
-
-
-@pytest.mark.parametrize("carrier", [Carrier.LEGACY, Carrier.ANNOTATION])
-async def test_node_causes_writes_only_once_it_is_ready(carrier):
-    publisher, controller, client = make_publisher()
-    for is_ready in (False, True):
-        controller.model.put_node(Node("n2", {}, frozenset(), frozenset(), carrier=carrier, is_ready=is_ready))
-        await publisher._follow_commit()
-        await publisher._write_annotation()
-        assert client.patch.called == is_ready
+    assert ["shop/b" in str(call) for call in client.patch.call_args_list] == [True]
 
 
 @pytest.mark.parametrize("has_table", [False, True])
 async def test_first_commit_awaits_other_nodes_only_to_protect_a_previous_table(has_table):
-    _, controller, _ = make_publisher()
+    AddressPublisher(AsyncMock(), controller := make_cluster(), Mock())
     publish(controller.model, IN_MESH, "n2")
     controller.table.exists.return_value = has_table
     waiting = asyncio.create_task(controller.before_first_commit())

@@ -136,8 +136,7 @@ class PodAddresses(NamedTuple):
 class Carrier(Enum):
     """How a node's weave-npc exchanges the addresses of pods, according to its annotation."""
 
-    NONE = auto()  # it has not run since the boot, or is older than 0.3.0
-    LEGACY = auto()  # 0.3.0, which knows only annotations
+    NONE = auto()  # it has not run since the boot, or is Weave Net's
     ANNOTATION = auto()  # it has no router
     MESH = auto()
 
@@ -229,7 +228,7 @@ def _parse_pod_addresses_annotation(text: str, boot_id: str) -> tuple[Carrier, i
             namespace, name = pod.split("/")
             outdated = parse_addresses(document.get("outdated", {}).get(pod, []))
             pods[intern(namespace), name] = PodAddresses(str(uid), parse_addresses(texts), outdated)
-        carrier = {None: Carrier.LEGACY, False: Carrier.ANNOTATION, True: Carrier.MESH}[document.get("mesh")]
+        carrier = Carrier.MESH if document.get("mesh") else Carrier.ANNOTATION
         if document["boot"] == boot_id:
             return carrier, int(document.get("version", 0)), pods if "pods" in document else None
     return Carrier.NONE, 0, None

@@ -102,7 +102,6 @@ class Publications:
 
     def _keep_if_newer(self, new: Publication) -> None:
         node, held = self._nodes.get(new.node), self._newest.get(new.node)
-        # After a rollback to 0.3.0, only the annotation is maintained.
-        is_valid = node is not None and node.boot_id == new.boot_id and node.carrier is not Carrier.LEGACY
+        is_valid = node is not None and node.boot_id == new.boot_id
         if is_valid and (held is None or new.version >= held.version):
             self._newest[new.node] = new
