@@ -144,7 +144,6 @@ class HttpPolicyExtension(Extension):
         return {
             **session.encode_changes(*self._published),
             "bridge": self._controller.options.bridge,
-            "orphans": [],
         }
 
     def _record_denial(self, denial: Denial) -> None:

@@ -3,7 +3,7 @@
     {"ask": "http-sync", "agent": ID, "serial": 7, "reports": {GUARD: GuardReport}, "denials": [Denial],
      "abandoned": [GUARD], "partial": false, "hold": true, "off": false, "rank": [3, 5021.7]}
  -> {"serial": 8, "whole": false, "bridge": "weave", "guards": {GUARD: GuardSpec or null},
-     "peers": {NAME: [added, removed] or null}, "orphans": []}
+     "peers": {NAME: [added, removed] or null}}
 
 The answer has the changes since the one with the request's `serial`, or else the `whole` state. With `hold` it may be
 held back until there are any. The sender is about to remove the `abandoned` guards. Its reports are `partial` if the
@@ -11,7 +11,6 @@ node has further guards, which a second process may report. With `off`, the feat
 process has a higher `rank`: the generation of its pod's template, and then its start by the node's monotonic clock.
 A guard's ID is the name of the pod's port on the bridge, a dot, and a hash of its UID. Unknown fields are ignored,
 since the two programs are upgraded separately.
-The weave-http of 0.3.0 requires `orphans`, which is always empty.
 """
 
 from collections.abc import Mapping, Sequence

@@ -17,12 +17,12 @@ from pathlib import Path
 from typing import Any
 
 from linux.files import open_private
-from weave_py.npc import compat
 from weave_py.npc.kernel.ports import Port, is_port_id, list_port_ids
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.objects import Pod, PodAddresses, PodKey, make_lingering_key
 from weave_py.npc.pod_snapshot import PodSnapshot
 from weave_py.npc.state_files import choose_file_mode
+from weave_py.npc.unidentified_pods import confine_unidentified_pods, substitute_snapshot
 
 # The rows of all pods are written whenever one starts.
 _CACHED_ROWS = 1024
@@ -149,7 +149,7 @@ class AdmittedPods:
         if self.changed or self._applied_version != model.policy_version or any(is_local):
             self._owners = self._apply_records(model, node)
         model.release_kept_objects()
-        compat.confine_unidentified_pods(model)
+        confine_unidentified_pods(model)
         return self._owners
 
     def _apply_records(self, model: Model, node: str) -> dict[PodKey, PodAddresses]:
@@ -233,5 +233,5 @@ def _parse_row(row: dict[str, Any]) -> AdmittedPod:
         raise ValueError("addresses must be a map by interface")
     parsed = {str(interface): tuple(map(bytes.fromhex, texts)) for interface, texts in addresses.items()}
     admitted = AdmittedPod((str(row["namespace"]), str(row["name"])), str(row["uid"]), parsed)
-    admitted.snapshot = PodSnapshot.decode(row["pod"]) if "pod" in row else compat.substitute_snapshot(row)
+    admitted.snapshot = PodSnapshot.decode(row["pod"]) if "pod" in row else substitute_snapshot(row)
     return admitted

@@ -72,7 +72,7 @@ class PolicyWatch(Informer):
                 return
 
     def is_refusal(self, error: KubeError) -> bool:
-        """Whether an optional resource seems not installed, or forbidden as by the manifests of 0.1.0."""
+        """Whether an optional resource seems not installed, or our ClusterRole does not cover it."""
         return self._optional and error.status in (HTTPStatus.NOT_FOUND, HTTPStatus.FORBIDDEN)
 
     async def _list_objects(self, client: KubeClient, namespace: str) -> Object:

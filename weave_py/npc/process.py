@@ -136,7 +136,7 @@ async def _wait_for_predecessor(settings: NpcSettings, log: logging.Logger) -> N
     # It is never closed: the lock must last until the state files are saved, which follows the closing of the port.
     lock = open_private(path, os.O_WRONLY | os.O_CREAT)
     signs: tuple[tuple[Callable[[], bool], str, str], ...] = (
-        # Weave Net and releases up to 0.2.0 take no lock.
+        # Weave Net takes no lock.
         (lambda: _is_port_in_use(settings.metrics_address), settings.metrics_address, "--metrics-addr"),
         (lambda: not _try_lock(lock), settings.socket_path, "--socket"),
     )

@@ -1,4 +1,4 @@
-"""Shares the state files between a weave-npc with `--user` and one that runs as root, such as 0.2.0.
+"""Shares the state files between a weave-npc with `--user` and one that runs as root.
 
 Root in the pod lacks CAP_DAC_OVERRIDE, so each reaches the other's files through their common group. The directory of
 the control socket never becomes writable for that group, since it has the router's socket too.

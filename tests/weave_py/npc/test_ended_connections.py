@@ -267,28 +267,6 @@ def test_connection_is_forgotten_only_after_its_entry(scene: Scene, monkeypatch:
     assert not is_ended(scene, "n2")
 
 
-def test_connection_that_an_older_release_ended_is_taken_over(scene: Scene) -> None:
-    scene.change(Rules([]))
-    scene.daemons[1].stop()
-    older = f"""delete table inet {flows.TABLE}
-    table inet {flows.TABLE} {{
-        set ended4 {{
-            type ipv4_addr . ipv4_addr . inet_proto . inet_service . inet_service; timeout 20m
-            elements = {{ {CART} . {FRONT} . tcp . {resolvers.PORT} . 50000 }}
-        }}
-        chain ended {{
-            type filter hook forward priority -6
-            ct state new ip saddr . ip daddr . meta l4proto . th sport . th dport @ended4 drop
-        }}
-    }}"""
-    nft(scene.place, older, "n2")
-    scene.daemons[1].start()
-    scene.change(Rules([]))
-    assert is_ended(scene, "n2")
-    scene.change(Rules())
-    assert not is_ended(scene, "n2")
-
-
 @pytest.mark.parametrize(("rules", "node"), [(Rules([]), 1), (Rules(egress=[]), 0)], ids=["ingress", "egress"])
 def test_packets_of_an_ended_connection_are_reported_as_drops(scene: Scene, rules: Rules, node: int) -> None:
     connection = scene.connect(Path(FRONT, CART, CART))
@@ -302,7 +280,6 @@ def test_packets_of_an_ended_connection_are_reported_as_drops(scene: Scene, rule
 
 
 def test_client_reopens_a_connection_that_the_rules_allow_without_a_review(scene: Scene) -> None:
-    """As after a rollback to 0.2.0, which never removes our elements."""
     paths = (Path(FRONT, SERVICE, CART), Path(FRONT, CART, CART), Path(FRONT, DB, DB))
     connections = [scene.connect(path) for path in paths]
     scene.change(Rules(egress=[]))

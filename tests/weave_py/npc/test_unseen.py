@@ -115,7 +115,7 @@ def test_forbidden_foreign_kind_is_named_and_leaves_the_node_ready(node: Node) -
     assert node.daemon.ready()
 
 
-def test_denial_that_depends_on_an_older_node_is_unconfirmed(node: Node) -> None:
+def test_denial_that_depends_on_a_node_without_our_weave_npc_is_unconfirmed(node: Node) -> None:
     node.api.objects.put("pods", api_pod(_REMOTE_PODS[0], "1"))
     node.api.objects.put(CLUSTER_POLICIES.plural, cluster_policy("closed", ingress("Deny", namespace("shop"))))
     node.await_warnings("older-nodes")
@@ -196,16 +196,16 @@ def test_verdict_is_unconfirmed_if_the_kernel_has_refused_a_policy(place: Site, 
     assert (node.weave("explain", "shop/front", "shop/db", "80")[0], node.weave("check")[0]) == (3, 1)
 
 
-def test_flows_of_an_older_release_are_incomplete(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_flows_from_the_history_of_an_older_release_are_incomplete(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     def ask_older_node(request: dict[str, Any]) -> Any:
         answer = node.daemon.ask(request)["answer"]
         if request["ask"] == "flows":
-            answer.pop("counts_untracked", None)
+            answer["counts_untracked"] = False
         return answer
 
     monkeypatch.setattr(flows, "send_request", ask_older_node)
     code, output = node.try_policies(_HARMLESS)
-    assert code == 3 and "n1 runs an older release" in output
+    assert code == 3 and "n1 ran an older release" in output
 
 
 def test_policy_without_pods_or_of_a_foreign_kind_is_not_tried(node: Node) -> None:

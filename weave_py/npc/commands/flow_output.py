@@ -121,7 +121,7 @@ def list_gaps(reports: Iterable[NodeReport]) -> Iterator[str]:
         if report.problem:
             yield f"Flows of {report.node} are missing: {report.problem}."
         if not report.counts_untracked:
-            yield f"{report.node} runs an older release or did in this period (see --since), and lacks untracked flows."
+            yield f"{report.node} ran an older release in this period (see --since), and lacks untracked flows."
         lost = ["allowed"] * report.allowed_lost + ["denied"] * report.denied_lost
         if lost:
             yield f"{report.node} overflowed in that time, and lost some {' and '.join(lost)} flows."

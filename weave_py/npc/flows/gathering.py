@@ -46,7 +46,7 @@ class NodeReport:
     since: float = 0.0
     allowed_lost: bool = False
     denied_lost: bool = False
-    # False for 0.2.0, which misses the flows that conntrack does not track.
+    # False if the period includes history that lacks the flows that conntrack does not track.
     counts_untracked: bool = True
 
     @property

@@ -30,7 +30,7 @@ class Coverage:
     since: float
     allowed_lost: float = 0.0
     denied_lost: float = 0.0
-    # Release 0.2.0, which misses some flows, wrote the history until then.
+    # Until this time, the stored history lacks untracked flows (see `storage`).
     older_release_until: float = 0.0
 
     def record_loss(self, now: float, *, denied: bool) -> None:

@@ -101,5 +101,5 @@ def _is_named_after(workload: FlowEndpoint, controller: str) -> bool:
 
 
 def _is_unnamed_owner(name: str, selector: Selector, labels: Mapping[str, str]) -> bool:
-    """Return whether a controller with a long name selects these labels. 0.2.0 named its workload after a label."""
+    """Return whether a controller with a long name selects these labels. Old records name it after a label."""
     return len(name) > _MAX_INTACT_NAME and selector.matches(labels)

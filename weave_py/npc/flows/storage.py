@@ -71,6 +71,7 @@ def _parse_lines(lines: Iterator[Any]) -> tuple[FlowHistory, Baselines]:
         raise wire.FormatError(f"it has version {header['version']!r:.20}, and this release reads {_VERSION}")
     times = (wire.read_seconds(header[field]) for field in ("since", "allowed_lost", "denied_lost"))
     history = FlowHistory(Coverage(*times))
+    # Release 0.2.0 did not write this field, and missed the flows that conntrack does not track.
     history.coverage.older_release_until = wire.read_seconds(header.get("older_release_until", time.time()))
     baselines: Baselines = {}
     for line in lines:

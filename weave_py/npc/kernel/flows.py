@@ -5,7 +5,7 @@ ones first. It has rules only while there are some. It lists them in sets, since
 set, cleared or routed on by the operator's rules.
 
 The client's packets bypass conntrack, so that the policies judge, log and count them. One that they allow takes its
-connection out of the set. That needs no process, and so also works after a rollback to 0.2.0.
+connection out of the set. That needs no process, and so also works while weave-npc is down.
 If only the rules of the server's node deny a connection, the client's packets are left to that node.
 """
 
@@ -29,18 +29,15 @@ from linux.nft.readback import (
 )
 from linux.nft.ruleset import Description, Hook, Transaction
 from linux.nft.wire import NftSession, as_nft_error
-from weave_py.npc import compat
 from weave_py.npc.compiler import control_ports, plan
 from weave_py.npc.model.link_local import is_link_local
 
 TABLE = POLICY_ENDED.name
 _COMMENT = "connections that network policy ended; written by weave-npc"
-# After a rollback, 0.2.0 replaces the rules of the chain with this name.
-_CHAIN = "ended"
 _BEFORE_CONNTRACK, _BEFORE_POLICIES = -300, -6
 _CHAINS = {
     "untrack": (Hook.PREROUTING, _BEFORE_CONNTRACK),
-    _CHAIN: (Hook.FORWARD, _BEFORE_POLICIES),
+    "ended": (Hook.FORWARD, _BEFORE_POLICIES),
     # After the policies at either of their hooks, and before SNAT.
     "reopen": (Hook.POSTROUTING, 96),
 }
@@ -219,7 +216,7 @@ def delete_unanswered(servers: Collection[bytes]) -> None:
 
 def list_ended() -> set[FlowConnection]:
     """Return the connections in the table's sets. Raises NftError."""
-    return {_decode_key(member.key) for name in (*_SETS, *compat.ENDED_SETS) for member in list_elements(TABLE, name)}
+    return {_decode_key(member.key) for name in _SETS for member in list_elements(TABLE, name)}
 
 
 def measure_silences() -> dict[FlowConnection, float]:

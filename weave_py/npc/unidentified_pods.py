@@ -1,4 +1,4 @@
-"""Handles what releases up to 0.3.0 have left, mainly sandboxes recorded without their pods' labels. Sans-IO."""
+"""Confines the sandboxes whose stored rows lack their pods' labels, as those of 0.3.0 and earlier do. Sans-IO."""
 
 from typing import Any
 
@@ -10,8 +10,6 @@ from weave_py.npc.model.selector import EVERYTHING, Requirement, Selector
 from weave_py.npc.model.traffic import Direction
 from weave_py.npc.pod_snapshot import PodSnapshot
 
-# The sets of ended connections up to 0.2.0. Their elements have the current format.
-ENDED_SETS = ("ended4", "ended6")
 # A label and a policy's name. The API server refuses both, because of the parentheses.
 _UNIDENTIFIED = "(unidentified)"
 _DENY_UNIDENTIFIED = ClusterPolicy(
