@@ -10,7 +10,7 @@ import pytest
 
 from bench import cni, dns, sleeve
 from bench.all import __main__ as program
-from bench.all.parts import PARTS, ROUTER, Part, list_missing
+from bench.all.parts import PARTS, ROUTER, SUMMARIES, Part, list_missing
 from bench.all.results import Result
 from bench.peers import cases
 from bench.references import OURS
@@ -45,8 +45,8 @@ def test_region_without_a_text_is_an_error() -> None:
 
 def test_pages_have_a_region_for_each_table() -> None:
     assert list(read_regions(README)) == ["headline"]
-    measured = [name for part in PARTS for name in part.regions]
-    assert sorted(read_regions(PERFORMANCE)) == sorted(["run", "clusters", *measured])
+    measured = [name for part in PARTS if part.name not in SUMMARIES for name in part.regions]
+    assert sorted(read_regions(PERFORMANCE)) == sorted(["run", "clusters", "summaries", *measured])
 
 
 def test_prose_has_no_measured_figure() -> None:
@@ -113,7 +113,9 @@ class Machine:
         if fault == "commit":
             self.commit = "4567cdef"
         quoted = {table.name: table for table in make_tables(self.figure)}
-        tables = [quoted.get(name, Table(name, ("x",), [(self.figure,)])) for name in part.regions]
+        labels = re.findall(r"{0\[(.*?)\]", SUMMARIES.get(part.name, "")) or ["row"]
+        rows = [(label, *[self.figure] * 4) for label in labels]
+        tables = [quoted.get(name, Table(name, "abcde", rows)) for name in part.regions]
         return "the benchmark failed" if fault == "fail" else Result(tables, "2026-12-27", 1.0), not fault
 
     def run(self, *arguments: str, **faults: str) -> int:
@@ -137,6 +139,7 @@ def test_run_rewrites_every_region_of_both_pages(machine: Machine) -> None:
     regions = machine.read_regions()
     assert f"on 2026-12-27 for release {__version__}" in regions.pop("run")
     assert regions.pop("clusters") == read_regions(PERFORMANCE)["clusters"]
+    assert [" 2.00 " in line for line in regions.pop("summaries").splitlines()] == [True] * len(SUMMARIES)
     assert [name for name, text in regions.items() if " 2.00 |" not in text] == []
     _, _, *headlines = regions["headline"].splitlines()
     assert [line for line in headlines if not re.search(r" 2\.00 \| +8\.00 \| 0\.250 \| (Flannel|Weave)", line)] == []
@@ -181,7 +184,7 @@ def test_missing_prerequisite_is_refused_unless_skipped(machine: Machine, capsys
     assert (machine.run(docker="missing"), machine.ran, machine.has_written()) == (1, [], False)
     assert capsys.readouterr().err == "script/bench all: install it; or use --skip docker\n"
     assert machine.run("--skip", "docker", docker="missing") == 0
-    assert machine.read_regions()["docker"].endswith("Not measured: the benchmark was skipped.")
+    assert "docker --rounds 9`: Not measured: the benchmark was skipped.\n" in machine.read_regions()["summaries"]
 
 
 def test_source_must_be_that_of_the_named_commit(machine: Machine) -> None:

@@ -15,7 +15,7 @@ class Part(NamedTuple):
     """A benchmark. `regions` are those of the page that its tables fill, and `seconds` its duration on two cores.
 
     `quick` are arguments that follow the others to shorten the run. It needs the `programs` in PATH, and the paths in
-    `variables`; it gets no other of the REFERENCE_VARIABLES.
+    `variables`; it gets no other of the REFERENCE_VARIABLES. A part in SUMMARIES has no region of its own.
     """
 
     name: str
@@ -92,6 +92,29 @@ PARTS = (
         (ROUTER,),
     ),
 )
+
+
+# Nothing cites the tables of these parts, so the page has only one line for each, in the region `summaries`.
+# `{0[LABEL][N]}` stands for column N of the row with that label.
+SUMMARIES = {
+    "start": "A router without peers, IPAM and DNS restarts on fastdp in {0[fastdp][2]} s of CPU time, and takes"
+    " {0[fastdp][4]} MB.",
+    "dns": "With 100 names, a query takes {0[A, 100 names][1]} µs of CPU time; with Weave Net {0[A, 100 names][2]} µs.",
+    "docker": "A container answers {0[weave_py][1]} ms after `docker run`; on Docker's default bridge after"
+    " {0[Docker's default bridge][1]} ms.",
+    "npc_daemon": "With 10,000 pods and 1,000 policies, `weave-npc` applies a pod's change in"
+    " {0[from a pod's change until its rules are in force: median, ms][1]} ms ({0[the same, 99th percentile, ms][1]} ms"
+    " at the 99th percentile), and takes {0[resident memory, MB][1]} MB.",
+    "npc": "With 100 cluster policies of 25 rules, a first packet on one of their ports costs"
+    " {0[CPU time of the same, among the rules' ports, µs][3]} times as much CPU time as without.",
+    "npc_flows": "Recording {0[new connections per second][1]} new connections a second takes"
+    " {0[CPU time, % of a core][1]} % of a core and {0[additional memory, MB][1]} MB.",
+    "egress_names": "A policy with DNS names delays a UDP response with a new address by {0[UDP, new address][3]} ms.",
+    "cluster": "A full mesh of 100 routers on this machine converges in"
+    " {0[time from the start to convergence, s][2]} s. An idle one takes"
+    " {0[CPU time of an idle router, % of a core][2]} % of a core.",
+    "scale": "Joining a modelled mesh of 1,000 routers of degree 16 takes {0[this router joins][2]} ms of CPU time.",
+}
 
 
 def list_missing(part: Part) -> Iterator[str]:

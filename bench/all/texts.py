@@ -3,12 +3,12 @@
 import textwrap
 from collections.abc import Iterator, Mapping, Sequence
 
-from bench.all.parts import PARTS
+from bench.all.parts import PARTS, SUMMARIES
 from bench.all.results import Origin, Result
 from bench.peers.cases import CASES
 from bench.references import OURS
 from bench.sleeve import THROUGHPUT
-from bench.tables import Table, Value, format_table
+from bench.tables import Table, Value, format_table, format_value
 from weave_py import __version__
 
 _LINE_LENGTH = 120
@@ -29,12 +29,23 @@ def build_texts(origin: Origin, outcomes: Mapping[str, Result | str]) -> dict[st
     results = [outcome for outcome in outcomes.values() if isinstance(outcome, Result)]
     tables = {table.name: table for result in results for table in result.tables}
     texts = {"run": _describe_run(origin, results), "headline": _format_headlines(tables)}
+    summaries = []
     for part in PARTS:
         outcome = outcomes[part.name]
+        if part.name in SUMMARIES:
+            summaries.append(f"- `{part.command}`: {_summarise(part.name, outcome)}")
+            continue
         for region in part.regions:
             texts[region] = format_table(tables[region]) if isinstance(outcome, Result) else f"Not measured: {outcome}."
         texts[part.regions[0]] = f"```sh\n{part.command}\n```\n\n{texts[part.regions[0]]}"
-    return texts
+    return texts | {"summaries": "\n".join(summaries)}
+
+
+def _summarise(name: str, outcome: Result | str) -> str:
+    if not isinstance(outcome, Result):
+        return f"Not measured: {outcome}."
+    rows = {row[0]: [*map(format_value, row)] for table in outcome.tables for row in table.rows}
+    return SUMMARIES[name].format(rows)
 
 
 def _describe_run(origin: Origin, results: Sequence[Result]) -> str:
