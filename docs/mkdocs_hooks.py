@@ -15,24 +15,16 @@ MERMAID = ROOT / ".venv/share/docs/mermaid.min.js"
 _MERMAID_URI = "assets/mermaid.min.js"
 _DIAGRAM = '<pre class="mermaid">'
 _RELATIVE_LINK = re.compile(r"\]\(([^)\s#:]+)[)#]")
-_REDIRECT = '<!doctype html><meta http-equiv="refresh" content="0; url={0}"><a href="{0}">This page has moved.</a>\n'
 # Their terms would outrank the instructions that most readers search for.
 _NOT_SEARCHED = ("docs/protocol/", "docs/moved.md", "CHANGELOG.md")
 
 
-def _read_moved_pages() -> dict[str, str]:
-    """Return the new place of each page in docs/moved.md. Both are relative to docs/."""
-    rows = re.findall(r"(?m)^- (.*): \[.*\]\((.*)\)$", (ROOT / "docs/moved.md").read_text(encoding="utf-8"))
-    return {old: new for names, new in rows for old in re.findall(r"`(.*?)`", names)}
-
-
 def on_files(files: Files, config: MkDocsConfig) -> Files:
-    """Move the pages of docs/ below that name, and add the files that they link to, and redirects for moved pages."""
-    moved = _read_moved_pages()
+    """Move the pages of docs/ below that name, and add the files that they link to."""
     pending = ["README.md", config.theme["logo"]]
     for file in [file for file in files if file.src_dir == config.docs_dir]:
         files.remove(file)
-        if file.inclusion.is_included() and file.src_uri not in moved:
+        if file.inclusion.is_included():
             pending.append(f"docs/{file.src_uri}")
     while pending:
         path = pending.pop()
@@ -43,9 +35,6 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
         if path.endswith(".md"):
             targets = _RELATIVE_LINK.findall((ROOT / path).read_text(encoding="utf-8"))
             pending += [posixpath.normpath(posixpath.join(posixpath.dirname(path), target)) for target in targets]
-    for old, new in moved.items():
-        url = get_relative_url(new, old).replace(".md", ".html")
-        files.append(File.generated(config, f"docs/{old}".replace(".md", ".html"), content=_REDIRECT.format(url)))
     if MERMAID.exists():
         files.append(File.generated(config, _MERMAID_URI, abs_src_path=str(MERMAID)))
     return files

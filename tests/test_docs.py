@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.released_pages import IN_COMMENTS, IN_MESSAGES
 from tests.weave_py.daemon.control import Captured
 from weave_py.daemon.routes import StatusApi
 
@@ -18,21 +17,35 @@ CODE = ("dns", "fastdp", "linux", "mesh", "sleeve", "weave_py")
 SOURCES = [path for folder in ("sleeve", "weave_py") for path in (ROOT / folder).rglob("*.py")]
 
 
+# The pages that 0.4.0 names in its messages, manifests and examples. They keep their places.
+RELEASED_LINKS = """
+    backup.md clusters/operating.md clusters/tutorial.md encryption.md hosts/docker.md hosts/install.md hosts/podman.md
+    hosts/routing.md internals/architecture.md internals/data-paths.md ipv6.md kubernetes/install.md#with-helm
+    kubernetes/install.md#with-the-manifest kubernetes/operating.md kubernetes/pods.md kubernetes/reference.md limits.md
+    migrate.md monitoring.md mtu.md policy/egress-by-name.md policy/flows.md policy/http.md policy/other-networks.md
+    policy/tutorial.md reference/api.md reference/cni.md reference/configuration.md reference/npc-flags.md security.md
+    troubleshooting.md upgrade.md#updates-that-overlap
+"""
+
+
 def anchor(heading: str) -> str:
     """A heading's name in links, as GitHub makes it."""
     return re.sub(r"[^\w\- ]", "", heading.strip().lower()).replace(" ", "-")
 
 
+def check_link(page: Path, target: str) -> None:
+    path, _, heading = target.partition("#")
+    file = page.parent / path if path else page
+    assert file.exists(), target
+    if heading:
+        assert heading in map(anchor, re.findall(r"(?m)^#+ (.*)", file.read_text())), target
+
+
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_links_in_pages_resolve(page: Path) -> None:
     for target in re.findall(r"\]\(([^)\s]+)\)", re.sub(r"```.*?```", "", page.read_text(), flags=re.DOTALL)):
-        if "://" in target:
-            continue
-        path, _, heading = target.partition("#")
-        file = page.parent / path if path else page
-        assert file.exists(), target
-        if heading:
-            assert heading in map(anchor, re.findall(r"(?m)^#+ (.*)", file.read_text())), target
+        if "://" not in target:
+            check_link(page, target)
 
 
 def cited() -> set[tuple[str, str]]:
@@ -105,10 +118,6 @@ def test_manifests_and_scripts_name_present_pages() -> None:
     assert [page for page in sorted(named) if f" docs/{page}\n" not in menu] == []
 
 
-def test_pages_that_releases_print_are_files() -> None:
-    assert [page for page in IN_MESSAGES if not (ROOT / "docs" / page).is_file()] == []
-
-
-def test_pages_in_released_manifests_are_files_or_listed_as_moved() -> None:
-    moved = (ROOT / "docs/moved.md").read_text()
-    assert [page for page in IN_COMMENTS if not (ROOT / "docs" / page).is_file() and f"`{page}`" not in moved] == []
+def test_links_of_the_last_release_resolve() -> None:
+    for target in RELEASED_LINKS.split():
+        check_link(ROOT / "docs/upgrade.md", target)

@@ -14,7 +14,6 @@ from pathlib import Path
 import pytest
 from markdown_it import MarkdownIt
 
-from tests.released_pages import IN_COMMENTS, IN_MESSAGES
 from tests.weave_py.monitor.browser import browser, needed
 
 pytestmark = pytest.mark.release
@@ -38,14 +37,6 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     done = build_site(ROOT, directory)
     assert done.returncode == 0, done.stderr
     return directory
-
-
-def test_pages_that_releases_name_lead_to_an_article(site: Path) -> None:
-    for page in (*IN_MESSAGES, *IN_COMMENTS):
-        file, anchor = site / "docs" / page.replace(".md", ".html"), ""
-        if redirect := re.search(r'content="0; url=([^"#]*)#?([^"]*)"', file.read_text()):
-            file, anchor = file.parent / redirect[1], redirect[2]
-        assert (f'id="{anchor}"' if anchor else "<article") in file.read_text(), page
 
 
 def test_site_builds_with_every_page_and_loads_nothing_from_elsewhere(site: Path) -> None:
