@@ -51,7 +51,7 @@ class PodAdmission:
         self._log = log
         # The addresses of new interfaces, until a commit has given them to their confirmed pods.
         self._starting: set[bytes] = set()
-        # Those whose rules are being written before their sandbox runs.
+        # The new addresses whose rules are being written before their sandbox runs.
         self.preparing: set[bytes] = set()
 
     async def prepare_pod(self, key: PodKey, uid: str, addresses: Sequence[bytes], interface: str) -> None:
@@ -192,7 +192,7 @@ class PodAdmission:
             self._rules.schedule_commit()
 
     async def _reconcile_ports(self) -> None:
-        """Catch up with the ADDs and DELs that happened without weave-npc."""
+        """Apply the ADDs and DELs that happened while weave-npc did not run."""
         earlier = self._admitted.begin_port_check()
         try:
             present = await asyncio.to_thread(ports.list_ports)

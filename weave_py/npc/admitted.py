@@ -30,16 +30,17 @@ _CACHED_ROWS = 1024
 
 @dataclass(slots=True, eq=False)
 class AdmittedPod:
-    """A pod's addresses in network byte order, by interface. After its last DEL it has none, whatever its status says.
+    """The record of a pod from CNI ADD on.
 
-    It is *bound*, and has a `snapshot`, once its Pod has been seen on this node. With `--startup=open` a pod may run
-    before that, without rules.
+    It is *bound* once its Pod has been seen on this node. With `--startup=open` a pod may run before that, without
+    rules.
     """
 
     key: PodKey
     uid: str
+    # By interface, in network byte order. After the last DEL there are none, whatever the status shows.
     addresses: dict[str, tuple[bytes, ...]] = field(default_factory=dict)
-    snapshot: PodSnapshot | None = None
+    snapshot: PodSnapshot | None = None  # None until the pod is bound
     # What its status has shown of an earlier sandbox. Other nodes may see that for longer than this one does.
     outdated: tuple[bytes, ...] = ()
     # The name of each interface's port. It is not stored, since the kernel has it.
@@ -50,12 +51,12 @@ class AdmittedPod:
 
 
 class AdmittedPods:
-    """The admitted pods, the oldest first. `changed` is set until they are saved. Without a path nothing is stored."""
+    """The admitted pods, the oldest first. Without a path nothing is stored."""
 
     def __init__(self, path: Path | None) -> None:
         self._path = path
         self._pods: list[AdmittedPod] = []
-        self.changed = False
+        self.changed = False  # whether there are unsaved changes
         # The interfaces of the current check of ports that have had no ADD since it began.
         self._checked: set[str] = set()
         # The result of `apply_to`, and the model's `policy_version` at that time.

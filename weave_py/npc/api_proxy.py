@@ -57,7 +57,7 @@ def is_request_allowed(method: str, path: str, query: Mapping[str, str], node: s
 
 
 class ApiProxy:
-    """The running proxy. `config` leads to it, and has no credentials."""
+    """The process that proxies requests to the API server."""
 
     def __init__(self, upstream: ApiConfig, node: str, agent: str, directory: Path, log: logging.Logger) -> None:
         """Fork the process, which must precede any thread or event loop. Raises OSError."""
@@ -69,6 +69,7 @@ class ApiProxy:
             if os.fork() == 0:
                 self._lifeline.close()
                 _run_process(KubeClient(upstream, agent=agent), node, listener, other_end, log)
+        # Leads to the proxy, and has no credentials.
         self.config = ApiConfig(upstream.url, proxy_socket=path)
 
     async def supervise(self) -> None:

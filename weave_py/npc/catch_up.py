@@ -29,7 +29,7 @@ from weave_py.npc.model.pods import remove_from_index
 from weave_py.npc.timing import TIMING
 from weave_py.runtime.finding import abbreviate_names
 
-# After a list that a watch lags behind, and after one that has failed.
+# The backoffs after a list that a watch lags behind, and after a list that has failed.
 _LAG_RETRY, _ERROR_RETRY = Backoff(0.05, 5.0, jitter=(0.5, 1.0)), Backoff(1.0, 10.0, jitter=(0.5, 1.0))
 # A starting API server refuses everything for a moment. A permission counts as withdrawn after this many rounds, which
 # fit into one CNI ADD: Helm withdraws it before it replaces weave-npc.
@@ -114,7 +114,10 @@ class Confirmation:
 
 
 class CatchUp:
-    """Confirms the pods of this node. Each kind of policy adds its watch to `watches`. Without a client, none waits."""
+    """Confirms that all policies are known for each new pod of this node.
+
+    Each kind of policy adds its watch to `watches`. Without a client, no pod waits.
+    """
 
     def __init__(self, client: KubeClient | None, on_confirmed: Callable[[], None]) -> None:
         self.watches: list[PolicyWatch] = []
@@ -168,7 +171,7 @@ class CatchUp:
         return [one for one in self._pods.values() if not one.done.is_set()]
 
     async def _confirm_pods(self, client: KubeClient, namespace: str) -> None:
-        """The waiting pods share a round of lists. One that comes meanwhile needs the next."""
+        """Confirm the waiting pods with one round of lists. A pod that arrives meanwhile needs the next round."""
         failures, refusals = 0, Counter[PolicyWatch]()
         while waiting := [one for one in self._list_waiting() if one.pod.namespace == namespace]:
             error = None
@@ -188,7 +191,10 @@ class CatchUp:
                 await asyncio.sleep(_ERROR_RETRY.delay(failures, Random()))
 
     async def _await_watches(self, client: KubeClient, namespace: str, refusals: Counter[PolicyWatch]) -> None:
-        """`refusals` counts the consecutive rounds that have served all but optional resources. Raises KubeError."""
+        """Wait until the watches are up to date. Raises KubeError.
+
+        `refusals` counts the consecutive rounds that have served all but optional resources.
+        """
         waits = (watch.await_objects(client, namespace) for watch in self.watches)
         results = await asyncio.gather(*waits, return_exceptions=True)
         refused: dict[PolicyWatch, KubeError] = {}

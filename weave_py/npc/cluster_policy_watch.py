@@ -20,7 +20,7 @@ from weave_py.runtime.problems import Problem
 
 
 class ClusterPolicyWatch(PolicyWatch):
-    """A missing RBAC rule is also reported to `on_forbidden`."""
+    """The watch of ClusterNetworkPolicies. It reports a missing RBAC rule to `on_forbidden` too."""
 
     def __init__(
         self,
@@ -34,7 +34,7 @@ class ClusterPolicyWatch(PolicyWatch):
         self._client = client
         self._controller = controller
         self._on_forbidden = on_forbidden
-        # Clearing it also clears the other problem of its group.
+        # Clearing this problem also clears the other one of its group.
         self._forbidden = Problem(problems.CLUSTER_POLICIES_FORBIDDEN, log)
         controller.expect_kind(CLUSTER_POLICY)
         controller.catch_up.watches.append(self)

@@ -50,14 +50,14 @@ from weave_py.runtime.supervisor import Supervisor
 
 _REASON = "PolicyRefused"
 
-# Between two searches for invalid policies, which get Events.
+# The interval between two searches for invalid policies, which get Events.
 _REFUSAL_CHECK_INTERVAL_S = 5.0
 _GC_THRESHOLDS_UNTIL_SYNCED = (5000, 10, 1000)
 _RESOLV_CONF = Path("/etc/resolv.conf")
 
 
 class PolicyEvents:
-    """Each policy's error is recorded once for each object."""
+    """Records the error of each invalid policy as an Event, once for each object."""
 
     def __init__(self, model: Model, node: str, events: EventRecorder) -> None:
         self._model = model
@@ -262,7 +262,7 @@ class ClusterWatch(Component):
         return self._informers[POD].lag
 
     def _apply_change(self, kind: Kind[Any, Any], change: Change) -> None:
-        """An invalid object is logged and affects nothing else."""
+        """Pass a watch's event to the controller. An invalid object is logged and affects nothing else."""
         try:
             match change:
                 case Applied(trimmed):

@@ -42,7 +42,7 @@ from weave_py.runtime.waiting import wait_for_event
 
 # Changes within this time after a commit are batched, so that a burst of events costs few transactions.
 _BATCH_WINDOW_S = 0.03
-# The same for churn: the starts and ends of other nodes' pods, which never pause in a large cluster.
+# The same window for churn: the starts and ends of other nodes' pods, which never pause in a large cluster.
 _CHURN_WINDOW_S = 0.1
 # The table is audited this often even without an nftables event, and refused objects are tried again.
 _AUDIT_INTERVAL_S = 600.0
@@ -293,7 +293,7 @@ class Controller:
             link_local = self.planner.link_local
             change = self.planner.update(dirty)
             full = self._needs_rebuild
-            # For the next process. A full disk must not delay the rules.
+            # The file is for the next process, so a full disk must not delay the rules.
             with Problem(problems.ADMISSIONS_NOT_STORED, self._log).catch_errors(OSError):
                 self.admitted.save()
             try:
@@ -331,7 +331,7 @@ class Controller:
     async def _write_change(self, change: Change) -> bool:
         """Commit a change; returns whether the kernel accepted it."""
         try:
-            # Even a small one waits for other programs' transactions, of which kube-proxy's can take seconds.
+            # Even a small transaction waits for other programs' transactions, of which kube-proxy's can take seconds.
             await asyncio.to_thread(self.table.apply, change, self.planner.plan)
         except NftError as error:
             self.statistics.count_failure(error)
@@ -355,7 +355,10 @@ class Controller:
         self.review.schedule(self.planner.list_filtered_addresses() | self.planner.hidden_clients.list_backends())
 
     async def _is_in_kernel(self, plan: Plan) -> bool:
-        """Other programs' transactions can keep interrupting this read, but not the write that replaces it."""
+        """Whether the kernel has the plan already.
+
+        Other programs' transactions can keep interrupting this read, but not the write that replaces it.
+        """
         try:
             return not await asyncio.to_thread(self.table.audit, plan)
         except (NftError, OSError) as error:

@@ -43,7 +43,7 @@ class FetchedPods:
                         self._on_change()
 
     def _is_fetched(self, key: PodKey) -> bool:
-        """An event of the watch replaces the model's object, even by an equal one."""
+        """Whether the model's pod is the fetched one. An event of the watch replaces it, even by an equal object."""
         return key in self._fetched and self._fetched[key] is self._model.pods.get(key)
 
     def _is_local(self, key: PodKey, uid: str) -> bool:
@@ -79,7 +79,7 @@ class FetchedPods:
 
 
 async def _fetch_pod(client: KubeClient, key: PodKey) -> Pod | None:
-    """None if there is no such pod. Raises KubeError, TimeoutError."""
+    """Read a pod from the API server; None if there is no such pod. Raises KubeError, TimeoutError."""
     try:
         async with asyncio.timeout(TIMING.pod_fetch_timeout):
             return parse_pod(await client.get(PODS, key[1], key[0]))

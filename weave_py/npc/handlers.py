@@ -36,7 +36,7 @@ from weave_py.npc.service_lookup import describe_service
 from weave_py.npc.timing import TIMING
 from weave_py.npc.unenforced import UnenforcedPolicies
 
-# With these, packets do not meet the rules of the plan, although an audit of the table finds no difference.
+# With these problems, packets do not meet the rules of the plan, although an audit of the table finds no difference.
 _RULE_FAULTS = (
     problems.CLEARED,
     problems.COMMIT_REFUSED,
@@ -262,7 +262,10 @@ class RequestHandlers:
     async def _describe_unseen(
         self, query: ExplainQuery, verdict: Verdict, has_remote_names: bool
     ) -> dict[str, object]:
-        """`unseen` is what the verdict could not consider. A denial is `unconfirmed` if no end is sure to apply it."""
+        """Return the fields `unseen` and `unconfirmed` of an explanation.
+
+        `unseen` is what the verdict could not consider. A denial is `unconfirmed` if no end is sure to apply it.
+        """
         pods = [side.pod for side in (verdict.egress, verdict.ingress) if side.pod is not None]
         unseen = [*self._unenforced.describe_foreign({pod.namespace for pod in pods}), *self._describe_stale_model()]
         unseen += query.describe_unseen()

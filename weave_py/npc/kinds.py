@@ -22,15 +22,12 @@ Parsed = TypeVar("Parsed")
 
 @dataclass(frozen=True, slots=True)
 class Kind(Generic[Trimmed, Parsed]):
-    """A kind of object, and how it enters and leaves the model.
-
-    `trim` reduces an API object to what the reflector caches; `parse` converts that to the model's form.
-    """
+    """A kind of object, and how it enters and leaves the model."""
 
     name: str
     resource: Resource
-    trim: Callable[[Document], Trimmed]
-    parse: Callable[[Trimmed], Parsed]
+    trim: Callable[[Document], Trimmed]  # reduces an API object to what the informer caches
+    parse: Callable[[Trimmed], Parsed]  # converts the trimmed object to the model's form
     put: Callable[[Model, Parsed], None]
     delete: Callable[[Model, Trimmed], None]
 
@@ -58,7 +55,7 @@ NAMESPACE: Kind[Document, tuple[str, Labels]] = Kind(
     put=lambda model, parsed: model.set_namespace(*parsed),
     delete=lambda model, trimmed: model.set_namespace(trimmed["metadata"]["name"], None),
 )
-# Pods are numerous, so the reflector caches the parsed form and shares it with the model.
+# Pods are numerous, so the informer caches the parsed form and shares it with the model.
 POD: Kind[Pod, Pod] = Kind(
     "Pod",
     PODS,

@@ -44,7 +44,10 @@ class NpcMetrics:
 
 
 def list_flow_families(history: FlowHistory) -> Iterator[MetricFamily]:
-    """Only totals: the metrics port has no authentication, and flows show who talks to whom."""
+    """Return the metrics of flows.
+
+    They are only totals: the port has no authentication, and flows show who talks to whom.
+    """
     yield gauge("weavenpc_flow_records", "Records in the history of flows.", len(history.records))
     lost = {"allowed": history.coverage.allowed_lost, "denied": history.coverage.denied_lost}
     yield gauge("weavenpc_flow_overflow_timestamp_seconds", "When a limit last cost a flow, or 0.", lost, "verdict")

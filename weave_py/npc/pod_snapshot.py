@@ -13,11 +13,12 @@ from weave_py.npc.model.traffic import Protocol
 
 @dataclass(frozen=True, slots=True)
 class PodSnapshot:
-    """Only a lingering pod has `policies`, since no other keeps a deleted one."""
+    """The labels, ports and policies from which a sandbox's rules follow."""
 
     labels: Labels = field(hash=False)
     namespace_labels: Labels = field(hash=False)
     ports: tuple[tuple[NamedPort, int], ...] = ()
+    # Only a lingering pod has any, since no other keeps a deleted policy.
     policies: tuple[Document, ...] = field(default=(), hash=False)
 
     @classmethod

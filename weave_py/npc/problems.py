@@ -42,7 +42,10 @@ NODES_UNPUBLISHED = ProblemType(
 
 
 def _choose_unpublished_problem(status: dict[str, Any]) -> ProblemType:
-    """Over another network, the gate of a weave-npc that has stopped keeps new pods closed."""
+    """Choose the problem for nodes that publish nothing.
+
+    Over another network, the gate of a weave-npc that has stopped keeps new pods closed.
+    """
     if not status.get("network", {}).get("closesNewPods"):
         return NODES_UNPUBLISHED
     return NODES_UNPUBLISHED._replace(
@@ -134,7 +137,7 @@ def encode_findings() -> list[dict[str, str]]:
 
 
 def find_unenforced_policy(host: CheckedHost, path: str = "") -> Iterator[Finding]:
-    """weave-npc does not answer, or does not enforce all policies."""
+    """Report a weave-npc that does not answer, or does not enforce all policies."""
     path = path or npc_client.find_socket()
     if not Path(path).exists():
         return
@@ -150,7 +153,7 @@ def find_unenforced_policy(host: CheckedHost, path: str = "") -> Iterator[Findin
 
 
 def find_missing_controller(host: CheckedHost) -> Iterator[Finding]:
-    """The router expects weave-npc, which has no socket: it ends before creating one, or has been stopped."""
+    """Report that the expected weave-npc has no socket: it ends before creating one, or has been stopped."""
     cni, path = host.sections.get("CNI"), npc_client.find_socket()
     if cni and cni.get("ExpectsPolicy") and not Path(path).exists():
         yield NPC_NOT_STARTED.describe(path=path)

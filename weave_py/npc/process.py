@@ -42,7 +42,7 @@ from weave_py.runtime.waiting import run_until_first_ends
 # During a rolling update the new process polls the old one's lock and port, and gives up waiting after the timeout.
 _PREDECESSOR_POLL_S = 0.1
 _PREDECESSOR_TIMEOUT_S = 120.0
-# For all attempts to read the cluster's podSubnet at the start. The previous rules stay in force meanwhile.
+# This limits all attempts to read the cluster's podSubnet at the start. The previous rules stay in force meanwhile.
 _POD_SUBNET_TIMEOUT_S = 120.0
 _MAX_PORT = 65535
 _AGENT = f"weave-npc/{__version__}"
@@ -133,7 +133,8 @@ async def _wait_for_predecessor(settings: NpcSettings, log: logging.Logger) -> N
     deadline = time.monotonic() + _PREDECESSOR_TIMEOUT_S
     path = _locate_lock(settings)
     path.parent.mkdir(parents=True, exist_ok=True)
-    # It is never closed: the lock must last until the state files are saved, which follows the closing of the port.
+    # The file is never closed: the lock must last until the state files are saved, which follows the closing of the
+    # port.
     lock = open_private(path, os.O_WRONLY | os.O_CREAT)
     signs: tuple[tuple[Callable[[], bool], str, str], ...] = (
         # Weave Net takes no lock.
@@ -180,7 +181,7 @@ async def _run_disabled(settings: NpcSettings, stop: asyncio.Event, log: logging
     try:
         lock = os.open(_locate_lock(settings), os.O_WRONLY)
     except OSError:
-        # No predecessor has left one that we can open. The rules must go nevertheless.
+        # No predecessor has left a lock file that we can open. The rules must go nevertheless.
         lock = None
     _change_user(settings.user)
     # The port may belong to an unrelated program, so the first removal does not wait. A predecessor undoes it.

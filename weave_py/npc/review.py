@@ -6,8 +6,8 @@ include `remote_ingress` and `hidden_clients`. They accept what a conntrack help
 is allowed as long as its control connection is.
 
 The packets of a denied connection are dropped in both directions, until it is allowed again or conntrack has forgotten
-it. Its entry stays, since only that tells the client from the server: any later review reaches the same verdict, also
-after the loss of all rules. An entry is deleted only where it would hold up allowed traffic:
+it. Its entry stays, since only that distinguishes the client from the server: any later review reaches the same
+verdict, also after the loss of all rules. An entry is deleted only where it would hold up allowed traffic:
 
     its server's packets are an allowed flow of their own    nothing is dropped, and the rules judge both directions
     DNAT has chosen its server                               the client's next packet may get another endpoint
@@ -48,16 +48,16 @@ from weave_py.npc.statistics import Statistics
 _REVIEW_INTERVAL_S = 1.0
 # A review gives way to commits after this many seconds, since a connection may have to be tried against many rules.
 _REVIEW_SLICE_S = 0.01
-# So many conntrack entries are in memory at a time, apart from those that may be denied.
+# At most this many conntrack entries are in memory at a time, apart from those that may be denied.
 _BATCH_SIZE = 500
 # Ended connections are judged this often, since a DNS response can allow one without a commit.
 _RECHECK_INTERVAL_S = 10.0
-# An ended connection is forgotten when two sweeps in a row find no entry. TCP gives up on a silent peer sooner.
-_SWEEP_INTERVAL_S = 1200.0
+# An ended connection is forgotten when two checks in a row find no entry. TCP gives up on a silent peer sooner.
+_EXPIRY_INTERVAL_S = 1200.0
 # The policies of one change arrive one by one, and a default deny may come this long before its exceptions.
 _ENDPOINT_RETENTION_S = 30.0
 _STREAM_PROTOCOLS = (socket.IPPROTO_TCP, socket.IPPROTO_SCTP)
-# Linux's default. Datagrams to such a port are taken for replies.
+# This is Linux's default range. Datagrams to such a port are taken for replies.
 _EPHEMERAL_PORTS = range(32768, 61000)
 # Outside the cluster, other systems and NAT gateways give a client any port from this one (RFC 6056, section 3.2).
 _FIRST_UNPRIVILEGED_PORT = 1024
@@ -79,7 +79,10 @@ class RulesInForce(Protocol):
 
 
 class ConnectionReview:
-    """With `keep_established` it ends no connection, and only unblocks those that an earlier process has ended."""
+    """Ends denied connections, and releases them when they are allowed again.
+
+    With `keep_established` it ends no connection, and only unblocks those that an earlier process has ended.
+    """
 
     def __init__(self, rules: RulesInForce, log: logging.Logger, *, keep_established: bool) -> None:
         self._rules = rules
@@ -92,23 +95,23 @@ class ConnectionReview:
         # The addresses of the ended connections, and of the pods that have changed since a review began.
         self._ended_addresses: set[bytes] = set()
         self._changed_addresses: set[bytes] = set()
-        # Each with the UIDs that its client and its server had when it was ended.
+        # The ended connections, each with the UIDs that its client and its server had when it was ended.
         self._ended: dict[flows.FlowConnection, tuple[str, str]] = {}
-        # The control connections of those that a helper had admitted.
+        # The control connections of the ended connections that a helper had admitted.
         self._masters: dict[flows.FlowConnection, tuple[flows.Flow, ...]] = {}
-        # The ended ones that only the server's node denies, and the sources with which all ended ones arrive there.
+        # The ended connections that only the server's node denies, and the sources with which all of them arrive there.
         self._remote: set[flows.FlowConnection] = set()
         self._sources: dict[flows.FlowConnection, bytes] = {}
-        # The ended ones whose client their server sees as a node.
+        # The ended connections whose client their server sees as a node.
         self._hidden: set[flows.FlowConnection] = set()
         # Whether no connection is ended, and no running review may end one.
         self._is_idle = False
         self._untracked: set[flows.FlowConnection] = set()
         # The ended UDP exchanges, each with the time of its last datagram, or else of its end.
         self._active_at: dict[flows.FlowConnection, float] = {}
-        # The ended ones that still have the endpoint that DNAT chose, each with the time at which it loses that.
+        # The ended connections that still have the endpoint that DNAT chose, each with the time at which it loses that.
         self._retained: dict[flows.FlowConnection, float] = {}
-        self._sweep_at = 0.0
+        self._expire_at = 0.0
 
     def schedule(self, addresses: Iterable[bytes]) -> None:
         """Review the connections of these addresses, and the ended ones."""
@@ -123,9 +126,9 @@ class ConnectionReview:
         if not self._keep_established:
             started = {one for one in change.assigned if (pod := model.owner(one)) and pod.node != node}
             self._queue.notice_owners(change.assigned)
-            self._queue.add(change.review, started.union(unstarted), change.vacated, time.monotonic())
+            self._queue.add(change.review, started.union(unstarted), change.released, time.monotonic())
         if not self._is_idle:
-            self._changed_addresses.update(change.vacated, *map(model.addresses, dirty.pods))
+            self._changed_addresses.update(change.released, *map(model.addresses, dirty.pods))
         if dirty != DirtyKeys(dirty.pods):
             self.schedule(())
         self._plan_next_review()
@@ -171,7 +174,7 @@ class ConnectionReview:
         tracked = await self._list_suspects(addresses, earlier, node_addresses, bridge_addresses) if addresses else []
         # In this order, every address that a listed connection was allowed by name is known.
         await self._rules.refresh_learned()
-        earlier = await self._sweep_ended(earlier)
+        earlier = await self._expire_ended(earlier)
         connections = earlier | {one.connection for one in tracked}
         masters = self._masters | {one.connection: one.masters for one in tracked if one.masters}
         candidates = {one.flow for one in connections}.union(*masters.values())
@@ -248,17 +251,17 @@ class ConnectionReview:
             )
         return suspects
 
-    async def _sweep_ended(self, ended: set[flows.FlowConnection]) -> set[flows.FlowConnection]:
+    async def _expire_ended(self, ended: set[flows.FlowConnection]) -> set[flows.FlowConnection]:
         """Return the ended connections that may still exist."""
         # The router deletes the entries of a released address, and its next owner inherits nothing.
         inherited = {one for one, owners in self._ended.items() if owners != self._identify_owners(one.flow)}
         doubtful = inherited | await self._list_silent_exchanges()
         ended = (ended - doubtful) | {one.connection for one in await _list_entries(doubtful)}
-        if time.monotonic() < self._sweep_at:
+        if time.monotonic() < self._expire_at:
             return ended
         untracked = ended - {one.connection for one in await _list_entries(ended)}
         gone, self._untracked = untracked & self._untracked, untracked
-        self._sweep_at = time.monotonic() + _SWEEP_INTERVAL_S
+        self._expire_at = time.monotonic() + _EXPIRY_INTERVAL_S
         return ended - gone
 
     async def _list_silent_exchanges(self) -> set[flows.FlowConnection]:
@@ -418,7 +421,7 @@ def _is_server_port(model: Model, address: bytes, port: int) -> bool:
 
 
 def _covers_ephemeral_ports(ports: PortRange) -> bool:
-    """Such a range, as in a rule for all of UDP, names no server's port."""
+    """Whether a range covers all ephemeral ports. Such a range, as in a rule for all of UDP, names no server's port."""
     return ports.first <= _EPHEMERAL_PORTS[0] and ports.last >= _EPHEMERAL_PORTS[-1]
 
 

@@ -14,24 +14,24 @@ from weave_py.npc.timing import TIMING
 
 
 class ReviewQueue:
-    """Times are monotonic, in seconds."""
+    """The addresses whose connections await a review. Times are monotonic, in seconds."""
 
     def __init__(self) -> None:
         self.urgent: set[bytes] = set()
         # The time of each address's round, in ascending order.
         self._started: dict[bytes, float] = {}
-        self._vacated: dict[bytes, float] = {}
+        self._released: dict[bytes, float] = {}
 
     @property
     def next_round(self) -> float:
-        return min(next(iter(waiting.values()), math.inf) for waiting in (self._started, self._vacated))
+        return min(next(iter(waiting.values()), math.inf) for waiting in (self._started, self._released))
 
-    def add(self, addresses: Iterable[bytes], started: Set[bytes], vacated: Set[bytes], now: float) -> None:
-        """Queue the `addresses`. Those that are neither `started` nor `vacated` are urgent."""
+    def add(self, addresses: Iterable[bytes], started: Set[bytes], released: Set[bytes], now: float) -> None:
+        """Queue the `addresses`. Those that are neither `started` nor `released` are urgent."""
         for address in addresses:
-            if address in vacated:
+            if address in released:
                 self._started.pop(address, None)
-                self._vacated.setdefault(address, _find_round(now + TIMING.vacancy_review_delay))
+                self._released.setdefault(address, _find_round(now + TIMING.release_review_delay))
             elif address in started:
                 self._started.setdefault(address, _find_round(now))
             else:
@@ -39,11 +39,11 @@ class ReviewQueue:
 
     def notice_owners(self, addresses: Iterable[bytes]) -> None:
         """Take addresses that have got a pod. It must not inherit what their previous one was allowed."""
-        self.urgent.update(one for one in addresses if self._vacated.pop(one, None) is not None)
+        self.urgent.update(one for one in addresses if self._released.pop(one, None) is not None)
 
     def take_due(self, now: float) -> set[bytes]:
         due, self.urgent = self.urgent, set()
-        for waiting in (self._started, self._vacated):
+        for waiting in (self._started, self._released):
             for address in [address for address, at in waiting.items() if at <= now]:
                 del waiting[address]
                 due.add(address)

@@ -39,7 +39,10 @@ def share_state_file(path: Path, socket_directory: Path) -> Path:
 
 
 def _add_permissions(path: Path, permissions: int) -> None:
-    """A link is not followed, and a FIFO not waited for: the unprivileged user may have left either."""
+    """Add permissions to a file.
+
+    A link is not followed, and a FIFO not waited for: the unprivileged user may have left either.
+    """
     descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
     try:
         os.fchmod(descriptor, os.fstat(descriptor).st_mode | permissions)

@@ -10,10 +10,12 @@ _MAX_COMMIT_TIMES = 2000
 
 @dataclass(slots=True)
 class Statistics:
-    """`durations` describe recent commits, and `latency` runs from an event to its commit; both in seconds."""
+    """The counters and timings of weave-npc."""
 
     commits: int = 0
+    # Of recent commits, in seconds.
     durations: deque[float] = field(default_factory=partial(deque, maxlen=_MAX_COMMIT_TIMES))
+    # From an event to its commit, in seconds.
     latency: deque[float] = field(default_factory=partial(deque, maxlen=_MAX_COMMIT_TIMES))
     failures: Counter[str] = field(default_factory=Counter)
     flows_cut: int = 0

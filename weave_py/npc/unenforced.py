@@ -22,11 +22,12 @@ from weave_py.runtime.problems import Problem
 
 
 class _ForeignKind(Informer):
-    """Keeps the namespace and the name of each object. `is_known`: they have been listed, and still may be."""
+    """The watch of a foreign kind of policy, which keeps the namespace and the name of each object."""
 
     def __init__(self, resource: Resource, log: logging.Logger) -> None:
         super().__init__(resource, _identify_object, optional=True, sleep=self._pause, log=log)
         self.resource_name = f"{resource.plural}.{resource.group}"
+        # The objects have been listed, and still may be.
         self.is_known = self._is_absent = False
 
     def record_change(self, change: Change) -> None:
@@ -35,7 +36,7 @@ class _ForeignKind(Informer):
         self.is_known |= isinstance(change, Synced)
 
     def report_unavailable(self, error: KubeError) -> None:
-        """An unreachable API server has its own problem."""
+        """Note a refusal. An unreachable API server has its own problem."""
         if error.status == HTTPStatus.FORBIDDEN:
             self.is_known = self._is_absent = False
 

@@ -256,7 +256,7 @@ def test_udp_exchange_through_dnat_frees_its_ports_once_it_is_silent(
 
 
 def test_connection_is_forgotten_only_after_its_entry(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    patch_review(monkeypatch, "review._SWEEP_INTERVAL_S = 0")
+    patch_review(monkeypatch, "review._EXPIRY_INTERVAL_S = 0")
     connect_tcp(scene, CART)
     scene.change(Rules([]), scene.daemons[1])
     scene.change(Rules([]))

@@ -153,7 +153,7 @@ def test_only_the_end_of_a_sandbox_vacates_an_address() -> None:
         assert not team.plan().review
         team.publish() if has_ended else team.model.expire_remote_pods(0, 0, 0)
         change = team.plan()
-        assert change.review == {_PACKED} and bool(change.vacated) == has_ended
+        assert change.review == {_PACKED} and bool(change.released) == has_ended
 
 
 def test_pods_that_start_and_end_share_rounds() -> None:
@@ -173,7 +173,7 @@ def test_pods_that_start_and_end_share_rounds() -> None:
 def test_review_reads_only_the_entries_of_the_pod_that_lost_a_permission(
     monkeypatch: pytest.MonkeyPatch, event: str, others: int
 ) -> None:
-    rounds = {"review_round": 1e-3, "vacancy_review_delay": 0.01} if event == "ended" else {"review_round": 1e9}
+    rounds = {"review_round": 1e-3, "release_review_delay": 0.01} if event == "ended" else {"review_round": 1e9}
     monkeypatch.setattr(review_queue, "TIMING", TIMING._replace(**rounds))
 
     async def lose_permission() -> None:

@@ -30,7 +30,7 @@ from weave_py.npc.model import selector
 from weave_py.npc.model.multicast import MULTICAST
 from weave_py.npc.model.traffic import Protocol
 
-# `weave npc flows -f`: between two queries, and by how much they overlap.
+# The interval between two queries of `weave npc flows -f`, and by how much they overlap.
 _FOLLOW_INTERVAL_S = 2.0
 _FOLLOW_OVERLAP_S = 10.0
 _EXIT_BREAKS = 1
@@ -38,15 +38,15 @@ _ALL_IPV4 = ip_network("0.0.0.0/0")
 
 
 class FlowOptions(NamedTuple):
-    """`file_name` is what messages call standard input. `gather` replaces the router as the source of flows."""
+    """The options of the commands about flows."""
 
     as_json: bool
     follow: bool
     namespace: str
     since: str
     denied: bool
-    file_name: str
-    gather: Callable[[FlowQuery], dict[str, Any]] | None = None
+    file_name: str  # what messages call standard input
+    gather: Callable[[FlowQuery], dict[str, Any]] | None = None  # replaces the router as the source of flows
 
 
 def parse_period(since: str) -> float:
@@ -79,7 +79,7 @@ def _show_flows(seconds: float, options: FlowOptions) -> int:
             polled_at = time.time()
             records, reports = _fetch_flows(FlowQuery(seconds, options.namespace), options)
             records = [record for record in records if not options.denied or record.key.denied or record.audit_rule]
-            notes = _mark_guarded_ports(records)
+            notes = _mark_proxied_ports(records)
             notes += flow_output.list_gaps(reports)
             if not options.follow:
                 flow_output.print_flows(records, reports, options.as_json)
@@ -96,7 +96,7 @@ def _show_flows(seconds: float, options: FlowOptions) -> int:
         return 0
 
 
-def _mark_guarded_ports(records: list[FlowRecord]) -> list[str]:
+def _mark_proxied_ports(records: list[FlowRecord]) -> list[str]:
     """Mark the flows to which an HTTPPolicy applies. Return a note if weave-npc fails to answer."""
     try:
         for page in wire.split_pages(records):
@@ -249,7 +249,7 @@ def _list_notes(clients: Iterable[HiddenClient], evidence: Evidence) -> list[str
 
 
 def _list_affected_namespaces(policies: list[dict[str, Any]]) -> set[str]:
-    """The set is empty if a cluster policy may affect all."""
+    """Return the namespaces that the policies may affect; none if a cluster policy may affect all."""
     is_namespaced = all(policy["kind"] == "NetworkPolicy" for policy in policies)
     return {policy["metadata"]["namespace"] for policy in policies} if is_namespaced else set()
 

@@ -24,7 +24,7 @@ def run_subcommand(
     request: str | None = None,
     headers: Sequence[str] = (),
 ) -> int:
-    """`weave npc`."""
+    """Run `weave npc`."""
     if file_name and operands != ("try", "-"):
         raise SynopsisError("--file-name is an option of 'weave npc try -' only")
     if headers and request is None:

@@ -22,7 +22,7 @@ KNOWN = {4: "known4", 16: "known6"}
 UNKNOWN = "unknown"
 # The chain and the counter for the packets that a `LinkLocalFilter` drops.
 LINK_LOCAL_DROPS = "link-local"
-# For `remote_ingress`: its base chain and counter, and its chain for established connections.
+# The base chain and counter of `remote_ingress`, and its chain for established connections.
 REMOTE_INGRESS, ESTABLISHED = "remote-ingress", "accept-established"
 # These sets always exist, so that they switch that base chain on and off together with the other rules.
 SENDERS = {4: "senders4", 16: "senders6"}
@@ -31,7 +31,7 @@ OWN_ADDRESS = {
     Direction.EGRESS: {4: plan.Field.SOURCE4, 16: plan.Field.SOURCE6},
 }
 _BOTH_ADDRESSES = {4: (plan.Field.SOURCE4, plan.Field.DESTINATION4), 16: (plan.Field.SOURCE6, plan.Field.DESTINATION6)}
-# Between these runs the chain of `group_egress`.
+# The chain of `group_egress` runs between these priorities.
 _PRIORITIES = {
     plan.Hook.FORWARD: {Direction.EGRESS: -5, Direction.INGRESS: -3},
     plan.Hook.POSTROUTING: {Direction.EGRESS: 93, Direction.INGRESS: 95},
@@ -42,15 +42,15 @@ _INGRESS_IPV6 = "ingress-ipv6"
 _BEFORE_CONNTRACK = -300
 # The chain for packets from pods to this node runs after IPVS, which takes those for Services away before.
 TO_NODE, _AFTER_IPVS = "to-node", 101
-# For POSTROUTING. The source alone proves nothing: Linux routes IPv6 packets that arrive with one of its own addresses.
+# This rule is for POSTROUTING. The source alone proves nothing: Linux routes IPv6 packets from its own addresses too.
 ACCEPT_OWN_NODE = plan.Rule((plan.NotRouted(), plan.FromOwnNode()), (plan.Accept(),), "own node")
 _ACCEPT_ESTABLISHED = plan.Rule((plan.Established(),), (plan.Accept(),))
-# These come before any test for a simultaneous open, so that the packets of running connections meet no other rule.
+# These rules precede any test for a simultaneous open, so that packets of running connections meet no other rule.
 ACCEPT_RUNNING = tuple(
     plan.Rule((plan.Established(), kind), (plan.Accept(),))
     for kind in (plan.LaterSegment(), plan.IpProtocol(Protocol.UDP))
 )
-# What no policy can deny.
+# No policy can deny IGMP.
 _ACCEPT_IGMP = plan.Rule((plan.IpProtocol(IGMP), plan.ToNetwork(MULTICAST[0])), (plan.Accept(),), "IGMP")
 _ACCEPT_ICMP6 = (
     plan.Rule((plan.Icmp6Types(ND_TYPES, ND_HOP_LIMIT),), (plan.Accept(),), "neighbour discovery"),
@@ -61,13 +61,11 @@ ACCEPT_DISCOVERY = (_ACCEPT_IGMP, *_ACCEPT_ICMP6)
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """The node's options for its table. `hook` is FORWARD, or POSTROUTING if kube-proxy uses IPVS.
+    """The node's options for its table."""
 
-    In the `closed` networks, packets to an address that belongs to no pod or node are dropped.
-    """
-
-    hook: plan.Hook = plan.Hook.FORWARD
+    hook: plan.Hook = plan.Hook.FORWARD  # FORWARD, or POSTROUTING if kube-proxy uses IPVS
     bridge: str = "weave"
+    # In these networks, packets to an address that belongs to no pod or node are dropped.
     closed: tuple[Network, ...] = ()
     counts_flows: bool = True
 
@@ -174,7 +172,7 @@ def name_tier_chain(tier: Tier, direction: Direction) -> str:
 
 
 def _make_ipv6_rules(link_local: Iterable[tuple[plan.Match, ...]]) -> Iterator[plan.Rule]:
-    """What no policy can deny, and the `link_local` packets that none can allow."""
+    """Return the rules for what no policy can deny, and for the `link_local` packets that none can allow."""
     yield from _ACCEPT_ICMP6
     for matches in link_local:
         yield plan.Rule(matches, (plan.Jump(LINK_LOCAL_DROPS),))

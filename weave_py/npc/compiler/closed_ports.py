@@ -16,9 +16,9 @@ from weave_py.npc.model.traffic import Direction, PortRange, Protocol
 
 # The name of the chain, and of the policy in the log of drops.
 CLOSED_PORTS = "no-http-proxy"
-# By the size of the address, and by `spares_node`.
+# The sets' names, by the size of the address and by `spares_node`.
 _SETS = {(4, False): "closed4", (16, False): "closed6", (4, True): "node-only4", (16, True): "node-only6"}
-# After the policies under IPVS, and before masquerading.
+# The chain runs after the policies under IPVS, and before masquerading.
 _PRIORITY = 98
 
 

@@ -16,7 +16,7 @@ CONTROL_SETS = {
     "control6": (Key.IPV6, nf.PacketField.DESTINATION6),
 }
 _MAX_ENDPOINTS = 4096
-# Counted from an endpoint's last request.
+# The timeout counts from an endpoint's last request.
 _ELEMENT_TIMEOUT_S = 7 * 24 * 3600
 _TRANSPORT = struct.Struct(">B3xH2x")
 

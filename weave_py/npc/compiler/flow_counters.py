@@ -16,12 +16,13 @@ from linux.nft.ruleset import ChainType, Hook, Transaction
 from weave_py.npc.model.traffic import Protocol
 
 ALLOWED, DENIED = "allowed", "denied"
-# An element stays so many seconds after its last packet, which is long enough for weave-npc to restart.
+# An element stays this many seconds after its last packet, which is long enough for weave-npc to restart.
 ELEMENT_TIMEOUT_S = 300.0
 # The base chain that counts the flows from pods to this node. It runs after `to-node`, which may deny them.
 _TO_NODE, _TO_NODE_PRIORITY = "allowed-to-node", 102
 _FROM_BRIDGE = "allowed-from-bridge"
-# The one for the flows from this node to pods. It must precede all chains that masquerade, since these end the hook.
+# The base chain for the flows from this node to pods. It must precede all chains that masquerade, since these end the
+# hook.
 _FROM_NODE, _FROM_NODE_PRIORITY = "allowed-from-node", -199
 _MAX_PORTLESS_FLOWS = 4096
 _ADDRESS_KEYS = {4: Key.IPV4, 6: Key.IPV6}
@@ -91,7 +92,10 @@ def add_flow_counters(transaction: Transaction, bridge: str, *, enabled: bool) -
 
 
 def _add_input_chain(transaction: Transaction, bridge: str) -> None:
-    """Conntrack would miss short connections, and NodeLocal DNS exempts its packets from it."""
+    """Add the chain that counts flows to this node.
+
+    Conntrack would miss short connections, and NodeLocal DNS exempts its packets from it.
+    """
     may_be_first = nf.ct_state(nf.ConntrackState.NEW | nf.ConntrackState.UNTRACKED)
     transaction.add_chain(_FROM_BRIDGE)
     transaction.add_chain(_TO_NODE, Hook.INPUT, _TO_NODE_PRIORITY)
@@ -105,7 +109,10 @@ def _add_input_chain(transaction: Transaction, bridge: str) -> None:
 
 
 def _add_output_chain(transaction: Transaction, bridge: str) -> None:
-    """No policy applies to a node's flows to its own pods, but one will as soon as such a pod moves."""
+    """Add the chain that counts this node's flows to its own pods.
+
+    No policy applies to them, but one will as soon as such a pod moves.
+    """
     # A chain of this type sees only the first packet of each connection.
     transaction.add_chain(_FROM_NODE, Hook.POSTROUTING, _FROM_NODE_PRIORITY, kind=ChainType.NAT)
     is_own = nf.has_socket() + nf.out_interface(bridge) + nf.from_this_host()

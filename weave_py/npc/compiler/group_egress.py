@@ -30,7 +30,10 @@ _TO_NODE_PRIORITY = 100
 
 
 class GroupEgress(RemotePods):
-    """Call `update` with all local pods. No connection needs a review, since a group never replies."""
+    """The egress rules for broadcast and multicast to local pods.
+
+    Call `update` with all local pods. No connection needs a review, since a group never replies.
+    """
 
     def __init__(self, model: Model, editor: PlanEditor, sets: PodSets, options: base.Options) -> None:
         super().__init__(RemoteRules(_SCOPE, model, editor, sets), model, editor, sets)

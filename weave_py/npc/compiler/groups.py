@@ -110,7 +110,10 @@ def make_receivers_chain(link_local_drops: str) -> Chain:
 
 
 def make_restore_chain(ingress: plan.Base) -> Chain:
-    """Only new packets were given another destination. For a reply, conntrack's would be the source."""
+    """Return the chain that restores the destination of a group's packet.
+
+    Only new packets were given another destination. For a reply, conntrack's would be the source.
+    """
     untagged = Rule((HAS_NO_TAG,), (plan.Accept(),))
     rules = (Rule((plan.New(),), (plan.RestoreDestination(version),)) for version in (4, 6))
     return Chain(_RESTORE, (untagged, *rules), plan.Base(ingress.hook, ingress.priority + 1))

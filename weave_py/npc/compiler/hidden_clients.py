@@ -54,7 +54,10 @@ class _TierRules(RemoteRules):
 
 
 class HiddenClients(RemotePods):
-    """Call `follow`, and then `record_review` with the resulting change."""
+    """The Deny rules for clients that this node's SNAT hides from their server.
+
+    Call `follow`, and then `record_review` with the resulting change.
+    """
 
     def __init__(self, model: Model, node: str, editor: PlanEditor, sets: PodSets) -> None:
         super().__init__(_TierRules(_SCOPE, model, editor, sets), model, editor, sets)

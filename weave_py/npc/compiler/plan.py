@@ -336,13 +336,13 @@ class Chain:
 
 @dataclass(slots=True)
 class ElementSet:
-    """A hash set, whose elements can be changed. Another writer fills an `external` set."""
+    """A hash set, whose elements can be changed."""
 
     name: str
     key: Key
     elements: set[bytes] = field(default_factory=set)
     comment: str = ""
-    external: bool = False
+    external: bool = False  # another writer fills the set
 
 
 @dataclass(frozen=True, slots=True)
@@ -371,32 +371,25 @@ class VerdictMap:
 
 
 class FilteredPodPort(NamedTuple):
-    """A filtered pod's port on the bridge. `tag` is the tc priority of its copies of group traffic, or 0 (`groups`).
-
-    `siblings` are the pod's addresses on its other interfaces, which it accepts on this one too. Unless
-    `is_filtered`, only other pods' egress rules concern the port.
-    """
+    """A filtered pod's port on the bridge."""
 
     name: str
     addresses: tuple[bytes, ...]
-    tag: int = 0
+    tag: int = 0  # the tc priority of its copies of group traffic, or 0 (`groups`)
+    # The pod's addresses on its other interfaces, which it accepts on this one too.
     siblings: frozenset[bytes] = frozenset()
-    is_filtered: bool = True
+    is_filtered: bool = True  # if false, only other pods' egress rules concern the port
 
 
 @dataclass(frozen=True, slots=True)
 class FramePlan:
-    """What the table `bridge weave_npc` follows from.
+    """The input from which the table `bridge weave_npc` is built."""
 
-    `filtered` are the addresses of the local pods that a policy applies to, and `ports` their ports, as far as known.
-    In the `closed` networks, unknown addresses are dropped. If there are `known_ports`, any other might lead to a pod
-    to which group traffic can be denied.
-    """
-
-    filtered: frozenset[bytes] = frozenset()
-    ports: frozenset[FilteredPodPort] = frozenset()
+    filtered: frozenset[bytes] = frozenset()  # the addresses of the local pods that a policy applies to
+    ports: frozenset[FilteredPodPort] = frozenset()  # their ports, as far as known
     pod_networks: tuple[Network, ...] = ()
-    closed: tuple[Network, ...] = ()
+    closed: tuple[Network, ...] = ()  # in these networks, unknown addresses are dropped
+    # If there are any, every other port might lead to a pod to which group traffic can be denied.
     known_ports: frozenset[str] | None = None
 
     @property
@@ -425,34 +418,33 @@ class Plan:
 class Change:
     """The difference between two plans, to be applied in the order of the fields.
 
-    Objects are created before they are referenced, and deleted after their last reference. `added` and `mapped` include
-    the elements of new sets and maps, and `rules` the rules of new chains. An existing chain in `rules` is flushed
-    first. A key that moves to another chain is in both `unmapped` and `mapped`. `review` does not affect the table: it
-    holds the addresses whose connections may have lost a permission, and must be evaluated again. Neither do
-    `assigned`, the addresses that had no pod before, and `vacated`, those whose sandbox has ended without a successor.
-    `has_new_frames`: the plan's `frames` have changed, which needs a commit even if this table stays as it is.
+    Objects are created before they are referenced, and deleted after their last reference.
     """
 
     new_counters: set[str] = field(default_factory=set)
     new_sets: dict[str, Set] = field(default_factory=dict)
     new_maps: dict[str, VerdictMap] = field(default_factory=dict)
     new_chains: dict[str, Base | None] = field(default_factory=dict)
-    added: dict[str, set[bytes]] = field(default_factory=dict)
+    added: dict[str, set[bytes]] = field(default_factory=dict)  # includes the elements of new sets
+    # Includes the rules of new chains. An existing chain is flushed first.
     rules: dict[str, tuple[Rule, ...]] = field(default_factory=dict)
     unmapped: dict[str, set[bytes]] = field(default_factory=dict)
+    # Includes the elements of new maps. A key that moves to another chain is in `unmapped` too.
     mapped: dict[str, dict[bytes, str]] = field(default_factory=dict)
     removed: dict[str, set[bytes]] = field(default_factory=dict)
     gone_chains: dict[str, Base | None] = field(default_factory=dict)
     gone_sets: set[str] = field(default_factory=set)
     gone_counters: set[str] = field(default_factory=set)
+    # The next three do not affect the table. These addresses' connections may have lost a permission.
     review: set[bytes] = field(default_factory=set)
-    assigned: set[bytes] = field(default_factory=set)
-    vacated: set[bytes] = field(default_factory=set)
+    assigned: set[bytes] = field(default_factory=set)  # the addresses that had no pod before
+    released: set[bytes] = field(default_factory=set)  # the addresses whose sandbox has ended without a successor
+    # The plan's `frames` have changed, which needs a commit even if this table stays as it is.
     has_new_frames: bool = False
 
     def __bool__(self) -> bool:
         """Whether the table changes."""
-        return any(getattr(self, name) for name in self.__slots__ if name not in ("review", "assigned", "vacated"))
+        return any(getattr(self, name) for name in self.__slots__ if name not in ("review", "assigned", "released"))
 
     def size(self) -> int:
         """The number of changed elements and rules, which determines the cost of the transaction."""

@@ -164,7 +164,7 @@ class Planner:
         pods = set(dirty.pods)
         for namespace in dirty.namespaces:
             pods |= self._model.pods_in.get(namespace, set())
-        assigned, vacated = self._sets.update_pods(pods)
+        assigned, released = self._sets.update_pods(pods)
         if dirty.nodes:
             self._sets.update_nodes()
         if self._known_addresses is not None:
@@ -195,7 +195,7 @@ class Planner:
             self._update_ports()
         self._update_base_chains()
         change = self._editor.take_change()
-        change.assigned, change.vacated = assigned, vacated - dirty.expired
+        change.assigned, change.released = assigned, released - dirty.expired
         change.has_new_frames = self.plan.frames != earlier_frames
         self._classes.record_review(change)
         self._tiers.record_review(change)

@@ -62,7 +62,10 @@ class _ActivePolicy:
 
 
 class PodClasses:
-    """Call `update`, `remove_unused`, and then `record_review` with the resulting change. Only read `local_pods`."""
+    """The classes of the local pods, and their chains.
+
+    Call `update`, `remove_unused`, and then `record_review` with the resulting change. Only read `local_pods`.
+    """
 
     def __init__(self, model: Model, node: str, editor: PlanEditor, sets: PodSets) -> None:
         self._model = model

@@ -1,7 +1,7 @@
 """The sets that policy rules refer to: the pods or nodes of a selector, named ports, and ipBlocks.
 
 Equal sets are shared. A set exists while a policy uses it. A changed pod touches only the sets that it enters or
-leaves, because each pod's memberships are recorded and selectors are indexed by label.
+leaves, because each pod's contributions are recorded and selectors are indexed by label.
 """
 
 from collections.abc import Iterable, Iterator
@@ -35,9 +35,9 @@ class NamedPorts:
 
 @dataclass(frozen=True, slots=True)
 class IpBlocks:
-    """Sorted, disjoint address ranges; `size` is the size of an address in bytes."""
+    """Sorted, disjoint address ranges."""
 
-    size: int
+    size: int  # of an address, in bytes
     spans: tuple[Span, ...]
 
 
@@ -77,12 +77,12 @@ _Member = tuple[_SharedSet, tuple[bytes, ...]]
 
 
 @dataclass(slots=True)
-class _Membership:
-    """A pod's addresses, and what it contributes to each set. `has_sandbox`: its node vouches for the addresses."""
+class _Contribution:
+    """A pod's addresses, and what it contributes to each set."""
 
     addresses: tuple[bytes, ...]
     members: tuple[_Member, ...]
-    has_sandbox: bool
+    has_sandbox: bool  # the pod's node confirms the addresses
 
     def elements(self) -> Iterator[tuple[ElementSet, bytes]]:
         """The pod's elements, each with its set."""
@@ -105,7 +105,7 @@ class PodSets:
         self._unused: set[SetIdentity] = set()
         self._peers: SelectorIndex[_SharedSet] = SelectorIndex()
         self._declaring: dict[NamedPort, set[_SharedSet]] = {}
-        self._memberships: dict[PodKey, _Membership] = {}
+        self._contributions: dict[PodKey, _Contribution] = {}
 
     # --- users ---
 
@@ -171,15 +171,15 @@ class PodSets:
         return shared
 
     def _fill_set(self, shared: _SharedSet) -> None:
-        """Fill a new set with the pods whose memberships are recorded. `update_pods` adds the others later."""
+        """Fill a new set with the pods whose contributions are recorded. `update_pods` adds the others later."""
         by_size: dict[int, set[bytes]] = {size: set() for size in shared.sets}
         for pod in self._matching_pods(shared.identity):
-            membership = self._memberships.get(pod.key)
-            if membership is None:
+            contribution = self._contributions.get(pod.key)
+            if contribution is None:
                 continue
             members = tuple(shared.members(pod))
-            membership.members += members
-            for address in membership.addresses:
+            contribution.members += members
+            for address in contribution.addresses:
                 elements = by_size[len(address)]
                 for _, rest in members:
                     elements.add(element(address, *rest) if rest else address)
@@ -222,14 +222,14 @@ class PodSets:
                 if not self._declaring[named]:
                     del self._declaring[named]
         for pod in self._matching_pods(identity):
-            membership = self._memberships.get(pod.key)
-            if membership is not None:
-                membership.members = tuple(member for member in membership.members if member[0] is not shared)
+            contribution = self._contributions.get(pod.key)
+            if contribution is not None:
+                contribution.members = tuple(member for member in contribution.members if member[0] is not shared)
 
     # --- pods ---
 
     def update_pods(self, keys: Iterable[PodKey]) -> tuple[set[bytes], set[bytes]]:
-        """Update the memberships of pods: first remove all old elements, then add the new ones.
+        """Update the contributions of pods: first remove all old elements, then add the new ones.
 
         Pods that changed together must be passed together, since one may have taken over the address of another.
         Returns the addresses that have got a pod, and those that have lost one with a sandbox.
@@ -238,13 +238,13 @@ class PodSets:
         had_sandbox: dict[bytes, bool] = {}
         owned: set[bytes] = set()
         for key in keys:
-            before = self._memberships.pop(key, None)
-            after = self._compute_membership(key)
+            before = self._contributions.pop(key, None)
+            after = self._compute_contribution(key)
             if before is not None:
                 had_sandbox |= dict.fromkeys(before.addresses, before.has_sandbox)
             if after is not None:
                 owned.update(after.addresses)
-                self._memberships[key] = after
+                self._contributions[key] = after
             old = set() if before is None else {(target.name, member) for target, member in before.elements()}
             new = {} if after is None else {(target.name, member): target for target, member in after.elements()}
             for name, member in old - new.keys():
@@ -258,7 +258,7 @@ class PodSets:
         shared = self._by_name[name]
         self._editor.remove_element(next(target for target in shared.sets.values() if target.name == name), member)
 
-    def _compute_membership(self, key: PodKey) -> _Membership | None:
+    def _compute_contribution(self, key: PodKey) -> _Contribution | None:
         addresses = self._model.addresses(key)
         if not addresses:
             return None
@@ -271,7 +271,7 @@ class PodSets:
         for named, _ in pod.ports:
             matching += [shared for shared in self._declaring.get(named, ()) if self._resolves_on(shared, pod)]
         members = (member for shared in dict.fromkeys(matching) for member in shared.members(pod))
-        return _Membership(addresses, tuple(members), self._model.is_running(key))
+        return _Contribution(addresses, tuple(members), self._model.is_running(key))
 
     def _resolves_on(self, shared: _SharedSet, pod: Pod) -> bool:
         assert isinstance(shared.identity, NamedPorts)

@@ -1,8 +1,9 @@
 """Plans how a node applies the ingress rules of other nodes' pods to what its own pods send them.
 
 A packet that only the destination's node drops leaves a conntrack entry on the sender's node, which then takes the
-destination's packets for replies. Two pods that deny each other would open both nodes for each other. No packet tells
-that from an allowed exchange, so the sender's node must know the verdict, and drop the packet before it has an entry.
+destination's packets for replies. Two pods that deny each other would open both nodes for each other. No packet
+distinguishes that from an allowed exchange, so the sender's node must know the verdict, and drop the packet before it
+has an entry.
 
 This concerns only *senders*: the local pods to which ingress rules can deny something. And it concerns neither TCP nor
 ICMP, whose replies differ from requests. The exception is TCP's simultaneous open, so a SYN is never taken for a reply
@@ -37,7 +38,10 @@ _ACCEPT = (plan.Accept(),)
 
 
 class RemoteIngress(RemotePods):
-    """Call `update` with the senders, and then `record_review` with the resulting change."""
+    """The ingress rules of other nodes' pods, as the sender's node applies them.
+
+    Call `update` with the senders, and then `record_review` with the resulting change.
+    """
 
     def __init__(self, model: Model, node: str, editor: PlanEditor, sets: PodSets) -> None:
         super().__init__(RemoteRules(_SCOPE, model, editor, sets), model, editor, sets, node)
@@ -63,7 +67,7 @@ class RemoteIngress(RemotePods):
         self._editor.put_chain(self._make_established_chain())
 
     def _make_established_chain(self) -> Chain:
-        """It accepts established connections, except for the SYN of a pod that may have denied ours."""
+        """Return the chain that accepts established connections, but no SYN of a pod that may have denied ours."""
         judged = [
             Rule((plan.SimultaneousOpen(), InSet((source,), name)), (plan.Return(),))
             for size, source in base.OWN_ADDRESS[Direction.EGRESS].items()
@@ -79,7 +83,10 @@ class RemoteIngress(RemotePods):
         self._sets.hold(_NODES_USER, set())
 
     def _make_base_chain(self) -> Chain:
-        """All packets of the node pass it, so the commonest leave first. One without an entry has no sender."""
+        """Return the base chain.
+
+        All packets of the node pass it, so the commonest leave first. One without an entry has no sender.
+        """
         tcp, *icmp = map(plan.IpProtocol, _LEFT_TO_DESTINATION)
         ends = base.OWN_ADDRESS[_INGRESS].items()
         elsewhere = (InSet((end,), self._subject_sets[size], negate=True) for size, end in ends)

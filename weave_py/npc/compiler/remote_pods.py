@@ -34,7 +34,10 @@ class _Placement(NamedTuple):
 
 
 class RemotePods(ABC):
-    """The pods of `skipped_node` are no subjects. The chain of the policies returns for an isolated subject."""
+    """The sets of the pods to which `RemoteRules` apply.
+
+    The pods of `skipped_node` are no subjects. The chain of the policies returns for an isolated subject.
+    """
 
     def __init__(
         self, rules: RemoteRules, model: Model, editor: PlanEditor, sets: PodSets, skipped_node: str | None = None
@@ -61,7 +64,7 @@ class RemotePods(ABC):
         self._placed: dict[PodKey, _Placement] = {}
         # The selector of each NetworkPolicy that isolates pods, by namespace and name.
         self._targets: dict[str, dict[str, Selector]] = {}
-        # The shared rules of those that have any.
+        # The shared rules of the policies that have any.
         self._shared: dict[PolicyKey, tuple[str, ...]] = {}
         self._layout: object = None
         # The groups that have rules, and therefore sets.
@@ -81,7 +84,7 @@ class RemotePods(ABC):
     def _drop_objects(self) -> None: ...
 
     def _follow_counterparts(self, counterparts: Mapping[PodKey, tuple[bytes, ...]]) -> None:  # noqa: B027
-        """Called when they have changed."""
+        """React to a change of the counterparts."""
 
     def _is_needed(self, counterparts: Mapping[PodKey, tuple[bytes, ...]]) -> bool:
         return bool(counterparts)
@@ -227,7 +230,7 @@ class RemotePods(ABC):
         return of_cluster | {key: self._find_policy(key) for key in changed.policies}
 
     def _isolates(self, policy: Policy) -> bool:
-        """A deleted policy is kept only for local pods."""
+        """Whether a NetworkPolicy isolates its subjects. A deleted policy is kept only for local pods."""
         return self._direction in policy.rules and not (policy.audit or policy.kept_for)
 
     def _find_deniable_subject(self, policy: ClusterPolicy) -> PodPeer | None:

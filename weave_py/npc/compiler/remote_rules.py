@@ -38,13 +38,13 @@ _BUCKETS = 16
 
 
 class Scope(NamedTuple):
-    """The rules of one direction. `name` is that of their base chain and counter; `prefix` begins the other names."""
+    """The names and options of the rules of one direction."""
 
     direction: Direction
-    name: str
-    prefix: str
+    name: str  # of their base chain and counter
+    prefix: str  # begins the other names
     counts_flows: bool
-    # Without this, the subjects are only those of Deny rules, and an isolated one is allowed what no Admin rule denies.
+    # If false, the subjects are only those of Deny rules, and an isolated one is allowed what no Admin rule denies.
     has_network_policies: bool = True
 
     @property
@@ -53,7 +53,7 @@ class Scope(NamedTuple):
 
     @property
     def user_namespace(self) -> str:
-        """Stands for the namespace of a set's user. No namespace has such a name."""
+        """The namespace that these rules have as the user of a set. No real namespace has such a name."""
         return f"{self.prefix}/"
 
     def make_denied_chain(self, name: str, log: plan.Log) -> Chain:
@@ -61,28 +61,27 @@ class Scope(NamedTuple):
 
 
 class Clause(NamedTuple):
-    """A rule as it applies here. With `group`, it matches all copies for that group. `shared` names a chain."""
+    """A policy's rule as it applies on this node."""
 
     traffic: PolicyRule
     action: Action
     comment: str
-    group: tuple[plan.Match, ...] = ()
-    shared: str = ""
+    group: tuple[plan.Match, ...] = ()  # if set, the rule matches all copies for this group
+    shared: str = ""  # the name of the rule's chain, if it is shared
 
 
 @dataclass(slots=True, eq=False)
 class _RemotePolicy:
-    """`chain` has the rules of a NetworkPolicy, or drops what a cluster policy denies.
-
-    `entry_rules` are its part of its bucket's chain, or of its tier's tree.
-    """
+    """A policy as it applies to other nodes' pods."""
 
     source: Policy | ClusterPolicy
     stem: str
     clauses: tuple[Clause, ...] = ()
     peers: set[Peer] = field(default_factory=set)
+    # Has the rules of a NetworkPolicy, or drops what a cluster policy denies.
     chain: Chain | None = None
     shared_chains: tuple[Chain, ...] = ()
+    # The policy's part of its bucket's chain, or of its tier's tree.
     entry_rules: tuple[Rule, ...] = ()
 
 
@@ -94,7 +93,7 @@ class _Selection(NamedTuple):
 
 
 class RemoteRules:
-    """The key of a cluster policy has an empty namespace."""
+    """The chains that apply policies to other nodes' pods. The key of a cluster policy has an empty namespace."""
 
     def __init__(self, scope: Scope, model: Model, editor: PlanEditor, sets: PodSets) -> None:
         self.buckets = tuple(f"{scope.prefix}-bucket{number}" for number in range(_BUCKETS))
@@ -124,15 +123,15 @@ class RemoteRules:
         return tuple(clause.shared for clause in clauses if clause.shared)
 
     def list_used_shared(self) -> set[str]:
-        """Each has a chain of its name."""
+        """Return the shared rules in use. Each has a chain of its name."""
         return set(self._shared_users)
 
     def list_used_buckets(self) -> tuple[str, ...]:
-        """Each has a chain of its name."""
+        """Return the buckets in use. Each has a chain of its name."""
         return tuple(name for name, policies in self._buckets.items() if policies)
 
     def get_tier_chain(self, tier: Tier) -> str:
-        """Empty if no rule of the tier could match a counterpart."""
+        """Return the name of a tier's chain; empty if no rule of the tier could match a counterpart."""
         return self._name_tier_chain(tier) if self._trees.get(tier) else ""
 
     def _name_tier_chain(self, tier: Tier) -> str:

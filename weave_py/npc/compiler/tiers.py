@@ -49,7 +49,7 @@ _SizedRule = tuple[Rule, int | None]
 
 @dataclass(slots=True)
 class _ActiveSection:
-    """One direction of a cluster policy that has local subjects. `tier_rules` are its part of the tier's list."""
+    """One direction of a cluster policy that has local subjects."""
 
     direction: Direction
     stem: str
@@ -57,7 +57,7 @@ class _ActiveSection:
     # The subjects' addresses in the plan.
     addresses: set[bytes] = field(default_factory=set)
     pods: dict[PodKey, tuple[bytes, ...]] = field(default_factory=dict)
-    tier_rules: tuple[Rule, ...] | None = None
+    tier_rules: tuple[Rule, ...] | None = None  # its part of the tier's list
     runs: tuple[Chain, ...] = ()
     can_deny: bool = False
     can_deny_node: bool = False
@@ -76,7 +76,10 @@ class _ActiveSection:
 
 
 class Tiers:
-    """Call `place_pod` for each changed local pod, then `update`, and `record_review` with the resulting change."""
+    """The chains of the cluster policies.
+
+    Call `place_pod` for each changed local pod, then `update`, and `record_review` with the resulting change.
+    """
 
     def __init__(self, model: Model, editor: PlanEditor, sets: PodSets) -> None:
         self._model = model
@@ -314,7 +317,7 @@ def fold_subjects(chain: Chain, direction: Direction, prefixes: Mapping[int, str
         run = list(group)
         passes = [rule for rule in run if rule.actions == _PASS]
         if stem and len(run) - len(passes) > _MAX_INLINE_RULES:
-            # Named after its first rule, so that a policy which is inserted before it leaves it as it is.
+            # The chain is named after its first rule, so that a policy which is inserted before it leaves it as it is.
             name = f"{chain.name}-run-{names.allocate(run[0].comment)}"
             # Without their subjects, the two families' copies of a rule are equal.
             yield Chain(name, tuple(rule for rule, _ in groupby(map(_remove_subject, run))))
@@ -332,7 +335,7 @@ def locate_subject(rule: Rule) -> int:
 
 
 def _get_subject_stem(rule: Rule) -> str:
-    """Empty for a branch of the tree."""
+    """Return the stem of the names of a rule's subject sets; empty for a branch of the tree."""
     match rule.matches[locate_subject(rule) :]:
         case (InSet(name=name), *_):
             return name.partition("-")[2]

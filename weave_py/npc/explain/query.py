@@ -25,17 +25,14 @@ class QueryError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class End:
-    """One end as given, with its address, and the pod, node or other cluster that owns it.
-
-    `is_stale`: the argument names a pod that no longer has this address.
-    """
+    """One end as given, with its address, and the pod, node or other cluster that owns it."""
 
     argument: str
     address: bytes
     pod: Pod | None
     node: str
     cluster: str = ""
-    is_stale: bool = False
+    is_stale: bool = False  # the argument names a pod that no longer has this address
 
     def __str__(self) -> str:
         address = str(ip_address(self.address))
@@ -48,15 +45,13 @@ class End:
 
 @dataclass(frozen=True, slots=True)
 class ExplainQuery:
-    """A connection to explain. `notes` describe special properties of its ends.
-
-    `unseen` has a line for each reason why the packet may go elsewhere, so that neither verdict is certain.
-    """
+    """A connection to explain."""
 
     source: End
     destination: End
     connection: PolicyConnection
-    notes: tuple[str, ...]
+    notes: tuple[str, ...]  # the special properties of its ends
+    # A line for each reason why the packet may go elsewhere, so that neither verdict is certain.
     unseen: tuple[str, ...] = ()
 
     @property
@@ -132,7 +127,10 @@ def _resolve_external_address(
 
 
 def _resolve_node_source(model: Model, query: ExplainQuery) -> ExplainQuery:
-    """A node reaches the pods of other nodes from its bridge, since it masquerades its other addresses."""
+    """Choose the address from which a node sends.
+
+    A node reaches the pods of other nodes from its bridge, since it masquerades its other addresses.
+    """
     end, receiver = query.source, query.destination.pod
     if not end.node or receiver is None or receiver.node == end.node:
         return query

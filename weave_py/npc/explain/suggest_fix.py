@@ -95,5 +95,8 @@ def _propose_peer(model: Model, policy: Policy, address: bytes) -> dict[str, Any
 
 
 def _stable_labels(pod: Pod) -> dict[str, str]:
-    """Never empty for a pod with labels, since an empty selector would allow the whole namespace."""
+    """Return the labels by which to select a pod.
+
+    They are never empty for a pod with labels, since an empty selector would allow the whole namespace.
+    """
     return {key: value for key, value in pod.labels.items() if not is_volatile(key)} or dict(pod.labels)

@@ -180,7 +180,10 @@ class FlowAttribution:
             self._add_tracked_flow(record)
 
     def _subtract_probes(self, sighting: Sighting, pod: Pod) -> Surplus | None:
-        """The kubelet dials the pod, and so sends from the bridge. The route to a Service gives another source."""
+        """Take the kubelet's probes out of a sighting.
+
+        The kubelet dials the pod, and so sends from the bridge. The route to a Service gives another source.
+        """
         # Only the model follows the phases of probes.
         pod = self._policies.model.find_pod(pod.key, pod.uid) or pod
         is_direct = sighting.source in self.bridge_addresses
@@ -197,7 +200,10 @@ class FlowAttribution:
         return min(candidates, key=lambda one: int.from_bytes(one) ^ int.from_bytes(pod), default=sighting.source)
 
     def _add_tracked_flow(self, record: FlowRecord) -> None:
-        """A conntrack entry has no age: it may have been counted already, or belong to an address's previous owner."""
+        """Record a flow that only conntrack shows.
+
+        An entry has no age: it may have been counted already, or belong to an address's previous owner.
+        """
         if any(map(self.owners.was_recently_released, (record.source_address, record.destination_address))):
             return
         known = self.history.find(record.key)

@@ -1,6 +1,6 @@
 """Reads from the kernel which flows were active: the growth of the sets' counters, and the conntrack table.
 
-The counters are never reset and the elements never deleted, since every transaction ends leases in the flow cache.
+The counters are never reset and the elements never deleted, since every transaction invalidates the flow cache.
 Instead, each reading is compared with the previous one. The methods block, and may be called from any thread.
 """
 
@@ -39,21 +39,18 @@ Baselines = dict[str, dict[bytes, int]]
 
 
 class Sighting(NamedTuple):
-    """A flow's first packets since the last reading, and the Unix time of the latest. A tracked connection has 0.
-
-    `open_for` is the time in seconds for which one of its tracked connections is known to have been established.
-    The packets came after the Unix time `since`, which is 0 if unknown.
-    """
+    """A flow's first packets since the last reading."""
 
     source: bytes
     destination: bytes
     protocol: int
     port: int
     denied: bool
-    packets: int
-    at: float
+    packets: int  # 0 for a tracked connection
+    at: float  # the Unix time of the latest packet
+    # The seconds for which one of the flow's tracked connections is known to have been established.
     open_for: float = 0.0
-    since: float = 0.0
+    since: float = 0.0  # the packets came after this Unix time; 0 if unknown
 
 
 class ConnectionAges:

@@ -37,20 +37,20 @@ _Ports = tuple[tuple[NamedPort, int], ...]
 
 
 class Decision(NamedTuple):
-    """A verdict, the rule that gave it, and the direction of that rule. Unless `is_certain`, it is only possible."""
+    """A verdict, the rule that gave it, and the direction of that rule."""
 
     allowed: bool
     rule: str
     direction: Direction | None
-    is_certain: bool = True
+    is_certain: bool = True  # if false, the verdict is only possible
 
 
 class PolicySet(NamedTuple):
-    """The policies of a model, with a node's options. With `audit`, audited policies count as enforced."""
+    """The policies of a model, with a node's options."""
 
     model: Model
     options: Options
-    audit: bool = False
+    audit: bool = False  # audited policies count as enforced
 
     def adapt_to(self, records: Iterable[FlowRecord], added: Iterable[Policy | ClusterPolicy] = ()) -> "PolicySet":
         """A copy with further policies. A namespace that is gone gets the label that it would have if it returned."""

@@ -39,10 +39,10 @@ class FlowQuery(NamedTuple):
 
 @dataclass(slots=True)
 class NodeReport:
-    """How complete a node's flows are. `problem` is why some or all are missing; see `Coverage` for the rest."""
+    """How complete a node's flows are. `Coverage` explains the times and losses."""
 
     node: str
-    problem: str = ""
+    problem: str = ""  # why some or all flows are missing
     since: float = 0.0
     allowed_lost: bool = False
     denied_lost: bool = False
@@ -94,7 +94,10 @@ class ClusterFlows:
 
 
 def _adopt_names(final: FlowRecord, at_source: FlowRecord) -> FlowRecord:
-    """Only the source's node knows the destination's DNS names, so only its evaluation covers rules by name."""
+    """Merge the source's record into the final one.
+
+    Only the source's node knows the destination's DNS names, so only its evaluation covers rules by name.
+    """
     rule, last = at_source.rule or final.rule, max(at_source.last, final.last)
     return replace(final, dns_names=at_source.dns_names, rule=rule, audit_rule=at_source.audit_rule, last=last)
 
@@ -123,7 +126,7 @@ class NodePages:
         self._report.problem, self.query = problem, None
 
     def add_page(self, answer: Any, skew: float = 0.0) -> None:
-        """`skew`: the seconds by which the node's clock is ahead."""
+        """Merge a node's answer. `skew` is the seconds by which that node's clock is ahead."""
         try:
             if not isinstance(answer, dict):
                 raise wire.FormatError("expected an object")

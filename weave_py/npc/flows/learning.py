@@ -88,7 +88,9 @@ def learn_policies(
     controllers: Controllers | None = None,
     pod_networks: Collection[Network] = (),
 ) -> list[LearnedPolicy]:
-    """Denied flows are ignored. `present` are the workloads of this and the peers' namespaces that have pods now.
+    """Return the policies that allow a namespace's recorded flows.
+
+    Denied flows are ignored. `present` are the workloads of this and the peers' namespaces that have pods now.
 
     `enforced` are the names of the namespace's enforced policies.
     """

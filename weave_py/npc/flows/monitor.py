@@ -62,7 +62,7 @@ async def list_flows(monitor: "MeshMonitor", request: Request) -> dict[str, Any]
 
 
 def _may_have_pods(node: MeshNode) -> bool:
-    """Only a router of ours can report that it expects no weave-npc."""
+    """Whether a node may run pods. Only a router of ours can report that it expects no weave-npc."""
     return node.fields is None or "policy" in node.fields
 
 

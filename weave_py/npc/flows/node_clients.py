@@ -22,18 +22,18 @@ _Port = tuple[int, int, int]
 
 
 class Evidence(StrEnum):
-    """A `suspected` client makes the result incomplete."""
+    """How sure it is that a hidden client exists. A `suspected` one makes the result incomplete."""
 
     SUSPECTED = "suspected"
     NONE = "none"
 
 
 class HiddenClient(NamedTuple):
-    """`record` is the flow that would appear after the move, and `note` a sentence about it."""
+    """A pod that may reach a server through its node."""
 
-    record: FlowRecord
+    record: FlowRecord  # the flow that would appear after the move
     evidence: Evidence
-    note: str
+    note: str  # a sentence about that flow
 
 
 class Arrival(NamedTuple):
@@ -97,7 +97,10 @@ def add_surpluses(clients: list[HiddenClient], records: Iterable[FlowRecord]) ->
 def _list_probed_port_clients(
     model: Model, pods: list[Pod], arrivals: Mapping[_Port, list[Arrival]], clients: Mapping[str, set[str]]
 ) -> Iterator[HiddenClient]:
-    """A client may use only the replica beside it, so each replica's node counts."""
+    """Find the possible clients of a probed port.
+
+    A client may use only the replica beside it, so each replica's node counts.
+    """
     probed: defaultdict[_Port, dict[str, Pod]] = defaultdict(dict)
     for pod in pods:
         for number in pod.probed_ports:

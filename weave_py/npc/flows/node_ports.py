@@ -36,17 +36,15 @@ class ExposedPort(NamedTuple):
 
 
 class Exposure(NamedTuple):
-    """The Services that outside clients can reach. `node_ports` are pairs of a protocol and a port.
-
-    The dictionaries are by namespace. `changed` is the Unix time before which its Services may have differed.
-    """
+    """The Services that outside clients can reach. The dictionaries are by namespace."""
 
     ports: dict[str, list[ExposedPort]]
-    node_ports: set[tuple[int, int]]
+    node_ports: set[tuple[int, int]]  # pairs of a protocol and a port
+    # The Unix time before which a namespace's Services may have differed.
     changed: dict[str, float]
     # The ports of Services with `externalTrafficPolicy: Local`, which masquerade no outside client.
     local_ports: dict[str, list[ExposedPort]]
-    # Those of all Services, whether exposed or not.
+    # The cluster IPs of all Services, whether exposed or not.
     cluster_ips: set[bytes]
 
 
@@ -64,7 +62,7 @@ def select_candidates(model: Model, records: Iterable[FlowRecord]) -> Iterator[F
 def list_node_port_clients(
     model: Model, candidates: Iterable[FlowRecord], exposure: Exposure | None
 ) -> Iterator[HiddenClient]:
-    """A flow has `WORLD` in place of an end that is unknown."""
+    """Find the flows through node ports. A flow has `WORLD` in place of an end that is unknown."""
     workloads = WorkloadIndex(model)
     for record in candidates:
         key = record.key

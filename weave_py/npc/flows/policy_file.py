@@ -27,20 +27,17 @@ _JSON_SPACE = re.compile(r"[ \t\r\n]*")
 
 
 class PolicyFileError(Exception):
-    """One line with the file, the document and the field."""
+    """A file of policies is invalid. The message is one line with the file, the document and the field."""
 
 
 @dataclass(slots=True)
 class PolicyFile:
-    """The valid policies of a file, and the kinds of its other objects. `has_names`: a rule has DNS names.
-
-    `foreign` are the `skipped` kinds that are policies of other network plugins.
-    """
+    """The valid policies of a file, and the kinds of its other objects."""
 
     policies: list[dict[str, Any]] = field(default_factory=list)
     skipped: set[str] = field(default_factory=set)
-    foreign: set[str] = field(default_factory=set)
-    has_names: bool = False
+    foreign: set[str] = field(default_factory=set)  # the skipped kinds that are policies of other network plugins
+    has_names: bool = False  # a rule has DNS names
 
 
 class _KubectlLoader(yaml.SafeLoader):
@@ -57,7 +54,7 @@ class _KubectlLoader(yaml.SafeLoader):
         return self.DEFAULT_SCALAR_TAG if ":" in value or tag.endswith((":timestamp", ":value")) else tag
 
     def construct_object(self, node: yaml.Node, deep: bool = False) -> Any:
-        """PyYAML raises all kinds of errors for a value that does not fit its tag, as in `!!bool 7`."""
+        """Construct a value. PyYAML raises all kinds of errors for one that does not fit its tag, as in `!!bool 7`."""
         try:
             return super().construct_object(node, deep)
         except (LookupError, AttributeError, TypeError, ValueError):
@@ -69,7 +66,7 @@ class _KubectlLoader(yaml.SafeLoader):
         node.value = list({id(key): (key, value) for key, value in node.value}.values())
 
     def peek(self, index: int = 0) -> str:
-        """PyYAML takes a tab for white space only within quotes. Indentation by tabs stays an error."""
+        """Treat a tab as white space, which PyYAML does only within quotes. Indentation by tabs stays an error."""
         character: str = super().peek(index)
         if character != "\t":
             return character
@@ -113,7 +110,10 @@ def _read_text(content: bytes) -> str:
 
 
 def _parse_documents(text: str) -> Iterator[Any]:
-    """Text that begins with a brace is JSON if its first object is. It could also be YAML in flow style."""
+    """Parse YAML or JSON.
+
+    Text that begins with a brace is JSON if its first object is. It could also be YAML in flow style.
+    """
     decoder, position = json.JSONDecoder(), _skip_space(text, 0)
     try:
         _, end = decoder.raw_decode(text, position)
@@ -197,7 +197,7 @@ def _add_object(result: PolicyFile, item: Any, namespace: str, validator: policy
 
 
 def _check_port_names(spec: dict[str, Any]) -> None:
-    """A number in quotes would be taken for a name that no pod has. The API server refuses it."""
+    """Refuse a number in quotes, as the API server does. It would be taken for a name that no pod has."""
     for section in ("ingress", "egress"):
         for number, rule in enumerate(spec.get(section, ())):
             for index, entry in enumerate(rule.get("ports", ())):

@@ -13,9 +13,9 @@ from weave_py.npc.flows.counters import Sighting
 from weave_py.npc.flows.timing import TIMING
 from weave_py.npc.model.objects import Pod, Probe
 
-# For the extra readiness probes of a pod that is not ready.
+# These allow for the extra readiness probes of a pod that is not ready.
 _SPARE_CONNECTIONS = 4
-# Beyond the timeout, for a busy kubelet to close its connection.
+# A busy kubelet may close its connection this long after the timeout.
 _CLOSE_DELAY_S = 10.0
 # The kubelet follows redirects, each on a new connection.
 _MAX_HTTP_REQUESTS = 10
@@ -28,10 +28,10 @@ class Surplus(NamedTuple):
 
 @dataclass(slots=True)
 class _Bucket:
-    """`last` is the Unix time of the last sighting, and `probes` are as they were then."""
+    """The leaky bucket that counts the connections to one probed port."""
 
-    last: float
-    probes: list[Probe]
+    last: float  # the Unix time of the last sighting
+    probes: list[Probe]  # as they were at that time
     level: float = 0.0
 
 
@@ -79,6 +79,9 @@ def _measure_running_time(probe: Probe, bucket: _Bucket, now: float) -> float:
 
 
 def _count_most_packets(probe: Probe, seconds: float) -> float:
-    """This bound ignores the phase, since the status may be late. A SYN is repeated at most once a second."""
+    """Return the most SYNs that the probes can have sent.
+
+    This bound ignores the phase, since the status may be late. A SYN is repeated at most once a second.
+    """
     attempts = seconds / probe.period + 1 + _SPARE_CONNECTIONS
     return attempts * ((_MAX_HTTP_REQUESTS if probe.is_http else 1) + probe.timeout)

@@ -30,10 +30,10 @@ from weave_py.npc.model.pods import DirtyKeys
 from weave_py.npc.slices import iterate_in_slices
 from weave_py.runtime.problems import Problem
 
-# Readings and conntrack dumps for queries. A query waits for its reading, but no longer than the maximum.
+# These pace the readings and conntrack dumps for queries. A query waits for its reading, up to the maximum.
 _QUERY_PAUSE_FACTOR = 10.0
 _MAX_QUERY_WAIT_S = 1.0
-# Between two periodic conntrack dumps, whose cost grows with the number of connections.
+# These pace the periodic conntrack dumps, whose cost grows with the number of connections.
 _DUMP_PAUSE_FACTOR = 1000.0
 _MAX_DUMP_INTERVAL_S = 3600.0
 T = TypeVar("T")

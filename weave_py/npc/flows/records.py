@@ -7,15 +7,18 @@ from typing import NamedTuple
 
 from weave_py.npc.kernel.packet import NAMES as PROTOCOL_NAMES
 
-# The records of one node.
+# The limit on the records of one node.
 MAX_RECORDS = 20_000
-# In a key, it stands for all ports that have no record of their own.
+# In a key, this stands for all ports that have no record of their own.
 OTHER_PORTS = -1
 ALIAS = "alias"
 
 
 class EndpointKind(StrEnum):
-    """An `address` belongs to no pod, node or joined cluster. `world` stands for all such that have no record."""
+    """The kind of a flow's end.
+
+    An `address` belongs to no pod, node or joined cluster. `world` stands for all such addresses without a record.
+    """
 
     WORKLOAD = "workload"
     NODE = "node"
@@ -50,17 +53,15 @@ WORLD = FlowEndpoint(EndpointKind.WORLD)
 
 
 class FlowKey(NamedTuple):
-    """Identifies a record. `port` is 0 for a protocol without ports.
-
-    A `provisional` record comes from the source's node of a flow to a pod on another node, which has the last word.
-    """
+    """The identity of a record."""
 
     source: FlowEndpoint
     destination: FlowEndpoint
     version: int
     protocol: int
-    port: int
+    port: int  # 0 for a protocol without ports
     denied: bool = False
+    # The record comes from the source's node, but the destination's node gives the final verdict.
     provisional: bool = False
 
     def involves(self, namespace: str) -> bool:
@@ -69,32 +70,26 @@ class FlowKey(NamedTuple):
 
 @dataclass(slots=True)
 class FlowRecord:
-    """What is known of a flow: its number of first packets, and the Unix times of the first and the last.
-
-    The addresses come from one connection. `to_own_node` is set if all were between a pod and its own node.
-    `may_be_probes` is set if the kubelet may have opened them all.
-    `port_name` is the destination pod's name for the port; `dns_names` are those that the source's node has learned.
-    `rule` gave the last verdict, and is empty if unknown. `audit_rule` is set if audited policies would reverse it.
-    """
+    """What is known of a flow. Its addresses come from one connection."""
 
     key: FlowKey
     lowest_port: int
     highest_port: int
-    count: int
-    first: float
+    count: int  # the number of first packets
+    first: float  # the Unix times of the first and the last of them
     last: float
     source_address: bytes
     destination_address: bytes
-    to_own_node: bool = False
-    port_name: str = ""
-    dns_names: tuple[str, ...] = ()
-    rule: str = ""
-    audit_rule: str = ""
-    may_be_probes: bool = False
+    to_own_node: bool = False  # all connections were between a pod and its own node
+    port_name: str = ""  # the destination pod's name for the port
+    dns_names: tuple[str, ...] = ()  # the destination's names that the source's node has learned
+    rule: str = ""  # the rule that gave the last verdict; empty if unknown
+    audit_rule: str = ""  # set if audited policies would reverse that verdict
+    may_be_probes: bool = False  # the kubelet may have opened all connections
     # Neither is stored or sent: the position in its history, and the policies' version that `audit_rule` is for.
     serial: int = 0
     audit_version: int = -1
-    # Set only for display.
+    # This field is set only for display.
     has_http_policy: bool = False
 
     def absorb(self, other: "FlowRecord") -> None:

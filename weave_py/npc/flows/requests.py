@@ -95,7 +95,7 @@ class FlowRequests:
         # Serial numbers are valid within one process.
         self._run = secrets.randbits(48)
         self._pending: dict[FlowQuery, asyncio.Task[dict[str, object]]] = {}
-        # For the latest nonce.
+        # The Services that were read for the latest nonce.
         self._exposure: dict[int, Exposure | None] = {}
 
     def describe_state(self) -> dict[str, object] | None:
@@ -185,7 +185,10 @@ class FlowRequests:
         return denied
 
     async def _await_page(self, query: FlowQuery) -> dict[str, object]:
-        """A reading after a scan, or an audit with many rules, can take longer than the client waits."""
+        """Return a page, or `busy`.
+
+        A reading after a scan, or an audit with many rules, can take longer than the client waits.
+        """
         if self._recorder is None:
             raise RequestError("it counts no flows (--flows=false)")
         if self._controller.cleared:
@@ -283,7 +286,7 @@ class FlowRequests:
         return {"merged": merged, "unrecorded": unrecorded, "idle": sorted(idle), "idle_peers": idle_peers}
 
     async def _fetch_selectors(self, namespace: str) -> dict[str, object]:
-        """Controllers are read on demand, since only `learn` needs them."""
+        """Read the controllers' selectors. That is done on demand, since only `learn` needs them."""
         try:
             items = [item for kind in _CONTROLLERS for item in await self._client.list_all(kind, namespace)]
         except KubeError as error:
@@ -341,7 +344,10 @@ async def _parse_policies(documents: Any) -> list[AnyPolicy]:
 
 
 def _list_denied_peers(policies: list[AnyPolicy]) -> Iterator[tuple[str, Peer]]:
-    """A mistake in another rule's peer breaks flows, whereas one in these goes unnoticed."""
+    """List the peers of Deny rules.
+
+    A mistake in another rule's peer breaks flows, whereas one in these goes unnoticed.
+    """
     for policy in policies:
         for direction, rules in policy.rules.items() if isinstance(policy, ClusterPolicy) else ():
             for number, rule in enumerate(rules):

@@ -33,7 +33,7 @@ _RUN_LABELS = (f"{_ARGO}workflow", f"{_ARGO}completed", "tekton.dev/taskRun", "t
 _KNATIVE = "serving.knative.dev/configuration"
 # A serial number, or a UUID.
 _REVISION_VALUE = re.compile(r".*-\d{5,}|[0-9a-f]{8}-[-0-9a-f]{27}")
-# The name of a Deployment's pod has room for so many characters of the Deployment's name, besides the hashes.
+# The name of a Deployment's pod has room for this many characters of the Deployment's name, besides the hashes.
 _MAX_INTACT_NAME = 46
 
 # The names and selectors of the Deployments, StatefulSets and DaemonSets in each namespace.
@@ -41,10 +41,10 @@ Controllers = Mapping[str, Sequence[tuple[str, Selector]]]
 
 
 class Choice(NamedTuple):
-    """`doubt` is why the selector may miss the next pods. Without `selector`, none would exclude other workloads."""
+    """The selector that was chosen for a workload."""
 
-    selector: Selector | None
-    doubt: str = ""
+    selector: Selector | None  # None if no selector would exclude other workloads
+    doubt: str = ""  # why the selector may miss the next pods
 
 
 def read_controller_selector(spec: Mapping[str, Any]) -> object:

@@ -23,7 +23,7 @@ def identify_workload(pod: Pod) -> FlowEndpoint:
 
 @lru_cache(maxsize=4096)
 def _make_workload(namespace: str, name: str, labels: tuple[tuple[str, str], ...]) -> FlowEndpoint:
-    """The cache lets the records of a workload share one object."""
+    """Return a workload's endpoint. The cache lets all its records share one object."""
     return FlowEndpoint(EndpointKind.WORKLOAD, namespace, name, labels)
 
 

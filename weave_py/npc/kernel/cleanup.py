@@ -8,7 +8,7 @@ from linux.nft.table import Table
 from weave_py.npc.kernel.borrowed_bridges import restore_bridges
 from weave_py.npc.kernel.table import PolicyTable
 
-# Only `weave_py.npc.standalone.gate` writes these.
+# Only `weave_py.npc.standalone.gate` writes these tables.
 GATE_TABLE = "weave_npc_gate"
 GATES = Table(GATE_TABLE), Table(GATE_TABLE, Family.BRIDGE)
 

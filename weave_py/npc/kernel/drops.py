@@ -40,9 +40,9 @@ DescribeAddress = Callable[[Direction, bytes], DropEndpoint]
 
 @dataclass(frozen=True, slots=True)
 class DroppedConnection:
-    """A dropped connection attempt. `at` is in seconds since the epoch."""
+    """A dropped connection attempt."""
 
-    at: float
+    at: float  # in seconds since the epoch
     direction: Direction
     packet: PacketHeaders
     source: str

@@ -38,7 +38,7 @@ _BEFORE_CONNTRACK, _BEFORE_POLICIES = -300, -6
 _CHAINS = {
     "untrack": (Hook.PREROUTING, _BEFORE_CONNTRACK),
     "ended": (Hook.FORWARD, _BEFORE_POLICIES),
-    # After the policies at either of their hooks, and before SNAT.
+    # This chain runs after the policies at either of their hooks, and before SNAT.
     "reopen": (Hook.POSTROUTING, 96),
 }
 _NODE_CHAINS = {
@@ -57,15 +57,15 @@ _SETS = {
     "denied4": (4, Key.IPV4, (PacketField.SOURCE4, PacketField.DESTINATION4)),
     "denied6": (16, Key.IPV6, (PacketField.SOURCE6, PacketField.DESTINATION6)),
 }
-# Each has a companion with the addresses and ports of the datagrams that either end still sends.
+# Each set has a companion with the addresses and ports of the datagrams that either end still sends.
 _SENDERS = "{}-senders"
-# And one with the elements that only the server's node denies.
+# Another companion has the elements that only the server's node denies.
 _REMOTE = "{}-remote"
 _UDP_TIMEOUT = Path("/proc/sys/net/netfilter/nf_conntrack_udp_timeout_stream")
 # Among the addresses of `stream_tracked_flows`, this prefix stands for all link-local ones.
 ANY_LINK_LOCAL = b"\xfe\x80"
 
-# By server and protocol.
+# The control ports, by server and protocol.
 _ControlPorts = dict[tuple[bytes, int], list[int]]
 
 
@@ -92,14 +92,12 @@ class FlowConnection(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class TrackedFlow:
-    """A connection and its conntrack entry.
-
-    If a conntrack helper has admitted it, as for FTP, `masters` has the control connection, or the candidates for
-    one whose entry is gone. All have the same client.
-    """
+    """A connection and its conntrack entry."""
 
     flow: Flow
     entry: ConntrackEntry
+    # If a conntrack helper has admitted the connection, as for FTP: its control connection, or the candidates for one
+    # whose entry is gone. All have the same client.
     masters: tuple[Flow, ...] = ()
     # Whether the entry has the server for its client.
     is_reversed: bool = False
@@ -240,19 +238,19 @@ def read_udp_timeout() -> int:
 def replace_ended(
     ended: Collection[FlowConnection], remote: Collection[FlowConnection] = (), *, filters_node: bool = False
 ) -> None:
-    """Drop the packets of exactly these connections, and end their leases in the flow cache. Raises NftError.
+    """Drop the packets of exactly these connections, and evict them from the flow cache. Raises NftError.
 
     `remote` are the connections that only the server's node denies.
     `filters_node` is for connections that pass INPUT and OUTPUT: those to this node, and those through IPVS.
     """
     if not ended and not (POLICY_NAMES.exists() and POLICY_ENDED.exists()):
-        # The router needs a notification even if there is no table, to end the leases of deleted conntrack entries.
+        # The router needs a notification even without a table, to evict the flows of deleted conntrack entries.
         with Transaction(TABLE) as change:
             change.delete_table()
         return
     description = _describe_table(ended, remote, _select_chains(filters_node) if ended else {})
     with NftSession() as channel:
-        # The sets have a fixed size, so they are created anew. The router ends the long leases of their connections.
+        # The sets have a fixed size, so they are created anew. The router evicts their connections from the flow cache.
         renewals = [Difference(Kind.SET, name, Repair.REPLACE) for name in list_sets(channel, TABLE)]
         differences = POLICY_ENDED.compare(description, channel)
         POLICY_ENDED.repair(description, differences + renewals, channel)

@@ -52,7 +52,7 @@ _TAG_TYPES, _TAG_BYTES = (0x8100, 0x88A8), 4
 _DHCP_PORT = 67
 # The rules of all pods are written again when one ends.
 _CACHED_ADDRESSES = 1024
-# By address size in bytes.
+# The EtherTypes, by address size in bytes.
 _ETHERTYPES = {4: 0x0800, 16: 0x86DD}
 _SETS = {4: "pods4", 16: "pods6"}
 _PORTS, _KNOWN_PORTS, _BROADCASTS = "ports", "known-ports", "broadcasts"
@@ -72,7 +72,7 @@ _NEXT_HEADER, _HOP_LIMIT, _IPV6_HEADER = 6, 7, 40
 
 
 class FrameTable:
-    """The methods block for about a millisecond, and raise NftError."""
+    """The table `bridge weave_npc`. The methods block for about a millisecond, and raise NftError."""
 
     def __init__(self, channel: NftSession) -> None:
         self._channel = channel
@@ -161,7 +161,10 @@ def _fill_table(change: Transaction, plan: FramePlan) -> None:
 
 
 def _add_pods(change: Transaction, addresses: Collection[bytes], ports: Collection[FilteredPodPort]) -> None:
-    """Behind a second tag, each address has its own rules: nft could not load a saved ruleset with a set look-up."""
+    """Add the rules for these pods' addresses.
+
+    Behind a second tag, each address has its own rules: nft could not load a saved ruleset with a set look-up.
+    """
     for size, name in _SETS.items():
         change.add_members(name, _KEYS[name], (SetMember(address) for address in addresses if len(address) == size))
     for address in addresses:
@@ -175,7 +178,7 @@ def _add_pods(change: Transaction, addresses: Collection[bytes], ports: Collecti
 
 
 def _update_broadcasts(change: Transaction, before: Set[FilteredPodPort], after: Set[FilteredPodPort]) -> None:
-    """Each port has dozens of elements, so only the difference is written."""
+    """Update the ports' broadcast addresses. Each port has dozens, so only the difference is written."""
     old, new = (
         {nf.encode_ifname(port.name) + address for port in ports for address in list_broadcast_addresses(port)}
         for ports in (before - after, after - before)
@@ -300,7 +303,10 @@ def _list_node_groups(pod_networks: Collection[Network]) -> list[Network]:
 
 
 def _list_flood_rules(plan: FramePlan) -> Iterator[tuple[str, nf.Expression]]:
-    """The node's copy of a frame to a group confirms its conntrack entry, even if a policy drops all other copies."""
+    """Return the rules for the node's copy of a frame to a group.
+
+    That copy confirms the conntrack entry, even if a policy drops all other copies.
+    """
     for ethertype in _ETHERTYPES.values():
         yield "input", nf.to_macs(*_GROUP_MACS) + nf.ethertype(ethertype) + nf.jump(_FLOODED)
     for group in _list_node_groups(plan.pod_networks):
@@ -313,7 +319,7 @@ def _list_flood_rules(plan: FramePlan) -> Iterator[tuple[str, nf.Expression]]:
 
 
 def _list_unknown_port_rules(pod_networks: Collection[Network]) -> Iterator[tuple[str, nf.Expression]]:
-    """The rules that drop the copies of broadcast and multicast whose receiver cannot be told."""
+    """The rules that drop the copies of broadcast and multicast whose receiver is unknown."""
     refuse, leave = nf.counter() + nf.drop(), nf.return_to_caller()
     for tags, (caller, chain) in enumerate((("forward", _UNKNOWN_PORT), (_TWO_TAGS, _TWO_TAGS_UNKNOWN_PORT)), 1):
         yield caller, nf.out_interface_prefix(_PORT_PREFIX) + nf.jump(chain)

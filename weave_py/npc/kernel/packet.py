@@ -18,16 +18,14 @@ _SCTP_CHUNK_OFFSET = 12
 
 @dataclass(frozen=True, slots=True)
 class PacketHeaders:
-    """The addresses (in network byte order), protocol and ports of a packet. Absent or truncated ports are 0.
-
-    `opens` is set for a TCP SYN or an SCTP INIT, and always for UDP and other connectionless protocols.
-    """
+    """The addresses (in network byte order), protocol and ports of a packet. Absent or truncated ports are 0."""
 
     source: bytes
     destination: bytes
     protocol: int
     source_port: int = 0
     port: int = 0
+    # Set for a TCP SYN or an SCTP INIT, and always for UDP and other connectionless protocols.
     opens: bool = True
 
     @property

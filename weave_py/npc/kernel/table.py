@@ -184,7 +184,7 @@ class PolicyTable:
         """Remove the tables that enforce policy; returns whether there were any. Raises NftError."""
         present = self.exists()
         for table in own_tables.list_declared(TABLE):
-            # The owner of this one first stops its learner.
+            # The owner of that table first stops its learner.
             if table is not own_tables.POLICY_NAMES:
                 table.remove(self._channel)
         self._frames = FrameTable(self._channel)

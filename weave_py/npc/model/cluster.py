@@ -36,26 +36,26 @@ class ClosedPort(NamedTuple):
 
 
 class Model(PodModel):
-    """Namespaces, pods, policies and nodes, with the indexes that selectors need.
-
-    `nodes` has the addresses in each node's status. `learned` has the addresses of each DNS name pattern, as last read
-    from this node's kernel. `policy_version` grows with each change of a policy, a namespace or a node. No block for
-    the Internet includes the `aliases`. `pod_networks` are those in which pods have their addresses.
-    `ports` has the addresses behind each port of this node's pods, by its name.
-    """
+    """Namespaces, pods, policies and nodes, with the indexes that selectors need."""
 
     def __init__(self, *, blocks_match_bridges: bool = False) -> None:
         self.blocks_match_bridges = blocks_match_bridges
         super().__init__()
         self.namespaces: dict[str, Labels] = {}
         self.policies: dict[PolicyKey, Policy] = {}
+        # The addresses in each node's status.
         self.nodes: dict[str, frozenset[bytes]] = {}
         self.cluster_policies: dict[str, ClusterPolicy] = {}
+        # The addresses of each DNS name pattern, as last read from this node's kernel.
         self.learned: Mapping[str, frozenset[bytes]] = {}
         self.closed_ports: frozenset[ClosedPort] = frozenset()
+        # No block for the Internet includes these.
         self.aliases: tuple[Alias, ...] = ()
+        # The networks in which pods have their addresses.
         self.pod_networks: tuple[Network, ...] = ()
+        # The addresses behind each port of this node's pods, by its name.
         self.ports: Mapping[str, tuple[bytes, ...]] = {}
+        # Grows with each change of a policy, a namespace or a node.
         self.policy_version = 0
         self._pod_selectors: SelectorIndex[PolicyKey] = SelectorIndex()
         self._node_objects: dict[str, Node] = {}
@@ -235,7 +235,7 @@ class Model(PodModel):
     def cluster_policies_selecting(
         self, pod: Pod, *, audit: bool = False, among: Iterable[ClusterPolicy] | None = None
     ) -> list[ClusterPolicy]:
-        """Likewise the cluster policies, in the order of their evaluation; or those `among` the given ones."""
+        """The cluster policies that select a pod, in the order of their evaluation; or those `among` the given ones."""
         if pod.host_network or pod.finished:
             return []
         return [

@@ -46,14 +46,14 @@ _ALL_PODS = PodPeer(None, EVERYTHING, EVERYTHING)
 
 
 class Tier(Enum):
-    """Admin precedes NetworkPolicy, and Baseline follows it."""
+    """A cluster policy's tier. Admin precedes NetworkPolicy, and Baseline follows it."""
 
     ADMIN = "Admin"
     BASELINE = "Baseline"
 
 
 class Action(Enum):
-    """Accept and Deny are final for their direction. Pass skips the rest of the tier."""
+    """A rule's action. Accept and Deny are final for their direction. Pass skips the rest of the tier."""
 
     ACCEPT = "Accept"
     DENY = "Deny"
@@ -62,12 +62,12 @@ class Action(Enum):
 
 @dataclass(frozen=True, slots=True)
 class ClusterRule:
-    """A rule as it is enforced. `traffic` is None if it matches nothing, and `fault` names what was unreadable."""
+    """A rule as it is enforced."""
 
     name: str
     action: Action
-    traffic: PolicyRule | None
-    fault: str = ""
+    traffic: PolicyRule | None  # None if the rule matches nothing
+    fault: str = ""  # names what was unreadable
 
     def select_unknown_traffic(self, direction: Direction) -> PolicyRule | None:
         """The ports on which the rule matches an unknown address, which might be any pod; None if it does not.
@@ -88,13 +88,13 @@ class ClusterRule:
 
 @dataclass(frozen=True, slots=True)
 class ClusterPolicy:
-    """A ClusterNetworkPolicy. `rules` has the directions that have rules. Without `subject` it selects no pod."""
+    """A ClusterNetworkPolicy."""
 
     name: str
     tier: Tier
     priority: int
-    subject: PodPeer | None
-    rules: Mapping[Direction, tuple[ClusterRule, ...]]
+    subject: PodPeer | None  # without one, the policy selects no pod
+    rules: Mapping[Direction, tuple[ClusterRule, ...]]  # only for the directions that have rules
     audit: bool = False
     faults: tuple[str, ...] = ()
     name_patterns: frozenset[str] = frozenset()

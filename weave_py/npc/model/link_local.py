@@ -15,11 +15,11 @@ _UNSPECIFIED = bytes(16)
 
 @dataclass(frozen=True, slots=True)
 class LinkLocalFilter:
-    """What a node drops: forwarded `unicast` and `multicast`, and packets `to_node`, which has `addresses`."""
+    """The link-local packets that a node drops."""
 
-    unicast: bool = False
-    multicast: bool = False
-    to_node: bool = False
+    unicast: bool = False  # whether forwarded unicast is dropped
+    multicast: bool = False  # whether forwarded multicast is dropped
+    to_node: bool = False  # whether packets to the node's `addresses` are dropped
     addresses: Container[bytes] = ()
 
     def drops(self, source: bytes, destination: bytes) -> bool:

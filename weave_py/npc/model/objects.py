@@ -24,7 +24,7 @@ PodKey = tuple[str, str]
 
 # The API server gives each namespace this label, with its name.
 NAMESPACE_LABEL = "kubernetes.io/metadata.name"
-# Separates name and UID in the key of a lingering pod (`weave_py.npc.model.pods`). No name contains it.
+# This separates name and UID in the key of a lingering pod (`weave_py.npc.model.pods`). No name contains it.
 _LINGERING_MARK = "~"
 # The replicas of a workload have equal labels and ports, and share one copy.
 _SHARED_VALUES = 512
@@ -50,32 +50,27 @@ class HostPort(NamedTuple):
 
 
 class Probe(NamedTuple):
-    """The kubelet's TCP connections for a probe, or for a lifecycle hook, whose period is infinite.
-
-    Times are in seconds. A startup probe lasts at most its `startup_time`, which is 0 for the others.
-    `is_active`: the container is in the probe's phase. `begins` is the Unix time at which its initial delay ends.
-    `request` has the method and the target of an HTTP or gRPC request.
-    """
+    """The kubelet's TCP connections for a probe, or for a lifecycle hook. Times are in seconds."""
 
     port: int
-    period: float
+    period: float  # infinite for a hook
     timeout: int
-    startup_time: int = 0
+    startup_time: int = 0  # how long a startup probe lasts at most; 0 for the others
     is_http: bool = False
-    is_active: bool = True
-    begins: float = 0.0
-    request: tuple[str, str] | None = None
+    is_active: bool = True  # the container is in the probe's phase
+    begins: float = 0.0  # the Unix time at which the initial delay ends
+    request: tuple[str, str] | None = None  # the method and the target of an HTTP or gRPC request
 
 
 @dataclass(frozen=True, slots=True)
 class Pod:
-    """A pod. `addresses` come from its status, in network byte order. `created` is a timestamp that sorts as text."""
+    """A pod, as far as policies depend on it."""
 
     key: PodKey
     uid: str
-    created: str
+    created: str  # a timestamp that sorts as text
     labels: Labels
-    addresses: tuple[bytes, ...]
+    addresses: tuple[bytes, ...]  # from its status, in network byte order
     node: str
     host_network: bool
     finished: bool
@@ -85,7 +80,7 @@ class Pod:
     is_static: bool = False
     is_terminating: bool = False
     lacks_sandbox: bool = False
-    # All that its containers declare, with or without a name.
+    # All TCP ports that its containers declare, with or without a name.
     tcp_ports: tuple[int, ...] = ()
 
     @property
@@ -119,14 +114,11 @@ class Pod:
 
 
 class PodAddresses(NamedTuple):
-    """The addresses that a pod has according to its node: none after CNI DEL.
-
-    `outdated` are the addresses in its status, if the node has seen other ones there.
-    """
+    """The addresses that a pod has according to its node: none after CNI DEL."""
 
     uid: str
     addresses: tuple[bytes, ...]
-    outdated: tuple[bytes, ...] = ()
+    outdated: tuple[bytes, ...] = ()  # the addresses in its status, if the node has seen other ones there
 
     def accounts_for(self, status: tuple[bytes, ...]) -> bool:
         """Whether the node knew of these addresses in the status. If not, it has stopped publishing."""
@@ -143,21 +135,19 @@ class Carrier(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """A node, with the addresses in its status and those on the pods' bridge.
-
-    `pod_addresses` are those in its annotation, at `pods_version`; None if that lists none since the last boot.
-    `external_addresses` are those that it lists only as an ExternalIP. In most clouds a NAT gateway has them.
-    `source_addresses` are those by which the pods of other nodes see it, if these are not the `bridge_addresses`.
-    """
+    """A node, with the addresses in its status and those on the pods' bridge."""
 
     name: str
     labels: Labels
     addresses: frozenset[bytes]
     bridge_addresses: frozenset[bytes]
     boot_id: str = ""
+    # The pods in its annotation, at `pods_version`; None if that lists none since the last boot.
     pod_addresses: Mapping[PodKey, PodAddresses] | None = None
+    # The addresses that it lists only as an ExternalIP. In most clouds a NAT gateway has them.
     external_addresses: frozenset[bytes] = frozenset()
     pod_cidrs: tuple[Network, ...] = ()
+    # The addresses by which other nodes' pods see it, if these are not the `bridge_addresses`.
     source_addresses: frozenset[bytes] = frozenset()
     carrier: Carrier = Carrier.NONE
     pods_version: int = 0
@@ -192,7 +182,7 @@ def parse_node(document: Document) -> Node:
 
 
 def _parse_pod_cidrs(spec: Document) -> Iterator[Network]:
-    """Those that have room for a gateway and a pod. The API server accepts forms that Python does not."""
+    """Yield the podCIDRs with room for a gateway and a pod. The API server accepts forms that Python does not."""
     for text in spec.get("podCIDRs") or ():
         with contextlib.suppress(ValueError):
             if (network := ip_network(text, strict=False)).num_addresses > 2:
@@ -202,7 +192,7 @@ def _parse_pod_cidrs(spec: Document) -> Iterator[Network]:
 def format_pod_addresses_annotation(
     pods: Mapping[PodKey, PodAddresses] | None, boot_id: str, carrier: Carrier = Carrier.ANNOTATION, version: int = 0
 ) -> str:
-    """Source: docs/protocol/extensions.md, "Owners"."""
+    """Encode a Node's annotation. Source: docs/protocol/extensions.md, "Owners"."""
     document: dict[str, object] = {"boot": boot_id, "mesh": carrier is Carrier.MESH}
     if pods is not None:
         rows = {"/".join(key): [pod.uid, *format_addresses(pod.addresses)] for key, pod in pods.items()}
@@ -330,7 +320,7 @@ def _parse_probes(spec: Document, status: Document) -> Iterator[Probe]:
 
 
 def _parse_probe(probe: Document, port: int, status: Document, is_startup: bool) -> Probe:
-    """`status` is the container's. Without one, any probe may be running."""
+    """Parse a probe. `status` is the container's; without one, any probe may be running."""
     period, delay = probe.get("periodSeconds") or 10, probe.get("initialDelaySeconds") or 0
     started_at = ((status.get("state") or {}).get("running") or {}).get("startedAt")
     return Probe(

@@ -53,7 +53,7 @@ class PodModel:
         self.publications = Publications()
         # The number of published pods that have each address.
         self._published_counts: dict[bytes, int] = {}
-        # By node; only those that publish have an entry.
+        # The published pods, by node. Only nodes that publish have an entry.
         self._published: dict[str, Mapping[PodKey, PodAddresses]] = {}
         # The pods that may have a sandbox, but no publication that agrees with their status.
         self._unpublished: set[PodKey] = set()
@@ -73,10 +73,10 @@ class PodModel:
             self.pods[new.key] = new
             return
         if previous is not None and previous.uid == new.uid and previous.node and not new.node:
-            # A late event from before the scheduling of a pod that was fetched.
+            # This is a late event from before the scheduling of a pod that was fetched.
             return
         if previous is not None and previous.uid != new.uid and new.created < previous.created:
-            # A late event about an earlier pod with this name.
+            # This is a late event about an earlier pod with this name.
             return
         if previous is not None and (previous.uid != new.uid or not new.runs_on(previous.node)):
             self.delete_pod(new.key)
@@ -198,7 +198,10 @@ class PodModel:
         return entry.addresses if entry is not None and entry.accounts_for(pod.addresses) else None
 
     def _find_entry(self, pod: Pod) -> PodAddresses | None:
-        """The pod's node may learn of the end of the Pod before or after this one, so either key counts."""
+        """Return the pod's published entry.
+
+        Its node may learn of the Pod's end before or after us, so either key counts.
+        """
         pods = self._published.get(pod.node, {})
         for key in _list_keys(pod.key, pod.uid) if pods else ():
             if (entry := pods.get(key)) and entry.uid == pod.uid:

@@ -19,7 +19,7 @@ from weave_py.npc.model.traffic import ALL_PORTS, Direction, PortRange, Protocol
 
 # For each direction: its name in `policyTypes`, the field of its rules, and the field of a rule's peers.
 _SECTIONS = {Direction.INGRESS: ("Ingress", "ingress", "from"), Direction.EGRESS: ("Egress", "egress", "to")}
-# RFC 1918, RFC 6598 and RFC 4193.
+# The private networks of RFC 1918, RFC 6598 and RFC 4193.
 _PRIVATE = tuple(map(ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7")))
 # The reserved addresses that stand for the pods of joined clusters by default.
 _ALIAS_SPACE = ip_network("248.0.0.0/6")
@@ -112,13 +112,10 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class PolicyRule:
-    """An ingress or egress rule. Without peers it allows all peers, and without ports all protocols.
-
-    `ports` are merged ranges.
-    """
+    """An ingress or egress rule. Without peers it allows all peers, and without ports all protocols."""
 
     peers: tuple[Peer, ...]
-    ports: tuple[PortRange, ...]
+    ports: tuple[PortRange, ...]  # merged ranges
     named: tuple[NamedPort, ...]
 
     @property
@@ -133,21 +130,19 @@ class PolicyRule:
 
 @dataclass(frozen=True, slots=True)
 class Policy:
-    """A NetworkPolicy. `rules` has an entry for each direction that it isolates. `error` is set if it is invalid.
-
-    `faults` describe invalid annotations. A policy with `audit` is not enforced. One that is `kept_for` lingering pods
-    has been deleted, and selects no others. `document` is the object that it was parsed from.
-    """
+    """A NetworkPolicy."""
 
     namespace: str
     name: str
     target: Selector
-    rules: Mapping[Direction, tuple[PolicyRule, ...]]
-    error: str = ""
-    audit: bool = False
-    faults: tuple[str, ...] = ()
+    rules: Mapping[Direction, tuple[PolicyRule, ...]]  # has an entry for each direction that the policy isolates
+    error: str = ""  # set if the policy is invalid
+    audit: bool = False  # if set, the policy is not enforced
+    faults: tuple[str, ...] = ()  # the descriptions of invalid annotations
     name_patterns: frozenset[str] = frozenset()
+    # If there are such lingering pods, the policy has been deleted, and selects no others.
     kept_for: frozenset[tuple[str, str]] = frozenset()
+    # The object that the policy was parsed from.
     document: Mapping[str, Any] = field(default_factory=dict, compare=False, repr=False)
 
     @property

@@ -16,11 +16,11 @@ _HEADER = ""
 
 
 class Publication(NamedTuple):
-    """A node's pods. `version` grows for as long as the node does not boot."""
+    """A node's pods."""
 
     node: str = ""
     boot_id: str = ""
-    version: int = 0
+    version: int = 0  # grows for as long as the node does not boot
     pods: Pods = {}
 
     def encode_changes(self, previous: Pods) -> dict[str, str]:
@@ -32,7 +32,10 @@ class Publication(NamedTuple):
         return rows
 
     def apply_changes(self, rows: Mapping[str, str]) -> "Publication":
-        """A malformed row withdraws its pod. Raises ValueError if the header is withdrawn or malformed."""
+        """Return this publication with the rows applied.
+
+        A malformed row withdraws its pod. Raises ValueError if the header is withdrawn or malformed.
+        """
         node, boot_id, version = rows.get(_HEADER, "").split(" ")[:3]
         pods = dict(self.pods)
         for pod in rows.keys() - {_HEADER}:

@@ -18,11 +18,11 @@ _OPERATORS = ("In", "NotIn", "Exists", "DoesNotExist")
 
 @dataclass(frozen=True, slots=True, order=True)
 class Requirement:
-    """One condition on a label. `values` are sorted, and empty for Exists and DoesNotExist."""
+    """One condition on a label."""
 
     key: str
     operator: str
-    values: tuple[str, ...]
+    values: tuple[str, ...]  # sorted; empty for Exists and DoesNotExist
 
     def matches(self, labels: Labels) -> bool:
         """Whether labels meet the condition. A missing label meets NotIn."""

@@ -34,26 +34,23 @@ LINK_LOCAL_REASON = "link-local and unspecified addresses would bypass the polic
 
 @dataclass(frozen=True, slots=True)
 class PolicyConnection:
-    """The first packet of a connection. Addresses are in network byte order, after the DNAT of Services.
-
-    `port` is the destination port, or 0 for a protocol without ports. `icmp_type` and `hop_limit` apply to ICMPv6.
-    A pod reaches itself either through a Service, or by `loopback`, where the packet never leaves the pod.
-    `to_own_node`: the source's node has the destination, even if its Node does not list that, as with NodeLocal DNS.
-    `via_gateway`: an end is an ExternalIP that the pod's node does not have itself, so the packets are forwarded.
-    `may_hide_pod`: the source is a node that has dialled another node's port, and may have masqueraded a pod.
-    With `group`, the packet is the destination's copy of one to that address (`weave_py.npc.model.multicast`).
-    """
+    """The first packet of a connection. Addresses are in network byte order, after the DNAT of Services."""
 
     source: bytes
     destination: bytes
     protocol: int
-    port: int = 0
-    icmp_type: int = 128
+    port: int = 0  # the destination port, or 0 for a protocol without ports
+    icmp_type: int = 128  # this and `hop_limit` apply to ICMPv6
+    # The packet never leaves the pod, unlike one by which a pod reaches itself through a Service.
     loopback: bool = False
     hop_limit: int = 64
+    # The source's node has the destination, even if its Node does not list that, as with NodeLocal DNS.
     to_own_node: bool = False
+    # An end is an ExternalIP that the pod's node does not have itself, so the packets are forwarded.
     via_gateway: bool = False
+    # The source is a node that has dialled another node's port, and may have masqueraded a pod.
     may_hide_pod: bool = False
+    # If set, the packet is the destination's copy of one to this address (`weave_py.npc.model.multicast`).
     group: bytes = b""
 
 
@@ -86,26 +83,23 @@ class RuleMatch:
 
 @dataclass(frozen=True, slots=True)
 class TierMatch:
-    """The first matching rule of a tier: its index in the policy, and its matching peer and port (None: any).
-
-    `is_unknown`: it matches only because no pod is known to have the other end's address.
-    """
+    """The first matching rule of a tier: its index in the policy, and its matching peer and port (None: any)."""
 
     policy: ClusterPolicy
     number: int
     rule: ClusterRule
     peer: Peer | None
     port: PortRange | NamedPort | None
-    is_unknown: bool = False
+    is_unknown: bool = False  # it matches only because no pod is known to have the other end's address
 
 
 @dataclass(frozen=True, slots=True)
 class Reason:
-    """What decided a verdict. `tier` is Admin, NetworkPolicy or Baseline, or empty if no policy did."""
+    """What decided a verdict."""
 
     text: str
     direction: Direction | None = None
-    tier: str = ""
+    tier: str = ""  # Admin, NetworkPolicy or Baseline; empty if no policy did
     policy: str = ""
     rule: str = ""
 
@@ -115,16 +109,13 @@ class Reason:
 
 @dataclass(frozen=True, slots=True)
 class Side:
-    """The verdict at one end: its pod, the policies that isolate the pod in this direction, and the allowing rule.
-
-    `tiers` are the matching rules of cluster policies. Only the last one can be other than Pass.
-    """
+    """The verdict at one end: its pod, the policies that isolate the pod in this direction, and the allowing rule."""
 
     direction: Direction
     pod: Pod | None
     policies: tuple[Policy, ...]
     match: RuleMatch | None
-    tiers: tuple[TierMatch, ...] = ()
+    tiers: tuple[TierMatch, ...] = ()  # the matching rules of cluster policies; only the last can be other than Pass
 
     @property
     def decision(self) -> TierMatch | None:
@@ -157,17 +148,16 @@ class Side:
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """The verdict on a connection. Both ends are evaluated, even if the first one denies or the connection is exempt.
+    """The verdict on a connection.
 
-    `closed` is set if the destination is an unknown address that pods may not reach, and `link_local` if the node's
-    `LinkLocalFilter` drops the connection.
+    Both ends are evaluated, even if the first one denies or the connection is exempt.
     """
 
     exemption: PolicyExemption | None
     egress: Side
     ingress: Side
-    closed: bool = False
-    link_local: bool = False
+    closed: bool = False  # the destination is an unknown address that pods may not reach
+    link_local: bool = False  # the node's `LinkLocalFilter` drops the connection
 
     @property
     def denied_by_tier(self) -> bool:

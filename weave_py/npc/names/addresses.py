@@ -38,7 +38,7 @@ _MAX_NAME_CHARACTERS = 119
 class _Entry(NamedTuple):
     expires: float
     lifetime: int
-    # The first one is in the comment.
+    # The first name is in the element's comment.
     names: tuple[str, ...]
 
 
@@ -49,7 +49,10 @@ def parse_comment(comment: str) -> tuple[int, str]:
 
 
 class LearnedAddresses:
-    """In each set, the address that was answered or used longest ago comes first."""
+    """The addresses that DNS has given for each name pattern.
+
+    In each set, the address that was answered or used longest ago comes first.
+    """
 
     def __init__(self, min_ttl: int) -> None:
         self._min_ttl = min_ttl

@@ -14,7 +14,7 @@ from weave_py.npc.names.responses import format_name
 
 MAX_PATTERN_ALIASES = 1000
 _MAX_TARGET_ORIGINS = 100
-# So many fit into a response of the learner.
+# This many aliases fit into a response of the learner.
 _MAX_ENCODED_ALIASES = 10_000
 
 
@@ -26,7 +26,10 @@ class Origin(NamedTuple):
 
 
 class AliasTargets:
-    """Each set has a bound of its own, so that one namespace's wildcard cannot displace the aliases of another."""
+    """The targets of CNAME records, with the names that lead to them.
+
+    Each set has a bound of its own, so that one namespace's wildcard cannot displace the aliases of another.
+    """
 
     def __init__(self) -> None:
         # By set and target: when each origin expires.

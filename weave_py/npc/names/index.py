@@ -23,7 +23,10 @@ def find_changed_set(kind: int, payload: bytes) -> str:
 
 
 class NameIndex:
-    """Call `read_changes` when the descriptor is readable. Methods raise NftError and OSError."""
+    """The learned addresses and their names, kept in step with the kernel's sets.
+
+    Call `read_changes` when the descriptor is readable. Methods raise NftError and OSError.
+    """
 
     def __init__(self) -> None:
         self._events = watch_tables(POLICY_TABLE, include_unwatched=True)

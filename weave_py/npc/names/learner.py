@@ -31,10 +31,10 @@ from linux.nft.nfqueue import PacketQueue
 from linux.nft.wire import NftError
 from linux.privileges import CAP_NET_ADMIN, forbid_new_descriptors, limit_capabilities
 from weave_py.npc.names.addresses import LearnedAddresses
-from weave_py.npc.names.lease import LeaseRenewer
 from weave_py.npc.names.responses import CLUSTER_DOMAIN, parse_response
 from weave_py.npc.names.sets import SetWriter
 from weave_py.npc.names.streams import MessageExtractor
+from weave_py.npc.names.watchdog import Watchdog
 
 _QUEUE_PACKETS = 1024
 # The packets that share a transaction. The first of them waits until the last is parsed.
@@ -50,7 +50,7 @@ class Learner:
         self._extractor = MessageExtractor()
         self._learned = LearnedAddresses(min_ttl)
         self._writer = SetWriter(self._learned)
-        self._lease = LeaseRenewer()
+        self._watchdog = Watchdog()
         self._counts: Counter[str] = Counter()
         self._candidates_listed_at = 0.0
         self._cluster_domain = CLUSTER_DOMAIN
@@ -66,7 +66,7 @@ class Learner:
         self._queue.set_length(_QUEUE_PACKETS)
         is_connected = True
         while is_connected:
-            for descriptor, _ in poll.poll(self._keep_lease()):
+            for descriptor, _ in poll.poll(self._renew_watchdog()):
                 if descriptor == self._queue.fileno():
                     self._serve_queue()
                 else:
@@ -76,12 +76,12 @@ class Learner:
         self._learned.restore_evicted(time.monotonic())
         self._writer.write_changes()
 
-    def _keep_lease(self) -> float:
-        """Renew the lease if that is due. Return the seconds until the next renewal."""
+    def _renew_watchdog(self) -> float:
+        """Renew the watchdog if that is due. Return the seconds until the next renewal."""
         now = time.monotonic()
-        if now >= self._lease.due_at:
-            self._lease.renew(now)
-        return self._lease.due_at - now
+        if now >= self._watchdog.due_at:
+            self._watchdog.renew(now)
+        return self._watchdog.due_at - now
 
     def _drain_queue(self) -> None:
         self._queue.set_length(0)
@@ -162,15 +162,18 @@ class Learner:
         self._writer.select_sets(patterns, time.monotonic())
         self._queue.set_length(_QUEUE_PACKETS)
         # The queue's table may be new, and a pod may start as soon as this request is answered.
-        self._lease.renew(time.monotonic())
+        self._watchdog.renew(time.monotonic())
         for set_name in list(self._learned.set_names) if repair else ():
             self._writer.repair_set(set_name)
             self._serve_queue()
-            self._keep_lease()
+            self._renew_watchdog()
 
 
 def main() -> None:
-    """The arguments are the queue's number, the descriptors of the queue and the control socket, and the least TTL."""
+    """Run the learner.
+
+    The arguments are the queue's number, the descriptors of the queue and the control socket, and the least TTL.
+    """
     number, queue, control, min_ttl = map(int, sys.argv[1:])
     # A signal to the whole process group is for weave-npc, which ends this process in order.
     for signal_number in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM):

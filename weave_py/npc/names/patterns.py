@@ -16,7 +16,7 @@ SET_PREFIXES = {4: "dns4-", 16: "dns6-"}
 _PREFIXES = tuple(SET_PREFIXES.values())
 _LABEL = re.compile(r"[a-z0-9_]([-a-z0-9_]*[a-z0-9_])?")
 _WILDCARD = b"\x01*"
-# Stands for the beginning of a name that is too long for an element's comment.
+# This stands for the beginning of a name that is too long for an element's comment.
 ELLIPSIS = "..."
 
 

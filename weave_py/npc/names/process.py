@@ -28,7 +28,7 @@ class LearnerError(Exception):
 
 
 class LearnerProcess:
-    """One run of the learner. `counts` grows by what the learner reports with each response."""
+    """One run of the learner."""
 
     def __init__(
         self,
@@ -40,7 +40,7 @@ class LearnerProcess:
         self._queue = queue
         self._process = process
         self._reader, self._writer = control
-        self._counts = counts
+        self._counts = counts  # grows by what the learner reports with each response
         self._lock = asyncio.Lock()
         self._unanswered = 0
         self._fault = ""

@@ -13,14 +13,14 @@ from linux.nft.elements import SetMember
 from linux.nft.own_tables import POLICY_NAMES
 from linux.nft.ruleset import Description, Hook, Transaction
 from linux.nft.wire import NftError, NftSession
-from weave_py.npc.names.lease import add_lease_objects, match_expired_lease
 from weave_py.npc.names.sets import ADDRESS_KEYS
+from weave_py.npc.names.watchdog import add_watchdog_objects, match_expired_watchdog
 
 TABLE = POLICY_NAMES.name
 QUEUE = 6783
 NODE_LOCAL_DNS = "169.254.20.10"
 _COMMENT = "holds DNS responses until their addresses are allowed; written by weave-npc"
-# After source NAT, where a response has the Service's address again.
+# The chain runs after source NAT, where a response has the Service's address again.
 _PRIORITY = 300
 _DNS_PORT = 53
 _RCODE_OFFSET, _RCODE_MASK = 3, 0x0F
@@ -32,7 +32,10 @@ _FAMILIES = {
 
 
 class QueueTable:
-    """The methods block for about a millisecond, and raise NftError."""
+    """The table that queues DNS responses for the learner.
+
+    The methods block for about a millisecond, and raise NftError.
+    """
 
     def __init__(self) -> None:
         self.channel = NftSession()
@@ -46,7 +49,7 @@ class QueueTable:
         description = self._describe_table(pods, servers)
         if not (differences := POLICY_NAMES.compare(description, self.channel)):
             return
-        # The flow cache ends a pod's leases when it sees the pod's element, and a new server concerns all pods.
+        # The flow cache evicts a pod's flows when it sees the pod's element, and a new server concerns all pods.
         pod_sets = [pod_set for pod_set, *_ in _FAMILIES.values()]
         if any(one.name not in pod_sets for one in differences):
             differences += [Difference(Kind.SET, name, Repair.REFILL) for name in pod_sets]
@@ -64,7 +67,7 @@ class QueueTable:
         change.add_chain(_RESPONSES, Hook.POSTROUTING, _PRIORITY)
         for chain in (_SELECT, _TRUST, _HOLD):
             change.add_chain(chain)
-        add_lease_objects(change)
+        add_watchdog_objects(change)
         for protocol in nf.TransportProtocol.UDP, nf.TransportProtocol.TCP:
             change.add_rule(_RESPONSES, nf.source_port(protocol, _DNS_PORT), nf.jump(_SELECT))
         for size, (pod_set, destination, server_set, source) in _FAMILIES.items():
@@ -78,7 +81,10 @@ class QueueTable:
         return change
 
     def _add_trust_rules(self, change: Transaction) -> None:
-        """NodeLocal DNS exempts its packets from conntrack. Where it does not run, anybody may have its address."""
+        """Add the rules that recognise trusted servers.
+
+        NodeLocal DNS exempts its packets from conntrack. Where it does not run, anybody may have its address.
+        """
         change.add_rule(_TRUST, nf.ip_source(NODE_LOCAL_DNS), nf.from_this_host(negate=True), nf.accept())
         change.add_rule(_TRUST, nf.ct_is_reply(), nf.jump(_HOLD))
         change.add_rule(_TRUST, nf.ct_state(nf.ConntrackState.UNTRACKED), nf.from_this_host(), nf.jump(_HOLD))
@@ -86,7 +92,7 @@ class QueueTable:
     def _add_hold_rules(self, change: Transaction) -> None:
         # The flow cache tags packets by their priority. It learns nothing from these, so later responses come here too.
         change.add_rule(_HOLD, nf.set_priority(0), comment="no flow cache")
-        change.add_rule(_HOLD, match_expired_lease(), nf.accept(), comment="the learner does not run")
+        change.add_rule(_HOLD, match_expired_watchdog(), nf.accept(), comment="the learner does not run")
         is_successful = nf.udp_payload_bits(_RCODE_OFFSET, _RCODE_MASK, 0)
         change.add_rule(_HOLD, is_successful, self._queue_packet, comment="errors, as for the search list, never wait")
         change.add_rule(_HOLD, nf.protocol(nf.TransportProtocol.TCP), self._queue_packet)

@@ -34,14 +34,11 @@ _PLAIN_BYTES = frozenset(b"abcdefghijklmnopqrstuvwxyz0123456789-_")
 
 
 class Resolution(NamedTuple):
-    """The names of a CNAME chain, in lower case and wire format, and the last one's addresses with their TTLs.
-
-    `alias_ttls` are the TTLs of the CNAME records that lead to the names after the first.
-    """
+    """The names of a CNAME chain, in lower case and wire format, and the last one's addresses with their TTLs."""
 
     names: tuple[bytes, ...]
     addresses: dict[bytes, int]
-    alias_ttls: tuple[int, ...] = ()
+    alias_ttls: tuple[int, ...] = ()  # the TTLs of the CNAME records that lead to the names after the first
 
 
 def parse_response(message: bytes) -> Resolution | None:
@@ -73,7 +70,7 @@ def parse_response(message: bytes) -> Resolution | None:
 def list_asked_names(resolution: Resolution, cluster_domain: bytes) -> tuple[bytes, ...]:
     """Return the names that the addresses count for: the question, and an alias that the cluster's DNS server chose.
 
-    The server of the question's zone may have written the whole chain, so it says nothing about the later names. The
+    The server of the question's zone may have written the whole chain, so it proves nothing about the later names. The
     cluster's server resolves the target of an ExternalName Service, SERVICE.NAMESPACE.svc.DOMAIN, itself. CoreDNS's
     `autopath` answers NAME.NAMESPACE.svc.DOMAIN with an alias for the owner of the first record that NAME's zone
     returns, so for a NAME of several labels only NAME itself is believed.

@@ -78,7 +78,7 @@ def _parse_cluster_domain(resolv_conf: str) -> bytes:
 
 
 def _pack_address(text: str) -> bytes:
-    """Empty for anything else, such as the `None` of a headless Service."""
+    """Return a packed address; empty for anything else, such as the `None` of a headless Service."""
     try:
         return ip_address(text).packed
     except ValueError:

@@ -34,25 +34,23 @@ from weave_py.runtime.problems import Problem
 
 # A commit of policies waits this long for the learner, which leaves a starting pod time within `admit_timeout`.
 _LEARNER_WAIT_S = 2.0
-# With all their names, so many addresses fit into a response of the learner.
+# With all their names, this many addresses fit into a response of the learner.
 _RECALLED_AT_ONCE = 500
 EVENTS = ("responses", "malformed", "evictions", "restarts")
 
 
 class Enforcement(NamedTuple):
-    """What this module needs from the controller.
-
-    `list_connections` blocks, and returns the source and destination of the tracked connections to these addresses.
-    `list_patterns` returns the patterns in the rules of the local pod with an address.
-    """
+    """What this module needs from the controller."""
 
     is_cleared: Callable[[], bool]
+    # Blocks, and returns the source and destination of the tracked connections to these addresses.
     list_connections: Callable[[Collection[bytes]], set[tuple[bytes, bytes]]]
+    # Returns the patterns in the rules of the local pod with an address.
     list_patterns: Callable[[bytes], Collection[str]]
 
 
 class EgressNames:
-    """`counts` has the totals of `EVENTS`. `alias_file` passes aliases and names to the next learner."""
+    """Runs the learner for egress rules with DNS names. `alias_file` passes aliases and names to the next learner."""
 
     def __init__(
         self, servers: TrustedServers, min_ttl: int, enforcement: Enforcement, alias_file: Path, log: logging.Logger
@@ -60,7 +58,7 @@ class EgressNames:
         self._alias_file = alias_file
         self._has_restored_aliases = False
         self._servers = servers
-        self.counts: Counter[str] = Counter()
+        self.counts: Counter[str] = Counter()  # the totals of `EVENTS`
         self._min_ttl = min_ttl
         self._enforcement = enforcement
         self._log = log
@@ -68,7 +66,7 @@ class EgressNames:
         self._servers_unknown = Problem(problems.DNS_SERVERS_UNKNOWN, log)
         self._loop = asyncio.get_running_loop()
         self._table = QueueTable()
-        # None until the cluster has been listed. The previous process's table and sets apply meanwhile.
+        # This is None until the cluster has been listed. The previous process's table and sets apply meanwhile.
         self._rules: NameRules | None = None
         self._synced_patterns: frozenset[str] | None = None
         self._learner: LearnerProcess | None = None
@@ -365,7 +363,7 @@ class EgressNames:
             await learner.ask("expire", used=self._group_by_set(connections))
 
     def _group_by_set(self, connections: Iterable[tuple[bytes, bytes]]) -> dict[str, list[str]]:
-        """A connection keeps its destination only in the sets of its own pod's patterns."""
+        """Group connections by set. A connection keeps its destination only in the sets of its own pod's patterns."""
         destinations: defaultdict[bytes, set[str]] = defaultdict(set)
         for source, destination in connections:
             destinations[source].add(destination.hex())

@@ -10,7 +10,7 @@ from collections import OrderedDict
 from dataclasses import dataclass, field
 
 MAX_STREAMS = 1024
-# For all streams together. Beyond either limit, the stream that has been silent longest is forgotten.
+# The limit is for all streams together. Beyond either limit, the stream that has been silent longest is forgotten.
 MAX_BUFFERED_BYTES = 8 << 20
 # A stream with more segments behind a gap is forgotten.
 MAX_EARLY_SEGMENTS = 64
@@ -24,12 +24,12 @@ _SEQUENCES = 2**32
 
 @dataclass(slots=True)
 class _Stream:
-    """`pending`: the bytes of an incomplete message. `early`: the segments behind a gap, by sequence number."""
+    """The reassembly of one direction of a TCP connection."""
 
     first: int
     expected: int
-    pending: bytearray = field(default_factory=bytearray)
-    early: dict[int, bytes] = field(default_factory=dict)
+    pending: bytearray = field(default_factory=bytearray)  # the bytes of an incomplete message
+    early: dict[int, bytes] = field(default_factory=dict)  # the segments behind a gap, by sequence number
 
     def count_bytes(self) -> int:
         return len(self.pending) + sum(map(len, self.early.values()))

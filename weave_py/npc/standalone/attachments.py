@@ -15,10 +15,13 @@ _MAX_REPORT_BYTES = 1 << 26
 
 
 class AttachmentWatch:
-    """`attachments` are current from `start` on. The methods raise OSError, also if the process has ended."""
+    """Follows the runtime's CNI results through a privileged process.
+
+    `attachments` are current from `start` on. The methods raise OSError, also if the process has ended.
+    """
 
     def __init__(self, directory: str) -> None:
-        """This needs root."""
+        """Start the process, which needs root."""
         self.attachments: list[Attachment] = []
         self._socket, other_end = socket.socketpair()
         with other_end:

@@ -53,7 +53,7 @@ _LIMITED_BROADCAST = b"\xff" * 4
 
 
 class StandaloneNetwork(Extension):
-    """Implements `weave_py.npc.controller.ForeignNetwork`."""
+    """Finds and gates the pods on another plugin's network (`weave_py.npc.controller.ForeignNetwork`)."""
 
     def __init__(self, watch: AttachmentWatch, parts: NpcParts) -> None:
         settings, controller, node, log = parts.settings, parts.controller, parts.node, parts.log
@@ -68,7 +68,8 @@ class StandaloneNetwork(Extension):
         self._gate = Gate()
         # The sandboxes that have not lost their address to a newer one.
         self._sandboxes: list[Sandbox] = []
-        # The pod of each, as of the last commit; None before the first. The others wait for their Pod, each since when.
+        # The pod of each sandbox, as of the last commit; None before the first. Other sandboxes wait for their Pod,
+        # each since a certain time.
         self._owners: dict[Sandbox, Pod] | None = None
         self._waiting: dict[Sandbox, float] = {}
         # A new sandbox passes these stages in order. `weave_py.npc.catch_up` confirms it.
@@ -206,7 +207,7 @@ class StandaloneNetwork(Extension):
         self._report_wiring(now)
 
     def _record_sandboxes(self) -> None:
-        """Of two sandboxes with one address, the older has outlasted its CNI DEL."""
+        """Record the current sandboxes. Of two with one address, the older has outlasted its CNI DEL."""
         admitted, taken, self._sandboxes = self._controller.admitted, set[bytes](), []
         for one in sorted(self._wiring.sandboxes, reverse=True):
             if taken.isdisjoint(one.addresses):
@@ -244,7 +245,10 @@ class StandaloneNetwork(Extension):
 
     @property
     def _has_gate(self) -> bool:
-        """A node without pods needs it for its first one, and so does one whose pods ended with a reboot."""
+        """Whether the gate is needed.
+
+        A node without pods needs the gate for its first one, and so does one whose pods ended with a reboot.
+        """
         has_foreign_pods = self._ports.is_unrecognised and any(map(is_pod_port_name, self._ports.settled))
         return self._has_policies and bool(self._networks) and not has_foreign_pods
 
@@ -269,8 +273,12 @@ class StandaloneNetwork(Extension):
             self._is_gate_due = not self._open.issuperset(self._sandboxes)
 
     def _purge_new_sandboxes(self) -> None:
-        """Packets to a vacant address leave conntrack entries, by which its next pod's packets would be replies."""
-        # So do those to an unconfirmed pod, since conntrack confirms a routed packet before the bridge drops it.
+        """Delete the conntrack entries of new sandboxes' addresses.
+
+        Packets to an unused address leave entries, by which its next pod's packets would be replies.
+        """
+        # Packets to an unconfirmed pod leave entries too, since conntrack confirms a routed packet before the bridge
+        # drops it.
         closed = self._confirmed - self._open
         if addresses := [address for one in closed - self._purged for address in one.addresses]:
             drop_queued_packets(self._node.options.bridge, addresses)
@@ -278,7 +286,10 @@ class StandaloneNetwork(Extension):
         self._purged = closed
 
     def _can_open(self, sandbox: Sandbox, pod: Pod) -> bool:
-        """Other nodes must be able to know a pod, or they could take it for the previous owner of its address."""
+        """Whether a pod's port may open.
+
+        Other nodes must be able to know the pod, or they could take it for the previous owner of its address.
+        """
         node = self._controller.own_node
         entry = node.pod_addresses.get(pod.key) if node and node.pod_addresses else None
         announced = {*pod.addresses, *(entry.addresses if entry and entry.uid == pod.uid else ())}

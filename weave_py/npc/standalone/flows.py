@@ -1,7 +1,7 @@
 """Carries the flows of all nodes through `kubectl weave`, since no router gathers them.
 
 Each node prints its pages, one per line. The plugin sends one node a *round*: for each node `@node NAME STATE`
-and that node's output, indented so that it cannot speak for another, and then `@end`. `flows -f` gets further rounds,
+and that node's output, indented so that it cannot pass for another's, and then `@end`. `flows -f` gets further rounds,
 and `try` the file of policies.
 """
 

@@ -52,9 +52,9 @@ _Rules = Iterator[tuple[str, nf.Expression]]
 
 
 class GateRules(NamedTuple):
-    """`networks` are this node's podCIDRs. Masquerading is counted from `bridge` to the `remote_networks`."""
+    """The inputs of the gate's rules. Masquerading is counted from `bridge` to the `remote_networks`."""
 
-    networks: tuple[Network, ...]
+    networks: tuple[Network, ...]  # this node's podCIDRs
     remote_networks: tuple[Network, ...]
     bridge: str
     vxlan_ports: frozenset[int]
@@ -63,18 +63,21 @@ class GateRules(NamedTuple):
 
 
 class GatePlan(NamedTuple):
-    """No rule applies to the `other_ports`."""
+    """The gate's rules, and the ports that it leaves open."""
 
     rules: GateRules
     open_ports: frozenset[str]
-    other_ports: frozenset[str]
+    other_ports: frozenset[str]  # no rule applies to these
 
 
 class Gate:
-    """The methods block for milliseconds, and raise NftError."""
+    """The tables that keep a new pod's port closed until its rules are in force.
+
+    The methods block for milliseconds, and raise NftError.
+    """
 
     def __init__(self) -> None:
-        # Its own writes need no audit, and no flow cache runs here that would have to follow them.
+        # The gate's own writes need no audit, and no flow cache runs here that would have to follow them.
         self._channel = NftSession(unwatched=True)
         self._written: GatePlan | None = None
         self._is_known = False
@@ -146,7 +149,10 @@ def _build_table(family: Family, plan: GatePlan) -> Description:
 
 
 def _build_change(family: Family, before: GatePlan, after: GatePlan) -> Transaction:
-    """The chains stay, since the kernel drops queued DNS responses when a base chain is deleted."""
+    """Return the transaction that rewrites the gate.
+
+    The chains stay, since the kernel drops queued DNS responses when a base chain is deleted.
+    """
     change, earlier = Transaction(GATE_TABLE, family), _list_set_keys(before)
     for name, keys in _list_set_keys(after).items():
         change.delete_members(name, Key.INTERFACE, map(SetMember, earlier[name] - keys))
@@ -210,7 +216,10 @@ def _match_network(end: dict[int, int], network: Network) -> nf.Expression:
 
 
 def _list_tunnel_rules(rules: GateRules) -> _Rules:
-    """All three chains follow DNAT, so a Service is no way round."""
+    """Yield the rules that keep pods from sending to a tunnel.
+
+    All three chains follow DNAT, so a Service is no way round.
+    """
     tunnels = [nf.destination_port(nf.TransportProtocol.UDP, port) for port in sorted(rules.vxlan_ports)]
     if rules.has_ipip:
         tunnels.append(nf.protocol(socket.IPPROTO_IPIP))

@@ -19,7 +19,10 @@ def identify_pod(pod: Pod) -> str:
 
 
 class PortTracker:
-    """Pods are given by their IDs. `select_unopened` returns the given ports that the gate keeps closed."""
+    """Tracks the ports and running pods that have no known sandbox.
+
+    Pods are given by their IDs. `select_unopened` returns the given ports that the gate keeps closed.
+    """
 
     def __init__(self, select_unopened: Callable[[Iterable[str]], Set[str]]) -> None:
         self._select_unopened = select_unopened

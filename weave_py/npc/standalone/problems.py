@@ -20,7 +20,7 @@ RESULTS_MISSING = declare_failure(
     "the container runtime has recorded no pod for the ports {error}",
     "use containerd or CRI-O, and cniVersion 0.3.0 or later; if /var/lib/cni was deleted, recreate the node's pods",
 )
-# The rules stay as they are, and new ports closed.
+# With this problem the rules stay as they are, and new ports closed.
 PORTS_UNREAD = declare_failure("ports", "the pods' ports cannot be read: {error}")._replace(fails_ready=False)
 GATE_REFUSED = declare_failure("gate", "new pods are not closed and opened: {error}")
 PODS_MASQUERADED = declare_failure(
@@ -28,7 +28,7 @@ PODS_MASQUERADED = declare_failure(
     "this node masquerades connections between pods, so the policies of other nodes cannot recognise the client",
     "turn off ipMasq in the CNI configuration and recreate the pods, or exempt the pod range from masquerading",
 )
-# With these, the rules may not do what the policies specify.
+# With these problems, the rules may not do what the policies specify.
 RULE_FAULTS = UNTESTED_NETWORK, RESULTS_MISSING, PORTS_UNREAD, GATE_REFUSED, PODS_MASQUERADED
 BRIDGE_FIREWALLED = declare_warning(
     "forward-policy",

@@ -23,15 +23,13 @@ _MIN_INTERVAL_S = 1.0
 
 
 class ReleasedAddresses:
-    """`pending` are the addresses of closed pods whose entries still exist.
-
-    `on_purged` is called when some have gone.
-    """
+    """Deletes the conntrack entries of released addresses, and calls `on_purged` when some have gone."""
 
     def __init__(self, model: Model, on_purged: Callable[[], None], log: logging.Logger) -> None:
+        # The addresses of closed pods whose entries still exist.
         self.pending: set[bytes] = set()
         self._model = model
-        # Those for the next round, and those that cannot wait for it.
+        # The addresses for the next round, and those that cannot wait for it.
         self._released: set[bytes] = set()
         self._urgent: set[bytes] = set()
         self._on_purged = on_purged

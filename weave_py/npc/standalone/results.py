@@ -22,10 +22,10 @@ _POLLS_PER_SCAN = 20
 
 
 class Attachment(NamedTuple):
-    """A pod's connection to a network. `interfaces` are those on the node."""
+    """A pod's connection to a network."""
 
     pod_id: str
-    interfaces: list[str]
+    interfaces: list[str]  # the interfaces on the node
     addresses: list[str]
 
 

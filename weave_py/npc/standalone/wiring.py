@@ -18,7 +18,7 @@ from weave_py.npc.standalone.results import Attachment
 from weave_py.runtime.finding import abbreviate_names
 
 PORT_PREFIX = "veth"
-# Stands for the bridge's name in the rules if there is no bridge.
+# This stands for the bridge's name in the rules if there is no bridge.
 ROUTED = f"{PORT_PREFIX}*"
 _PORT_NAME = re.compile(f"{PORT_PREFIX}[0-9a-f]{{8}}")
 _TESTED_TUNNELS = ("vxlan", "wireguard", "ipip")
@@ -37,18 +37,18 @@ class Sandbox(NamedTuple):
 
 
 class Wiring(NamedTuple):
-    """`bridge` is the name of the pods' bridge, or ROUTED; empty while nothing shows the plugin.
+    """How another plugin has connected this node's pods."""
 
-    `other_ports` have the prefix of pods' ports, but lead to no known sandbox. `faults` are the untested features.
-    `tunnel_versions` are the IP versions in which a tunnel has the podCIDR's lowest address, as in Flannel.
-    """
-
+    # The name of the pods' bridge, or ROUTED; empty while nothing shows the plugin.
     bridge: str = ""
     sandboxes: tuple[Sandbox, ...] = ()
+    # These have the prefix of pods' ports, but lead to no known sandbox.
     other_ports: frozenset[str] = frozenset()
+    # The IP versions in which a tunnel has the podCIDR's lowest address, as in Flannel.
     tunnel_versions: frozenset[int] = frozenset()
     vxlan_ports: frozenset[int] = frozenset()
     has_ipip: bool = False
+    # The untested features.
     faults: tuple[str, ...] = ()
     # The `other_ports` that are wired like pods' ports, but have no attachment.
     unrecorded_ports: frozenset[str] = frozenset()
@@ -57,7 +57,7 @@ class Wiring(NamedTuple):
 
 
 def read_wiring(networks: Sequence[Network], attachments: Collection[Attachment], known: Iterable[Sandbox]) -> Wiring:
-    """`networks` are the node's podCIDRs. Takes milliseconds. Raises OSError.
+    """Inspect the node's interfaces. `networks` are the node's podCIDRs. Takes milliseconds. Raises OSError.
 
     The `known` sandboxes last as long as their ports, since a bridge that is being repaired has no address or no ports.
     """
