@@ -88,6 +88,9 @@ class MeshService:
         # A batch is small enough that none of its connections is evicted by the next ones before it can send.
         self._accept_batch = max(1, limits.pending_handshakes // 8)
         self._dial_slots = asyncio.Semaphore(limits.dials)
+        # Dials wait while the owner has cleared this.
+        self.may_dial = asyncio.Event()
+        self.may_dial.set()
         # The source address of each pending dial, by the future that signals its loss.
         self._dial_sources: dict[asyncio.Future[None], str] = {}
         self.router = Router(
@@ -246,6 +249,7 @@ class MeshService:
         host, _, port = address.rpartition(":")
         host = host.strip("[]")
         local = (self._config.host, 0) if self._config.host else None
+        await self.may_dial.wait()
         try:
             async with self._dial_slots:
                 await self._connect_stream(TcpStream(self, attempt), (host, int(port)), local)

@@ -65,7 +65,7 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
         core.peers,
         KnownServers(router.states, core.store, log),
         create_known_peers(router, core.store, core.peers.list_ips, log),
-        MeshComponent(core.mesh, core.peers, datapaths, supervisor.start_tasks, log),
+        MeshComponent(core.mesh, core.peers, datapaths, log),
         addresses or WithoutIpam(datapaths.drop_peer),
         bound,
         core.names or _create_name_retraction(core),

@@ -2,7 +2,6 @@
 
 import errno
 import logging
-from collections.abc import Callable
 
 from mesh.tcp import MeshService
 from weave_py import __version__
@@ -10,7 +9,7 @@ from weave_py.bridge.tap import TAP_NAME
 from weave_py.links import router_report
 from weave_py.links.datapaths.assembly import DataPaths
 from weave_py.links.direct_peers import DirectPeers
-from weave_py.runtime.component import Component, Detail, Report, SubjectDigest, Tasks
+from weave_py.runtime.component import Component, Detail, Report, SubjectDigest
 from weave_py.runtime.errors import StartError
 from weave_py.runtime.report import build_report
 
@@ -26,23 +25,20 @@ def explain_bind_error(protocol: str, host: str, port: int, error: OSError) -> S
 
 
 class MeshComponent(Component):
-    """The control plane's connections, and the data paths that are attached to them."""
+    """The control plane's connections, and the data paths that are attached to them.
 
+    It neither dials nor accepts before `run`, so no peer's message reaches a component that has not started.
+    """
+
+    name = "mesh-listener"
     in_overview = True
 
-    def __init__(
-        self,
-        service: MeshService,
-        peers: DirectPeers,
-        datapaths: DataPaths,
-        start_tasks: Callable[[Tasks], None],
-        log: logging.Logger,
-    ) -> None:
+    def __init__(self, service: MeshService, peers: DirectPeers, datapaths: DataPaths, log: logging.Logger) -> None:
         self._service = service
         self._peers = peers
         self._datapaths = datapaths
-        self._start_tasks = start_tasks
         self._log = log
+        service.may_dial.clear()
 
     async def start(self) -> None:
         config = self._service.router.config
@@ -50,9 +46,11 @@ class MeshComponent(Component):
             await self._service.start(accept=False)
         except OSError as error:
             raise explain_bind_error("tcp", config.host, config.port, error) from error
-        # This task does not wait for the other components, because containers are cut off until peers have connected.
-        self._start_tasks({"mesh-listener": self._service.accept_connections})
         self._log.info("Sniffing traffic on %s (via tap)", TAP_NAME)
+
+    async def run(self) -> None:
+        self._service.may_dial.set()
+        await self._service.accept_connections()
 
     async def stop(self) -> None:
         await self._service.stop()

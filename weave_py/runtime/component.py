@@ -46,7 +46,7 @@ class Component:
     in_overview = False
 
     def open_channels(self, open_channel: OpenChannel) -> None:
-        """Open the component's gossip channels."""
+        """Open the component's gossip channels. They deliver nothing until all components have started."""
 
     async def load(self) -> None:
         """Restore stored state. All components load concurrently, before the mesh listens. Raises StartError."""
@@ -87,4 +87,4 @@ class Component:
         return ()
 
     def on_peer_gone(self, name: PeerName) -> None:
-        """Forget a peer that has left the topology."""
+        """Forget a peer that has left the topology. It is not called until all components have started."""

@@ -35,6 +35,8 @@ class Daemon:
         self._open_channel = open_channel
         self._supervisor = supervisor
         self._components: list[Component] = []
+        # The peers that have left while the components were starting; None once all have started.
+        self._held_departures: list[PeerName] | None = []
 
     def add(self, *components: Component | None) -> None:
         """Append components. None stands for a feature that is switched off."""
@@ -58,6 +60,9 @@ class Daemon:
             await asyncio.gather(*(component.load() for component in self._components))
             for component in self._components:
                 await component.start()
+            departures, self._held_departures = self._held_departures, None
+            for name in departures or ():
+                self.on_peer_gone(name)
             for component in self._components:
                 self._supervisor.start_tasks(component.list_tasks())
             yield
@@ -100,5 +105,9 @@ class Daemon:
         return failures + [problem for problem in problems if problem not in failures]
 
     def on_peer_gone(self, name: PeerName) -> None:
+        """Tell all components, but only once all have started: a component's `load` or `start` may remove a peer."""
+        if self._held_departures is not None:
+            self._held_departures.append(name)
+            return
         for component in self._components:
             component.on_peer_gone(name)

@@ -124,10 +124,18 @@ def test_only_control_listeners_get_control_routes(read_only, expected):
     assert calls == expected
 
 
-def test_removed_peer_is_passed_to_every_component():
+async def test_removed_peer_is_passed_to_every_component_once_all_have_started():
+    class Remover(Component):
+        async def load(self):
+            daemon.on_peer_gone(PeerName(1))
+
+        start = load
+
     calls = []
-    make_daemon(Recorder("a", calls), Recorder("b", calls)).on_peer_gone(PeerName(1))
-    assert calls == ["gone a", "gone b"]
+    daemon = make_daemon(Recorder("a", calls), Remover(), Recorder("b", calls))
+    async with daemon.running():
+        daemon.on_peer_gone(PeerName(2))
+        assert calls[4:] == ["start a", "start b", *["gone a", "gone b"] * 3]
 
 
 def test_report_has_the_declared_order_and_new_sections_last():
@@ -195,3 +203,27 @@ def test_added_component_gets_a_channel_a_route_a_report_section_and_a_metric(tm
         sender.post("/greet", "hello")
         wait_until("the greeting arrives", lambda: receiver.report()["Greetings"] == ["hello"], 30)
         assert (sender.metric("weave_greetings_total"), receiver.metric("weave_greetings_total")) == (0, 1)
+
+
+# The last feature starts slowly, and gets a greeting on every new connection.
+SLOW_START = """
+import asyncio
+
+async def start(self):
+    await asyncio.sleep(3)
+    self.received.append("started")
+
+Greetings.start = start
+Greetings.gossip = lambda self: b"hello"
+Greetings.on_gossip = lambda self, message: self.received.append(message.decode())
+"""
+
+
+@pytest.mark.release
+def test_gossip_reaches_no_component_before_its_start(tmp_path: Path) -> None:
+    build = inject(tmp_path, GREETINGS + SLOW_START)
+    with cluster() as routers:
+        routers.start(1, [], build=build)
+        receiver = routers.start(2, [1], build=build)
+        wait_until("the greeting arrives", lambda: "hello" in receiver.report()["Greetings"], 60)
+        assert receiver.report()["Greetings"][0] == "started"
