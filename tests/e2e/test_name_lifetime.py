@@ -44,6 +44,17 @@ def test_freed_address_loses_its_names_on_all_hosts() -> None:
         wait_until("the names are removed", lambda: hostnames(two) == ["static", "static"], 60)
 
 
+def test_name_of_a_lease_without_a_container_outlasts_a_restart_and_ends_with_the_lease() -> None:
+    with cluster(ipam=RANGE, dns=True) as testbed:
+        router = testbed.start(1, [], *FLAGS)
+        router.add_name("vm.weave.local", "vm", router.allocate("vm").partition("/")[0])
+        router.stop()
+        router = testbed.start(1, [], *FLAGS)
+        assert hostnames(router) == ["vm"]
+        router.request_ok("DELETE", "/ip/vm")
+        assert hostnames(router) == []
+
+
 def test_stored_names_end_in_the_transaction_that_frees_the_address() -> None:
     """A router without the name service makes no second write, like one that crashes after the first."""
     with cluster(ipam=RANGE, dns=True) as testbed:

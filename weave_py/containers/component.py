@@ -129,7 +129,8 @@ class LocalContainers(Component):
         await table.apply(list(self._records), seen)
         if self._dns is not None and None not in reading.ports.values():
             running = {ident for one in self._records if one.is_running for ident in (one.container, one.holder)}
-            self._dns.reconcile(running, set(map(str, _list_used(seen))))
+            # A virtual machine shows no address behind its port, and its names end with its lease.
+            self._dns.reconcile(running, {*map(str, _list_used(seen)), *table.leases.list_lasting_addresses()})
         self._report_orphans(seen)
         if lists is not None:
             self._store.endpoints.stage_lists(NO_LISTS)

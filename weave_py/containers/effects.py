@@ -39,6 +39,11 @@ class LeasesAndNames:
         lease = self.owned().get(holder)
         return frozenset(cidr.addr for cidr in (lease.cidrs if lease else ()))
 
+    def list_lasting_addresses(self) -> list[str]:
+        """Return the leased addresses that only a client frees, also as IPv6 addresses."""
+        lasting = (lease for lease in self.owned().values() if not lease.is_container)
+        return self._format_with_ipv6(cidr.addr for lease in lasting for cidr in lease.cidrs)
+
     def list_names(self, container: str) -> list[tuple[str, str]]:
         """Return a container's host names, each with its address."""
         return [] if self.dns is None else self.dns.list_names(container)
