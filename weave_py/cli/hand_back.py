@@ -89,6 +89,8 @@ def stop(*, rollback: bool = False, db_prefix: str | None = None, keep_policy: b
         lifecycle.stop_router()
         if record and record.needs_key:
             print_hint("With host keys, the kernel forwards for nine more minutes: start the router by then.")
+        if sys.stderr.isatty() and (units := " ".join(lifecycle.list_enabled_units())):
+            print_hint(f"The router starts again at the next boot, unless you run 'systemctl disable {units}'.")
     return 0
 
 

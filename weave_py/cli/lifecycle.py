@@ -84,10 +84,15 @@ def stop_units() -> bool:
     return True
 
 
+def list_enabled_units() -> list[str]:
+    """Return the units that would start the router at boot. Raises CliError."""
+    units = (SOCKET_UNIT, UNIT) if uses_systemd() else ()
+    return [unit for unit in units if run_systemctl("is-enabled", unit, check=False) == "enabled"]
+
+
 def disable_units() -> list[str]:
     """Disable the units that would start the router at boot, and return their names. Raises CliError."""
-    units = (SOCKET_UNIT, UNIT) if uses_systemd() else ()
-    if enabled := [unit for unit in units if run_systemctl("is-enabled", unit, check=False) == "enabled"]:
+    if enabled := list_enabled_units():
         run_systemctl("disable", *enabled)
     return enabled
 
