@@ -11,7 +11,7 @@ import struct
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
-# Stands for all built-in chains of a table, whose names the kernel does not store.
+# This stands for all built-in chains of a table, whose names the kernel does not store.
 BUILT_IN = ""
 _EBTABLES = ("filter", "nat", "broute")
 _IPT_SO_GET_INFO, _IPT_SO_GET_ENTRIES, _EBT_SO_GET_INFO = 64, 65, 128

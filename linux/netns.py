@@ -50,10 +50,10 @@ class HostNamespaceError(HostError):
 
 
 class OpenNamespace(NamedTuple):
-    """An open network namespace of a container. The name of its port on the host is derived from `identity`."""
+    """An open network namespace of a container."""
 
     descriptor: int
-    identity: str
+    identity: str  # the name of its port on the host is derived from this
 
 
 @contextlib.contextmanager

@@ -33,12 +33,12 @@ def list_unix_listeners() -> dict[int, str]:
 
 
 def _parse_address(digits: str) -> IPv4Address | IPv6Address:
-    """The kernel prints 32-bit words in the host's byte order."""
+    """Parse an address in /proc/net, where the kernel prints 32-bit words in the host's byte order."""
     return ip_address(b"".join(struct.pack("=I", *word) for word in struct.iter_unpack("!I", bytes.fromhex(digits))))
 
 
 def _read_table(name: str) -> list[str]:
-    """A kernel without the protocol has no table. Raises OSError."""
+    """Read a table of sockets; a kernel without the protocol has none. Raises OSError."""
     try:
         return list(map(os.fsdecode, Path("/proc/thread-self/net", name).read_bytes().splitlines()[1:]))
     except FileNotFoundError:

@@ -54,7 +54,7 @@ class SleeveDataPath:
         self._links: dict[PeerName, SleeveForwarder] = {}
         # The sum of the counters of links that have ended.
         self.ended_counts: Counter[str] = Counter()
-        # Increases whenever `attrs` or `reason` of a link changes.
+        # This number increases whenever `attrs` or `reason` of a link changes.
         self.revision = 0
         self.on_link_moved: Callable[[PeerName, Address], None] = lambda peer, address: None
         self.on_address_learned: Callable[[PeerName], None] = lambda peer: None

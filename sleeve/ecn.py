@@ -28,7 +28,7 @@ class EcnValidation:
         self._acknowledged: set[int] = set()
 
     def on_acknowledged(self, size: int) -> None:
-        """The peer has received an MTU test of this size."""
+        """Note that the peer has received an MTU test of this size."""
         if size in _TEST_SIZES:
             self._acknowledged.add(size)
             self.is_valid |= self._acknowledged == _TEST_SIZES.keys()

@@ -28,7 +28,7 @@ from sleeve.timing import TIMING
 _FIRST_HEARTBEATS = Backoff(0.02, 0.5)
 # Heartbeats of a link on hold, which has to return before fastdp's hold time ends the connection.
 _HELD_HEARTBEAT_S = 3.0
-# While no frames would gain from its return, it sends only one of this many.
+# While no frames would gain from its return, the link sends only one of this many.
 _RELAXED_HEARTBEATS = 10
 # With two for each request, a link with slow heartbeats has as many attempts within its hold time as any other.
 _REQUESTED_HEARTBEATS = 2
@@ -141,7 +141,7 @@ class SleeveLink:
     # --- events ---
 
     def confirm(self, now: float) -> None:
-        """The mesh added the connection."""
+        """Start the link, which the mesh has added."""
         self._confirmed_at = now
         self._hold.restart(now)
         if self.remote is not None:
@@ -200,7 +200,9 @@ class SleeveLink:
             self._test_fragments(now)
 
     def on_heartbeat_round(self, now: float, *, includes_slow: bool = True) -> None:
-        """The data path's round: send a heartbeat unless the link's own timer does, and account for the peer's."""
+        """Take part in the data path's round: send a heartbeat unless the link's own timer does, and account for the
+        peer's.
+        """
         if (includes_slow or not self.is_slow) and self._heartbeat_at is None and self.remote is not None:
             self._effects.send_special(self.heartbeat, df=True)
         self.ecn.end_round()

@@ -23,7 +23,7 @@ AEGIS = "aegis-256"
 PLAIN_OVERHEAD = NAME_SIZE
 SEALED_OVERHEAD = NAME_SIZE + 8 + 16
 AEGIS_OVERHEAD = NAME_SIZE + 8 + 32
-# The same by cipher, whose name is empty without encryption.
+# The overhead by cipher, whose name is empty without encryption.
 OVERHEADS = {"": PLAIN_OVERHEAD, SECRETBOX: SEALED_OVERHEAD, AEGIS: AEGIS_OVERHEAD}
 # Each frame follows the names of its source and destination peer, and its length.
 FRAME_OVERHEAD = 2 * NAME_SIZE + 2

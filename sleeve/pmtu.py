@@ -43,9 +43,10 @@ class ProbePhase(Enum):
 
 
 class PathMtu:
-    """One link's path MTU. `overhead`: underlay IP packet minus inner IP packet; `headers`: IP and UDP.
+    """One link's path MTU.
 
-    The owner calls `take_probes` at the time `probe_at`. `verified`: the peer has acknowledged a probe of `mtu`.
+    `overhead` is the size of an underlay IP packet minus that of the inner one, and `headers` that of IP and UDP. The
+    owner calls `take_probes` at the time `probe_at`.
     """
 
     def __init__(self, overhead: int, headers: int) -> None:
@@ -53,7 +54,7 @@ class PathMtu:
         self._headers = headers
         self.mtu = UNKNOWN_MTU
         self.max_payload = UNKNOWN_PAYLOAD
-        self.verified = False
+        self.verified = False  # the peer has acknowledged a probe of `mtu`
         self.probe_at: float | None = None
         self._phase = ProbePhase.COMPLETE
         # The limit of our interface (MAX_PLPMTU), and the kernel's path MTU, which may be outdated.
@@ -104,7 +105,7 @@ class PathMtu:
         return [self._size] * _PROBES_PER_ROUND + [marker] * _MARKERS_PER_ROUND
 
     def on_acknowledged(self, size: int, now: float) -> None:
-        """The peer received a probe of this size."""
+        """Note that the peer has received a probe of this size."""
         if not self.probing:
             return
         if size == self._size:

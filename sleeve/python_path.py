@@ -346,7 +346,7 @@ class PythonPath:
         self._waiting.discard(channel)
 
     def request_flush(self, channel: PythonChannel) -> None:
-        """A channel has frames to send: flush after this batch, or after this turn of the event loop."""
+        """Schedule a channel's frames to be sent after this batch, or after this turn of the event loop."""
         self._waiting.add(channel)
         if not self._flush_scheduled:
             self._flush_scheduled = True

@@ -20,14 +20,14 @@ from sleeve.ecn import ECN_MASK, NOT_ECT
 from sleeve.link import Address
 from sleeve.udp import MAX_GSO_BYTES, path_mtu, set_df
 
-# Not in the socket module: <linux/in.h>, <linux/in6.h>, <linux/udp.h>.
+# The socket module lacks these. See <linux/in.h>, <linux/in6.h>, <linux/udp.h>.
 _IP_PKTINFO, _IPV6_PKTINFO = 8, 50
 _SOL_UDP, _UDP_SEGMENT, _UDP_GRO = 17, 103, 104
 _PKTINFO4 = struct.Struct("=i4s4s")
 _PKTINFO6 = struct.Struct("=16sI")
 _SEGMENT = struct.Struct("=H")
 _GRO_SIZE = struct.Struct("=i")
-# For the size of GRO's segments, and the traffic class.
+# This is room for the size of GRO's segments, and the traffic class.
 _CONTROL_SPACE = 2 * socket.CMSG_SPACE(_GRO_SIZE.size)
 _BATCH_DATAGRAMS = 64
 _MAX_DATAGRAM = 65535
@@ -95,7 +95,7 @@ class UdpSocket:
         try:
             sock.setsockopt(_SOL_UDP, _UDP_GRO, 1)
         except OSError:
-            # An older kernel: datagrams arrive one by one.
+            # This kernel lacks UDP GRO, so datagrams arrive one by one.
             counts["no-receive-offload"] = 1
         loop.add_reader(sock.fileno(), self._on_readable)
 
@@ -211,7 +211,8 @@ class UdpSocket:
             except BlockingIOError:
                 break
             except OSError:
-                # An ICMP error caused by an earlier packet. The send counted it, or the link's timeout will notice.
+                # This is an ICMP error caused by an earlier packet. The send counted it, or the link's timeout will
+                # notice.
                 self._counts["receive-error"] += 1
                 handled += 1
                 continue

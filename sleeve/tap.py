@@ -1,7 +1,7 @@
 """The TAP port on the bridge: reads and writes frames with virtio-net headers.
 
 Python turns the segmentation and checksum offloads off, since the kernel does that work much faster. The headers then
-say nothing; only the C extension uses them. Source: docs/protocol/sleeve.md; Linux, tuntap.rst.
+request nothing; only the C extension uses them. Source: docs/protocol/sleeve.md; Linux, tuntap.rst.
 """
 
 import asyncio

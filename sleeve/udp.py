@@ -9,7 +9,7 @@ from mesh.base.config import ROUTER_PRIORITY
 from mesh.fwmark import open_marked_socket
 from sleeve.link import Address
 
-# Not in the socket module: <linux/in.h>, <linux/in6.h>, <asm-generic/socket.h>.
+# The socket module lacks these. See <linux/in.h>, <linux/in6.h>, <asm-generic/socket.h>.
 _IP_MTU_DISCOVER, _IP_MTU = 10, 14
 _IPV6_MTU_DISCOVER, _IPV6_MTU = 23, 24
 _IP_RECVERR, _IPV6_RECVERR = 11, 25

@@ -49,14 +49,12 @@ class MapSpec(NamedTuple):
 
 
 class BpfProgram(NamedTuple):
-    """A program's instructions, 8 bytes each. `references` has the index of each instruction that loads a map.
-
-    `functions` has the first instruction and the BTF type ID of the program and its callees, if the object has BTF.
-    """
+    """A program's instructions, 8 bytes each."""
 
     name: str
     instructions: bytes
-    references: tuple[tuple[int, str], ...]
+    references: tuple[tuple[int, str], ...]  # the index of each instruction that loads a map
+    # The first instruction and the BTF type ID of the program and its callees, if the object has BTF.
     functions: tuple[tuple[int, int], ...] = ()
 
     def link_maps(self, descriptors: dict[str, int]) -> bytes:
@@ -71,12 +69,12 @@ class BpfProgram(NamedTuple):
 
 
 class BpfObject(NamedTuple):
-    """The contents of an object. `types` is its BTF data, or empty."""
+    """The contents of an object."""
 
     programs: dict[str, BpfProgram]
     maps: dict[str, MapSpec]
     licence: str
-    types: bytes = b""
+    types: bytes = b""  # its BTF data, or empty
 
 
 class _Section(NamedTuple):

@@ -6,7 +6,7 @@ import struct
 from collections.abc import Sequence
 
 _SO_ATTACH_FILTER, _SO_ATTACH_BPF = 26, 50
-# Code, jump if true, jump if false, operand.
+# A classic BPF instruction: code, jump if true, jump if false, operand.
 Instruction = tuple[int, int, int, int]
 
 

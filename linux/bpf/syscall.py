@@ -76,11 +76,11 @@ class MapInfo(NamedTuple):
 
 
 class ProgramInfo(NamedTuple):
-    """A loaded program. `tag` is a hash of its instructions, and `map_ids` are the maps that it uses."""
+    """A loaded program."""
 
     name: str
-    tag: bytes
-    map_ids: tuple[int, ...]
+    tag: bytes  # a hash of its instructions
+    map_ids: tuple[int, ...]  # the maps that it uses
     id: int
 
 

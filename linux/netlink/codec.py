@@ -102,7 +102,7 @@ def be64(kind: int, value: int) -> bytes:
 
 def split_attributes(payload: bytes, offset: int = 0) -> Iterator[tuple[int, bytes]]:
     """Yield type and value of each attribute from `offset` on. Raises OSError if one is truncated."""
-    # Looked up once, because attaching a container parses ten links of forty attributes each.
+    # These are looked up once, because attaching a container parses ten links of forty attributes each.
     end, header_size, unpack = len(payload), _NLATTR.size, _NLATTR.unpack_from
     while offset + header_size <= end:
         size, kind = unpack(payload, offset)

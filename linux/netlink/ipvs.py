@@ -11,7 +11,7 @@ from typing import NamedTuple
 from linux.netlink import codec
 from linux.netlink.session import Session
 
-# Netlink would need one dump for each service.
+# The table is read from /proc, since netlink would need one dump for each service.
 _TABLE = "/proc/thread-self/net/ip_vs"
 _NETLINK_GENERIC, _GENL_ID_CTRL, _CTRL_CMD_GETFAMILY, _FAMILY_ID, _FAMILY_NAME = 16, 16, 3, 1, 2
 _DEL_DEST, _SERVICE, _DEST = 7, 1, 2
@@ -53,7 +53,7 @@ def _parse_endpoint(text: str) -> tuple[bytes, int]:
 
 
 def delete_destination(destination: Destination) -> None:
-    """The error is ENOENT without the destination, and ESRCH without its service."""
+    """Remove a real server. The error is ENOENT without the destination, and ESRCH without its service."""
     family = socket.AF_INET if len(destination.service_address) == 4 else socket.AF_INET6
     service = codec.nested(
         _SERVICE,

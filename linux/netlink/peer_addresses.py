@@ -14,10 +14,10 @@ MAX_ADDRESSES = 64
 
 
 class PeerAddress(NamedTuple):
-    """An address in a container. `on_bridge`: its interface is the veth peer of one of the bridge's ports."""
+    """An address in a container."""
 
     cidr: Address
-    on_bridge: bool
+    on_bridge: bool  # its interface is the veth peer of one of the bridge's ports
 
 
 def list_peer_addresses(bridge: str) -> list[list[PeerAddress]]:

@@ -39,26 +39,23 @@ _NETWORK_TYPES: dict[int, type[IPv4Network | IPv6Network]] = {socket.AF_INET: IP
 
 
 class TableRoute(NamedTuple):
-    """A route without its next hop. `kind` is its type, such as RTN_BLACKHOLE."""
+    """A route without its next hop."""
 
     table: int
     destination: IPv4Network | IPv6Network
     protocol: int
-    kind: int
+    kind: int  # its type, such as RTN_BLACKHOLE
 
 
 class MainRoute(NamedTuple):
-    """A route of the main table: through an on-link gateway, or of type `unreachable` if it has none.
-
-    With an `mtu` of 0, that of the interface applies.
-    """
+    """A route of the main table: through an on-link gateway, or of type `unreachable` if it has none."""
 
     destination: IPv4Network | IPv6Network
     protocol: int
     metric: int
     gateway: IPv4Address | IPv6Address | None = None
     ifindex: int = 0
-    mtu: int = 0
+    mtu: int = 0  # 0 for that of the interface
 
 
 class RouteTables(RouteRequests):
@@ -124,7 +121,7 @@ class RouteTables(RouteRequests):
 
 
 def _encode_rule(family: int, table: int) -> bytes:
-    """A rule's header has its action where a route's has the type."""
+    """Encode a routing rule. Its header has the action where a route's has the type."""
     return _RTMSG.pack(family, 0, 0, _FR_ACT_TO_TBL, 0) + u32(_FRA_TABLE, table)
 
 

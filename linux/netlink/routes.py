@@ -17,16 +17,14 @@ _SUGGESTIONS = tuple(map(IPv4Interface, ("10.32.0.0/12", "172.30.0.0/16", "10.20
 
 
 class RouteOverlap(NamedTuple):
-    """A requested network or address for which this host already has routes. `network` is that of the first route.
-
-    `routes` are all of them, as `ip route` shows them; another overlay may have left one for each of its hosts.
-    `is_underlay`: one of them leads to the network that this host itself is in, so it must not be removed.
-    """
+    """A requested network or address for which this host already has routes."""
 
     requested: IPv4Interface
-    network: IPv4Network
+    network: IPv4Network  # that of the first route
+    # All routes, as `ip route` shows them. Another overlay may have left one for each of its hosts.
     routes: tuple[str, ...]
     suggestion: str = ""
+    # One of them leads to the network that this host itself is in, so it must not be removed.
     is_underlay: bool = False
 
     def __str__(self) -> str:

@@ -34,14 +34,11 @@ Prefilter = Callable[[bytes], bytes]
 
 
 class Notification(NamedTuple):
-    """An unsolicited message. The kind NLMSG_OVERRUN means that the socket overflowed and messages were lost.
+    """An unsolicited message."""
 
-    `nsid` identifies the namespace that the message came from, if NETLINK_LISTEN_ALL_NSID is set.
-    """
-
-    kind: int
+    kind: int  # NLMSG_OVERRUN if the socket overflowed and messages were lost
     payload: bytes
-    nsid: int | None = None
+    nsid: int | None = None  # the namespace that the message came from, if NETLINK_LISTEN_ALL_NSID is set
 
 
 class BatchError(OSError):
@@ -56,7 +53,10 @@ class Session:
     """A netlink socket in the calling thread's namespace. Raises OSError if the kernel lacks the protocol."""
 
     def __init__(self, protocol: int, timeout_s: float = _NETLINK_TIMEOUT_S, port: int = 0) -> None:
-        """The kernel chooses the port ID unless one is given; if that is taken, the error is EADDRINUSE."""
+        """Open the socket.
+
+        The kernel chooses the port ID unless one is given; if that is taken, the error is EADDRINUSE.
+        """
         self.socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, protocol)
         # Python's own timeout would add a poll(2) to every send and receive.
         timeval = struct.pack("ll", *divmod(round(timeout_s * 1e6), 10**6))

@@ -16,7 +16,7 @@ _ANY_STATE = _NO_COOKIE = 0xFFFFFFFF
 _LOOPBACK_INDEX = 1
 # State, UID and inode in `inet_diag_msg`.
 _INET_DIAG_MSG = struct.Struct("=xB62xII")
-# Its local port, and its send queue.
+# The local port and the send queue in that message.
 _LOCAL_PORT, _SEND_QUEUE = struct.Struct("!4xH"), struct.Struct("=60xI")
 _SOCKET_ID_BYTES = 48
 _TCP_ESTABLISHED, _TCP_CLOSE, _TCP_CLOSE_WAIT, _TCP_LISTEN = 1, 7, 8, 10

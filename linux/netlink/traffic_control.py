@@ -23,7 +23,7 @@ _TCA_KIND, _TCA_OPTIONS = 1, 2
 _TCA_BPF_OPS_LEN, _TCA_BPF_OPS, _TCA_BPF_NAME, _TCA_BPF_FLAGS = 4, 5, 7, 8
 _TCA_BPF_CLASSID, _TCA_BPF_FD, _TCA_BPF_ID = 3, 6, 11
 _DIRECT_ACTION = 1
-# Code, jump if true, jump if false, operand.
+# A classic BPF instruction: code, jump if true, jump if false, operand.
 _INSTRUCTION = struct.Struct("=HBBI")
 
 

@@ -71,38 +71,31 @@ class XfrmDirection(IntEnum):
 
 
 class XfrmState(NamedTuple):
-    """The SA for packets from `source` to `target` with this SPI, and its counters. `reqid` identifies its owner.
-
-    With a `udp_port`, its packets are encapsulated in UDP (RFC 3948) from and to that port. The kernel deletes it
-    `lifetime` seconds after the Unix time `added_at`; 0 means never.
-    """
+    """The SA for packets from `source` to `target` with this SPI, and its counters."""
 
     source: str
     target: str
     spi: int
-    reqid: int = 0
+    reqid: int = 0  # identifies its owner
     byte_count: int = 0
     packets: int = 0
     replayed: int = 0
     integrity_failures: int = 0
-    udp_port: int = 0
-    added_at: int = 0
-    lifetime: int = 0
+    udp_port: int = 0  # if set, its packets are encapsulated in UDP (RFC 3948) from and to this port
+    added_at: int = 0  # a Unix time
+    lifetime: int = 0  # the kernel deletes it this many seconds after `added_at`; 0 for never
 
 
 class XfrmPolicy(NamedTuple):
-    """UDP packets from `source` to `target` need the SA with this SPI or, if the SPI is 0, any SA with this `reqid`.
-
-    `port` is the destination port, 0 for any. `mark` is a value and a mask, which Weave Net 2.8's policies use.
-    """
+    """An IPsec policy for the UDP packets from `source` to `target`."""
 
     direction: XfrmDirection
     source: str
     target: str
-    port: int
-    spi: int
+    port: int  # the destination port; 0 for any
+    spi: int  # of the SA that the packets need; 0 for any SA with this `reqid`
     reqid: int = 0
-    mark: tuple[int, int] = (0, 0)
+    mark: tuple[int, int] = (0, 0)  # a value and a mask, which Weave Net 2.8's policies use
 
 
 class Xfrm(Session):

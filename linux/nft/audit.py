@@ -73,12 +73,12 @@ class Repair(IntEnum):
 
 
 class Difference(NamedTuple):
-    """An object that differs from its description. `text` describes the difference, for a log."""
+    """An object that differs from its description."""
 
     kind: Kind
     name: str
     repair: Repair
-    text: str = ""
+    text: str = ""  # describes the difference, for a log
 
 
 # By the type of a message: the kind of object that it writes, and the attribute with that object's name.

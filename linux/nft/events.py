@@ -18,7 +18,7 @@ _NFNLGRP_NFTABLES, _NEWGEN = 7, 15
 _TABLE_NAME = 1
 _BUFFER_BYTES = 1 << 20
 _NLMSG_TYPE_OFFSET, _NLMSG_PID_OFFSET = 4, 12
-# After the headers of message, netfilter and attribute.
+# The name follows the headers of message, netfilter and attribute.
 _TABLE_NAME_OFFSET = 24
 _ATTRIBUTE_HEADER_BYTES = 4
 _LOAD_WORD, _AND, _JUMP_IF_EQUAL, _RETURN = 0x20, 0x54, 0x15, 0x06
@@ -26,7 +26,10 @@ _DROP, _ACCEPT = (_RETURN, 0, 0, 0), (_RETURN, 0, 0, 0xFFFFFFFF)
 
 
 def _swap_port(port: int) -> int:
-    """A filter loads words in network byte order, while a message's header is in host byte order."""
+    """Convert a port ID for a socket filter.
+
+    A filter loads words in network byte order, while a message's header is in host byte order.
+    """
     return int.from_bytes(port.to_bytes(4, sys.byteorder), "big")
 
 

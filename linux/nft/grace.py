@@ -9,7 +9,7 @@ import ctypes
 import os
 import time
 
-# Stands in for an RCU grace period on kernels without membarrier(2): far longer than a packet takes.
+# This time stands in for an RCU grace period on kernels without membarrier(2): far longer than a packet takes.
 _FALLBACK_GRACE_PERIOD_S = 0.05
 _SYS_MEMBARRIER = {"x86_64": 324, "aarch64": 283}
 _MEMBARRIER_CMD_GLOBAL = 1

@@ -23,13 +23,13 @@ ParsedExpression = tuple[str, Attributes]
 
 
 class RuleSummary(NamedTuple):
-    """A summary of a rule. `expressions` are their names in order; the two counts are from its first counter."""
+    """A summary of a rule."""
 
     chain: str
     handle: int
-    expressions: tuple[str, ...]
+    expressions: tuple[str, ...]  # their names, in order
     comment: str
-    packets: int
+    packets: int  # both counts are from the rule's first counter
     byte_count: int
 
 
@@ -53,29 +53,29 @@ class TableRecord(NamedTuple):
 
 
 class TableState(NamedTuple):
-    """`object_count` includes chains, sets, flowtables and stateful objects such as counters."""
+    """The state of a table in the kernel."""
 
     is_dormant: bool
-    object_count: int
+    object_count: int  # includes chains, sets, flowtables and stateful objects such as counters
 
 
 class ChainRecord(NamedTuple):
-    """A chain of any family. `hook` has the attributes NFTA_HOOK_*, and is empty for a regular chain."""
+    """A chain of any family."""
 
     family: int
     table: str
     handle: int
     name: str
-    hook: Attributes
+    hook: Attributes  # the attributes NFTA_HOOK_*; empty for a regular chain
     drops: bool
     is_nat: bool
 
 
 class Element(NamedTuple):
-    """A set element with its encoded key. `interval_end`: the key is the first value after an interval."""
+    """A set element with its encoded key."""
 
     key: bytes
-    interval_end: bool
+    interval_end: bool  # the key is the first value after an interval
     comment: str = ""
 
 
@@ -152,7 +152,7 @@ def list_all_chains(session: NftSession, ignored: Mapping[str, str] | None = Non
 
 
 def list_chains(table: str, family: Family = Family.INET) -> tuple[str, ...]:
-    """The kernel sends the chains of all tables of the family, so prefer `find_chain`."""
+    """List a table's chains. The kernel sends those of all tables of the family, so prefer `find_chain`."""
     replies = dump(GETCHAIN, family, string(1, table), f"the chains of table {family.name.lower()} {table}")
     return tuple(decode_string(chain[3]) for chain in replies if decode_string(chain[1]) == table)
 

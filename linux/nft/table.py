@@ -22,14 +22,14 @@ from linux.nft.wire import NftError, NftMessage, NftSession
 
 
 class Table(NamedTuple):
-    """A table of nftables. If it `is_shared`, several owners each describe some of its objects, and ignore the rest.
+    """A table of nftables.
 
     Methods block, and raise NftError or OSError. Without a session, they act in the calling thread's namespace.
     """
 
     name: str
     family: Family = Family.INET
-    is_shared: bool = False
+    is_shared: bool = False  # several owners each describe some of its objects, and ignore the rest
 
     def __str__(self) -> str:
         return f"table {self.family.name.lower()} {self.name}"

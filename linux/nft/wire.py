@@ -38,13 +38,13 @@ class NftError(Exception):
 
 
 class NftMessage(NamedTuple):
-    """One request of a transaction. `description` names its object in error messages."""
+    """One request of a transaction."""
 
     kind: int
     family: int
     flags: int
     body: bytes
-    description: str
+    description: str  # names its object in error messages
 
 
 class NftSession:
@@ -55,7 +55,10 @@ class NftSession:
     """
 
     def __init__(self, *, unwatched: bool = False) -> None:
-        """The monitors of `linux.nft.events` ignore an `unwatched` session, whose changes must deny no traffic."""
+        """Open a session.
+
+        The monitors of `linux.nft.events` ignore an `unwatched` one, whose changes must deny no traffic.
+        """
         self._session = _open_unwatched_session() if unwatched else Session(codec.NETLINK_NETFILTER)
         for option in (NETLINK_CAP_ACK, NETLINK_EXT_ACK):
             # Without these options, only the error messages get worse.

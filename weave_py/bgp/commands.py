@@ -19,7 +19,7 @@ from weave_py.console.client import CliError, NoRouterError, SynopsisError, fetc
 
 _BGP_PORT = 179
 _MAX_AS = (1 << 32) - 2
-# RFC 6793 reserves it for speakers without four-octet AS numbers.
+# RFC 6793 reserves this number for speakers without four-byte AS numbers.
 _AS_TRANS = 23456
 
 _HEADER = """\
@@ -56,7 +56,7 @@ class BgpPeer(NamedTuple):
 
 
 def print_config(*, local_as: str = "", peers: Sequence[str] = (), table: str = "", router_id: str = "") -> int:
-    """`weave bgp-config`. Raises CliError."""
+    """Run `weave bgp-config`. Raises CliError."""
     for option, value in (("--as", local_as), ("--peer", peers)):
         if not value:
             raise SynopsisError(f"missing option {option}")

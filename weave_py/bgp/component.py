@@ -72,7 +72,7 @@ class RouteExport(Component):
             await asyncio.to_thread(exported_routes.check_table, self._table)
             self._wanted = self._exported = await asyncio.to_thread(exported_routes.list_prefixes, self._table)
         except HostError as error:
-            # They may be dropping packets already, through a rule that was added while no router ran.
+            # These routes may be dropping packets already, through a rule that was added while no router ran.
             with contextlib.suppress(HostError):
                 await asyncio.to_thread(exported_routes.remove_routes)
             raise StartError(str(error)) from error

@@ -39,7 +39,7 @@ STRICT_REVERSE_PATH = ProblemType(
 
 
 def find_export_problems(host: CheckedHost) -> Iterator[Finding]:
-    """The routes cannot be exported, or they attract packets that this host cannot deliver."""
+    """Report that the routes cannot be exported, or that they attract packets that this host cannot deliver."""
     export = host.sections.get("RouteExport")
     if export is None:
         return
@@ -50,7 +50,10 @@ def find_export_problems(host: CheckedHost) -> Iterator[Finding]:
 
 
 def find_strict_path_filters(host: CheckedHost) -> Iterator[Finding]:
-    """Without NAT, other hosts' containers arrive by the underlay, while the route back to them is the bridge."""
+    """Report strict reverse path filters.
+
+    Without NAT, other hosts' containers arrive by the underlay, while the route back to them is the bridge.
+    """
     networks = list(map(ip_network, host.sections.get("Exposure", {}).get("NoMasqueradeTo", ())))
     if not networks:
         return

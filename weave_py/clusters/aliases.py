@@ -12,9 +12,10 @@ from typing import NamedTuple
 from weave_py.clusters.fields import Network
 from weave_py.clusters.names import ClusterError, quote_value
 
-# Part of the reserved 240.0.0.0/4 (RFC 1112). Linux routes it, and no later member or VPN is likely to use it.
+# The alias space is part of the reserved 240.0.0.0/4 (RFC 1112). Linux routes it, and no later member or VPN is likely
+# to use it.
 ALIAS_SPACE = IPv4Network("248.0.0.0/6")
-# Of this, the alias space has only the prefixes that are derived from a cluster's key.
+# Of this range, the alias space has only the prefixes that are derived from a cluster's key.
 UNIQUE_LOCAL = IPv6Network("fd00::/8")
 # A larger alias is a mistake, such as a default route.
 _MIN_PREFIX_BITS = {4: 8, 6: 32}

@@ -32,7 +32,7 @@ _PARSERS: dict[object, Callable[[str], object]] = {
 
 
 def encode_document(fields: Mapping[str, object]) -> str:
-    """The same fields always give the same text."""
+    """Encode a document as JSON. The same fields always give the same text."""
     return json.dumps({"format": _FORMAT, **fields}, separators=(",", ":"))
 
 
@@ -48,7 +48,7 @@ def encode_value(value: Any) -> Any:
 
 
 def parse_document(source: str, text: str | bytes) -> dict[str, Any]:
-    """`source` names the document in errors. Raises ClusterError."""
+    """Parse a document, which `source` names in errors. Raises ClusterError."""
     try:
         document = json.loads(text)
     except (ValueError, RecursionError):

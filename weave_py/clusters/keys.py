@@ -17,7 +17,7 @@ class ClusterKey(PrivateKey):
 
 
 def compute_proof(secret: bytes, key: bytes) -> bytes:
-    """Shows to those who have the secret that the cluster with this key has it, too."""
+    """Return the proof, for those who have the secret, that the cluster with this key has it too."""
     return hashlib.blake2b(key, key=secret, digest_size=PROOF_BYTES, person=b"weave proof 1").digest()
 
 

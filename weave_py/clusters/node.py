@@ -97,13 +97,13 @@ class ClusterSetRoutes(Component):
         self._version: object = None
         poll = Poll(self._is_in_use, lambda: self._read_version() != self._version)
         self._reconciler = Reconciler(self.name, self._update_routes, log, interval=TIMING.rules_check, poll=poll)
-        # A loop of its own, so that no route waits for the API server.
+        # The publisher has a loop of its own, so that no route waits for the API server.
         self._publisher = Reconciler("refused-aliases", self._publish_refusals, log)
         self._watch = GatewayWatch(self._reconciler.wake, log)
         self._next_hops: frozenset[NextHop] = frozenset()
-        # Stays set until all steps of a gateway's move have succeeded, so that a retry completes them.
+        # This stays set until all steps of a gateway's move have succeeded, so that a retry completes them.
         self._is_moving = False
-        # By alias; None until the first judgement, which replaces the previous router's result.
+        # The refusals by alias; None until the first judgement, which replaces the previous router's result.
         self._refused: dict[Prefix, GatewayProblem] | None = None
         self._refusals = Notices(log, logging.ERROR, "[clusters] %s")
 
@@ -191,7 +191,7 @@ class ClusterSetRoutes(Component):
         return {"ClusterSet": section} if self._member.client and (section := self.build_section()) else {}
 
     def build_section(self) -> "ClusterSetReport | None":
-        """None in a cluster without a gateway."""
+        """Return the report's section; None in a cluster without a gateway."""
         if not self._is_in_use():
             return None
         status, problems = self._watch.status, list(map(_describe_problem, (self._refused or {}).values()))

@@ -89,7 +89,7 @@ GATEWAY_LEASE_FAILED = ProblemType(
 
 
 def find_cluster_set_problems(host: CheckedHost) -> Iterator[Finding]:
-    """No gateway is active, it reports a fault, or this node cannot route to it."""
+    """Report that no gateway is active, that it has a fault, or that this node cannot route to it."""
     if (report := host.sections.get("ClusterSet")) is None:
         return
     for problem in report["Problems"]:
@@ -107,7 +107,7 @@ def find_cluster_set_problems(host: CheckedHost) -> Iterator[Finding]:
 
 
 def find_name_problems(host: CheckedHost) -> Iterator[Finding]:
-    """The names of exported Services do not resolve."""
+    """Report that the names of exported Services do not resolve."""
     if (report := host.sections.get("ClusterSet")) and not report["Stale"] and (finding := probe_cluster_dns()):
         yield finding
 

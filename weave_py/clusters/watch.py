@@ -43,9 +43,10 @@ def trim_gateway_pod(pod: Object) -> GatewayPod | None:
 
 
 class GatewayWatch:
-    """Calls `on_change` after each change, once `is_synced`.
+    """Watches the gateways' pods and their ConfigMap.
 
-    `was_joined` starts the watch of the ConfigMap even without a pod, since all of them may be away.
+    It calls `on_change` after each change, once `is_synced`. `was_joined` starts the watch of the ConfigMap even
+    without a pod, since all of them may be away.
     """
 
     def __init__(

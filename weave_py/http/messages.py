@@ -52,10 +52,10 @@ class ClientClass(Enum):
 
 
 class ClientSource(NamedTuple):
-    """The unit to which limits apply. `name` is a user ID, an IPv4 address, or an IPv6 /64 network."""
+    """The unit to which limits apply."""
 
     origin: ClientClass
-    name: str = ""
+    name: str = ""  # a user ID, an IPv4 address, or an IPv6 /64 network
 
     @property
     def is_root(self) -> bool:
@@ -81,7 +81,7 @@ class Request:
     headers: Mapping[str, str]
     body: bytes = b""
     path_variables: Mapping[str, str] = field(default_factory=dict)
-    # The server sets it before it calls a handler.
+    # The server sets this before it calls a handler.
     client: Client = field(init=False, repr=False, compare=False)
 
     @property
@@ -153,18 +153,15 @@ def _parse_urlencoded(text: str, errors: str) -> list[tuple[str, str]]:
 
 
 class Response(NamedTuple):
-    """A response. Text is sent as UTF-8; `kind` is the media type.
+    """A response."""
 
-    `stream` is sent after the body, chunk by chunk, until it ends or the client closes the connection. `finished` is
-    called when the response has been sent or abandoned.
-    """
-
-    body: str | bytes = ""
+    body: str | bytes = ""  # text is sent as UTF-8
     status: int = 200
-    kind: str = _TEXT
+    kind: str = _TEXT  # the media type
     headers: Mapping[str, str] = _NO_HEADERS
+    # Sent after the body, chunk by chunk, until it ends or the client closes the connection.
     stream: AsyncGenerator[bytes, None] | None = None
-    finished: Callable[[], None] = lambda: None
+    finished: Callable[[], None] = lambda: None  # called when the response has been sent or abandoned
 
     def encode(self, *, version: str, keep: bool, bodiless: bool) -> bytes:
         """Encode the response. `keep` keeps the connection alive; `bodiless` is for a HEAD request."""
@@ -191,16 +188,12 @@ Handler = Callable[[Request], Awaitable[Response]]
 
 
 class HttpRoute(NamedTuple):
-    """The handler of a path, and its permissions.
-
-    `changes`: only clients that may change the router can call it. `root_only`: only root can, whatever `--http-users`
-    says. `endless`: the handler may block indefinitely.
-    """
+    """The handler of a path, and its permissions."""
 
     handler: Handler
-    changes: bool
-    root_only: bool
-    endless: bool
+    changes: bool  # only clients that may change the router can call it
+    root_only: bool  # only root can call it, regardless of `--http-users`
+    endless: bool  # the handler may block indefinitely
 
 
 class HttpRoutes:

@@ -20,11 +20,11 @@ _ABSOLUTE_TARGET = re.compile(r"https?://([^/?#@]+)([/?].*)?", re.IGNORECASE)
 
 
 class ParsedRequest(NamedTuple):
-    """A complete request. `version` is 1.0 or 1.1; `keep_alive`: the client may send another request."""
+    """A complete request."""
 
     request: Request
-    version: str
-    keep_alive: bool
+    version: str  # 1.0 or 1.1
+    keep_alive: bool  # the client may send another request
 
 
 class Continue:

@@ -49,7 +49,7 @@ class ConnectionLimiter(Generic[T]):
         self._max_bytes = max_bytes
         self._sources: dict[T, ClientSource] = {}
         self._counts: Counter[ClientSource] = Counter()
-        # In the order in which they became idle.
+        # The idle connections, in the order in which they became idle.
         self._idle: dict[T, None] = {}
         self._buffered: dict[T, int] = {}
         self._total_buffered = 0

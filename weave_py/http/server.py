@@ -18,9 +18,9 @@ from weave_py.http.messages import ClientClass, ClientSource, HttpError, Request
 from weave_py.http.parser import Continue, ParsedRequest, RequestParser
 from weave_py.http.request_policy import RequestPolicy
 
-# For the client to read a response, or for a throttled request to get its turn.
+# The time for the client to read a response, or for a throttled request to get its turn.
 _WRITE_S = 300.0
-# For requests in progress to finish when the server stops.
+# The time for requests in progress to finish when the server stops.
 _SHUTDOWN_S = 1.0
 _MAX_HEAD_BYTES = 16 << 10
 _MAX_BODY_BYTES = 256 << 10
@@ -29,13 +29,13 @@ _MAX_UNPARSED_BYTES, _MAX_DISCARDED_BYTES = 16 << 10, 8 << 20
 
 
 class Timing(NamedTuple):
-    """All times are in seconds."""
+    """The server's timeouts, in seconds."""
 
     # A connection that sends no request holds a descriptor for nothing (a Slowloris attack).
     first_request: float = 10.0
     # The idle timeout between two requests. It outlasts the usual scrape intervals of Prometheus.
     keep_alive: float = 75.0
-    # For a refused client to read the error and close (lingering close).
+    # The time for a refused client to read the error and close (lingering close).
     linger: float = 5.0
     # Between two checks of whether a half-closed connection has been closed completely.
     half_close: Backoff = Backoff(0.01, 1.0)

@@ -7,7 +7,7 @@
 FROM_CLUSTER = "cluster"
 # What an unset IPALLOC_RANGE stands for: the range on which the routers have agreed.
 FROM_MESH = "mesh"
-# The range of Weave Net and of releases up to 0.2.0 without IPALLOC_RANGE.
+# The range of an existing mesh that has recorded none, such as Weave Net's without IPALLOC_RANGE.
 DEFAULT_RANGE = "10.32.0.0/12"
 # The values of EXPECT_NPC that turn network policy off.
 NPC_OFF_VALUES = ("0", "false")

@@ -19,17 +19,14 @@ SERVICE_ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 
 @dataclass(frozen=True, slots=True)
 class ApiConfig:
-    """One API server. `token` is used if there is no `token_file`; without either, requests are anonymous.
-
-    `ca_file` is a CA bundle in PEM format; None selects the system's. With `proxy_socket`, all requests go to that unix
-    socket, in plain HTTP.
-    """
+    """The address of an API server, and our credentials."""
 
     url: str
+    # Used if there is no `token_file`. Without either, requests are anonymous.
     token: str = ""
     token_file: Path | None = None
-    ca_file: Path | None = None
-    proxy_socket: str = ""
+    ca_file: Path | None = None  # a CA bundle in PEM format; None selects the system's
+    proxy_socket: str = ""  # if set, all requests go to this unix socket, in plain HTTP
 
 
 def in_cluster_config(environ: Mapping[str, str] = os.environ, directory: Path = SERVICE_ACCOUNT) -> ApiConfig:

@@ -6,7 +6,7 @@ class KubeError(Exception):
 
     # The HTTP status; 0 unless the server has rejected the request.
     status = 0
-    # Names a cause that has a remedy of its own.
+    # This names a cause that has a remedy of its own.
     code = ""
 
 

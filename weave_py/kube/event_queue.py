@@ -25,10 +25,10 @@ WRITE_BURST, _WRITES_PER_S = 25, 0.5
 
 
 class Subject(NamedTuple):
-    """The object that an Event is about. `namespace` is empty for a Node."""
+    """The object that an Event is about."""
 
     kind: str
-    namespace: str
+    namespace: str  # empty for a Node
     name: str
     uid: str
     api_version: str = "v1"
@@ -36,16 +36,16 @@ class Subject(NamedTuple):
 
 @dataclass(slots=True)
 class Series:
-    """The occurrences of one Event. `first_at` and `last_at` are Unix times; `name` is empty until it is created."""
+    """The occurrences of one Event."""
 
     subject: Subject
     reason: str
     message: str
     warning: bool
-    first_at: float
+    first_at: float  # this and `last_at` are Unix times
     last_at: float
     count: int = 0
-    name: str = ""
+    name: str = ""  # empty until the Event is created
     written_count: int = 0
     # The monotonic time before which it is not written again.
     held_until: float = 0.0

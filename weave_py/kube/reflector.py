@@ -100,18 +100,18 @@ class _Listing:
 
 
 class Reflector:
-    """Mirrors one resource. `objects` is the read-only cache of trimmed objects, by namespace and name.
-
-    `error` is None while the reflector is healthy. `failures` counts consecutive failures, `lists` the completed
-    lists, and `watches` the opened watches.
-    """
+    """Mirrors one resource."""
 
     def __init__(self, trim: Trim, rng: Random) -> None:
+        # The read-only cache of trimmed objects, by namespace and name.
         self.objects: dict[Key, Any] = {}
         self.synced = False
-        self.error: KubeError | None = None
+        self.error: KubeError | None = None  # None while the reflector is healthy
+        # The number of consecutive failures.
         self.failures = 0
+        # The number of completed lists.
         self.lists = 0
+        # The number of opened watches.
         self.watches = 0
         self.trim = trim
         self._rng = rng

@@ -9,7 +9,7 @@ from urllib.parse import quote
 Object = dict[str, Any]
 # This annotation of a Node lists its addresses on the pods' bridge, which its status lacks.
 BRIDGE_ADDRESSES = "weave.works/bridge-addresses"
-# This one lists the addresses of its pods, which their status shows only later.
+# This annotation lists the addresses of its pods, which their status shows only later.
 POD_ADDRESSES = "weave.works/pod-addresses"
 # The annotation of a Node with the aliases of joined clusters that it does not route, separated by spaces.
 REFUSED_ALIASES = "weave.works/refused-aliases"
@@ -17,11 +17,11 @@ REFUSED_ALIASES = "weave.works/refused-aliases"
 
 @dataclass(frozen=True, slots=True)
 class Resource:
-    """An API resource. `group` is empty for the core group, and `plural` is the name in paths."""
+    """An API resource."""
 
-    group: str
+    group: str  # empty for the core group
     version: str
-    plural: str
+    plural: str  # the name in paths
     namespaced: bool = True
 
     def path(self, namespace: str = "", name: str = "", subresource: str = "") -> str:

@@ -10,7 +10,7 @@ _MAX_RETRY_AFTER_S = 120.0
 
 
 class Timing(NamedTuple):
-    """All values are in seconds."""
+    """The timeouts and intervals of the Kubernetes client, in seconds."""
 
     # Retries of failed requests have jitter, so that the nodes do not all return to a restarted API server at once.
     retry: Backoff = Backoff(1.0, 30.0, jitter=(0.5, 1.0))

@@ -21,21 +21,17 @@ _ALL_FLAGS = 0xFFFFFFFF
 
 
 class LinkEvent(NamedTuple):
-    """A notification about an interface. `toggled` means that it was just set up or down.
-
-    A bridge sends its own notifications about its ports (`from_bridge`). Only those have `port_flags`, and in those
-    `removed` means that the port has left the bridge.
-    """
+    """A notification about an interface."""
 
     ifindex: int
     name: str
     mtu: int | None
     up: bool
-    toggled: bool
+    toggled: bool  # it was just set up or down
     created: bool
-    removed: bool
-    from_bridge: bool
-    port_flags: dict[str, bool]
+    removed: bool  # with `from_bridge`: the port has left the bridge
+    from_bridge: bool  # a bridge has sent this about its port
+    port_flags: dict[str, bool]  # only with `from_bridge`
 
 
 def watch_interfaces(*other_groups: int) -> Session:

@@ -26,29 +26,24 @@ _RTM_GETNSID, _NETNSA_NSID, _NETNSA_FD, _RTGENMSG_SIZE, _NO_NSID = 90, 1, 3, 4, 
 
 
 class Link(NamedTuple):
-    """A network interface. `up` is its administrative state, and `alias` a free text that the kernel stores with it.
-
-    `peer` is the index of a veth's other end, and `peer_nsid` the nsid of that end (None if it is in the same
-    namespace). Bytes of a name that are not UTF-8 are kept as surrogates, which `mesh.base.text.sanitise_text` can
-    show. `altnames` are further names of at most 127 bytes, each unique in the namespace. `external_port` is the UDP
-    port of a VXLAN device in external mode. `has_xdp`: it has an XDP program, in any mode.
-    """
+    """A network interface."""
 
     index: int  # type: ignore[assignment]  # a tuple's method, unused
+    # Bytes that are not UTF-8 are kept as surrogates, which `mesh.base.text.sanitise_text` can show.
     name: str
     kind: str
     mac: str
     mtu: int
     master: int | None
-    peer: int | None
-    peer_nsid: int | None
-    alias: str = ""
-    up: bool = True
+    peer: int | None  # the index of a veth's other end
+    peer_nsid: int | None  # the nsid of that end; None if it is in the same namespace
+    alias: str = ""  # a free text that the kernel stores with the interface
+    up: bool = True  # the administrative state
     answers_arp: bool = True
-    altnames: tuple[str, ...] = ()
+    altnames: tuple[str, ...] = ()  # further names of at most 127 bytes, each unique in the namespace
     is_ethernet: bool = True
-    external_port: int | None = None
-    has_xdp: bool = False
+    external_port: int | None = None  # the UDP port of a VXLAN device in external mode
+    has_xdp: bool = False  # it has an XDP program, in any mode
     is_promiscuous: bool = False
     vxlan_port: int | None = None
 

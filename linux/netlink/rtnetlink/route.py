@@ -27,7 +27,7 @@ _RTM_NEWROUTE, _RTM_DELROUTE, _RTM_GETROUTE, _RTM_GETRULE = 24, 25, 26, 34
 _RTMSG = struct.Struct("=BBBBBBBBI")
 _RTA_DST, _RTA_OIF, _RTA_GATEWAY, _RTA_PRIORITY, _RTA_METRICS, _RTA_MULTIPATH, _RTA_TABLE = 1, 4, 5, 6, 8, 9, 15
 _RTA_SRC, _RTA_PREFSRC, _RTA_MARK, _RTA_VIA, _RTA_ENCAP, _RTA_IP_PROTO, _RTA_DPORT = 2, 7, 16, 18, 22, 27, 29
-# Asks for the table's entry, instead of the route of one packet.
+# This flag asks for the table's entry, instead of the route of one packet.
 _RTM_F_FIB_MATCH = 0x2000
 _RTAX_MTU, _RTAX_ADVMSS = 2, 8
 _RTPROT_ANY, _RTPROT_BOOT, _RTPROT_STATIC, _RTN_UNICAST = 0, 3, 4, 1
@@ -50,26 +50,21 @@ class Route(NamedTuple):
 
 
 class RouteEntry(NamedTuple):
-    """A route as the kernel lists it, with its type (1 for unicast) and its output interface, if it has one.
+    """A route as the kernel lists it."""
 
-    A multipath route has no `index`; `first_hop_index` is then the interface of its first next hop.
-    """
-
-    kind: int
+    kind: int  # 1 for unicast
     route: Route
+    # The output interface, which a multipath route lacks.
     index: int | None  # type: ignore[assignment]  # a tuple's method, unused
-    first_hop_index: int | None
+    first_hop_index: int | None  # the interface of a multipath route's first next hop
 
 
 class ResolvedRoute(NamedTuple):
-    """Where the kernel sends a packet: its interface, and the packed addresses of gateway (empty on-link) and source.
-
-    `is_plain` is False for local delivery and for a route that adds a header (`encap` in ip-route(8)).
-    """
+    """Where the kernel sends a packet: its interface, and the packed gateway (empty on-link) and source."""
 
     ifindex: int
     gateway: bytes
-    is_plain: bool
+    is_plain: bool  # false for local delivery, and for a route that adds a header (`encap` in ip-route(8))
     source: bytes = b""
 
 

@@ -135,7 +135,10 @@ def load_cgroup(level: int) -> Expression:
 
 
 def load_cgroup_digest(level: int) -> Expression:
-    """nft would list a plain ID as a path, and refuse a saved ruleset as a whole once that cgroup is gone."""
+    """Load a hash of the socket's cgroup ID.
+
+    nft would list a plain ID as a path, and refuse a saved ruleset as a whole once that cgroup is gone.
+    """
     modulus_and_seed = (be32(4, 0xFFFFFFFF), be32(5, 1))
     registers = (be32(1, REGISTER), be32(2, REGISTER))
     return load_cgroup(level) + encode_expression("hash", *registers, be32(3, CGROUP_ID_BYTES), *modulus_and_seed)

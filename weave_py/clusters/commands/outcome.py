@@ -94,7 +94,7 @@ def judge_status(request: StepRequest, settings: ClusterSettings, status: Cluste
 
 
 def _judge_removal(name: str, status: ClusterSetStatus) -> Outcome:
-    """`name` is empty for a revocation."""
+    """Judge the outcome of a removal. `name` is empty for a revocation."""
     warnings = (
         f"{other.name} is unreachable. If it has missed this, it accepts {name or 'tokens'} until it connects again."
         for other in status.others

@@ -23,10 +23,10 @@ NOT_JOINED = "this cluster has joined no other: see 'invite' and 'join' in 'kube
 
 @dataclass(frozen=True, slots=True, repr=False)
 class StepRequest:
-    """A command. `operand` is the token of `join`, the ranges of `accept`, or the name of `remove`."""
+    """A command."""
 
     action: str
-    operand: str
+    operand: str  # the token of `join`, the ranges of `accept`, or the name of `remove`
     values: dict[str, list[str]]
     given: PluginInput
 

@@ -9,12 +9,12 @@ from weave_py.kube.client import KubeClient
 
 
 class OwnPod(NamedTuple):
-    """This replica. `ranges` are the cluster's pod networks, read from its own addresses; IPv4 comes first."""
+    """This replica's pod."""
 
     name: str
     node: str
     addresses: tuple[IPv4Address | IPv6Address, ...]
-    ranges: tuple[Network, ...]
+    ranges: tuple[Network, ...]  # the cluster's pod networks, read from the pod's addresses; IPv4 comes first
     mtu: int
 
 

@@ -37,7 +37,7 @@ async def create_secret(client: KubeClient) -> None:
 
 
 class Declaration:
-    """`problem` is why the values cannot be applied. The chart's schema has checked their types."""
+    """Applies the chart's values, whose types its schema has checked."""
 
     def __init__(self, context: ReplicaContext, values: Object) -> None:
         self._client, self._namespace, self._log, self._pod = context
@@ -46,7 +46,7 @@ class Declaration:
         self._options = {"--name": [self._name]} | {option: values.get(key) or [] for option, key in lists.items()}
         self._networks: list[Object] = []
         self._pending: Object = {}
-        self.problem: GatewayProblem | None = None
+        self.problem: GatewayProblem | None = None  # why the values cannot be applied
 
     async def follow_values(self, *, until_stored: bool = False) -> None:
         """Write each change. Returns if the cluster needs a new identity, which a running mesh cannot take."""
@@ -88,7 +88,10 @@ class Declaration:
             await self._client.merge(SECRETS, OBJECT_NAME, patch, namespace=self._namespace)
 
     async def _align_ports(self) -> None:
-        """Client-side apply merges a Service's ports by number, so Helm 3 changes only the first, which is TCP."""
+        """Give the UDP port of the Service the numbers of its TCP port.
+
+        Client-side apply merges ports by number, so Helm 3 changes only the first, which is TCP.
+        """
         for service in await self._list_service(self._namespace, GATEWAY_NAME):
             tcp, *others = service["spec"]["ports"]
             udp = tcp | {"name": "mesh-udp", "protocol": "UDP"}

@@ -18,10 +18,10 @@ _UNANSWERED, _WAS_UNLINKED = "weave.works/unanswered-standby", "weave.works/yiel
 
 
 class LeaseTiming(NamedTuple):
-    """In seconds: the silence after which a standby takes over, and the least limit for one request."""
+    """The times of the election, in seconds."""
 
-    duration: int = 3
-    timeout: int = 2
+    duration: int = 3  # the silence after which a standby takes over
+    timeout: int = 2  # the least limit for one request
 
     @property
     def interval(self) -> float:
@@ -35,7 +35,7 @@ class LeaseTiming(NamedTuple):
 
     @property
     def longest_timeout(self) -> float:
-        """It is less than the patience, so one lost request causes no failover."""
+        """The longest limit for one request. It is less than the patience, so one lost request causes no failover."""
         return 2 * (self.duration + self.timeout)
 
     def choose_timeout(self, latency: float) -> float:
@@ -44,7 +44,7 @@ class LeaseTiming(NamedTuple):
 
 
 class Signal(Enum):
-    """The standby's question, and the holder's answers: the API server responds to it, or does not."""
+    """The standby's query, and the holder's replies: the API server responds to it, or does not."""
 
     QUESTION = b"question"
     HEALTHY = b"healthy"
@@ -59,7 +59,7 @@ class Holder(NamedTuple):
     resign_token: str
 
     def encode_signal(self, signal: Signal) -> bytes:
-        """Only readers of the Lease can make the datagram, and it reveals no other."""
+        """Encode a signal. Only readers of the Lease can make the datagram, and it reveals no other."""
         return hmac.digest(self.resign_token.encode(), signal.value, "sha256")
 
 
@@ -137,5 +137,5 @@ class Expiry:
         return max(0.0, limit - self._unrenewed)
 
     def on_failure(self) -> None:
-        """A request has failed, so the holder gets a full duration again."""
+        """Note a failed request, after which the holder gets a full duration again."""
         self._observed = None

@@ -125,7 +125,7 @@ class LeaderLease(Component):
         self._log.info("This gateway is now active%s", predecessor)
 
     async def _watch_holder(self, changed: asyncio.Event) -> None:
-        """A released Lease is noticed at once this way."""
+        """Watch the Lease, so that its release is noticed at once."""
         lease = Informer(LEASES, read_holder, namespace=self._namespace, name=GATEWAY_NAME, log=self._log)
         await lease.run(self._client, lambda change: changed.set())
 

@@ -81,7 +81,10 @@ class PodNetwork(Component):
             raise HostError(f"unable to write the packet rules: {error}") from error
 
     def _write_routes(self, members: Sequence[tuple[PeerName, Network]]) -> None:
-        """Each alias is routed through its own first address, a permanent neighbour, so the mesh needs no ARP or ND."""
+        """Write the routes to the aliases.
+
+        Each alias is routed through its own first address, a permanent neighbour, so the mesh needs no ARP or ND.
+        """
         with as_host_error("unable to route the other clusters' aliases"), Rtnetlink() as host:
             index, routes = socket.if_nametoindex(TAP_NAME), []
             for peer, alias in members:

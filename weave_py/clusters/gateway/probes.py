@@ -60,7 +60,10 @@ def choose_targets(pod: OwnPod, standby: str, is_apart: bool, witnesses: Mapping
 
 
 class PathProbes(Component, Gossiper):
-    """`find_standby` comes from `LeaderLease`, and `list_system_pods` from `ServicesController`."""
+    """Probes whether pods' packets pass to each member and back.
+
+    `find_standby` comes from `LeaderLease`, and `list_system_pods` from `ServicesController`.
+    """
 
     def __init__(self, port: SignalPort, pod: OwnPod, find_standby: Callable[[], tuple[str, bool]]) -> None:
         self._port, self._pod, self._find_standby = port, pod, find_standby

@@ -88,7 +88,10 @@ class StatusListener(Component):
         return Response("alive\n")
 
     async def _show_readiness(self, request: Request) -> Response:
-        """The links to other clusters do not count: an unready replica would serve no names, and block updates."""
+        """Answer the readiness probe.
+
+        The links to other clusters do not count: an unready replica would serve no names, and block updates.
+        """
         failures = dict.fromkeys(failure for daemon in self._daemons for failure in daemon.list_failures())
         return Response("".join(f"{line}\n" for line in failures or ["ready"]), 503 if failures else 200)
 
@@ -145,7 +148,7 @@ class GatewayReplica:
         members.diagnosis.get_values_problem = lambda: self.declaration.problem if self.declaration else None
         publication = Publication(context, follows_image=self.declaration is None)
         daemon = Daemon(tunnel.service.router.open_channel, self._supervisor)
-        # They stop in reverse order, so the last gossip still finds the mesh.
+        # The components stop in reverse order, so the last gossip still finds the mesh.
         daemon.add(tunnel, publication, members, probes, services)
         self._daemons.append(daemon)
         return daemon

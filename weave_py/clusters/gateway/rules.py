@@ -125,7 +125,10 @@ def _match_errors(version: int) -> Iterator[nf.Expression]:
 
 
 def _check_sources(translations: Sequence[Translation]) -> Iterator[_Rule]:
-    """The router accepts a frame only from the peer whose name is its source MAC address."""
+    """Drop packets with a forged source.
+
+    The router accepts a frame only from the peer whose name is its source MAC address.
+    """
     yield nf.has_ipv4_options(), _drop_packet(DropReason.HEADER)
     for translation in translations:
         for peer, alias in translation.others.items():
@@ -154,7 +157,10 @@ def _translate_inbound_errors(translations: Sequence[Translation]) -> Iterator[_
 
 
 def _protect_listeners(pod: OwnPod) -> Iterator[_Rule]:
-    """Other clusters reach the standby like any pod, so the source address decides."""
+    """Keep other clusters from the gateway's listeners.
+
+    They reach the standby like any pod, so the source address decides.
+    """
     yield _TO_PROBE_PORT, nf.source_port(nf.TransportProtocol.UDP, SIGNAL_PORT), nf.accept()
     # A witness answers a probe with this error.
     yield from ((nf.icmp(version, *kind), nf.accept()) for version, kind in _ICMP_PORT_UNREACHABLE.items())
@@ -168,7 +174,10 @@ def _protect_listeners(pod: OwnPod) -> Iterator[_Rule]:
 
 
 def _filter_forwarded(translations: Sequence[Translation], mtu: int) -> Iterator[_Rule]:
-    """A packet never leaves by the interface on which it came, so none loops or leaves unencrypted."""
+    """Filter forwarded packets.
+
+    A packet never leaves by the interface on which it came, so none loops or leaves unencrypted.
+    """
     not_from_mesh, not_to_mesh = nf.in_interface(TAP_NAME, negate=True), nf.out_interface(TAP_NAME, negate=True)
     for translation in translations:
         inbound = (_FROM_MESH, not_to_mesh, nf.address_in(AddressField.DESTINATION, translation.pods))
@@ -185,7 +194,10 @@ def _filter_forwarded(translations: Sequence[Translation], mtu: int) -> Iterator
 
 
 def _filter_own_packets() -> Iterator[_Rule]:
-    """The gateway sends only probes and ICMP errors into the mesh: its links must not run through themselves."""
+    """Filter the gateway's own packets.
+
+    It sends only probes and ICMP errors into the mesh: its links must not run through themselves.
+    """
     yield _TO_PROBE_PORT, nf.accept()
     for version, redirect in _ICMP_REDIRECT.items():
         # The kernel sends a redirect before the forward hook drops the packet.

@@ -22,7 +22,10 @@ _OFFENDER = {4: slice(20, 24), 6: slice(24, 40)}
 
 
 class SignalPort(Component):
-    """The callbacks get the sender's address. `on_signal` gets only datagrams of this cluster."""
+    """The UDP port for the replicas' signals and the probes.
+
+    The callbacks get the sender's address. `on_signal` gets only datagrams of this cluster.
+    """
 
     def __init__(self, pod: OwnPod) -> None:
         self._pod = pod
@@ -49,7 +52,7 @@ class SignalPort(Component):
         self._cleanup.close()
 
     def send_datagram(self, address: str, payload: bytes) -> None:
-        """An address that is invalid or unreachable is like one that does not answer."""
+        """Send a datagram. An address that is invalid or unreachable is like one that does not answer."""
         with contextlib.suppress(OSError, ValueError, KeyError):
             self._sockets[ip_address(address).version].sendto(payload, (address, SIGNAL_PORT))
 

@@ -47,7 +47,7 @@ MESH_TIMING = Timing(
 
 
 class GatewayTunnel(Component):
-    """Creates the TAP device and the sockets. Raises StartError and HostError."""
+    """The gateway's router, with its TAP device and sockets. Raises StartError and HostError."""
 
     def __init__(self, cluster: ClusterSettings, pod: OwnPod, log: logging.Logger) -> None:
         config = MeshConfig(

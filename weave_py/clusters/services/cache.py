@@ -10,7 +10,10 @@ _Kind = TypeVar("_Kind", bound=CachedObject)
 
 
 class ObjectCache:
-    """An edit of labels can change an object's type and key, so objects are identified by resource and name."""
+    """The watched objects, by Service.
+
+    An edit of labels can change an object's type and key, so objects are identified by resource and name.
+    """
 
     def __init__(self) -> None:
         self._by_name: dict[tuple[str, str, str], CachedObject] = {}

@@ -45,7 +45,10 @@ _WITHDRAW_AFTER_S = 9.0
 
 
 class Catalog:
-    """The channel's `ReplicaStore`. `on_change` gets the Services whose sources changed, or None if any may have."""
+    """The exported Services of all clusters, as the channel's `ReplicaStore`.
+
+    `on_change` gets the Services whose sources changed, or None if any may have.
+    """
 
     def __init__(
         self,

@@ -28,7 +28,10 @@ def update_conditions(
 def plan_export_status(
     export: ExportObject, verdict: ExportVerdict, merged: MergedService | None, now: float
 ) -> list[Write]:
-    """`merged` is None for an exported Service only while this cluster is no member."""
+    """Plan the status of a ServiceExport.
+
+    `merged` is None for an exported Service only while this cluster is no member.
+    """
     if verdict.service is None:
         wanted = verdict.valid, verdict.ready, NO_CONFLICTS
     elif merged is None:

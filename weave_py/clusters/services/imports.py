@@ -46,7 +46,10 @@ def plan_removal(key: ServiceKey, cache: ObjectCache) -> list[Write]:
 
 
 class ImportPlan:
-    """`families` are the IP families of this cluster's pods. `refusal` is why the derived Service cannot be created."""
+    """The objects that import one Service.
+
+    `families` are the IP families of this cluster's pods.
+    """
 
     def __init__(
         self,
@@ -59,7 +62,7 @@ class ImportPlan:
     ) -> None:
         self._key = key
         self._merged = merged
-        self._refusal = refusal
+        self._refusal = refusal  # why the derived Service cannot be created
         self._room = room
         spec = merged.export.spec
         self._spec = spec._replace(families=tuple(family for family in spec.families if family in families))
@@ -71,7 +74,7 @@ class ImportPlan:
         self._slices = cache.get_all(ImportedSlice, key)
 
     def list_writes(self, version: str, now: float) -> list[Write]:
-        """Endpoints come first, since they are the most urgent. `version` is the served one of ServiceImports."""
+        """List the necessary writes; endpoints are the most urgent. `version` is the served one of ServiceImports."""
         service_writes = list(self._plan_derived_service())
         waits = self._needs_address and not self._refusal and any(write.verb != "patch" for write in service_writes)
         return [*self._plan_slices(version), *service_writes, *(() if waits else self._plan_service_import(now))]
@@ -97,10 +100,12 @@ class ImportPlan:
                 yield plan_delete(ENDPOINT_SLICES, held)
 
     def _build_slice_labels(self, source: Source) -> dict[str, str | None]:
-        """CoreDNS derives a PTR record from every ready endpoint in the cluster.
+        """Return the labels of an imported slice.
 
-        Without a Service's name that record is malformed, and the query gets no response. For a local pod it would be
-        a second one, which changes the canonical name of a StatefulSet's pod.
+        CoreDNS derives a PTR record from every ready endpoint in the cluster.
+
+        Without a Service's name that record is malformed, and the query gets no response. For a local pod it would be a
+        second one, which changes the canonical name of a StatefulSet's pod.
         """
         return {
             objects.IMPORTED: "true",
@@ -120,7 +125,10 @@ class ImportPlan:
         return {(part.family, port.name) for part in parts for port in part.ports}
 
     def _list_slices(self, source: Source, omitted: Collection[tuple[str, str]] = ()) -> Iterator[tuple[str, Slice]]:
-        """A source serves the import's ports whose protocol and number it has, each at its own target port."""
+        """Yield the slices of one source.
+
+        A source serves the import's ports whose protocol and number it has, each at its own target port.
+        """
         own_names = {(port.protocol, port.number): port.name for port in source.export.spec.ports}
         for identifier, part in (source.slices or {}).items():
             targets = {port.name: port.number for port in part.ports}
@@ -227,7 +235,7 @@ def _has_pairs(held: Mapping[str, object], wanted: Mapping[str, object]) -> bool
 
 
 def _find_family(address: object) -> str:
-    """Empty if this is no address."""
+    """Return an address's IP family; empty if this is no address."""
     try:
         return FAMILIES[ip_address(str(address)).version]
     except ValueError:

@@ -12,11 +12,11 @@ NO_CONFLICTS = Condition("Conflict", False, "NoConflicts", "No other export of t
 
 
 class _Property(NamedTuple):
-    """Something in which exports can differ. `read` returns None for an export to which it does not apply."""
+    """Something in which exports can differ."""
 
     reason: str
     words: str
-    read: Callable[[Export], object]
+    read: Callable[[Export], object]  # returns None for an export to which the property does not apply
 
 
 _PROPERTIES = (
@@ -41,7 +41,10 @@ class MergedService(NamedTuple):
 
 
 def merge_sources(sources: Iterable[Source]) -> MergedService | None:
-    """None without a source. Every cluster gets the same result, since names decide between equally old exports."""
+    """Merge a Service's exports; None without a source.
+
+    Every cluster gets the same result, since names decide between equally old exports.
+    """
     ordered = sorted(sources, key=lambda source: (source.export.created, source.cluster))
     if not ordered:
         return None

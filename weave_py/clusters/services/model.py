@@ -9,7 +9,7 @@ FAMILIES = {4: "IPv4", 6: "IPv6"}
 
 
 class ServiceKey(NamedTuple):
-    """Services with the same key are one Service in all clusters."""
+    """The namespace and name of a Service. Services with the same key are one Service in all clusters."""
 
     namespace: str
     name: str
@@ -28,20 +28,20 @@ class ExportedPort(NamedTuple):
 
 
 class ServiceSpec(NamedTuple):
-    """What clients see of a Service. `affinity_s` is the timeout of ClientIP affinity, or 0 without affinity."""
+    """What clients see of a Service."""
 
     headless: bool = False
     ports: tuple[ExportedPort, ...] = ()
     families: tuple[str, ...] = ("IPv4",)
-    affinity_s: int = 0
+    affinity_s: int = 0  # the timeout of ClientIP affinity, or 0 without affinity
     internal_policy: str = "Cluster"
     distribution: str = ""
 
 
 class Export(NamedTuple):
-    """A ServiceExport with its Service. `created` is the Unix time that decides conflicts."""
+    """A ServiceExport with its Service."""
 
-    created: int
+    created: int  # the Unix time that decides conflicts
     spec: ServiceSpec
     labels: Pairs = ()
     annotations: Pairs = ()
@@ -82,13 +82,11 @@ Changes = Mapping[ServiceKey, ServiceChange | None]
 
 
 class Source(NamedTuple):
-    """A cluster that exports a Service, with addresses as this cluster reaches them.
-
-    `slices` is None while the cluster's state is not known yet, so that its imported slices must stay as they are.
-    """
+    """A cluster that exports a Service, with addresses as this cluster reaches them."""
 
     cluster: str
     export: Export
+    # None while the cluster's state is not known yet, so that its imported slices must stay as they are.
     slices: Mapping[str, Slice] | None
     is_local: bool = False
 

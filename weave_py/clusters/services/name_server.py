@@ -33,14 +33,14 @@ _CLIENTS = ip_network("0.0.0.0/0"), ip_network("::/0")
 
 
 class NameServer(Component):
-    """`counts` are the transports' counters, such as `udp-queries`. `listening` has the bound addresses and ports."""
+    """The DNS server of the zone clusterset.local."""
 
     name = "clusterset-dns"
 
     def __init__(self, client: KubeClient, addresses: Iterable[object], port: int, log: logging.Logger) -> None:
         self._addresses = [(str(address), port) for address in addresses]
-        self.counts: Counter[str] = Counter()
-        self.listening: list[tuple[str, int]] = []
+        self.counts: Counter[str] = Counter()  # the transports' counters, such as `udp-queries`
+        self.listening: list[tuple[str, int]] = []  # the bound addresses and ports
         self._client = client
         self._cache = ObjectCache()
         self._imports = Informer(SERVICE_IMPORTS, objects.trim_import, optional=True, log=log)
@@ -50,7 +50,7 @@ class NameServer(Component):
         )
 
     def list_failures(self) -> Iterable[str]:
-        """Every response is SERVFAIL until both watches have delivered their first list."""
+        """List the faults. Every response is SERVFAIL until both watches have delivered their first list."""
         return () if self.zone.is_loaded else ("the imported Services have not been listed yet",)
 
     def metrics(self) -> Iterable[MetricFamily]:

@@ -27,7 +27,7 @@ from weave_py.kube.resource import Object
 IMPORTED = "weave.works/imported"
 # This annotation of a ServiceImport has each cluster's export, for a new gateway that lacks some clusters' tables.
 EXPORTS = "weave.works/exports"
-# This one has the bytes that this cluster's own export has reserved (`rooms`), for the next gateway.
+# This annotation has the bytes that this cluster's own export has reserved (`rooms`), for the next gateway.
 ROOM = "weave.works/export-room"
 # The endpoints of a slice with this label are serving but not ready, which hides them from CoreDNS.
 ONLY_SERVING = "weave.works/only-serving"
@@ -46,11 +46,11 @@ class Revision(NamedTuple):
 
 
 class LocalService(NamedTuple):
-    """A Service that is not ours. One of type ExternalName has no `spec`."""
+    """A Service that is not ours."""
 
     key: ServiceKey
     name: str
-    spec: ServiceSpec | None
+    spec: ServiceSpec | None  # None for the type ExternalName
 
 
 class LocalSlice(NamedTuple):
@@ -62,27 +62,27 @@ class LocalSlice(NamedTuple):
 
 
 class ExportObject(NamedTuple):
-    """A ServiceExport. Its `labels` and `annotations` are those to export, unchecked."""
+    """A ServiceExport."""
 
     key: ServiceKey
     name: str
     revision: Revision
     generation: int | None
     created: int
-    labels: Any
+    labels: Any  # these and the annotations are the ones to export, unchecked
     annotations: Any
     conditions: list[Object]
 
 
 class ImportObject(NamedTuple):
-    """A ServiceImport of ours. `exports` is empty if its annotation is missing or damaged."""
+    """A ServiceImport of ours."""
 
     key: ServiceKey
     name: str
     revision: Revision
     labels: Mapping[str, str]
     annotations: Mapping[str, str]
-    exports: Mapping[str, Export]
+    exports: Mapping[str, Export]  # empty if the annotation is missing or damaged
     spec: Object
     clusters: Any
     conditions: list[Object]

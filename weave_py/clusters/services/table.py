@@ -5,12 +5,12 @@ from weave_py.clusters.services.wire import MAX_STATE_BYTES, measure_export, mea
 
 
 class ExportTable:
-    """`size` is at least the length of the encoded Services, in bytes."""
+    """One cluster's exported Services."""
 
     def __init__(self) -> None:
         self.services: dict[ServiceKey, ExportedService] = {}
         self.endpoints = 0
-        self.size = 0
+        self.size = 0  # at least the length of the encoded Services, in bytes
         self.sizes: dict[ServiceKey, int] = {}
 
     @property

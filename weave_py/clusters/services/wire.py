@@ -64,7 +64,7 @@ class ExportsCodec:
         return _encode_json(document).encode()
 
     def decode(self, sender: PeerName, message: bytes) -> Message | None:
-        """None for a message of a later release. Raises ProtocolError."""
+        """Decode a message; None for one of a later release. Raises ProtocolError."""
         match _decode_json(message):
             case {"digest": [peer, value]}:
                 return VersionDigest(_parse_peer(peer), _check_number("digest", value, 0, 2**64 - 1))

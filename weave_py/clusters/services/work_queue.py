@@ -7,7 +7,10 @@ from weave_py.clusters.services.model import ServiceKey
 
 
 class WorkQueue:
-    """Urgent Services come first, so that a change of endpoints does not wait for a thousand new imports."""
+    """The Services that await a worker.
+
+    Urgent ones come first, so that a change of endpoints does not wait for a thousand new imports.
+    """
 
     def __init__(self) -> None:
         self._urgent: OrderedDict[ServiceKey, None] = OrderedDict()

@@ -45,12 +45,15 @@ class _Failure:
 
 
 class Writer:
-    """`versions` has the served version of each custom resource. `requests` counts writes by verb and result."""
+    """Sends the planned writes to the API server.
+
+    `versions` has the served version of each custom resource.
+    """
 
     def __init__(
         self, client: KubeClient, cache: ObjectCache, queue: WorkQueue, versions: Mapping[str, str], log: logging.Logger
     ) -> None:
-        self.requests: Counter[tuple[str, str]] = Counter()
+        self.requests: Counter[tuple[str, str]] = Counter()  # counts writes by verb and result
         self._client = client
         self._cache = cache
         self._queue = queue

@@ -8,18 +8,19 @@ from weave_py.kube.resource import Object, Resource
 
 
 class Write(NamedTuple):
-    """`uid` identifies the object to delete. A patch has it in its body, so neither can hit a successor of the name."""
+    """One request that changes an object."""
 
     verb: Literal["create", "patch", "delete"]
     resource: Resource
     name: str
     body: Object
+    # Identifies the object to delete. A patch has it in its body, so neither can hit a successor of the name.
     uid: str = ""
     subresource: str = ""
 
 
 def plan_create(resource: Resource, kind: str, key: ServiceKey, name: str, body: Object) -> Write:
-    """`body` may have None for absent fields, like a patch."""
+    """Plan the creation of an object. `body` may have None for absent fields, like a patch."""
     meta = body["metadata"] | {"namespace": key.namespace, "name": name}
     return Write("create", resource, name, _drop_nulls(body | {"kind": kind, "metadata": meta}))
 
