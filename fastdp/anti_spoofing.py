@@ -82,10 +82,7 @@ def derive_link_local(mac: bytes) -> IPv6Address:
 
 
 class PortFilter:
-    """The filter of a port, held open by its maps. Methods raise BpfError.
-
-    The filter of 0.1.0 has no map of prefixes until `restore` has replaced its program.
-    """
+    """The filter of a port, held open by its maps. Methods raise BpfError."""
 
     def __init__(self, maps: Mapping[str, BpfMap]) -> None:
         self._maps = maps
@@ -119,9 +116,7 @@ class PortFilter:
 
     def _write_origin(self, origin: SourceOrigin, desired: set[bytes], scope: set[bytes] | None) -> None:
         """Among the keys in `scope`, by default all, give exactly the `desired` ones this origin."""
-        prefixes = self._maps.get(_PREFIXES)
-        if prefixes is None:
-            return
+        prefixes = self._maps[_PREFIXES]
         current = {key: (prefixes.get(key) or b"\0")[0] for key in prefixes.list_keys()}
         for key in (current.keys() if scope is None else current.keys() & scope) | desired:
             origins = current.get(key, 0) & ~int(origin) | (origin if key in desired else 0)
@@ -132,13 +127,9 @@ class PortFilter:
 
     def select_permitted(self, sources: Iterable[bytes]) -> list[bytes]:
         """Filter packed MAC and IP addresses, keeping the ones from which the pod may send."""
-        state, prefixes = self.read(), self._maps.get(_PREFIXES)
+        state, prefixes = self.read(), self._maps[_PREFIXES]
         own = {state.mac, *(address.packed for address in state.addresses)}
-        return [
-            source
-            for source in sources
-            if state.any_source or source in own or (prefixes is not None and prefixes.get(_pack_prefix(source)))
-        ]
+        return [source for source in sources if state.any_source or source in own or prefixes.get(_pack_prefix(source))]
 
     def restore(self, index: int) -> bool:
         """Attach this release's program if the port has none, or an outdated one. Return whether it did.

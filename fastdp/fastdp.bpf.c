@@ -46,7 +46,7 @@ INLINE struct floods *get_floods(void)
     return map_lookup(&floods, &zero);
 }
 
-// In `input` of a cached decision. The programs of 0.3.0 share the cache during an upgrade, and would take a VNI for a device.
+// In `input` of a cached decision. The programs of 0.4.0 share the cache during an upgrade, and set it too.
 #define CACHES_VNI (1U << 31)
 
 // Returns whether the cached decision applies to this frame. A miss replaces the flow; `cache_store` makes it valid.

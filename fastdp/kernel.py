@@ -11,7 +11,6 @@ from collections import Counter
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from pathlib import Path
 
-from fastdp import compat
 from fastdp.errors import KernelError as KernelError
 from fastdp.errors import translate_errors
 from fastdp.maps import (
@@ -25,7 +24,6 @@ from fastdp.maps import (
     unpack_counts,
 )
 from fastdp.offload import Offload
-from fastdp.offload_filters import FILTER_NAME
 from fastdp.offload_state import OFFLOAD_MAPS
 from linux.bpf import tc
 from linux.bpf.elf import BpfObject, parse_object
@@ -129,9 +127,8 @@ class AttachedPrograms:
         return [index for index in tuple(self._devices.values()) if interface_exists(index)]
 
     def _attach_programs(self, device: int) -> None:
-        """Attach the programs as the second tc filter, and remove the first unless it belongs to `offload`."""
+        """Attach the programs as the second tc filter. The first belongs to `offload`."""
         tc.attach(device, self._programs, tc.SECOND_PRIORITY)
-        compat.remove_first_filters(device, keep=FILTER_NAME)
 
     def ensure_device(self, port: int) -> int:
         """Return the ifindex of a UDP port's VXLAN device, with the programs attached. Raises KernelError."""
@@ -222,7 +219,6 @@ class AttachedPrograms:
                 for device in self._devices.values():
                     self._attach_programs(device)
             tc.attach(index, {"ingress": self._bypass}, tc.SECOND_PRIORITY)
-            compat.remove_first_bypass(index)
             self._bypass_ports.add(index)
 
     def set_injection_check(self, *, enabled: bool) -> None:

@@ -25,10 +25,8 @@ MAX_LINKS = 512
 # The number of links on fastdp.
 MAX_HOPS = MAX_LINKS - 1
 NO_LINK = 0x3FFF
-# Enables the programs of offload.bpf.c that have the same number. 0.1.0 writes 0, which makes them inert.
+# Enables the programs of offload.bpf.c that have the same number.
 OFFLOAD_LAYOUT = 4
-# Enables the programs of weave_py 0.2.0, which accept the last directly routed packets after an upgrade.
-_OLDER_LAYOUT = 2
 # A flag in `upstream` of `struct peer`.
 _RETAINED = 0x8000
 KEY = struct.Struct("=I")
@@ -100,7 +98,7 @@ class ProgramConfig(NamedTuple):
     sleeve_ifindex: int
     control_ifindex: int
     vxlan_ifindex: int
-    older_layout: int = _OLDER_LAYOUT
+    unused: int = 0
     offload_layout: int = OFFLOAD_LAYOUT
 
     def pack(self) -> bytes:
@@ -121,10 +119,8 @@ class KernelRoute(NamedTuple):
     device: int = 0  # the ifindex of the external VXLAN device
     link: int = 0  # the index of the link's traffic counters
     per_peer: bool = False  # the next hop uses per-peer VXLAN, and accepts only frames that we captured for it
-    tx_ifindex: int = 0  # the programs of 0.3.0 and earlier send through this device unless it is 0
     is_neighbour: bool = False  # the peer is its own next hop
-    # The link to our parent in the peer's tree, for RPF; NO_LINK if it is not on fastdp. 0.1.0 left 0, which
-    # stands for `link`.
+    # The link to our parent in the peer's tree, for RPF; NO_LINK if it is not on fastdp. 0 stands for `link`.
     upstream: int = 0
     retained: bool = False  # the peer's router is away (`fastdp.retention`)
 
@@ -133,12 +129,12 @@ class KernelRoute(NamedTuple):
         flags = _NO_FRAGMENTS | (_NO_CHECKSUM if _is_v4(self.next_hop) else _IPV6)
         kinds = self.kind, self.per_peer, leaf, self.is_neighbour
         upstream = self.upstream | _RETAINED * self.retained
-        return _PEER.pack(self.next_hop, self.local, self.device, flags, self.tx_ifindex, *kinds, self.link, upstream)
+        return _PEER.pack(self.next_hop, self.local, self.device, flags, 0, *kinds, self.link, upstream)
 
     @classmethod
     def unpack(cls, value: bytes) -> "KernelRoute":
-        next_hop, local, device, _, tx_ifindex, kind, per_peer, _, is_neighbour, link, upstream = _PEER.unpack(value)
-        route = cls(KernelPathKind(kind), next_hop, local, device, link, bool(per_peer), tx_ifindex, bool(is_neighbour))
+        next_hop, local, device, _, _, kind, per_peer, _, is_neighbour, link, upstream = _PEER.unpack(value)
+        route = cls(KernelPathKind(kind), next_hop, local, device, link, bool(per_peer), bool(is_neighbour))
         return route._replace(upstream=upstream & NO_LINK, retained=bool(upstream & _RETAINED))
 
 
@@ -295,7 +291,7 @@ def adopt_trees(trees: KernelMap) -> dict[int, FloodTree]:
     for source, tree in adopted.items():
         if len(tree.hops) == TREE_HOPS and (rest := entries.pop(source | TREE_CONTINUATION, None)):
             adopted[source] = tree._replace(hops=tree.hops + rest.hops)
-    # 0.1.0 stored the trees of multicast groups under numbers that are no short ids.
+    # A router that was killed between two writes may have left a continuation without its tree.
     for number in entries:
         trees.delete(KEY.pack(number))
     return adopted

@@ -8,7 +8,6 @@ import contextlib
 import errno
 
 from fastdp.anti_spoofing import program_name
-from fastdp.compat import OLDER_HOST_IN, OLDER_LINK_IN
 from linux.bpf import tc, tcx
 from linux.bpf.syscall import get_program_info
 from linux.netlink.codec import NLM_F_EXCL
@@ -22,7 +21,7 @@ PRIORITIES = {"ingress": 0xFFF0, "egress": 3}
 PORT_IN, PORT_OUT, PLAIN_IN, SINK = "weave_port_in", "weave_port_out", "weave_plain_in", "weave_sink"
 LINK_IN, LINK_OUT = "weave_link_in", "weave_link_out"
 TAP_IN, TAP_OUT = "weave_tap_in", "weave_tap_out"
-_OWN_PROGRAMS = frozenset((PORT_IN, PORT_OUT, PLAIN_IN, SINK, LINK_IN, LINK_OUT, TAP_IN, TAP_OUT, OLDER_HOST_IN))
+_OWN_PROGRAMS = frozenset((PORT_IN, PORT_OUT, PLAIN_IN, SINK, LINK_IN, LINK_OUT, TAP_IN, TAP_OUT))
 
 
 def ensure_program(index: int, direction: str, program: int) -> bool:
@@ -120,4 +119,4 @@ def list_underlays() -> list[int]:
 
 
 def _runs_underlay_program(index: int) -> bool:
-    return any(program_name(program_id) in (LINK_IN, OLDER_LINK_IN) for program_id in list_ingress_programs(index))
+    return any(program_name(program_id) == LINK_IN for program_id in list_ingress_programs(index))

@@ -4,7 +4,6 @@ The maps are created at their first use, and outlive the router. The next router
 VXLAN device.
 """
 
-import contextlib
 import math
 import os
 import re
@@ -15,7 +14,7 @@ from functools import cache
 from itertools import islice
 from pathlib import Path
 
-from fastdp import compat, offload_maps
+from fastdp import offload_maps
 from fastdp.errors import KernelError, translate_errors
 from fastdp.maps import KEY
 from fastdp.offload_maps import (
@@ -35,10 +34,10 @@ from linux.bpf.loader import fits_map, load_object
 from linux.bpf.syscall import BpfMap, run_program
 
 # Inherited maps are adopted only if all of these fit.
-_ESSENTIAL_MAPS = (
+OFFLOAD_MAPS = (
     "settings", "links", "sightings", "senders", "bindings", "flows", "connections", "direct_tcp", "offload_cpus",
+    "tunnels", "bulk_flows", "terms", "revocations",
 )  # fmt: skip
-OFFLOAD_MAPS = (*_ESSENTIAL_MAPS, *compat.NEWER_MAPS)
 # For how many seconds after `renew` the programs encapsulate, return probes, and accept packets from the underlay.
 # Peers stop routing directly once their probes fail, so accepting ends last.
 _ENCAPSULATE_S, _REFLECT_S, _ACCEPT_S = 3, 10, 15
@@ -58,7 +57,7 @@ def read_object() -> BpfObject:
 
 def _fit_programs(maps: Mapping[str, BpfMap]) -> bool:
     """Return whether the programs of this release can take these maps over."""
-    return all(name in maps and fits_map(read_object().maps[name], maps[name]) for name in _ESSENTIAL_MAPS)
+    return all(name in maps and fits_map(read_object().maps[name], maps[name]) for name in OFFLOAD_MAPS)
 
 
 def end_caching(maps: Mapping[str, BpfMap]) -> None:
@@ -100,8 +99,6 @@ class OffloadState:
         self._shared = shared
         self._maps: dict[str, BpfMap] = {}
         self._links: dict[int, bytes] = {}
-        # The map `links` of the programs of 0.2.0, which accept direct packets until they are replaced.
-        self._older_links: BpfMap | None = None
         # For each key of the map `senders`, the short ids of the links that have it.
         self._senders: dict[bytes, set[int]] = {}
         # The rest of the current pass through the map `connections`.
@@ -117,7 +114,10 @@ class OffloadState:
         """Take over the maps. This router may have a password, so the inherited links only accept packets."""
         if not _fit_programs(inherited):
             end_caching(inherited)
-            self._older_links = compat.retire_offload_maps(inherited)
+            if "links" in inherited:
+                clear_link_map(inherited["links"])
+            for bpf_map in inherited.values():
+                bpf_map.close()
             return
         self._complete_maps(inherited)
         self._links = self._maps["links"].read_nonzero()
@@ -131,17 +131,10 @@ class OffloadState:
         maps = load_object(read_object(), existing={**self._shared, **inherited}, only=()).maps
         self._maps = {name: maps[name] for name in OFFLOAD_MAPS}
 
-    @property
-    def has_older_links(self) -> bool:
-        return self._older_links is not None
+    has_older_links = False
 
     def clear_older_links(self) -> None:
-        """Stop the programs of 0.2.0 from accepting direct packets."""
-        with self._map_lock, translate_errors():
-            if (links := self._older_links) is not None:
-                self._older_links = None
-                with contextlib.closing(links):
-                    clear_link_map(links)
+        """Nothing is left to clear. This goes with its callers in `underlay`."""
 
     def _get_map(self, name: str) -> BpfMap:
         """Return a map, creating all at the first call. The caller holds the map lock while it uses the result."""
@@ -158,9 +151,7 @@ class OffloadState:
         with self._blocking_lock, self._map_lock:
             for bpf_map in self._maps.values():
                 os.close(bpf_map.descriptor)
-            if self._older_links is not None:
-                self._older_links.close()
-            self._maps, self._older_links, self._closed = {}, None, True
+            self._maps, self._closed = {}, True
 
     # --- settings ---
 
@@ -284,7 +275,6 @@ class OffloadState:
         self._write_link(short_id, NO_KERNEL_LINK)
 
     def clear_links(self) -> None:
-        self.clear_older_links()
         for short_id in self.list_links():
             self.delete_link(short_id)
 

@@ -94,7 +94,7 @@ class KernelProbes:
             self._send_probe(short_id, route, mtu)
 
     def _count_traffic(self, retained: dict[int, KernelRoute]) -> None:
-        """Count frames from a neighbour as an answer: kernels of 0.1.0, or without eBPF, give no other."""
+        """Count frames from a neighbour as an answer: a kernel without eBPF gives no other."""
         previous = self._frames_in
         neighbours = {short_id: route for short_id, route in retained.items() if route.is_neighbour}
         counters = self._kernel.read_totals() if neighbours else b""

@@ -7,7 +7,7 @@ Source: docs/protocol/vxlan.md; docs/protocol/topology.md, "Routes".
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 
-from fastdp import compat, maps
+from fastdp import maps
 from fastdp.maps import (
     KEY,
     NO_LINK,
@@ -93,9 +93,6 @@ class KernelTable:
             if route.kind is KernelPathKind.FAST and not may_inherit(route.next_hop):
                 self._delete_route(short_id)
         self._trees = adopt_trees(self._maps["trees"])
-        # Sleeve accepts only neighbours before routes are known.
-        for short_id in compat.find_unmarked_neighbours(self._routes):
-            self._write_route(short_id, self._routes[short_id]._replace(is_neighbour=True))
         for key in self._maps["remotes"].list_keys():
             if (entry := self._maps["remotes"].get(key)) is not None:
                 self.add_unlearned(key[:6], maps.unpack_address(entry)[1])
@@ -103,8 +100,6 @@ class KernelTable:
             if route.kind is KernelPathKind.FAST:
                 trees = _find_trees_with(short_id, self._trees)
                 self.retention.entries[short_id] = RetainedEntry(None, trees, route.is_neighbour)
-            if route.tx_ifindex:
-                self._write_route(short_id, route._replace(tx_ifindex=0))
         for address in self._maps["sources"].list_keys():
             if may_inherit(address):
                 self._link_counts[address] = 0

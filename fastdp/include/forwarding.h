@@ -15,7 +15,7 @@
 #define FLOOD_TTL 128             // the first TTL of flooded unicast; any TTL in (ORIGIN_TTL, FLOOD_TTL] marks it
 #define ROUTER_AWAY (3 * SECOND / 2)  // the daemon refreshes `alive` once a second, and is away after this time
 #define RETAINED 0x8000           // a flag in `upstream`: the peer's router is away
-#define LINK_MASK 0x3fff          // the link in `upstream`; 0.2.0 has one more flag
+#define LINK_MASK 0x3fff          // the link in `upstream`
 #define ETHERNET 14
 #define SHORT_MASK 0xfff
 #define GROUP 1                   // the multicast (I/G) bit of a MAC address, as `mac_to_u64` returns it
@@ -39,15 +39,14 @@ enum count {
 };
 
 // Our short id, that of the previous incarnation, and the indexes of sleeve's TAP, the control TAP and the VXLAN device.
-// `offload_layout` enables the programs of offload.bpf.c that have this number. Releases up to 0.2.0 write 0.
-// Their own programs read `older_layout`.
-struct config { __u32 ourself, previous, sleeve_ifindex, control_ifindex, vxlan_ifindex, older_layout, offload_layout, spare; };
+// `offload_layout` enables the programs of offload.bpf.c that have this number.
+struct config { __u32 ourself, previous, sleeve_ifindex, control_ifindex, vxlan_ifindex, unused, offload_layout, spare; };
 // An underlay address as in bpf_tunnel_key: IPv6, or IPv4 as a number followed by zeros.
 struct host { __u32 word[4]; };
 // The route to a peer; `Route` in fastdp/maps.py describes the fields. `flags` are those of bpf_skb_set_tunnel_key.
 struct peer {
     struct host next_hop, local;
-    __u32 device, flags, tx_ifindex;
+    __u32 device, flags, unused;
     __u8 kind, per_peer, leaf, is_neighbour;
     __u16 link, upstream;
 };

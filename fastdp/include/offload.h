@@ -3,12 +3,12 @@
 #include "packet.h"
 
 // Programs with another number are inert. Those with the same one share the maps during an upgrade, so raise it, here and in
-// fastdp/maps.py, if they would misread a map or a tag. Members named `older` are used only by the programs of 0.3.0.
+// fastdp/maps.py, if they would misread a map or a tag. Members named `unused` keep the layout of 0.4.0.
 #define OFFLOAD_LAYOUT 4
 #define NEXT TC_ACT_UNSPEC
 #define THIS_HOST 0                     // as the `host` of a binding
 #define NAME_FLAG (1ULL << 48)          // sets a peer's name apart from THIS_HOST
-#define VIA_SLEEVE 0x1000               // in an action's peers. No short id has it, so the programs of 0.2.0 miss
+#define VIA_SLEEVE 0x1000               // in an action's peers. No short id has it
 #define HASH_FACTOR 0x9e3779b97f4a7c15  // 2^64 divided by the golden ratio
 
 // Tags in `tc_index`, which packet rules cannot change. forwarding.h has those of the copies that renew leases.
@@ -54,7 +54,7 @@ struct link {
 };
 // What the programs have seen of a link: how its last heartbeat left and when, and when they last reflected a probe and by
 // which way.
-struct sighting { struct exit exit; __u64 sent, reflected; struct exit probed; __u64 older[5]; };
+struct sighting { struct exit exit; __u64 sent, reflected; struct exit probed; __u64 unused[5]; };
 // Until `expires`, the host's input path is taken to admit a link's packets. No copy asks it again before `next_copy`.
 struct admission { __u64 expires, next_copy; };
 // The leases of a link's outer header; see vxlan.h. Until `expires`, packets to the address `remote` leave by `exit`, which
@@ -102,7 +102,7 @@ struct tcp_side {
 // `renewing` is set once the copy has been sent. `is_reply`: the other direction came first. `reverse` is its hash, and
 // `used` the time of the last packet on the full path, which `header` summarizes. Only UDP has `stream_at`, and only
 // TCP under conntrack has `tcp`. Until `queued_until`, that packet may still wait behind the veth of its container.
-// No revocation up to the number `checked` concerns the flow. The programs of 0.3.0 take that for a time long past.
+// No revocation up to the number `checked` concerns the flow.
 struct flow {
     __u64 expires;
     __u32 generation, sum_difference;
@@ -112,7 +112,7 @@ struct flow {
     __u32 stream_at;
     struct action action;
     __u64 checked;
-    __u8 older[23], is_long;
+    __u8 unused[23], is_long;
     __u64 reverse, used;
     struct tcp_side tcp;
     __u64 queued_until;

@@ -24,8 +24,6 @@ _CTA_TUPLE_ORIG, _CTA_TUPLE_REPLY, _CTA_ID, _CTA_TUPLE_MASTER, _CTA_ZONE = 1, 2,
 _CTA_MARK, _CTA_MARK_MASK = 8, 21
 _CTA_TUPLE_IP, _CTA_TUPLE_PROTO = 1, 2
 _CTA_PROTOINFO, _CTA_PROTOINFO_TCP, _CTA_TCP_FLAGS = 4, 1, (4, 5)
-# IP_CT_TCP_FLAG_DATA_UNACKNOWLEDGED and IP_CT_TCP_FLAG_MAXACK_SET.
-_ACKNOWLEDGEMENT_FLAGS = 0x10 | 0x20
 _CTA_STATUS, _CTA_TIMEOUT, _CTA_TCP_STATE = 3, 7, 1
 _TCP_STATES = dict(
     enumerate(("SYN_SENT", "SYN_RECV", "ESTABLISHED", "FIN_WAIT", "CLOSE_WAIT", "LAST_ACK", "TIME_WAIT", "CLOSE"), 1)
@@ -141,16 +139,10 @@ class Conntrack(Session):
         selector = _encode_selector(message[0], codec.parse_attributes(message, codec.NFGENMSG_SIZE))
         return self.try_execute(_CT_DELETE, selector, tolerate=errno.ENOENT)
 
-    def forget_acknowledgements(self, entry: ConntrackEntry) -> None:
-        """Make a TCP entry accept any reset, until it sees an acknowledgement in its window."""
-        self._set_tcp_flags(entry, 0, _ACKNOWLEDGEMENT_FLAGS)
-
     def make_liberal(self, entry: ConntrackEntry) -> None:
         """Make a TCP entry accept segments outside its windows, as one that was picked up in mid-stream does."""
-        self._set_tcp_flags(entry, _BE_LIBERAL, _BE_LIBERAL)
-
-    def _set_tcp_flags(self, entry: ConntrackEntry, values: int, mask: int) -> None:
-        flags = (codec.attribute(kind, bytes((values, mask))) for kind in _CTA_TCP_FLAGS)
+        # The attribute has the values of the flags, and their mask.
+        flags = (codec.attribute(kind, bytes((_BE_LIBERAL, _BE_LIBERAL))) for kind in _CTA_TCP_FLAGS)
         change = codec.nested(_CTA_PROTOINFO, codec.nested(_CTA_PROTOINFO_TCP, *flags))
         self.try_execute(_CT_NEW, entry.selector + change, tolerate=errno.ENOENT)
 

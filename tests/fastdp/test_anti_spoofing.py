@@ -242,7 +242,7 @@ def test_ordinary_fragments_and_extension_headers_pass(site: Site) -> None:
     assert site.dropped() == {}
 
 
-def test_filter_of_an_earlier_release_is_replaced_with_its_counters(site: Site) -> None:
+def test_outdated_filter_is_replaced_with_its_counters(site: Site) -> None:
     previous = load_object(parse_object(PREVIOUS_OBJECT.read_bytes()))
     within(site.host, lambda: guard.attach_filter(site.port, site.mac, [OWN], previous)).close()
     hidden = ipv6(
@@ -281,14 +281,6 @@ def test_one_unused_mac_is_adopted_while_the_pod_starts(
 
     assert within(site.host, lambda: [update(FOREIGN_MAC), update(second)]) == [adopted, False]
     assert site.passes(ipv4(FOREIGN_MAC, OWN), ipv4(second, OWN)) == [adopted, False]
-
-
-def test_mac_that_an_earlier_release_blocked_is_reconsidered(site: Site) -> None:
-    previous = load_object(parse_object(PREVIOUS_OBJECT.read_bytes()))
-    held = within(site.host, lambda: guard.attach_filter(site.port, FOREIGN_MAC, [OWN], previous))
-    cover(site)
-    assert held.read().started
-    held.close()
 
 
 def test_further_sources_pass_until_their_last_origin_withdraws_them(site: Site) -> None:
@@ -354,13 +346,11 @@ def test_new_pod_gets_the_preloaded_filter(site: Site) -> None:
     assert site.guards._spare is None, "each pod has a guard of its own"
 
 
-@pytest.mark.parametrize("place", [tc.FIRST_PRIORITY, tc.SECOND_PRIORITY], ids=["as earlier releases did", "now"])
-def test_port_that_bypasses_the_bridge_is_filtered(site: Site, place: int) -> None:
+def test_port_that_bypasses_the_bridge_is_filtered(site: Site) -> None:
     """The program that bypasses the bridge comes second, whichever was there first."""
     program = load_programs(("bypass",), {}).programs["bypass"]
-    within(site.host, lambda: tc.attach(site.port, {"ingress": program}, place))
-    cover(site)
     within(site.host, lambda: tc.attach(site.port, {"ingress": program}, tc.SECOND_PRIORITY))
+    cover(site)
     assert site.passes(ipv4(site.mac, OWN), ipv4(site.mac, OTHER)) == [True, False]
 
     def programs() -> list[str]:

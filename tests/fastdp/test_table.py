@@ -562,31 +562,10 @@ def test_inherited_tree_floods_to_a_peer_before_routes_are_written(world: World)
     assert world.table.floods_to(US, ONE) and not world.table.floods_to(US, TWO)
 
 
-def test_neighbours_inherited_from_b939ac1_are_accepted_before_routes_are_known(world: World) -> None:
-    """That release did not mark neighbours. TWO is the relay of THREE."""
-    connect(world, ONE, TWO)
-    world.write({**world.hops, THREE: world.links[TWO]})
-    for peer, device in ((ONE, 0), (TWO, 40)):
-        older = world.peer(peer)._replace(is_neighbour=False, tx_ifindex=device)
-        world.maps["peers"].set(KEY.pack(SHORTS[peer]), older.pack())
-    world.table = world.start()
-    world.write({ONE: None, TWO: None, THREE: None})
-    assert world.accepted == {ONE, TWO}
-    assert [world.peer(peer) for peer in (ONE, TWO, THREE)] == [route(ONE), route(TWO), through(TWO)]
-
-
 def test_recreated_vxlan_device_replaces_the_old_one_in_routes(world: World) -> None:
     world.write({ONE: world.links[ONE], TWO: world.slow})
     world.table.replace_device(4, 9)
     assert world.peer(ONE) == route(ONE)._replace(device=9) and world.peer(TWO).kind is KernelPathKind.SLEEVE
-
-
-def test_inherited_route_loses_the_transmit_device_of_an_earlier_release(world: World) -> None:
-    world.table.admit_source(route(ONE).next_hop, ONE)
-    world.write({ONE: world.links[ONE]})
-    world.maps["peers"].set(KEY.pack(SHORTS[ONE]), route(ONE)._replace(tx_ifindex=40).pack())
-    world.table = world.start()
-    assert world.peer(ONE) == route(ONE)
 
 
 def test_former_neighbour_leaves_the_flood_trees_before_it_is_routed_through_a_relay(monkeypatch) -> None:

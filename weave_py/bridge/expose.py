@@ -1,6 +1,7 @@
 """Puts this host's addresses on the bridge, with a gratuitous ARP and their firewall rules."""
 
 import contextlib
+from collections.abc import Collection
 from ipaddress import IPv4Interface, IPv6Interface
 
 from linux.errors import HostError, as_host_error
@@ -73,6 +74,17 @@ def list_marked_addresses(bridge: str) -> set[Address]:
         link = host.get_link(bridge)
         entries = () if link is None else host.dump_addresses(link.index, None)
         return {entry.cidr for entry in entries if entry.protocol == ADDRESS_PROTOCOL}
+
+
+def mark_addresses(bridge: str, addresses: Collection[IPv4Interface]) -> None:
+    """Give our mark to exposed addresses that Weave Net or an operator has added. Raises OSError."""
+    with Rtnetlink() as host:
+        link = host.get_link(bridge)
+        for entry in () if link is None else host.dump_addresses(link.index, None):
+            # Marking would reset a metric or a lifetime that the operator has set.
+            is_plain = entry.is_permanent and not (entry.protocol or entry.metric)
+            if is_plain and isinstance(cidr := entry.cidr, IPv4Interface) and cidr in addresses:
+                host.set_address_protocol(entry.ifindex, cidr, ADDRESS_PROTOCOL)
 
 
 def _list_addresses(bridge: str) -> list[str]:

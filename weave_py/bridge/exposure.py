@@ -28,8 +28,8 @@ from linux.netlink.session import Session
 from linux.nft.events import watch_tables
 from mesh.base.notices import Notices
 from mesh.base.text import sanitise_text
-from weave_py.bridge import compat, host_addresses
 from weave_py.bridge import expose as host_expose
+from weave_py.bridge import host_addresses
 from weave_py.bridge.device import pin_mac
 from weave_py.bridge.firewall import forward_chain, isolated_subnets
 from weave_py.bridge.firewall.chains import FROM_CLUSTERS
@@ -307,7 +307,7 @@ class Exposure(Component):
         finally:
             for address in self.records.list_restored():
                 host_expose.add_address(self.bridge, address)
-        compat.mark_addresses(self.bridge, exposed.keys() - self.records.inherited.keys(), host_expose.ADDRESS_PROTOCOL)
+        host_expose.mark_addresses(self.bridge, exposed.keys() - self.records.inherited.keys())
 
     def _load_nodes(self) -> frozenset[IPv4Address | IPv6Address] | None:
         """Return None if the previous router has routed for every machine. That goes on until the Nodes are listed."""

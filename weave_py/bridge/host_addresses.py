@@ -7,9 +7,8 @@
 Invariant: an address is on the bridge while a record names it, and only `exposed` opens the host to more than DNS.
 IPv6 addresses have no record, since they follow from these.
 
-Both records draw on the leases of `weave:expose`, so the host needs only one address, and releases up to 0.2.0 find the
-DNS server's after a rollback. A lease therefore implies nothing about exposure; it ends with the last record that names
-it.
+Both records draw on the leases of `weave:expose`, so the host needs only one address. A lease therefore implies nothing
+about exposure; it ends with the last record that names it.
 """
 
 from collections.abc import Collection, Sequence

@@ -198,23 +198,13 @@ class PodFilters:
             self._by_container.setdefault(filtered.pod[1], set()).add(port.index)
             if self._changed is not None:
                 self._changed.add(port.index)
-            if inherited is not None and inherited.restore(port.index):
-                self._reopen_mac(host, filtered)
+            if inherited is not None:
+                inherited.restore(port.index)
             self._share_addresses(filtered)
         except OSError as error:
             # A pod that has ended meanwhile needs none.
             return "" if host.get_link_by_index(port.index) is None else error.strerror or str(error)
         return ""
-
-    def _reopen_mac(self, host: Rtnetlink, filtered: _FilteredPort) -> None:
-        """Reconsider a MAC address that the filter of 0.1.0 blocked; a chained plugin may have set it."""
-        port = filtered.port
-        if port.peer is not None and port.peer_nsid is not None:
-            pod_link = host.get_link_in_namespace(port.peer, port.peer_nsid)
-            with self._counters_lock:
-                state = filtered.filter.read()
-                if pod_link is not None and pod_link.mac != state.mac.hex(":"):
-                    filtered.filter.write(state._replace(started=time.monotonic_ns()))
 
     def _forget_removed_ports(self, container: str) -> None:
         with self._ports_lock:

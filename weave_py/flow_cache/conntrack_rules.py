@@ -20,7 +20,6 @@ from linux.nft.ruleset import Family, Hook
 from linux.nft.wire import NftSession
 from weave_py.bridge.foreign_rules.model import Verdict
 from weave_py.bridge.foreign_rules.nft_table import PARSER_ERRORS, LiveTable
-from weave_py.flow_cache import compat
 
 TABLE = FLOW_CACHE.name
 _CHECKPOINTS, _HELPERS = "checkpoints", "helpers"
@@ -57,8 +56,7 @@ def ensure_rules(bridge: str, *, follows_tcp: bool) -> None:
 
 
 def ensure_chains(chains: Mapping[str, Sequence[nf.Expression]]) -> None:
-    """Write these chains, and delete all others. The table stays, for the timeout policies of 0.2.0's connections."""
-    compat.release_cached_connections()
+    """Write these chains, and delete all others."""
     description = FLOW_CACHE.describe()
     for chain, rules in chains.items():
         description.add_chain(chain, *_HOOKS[chain])

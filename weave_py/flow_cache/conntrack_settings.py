@@ -22,7 +22,7 @@ from linux.nft import readback
 from linux.nft.own_tables import FLOW_CACHE, SENDER_LABELS
 from linux.nft.ruleset import Family
 from linux.nft.wire import NftError
-from weave_py.flow_cache import compat, conntrack_rules
+from weave_py.flow_cache import conntrack_rules
 
 _PREFIX = "netfilter/nf_conntrack_"
 _LIBERAL = "tcp_be_liberal"
@@ -104,13 +104,9 @@ class ConntrackSettings:
         return None
 
     def _save_values(self, host: Rtnetlink, bridge: Link, values: Mapping[str, str]) -> None:
-        """Add values to the alias, and restore the sysctls that are no longer needed.
-
-        The oldest value of a sysctl stays. A recreated bridge gets all of them again.
-        """
+        """Add values to the alias. The oldest value of a sysctl stays. A recreated bridge gets all of them again."""
         stored = dict(_SAVED_VALUE.findall(bridge.alias))
         self._saved = {**values, **self._saved, **stored}
-        compat.restore_other_sysctls(self._saved, _PREFIX, keep=_LIBERAL)
         if self._saved != stored:
             words = (f"was:{name}={value}" for name, value in sorted(self._saved.items()))
             host.set_alias(bridge.index, " ".join((_SAVED_VALUE.sub("", bridge.alias), *words)).strip())

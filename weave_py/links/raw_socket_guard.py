@@ -14,7 +14,7 @@ from fastdp import senders
 from linux.bpf.elf import ObjectError
 from linux.nft.wire import NftError
 from mesh.base.notices import Notices
-from weave_py.bridge import compat, packet_socket
+from weave_py.bridge import packet_socket
 from weave_py.bridge.firewall import router_cgroup
 from weave_py.bridge.tap import CONTROL_NAME, TAP_NAME
 from weave_py.bridge.vxlan.external import PREFIX
@@ -42,8 +42,6 @@ class RawSocketGuard(Component):
         self._gap = Notices(log, logging.INFO, "pods with hostNetwork and CAP_NET_RAW can have frames encapsulated: %s")
 
     async def load(self) -> None:
-        with contextlib.suppress(NftError, OSError):
-            compat.remove_transmit_guard()
         # This does not yield, since the previous router's program would refuse what other components announce.
         if self._is_node:
             self.restore_programs()

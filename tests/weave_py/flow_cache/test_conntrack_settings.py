@@ -16,7 +16,6 @@ from weave_py.bridge.device import ensure_bridge
 from weave_py.flow_cache.conntrack_settings import ConntrackSettings, Obstacle, restore_settings
 
 LIBERAL = "net.netfilter.nf_conntrack_tcp_be_liberal"
-IGNORE_RST = "net.netfilter.nf_conntrack_tcp_ignore_invalid_rst"
 NO_BR_NETFILTER = ("net.bridge.bridge-nf-call-iptables=0", "net.bridge.bridge-nf-call-ip6tables=0")
 log = logging.getLogger("test")
 
@@ -126,23 +125,6 @@ def test_on_logs_its_changes_and_reset_undoes_them_after_restarts(host: Host, ca
     assert host.reconcile(successor) is None
     assert len(host.restore()) == 2
     assert (host.read_sysctls(), host.list_rules(), host.restore()) == (before, "", [])
-
-
-def test_previous_release_loses_its_rules_and_its_second_sysctl(host: Host) -> None:
-    before = host.read_sysctls()
-    host.set_sysctls(f"{LIBERAL}=1", f"{IGNORE_RST}=1")
-    run("ip", "-n", host.name, "link", "set", "weave", "alias", "was:tcp_be_liberal=0 was:tcp_ignore_invalid_rst=0")
-    rules = """table inet weave_flow_cache {
-        ct timeout tcp_1 { protocol tcp; policy = { established: 432000 }; }
-        chain forward { type filter hook forward priority 200; tcp flags rst ct mark set 0x7ea7dead; }
-    }"""
-    run_with_input(*inside(host.name, "nft", "-f", "-"), stdin=rules)
-    assert host.reconcile() is None
-    assert "ct mark set" not in host.list_rules() and "ct timeout tcp_1" in host.list_rules()
-    assert host.read_sysctls() - before == {f"{LIBERAL} = 1"}
-    assert within(host.name, lambda: get_link("weave")).alias == "was:tcp_be_liberal=0"
-    host.restore()
-    assert (host.read_sysctls(), host.list_rules()) == (before, "")
 
 
 def test_kernel_without_a_sysctl_or_with_read_only_sysctls_is_an_obstacle(

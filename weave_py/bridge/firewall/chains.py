@@ -7,8 +7,7 @@ time for every frame and fill the conntrack table with flows that never get a re
 overrule a drop in another table; `weave_py.bridge.firewall.forward_chain` handles those.
 
 All packets of the host pass the base chains, so those only select: by one cheap test, they jump to a guard or accept
-what no further rule concerns. A port is the cheapest test, since the kernel makes it without a function call. After a
-rollback, releases up to 0.3.0 leave unknown chains, so these must not jump to one that such a release may delete.
+what no further rule concerns. A port is the cheapest test, since the kernel makes it without a function call.
 
 The mesh's ports are closed to containers, both on this host and, as their packets leave it, on other hosts. Peers trust
 a frame because of the host that it comes from, and with source NAT a container could spoof its host. The rule matches
@@ -21,7 +20,6 @@ from itertools import product
 
 from linux.nft import expressions as nf
 from linux.nft.ruleset import ChainType, Hook
-from weave_py.bridge import compat
 from weave_py.bridge.firewall import (
     dns_port,
     dns_rules,
@@ -68,7 +66,6 @@ _BRIDGE_GROUPS = "0180c2000000", "fffffffffff0"
 def build_chains(plan: FirewallPlan) -> dict[str, tuple[PlannedRule, ...]]:
     cgroups = router_cgroup.list_digests() if plan.distrusts_net_raw and plan.mesh_port is not None else ()
     return {
-        **dict.fromkeys(compat.RETIRED_CHAINS, ()),
         FROM_BRIDGES: tuple(_filter_bridges(plan)),
         **socket_rules.build_regular_chains(plan, cgroups),
         **dns_port.build_chains(plan),
@@ -240,7 +237,6 @@ def _build_input(plan: FirewallPlan) -> Iterator[PlannedRule]:
         control_port = (nf.port(plan.control_port), nf.protocol(nf.TransportProtocol.TCP), nf.ip_destination(_LOOPBACK))
         from_elsewhere = (*control_port, nf.from_this_host(negate=True))
         yield PlannedRule(f"control port {plan.control_port}, from elsewhere", (*from_elsewhere, nf.drop()))
-    # Releases up to 0.3.0 expect these rules in this chain.
     if from_containers := tuple(dns_rules.filter_input(plan)):
         yield PlannedRule(f"not from {plan.bridge!a}", (nf.in_interface(plan.bridge, negate=True), nf.accept()))
         yield from from_containers

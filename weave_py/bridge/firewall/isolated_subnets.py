@@ -1,8 +1,7 @@
 """Makes this host the gateway of subnets that are not exposed, without connecting them to any other subnet.
 
 Such a subnet has a route through the bridge, NAT on the way out, and DNS. The routes are recognised by their metric.
-Invariant: a route comes after its rules and goes before them. The rules have chains of their own, which releases up
-to 0.2.0 leave in force after a rollback.
+Invariant: a route comes after its rules and goes before them. The rules have chains of their own.
 
 Routes outlast a flush of the ruleset. So a routing rule sends packets from the bridge to these subnets to a *dead end*,
 a gateway that does not exist, unless our rules have marked them as those of a published port. A blackhole route would

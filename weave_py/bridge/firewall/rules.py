@@ -185,7 +185,6 @@ class Firewall:
     def _apply_plan(self, plan: FirewallPlan, *, is_start: bool = False) -> None:
         with _as_rules_error("write"):
             is_unknown, self._has_write_failed = is_start or self._has_write_failed, True
-            # Releases up to 0.3.0 have added peers without their ports.
             _ensure_table(plan, reads_ports=is_unknown, prunes_ports=is_start)
             if is_unknown or not FIREWALL.exists():
                 _prepare_kernel()

@@ -82,8 +82,7 @@ def refuse_container_sources(plan: FirewallPlan) -> Iterator[PlannedRule]:
 def filter_sockets(plan: FirewallPlan) -> Iterator[PlannedRule]:
     """Drop what other processes send to a peer's port, or straight into a device of the tunnel.
 
-    Only this hook can distinguish their datagrams from a VXLAN device's. The output chain selects them, because 0.2.0
-    rewrites that chain after a rollback. It leaves this one, and its own sockets lack the router's priority.
+    Only this hook can distinguish their datagrams from a VXLAN device's. The output chain selects them.
     """
     if plan.mesh_port is None or not has_input_at_postrouting():
         return

@@ -4,7 +4,7 @@ The kernel keeps the alias as long as the port exists. So a port's pod is known 
 container's processes are not visible. `ip link` shows the alias.
 
 A Kubernetes pod's NAMESPACE/NAME is an alternative name (altname) of the port, which `ip link` shows beside the alias.
-It cannot be part of the alias: 0.1.0 to 0.3.0, to which a node may be rolled back, use each of exactly five fields.
+It cannot be part of the alias: 0.4.0, to which a node may be rolled back, expects exactly five fields.
 """
 
 import hashlib

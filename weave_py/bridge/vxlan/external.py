@@ -19,7 +19,6 @@ from linux.sysctl import disable_accept_ra, disable_ipv6
 from weave_py.bridge import bypass
 from weave_py.bridge.tap import make_port_flags
 from weave_py.bridge.vxlan import plain
-from weave_py.bridge.vxlan.compat import remove_transmit_devices
 
 PREFIX = "vxlan-"
 _ALIAS = "weave"
@@ -80,7 +79,7 @@ def is_on_bridge(link: Link, bridge_index: int | None) -> bool:
 
 
 def is_ours(link: Link, bridge_index: int | None) -> bool:
-    """Return whether a router created this device. 0.1.0 set no alias, so its devices are known by their bridge."""
+    """Return whether a router created this device. It has our alias, or is a port of our bridge."""
     return is_on_bridge(link, bridge_index) or (is_external_vxlan(link) and link.alias == _ALIAS)
 
 
@@ -90,7 +89,7 @@ def remove_vxlan(port: int) -> None:
 
 
 def remove_vxlans(bridge: str) -> list[str]:
-    """Delete all such devices of a bridge, all transmit devices and the underlay's program; return their names.
+    """Delete all such devices of a bridge and the underlay's program; return their names.
 
     The kernel then forwards nothing between hosts. Containers that bypassed the bridge use it again. Raises HostError.
     """
@@ -104,7 +103,7 @@ def remove_vxlans(bridge: str) -> list[str]:
         bypass.remove_programs(bridge)
         for device in devices:
             host.delete_link(device.index)
-        return [*(device.name for device in devices), *remove_transmit_devices(), *programs]
+        return [*(device.name for device in devices), *programs]
 
 
 def remove_underlay_programs(bridge: str) -> list[str]:

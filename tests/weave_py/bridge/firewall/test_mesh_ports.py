@@ -276,7 +276,7 @@ def test_bridges_of_the_underlay_are_recognised(
     assert found == UnderlayBridges(() if expected is None else (OpenBridge(bridge, *expected),))
 
 
-def test_rules_of_an_earlier_release_are_replaced_and_all_are_removed() -> None:
+def test_outdated_rules_are_replaced_and_all_are_removed() -> None:
     earlier = """table inet weave {
         counter to_mesh_ports { packets 7 bytes 420 }
         set mesh_ports { type inet_proto . inet_service; elements = { tcp . 6783, udp . 6783, udp . 6784 } }
