@@ -41,10 +41,10 @@ def find_conflict(record: Record, members: Sequence[Record]) -> GatewayProblem |
 
 
 def find_unaccepted(one: Record, other: Record) -> GatewayProblem | None:
-    """Why one of two members does not route the other's aliases. A gateway of 0.2.0 routes all."""
+    """Why one of two members does not route the other's aliases."""
     for receiver, owner in (one, other), (other, one):
         refused = [alias for alias in owner.plan.aliases if not is_accepted(alias, owner.key, receiver.accepted)]
-        if refused and receiver.signs_links:
+        if refused:
             ranges = ",".join(map(str, refused))
             reason = f"{receiver.name} has not accepted the alias {ranges} of {owner.name}"
             remedy = f"if {receiver.name} needs no other host there, run 'kubectl weave cluster accept {ranges}' in it"

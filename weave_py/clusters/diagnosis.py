@@ -84,8 +84,8 @@ class Diagnosis:
         return bool(self._channel.list_addresses()) and not self._router.connections
 
     def _is_connected(self, record: Record) -> bool:
-        """Return whether packets reach a member. A gateway of 0.2.0 answers no probes, so its route counts."""
-        return self._channel.is_reachable(record) and (not record.signs_links or self._is_delivering(record.key))
+        """Return whether packets reach a member."""
+        return self._channel.is_reachable(record) and self._is_delivering(record.key)
 
     def _update_faults(self, lookup_errors: Mapping[str, str]) -> None:
         maker, now = self._router.connection_maker, self._router.now()

@@ -70,13 +70,12 @@ class LinkGuard:
         # When each notice was last received, or sent about another peer.
         self._noticed_at: dict[tuple[Notice, PeerName], float] = {}
         self._copy_deadline = inf
-        router.choose_passwords = self._choose_passwords
         router.sign_session, router.authenticate_peer = self._sign_session, self._authenticate_peer
         self.review_links()
 
     def review_links(self) -> None:
         """Apply the roster to the passwords, and to the open links."""
-        self._router.passwords = (self._roster.settings.mesh_id, *self._roster.shared.list_passwords())
+        self._router.passwords = (self._roster.settings.mesh_id,)
         for connection in list(self._router.connections.values()):
             if not self._permits_link(connection):
                 connection.close(self._refuse_key(connection))
@@ -99,12 +98,6 @@ class LinkGuard:
 
     def forget_notices(self) -> None:
         self._noticed_at.clear()
-
-    def _choose_passwords(self, address: str, attempt: int) -> tuple[bytes, ...]:
-        roster, given = self._roster, self._router.connection_maker.find_direct_peers(address)
-        # A gateway of 0.2.0 would give the original's link to a copy.
-        shared = [] if roster.is_copy else roster.shared.choose_passwords(given, roster.settings, roster.is_joining)
-        return (shared[(attempt - 1) % len(shared)] if shared else roster.settings.mesh_id,)
 
     def _sign_session(self, session_key: bytes, outbound: bool, ephemeral_keys: bytes) -> dict[str, str]:
         roster, key = self._roster, self._roster.key
@@ -148,16 +141,10 @@ class LinkGuard:
                 self._on_change()
         if not self._permits_link(connection):
             raise self._refuse_key(connection, token)
-        if text is None:
-            self._refuse_duplicate(connection, is_copy=False)
 
     def _permits_link(self, connection: Connection) -> bool:
         roster, key = self._roster, self._keys.get(connection)
-        if roster.is_copy:
-            return False
-        is_accepted = key is not None and roster.accepts_link(key)
-        token_secret = roster.settings.secret if roster.is_joining else b""
-        return is_accepted or roster.shared.permits_link(connection, token_secret, roster.own.removed)
+        return not roster.is_copy and key is not None and roster.accepts_link(key)
 
     def _refuse_key(self, connection: Connection, token: bytes = b"") -> RefusalError:
         """A former member gets the records that show why. Others learn nothing of the set without a valid token."""

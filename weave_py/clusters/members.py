@@ -24,9 +24,8 @@ from typing import Any
 
 from weave_py.clusters.admission import admit_members, find_conflict
 from weave_py.clusters.aliases import AddressPlan, choose_aliases
-from weave_py.clusters.compat import SharedSecret, derive_placeholder
-from weave_py.clusters.fields import MAX_NUMBER
-from weave_py.clusters.keys import ClusterKey, compute_proof, derive_peer_name
+from weave_py.clusters.fields import MAX_NUMBER, Network
+from weave_py.clusters.keys import PROOF_BYTES, ClusterKey, compute_proof, derive_peer_name
 from weave_py.clusters.names import ClusterError
 from weave_py.clusters.records import MAX_RECORD_BYTES, Record, abridge_record, is_oversized, sign_record, verify_record
 from weave_py.clusters.removals import (
@@ -47,7 +46,10 @@ _NO_HOME = "none"
 
 
 class Roster:
-    """`uid` is the Secret's UID, and `clock` gives Unix seconds."""
+    """The joined clusters, as their signed records describe them.
+
+    `uid` is the Secret's UID, and `clock` gives Unix seconds.
+    """
 
     def __init__(
         self, settings: ClusterSettings, stored: StoredMembers | None, uid: str, clock: Callable[[], float]
@@ -69,7 +71,8 @@ class Roster:
             self._store_record(verify_record(signed), signed)
         blank = Record(self.key.public, 0, "", AddressPlan(settings.pods))
         self.own = self.records.pop(self.key.public, blank)
-        self.shared = SharedSecret(settings, stored, self.records, self.own)
+        # A Secret without a home is of 0.2.0, which routed all aliases. Those stay accepted.
+        self._kept_claims = {one for one in self._list_claims() if not state.home or one[1] in state.kept_aliases}
         self._removed, self._lists = self.own.removed, index_lists(state.lists)
         # During a merge, the departed clusters whose last record vouches for nobody.
         self._departed: set[bytes] = set()
@@ -117,8 +120,7 @@ class Roster:
             else:
                 abridged.append(abridge_record(record, self.own.key, record is self.remover))
         home = _NO_HOME if self.is_copy else self.uid
-        secret = self.shared.secret or derive_placeholder(self.settings.private_key, self.own)
-        kept = secret, self.shared.list_kept_aliases(self.settings), tuple(self._lists.values()), tuple(abridged)
+        kept = self._list_kept_aliases(), tuple(self._lists.values()), tuple(abridged)
         return StoredMembers(self.list_signed(whole), self.joined_revision, home, self._adopted_revision, *kept)
 
     def list_signed(self, keys: Container[bytes] | None = None) -> tuple[bytes, ...]:
@@ -196,6 +198,14 @@ class Roster:
             return True
         return self.list_signed() != before
 
+    def _list_claims(self) -> set[tuple[bytes, Network]]:
+        return {(one.key, alias) for one in self.records.values() if one.claimed_at for alias in one.plan.aliases}
+
+    def _list_kept_aliases(self) -> tuple[Network, ...]:
+        """Return the aliases that stay accepted until their cluster is gone, or until `accept --only`."""
+        self._kept_claims &= set() if self.settings.accepts_only else self._list_claims()
+        return tuple(alias for _, alias in sorted(self._kept_claims, key=lambda claim: (claim[0], claim[1].version)))
+
     # --- tokens ---
 
     def count_removed(self) -> int:
@@ -223,7 +233,7 @@ class Roster:
         limited = {compute_proof(one.secret, self.own.key) for one in self.settings.invitations if one.uses}
         latest = compute_proof(used.secret, self.own.key) if used else b""
         ended = [compute_proof(one.secret, b"") for one in self.settings.invitations if one.uses]
-        # A rollback to 0.2.0 loses the count, so these tokens end.
+        # A record that 0.2.0 has stored lacks the count, so these tokens end.
         spent = self.own.spent if self.own.signs_links else ended
         return tuple(proof for proof in (*spent, latest) if proof in limited or proof in ended)
 
@@ -269,7 +279,7 @@ class Roster:
             return False
         # A dropped inviter can copy our `removed`, so after a removal it needs a witness like any other key.
         is_inviter = self.accepts_link(key) and record.removed >= self._removed and self._is_listed(key, self._removed)
-        if not (key in vouched or is_inviter or self.shared.admits_record(record)):
+        if not (key in vouched or is_inviter):
             return False
         has_room = not (self.is_out_of_room if record.has_left else self.is_full)
         return has_room and derive_peer_name(key) not in map(derive_peer_name, (self.own.key, *self.records))
@@ -317,9 +327,6 @@ class Roster:
             # A newcomer relies on its inviter for the earlier removals, and a restored cluster on its lost record.
             trusted = own.key, self.settings.inviter_key if self.is_joining else b""
             listed = listed | {one.key for one in aware if one.key in trusted}
-            # A token of 0.2.0 names no key. A record that proves its secret has only removals that precede it.
-            if not (own.known or own.claimed_at) and any(map(self.shared.admits_record, aware)):
-                return {own.key, *self.records}
         return _add_known_keys(listed, aware)
 
     def _is_unlisted(self, record: Record) -> bool:
@@ -350,7 +357,6 @@ class Roster:
 
     def _apply_removals(self, removed: set[bytes], staying: set[bytes], decisive: Iterable[bytes]) -> None:
         """The keys that end and the `decisive` lists are always taken, and other entries as far as there is room."""
-        self.shared.on_removal(self.settings, self.own)
         self._removed |= {*decisive, *(one.key for one in self.list_present() if one.key in removed)}
         self._removed |= set(sorted(removed - self._removed)[: max(0, MAX_REMOVED - len(self._removed))])
         self._departed |= {key for key, record in self.records.items() if record.has_left} - staying
@@ -373,13 +379,13 @@ class Roster:
             own = replace(
                 self._renew_claim(replace(own, name=settings.name)),
                 addresses=settings.addresses,
-                accepted=(*settings.accepted, *self.shared.list_kept_aliases(settings)),
+                accepted=(*settings.accepted, *self._list_kept_aliases()),
                 removed=self._removed,
                 known=known,
                 lists=self._select_lists(present),
                 spent=self._list_spent(used),
                 signs_links=True,
-                proof=self.shared.compute_proof(own.key),
+                proof=bytes(PROOF_BYTES),
             )
         if own != self.own:
             self.own = replace(own, version=own.version + 1)

@@ -52,7 +52,7 @@ class Record:
     # For each use of a token with a limit, its own proof of that token.
     spent: tuple[Annotated[bytes, (PROOF_BYTES,)], ...] = ()
     has_left: Annotated[bool, "left"] = False
-    # For `compat.SharedSecret`: False in a record of 0.2.0, and the proof of that secret.
+    # Gateways of 0.4.0 require these two fields, which we write with their defaults.
     signs_links: bool = True
     proof: Annotated[bytes, (PROOF_BYTES,)] = bytes(PROOF_BYTES)
 
@@ -60,9 +60,6 @@ class Record:
 def sign_record(record: Record, key: ClusterKey) -> bytes:
     # The key precedes the document, and the plan's fields are not nested.
     fields = {name: value for name, value in encode_value(record).items() if name not in ("key", "plan")}
-    if record.signs_links and any(record.proof):
-        # After a rollback, 0.2.0 drops this needless entry, and so signs the record again without `signsLinks`.
-        fields["sealed"] = [{"for": encode_value(key.public)}]
     document = encode_document(fields | encode_value(record.plan)).encode()
     return key.public + key.sign_document(document) + document
 

@@ -19,7 +19,7 @@ CLOSED = GatewayProblem(
     f"the history of removals has reached {MAX_REMOVED} entries, so this cluster accepts no new member",
     "'remove' still works; to add a cluster, run 'kubectl weave cluster leave' in all, and join them again",
 )
-# Identifiers are stored among the removed keys, where 0.2.0 preserves them. Nobody can find a key with this prefix.
+# Identifiers are stored among the removed keys. Nobody can find a key with this prefix.
 _PREFIX = b"weave list 1"
 
 # A hash that identifies the command, and then the keys.

@@ -48,7 +48,7 @@ class ClusterSettings:
     aliases: tuple[Network, ...] = ()
     # The ranges outside of the alias space in which other clusters may have their aliases.
     accepted: tuple[Network, ...] = ()
-    # Whether these also replace the aliases that `compat.SharedSecret` keeps.
+    # Whether these also replace the aliases in `StoredMembers.kept_aliases`.
     accepts_only: bool = False
     # Where other clusters reach this one. If these are addresses of nodes, `node_port` is their port.
     addresses: tuple[Address, ...] = ()
@@ -79,8 +79,7 @@ class StoredMembers:
     # The UID of the Secret in which the key may be used, and the `adopted_revision` of the settings at that time.
     home: str = ""
     adopted_revision: int = 0
-    # The state of `compat.SharedSecret`.
-    secret: Annotated[bytes, (0, SECRET_BYTES)] = field(default=b"", repr=False)
+    # The aliases that were routed before `accept` existed.
     kept_aliases: tuple[Network, ...] = ()
     # The lists of the latest removals, the oldest first.
     lists: tuple[KeyList, ...] = ()

@@ -74,8 +74,7 @@ class ClusterStatus:
 class ClusterSetStatus:
     """This cluster and the others. A refused cluster may have the name of a member.
 
-    `revision` is the version of the Secret's settings on which the gateway has acted. `note` is a line that is no
-    problem.
+    `revision` is the version of the Secret's settings on which the gateway has acted.
     """
 
     local: ClusterStatus
@@ -83,7 +82,6 @@ class ClusterSetStatus:
     gateway_pod: str = ""
     gateway_addresses: tuple[IPv4Address | IPv6Address, ...] = ()
     revision: int = 0
-    note: str = ""
     accepted: tuple[Network, ...] = ()
 
     def list_problems(self) -> list[tuple[str, GatewayProblem]]:

@@ -1,7 +1,6 @@
 """Fuzz targets for joined clusters: the token, the membership's gossip, and the ConfigMap."""
 
 import base64
-import contextlib
 import json
 import zlib
 from ipaddress import ip_network
@@ -29,9 +28,7 @@ def _decode_checked_token(body: bytes) -> None:
     """The fuzzer would not find the checksum by itself."""
     checked = (len(body) + 6 & 0xFFFF).to_bytes(2) + body
     text = base64.urlsafe_b64encode(checked + zlib.crc32(checked).to_bytes(4)).decode().rstrip("=")
-    with contextlib.suppress(ClusterError):
-        decode_token(f"weave2-{text}")
-    decode_token(f"weave1-{text}")
+    decode_token(f"weave2-{text}")
 
 
 def _merge_message(message: bytes) -> None:

@@ -24,7 +24,7 @@ from weave_py.kube.resource import REFUSED_ALIASES, Object
 from weave_py.kubernetes.plugin import run_plugin_step
 
 PODS = parse_networks("10.32.0.0/12")
-TOKEN = encode_token(Token(b"another!", bytes(range(32)), "west", ("192.0.2.7:30783",)))
+TOKEN = encode_token(Token(b"another!", bytes(range(32)), "west", ("192.0.2.7:30783",), b"k" * 32))
 INSTALLATION = [
     next(item for item in yaml.safe_load_all(MANIFEST.read_text()) if item["kind"] == "DaemonSet"),
     define_node("n1", "192.168.1.11"),
@@ -156,7 +156,7 @@ def test_join_opens_no_port_and_puts_the_token_only_into_the_secret() -> None:
 
 
 def test_member_keeps_its_identity_with_a_new_token_and_others_start_over(mesh: dict[str, Cluster]) -> None:
-    token = encode_token(Token(mesh["west"].settings.mesh_id, bytes(32), "west", ("192.0.2.9:1",)))
+    token = encode_token(Token(mesh["west"].settings.mesh_id, bytes(32), "west", ("192.0.2.9:1",), b"k" * 32))
     settings = plan_settings(f"join {token}", export_secret(mesh["east"]))
     assert settings.private_key == mesh["east"].settings.private_key
     assert (settings.inviter_addresses, settings.token_revision) == (("192.0.2.9:1",), settings.revision)

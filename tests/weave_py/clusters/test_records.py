@@ -10,7 +10,6 @@ from mesh.base.names import format_peer_name
 from tests.vectors import vectors
 from tests.weave_py.clusters.simulation import parse_networks
 from weave_py.clusters.aliases import AddressPlan
-from weave_py.clusters.compat import derive_pair_password
 from weave_py.clusters.keys import ClusterKey, compute_proof, derive_peer_name
 from weave_py.clusters.members import Roster
 from weave_py.clusters.names import ClusterError
@@ -18,22 +17,23 @@ from weave_py.clusters.records import Record, decode_message, encode_message, si
 from weave_py.clusters.secret import ClusterSettings
 
 SECRET, PODS = b"s" * 32, parse_networks("10.32.0.0/12")
-EAST = ClusterKey(b"e" * 32)
-RECORD = Record(EAST.public, 1, "east", AddressPlan(PODS), proof=compute_proof(SECRET, EAST.public))
+EAST, STRANGER = ClusterKey(b"e" * 32), ClusterKey(b"n" * 32)
+RECORD = Record(EAST.public, 1, "east", AddressPlan(PODS))
 
 
 def create_roster() -> Roster:
-    return Roster(ClusterSettings("west", b"w" * 32, bytes(8), SECRET, PODS), None, "uid", lambda: 1000.0)
+    """Return the roster of a cluster that `EAST` has invited."""
+    settings = ClusterSettings("west", b"w" * 32, bytes(8), SECRET, PODS, inviter="east", inviter_key=EAST.public)
+    return Roster(settings, None, "uid", lambda: 1000.0)
 
 
 @vectors("clusters", "records.json")
 def test_record_and_keys_match_their_vector(vector: dict[str, Any]) -> None:
-    key, other = (ClusterKey(bytes.fromhex(vector[field])) for field in ("seed", "otherSeed"))
+    key = ClusterKey(bytes.fromhex(vector["seed"]))
     message, secret = bytes.fromhex(vector["message"]), bytes.fromhex(vector["secret"])
     (record,) = map(verify_record, decode_message(message))
     assert (record.key, record.name, record.proof) == (key.public, "west", compute_proof(secret, key.public))
     assert format_peer_name(derive_peer_name(key.public)) == vector["peerName"]
-    assert derive_pair_password(bytes.fromhex(vector["seed"]), other.public).hex() == vector["pairPassword"]
     assert not record.signs_links and verify_record(sign_record(record, key)) == record
 
 
@@ -57,11 +57,11 @@ def test_truncated_message_is_refused() -> None:
     "signed",
     [
         sign_record(RECORD, EAST).replace(b'"east"', b'"west"'),
-        sign_record(replace(RECORD, proof=compute_proof(b"x" * 32, EAST.public)), EAST),
+        sign_record(replace(RECORD, key=STRANGER.public, proof=compute_proof(SECRET, STRANGER.public)), STRANGER),
         sign_record(replace(RECORD, claimed_at=1), EAST),
         sign_record(replace(RECORD, plan=AddressPlan(PODS, (), parse_networks("0.0.0.0/0"))), EAST),
     ],
-    ids=["changed by a relay", "another secret", "claim without an alias", "alias of another size"],
+    ids=["changed by a relay", "a key that only proves the secret", "claim without an alias", "alias of another size"],
 )
 def test_invalid_record_changes_nothing(signed: bytes) -> None:
     assert not create_roster().merge_records([signed])
@@ -71,21 +71,3 @@ def test_older_version_is_ignored() -> None:
     roster = create_roster()
     assert roster.merge_records([sign_record(replace(RECORD, version=2), EAST)])
     assert not roster.merge_records([sign_record(RECORD, EAST)])
-
-
-def test_new_key_with_the_old_secret_is_not_accepted_beside_the_removal() -> None:
-    roster, newcomer, removed = create_roster(), ClusterKey(b"n" * 32), ClusterKey(b"x" * 32)
-    records = {
-        key: replace(RECORD, key=key.public, proof=compute_proof(SECRET, key.public)) for key in (newcomer, removed)
-    }
-    removal = replace(RECORD, version=2, proof=bytes(16), removed=frozenset({removed.public}))
-    roster.merge_records([sign_record(RECORD, EAST), sign_record(records[removed], removed)])
-    roster.merge_records(
-        [
-            sign_record(records[newcomer], newcomer),
-            sign_record(replace(records[removed], version=2, known=frozenset({newcomer.public})), removed),
-            sign_record(replace(removal, known=frozenset({roster.own.key})), EAST),
-        ]
-    )
-    assert not roster.shared.secret
-    assert roster.records.keys() == {EAST.public}

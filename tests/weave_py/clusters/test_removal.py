@@ -14,7 +14,7 @@ from weave_py.clusters.removals import MAX_LISTS, encode_list, index_lists
 from weave_py.clusters.secret import ClusterSettings
 from weave_py.clusters.state import State
 
-FORGERIES = ["no list", "true list", "altered list", "as 0.2.0", "last record"]
+FORGERIES = ["no list", "true list", "altered list", "last record"]
 
 
 def assert_locked_out(removed: Cluster, remaining: list[Cluster]) -> None:
@@ -30,7 +30,7 @@ def forge_removal(forger: Cluster, remover: Cluster, forgery: str) -> bytes:
     lists = {"true list": lists, "altered list": tuple(one + own.key for one in lists)}.get(forgery, ())
     removed = remover.roster.own.removed.union(index_lists(lists))
     own = replace(own, version=own.version + 100, removed=removed, lists=frozenset(lists))
-    records = [sign_record(replace(own, signs_links=forgery != "as 0.2.0"), forger.roster.key)]
+    records = [sign_record(own, forger.roster.key)]
     if forgery == "last record":
         key = ClusterKey(own.key)
         records.append(sign_record(replace(own, key=key.public, known=own.known | {own.key}, has_left=True), key))

@@ -14,9 +14,8 @@ TOKEN: str = load("clusters", "tokens.json")[0]["token"]
 
 @vectors("clusters", "tokens.json")
 def test_token_matches_its_vector(vector: dict[str, Any]) -> None:
-    token = Token(
-        *map(bytes.fromhex, (vector["mesh"], vector["secret"])), vector["inviter"], tuple(vector["addresses"])
-    )
+    mesh, secret, key = (bytes.fromhex(vector[name]) for name in ("mesh", "secret", "key"))
+    token = Token(mesh, secret, vector["inviter"], tuple(vector["addresses"]), key)
     assert decode_token(vector["token"]) == token
     assert vector["extra"] or encode_token(token) == vector["token"]
     assert repr(token.secret) not in repr(token)
@@ -28,14 +27,14 @@ def test_other_spellings_give_the_same_token(text: str) -> None:
 
 
 def test_every_truncation_is_named() -> None:
-    for size in range(len("weave1-"), len(TOKEN)):
+    for size in range(len("weave2-"), len(TOKEN)):
         with pytest.raises(ClusterError, match=f"truncated after {size} characters: copy the whole line"):
             decode_token(TOKEN[:size])
 
 
 def test_every_changed_character_is_noticed_and_never_quoted() -> None:
     # The last character has unused bits.
-    for position in range(len("weave1-"), len(TOKEN) - 1):
+    for position in range(len("weave2-"), len(TOKEN) - 1):
         with pytest.raises(ClusterError, match=r"damaged|truncated") as error:
             decode_token(TOKEN[:position] + "AB"[TOKEN[position] == "A"] + TOKEN[position + 1 :])
         assert TOKEN[24:32] not in str(error.value)
@@ -46,11 +45,12 @@ def test_every_changed_character_is_noticed_and_never_quoted() -> None:
     [
         (" \n", "is empty"),
         (TOKEN[3:], "does not begin with 'weave2-'"),
-        (TOKEN.replace("weave1", "weave3"), "later release"),
+        (TOKEN.replace("weave2", "weave1"), "invite again"),
+        (TOKEN.replace("weave2", "weave3"), "later release"),
         (TOKEN + TOKEN, "damaged"),
         (TOKEN + "é", "damaged"),
-        (encode_token(Token(bytes(8), bytes(32), "west", ())), "malformed"),
-        (encode_token(Token(bytes(8), bytes(32), "We st", ("a:1",))), "malformed"),
+        (encode_token(Token(bytes(8), bytes(32), "west", (), bytes(32))), "malformed"),
+        (encode_token(Token(bytes(8), bytes(32), "We st", ("a:1",), bytes(32))), "malformed"),
     ],
 )
 def test_bad_token_gets_one_line(text: str, message: str) -> None:

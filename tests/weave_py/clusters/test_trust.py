@@ -10,7 +10,6 @@ from tests.weave_py.clusters.simulation import EPOCH, Cluster, Clusters, parse_n
 from tests.weave_py.clusters.test_cluster_commands import define_service, export_secret, plan, plan_settings
 from tests.weave_py.clusters.test_members import assert_all_connected
 from tests.weave_py.clusters.test_removal import assert_locked_out
-from weave_py.clusters.compat import derive_pair_password
 from weave_py.clusters.keys import ClusterKey
 from weave_py.clusters.members import Roster
 from weave_py.clusters.names import ClusterError
@@ -238,14 +237,12 @@ def test_removed_cluster_keeps_no_link_in_the_name_of_an_absent_member() -> None
     assert (west.links, len(west.router.connections)) == ({"absent": "unreachable"}, 0)
 
 
-def test_pair_password_replaces_no_signature_without_the_shared_secret() -> None:
-    """A backup of the receiver's Secret is enough to derive it."""
+def test_password_replaces_no_signature() -> None:
     world = Clusters()
     west, east = world.start_star("west", "east")
     east.stop()
     east.start()
-    password = derive_pair_password(west.settings.private_key, east.key)
-    east.router.sign_session, east.router.choose_passwords = None, lambda address, attempt: (password,)
+    east.router.sign_session = None
     world.run(10)
     assert west.links == {"east": "unreachable"}
 

@@ -2,7 +2,7 @@
 
 | step | does |
 | --- | --- |
-| `plan` | checks the command, and prints the objects; only the plugin of 0.2.0 uses more than settings and port |
+| `plan` | checks the command, and prints the objects, of which the plugin uses the settings and the port |
 | `await` | waits until the gateway has acted on them, and prints the result |
 | `token` | prints the token of the applied settings, which the plugin sends as an object of the kind `Plan` |
 | `status` | prints the table |

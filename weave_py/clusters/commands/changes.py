@@ -135,7 +135,7 @@ def build_token(request: StepRequest) -> tuple[str, str]:
     if roster is None or service is None:
         raise ClusterError(f"the Secret {OBJECT_NAME} or the Service {GATEWAY_NAME} was deleted: repeat the command")
     settings, exposure = roster.settings, read_exposure(service)
-    # The Secret's last invitation may be that of a concurrent command. The plugin of 0.2.0 sends no plan.
+    # The Secret's last invitation may be that of a concurrent command.
     planned = next(map(read_settings, request.given.select_objects("Plan")), settings).invitations
     if not planned or (invitation := planned[-1]) not in roster.list_invitations():
         raise ClusterError("the token has expired or was revoked meanwhile: repeat the command")
@@ -240,9 +240,7 @@ def _plan_join(
         if roster is not None:
             old = roster.settings
             is_spent = roster.remover is not None or roster.is_copy or old.is_leaving or roster.is_member
-            # The gateway stores the secret of a token of 0.2.0, so another one needs a new start.
-            has_other_secret = old.secret != token.secret and not (old.inviter_key and token.inviter_key)
-            if is_spent or has_other_secret or old.mesh_id != token.mesh_id:
+            if is_spent or old.mesh_id != token.mesh_id:
                 return None
             # The members may list this key already, and the token may have spent its only use on it.
             settings = replace(settings, private_key=old.private_key, revision=roster.next_revision)
@@ -252,7 +250,7 @@ def _plan_join(
 def _can_return(request: StepRequest, roster: Roster, token: Token) -> bool:
     """Whether a lone member keeps its key, under which members that it has missed still hold its name."""
     old, aliases = roster.settings, parse_aliases(request.values.get("--alias", ()))
-    if token.mesh_id != old.mesh_id or not token.inviter_key or roster.has_ended(token.inviter_key):
+    if token.mesh_id != old.mesh_id or roster.has_ended(token.inviter_key):
         return False
     # A removal that only this cluster has applied would drop those members.
     if old.removed and not any(one.removed >= roster.own.removed for one in roster.records.values()):

@@ -44,7 +44,7 @@ def format_status(status: ClusterSetStatus) -> str:
     local = status.local
     rows = [("CLUSTER", "LINK", "ALIAS", "EXPORTS"), _format_row(local, f"this cluster: {local.state}")]
     rows += [_format_row(other, other.state) for other in status.others]
-    problems = [f"{name}: {problem}" for name, problem in status.list_problems()] + status.note.splitlines()
+    problems = [f"{name}: {problem}" for name, problem in status.list_problems()]
     return "\n".join(map(escape_unprintable, [*format_table(rows), *([""] if problems else []), *problems]))
 
 

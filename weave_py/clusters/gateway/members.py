@@ -178,9 +178,8 @@ class Members(Component):
 
     def _publish_status(self) -> None:
         local, *others = clusters = self.diagnosis.list_clusters(self._lookup_errors, self._exports)
-        pod, note = self._context.pod, self._channel.roster.shared.describe_upgrade(self._settings)
-        accepted = self._channel.roster.own.accepted
-        status = ClusterSetStatus(local, tuple(others), pod.name, pod.addresses, self._revision, note, accepted)
+        pod, accepted = self._context.pod, self._channel.roster.own.accepted
+        status = ClusterSetStatus(local, tuple(others), pod.name, pod.addresses, self._revision, accepted)
         self._config_map.set_value(self._encode_status(status))
         self._states.replace(*(_describe_cluster(one) for one in clusters if not one.problem))
         self._problems.replace(*(_describe_cluster(one) for one in clusters if one.problem))

@@ -7,7 +7,6 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from mesh.base.timers import Backoff
-from weave_py.clusters.gateway import compat
 from weave_py.clusters.gateway.context import ReplicaContext
 from weave_py.clusters.names import GATEWAY_NAME, LABEL, MESH_PORT, OBJECT_NAME
 from weave_py.clusters.networks import choose_addresses, list_serving_nodes
@@ -49,9 +48,15 @@ class Publication(Component):
     def list_tasks(self) -> Tasks:
         tasks = {f"endpoints-ipv{version}": partial(self._publish_endpoint, version) for version in (4, 6)}
         image = {"image": self._follow_image} if self._follows_image else {}
-        disown = partial(compat.disown_secret, self._client, self._namespace)
-        owners = partial(self._handle_events, SECRETS, OBJECT_NAME, lambda secret: secret["metadata"], disown)
+        owners = partial(self._handle_events, SECRETS, OBJECT_NAME, lambda secret: secret["metadata"], self._disown)
         return {**tasks, **image, "secret-owner": owners}
+
+    async def _disown(self, change: Change) -> None:
+        """Remove the owner that 0.2.0 gave the Secret, with which Kubernetes would delete a restored backup."""
+        owners = change.object.get("ownerReferences", []) if isinstance(change, Applied) else []
+        if (kept := [one for one in owners if (one["kind"], one["name"]) != ("ClusterRole", DAEMONSET)]) != owners:
+            patch = {"metadata": {"ownerReferences": kept}}
+            await self._client.merge(SECRETS, OBJECT_NAME, patch, namespace=self._namespace)
 
     async def _publish_endpoint(self, version: int) -> None:
         endpoints = [

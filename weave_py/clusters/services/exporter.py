@@ -78,7 +78,7 @@ class Exporter:
     def _inherit_exports(self, offers: Mapping[ServiceKey, ExportedService]) -> None:
         """Take over the previous gateway's exports, and their rooms from the imports.
 
-        A gateway of 0.2.0 has left only the exports' conditions.
+        An export whose import records no room is known by its condition.
         """
         inherited, rooms = {}, {}
         for key, offer in offers.items():

@@ -25,7 +25,7 @@ from weave_py.clusters.keys import ClusterKey, derive_peer_name
 from weave_py.clusters.member import MemberView
 from weave_py.clusters.members import read_roster
 from weave_py.clusters.names import NAMESPACE, OBJECT_NAME, ClusterError
-from weave_py.clusters.secret import ClusterSettings, encode_settings, read_members
+from weave_py.clusters.secret import ClusterSettings, encode_settings
 from weave_py.clusters.state import ClusterSetStatus, Exports, read_status
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
@@ -149,8 +149,6 @@ async def test_gateway_joins_resumes_from_its_secret_and_removes(caplog: pytest.
             )
             west.write_settings(removed=(ClusterKey(east.settings.private_key).public,))
             assert (await west.await_status(lambda status: status.revision == west.settings.revision)).others == ()
-            stored = read_members(west.api.objects.get("secrets", OBJECT_NAME, NAMESPACE))
-            assert stored is not None and stored.secret != west.settings.secret
             await east.await_status(lambda status: status.local.state == "removed")
             assert east.routed == ((), {})
     assert "east: removed" in caplog.text
