@@ -111,9 +111,9 @@ def _check_state_path(report: "Report", path: str) -> None:
 
 
 def _list_added_addresses(report: "Report") -> list[IPv4Interface | IPv6Interface]:
-    """Return the addresses that the router added to the bridge. The first build of 0.1.0 reports none."""
+    """Return the addresses that the router added to the bridge. Weave Net reports none."""
     exposure = report.get("Exposure")
-    if exposure is None or "Found" not in exposure:
+    if exposure is None:
         return []
     exposed = [row["Address"] for row in exposure["Addresses"]]
     cidrs = [*exposed, exposure.get("NamesAddress"), *exposure.get("IPv6", ())]

@@ -49,9 +49,6 @@ class OwnerRelay(Component):
     async def _relay_rows(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(npc_client.RELAY_GREETING)
         if await reader.readline() != npc_client.RELAY_GREETING:
-            # This weave-npc is 0.3.0 or older, so what another one has published is outdated.
-            self._publish_rows({}, is_full=True)
-            await reader.read()
             return
         self._writer, is_full = writer, True
         for host in set(self._table.hosts) - {self._ourself}:

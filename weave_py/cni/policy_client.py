@@ -35,7 +35,6 @@ class PolicyClient:
             response = await self._send_query({"ask": "obstacle"})
         except (OSError, ValueError, TimeoutError) as error:
             return _describe_failure(error)
-        # Up to 0.3.0, weave-npc responds with an error, since it does not know the request.
         return f"network policy is not in force: {response['answer']}" if response.get("answer") else ""
 
     async def announce_pod(self, addresses: Sequence[str], pod: Mapping[str, str]) -> None:

@@ -15,12 +15,12 @@ Host = Mapping[str, Any]
 
 
 def fetch_hosts() -> list[Host]:
-    """Return the hosts as the mesh monitor knows them; none from a router of 0.3.0 or earlier. Raises CliError."""
+    """Return the hosts as the mesh monitor knows them; none if it is off. Raises CliError."""
     try:
         document = json.loads(call_router("GET", "/status/mesh?no-links=true", accept=JSON_TYPE))
     except NotServedError:
         return []
-    return [host for host in document["Nodes"] if "Addresses" in host]
+    return list(document["Nodes"])
 
 
 def print_hosts(hosts: Sequence[Host], report: "Report") -> None:

@@ -7,7 +7,6 @@ import threading
 from collections.abc import Iterator, Mapping, Sequence
 
 from weave_py.bridge.ports.owners import EXPOSED
-from weave_py.console import compat
 from weave_py.console.address_arguments import AddressRequest
 from weave_py.console.client import CliError, NoRouterError, NotServedError, build_path, call_router, fetch_report
 from weave_py.console.timing import TIMING
@@ -51,7 +50,8 @@ def request_lease(holder: str, request: AddressRequest) -> str:
 
 def find_holder(proposed: str, evidence: Mapping[str, str], *, attaches: bool = False) -> tuple[str, int]:
     """Return a container's holder, and the number of the attach that begins; 0 if there is none to report."""
-    with contextlib.suppress(NoRouterError), compat.ignore_missing_endpoints():
+    # Weave Net does not serve `/endpoints`.
+    with contextlib.suppress(NoRouterError, NotServedError):
         form = [*evidence.items(), ("attach", str(attaches).lower())]
         response = json.loads(call_router("POST", build_path("endpoints", proposed), form))
         return response["Holder"], response["Request"]
@@ -75,7 +75,8 @@ def give_up_address(holder: str, ip: str) -> None:
     try:
         call_router("DELETE", build_path("endpoints", holder, ip))
     except NotServedError:
-        compat.free_address(holder, ip)
+        # Weave Net cannot check whether the address is in use.
+        call_router("DELETE", build_path("ip", holder, ip))
 
 
 def delete_names(container_id: str, cidrs: Sequence[str], **query: str) -> None:

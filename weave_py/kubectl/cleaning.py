@@ -71,7 +71,6 @@ def _build_pod_spec(image: str) -> Object:
     reset = {
         "name": "weave-init",
         "image": image,
-        # The option makes 0.1.0 fail, which would otherwise take `reset` for a peer.
         "args": ["reset", "--timeout=60"],
         "env": [
             {"name": "HOSTNAME", "valueFrom": {"fieldRef": {"apiVersion": "v1", "fieldPath": "spec.nodeName"}}},

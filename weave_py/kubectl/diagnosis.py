@@ -112,7 +112,7 @@ def _narrow_remedy(remedy: str, node: str) -> str:
 def describe_other_release(node: Section, version: str) -> str:
     """Return the release of a node that has not been upgraded to this version, and otherwise ""."""
     if not node.version:
-        return "an older release"
+        return "an unknown release"
     return "" if node.version == version else node.version
 
 
@@ -133,7 +133,6 @@ def _list_findings(node: Section, program: str) -> Iterator[Mapping[str, Any]]:
 
 def build_cluster_finding(row: Mapping[str, Any], nodes: list[str]) -> ClusterFinding:
     return ClusterFinding(
-        # The doctor of 0.2.0 has no codes.
         Code=str(row.get("Code", "")),
         Check=row["Check"],
         Severity=row["Severity"],

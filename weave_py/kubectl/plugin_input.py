@@ -1,7 +1,6 @@
 """The input of the plugin's steps and summaries: Kubernetes objects, and the output of commands in pods. Sans-IO.
 
-As text, it begins with any number of JSON documents from `kubectl get`. The shell scripts up to 0.3.0 append sections:
-a line `@KIND WORD ...`, and the output of one command, which is JSON if the command ran and an error message otherwise.
+As text, it is any number of JSON documents from `kubectl get`.
 """
 
 from __future__ import annotations
@@ -20,7 +19,6 @@ EXIT_UNKNOWN_STEP = 2
 # The exit codes by which a step of `cluster` asks the plugin to delete the Secret and the gateways first, and to apply
 # the objects and then repeat the step.
 EXIT_START_OVER, EXIT_REPEAT = 3, 4
-_HEADER = re.compile(r"^@(node|pod|flow|doctor) (.*)\n?", re.MULTILINE)
 
 
 def find_document(text: str) -> Object | None:
@@ -47,7 +45,7 @@ class Section:
 
     @property
     def version(self) -> str:
-        """The release that a doctor states. It is empty up to 0.2.0."""
+        """The release that a doctor states."""
         return str((self.document or {}).get("Version", ""))
 
     @property
@@ -61,7 +59,7 @@ class PluginInput:
     """The Kubernetes objects, with lists flattened, and the sections, sorted by name."""
 
     objects: tuple[Object, ...]
-    sections: tuple[Section, ...]
+    sections: tuple[Section, ...] = ()
 
     def select_objects(self, kind: str) -> list[Object]:
         return [item for item in self.objects if item.get("kind") == kind]
@@ -72,17 +70,12 @@ class PluginInput:
 
 def parse_plugin_input(text: str) -> PluginInput:
     """Parse the standard input of a step. Raises PluginError."""
-    documents, *parts = _HEADER.split(text)
     objects: list[Object] = []
-    while documents := documents.lstrip():
+    while text := text.lstrip():
         try:
-            document, end = json.JSONDecoder().raw_decode(documents)
+            document, end = json.JSONDecoder().raw_decode(text)
             objects += document.get("items", [document])
         except (ValueError, AttributeError, TypeError):
             raise PluginError("the input is not what 'kubectl weave' sends: expected Kubernetes objects") from None
-        documents = documents[end:]
-    sections = [
-        Section(kind, words.partition(" ")[0], words.partition(" ")[2], output)
-        for kind, words, output in zip(parts[::3], parts[1::3], parts[2::3])
-    ]
-    return PluginInput(tuple(objects), tuple(sorted(sections, key=lambda section: section.name)))
+        text = text[end:]
+    return PluginInput(tuple(objects))

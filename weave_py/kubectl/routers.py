@@ -11,7 +11,6 @@ from typing import NamedTuple
 from urllib.parse import quote_plus
 
 from weave_py.kubectl.client import SYSTEM, Kubectl, KubectlError
-from weave_py.kubectl.compat import EXIT_OLD_IMAGE, IMAGE_TEST
 from weave_py.kubectl.invocation import Invocation
 from weave_py.kubectl.objects import (
     DAEMONSET,
@@ -32,6 +31,9 @@ ROUTER_SELECTOR = f"--selector=name={DAEMONSET}"
 ROUTER_TIMEOUT_S = 30
 # How many routers are asked in turn for something that any of them can answer.
 MAX_CANDIDATES = 3
+# Weave Net's image, which a pod may still have during a migration, lacks this file and the plugin's steps.
+EXIT_OLD_IMAGE = 99
+IMAGE_TEST = f"test -e /usr/local/bin/kubectl-weave || exit {EXIT_OLD_IMAGE}"
 _STANDALONE_COMMANDS = ("doctor", "check", "npc", "logs")
 
 

@@ -1,6 +1,6 @@
 """`weave-kube plugin`: the steps of `kubectl weave` that need a router's pod.
 
-`clusters/commands` has the steps of `kubectl weave cluster`, and `compat` has those that only older plugins call.
+`clusters/commands` has the steps of `kubectl weave cluster`.
 """
 
 import json
@@ -11,13 +11,12 @@ from weave_py.console.client import JSON_TYPE, CliError, call_router
 from weave_py.features import Hook
 from weave_py.kubectl.objects import PluginError
 from weave_py.kubectl.plugin_input import EXIT_UNKNOWN_STEP
-from weave_py.kubernetes import compat
 
 # Runs the named step of `kubectl weave cluster`, and returns its exit code.
 RUN_CLUSTER_STEP: Hook[Callable[[str], int]] = Hook("commands")
 
 _USAGE = """\
-Usage: weave-kube plugin status | cluster <step> | summarise-doctor [--json] [--standalone] | redact
+Usage: weave-kube plugin status | cluster <step>
 These are steps of 'kubectl weave'."""
 
 
@@ -25,10 +24,6 @@ def run_plugin_step(arguments: Sequence[str]) -> int:
     """Run a step and return its exit code."""
     try:
         match list(arguments):
-            case ["summarise-doctor", *options] if set(options) <= {"--json", "--standalone"}:
-                return compat.summarise_doctor(as_json="--json" in options, is_standalone="--standalone" in options)
-            case ["redact"]:
-                return compat.redact_objects()
             case ["status"]:
                 return _print_totals()
             case ["cluster", "plan" | "await" | "token" | "status" as step]:

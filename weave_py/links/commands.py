@@ -7,7 +7,6 @@ from typing import Any
 
 from weave_py.config.passwords import PasswordError, read_password_file
 from weave_py.console.client import CliError, SynopsisError, build_path, call_router, find_password_address
-from weave_py.console.compat import parse_password_status
 from weave_py.store.passwords import read_used_password
 
 
@@ -28,7 +27,7 @@ def run_subcommand(
             response = _post_change("/password/finish", [("force", "true")] if force else [])
         case _:
             raise SynopsisError(f"invalid subcommand or arguments: {' '.join(operands)}")
-    status = parse_password_status(response)
+    status = json.loads(response)
     print(response if as_json else _format_status(status))
     return 1 if status["Lacking"] or status["Away"] or status["Unfinished"] else 0
 
@@ -64,7 +63,7 @@ def _show_password() -> int:
 
 def _resolve_lacking_peers(peer_ids: Sequence[str]) -> list[str]:
     """The names of peers that lack the newest password, given by name or nickname. Raises CliError."""
-    status = parse_password_status(call_router("GET", "/password"))
+    status = json.loads(call_router("GET", "/password"))
     names = []
     for peer_id in peer_ids:
         matches = [peer["Name"] for peer in status["Lacking"] if peer_id in (peer["Name"], peer["NickName"])]

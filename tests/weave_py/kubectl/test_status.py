@@ -54,8 +54,8 @@ def test_pipe_gets_one_routers_output_and_exit_code(mixed: StandIn) -> None:
 
 
 @pytest.mark.parametrize("line", ["status --node=n1", "status --json", "status"])
-def test_terminal_gets_one_routers_page_with_an_argument_or_an_older_image(healthy: StandIn, line: str) -> None:
-    healthy.answer("sh", Result(2) if line == "status" else encode(TOTALS))
+def test_terminal_gets_one_routers_page_with_an_argument_or_weave_nets_image(healthy: StandIn, line: str) -> None:
+    healthy.answer("sh", Result(99) if line == "status" else encode(TOTALS))
     assert healthy.run(line, terminal=True)[0] == 0
     assert healthy.last_exec[1].startswith("weave status")
 

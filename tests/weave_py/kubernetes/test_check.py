@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from tests.namespaces import namespace, run, within
-from tests.weave_py.kubernetes.test_plugin import FORWARDING, SLEEVE, format_node
+from tests.weave_py.kubernetes.test_plugin import FORWARDING, SLEEVE, format_node, parse_sections
 from weave_py import __version__
 from weave_py.kubectl.check.causes import PROBE_KINDS
 from weave_py.kubectl.check.manifest import (
@@ -43,7 +43,8 @@ DNS_SERVICE = {"kind": "Service", "metadata": {"creationTimestamp": "2001-09-09T
 
 
 def join_input(*objects: Object, sections: str = "") -> PluginInput:
-    return parse_plugin_input("".join(f"{json.dumps(item, indent=4)}\n" for item in objects) + sections)
+    given = parse_plugin_input("".join(f"{json.dumps(item, indent=4)}\n" for item in objects))
+    return PluginInput(given.objects, parse_sections(sections))
 
 
 def define_daemonset(**variables: str) -> Object:

@@ -1,14 +1,17 @@
-"""`weave-kube plugin`: the summary of `kubectl weave doctor`, and the redaction of a bundle's objects."""
+"""The summary of `kubectl weave doctor`, and the redaction of a bundle's objects."""
 
-import io
 import json
+import re
 from typing import Any
 
 import pytest
 
+from weave_py import __version__
 from weave_py.daemon.examine import CheckResult, build_document
+from weave_py.kubectl.diagnosis import merge_diagnoses, report_diagnosis
+from weave_py.kubectl.objects import PluginError
+from weave_py.kubectl.plugin_input import Section, parse_plugin_input
 from weave_py.kubectl.redaction import redact_secrets
-from weave_py.kubernetes.plugin import run_plugin_step
 from weave_py.runtime.finding import RESTART_ROUTERS, Finding, Severity
 
 FORWARDING = Finding(Severity.ERROR, "forwarding is off", "sysctl -w net.ipv4.ip_forward=1", check="kernel")
@@ -20,15 +23,20 @@ def format_node(name: str, *findings: Finding, state: str = "Ready") -> str:
     return f"@node {name} {state}\n{json.dumps(build_document(CheckResult(findings, {})), indent=2)}\n"
 
 
-def summarise(text: str, monkeypatch: pytest.MonkeyPatch, *options: str) -> int:
-    monkeypatch.setattr("sys.stdin", io.StringIO(text))
-    return run_plugin_step(["summarise-doctor", *options])
+def parse_sections(text: str) -> tuple[Section, ...]:
+    """Return the outputs in a text, in which each follows a line `@KIND NAME DETAIL`, sorted by name."""
+    parts = re.split(r"(?m)^@(\w+) (\S+) (.*)\n", text)[1:]
+    return tuple(sorted(map(Section, *(parts[start::4] for start in range(4))), key=lambda section: section.name))
 
 
-def test_doctor_lists_each_finding_once_with_its_nodes(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    assert summarise(format_node("b", SLEEVE, FORWARDING) + format_node("a", SLEEVE), monkeypatch) == 1
+def summarise(text: str, *, as_json: bool = False) -> int:
+    output, code = report_diagnosis(merge_diagnoses(parse_sections(text), __version__), as_json=as_json)
+    print(output)
+    return code
+
+
+def test_doctor_lists_each_finding_once_with_its_nodes(capsys: pytest.CaptureFixture[str]) -> None:
+    assert summarise(format_node("b", SLEEVE, FORWARDING) + format_node("a", SLEEVE)) == 1
     assert capsys.readouterr().out.splitlines() == [
         "error   kernel: forwarding is off",
         "        on: b",
@@ -42,40 +50,37 @@ def test_doctor_lists_each_finding_once_with_its_nodes(
 
 @pytest.mark.parametrize(
     ("old", "new", "gap"),
-    [('"Version"', '"Other"', "runs an older release"), ('"NotChecked": {}', '"NotChecked": {"mtu": "x"}', "mtu (x)")],
+    [
+        ('"Version"', '"Other"', "runs an unknown release"),
+        ('"NotChecked": {}', '"NotChecked": {"mtu": "x"}', "mtu (x)"),
+    ],
 )
 def test_doctor_names_a_gap_and_a_fault_wins_over_it(
-    old: str, new: str, gap: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    old: str, new: str, gap: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     incomplete = format_node("b").replace(old, new)
-    assert summarise(format_node("a") + incomplete, monkeypatch) == 3
+    assert summarise(format_node("a") + incomplete) == 3
     assert gap in capsys.readouterr().out.partition("not checked on b: ")[2]
-    assert summarise(format_node("a", SLEEVE) + incomplete, monkeypatch) == 1
+    assert summarise(format_node("a", SLEEVE) + incomplete) == 1
 
 
 @pytest.mark.parametrize(("nodes", "ending"), [("a", "spec.nodeName=a"), ("ab", RESTART_ROUTERS)])
 def test_remedy_for_one_node_restarts_only_its_router(
-    nodes: str, ending: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    nodes: str, ending: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     missing = Finding(Severity.ERROR, "the plugin is missing", RESTART_ROUTERS)
-    summarise("".join(format_node(name, missing) for name in nodes), monkeypatch, "--json")
+    summarise("".join(format_node(name, missing) for name in nodes), as_json=True)
     assert json.loads(capsys.readouterr().out)["Findings"][0]["Remedy"].endswith(ending)
 
 
-def test_doctor_lists_joined_clusters_once(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_doctor_lists_joined_clusters_once(capsys: pytest.CaptureFixture[str]) -> None:
     nodes = (format_node("a") + format_node("b")).replace('"Findings"', '"Clusters": ["east: connected"], "Findings"')
-    assert summarise(nodes, monkeypatch) == 0
+    assert summarise(nodes) == 0
     assert capsys.readouterr().out.splitlines()[:-1] == ["cluster east: connected"]
 
 
-def test_doctor_without_results_is_no_success(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert summarise("", monkeypatch) == 1
-
-
-def test_doctor_ignores_warnings_of_kubectl(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    assert summarise(format_node("a").replace("\n", "\nWarning: {deprecated}\n", 1) + "done\n", monkeypatch) == 0
+def test_doctor_ignores_warnings_of_kubectl(capsys: pytest.CaptureFixture[str]) -> None:
+    assert summarise(format_node("a").replace("\n", "\nWarning: {deprecated}\n", 1) + "done\n") == 0
     assert capsys.readouterr().out == "checked: 1 of 1 node; no findings\n"
 
 
@@ -93,9 +98,9 @@ def test_doctor_ignores_warnings_of_kubectl(
     ],
 )
 def test_doctor_names_a_node_without_a_working_router(
-    section: str, what: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    section: str, what: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert summarise(format_node("a") + section, monkeypatch, "--json") == (3 if "did not run" in what else 1)
+    assert summarise(format_node("a") + section, as_json=True) == (3 if "did not run" in what else 1)
     (finding,) = json.loads(capsys.readouterr().out)["Findings"]
     assert (finding["What"], finding["Nodes"]) == (what, ["b"])
 
@@ -126,9 +131,8 @@ def test_redaction_keeps_other_settings() -> None:
     assert redact_secrets({"env": env, "ready": True}) == {"env": env, "ready": True}
 
 
-def test_input_that_is_not_json_gets_one_line(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.setattr("sys.stdin", io.StringIO(f"password: {SECRET}"))
-    assert run_plugin_step(["redact"]) == 1
-    assert capsys.readouterr() == ("", "the input is not what 'kubectl weave' sends: expected Kubernetes objects\n")
+def test_input_that_is_not_json_is_refused_without_being_quoted() -> None:
+    with pytest.raises(
+        PluginError, match=r"^the input is not what 'kubectl weave' sends: expected Kubernetes objects$"
+    ):
+        parse_plugin_input(f"password: {SECRET}")

@@ -11,13 +11,13 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from weave_py.kubectl.client import Kubectl, KubectlError
 from weave_py.kubectl.commands.weave import announce_router, check_command
-from weave_py.kubectl.compat import EXIT_OLD_IMAGE, IMAGE_TEST
 from weave_py.kubectl.coredns import CoreDns
 from weave_py.kubectl.invocation import Invocation
 from weave_py.kubectl.node_output import read_totals
 from weave_py.kubectl.objects import NPC_CONTAINER, Object, PluginError, find_condition, find_named, serves_names
-from weave_py.kubectl.plugin_input import EXIT_UNKNOWN_STEP
 from weave_py.kubectl.routers import (
+    EXIT_OLD_IMAGE,
+    IMAGE_TEST,
     MAX_CANDIDATES,
     ROUTER_TIMEOUT_S,
     Router,
@@ -57,7 +57,7 @@ def _show_cluster(kubectl: Kubectl, routers: Routers) -> int:
     for router in routers.running[:MAX_CANDIDATES]:
         command = router.build_exec("sh", "-c", f"{IMAGE_TEST}; exec weave-kube plugin status")
         result = kubectl.attempt(*command, timeout=ROUTER_TIMEOUT_S)
-        if result.code in (EXIT_OLD_IMAGE, EXIT_UNKNOWN_STEP):
+        if result.code == EXIT_OLD_IMAGE:
             warn(f"The routers are too old to summarise the cluster. On node {router.node}:")
             return run_weave(kubectl, router, "status")
         if totals := read_totals(result.text):

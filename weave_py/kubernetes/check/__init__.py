@@ -7,7 +7,7 @@
 | `probe-flow` | tests a UDP flow, before and after the plugin replaces its Service's endpoint |
 | `probe-policy` | tests the NetworkPolicy, after the plugin has labelled the pods for it |
 
-The test objects come on standard input. Only older plugins call `manifest` and `report`, which are in `compat`.
+The test objects come on standard input.
 """
 
 import json
@@ -18,7 +18,7 @@ from weave_py.kubectl.objects import PluginError
 from weave_py.kubectl.plugin_input import PluginInput, parse_plugin_input
 
 _USAGE = """\
-Usage: weave-kube check manifest <run> <namespace> [--all-nodes] | serve | probe[-flow|-policy] <pod> | report
+Usage: weave-kube check serve | probe[-flow|-policy] <pod>
 These are steps of 'kubectl weave check'."""
 
 
@@ -26,10 +26,6 @@ def run_check(arguments: Sequence[str]) -> int:
     """Run a step and return its exit code."""
     try:
         match list(arguments):
-            case ["manifest", run, namespace, *options] if options in ([], ["--all-nodes"]):
-                from weave_py.kubernetes.compat import print_check_manifest
-
-                return print_check_manifest(run, namespace, all_nodes=bool(options))
             case ["serve"]:
                 from weave_py.kubernetes.check.server import ProbeServer
 
@@ -45,10 +41,6 @@ def run_check(arguments: Sequence[str]) -> int:
 
                 print(json.dumps({"Results": run_flow_probes(_read_input(), pod)}))
                 return 0
-            case ["report", *options] if options in ([], ["--standalone"]):
-                from weave_py.kubernetes.compat import print_check_report
-
-                return print_check_report(is_standalone=bool(options))
             case ["--help" | "-h"]:
                 print(_USAGE)
                 return 0

@@ -90,9 +90,8 @@ def run_probes(given: PluginInput, own_name: str, *, policy: bool) -> list[Probe
             probes += _plan_node_port_probes(pods[own_name], pod, services[name])
         elif given.select_objects("NetworkPolicy"):
             probes += [_Probe("policy", name, partial(_probe_policy, ip, name)) for ip in _list_addresses(pod)]
-            if _has_port(services[name], DENIED_PORT):
-                for address in _list_service_addresses(pod, services[name]):
-                    probes.append(_Probe("service-policy", name, partial(_probe_policy, address, name)))
+            for address in _list_service_addresses(pod, services[name]):
+                probes.append(_Probe("service-policy", name, partial(_probe_policy, address, name)))
     return _run_concurrently(probes)
 
 
@@ -124,11 +123,6 @@ def _list_service_addresses(pod: Object, service: Object) -> list[str]:
     return [address for address in addresses if _find_family(address) in families] or addresses
 
 
-def _has_port(service: Object, number: int) -> bool:
-    """The Service of an older plugin has only the open port."""
-    return any(port["port"] == number for port in service["spec"]["ports"])
-
-
 def _plan_node_port_probes(own: Object, pod: Object, service: Object) -> Iterator[_Probe]:
     """The client's node forwards to a remote endpoint, and the server's node to a local one."""
     name = pod["metadata"]["name"]
@@ -152,10 +146,9 @@ def _plan_probes(pod: Object, service: Object) -> Iterator[_Probe]:
         yield _Probe("mtu", name, partial(_probe_mtu, address))
         yield _Probe("source", name, partial(_probe_source, address))
     for address in _list_service_addresses(pod, service):
-        yield _Probe("service", name, partial(_probe_service, service, address, name))
-        if _has_port(service, STREAM_PORT):
-            yield _Probe("service-source", name, partial(_probe_source, address))
-            yield _Probe("half-close", name, partial(_probe_half_close, address))
+        yield _Probe("service", name, partial(_probe_service, address, name))
+        yield _Probe("service-source", name, partial(_probe_source, address))
+        yield _Probe("half-close", name, partial(_probe_half_close, address))
     # The search path completes this name, whatever the cluster's domain is.
     yield _Probe("dns", name, partial(_probe_name, f"{name}.{namespace}.svc", service_addresses))
     annotations = pod["metadata"].get("annotations", {})
@@ -248,11 +241,10 @@ def _probe_pod(address: str, name: str) -> None:
     _send_datagram(address, _SMALL_PACKET_BYTES)
 
 
-def _probe_service(service: Object, address: str, name: str) -> None:
+def _probe_service(address: str, name: str) -> None:
     """The denied port must be open now, or its closing would prove nothing about the policy."""
     for port in (OPEN_PORT, DENIED_PORT):
-        if _has_port(service, port):
-            _probe_tcp(address, port, name)
+        _probe_tcp(address, port, name)
 
 
 def _probe_policy(address: str, name: str) -> None:

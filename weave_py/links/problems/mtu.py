@@ -116,8 +116,7 @@ def find_unequal_mtus(host: CheckedHost) -> Iterator[Finding]:
     own_mtu = fastdp["MTU"]
     narrow = {_read_peer_name(row) for row in _list_established(host) if _uses_fastdp(row) and _read_mtu(row) < own_mtu}
     for link in fastdp["Links"] or ():
-        # A router of 0.2.0 or earlier may have made the report.
-        peer_mtu = link.get("PeerMTU", 0)
+        peer_mtu = link["PeerMTU"]
         mtus = f"{link['Peer']} at {link['Address']} has MTU {peer_mtu}, and this host {own_mtu}"
         if 0 < peer_mtu < own_mtu and not link["PeerFitsPackets"] and link["Peer"] not in narrow:
             yield PEER_MTU_SMALLER.describe(link["Peer"], mtus=mtus, mtu=peer_mtu)
