@@ -75,7 +75,7 @@ class Sweeper:
         self._is_requested = asyncio.Event()
         self._numbers = itertools.count(1)
         self._replies: dict[tuple[PeerName, int], asyncio.Future[RangeSet]] = {}
-        # No pod waits for the peers that have missed a reply, such as routers up to 0.3.0.
+        # No pod waits for the peers that have missed a reply, such as those of Weave Net.
         self._silent: set[PeerName] = set()
         self.reconciler = Reconciler("conntrack-deletion", self._sweep_and_pause, log)
 

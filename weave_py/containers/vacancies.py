@@ -41,8 +41,8 @@ _VACANCY_S = 600.0  # a router that returns within this time still deletes their
 _VACANCY_CHECK_S = 60.0  # between expiries
 _SECOND_SWEEP_S = 30.0  # by then, kube-proxy has removed the endpoint
 _RECENT_S = _SECOND_SWEEP_S + 2 * MAX_PAUSE_S  # by then, all hosts have made both sweeps
-# The first byte of a serial number. Routers of 0.3.0 answer no queries, and have vacancies that end at once.
-_ANSWERS_QUERIES, _MOMENTARY = 0x02, 0xFE
+# Routers of 0.4.0 send queries only to a host whose serial numbers begin with the byte 2.
+_FIRST_SERIAL = 0x02 << 40
 
 
 class _Vacancy(NamedTuple):
@@ -72,8 +72,7 @@ class Vacancies(Component):
         self._loop = asyncio.get_running_loop()
         self._table = BindingTable(ourself, self._on_vacancy_changed)
         self._own: dict[bytes, _Vacancy] = {}
-        self._serials = itertools.count(_ANSWERS_QUERIES << 40)
-        self._older_peers: set[PeerName] = set()
+        self._serials = itertools.count(_FIRST_SERIAL)
         self._ring: Ring | None = None
         # Our addresses that all hosts were asked to sweep after their last owner, and those that they sweep now.
         self._swept, self._sweeping = RangeSet(), RangeSet()
@@ -93,7 +92,6 @@ class Vacancies(Component):
 
     def on_peers(self, appeared: Collection[PeerName], ended: Collection[PeerName]) -> None:
         self._sweeper.forget_peers(ended)
-        self._older_peers.difference_update(ended)
         if appeared and self._swept:
             self._loop.call_later(self._replica.channel.membership.convergence_time, self._repeat_sweeps, [*appeared])
 
@@ -176,8 +174,6 @@ class Vacancies(Component):
         )
 
     def _select_vacant(self, host: PeerName, numbers: Collection[int]) -> RangeSet | None:
-        if host in self._older_peers:
-            return collect_ranges(one for one in numbers if host in self._table.claims(one.to_bytes(4)))
         if host != self._ourself:
             return None
         vacant = collect_ranges(filter(self._is_vacant, numbers))
@@ -241,9 +237,6 @@ class Vacancies(Component):
     def _on_vacancy_changed(self, address: bytes) -> None:
         number = int.from_bytes(address)
         for host in self._table.claims(address):
-            kind, runs = self._table.full_state(host)[address][0], [Range(number, number + 1)]
-            if kind != _ANSWERS_QUERIES:
-                self._older_peers.add(host)
-            if kind != _MOMENTARY:
-                self._sweeper.schedule(host, runs)
-                self._loop.call_later(_SECOND_SWEEP_S, self._sweeper.schedule, host, runs)
+            runs = [Range(number, number + 1)]
+            self._sweeper.schedule(host, runs)
+            self._loop.call_later(_SECOND_SWEEP_S, self._sweeper.schedule, host, runs)

@@ -13,9 +13,7 @@ import pytest
 from mesh.base.interfaces import GossipError
 from mesh.base.names import PeerName
 from mesh.base.timing import TIMING
-from mesh.gossip.replication import Update, Version
 from mesh.overlay.bindings import BindingTable
-from mesh.overlay.bindings_wire import WITHDRAWN
 from tests.weave_py.ipam.hub import hub
 from tests.weave_py.kube.members import until
 from weave_py.containers import sweeps, vacancies
@@ -141,17 +139,6 @@ async def test_heir_does_not_wait_for_a_query_to_a_third_host(pair, monkeypatch)
     await pair.ipam.delete("old")
     await asyncio.wait_for(pair.add("heir", cidr), 60)
     assert pair.tracked == {(cidr.addr + 1).packed}
-
-
-async def test_vacancy_of_0_3_0_is_swept_only_while_it_lasts(pair):
-    first = (await pair.ipam.allocate("pod")).addr
-    lasting, ended, momentary = ((first + offset).packed for offset in range(3))
-    pair.is_slow, pair.tracked = True, {lasting, ended, momentary}
-    serials = {lasting: (1).to_bytes(6), ended: (2).to_bytes(6), momentary: bytes.fromhex("feffffffffff")}
-    pair.peer._table.apply(Update(Version(HOST, 7, 1), 0, serials))
-    pair.peer._table.apply(Update(Version(HOST, 7, 2), 1, {ended: WITHDRAWN}))
-    await until(lambda: lasting not in pair.tracked)
-    assert pair.tracked == {ended, momentary}
 
 
 async def test_floating_address_keeps_its_connections_until_a_pod_gets_it(pair):
