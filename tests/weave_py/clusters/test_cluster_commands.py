@@ -155,13 +155,14 @@ def test_join_opens_no_port_and_puts_the_token_only_into_the_secret() -> None:
     )
 
 
-def test_member_keeps_its_identity_with_a_new_token_and_others_start_over(mesh: dict[str, Cluster]) -> None:
+def test_member_keeps_its_identity_with_a_new_token_and_a_removed_one_starts_over(mesh: dict[str, Cluster]) -> None:
     token = encode_token(Token(mesh["west"].settings.mesh_id, bytes(32), "west", ("192.0.2.9:1",), b"k" * 32))
     settings = plan_settings(f"join {token}", export_secret(mesh["east"]))
     assert settings.private_key == mesh["east"].settings.private_key
     assert (settings.inviter_addresses, settings.token_revision) == (("192.0.2.9:1",), settings.revision)
-    for name in "refused", "removed":
-        assert plan(f"join --name north {token}", export_secret(mesh[name])) is None
+    refused = plan_settings(f"join --name north {token}", export_secret(mesh["refused"]))
+    assert refused.private_key == mesh["refused"].settings.private_key
+    assert plan(f"join --name north {token}", export_secret(mesh["removed"])) is None
 
 
 def test_remove_names_all_other_clusters_of_that_name(mesh: dict[str, Cluster]) -> None:
@@ -262,8 +263,7 @@ def test_join_fails_with_the_remedy_if_an_alias_is_not_accepted() -> None:
 @pytest.mark.parametrize("line", ["revoke", "remove north"])
 def test_command_prints_what_remains_and_fails_in_a_copy(line: str) -> None:
     request = parse_request(format_input(line))
-    output = judge_status(request, SETTINGS, replace(STATUS, note="It is not final.")).output
-    assert "west     connected" in output and output.endswith("It is not final.")
+    assert "west     connected" in judge_status(request, SETTINGS, STATUS).output
     copy = ClusterStatus("east", State.REFUSED, problem=GatewayProblem("copy", "why", "do"))
     assert judge_status(request, SETTINGS, replace(STATUS, local=copy)).has_failed
 

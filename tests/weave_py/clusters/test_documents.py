@@ -30,8 +30,9 @@ def read_document(key: str, **changes: object) -> Any:
 def test_document_matches_its_vector_and_tolerates_unknown_fields(key: str) -> None:
     text = FORMATS[key][1](read_document(key, colour=["blue"]))
     written = json.loads(text if key == "status" else base64.b64decode(text))
-    # The fields that were added since the vector are empty.
-    assert {field: value for field, value in written.items() if value or field in DOCUMENTS[key]} == DOCUMENTS[key]
+    # The fields that were added since the vector are empty, and the shared secret is no longer stored.
+    expected = {field: value for field, value in DOCUMENTS[key].items() if (key, field) != ("members", "secret")}
+    assert {field: value for field, value in written.items() if value or field in expected} == expected
 
 
 @pytest.mark.parametrize("key", FORMATS)

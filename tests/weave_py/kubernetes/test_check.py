@@ -334,7 +334,7 @@ UNENFORCED = Finding(Severity.WARNING, "nobody enforces x", "delete it", check="
         (format_node("a", UNENFORCED), 3, "a: nobody enforces x"),
         (format_node("a", CLUSTER_POLICIES_UNREAD.describe(error="EOF")), 3, "ClusterNetworkPolicies are not received"),
         (format_node("a", NODES_UNPUBLISHED.describe(nodes="untested")), 3, "on untested are not published"),
-        (format_node("a").replace('"Version"', '"Other"'), 3, "a: the router runs an older release"),
+        (format_node("a").replace('"Version"', '"Other"'), 3, "a: the router runs an unknown release"),
         ("@node a Ready\nerror: EOF\n", 3, "a: 'weave doctor' did not run"),
     ],
     ids=["complete", "unenforced", "unread", "older and untested", "older", "silent"],

@@ -10,7 +10,7 @@ import pytest
 
 from tests.weave_py.clusters.gateway.test_publication import POD, await_condition
 from tests.weave_py.clusters.test_cluster_commands import PODS, TOKEN
-from tests.weave_py.clusters.test_shared_secret import SETTINGS
+from tests.weave_py.clusters.test_stored_secret import SETTINGS
 from tests.weave_py.kube.api_server import ApiServer, serving
 from weave_py.clusters.gateway.context import ReplicaContext
 from weave_py.clusters.gateway.declaration import Declaration

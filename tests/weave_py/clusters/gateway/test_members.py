@@ -25,7 +25,7 @@ from weave_py.clusters.keys import ClusterKey, derive_peer_name
 from weave_py.clusters.member import MemberView
 from weave_py.clusters.members import read_roster
 from weave_py.clusters.names import NAMESPACE, OBJECT_NAME, ClusterError
-from weave_py.clusters.secret import ClusterSettings, encode_settings
+from weave_py.clusters.secret import ClusterSettings, Invitation, encode_settings
 from weave_py.clusters.state import ClusterSetStatus, Exports, read_status
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
@@ -116,8 +116,11 @@ async def test_gateway_joins_resumes_from_its_secret_and_removes(caplog: pytest.
     async with (
         create_site("west") as west,
         create_site("east", inviter="west", inviter_addresses=(f"127.0.0.1:{west.port}",)) as east,
-        east.run_gateway(),
+        contextlib.AsyncExitStack() as gateways,
     ):
+        west.write_settings(invitations=(Invitation(east.settings.secret),))
+        east.write_settings(inviter_key=ClusterKey(west.settings.private_key).public)
+        await gateways.enter_async_context(east.run_gateway())
         await east.await_status(lambda status: status.local.problem and status.local.problem.code == "closed-port")
         west.api.objects.put("nodes", define_node("n1", "127.0.0.1"))
         spec = {"type": "NodePort", "ports": [{"port": 7783, "nodePort": west.port}]}
