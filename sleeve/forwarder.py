@@ -57,7 +57,7 @@ def _find_peer_limit(features: Mapping[str, str], own_mtu: int) -> int:
 
 
 class ForwarderOwner(Protocol):
-    """`sleeve.datapath.SleeveDataPath`, as its forwarders use it."""
+    """The data path (`sleeve.datapath.SleeveDataPath`), as its forwarders use it."""
 
     loop: asyncio.AbstractEventLoop
     log: logging.Logger
@@ -301,7 +301,8 @@ class SleeveForwarder:
         if source == ourself:
             self._path.sink.on_received(destination, source, icmp_error)
         else:
-            # From the destination, it could fail an RPF check. Our peer name is also our bridge's MAC address.
+            # With the destination as its source, the error could fail an RPF check. Our peer name is also our bridge's
+            # MAC address.
             self._path.sink.on_received(ourself, source, icmp_error[:6] + ourself.to_bytes(6, "big") + icmp_error[12:])
 
     # --- effects of the link's state machine ---

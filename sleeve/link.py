@@ -200,9 +200,7 @@ class SleeveLink:
             self._test_fragments(now)
 
     def on_heartbeat_round(self, now: float, *, includes_slow: bool = True) -> None:
-        """Take part in the data path's round: send a heartbeat unless the link's own timer does, and account for the
-        peer's.
-        """
+        """Send a heartbeat in the data path's round unless the link's own timer does, and account for the peer's."""
         if (includes_slow or not self.is_slow) and self._heartbeat_at is None and self.remote is not None:
             self._effects.send_special(self.heartbeat, df=True)
         self.ecn.end_round()

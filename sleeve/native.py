@@ -421,7 +421,7 @@ class NativePath:
         )
 
     def request_flush(self) -> None:
-        """A channel has frames to send: flush after this batch, or after this turn of the event loop."""
+        """Schedule a channel's frames to be sent after this batch, or after this turn of the event loop."""
         if not self._flush_scheduled:
             self._flush_scheduled = True
             self._loop.call_soon(self.flush)

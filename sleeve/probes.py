@@ -1,7 +1,7 @@
 """Failure detection on one sleeve link: the format of its probes, and which to send. Sans-IO.
 
-A peer with the extension answers a probe in its packet path. Other releases get a *looped* probe, a frame addressed to
-ourselves, which they relay back. That works only while their routes use the link, so the recovery of a silent link is
+A peer with the extension answers a probe in its packet path. Weave Net gets a *looped* probe, a frame addressed to
+ourselves, which it relays back. That works only while their routes use the link, so the recovery of a silent link is
 tested with an MTU test instead, which they acknowledge over TCP. Source: docs/protocol/failover.md.
 """
 
@@ -51,7 +51,10 @@ def parse_probe(frame: bytes) -> Probe | None:
 
 
 class SleeveProber:
-    """`mesh.base.probing.Prober`. `send_special(frame, df)` sends a special frame to the peer."""
+    """The probes of one sleeve link (`mesh.base.probing.Prober`).
+
+    `send_special(frame, df)` sends a special frame to the peer.
+    """
 
     can_probe = True
 

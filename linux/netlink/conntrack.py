@@ -244,7 +244,10 @@ def _is_answered(message: bytes) -> bool:
 
 
 def _is_picked_up(protocol_state: bytes) -> bool:
-    """Without a SYN, the kernel knows no window scale, assumes SACK, and checks no window (`tcp_new`)."""
+    """Whether tracking began in mid-stream.
+
+    Without a SYN, the kernel knows no window scale, assumes SACK, and checks no window (`tcp_new`).
+    """
     tcp = codec.parse_attributes(protocol_state).get(_CTA_PROTOINFO_TCP, b"")
     flags = codec.parse_attributes(tcp).get(_CTA_TCP_FLAGS[0], b"\0")[0]
     return flags & (_WINDOW_SCALE | _SACK_PERMITTED | _BE_LIBERAL) == _SACK_PERMITTED | _BE_LIBERAL

@@ -29,9 +29,10 @@ _END_COPY = "run 'kubectl weave cluster leave' in the copy, or 'kubectl weave cl
 
 
 class Diagnosis:
-    """Keeps since when clusters are unreachable, and the last fault of each address.
+    """Finds the state and the problem of each cluster.
 
-    `is_delivering` returns for a member's key whether the packets of pods pass to it and back.
+    It keeps since when clusters are unreachable, and the last fault of each address. `is_delivering` returns for a
+    member's key whether the packets of pods pass to it and back.
     """
 
     def __init__(self, channel: MembersChannel, is_delivering: Callable[[bytes], bool]) -> None:
@@ -121,7 +122,10 @@ class Diagnosis:
         return State.REFUSED, GatewayProblem("not-admitted", reason, remedy)
 
     def _explain_ranges(self) -> GatewayProblem | None:
-        """The aliases were chosen for the stored ranges, and the others' policies rely on them, so they stay."""
+        """Explain pod ranges that differ from the stored ones.
+
+        The aliases were chosen for the stored ranges, and the others' policies rely on them, so they stay.
+        """
         settings = self._roster.settings
         if settings.is_leaving or all(is_within(pods, settings.pods) for pods in self.pod_ranges):
             return None
@@ -134,7 +138,10 @@ class Diagnosis:
         return problem if self._has_notice(Notice.COPY, derive_peer_name(record.key)) else None
 
     def _explain_departure(self) -> GatewayProblem | None:
-        """One cluster that has received the last record is enough, since it relays that to all others."""
+        """Explain a departure that is not complete.
+
+        One cluster that has received the last record is enough, since it relays that to all others.
+        """
         own, present = self._roster.own, self._roster.list_present()
         is_excluded = self._roster.remover is not None or self._roster.is_copy or self._has_notice(Notice.DUPLICATE)
         # A cluster that has never known this one does not list it either.

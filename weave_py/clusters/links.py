@@ -4,8 +4,8 @@ Each end signs the session key with its cluster's key, in a feature of the hands
 roster has that key. The password is the set's identifier, which grants nothing.
 
 A copy of a cluster has its key, too. It is refused while the original has a route. Once it knows that it is a copy, it
-says so in each handshake, and cannot take over in the original's next failover.
-Source: docs/protocol/clusters.md, "Links" and "Copies".
+states that in each handshake, and cannot take over in the original's next failover. Source: docs/protocol/clusters.md,
+"Links" and "Copies".
 """
 
 import contextlib
@@ -51,13 +51,13 @@ class Notice(Enum):
 
 
 class _Proof(NamedTuple):
-    """The feature's document. Only the dialer sends `records`, and the proof of its `token`."""
+    """The document in the handshake feature."""
 
     key: Key
     signature: Annotated[bytes, (SIGNATURE_BYTES,)]
     is_copy: Annotated[bool, "copy"]
-    records: tuple[bytes, ...] = ()
-    token: bytes = b""
+    records: tuple[bytes, ...] = ()  # only the dialer sends these
+    token: bytes = b""  # the proof of the dialer's token
 
 
 class LinkGuard:
@@ -147,7 +147,10 @@ class LinkGuard:
         return not roster.is_copy and key is not None and roster.accepts_link(key)
 
     def _refuse_key(self, connection: Connection, token: bytes = b"") -> RefusalError:
-        """A former member gets the records that show why. Others learn nothing of the set without a valid token."""
+        """Refuse a key.
+
+        A previous member gets the records that show why. Others learn nothing of the set without a valid token.
+        """
         roster = self._roster
         if roster.is_copy:
             return RefusalError("this cluster is a copy")

@@ -209,7 +209,10 @@ class Roster:
     # --- tokens ---
 
     def count_removed(self) -> int:
-        """Lists do not count, since a gateway makes only one for the commands that it reads together."""
+        """Count the removed keys.
+
+        Lists do not count, since a gateway makes only one for the commands that it reads together.
+        """
         return sum(not is_list_id(key) for key in self._removed)
 
     def list_invitations(self) -> list[Invitation]:
@@ -229,7 +232,10 @@ class Roster:
         return next((one for one in valid if hmac.compare_digest(proof, compute_proof(one.secret, key))), None)
 
     def _list_spent(self, used: Invitation | None) -> tuple[bytes, ...]:
-        """The uses are in the record, so the other members keep them for a gateway that could not store them."""
+        """List the spent uses of tokens.
+
+        They are in the record, so the other members keep them for a gateway that could not store them.
+        """
         limited = {compute_proof(one.secret, self.own.key) for one in self.settings.invitations if one.uses}
         latest = compute_proof(used.secret, self.own.key) if used else b""
         ended = [compute_proof(one.secret, b"") for one in self.settings.invitations if one.uses]
@@ -337,7 +343,10 @@ class Roster:
         return all(key in decode_list(self._lists.get(list_id, b"")) for list_id in filter(is_list_id, removed))
 
     def _forget_departed(self) -> None:
-        """A removal has ended the unlisted keys, so their last records serve only those who still expect them."""
+        """Forget departed clusters.
+
+        A removal has ended the unlisted keys, so their last records serve only those who still expect them.
+        """
         inviter = self.settings.inviter_key if self.is_joining else b""
         expected = _add_known_keys({inviter, *(one.key for one in self.list_present())}, self.records.values())
         for key in self.records.keys() - expected:
@@ -345,7 +354,10 @@ class Roster:
                 self._drop_record(key)
 
     def _is_dropped_inviter(self, record: Record) -> bool:
-        """A cluster that has joined after a removal has that list's identifier before it claims."""
+        """Whether a removal has dropped our inviter.
+
+        A cluster that has joined after a removal has that list's identifier before it claims.
+        """
         is_inviter = record.key == self.settings.inviter_key and record.key not in self.records
         return is_inviter and bool(record.claimed_at) and self._is_unlisted(record)
 
@@ -356,7 +368,10 @@ class Roster:
         return needed.difference(*(one.lists for one in present if one.key < self.own.key))
 
     def _apply_removals(self, removed: set[bytes], staying: set[bytes], decisive: Iterable[bytes]) -> None:
-        """The keys that end and the `decisive` lists are always taken, and other entries as far as there is room."""
+        """Take over removals.
+
+        The keys that end and the `decisive` lists are always taken, and other entries as far as there is room.
+        """
         self._removed |= {*decisive, *(one.key for one in self.list_present() if one.key in removed)}
         self._removed |= set(sorted(removed - self._removed)[: max(0, MAX_REMOVED - len(self._removed))])
         self._departed |= {key for key, record in self.records.items() if record.has_left} - staying

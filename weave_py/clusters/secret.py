@@ -22,13 +22,13 @@ _SOURCE = f"the Secret {OBJECT_NAME}"
 
 @dataclass(frozen=True, slots=True)
 class Invitation:
-    """What the inviter keeps of a token. `expires_at`, in Unix seconds, and `uses` are 0 without a limit."""
+    """What the inviter keeps of a token."""
 
     secret: Annotated[bytes, (SECRET_BYTES,)] = field(repr=False)
     # The number of removed keys when it was issued. A further removal ends it.
     removals: int = 0
-    expires_at: Annotated[int, "expires"] = 0
-    uses: int = 0
+    expires_at: Annotated[int, "expires"] = 0  # in Unix seconds; 0 without a limit
+    uses: int = 0  # 0 without a limit
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +83,7 @@ class StoredMembers:
     kept_aliases: tuple[Network, ...] = ()
     # The lists of the latest removals, the oldest first.
     lists: tuple[KeyList, ...] = ()
-    # In place of the signed records for which there is no room.
+    # These stand in for the signed records for which there is no room.
     abridged: tuple[Record, ...] = ()
 
 
@@ -98,7 +98,7 @@ def encode_members(members: StoredMembers) -> str:
 
 
 def has_settings(secret: Mapping[str, Any]) -> bool:
-    """The chart's hook creates the Secret without them."""
+    """Whether the Secret has settings. The chart's hook creates it without them."""
     return bool((secret.get("data") or {}).get(SETTINGS_KEY))
 
 

@@ -42,9 +42,9 @@ class State(StrEnum):
 
 
 class GatewayProblem(NamedTuple):
-    """A fault and its remedy. `code` is a constant word for metrics and scripts, such as `wrong-token`."""
+    """A fault and its remedy."""
 
-    code: str
+    code: str  # a constant word for metrics and scripts, such as `wrong-token`
     reason: str
     remedy: str
 
@@ -61,11 +61,11 @@ class Exports(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ClusterStatus:
-    """One cluster. `aliases` has at most one network of each family, IPv4 first."""
+    """The state of one cluster."""
 
     name: Annotated[str, check_cluster_name]
     state: State
-    aliases: tuple[Network, ...] = ()
+    aliases: tuple[Network, ...] = ()  # at most one network of each family, IPv4 first
     exports: Exports = Exports()  # noqa: RUF009
     problem: GatewayProblem | None = None
 

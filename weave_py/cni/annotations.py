@@ -14,7 +14,7 @@ from weave_py.cni.fields import POD_ANNOTATIONS, Document, invalid_field, parse_
 
 _DOMAIN = "weave.works"
 IP, SUBNET, MAC, ALLOWED_SOURCES = (f"{_DOMAIN}/{name}" for name in ("ip", "subnet", "mac", "allowed-sources"))
-# The router reads this one from the API server.
+# The router reads this annotation from the API server.
 DNS_NAMES = f"{_DOMAIN}/dns-names"
 KNOWN_KEYS = (IP, SUBNET, MAC, ALLOWED_SOURCES, DNS_NAMES)
 _KNOWN_NAMES = frozenset(key.partition("/")[2] for key in KNOWN_KEYS)
@@ -25,9 +25,9 @@ T = TypeVar("T", IPv4Address | IPv6Address, IPv4Network | IPv6Network)
 
 
 class Annotations(NamedTuple):
-    """What a pod requests: at most one address and subnet of each family. `texts` has the values as written."""
+    """What a pod requests: at most one address and subnet of each family."""
 
-    texts: Mapping[str, str]
+    texts: Mapping[str, str]  # the values as written
     addresses: tuple[IPv4Address | IPv6Address, ...] = ()
     subnets: tuple[IPv4Network | IPv6Network, ...] = ()
     mac: bytes | None = None

@@ -45,11 +45,11 @@ _AFTER_CNI_RESPONSE_S = 0.01  # by then the response has been sent, and the runt
 
 
 class _FilteredPort(NamedTuple):
-    """A port with its filter. `pod` is the same for all ports of a pod."""
+    """A port with its filter."""
 
     port: Link
     filter: anti_spoofing.PortFilter
-    pod: tuple[int | None, str]
+    pod: tuple[int | None, str]  # the same for all ports of a pod
 
 
 class PodFilters:
@@ -192,7 +192,7 @@ class PodFilters:
             attached = inherited or self._attach_filter(host, port)
             if attached is None:
                 return ""
-            # Recorded first: if an outdated program cannot be replaced now, `restore` retries.
+            # The port is recorded first: if an outdated program cannot be replaced now, `restore` retries.
             filtered = _FilteredPort(port, attached, (port.peer_nsid, port.name if pod is None else pod.container))
             self._ports[port.index] = filtered
             self._by_container.setdefault(filtered.pod[1], set()).add(port.index)
@@ -202,7 +202,7 @@ class PodFilters:
                 inherited.restore(port.index)
             self._share_addresses(filtered)
         except OSError as error:
-            # A pod that has ended meanwhile needs none.
+            # A pod that has ended meanwhile needs no filter.
             return "" if host.get_link_by_index(port.index) is None else error.strerror or str(error)
         return ""
 

@@ -94,7 +94,7 @@ class Pods(Component):
         self._log.info("Listening for HTTP control messages and CNI on %s", self._path)
 
     def _publish_spool(self) -> None:
-        """Tell the shim where DEL waits while we are stopped, which depends on `--db-prefix`."""
+        """Publish for the shim where DEL waits while we are stopped, which depends on `--db-prefix`."""
         link = Path(self._path + LINK_SUFFIX)
         try:
             link.unlink(missing_ok=True)

@@ -26,12 +26,12 @@ _MAX_DEPTH = 64
 
 
 class NetworkConfig(NamedTuple):
-    """A validated network configuration. `mtu` is in bytes, or None for the bridge's MTU."""
+    """A validated network configuration."""
 
     version: str
     name: str
     bridge: str
-    mtu: int | None
+    mtu: int | None  # in bytes, or None for the bridge's MTU
     hairpin: bool
     subnet: str
     gateway: IPv4Address | None

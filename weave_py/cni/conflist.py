@@ -19,7 +19,7 @@ FALLBACK_VERSION = "1.0.0"
 PORTMAP = "portmap"
 # Our shim, which calls portmap only for pods with host ports.
 PORTMAP_SHIM = "weave-portmap"
-# Lists the tables that came from variables, and so end with them. Runtimes do not pass this key to plugins.
+# This key lists the tables that came from variables, and so end with them. Runtimes do not pass this key to plugins.
 _MANAGED = "weave.works/managed"
 _CAPABILITIES = {"ips": True, "bandwidth": True, POD_ANNOTATIONS: True}
 _PORTMAP_ENTRY = {"type": PORTMAP, "capabilities": {"portMappings": True}, "snat": True}

@@ -24,10 +24,10 @@ Source = IPv4Network | IPv6Network | bytes
 
 
 class Exemption(NamedTuple):
-    """A pod's additional source addresses. `any_source` turns the filter off."""
+    """A pod's additional source addresses."""
 
     sources: frozenset[Source] = frozenset()
-    any_source: bool = False
+    any_source: bool = False  # turns the filter off
 
     def merge(self, other: "Exemption") -> "Exemption":
         """Return the union of both exemptions."""

@@ -65,12 +65,12 @@ class BandwidthLimit(NamedTuple):
 
 
 class InterfaceOptions(NamedTuple):
-    """The options of one interface. `ingress` limits the traffic to the pod, `egress` the traffic from it."""
+    """The options of one interface."""
 
     mac: bytes | None = None
     mac_declared: bool = False  # the MAC address came from a capability, which the administrator has declared
-    ingress: BandwidthLimit | None = None
-    egress: BandwidthLimit | None = None
+    ingress: BandwidthLimit | None = None  # limits the traffic to the pod
+    egress: BandwidthLimit | None = None  # limits the traffic from it
     exemption: Exemption = Exemption()
     annotations: Annotations = NO_ANNOTATIONS
     reservations: ReservedAddresses = ReservedAddresses()

@@ -30,11 +30,11 @@ class ReservedAddresses(NamedTuple):
 
 
 class Placement(NamedTuple):
-    """Where a pod's address comes from: it is `address` if that is set, or else from `pool`, but not from `avoid`."""
+    """Where a pod's address comes from."""
 
     pool: Subnet
-    address: IPv4Address | None = None
-    avoid: tuple[Range, ...] = ()
+    address: IPv4Address | None = None  # if set, the pod gets exactly this
+    avoid: tuple[Range, ...] = ()  # the parts of the pool that are not used
 
 
 def read_reservations(document: Document, namespace: str) -> ReservedAddresses:

@@ -20,24 +20,21 @@ from weave_py.cni.options import BandwidthLimit
 from weave_py.cni.result import ResultInterface
 
 _PORT_PREFIX = "vethwepl"
-# Far above the metrics in common use. The interface's index is added, since IPv6 balances over equal metrics.
+# This is far above the metrics in common use. The interface's index is added, since IPv6 balances over equal metrics.
 _BACKUP_METRIC = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
 class VethSettings:
-    """The settings of a new veth pair. `mtu` is in bytes, or None for the bridge's MTU.
-
-    `on_own_bridge`: the bridge is the router's. On any other, the port's ingress qdisc is left to chained plugins.
-    `exclusive`: an interface that exists with another container ID, address or namespace is refused.
-    """
+    """The settings of a new veth pair."""
 
     bridge: str
-    mtu: int | None
+    mtu: int | None  # in bytes, or None for the bridge's MTU
     hairpin: bool
     mac: str = ""
+    # The bridge is the router's. On any other, the port's ingress qdisc is left to chained plugins.
     on_own_bridge: bool = False
-    exclusive: bool = False
+    exclusive: bool = False  # an interface that exists with another container ID, address or namespace is refused
 
 
 def check_namespace(netns_fd: int) -> None:

@@ -29,7 +29,7 @@ from weave_py.runtime.problems import ProblemType
 # The router's container can only read the node's CNI configurations; the init container writes them.
 _REPLACE_IN_POD = "kubectl -n kube-system set env daemonset/weave-net -c weave-init WEAVE_CNI_REPLACE=1"
 _RESET_FILE = "replace the file by the default, which has no other plugins: mv {path} {path}.old; then run: {setup}"
-# It lies beside the plugin, where the uninstallation of every release removes it.
+# This file lies beside the plugin, where the uninstallation of every release removes it.
 _RECORD = "weave-init.json"
 _DEBIAN_PORTMAP = "/usr/lib/cni/portmap"
 _CAPABILITY_EFFECTS = {
@@ -107,7 +107,7 @@ MANUAL_TABLE = ProblemType(
 
 
 def find_cni_conflicts(host: CheckedHost) -> Iterator[Finding]:
-    """What keeps pods from using our plugin, on a node where it was installed. Raises HostError, OSError."""
+    """Report what keeps pods from using our plugin, on a node where it was installed. Raises HostError, OSError."""
     locations = find_cni_directories(host.files)
     path = locations[0].plugins / _RECORD
     if "Cluster" in host.sections and path.exists():
@@ -123,7 +123,10 @@ def find_cni_conflicts(host: CheckedHost) -> Iterator[Finding]:
 
 
 def _has_weave_net_plugin(directory: Path) -> bool:
-    """Weave Net's `weave launch` installs its plugin and configuration on every host, also on one without pods."""
+    """Whether Weave Net's plugin is installed.
+
+    Its `weave launch` installs plugin and configuration on every host, also on one without pods.
+    """
     link = directory / "weave-net"
     return link.is_symlink() and os.readlink(link).startswith("weave-plugin-2.")
 

@@ -18,12 +18,12 @@ _ROUTE_OPTIONS = ("mtu", "advmss", "priority", "table", "scope")
 
 
 class ResultInterface(NamedTuple):
-    """An interface in a result. `sandbox` is the path of its namespace, empty on the host. `mtu` is in bytes."""
+    """An interface in a result."""
 
     name: str
     mac: str
-    mtu: int
-    sandbox: str = ""
+    mtu: int  # in bytes
+    sandbox: str = ""  # the path of its namespace; empty on the host
 
 
 class IpConfig(NamedTuple):

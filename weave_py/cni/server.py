@@ -1,6 +1,6 @@
 """The router's Unix socket: serves calls of the CNI shim, and passes other connections to the HTTP API.
 
-The first byte tells them apart, because no HTTP request begins with a zero byte. The size, duration and number of
+The first byte distinguishes them, because no HTTP request begins with a zero byte. The size, duration and number of
 requests are limited; further connections wait in the listen backlog. A call is cancelled when the shim disconnects.
 """
 

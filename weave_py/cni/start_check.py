@@ -22,15 +22,18 @@ class Prerequisite(Enum):
 
 
 class Obstacle(NamedTuple):
-    """Why no pod can start. It `is_lasting` unless a restart explains it."""
+    """Why no pod can start."""
 
     missing: Prerequisite
     text: str
-    is_lasting: bool
+    is_lasting: bool  # false if a restart explains it
 
 
 class StartCheck:
-    """`policy` is None without network policy. `clock` returns monotonic seconds."""
+    """Finds what keeps pods from starting.
+
+    `policy` is None without network policy. `clock` returns monotonic seconds.
+    """
 
     def __init__(
         self, has_ring: Callable[[], bool], policy: "PodPolicy | None", clock: Callable[[], float] = time.monotonic

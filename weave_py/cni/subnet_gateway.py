@@ -62,7 +62,7 @@ class SubnetGateway:
         async with self._exposure.lock:
             self._subnets |= await asyncio.to_thread(self._read_previous_subnets)
         with contextlib.ExitStack() as stack:
-            # A ruleset may be flushed, or loaded with the rules of former subnets. A node gets no new subnets, and
+            # A ruleset may be flushed, or loaded with the rules of previous subnets. A node gets no new subnets, and
             # each change of a policy would wake us. A kernel without nftables is reported when rules are written.
             if self._subnets or not is_node:
                 with contextlib.suppress(OSError):
@@ -89,14 +89,14 @@ class SubnetGateway:
         return any(subnet.subnet_of(address.network) for address in self._exposure.exposed)
 
     def _may_route(self, subnet: Network) -> bool:
-        """An IPv6 subnet is derived, and so lies within our prefix."""
+        """Whether this host may route a subnet. An IPv6 subnet is derived, and so lies within our prefix."""
         return not isinstance(subnet, IPv4Network) or (self._range is not None and subnet.subnet_of(self._range))
 
     def _choose_interval(self) -> float:
         return TIMING.rules_check if self._subnets or self._reconciler.problem.is_set else 0.0
 
     def _read_previous_subnets(self) -> set[IPv4Network]:
-        """The routes stand in for a state that is lost or damaged."""
+        """Read the previous router's subnets. The routes stand in for a state that is lost or damaged."""
         subnets = {subnet for subnet in list_subnets() if isinstance(subnet, IPv4Network)}
         with contextlib.suppress(ValueError, StoreError):
             subnets.update(map(IPv4Network, (self._store.flag(_SUBNETS_KEY) or "").split()))
@@ -106,7 +106,7 @@ class SubnetGateway:
         if self._changes is not None:
             self._changes.drain()
         await self._reconcile()
-        # Not during ADD, which must not wait for the disk.
+        # The subnets are not stored during ADD, which must not wait for the disk.
         text = " ".join(map(str, sorted(self._subnets)))
         if text != (await asyncio.to_thread(self._store.flag, _SUBNETS_KEY) or ""):
             await asyncio.to_thread(self._store.set_flag, _SUBNETS_KEY, text)

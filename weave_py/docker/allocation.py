@@ -32,7 +32,7 @@ from weave_py.ipam.ranges import MIN_SUBNET_ADDRESSES, Subnet
 from weave_py.ipam.service import Ipam
 
 _RESTART_WINDOW_S = 5.0  # from ReleaseAddress to the next RequestAddress during `docker restart`
-# Ends the identifier of an address that was given by `--ip`.
+# This suffix ends the identifier of an address that was given by `--ip`.
 _STATIC_SUFFIX = "-static"
 _MAX_RELEASED = 1000
 
@@ -67,7 +67,7 @@ class EndpointAllocator:
         # The addresses in use that are known not to come from `--ip`.
         self._dynamic: set[IPv4Address] = set()
         self.static = StaticAddresses(store, log)
-        # By pool ID and container name; the name is empty if the engine does not send it.
+        # The releases by pool ID and container name; the name is empty if the engine does not send it.
         self._releases: OrderedDict[tuple[str, str], _Release] = OrderedDict()
 
     def check_pool(self, pool: Pool) -> str:

@@ -47,13 +47,13 @@ _Result = TypeVar("_Result")
 
 @dataclass(slots=True)
 class _Container:
-    """A container whose networks in the mesh are all internal. `close` is set while the router listens in it."""
+    """A container whose networks in the mesh are all internal."""
 
     path: str
     inode: int
     client: IPv4Address
     errors: Notices
-    close: Callable[[], None] | None = None
+    close: Callable[[], None] | None = None  # set while the router listens in the container
 
     def exists(self) -> bool:
         try:

@@ -5,7 +5,7 @@ Afterwards this module applies the settings that all containers of the mesh have
 
 When a container exits, the engine moves the interface back to the host and asks the plugin to delete the pair. If no
 router is running then, the pair is abandoned, with both ends on the host. So is the pair of a container that is still
-starting, however slowly, and only the engine can tell them apart.
+starting, however slowly, and only the engine can distinguish them.
 """
 
 import contextlib
@@ -207,7 +207,10 @@ class KernelEndpoints:
 
 
 def _attach_source_filter(port: Link, guest: Link, cidrs: Iterable[str]) -> None:
-    """The engine does not tell a container's capabilities; see `weave_py.containers.container_filters`."""
+    """Attach the anti-spoofing filter.
+
+    The engine does not report a container's capabilities; see `weave_py.containers.container_filters`.
+    """
     mac, addresses = bytes.fromhex(guest.mac.replace(":", "")), [ip_interface(cidr).ip for cidr in cidrs]
     # That module tries again, and reports a kernel that refuses the program.
     with contextlib.suppress(OSError), contextlib.closing(attach_filter(port.index, mac, addresses)) as port_filter:
@@ -215,7 +218,7 @@ def _attach_source_filter(port: Link, guest: Link, cidrs: Iterable[str]) -> None
 
 
 def _to_ring_address(cidr: str) -> str:
-    """A container may hold an address of the ring through its IPv6 address alone."""
+    """Return the ring's address for a CIDR. A container may hold it through its IPv6 address alone."""
     address = ip_interface(cidr).ip
     return str(extract_ipv4(address) if isinstance(address, IPv6Address) else address)
 

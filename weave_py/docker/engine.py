@@ -22,7 +22,7 @@ from weave_py.http.client import ResponseError, ResponseParser, TruncatedError, 
 
 SOCKET = "/var/run/docker.sock"
 _REQUEST_TIMEOUT_S = 30.0
-# Enough for the events and for the jobs that begin with them. Further concurrent requests open their own.
+# These suffice for the events and for the jobs that begin with them. Further concurrent requests open their own.
 _KEPT_CONNECTIONS = 8
 _READ_BYTES = 1 << 16
 _MAX_REASON_CHARACTERS = 500
@@ -49,7 +49,7 @@ class Engine:
         self._path = path
         self._prefix = ""
         self._unit_query: asyncio.Future[bool] | None = None
-        # None unless connections are kept.
+        # The idle connections; None unless connections are kept.
         self._idle: list[tuple[asyncio.StreamReader, asyncio.StreamWriter]] | None = None
 
     @contextlib.asynccontextmanager
@@ -66,7 +66,10 @@ class Engine:
             self._idle = None
 
     async def _open_spare_connection(self) -> None:
-        """A connection that has had no request would delay the engine's stop. The next request reports an error."""
+        """Open a connection for later, and use it once.
+
+        One that has had no request would delay the engine's stop. The next request reports an error.
+        """
         with contextlib.suppress(EngineError):
             await self._call_api("GET", "/_ping")
 

@@ -17,11 +17,11 @@ _IDENTIFIER_BYTES = 80
 
 
 class EngineEvent(NamedTuple):
-    """An engine event. `kind` is `container` or `network`, or empty if it was unreadable. `container` may be empty."""
+    """An engine event."""
 
-    kind: str = ""
+    kind: str = ""  # `container` or `network`; empty if it was unreadable
     action: str = ""
-    container: str = ""
+    container: str = ""  # may be empty
 
 
 class EventDecoder:

@@ -37,7 +37,10 @@ _UNSPECIFIED_POOL = "0.0.0.0/0"
 
 
 class IpamDriver:
-    """Methods with the argument `call` return the call's response, and raise PluginError and IpamError."""
+    """Docker's IPAM driver.
+
+    Methods with the argument `call` return the call's response, and raise PluginError and IpamError.
+    """
 
     def __init__(
         self,

@@ -44,7 +44,7 @@ from weave_py.docker.podman_options import (
 )
 from weave_py.names.commands import await_dns_address
 
-# For the CNI plugin, which itself waits for a starting router and for an address.
+# The time limit for the CNI plugin, which itself waits for a starting router and for an address.
 _CNI_TIMEOUT_S = 120.0
 _PLUGIN_API_VERSION = "1.0.0"
 _CNI_VERSION = "1.0.0"
@@ -280,7 +280,7 @@ def install_driver(directory: Path) -> Path:
 
 
 def setup_podman() -> int:
-    """`weave setup-podman`. Raises CliError."""
+    """Run `weave setup-podman`. Raises CliError."""
     try:
         program = install_driver(_PLUGIN_DIR)
     except OSError as error:

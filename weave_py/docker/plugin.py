@@ -136,7 +136,7 @@ class NetworkDriver:
     # --- networks ---
 
     async def _allocate_network(self, call: Document) -> dict[str, Any]:
-        """Called on a Swarm manager. The other hosts get only the options that the response repeats."""
+        """Answer a Swarm manager's call. The other hosts get only the options that the response repeats."""
         return {"Options": dict(read_object(call, "Options"))}
 
     async def _create_network(self, call: Document, *, swarm: bool = False) -> dict[str, Any]:

@@ -40,22 +40,22 @@ class NetavarkError(Exception):
 
 
 class StaticRoute(NamedTuple):
-    """A route of `--route`; `metric` 0 is the kernel's default."""
+    """A route of `--route`."""
 
     destination: IPv4Network | IPv6Network
     gateway: IPv4Address | IPv6Address
-    metric: int
+    metric: int  # 0 for the kernel's default
 
 
 class PodmanOptions(NamedTuple):
-    """The options of one attachment. `mtu` and `metric` are 0 for the default; `dns` selects our DNS server."""
+    """The options of one attachment."""
 
     subnet: str = ""
-    mtu: int = 0
+    mtu: int = 0  # 0 for the default
     default_route: bool = True
-    metric: int = 0
+    metric: int = 0  # 0 for the default
     routes: tuple[StaticRoute, ...] = ()
-    dns: bool = True
+    dns: bool = True  # selects our DNS server
     addresses: tuple[str, ...] = ()
     mac: str = ""
     is_internal: bool = False
@@ -137,13 +137,19 @@ def _list_network_refusals(network: Document) -> Iterator[str]:
 
 
 def _list_dns_refusals(network: Document) -> Iterator[str]:
-    """Checked for each container too, because `podman network update` adds servers without calling the plugin."""
+    """List the DNS options that are refused.
+
+    Each container is checked too, because `podman network update` adds servers without calling the plugin.
+    """
     for server in network.get("network_dns_servers") or ():
         yield f"--dns {server}: the router forwards the queries of all networks alike; give it --dns-upstream instead"
 
 
 def _list_static_addresses(container: Document) -> tuple[str, ...]:
-    """`podman network reload` appends the container's current addresses to those that the user gave."""
+    """List the static addresses.
+
+    `podman network reload` appends the container's current addresses to those that the user gave.
+    """
     return tuple(dict.fromkeys(container.get("static_ips") or ()))
 
 

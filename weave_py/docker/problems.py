@@ -82,7 +82,7 @@ DOCKER_POOL_OVERLAP = ProblemType(
 
 
 def find_plugin_problems(host: CheckedHost) -> Iterator[Finding]:
-    """An engine whose containers cannot use `--network weave`.
+    """Report an engine whose containers cannot use `--network weave`.
 
     An installed package alone is not a problem: Docker's bridge shows that an engine has run in this network namespace.
     """
@@ -104,7 +104,7 @@ def _check_plugin_networks(section: "PluginReport") -> Iterator[Finding]:
 
 
 def find_wrong_unit_order(host: CheckedHost) -> Iterator[Finding]:
-    """systemd units that start the engine before the plugin's sockets exist.
+    """Report systemd units that start the engine before the plugin's sockets exist.
 
     After a reboot, the engine would then fail to start the mesh's containers.
     """
@@ -121,7 +121,7 @@ def find_wrong_unit_order(host: CheckedHost) -> Iterator[Finding]:
 
 
 def find_overlapping_pools(host: CheckedHost) -> Iterator[Finding]:
-    """Address pools in Docker's settings that overlap the mesh's range."""
+    """Report address pools in Docker's settings that overlap the mesh's range."""
     ipam = host.sections.get("IPAM")
     if not ipam:
         return
@@ -140,7 +140,7 @@ def list_notes(host: CheckedHost) -> Mapping[str, Sequence[str]]:
 
 
 def _describe_live_restore(host: CheckedHost) -> Iterator[str]:
-    """An engine whose restart may change the addresses of the mesh's containers. Their names follow them."""
+    """Report an engine whose restart may change the addresses of the mesh's containers. Their names follow them."""
     section = host.sections.get("Plugin")
     path = section["EngineSocket"] if section and section.get("EngineAnswers") else ""
     if not path or not any(classify_port(port.name) is Owner.DOCKER for port in list_bridge_ports(host.bridge)):

@@ -23,11 +23,11 @@ GATEWAY, AUXILIARY = "weave:gateway:", "weave:aux:"
 
 
 class Reservation(NamedTuple):
-    """A reserved address. `kind` is GATEWAY or AUXILIARY, and `prefix_len` is that of the network's subnet."""
+    """A reserved address."""
 
-    kind: str
+    kind: str  # GATEWAY or AUXILIARY
     address: Address
-    prefix_len: int
+    prefix_len: int  # that of the network's subnet
 
     @property
     def ident(self) -> str:

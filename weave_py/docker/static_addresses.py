@@ -3,7 +3,7 @@
 The same holds for a network that lies within another: a container of the outer one must stay out of its subnet.
 
 The engine releases the address of a container that stops. After a reboot it starts containers in any order, and before
-its API answers, so only the state file can tell which addresses will be requested. An entry is no lease: one that
+its API answers, so only the state file shows which addresses will be requested. An entry is no lease: one that
 outlasts its container only changes the order of allocation.
 """
 
@@ -28,7 +28,7 @@ class StaticAddresses:
         self._store = store
         self._log = log
         self._writing = asyncio.Lock()
-        # The oldest comes first.
+        # The oldest address comes first.
         self._addresses: list[IPv4Address] = []
         self._subnets: set[IPv4Network] = set()
         if store is not None:

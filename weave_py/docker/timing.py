@@ -6,7 +6,7 @@ from mesh.base.timers import Backoff
 
 
 class Timing(NamedTuple):
-    """All times are in seconds."""
+    """The plugin's intervals and timeouts, in seconds."""
 
     ipam_timeout: float = 20.0  # the engine has no timeout, so `docker run` and `docker network create` wait this long
     pending_address: float = 5.0  # from RequestAddress to CreateEndpoint, which a killed engine never sends

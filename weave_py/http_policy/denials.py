@@ -13,17 +13,17 @@ from weave_py.npc.kernel.packet import TCP, PacketHeaders
 from weave_py.npc.model.objects import pack_address
 from weave_py.npc.model.traffic import Direction
 
-# In each period, equal requests are shown once, and only so many: one client must not displace all other drops.
+# In each period, equal requests are shown once, and only this many: one client must not displace all other drops.
 _PERIOD_S, _MAX_PER_POD, _MAX_PER_CLIENT = 60.0, 200, 20
 
 
 @dataclass(frozen=True)
 class RefusedRequest(DroppedConnection):
-    """`status` is None if it has passed under audit."""
+    """A request that HTTPPolicy denies."""
 
     method: str
     path: str
-    status: int | None
+    status: int | None  # None if the request has passed under audit
 
     def __str__(self) -> str:
         outcome = f"refused with {self.status}" if self.status else "would be refused"
@@ -48,10 +48,10 @@ def describe_refused_probe(denial: Denial, guard: PlannedGuard, kubelet: Contain
 
 
 class DenialLog:
-    """`counts` are by policy and action."""
+    """Logs and counts denied requests."""
 
     def __init__(self, describe: DescribeAddress) -> None:
-        self.counts: Counter[tuple[str, str]] = Counter()
+        self.counts: Counter[tuple[str, str]] = Counter()  # by policy and action
         self._describe = describe
         self._period = 0.0
         self._shown: dict[str, set[Denial]] = {}

@@ -120,7 +120,7 @@ class HttpPolicyExtension(Extension):
         return self._published is not None
 
     async def _synchronise_agent(self, request: Request) -> object:
-        """The answer is None unless the request's reports have taken effect. `wire` describes the others."""
+        """Answer weave-http as `wire` describes; None unless the request's reports have taken effect."""
         reports = {
             name: GuardReport(**select_fields(GuardReport._fields, fields))
             for name, fields in request["reports"].items()

@@ -51,10 +51,10 @@ class RequestMatch(NamedTuple):
 
 
 class HttpRule(NamedTuple):
-    """Without `peers` it applies to all clients."""
+    """One rule of an HTTPPolicy."""
 
     name: str
-    peers: tuple[HttpPeer, ...]
+    peers: tuple[HttpPeer, ...]  # without any, the rule applies to all clients
     matches: tuple[RequestMatch, ...]
 
 
@@ -80,7 +80,7 @@ def resolve_port(pod: Pod, port: int | str) -> int | None:
 
 
 def parse_policy(document: Document) -> HttpPolicy:
-    """Never raises for errors in the spec."""
+    """Parse an HTTPPolicy. Errors in the spec raise no exception."""
     metadata, spec = document["metadata"], document.get("spec")
     spec = spec if isinstance(spec, dict) else {}
     key, target = (metadata["namespace"], metadata["name"]), selector.EVERYTHING
@@ -121,7 +121,7 @@ def _validate_object(value: object, schema: Schema, path: str) -> Any:
 
 
 def _refuse_nulls(value: object, path: str) -> None:
-    """An empty variable in a template gives one. Taken for an absent field, it would allow more."""
+    """Refuse a null, which an empty variable in a template gives. Taken for an absent field, it would allow more."""
     if value is None:
         raise PolicyError(f"{path}: it has no value; give one, or leave it out")
     for key, item in value.items() if isinstance(value, dict) else enumerate(value) if isinstance(value, list) else ():

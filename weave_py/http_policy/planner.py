@@ -14,29 +14,29 @@ from weave_py.npc.model.pods import DirtyKeys
 from weave_py.npc.model.policy import PodPeer, PolicyKey
 from weave_py.npc.model.selector import SelectorIndex
 
-# For all selectors of one pod. Its proxy holds each address.
+# The limit for all selectors of one pod. Its proxy holds each address.
 MAX_POD_ADDRESSES = 100_000
 
 
 class PlannedGuard(NamedTuple):
-    """With an `error`, weave-http does not get the `spec`."""
+    """The guard that a pod should have."""
 
     pod: Pod
     addresses: tuple[bytes, ...]
     rules: PodRules
     spec: GuardSpec
-    error: str
+    error: str  # if set, weave-http does not get the spec
 
 
 class _SelectedPods:
-    """The addresses of the pods that a peer selects. `addresses` stays the same object until they change."""
+    """The addresses of the pods that a peer selects."""
 
     def __init__(self, model: Model, peer: PodPeer) -> None:
         self._model = model
         self._peer = peer
         self._by_pod: dict[PodKey, tuple[bytes, ...]] = {}
         self.name = name_peer(peer)
-        self.addresses: frozenset[str] = frozenset()
+        self.addresses: frozenset[str] = frozenset()  # stays the same object until they change
         self.update_pods(pod.key for pod in model.peers(peer))
 
     def update_pods(self, keys: Iterable[PodKey]) -> None:

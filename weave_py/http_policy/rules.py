@@ -27,7 +27,7 @@ from weave_py.npc.model.objects import Pod
 from weave_py.npc.model.policy import IpBlockPeer, PodPeer
 from weave_py.npc.model.ranges import Network
 
-# For all policies of one pod. A request may be compared with every match.
+# The limits for all policies of one pod. A request may be compared with every match.
 MAX_POD_PORTS, MAX_POD_MATCHES, MAX_POD_SELECTORS = 32, 1024, 128
 _MAX_PROBE_PATH = 1024
 
@@ -65,23 +65,20 @@ class Expression(NamedTuple):
 
 
 class PodRules(NamedTuple):
-    """`policies` decide on each guarded port. After an `error` there are no expressions, and the ports stay closed.
+    """The compiled policies of one pod."""
 
-    A `warning` explains why the audited policies were left out.
-    """
-
-    policies: dict[int, list[HttpPolicy]]
+    policies: dict[int, list[HttpPolicy]]  # those that decide on each guarded port
     expressions: tuple[Expression, ...] = ()
     peers: frozenset[PodPeer] = frozenset()
-    error: str = ""
-    warning: str = ""
+    error: str = ""  # if set, there are no expressions, and the ports stay closed
+    warning: str = ""  # why the audited policies were left out
 
     @property
     def enforced(self) -> list[int]:
         return [port for port, policies in self.policies.items() if not policies[0].audit]
 
     def judge_request(self, subject: bytes) -> Expression:
-        """The subject's port must be guarded."""
+        """Judge a request to a guarded port."""
         return next(one for one in self.expressions if re.match(one.pattern.encode(), subject))
 
 
@@ -95,12 +92,15 @@ def format_subject(
 
 
 def name_peer(peer: PodPeer) -> str:
-    """A name follows from the content, so that old rules with new peers allow nothing that neither version allows."""
+    """Name a peer by its content, so that old rules with new peers allow nothing that neither version allows."""
     return hashlib.sha256(repr(peer).encode()).hexdigest()[:24]
 
 
 def compile_pod(pod: Pod, selecting: Sequence[HttpPolicy], kubelet: Iterable[bytes]) -> PodRules:
-    """`kubelet` are the source addresses of the pod's probes. Audited policies count only where no other applies."""
+    """Compile a pod's policies.
+
+    `kubelet` are the source addresses of the pod's probes. Audited policies count only where no other applies.
+    """
     ports_of = {policy.key: policy.resolve_ports(pod) for policy in selecting}
     enforced = {port for policy in selecting if not policy.audit for port in ports_of[policy.key]}
     policies: dict[int, list[HttpPolicy]] = {}
@@ -135,13 +135,14 @@ def _check_limits(ports: list[int], matches: int, selectors: int) -> None:
 
 
 def _make_probe_rules(pod: Pod, kubelet: Iterable[bytes]) -> Iterator[tuple[int, HttpRule]]:
-    """Masqueraded clients have the kubelet's address too, so it gets only the requests that the pod declares.
+    """Return the rules that allow the kubelet's probes.
 
-    It follows redirects. The usual ones merge slashes, or add or remove the last one.
+    Masqueraded clients have the kubelet's address too, so it gets only the requests that the pod declares. It follows
+    redirects. The usual ones merge slashes, or add or remove the last one.
     """
     peers = tuple(IpBlockPeer(ip_network(address), ()) for address in kubelet)
     for port, method, target in sorted({(probe.port, *probe.request) for probe in pod.probes if probe.request}):
-        # As Go's net/url sends it.
+        # The path is quoted as Go's net/url sends it.
         path = quote(re.split("[?#]", target)[0].removeprefix("/"), safe="/%!$&'()*+,;=:@[]")[:_MAX_PROBE_PATH]
         merged = re.sub("/+", "/", f"/{path}/")
         paths = dict.fromkeys((f"/{path}", merged, merged[:-1] or "/") if method == "GET" else (f"/{path}",))
@@ -179,7 +180,7 @@ def _compile_rules(
 
 
 def _escape_text(text: str) -> str:
-    """The result has no character with a meaning in an expression, in a map or in a command of HAProxy."""
+    """Escape the characters that have a meaning in an expression, in a map or in a command of HAProxy."""
     return "".join(chr(byte) if bytes((byte,)).isalnum() else rf"\x{byte:02x}" for byte in text.encode())
 
 
@@ -207,7 +208,10 @@ def _match_network(network: Network) -> str:
 
 
 def _match_request(match: RequestMatch) -> str:
-    """Only a match without conditions allows CONNECT, since the requests in a tunnel are not judged."""
+    """Return the expression for a request.
+
+    Only a match without conditions allows CONNECT, since the requests in a tunnel are not judged.
+    """
     if match == RequestMatch():
         return ""
     method, no_override = (_escape_text(match.method) + _SPACE, f"(?!{_OVERRIDE})") if match.method else (_WORD, "")
@@ -218,12 +222,18 @@ def _match_request(match: RequestMatch) -> str:
 
 
 def _match_path(path: str) -> str:
-    """Clients write the digits of a percent-encoding in either case (RFC 3986, section 2.1)."""
+    """Return the expression for a path.
+
+    Clients write the digits of a percent-encoding in either case (RFC 3986, section 2.1).
+    """
     return re.sub(r"(?<=\\x25)[0-9A-Fa-f]{2}", r"(?i:\g<0>)", _escape_text(path))
 
 
 def _match_header(name: str, value: str) -> str:
-    """The field must occur once. CGI, WSGI and PHP do not distinguish `-` from `_` or `.`."""
+    """Return the expression for a field, which must occur once.
+
+    CGI, WSGI and PHP do not distinguish `-` from `_` or `.`.
+    """
     similar = _ANY_LINES + "[-_.]".join(map(_escape_text, re.split("[-_.]", name))) + ":"
     line = _escape_text(f"{name}: {value}")
     if name == "host":

@@ -1,6 +1,6 @@
 """What each weave-http has been sent and has reported, and which ports must therefore be closed. Sans-IO.
 
-A report is a lease: a process that hangs cannot apply changes, so its guards stop counting. During an upgrade two
+A report expires: a process that hangs cannot apply changes, so its guards stop counting. During an upgrade two
 processes serve each pod, and a port is open if all whose proxies run enforce it.
 """
 
@@ -15,9 +15,10 @@ from weave_py.npc.model.cluster import ClosedPort
 
 @dataclass(slots=True)
 class AgentSession:
-    """`guards` and `peers` are the state after the answer with this `serial`."""
+    """What one weave-http process has been sent, and has reported."""
 
     serial: int = 0
+    # This and `peers` are the state after the answer with this `serial`.
     guards: Mapping[str, GuardSpec] = field(default_factory=dict)
     peers: PeerAddresses = field(default_factory=dict)
     reports: dict[str, GuardReport] = field(default_factory=dict)
@@ -41,9 +42,10 @@ class AgentSession:
 
 
 class AgentSessions:
-    """`is_off` is the mode of the newest pod, and outlasts it. Its predecessor still asks, and may even restart."""
+    """The sessions of the weave-http processes on this node."""
 
     def __init__(self) -> None:
+        # The mode of the newest pod, which it outlasts. Its predecessor still asks, and may even restart.
         self.is_off = False
         self._sessions: dict[str, AgentSession] = {}
 
@@ -81,14 +83,15 @@ class AgentSessions:
             }
 
     def forget_reports(self, names: Container[str]) -> None:
-        """The lease of a process that was killed must not vouch for a guard that another one removes."""
+        """Forget the reports about guards that another process removes. A killed process must not vouch for them."""
         for session in self._sessions.values():
             session.reports = {name: report for name, report in session.reports.items() if name not in names}
 
     def list_closed_ports(self, name: str, guard: PlannedGuard) -> Iterator[ClosedPort]:
-        """Until the sandbox is finished, a runtime such as Kata Containers may still take its packets past the guard.
+        """List the ports to close.
 
-        The kubelet's postStart hook precedes the status that shows this, so the node itself need not wait.
+        Until the sandbox is finished, a runtime such as Kata Containers may still take its packets past the guard. The
+        kubelet's postStart hook precedes the status that shows this, so the node itself need not wait.
         """
         working = [report for report in self._list_reports(name) if not (report.error or guard.error)]
         has_started = any(report.has_started for report in working)

@@ -1,6 +1,6 @@
 """`weave-kube http-off`, the chart's hook: has every node remove its guards before the DaemonSet weave-http goes.
 
-A signal cannot tell weave-http whether it is replaced or removed, and a guard must outlive a replaced one. So this
+A signal cannot show weave-http whether it is replaced or removed, and a guard must outlive a replaced one. So this
 hook rolls the DaemonSet out once more, with `--off`. Those pods are ready when their node has no guard left.
 """
 
@@ -18,7 +18,7 @@ from weave_py.kubernetes.subcommand import find_object, parse_subcommand, run_wi
 from weave_py.log import configure_logging
 
 _NAME, _NAMESPACE = "weave-http", "kube-system"
-# Within Helm's five minutes.
+# The timeout is within Helm's five minutes.
 _TIMEOUT_S, _POLL_INTERVAL_S = 120.0, 1.0
 
 

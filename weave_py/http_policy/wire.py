@@ -20,7 +20,8 @@ from typing import Any, NamedTuple
 TOPIC = "http-sync"
 # weave-npc answers within the first time. It closes the guarded ports if no request comes within the second.
 POLL_S, LEASE_S = 2.0, 10.0
-# Above Linux's ephemeral ports. The count is a prime, so that pairs such as 80 and 9080 do not collide.
+# The listeners are above Linux's ephemeral ports. The count is a prime, so that pairs such as 80 and 9080 do not
+# collide.
 _FIRST_LISTENER, _LISTENERS = 61000, 4493
 
 # For each pod selector's name, its addresses as `encode_address` gives them.
@@ -34,53 +35,46 @@ class RequestAction(StrEnum):
     DENY = "deny"
     AMBIGUOUS = "ambiguous"
     AUDIT = "audit"
-    # For a connection: no rule includes its client, which may therefore have only so many.
+    # For a connection: no rule includes its client, which may therefore have only a limited number.
     LIMIT = "limit"
 
 
 class GuardSpec(NamedTuple):
-    """A pod's guard. The `ports` that are not `enforced` are audited. `rules` are the lines of HAProxy's map.
-
-    `has_started`: the pod's status shows an address, so the runtime has finished its sandbox.
-    """
+    """A pod's guard."""
 
     pod: str
     addresses: list[str]
-    has_started: bool
+    has_started: bool  # the pod's status shows an address, so the runtime has finished its sandbox
     ports: list[int]
-    enforced: list[int]
-    rules: list[str]
+    enforced: list[int]  # the other `ports` are audited
+    rules: list[str]  # the lines of HAProxy's map
     peers: list[str]
     is_terminating: bool
 
 
 class GuardReport(NamedTuple):
-    """The part of a spec that is in force. `warning` describes a fault that closes no port.
-
-    `addresses` are those that the guard's namespace has. A pod may have a second sandbox, whose CNI DEL is late.
-    """
+    """The part of a spec that is in force."""
 
     enforced: list[int]
     has_started: bool = False
+    # The addresses of the guard's namespace. A pod may have a second sandbox, whose CNI DEL is late.
     addresses: Sequence[str] = ()
     error: str = ""
-    warning: str = ""
+    warning: str = ""  # describes a fault that closes no port
 
 
 class Denial(NamedTuple):
-    """Equal requests that a proxy has refused, or would have. Without a `source`, they are only counted.
-
-    `is_probe`: their header fields are like the kubelet's. Any client can send such fields.
-    """
+    """Equal requests that a proxy has refused, or would have."""
 
     guard: str
     port: int
     action: str
-    source: str = ""
+    source: str = ""  # without one, the requests are only counted
     destination: str = ""
     method: str = ""
     path: str = ""
     requests: int = 1
+    # Their header fields are like the kubelet's. Any client can send such fields.
     is_probe: bool = False
 
 
@@ -89,7 +83,7 @@ def select_fields(names: tuple[str, ...], document: Mapping[str, Any]) -> dict[s
 
 
 def encode_address(address: bytes) -> str:
-    """As HAProxy's converter `hex` does."""
+    """Encode an address as HAProxy's converter `hex` does."""
     return address.hex().upper()
 
 

@@ -51,11 +51,11 @@ class _Directive(NamedTuple):
 
 
 class _Key(NamedTuple):
-    """What a block serves. `port` has its colon, and is empty for CoreDNS' default port."""
+    """What a block serves."""
 
     scheme: str
     zone: str
-    port: str
+    port: str  # with its colon; empty for CoreDNS' default port
 
 
 @dataclass(frozen=True)

@@ -61,12 +61,12 @@ class ClusterFinding(FindingRow):
 
 
 class ClusterDiagnosis(TypedDict):
-    """The output of `kubectl weave doctor --json`. `NotChecked` and `Repaired` give the nodes for each line."""
+    """The output of `kubectl weave doctor --json`."""
 
     Findings: list[ClusterFinding]
     Checked: list[str]
     Nodes: list[str]
-    NotChecked: dict[str, list[str]]
+    NotChecked: dict[str, list[str]]  # this and `Repaired` give the nodes for each line
     Repaired: dict[str, list[str]]
     Clusters: NotRequired[list[str]]  # the joined clusters, as the first node knows them
 

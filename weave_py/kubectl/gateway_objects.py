@@ -40,13 +40,11 @@ params.spec.template.spec.containers.exists(router,
 
 
 class GatewayExposure(NamedTuple):
-    """How other clusters reach the gateway: `type` is NodePort or LoadBalancer, and `port` 0 is the default.
+    """How other clusters reach the gateway."""
 
-    With `local`, only the active gateway's node accepts connections, and the gateway sees their source addresses.
-    """
-
-    type: str = "NodePort"
-    port: int = 0
+    type: str = "NodePort"  # NodePort or LoadBalancer
+    port: int = 0  # 0 for the default
+    # Only the active gateway's node accepts connections, and the gateway sees their source addresses.
     local: bool = False
 
     def apply_options(self, port: int, *, load_balancer: bool) -> GatewayExposure:

@@ -40,7 +40,7 @@ GATEWAY_SELECTOR = "--selector=app.kubernetes.io/part-of=weave-clusters"
 LEAVE_TIMEOUT_S = 10
 _IMPORT_SELECTOR = "--selector=weave.works/imported=true"
 _EXPORTS, _IMPORTS = "serviceexports.multicluster.x-k8s.io", "serviceimports.multicluster.x-k8s.io"
-# Selects the CRDs that we created, unless SIG Multicluster's full ones were applied over them.
+# This selects the CRDs that we created, unless SIG Multicluster's full ones were applied over them.
 _OWN_CRD_SELECTOR = f"{GATEWAY_SELECTOR},!multicluster.x-k8s.io/release-version"
 _SECRET, _SERVICE = f"secret/{GATEWAY_SECRET}", f"service/{GATEWAY_NAME}"
 # Unlike a client-side apply, this copies no Secret into an annotation. Validation would first download the schemas.
@@ -53,8 +53,9 @@ _NO_ADMISSION_POLICIES = (
 
 @dataclass
 class Change:
-    """A `cluster` command. The steps parse `arguments`, which begin with the action; the other fields are ours."""
+    """A `cluster` command."""
 
+    # These begin with the action, and the steps parse them. The other fields are ours.
     arguments: list[str] = field(repr=False)
     timeout: int = 0
     port: int = 0

@@ -31,10 +31,10 @@ _MAX_TIMEOUT_S = 7 * 86400
 
 @dataclass
 class Invocation:
-    """A command line. In `arguments`, each known option with a value has the form `--option=value`."""
+    """A command line."""
 
     command: str = ""
-    arguments: list[str] = field(default_factory=list)
+    arguments: list[str] = field(default_factory=list)  # each known option with a value has the form `--option=value`
     connection: list[str] = field(default_factory=list)
     namespace: str = ""
     nodes: list[str] = field(default_factory=list)

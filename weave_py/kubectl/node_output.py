@@ -33,12 +33,12 @@ _BUNDLE_PATH = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*(/[A-Za-z0-9][A-Za-z0-9._-
 
 
 class ProbeResult(TypedDict):
-    """A probe of the pod `Target`. `Error` is empty on success. `MTU` is the largest packet that passed."""
+    """A probe of the pod `Target`."""
 
     Check: str
     Target: str
-    Error: str
-    MTU: int
+    Error: str  # empty on success
+    MTU: int  # the largest packet that passed
 
 
 class Plan(NamedTuple):

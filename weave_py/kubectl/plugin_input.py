@@ -32,11 +32,11 @@ def find_document(text: str) -> Object | None:
 
 @dataclass(frozen=True)
 class Section:
-    """The output of a command for a node or pod. `detail` is a node's state, or the name of a pod's probes."""
+    """The output of a command for a node or pod."""
 
     kind: str
     name: str
-    detail: str
+    detail: str  # a node's state, or the name of a pod's probes
     output: str
 
     @property

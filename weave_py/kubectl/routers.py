@@ -27,7 +27,7 @@ from weave_py.kubectl.plugin_input import RUNNING_STATES, WEAVE_NET, Section, fi
 from weave_py.kubectl.terminal import warn
 
 ROUTER_SELECTOR = f"--selector=name={DAEMONSET}"
-# For a command that only asks the router for its state.
+# The time limit for a command that only asks the router for its state.
 ROUTER_TIMEOUT_S = 30
 # How many routers are asked in turn for something that any of them can answer.
 MAX_CANDIDATES = 3
@@ -38,10 +38,10 @@ _STANDALONE_COMMANDS = ("doctor", "check", "npc", "logs")
 
 
 class Router(NamedTuple):
-    """A node and its pod. `state` is one word: Ready, NotReady, or the reason why no router runs."""
+    """A node and its pod."""
 
     node: str
-    state: str
+    state: str  # one word: Ready, NotReady, or the reason why no router runs
     pod: Object
 
     @property

@@ -56,7 +56,7 @@ def _format_event(event: dict[str, Any]) -> str:
 
 
 def ping(destination: str, *, as_json: bool = False) -> int:
-    """`weave ping`. Returns 1 if the path does not work."""
+    """Run `weave ping`. Returns 1 if the path does not work."""
     path = build_path("ping", destination) + ("?terminal=true" if sys.stdout.isatty() and not as_json else "")
     response = call_router("POST", path, accept=JSON_TYPE, timeout=TIMING.operation_timeout)
     result = json.loads(response)

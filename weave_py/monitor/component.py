@@ -31,7 +31,7 @@ def create_components(core: Core) -> Iterator[Component]:
 
 
 class MonitorComponent(Component):
-    """The monitor opens its gossip channel in its first task, so that it does not delay the router's start."""
+    """The mesh monitor. It opens its gossip channel in its first task, so that it does not delay the router's start."""
 
     def __init__(self, monitor: MeshMonitor, journal: EventJournal) -> None:
         self.monitor = monitor

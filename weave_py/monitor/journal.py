@@ -42,13 +42,13 @@ class EventJournal:
     def __init__(self, table: EventTable | None, log: logging.Logger) -> None:
         self._table = table
         self._waiting: deque[StoredEvent] = deque(maxlen=_MAX_WAITING)
-        # Set while events wait to be written.
+        # This is set while events wait to be written.
         self._has_waiting = asyncio.Event()
         # Reads use at most one thread, since IPAM needs the others for its commits.
         self._reading = asyncio.Lock()
         self._writing = asyncio.Lock()
         self._problem = Problem(_NOT_STORED, log, threshold=3)
-        # Called with each new event, also if none is stored.
+        # This is called with each new event, also if none is stored.
         self.on_event: Callable[[StoredEvent], None] = lambda event: None
 
     def record(self, rows: Iterable[StoredEvent]) -> None:

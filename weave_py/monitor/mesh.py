@@ -58,22 +58,18 @@ class LinkField(NamedTuple):
 
 
 class ReportedLink(NamedTuple):
-    """The properties of a link as one end reports them. Many links have the same ones.
-
-    `reason` explains why no better data path is in use, or none at all. `direct_reason` explains why packets are
-    encapsulated; that is normal in many networks, and does not affect `health`. `nat` is `punched`, `nat` for
-    another link through NAT, or empty. `via` names the relay that carries the frames in the link's place.
-    """
+    """The properties of a link as one end reports them. Many links have the same ones."""
 
     health: Health
     path: str
-    reason: str = ""
+    reason: str = ""  # why no better data path is in use, or none at all
     mtu: int = 0
     encryption: str = ""
     direct: bool = False
+    # Why packets are encapsulated, which is normal in many networks and does not affect `health`.
     direct_reason: str = ""
-    nat: str = ""
-    via: str = ""
+    nat: str = ""  # `punched`, `nat` for another link through NAT, or empty
+    via: str = ""  # the relay that carries the frames in the link's place
 
     @property
     def kind(self) -> str:
@@ -118,18 +114,14 @@ class NodeFinding(NamedTuple):
 
 @dataclass(slots=True)
 class MeshNode:
-    """One node. `fields` is None for a router that does not use the channel, such as Weave Net's.
-
-    `revision` changes whenever the fields change. `skew` is the seconds by which the node's clock is ahead. Only a
-    connected node has links.
-    """
+    """One node. Only a connected node has links."""
 
     name: PeerName
     nickname: str
-    fields: Fields | None
+    fields: Fields | None  # None for a router that does not use the channel, such as Weave Net's
     topology: PeerEntry
-    revision: tuple[int, int] = (0, 0)
-    skew: float = 0.0
+    revision: tuple[int, int] = (0, 0)  # changes whenever the fields change
+    skew: float = 0.0  # the seconds by which the node's clock is ahead
     problems: list[NodeFinding] = field(default_factory=list)
     state: PeerState = PeerState.CONNECTED
 
@@ -301,12 +293,12 @@ def map_hosts_to_peers(entries: Iterable[PeerEntry]) -> dict[str, PeerName]:
 
 
 class MergedLink(NamedTuple):
-    """A link that combines the reports of both ends: `state` is the worse one, and rates are as seen from `one`."""
+    """A link that combines the reports of both ends."""
 
     one: MeshNode
     other: MeshNode
-    state: ReportedLink
-    statistics: LinkStatistics
+    state: ReportedLink  # the worse of the two
+    statistics: LinkStatistics  # rates are as seen from `one`
 
 
 def list_links(nodes: Mapping[PeerName, MeshNode]) -> list[MergedLink]:
@@ -357,11 +349,11 @@ def _merge_statistics(one: LinkStatistics, other: LinkStatistics) -> LinkStatist
 
 
 class ReportedPod(NamedTuple):
-    """A pod or container. `name` is NAMESPACE/NAME, and empty outside Kubernetes. `addresses` have no prefix length."""
+    """A pod or container."""
 
     ident: str
-    name: str
-    addresses: list[str]
+    name: str  # NAMESPACE/NAME; empty outside Kubernetes
+    addresses: list[str]  # without prefix length
 
     @property
     def label(self) -> str:

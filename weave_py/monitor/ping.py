@@ -45,7 +45,7 @@ T = TypeVar("T")
 
 @cache
 def _get_executor(*, for_root: bool) -> ThreadPoolExecutor:
-    """Probes block for seconds, so they avoid the default executor, whose threads IPAM needs for its commits."""
+    """Return the threads for probes, which block for seconds. IPAM needs the default executor for its commits."""
     return ThreadPoolExecutor(_MAX_PROBES, "ping")
 
 

@@ -11,16 +11,16 @@ from mesh.base.rate_limit import TokenBucket
 from weave_py.http.messages import ClientSource
 from weave_py.monitor.timing import TIMING
 
-# Identical HTTP requests share the result of a query for so long.
+# Identical HTTP requests share the result of a query for this long.
 _QUERY_CACHE_S = 1.0
 T = TypeVar("T")
 
 
 class ReaderLimits:
-    """The mesh monitor's HTTP clients on all listeners. `streams` counts the open event streams by source."""
+    """The mesh monitor's HTTP clients on all listeners."""
 
     def __init__(self) -> None:
-        self.streams: Counter[ClientSource] = Counter()
+        self.streams: Counter[ClientSource] = Counter()  # counts the open event streams by source
         self._recent: dict[Hashable, asyncio.Future[Any]] = {}
         self._running: WeakValueDictionary[ClientSource, asyncio.Lock] = WeakValueDictionary()
         # Root and all other clients have separate queues. The tokens of the rate limits are seconds.

@@ -12,7 +12,10 @@ _UNKNOWN = NodeMetrics({})
 
 
 class RelayMetrics:
-    """Parses a node's fields when they are first needed, and again after they have changed."""
+    """The metrics of relays.
+
+    A node's fields are parsed when they are first needed, and again after they have changed.
+    """
 
     def __init__(self, ourself: PeerName, store: StateStore) -> None:
         self._ourself = ourself

@@ -15,7 +15,7 @@ _RTT_SAMPLES = 3
 
 
 class RoundTripMeter:
-    """Writes its results to the collector's `round_trips`. `clock` returns the Unix time."""
+    """Measures round-trip times by echoes, for the collector's `round_trips`. `clock` returns the Unix time."""
 
     def __init__(
         self,

@@ -11,11 +11,11 @@ _MAX_RESULTS = 30
 
 
 class SearchResult(NamedTuple):
-    """A search result. `kind` is node, pod, name or address; `text` describes it; `node` is where it is."""
+    """A search result."""
 
-    kind: str
-    text: str
-    node: PeerName
+    kind: str  # node, pod, name or address
+    text: str  # describes the result
+    node: PeerName  # where it is
     address: str = ""
 
 
@@ -35,7 +35,7 @@ def search_mesh(
     candidates: list[tuple[int, SearchResult]] = []
 
     def rank_match(text: str) -> int:
-        """0: exact match, 1: at the beginning, 2: anywhere, 3: no match."""
+        """Rank a match. 0: exact, 1: at the beginning, 2: anywhere, 3: none."""
         lowered = text.lower()
         return 0 if lowered == needle else 1 if lowered.startswith(needle) else 2 if needle in lowered else 3
 

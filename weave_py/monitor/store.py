@@ -21,7 +21,7 @@ MAX_MESSAGES = 8
 # that joins a large mesh gets its links one by one.
 _UPDATE = ScaledWait(0.5, 1 / 50)
 _BURST_S = 15.0
-# The first update, and the updates of a burst, wait until the state has been stable so long, but at most
+# The first update, and the updates of a burst, wait until the state has been stable this long, but at most
 # `_MAX_DEBOUNCE`.
 _DEBOUNCE = ScaledWait(0.0, 1 / 20)
 _MAX_DEBOUNCE = ScaledWait(10.0, 1.0)
@@ -46,14 +46,12 @@ class NodeState:
 
     Nobody ever reads the mesh monitor of most routers, so messages are decoded lazily, when the state is first read.
     Peers that request the state get the same messages.
-
-    `skew`: the seconds by which its clock is ahead of ours. `weight`: an upper bound on the number of its fields.
     """
 
     incarnation: int
     version: int
-    skew: float
-    weight: int = 0
+    skew: float  # the seconds by which the node's clock is ahead of ours
+    weight: int = 0  # an upper bound on the number of its fields
     _fields: Fields = field(default_factory=dict)
     _fields_bytes: int = 0
     # The messages that have not been applied to `_fields` yet.

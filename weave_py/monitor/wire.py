@@ -44,32 +44,26 @@ Fields = Mapping[str, FieldValue]
 
 
 class StateUpdate(NamedTuple):
-    """An update: the sender's fields that changed after version `base`, or its full state if `base` is 0.
+    """An update: the sender's fields that changed after version `base`, or its full state if `base` is 0."""
 
-    `incarnation` is the UID of the sender's router process, and `clock` is its Unix time.
-    """
-
-    incarnation: int
+    incarnation: int  # the UID of the sender's router process
     base: int
     version: int
-    clock: float
+    clock: float  # its Unix time
     changed: Fields = MappingProxyType({})
     removed: tuple[str, ...] = ()
 
 
 class PackedUpdate(NamedTuple):
-    """An update whose fields are still undecoded and unchecked in `message`. `weight` is at least their number.
-
-    A full state that is relayed consists of the messages in `earlier`, followed by `message`.
-    """
+    """An update whose fields are still undecoded and unchecked in `message`."""
 
     incarnation: int
     base: int
     version: int
     clock: float
     message: bytes
-    weight: int
-    earlier: tuple[bytes, ...] = ()
+    weight: int  # at least the number of fields
+    earlier: tuple[bytes, ...] = ()  # a relayed full state consists of these messages, followed by `message`
 
 
 class StateRequest(NamedTuple):
@@ -89,10 +83,10 @@ class Echo(NamedTuple):
 
 
 class EchoReply(NamedTuple):
-    """`clock` is the sender's Unix time."""
+    """The reply to an `Echo`."""
 
     number: int
-    clock: float
+    clock: float  # the sender's Unix time
 
 
 class MonitorQuery(NamedTuple):

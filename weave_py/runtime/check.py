@@ -11,22 +11,17 @@ if TYPE_CHECKING:
 
 
 class CheckedHost(NamedTuple):
-    """The host to check, and its router's report (None if no router answers).
+    """The host to check."""
 
-    `control` is the HTTP API's `host:port` or socket, `status` the address of the status listener, `prefix` the path
-    prefix of the state files, and `files` the host's root directory. `router_died` means that a launched router has
-    ended without `weave stop`.
-    """
-
-    report: "Report | None" = None
+    report: "Report | None" = None  # None if no router answers
     bridge: str = "weave"
     port: int = 6783
-    control: str = "127.0.0.1:6784"
-    prefix: str = ""
-    files: Path = Path("/")
+    control: str = "127.0.0.1:6784"  # the HTTP API's `host:port` or socket
+    prefix: str = ""  # the path prefix of the state files
+    files: Path = Path("/")  # the host's root directory
     root: bool = True
-    status: str = "127.0.0.1:6782"
-    router_died: bool = False
+    status: str = "127.0.0.1:6782"  # the address of the status listener
+    router_died: bool = False  # a launched router has ended without `weave stop`
     # Whether systemd keeps restarting the router.
     service_fails: bool = False
     # Whether notes are wanted that take a request to another program.
@@ -49,16 +44,13 @@ class CheckedHost(NamedTuple):
 
 
 class Check(NamedTuple):
-    """A check function, with the conditions under which it runs.
+    """A check function, with the conditions under which it runs."""
 
-    `subject`: the word by which findings are sorted, counted and shown. `router`: it reads the report. `root`: only
-    root can run it. `watched`: the router repeats it, so it must take only milliseconds. `kernel`: its result depends
-    on interfaces, addresses, routes and firewall rules alone, so the router repeats it only after one has changed.
-    """
-
-    subject: str
+    subject: str  # the word by which findings are sorted, counted and shown
     run: Callable[[CheckedHost], Iterable[Finding]]
-    router: bool = False
-    root: bool = False
-    watched: bool = True
+    router: bool = False  # it reads the report
+    root: bool = False  # only root can run it
+    watched: bool = True  # the router repeats it, so it must take only milliseconds
+    # Its result depends on interfaces, addresses, routes and firewall rules alone, so the router repeats it only after
+    # one has changed.
     kernel: bool = False

@@ -56,7 +56,8 @@ class Daemon:
                 if self._open_channel is not None:
                     component.open_channels(self._open_channel)
             cleanup.push_async_callback(self._supervisor.cancel_tasks)
-            # Concurrently, because containers on other hosts are unreachable until the mesh has started.
+            # The components load concurrently, because containers on other hosts are unreachable until the mesh has
+            # started.
             await asyncio.gather(*(component.load() for component in self._components))
             for component in self._components:
                 await component.start()
@@ -105,7 +106,7 @@ class Daemon:
         return failures + [problem for problem in problems if problem not in failures]
 
     def on_peer_gone(self, name: PeerName) -> None:
-        """Tell all components, but only once all have started: a component's `load` or `start` may remove a peer."""
+        """Notify all components, but only once all have started: a component's `load` or `start` may remove a peer."""
         if self._held_departures is not None:
             self._held_departures.append(name)
             return

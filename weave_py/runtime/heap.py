@@ -30,7 +30,7 @@ class Heap(Component):
     name = "heap"
 
     def __init__(self) -> None:
-        # Only glibc has it; musl returns free pages by itself.
+        # Only glibc has this function; musl returns free pages by itself.
         self._malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
         self._cpu_at_trim_s = 0.0
         self._live_blocks = sys.getallocatedblocks()

@@ -88,7 +88,10 @@ def list_families(report: "Report", contributed: Iterable[MetricFamily]) -> Iter
 
 
 def _count_connections(router: "RouterReport") -> MetricFamily:
-    """As in Weave Net, each existing pair of state and type has both values of `encryption`, even if one is 0."""
+    """Count the connections.
+
+    As in Weave Net, each existing pair of state and type has both values of `encryption`, even if one is 0.
+    """
     counts: dict[tuple[str, ...], int] = {}
     for connection in router["Connections"] or ():
         attrs = connection["Attrs"] or {}

@@ -27,12 +27,12 @@ from weave_py.runtime.finding import DEFAULT_EVENT_REASON, MAX_CHARACTERS, Findi
 
 
 class ProblemType(NamedTuple):
-    """A declaration. `text` and `remedy` are templates for `str.format`, and `check` is a subject of the doctor."""
+    """The declaration of a kind of problem."""
 
     code: str
-    check: str
+    check: str  # a subject of the doctor
     severity: Severity
-    text: str
+    text: str  # this and `remedy` are templates for `str.format`
     remedy: str
     event_reason: str = DEFAULT_EVENT_REASON
     fails_ready: bool = False
@@ -65,7 +65,8 @@ class ProblemRecord(NamedTuple):
     line: str
 
 
-# By group or code, and subject. Threads may use it, since each access is one operation on the dictionary.
+# The problems that are set, by group or code, and subject. Threads may use it, since each access is one operation on
+# the dictionary.
 _REGISTRY: dict[tuple[str, str], ProblemRecord] = {}
 
 
@@ -122,7 +123,7 @@ class Problem:
             self.clear()
 
     def clear(self) -> None:
-        """This also clears what an earlier owner has set, such as the last run of a restarted task."""
+        """Clear the problem, even if an earlier owner has set it, such as the last run of a restarted task."""
         self._record, self.values, self._count = None, {}, 0
         if record := _REGISTRY.pop(self._key, None):
             self._log.info("Resolved: %s", record.finding.what)

@@ -408,12 +408,12 @@ class JoinedCluster(TypedDict):
 
 
 class ClusterSetReport(TypedDict):
-    """Joined Kubernetes clusters. While `Stale`, no gateway is active, and the states are the last that one wrote."""
+    """Joined Kubernetes clusters."""
 
     Local: JoinedCluster | None
     Others: list[JoinedCluster]
     Gateway: str  # the pod that wrote the states
-    Stale: bool
+    Stale: bool  # no gateway is active, and the states are the last that one wrote
     SharedNode: NotRequired[str]  # the node of both gateways, if the cluster has others
     Routed: list[str]  # the aliases for which this node has routes
     NextHops: list[str]

@@ -150,7 +150,7 @@ def _count_peers(router: "RouterReport") -> str:
 
 
 def format_connections(report: "Report") -> str:
-    """`/status/connections`."""
+    """Format `/status/connections`."""
     lines = []
     for row in report["Router"]["Connections"] or ():
         attrs = row["Attrs"] or {}
@@ -188,12 +188,12 @@ def _format_attribute(value: object) -> str:
 
 
 def format_targets(report: "Report") -> str:
-    """`/status/targets`."""
+    """Format `/status/targets`."""
     return "".join(f"{escape_unprintable(target)}\n" for target in report["Router"]["Targets"] or ())
 
 
 def format_peers(report: "Report") -> str:
-    """`/status/peers`."""
+    """Format `/status/peers`."""
     lines = []
     for peer in report["Router"]["Peers"]:
         lines.append(f"{_format_peer(peer)}\n")

@@ -60,14 +60,11 @@ Operand = Constant | FieldChain | FunctionCall
 
 @dataclass(frozen=True, slots=True)
 class Pipeline:
-    """Commands of which each gets the value of the previous one as its last operand.
+    """Commands of which each gets the value of the previous one as its last operand."""
 
-    The final value is assigned to the `variables`. `declares` is whether they are new (`:=`) or exist (`=`).
-    """
-
-    variables: tuple[str, ...]
+    variables: tuple[str, ...]  # these get the final value
     commands: tuple[Operand, ...]
-    declares: bool = True
+    declares: bool = True  # whether the variables are new (`:=`) or exist (`=`)
 
 
 @dataclass(slots=True)
@@ -94,12 +91,12 @@ class _Token:
 
 @dataclass(slots=True)
 class _OpenBlock:
-    """A block that awaits its `end`. A `chained` one was opened by `else if`, and ends with the enclosing block."""
+    """A block that awaits its `end`."""
 
     branch: Branch
     outer: list[TemplateNode]
     variables: int
-    chained: bool
+    chained: bool  # it was opened by `else if`, and ends with the enclosing block
     in_otherwise: bool = False
 
 

@@ -24,7 +24,7 @@ from weave_py.runtime.template import (
 
 # A step takes about a microsecond, and so does generating this many characters.
 _CHARACTERS_PER_STEP = 100
-# So does searching this many variables, or following this many fields.
+# Searching this many variables, or following this many fields, also counts as a step.
 _VARIABLES_PER_STEP, _FIELDS_PER_STEP = 20, 4
 # The budget: steps for any report, and further steps for each value in it.
 _BASE_STEPS, _STEPS_PER_VALUE = 10_000, 6

@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 
 class Timing(NamedTuple):
-    """All times are in seconds."""
+    """The intervals and timeouts that components share, in seconds."""
 
     # --- supervision ---
     task_stable_after: float = 60.0  # a task that ran this long had recovered, so its backoff begins anew

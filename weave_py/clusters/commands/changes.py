@@ -62,7 +62,10 @@ class ChangePlan(NamedTuple):
 
 
 def plan_change(request: StepRequest, fetch_ranges: FetchRanges, entropy: Entropy) -> ChangePlan | None:
-    """None if the Secret and the gateways are to be deleted first. Raises ClusterError and PluginError."""
+    """Plan a command's objects; None if the Secret and the gateways are to be deleted first.
+
+    Raises ClusterError and PluginError.
+    """
     roster = _read_roster(request)
     if roster and roster.is_member and roster.is_closed and request.action in ("invite", "revoke"):
         raise ClusterError(str(CLOSED))
@@ -98,7 +101,7 @@ def _is_new_join(request: StepRequest, roster: Roster) -> bool:
     if roster.is_copy and roster.remover is None:
         # A restored backup keeps its key for `adopt`.
         return has_new_token and claim[0] != old.name
-    # A token that arrives before the news of a removal is first tried with the removed key.
+    # A token that arrives before the notice of a removal is first tried with the removed key.
     return has_new_token or (has_new_claim and not roster.is_member) or bool(roster.remover and roster.is_joining)
 
 
@@ -120,7 +123,7 @@ def _change_settings(request: StepRequest, roster: Roster, entropy: Entropy) -> 
     if roster.is_member:
         # A cluster that waits for admission would otherwise get in later, by a token that has ended.
         waiting = (record for record in roster.list_present() if record not in roster.members)
-        # One that is not refused may be a member already, since the Secret lags behind the gateway.
+        # A cluster that is not refused may be a member already, since the Secret lags behind the gateway.
         keys += (one.key for one in waiting if request.action == "remove" or find_refusal(one, roster.members))
     return replace(settings, removed=tuple(dict.fromkeys((*settings.removed, *keys))), invitations=())
 
@@ -294,7 +297,7 @@ def issue_token(settings: ClusterSettings, invitation: Invitation) -> Token:
 
 
 def _read_roster(request: StepRequest) -> Roster | None:
-    """The roster is only read here: nothing that it derives is kept."""
+    """Return the roster for reading only: nothing that it derives is kept."""
     secret = request.find_object("Secret")
     return read_roster(secret, time.time) if secret and has_settings(secret) else None
 

@@ -1,4 +1,4 @@
-"""The gateway's membership (`weave_py.clusters.members`): follows the Secret, dials, and writes the ConfigMap."""
+"""The gateway's roster (`weave_py.clusters.members`): follows the Secret, dials, and writes the ConfigMap."""
 
 import asyncio
 import logging
@@ -74,12 +74,15 @@ class _WrittenKey:
 
 
 class Members(Component):
-    """`view` has the members. `count_exports` returns the numbers of Services and endpoints by cluster name."""
+    """Keeps the roster, the Secret and the ConfigMap in step.
+
+    `count_exports` returns the numbers of Services and endpoints by cluster name.
+    """
 
     def __init__(
         self, context: ReplicaContext, secret: Object, service: MeshService, is_delivering: Callable[[bytes], bool]
     ) -> None:
-        """`secret` is the cluster's Secret as it was at the takeover. Raises ClusterError."""
+        """Start from `secret`, the cluster's Secret as it was at the takeover. Raises ClusterError."""
         self._context, self._service, self._log = context, service, context.log
         roster = read_roster(secret, time.time)
         self._settings = roster.settings
@@ -92,7 +95,7 @@ class Members(Component):
         self._config_map = _WrittenKey(context, CONFIG_MAPS, STATUS_KEY, {})
         # Most checks find no change.
         self._encode_members, self._encode_status = lru_cache(1)(encode_members), lru_cache(1)(encode_status)
-        self.view = self.diagnosis.build_view()
+        self.view = self.diagnosis.build_view()  # the members
         self.count_exports: Callable[[], Mapping[str, Exports]] = dict
         self._subscribers: list[Callable[[MemberView], None]] = []
         self._exports: Mapping[str, Exports] = {}
@@ -171,7 +174,7 @@ class Members(Component):
             await wait_for_event(self._changed, CHECK_INTERVAL_S)
 
     def _update_view(self, view: MemberView) -> None:
-        """If a subscriber fails, the view stays, so that the next check repeats this."""
+        """Pass a changed view to the subscribers. If one fails, the view stays, so that the next check repeats this."""
         for callback in self._subscribers:
             callback(view)
         self.view = view
@@ -185,7 +188,10 @@ class Members(Component):
         self._problems.replace(*(_describe_cluster(one) for one in clusters if one.problem))
 
     async def _count_exports(self) -> None:
-        """Each write of the ConfigMap wakes all nodes, so the numbers do not follow every endpoint."""
+        """Count the exports at intervals.
+
+        Each write of the ConfigMap wakes all nodes, so the numbers do not follow every endpoint.
+        """
         while True:
             self._exports = self.count_exports()
             await asyncio.sleep(_COUNT_INTERVAL_S)
@@ -195,7 +201,7 @@ class Members(Component):
         resolved = service.router.connection_maker.direct_peers
         if obsolete := [address for address in resolved if address not in self._dialled]:
             service.forget(obsolete)
-        # Each by itself, so that a slow look-up delays no other address.
+        # Each address is resolved by itself, so that a slow look-up delays no other address.
         new = [address for address in self._dialled if address not in resolved]
         results = await asyncio.gather(*(service.connect([address]) for address in new))
         self._lookup_errors = {address: errors[0] for address, errors in zip(new, results, strict=True) if errors}

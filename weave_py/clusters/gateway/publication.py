@@ -39,7 +39,10 @@ _PORTS = [{"name": f"mesh-{protocol.lower()}", "protocol": protocol, "port": MES
 
 
 class Publication(Component):
-    """The Service has no selector, since both replicas are ready, and a dead node's pods stay so for a minute."""
+    """Publishes the active gateway as the endpoint of the gateways' Service.
+
+    The Service has no selector, since both replicas are ready, and a dead node's pods stay so for a minute.
+    """
 
     def __init__(self, context: ReplicaContext, *, follows_image: bool) -> None:
         self._follows_image = follows_image

@@ -40,20 +40,20 @@ _REDUCED = Condition("Ready", False, "Failed", f"Only a part of its endpoints an
 
 
 class ExportVerdict(NamedTuple):
-    """The outcome of a ServiceExport. `service` is for this cluster's own import, and `offer` for the others."""
+    """The outcome of a ServiceExport."""
 
     valid: Condition
     ready: Condition
-    service: ExportedService | None = None
-    offer: ExportedService | None = None
+    service: ExportedService | None = None  # for this cluster's own import
+    offer: ExportedService | None = None  # for the other clusters
     room: int = 0
 
 
 class Exporter:
-    """Keeps `table`, which the other clusters get, and a verdict for each ServiceExport."""
+    """Decides what this cluster exports, with a verdict for each ServiceExport."""
 
     def __init__(self, cache: ObjectCache, pod_ranges: Sequence[Network]) -> None:
-        self.table = ExportTable()
+        self.table = ExportTable()  # what the other clusters get
         self.verdicts: dict[ServiceKey, ExportVerdict] = {}
         self._cache = cache
         self._pod_ranges = tuple(pod_ranges)
@@ -91,7 +91,7 @@ class Exporter:
         self._rooms.inherit_rooms(inherited, rooms)
 
     def _rank_export(self, key: ServiceKey) -> tuple[bool, int, ServiceKey]:
-        """Room goes first to what is exported already, and then to the older export."""
+        """Return an export's sort key. Room goes first to what is exported already, and then to the older export."""
         export = self._cache.get_one(ExportObject, key)
         return key not in self.table.services, export.created if export else 0, key
 

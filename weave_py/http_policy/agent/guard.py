@@ -3,7 +3,7 @@
 The guard's directory exists for as long as the pod may have rules, so that a later process can remove them. After any
 error the proxies end and the rules stay, which closes the ports until the next attempt succeeds.
 
-HAProxy does not tell a client that its server has gone, and it is too late for that once the pod's interface has. So
+HAProxy does not notify a client that its server has gone, and it is too late for that once the pod's interface has. So
 the proxy is replaced when the pod is being deleted, and when a server stops listening: its clients then dial again.
 """
 
@@ -38,7 +38,7 @@ from weave_py.runtime.waiting import wait_for_event
 
 _RETRY = Backoff(0.1, 5.0)
 _CHECK_INTERVAL_S = 15.0
-# Between two looks at the servers and the draining proxies. A terminating pod's interface goes soon after its server.
+# The intervals of checking the servers and draining proxies. A terminating pod's interface goes soon after its server.
 _POLL_S, _TERMINATING_POLL_S = 0.5, 0.02
 # After this time, kube-proxy leads no new connection to a terminating pod.
 _ENDPOINT_REMOVAL_S = 2.0
@@ -46,7 +46,7 @@ _ENDPOINT_REMOVAL_S = 2.0
 _REPAIR_PAUSE_S = 0.5
 # A replaced proxy stays until its last connection ends.
 _MAX_DRAINING = 4
-# Between two requests to weave-npc. Further denials are only counted.
+# At most this many denials are described between two requests to weave-npc. Further ones are only counted.
 _MAX_DESCRIBED = 20
 _DIVERTED = "other rules in the pod redirect them, as for a sidecar; exclude these ports there"
 _FULL = "its proxy has reached the limit of {} connections or {} streams; add replicas"
@@ -55,17 +55,14 @@ _REFUSALS = {RequestAction.DENY, RequestAction.AMBIGUOUS, RequestAction.AUDIT}
 
 
 class GuardContext(NamedTuple):
-    """What all guards of a process share.
-
-    `starts` limits the proxies that start at once. `is_stale` tells whether weave-npc's last answer is missing.
-    """
+    """What all guards of a process share."""
 
     agent: str
     bridge: str
     directory: Path
-    starts: asyncio.Semaphore
+    starts: asyncio.Semaphore  # limits the proxies that start at once
     on_report: Callable[[], None]
-    is_stale: Callable[[], bool]
+    is_stale: Callable[[], bool]  # returns whether weave-npc's last answer is missing
     log: logging.Logger
 
 
@@ -79,7 +76,7 @@ class Guard:
         self._draining: list[Proxy] = []
         self._spec: GuardSpec | None = None
         self._peers: PeerAddresses = {}
-        # As of the moment at which `run` took the spec and the peers that it applies.
+        # Whether weave-npc's answer was missing when `run` took the spec and the peers that it applies.
         self._is_stale = False
         self._report: GuardReport | None = None
         self._denials: Counter[Denial] = Counter()
@@ -95,7 +92,7 @@ class Guard:
         self._is_leaving = False
 
     def set_spec(self, spec: GuardSpec | None, peers: PeerAddresses) -> None:
-        """None removes the guard."""
+        """Take a new spec. None removes the guard."""
         used = {name: peers[name] for name in spec.peers} if spec else {}
         if (spec, used) != (self._spec, self._peers):
             self._unaudited = self._unaudited if spec == self._spec else {}
@@ -105,7 +102,7 @@ class Guard:
             self._woken.set()
 
     def get_report(self) -> GuardReport | None:
-        """None before the first attempt has ended, and once the guard has been left."""
+        """Return the report; None before the first attempt has ended, and once the guard has been left."""
         if self._is_leaving and not (self.is_serving and time.monotonic() < self._report_until):
             return None
         is_late = self._pending_since is not None and time.monotonic() - self._pending_since > LEASE_S
@@ -166,7 +163,10 @@ class Guard:
         self._limit_report()
 
     def _limit_report(self) -> None:
-        """A port whose guard may be under removal is not reported, even if a later spec has it again."""
+        """Limit the report to the spec's ports.
+
+        A port whose guard may be under removal is not reported, even if a later spec has it again.
+        """
         if self._report:
             kept = [port for port in self._report.enforced if self._spec and port in self._spec.enforced]
             self._report = self._report._replace(enforced=kept)
@@ -234,7 +234,7 @@ class Guard:
         if self._proxy:
             await self._proxy.update_maps(spec.rules, peers, is_stale=self._is_stale)
         for proxy in list(self._draining):
-            # One that fails takes only its own connections with it.
+            # A proxy that fails takes only its own connections with it.
             with contextlib.suppress(HostError):
                 if len(self._draining) <= _MAX_DRAINING and await self._is_needed(proxy, sandbox, spec):
                     await proxy.update_maps(spec.rules, peers, is_stale=self._is_stale)
@@ -243,7 +243,10 @@ class Guard:
             self._draining = [other for other in self._draining if other is not proxy]
 
     async def _is_needed(self, proxy: Proxy, sandbox: PodSandbox, spec: GuardSpec) -> bool:
-        """Idle connections keep a draining proxy only while the pod has a server, and a proxy for new connections."""
+        """Whether a draining proxy must stay.
+
+        Idle connections keep it only while the pod has a server, and a proxy for new connections.
+        """
         if proxy.has_ended or await proxy.is_drained():
             return False
         # Without a successor, the ports are closed until this process has ended and been replaced.

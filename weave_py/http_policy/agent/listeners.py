@@ -23,10 +23,10 @@ _SCM_MAX_FD = 253
 
 
 class ListenerKey(NamedTuple):
-    """`port` is the guarded one."""
+    """The identity of a listening socket."""
 
     family: socket.AddressFamily
-    port: int
+    port: int  # the guarded port
 
 
 class PortInUseError(HostError):
@@ -36,7 +36,7 @@ class PortInUseError(HostError):
 
 
 class GuardListeners:
-    """`path` is where this process offers its `sockets`. Methods raise HostError and OSError."""
+    """The listening sockets of one guard, which this process offers at `path`. Methods raise HostError and OSError."""
 
     def __init__(self, path: Path) -> None:
         self.sockets: dict[ListenerKey, socket.socket] = {}

@@ -116,7 +116,10 @@ class Agent:
             self._ready_file.touch()
 
     def _is_ready(self) -> bool:
-        """A pod that no process can guard must not hold up an upgrade. One that only the predecessor guards must."""
+        """Whether this process is ready.
+
+        A pod that no process can guard must not hold up an upgrade. One that only the predecessor guards must.
+        """
         if self._is_off:
             # weave-npc may be broken, or never have had the feature.
             return self._has_asked and not self._list_directories()
@@ -124,7 +127,10 @@ class Agent:
         return bool(self._serial) and all(one and not (one.error and guard.has_successor()) for guard, one in reports)
 
     async def _remove_abandoned_guards(self) -> None:
-        """The feature may be going without the chart's hook, as in a rollback. Nobody would remove the rules then."""
+        """Remove the guards that no successor has taken over.
+
+        The feature may be going without the chart's hook, as in a rollback. Nobody would remove the rules then.
+        """
         while True:
             abandoned = [name for name, guard in self._guards.items() if not guard.has_successor()]
             if await self._synchronise(abandoned=abandoned) or not abandoned or await self._is_feature_off():
@@ -194,7 +200,7 @@ class Agent:
             self._hairpin.update_ports(self._specs.values())
 
     def _update_guards(self, leftovers: set[str]) -> None:
-        """`leftovers` are the guards of earlier processes."""
+        """Start and update the guards. `leftovers` are the guards of earlier processes."""
         named = leftovers.union(self._specs)
         for name in () if self._is_leaving else named - self._guards.keys():
             self._guards[name] = Guard(name, self._context)

@@ -25,9 +25,10 @@ from weave_py.http_policy.agent.listeners import ListenerKey
 from weave_py.http_policy.agent.sandbox import PodSandbox
 from weave_py.http_policy.wire import PeerAddresses
 
-# Far above the users of hosts and of user namespaces. The namespace's inode makes the ID unique on the node.
+# These IDs are far above the users of hosts and of user namespaces. The namespace's inode makes the ID unique on the
+# node.
 _FIRST_USER, _USERS = 1_900_000_000, 1 << 24
-# For the listeners, the maps and HAProxy itself.
+# These are for the listeners, the maps and HAProxy itself.
 _SPARE_DESCRIPTORS = 256
 # A runtime may allow a billion descriptors, and HAProxy allocates a table for all that it may use.
 _MAX_CONNECTIONS = 16_000
@@ -39,12 +40,15 @@ _MAX_PAYLOAD_BYTES = 48_000
 _MAX_LINE_BYTES = 16_000
 # Beyond this many changed addresses, replacing the map is faster.
 _MAX_SINGLE_EDITS = 100
-# Limits the CPU time that a flood of denials takes. HAProxy drops the lines that do not fit into the pipe.
+# These limit the CPU time that a flood of denials takes. HAProxy drops the lines that do not fit into the pipe.
 _LOG_PAUSE_S, _LOG_BYTES = 0.05, 1 << 16
 
 
 class Proxy:
-    """`on_line` gets each line of its log, and `on_exit` is called at its end. Methods raise HostError and OSError."""
+    """One HAProxy process.
+
+    `on_line` gets each line of its log, and `on_exit` is called at its end. Methods raise HostError and OSError.
+    """
 
     def __init__(
         self, rules: Sequence[str], peers: PeerAddresses, on_line: Callable[[str], None], on_exit: Callable[[], None]
@@ -146,7 +150,7 @@ class Proxy:
         return f"CurrConns: {self.max_connections}" in lines or await self.count_requests() >= self.max_streams
 
     async def update_maps(self, rules: Sequence[str], peers: PeerAddresses, *, is_stale: bool) -> None:
-        """At every step, a request that both the old and the new rules allow passes.
+        """Write the maps. At every step, a request that both the old and the new rules allow passes.
 
         While the maps are stale, requests that a new pod may have sent wait (await_client.lua).
         """

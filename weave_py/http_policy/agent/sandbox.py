@@ -40,7 +40,7 @@ _PROGRAM_TIMEOUT_S = 30.0
 _DIVERTED = "diverted"
 _TO_PROXY, _TO_SOCKETS, _PAST_SOCKETS, _FROM_SOCKETS = "to-proxy", "to-sockets", "past-sockets", "from-sockets"
 _CHAINS = {
-    # After a sidecar's redirection, whose own checks an HTTPPolicy must not lift.
+    # This chain runs after a sidecar's redirection, whose own checks an HTTPPolicy must not lift.
     _TO_PROXY: (Hook.PREROUTING, -90, ChainType.NAT),
     _TO_SOCKETS: (Hook.INPUT, 0, ChainType.FILTER),
     _PAST_SOCKETS: (Hook.FORWARD, 0, ChainType.FILTER),
@@ -150,7 +150,7 @@ class PodSandbox:
         return any(table == _ROUTING for _, table in self._routes.list_policy_rules(family))
 
     def _plan_routing_rule(self, family: socket.AddressFamily) -> list[str]:
-        """The kernel puts a rule without a priority, such as wg-quick's, before ours."""
+        """Choose our routing rule's priority. The kernel puts a rule without one, such as wg-quick's, before ours."""
         rules = list(self._routes.list_policy_rules(family))
         wanted = min([_ROUTING, *(priority - 1 for priority, table in rules if priority and table != _ROUTING)])
         own = {priority for priority, table in rules if table == _ROUTING}
@@ -158,7 +158,7 @@ class PodSandbox:
         return [f"rule {verb} priority {one} fwmark {_MARK:#x}/{_MARK:#x} lookup {_ROUTING}" for verb, one in changes]
 
     def _select_families(self, families: Collection[socket.AddressFamily]) -> set[socket.AddressFamily]:
-        """The pod may have turned IPv6 off."""
+        """Select the IP families that work in the pod, which may have turned IPv6 off."""
         return {find_family(str(one.cidr.ip)) for one in self._routes.dump_addresses(0, None)}.intersection(families)
 
     def _run_program(self, command: list[str], lines: list[str]) -> None:
@@ -194,21 +194,21 @@ def _list_port_rules(port: int) -> Iterator[tuple[str, nf.Expression]]:
     to_port, to_listener = nf.destination_port(tcp, port), nf.destination_port(tcp, listener)
     from_outside, is_invalid = nf.in_interface("lo", negate=True), nf.ct_state(nf.ConntrackState.INVALID)
     was_to_port, refuse_diverted = nf.ct_original_port(port), nf.named_counter(_DIVERTED) + nf.reset()
-    # Only while the server listens, so that a TCP probe still tests the server.
+    # Redirect only while the server listens, so that a TCP probe still tests the server.
     yield _TO_PROXY, to_port + nf.to_this_host() + nf.finds_bound_socket() + nf.dnat_port(listener)
     yield _TO_SOCKETS, to_listener + was_to_port + nf.accept()
     # A late segment is not translated, and a reset would end its connection.
     yield _TO_SOCKETS, to_port + from_outside + is_invalid + nf.drop()
     yield _TO_SOCKETS, to_listener + is_invalid + nf.drop()
-    # An older connection than the guard, or no server.
+    # This connection is older than the guard, or there is no server.
     yield _TO_SOCKETS, to_port + from_outside + nf.reset()
-    # The pod's own connections. This follows the reset, since conntrack can take an older server for the client.
+    # Accept the pod's own connections. This follows the reset, since conntrack can take an older server for the client.
     yield _TO_SOCKETS, nf.ct_is_reply() + nf.accept()
     # NetworkPolicy has judged another port.
     yield _TO_SOCKETS, to_listener + nf.reset()
     # A sidecar would pass the requests on over loopback, unchecked.
     yield _TO_SOCKETS, nf.protocol(tcp) + was_to_port + from_outside + refuse_diverted
-    # So would a port that the pod forwards to a nested container or a virtual machine.
+    # A port that the pod forwards to a nested container or a virtual machine would be unchecked too.
     yield _PAST_SOCKETS, nf.ct_has_dnat() + nf.protocol(tcp) + was_to_port + refuse_diverted
     # Only the resets of the rules above have a conntrack entry this early.
     yield _FROM_SOCKETS, nf.ct_state(nf.ConntrackState.ESTABLISHED | nf.ConntrackState.RELATED) + nf.accept()

@@ -19,12 +19,12 @@ POD_START_SUBJECTS = ("kernel", "pods", "bridge", "ring", "cluster", "policy", "
 
 
 class ProbeKind(NamedTuple):
-    """`subjects` are those of the doctor that can explain a failure. `remedy` may name the first path's nodes."""
+    """A kind of probe, and what explains its failure."""
 
     title: str
     prerequisites: tuple[str, ...]
-    subjects: tuple[str, ...]
-    remedy: str
+    subjects: tuple[str, ...]  # the doctor's subjects that can explain a failure
+    remedy: str  # may name the first path's nodes
     gap: str = "its probes did not run: use a plugin and an image of the same release"
 
 

@@ -11,7 +11,7 @@ from weave_py.kubectl.objects import ROUTER_CONTAINER, Object, get_pod_spec, get
 
 # The NetworkPolicy allows the first port, which also serves UDP, and denies the second.
 OPEN_PORT, DENIED_PORT = 8080, 8081
-# Sends a client its source address, and answers after a half-close.
+# This port sends a client its source address, and answers after a half-close.
 STREAM_PORT = 8082
 # Each pod probes all others, so the work grows with the square of this number.
 MAX_NODES = 6

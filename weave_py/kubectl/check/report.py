@@ -29,7 +29,7 @@ _IPV6_MIN_MTU = 1280
 
 
 class CheckVerdict(str, Enum):
-    """SKIPPED means nothing to test, or that another row has the cause; UNKNOWN, that a test is missing."""
+    """A row's verdict. SKIPPED: there is nothing to test, or another row has the cause. UNKNOWN: a test is missing."""
 
     PASSED = "passed"
     WARNING = "warning"

@@ -1,4 +1,4 @@
-"""`kubectl weave cluster`: joins clusters, and shows and changes their membership."""
+"""`kubectl weave cluster`: joins clusters, and shows and changes the set's members."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from weave_py.kubectl.routers import Routers
 from weave_py.kubectl.terminal import warn
 
 _ACTIONS = ("invite", "join", "status", "accept", "revoke", "remove", "adopt", "leave")
-# The options whose work the chart's values do, if they declare the membership.
+# The options whose work the chart's values do, if they declare the joined clusters.
 _DECLARED = ("--accept", "--address", "--port", "--load-balancer", "--node-selector")
 
 
