@@ -39,7 +39,7 @@ class StateOrigin(Enum):
     """Where the stored state comes from. OURS has been imported before, but may be a backup or follow a rollback."""
 
     OURS = auto()
-    EARLIER_RELEASE = auto()
+    UNRECORDED = auto()  # a router has run on it, but has stored no host records
     WEAVE_NET = auto()
     LOST = auto()
     NEW = auto()
@@ -90,7 +90,7 @@ def import_records(records: HostRecords, found: Evidence) -> HostRecords:
     dns = records.dns
     if dns is None or any(address.network == dns.network for address in records.exposed):
         return records
-    # Weave Net and releases up to 0.2.0 can expose the DNS server's address without a record.
+    # Weave Net exposes the DNS server's address without a record.
     if dns in found.present and str(dns.network) in (found.masqueraded or ()):
         return records.expose(dns, True)
     return records.inherit(dns, False, is_repaired=True) if _was_open_in_ipv6(dns, found) else records
@@ -128,10 +128,10 @@ def _is_own(address: IPv4Interface, records: HostRecords, found: Evidence) -> bo
         return True
     if address.ip in found.reserved:
         return False
-    has_leases = found.origin is StateOrigin.EARLIER_RELEASE and found.leases is not None
+    has_leases = found.origin is StateOrigin.UNRECORDED and found.leases is not None
     if found.origin is not StateOrigin.OURS and not has_leases:
         return True
-    # Releases up to 0.2.0 and older kernels set no mark, but leave rules that no other address explains.
+    # Older kernels keep no mark, but a router leaves rules that no other address explains.
     is_explained = any(is_known(other) and other.network == address.network for other in found.present)
     return not is_explained and str(address.network) in (*(found.masqueraded or ()), *found.closed)
 

@@ -104,7 +104,7 @@ def _start_router(flags: "Flags", environment: dict[str, str], log_path: Path, *
 
         check_replacement(flags, environment, db_prefix)
     had_state = has_state(db_prefix)
-    previous_start = _check_previous_start(flags, environment, db_prefix, log_path)
+    previous_start = _check_previous_start(flags, environment, db_prefix)
     if replacing:
         environment["WEAVE_REPLACE"] = "1"
     else:
@@ -142,16 +142,15 @@ def _start_router(flags: "Flags", environment: dict[str, str], log_path: Path, *
     return 0
 
 
-def _check_previous_start(
-    flags: "Flags", environment: Mapping[str, str], db_prefix: str, log_path: Path
-) -> "StartRecord | None":
-    """Return the previous start. Raises CliError if its password was lost."""
+def _check_previous_start(flags: "Flags", environment: Mapping[str, str], db_prefix: str) -> "StartRecord | None":
+    """Return the previous start. Raises CliError if its password was lost, or its release is too old."""
     from weave_py.config.settings import SettingsError
-    from weave_py.daemon.earlier_start import find_previous_start
+    from weave_py.daemon.earlier_start import check_upgrade, find_previous_start
     from weave_py.store import last_start
 
-    previous = find_previous_start(db_prefix, log_path, find_default_log())
+    previous = find_previous_start(db_prefix)
     try:
+        check_upgrade(db_prefix, flags.bridge)
         if not last_start.verify_encryption(flags, db_prefix, previous, has_password=_has_password(flags, environment)):
             print(f"WARNING: {last_start.UNVERIFIED}: {last_start.UNVERIFIED_REMEDY}.", file=sys.stderr)
     except SettingsError as error:

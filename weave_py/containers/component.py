@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 
 from weave_py.bridge.ports.identity import read_own_cookie
 from weave_py.bridge.ports.owners import HolderKind, classify_holder
-from weave_py.containers import compat
 from weave_py.containers.holders import Holders
 from weave_py.containers.importing import PortImport
 from weave_py.containers.reconcile import RELEASE_DELAY_S, Observation, Occasion, drop_released
@@ -21,7 +20,6 @@ from weave_py.runtime.component import Component
 from weave_py.runtime.errors import StartError
 from weave_py.runtime.reconciler import Reconciler
 from weave_py.runtime.timing import TIMING
-from weave_py.store.compat import NO_LISTS, ContainerLists, read_container_lists
 from weave_py.store.endpoint import FLOATING_PORT, HOST_PORT, Endpoint, Kind
 from weave_py.store.store import Store, StoreError
 
@@ -74,7 +72,6 @@ class LocalContainers(Component):
 
     async def stop(self) -> None:
         if self._is_loaded:
-            self._store.endpoints.stage_lists(compat.export_lists(self._records))
             await self._table.commit()
 
     # --- the start ---
@@ -84,7 +81,7 @@ class LocalContainers(Component):
         try:
             await self._prepare()
             self._restore_records()
-            await self._import_host(read_container_lists(self._store.file, self._log.warning))
+            await self._import_host()
         except (JournalError, IpamError, StoreError) as error:
             raise StartError(str(error)) from error
         except OSError as error:
@@ -95,7 +92,7 @@ class LocalContainers(Component):
         records, leases = self._records, self._table.leases
         records.restore(self._store.endpoints.load(read_own_cookie()))
         for record in records:
-            # Another release may have run meanwhile. If it has moved a lease, the port is imported anew.
+            # Weave Net may have run meanwhile. If it has moved a lease, the port is imported anew.
             has_moved = any(leases.find_holder(ip) not in (None, record.holder) for ip in record.granted)
             if has_moved and record.port > 0:
                 records.remove(record)
@@ -108,15 +105,11 @@ class LocalContainers(Component):
             presumed = self._ipam.list_presumed() if self._ipam is not None and port == HOST_PORT else ()
             records.put(record._replace(adopted=record.adopted.union(presumed)))
 
-    async def _import_host(self, lists: ContainerLists | None) -> None:
+    async def _import_host(self) -> None:
         table, changes = self._table, Changes(set(), set())
-        if lists is not None:
-            compat.import_containers(table, lists)
         reading = await asyncio.to_thread(table.host.read_all, list(self._records), at_start=True)
         ports = PortImport(table, reading, changes)
         ports.import_ports()
-        if lists is not None:
-            compat.complete_ports(table, lists, reading.unknown)
         ports.end_stale_state(self._log)
         seen = table.observe(reading, Occasion.START, changes)
         if self._ipam is not None:
@@ -132,11 +125,8 @@ class LocalContainers(Component):
             # A virtual machine shows no address behind its port, and its names end with its lease.
             self._dns.reconcile(running, {*map(str, _list_used(seen)), *table.leases.list_lasting_addresses()})
         self._report_orphans(seen)
-        if lists is not None:
-            self._store.endpoints.stage_lists(NO_LISTS)
 
     def _prepare_leases(self, ipam: "Ipam", seen: Observation) -> None:
-        compat.unmark_pods(self._table, ipam)
         for holder in ipam.owned():
             self._table.record_container_lease(holder)
         in_use = {cidr.addr for port in seen.ports.values() if port for cidr in port.cidrs}

@@ -36,7 +36,7 @@ class Holders:
         for holder in {identity.holder, *(record.holder for record in self._list_own(identity, port))}:
             await self._table.refresh(holder)
         if own := self._list_own(identity, port):
-            # The API and releases up to 0.3.0 may have used several of its identifiers.
+            # Clients of the API may have used several of its identifiers.
             for other in {record.holder for record in own} - {own[0].holder}:
                 if not is_container_id(other):
                     await self._rename(

@@ -1,7 +1,7 @@
 """Gives a record to each port that has none. This is the only place that guesses, and it does so once for each port.
 
-Such a port was made by Docker's plugin, by another program, by Weave Net, before 0.4.0, or while no router ran;
-or the state file is lost or old. Its holder is the first of these that exists: the pod in its alias, the sandbox in
+Such a port was made by Docker's plugin, by another program, by Weave Net, or while no router ran; or the
+state file is lost or old. Its holder is the first of these that exists: the pod in its alias, the sandbox in
 Weave Net's name for it, an identifier of its namespace that holds one of its addresses or has names, and the current
 identifier of its namespace.
 """
@@ -149,7 +149,7 @@ class PortImport:
 
     def _keeps_names(self, previous: Endpoint, identity: Identity, addresses: frozenset[Address]) -> bool:
         """Whether the names of a record whose port is gone are valid for a new port with its holder."""
-        # Another release, or a client of the API, may have registered the new container's names.
+        # Weave Net, or a client of the API, may have registered the new container's names.
         if any(ip_address(text) in addresses for _, text in self._leases.list_names(previous.container)):
             return True
         if previous.namespace and identity.cookie and previous.namespace != identity.cookie:

@@ -51,6 +51,8 @@ def open_store(settings: Settings, log: logging.Logger) -> Store:
     store = Store(settings.db_prefix or default_prefix())
     for failure in store.file.unprotected:
         log.warning("unable to set mode 0600 on %s: other users can read and lock it; run chmod as its owner", failure)
+    for warning in store.warnings:
+        log.warning("%s", warning)
     if store.imported is not None:
         log.info("Took over the state of Weave Net from %s, which is kept", store.imported)
     if store.lost is not None:
@@ -117,7 +119,7 @@ def _classify_state(store: Store) -> StateOrigin:
         return StateOrigin.OURS
     if store.lost:
         return StateOrigin.LOST
-    return StateOrigin.NEW if store.is_new else StateOrigin.EARLIER_RELEASE
+    return StateOrigin.NEW if store.is_new else StateOrigin.UNRECORDED
 
 
 def _collect_evidence(settings: Settings, store: Store) -> Evidence:

@@ -106,7 +106,7 @@ def _create_components(config: DockerSettings, listeners: Listeners, core: Core)
 class StoredNetworks:
     """The options of networks (`weave_py.docker.interfaces.NetworkStore`): from the state file, or from the engine.
 
-    The state file has all options as JSON. 0.1.0 reads and writes only the options for multicast and hairpin mode.
+    The state file has all options as JSON.
     """
 
     def __init__(self, store: Store, host: "DockerPlugin") -> None:
@@ -127,19 +127,16 @@ class StoredNetworks:
         return options
 
     async def store_options(self, network: str, options: NetworkOptions) -> None:
-        await asyncio.to_thread(self._store.set_docker_network, network, options.multicast, options.hairpin)
         await asyncio.to_thread(self._store.set_flag, _OPTIONS_KEY + network, json.dumps(options._asdict()))
 
     async def delete_options(self, network: str) -> None:
         await asyncio.to_thread(self._store.remove_flag, _OPTIONS_KEY + network)
-        await asyncio.to_thread(self._store.remove_docker_network, network)
 
     def _read_state_file(self, network: str) -> NetworkOptions | None:
         if (text := self._store.flag(_OPTIONS_KEY + network)) is not None:
             stored = json.loads(text)
             return NetworkOptions(**{name: stored[name] for name in NetworkOptions._fields if name in stored})
-        multicast = self._store.docker_network(network)
-        return None if multicast is None else NetworkOptions(multicast, self._store.docker_hairpin(network))
+        return None
 
 
 class DockerPlugin(Component):

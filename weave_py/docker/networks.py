@@ -13,9 +13,9 @@ from itertools import permutations
 from typing import TYPE_CHECKING, Any
 
 from mesh.base.notices import Notices
-from weave_py.docker.compat import IgnoredOptions
 from weave_py.docker.engine import Engine, EngineError, ObjectNotFoundError
 from weave_py.docker.errors import PluginError
+from weave_py.docker.ignored_options import IgnoredOptions
 from weave_py.docker.interfaces import EngineState, NetworkStore
 from weave_py.docker.options import MULTICAST, escape_text
 from weave_py.docker.plugin import DRIVERS, MESH_DRIVER

@@ -26,6 +26,7 @@ from mesh.base.names import format_peer_name
 from weave_py.bridge.tap import lock_host
 from weave_py.config.settings import Settings
 from weave_py.daemon import process
+from weave_py.daemon.earlier_start import check_upgrade
 from weave_py.daemon.identity import choose_peer_name
 from weave_py.daemon.startup import open_store
 from weave_py.daemon.takeover import await_previous_router, lock_weave_net_state
@@ -79,6 +80,8 @@ def run_router(
     if not environment.needs_pod_subnet:
         check_ranges(environment)
     initial_settings = Settings(environment.build_arguments((), 1, arguments))
+    # This comes before the probes are answered, upon which the DaemonSet would stop the previous pod.
+    check_upgrade(environment.db_prefix, initial_settings.bridge)
     preloaded = process.preload(initial_settings)
     CREATE_NODE_COMPONENTS.load()
     # Modules never become garbage, and each full collection would visit them.

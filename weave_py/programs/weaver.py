@@ -56,7 +56,7 @@ def _run_command(arguments: list[str]) -> int:
     from weave_py.config.flags import ConfigError, FlagError, Flags
     from weave_py.config.hide_argv import hide_argument
     from weave_py.config.settings import EXIT_USAGE, Settings, SettingsError
-    from weave_py.log import configure_logging, find_default_log
+    from weave_py.log import configure_logging
 
     try:
         flags = Flags(arguments)
@@ -96,7 +96,7 @@ def _run_command(arguments: list[str]) -> int:
     from linux.errors import HostError
     from mesh.base.names import format_peer_name
     from weave_py.daemon import identity, process
-    from weave_py.daemon.earlier_start import find_encrypted_weave_net, find_previous_start
+    from weave_py.daemon.earlier_start import check_upgrade, find_encrypted_weave_net, find_previous_start
     from weave_py.daemon.startup import provide_password
     from weave_py.store import last_start
     from weave_py.store.store import default_prefix
@@ -114,8 +114,9 @@ def _run_command(arguments: list[str]) -> int:
     prefix = settings.db_prefix or default_prefix()
     try:
         # This comes before a running router is stopped.
+        check_upgrade(prefix, settings.bridge)
         weave_net = find_encrypted_weave_net(prefix, settings.http_address)
-        previous = weave_net or find_previous_start(prefix, find_default_log())
+        previous = weave_net or find_previous_start(prefix)
         is_verified = last_start.verify_encryption(settings, prefix, previous, has_password=bool(settings.passwords))
         provide_password(settings, prefix, log)
     except SettingsError as error:

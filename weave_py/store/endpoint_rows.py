@@ -1,7 +1,7 @@
 """The table `endpoints` in the state file.
 
-The table is not part of the versions in `schema`, so releases up to 0.3.0 open the file and ignore it. A changed record
-is written with the next commit of leases, and so costs no fsync of its own.
+The table is not part of the versions in `schema`, and is created with its first row. A changed record is
+written with the next commit of leases, and so costs no fsync of its own.
 """
 
 import contextlib
@@ -13,7 +13,6 @@ from ipaddress import ip_address
 from typing import Any
 
 from weave_py.ipam.interfaces import Address
-from weave_py.store.compat import ContainerLists, read_container_lists, write_container_lists
 from weave_py.store.endpoint import ENDED, Endpoint, Kind, Served
 from weave_py.store.file import StateFile
 from weave_py.store.rows import upsert_row
@@ -28,7 +27,6 @@ class EndpointRows:
         self._boot = ""
         self._lock = threading.Lock()
         self._staged: dict[int, Endpoint | None] = {}
-        self._lists: ContainerLists | None = None
 
     def load(self, boot: str) -> list[Endpoint]:
         """Return the records. `boot` identifies the host's namespace, outside which ifindexes and PIDs mean nothing."""
@@ -36,26 +34,20 @@ class EndpointRows:
         return list(map(self._decode, self._select_rows("1")))
 
     def map_adopted(self) -> dict[str, str]:
-        """Return the holder of each adopted address, including staged changes and the list of 0.3.0."""
+        """Return the holder of each adopted address, including staged changes."""
         with self._lock:
             staged = dict(self._staged)
         records = {row[0]: self._decode(row) for row in self._select_rows("adopted != ''")} | staged
-        adopted = {str(ip): record.get_holder(ip) for record in records.values() if record for ip in record.adopted}
-        return {**lists.adopted, **adopted} if (lists := read_container_lists(self._file)) else adopted
+        return {str(ip): record.get_holder(ip) for record in records.values() if record for ip in record.adopted}
 
     def stage(self, number: int, record: Endpoint | None) -> None:
         """Have the next commit write a record, or delete it. This does not block."""
         with self._lock:
             self._staged[number] = record
 
-    def stage_lists(self, lists: ContainerLists) -> None:
-        """Have the next commit also replace the lists of 0.3.0."""
-        with self._lock:
-            self._lists = lists
-
     @property
     def has_changes(self) -> bool:
-        return bool(self._staged or self._lists)
+        return bool(self._staged)
 
     def commit(self) -> None:
         """Write the staged changes now."""
@@ -67,32 +59,22 @@ class EndpointRows:
         """Open a transaction that also writes the staged changes. If it fails, they stay staged."""
         with self._file.transaction() as connection:
             with self._lock:
-                written, lists = dict(self._staged), self._lists
-            if lists is not None:
-                write_container_lists(connection, lists)
+                written = dict(self._staged)
             if written:
-                connection.execute(ENDPOINTS_TABLE.replace("TABLE", "TABLE IF NOT EXISTS"))
+                create_table(connection)
             for number, record in written.items():
                 if record is None:
                     connection.execute("DELETE FROM endpoints WHERE id = ?", (number,))
                 else:
-                    upsert_row(connection, "endpoints", *self._encode(record))
+                    upsert_row(connection, "endpoints", *encode_endpoint(record, self._boot))
             yield connection
         with self._lock:
             self._staged = {key: new for key, new in self._staged.items() if written.get(key, ()) is not new}
-            self._lists = None if self._lists is lists else self._lists
 
     def _select_rows(self, condition: str) -> list[tuple[Any, ...]]:
         if not self._file.rows("SELECT 1 FROM sqlite_master WHERE name = 'endpoints'"):
             return []
         return self._file.rows(f"SELECT * FROM endpoints WHERE {condition} ORDER BY id")
-
-    def _encode(self, record: Endpoint) -> tuple[Value, ...]:
-        return (
-            *(record.id, record.kind.value, record.holder, self._boot, record.port, record.namespace, record.process),
-            *(_format_addresses(record.granted), _format_addresses(record.adopted)),
-            *map(json.dumps, (record.network, record.runtime_names, record.served)),
-        )
 
     def _decode(self, row: tuple[Any, ...]) -> Endpoint:
         number, kind, holder, boot, port, namespace, process = row[:7]
@@ -102,6 +84,19 @@ class EndpointRows:
             port, process = ENDED, ""
         record = Endpoint(number, Kind(kind), holder, port, namespace, process, network, granted, adopted, tuple(names))
         return record._replace(served=Served(served[0], served[1], tuple(served[2]))) if served else record
+
+
+def create_table(connection: sqlite3.Connection) -> None:
+    connection.execute(ENDPOINTS_TABLE.replace("TABLE", "TABLE IF NOT EXISTS"))
+
+
+def encode_endpoint(record: Endpoint, boot: str) -> tuple[Value, ...]:
+    """Return the values of a record's row, without the checksum."""
+    return (
+        *(record.id, record.kind.value, record.holder, boot, record.port, record.namespace, record.process),
+        *(_format_addresses(record.granted), _format_addresses(record.adopted)),
+        *map(json.dumps, (record.network, record.runtime_names, record.served)),
+    )
 
 
 def _format_addresses(addresses: Iterable[Address]) -> str:

@@ -1,6 +1,6 @@
 """The table of events in the state file, limited in size and age.
 
-The table is not part of the versions in `schema`: the first build of 0.1.0 just ignores it. Its rows have no
+The table is not part of the versions in `schema`, and is created with its first row. Its rows have no
 checksums, so a damaged event never makes the file count as damaged. Events are written only while the file is idle and
 the disk has space, so an important commit waits for at most one write of events, and never lacks space because of them.
 """

@@ -271,7 +271,7 @@ def _read_inode(path: str) -> int | None:
 
 
 def _protect_files(prefix: str) -> list[str]:
-    """Give mode 0600 to the files that 0.1.0 and Weave Net wrote. Returns the failures."""
+    """Give mode 0600 to the files that others can read, such as Weave Net's. Returns the failures."""
     # If the database is a symbolic link, SQLite keeps its log beside the target.
     database = f"{prefix}data.sqlite"
     directory, stem = os.path.split(prefix)

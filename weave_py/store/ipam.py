@@ -72,8 +72,7 @@ class IpamJournal:
     def _select_foreign(self, change: JournalChange) -> set[str]:
         """Return the holders of other programs' addresses on the bridge. Raises StoreError.
 
-        Each start claims these again, so they are not stored: after a rollback, 0.2.0 would remove an
-        address from the bridge that is leased to another holder than the host.
+        Each start claims these again, so they are not stored.
         """
         leases = ((ident, lease.cidrs) for ident, lease in change.owned.items() if lease is not None)
         anonymous = {ident for ident, cidrs in leases if [str(cidr.addr) for cidr in cidrs] == [ident]}

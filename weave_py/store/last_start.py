@@ -44,7 +44,7 @@ class StartRecord(NamedTuple):
 
     `dismissed_link` identifies, by its time, the last event of an encrypted link before a start without a password.
     `is_unverified` means that this start had no password, and that the one before it is unknown.
-    `was_encrypted` means that this start was made by 0.2.0 or earlier, and followed an encrypted one.
+    `was_encrypted` means that this start could not be recorded, and followed an encrypted one.
     `is_service` means that it had `--host-config`, so that `peers` are those of the configuration.
     `needs_key` means that it required host keys, so that the next start is refused without one.
     """
@@ -114,7 +114,7 @@ def _compare_flags(previous: Mapping[str, str], current: Mapping[str, str]) -> I
     """A flag that is given with its default equals one that is not."""
     for flag in FLAGS:
         old, new = (flags.get(flag.name, str(flag.default)) for flags in (previous, current))
-        # `weave launch` and the unit add --detect-docker by themselves, which they did not in 0.1.0.
+        # `weave launch` and the unit add --detect-docker by themselves, so its arrival is no change.
         if old != new and (flag is not Flags.detect_docker or flag.name in previous):
             # Such a default is a placeholder, as for the MTU.
             if flag.default_text and flag.default == "0":
@@ -189,14 +189,14 @@ def write_record(prefix: str, record: StartRecord) -> None:
         temporary = f"{_get_path(prefix)}.new"
         write_new(temporary, json.dumps(record._asdict()).encode())
         rename_durably(temporary, _get_path(prefix))
-    # Every release writes the lock file when it opens the state. Equal times hold even if the clock is set back.
+    # After a rollback, 0.4.0 trusts the record only if it has the time of the lock file.
     with contextlib.suppress(FileNotFoundError):
         opened_at = os.stat(derive_lock_path(prefix)).st_mtime_ns
         os.utime(_get_path(prefix), ns=(opened_at, opened_at))
 
 
 def keep_record(prefix: str, previous: StartRecord | None) -> None:
-    """Record the previous start after opening the state, which has outdated the evidence of it."""
+    """Record the previous start after opening the state, which has outdated its record for 0.4.0."""
     # The router reports the same error when it records its own start.
     with contextlib.suppress(OSError):
         if previous is not None:
@@ -209,6 +209,13 @@ def is_record_current(prefix: str) -> bool:
         return os.path.getmtime(_get_path(prefix)) == os.path.getmtime(derive_lock_path(prefix))
     except OSError:
         return False
+
+
+def has_unrecorded_start(prefix: str) -> bool:
+    """Return whether a later start than the recorded one has failed to write its record."""
+    with contextlib.suppress(OSError):
+        return os.path.getmtime(_get_path(prefix)) == 0
+    return False
 
 
 def _get_path(prefix: str) -> Path:

@@ -1,13 +1,12 @@
 """Records on which machine the state belongs, and empties a state that is a copy of another host's.
 
-The record is a flag, which releases up to 0.3.0 ignore. It has the peer name, since they may change that.
+The record is a flag, and has the peer name, since it says nothing about a name that was given later.
 """
 
 import json
 from typing import NamedTuple
 
 from mesh.base.names import PeerName, format_peer_name
-from weave_py.store.compat import NO_LISTS, write_container_lists
 from weave_py.store.rows import DNS_ADDRESS, FLAG, PEER_NAME, delete_addresses, upsert_row
 from weave_py.store.store import ADDRESS_FACTS, LOST, Store
 
@@ -54,7 +53,6 @@ def set_state_aside(store: Store, name: PeerName) -> str:
         connection.execute("DELETE FROM names")
         connection.execute("DELETE FROM exposed")
         connection.execute("DROP TABLE IF EXISTS endpoints")
-        write_container_lists(connection, NO_LISTS)
         for fact in (*ADDRESS_FACTS, FLAG + DNS_ADDRESS):
             connection.execute("DELETE FROM facts WHERE name = ?", (fact,))
         upsert_row(connection, "facts", PEER_NAME, name)

@@ -10,7 +10,7 @@ from weave_py.store.schema import Value, checksum
 
 # Names in the table `facts`. A flag's name, such as `DNS_ADDRESS`, follows the prefix `FLAG`.
 FLAG, RING, DNS_ADDRESS, PEER_NAME = "flag:", "ring", "address of names", "peer name"
-INHERITED = "inherited addresses"
+INHERITED, RELEASE, MESH_MTU, HANDED_BACK = "inherited addresses", "release", "mesh mtu", "handed back"
 _UPSERTS = {
     "facts": "INSERT INTO facts VALUES (?, ?, ?) ON CONFLICT (name) DO UPDATE SET"
     " value = excluded.value, sum = excluded.sum",

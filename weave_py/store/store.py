@@ -22,11 +22,15 @@ from weave_py.ipam.interfaces import EXPOSED
 from weave_py.store.endpoint_rows import EndpointRows
 from weave_py.store.file import StateFile, StoreError, query_read_only
 from weave_py.store.host_records import HostRecords
+from weave_py.store.migrations import run_migrations
 from weave_py.store.rows import (
     DNS_ADDRESS,
     FLAG,
+    HANDED_BACK,
     INHERITED,
+    MESH_MTU,
     PEER_NAME,
+    RELEASE,
     RING,
     delete_addresses,
     delete_host_addresses,
@@ -50,14 +54,12 @@ __all__ = [
 
 _IMAGE_PREFIX = Path("/weavedb/weave")
 _HOST_PREFIX = Path("/var/lib/weave/weave")
-_DOCKER_NETWORK, _NO_HAIRPIN = "docker network ", "no hairpin in docker network "
-_RUNNING, _RELEASE, LOST = "running", "release", "lost"
+_RUNNING, LOST = "running", "lost"
 _REJOINS = "the ring of this host was discarded to join that of others"
 _RELEASES, _FLOATING = "last releases", "floating addresses"
-_HANDED_BACK, _WEAVE_NET = "handed back", "weave net file"
+_WEAVE_NET = "weave net file"
 _LEFT_RANGE = "left range"
 ADDRESS_FACTS = _RELEASES, _FLOATING, INHERITED
-_MESH_MTU = "mesh mtu"
 
 
 class StoredName(NamedTuple):
@@ -94,9 +96,9 @@ def read_peer_name(prefix: str) -> PeerName | None:
     path, query = f"{prefix}data.sqlite", "SELECT name, value FROM facts WHERE name IN (?, ?)"
     name = None
     with contextlib.suppress(StoreError, weave_net.WeaveNetError):
-        facts = dict(query_read_only(path, query, PEER_NAME, _HANDED_BACK)) if os.path.exists(path) else None
+        facts = dict(query_read_only(path, query, PEER_NAME, HANDED_BACK)) if os.path.exists(path) else None
         name = facts and facts.get(PEER_NAME)
-        if facts is None or _HANDED_BACK in facts:
+        if facts is None or HANDED_BACK in facts:
             name = weave_net.read(f"{prefix}data.db").peer_name
     return PeerName(name) if isinstance(name, int) else None
 
@@ -122,7 +124,10 @@ class Store:
         self.file = StateFile(prefix, self._fill_new_file)
         self.path = self.file.path
         self.endpoints = EndpointRows(self.file)
+        # What the migrations could not convert.
+        self.warnings: list[str] = []
         try:
+            run_migrations(self.file, self.warnings.append)
             self._import_after_hand_back()
             self.is_new = self.peer_name() is None
             self.lost = self._read_text_fact(LOST)
@@ -139,6 +144,7 @@ class Store:
     # --- content of a new file ---
 
     def _fill_new_file(self, connection: sqlite3.Connection, lost: str | None) -> None:
+        upsert_row(connection, "facts", RELEASE, __version__)
         if lost is not None:
             # Weave Net's file is older than the lost state: importing it would allocate used addresses again.
             upsert_row(connection, "facts", LOST, lost)
@@ -156,7 +162,7 @@ class Store:
 
     def _import_after_hand_back(self) -> None:
         """Import Weave Net's file again after a hand-back, because it is then newer than ours."""
-        if self._read_fact(_HANDED_BACK) is None:
+        if self._read_fact(HANDED_BACK) is None:
             return
         from weave_py.store import weave_net
 
@@ -170,7 +176,7 @@ class Store:
                 upsert_row(
                     connection, "facts", LOST, f"the state was handed back to {self._weave_net_path}, which is gone"
                 )
-            connection.execute("DELETE FROM facts WHERE name = ?", (_HANDED_BACK,))
+            connection.execute("DELETE FROM facts WHERE name = ?", (HANDED_BACK,))
             upsert_row(connection, "facts", _WEAVE_NET, self._fingerprint_weave_net())
 
     def _import_weave_net(self, connection: sqlite3.Connection, source: str) -> None:
@@ -202,9 +208,9 @@ class Store:
         if self.lost is not None:
             raise StoreError(f"there is no state to hand back: {self.lost}")
         try:
-            weave_net.write(self._weave_net_path, self.weave_net_state(), lambda: self._set_fact(_HANDED_BACK, 1))
+            weave_net.write(self._weave_net_path, self.weave_net_state(), lambda: self._set_fact(HANDED_BACK, 1))
         except weave_net.WeaveNetError as error:
-            self._remove_fact(_HANDED_BACK)
+            self._remove_fact(HANDED_BACK)
             raise StoreError(str(error)) from error
         return self._weave_net_path
 
@@ -263,7 +269,7 @@ class Store:
             # The records that the start has imported need no commit of their own.
             with self.endpoints.transaction() as connection:
                 upsert_row(connection, "facts", _RUNNING, 1)
-                upsert_row(connection, "facts", _RELEASE, __version__)
+                upsert_row(connection, "facts", RELEASE, __version__)
         else:
             self._remove_fact(_RUNNING)
 
@@ -284,34 +290,12 @@ class Store:
     def set_floating_addresses(self, hosts: Mapping[str, Iterable[int]]) -> None:
         self._set_fact(_FLOATING, json.dumps({address: sorted(names) for address, names in hosts.items()}))
 
-    # --- Docker's networks ---
-
-    def docker_network(self, ident: str) -> bool | None:
-        """Whether containers of a network get a multicast route; None for a network that is not known."""
-        value = self._read_fact(_DOCKER_NETWORK + ident)
-        return None if value is None else bool(value)
-
-    def docker_hairpin(self, ident: str) -> bool:
-        """Whether the ports of a network are in hairpin mode, as they are by default."""
-        return self._read_fact(_NO_HAIRPIN + ident) is None
-
-    def set_docker_network(self, ident: str, multicast: bool, hairpin: bool) -> None:
-        """Store these options, which the engine passes only when the network is created."""
-        with self.file.transaction() as connection:
-            upsert_row(connection, "facts", _DOCKER_NETWORK + ident, int(multicast))
-            if not hairpin:
-                upsert_row(connection, "facts", _NO_HAIRPIN + ident, 1)
-
-    def remove_docker_network(self, ident: str) -> None:
-        with self.file.transaction() as connection:
-            connection.execute("DELETE FROM facts WHERE name IN (?, ?)", (_DOCKER_NETWORK + ident, _NO_HAIRPIN + ident))
-
     def mesh_mtu(self) -> StoredMtu | None:
-        text = self._read_text_fact(_MESH_MTU)
+        text = self._read_text_fact(MESH_MTU)
         return None if text is None else StoredMtu(*json.loads(text))
 
     def set_mesh_mtu(self, value: StoredMtu) -> None:
-        self._set_fact(_MESH_MTU, json.dumps(value))
+        self._set_fact(MESH_MTU, json.dumps(value))
 
     def _read_fact(self, name: str) -> Value | None:
         rows = self.file.rows("SELECT value FROM facts WHERE name = ?", name)
@@ -363,7 +347,7 @@ class Store:
     # --- exposure ---
 
     def has_host_records(self) -> bool:
-        """Whether `set_host_records` has written to this state, which releases up to 0.2.0 do not."""
+        """Whether `set_host_records` has written to this state."""
         return self._read_fact(INHERITED) is not None
 
     def host_records(self) -> HostRecords:
@@ -371,13 +355,13 @@ class Store:
         exposed = {IPv4Interface(cidr): masquerade for cidr, masquerade in rows.items()}
         records = HostRecords(exposed, IPv4Interface(dns) if dns else None)
         for cidr, masquerade, is_repaired in json.loads(self._read_text_fact(INHERITED) or "[]"):
-            # Only the DNS server's was written with a row. Otherwise 0.2.0 or older has exposed or hidden it since.
+            # Only the DNS server's was written with a row. Any other was exposed or hidden since.
             if (cidr in rows) == (cidr == dns):
                 records = records.inherit(IPv4Interface(cidr), rows.get(cidr, masquerade), is_repaired=is_repaired)
         return records
 
     def set_host_records(self, records: HostRecords) -> None:
-        """Replace the records. 0.2.0 restores all rows of `exposed`, so inherited addresses are a fact."""
+        """Replace the records. The rows of `exposed` are those that a start restores, so the others are a fact."""
         inherited = [(str(cidr), records.exposed[cidr], is_repaired) for cidr, is_repaired in records.inherited.items()]
         with self.file.transaction() as connection:
             connection.execute("DELETE FROM exposed")

@@ -12,9 +12,9 @@ from mesh.gob import GobError
 from weave_py.arguments.fields import Flag
 from weave_py.config.flags import Flags
 from weave_py.ipam import wire
-from weave_py.store.compat import predates_host_records
 from weave_py.store.file import StoreError, query_read_only
 from weave_py.store.last_start import read_record
+from weave_py.store.migrations import predates_start_record
 from weave_py.store.rows import RING
 from weave_py.store.store import default_prefix
 
@@ -40,9 +40,9 @@ def find_range_settings(flags: Flags) -> dict[Flag[Any], str]:
 
 
 def has_started_before(flags: Flags) -> bool:
-    """Return whether a router has run on this state. Releases up to 0.2.0 left no record of that."""
+    """Return whether a router has run on this state."""
     prefix = _get_prefix(flags)
-    return read_record(prefix) is not None or predates_host_records(prefix)
+    return read_record(prefix) is not None or predates_start_record(prefix)
 
 
 def read_ring_owners(prefix: str) -> set[PeerName]:

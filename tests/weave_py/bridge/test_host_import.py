@@ -51,7 +51,7 @@ CELLS = [
     if result != "x"
 ]
 ORIGINS = {
-    "earlier": StateOrigin.EARLIER_RELEASE,
+    "earlier": StateOrigin.UNRECORDED,
     "weave-net": StateOrigin.WEAVE_NET,
     "lost": StateOrigin.LOST,
     "deleted": StateOrigin.NEW,

@@ -3,9 +3,7 @@
 import contextlib
 import json
 import logging
-import os
 import shutil
-from datetime import datetime
 from ipaddress import IPv4Address, IPv4Interface
 
 import pytest
@@ -116,45 +114,6 @@ def test_predicting_the_peer_name_does_not_count_as_a_start(store, tmp_path, is_
         lock.unlink()
     assert identity.predict_peer_name(Settings([f"--db-prefix={prefix}"], {})) == (8 if is_imported else 7)
     assert not lock.exists()
-
-
-@pytest.mark.parametrize("hours_east", [-8, -3.5, 0, 5.75])
-@pytest.mark.parametrize("is_last_start", [False, True])
-@pytest.mark.parametrize("suffix", ["", ".1"])
-def test_log_is_dated_in_the_time_zone_of_its_writer(store, tmp_path, hours_east, is_last_start, suffix):
-    started_at = os.path.getmtime(tmp_path / "data.lock") + (1 if is_last_start else -100)
-    write_log(tmp_path / f"log{suffix}", started_at + hours_east * 3600, modified_at=started_at)
-    assert (find_previous_start(f"{tmp_path}/", tmp_path / "log") is not None) == is_last_start
-
-
-@pytest.mark.parametrize("delay", [1000, 7 * 86400])
-def test_copying_an_outdated_log_does_not_make_it_current(store, tmp_path, delay):
-    started_at = os.path.getmtime(tmp_path / "data.lock") - 100
-    write_log(tmp_path / "log", started_at, modified_at=started_at + delay)
-    assert find_previous_start(f"{tmp_path}/", tmp_path / "log") is None
-
-
-def write_log(path, shown_time, modified_at):
-    head = f"INFO: {datetime.fromtimestamp(shown_time):%Y/%m/%d %H:%M:%S.%f}"
-    path.write_text(
-        f"{head} Command line options: map[db-prefix:{path.parent}/]\n"
-        f"{head} Communication between peers via untrusted networks is encrypted.\n*** exiting\n"
-    )
-    os.utime(path, (modified_at, modified_at))
-
-
-def test_log_is_matched_to_the_state_through_a_symbolic_link(store, tmp_path):
-    started_at = os.path.getmtime(tmp_path / "data.lock") + 1
-    write_log(tmp_path / "log", started_at, modified_at=started_at)
-    (tmp_path / "link").symlink_to(tmp_path)
-    assert find_previous_start(f"{tmp_path}/link/", tmp_path / "log").encryption is Encryption.ON
-
-
-def test_start_after_a_rollback_of_unknown_encryption_is_not_verified(store, tmp_path):
-    prefix, settings = f"{tmp_path}/", Settings([], {})
-    startup.record_start(settings, store, LOG, is_unverified=False)
-    os.utime(f"{prefix}data.lock", (1, 1))
-    assert not verify_encryption(settings, prefix, find_previous_start(prefix), has_password=False)
 
 
 @pytest.mark.root

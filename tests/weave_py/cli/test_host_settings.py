@@ -1,8 +1,10 @@
 """A host keeps its settings: the configuration file, the differences between starts, and encryption."""
 
+import contextlib
 import json
 import os
 import re
+import sqlite3
 import subprocess
 import sys
 
@@ -110,6 +112,15 @@ def test_upgrade_knows_the_settings_of_an_earlier_release(site, flag):
     assert "--detect-docker" not in errors
     site.weave("stop")
     assert site.launch("--resume", WEAVE_PASSWORD="s3cret", **earlier)[0] == 0
+
+
+def test_router_whose_state_lacks_its_release_is_not_replaced(site):
+    pid = site.launch()[1]
+    with contextlib.closing(sqlite3.connect(site.directory / "weavedata.sqlite")) as state, state:
+        state.execute("DELETE FROM facts WHERE name IN ('release', 'mesh mtu')")
+    code, _, errors = site.launch("--replace")
+    assert code == 1 and errors.endswith("upgrade to 0.4.0 first, or reboot\n") and errors.count("\n") == 1
+    assert int((site.directory / "run/weaver.pid").read_text()) == int(pid) and read_status(site)[0]
 
 
 def test_password_that_was_set_during_a_rollback_is_kept(site):

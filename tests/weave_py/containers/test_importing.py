@@ -1,7 +1,4 @@
-"""Ports without a record, and the state of other releases."""
-
-import contextlib
-import os
+"""Ports without a record, and the state of Weave Net."""
 
 import pytest
 
@@ -13,20 +10,17 @@ from weave_py.bridge.ports import identity
 from weave_py.bridge.ports.pod_port import PodPort
 from weave_py.containers import component
 from weave_py.containers.host_reader import HostReader
-from weave_py.docker.running import RunningContainers
 from weave_py.ipam.interfaces import Cidr
-from weave_py.store.compat import read_container_lists
-from weave_py.store.endpoint import Endpoint, Kind, Served
-from weave_py.store.store import Store
+from weave_py.store.endpoint import Endpoint, Kind
 
 SANDBOX, OTHER = "a" * 64, "b" * 64
 ONE, TWO = Cidr.parse("10.32.0.1/12"), Cidr.parse("10.32.0.2/12")
 
 
-@pytest.mark.parametrize("leased_by", ["ADD", "0.2.0", "an ended pod", "the start", "a periodic run"])
+@pytest.mark.parametrize("leased_by", ["ADD", "an ended pod", "the start", "a periodic run"])
 async def test_imported_pod_keeps_its_lease_without_a_port_until_del(node, leased_by):
-    if leased_by in ("ADD", "0.2.0", "an ended pod"):
-        await node.ipam.claim("ended" if "ended" in leased_by else "pod", ONE, is_container=leased_by == "0.2.0")
+    if leased_by in ("ADD", "an ended pod"):
+        await node.ipam.claim("ended" if "ended" in leased_by else "pod", ONE)
     port = node.kernel.add_port(None, ONE, alias=PodPort("weave", "pod", "eth0", str(ONE)).alias())
     await (node.tick() if leased_by == "a periodic run" else node.restart())
     node.kernel.delete_port(port)
@@ -66,39 +60,6 @@ async def test_port_with_the_same_index_after_a_reboot_is_another_container(host
     monkeypatch.setattr(component, "read_own_cookie", lambda: "next boot")
     await host.restart()
     assert (await host.tick(), host.list_named()) == ({"db": [ONE]}, [])
-
-
-async def test_lists_of_a_clean_stop_restore_the_table_and_are_then_deleted(host, tmp_path):
-    def describe_records():
-        return sorted(
-            (record._replace(id=0, kind=record.kind.value, absent_since=None) for record in host.table.records), key=str
-        )
-
-    port, _ = await host.attach("deleted-name")
-    unnamed = host.kernel.ports[port].identity._replace(holder="netns:1", identifiers=frozenset(["netns:1"]))
-    host.kernel.ports[port] = host.kernel.ports[port]._replace(identity=unnamed, cidrs=(str(ONE), "10.32.0.9/12"))
-    host.kernel.bridge.append("10.32.0.8/12")
-    host.kernel.delete_port((await host.add_pod(SANDBOX))[0])
-    host.table.records.put(host.table.records.draft(Kind.UNATTACHED, "far")._replace(namespace="boot 99 00"))
-    host.dns.add("far.weave.local.", "far", "192.0.2.1")
-    docker = host.table.records.draft(Kind.ENGINE, OTHER)._replace(process=identity.read_process(os.getpid(), "/proc"))
-    host.table.records.put(docker._replace(runtime_names=("web.",), served=Served(os.getpid(), "noon", (str(TWO),))))
-    before = await host.tick(2), host.list_named(), describe_records()
-    await host.stop()
-    with contextlib.closing(Store(f"{tmp_path}/weave")) as store:
-        assert all(read_container_lists(store.file))
-        store.file.rows("DROP TABLE endpoints")
-    await host.start()
-    assert (await host.tick(), host.list_named(), describe_records()) == before
-    assert read_container_lists(host.store.file) is None
-
-
-@pytest.mark.parametrize("text", ["{", "[]", '{"c": 1}'])
-async def test_damaged_list_is_logged_and_ignored(host, caplog, text):
-    for name in ("docker names", "docker attachments"):
-        host.store.set_flag(name, text)
-    await host.restart(await host.back_up())
-    assert (caplog.text.count("is damaged"), RunningContainers(host.table).list_ids()) == (2, [])
 
 
 async def test_start_stores_its_release(host):

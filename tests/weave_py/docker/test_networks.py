@@ -188,14 +188,11 @@ class Source:
         return self.given
 
 
-async def test_stored_options_are_readable_by_this_and_earlier_releases(tmp_path):
+async def test_stored_options_are_readable_until_they_are_deleted(tmp_path):
     with contextlib.closing(Store(str(tmp_path / "weave"))) as store:
         stored, options = StoredNetworks(store, Source()), NetworkOptions(True, False, False, 1200, "mesh", True)
-        store.set_docker_network("old", True, False)
-        assert await stored.load_options("old") == NetworkOptions(multicast=True, hairpin=False, strict=False)
         await stored.store_options("new", options)
         assert await stored.load_options("new") == options
-        assert (store.docker_network("new"), store.docker_hairpin("new")) == (True, False)
         await stored.delete_options("new")
         assert await stored.load_options("new") == NetworkOptions()
 

@@ -13,6 +13,7 @@ connection. The Secrets are those of two joined clusters.
 """
 
 import contextlib
+import fnmatch
 import tarfile
 from collections.abc import Iterator
 from ipaddress import IPv4Address, ip_address
@@ -20,19 +21,25 @@ from pathlib import Path
 
 import pytest
 
+from lab.net import run, run_ip
 from mesh.base.names import format_peer_name
+from tests.namespaces import namespace, within
 from tests.vectors import ROOT, vectors
 from weave_py.clusters.members import read_roster
-from weave_py.daemon.earlier_start import find_previous_start
+from weave_py.config.settings import SettingsError
+from weave_py.daemon.earlier_start import check_upgrade, find_previous_start
+from weave_py.docker.component import StoredNetworks
 from weave_py.ipam.wire import decode_ring
 from weave_py.npc.admitted import AdmittedPods
 from weave_py.npc.flows.storage import load_history
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.names.addresses import LearnedAddresses
-from weave_py.store.compat import NO_LISTS, read_container_lists
 from weave_py.store.endpoint import Kind
 from weave_py.store.events import MAX_EVENTS, EventTable
+from weave_py.store.file import query_read_only
+from weave_py.store.migrations import MIGRATIONS
 from weave_py.store.passwords import PasswordFile
+from weave_py.store.schema import read_schema_version
 from weave_py.store.store import Store
 
 _PASSWORD = b"first password"
@@ -71,16 +78,53 @@ def test_state_has_its_peers_addresses_names_and_events(vector, store: Store) ->
 
 
 @each_router
-def test_state_has_its_containers(vector, store: Store) -> None:
+async def test_state_has_its_containers(vector, store: Store) -> None:
     """Releases up to 0.2.0 know a container only by its lease."""
-    lists, records = read_container_lists(store.file, pytest.fail) or NO_LISTS, store.endpoints.load("another boot")
+    records = store.endpoints.load("another boot")
     assert store.endpoints.map_adopted() == vector["adopted"]
-    assert sorted({*lists.cni_holders, *(one.holder for one in records if one.kind is Kind.CNI)}) == vector["pods"]
-    unattached = {*lists.unattached, *(one.holder for one in records if one.kind is Kind.UNATTACHED)}
-    assert sorted(unattached) == vector["unattached"]
-    served = [*lists.served.values(), *(one.served for one in records if one.served)]
-    assert sorted({cidr for one in served for cidr in one.cidrs}) == vector["served"]
-    assert all(store.docker_network(network) is True for network in vector["multicast networks"])
+    assert sorted(one.holder for one in records if one.kind is Kind.CNI) == vector["pods"]
+    assert all(one.network == "weave" and one.granted for one in records if one.kind is Kind.CNI)
+    assert sorted(one.holder for one in records if one.kind is Kind.UNATTACHED) == vector["unattached"]
+    assert sorted(cidr for one in records if one.served for cidr in one.served.cidrs) == vector["served"]
+    for network in vector["multicast networks"]:
+        assert (await StoredNetworks(store, None).load_options(network))[:2] == (True, True)
+
+
+@each_router
+def test_state_is_migrated_once_and_keeps_its_schema(vector, files: Path) -> None:
+    """0.4.0 refuses a higher schema."""
+    dumps = []
+    for _ in range(2):
+        with contextlib.closing(Store(f"{files}/weave")) as store, store.file.transaction() as connection:
+            assert (store.lost, store.warnings, read_schema_version(connection)) == (None, [], 2)
+            names = [name for (name,) in connection.execute("SELECT name FROM facts")]
+            assert not any(fnmatch.filter(names, pattern) for step in MIGRATIONS for pattern in step.facts)
+            dumps.append(list(connection.iterdump()))
+    assert dumps[0] == dumps[1]
+
+
+@pytest.mark.parametrize("vector", [{"name": "0.4.0-open"}, {"name": "0.4.0-docker"}], ids=["open", "docker"])
+def test_lists_of_a_clean_stop_change_no_record(files: Path) -> None:
+    before = query_read_only(f"{files}/weavedata.sqlite", "SELECT * FROM endpoints")
+    with contextlib.closing(Store(f"{files}/weave")) as store:
+        assert before and store.file.rows("SELECT * FROM endpoints") == before
+
+
+@pytest.mark.root
+@each_router
+def test_start_is_refused_only_while_the_kernel_has_the_objects_of_an_old_release(vector, files: Path) -> None:
+    def is_refused() -> bool:
+        try:
+            within(host, lambda: check_upgrade(f"{files}/weave", "weave"))
+        except SettingsError as error:
+            return "upgrade to 0.4.0 first, or reboot" in str(error)
+        return False
+
+    with namespace() as host:
+        run("ip", "netns", "exec", host, "nft", "add table inet weave")
+        assert not is_refused(), "a reboot may restore a saved ruleset"
+        run_ip(host, "link add weave type bridge")
+        assert is_refused() == (not vector["name"].startswith("0.4.0"))
 
 
 @each_router

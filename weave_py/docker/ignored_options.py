@@ -1,4 +1,4 @@
-"""Reports the options that Docker networks of 0.1.0 ignore. Such networks keep their behaviour until recreated."""
+"""Reports the options that a Docker network ignores, because they were not checked at its creation, as by Weave Net."""
 
 import logging
 from collections.abc import Iterable, Mapping
