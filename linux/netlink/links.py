@@ -1,10 +1,14 @@
 """Single look-ups of interfaces and addresses in the calling thread's namespace, each in a session of its own."""
 
+import fcntl
+import os
 import socket
+import struct
 
 from linux.netlink.rtnetlink import Link, Rtnetlink
 
-# The ioctl for the name of an interface, and its `struct ifreq`. Source: netdevice(7).
+# The ioctl for the MTU of an interface, and its `struct ifreq`. Source: netdevice(7).
+_SIOCGIFMTU, _IFREQ = 0x8921, struct.Struct("16si20x")
 
 
 def list_links() -> tuple[Link, ...]:
@@ -26,6 +30,11 @@ def link_exists(name: str) -> bool:
     return get_link(name) is not None
 
 
+def is_name_in_use(name: str) -> bool:
+    """Like `link_exists`, but without a wait. An ioctl would run modprobe for a name that is not in use."""
+    return os.path.exists(f"/proc/sys/net/ipv4/conf/{name}")
+
+
 def interface_name(index: int) -> str:
     """Return the name of an interface, or "" if it does not exist."""
     try:
@@ -36,6 +45,15 @@ def interface_name(index: int) -> str:
 
 def interface_exists(index: int) -> bool:
     return bool(interface_name(index))
+
+
+def read_mtu(name: str) -> int | None:
+    """Return the MTU of an interface; None if it does not exist. Like `interface_name`, this waits for no lock."""
+    try:
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+            return int(_IFREQ.unpack(fcntl.ioctl(sock, _SIOCGIFMTU, _IFREQ.pack(os.fsencode(name), 0)))[1])
+    except OSError:
+        return None
 
 
 def list_addresses(index: int) -> list[str]:

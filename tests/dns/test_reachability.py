@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import socket
+import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from ipaddress import ip_address, ip_network
 
@@ -246,6 +247,25 @@ def test_reused_address_on_docker_s_bridge_gets_its_new_networks(host: str, monk
             for cidr, expected in (("10.40.0.9/24", SHOP), ("10.41.0.9/24", BLOG)) * 2:
                 with container(host, "e1", cidr, "172.17.0.2") as name:
                     assert await resolve(name) == await resolve(name, tcp=True) == {expected}
+
+    run_on(host, scenario)
+
+
+@pytest.mark.root
+def test_query_does_not_wait_for_a_hanging_scan_while_no_container_is_new(host: str, monkeypatch) -> None:
+    monkeypatch.setattr(dns_networks, "TIMING", dns_networks.TIMING._replace(dns_scope_timeout=600.0))
+    hang_ended = threading.Event()
+
+    async def scenario() -> None:
+        with container(host, "e1", "10.40.0.9/24", "172.17.0.2") as name:
+            async with name_server():
+                await await_answer(name, {SHOP})
+                monkeypatch.setattr(dns_networks, "scan_scopes", lambda bridge: hang_ended.wait() and {})
+                ip(host, "link add gone type bridge", "link del gone")
+                try:
+                    assert await resolve(name) == await resolve(name) == {SHOP}
+                finally:
+                    hang_ended.set()
 
     run_on(host, scenario)
 

@@ -25,14 +25,9 @@ REMAINING = {
     ("weave_py/bridge/firewall/rules.py", "_read_counter"),
     ("weave_py/bridge/host_model.py", "read_rule_versions"),
     ("weave_py/containers/leases.py", "find_names"),
-    ("weave_py/flow_cache/changes.py", "_read_bridge"),
-    ("weave_py/links/direct_peers.py", "_store_peers"),
-    ("weave_py/links/mesh_mtu.py", "check_peer"),
     ("weave_py/links/tunnel_guard.py", "_run_logged"),
     ("weave_py/links/underlay.py", "_list_addresses"),
-    ("weave_py/monitor/probe.py", "read_bridge_mtu"),
     ("weave_py/names/component.py", "_record_version"),
-    ("weave_py/names/host_names.py", "renumber_host_names"),
     ("weave_py/store/file.py", "is_unlinked"),
 }
 

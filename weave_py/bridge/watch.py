@@ -7,7 +7,6 @@ is retried every second, and meanwhile the router is not ready. The repairs them
 
 import asyncio
 import logging
-import socket
 import time
 from collections import deque
 from collections.abc import Callable, Container, Iterable, Sequence
@@ -16,6 +15,7 @@ from functools import partial
 from fastdp.kernel import KernelError
 from linux.errors import HostError, is_interruption
 from linux.netlink.codec import NLMSG_OVERRUN
+from linux.netlink.links import list_links
 from linux.netlink.rtnetlink.address import RTM_DELADDR, RTM_NEWADDR
 from linux.netlink.session import Notification
 from mesh.base.rate_limit import TokenBucket
@@ -99,7 +99,7 @@ class BridgeWatch(Component):
         self._is_checking = True
         self._damage = None
         # Pods start during a check. Listing comes first, so that the history knows every listed interface.
-        existing = {index for index, _ in await asyncio.to_thread(socket.if_nameindex)}
+        existing = {link.index for link in await asyncio.to_thread(list_links)}
         with self._host.observe(lambda events: None, prompt=True):
             await self._repair_objects(existing - self._bridge.history.unfinished)
         self._is_checking = False

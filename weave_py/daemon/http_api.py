@@ -59,8 +59,9 @@ class ApiBackend(NamedTuple):
             self.peers.recheck(peers)
         return await self.peers.connect(peers, replace)
 
-    def forget(self, peers: list[str]) -> None:
+    async def forget(self, peers: list[str]) -> None:
         self.peers.forget(peers)
+        await self.peers.storing.run()
 
 
 class HttpApi(Component):

@@ -44,7 +44,7 @@ class Control(Protocol):
     async def connect(self, peers: list[str], replace: bool) -> list[str]:
         """Add peers to the dial targets. Returns an error message for each that cannot be used."""
 
-    def forget(self, peers: list[str]) -> None: ...
+    async def forget(self, peers: list[str]) -> None: ...
 
     async def metrics(self) -> bytes:
         """The body of `/metrics`."""
@@ -111,7 +111,7 @@ class StatusApi:
         return Response()
 
     async def _forget_peers(self, request: Request) -> Response:
-        self._control.forget(request.form().get("peer", []))
+        await self._control.forget(request.form().get("peer", []))
         return Response()
 
 

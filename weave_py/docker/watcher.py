@@ -8,12 +8,12 @@ engine emits the events of its own start before its API responds.
 
 import asyncio
 import logging
-import socket
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
+from linux.netlink.links import is_name_in_use
 from mesh.base.notices import Notices
 from weave_py.bridge.ports.docker_port import derive_port_name
 from weave_py.containers.table import EndpointTable
@@ -266,7 +266,4 @@ class _JobRunner:
 
 def is_on_bridge(endpoint: str) -> bool:
     """Whether the plugin created the endpoint with this ID."""
-    try:
-        return bool(socket.if_nametoindex(derive_port_name(endpoint)))
-    except (OSError, ValueError):
-        return False
+    return is_name_in_use(derive_port_name(endpoint))

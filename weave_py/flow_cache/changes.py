@@ -99,7 +99,10 @@ def _read_bridge(name: str) -> _Bridge | None:
 
 
 def follow_route_changes(offload: Offload, bridge: str, events: Iterable[Notification]) -> None:
-    """Apply the notifications of `watch_routes`. A bridged packet meets the routes after DNAT. Raises KernelError."""
+    """Apply the notifications of `watch_routes`, since a bridged packet meets the routes after DNAT.
+
+    Blocks. Raises KernelError.
+    """
     read_bridge = cache(lambda: _read_bridge(bridge))
     addresses = {_find_rerouted(event, read_bridge) for event in events}
     if None in addresses:

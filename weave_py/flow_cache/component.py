@@ -246,10 +246,13 @@ class FlowCache(Component):
         self._protocols = ["tcp"] * tcp + ["udp"] * udp
 
     async def _renew_cache(self) -> None:
-        async def renew() -> None:
+        def find_changes(events: list[Notification]) -> None:
+            follow_route_changes(self._offload, self._bridge, events)
             self._observers.find_captures(self._programs.ports)
+
+        async def renew() -> None:
             with contextlib.suppress(KernelError):
-                follow_route_changes(self._offload, self._bridge, routes.read_notifications())
+                await asyncio.to_thread(find_changes, list(routes.read_notifications()))
                 self._choose_protocols()
 
         with watch_routes() as routes:
@@ -257,11 +260,11 @@ class FlowCache(Component):
             await Reconciler("flow-cache-lease", renew, self._log, interval=_OBSERVER_POLL_S).run()
 
     async def _watch_rules(self) -> None:
-        version = self._host.read_rule_versions().filters
+        version = (await asyncio.to_thread(self._host.read_rule_versions)).filters
 
         async def scan() -> None:
             nonlocal version
-            previous, version = version, self._host.read_rule_versions().filters
+            previous, version = version, (await asyncio.to_thread(self._host.read_rule_versions)).filters
             if version != previous:
                 self._offload.invalidate_flows()
             if await self._observers.scan_rules(version):

@@ -62,7 +62,7 @@ class PacketObservers:
         self.problem = "the host's packet rules have not been read yet"
 
     def find_captures(self, ports: Container[int]) -> None:
-        """This takes microseconds. Raises OSError."""
+        """Blocks. Raises OSError."""
         self.captured, self.ports_captured = find_captures(self._bridge, ports)
 
     async def scan_rules(self, version: object) -> bool:

@@ -4,6 +4,7 @@ A node's other targets come from the cluster, and are replaced at each start and
 that did not come from there is manual, and is stored until `weave forget`.
 """
 
+import asyncio
 from collections.abc import Collection, Iterable, Sequence
 
 from mesh.tcp import split_peer
@@ -23,11 +24,11 @@ class ManualTargets:
         self._from_cluster = set(peers).difference(self.stored)
         self._awaited = set(self.stored)
 
-    def on_targets_changed(self, targets: Sequence[str]) -> None:
+    async def on_targets_changed(self, targets: Sequence[str]) -> None:
         """Store the manual ones among all of the router's targets."""
         manual = [target for target in targets if target not in self._from_cluster]
         if manual != self.stored:
-            self._store.set_flag(_KEY, " ".join(manual))
+            await asyncio.to_thread(self._store.set_flag, _KEY, " ".join(manual))
             self.stored = manual
 
     def add_nodes(self, addresses: Iterable[str]) -> None:

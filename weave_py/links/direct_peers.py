@@ -8,8 +8,9 @@ again, since it may have moved (dynamic DNS).
 import asyncio
 import itertools
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 
+from mesh.base.background import BackgroundJob
 from mesh.base.status import ConnectionRow, MeshStatus
 from mesh.base.timers import Backoff
 from mesh.tcp import MeshService, is_address, split_peer
@@ -48,8 +49,10 @@ class DirectPeers(Component):
         self._retry: asyncio.TimerHandle | None = None
         self._unstored = Problem(_PEERS_UNSTORED, log, threshold=3)
         self._name_checks = Reconciler("peer-names", self._follow_names, log, settle=TIMING.resolve_again)
+        # It stores the list for `--resume`.
+        self.storing = BackgroundJob(self._store_peers)
         # Called with all peers whenever they are stored. It may raise StoreError, and is then called again.
-        self.on_stored: Callable[[Sequence[str]], None] = lambda peers: None
+        self.on_stored: Callable[[Sequence[str]], Awaitable[None]] | None = None
 
     def count_unresolved(self) -> int:
         return len(self._unresolved)
@@ -69,7 +72,7 @@ class DirectPeers(Component):
 
     async def run(self) -> None:
         """Resolve and dial the other peers. That happens only now, so that a slow resolver does not delay the start."""
-        self._store_peers()
+        self.storing.request()
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._name_checks.run())
             await self._resolve_new_peers()
@@ -105,7 +108,7 @@ class DirectPeers(Component):
             self._unresolved.clear()
         errors = await self._service.connect(peers, replace)
         self._name_checks.wake()
-        self._store_peers()
+        await self.storing.run()
         return errors
 
     def recheck(self, peers: Sequence[str]) -> None:
@@ -117,7 +120,7 @@ class DirectPeers(Component):
         for peer in peers:
             self._unresolved.pop(peer, None)
         self._service.forget(peers)
-        self._store_peers()
+        self.storing.request()
 
     def status(self) -> MeshStatus:
         """Return the mesh's status, with the unresolved peers added."""
@@ -145,16 +148,19 @@ class DirectPeers(Component):
         targets = dict.fromkeys([*status.targets, *self._unresolved])
         return status._replace(connections=(*status.connections, *rows), targets=tuple(targets))
 
-    def _store_peers(self) -> None:
-        """Store the list for `--resume`. A failed write is logged once and retried until it succeeds."""
-        peers = dict.fromkeys([*self._service.router.connection_maker.direct_peers, *self._unresolved])
+    def _list_peers(self) -> list[str]:
+        return list(dict.fromkeys([*self._service.router.connection_maker.direct_peers, *self._unresolved]))
+
+    async def _store_peers(self) -> None:
+        """A failed write is logged once and retried until it succeeds."""
         if self._retry is not None:
             self._retry.cancel()
         with self._unstored.catch_errors(StoreError):
-            self._store.set_direct_peers(list(peers))
-            self.on_stored(list(peers))
+            await asyncio.to_thread(self._store.set_direct_peers, self._list_peers())
+            if self.on_stored is not None:
+                await self.on_stored(self._list_peers())
         if self._unstored.is_set:
-            self._retry = asyncio.get_running_loop().call_later(TIMING.store_retry, self._store_peers)
+            self._retry = asyncio.get_running_loop().call_later(TIMING.store_retry, self.storing.request)
 
 
 def _parse_ip(peer: str) -> str | None:

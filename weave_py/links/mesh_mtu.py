@@ -10,6 +10,7 @@ import logging
 import re
 import time
 from collections.abc import Mapping
+from functools import partial
 from math import inf
 from typing import NamedTuple
 
@@ -17,14 +18,20 @@ from fastdp.codec import DEFAULT_MTU
 from fastdp.maps import MAX_MTU
 from linux.errors import HostError
 from linux.netlink.links import get_link
+from mesh.base.background import OrderedWriter
 from mesh.base.errors import RenegotiationError
 from mesh.overlay.bridge_mtu import parse_announced_mtu
 from mesh.router import Router
 from weave_py.bridge.exposure import Exposure
-from weave_py.bridge.ports.mtu import find_underlays, list_addressed_interfaces, update_container_mtus
+from weave_py.bridge.ports.mtu import (
+    find_peer_underlays,
+    find_underlays,
+    list_addressed_interfaces,
+    update_container_mtus,
+)
 from weave_py.config.settings import Settings
 from weave_py.links.datapaths.assembly import DataPaths
-from weave_py.links.datapaths.setup import HostDatapath, choose_new_mesh_mtu
+from weave_py.links.datapaths.setup import HostDatapath, choose_new_mesh_mtu, set_bridge_mtu
 from weave_py.runtime.component import Component
 from weave_py.runtime.errors import ExposeError
 from weave_py.runtime.timing import TIMING
@@ -120,6 +127,8 @@ class MeshMtu(Component):
         self._store = store
         self._log = log
         self._claim = MtuClaim(ALONE, host.mtu)
+        # The peer reconnects at once, and its first heartbeat must fit the devices. A slow disk must not delay them.
+        self._device_writer, self._store_writer = OrderedWriter("mtu"), OrderedWriter("mtu-store")
         self._final_at = inf
         self._has_measured_peer = False
         # A bridge that is older than this start may belong to a mesh, so no measurement raises its MTU.
@@ -157,7 +166,7 @@ class MeshMtu(Component):
     def _measure_underlay(self, address: str) -> None:
         """The start may have known no peer's address, and the mesh need not use the interface of the default route."""
         self._has_measured_peer = True
-        if underlays := find_underlays((*self._settings.peers, address)):
+        if underlays := find_peer_underlays((*self._settings.peers, address)):
             mtu = choose_new_mesh_mtu(underlays, esp=bool(self._settings.passwords))
             self._set_claim(MtuClaim(ALONE, min(mtu, self._max_measured)))
 
@@ -167,7 +176,7 @@ class MeshMtu(Component):
 
     def _set_claim(self, claim: MtuClaim) -> None:
         previous, mtu, self._claim = self._claim.mtu, claim.mtu, claim
-        _store_mtu(self._store, StoredMtu(mtu, is_alone=claim.since == ALONE), self._log)
+        self._store_writer.submit(partial(_store_mtu, self._store, StoredMtu(mtu, claim.since == ALONE), self._log))
         if mtu == previous:
             return
         self._log.info("MTU %d, that of the mesh, replaces %d", mtu, previous)
@@ -176,10 +185,17 @@ class MeshMtu(Component):
         for connection in self._router.all_connections():
             reason = RenegotiationError(f"reconnecting with the mesh's MTU, {mtu}")
             asyncio.get_running_loop().call_soon(connection.close, reason)
+        self._datapaths.set_mtu(mtu)
+        self._device_writer.write(partial(self._change_devices, mtu))
+
+    def _change_devices(self, mtu: int) -> None:
         try:
-            self._datapaths.set_mtu(mtu)
+            set_bridge_mtu(self._settings.bridge, mtu)
         except (HostError, OSError) as error:
             self._log.warning("the bridge's repair has to complete the change of its MTU: %s", error)
+
+    async def stop(self) -> None:
+        await asyncio.wrap_future(self._store_writer.submit(lambda: None))
 
     async def run(self) -> None:
         while True:

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv6Address
 from typing import Any
 
-from linux.netlink.links import list_links
+from linux.netlink.links import read_mtu
 from weave_py.bridge import inet6
 from weave_py.bridge.packet_socket import open_packet_socket
 from weave_py.monitor.timing import TIMING
@@ -67,7 +67,7 @@ def reflect_probes(bridge: str, nonce: bytes, mtu: int, ready: Callable[[], None
 
 def read_bridge_mtu(bridge: str) -> int:
     """The MTU of containers, capped at what a socket sends in one piece."""
-    return min(9000, next((link.mtu for link in list_links() if link.name == bridge), 1500))
+    return min(9000, read_mtu(bridge) or 1500)
 
 
 class PingReflector:

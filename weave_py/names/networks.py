@@ -8,11 +8,14 @@ client waits for the next one. Scans run only on demand, in a thread.
 import asyncio
 import contextlib
 import logging
+import math
 from collections import Counter
 from collections.abc import Callable
 
 from dns.reachability import UNKNOWN_SCOPE, Scope, make_scope
 from linux.netlink.peer_addresses import list_peer_addresses
+from linux.netlink.rtnetlink.events import parse_link_event
+from linux.netlink.session import Notification
 from weave_py.bridge.host_model import HostModel
 from weave_py.runtime.reconciler import Reconciler
 from weave_py.runtime.timing import TIMING
@@ -20,6 +23,10 @@ from weave_py.runtime.timing import TIMING
 _DNS_SCOPE_REFRESH_S = 5.0  # the host is not notified when an address changes inside a container
 # Past this limit a query is answered from the previous scan.
 _MAX_WAITING_QUERIES = 1000
+# For this long after an interface has come up, a client may be a new container, which the previous scan misjudges.
+_ARRIVAL_S = 5.0
+# At other times a query waits only this long, since a scan waits for as long as the kernel removes ports.
+_SHORT_WAIT_S = 0.15
 
 
 def scan_scopes(bridge: str) -> dict[bytes, Scope]:
@@ -35,6 +42,11 @@ def scan_scopes(bridge: str) -> dict[bytes, Scope]:
     return {address: scope for address, scope in scopes.items() if holders[address] == 1}
 
 
+def _has_come_up(event: Notification) -> bool:
+    link = parse_link_event(event)
+    return link is not None and link.toggled and link.up
+
+
 class ContainerNetworks:
     """`dns.interfaces.ClientNetworks` for the containers on one bridge. It works while `run` does."""
 
@@ -47,6 +59,7 @@ class ContainerNetworks:
         # Whether the last scan is complete and up to date, and whether an interface changed since it began.
         self._current = self._changed = False
         self._refresh_at = 0.0
+        self._arrived_at = -math.inf
         self._scans = Reconciler("dns-scopes", self._scan_containers, log, retry=TIMING.dns_retry)
         self._observation = contextlib.ExitStack()
         self._waiting: dict[Callable[[Scope], None], tuple[bytes, asyncio.TimerHandle]] = {}
@@ -62,8 +75,18 @@ class ContainerNetworks:
         if len(self._waiting) >= _MAX_WAITING_QUERIES:
             done(self._scopes.get(client, UNKNOWN_SCOPE))
             return
-        self._waiting[done] = client, self._loop.call_later(TIMING.dns_scope_timeout, self._release_query, done)
+        self._waiting[done] = client, self._loop.call_later(_SHORT_WAIT_S, self._end_short_wait, done)
         self._scans.wake()
+
+    def _end_short_wait(self, done: Callable[[Scope], None]) -> None:
+        if self._loop.time() - self._arrived_at < _ARRIVAL_S:
+            timer = self._loop.call_later(TIMING.dns_scope_timeout - _SHORT_WAIT_S, self._release_query, done)
+            self._waiting[done] = self._waiting[done][0], timer
+        else:
+            self._release_query(done)
+
+    def _record_arrival(self, events: list[Notification]) -> None:
+        self._arrived_at = self._loop.time()
 
     def _release_query(self, done: Callable[[Scope], None]) -> None:
         if done in self._waiting:
@@ -74,7 +97,8 @@ class ContainerNetworks:
     async def run(self) -> None:
         """Scan whenever a query needs it, until cancelled."""
         try:
-            await self._scans.run()
+            with self._host.observe(self._record_arrival, _has_come_up):
+                await self._scans.run()
         finally:
             self._invalidate_scan()
 

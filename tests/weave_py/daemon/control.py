@@ -44,7 +44,7 @@ class Captured:
                 self.targets.append(peer)
         return errors
 
-    def forget(self, peers: list[str]) -> None:
+    async def forget(self, peers: list[str]) -> None:
         self.targets = [target for target in self.targets if target not in peers]
 
     async def metrics(self) -> bytes:

@@ -1,5 +1,6 @@
 """Targets of `weave connect` on a Kubernetes node."""
 
+import asyncio
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -19,21 +20,21 @@ def store(tmp_path: Path) -> Iterator[Store]:
 
 
 def restart_with(store: Store, *manual: str) -> ManualTargets:
-    ManualTargets(store, ["10.0.0.2"]).on_targets_changed(["10.0.0.2", *manual])
+    asyncio.run(ManualTargets(store, ["10.0.0.2"]).on_targets_changed(["10.0.0.2", *manual]))
     return ManualTargets(store, ["10.0.0.2"])
 
 
 def test_target_that_becomes_a_node_is_forgotten_with_that_node(store: Store) -> None:
     targets = restart_with(store, "10.0.0.3", "192.0.2.1")
     targets.add_nodes(["10.0.0.3"])
-    targets.on_targets_changed(["10.0.0.2", "10.0.0.3", "192.0.2.1"])
+    asyncio.run(targets.on_targets_changed(["10.0.0.2", "10.0.0.3", "192.0.2.1"]))
     assert ManualTargets(store, []).stored == ["192.0.2.1"]
     assert targets.list_departed(["10.0.0.2"]) == ["10.0.0.3"]
 
 
 def test_stored_peers_of_a_start_without_api_server_stay_manual(store: Store) -> None:
     restart_with(store, "192.0.2.1")
-    ManualTargets(store, ["10.0.0.2", "192.0.2.1"]).on_targets_changed(["10.0.0.2", "192.0.2.1"])
+    asyncio.run(ManualTargets(store, ["10.0.0.2", "192.0.2.1"]).on_targets_changed(["10.0.0.2", "192.0.2.1"]))
     assert ManualTargets(store, []).stored == ["192.0.2.1"]
 
 
@@ -46,5 +47,5 @@ def test_targets_are_awaited_until_the_mesh_has_had_a_foreign_peer(store: Store)
 
 def test_forgotten_new_and_local_targets_are_not_awaited(store: Store) -> None:
     targets = restart_with(store, "192.0.2.1", "n2", "10.0.0.2:6783")
-    targets.on_targets_changed(["n2", "10.0.0.2:6783", "192.0.2.9"])
+    asyncio.run(targets.on_targets_changed(["n2", "10.0.0.2:6783", "192.0.2.9"]))
     assert targets.list_awaited(NODES, ["n2"]) == []

@@ -22,11 +22,12 @@ async def test_failed_write_of_peers_is_retried_and_logged_once(
 ) -> None:
     monkeypatch.setattr(direct_peers, "TIMING", direct_peers.TIMING._replace(store_retry=0.01))
     failures, stored = [StoreError("no space left on the disk")] * 2, asyncio.Queue[list[str]]()
+    loop = asyncio.get_running_loop()
 
     def write(peers: list[str]) -> None:
         if failures:
             raise failures.pop()
-        stored.put_nowait(peers)
+        loop.call_soon_threadsafe(stored.put_nowait, peers)
 
     maker = SimpleNamespace(direct_peers=["kept", "forgotten"])
     service: Any = SimpleNamespace(

@@ -1,5 +1,6 @@
 """Which MTU a host without `--mtu` has at its start, and after its first contacts."""
 
+import asyncio
 import contextlib
 from unittest.mock import Mock
 
@@ -24,6 +25,8 @@ def announce(mtu, since=None):
 def store(tmp_path, monkeypatch):
     monkeypatch.setattr(mesh_mtu, "get_link", lambda name: None)
     monkeypatch.setattr(mesh_mtu, "find_underlays", lambda peers: [UnderlayLink(9000, False)])
+    monkeypatch.setattr(mesh_mtu, "find_peer_underlays", lambda peers: mesh_mtu.find_underlays(peers))
+    monkeypatch.setattr(mesh_mtu, "set_bridge_mtu", Mock())
     with contextlib.closing(Store(f"{tmp_path}/")) as opened:
         yield opened
 
@@ -38,6 +41,7 @@ def meet(store, *contacts, previous_mtu=None):
                 component.on_unannounced_mtu(contact)
             else:
                 component.check_peer(contact, "192.0.2.1")
+    asyncio.run(component.stop())
     return store.mesh_mtu().mtu
 
 

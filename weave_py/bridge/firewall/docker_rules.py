@@ -1,10 +1,10 @@
 """The rules of `inet weave` that keep the containers on Docker's own bridges out of the overlay."""
 
 import re
-import socket
 from collections.abc import Iterator
 from itertools import product
 
+from linux.netlink.links import list_links
 from linux.nft import expressions as nf
 from weave_py.bridge.firewall.plan import FirewallPlan, PlannedRule
 
@@ -16,7 +16,7 @@ _NETWORK_BRIDGE = re.compile(rf"br-[0-9a-f]{{12}}|{GATEWAY_BRIDGE}")
 
 def list_network_bridges() -> tuple[str, ...]:
     """Return the bridges that Docker has named, other than its default bridge."""
-    return tuple(sorted(name for _, name in socket.if_nameindex() if _NETWORK_BRIDGE.fullmatch(name)))
+    return tuple(sorted(link.name for link in list_links() if _NETWORK_BRIDGE.fullmatch(link.name)))
 
 
 def isolate_default_bridge(plan: FirewallPlan) -> Iterator[PlannedRule]:

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from linux import netns
 from linux.errors import HostError
-from linux.netlink.links import list_bridge_ports
+from linux.netlink.links import interface_name, list_bridge_ports, read_mtu
 from linux.netlink.rtnetlink import Rtnetlink
 from mesh.fwmark import get_mark
 from weave_py.bridge.ports.discovery import list_containers
@@ -61,20 +61,26 @@ def update_container_mtus(bridge: str, mtu: int, previous_mtu: int | None, proc:
     return changed
 
 
+def find_peer_underlays(peers: Iterable[str]) -> list[UnderlayLink]:
+    """Return the interfaces that lead to the peers given by address. The kernel answers this without a lock."""
+    with Rtnetlink() as host:
+        found = [
+            _read_underlay(host.find_output_interface(address, mark=get_mark()), address.version == 6)
+            for address in map(_parse_address, peers)
+            if address is not None
+        ]
+    return [underlay for underlay in found if underlay is not None]
+
+
 def find_underlays(peers: Iterable[str] = ()) -> list[UnderlayLink]:
     """Return the interfaces that lead to the peers given by address; without any, that of the default route."""
+    if to_peers := find_peer_underlays(peers):
+        return to_peers
     with Rtnetlink() as host:
-        addresses = [address for address in map(_parse_address, peers) if address is not None]
-        to_peers = [
-            _read_underlay(host, host.find_output_interface(address, mark=get_mark()), address.version == 6)
-            for address in addresses
-        ]
-        if any(to_peers):
-            return [underlay for underlay in to_peers if underlay is not None]
         for family in (socket.AF_INET, socket.AF_INET6):
             for route in host.list_routes(family):
                 if route.route.destination.prefixlen == 0 and (
-                    underlay := _read_underlay(host, route.index, family == socket.AF_INET6)
+                    underlay := _read_underlay(route.index, family == socket.AF_INET6)
                 ):
                     return [underlay]
     return []
@@ -90,9 +96,9 @@ def list_addressed_interfaces() -> list[UnderlayLink]:
     return [UnderlayLink(link.mtu, v6) for link, v6 in usable if link.mtu < _LOOPBACK_MTU]
 
 
-def _read_underlay(host: Rtnetlink, index: int | None, v6: bool) -> UnderlayLink | None:
-    link = None if index is None else host.get_link_by_index(index)
-    return None if link is None or link.mtu >= _LOOPBACK_MTU else UnderlayLink(link.mtu, v6)
+def _read_underlay(index: int | None, v6: bool) -> UnderlayLink | None:
+    mtu = None if index is None else read_mtu(interface_name(index))
+    return None if mtu is None or mtu >= _LOOPBACK_MTU else UnderlayLink(mtu, v6)
 
 
 def _parse_address(peer: str) -> IPv4Address | IPv6Address | None:

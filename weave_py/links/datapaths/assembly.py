@@ -40,7 +40,7 @@ from weave_py.config.settings import Settings, SettingsError
 from weave_py.links.datapaths.builders import BUILDERS, BuildContext, Builder
 from weave_py.links.datapaths.inherited import remove_devices, retire_datapath
 from weave_py.links.datapaths.restorers import TapGuard, restore_sleeve_tap
-from weave_py.links.datapaths.setup import HostDatapath, set_bridge_mtu
+from weave_py.links.datapaths.setup import HostDatapath
 from weave_py.runtime.reconciler import Reconciler
 
 if TYPE_CHECKING:
@@ -179,14 +179,13 @@ class DataPaths:
             path.on_unannounced_mtu = negotiation.on_unannounced_mtu
 
     def set_mtu(self, mtu: int) -> None:
-        """Change the MTU of the bridge, of its data paths' ports, and of later links. Raises HostError, OSError."""
+        """Change the MTU of later links, and the one to which the bridge is repaired."""
         self.bridge_shape.mtu = self.frames.mtu = mtu
         if (devices := self._context.host.devices) is not None:
             devices.mtu = mtu
         self._sleeve.set_mtu(mtu)
         for path in self._vxlan:
             path.set_mtu(mtu)
-        set_bridge_mtu(self.bridge_shape.bridge, mtu)
 
     def list_vxlan_hosts(self) -> set[str]:
         return {host for path in self._vxlan for host in path.list_hosts()}
