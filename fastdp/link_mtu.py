@@ -8,6 +8,9 @@
 
 Heartbeats and probes have the link's MTU, so they prove it as they would the bridge's. A *trial* is a heartbeat of the
 full MTU that the peer's router answers. A path that is too narrow for IPv6 is left to sleeve, which fragments.
+
+Packets above the link's MTU are fitted as by their receiver (`mesh.overlay.bridge_mtu`), other large frames go over
+sleeve, and the MSS of a SYN is lowered if that is its first option.
 Source: docs/protocol/vxlan.md, "Link MTU"; RFC 8899 has the same states, with a search between them.
 """
 

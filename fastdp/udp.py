@@ -1,7 +1,11 @@
 """The UDP sockets of fastdp: one for each link, and those that receive ESP in UDP.
 
 A link's socket sends heartbeats and single frames as the kernel's VXLAN device would. The device owns the port, so the
-socket receives only errors. Source: ip(7), ipv6(7), <asm/socket.h>; docs/protocol/vxlan.md, "Reception in Linux".
+socket receives only errors.
+
+The VXLAN port's socket cannot decapsulate ESP, so `fastdp.esp_rules` redirects it to a socket on one of `ESP_PORTS`.
+That belongs to the router, since the kernel has none for ESP: FOU leaves the IP protocol at UDP, which ESP refuses.
+Source: ip(7), ipv6(7), <asm/socket.h>; docs/protocol/vxlan.md, "ESP in UDP".
 """
 
 import contextlib

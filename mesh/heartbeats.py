@@ -2,7 +2,14 @@
 
 Probes find the failure of a link that carries frames, so the data paths' heartbeats matter mostly for idle links. A
 router with many links would spend most of its idle time on them. It therefore offers to exchange them only once in each
-round, and a link on which both ends offer that does so. Source: docs/protocol/extensions.md, "Slow heartbeats".
+round, and a link on which both ends offer that does so.
+
+A router makes the offer from `Limits.many_links` connections on, for links that work and pass no NAT. A stateful
+firewall may close between slow heartbeats, so the offer is withdrawn for a while if a link misses one. On such a link,
+sleeve requests heartbeats when one is overdue, and fastdp returns to its usual waits after two unanswered probes, since
+the path may drop only large packets. Only a few such links get each round of periodic gossip, and TCP sends keep-alives
+only to hubs. The failure of an idle link is noticed within about 45 s.
+Source: docs/protocol/extensions.md, "Slow heartbeats".
 """
 
 from mesh.base.context import Context

@@ -17,7 +17,8 @@ from mesh.router import Router
 from mesh.session.connection import Connection
 
 _LINGER_RESET = struct.pack("ii", 1, 0)
-# The option that caps the retransmission backoff (Linux 6.15, linux/tcp.h).
+# The option that caps the retransmission backoff (Linux 6.15, linux/tcp.h). Older kernels keep doubling the timeout, so
+# messages can be delayed for as long again as an outage has lasted.
 _TCP_RTO_MAX_MS = 44
 # The ioctl for the bytes of a socket that are unsent or unacknowledged (linux/sockios.h).
 _SIOCOUTQ = 0x5411

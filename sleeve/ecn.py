@@ -1,6 +1,12 @@
 """The ECN field at both ends of the tunnel (RFC 6040). Sans-IO; sleeve/core/ecn.c does the same.
 
-Frames that are not IP or have a VLAN tag count as Not-ECT. Source: docs/protocol/extensions.md, "ECN".
+Frames that are not IP or have a VLAN tag count as Not-ECT.
+
+The tests of `EcnValidation` accompany the first check of the path MTU in each heartbeat round of 10 s, and that of a
+new address, much as in RFC 9000, section 13.4.2. The sender copies the field only if all were acknowledged in this
+round or the previous one, so a path that begins to drop such datagrams loses them for at most 20 s. An underlay that
+sets CE on all datagrams loses heartbeats too, and counts as one that blocks UDP.
+Source: docs/protocol/extensions.md, "ECN".
 """
 
 from mesh.overlay.frames import ETHERNET_HEADER, ETHERTYPE_IPV4, is_ipv6

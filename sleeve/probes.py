@@ -2,7 +2,11 @@
 
 A peer with the extension answers a probe in its packet path. Weave Net gets a *looped* probe, a frame addressed to
 ourselves, which it relays back. That works only while their routes use the link, so the recovery of a silent link is
-tested with an MTU test instead, which they acknowledge over TCP. Source: docs/protocol/failover.md.
+tested with an MTU test instead, which they acknowledge over TCP.
+
+If MTU tests were still acknowledged when the link fell silent, they prove nothing, so a datagram of the peer must
+arrive too. That is its next heartbeat, within 10 s.
+Source: docs/protocol/failover.md.
 """
 
 import struct

@@ -1,4 +1,4 @@
-"""Judges the frames of one step by what docs/protocol/topology.md guarantees about losses and copies. Sans-IO.
+"""Judges the frames of one step by what `mesh.overlay.table` guarantees about losses and copies. Sans-IO.
 
 Losses are counted in probes, which are sent at a fixed interval or, on a busy machine, less often.
 """

@@ -2,7 +2,16 @@
 
 A withdrawn link keeps its connection, but is left out of our entry. Every release then computes the same routes without
 it, for frames and for gossip. Idle links have no timer and get no probes, unless a heartbeat is missed or they lead out
-through NAT, where only this host can renew a mapping. Source: docs/protocol/failover.md.
+through NAT, where only this host can renew a mapping.
+
+A link is probed in every tick while it sends frames and receives neither frames nor receipts, and otherwise once a
+second while it is in use, or less often in a large mesh. Floods count as use only on a data path with few links, or
+with per-peer VXLAN. A verdict waits at most 5 s.
+
+A withdrawal's broadcast is repeated, since Weave Net relays it only once it has new routes. If the direct echo of a
+withdrawn link does not return, the dialer dials again with the feature `Replaces`, and towards Weave Net the acceptor
+does too. The old connection stays until the new one is admitted.
+Source: docs/protocol/failover.md.
 """
 
 from collections import Counter

@@ -10,7 +10,13 @@ would take such a datagram for its own, and map the host to another port.
 
 Holes are punched through NAT, and through the firewalls between public IPv6 addresses, which take its place. Any other
 path is left to TCP, so that a link stays down if a firewall blocks it. A peer has at most one attempt and one link. A
-silent link is closed only when an attempt has found a new path. Source: docs/protocol/nat.md, "Offer and answer".
+silent link is closed only when an attempt has found a new path.
+
+An offer is made once both ends have had time to dial, and again with backoff; without NAT, only after a dial to the
+peer's public IPv6 address has failed. On a punched link, unanswered consent checks or a new own address cause one. A
+host candidate that a check has verified is dialled by TCP until the peer's next offer or answer. `--no-nat-traversal`
+stops offers and answers, and `--no-discovery` only offers. Punched links count for `--conn-limit` and `--mesh-degree`.
+Source: docs/protocol/nat.md, "Offer and answer".
 """
 
 from collections.abc import Callable, Iterable

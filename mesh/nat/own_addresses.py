@@ -2,7 +2,12 @@
 
 Every neighbour, Weave Net 2.8 too, lists the address of our TCP connection in its topology entry. If that is not the
 connection's local address, there is a NAT between us. Such a neighbour is asked for the address of our UDP port, if it
-has the extension; otherwise the NAT is assumed to preserve the port. Source: docs/protocol/nat.md, "Candidates".
+has the extension; otherwise the NAT is assumed to preserve the port.
+
+Host candidates are up to four addresses of the host's interfaces, except those of the bridge and `--exclude-underlay`.
+Server-reflexive ones come from reports and from the responses on punched links. Without any report, a router behind a
+NAT that changes the port can be reached only by peers whose NAT does not filter.
+Source: docs/protocol/nat.md, "Candidates".
 """
 
 from collections import Counter, defaultdict

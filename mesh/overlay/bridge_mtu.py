@@ -1,7 +1,10 @@
 """Fits packets to the MTU of a host's bridge, which would drop a larger frame without a trace.
 
 Hosts may have different MTUs. Each one treats a packet that arrives and exceeds its own as an IP router would, whether
-it delivers or relays it, so the sender need not know anything. Source: docs/protocol/extensions.md, "Bridge MTU".
+it delivers or relays it, so the sender need not know anything.
+
+Per-peer VXLAN cannot do that, so such a router does not use fastdp with a peer that announces a larger MTU.
+Source: docs/protocol/extensions.md, "Bridge MTU".
 """
 
 from collections.abc import Mapping

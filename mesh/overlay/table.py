@@ -2,7 +2,15 @@
 
 The next hops of all known peers are written as a whole after every change of routes or links. A flood tree costs a
 search, so sleeve's C extension gets it only when its source first floods. The kernel gets all trees, since it must be
-able to work without the router. Source: docs/protocol/topology.md, "Routes".
+able to work without the router.
+
+Frames have no sequence numbers, so a host cannot recognise a second copy of a flood. Instead, it drops a source's
+floods for `HOLD_DOWN_S` after its parent has changed; hosts whose path stays the same are not affected. Among N
+routers, a change whose announcement crosses h links loses the floods of at most h * (0.05 + 0.01 N) + 0.15 + 0.005 N
+seconds, plus the links' delay and the time to detect the failure. A link that leaves fastdp drops floods for 0.1 s.
+Only a flood that outlasts the hold-down can be duplicated, and each further change on its way can double the copies.
+These bounds need the reverse path check on every host, which Weave Net does not make.
+Source: docs/protocol/topology.md, "Routes".
 """
 
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence

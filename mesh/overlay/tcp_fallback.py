@@ -15,6 +15,9 @@ soft state. While every link passes UDP, nothing is sent and no timer runs.
 A dormant link notices a failure late, so whoever has frames for it speeds that up. An end wakes the link, and reports a
 stall to the other end through its neighbours. A router that suspects its UDP link to one end alerts the other.
 The other connections to another component are *spare*: they stay open to replace it, and send little meanwhile.
+
+A stalled link keeps its frames, but does not count as a path here, so it is given up at once if there is another.
+Heartbeats and probes continue over UDP meanwhile. Failover from a dormant link takes at most 2 s from the first frame.
 Source: docs/protocol/tcp-frames.md.
 """
 

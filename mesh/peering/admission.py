@@ -1,5 +1,10 @@
 """Admits a peer after its handshake: checks its name, duplicates and the connection limit, and prepares the overlay.
 
+Of two connections to one peer, that with the lower UID stays. But a new one replaces a connection that is punched,
+stalled, unencrypted, or named in its feature `Replaces`. Unlike in Weave Net, the peer then gets the full state again.
+
+With twice `--mesh-degree` neighbours, a router refuses a weave_py peer that a relay reaches, unless that peer has
+restarted or was recently a neighbour. Any other peer behind a dead relay is refused until the relay's links time out.
 Source: docs/protocol/handshake.md, "Adding a connection".
 """
 

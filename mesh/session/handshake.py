@@ -3,6 +3,14 @@
 It is a sans-IO state machine that takes received bytes and returns bytes to send. In protocol version 2 everything
 after the header is framed messages; in version 1 it is one continuous gob stream. With several passwords the peer's
 first encrypted message is read before ours is sent, since it shows which password the peer has.
+
+Two such routers would wait for each other, so the dialer waits only briefly. It then sends its message with its first
+password, and uses the next one at its next attempt. If no password decrypts the peer's message, ours is still sent, so
+that the peer sees a failed decryption too.
+
+A router whose password is optional, or that has got its first one while it runs, reads the peer's flag first; a dialer
+that gets none in time offers encryption. Any other router closes an unencrypted connection after the features, unless
+it knows the peer from before (`weave_py.links.known_peers`).
 Source: docs/protocol/handshake.md.
 """
 

@@ -11,7 +11,14 @@ neighbour replaces its first hop only if all of this holds:
    parent (`mesh.overlay.forwarding`).
 4. The gain is large enough (hysteresis).
 
-Flood trees are not affected, and loss is not considered. Source: docs/protocol/relays.md.
+Flood trees are not affected, and loss is not considered.
+
+Shortest paths by delay would loop beside routers that count hops, and sleeve's frames have no TTL. The cost of a path
+is the sum of its links' round-trip times in the mesh monitor, so a changed delay takes up to a minute to count. A link
+that neither end measures counts as 0 on the default path, and rules out any other. Weave Net never replaces the default
+last relay, and its own frames take the default path. Where two paths merge again before the destination, the one with
+the lowest names stays.
+Source: docs/protocol/relays.md.
 """
 
 from collections.abc import Callable, Mapping

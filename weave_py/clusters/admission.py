@@ -2,7 +2,13 @@
 
 Claims to a name and aliases are admitted in the order of their times, unless they conflict with an admitted one. A
 cluster claims only what is free in its view, and withdraws a claim that has lost. A newcomer therefore never displaces
-a member. Source: docs/protocol/clusters.md, "Admission".
+a member.
+
+A newcomer claims once a member lists it in `known`, with a time later than every claim that it knows, even if its clock
+is behind. The first cluster claims when it has the record of the second, whose networks it can then avoid. Claims
+conflict only after concurrent joins, a restore, or joins on both sides of a partition. The loser chooses other aliases,
+or stays refused if its name or a given alias is the cause.
+Source: docs/protocol/clusters.md, "Admission".
 """
 
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,12 @@
 """Chooses a cluster's aliases, and judges them for the commands, the gateway and the nodes.
 
 An alias is the network at which the other clusters see a pod range. The invariant: no member's alias overlaps the pod
-ranges, the other networks or the aliases of another member. Source: docs/protocol/clusters.md, "Aliases".
+ranges, the other networks or the aliases of another member.
+
+An alias that the operator has not given is, for IPv4, the lowest free network of the range's size in `ALIAS_SPACE`. For
+IPv6 it is the range with its first 48 bits replaced by a prefix that is derived from the key. Policies and connections
+depend on an alias, so a member keeps it, and a newcomer that overlaps it is refused.
+Source: docs/protocol/clusters.md, "Aliases".
 """
 
 import hashlib

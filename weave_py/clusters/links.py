@@ -4,8 +4,13 @@ Each end signs the session key with its cluster's key, in a feature of the hands
 roster has that key. The password is the set's identifier, which grants nothing.
 
 A copy of a cluster has its key, too. It is refused while the original has a route. Once it knows that it is a copy, it
-states that in each handshake, and cannot take over in the original's next failover. Source: docs/protocol/clusters.md,
-"Links" and "Copies".
+states that in each handshake, and cannot take over in the original's next failover.
+
+A cluster knows that it is a copy if the Secret's UID differs from the stored `home`, or once it has been refused as a
+second gateway for `_COPY_S`, plus the age of its oldest link up to as much again. It stores that, and keeps no link
+until `adopt`. A dead gateway loses its route within 3.5 s, so its successor gets in. A gateway that is notified of a
+rival resigns if it has contact with neither its API server nor a standby, since the rival then holds the Lease.
+Source: docs/protocol/clusters.md, "Links" and "Copies".
 """
 
 import contextlib

@@ -13,6 +13,10 @@ every change the roster derives its own record from the others':
 
 Whatever peers send, the state is bounded. At a limit the roster accepts no new key, but a held key can always end.
 
+The Secret's `members` stays below 900 KiB. Beyond 32 clusters, a newcomer is `not-admitted`. Beyond 512 records, or 1
+MiB of departed ones, no key is accepted until a removal or revocation frees room. Beyond 512 entries in `spent`, the
+tokens with a limit on their uses end. Signed records beyond 224 KiB in all are stored `abridged`, and gossip restores
+them after a restart.
 Source: docs/protocol/clusters.md.
 """
 

@@ -1,6 +1,8 @@
 """Runs a `Roster` on the router of the gateways' mesh: gossips it, and has `links` follow it. Sans-IO.
 
 Its owner resolves and dials `list_addresses`, and calls `check_connections` several times a second.
+
+Besides the members' addresses, those in the last token are dialled while that inviter is unreachable.
 """
 
 from collections.abc import Callable

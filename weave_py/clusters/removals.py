@@ -1,5 +1,16 @@
 """The list of the keys that stay after a removal. Its identifier is its hash, so no relay can alter it.
 
+A record is *unlisted* if it lacks the identifier of one of our removals, unless we have that list and its key is on it.
+A member ends its join if the inviter is not accepted, has a claim, and is unlisted; after any removal also if the
+inviter is still not accepted 5 s after their first link. A gateway forgets an unlisted record with `left`, except that
+of its inviter during a join, and those that a remaining record has in `known`: an offline member may need them to
+accept later keys. A member that has missed a list which nobody stores any more keeps its links, but the others accept
+none of its guests until it runs `join` with a token of theirs.
+
+A removed cluster cannot change another's record. It can withhold its removal from clusters that it alone connects, and
+towards a member that has not learned of it, it can do what any member can, such as remove the remover. Two clusters
+that remove each other both end if their records reach a member together, or reach two members in different orders.
+Otherwise the first removal holds, since a later one cannot be distinguished from the retaliation of a removed cluster.
 Source: docs/protocol/clusters.md, "Removal".
 """
 

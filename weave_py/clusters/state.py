@@ -1,7 +1,13 @@
 """The ConfigMap `weave-clusters`: the clusters as the active gateway sees them. It contains no secret. Sans-IO.
 
 Nodes route by it, and policy tools, the doctor and `kubectl weave cluster status` read it. The gateway writes it only
-when it changes. Source: docs/protocol/clusters.md, "ConfigMap".
+when it changes.
+
+The codes of problems include `wrong-token`, `closed-port`, `duplicate-name`, `alias-overlap`, `no-alias`,
+`not-admitted`, `alias-not-accepted`, `copy`, `copied`, `no-common-family`, `no-delivery`, `pod-range`, `limit`,
+`values`, `unreachable` and `removed`. Another member is `connected` while probes pass in both directions, and neither
+gateway is cut off from its own cluster's other nodes.
+Source: docs/protocol/clusters.md, "ConfigMap".
 """
 
 from collections.abc import Mapping

@@ -7,6 +7,8 @@ with a lease: a container that has lost all its leases is on its way out, and it
 Bindings end with either router, while containers keep running. So those of other hosts in our ranges are stored, and
 count until their host says otherwise or leaves the ring. An address may also have appeared while this router was away,
 so after a restart allocations wait for the bindings of the ring's other owners, at most for `bindings_converge`.
+
+A stored binding also ends when its host has been reachable for 60 s without sending any.
 """
 
 import asyncio

@@ -10,7 +10,13 @@ of a dead node. That sweep covers the unknown addresses of its subnet, so the fo
 containers wait only for this host, and only if a sweep of their address is outstanding.
 
 A router that was away finds the vacancies when it returns. Bindings cannot serve here, since they also end with their
-router or with a link, while the container's connections go on. Source: docs/protocol/extensions.md, "Vacancies".
+router or with a link, while the container's connections go on.
+
+A vacancy ends when its address is leased again or passes to another peer, when its router ends, or by age or number.
+None begins for an address that another peer has a binding for. A pod does not wait for a peer that missed the previous
+request. Since other containers wait only for this host, its peers may keep the entries of an address that is reused
+within 30 s.
+Source: docs/protocol/extensions.md, "Vacancies".
 """
 
 import asyncio

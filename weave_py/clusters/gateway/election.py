@@ -3,6 +3,13 @@
 They differ from client-go's, so that a slow or absent API server stops no traffic. The holder stays active until it
 learns of a successor, however long its renewals fail. A standby counts only the time between successful reads towards
 the expiry, and asks the holder directly before it takes over. No clocks are compared.
+
+The standby sends the holder a `Signal` four times a second, on UDP port 7784. If that gets no answer while the Lease is
+renewed, it writes its address into the annotation `_UNANSWERED`, which each renewal empties. For one duration of the
+Lease, the holder then offers that standby to other clusters' probes, and no witness on its own node.
+
+`Yields` counts the holders in a row that have reached no other cluster. A holder with a link stays at a count of 2, and
+reduces the count modulo 2 when a link returns.
 """
 
 import hmac

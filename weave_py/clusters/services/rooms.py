@@ -1,6 +1,9 @@
 """Divides a cluster's table among its exported Services. Sans-IO.
 
 A Service keeps the room that it has once used until its export ends, so no other can take that during a rollout.
+
+If the exports have outgrown the table while no gateway was active, each first gets room for its ports and one endpoint
+of each family. The rest goes to the smaller namespaces first.
 Source: docs/protocol/exports.md.
 """
 

@@ -2,7 +2,16 @@
 
 Both nodes of a flow between two pods record it, because the source's node alone sees a client that is masqueraded
 later, and the destination's node alone knows the verdict. The flow counts once: provisional records are used only if no
-final one exists. Source: docs/protocol/flows.md.
+final one exists.
+
+Records with equal endpoints, address family, protocol, port, verdict and finality are added up. A provisional record
+remains if the destination's node does not answer, or has seen a masquerading node as the client. The record of a packet
+that the source's node has dropped is final. Only that node knows DNS names, so its record supplies them, with its
+rules.
+
+A node that exceeds a limit (100 pages, 40,000 records, 15 busy answers) or sends an invalid page is reported as
+incomplete, and its earlier pages are kept.
+Source: docs/protocol/flows.md.
 """
 
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,14 @@
 """Stores a node's history in a file: lines of JSON, compressed with gzip, whose checksum reveals damage.
 
 The file also has the last readings of the kernel's counters, so that the next process counts no packet twice.
-Source: docs/protocol/flows.md, "History file".
+
+    first line   `format`, `version`, and the fields of `Coverage`
+    `flows`      a table (`wire`), with the records in the order of their creation
+    `counters`   a set's name, and its `readings`: for each key in hexadecimal, the packets * 2**34 + the Unix time of
+                 its expiry. For a chain, the empty key has its count of overflows.
+
+tests/vectors/npc/flows-history-1.jsonl is an example. A file that is damaged or has another version is renamed.
+Source: docs/protocol/flows.md, "Table".
 """
 
 import contextlib
