@@ -95,7 +95,7 @@ def test_every_metric_is_described() -> None:
     tables = [path.read_text() for path in SOURCES if path.name in ("metrics.py", "report.py")]
     made = {name for text in tables for name in re.findall(r'"(weave(?:npc)?_[a-z0-9_]+)"', text)}
     made |= {name for path in SOURCES for name in re.findall(r'\b(?:gauge|counter)\(\s*"(\w+)"', path.read_text())}
-    described = {name.removesuffix("_total") for name in re.findall(r"`(weave(?:npc)?_[a-z0-9_]+)`", API)}
+    described = {name.removesuffix("_total") for name in re.findall(r"`(weave(?:npc)?_[a-z0-9_]+)[`{]", API)}
     assert described == made
 
 

@@ -2,7 +2,7 @@
 
     script/bench clusters                          all parts; about six minutes
     script/bench clusters --only traffic,failover  some parts
-    script/bench clusters --write                  also put the results into docs/performance.md
+    script/bench clusters --write                  also put the part `traffic` into docs/performance.md
 
 Parts:
   join       from the start of `kubectl weave cluster join` to the first answer, by address and by name
@@ -113,8 +113,8 @@ def main() -> int:
     finally:
         report_tables(*tables)
     if options.write:
-        # The last table, of the part "services", is too detailed for the manual.
-        _write_page(tables[:-1])
+        # The manual cites only the throughput.
+        _write_page([tables[_PARTS.index("traffic")]])
     return int(any(str(row[-1]).endswith(MISSED) for table in tables for row in table.rows))
 
 
