@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from mesh.base.text import sanitise_text
 from weave_py.http_policy.explain import STATUS_CODES
-from weave_py.http_policy.planner import PlannedGuard
+from weave_py.http_policy.planner import PlannedProxy
 from weave_py.http_policy.wire import Denial, RequestAction
 from weave_py.npc.kernel.drops import DescribeAddress, DroppedConnection
 from weave_py.npc.kernel.packet import TCP, PacketHeaders
@@ -34,10 +34,10 @@ class RefusedRequest(DroppedConnection):
         return {**super().document(), "method": self.method, "path": self.path, "status": self.status}
 
 
-def describe_refused_probe(denial: Denial, guard: PlannedGuard, kubelet: Container[bytes]) -> str:
+def describe_refused_probe(denial: Denial, proxy: PlannedProxy, kubelet: Container[bytes]) -> str:
     """Return the message of an Event; empty unless the request is a probe or a hook from a `kubelet` address."""
-    policies = ", ".join(map(str, guard.rules.policies.get(denial.port, ())))
-    if not (denial.is_probe and policies and guard.pod.probes and pack_address(denial.source) in kubelet):
+    policies = ", ".join(map(str, proxy.rules.policies.get(denial.port, ())))
+    if not (denial.is_probe and policies and proxy.pod.probes and pack_address(denial.source) in kubelet):
         return ""
     verb = "would refuse" if denial.action == RequestAction.AUDIT else "refuses"
     request = sanitise_text(f"{denial.method} {denial.path:.200}")
@@ -56,9 +56,9 @@ class DenialLog:
         self._period = 0.0
         self._shown: dict[str, set[Denial]] = {}
 
-    def record_denial(self, denial: Denial, guard: PlannedGuard, now: float) -> RefusedRequest | None:
+    def record_denial(self, denial: Denial, proxy: PlannedProxy, now: float) -> RefusedRequest | None:
         """Return None if it needs no report. `now` is a Unix time. Raises ValueError."""
-        policies, action = tuple(map(str, guard.rules.policies.get(denial.port, ()))), RequestAction(denial.action)
+        policies, action = tuple(map(str, proxy.rules.policies.get(denial.port, ()))), RequestAction(denial.action)
         self.counts.update({(policy, action.value): denial.requests for policy in policies})
         if now // _PERIOD_S != self._period:
             self._period, self._shown = now // _PERIOD_S, {}
@@ -74,7 +74,7 @@ class DenialLog:
             Direction.INGRESS,
             PacketHeaders(source, destination, TCP, port=denial.port),
             self._describe(Direction.EGRESS, source).name,
-            str(guard.pod),
+            str(proxy.pod),
             policies,
             sanitise_text(denial.method),
             sanitise_text(denial.path),

@@ -41,7 +41,7 @@ def parse_request(arguments: Mapping[str, Any]) -> AskedRequest | None:
 def explain_request(
     model: Model, query: ExplainQuery, rules: PodRules, request: AskedRequest | None, closed: str
 ) -> dict[str, Any]:
-    """Return the explanation's `request` for a guarded port. `closed` is the reason if the port is."""
+    """Return the explanation's `request` for a proxied port. `closed` is the reason if the port is."""
     connection, policies = query.connection, list(map(str, rules.policies[query.connection.port]))
     heading = f"HTTPPolicy {', '.join(policies)}"
     if closed:

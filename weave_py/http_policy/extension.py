@@ -1,4 +1,4 @@
-"""The part of HTTPPolicy in weave-npc: watches the policies, serves weave-http, and closes unguarded ports."""
+"""The part of HTTPPolicy in weave-npc: watches the policies, serves weave-http, and closes unproxied ports."""
 
 import asyncio
 import time
@@ -10,9 +10,9 @@ from weave_py.http_policy import problems, wire
 from weave_py.http_policy.denials import DenialLog, describe_refused_probe
 from weave_py.http_policy.explain import explain_request, parse_request
 from weave_py.http_policy.model import HttpPolicy, parse_policy
-from weave_py.http_policy.planner import GuardPlanner, PlannedGuard
+from weave_py.http_policy.planner import PlannedProxy, ProxyPlanner
 from weave_py.http_policy.sessions import AgentSessions
-from weave_py.http_policy.wire import Denial, GuardReport, GuardSpec, PeerAddresses, RequestAction, select_fields
+from weave_py.http_policy.wire import Denial, PeerAddresses, ProxyReport, ProxySpec, RequestAction, select_fields
 from weave_py.kube.informer import Applied, Change, Deleted, Discovered, Synced
 from weave_py.kube.resource import Resource
 from weave_py.npc.catch_up import PolicyWatch
@@ -34,9 +34,9 @@ from weave_py.runtime.waiting import wait_for_event
 
 HTTP_POLICIES = Resource("weave.works", "v1alpha1", "httppolicies")
 _CHECK_INTERVAL_S = 2.0
-# The first commit waits this long for weave-http, so that a restart does not close ports whose guards run.
+# The first commit waits this long for weave-http, so that a restart does not close ports whose proxies run.
 _FIRST_REPORT_TIMEOUT_S = 3.0
-# Every guard is missing for a moment while its pod starts.
+# Every proxy is missing for a moment while its pod starts.
 _FAULT_DELAY_S = 5.0
 
 
@@ -44,7 +44,7 @@ class HttpPolicyExtension(Extension):
     def __init__(self, parts: NpcParts) -> None:
         self._parts = parts
         self._controller = controller = parts.controller
-        self._planner = planner = GuardPlanner(controller.model, controller.node)
+        self._planner = planner = ProxyPlanner(controller.model, controller.node)
         self._sessions = AgentSessions()
         self._denials = DenialLog(parts.node.describe_address)
         self._kind: Kind[HttpPolicy, HttpPolicy] = Kind(
@@ -58,24 +58,24 @@ class HttpPolicyExtension(Extension):
         self._informer = PolicyWatch(HTTP_POLICIES, parse_policy, optional=True, log=parts.log)
         self._is_installed = True
         # As of the last commit: what is sent to weave-http, and what the kernel closes. Each commit sets the event.
-        self._published: tuple[Mapping[str, GuardSpec], PeerAddresses] | None = None
+        self._published: tuple[Mapping[str, ProxySpec], PeerAddresses] | None = None
         self._closed: frozenset[ClosedPort] = frozenset()
         self._committed = asyncio.Event()
         self._has_report = asyncio.Event()
         self._faulty_since: dict[str, float] = {}
         self._recorded_events: set[tuple[str, str]] = set()
-        # If the policies cannot be read, the previous rules stay: an empty list would remove all guards.
+        # If the policies cannot be read, the previous rules stay: an empty list would remove all proxies.
         controller.expect_kind(self._kind)
         controller.catch_up.watches.append(self._informer)
-        controller.before_commit.append(self._plan_guards)
-        controller.after_commit.append(self._publish_guards)
+        controller.before_commit.append(self._plan_proxies)
+        controller.after_commit.append(self._publish_proxies)
 
     def list_tasks(self) -> Tasks:
         watch = partial(self._informer.run, self._parts.client, self._apply_change)
-        return {"http-policies": watch, "http-guards": self._monitor_guards}
+        return {"http-policies": watch, "http-guards": self._monitor_proxies}
 
     def list_topics(self) -> Mapping[str, TopicHandler]:
-        return {wire.TOPIC: self._synchronise_agent, "guarded-flows": self._find_guarded_flows}
+        return {wire.TOPIC: self._synchronise_agent, "guarded-flows": self._find_proxied_flows}
 
     async def _apply_change(self, change: Change) -> None:
         match change:
@@ -89,28 +89,28 @@ class HttpPolicyExtension(Extension):
                 await wait_for_event(self._has_report, _FIRST_REPORT_TIMEOUT_S if self._planner.policies else 0)
                 self._controller.mark_listed(self._kind)
 
-    # --- guards ---
+    # --- proxies ---
 
     @property
-    def _guards(self) -> Mapping[str, PlannedGuard]:
-        return {} if self._sessions.is_off or self._controller.cleared else self._planner.guards
+    def _proxies(self) -> Mapping[str, PlannedProxy]:
+        return {} if self._sessions.is_off or self._controller.cleared else self._planner.proxies
 
     def _list_closed_ports(self) -> frozenset[ClosedPort]:
-        return frozenset(port for item in self._guards.items() for port in self._sessions.list_closed_ports(*item))
+        return frozenset(port for item in self._proxies.items() for port in self._sessions.list_closed_ports(*item))
 
-    def _plan_guards(self, dirty: DirtyKeys) -> None:
+    def _plan_proxies(self, dirty: DirtyKeys) -> None:
         self._planner.update(dirty)
         self._controller.model.closed_ports = self._list_closed_ports()
 
-    async def _publish_guards(self) -> None:
-        specs = {name: guard.spec for name, guard in self._guards.items() if not guard.error}
+    async def _publish_proxies(self) -> None:
+        specs = {name: proxy.spec for name, proxy in self._proxies.items() if not proxy.error}
         self._published = specs, {name: self._planner.peers[name] for spec in specs.values() for name in spec.peers}
         self._closed = self._controller.model.closed_ports
         self._committed.set()
         self._committed = asyncio.Event()
 
     async def _commit_ports(self, *, force: bool = False) -> bool:
-        """Return whether the kernel closes all ports that lack a guard."""
+        """Return whether the kernel closes all ports that lack a proxy."""
         if self._controller.cleared:
             self._published = {}, {}
         elif self._published is not None:
@@ -122,7 +122,7 @@ class HttpPolicyExtension(Extension):
     async def _synchronise_agent(self, request: Request) -> object:
         """Answer weave-http as `wire` describes; None unless the request's reports have taken effect."""
         reports = {
-            name: GuardReport(**select_fields(GuardReport._fields, fields))
+            name: ProxyReport(**select_fields(ProxyReport._fields, fields))
             for name, fields in request["reports"].items()
         }
         was_off, now = self._sessions.is_off, time.monotonic()
@@ -147,17 +147,17 @@ class HttpPolicyExtension(Extension):
         }
 
     def _record_denial(self, denial: Denial) -> None:
-        guard = self._planner.guards.get(denial.guard)
-        if guard and (refused := self._denials.record_denial(denial, guard, time.time())):
+        proxy = self._planner.proxies.get(denial.guard)
+        if proxy and (refused := self._denials.record_denial(denial, proxy, time.time())):
             self._parts.node.drops.last.append(refused)
             self._parts.node.announce_drop(refused)
-        if guard and (text := describe_refused_probe(denial, guard, self._planner.list_kubelet_addresses(guard.pod))):
-            pod = guard.pod
+        if proxy and (text := describe_refused_probe(denial, proxy, self._planner.list_kubelet_addresses(proxy.pod))):
+            pod = proxy.pod
             self._parts.events.record_pod_event(pod.namespace, pod.name, pod.uid, "HTTPProbeRefused", text)
 
     # --- problems ---
 
-    async def _monitor_guards(self) -> None:
+    async def _monitor_proxies(self) -> None:
         unread = Problem(problems.POLICIES_UNREAD, self._parts.log, threshold=3)
         absent = Problem(problems.AGENT_ABSENT, self._parts.log, threshold=5)
         off, faulty = (Problem(kind, self._parts.log) for kind in (problems.TURNED_OFF, problems.POLICIES_FAULTY))
@@ -170,7 +170,7 @@ class HttpPolicyExtension(Extension):
             off.set() if self._sessions.is_off else off.clear()
             faults = self._list_policy_faults()
             faulty.set(policy=min(faults), error=faults[min(faults)]) if faults else faulty.clear()
-            self._report_missing_guards(time.monotonic())
+            self._report_missing_proxies(time.monotonic())
 
     def _describe_watch_error(self) -> str:
         return str(self._informer.error or "") if self._is_installed else "their CRD is not installed"
@@ -179,41 +179,41 @@ class HttpPolicyExtension(Extension):
         faults = {str(one): "; ".join(self._planner.list_faults(one)) for one in self._planner.policies.values()}
         return {name: text for name, text in faults.items() if text}
 
-    def _list_guard_faults(self) -> dict[str, str]:
-        faults = {name: self._sessions.describe_fault(name, guard) for name, guard in self._guards.items()}
+    def _list_proxy_faults(self) -> dict[str, str]:
+        faults = {name: self._sessions.describe_fault(name, proxy) for name, proxy in self._proxies.items()}
         return {name: text for name, text in faults.items() if text}
 
-    def _report_missing_guards(self, now: float) -> None:
-        faults, problem = self._list_guard_faults(), Problem(problems.GUARDS_MISSING, self._parts.log)
+    def _report_missing_proxies(self, now: float) -> None:
+        faults, problem = self._list_proxy_faults(), Problem(problems.PROXIES_MISSING, self._parts.log)
         self._faulty_since = {name: self._faulty_since.get(name, now) for name in faults}
         lasting = {(name, text) for name, text in faults.items() if now - self._faulty_since[name] > _FAULT_DELAY_S}
         for name, text in lasting - self._recorded_events:
-            pod, message = self._guards[name].pod, f"its ports under HTTPPolicy may be closed: {text}"
+            pod, message = self._proxies[name].pod, f"its ports under HTTPPolicy may be closed: {text}"
             self._parts.events.record_pod_event(pod.namespace, pod.name, pod.uid, "HTTPPortsClosed", message)
         self._recorded_events = lasting
         error = min((text for _, text in lasting), default="")
-        pods = sorted(self._guards[name].spec.pod for name, text in lasting if text == error)
+        pods = sorted(self._proxies[name].spec.pod for name, text in lasting if text == error)
         problem.set(pods=abbreviate_names(pods), error=error) if error else problem.clear()
 
     # --- queries ---
 
     def metrics(self) -> Iterator[MetricFamily]:
-        missing = len(self._list_guard_faults())
-        states = {"running": len(self._guards) - missing, "missing": missing}
+        missing = len(self._list_proxy_faults())
+        states = {"running": len(self._proxies) - missing, "missing": missing}
         yield gauge("weavenpc_http_guards", "Pods of this node with ports under HTTPPolicy.", states, "state")
         text = "Requests that an HTTPPolicy has refused, or would have."
         yield counter("weavenpc_http_denials", text, self._denials.counts, "policy", "action")
 
     def extend_status(self, status: dict[str, Any]) -> None:
-        faults = {self._guards[name].spec.pod: text for name, text in self._list_guard_faults().items()}
-        status["httpPolicy"] = {"policies": len(self._planner.policies), "pods": len(self._guards), "faults": faults}
+        faults = {self._proxies[name].spec.pod: text for name, text in self._list_proxy_faults().items()}
+        status["httpPolicy"] = {"policies": len(self._planner.policies), "pods": len(self._proxies), "faults": faults}
         status["policyErrors"] |= {f"HTTPPolicy/{name}": text for name, text in self._list_policy_faults().items()}
 
     def list_policies(self) -> Iterator[dict[str, object]]:
         pods: dict[str, set[str]] = {}
-        for guard in self._guards.values():
-            for policy in self._planner.select_policies(guard.pod):
-                pods.setdefault(str(policy), set()).add(guard.spec.pod)
+        for proxy in self._proxies.values():
+            for policy in self._planner.select_policies(proxy.pod):
+                pods.setdefault(str(policy), set()).add(proxy.spec.pod)
         counts, faults = self._denials.counts, self._list_policy_faults()
         for name, audit in sorted((str(policy), policy.audit) for policy in self._planner.policies.values()):
             yield {
@@ -225,16 +225,16 @@ class HttpPolicyExtension(Extension):
                 "audit": audit,
             }
 
-    async def _find_guarded_flows(self, request: Request) -> list[int]:
+    async def _find_proxied_flows(self, request: Request) -> list[int]:
         """Return the indexes of the records whose port has an HTTPPolicy now."""
         workloads = WorkloadIndex(self._controller.model)
         return [
             index
             for index, key in enumerate(record.key for record in decode_table(request["table"]))
-            if any(self._is_guarded(pod, key.protocol, key.port) for pod in workloads.list_pods(key.destination)[:1])
+            if any(self._is_proxied(pod, key.protocol, key.port) for pod in workloads.list_pods(key.destination)[:1])
         ]
 
-    def _is_guarded(self, pod: Pod, protocol: int, port: int) -> bool:
+    def _is_proxied(self, pod: Pod, protocol: int, port: int) -> bool:
         policies = self._planner.select_policies(pod) if protocol == Protocol.TCP else ()
         return any(port in policy.resolve_ports(pod) for policy in policies)
 
@@ -246,9 +246,9 @@ class HttpPolicyExtension(Extension):
         pod, connection, unseen = query.destination.pod, query.connection, []
         if error_text := self._describe_watch_error():
             unseen.append(problems.POLICIES_UNREAD.text.format(error=error_text))
-        if pod and not connection.loopback and self._is_guarded(pod, connection.protocol, connection.port):
+        if pod and not connection.loopback and self._is_proxied(pod, connection.protocol, connection.port):
             rules = self._planner.compile_rules(pod)
-            closed, doubt = self._examine_guard(pod, query)
+            closed, doubt = self._examine_proxy(pod, query)
             closed = closed or (rules.error if connection.port in rules.enforced else "")
             unseen += [doubt] if doubt else []
             document["request"] = explain_request(self._controller.model, query, rules, asked, closed)
@@ -261,14 +261,14 @@ class HttpPolicyExtension(Extension):
         if unseen:
             document["unseen"] = [*document.get("unseen", ()), *unseen]
 
-    def _examine_guard(self, pod: Pod, query: ExplainQuery) -> tuple[str, str]:
+    def _examine_proxy(self, pod: Pod, query: ExplainQuery) -> tuple[str, str]:
         """Return why the query's port is closed, and why its rules may not be in force. Either may be empty."""
         if pod.node != self._controller.node:
             return "", f"whether the proxy of {pod} runs: ask on {pod.node}"
-        name = next((name for name, guard in self._guards.items() if guard.pod.key == pod.key), "")
+        name = next((name for name, proxy in self._proxies.items() if proxy.pod.key == pod.key), "")
         if not name:
             return "", f"{pod.node} does not enforce HTTPPolicies at present"
-        fault, target = self._sessions.describe_fault(name, self._guards[name]), query.connection
+        fault, target = self._sessions.describe_fault(name, self._proxies[name]), query.connection
         for port in self._closed:
             is_spared = port.spares_node and query.source.node == pod.node
             if (port.address, port.port) == (target.destination, target.port) and not is_spared:

@@ -1,7 +1,7 @@
 """Parses an HTTPPolicy. Sans-IO.
 
 The CRD refuses most faults, but a policy may have been stored under an earlier one. A faulty rule allows nothing. After
-any other fault the whole policy allows nothing, and still guards its ports.
+any other fault the whole policy allows nothing, and still covers its ports.
 Source: Kubernetes NetworkPolicyPeer, Gateway API HTTPRouteMatch, RFC 9110.
 """
 

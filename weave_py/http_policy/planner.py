@@ -1,4 +1,4 @@
-"""Plans the guards of a node from the model, at a cost that follows the size of each change. Sans-IO."""
+"""Plans the proxies of a node from the model, at a cost that follows the size of each change. Sans-IO."""
 
 import hashlib
 from collections.abc import Iterable, Iterator
@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from weave_py.http_policy.model import HttpPolicy, resolve_port
 from weave_py.http_policy.rules import PodRules, compile_pod, name_peer
-from weave_py.http_policy.wire import GuardSpec, PeerAddresses, encode_address
+from weave_py.http_policy.wire import PeerAddresses, ProxySpec, encode_address
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.objects import Pod, PodKey
 from weave_py.npc.model.pods import DirtyKeys
@@ -18,13 +18,13 @@ from weave_py.npc.model.selector import SelectorIndex
 MAX_POD_ADDRESSES = 100_000
 
 
-class PlannedGuard(NamedTuple):
-    """The guard that a pod should have."""
+class PlannedProxy(NamedTuple):
+    """The proxy that a pod should have."""
 
     pod: Pod
     addresses: tuple[bytes, ...]
     rules: PodRules
-    spec: GuardSpec
+    spec: ProxySpec
     error: str  # if set, weave-http does not get the spec
 
 
@@ -51,18 +51,18 @@ class _SelectedPods:
             self.addresses = self.addresses.difference(map(encode_address, before)).union(map(encode_address, after))
 
 
-class GuardPlanner:
-    """Holds the policies. `guards`, by ID, and `peers` are replaced by each `update`, and never modified."""
+class ProxyPlanner:
+    """Holds the policies. `proxies`, by ID, and `peers` are replaced by each `update`, and never modified."""
 
     def __init__(self, model: Model, node: str) -> None:
         self.policies: dict[PolicyKey, HttpPolicy] = {}
-        self.guards: dict[str, PlannedGuard] = {}
+        self.proxies: dict[str, PlannedProxy] = {}
         self.peers: PeerAddresses = {}
         self._model = model
         self._node = node
         self._targets: SelectorIndex[PolicyKey] = SelectorIndex()
         self._changed_namespaces: set[str] = set()
-        self._by_pod: dict[PodKey, PlannedGuard] = {}
+        self._by_pod: dict[PodKey, PlannedProxy] = {}
         self._selected: dict[PodPeer, _SelectedPods] = {}
 
     def put_policy(self, policy: HttpPolicy) -> None:
@@ -94,7 +94,7 @@ class GuardPlanner:
         target = PodPeer(policy.key[0], None, policy.target)
         for name in (port for port in policy.ports if isinstance(port, str)):
             if any(self._model.peers(target)) and not any(resolve_port(pod, name) for pod in self._model.peers(target)):
-                yield f"spec.ports: no selected pod declares a TCP port {name!r:.40} (that name guards nothing)"
+                yield f"spec.ports: no selected pod declares a TCP port {name!r:.40} (that name covers nothing)"
 
     def update(self, dirty: DirtyKeys) -> None:
         """Apply every result of `Model.take_dirty`, and the changes of policies since the last call."""
@@ -104,14 +104,14 @@ class GuardPlanner:
             self._plan_pod(key)
         self._update_peers(dirty.pods.union(self._list_pods(dirty.namespaces)))
         ports = {address: name for name, addresses in self._model.ports.items() for address in addresses}
-        self.guards = {}
-        for guard in self._by_pod.values():
-            port, count = ports.get(guard.addresses[0], ""), sum(len(self.peers[name]) for name in guard.spec.peers)
-            error = guard.error if port else "it has no port on the bridge"
+        self.proxies = {}
+        for proxy in self._by_pod.values():
+            port, count = ports.get(proxy.addresses[0], ""), sum(len(self.peers[name]) for name in proxy.spec.peers)
+            error = proxy.error if port else "it has no port on the bridge"
             if count > MAX_POD_ADDRESSES:
                 error = f"its HTTPPolicies select {count} addresses, but at most {MAX_POD_ADDRESSES} are allowed"
-            digest = hashlib.sha256(f"{guard.pod} {guard.pod.uid}".encode()).hexdigest()[:12]
-            self.guards[f"{port}.{digest}"] = guard._replace(error=error)
+            digest = hashlib.sha256(f"{proxy.pod} {proxy.pod.uid}".encode()).hexdigest()[:12]
+            self.proxies[f"{port}.{digest}"] = proxy._replace(error=error)
 
     def _list_pods(self, namespaces: Iterable[str]) -> Iterator[PodKey]:
         return (key for name in namespaces for key in self._model.pods_in.get(name, ()))
@@ -124,7 +124,7 @@ class GuardPlanner:
         # The first address decides on the sandbox.
         addresses = tuple(sorted(addresses, key=lambda address: address not in pod.addresses))
         if (rules := self.compile_rules(pod)).policies:
-            spec = GuardSpec(
+            spec = ProxySpec(
                 pod=str(pod),
                 addresses=[str(ip_address(address)) for address in addresses],
                 has_started=not set(pod.addresses).isdisjoint(addresses),
@@ -134,10 +134,10 @@ class GuardPlanner:
                 peers=sorted(map(name_peer, rules.peers)),
                 is_terminating=pod.is_terminating,
             )
-            self._by_pod[key] = PlannedGuard(pod, addresses, rules, spec, rules.error)
+            self._by_pod[key] = PlannedProxy(pod, addresses, rules, spec, rules.error)
 
     def _update_peers(self, changed: set[PodKey]) -> None:
-        used = frozenset().union(*(guard.rules.peers for guard in self._by_pod.values()))
+        used = frozenset().union(*(proxy.rules.peers for proxy in self._by_pod.values()))
         self._selected = {peer: pods for peer, pods in self._selected.items() if peer in used}
         for pods in self._selected.values():
             pods.update_pods(changed)

@@ -3,7 +3,7 @@
 from weave_py.runtime.finding import Severity
 from weave_py.runtime.problems import ProblemType
 
-GUARDS_MISSING = ProblemType(
+PROXIES_MISSING = ProblemType(
     "http-guards-missing",
     "policy",
     Severity.ERROR,

@@ -67,7 +67,7 @@ class Expression(NamedTuple):
 class PodRules(NamedTuple):
     """The compiled policies of one pod."""
 
-    policies: dict[int, list[HttpPolicy]]  # those that decide on each guarded port
+    policies: dict[int, list[HttpPolicy]]  # those that decide on each proxied port
     expressions: tuple[Expression, ...] = ()
     peers: frozenset[PodPeer] = frozenset()
     error: str = ""  # if set, there are no expressions, and the ports stay closed
@@ -78,7 +78,7 @@ class PodRules(NamedTuple):
         return [port for port, policies in self.policies.items() if not policies[0].audit]
 
     def judge_request(self, subject: bytes) -> Expression:
-        """Judge a request to a guarded port."""
+        """Judge a request to a proxied port."""
         return next(one for one in self.expressions if re.match(one.pattern.encode(), subject))
 
 

@@ -1,7 +1,7 @@
-"""`weave-kube http-off`, the chart's hook: has every node remove its guards before the DaemonSet weave-http goes.
+"""`weave-kube http-off`, the chart's hook: has every node remove its proxies before the DaemonSet weave-http goes.
 
-A signal cannot show weave-http whether it is replaced or removed, and a guard must outlive a replaced one. So this
-hook rolls the DaemonSet out once more, with `--off`. Those pods are ready when their node has no guard left.
+A signal cannot show weave-http whether it is replaced or removed, and a proxy must outlive a replaced one. So this
+hook rolls the DaemonSet out once more, with `--off`. Those pods are ready when their node has no proxy left.
 """
 
 import asyncio
@@ -28,11 +28,11 @@ def run_turn_off(arguments: Sequence[str]) -> int:
     if operands:
         raise UsageError(f"unexpected argument {operands[0]!r}")
     log = configure_logging("info")
-    asyncio.run(run_with_retries(partial(_remove_guards, log=log), log))
+    asyncio.run(run_with_retries(partial(_remove_proxies, log=log), log))
     return 0
 
 
-async def _remove_guards(client: KubeClient, log: logging.Logger) -> None:
+async def _remove_proxies(client: KubeClient, log: logging.Logger) -> None:
     if (daemon_set := await find_object(client, DAEMON_SETS, _NAME, _NAMESPACE)) is None:
         return
     arguments = daemon_set["spec"]["template"]["spec"]["containers"][0]["args"]

@@ -1,16 +1,16 @@
 """What weave-http and weave-npc exchange on the control socket of the latter.
 
-    {"ask": "http-sync", "agent": ID, "serial": 7, "reports": {GUARD: GuardReport}, "denials": [Denial],
-     "abandoned": [GUARD], "partial": false, "hold": true, "off": false, "rank": [3, 5021.7]}
- -> {"serial": 8, "whole": false, "bridge": "weave", "guards": {GUARD: GuardSpec or null},
+    {"ask": "http-sync", "agent": ID, "serial": 7, "reports": {PROXY: ProxyReport}, "denials": [Denial],
+     "abandoned": [PROXY], "partial": false, "hold": true, "off": false, "rank": [3, 5021.7]}
+ -> {"serial": 8, "whole": false, "bridge": "weave", "guards": {PROXY: ProxySpec or null},
      "peers": {NAME: [added, removed] or null}}
 
 The answer has the changes since the one with the request's `serial`, or else the `whole` state. With `hold` it may be
-held back until there are any. The sender is about to remove the `abandoned` guards. Its reports are `partial` if the
-node has further guards, which a second process may report. With `off`, the feature is being turned off, unless another
+held back until there are any. The sender is about to remove the `abandoned` proxies. Its reports are `partial` if the
+node has further proxies, which a second process may report. With `off`, the feature is being turned off, unless another
 process has a higher `rank`: the generation of its pod's template, and then its start by the node's monotonic clock.
-A guard's ID is the name of the pod's port on the bridge, a dot, and a hash of its UID. Unknown fields are ignored,
-since the two programs are upgraded separately.
+A proxy's ID is the name of the pod's port on the bridge, a dot, and a hash of its UID. Unknown fields are ignored,
+since the two programs are upgraded separately. The keys `guard` and `guards` stand for proxies.
 """
 
 from collections.abc import Mapping, Sequence
@@ -18,8 +18,8 @@ from enum import StrEnum
 from typing import Any, NamedTuple
 
 TOPIC = "http-sync"
-# weave-npc answers within the first time. It closes the guarded ports if no request comes within the second.
-POLL_S, LEASE_S = 2.0, 10.0
+# weave-npc answers within the first time. It closes the proxied ports if no request comes within the second.
+POLL_S, SESSION_TIMEOUT_S = 2.0, 10.0
 # The listeners are above Linux's ephemeral ports. The count is a prime, so that pairs such as 80 and 9080 do not
 # collide.
 _FIRST_LISTENER, _LISTENERS = 61000, 4493
@@ -39,8 +39,8 @@ class RequestAction(StrEnum):
     LIMIT = "limit"
 
 
-class GuardSpec(NamedTuple):
-    """A pod's guard."""
+class ProxySpec(NamedTuple):
+    """A pod's proxy."""
 
     pod: str
     addresses: list[str]
@@ -52,12 +52,12 @@ class GuardSpec(NamedTuple):
     is_terminating: bool
 
 
-class GuardReport(NamedTuple):
+class ProxyReport(NamedTuple):
     """The part of a spec that is in force."""
 
     enforced: list[int]
     has_started: bool = False
-    # The addresses of the guard's namespace. A pod may have a second sandbox, whose CNI DEL is late.
+    # The addresses of the proxy's namespace. A pod may have a second sandbox, whose CNI DEL is late.
     addresses: Sequence[str] = ()
     error: str = ""
     warning: str = ""  # describes a fault that closes no port
@@ -66,7 +66,7 @@ class GuardReport(NamedTuple):
 class Denial(NamedTuple):
     """Equal requests that a proxy has refused, or would have."""
 
-    guard: str
+    guard: str  # the proxy's ID, under its name on the wire
     port: int
     action: str
     source: str = ""  # without one, the requests are only counted
@@ -87,11 +87,11 @@ def encode_address(address: bytes) -> str:
     return address.hex().upper()
 
 
-def extract_port(guard: str) -> str:
+def extract_port(proxy: str) -> str:
     """The name of the pod's port on the bridge."""
-    return guard.rpartition(".")[0]
+    return proxy.rpartition(".")[0]
 
 
 def choose_listener(port: int) -> int:
-    """The proxy's port for a guarded port. It is the same in every process, so that one can take over from another."""
+    """The proxy's port for a proxied port. It is the same in every process, so that one can take over from another."""
     return _FIRST_LISTENER + port % _LISTENERS

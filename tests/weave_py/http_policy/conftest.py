@@ -40,7 +40,7 @@ def _nodes():
     with open_shop() as shop:
         shop.served = shop.directory / "served"
         shop.spawn(shop.server, "servers", sys.executable, servers.__file__, str(shop.served))
-        shop.await_status(200, "GET /", port=servers.UNGUARDED)
+        shop.await_status(200, "GET /", port=servers.UNPROXIED)
         yield shop
 
 

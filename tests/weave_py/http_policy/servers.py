@@ -1,4 +1,4 @@
-"""The servers in a guarded pod. They append each request's path to the file in their argument."""
+"""The servers in a proxied pod. They append each request's path to the file in their argument."""
 
 import asyncio
 import contextlib
@@ -10,7 +10,7 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
-HTTP, SECOND, CARELESS, HTTP2, ABSENT, UNGUARDED, GRPC = 80, 81, 82, 83, 84, 90, 50051
+HTTP, SECOND, CARELESS, HTTP2, ABSENT, UNPROXIED, GRPC = 80, 81, 82, 83, 84, 90, 50051
 
 
 def _record_request(text):
@@ -80,7 +80,7 @@ async def _serve_http():
         return web.Response(text=str(size or request.remote))
 
     server = web.Server(answer_request, access_log=None, max_field_size=1 << 16)
-    for port in (HTTP, SECOND, UNGUARDED):
+    for port in (HTTP, SECOND, UNPROXIED):
         await asyncio.get_running_loop().create_server(server, port=port, backlog=1000)
     await asyncio.Event().wait()
 

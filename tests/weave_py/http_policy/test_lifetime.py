@@ -1,4 +1,4 @@
-"""Guards while policies, pods and processes come and go."""
+"""Proxies while policies, pods and processes come and go."""
 
 import contextlib
 import os
@@ -144,7 +144,7 @@ main()
 """
 
 
-def test_restarted_weave_npc_awaits_the_process_that_has_the_guards(shop):
+def test_restarted_weave_npc_awaits_the_process_that_has_the_proxies(shop):
     request = {"agent": "new", "serial": 0, "reports": {}, "denials": [], "abandoned": [], "hold": False, "off": False}
     answers = []
 
@@ -176,17 +176,17 @@ def test_stream_that_crosses_the_goaway_of_an_upgrade_is_answered(shop):
 
 
 def test_change_of_ports_resets_only_their_connections(shop):
-    with shop.connect(shop.client, servers.UNGUARDED) as added, shop.connect(shop.client, servers.SECOND) as removed:
+    with shop.connect(shop.client, servers.UNPROXIED) as added, shop.connect(shop.client, servers.SECOND) as removed:
         assert send_request(added, "GET /public")[0] == send_request(removed, "GET /public")[0] == 200
         with shop.connect(shop.client) as stream, shop.connect(shop.client) as idle:
             send_request(stream, "GET /public/socket", *WEBSOCKET)
             send_request(idle, "GET /public")
-            enforce_policy(shop, ports=["http", servers.UNGUARDED])
-            shop.await_status(403, "GET /admin", port=servers.UNGUARDED)
+            enforce_policy(shop, ports=["http", servers.UNPROXIED])
+            shop.await_status(403, "GET /admin", port=servers.UNPROXIED)
             assert shop.fetch(shop.client, "GET /", port=servers.SECOND)[0] == 200
             # The second change shows that the first has also reached the draining proxy.
             for _ in range(2):
-                enforce_policy(shop, [], ["http", servers.UNGUARDED])
+                enforce_policy(shop, [], ["http", servers.UNPROXIED])
             assert is_echoing(stream) and send_request(idle, "GET /public")[0] == 403
         for sock in (added, removed):
             with pytest.raises(ConnectionError):
@@ -286,10 +286,10 @@ def test_ports_are_closed_without_weave_http(shop, number):
         shop.agent.send_signal(number)
         await_fault(shop, shop.server, "weave-http does not run")
         shop.await_status(TimeoutError, "GET /public")
-        assert shop.fetch(shop.client, "GET /", port=servers.UNGUARDED)[0] == 200
+        assert shop.fetch(shop.client, "GET /", port=servers.UNPROXIED)[0] == 200
         link_local = run_in(shop.server.namespace, "ip", "-br", "-6", "addr", "show", "scope", "link").split()[-1][:-3]
         for place, address in ((shop.node, f"{link_local}%weave"), (shop.local, f"{link_local}%eth0")):
-            shop.await_status(200, "GET /", place, address=address, port=servers.UNGUARDED)
+            shop.await_status(200, "GET /", place, address=address, port=servers.UNPROXIED)
             assert shop.fetch(place, "GET /admin", address=address, timeout=0.5)[0] is TimeoutError
         explained = shop.ask("explain", source="shop/client", destination="shop/server", port="80")
         assert explained[0]["verdict"] == "deny" and "the port is closed" in explained[0]["request"]["text"]
@@ -308,7 +308,7 @@ def test_killed_proxy_and_deleted_table_are_restored(shop):
 
 
 def test_redirection_to_a_sidecar_lifts_neither_policy(shop):
-    chain = f"type nat hook prerouting priority -100; tcp dport 80 redirect to :{servers.UNGUARDED};"
+    chain = f"type nat hook prerouting priority -100; tcp dport 80 redirect to :{servers.UNPROXIED};"
     run_in(shop.server.namespace, "nft", f"table inet sidecar {{ chain inbound {{ {chain} }}; }}")
     status = shop.fetch(shop.client, "GET /public")[0]
     run_in(shop.server.namespace, "nft", "delete table inet sidecar")
@@ -317,7 +317,7 @@ def test_redirection_to_a_sidecar_lifts_neither_policy(shop):
 
 
 @contextlib.contextmanager
-def start_guarded_pod(shop, name):
+def start_proxied_pod(shop, name):
     """Yield a pod without a status, and its server's socket, which listens before the pod has an interface."""
     pod = shop.make_pod(name, shop.node)
     with enter_namespace(pod.namespace):
@@ -334,7 +334,7 @@ def start_guarded_pod(shop, name):
 def test_starting_pods_get_no_denied_request(shop, count):
     with contextlib.ExitStack() as running:
         for number in range(count):
-            pod, listener = running.enter_context(start_guarded_pod(shop, f"api-{count}-{number}"))
+            pod, listener = running.enter_context(start_proxied_pod(shop, f"api-{count}-{number}"))
             shop.publish_pod(pod, "api")
 
             def is_refused(address=pod.address):
@@ -347,7 +347,7 @@ def test_starting_pods_get_no_denied_request(shop, count):
 
 
 def test_sandbox_that_takes_its_packets_after_the_cni_call_stays_closed(shop):
-    with start_guarded_pod(shop, "kata") as (pod, _):
+    with start_proxied_pod(shop, "kata") as (pod, _):
         shop.await_status(403, "GET /admin", shop.node, address=pod.address)
         assert shop.fetch(shop.local, "GET /admin", address=pod.address, timeout=0.5)[0] is TimeoutError
         chain = "type filter hook prerouting priority -400; meta l4proto { tcp, udp } drop;"
@@ -359,7 +359,7 @@ def test_sandbox_that_takes_its_packets_after_the_cni_call_stays_closed(shop):
 
 @pytest.mark.parametrize("cause", ["deletion", "crash"])
 def test_clients_learn_of_a_server_that_ends(shop, cause):
-    with start_guarded_pod(shop, cause) as (pod, listener):
+    with start_proxied_pod(shop, cause) as (pod, listener):
         listener.close()
         server = shop.spawn(pod, "servers", sys.executable, servers.__file__, str(shop.served))
         shop.publish_pod(pod, "api")
@@ -379,7 +379,7 @@ def test_clients_learn_of_a_server_that_ends(shop, cause):
 
 
 def test_slow_client_gets_the_last_response_of_a_server(shop):
-    with start_guarded_pod(shop, "last") as (pod, listener):
+    with start_proxied_pod(shop, "last") as (pod, listener):
         shop.publish_pod(pod, "api")
         shop.await_status(403, "GET /admin", address=pod.address)
         # So the end of the response waits in the proxy, and not in a socket.
@@ -410,30 +410,30 @@ def await_end(sock):
 
 
 def test_client_that_only_reads_learns_that_its_port_has_changed(shop):
-    for ports in (["http", servers.UNGUARDED], ["http"]):
-        with shop.connect(shop.client, servers.UNGUARDED) as sock:
+    for ports in (["http", servers.UNPROXIED], ["http"]):
+        with shop.connect(shop.client, servers.UNPROXIED) as sock:
             sock.sendall(b"GET /public/events HTTP/1.1\r\nHost: api\r\n\r\n")
             assert sock.recv(12) == b"HTTP/1.1 200"
             enforce_policy(shop, ports=ports)
             await_end(sock)
-        shop.await_status(403 if len(ports) > 1 else 200, "GET /unlisted", port=servers.UNGUARDED)
+        shop.await_status(403 if len(ports) > 1 else 200, "GET /unlisted", port=servers.UNPROXIED)
 
 
 def test_draining_process_opens_no_port(shop):
     with enter_namespace(shop.server.namespace):
-        obstacle = socket.create_server(("", 61000 + servers.UNGUARDED))
+        obstacle = socket.create_server(("", 61000 + servers.UNPROXIED))
     with obstacle, shop.connect(shop.client) as idle:
         send_request(idle, "GET /public")
         old, shop.agent = shop.agent, shop.start_agent()
         old.terminate()
-        shop.put_policy({"ports": [*PORTS, servers.UNGUARDED], "rules": RULES})
+        shop.put_policy({"ports": [*PORTS, servers.UNPROXIED], "rules": RULES})
         await_fault(shop, shop.server, "needs the pod's port 61090")
-        assert shop.fetch(shop.client, "GET /admin", port=servers.UNGUARDED, timeout=1)[0] is TimeoutError
+        assert shop.fetch(shop.client, "GET /admin", port=servers.UNPROXIED, timeout=1)[0] is TimeoutError
     assert old.wait(120) == 0
 
 
 def test_audited_port_without_a_listener_leaves_the_enforced_ones_open(shop):
-    with start_guarded_pod(shop, "audited") as (pod, _), socket_in(pod.namespace) as obstacle:
+    with start_proxied_pod(shop, "audited") as (pod, _), socket_in(pod.namespace) as obstacle:
         obstacle.bind(("", 61070))
         shop.publish_pod(pod, "api")
         metadata = {"name": "audit", "namespace": "shop", "annotations": {"weave.works/audit": "true"}}
@@ -445,7 +445,7 @@ def test_audited_port_without_a_listener_leaves_the_enforced_ones_open(shop):
 
 
 def test_server_gets_a_small_body_with_its_head_and_learns_of_a_cancellation(shop):
-    with start_guarded_pod(shop, "webhook") as (pod, listener):
+    with start_proxied_pod(shop, "webhook") as (pod, listener):
         shop.publish_pod(pod, "api")
         shop.await_status(403, "GET /admin", address=pod.address)
         with shop.connect(shop.client, 80, pod.address) as sock:
@@ -462,7 +462,7 @@ def test_server_gets_a_small_body_with_its_head_and_learns_of_a_cancellation(sho
 
 
 def test_of_two_sandboxes_only_that_in_the_status_is_open(shop):
-    with start_guarded_pod(shop, "twice") as (first, _):
+    with start_proxied_pod(shop, "twice") as (first, _):
         shop.publish_pod(first, "api")
         shop.await_status(403, "GET /admin", address=first.address)
         second = shop.make_pod(first.name, shop.node)
@@ -481,7 +481,7 @@ def test_of_two_sandboxes_only_that_in_the_status_is_open(shop):
 
 
 def test_pod_may_add_routing_rules_and_turn_ipv6_off(shop):
-    with start_guarded_pod(shop, "vpn") as (pod, listener):
+    with start_proxied_pod(shop, "vpn") as (pod, listener):
         shop.publish_pod(pod, "api")
         shop.await_status(403, "GET /admin", address=pod.address)
         run_in(pod.namespace, "sysctl", "net.ipv6.conf.all.disable_ipv6=1")
@@ -495,18 +495,18 @@ def test_pod_may_add_routing_rules_and_turn_ipv6_off(shop):
 
 
 def test_port_that_the_pod_forwards_is_closed(shop):
-    with start_guarded_pod(shop, "nested") as (pod, _):
+    with start_proxied_pod(shop, "nested") as (pod, _):
         shop.publish_pod(pod, "api")
         shop.await_status(403, "GET /admin", address=pod.address)
         run_in(pod.namespace, "sysctl", "net.ipv4.ip_forward=1")
-        forward = f"PREROUTING -p tcp -j DNAT --to-destination {shop.server.address}:{servers.UNGUARDED}"
+        forward = f"PREROUTING -p tcp -j DNAT --to-destination {shop.server.address}:{servers.UNPROXIED}"
         for rule in (forward, "POSTROUTING -j MASQUERADE"):
             run_in(pod.namespace, "iptables", "-t", "nat", "-A", *rule.split())
         statuses = [shop.fetch(shop.client, "GET /admin", address=pod.address, port=port)[0] for port in (70, 80)]
         assert statuses == [200, ConnectionRefusedError]
 
 
-def test_guard_stays_while_a_sandbox_outlives_its_pod(shop):
+def test_proxy_stays_while_a_sandbox_outlives_its_pod(shop):
     shop.api.objects.remove("pods", "server", "shop")
     restart_npc(shop)
     shop.await_status(200, "GET /public")
@@ -515,7 +515,7 @@ def test_guard_stays_while_a_sandbox_outlives_its_pod(shop):
     assert status == 403
 
 
-def test_guard_of_a_deleted_pod_follows_its_clients_and_its_policy(shop):
+def test_proxy_of_a_deleted_pod_follows_its_clients_and_its_policy(shop):
     with contextlib.ExitStack() as cleanup:
         cleanup.callback(shop.publish_pod, shop.server, "api")
         cleanup.callback(shop.publish_pod, shop.other, "other")

@@ -85,7 +85,7 @@ def test_server_sees_the_address_of_each_client(shop):
 
 def test_only_listed_ports_and_other_pods_are_judged(shop):
     assert [shop.fetch(shop.other, line)[0] for line in ("GET /public", "GET /version")] == [403, 200]
-    assert shop.fetch(shop.other, "GET /admin", port=servers.UNGUARDED)[0] == 200
+    assert shop.fetch(shop.other, "GET /admin", port=servers.UNPROXIED)[0] == 200
     for address, status in (("127.0.0.1", 200), (shop.server.address, 200), (shop.bed.service, 403)):
         assert shop.fetch(shop.server, "GET /admin", address=address)[0] == status
     for address in shop.addresses["server"]:
@@ -268,7 +268,7 @@ def test_commands_show_refused_requests_and_faults(shop):
     assert "mehtod: unknown field; did you mean method?" in shop.run_weave("npc", "status").stdout
     assert shop.ask("policies")[-1]["dropped"] > 0
     flows = json.loads(shop.run_weave("npc", "flows", "--json").stdout)["flows"]
-    assert {(80, True), (servers.UNGUARDED, False)} <= {(flow["port"], flow["httpPolicy"]) for flow in flows}
+    assert {(80, True), (servers.UNPROXIED, False)} <= {(flow["port"], flow["httpPolicy"]) for flow in flows}
     shop.put_policy({"ports": PORTS, "rules": RULES}, audit=True)
     shop.await_status(200, "GET /admin")
     await_drop("/orders/8", f"DELETE /orders/8 {ends} would be refused by HTTPPolicy shop/api")

@@ -12,10 +12,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from weave_py.http_policy.model import parse_policy
-from weave_py.http_policy.planner import GuardPlanner
+from weave_py.http_policy.planner import ProxyPlanner
 from weave_py.http_policy.rules import compile_pod, format_subject
 from weave_py.http_policy.sessions import AgentSessions
-from weave_py.http_policy.wire import LEASE_S, GuardReport, encode_address
+from weave_py.http_policy.wire import SESSION_TIMEOUT_S, Denial, ProxyReport, encode_address
 from weave_py.npc.api_proxy import is_request_allowed
 from weave_py.npc.flows.policy_file import PolicyFileError, read_policy_file
 from weave_py.npc.model.cluster import Model
@@ -93,7 +93,7 @@ def test_no_value_makes_the_parser_raise(value):
 
 
 @pytest.mark.parametrize("port", [80, "80", 80.0])
-def test_port_is_guarded_in_each_spelling(port):
+def test_port_is_proxied_in_each_spelling(port):
     assert judge(make_policy(ports=[port])) == "deny"
 
 
@@ -109,7 +109,7 @@ def test_ip_block_matches_exactly_its_addresses(base, draw):
         assert (judge(make_policy({"from": [{"ipBlock": outside}]}), client=client) == "deny") == (client in network)
 
 
-def test_audited_policy_opens_nothing_that_an_enforced_one_guards():
+def test_audited_policy_opens_nothing_that_an_enforced_one_covers():
     policies = make_policy({"matches": [MATCH]}, name="a", audit="true", ports=[80, 81]), make_policy()
     assert [judge(*policies, port=port) for port in (80, 81)] == ["deny", "allow"]
     assert [judge(*policies, port=port, target="/a/../b") for port in (80, 81)] == ["ambiguous", "audit"]
@@ -182,7 +182,7 @@ def test_grpc_target_may_list_several_addresses():
 def test_peers_follow_pods_that_exchange_addresses(batches):
     model = Model()
     model.put_pod(make_pod())
-    planner = GuardPlanner(model, "n1")
+    planner = ProxyPlanner(model, "n1")
     planner.put_policy(parse_policy(make_policy({"from": [{"podSelector": {"matchLabels": {"app": "front"}}}]})))
     for batch in batches:
         for name, host, app in batch:
@@ -194,13 +194,13 @@ def test_peers_follow_pods_that_exchange_addresses(batches):
 
 def test_port_name_that_no_pod_declares_is_a_fault():
     model, policy = Model(), parse_policy(make_policy(ports=["htp"]))
-    assert not list(GuardPlanner(model, "n1").list_faults(policy))
+    assert not list(ProxyPlanner(model, "n1").list_faults(policy))
     model.put_pod(make_pod())
-    assert "'htp'" in next(GuardPlanner(model, "n1").list_faults(policy))
+    assert "'htp'" in next(ProxyPlanner(model, "n1").list_faults(policy))
 
 
 def test_port_is_open_only_while_all_running_proxies_enforce_it():
-    sessions, guard = (
+    sessions, proxy = (
         AgentSessions(),
         SimpleNamespace(error="", addresses=[b"a"], spec=SimpleNamespace(enforced=[80], addresses=["a"])),
     )
@@ -208,15 +208,15 @@ def test_port_is_open_only_while_all_running_proxies_enforce_it():
     def is_open(**reports):
         for agent, report in reports.items():
             sessions.record_request(agent, 0, {"g": report}, False, 0.0)
-        return not list(sessions.list_closed_ports("g", guard))
+        return not list(sessions.list_closed_ports("g", proxy))
 
-    working = GuardReport([80], True, ["a"])
-    assert not is_open() and not is_open(old=GuardReport([80], False, ["a"])) and is_open(old=working)
-    assert not is_open(new=GuardReport([], True, ["a"])) and is_open(new=GuardReport([], error="no proxy"))
+    working = ProxyReport([80], True, ["a"])
+    assert not is_open() and not is_open(old=ProxyReport([80], False, ["a"])) and is_open(old=working)
+    assert not is_open(new=ProxyReport([], True, ["a"])) and is_open(new=ProxyReport([], error="no proxy"))
     for end, argument in (
         (sessions.limit_reports, {}),
         (sessions.forget_reports, ["g"]),
-        (sessions.expire_sessions, LEASE_S),
+        (sessions.expire_sessions, SESSION_TIMEOUT_S),
     ):
         assert is_open(old=working)
         end(argument)
@@ -254,3 +254,7 @@ def test_weave_npc_imports_only_the_hook():
 )
 def test_path_ignores_the_case_of_percent_encodings_only(target, action):
     assert judge(make_policy({"matches": [{"path": {"value": "/a%C3%a9b"}}]}), target=target) == action
+
+
+def test_denial_keeps_the_keys_that_the_other_program_reads():
+    assert list(Denial("g", 80, "deny")._asdict())[:3] == ["guard", "port", "action"]

@@ -76,9 +76,9 @@ def test_pod_that_calls_its_own_service_is_judged_as_itself(shop):
             assert {send_request(sock, "GET /public") for _ in range(100)} == {(200, own)}
             assert send_request(sock, "GET /admin")[0] == 403
     assert shop.fetch(shop.node, "GET /public")[0] == 403
-    unguarded = {"port": servers.UNGUARDED}
-    as_node = shop.fetch(shop.node, "GET /", **unguarded)
-    assert shop.fetch(shop.server, "GET /", address=shop.bed.service, **unguarded) == as_node
+    unproxied = {"port": servers.UNPROXIED}
+    as_node = shop.fetch(shop.node, "GET /", **unproxied)
+    assert shop.fetch(shop.server, "GET /", address=shop.bed.service, **unproxied) == as_node
     (explained,) = shop.ask("explain", source=four, destination=f"backend:{four}", port="80", request="GET /public")
     assert explained["request"]["reason"] == "shop/api#0"
 
@@ -103,7 +103,7 @@ def test_other_client_cannot_use_the_reserved_source(shop):
             sock.connect((shop.server.address, 80))
 
 
-def test_table_on_the_node_lasts_as_long_as_its_guards(shop):
+def test_table_on_the_node_lasts_as_long_as_its_proxies(shop):
     def has_table():
         return hairpin.TABLE in run_in(shop.node.namespace, "nft", "list", "tables")
 

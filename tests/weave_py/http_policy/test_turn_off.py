@@ -35,14 +35,14 @@ def test_hook_fails_without_a_nodes_answer_and_can_be_repeated(monkeypatch: pyte
         assert server.objects.get("daemonsets", "weave-http", "kube-system")["spec"] == patched["spec"]
 
 
-async def test_node_without_weave_npc_holds_up_the_hook_only_while_it_has_a_guard(tmp_path: Path) -> None:
-    ready, guard, log = tmp_path / "ready", tmp_path / "http" / "port.0", Mock()
-    guard.mkdir(parents=True)
+async def test_node_without_weave_npc_holds_up_the_hook_only_while_it_has_a_proxy(tmp_path: Path) -> None:
+    ready, proxy, log = tmp_path / "ready", tmp_path / "http" / "port.0", Mock()
+    proxy.mkdir(parents=True)
     async with asyncio.TaskGroup() as tasks:
         running = tasks.create_task(Agent(tmp_path / "npc.sock", ready, True, log).run())
         await until(lambda: log.warning.called)
         await asyncio.sleep(0.3)
         assert not ready.exists()
-        guard.rmdir()
+        proxy.rmdir()
         await until(ready.exists)
         running.cancel()

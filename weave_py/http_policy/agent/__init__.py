@@ -1,1 +1,1 @@
-"""weave-http, the process that runs the guards of one node. It has no access to the API server."""
+"""weave-http, the process that runs the proxies of one node. It has no access to the API server."""

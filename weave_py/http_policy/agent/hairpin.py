@@ -1,7 +1,7 @@
 """Lets a proxy recognise its own pod as a client.
 
 kube-proxy masquerades a pod that reaches itself through a Service, so that it looks like the node or like a client of a
-node port. Only the node can distinguish them. For guarded ports, its table translates the source first:
+node port. Only the node can distinguish them. For proxied ports, its table translates the source first:
 
     pod -> Service        kube-proxy's DNAT
     pod -> pod            SNAT to a reserved address, here
@@ -22,7 +22,7 @@ from linux.nft.own_tables import HTTP_HAIRPIN
 from linux.nft.readback import list_rules
 from linux.nft.ruleset import ChainType, Description, Hook
 from linux.nft.wire import NftError
-from weave_py.http_policy.wire import GuardSpec
+from weave_py.http_policy.wire import ProxySpec
 
 TABLE = HTTP_HAIRPIN.name
 # RFC 3927 keeps hosts from choosing an address in 169.254.255.0/24.
@@ -43,7 +43,7 @@ class HairpinTable:
         self._written: set[tuple[str, int]] | None = None
         self._failure = ""
 
-    def update_ports(self, specs: Iterable[GuardSpec]) -> None:
+    def update_ports(self, specs: Iterable[ProxySpec]) -> None:
         """Bring the table up to date. Errors are logged."""
         ports = {(address, port) for spec in specs for address in spec.addresses for port in spec.ports}
         try:

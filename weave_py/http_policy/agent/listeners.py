@@ -1,6 +1,6 @@
-"""The listening sockets of a guard. They belong to weave-http, so that no connection is lost between two proxies.
+"""The listening sockets of a proxy. They belong to weave-http, so that replacing HAProxy loses no connection.
 
-A process whose proxy runs offers them on a unix socket in the guard's directory. Its successor fetches them there, and
+While HAProxy runs, weave-http offers them on a unix socket in the proxy's directory. Its successor fetches them, and
 both accept from the same queues until the first one drains. Source: unix(7), SCM_RIGHTS.
 """
 
@@ -26,7 +26,7 @@ class ListenerKey(NamedTuple):
     """The identity of a listening socket."""
 
     family: socket.AddressFamily
-    port: int  # the guarded port
+    port: int  # the proxied port
 
 
 class PortInUseError(HostError):
@@ -35,8 +35,8 @@ class PortInUseError(HostError):
         self.port = port
 
 
-class GuardListeners:
-    """The listening sockets of one guard, which this process offers at `path`. Methods raise HostError and OSError."""
+class ProxyListeners:
+    """The listening sockets of one proxy, which this process offers at `path`. Methods raise HostError and OSError."""
 
     def __init__(self, path: Path) -> None:
         self.sockets: dict[ListenerKey, socket.socket] = {}
@@ -59,7 +59,7 @@ class GuardListeners:
             os.close(directory)
 
     async def bind_sockets(self, sandbox: PodSandbox, keys: Collection[ListenerKey]) -> set[int]:
-        """Have exactly these sockets. Returns the guarded ports that had none; theirs do not listen yet."""
+        """Have exactly these sockets. Returns the proxied ports that had none; theirs do not listen yet."""
         for key in self.sockets.keys() - keys:
             self.sockets.pop(key).close()
         missing = {(key.family, choose_listener(key.port)): key for key in keys if key not in self.sockets}

@@ -1,7 +1,7 @@
-"""`weave-kube http`: follows weave-npc, and runs a guard for each pod that it names.
+"""`weave-kube http`: follows weave-npc, and runs a proxy for each pod that it names.
 
-While weave-npc does not answer, the guards go on with their last rules, and hold the requests that a new pod may have
-sent. At SIGTERM, each guard ends in one of two ways:
+While weave-npc does not answer, the proxies go on with their last rules, and hold the requests that a new pod may have
+sent. At SIGTERM, each proxy ends in one of two ways:
 
     a successor serves the pod    the proxy drains until its connections end, or the kubelet kills it
     nobody does                   it drains briefly; the rules leave the pod once weave-npc has closed the ports
@@ -20,9 +20,9 @@ from typing import Any
 from linux.errors import as_host_error
 from weave_py.arguments.parser import Option, UsageError
 from weave_py.http_policy import wire
-from weave_py.http_policy.agent.guard import Guard, GuardContext
 from weave_py.http_policy.agent.hairpin import HairpinTable
-from weave_py.http_policy.wire import GuardSpec
+from weave_py.http_policy.agent.pod_proxy import PodProxy, ProxyContext
+from weave_py.http_policy.wire import ProxySpec
 from weave_py.kubernetes.subcommand import parse_subcommand
 from weave_py.log import configure_logging
 from weave_py.runtime import npc_client
@@ -63,14 +63,14 @@ class Agent:
         self._reported = asyncio.Event()
         starts, directory = asyncio.Semaphore(_CONCURRENT_STARTS), socket_path.parent / "http"
         self._is_stale = True
-        self._context = GuardContext(
+        self._context = ProxyContext(
             secrets.token_hex(4), "", directory, starts, self._reported.set, lambda: self._is_stale, log
         )
         self._hairpin = HairpinTable(self._context.agent, log)
         self._tasks = asyncio.TaskGroup()
-        self._guards: dict[str, Guard] = {}
+        self._proxies: dict[str, PodProxy] = {}
         self._running: dict[str, asyncio.Task[None]] = {}
-        self._specs: dict[str, GuardSpec] = {}
+        self._specs: dict[str, ProxySpec] = {}
         self._peers: dict[str, frozenset[str]] = {}
         self._serial, self._rank = 0, (generation, time.monotonic())
         self._failure = ""
@@ -86,7 +86,7 @@ class Agent:
         async with self._tasks:
             await run_until_first_ends(self._follow_controller(), self._serve_pods(stop))
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._remove_abandoned_guards(), _LAST_REPORT_TIMEOUT_S)
+                await asyncio.wait_for(self._remove_abandoned_proxies(), _LAST_REPORT_TIMEOUT_S)
             for task in self._running.values():
                 task.cancel()
 
@@ -96,18 +96,18 @@ class Agent:
         self._is_leaving = True
         self._hairpin.release()
         deadline = time.monotonic() + _SHORT_DRAIN_S
-        for guard in self._guards.values():
-            guard.leave_pod(deadline)
+        for proxy in self._proxies.values():
+            proxy.leave_pod(deadline)
         await _poll_until(
             lambda: (
                 not any(
-                    guard.is_serving and (time.monotonic() < deadline or guard.has_successor())
-                    for guard in self._guards.values()
+                    proxy.is_serving and (time.monotonic() < deadline or proxy.has_successor())
+                    for proxy in self._proxies.values()
                 )
             )
         )
-        for guard in self._guards.values():
-            guard.kill_proxies()
+        for proxy in self._proxies.values():
+            proxy.kill_haproxies()
 
     async def _announce_readiness(self) -> None:
         if self._ready_file:
@@ -118,27 +118,27 @@ class Agent:
     def _is_ready(self) -> bool:
         """Whether this process is ready.
 
-        A pod that no process can guard must not hold up an upgrade. One that only the predecessor guards must.
+        A pod that no process can serve must not hold up an upgrade. One that only the predecessor serves must.
         """
         if self._is_off:
             # weave-npc may be broken, or never have had the feature.
             return self._has_asked and not self._list_directories()
-        reports = ((guard, guard.get_report()) for guard in self._guards.values())
-        return bool(self._serial) and all(one and not (one.error and guard.has_successor()) for guard, one in reports)
+        reports = ((proxy, proxy.get_report()) for proxy in self._proxies.values())
+        return bool(self._serial) and all(one and not (one.error and proxy.has_successor()) for proxy, one in reports)
 
-    async def _remove_abandoned_guards(self) -> None:
-        """Remove the guards that no successor has taken over.
+    async def _remove_abandoned_proxies(self) -> None:
+        """Remove the proxies that no successor has taken over.
 
         The feature may be going without the chart's hook, as in a rollback. Nobody would remove the rules then.
         """
         while True:
-            abandoned = [name for name, guard in self._guards.items() if not guard.has_successor()]
+            abandoned = [name for name, proxy in self._proxies.items() if not proxy.has_successor()]
             if await self._synchronise(abandoned=abandoned) or not abandoned or await self._is_feature_off():
                 break
             await asyncio.sleep(_RETRY_S)
-        for name in self._guards.keys() & abandoned:
-            self._guards[name].set_spec(None, {})
-        await _poll_until(lambda: self._guards.keys().isdisjoint(abandoned))
+        for name in self._proxies.keys() & abandoned:
+            self._proxies[name].set_spec(None, {})
+        await _poll_until(lambda: self._proxies.keys().isdisjoint(abandoned))
 
     # --- weave-npc ---
 
@@ -152,15 +152,15 @@ class Agent:
                 await wait_for_event(self._reported, _RETRY_S)
 
     def _is_busy(self) -> bool:
-        return any(guard.is_busy for guard in self._guards.values())
+        return any(proxy.is_busy for proxy in self._proxies.values())
 
     async def _synchronise(self, *, hold: bool = False, abandoned: Sequence[str] = ()) -> bool:
         """Send the reports, and apply the answer. Returns whether there was one."""
         request = {"ask": wire.TOPIC, "agent": self._context.agent, "serial": self._serial, "off": self._is_off}
-        reports = {name: report._asdict() for name, guard in self._guards.items() if (report := guard.get_report())}
-        # The guards keep their denials until weave-npc can be reached.
+        reports = {name: report._asdict() for name, proxy in self._proxies.items() if (report := proxy.get_report())}
+        # The proxies keep their denials until weave-npc can be reached.
         denials = [
-            one._asdict() for guard in self._guards.values() if not self._failure for one in guard.take_denials()
+            one._asdict() for proxy in self._proxies.values() if not self._failure for one in proxy.take_denials()
         ]
         request |= {"hold": hold, "reports": reports, "denials": denials, "abandoned": abandoned}
         request |= {"rank": self._rank, "partial": not reports.keys() >= self._list_directories()}
@@ -179,7 +179,9 @@ class Agent:
 
     async def _send_request(self, request: Mapping[str, object]) -> dict[str, Any]:
         try:
-            return await npc_client.send_request(str(self._socket_path), request, wire.LEASE_S, _MAX_ANSWER_BYTES)
+            return await npc_client.send_request(
+                str(self._socket_path), request, wire.SESSION_TIMEOUT_S, _MAX_ANSWER_BYTES
+            )
         except (OSError, ValueError) as error:
             return {"error": str(error) or "no answer"}
 
@@ -194,27 +196,27 @@ class Agent:
         for name, fields in answer["guards"].items():
             self._specs.pop(name, None)
             if fields is not None:
-                self._specs[name] = GuardSpec(**wire.select_fields(GuardSpec._fields, fields))
-        self._update_guards(self._list_directories() if answer["whole"] else set())
+                self._specs[name] = ProxySpec(**wire.select_fields(ProxySpec._fields, fields))
+        self._update_proxies(self._list_directories() if answer["whole"] else set())
         if not self._is_leaving:
             self._hairpin.update_ports(self._specs.values())
 
-    def _update_guards(self, leftovers: set[str]) -> None:
-        """Start and update the guards. `leftovers` are the guards of earlier processes."""
+    def _update_proxies(self, leftovers: set[str]) -> None:
+        """Start and update the proxies. `leftovers` are the proxies of earlier processes."""
         named = leftovers.union(self._specs)
-        for name in () if self._is_leaving else named - self._guards.keys():
-            self._guards[name] = Guard(name, self._context)
-            self._running[name] = self._tasks.create_task(self._run_guard(name))
-        for name, guard in self._guards.items():
-            guard.set_spec(self._specs.get(name), self._peers)
+        for name in () if self._is_leaving else named - self._proxies.keys():
+            self._proxies[name] = PodProxy(name, self._context)
+            self._running[name] = self._tasks.create_task(self._run_proxy(name))
+        for name, proxy in self._proxies.items():
+            proxy.set_spec(self._specs.get(name), self._peers)
 
     def _list_directories(self) -> set[str]:
-        """The names of the guards of all processes on this node."""
+        """The names of the proxies of all processes on this node."""
         return {path.name for path in self._context.directory.glob("*")}
 
-    async def _run_guard(self, name: str) -> None:
-        await self._guards[name].run()
-        del self._guards[name], self._running[name]
+    async def _run_proxy(self, name: str) -> None:
+        await self._proxies[name].run()
+        del self._proxies[name], self._running[name]
 
 
 async def _poll_until(condition: Callable[[], bool]) -> None:

@@ -129,7 +129,7 @@ class PodSandbox:
         )
 
     def has_diverted_connections(self) -> bool:
-        """Whether other rules in the pod have redirected a guarded port since the last call."""
+        """Whether other rules in the pod have redirected a proxied port since the last call."""
         before, self._diverted = self._diverted, self._count_diverted()
         return self._diverted > before
 
@@ -200,7 +200,7 @@ def _list_port_rules(port: int) -> Iterator[tuple[str, nf.Expression]]:
     # A late segment is not translated, and a reset would end its connection.
     yield _TO_SOCKETS, to_port + from_outside + is_invalid + nf.drop()
     yield _TO_SOCKETS, to_listener + is_invalid + nf.drop()
-    # This connection is older than the guard, or there is no server.
+    # This connection is older than the proxy, or there is no server.
     yield _TO_SOCKETS, to_port + from_outside + nf.reset()
     # Accept the pod's own connections. This follows the reset, since conntrack can take an older server for the client.
     yield _TO_SOCKETS, nf.ct_is_reply() + nf.accept()

@@ -1,10 +1,10 @@
-"""Keeps one pod's proxy and rules in step with its spec.
+"""Keeps one pod's HAProxy and rules in step with its spec.
 
-The guard's directory exists for as long as the pod may have rules, so that a later process can remove them. After any
-error the proxies end and the rules stay, which closes the ports until the next attempt succeeds.
+The proxy's directory exists for as long as the pod may have rules, so that a later process can remove them. After any
+error the HAProxy processes end and the rules stay, which closes the ports until the next attempt succeeds.
 
 HAProxy does not notify a client that its server has gone, and it is too late for that once the pod's interface has. So
-the proxy is replaced when the pod is being deleted, and when a server stops listening: its clients then dial again.
+HAProxy is replaced when the pod is being deleted, and when a server stops listening: its clients then dial again.
 """
 
 import asyncio
@@ -21,15 +21,15 @@ from typing import NamedTuple
 from linux.errors import HostError
 from linux.nft.wire import NftError
 from mesh.base.timers import Backoff
-from weave_py.http_policy.agent.listeners import GuardListeners, ListenerKey, PortInUseError
-from weave_py.http_policy.agent.proxy import Proxy
+from weave_py.http_policy.agent.haproxy import Haproxy
+from weave_py.http_policy.agent.listeners import ListenerKey, PortInUseError, ProxyListeners
 from weave_py.http_policy.agent.sandbox import TABLE, PodSandbox, SandboxGoneError, find_family
 from weave_py.http_policy.wire import (
-    LEASE_S,
+    SESSION_TIMEOUT_S,
     Denial,
-    GuardReport,
-    GuardSpec,
     PeerAddresses,
+    ProxyReport,
+    ProxySpec,
     RequestAction,
     choose_listener,
     extract_port,
@@ -38,13 +38,13 @@ from weave_py.runtime.waiting import wait_for_event
 
 _RETRY = Backoff(0.1, 5.0)
 _CHECK_INTERVAL_S = 15.0
-# The intervals of checking the servers and draining proxies. A terminating pod's interface goes soon after its server.
+# The intervals of checking servers and draining processes. A terminating pod's interface goes soon after its server.
 _POLL_S, _TERMINATING_POLL_S = 0.5, 0.02
 # After this time, kube-proxy leads no new connection to a terminating pod.
 _ENDPOINT_REMOVAL_S = 2.0
 # Two releases that write different rules would otherwise overwrite each other without a pause.
 _REPAIR_PAUSE_S = 0.5
-# A replaced proxy stays until its last connection ends.
+# A replaced HAProxy stays until its last connection ends.
 _MAX_DRAINING = 4
 # At most this many denials are described between two requests to weave-npc. Further ones are only counted.
 _MAX_DESCRIBED = 20
@@ -54,31 +54,31 @@ _WARNING_S = 120.0
 _REFUSALS = {RequestAction.DENY, RequestAction.AMBIGUOUS, RequestAction.AUDIT}
 
 
-class GuardContext(NamedTuple):
-    """What all guards of a process share."""
+class ProxyContext(NamedTuple):
+    """What all proxies of a process share."""
 
     agent: str
     bridge: str
     directory: Path
-    starts: asyncio.Semaphore  # limits the proxies that start at once
+    starts: asyncio.Semaphore  # limits the HAProxy processes that start at once
     on_report: Callable[[], None]
     is_stale: Callable[[], bool]  # returns whether weave-npc's last answer is missing
     log: logging.Logger
 
 
-class Guard:
-    def __init__(self, name: str, context: GuardContext) -> None:
+class PodProxy:
+    def __init__(self, name: str, context: ProxyContext) -> None:
         self._name, self._context = name, context
         self._directory = context.directory / name
-        self._listeners = GuardListeners(self._directory / f"{context.agent}.sock")
+        self._listeners = ProxyListeners(self._directory / f"{context.agent}.sock")
         self._sandbox: PodSandbox | None = None
-        self._proxy: Proxy | None = None
-        self._draining: list[Proxy] = []
-        self._spec: GuardSpec | None = None
+        self._haproxy: Haproxy | None = None
+        self._draining: list[Haproxy] = []
+        self._spec: ProxySpec | None = None
         self._peers: PeerAddresses = {}
         # Whether weave-npc's answer was missing when `run` took the spec and the peers that it applies.
         self._is_stale = False
-        self._report: GuardReport | None = None
+        self._report: ProxyReport | None = None
         self._denials: Counter[Denial] = Counter()
         self._woken = asyncio.Event()
         # When the oldest change came that is not in force yet.
@@ -91,8 +91,8 @@ class Guard:
         self._redial_at: float | None = None
         self._is_leaving = False
 
-    def set_spec(self, spec: GuardSpec | None, peers: PeerAddresses) -> None:
-        """Take a new spec. None removes the guard."""
+    def set_spec(self, spec: ProxySpec | None, peers: PeerAddresses) -> None:
+        """Take a new spec. None removes the proxy."""
         used = {name: peers[name] for name in spec.peers} if spec else {}
         if (spec, used) != (self._spec, self._peers):
             self._unaudited = self._unaudited if spec == self._spec else {}
@@ -101,11 +101,11 @@ class Guard:
             self._limit_report()
             self._woken.set()
 
-    def get_report(self) -> GuardReport | None:
-        """Return the report; None before the first attempt has ended, and once the guard has been left."""
+    def get_report(self) -> ProxyReport | None:
+        """Return the report; None before the first attempt has ended, and once the proxy has been left."""
         if self._is_leaving and not (self.is_serving and time.monotonic() < self._report_until):
             return None
-        is_late = self._pending_since is not None and time.monotonic() - self._pending_since > LEASE_S
+        is_late = self._pending_since is not None and time.monotonic() - self._pending_since > SESSION_TIMEOUT_S
         return self._report._replace(enforced=[]) if self._report and is_late else self._report
 
     def take_denials(self) -> list[Denial]:
@@ -118,35 +118,35 @@ class Guard:
 
     @property
     def is_serving(self) -> bool:
-        return bool(self._proxy or self._draining)
+        return bool(self._haproxy or self._draining)
 
     def has_successor(self) -> bool:
         return self._listeners.has_successor()
 
     def leave_pod(self, deadline: float) -> None:
-        """Accept no more connections. From now on a successor keeps the ports open, or this guard until `deadline`."""
+        """Accept no more connections. From now on a successor keeps the ports open, or this proxy until `deadline`."""
         self._report_until = 0.0 if self.has_successor() else deadline
         self._is_leaving = True
         self._woken.set()
 
-    def kill_proxies(self) -> None:
-        for proxy in filter(None, (self._proxy, *self._draining)):
-            proxy.kill()
-        self._proxy, self._draining = None, []
+    def kill_haproxies(self) -> None:
+        for haproxy in filter(None, (self._haproxy, *self._draining)):
+            haproxy.kill()
+        self._haproxy, self._draining = None, []
 
     async def run(self) -> None:
-        """Return when the guard has been removed."""
+        """Return when the proxy has been removed."""
         failures = 0
         while True:
             self._woken.clear()
             spec, peers, begun = self._spec, self._peers, time.monotonic()
             self._is_stale = self._context.is_stale()
             try:
-                report = await (self._apply_spec(spec, peers) if spec else self._remove_guard())
+                report = await (self._apply_spec(spec, peers) if spec else self._remove_proxy())
                 failures, pause = 0, _TERMINATING_POLL_S if spec and spec.is_terminating else _POLL_S
             except (HostError, NftError, OSError) as error:
                 self._release_sandbox()
-                report, failures = GuardReport([], error=str(error) or repr(error)), failures + 1
+                report, failures = ProxyReport([], error=str(error) or repr(error)), failures + 1
                 pause = _RETRY.delay(failures)
             if report is None and self._spec is None:
                 return
@@ -156,7 +156,7 @@ class Guard:
             self._replace_report(report)
             await (asyncio.sleep(pause) if failures else wait_for_event(self._woken, pause))
 
-    def _replace_report(self, report: GuardReport | None) -> None:
+    def _replace_report(self, report: ProxyReport | None) -> None:
         if report and report.error and report != self._report:
             self._context.log.warning("%s: %s", self._spec.pod if self._spec else self._name, report.error)
         self._report = report
@@ -165,100 +165,100 @@ class Guard:
     def _limit_report(self) -> None:
         """Limit the report to the spec's ports.
 
-        A port whose guard may be under removal is not reported, even if a later spec has it again.
+        A port whose proxy may be under removal is not reported, even if a later spec has it again.
         """
         if self._report:
             kept = [port for port in self._report.enforced if self._spec and port in self._spec.enforced]
             self._report = self._report._replace(enforced=kept)
 
-    async def _apply_spec(self, spec: GuardSpec, peers: PeerAddresses) -> GuardReport:
-        """Make the proxies and the rules match the spec, and report what is in force."""
+    async def _apply_spec(self, spec: ProxySpec, peers: PeerAddresses) -> ProxyReport:
+        """Make the HAProxy processes and the rules match the spec, and report what is in force."""
         spec = self._omit_unaudited_ports(spec)
         sandbox = await self._open_sandbox()
         self._follow_servers(sandbox, spec)
         if self._is_leaving:
-            self._retire_proxy()
+            self._retire_haproxy()
             self._listeners.close()
-        await self._update_proxies(sandbox, spec, peers)
+        await self._update_haproxies(sandbox, spec, peers)
         if self._is_leaving:
             # It redirects no further port.
-            return self._report or GuardReport([])
+            return self._report or ProxyReport([])
         if not self._report or self._report.error or self._report.has_started != spec.has_started:
             await asyncio.to_thread(sandbox.check_delivery, spec.addresses[0])
         keys = {ListenerKey(find_family(address), port) for address in spec.addresses for port in spec.ports}
-        if self._proxy is None or keys != self._listeners.sockets.keys():
+        if self._haproxy is None or keys != self._listeners.sockets.keys():
             try:
                 async with self._context.starts, self._listeners.lock_directory():
-                    await self._start_proxy(sandbox, keys, spec, peers)
+                    await self._start_haproxy(sandbox, keys, spec, peers)
             except PortInUseError as error:
                 await self._give_up_port(sandbox, spec, error)
                 return await self._apply_spec(spec, peers)
         elif time.monotonic() >= self._next_check:
-            await self._check_guard(sandbox, self._proxy, spec)
+            await self._check_proxy(sandbox, self._haproxy, spec)
         return self._build_report(sandbox, spec)
 
-    def _omit_unaudited_ports(self, spec: GuardSpec) -> GuardSpec:
+    def _omit_unaudited_ports(self, spec: ProxySpec) -> ProxySpec:
         ports = [port for port in spec.ports if port in spec.enforced or port not in self._unaudited]
         return spec._replace(ports=ports)
 
-    async def _give_up_port(self, sandbox: PodSandbox, spec: GuardSpec, error: PortInUseError) -> None:
+    async def _give_up_port(self, sandbox: PodSandbox, spec: ProxySpec, error: PortInUseError) -> None:
         """Stop auditing a port whose listener cannot be bound. Raises `error` if it is enforced or the only one."""
         if error.port in spec.enforced or len(spec.ports) == 1:
-            # The proxies end now, so only enforced ports may stay redirected.
+            # The HAProxy processes end now, so only enforced ports may stay redirected.
             await asyncio.to_thread(sandbox.write_rules, spec.enforced, ())
             raise error
         self._unaudited[error.port] = f"a port is not audited, since {error}"
 
-    def _build_report(self, sandbox: PodSandbox, spec: GuardSpec) -> GuardReport:
+    def _build_report(self, sandbox: PodSandbox, spec: ProxySpec) -> ProxyReport:
         warning = self._warning if time.monotonic() < self._warn_until else min(self._unaudited.values(), default="")
         is_confirmed = self._report and self._report.addresses == spec.addresses
         addresses = spec.addresses if is_confirmed else sandbox.select_own_addresses(spec.addresses)
-        return GuardReport(spec.enforced, spec.has_started, addresses, warning=warning)
+        return ProxyReport(spec.enforced, spec.has_started, addresses, warning=warning)
 
-    def _follow_servers(self, sandbox: PodSandbox, spec: GuardSpec) -> None:
+    def _follow_servers(self, sandbox: PodSandbox, spec: ProxySpec) -> None:
         before, self._served = self._served, sandbox.select_served_ports(spec.addresses, spec.ports)
-        # One server's crash loop must not displace the proxies that carry the streams of another.
+        # One server's crash loop must not displace the HAProxy processes that carry the streams of another.
         if before.intersection(spec.ports) - self._served and (not self._served or len(self._draining) < 2):
-            self._retire_proxy()
+            self._retire_haproxy()
         if spec.is_terminating:
             self._redial_at = self._redial_at or time.monotonic() + _ENDPOINT_REMOVAL_S
             if time.monotonic() >= self._redial_at:
                 self._redial_at = math.inf
-                self._retire_proxy()
+                self._retire_haproxy()
 
-    async def _update_proxies(self, sandbox: PodSandbox, spec: GuardSpec, peers: PeerAddresses) -> None:
-        if self._proxy and self._proxy.has_ended:
+    async def _update_haproxies(self, sandbox: PodSandbox, spec: ProxySpec, peers: PeerAddresses) -> None:
+        if self._haproxy and self._haproxy.has_ended:
             self._context.log.warning("%s: HAProxy has ended, and is started again", spec.pod)
-            self._proxy.kill()
-            self._proxy = None
-        if self._proxy:
-            await self._proxy.update_maps(spec.rules, peers, is_stale=self._is_stale)
-        for proxy in list(self._draining):
-            # A proxy that fails takes only its own connections with it.
+            self._haproxy.kill()
+            self._haproxy = None
+        if self._haproxy:
+            await self._haproxy.update_maps(spec.rules, peers, is_stale=self._is_stale)
+        for haproxy in list(self._draining):
+            # An HAProxy that fails takes only its own connections with it.
             with contextlib.suppress(HostError):
-                if len(self._draining) <= _MAX_DRAINING and await self._is_needed(proxy, sandbox, spec):
-                    await proxy.update_maps(spec.rules, peers, is_stale=self._is_stale)
+                if len(self._draining) <= _MAX_DRAINING and await self._is_needed(haproxy, sandbox, spec):
+                    await haproxy.update_maps(spec.rules, peers, is_stale=self._is_stale)
                     continue
-            proxy.kill()
-            self._draining = [other for other in self._draining if other is not proxy]
+            haproxy.kill()
+            self._draining = [other for other in self._draining if other is not haproxy]
 
-    async def _is_needed(self, proxy: Proxy, sandbox: PodSandbox, spec: GuardSpec) -> bool:
-        """Whether a draining proxy must stay.
+    async def _is_needed(self, haproxy: Haproxy, sandbox: PodSandbox, spec: ProxySpec) -> bool:
+        """Whether a draining HAProxy must stay.
 
-        Idle connections keep it only while the pod has a server, and a proxy for new connections.
+        Idle connections keep it only while the pod has a server, and an HAProxy for new connections.
         """
-        if proxy.has_ended or await proxy.is_drained():
+        if haproxy.has_ended or await haproxy.is_drained():
             return False
         # Without a successor, the ports are closed until this process has ended and been replaced.
         keeps_idle = self._served and (not self._is_leaving or self.has_successor())
-        # The second command lets the proxy refill a socket from its own buffer.
+        # The second command lets HAProxy refill a socket from its own buffer.
         for _ in range(2):
-            if keeps_idle or await proxy.count_requests() or sandbox.has_unsent_responses(spec.ports):
+            if keeps_idle or await haproxy.count_requests() or sandbox.has_unsent_responses(spec.ports):
                 return True
         return False
 
-    async def _start_proxy(
-        self, sandbox: PodSandbox, keys: set[ListenerKey], spec: GuardSpec, peers: PeerAddresses
+    async def _start_haproxy(
+        self, sandbox: PodSandbox, keys: set[ListenerKey], spec: ProxySpec, peers: PeerAddresses
     ) -> None:
         if keys != self._listeners.sockets.keys():
             removed = {choose_listener(key.port) for key in self._listeners.sockets if key.port not in spec.ports}
@@ -267,31 +267,31 @@ class Guard:
             # The rules come first, since they keep clients from dialling a listener directly.
             await asyncio.to_thread(sandbox.write_rules, spec.ports, {key.family for key in keys})
             self._listeners.start_listening()
-        self._retire_proxy()
-        self._proxy = Proxy(spec.rules, peers, self._record_line, self._woken.set)
-        await self._proxy.start(sandbox, self._listeners.sockets, self._directory / self._context.agent)
+        self._retire_haproxy()
+        self._haproxy = Haproxy(spec.rules, peers, self._record_line, self._woken.set)
+        await self._haproxy.start(sandbox, self._listeners.sockets, self._directory / self._context.agent)
         self._listeners.offer_sockets()
 
-    def _retire_proxy(self) -> None:
-        if self._proxy:
-            self._proxy.begin_draining()
-            self._draining.append(self._proxy)
-            self._proxy = None
+    def _retire_haproxy(self) -> None:
+        if self._haproxy:
+            self._haproxy.begin_draining()
+            self._draining.append(self._haproxy)
+            self._haproxy = None
 
-    async def _check_guard(self, sandbox: PodSandbox, proxy: Proxy, spec: GuardSpec) -> None:
+    async def _check_proxy(self, sandbox: PodSandbox, haproxy: Haproxy, spec: ProxySpec) -> None:
         self._next_check = time.monotonic() + _CHECK_INTERVAL_S
         families = set(map(find_family, spec.addresses))
         sandbox.check_attachment()
         if not self._directory.exists():
-            raise HostError("another weave-http has removed its guard")
+            raise HostError("another weave-http has removed its proxy")
         if not sandbox.has_intact_rules(families):
             self._context.log.warning("%s: another program has changed the rules in the pod; restored", spec.pod)
             await asyncio.to_thread(sandbox.write_rules, spec.ports, families)
             await asyncio.sleep(_REPAIR_PAUSE_S)
         if sandbox.has_diverted_connections():
             self._warning, self._warn_until = _DIVERTED, time.monotonic() + _WARNING_S
-        if await proxy.is_full():
-            self._warning = _FULL.format(proxy.max_connections, proxy.max_streams)
+        if await haproxy.is_full():
+            self._warning = _FULL.format(haproxy.max_connections, haproxy.max_streams)
             self._warn_until = time.monotonic() + _WARNING_S
 
     async def _open_sandbox(self) -> PodSandbox:
@@ -305,16 +305,16 @@ class Guard:
             self._next_check = 0.0
             self._woken.set()
 
-    async def _remove_guard(self) -> None:
-        # The proxy's last packets need the rules to reach its clients.
-        self.kill_proxies()
+    async def _remove_proxy(self) -> None:
+        # HAProxy's last packets need the rules to reach its clients.
+        self.kill_haproxies()
         with contextlib.suppress(SandboxGoneError):
             await asyncio.to_thread((await self._open_sandbox()).remove_rules)
         self._release_sandbox()
         shutil.rmtree(self._directory, ignore_errors=True)
 
     def _release_sandbox(self) -> None:
-        self.kill_proxies()
+        self.kill_haproxies()
         self._listeners.close()
         if self._sandbox is not None:
             asyncio.get_running_loop().remove_reader(self._sandbox.monitor.fileno())

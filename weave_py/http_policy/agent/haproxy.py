@@ -2,7 +2,7 @@
 
 It runs as a user of its own, with only CAP_NET_RAW, which lets it connect from a client's address. It inherits its
 sockets and files as descriptors, so that user needs no access to any directory. The one control connection lasts as
-long as the process, so that even a draining proxy gets every change. Source: HAProxy's management guide, section 9.3.
+long as the process, so that even a draining one gets every change. Source: HAProxy's management guide, section 9.3.
 """
 
 import asyncio
@@ -44,7 +44,7 @@ _MAX_SINGLE_EDITS = 100
 _LOG_PAUSE_S, _LOG_BYTES = 0.05, 1 << 16
 
 
-class Proxy:
+class Haproxy:
     """One HAProxy process.
 
     `on_line` gets each line of its log, and `on_exit` is called at its end. Methods raise HostError and OSError.
