@@ -2,13 +2,14 @@
 
 import pytest
 
+from fastdp.per_peer import netlink as per_peer
 from lab.net import inside, run
 from lab.router import RANGE, wait_until
 from tests.clusters import cluster
 from tests.namespaces import namespace, within
 from tests.weave_py.bridge.iptables import LEGACY, NATIVE, iptables, works
 from tests.weave_py.bridge.views import links
-from weave_py.bridge.vxlan import per_peer
+from weave_py.bridge.tap import TAP_NAME
 
 DEVICES = (
     "datapath type bridge",
@@ -82,7 +83,7 @@ def test_forced_reset_removes_the_renamed_bridge_of_a_stopped_router(router, rem
         router.stop()
         if remaining_port == "per-peer":
             within(host, lambda: per_peer.create_device("vxlan-p2", "1 2", ("127.0.0.1",) * 2, 6784, (1, 2), 1376))
-            within(host, lambda: per_peer.join_bridge("weave1", "vxlan-p2"))
+            within(host, lambda: per_peer.join_bridge("weave1", "vxlan-p2", TAP_NAME))
         router.weave("reset", "--force", "--db-prefix", str(router.directory / "weave"))
         assert describe_links(host) == before
 

@@ -10,6 +10,7 @@ import select
 import socket
 from dataclasses import dataclass
 from functools import partial
+from ipaddress import ip_address
 
 import pytest
 
@@ -18,13 +19,14 @@ from fastdp.ipsec import find_esp_problem
 from lab.net import inside, run
 from lab.router import peer_name, socket_in, wait_until, weave
 from lab.traffic import ping, send_tcp_stream
+from linux.netlink.rtnetlink import Rtnetlink
+from linux.sysctl import disable_ipv6
 from tests import raw_senders
 from tests.cgroups import create_cgroup, enter_cgroup
 from tests.clusters import Cluster, cluster
 from tests.e2e.fast_links import NO_BPF, all_fast, fastdp
 from tests.namespaces import within
 from tests.weave_py.npc.frames import PORT, get_mac, make_datagram
-from weave_py.bridge.vxlan import plain
 
 NODE, PLAIN_HOST = 1, 2
 BROADCAST = b"\xff" * 6
@@ -265,8 +267,16 @@ def test_another_vxlan_device_has_nothing_encrypted():
         testbed, peers = mesh.testbed, mesh.testbed.routers[NODE].report()["Router"]["Peers"]
         short_ids = {peer["Name"]: peer["ShortID"] for peer in peers}
         vni = make_vni(short_ids[peer_name(NODE)], short_ids[peer_name(PLAIN_HOST)])
-        ends = plain.TunnelEndpoints(testbed.address(NODE), 6999, 1, testbed.address(PLAIN_HOST), 6784, vni)
-        within(mesh.get_host(NODE), lambda: plain.create_device("other", "", ends, 1376))
+
+        def create_device() -> None:
+            with Rtnetlink() as host:
+                host.add_vxlan("other", 1376, 6999, 1, ip_address(testbed.address(NODE)))
+                index = socket.if_nametoindex("other")
+                disable_ipv6("other")
+                host.add_default_vtep(index, ip_address(testbed.address(PLAIN_HOST)), 6784, vni)
+                host.set_up(index)
+
+        within(mesh.get_host(NODE), create_device)
         assert not mesh.delivers(NODE, raw_senders.send_plainly, "other")
         rules = run(*inside(mesh.get_host(NODE), "nft", "list chain inet weave_esp senders"))
         assert rules.count("packets 0 ") < rules.count("packets ")

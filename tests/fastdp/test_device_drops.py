@@ -2,7 +2,7 @@
 
 import pytest
 
-from fastdp.device_drops import RETRY_S, DeviceDrops
+from fastdp.per_peer.drops import RETRY_S, DeviceDrops
 
 
 def replay(readings, unanswered=()):

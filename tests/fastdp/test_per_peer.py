@@ -6,10 +6,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from fastdp import per_peer
 from fastdp.codec import make_vni
-from fastdp.device_drops import RETRY_S
 from fastdp.kernel import KernelError
+from fastdp.per_peer import datapath as per_peer
+from fastdp.per_peer.drops import RETRY_S
 from linux.interface_counters import InterfaceCounters
 from mesh.overlay.interfaces import PeerRoute
 from tests.fastdp.test_table import ONE, SHORTS, TWO, US, route

@@ -11,6 +11,7 @@ from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import IntEnum
 
+from fastdp.vxlan_devices import is_per_peer_vxlan
 from linux.errors import HostError, as_host_error, describe_error
 from linux.netlink.codec import NLMSG_OVERRUN
 from linux.netlink.links import get_link, interface_name
@@ -21,7 +22,7 @@ from weave_py.bridge import tap
 from weave_py.bridge.device import JOINT_PREFIXES, ensure_bridge
 from weave_py.bridge.expose import add_address, list_bridge_addresses, list_bridge_addresses6
 from weave_py.bridge.ports.discovery import is_container_port
-from weave_py.bridge.vxlan import external, per_peer
+from weave_py.bridge.vxlan import external
 
 # A restorer runs in a thread. It repairs kernel objects, and returns a description of each fault that it repaired.
 Restorer = Callable[[], Iterable[str]]
@@ -129,13 +130,13 @@ class BridgeReconciler:
             hairpin = is_container_port(link) and link.index not in self.history.without_hairpin
             if fault and not _reattach_port(link, bridge, hairpin=hairpin):
                 return ""
-        elif per_peer.is_per_peer_vxlan(link) and link.master is not None:
+        elif is_per_peer_vxlan(link) and link.master is not None:
             # Only the per-peer data path knows which of these devices belong on the bridge.
             if fault := fault or _compare_port(link, link.mtu, flags, tap.make_port_flags()):
                 with Rtnetlink() as host:
                     host.set_port_flags(link.index, **tap.make_port_flags())
                     host.set_up(link.index)
-        elif per_peer.is_per_peer_vxlan(link) and not link.up:
+        elif is_per_peer_vxlan(link) and not link.up:
             return "was down" if _set_standby_device_up(link) else ""
         else:
             return ""

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from fastdp.senders import remove_labels
+from fastdp.vxlan_devices import is_per_peer_vxlan, remove_per_peer_vxlans
 from linux import netns
 from linux.errors import HostError, as_host_error
 from linux.ethtool import disable_checksum_offload
@@ -23,7 +24,7 @@ from weave_py.bridge.expose import remove_derived_addresses
 from weave_py.bridge.firewall import rules
 from weave_py.bridge.ports.discovery import is_container_port, list_containers, list_undiscovered_ports
 from weave_py.bridge.tap import TAP_NAME
-from weave_py.bridge.vxlan import external, per_peer
+from weave_py.bridge.vxlan import external
 from weave_py.runtime.hooks import HAND_BACK
 
 # Loaded now, since containers are cut off from the router's exit until Weave Net has started.
@@ -47,7 +48,7 @@ def has_abandoned_data_path() -> bool:
     # The TAP device lasts as long as its router's process, whether that answers requests or not.
     if any(link.name == TAP_NAME for link in links):
         return False
-    return rules.has_rules() or any(external.is_ours(link, None) or per_peer.is_per_peer_vxlan(link) for link in links)
+    return rules.has_rules() or any(external.is_ours(link, None) or is_per_peer_vxlan(link) for link in links)
 
 
 def hand_back(bridge: str, before: OffloadResult | None = None, *, keeps_policy: bool = False) -> list[str]:
@@ -57,7 +58,7 @@ def hand_back(bridge: str, before: OffloadResult | None = None, *, keeps_policy:
     containers.
     """
     of_features = [name for remove in _FEATURE_STEPS for name in remove(bridge)]
-    devices = *external.remove_vxlans(bridge), *per_peer.remove_all(bridge)
+    devices = *external.remove_vxlans(bridge), *remove_per_peer_vxlans()
     with as_host_error(f"unable to change {bridge}", NftError):
         remove_labels(bridge)
     opened = [

@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 
 from fastdp.senders import remove_labels
+from fastdp.vxlan_devices import is_per_peer_vxlan
 from linux import netns
 from linux.errors import HostError, as_host_error
 from linux.netlink.rtnetlink import Link, Rtnetlink
@@ -23,7 +24,7 @@ from weave_py.bridge.firewall import rules
 from weave_py.bridge.foreign_rules.weave_net import remove_weave_net_rules
 from weave_py.bridge.ports import multicast_filter
 from weave_py.bridge.ports.discovery import is_container_port, list_containers
-from weave_py.bridge.vxlan import external, per_peer
+from weave_py.bridge.vxlan import external
 from weave_py.cni.spool import DIRECTORY, Spool
 from weave_py.runtime.hooks import RESET
 from weave_py.store.file import derive_lock_path
@@ -80,7 +81,7 @@ def _select_links(links: Sequence[Link], bridge: str) -> list[Link]:
 
 
 def _is_ours(link: Link, bridge_index: int | None) -> bool:
-    is_vxlan = external.is_ours(link, bridge_index) or per_peer.is_per_peer_vxlan(link)
+    is_vxlan = external.is_ours(link, bridge_index) or is_per_peer_vxlan(link)
     # Docker's ports have no reserved prefix. The next router would reconnect them, with addresses that were given away.
     is_port = is_container_port(link) and (not link.master or link.master == bridge_index)
     return link.name.startswith(RESERVED_PREFIXES) or is_port or is_vxlan or is_weave_net_datapath(link)

@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from fastdp.per_peer import netlink as per_peer
 from linux.netlink.rtnetlink import Rtnetlink
 from linux.netlink.session import Session
 from tests.namespaces import namespace, run, within
@@ -23,7 +24,6 @@ from weave_py.bridge.host_model import HostModel, subscribe_to_host
 from weave_py.bridge.ports.attach import attach
 from weave_py.bridge.ports.discovery import EXPOSED, scan_bridge
 from weave_py.bridge.repair import BridgeReconciler, BridgeSpec, Damage, PortHistory, assess_damage
-from weave_py.bridge.vxlan import per_peer
 from weave_py.bridge.vxlan.external import ensure_vxlan, remove_vxlans
 from weave_py.bridge.watch import BridgeWatch
 from weave_py.runtime.component import Detail

@@ -6,10 +6,10 @@ from collections.abc import Iterator
 from datetime import datetime
 from ipaddress import IPv4Interface, IPv4Network
 
+from fastdp.vxlan_devices import PER_PEER_PREFIX
 from linux.netlink.links import get_link, list_addresses
 from weave_py.bridge.device import DEFAULT_BRIDGE, RESERVED_PREFIXES
 from weave_py.bridge.tap import TAP_NAME
-from weave_py.bridge.vxlan import per_peer
 from weave_py.runtime.check import CheckedHost
 from weave_py.runtime.finding import Finding, Severity
 from weave_py.runtime.problems import ProblemType
@@ -112,7 +112,7 @@ def find_interference(host: CheckedHost) -> Iterator[Finding]:
     repairs = host.sections.get("Bridge", {}).get("Repairs", ())
     recent = Counter(row["What"] for row in repairs if _seconds_since(row["Time"]) < _REPAIR_WINDOW_S)
     # Wider patterns would take an operator's "vethweb1" or "vxlan-100" away from networkd.
-    patterns = (f"{prefix}*" for prefix in (*RESERVED_PREFIXES, "vethwl[0-9a-f][0-9a-f]", per_peer.PREFIX))
+    patterns = (f"{prefix}*" for prefix in (*RESERVED_PREFIXES, "vethwl[0-9a-f][0-9a-f]", PER_PEER_PREFIX))
     names = " ".join((DEFAULT_BRIDGE, *patterns, f"vxlan-{host.port + 1}"))
     for what, count in recent.items():
         if count >= _MIN_REPAIRS:

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from fastdp import offload_filters
 from fastdp.inherited import clear_underlay_links, stop_caching
 from fastdp.offload_filters import detach_offload, has_offload
+from fastdp.vxlan_devices import delete_device
 from linux.bpf.syscall import BpfError
 from linux.errors import HostError, as_host_error
 from linux.netlink.links import list_bridge_ports, list_links
@@ -18,7 +19,6 @@ from linux.netlink.rtnetlink import Link, Rtnetlink
 from linux.sysctl import disable_accept_ra, disable_ipv6
 from weave_py.bridge import bypass
 from weave_py.bridge.tap import make_port_flags
-from weave_py.bridge.vxlan import plain
 
 PREFIX = "vxlan-"
 _ALIAS = "weave"
@@ -85,7 +85,7 @@ def is_ours(link: Link, bridge_index: int | None) -> bool:
 
 def remove_vxlan(port: int) -> None:
     """Free a UDP port by deleting its device, whoever created it. Raises HostError."""
-    plain.delete_device(f"{PREFIX}{port}")
+    delete_device(f"{PREFIX}{port}")
 
 
 def remove_vxlans(bridge: str) -> list[str]:

@@ -21,7 +21,6 @@ from mesh.tcp import LoopScheduler, MeshService
 from sleeve.datapath import SleeveDataPath
 from sleeve.path import PacketPath
 from weave_py.bridge.repair import Restorer
-from weave_py.bridge.vxlan.compat import remove_transmit_devices
 from weave_py.config.settings import Settings
 from weave_py.links.datapaths.restorers import TapGuard, restore_control_tap
 from weave_py.links.datapaths.setup import HostDatapath, read_underlay_options
@@ -82,8 +81,6 @@ def _build_ebpf_vxlan(context: BuildContext) -> DataPath | None:
     )  # fmt: skip
     path.table.retention.on_round = context.service.router.states.on_probe_round
     context.service.router.name_collisions.is_router_away = path.table.retention.is_router_away
-    # The data path has taken them out of the inherited routes.
-    remove_transmit_devices()
     restore_tap = partial(restore_control_tap, path, context.tap_guards)
     context.restorers.extend(
         (restore_tap, kernel.restore_programs, kernel.check_devices, path.underlay.programs.restore)
@@ -98,7 +95,7 @@ def _build_per_peer_vxlan(context: BuildContext) -> DataPath | None:
     if host.devices is None:
         return None
     context.restorers.extend((host.devices.repair_devices, host.devices.restore_ports))
-    from fastdp.per_peer import PerPeerDataPath
+    from fastdp.per_peer.datapath import PerPeerDataPath
 
     return PerPeerDataPath(
         context.loop, context.topology, host.devices, port=port, mtu=host.mtu, problem=host.problem, log=context.log

@@ -9,9 +9,9 @@ import logging
 from collections.abc import Callable, Collection
 
 from fastdp.inherited import list_map_ids
+from fastdp.vxlan_devices import is_per_peer_vxlan, remove_per_peer_vxlans
 from linux.errors import HostError, as_host_error
 from linux.netlink.links import list_bridge_ports
-from weave_py.bridge.vxlan import per_peer as peer_vxlan
 from weave_py.bridge.vxlan.external import is_external_vxlan, remove_vxlans
 
 # How long an inherited data path waits for its hosts to connect over sleeve, and how often that is checked.
@@ -49,7 +49,7 @@ def has_orphaned_device(bridge: str, mesh_port: int) -> bool:
     with as_host_error(f"unable to list the ports of {bridge}"):
         ports = list_bridge_ports(bridge)
     devices = {port.external_port: port.index for port in ports if is_external_vxlan(port)}
-    if mesh_port in (*devices, *(port.vxlan_port for port in ports if peer_vxlan.is_per_peer_vxlan(port))):
+    if mesh_port in (*devices, *(port.vxlan_port for port in ports if is_per_peer_vxlan(port))):
         return True
     own = devices.pop(mesh_port + 1, None)
     try:
@@ -62,4 +62,4 @@ def has_orphaned_device(bridge: str, mesh_port: int) -> bool:
 def remove_devices(bridge: str) -> None:
     """Remove the devices of all kernel data paths. Raises HostError."""
     remove_vxlans(bridge)
-    peer_vxlan.remove_all(bridge)
+    remove_per_peer_vxlans()

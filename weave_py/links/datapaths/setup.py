@@ -22,6 +22,7 @@ from fastdp.kernel import AttachedPrograms, KernelError, LoadedPrograms
 from fastdp.maps import MAX_MTU
 from fastdp.underlay import UnderlayOptions
 from fastdp.underlay_programs import attach_ahead
+from fastdp.vxlan_devices import is_per_peer_vxlan, remove_per_peer_vxlans
 from linux.bpf.elf import ObjectError
 from linux.errors import HostError, as_host_error
 from linux.netlink.links import get_link, list_bridge_ports
@@ -32,7 +33,6 @@ from weave_py.bridge import bypass
 from weave_py.bridge.device import MAX_TAP_MTU, MIN_MTU, ensure_bridge
 from weave_py.bridge.ports.mtu import UnderlayLink, find_underlays
 from weave_py.bridge.tap import CONTROL_NAME, TAP_NAME, join_bridge, open_control
-from weave_py.bridge.vxlan import per_peer as peer_vxlan
 from weave_py.bridge.vxlan.external import PREFIX, ensure_vxlan, is_external_vxlan, remove_vxlan, remove_vxlans
 from weave_py.config.settings import Settings
 from weave_py.links.datapaths.encryption import discard_ipsec_state, has_ipsec_state, plan_encryption
@@ -40,7 +40,7 @@ from weave_py.links.datapaths.inherited import has_orphaned_device, remove_devic
 from weave_py.runtime.limits import raise_memory_lock
 
 if TYPE_CHECKING:
-    from weave_py.links.datapaths.per_peer_devices import PerPeerDevices
+    from fastdp.per_peer.devices import PerPeerDevices
 
 # If the underlay's MTU is at least this, it supports jumbo frames.
 _MIN_JUMBO_MTU = 2000
@@ -204,7 +204,7 @@ def set_bridge_mtu(bridge: str, mtu: int) -> None:
     """Change the MTU of a bridge and of its data paths' ports. Raises HostError, OSError."""
     with Rtnetlink() as host:
         for port in list_bridge_ports(bridge):
-            if port.name == TAP_NAME or is_external_vxlan(port) or peer_vxlan.is_per_peer_vxlan(port):
+            if port.name == TAP_NAME or is_external_vxlan(port) or is_per_peer_vxlan(port):
                 host.set_mtu(port.index, mtu)
         host.set_mtu(socket.if_nametoindex(bridge), mtu)
 
@@ -238,10 +238,10 @@ def _set_up_per_peer(
     remove_vxlan(settings.port + 1)
     if encryption.required:
         # The previous router's devices would carry frames unencrypted.
-        peer_vxlan.remove_all(settings.bridge)
-    from weave_py.links.datapaths.per_peer_devices import PerPeerDevices
+        remove_per_peer_vxlans()
+    from fastdp.per_peer.devices import PerPeerDevices
 
-    devices = PerPeerDevices(settings.bridge, mtu)
+    devices = PerPeerDevices(settings.bridge, TAP_NAME, mtu)
     devices.check_support(settings.port + 1)
     log.warning("the kernel carries frames between direct peers only, with a device for each: %s", problem)
     return HostDatapath(tap, None, mtu, encryption, devices, problem)
@@ -281,7 +281,7 @@ def _attach_programs(settings: Settings, mtu: int, preloaded: LoadedPrograms | N
 
     @as_kernel_error()
     def create_device(port: int, prepare: Callable[[int], None] | None) -> int:
-        peer_vxlan.remove_all(settings.bridge)
+        remove_per_peer_vxlans()
         # A new host may have adopted the mesh's MTU since its start.
         bridge = get_link(settings.bridge)
         return ensure_vxlan(

@@ -15,12 +15,12 @@ from fastdp.ipsec import find_esp_problem
 from fastdp.kernel import KernelError
 from fastdp.maps import KEY, ProgramConfig
 from fastdp.maps import pack_host as packed
+from fastdp.per_peer import netlink as peer_vxlan
 from linux.errors import HostError
 from linux.netlink.links import list_links
 from mesh.base.names import PeerName
 from tests.namespaces import namespace, run, within
 from weave_py.bridge.tap import lock_host
-from weave_py.bridge.vxlan import per_peer as peer_vxlan
 from weave_py.config.settings import Settings
 from weave_py.links.datapaths import setup as host_datapath
 from weave_py.links.datapaths.inherited import retire_datapath

@@ -1,4 +1,4 @@
-"""Provides the host's VXLAN devices to per-peer VXLAN (`fastdp.per_peer.PerPeerBackend`)."""
+"""Provides the host's VXLAN devices to per-peer VXLAN (`fastdp.per_peer.datapath.PerPeerBackend`)."""
 
 import contextlib
 import threading
@@ -6,69 +6,71 @@ from collections.abc import Iterator, Sequence
 
 from fastdp.codec import make_vni
 from fastdp.errors import as_kernel_error
-from fastdp.per_peer import TunnelEnds
-from weave_py.bridge.vxlan import per_peer as peer_vxlan
-from weave_py.bridge.vxlan import plain as plain_vxlan
+from fastdp.per_peer import netlink
+from fastdp.per_peer.datapath import TunnelEnds
+from fastdp.vxlan_devices import PER_PEER_PREFIX, delete_device
 
 
 class PerPeerDevices:
-    """The devices on a bridge with this MTU. `previous_short_id` is the one under which existing devices send."""
+    """The devices on a bridge with this MTU. `tap` is the name of sleeve's port."""
 
-    def __init__(self, bridge: str, mtu: int) -> None:
+    def __init__(self, bridge: str, tap: str, mtu: int) -> None:
         self._bridge = bridge
+        self._tap = tap
         self.mtu = mtu
         # The devices that belong on the bridge. `restore_ports` reads the set in another thread.
         self._lock = threading.Lock()
         with as_kernel_error():
-            self._joined = {name for name, device in peer_vxlan.list_devices(bridge).items() if device.joined}
+            self._joined = {name for name, device in netlink.list_devices(bridge).items() if device.joined}
+        # The short id under which the existing devices send.
         self.previous_short_id = next((ends.own_id for ends, _, _ in reversed(self.list_devices())), None)
 
     @as_kernel_error()
     def check_support(self, port: int) -> None:
         """Check that the kernel can create such a device. Raises KernelError."""
-        name = f"{peer_vxlan.PREFIX}-check"
-        peer_vxlan.create_device(name, "check", ("127.0.0.1", "127.0.0.1"), port, (0, 0), self.mtu)
-        plain_vxlan.delete_device(name)
+        name = f"{PER_PEER_PREFIX}-check"
+        netlink.create_device(name, "check", ("127.0.0.1", "127.0.0.1"), port, (0, 0), self.mtu)
+        delete_device(name)
 
     @as_kernel_error()
     def list_devices(self) -> Sequence[tuple[TunnelEnds, int, bool]]:
         devices = []
-        for device in peer_vxlan.list_devices(self._bridge).values():
+        for device in netlink.list_devices(self._bridge).values():
             with contextlib.suppress(ValueError):
                 devices.append((TunnelEnds.parse(device.label), device.index, device.joined))
         return devices
 
     def create_device(self, ends: TunnelEnds, vnis: tuple[int, int]) -> int:
-        name, addresses = peer_vxlan.PREFIX + ends.name, (ends.local, ends.remote)
+        name, addresses = PER_PEER_PREFIX + ends.name, (ends.local, ends.remote)
         with self._lock, as_kernel_error():
-            return peer_vxlan.create_device(name, ends.format_alias(), addresses, ends.port, vnis, self.mtu)
+            return netlink.create_device(name, ends.format_alias(), addresses, ends.port, vnis, self.mtu)
 
     def join_bridge(self, name: str) -> None:
         with self._lock, as_kernel_error():
-            peer_vxlan.join_bridge(self._bridge, peer_vxlan.PREFIX + name)
-            self._joined.add(peer_vxlan.PREFIX + name)
+            netlink.join_bridge(self._bridge, PER_PEER_PREFIX + name, self._tap)
+            self._joined.add(PER_PEER_PREFIX + name)
 
     def leave_bridge(self, name: str) -> None:
         with self._lock, as_kernel_error():
-            self._joined.discard(peer_vxlan.PREFIX + name)
-            peer_vxlan.leave_bridge(peer_vxlan.PREFIX + name)
+            self._joined.discard(PER_PEER_PREFIX + name)
+            netlink.leave_bridge(PER_PEER_PREFIX + name)
 
     def remove_device(self, name: str) -> None:
         with self._lock, as_kernel_error():
-            self._joined.discard(peer_vxlan.PREFIX + name)
-            plain_vxlan.delete_device(peer_vxlan.PREFIX + name)
+            self._joined.discard(PER_PEER_PREFIX + name)
+            delete_device(PER_PEER_PREFIX + name)
 
     def repair_devices(self) -> Iterator[str]:
         """Undo other programs' changes to the devices (a `Restorer`). Raises HostError, KernelError."""
         for ends, index, _ in self.list_devices():
             vni = make_vni(ends.own_id, ends.peer_id)
-            yield from plain_vxlan.repair_device(index, ends.remote, ends.port, vni, self.mtu)
+            yield from netlink.repair_device(index, ends.remote, ends.port, vni, self.mtu)
 
     def restore_ports(self) -> list[str]:
         """Put back the devices that were taken off the bridge (a `Restorer`). Raises KernelError."""
         with self._lock, as_kernel_error():
-            devices = peer_vxlan.list_devices(self._bridge)
+            devices = netlink.list_devices(self._bridge)
             detached = [name for name, device in devices.items() if name in self._joined and not device.joined]
             for name in detached:
-                peer_vxlan.join_bridge(self._bridge, name)
+                netlink.join_bridge(self._bridge, name, self._tap)
         return [f"{name} was off the bridge" for name in detached]

@@ -15,11 +15,11 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
 from fastdp.codec import HoldCause, make_vni, parse_probe_reply, parse_probe_serial
-from fastdp.device_drops import DeviceDrops
 from fastdp.diagnostics import describe_path
 from fastdp.forwarder import BATCH_FRAMES, MAX_FRAME_BYTES, PER_PEER_FEATURE, FastForwarder, VxlanDataPath, is_weave_py
 from fastdp.kernel import KernelError
 from fastdp.maps import KernelPathKind, KernelRoute, LinkCounters, format_host, pack_host
+from fastdp.per_peer.drops import DeviceDrops
 from fastdp.timing import TIMING
 from linux.bpf import socket_filter
 from linux.interface_counters import InterfaceCounters, read_interface_counters
