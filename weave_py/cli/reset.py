@@ -57,8 +57,13 @@ def remove_router(db_prefix: str, *, force: bool) -> None:
         report = _fetch_optional_report()
         _check_state_path(report, f"{db_prefix}data.sqlite")
         # A router without IPAM has no ranges, and a router may be stopping at this moment.
-        with contextlib.suppress(NotServedError, NoRouterError):
-            call_router("DELETE", "/peer")
+        try:
+            with contextlib.suppress(NotServedError, NoRouterError):
+                call_router("DELETE", "/peer")
+        except CliError as error:
+            # The transfer needs a write, and a full disk must not prevent a removal.
+            if not force:
+                raise CliError(f"unable to give this host's addresses to a peer: {error}; --force goes on") from error
         time.sleep(_RANGE_HANDOVER_DELAY_S)
         # Directly before the stop, since the router would create again what they remove.
         for prepare_reset in PREPARE_RESET.load():

@@ -149,7 +149,8 @@ def _check_same_member(host: Host, grant: Grant, passwords: Sequence[bytes]) -> 
     reset = _name_reset(host)
     if grant.password not in passwords or host.flags.get(Flags.ipalloc_range) != grant.flags[Flags.ipalloc_range]:
         raise MembershipError(f"this host is in a mesh with another password or range: leave it with '{reset}' first")
-    if grant.credentials and grant.credentials.certificate.name != host.name:
+    # A router that was killed at its first start has stored no peer name, and takes that of the key.
+    if grant.credentials and host.name not in (None, grant.credentials.certificate.name):
         raise _refuse_other_peer(host)
 
 
