@@ -49,15 +49,13 @@ class SourceOrigin(IntFlag):
 
 
 class FilterState(NamedTuple):
-    """The pod's MAC and first addresses, whether it may use `any_source`, and the drop counters (`struct guard`).
-
-    `started` is when the pod was connected, in nanoseconds of the monotonic clock; 0 once its MAC address is final.
-    """
+    """The state of a port's filter (`struct guard`): the pod's MAC and first addresses, and the drop counters."""
 
     mac: bytes
     addresses: tuple[Address, ...]
     any_source: bool = False
     dropped: Mapping[str, int] = MappingProxyType({})
+    # When the pod was connected, in nanoseconds of the monotonic clock; 0 once its MAC address is final.
     started: int = 0
 
     def pack(self) -> bytes:

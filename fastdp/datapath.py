@@ -286,7 +286,7 @@ class EbpfDataPath(VxlanDataPath):
             if (link := self._links.get(reply[0])) is not None and link.route.next_hop == sender:
                 link.prober.on_kernel_reply(parse_probe_serial(frame))
         elif reason == UpcallReason.HEARTBEAT and (serial := parse_looped_probe(frame)) is not None:
-            # It left by sleeve, and the peer has returned it on its own choice of data path.
+            # The probe left by sleeve, and the peer has returned it on its own choice of data path.
             for link in self._links.values():
                 if link.route.next_hop == sender and source == self.ourself:
                     link.prober.on_reply(serial)

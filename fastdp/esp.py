@@ -14,7 +14,7 @@ from mesh.base.names import PeerName
 NONCE_BYTES = 32
 KEY_BYTES = 36
 _HASH = hashlib.sha256
-# Nonce, SPI, padding.
+# The body of a key message: nonce, SPI, padding.
 _BODY = struct.Struct(">32sI28x")
 _NAME = struct.Struct(">Q")
 # Bytes of SPI and sequence number, IV, integrity check value and trailer. The payload is padded to a multiple of 4.

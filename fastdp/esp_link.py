@@ -42,12 +42,12 @@ class EspLink:
     # --- calls from the forwarder ---
 
     def on_received(self) -> None:
-        """A heartbeat or the reply to a kernel probe has arrived."""
+        """Note that a heartbeat or the reply to a kernel probe has arrived."""
         self._trials.on_received(self._loop.time(), self._link.extra_wait)
         self._publish_state()
 
     def on_hold(self) -> None:
-        """The link has a fault, so a trial must not wait for a slow heartbeat."""
+        """Note that the link has a fault, so a trial must not wait for a slow heartbeat."""
         self._trials.end_extra_wait()
         self._timer.arm()
 

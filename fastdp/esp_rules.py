@@ -111,7 +111,10 @@ def _add_icmp_checks(change: Transaction) -> None:
 
 
 def _add_sender_checks(change: Transaction, ports: Collection[int]) -> None:
-    """Sockets are checked before other programs' rules can set a priority, and forwarded packets after source NAT."""
+    """Add the rules that check who sent a packet.
+
+    Sockets are checked before other programs' rules can set a priority, and forwarded packets after source NAT.
+    """
     from_socket, is_encrypted = nf.has_no_input() + nf.has_socket(), nf.leaves_unencrypted(negate=True)
     devices = [nf.in_interface(_EXTERNAL_DEVICE.format(port)) for port in sorted(ports)]
     change.add_chain(_FOREIGN_CHAIN)

@@ -12,7 +12,7 @@ from linux.netlink.xfrm import Xfrm, XfrmDirection, XfrmError, XfrmPolicy, XfrmS
 from linux.nft.wire import NftError
 from mesh.base.names import PeerName
 
-# Identifies our associations and policies: "weav" as a number.
+# This identifies our associations and policies: "weav" as a number.
 REQID = 0x77656176
 _NOBODY = PeerName(0)
 # A trial survives some loss. Its packets begin with flags that neither VXLAN nor the rule for ESP in UDP accepts.

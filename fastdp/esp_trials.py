@@ -77,7 +77,7 @@ class EspTrials:
         self._silent_at = self._usually_silent_at
 
     def on_trial_sent(self, now: float) -> None:
-        """The peer reports that it has sent the packets of the trial."""
+        """Handle the peer's report that it has sent the packets of the trial."""
         if self._trial_in_udp is not None and not self._reported:
             self._reported, self._deadline = True, now + _ESP_REORDERING_S
             if self.fault is EspFault.PATH_DOWN:

@@ -60,15 +60,13 @@ def find_esp_problem() -> str:
 
 
 class EncryptionPlan(NamedTuple):
-    """Whether links must be encrypted, except those to trusted addresses. `problem` is why the kernel cannot do it.
-
-    With a `lifetime`, associations end that many seconds after their last renewal, since a kernel without its router
-    learns of no revocation. The policies and rules stay, so nothing then passes in the clear.
-    """
+    """Whether links must be encrypted, except those to trusted addresses."""
 
     required: bool
-    problem: str = ""
+    problem: str = ""  # why the kernel cannot encrypt
     is_trusted: Callable[[str], bool] = lambda address: False
+    # If set, associations end this many seconds after their last renewal, since a kernel without its router learns of
+    # no revocation. The policies and rules stay, so nothing then passes in the clear.
     lifetime: int = 0
 
 

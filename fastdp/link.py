@@ -211,7 +211,10 @@ class FastLink:
             self._send_heartbeat(now)
 
     def on_key_installed(self, now: float, *, in_udp: bool = False) -> None:
-        """The kernel has the peer's first key, or a new one. With `in_udp`, the peer has requested ESP in UDP."""
+        """Note that the kernel has the peer's first key, or a new one.
+
+        With `in_udp`, the peer has requested ESP in UDP.
+        """
         self._sends_esp_in_udp = in_udp
         self._keyed = True
         self._send_heartbeat(now)
@@ -286,7 +289,10 @@ class FastLink:
             self._advertise_health()
 
     def set_slow_heartbeats(self, slow: bool) -> None:
-        """The next heartbeat comes at the usual time in either case, and the peer's waits follow from it."""
+        """Turn slow heartbeats on or off.
+
+        The next heartbeat comes at the usual time in either case, and the peer's waits follow from it.
+        """
         self._is_slow = slow
         self._end_extra_wait()
 
@@ -364,7 +370,10 @@ class FastLink:
             self._effects.rekey()
 
     def _check_route_mtu(self) -> None:
-        """Heartbeats ignore the MTU of their route, whether it is configured or cached, but VXLAN devices obey it."""
+        """Check the route's MTU.
+
+        Heartbeats ignore it, whether it is configured or cached, but VXLAN devices obey it.
+        """
         if self.path_mtu is None:
             self.on_too_long(self._effects.read_path_mtu())
             return
@@ -401,7 +410,10 @@ class FastLink:
                 self._next_heartbeat_at = now
 
     def _apply_mtu(self) -> None:
-        """Senders cache an ICMP error for ten minutes, so a size that is merely tried during a fault is not applied."""
+        """Pass the link's MTU to the kernel.
+
+        Senders cache an ICMP error for ten minutes, so a size that is merely tried during a fault is not applied.
+        """
         if self.works and self.mtu.current != self._applied_mtu:
             self._applied_mtu = self.mtu.current
             self._effects.apply_mtu(self._applied_mtu)

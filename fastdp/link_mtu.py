@@ -47,7 +47,10 @@ class LinkMtu:
 
     @property
     def _is_above_peer(self) -> bool:
-        """The peer's shorter probes return even if our frames are lost, so it would never report that."""
+        """Whether our MTU exceeds the peer's.
+
+        Its shorter probes return even if our frames are lost, so it would never report that.
+        """
         return self._can_narrow and IPV6_MIN_MTU <= self._peer < self.current
 
     def limit(self, mtu: int) -> None:

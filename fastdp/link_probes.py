@@ -2,7 +2,7 @@
 
 The peer's kernel answers a kernel probe, but along its own route to us, and only if that is on fastdp. Its router
 answers a heartbeat that is marked as a probe, whatever the routes. Retries therefore alternate between the two. Both
-have the link's MTU. Other releases answer neither.
+have the link's MTU. Weave Net answers neither.
 
 Floods do not count as frames, or each ARP request would have all links probed. Source: docs/protocol/failover.md.
 """
@@ -21,9 +21,9 @@ _MIN_DIRECT_FRAMES = 50
 
 
 class ProberEffects(Protocol):
-    """What a prober needs of its forwarder. `direct` is whether the link routes directly."""
+    """What a prober needs of its forwarder."""
 
-    direct: bool
+    direct: bool  # whether the link routes directly
 
     def send_probe_frame(self, frame: bytes) -> int | None:
         """Send a special frame as containers' frames go. Return the path MTU if the kernel refused it as too long."""
@@ -39,7 +39,7 @@ class ProberEffects(Protocol):
 
 
 class FastProber:
-    """`mesh.base.probing.Prober`. `kernel_answers` if the peer has eBPF."""
+    """The probes of one fastdp link (`mesh.base.probing.Prober`). `kernel_answers` if the peer has eBPF."""
 
     receives = True
 
@@ -103,7 +103,10 @@ class FastProber:
         self._link.set_unanswered(bypassed)
 
     def _check_mtu_confirmed(self) -> None:
-        """Small frames satisfy failure detection, so only heartbeats find an MTU black hole on a link in use."""
+        """Check that frames of the full MTU still arrive.
+
+        Small frames satisfy failure detection, so only heartbeats find an MTU black hole on a link in use.
+        """
         if self._is_mtu_unconfirmed:
             self._effects.expect_heartbeat()
         self._is_mtu_unconfirmed = True

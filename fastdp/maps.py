@@ -25,7 +25,7 @@ MAX_LINKS = 512
 # The number of links on fastdp.
 MAX_HOPS = MAX_LINKS - 1
 NO_LINK = 0x3FFF
-# Enables the programs of offload.bpf.c that have the same number.
+# This enables the programs of offload.bpf.c that have the same number.
 OFFLOAD_LAYOUT = 4
 # A flag in `upstream` of `struct peer`.
 _RETAINED = 0x8000
@@ -156,10 +156,10 @@ class KernelMap(Protocol):
 
 
 class FloodTree(NamedTuple):
-    """The next hops for the floods of one source, as short ids. `sleeve` is set if further ones use sleeve."""
+    """The next hops for the floods of one source, as short ids."""
 
     hops: tuple[int, ...]
-    sleeve: bool
+    sleeve: bool  # further next hops use sleeve
 
     def pack(self) -> bytes:
         count = len(self.hops)
@@ -189,12 +189,12 @@ class LinkCounters(NamedTuple):
 
 
 class RecordedReply(NamedTuple):
-    """A peer's last reply to a kernel probe (`struct reply`). `seen` is in seconds, and `size` the frame's."""
+    """A peer's last reply to a kernel probe (`struct reply`)."""
 
-    seen: float
+    seen: float  # in seconds
     link: int
     serial: int
-    size: int
+    size: int  # of the frame
 
     @classmethod
     def unpack(cls, value: bytes | None) -> "RecordedReply":

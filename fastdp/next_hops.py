@@ -31,16 +31,13 @@ class Ends(NamedTuple):
 
 
 class NextHop(NamedTuple):
-    """The route to a neighbour. `problem` is why the programs leave all its packets to the host.
+    """The route to a neighbour."""
 
-    `shaper` is what would treat directly routed packets differently from VXLAN.
-    """
-
-    problem: str = ""
+    problem: str = ""  # why the programs leave all its packets to the host
     ifindex: int = 0
     interface: str = ""
     is_gateway: bool = False
-    shaper: str = ""
+    shaper: str = ""  # what would treat directly routed packets differently from VXLAN
 
 
 def resolve_next_hops(links: Iterable[Ends]) -> dict[Ends, NextHop]:

@@ -175,7 +175,7 @@ class KernelBinding(NamedTuple):
     port: int = 0  # the ifindex of a local container's bridge port
 
     def pack(self, known_at: int = 0) -> bytes:
-        """`known_at` is the second from which packets of a local address may be routed directly."""
+        """Encode the binding. `known_at` is the second from which packets of a local address may be routed directly."""
         return _BINDING.pack(self.mac, _THIS_HOST if self.host is None else _pack_name(self.host), self.port, known_at)
 
     @classmethod
@@ -223,11 +223,11 @@ class KernelConnection(NamedTuple):
 
 
 class DirectCounters(NamedTuple):
-    """The directly routed frames of a link. `missed` ones went in VXLAN only because the path was not proven."""
+    """The directly routed frames of a link."""
 
     sent: int = 0
     received: int = 0
-    missed: int = 0
+    missed: int = 0  # these went in VXLAN only because the path was not proven
 
 
 def unpack_offload_counts(values: bytes) -> Counter[str]:
@@ -238,7 +238,7 @@ def unpack_offload_counts(values: bytes) -> Counter[str]:
 
 def unpack_direct_counters(values: bytes) -> dict[int, DirectCounters]:
     """Return the counters that are not all zero by the links' indexes, summed over the per-CPU `values`."""
-    # Added as one long number for each CPU, since no counter overflows into the next.
+    # The counters are added as one long number for each CPU, since no counter overflows into the next.
     size = MAX_LINKS * _DIRECT.size
     starts = range(_COUNTS.size, len(values), OFFLOAD_CPU_SIZE)
     total = sum(int.from_bytes(values[start : start + size], "little") for start in starts)

@@ -66,7 +66,7 @@ class KernelProbes:
         self._passwords, self._password_hash = frozenset(passwords), password_hash
 
     def on_reply(self, short_id: int, next_hop: bytes, name: PeerName, router_away: bool) -> None:
-        """The kernel of the peer with this short id has answered, through the neighbour at `next_hop`."""
+        """Note that the kernel of the peer with this short id has answered, through the neighbour at `next_hop`."""
         link = self._links.get(name)
         if link is not None and link.route.next_hop != next_hop:
             link = None

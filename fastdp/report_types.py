@@ -38,11 +38,11 @@ class FastdpLink(TypedDict):
 
 
 class DirectReport(TypedDict):
-    """Direct routing on one link. `Reason` is why some or all IP packets are encapsulated."""
+    """Direct routing on one link."""
 
     Peer: str
     InUse: bool
-    Reason: str
+    Reason: str  # why some or all IP packets are encapsulated
     Interface: str
     NextHop: str  # a MAC address
     Encapsulates: bool  # whether eBPF may write the VXLAN header of cached flows

@@ -43,7 +43,7 @@ class Retention:
         # Peers that lose their connections for a withdrawn password leave the topology within these rounds.
         self._refusing_rounds = 0
         self._exempt: frozenset[PeerName] = frozenset()
-        # Receives each round's result (`mesh.topology.states.PeerStates.on_probe_round`).
+        # This receives each round's result (`mesh.topology.states.PeerStates.on_probe_round`).
         self.on_round: Callable[[Mapping[PeerName | None, bool]], None] = lambda retained: None
 
     def is_revoked(self, entry: RetainedEntry) -> bool:

@@ -12,7 +12,7 @@ _mark = 0
 
 
 def set_mark(mark: int) -> None:
-    """0 leaves sockets unmarked."""
+    """Set the mark of future sockets; 0 leaves them unmarked."""
     global _mark
     _mark = mark
 
@@ -22,7 +22,7 @@ def get_mark() -> int:
 
 
 def open_marked_socket(family: int, kind: int) -> socket.socket:
-    """Raises OSError; a mark takes CAP_NET_ADMIN."""
+    """Open a socket with the mark, which takes CAP_NET_ADMIN. Raises OSError."""
     sock = socket.socket(family, kind)
     try:
         if _mark:

@@ -13,22 +13,18 @@ from mesh.topology.peers import Topology
 
 
 class LinkStatus(NamedTuple):
-    """The one record of a link. The report, metrics, mesh monitor and events are views of it.
-
-    `attrs` are the active data path's own properties, which the status shows by name.
-    `cause` is why a better data path fails. The best path through NAT has none, nor has a link on which none works.
-    `nat` is `punched`, `nat` for another link through NAT, or empty. For `round_trip` and `loss`, see `ProbeStatus`.
-    """
+    """The one record of a link. The report, metrics, mesh monitor and events are views of it."""
 
     state: str
     address: str
     path: str
+    # Why a better data path fails. The best path through NAT has none, nor has a link on which none works.
     cause: str
     is_encrypted: bool
-    nat: str
-    round_trip: float | None
+    nat: str  # `punched`, `nat` for another link through NAT, or empty
+    round_trip: float | None  # for this and `loss`, see `ProbeStatus`
     loss: float | None
-    attrs: Mapping[str, AttrValue]
+    attrs: Mapping[str, AttrValue]  # the active data path's own properties, which the status shows by name
 
 
 def read_status(router: Router, format_time: Callable[[float], str]) -> MeshStatus:

@@ -289,7 +289,10 @@ class MeshService:
     async def _connect_marked_socket(
         self, stream: TcpStream, remote: tuple[str, int], local: tuple[str, int] | None
     ) -> tuple[asyncio.Transport, TcpStream]:
-        """asyncio cannot set an option of the sockets that it creates, and the mark decides on the SYN's route."""
+        """Connect a socket with the mark.
+
+        asyncio cannot set an option of the sockets that it creates, and the mark decides on the SYN's route.
+        """
         family = socket.AF_INET6 if ":" in remote[0] else socket.AF_INET
         sock = open_marked_socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
         try:

@@ -27,7 +27,7 @@ _BATCH_BYTES = 32 << 10
 
 
 class StreamOwner(Protocol):
-    """The members are documented in `mesh.tcp.MeshService`."""
+    """What a stream needs of `mesh.tcp.MeshService`, where the members are documented."""
 
     router: Router
     timing: Timing

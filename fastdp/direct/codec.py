@@ -25,7 +25,7 @@ _IPV4_BYTES, _IPV6_BYTES = 20, 40
 _DONT_FRAGMENT, _TTL, _ICMPV6 = 0x4000, 64, 58
 _ECHO_REPLY = {False: 0, True: 129}
 _TCP_ACK, _TCP_SYN = 0x5010, 0x5002
-# RFC 6335, section 6.
+# The dynamic ports (RFC 6335, section 6).
 _DYNAMIC_PORTS = 0xC000
 
 

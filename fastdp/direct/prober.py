@@ -141,5 +141,5 @@ class DirectProber:
 
 
 def _open_packet_socket() -> socket.socket:
-    # With protocol 0 it receives nothing, and so costs other packets nothing.
+    # With protocol 0 the socket receives nothing, and so costs other packets nothing.
     return socket.socket(socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, 0)

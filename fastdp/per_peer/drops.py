@@ -33,7 +33,7 @@ class DeviceDrops:
         self._sent, self._dropped = sent, dropped
 
     def record_answer(self, now: float) -> None:
-        """A probe has passed. Record the counters first, since only later drops contradict that."""
+        """Note that a probe has passed. Record the counters first, since only later drops contradict that."""
         self._answered_at = now
 
     def is_blocked(self, now: float) -> bool:

@@ -6,7 +6,7 @@ from typing import NamedTuple
 from mesh.base.interfaces import AttrValue
 from mesh.base.names import PeerName
 
-# Begins the only error of a target whose words are not Weave Net's.
+# This begins the only error of a target whose words are not Weave Net's.
 NOT_DIALLED = "not dialled"
 
 
@@ -40,23 +40,18 @@ class PeerCounts(NamedTuple):
 
 
 class ConnectionRow(NamedTuple):
-    """One of our connections, or one target without a connection.
-
-    `state`: established, pending, connecting, retrying, failed, waiting. `attrs` and `peer` are None for targets.
-    `bytes_in` and `bytes_out` count the bytes of the TCP connection; `key_renewals` counts its rekeyings.
-    `dial_failed` if the error in `info` is that no TCP connection could be made.
-    """
+    """One of our connections, or one target without a connection."""
 
     address: str
     outbound: bool
-    state: str
+    state: str  # established, pending, connecting, retrying, failed or waiting
     info: str
-    attrs: Mapping[str, AttrValue] | None
+    attrs: Mapping[str, AttrValue] | None  # this and `peer` are None for a target
     peer: PeerName | None = None
-    bytes_in: int = 0
+    bytes_in: int = 0  # both count the bytes of the TCP connection
     bytes_out: int = 0
-    key_renewals: int = 0
-    dial_failed: bool = False
+    key_renewals: int = 0  # how often the connection was rekeyed
+    dial_failed: bool = False  # the error in `info` is that no TCP connection could be made
 
 
 class MeshStatus(NamedTuple):
@@ -77,5 +72,5 @@ class MeshStatus(NamedTuple):
     targets: tuple[str, ...]
     overlay_diagnostics: Mapping[str, object]
     trusted_subnets: tuple[str, ...]
-    # Set in an overview, whose lists of peers and routes are empty.
+    # This is set in an overview, whose lists of peers and routes are empty.
     counts: PeerCounts | None = None

@@ -11,7 +11,7 @@ import re
 MAX_TEXT_CHARACTERS = 255
 # Longest quotation in an error message.
 MAX_QUOTED_CHARACTERS = 80
-# Compiled on first use, which takes a millisecond and is rare.
+# The pattern is compiled on first use, which takes a millisecond and is rare.
 _UNPRINTABLE = "[\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]"
 
 

@@ -38,12 +38,12 @@ class Loop(Protocol):
 
 
 class Backoff(NamedTuple):
-    """Exponential backoff. `jitter` bounds a random factor, which keeps clients from retrying in step."""
+    """Exponential backoff."""
 
     initial: float
     maximum: float
     factor: float = 2.0
-    jitter: tuple[float, float] = (1.0, 1.0)
+    jitter: tuple[float, float] = (1.0, 1.0)  # bounds a random factor, which keeps clients from retrying in step
 
     def delay(self, failures: int, rng: "Random | None" = None) -> float:
         """The wait after this many consecutive failures (1 or more). Without `rng` it has no jitter."""

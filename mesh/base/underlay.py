@@ -4,7 +4,7 @@ import contextlib
 from collections.abc import Sequence
 from ipaddress import ip_address, ip_network
 
-# RFC 1918, RFC 6598 and RFC 4193. Python's `is_private` also has the ranges for documentation.
+# The private networks of RFC 1918, RFC 6598 and RFC 4193. Python's `is_private` also has the ranges for documentation.
 _PRIVATE = tuple(map(ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7")))
 
 

@@ -150,7 +150,7 @@ class LinkDetector:
         if self._silent:
             self._probe_silent_paths(replied, now)
         if not self._peer_detects and (sent or received):
-            # Such a peer does not notice when its frames stop arriving, so we probe on its behalf.
+            # A peer without the extension does not notice when its frames stop arriving, so we probe on its behalf.
             self._probe_until = now + self._timing.probe_linger
         # Its replies follow its routes.
         current = self._find_current() if routed or self._peer_detects else None

@@ -145,7 +145,7 @@ class Failover:
             self.activate(link)
 
     def on_closed(self, connection: Connection) -> None:
-        """A connection has left the mesh."""
+        """Forget a connection that has left the mesh."""
         self._gossip_ends.pop(connection, None)
         if (link := self._links.pop(connection.name, None)) is not None:
             self._busy.pop(link, None)

@@ -16,13 +16,9 @@ class LinkState(StrEnum):
 
 
 class ProbeStatus(NamedTuple):
-    """`reason` is empty while the link is up.
-
-    `round_trip` is in seconds, and `loss` is the share of probes lost in either direction. Both are None until enough
-    probes were sent; idle links get none.
-    """
+    """What the probes show about a link. Idle links get none."""
 
     state: LinkState
-    reason: str
-    round_trip: float | None
-    loss: float | None
+    reason: str  # empty while the link is up
+    round_trip: float | None  # in seconds; this and `loss` are None until enough probes were sent
+    loss: float | None  # the share of probes lost in either direction

@@ -16,11 +16,11 @@ class GobError(ProtocolError):
 
 
 class Basic(NamedTuple):
-    """A built-in type. `bits` bounds integers; `wire` is the type's id."""
+    """A built-in type."""
 
     name: str
-    wire: int
-    bits: int = 64
+    wire: int  # the type's id
+    bits: int = 64  # bounds integers
 
 
 BOOL = Basic("bool", 1)
@@ -51,9 +51,9 @@ class MapOf(NamedTuple):
 
 
 class Opaque(NamedTuple):
-    """A type with an encoding of its own, kept as bytes. `tag` is the wireType field (4 gob, 5 binary, 6 text)."""
+    """A type with an encoding of its own, kept as bytes."""
 
-    tag: int = 4
+    tag: int = 4  # the wireType field: 4 gob, 5 binary, 6 text
 
 
 class StructField(NamedTuple):

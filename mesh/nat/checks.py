@@ -174,7 +174,7 @@ class ConnectivityChecks:
             self._plan_consent_check(until_aligned_tick(timing.CONSENT_INTERVAL_S, self._scheduler.now()))
 
     def _take_turn(self) -> None:
-        """The peer has just checked, so the next check is ours."""
+        """Schedule the next check, which is ours because the peer has just checked."""
         if self._consent_due_at > self._scheduler.now() + _DORMANT_INTERVAL_S:
             self._plan_consent_check(_DORMANT_INTERVAL_S)
 

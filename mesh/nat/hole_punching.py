@@ -65,7 +65,7 @@ _REFUSAL_TEXTS: dict[int, str] = {
 
 @dataclass(slots=True)
 class _PeerState:
-    """The attempts at one incarnation of a peer. `reason` is why the last attempt or link has ended."""
+    """The attempts at one incarnation of a peer."""
 
     uid: int
     first_offer_at: float
@@ -76,7 +76,7 @@ class _PeerState:
     # When a link was last seen working, and the TTL of the last attempt, which is kept while that is recent.
     worked_at: float = -inf
     opening_ttl: int = _OPENING_TTLS[0]
-    reason: str = ""
+    reason: str = ""  # why the last attempt or link has ended
     # Whether we were behind NAT when the last attempt began.
     was_behind_nat: bool = False
     wants_encryption: bool = False
@@ -125,7 +125,7 @@ class HolePunching:
         self.request_review()
 
     def on_mapping_changed(self) -> None:
-        """A neighbour sees our UDP port at a new address, so the NAT has probably lost all its mappings."""
+        """Handle a neighbour's report of a new address of our UDP port. The NAT has probably lost all its mappings."""
         self._mapping_changed_at = self._scheduler.now()
         for state in self._peers.values():
             state.paused_until = 0.0
@@ -271,7 +271,10 @@ class HolePunching:
         self._send_description(name, MessageKind.ANSWER, attempt, encrypted_only=False)
 
     def _drop_stale_connection(self, name: PeerName) -> None:
-        """A peer that offers has no TCP connection to us, unless that is newer than the offer. It may have roamed."""
+        """Drop the TCP connection of a peer that offers, unless it is newer than the offer.
+
+        The peer may have roamed.
+        """
         connection = self._router.connections.get(name)
         if connection is None or connection.punched:
             return

@@ -38,7 +38,7 @@ class DatagramPort(Protocol):
 
 
 class TraversingRouter(LocalRouter, Protocol):
-    """The members are documented in `mesh.router.Router`."""
+    """What NAT traversal needs of `mesh.router.Router`, where the members are documented."""
 
     passwords: tuple[bytes, ...]
     connection_maker: ConnectionMaker

@@ -37,7 +37,7 @@ class OwnAddresses:
         # Our IP address on each connection, and our UDP address, as the other end sees them.
         self._hosts: dict[Connection, str] = {}
         self._reports: dict[Connection, Address] = {}
-        # By name, since a gateway's reboot ends the connection too.
+        # The reports are kept by name, since a gateway's reboot ends the connection too.
         self._last_reports: dict[PeerName, Address] = {}
         # Connections that are listed with exactly their local address, so that no later entry can change the result.
         self._untranslated: set[Connection] = set()
@@ -52,7 +52,7 @@ class OwnAddresses:
         return *(Candidate((host, self._config.port), is_host=True) for host in hosts), *reflexive
 
     def remove_ours(self, theirs: Description) -> Description:
-        """Sites use the same private addresses, so one of a peer's candidates may be ours."""
+        """Omit our own addresses from a peer's candidates. Sites use the same private addresses."""
         in_use = self.status.local_addresses
         ours = {(host, self._config.port) for host in (*in_use, *self._router.underlay.select_addresses(in_use))}
         return theirs._replace(candidates=tuple(each for each in theirs.candidates if each.address not in ours))

@@ -16,7 +16,7 @@ from mesh.nat import timing
 from mesh.nat.wire import MAX_SEGMENT_BYTES, WINDOW_SEGMENTS, Segment
 
 _MAX_RTO_S = 8.0
-# RFC 6928.
+# The initial window of RFC 6928.
 _INITIAL_WINDOW = 10
 _MIN_THRESHOLD = 2
 _REORDERING_THRESHOLD = 3
@@ -26,10 +26,10 @@ _SEGMENTS_PER_ACK = 8
 
 @dataclass(slots=True)
 class _Unacknowledged:
-    """A segment that was sent. `transmission` numbers its last sending, in one sequence for all segments."""
+    """A segment that was sent."""
 
     payload: bytes
-    transmission: int = 0
+    transmission: int = 0  # numbers its last sending, in one sequence for all segments
     sent_at: float = 0.0
     retransmitted: bool = False
     lost: bool = False

@@ -14,7 +14,7 @@ STABLE_LINK_S = 10.0
 CONSENT_INTERVAL_S = 2.0
 # The interval while a consent check is unanswered.
 CONSENT_RETRY_S = 0.5
-# RFC 7675, section 5.1.
+# Consent expires after this time (RFC 7675, section 5.1).
 CONSENT_TIMEOUT_S = 30.0
 # The retransmission timeout of the stream (RFC 6298), with Linux's minimum.
 INITIAL_RTO_S = 0.5

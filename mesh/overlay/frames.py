@@ -22,10 +22,10 @@ def is_special(frame: bytes) -> bool:
 
 
 class IPv4Header(NamedTuple):
-    """The lengths of an IPv4 header and of its packet, in bytes, and its DF flag. `total` is unchecked."""
+    """The lengths of an IPv4 header and of its packet, in bytes, and its DF flag."""
 
     header: int
-    total: int
+    total: int  # unchecked
     df: bool
 
 

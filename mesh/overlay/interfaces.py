@@ -45,7 +45,7 @@ class ForwarderEvents(ConnectionEvents, Protocol):
     """A forwarder's events. A failure ends only its data path, and control messages go to the peer's forwarder."""
 
     def on_health_changed(self, health: bool) -> None:
-        """False puts the forwarder on hold, and True releases it."""
+        """Put the forwarder on hold with False, or release it with True."""
 
 
 class LinkTraffic(NamedTuple):
@@ -86,16 +86,14 @@ class Forwarder(OverlayConnection, Protocol):
 
 
 class PeerRoute(NamedTuple):
-    """A peer's entry in a forwarding table.
-
-    `forwarder` leads to the next hop; with None, the frame router decides. `upstream` is the only neighbour from which
-    frames that the peer captured are accepted (reverse path forwarding, RPF). Until `hold_down_until`, in seconds of
-    the monotonic clock, the peer's floods are dropped, since the previous `upstream` may have delivered them already.
-    """
+    """A peer's entry in a forwarding table."""
 
     name: PeerName
-    forwarder: Forwarder | None
+    forwarder: Forwarder | None  # leads to the next hop; with None, the frame router decides
+    # The only neighbour from which frames that the peer captured are accepted (reverse path forwarding, RPF).
     upstream: PeerName | None
+    # Until this monotonic time the peer's floods are dropped, since the previous `upstream` may have delivered them
+    # already.
     hold_down_until: float = 0.0
 
 

@@ -183,7 +183,7 @@ class DeliveredAnnouncements:
 
     def __init__(self) -> None:
         self._times: dict[bytes, float] = {}
-        # Returns when the kernel last delivered an announcement with this key, or None.
+        # This returns when the kernel last delivered an announcement with this key, or None.
         self.read_kernel_time: Callable[[bytes], float | None] = lambda key: None
 
     def record(self, frame: bytes, now: float) -> None:

@@ -27,21 +27,16 @@ class PathKind(StrEnum):
 
 
 class PeerPath(NamedTuple):
-    """The way to one peer.
-
-    `via` is the first relay, and `instead_of` the one that the lowest name would give, if that is another. `reason`
-    is why there is no ordinary direct link; it is empty if none is expected, or if one is being set up. `address` is
-    the address of the connection or the target that stands for the peer in the status. `targets` are all addresses
-    at which a peer without a connection is dialled, such as its gateway's and the one in its LAN.
-    """
+    """The way to one peer."""
 
     peer: PeerName
     kind: PathKind
-    via: PeerName | None = None
-    instead_of: PeerName | None = None
-    reason: str = ""
-    address: str = ""
+    via: PeerName | None = None  # the first relay
+    instead_of: PeerName | None = None  # the relay that the lowest name would give, if that is another
+    reason: str = ""  # why there is no ordinary direct link; empty if none is expected, or if one is being set up
+    address: str = ""  # of the connection or the target that stands for the peer in the status
     across_nat: bool = False
+    # All addresses at which a peer without a connection is dialled, such as its gateway's and the one in its LAN.
     targets: tuple[str, ...] = ()
 
 

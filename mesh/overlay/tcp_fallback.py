@@ -45,7 +45,7 @@ Link = tuple[PeerName, PeerName]
 
 # Between two decisions, and between two keep-alives on a link over TCP.
 _TICK_S = 0.25
-# The same while relays serve all links without UDP.
+# The interval of decisions while relays serve all links without UDP.
 _IDLE_TICK_S = 1.0
 # How long a new link waits for UDP; and a link that fell silent, which took another second to notice.
 _PENDING_WAIT_S = 1.7
@@ -200,7 +200,7 @@ class TcpFallback:
             connection = self._router.connections.get(peer)
             if connection is None or not isinstance(overlay := connection.overlay, DataPathConnection):
                 continue
-            # One that is requested without an answer has to time out soon, and be dialled again.
+            # A link that is requested without an answer has to time out soon, and be dialled again.
             overlay.is_spare = peer in separated and not forwarder.requested
             if overlay.is_spare:
                 self._spare_at[overlay] = now
@@ -228,7 +228,10 @@ class TcpFallback:
         return not connection.overlay.has_udp_path or self._router.failover.is_silent(peer)
 
     def _may_pass_tcp(self, peer: PeerName) -> bool:
-        """A host that has failed must not make all its neighbours request and announce their links."""
+        """Whether TCP may reach a peer.
+
+        A host that has failed must not make all its neighbours request and announce their links.
+        """
         return self._path.forwarders[peer].active or not self._router.failover.is_stalled(
             self._router.connections[peer]
         )

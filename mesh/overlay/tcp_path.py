@@ -33,7 +33,7 @@ _DEAD_INTERVALS = 20
 _IDLE_INTERVALS = 240
 # The intervals between two keep-alives on a dormant link.
 _DORMANT_INTERVALS = 16
-# An alert interrupts dormancy for this many.
+# An alert interrupts dormancy for this many intervals.
 _ALERT_INTERVALS = 8
 
 

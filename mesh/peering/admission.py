@@ -73,7 +73,10 @@ def check_duplicate(connection: Connection, existing: Connection, ours: PeerEntr
 
 
 def check_room(connection: Connection, neighbours: int, config: MeshConfig, limits: Limits, *, relayed: bool) -> None:
-    """Raises MeshError beyond the connection limit, or beyond `--mesh-degree` if the peer is `relayed` already."""
+    """Check that there is room for a connection.
+
+    Raises MeshError beyond the connection limit, or beyond `--mesh-degree` if the peer is `relayed` already.
+    """
     if config.is_at_limit(neighbours):
         raise MeshError(f"Connection limit reached ({config.conn_limit})")
     degree = config.mesh_degree

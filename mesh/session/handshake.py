@@ -42,7 +42,7 @@ SessionSigner = Callable[[bytes, bool, bytes], Mapping[str, str]]
 
 
 class FrameCodec:
-    """Version 2: u32 length and that many bytes, encrypted if there is a key."""
+    """The framing of version 2: a u32 length and that many bytes, encrypted if there is a key."""
 
     __slots__ = ("_buffer", "_opener", "_sealer")
 
@@ -52,7 +52,10 @@ class FrameCodec:
         self._buffer = bytearray()
 
     def feed(self, data: bytes) -> list[bytes]:
-        """Stops after a message that may change the key; the next call returns the messages after it."""
+        """Decode the messages in these bytes.
+
+        Stop after one that may change the key; the next call returns the rest.
+        """
         buffer = self._buffer
         buffer += data
         messages = []
@@ -89,7 +92,7 @@ class FrameCodec:
 
 
 class GobStreamCodec:
-    """Version 1: each message is a []byte value of one continuous gob stream per direction."""
+    """The framing of version 1: each message is a []byte value of one continuous gob stream per direction."""
 
     __slots__ = ("_buffer", "_limit", "_opener", "_sealer")
 
@@ -141,7 +144,7 @@ MessageCodec = FrameCodec | GobStreamCodec
 
 
 class HandshakeResult(NamedTuple):
-    """A completed handshake. `leftover` holds the bytes received after it, for `codec.feed`."""
+    """A completed handshake."""
 
     version: int
     features: Features
@@ -150,7 +153,7 @@ class HandshakeResult(NamedTuple):
     ephemeral_keys: bytes  # the dialer's public key, then the acceptor's; empty without encryption
     password: bytes
     codec: MessageCodec
-    leftover: bytes
+    leftover: bytes  # the bytes received after it, for `codec.feed`
 
     def __repr__(self) -> str:
         return f"HandshakeResult(version={self.version}, peer={self.features.name:012x})"

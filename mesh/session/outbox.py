@@ -16,11 +16,11 @@ _OVERHEAD_BYTES = 256
 
 @dataclass(slots=True, eq=False, repr=False)
 class PendingGossip:
-    """Waiting messages of one channel. With `full_state`, the channel's state at the time of sending replaces them."""
+    """The waiting messages of one channel."""
 
     messages: list[bytes] = field(default_factory=list)
     size: int = 0
-    full_state: bool = False
+    full_state: bool = False  # the channel's state at the time of sending replaces the messages
 
 
 class Outbox:

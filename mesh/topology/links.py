@@ -26,10 +26,10 @@ _intern_name = lru_cache(maxsize=LIMITS.peers)(peer_name_from_bytes)
 
 
 class ListedLink(NamedTuple):
-    """One connection, as a peer lists it. `address` is `ip:port` of the remote end."""
+    """One connection, as a peer lists it."""
 
     remote: PeerName
-    address: str
+    address: str  # `ip:port` of the remote end
     outbound: bool
     established: bool
 
@@ -58,7 +58,7 @@ class PackedLinks(Mapping[PeerName, ListedLink]):
         return name in self._names
 
     def __getitem__(self, name: PeerName) -> ListedLink:
-        """This is a linear search; for many links, use `links_to` or `items`."""
+        """Find a link by a linear search. For many links, use `links_to` or `items`."""
         try:
             index = self._names.index(name)
         except ValueError:

@@ -14,7 +14,7 @@ from mesh.topology.routes import Routes
 
 
 class LocalRouter(Protocol):
-    """The members are documented in `mesh.router.Router`."""
+    """What the topology's modules need of `mesh.router.Router`, where the members are documented."""
 
     config: MeshConfig
     topology: Topology

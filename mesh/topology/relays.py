@@ -39,9 +39,9 @@ Path = tuple[PeerName, ...]
 
 
 class NodeMetrics(NamedTuple):
-    """What a node reports about itself. `round_trips` has the seconds to each neighbour that it has measured."""
+    """What a node reports about itself."""
 
-    round_trips: Mapping[PeerName, float]
+    round_trips: Mapping[PeerName, float]  # the seconds to each neighbour that it has measured
     marks_floods: bool = False
     behind_nat: bool = False
 

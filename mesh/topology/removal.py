@@ -9,7 +9,10 @@ from mesh.topology.peers import PeerEntry, Topology
 
 
 class PeerRemoval:
-    """`on_removed` is called with the last entries of the peers that one check has removed."""
+    """Removes unreachable peers.
+
+    `on_removed` is called with the last entries of the peers that one check has removed.
+    """
 
     def __init__(self, topology: Topology, on_removed: Callable[[Sequence[PeerEntry]], None], context: Context) -> None:
         self._topology = topology
@@ -32,7 +35,7 @@ class PeerRemoval:
             self._unlinked.setdefault(name, self._scheduler.now() + seconds)
 
     def on_reached(self, names: Iterable[PeerName]) -> None:
-        """Routes lead to these peers. They are removed without delay when their links end."""
+        """Note that routes lead to these peers. They are removed without delay when their links end."""
         for name in self._unlinked.keys() & names if self._unlinked else ():
             del self._unlinked[name]
 

@@ -22,11 +22,11 @@ _MAX_SOURCES = 3
 
 @dataclass(slots=True, eq=False, repr=False)
 class _PendingRequest:
-    """An unanswered request. `sources` are neighbours with a newer entry than ours; the first one was asked."""
+    """An unanswered request."""
 
     stamp: Stamp
     sent_at: float
-    sources: list[Connection]
+    sources: list[Connection]  # the neighbours with a newer entry than ours; the first one was asked
 
 
 class TopologyRequests:

@@ -25,7 +25,7 @@ class ShortIds:
     """The peers that claim each id."""
 
     def __init__(self) -> None:
-        # In ascending order, so the owner comes first. No list is empty.
+        # The claimants are in ascending order, so the owner comes first. No list is empty.
         self._claimants: dict[int, list[PeerName]] = {}
 
     def owner(self, short_id: int) -> PeerName | None:

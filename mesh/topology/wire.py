@@ -54,7 +54,7 @@ class EncodedEntry(NamedTuple):
 
 @dataclass(slots=True)
 class DecodedEntry:
-    """A peer as gossip describes it. `pair`: the bytes it was read from, if our own encoding is the same."""
+    """A peer as gossip describes it."""
 
     name: PeerName
     nickname: str
@@ -63,14 +63,15 @@ class DecodedEntry:
     short_id: int
     has_short_id: bool
     links: Mapping[PeerName, ListedLink] = field(default_factory=dict)
+    # The bytes that it was read from, if our own encoding is the same.
     pair: EncodedEntry | None = field(default=None, compare=False, repr=False)
 
 
 class _SplitStream(NamedTuple):
-    """A stream split into messages. `first` is the number of bytes of definitions that precede the first value."""
+    """A stream split into messages."""
 
     definitions: bytes
-    first: int
+    first: int  # the number of bytes of definitions that precede the first value
     values: list[tuple[int, int]]
     in_order: bool
 

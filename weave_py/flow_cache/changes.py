@@ -30,7 +30,7 @@ _NPC_TABLES = _POLICIES, _NAMES, _ENDED = tuple(string(1, f"weave_npc{suffix}") 
 _SET_NAME = 2
 # The sets whose keys begin with an address: the ports that wait for a proxy, and the pods whose DNS responses are held.
 _ADDRESS_SETS = ((_POLICIES, "closed"), (_POLICIES, "node-only"), (_NAMES, "pods"))
-# The key of an ended connection has two addresses, and then so many bytes for the protocol and the ports.
+# The key of an ended connection has two addresses, and then this many bytes for the protocol and the ports.
 _ENDED_PORT_BYTES = 12
 
 _ROUTE_KINDS, _NEIGHBOUR_KINDS = (24, 25), (28, 29)

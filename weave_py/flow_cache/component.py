@@ -126,7 +126,7 @@ class FlowCache(Component):
             interval=TIMING.rules_check,
             settle=_FLOW_CACHE_SETTLE_S,
             retry=TIMING.binding_retry,
-            # While TCP is cached only because conntrack does not see the bridge.
+            # The poll runs while TCP is cached only because conntrack does not see the bridge.
             poll=Poll(lambda: not self._conntrack.has_br_netfilter, self._conntrack.has_tracking_begun),
             failure=FLOW_CACHE_UNAVAILABLE,
         )
@@ -196,7 +196,9 @@ class FlowCache(Component):
         return obstacle
 
     def _release_strict_entries(self) -> None:
-        """Conntrack may have seen the handshakes of cached connections before we noticed that it sees the bridge.
+        """Make conntrack lenient about the entries of cached connections.
+
+        Conntrack may have seen the handshakes of cached connections before we noticed that it sees the bridge.
 
         It has missed their data, and would find the rest invalid. Blocks.
         """
@@ -326,7 +328,7 @@ class WithoutFlowCache(Component):
         self._log = log
 
     async def load(self) -> None:
-        """This precedes the mesh's start, since cached flows would leave without the encryption of the new links."""
+        """Remove the programs before the mesh starts, or cached flows would bypass the new links' encryption."""
         if self._mode == "on":
             self._log.warning("flow cache: containers take the full path: %s", self._problem)
         try:

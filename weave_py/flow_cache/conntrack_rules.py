@@ -23,7 +23,7 @@ from weave_py.bridge.foreign_rules.nft_table import PARSER_ERRORS, LiveTable
 
 TABLE = FLOW_CACHE.name
 _CHECKPOINTS, _HELPERS = "checkpoints", "helpers"
-# Just after conntrack, and after the usual filters, one of which may assign a helper.
+# The chains run just after conntrack, and after the usual filters, one of which may assign a helper.
 _HOOKS = {_CHECKPOINTS: (Hook.PREROUTING, -199), _HELPERS: (Hook.FORWARD, 200)}
 _LEGACY_TABLES = tuple(Path("/proc/thread-self/net", name) for name in ("ip_tables_names", "ip6_tables_names"))
 # FOR_CONNTRACK in fastdp/include/offload.h. The copies that renew leases add a serial number outside the mask.

@@ -92,7 +92,7 @@ class ConntrackSettings:
             return None
         if not self._may_write:
             return Obstacle(f"conntrack sees bridged packets, and {name} is 0", _USE_ON)
-        # Saved first, so that no change is ever without its previous value.
+        # The value is saved first, so that no change is ever without its previous value.
         self._save_values(host, bridge, {_LIBERAL: value})
         try:
             sysctl.write_or_raise(_PREFIX + _LIBERAL, "1")

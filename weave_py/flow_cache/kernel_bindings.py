@@ -18,7 +18,7 @@ from weave_py.runtime.problems import ProblemType
 from weave_py.runtime.reconciler import Reconciler
 from weave_py.runtime.timing import TIMING
 
-# So many entries are written in one turn of the event loop.
+# This many entries are written in one turn of the event loop.
 _BATCH = 1000
 _UNWRITTEN = ProblemType(
     "kernel-bindings-unwritten",

@@ -48,7 +48,10 @@ def find_captures(bridge: str, ports: Container[int]) -> tuple[str, bool]:
 
 
 class PacketObservers:
-    """What was last found. `describe_traffic` returns what the cache would carry now."""
+    """The captures and rules that observe packets, as last found.
+
+    `describe_traffic` returns what the cache would carry now.
+    """
 
     def __init__(self, bridge: str, describe_traffic: Callable[[], CachedTraffic]) -> None:
         self._bridge = bridge

@@ -58,7 +58,7 @@ DIRECT_ROUTING_DROPS = ProblemType(
 
 
 def find_uncached_flows(host: CheckedHost) -> Iterator[Finding]:
-    """Flows take the full path although the flow cache is not turned off."""
+    """Report flows that take the full path although the flow cache is not turned off."""
     cache, fastdp = host.sections.get("FlowCache"), host.sections.get("Router", {}).get("Fastdp")
     if cache is None:
         return
@@ -86,7 +86,7 @@ def _count_frames(host: CheckedHost) -> int:
 
 
 def find_bypassed_rules(host: CheckedHost) -> Iterator[Finding]:
-    """Foreign rules that count or log packets see only samples of cached flows."""
+    """Report foreign rules that count or log packets, and so see only samples of cached flows."""
     cache = host.sections.get("FlowCache")
     if cache is None or not cache["Protocols"]:
         return

@@ -33,10 +33,10 @@ _UNREADABLE = "unable to read the host's packet rules"
 
 
 class CachedTraffic(NamedTuple):
-    """What the cache carries. `is_filtered`: br_netfilter passes the bridge's packets to the IP hooks."""
+    """What the cache carries."""
 
     bridge: str
-    is_filtered: bool
+    is_filtered: bool  # br_netfilter passes the bridge's packets to the IP hooks
     vxlan_ports: Collection[int]
 
 
@@ -103,7 +103,7 @@ def _may_untrack(table: _Table) -> bool:
 
 
 def _escape_names(names: frozenset[str]) -> frozenset[str]:
-    """Comments and the names of chains can be arbitrary bytes."""
+    """Escape comments and the names of chains, which can be arbitrary bytes."""
     return frozenset("".join(char if char.isprintable() else ascii(char)[1:-1] for char in name) for name in names)
 
 

@@ -14,13 +14,11 @@ from weave_py.bridge.foreign_rules.model import RATE_LIMITS, Rule, Traffic, Verd
 
 
 class Findings(NamedTuple):
-    """The names of the rules that judge single packets, and of those that only count or log them.
+    """The names of the rules that cached packets would miss."""
 
-    The `diverting` ones may keep the checkpoints of a TCP connection from its conntrack entry.
-    """
-
-    judging: frozenset[str] = frozenset()
-    counting: frozenset[str] = frozenset()
+    judging: frozenset[str] = frozenset()  # these judge single packets
+    counting: frozenset[str] = frozenset()  # these only count or log them
+    # These may keep the checkpoints of a TCP connection from its conntrack entry.
     diverting: frozenset[str] = frozenset()
 
     def merge(self, other: "Findings") -> "Findings":
@@ -29,10 +27,11 @@ class Findings(NamedTuple):
 
 @dataclass(slots=True, eq=False, repr=False)
 class _Outcome:
-    """What a chain may do. Only accepted packets are cached, so a counter is `pending` while they may be dropped."""
+    """What a chain may do."""
 
     judging: set[str] = field(default_factory=set)
     counting: set[str] = field(default_factory=set)
+    # Only accepted packets are cached, so a counter is pending while they may be dropped.
     pending: set[str] = field(default_factory=set)
     has_effect: bool = False
     may_accept: bool = False

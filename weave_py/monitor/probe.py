@@ -105,12 +105,12 @@ class PingReflector:
 
 @dataclass(slots=True)
 class Trial:
-    """The probes of one size on one data path. `send` sends one frame; `rtts` are round-trip times in seconds."""
+    """The probes of one size on one data path."""
 
     name: str
     size: int
-    send: Callable[[bytes], None]
-    rtts: list[float] = field(default_factory=list)
+    send: Callable[[bytes], None]  # sends one frame
+    rtts: list[float] = field(default_factory=list)  # round-trip times in seconds
 
 
 def send_probes(bridge: str, nonce: bytes, source: bytes, target: bytes, trials: list[Trial]) -> None:
