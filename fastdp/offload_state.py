@@ -131,11 +131,6 @@ class OffloadState:
         maps = load_object(read_object(), existing={**self._shared, **inherited}, only=()).maps
         self._maps = {name: maps[name] for name in OFFLOAD_MAPS}
 
-    has_older_links = False
-
-    def clear_older_links(self) -> None:
-        """Nothing is left to clear. This goes with its callers in `underlay`."""
-
     def _get_map(self, name: str) -> BpfMap:
         """Return a map, creating all at the first call. The caller holds the map lock while it uses the result."""
         if self._closed:

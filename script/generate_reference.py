@@ -93,7 +93,7 @@ def generate_files() -> dict[str, str]:
         "docs/reference/commands.md": _generate_commands(),
         "docs/reference/npc-flags.md": _generate_npc_flags(),
         "docs/reference/problems.md": format_problem_reference(),
-        # Scripts load these two from where 0.1.0 had them. A download of a symbolic link would not give the file.
+        # Scripts load these two from this folder. A download of a symbolic link would not give the file.
         **{
             f"deploy/monitoring/{name}": (_CHART_FILES / name).read_text() for name in ("alerts.yaml", "dashboard.json")
         },

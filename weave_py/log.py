@@ -95,7 +95,7 @@ class LogFile:
     def __init__(self, path: Path, size: int = _MAX_FILE_BYTES) -> None:
         self._path = path
         self._size = size
-        # 0.1.0 created these files readable for others. Logging must start even if that cannot be changed.
+        # Existing files may be readable for others. Logging must start even if that cannot be changed.
         for suffix in ("", *(f".{number}" for number in range(1, _KEPT_FILES + 1))):
             with contextlib.suppress(OSError):
                 make_private(f"{path}{suffix}")

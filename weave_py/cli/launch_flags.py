@@ -114,7 +114,7 @@ def _overrides_password(given: Flags, environment: Mapping[str, str]) -> bool:
 
 
 def _resolve_path(path: str, suffix: str) -> str:
-    """Make a path absolute, unless it exists below `/`, where releases up to 0.2.0 began relative paths."""
+    """Make a path absolute, unless it exists below `/`, where the router itself would look for it."""
     return path if os.path.exists(os.path.join("/", path + suffix)) else os.path.join(os.getcwd(), path)
 
 

@@ -164,7 +164,7 @@ def _install_plugin(directory: Path, version: str, shim: Path) -> list[str]:
             temporary = directory / f".{name}.{os.getpid()}"
             temporary.unlink(missing_ok=True)
             temporary.symlink_to(target.name)
-            # This also replaces the regular file that 0.1.0 installed.
+            # This also replaces a regular file.
             rename_durably(temporary, link)
             messages.append(f"linked {link} to {target.name}")
     return messages

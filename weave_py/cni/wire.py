@@ -2,7 +2,7 @@
 
 A request is a header, the CNI_* variables with a zero byte after each, and the network configuration. The descriptor of
 the pod's network namespace is attached to its first byte (SCM_RIGHTS). A response is a header, standard output and
-standard error. Numbers are in host byte order. Shims as old as 0.1.0 stay installed, so the format must not change.
+standard error. Numbers are in host byte order. Installed shims outlast an upgrade, so the format must not change.
 """
 
 import os

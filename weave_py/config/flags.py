@@ -246,7 +246,7 @@ USUAL: tuple[Flag[Any], ...] = (
     MeshFlags.password_file, AddressFlags.ipalloc_range, AddressFlags.ipalloc_init, MeshFlags.nickname, FrameFlags.mtu,
     MeshFlags.resume,
 )  # fmt: skip
-# The lists of a repeated flag add up. Of the flags that Weave Net or 0.2.0 had, the last value counts.
+# The lists of a repeated flag add up. Of any other flag the last value counts, as in Weave Net.
 CUMULATIVE_FLAGS = frozenset((MeshFlags.excluded_underlay, FrameFlags.route_from, FrameFlags.route_to))
 
 

@@ -134,7 +134,7 @@ class Settings(Flags):
             self._validate_flags(DockerFlags.list_flags())
             plugin_sockets = tuple(filter(None, (self.plugin_mesh_socket, self.plugin_socket)))
             self.docker = DockerSettings(self.docker_api, self.docker_attach, plugin_sockets)
-        # The service units of 0.1.0 lack --detect-docker, but are used with the socket unit.
+        # An operator's own service unit may lack --detect-docker, but be used with the socket unit.
         if not self.docker_bridge and (self.detect_docker or is_socket_activated()):
             bridge_name = environment.get(Flags.docker_bridge.variable) or _DEFAULT_DOCKER_BRIDGE
             self.docker_bridge = Flags.docker_bridge.parse_value(bridge_name)

@@ -97,7 +97,7 @@ def restore_range_addresses(settings: Settings, store: Store, log: logging.Logge
     key = _SET_ASIDE_KEY.format(settings.ipalloc_range)
     if (text := store.flag(key)) is None:
         return
-    # With a ring, 0.2.0 or earlier has returned to the range, and the operator has decided since.
+    # With a ring, the host has returned to the range before this start, and the operator has decided since.
     if store.ring() is None:
         saved, records = json.loads(text), store.host_records()
         for cidr, masquerade in saved["exposed"]:

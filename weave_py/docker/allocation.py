@@ -7,7 +7,7 @@ an address is pending, and requests for it wait.
 A restarted container gets its previous address if that is free. Docker 29 and later name the container in the
 request; with earlier engines, a request right after a release is assumed to be a restart. That applies only to an
 address that is known to be dynamic. A container with `--ip` asks for its address explicitly, so a request without one
-is another's; and a lease of 0.2.0 or earlier, or one that was rebuilt from the bridge, may be of either kind.
+is another's; and a lease without that mark, such as one that was rebuilt from the bridge, may be of either kind.
 """
 
 import asyncio

@@ -15,7 +15,7 @@ from weave_py.ipam.inet6 import Families
 
 _ID_PREFIX = "weave"
 _LEGACY_ID = "weavepool"
-# Replaces the range in the ID of an IPv6 pool; 0.1.0 does not read that part.
+# Replaces the range in the ID of an IPv6 pool.
 _DERIVED = "derived"
 
 

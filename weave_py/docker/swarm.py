@@ -13,7 +13,7 @@ NAME = "weave-swarm"
 # The router's socket for Swarm, on which the driver reports global instead of local scope.
 SOCKET = "/run/weave/swarm.sock"
 _SHIM = Path(__file__).with_name("swarm_shim")
-# The shim's name inside the plugin, as in the plugins that have been installed since 0.1.0.
+# The shim's name inside the plugin. It must not change, since installed plugins have it.
 _ENTRYPOINT = "door"
 _LINK = "weave.sock"
 _CONFIG = {

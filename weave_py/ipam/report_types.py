@@ -52,7 +52,7 @@ class IpamReport(TypedDict):
     Waiting: list[WaitingRequest] | None
     Disputes: list[str] | None
     Unreachable: list[UnreachablePeer] | None
-    Plentiful: NotRequired[bool]  # enough addresses are free at reachable hosts; reported since 0.3.0
+    Plentiful: NotRequired[bool]  # enough addresses are free at reachable hosts
     RefusedRings: NotRequired[dict[str, str]]  # the error by peer name, if rings of peers do not fit ours
     Orphans: list[str] | None
     ShuttingDown: bool

@@ -92,7 +92,7 @@ def find_mesh_range(config_map: Object) -> IPv4Network | None:
             except ValueError:
                 where = f"the annotation {name} of the ConfigMap weave-net"
                 raise ApiConfigError(f"{where} is {text[:80]!r}: set it to the pods' IPv4 range") from None
-    # A router records the range before it lists its peer, unless it is Weave Net's or of 0.1.0.
+    # A router records the range before it lists its peer, unless it is Weave Net's.
     return IPv4Network(DEFAULT_RANGE) if annotations.get(PEERS_ANNOTATION) else None
 
 

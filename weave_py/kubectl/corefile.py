@@ -1,8 +1,8 @@
 """Adds and removes the server block that forwards the mesh's domain from CoreDNS to WeaveDNS. Sans-IO.
 
 Only the text of that block changes, so removing it restores the Corefile byte for byte. A comment inside marks the
-block as ours. One without the comment counts as ours if it does nothing but forward to our Service: users of 0.1.0
-wrote it by hand, and `kubeadm upgrade` may drop comments. Source: corefile(5).
+block as ours. One without the comment counts as ours if it does nothing but forward to our Service: users may have
+written it by hand, and `kubeadm upgrade` may drop comments. Source: corefile(5).
 """
 
 from __future__ import annotations

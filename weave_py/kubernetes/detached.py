@@ -30,7 +30,7 @@ class DetachedPods:
         self.confirmed: set[str] = set()
 
     def find_suspects(self, pods: Mapping[str, Collection[str]], holders: Mapping[str, str]) -> None:
-        """Examine the pods that exist at the start. A port without a name is from Weave Net or 0.1.0."""
+        """Examine the pods that exist at the start. A port without a name is from Weave Net."""
         for pod, addresses in pods.items():
             if addresses and not _holds_address(pod, addresses, holders) and "" not in map(holders.get, addresses):
                 self.suspects[pod] = addresses

@@ -7,7 +7,7 @@ there, or whose condition shows that they have had a ring, which matters if the 
   routers that start together finds no member.
 - While a member is outside the mesh, the router waits, however long that node is down: it may have the ring.
 - If all members are in the mesh and none has sent a ring, as after the deletion of the founder's Node, they found one
-  by unanimous consensus. Routers of Weave Net and of releases up to 0.3.0 take part in that.
+  by unanimous consensus. Routers of Weave Net take part in that.
 
 Those routers do not wait for members, so one that starts without a ring can still found a second one.
 """
@@ -18,7 +18,7 @@ from typing import NamedTuple
 from weave_py.kube.resource import Object
 from weave_py.kubernetes import registry
 from weave_py.kubernetes.node_status import AVAILABLE, NOT_STARTED
-from weave_py.kubernetes.peers import CONTROL_PLANE_LABEL, NETWORK_UNAVAILABLE, condition_of, name_of, runs_router
+from weave_py.kubernetes.peers import CONTROL_PLANE_LABEL, NETWORK_UNAVAILABLE, condition_of, name_of
 
 
 class FoundingPlan(NamedTuple):
@@ -34,10 +34,7 @@ def plan_founding(document: Object, nodes: Collection[Object], own_node: str, in
     members = {name_of(node) for node in nodes if name_of(node) in listed or AVAILABLE.is_set_on(node)} - {own_node}
     if awaited := members.difference(in_mesh):
         return FoundingPlan(awaited=tuple(sorted(awaited)))
-    # Routers of releases up to 0.3.0 need only a majority of the nodes that the first of them has counted.
-    record = registry.ring(document)
-    counted = min(record.nodes, sum(map(runs_router, nodes))) if record and not record.founded else 0
-    return FoundingPlan(max(len(members), counted // 2) + 1)
+    return FoundingPlan(len(members) + 1)
 
 
 def choose_nodes_to_reset(nodes: Collection[Object], rings: Mapping[str, Hashable]) -> list[str]:

@@ -1,4 +1,4 @@
-"""Names the ports of pods that Weave Net or 0.1.0 started, from the API server's list of this node's pods.
+"""Names the ports of pods that Weave Net started, from the API server's list of this node's pods.
 
 CNI ADD names the port of every other pod, so the API server is asked only while an unnamed port exists.
 """

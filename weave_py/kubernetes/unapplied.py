@@ -1,7 +1,7 @@
 """Finds the annotations that are not applied as written although their pod runs. Sans-IO.
 
-The CNI plugin can only refuse a pod. It must not do so for annotations with which pods started under Weave Net and
-0.1.0, and it is not called for pods with hostNetwork or for later changes.
+The CNI plugin can only refuse a pod. It must not do so for annotations with which pods started under Weave Net, and
+it is not called for pods with hostNetwork or for later changes.
 """
 
 import itertools

@@ -2,10 +2,9 @@
 
 import os
 
-# The router's modules and scripts. 0.1.0 ran as `weave_py.weaver`.
+# The router's modules and scripts.
 _MODULES = {
     b"weave_py.programs.weaver",
-    b"weave_py.weaver",
     b"weave_py.programs.kube",
     b"weave_py.programs.kube.launch",
 }

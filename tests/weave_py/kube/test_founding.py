@@ -25,7 +25,6 @@ FOUNDED = RingRecord(1, founded=True)
         pytest.param(FOUNDED, "xa", "a", 1, "", id="founder was deleted"),
         pytest.param(FOUNDED, "xab", "a", 0, "b", id="another node may have founded again"),
         pytest.param(FOUNDED, "abc", "abc", 3, "", id="all have lost their state"),
-        pytest.param(RingRecord(3, founded=False), "a", "a", 2, "", id="an earlier release has begun"),
     ],
 )
 def test_plan_of_node_a(record: RingRecord | None, listed: str, in_mesh: str, quorum: int, awaited: str) -> None:

@@ -12,7 +12,6 @@ from weave_py.runtime.router_process import is_router_process
     [
         ("/opt/weave/bin/python3", "/opt/weave/bin/weaver", True),
         ("python3", "weave_py.programs.weaver", True),
-        ("python3", "weave_py.weaver", True),
         ("/home/weave/weaver", "--port", True),
         ("python3", "/opt/weave/bin/weave", False),
         ("less", "/opt/weave/bin/weaver", False),

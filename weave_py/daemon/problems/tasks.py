@@ -28,7 +28,7 @@ _SERVICE_REMEDY = "read 'journalctl -u weave' and correct the cause, then run 's
 def find_failed_tasks(host: CheckedHost) -> Iterator[Finding]:
     """Report the tasks that ended with an exception, whether or not the router has restarted them."""
     problems = host.sections.get("Problems") or []
-    # Older routers do not name the tasks.
+    # The names are absent while no task has failed.
     for name, problem in zip(host.sections.get("FailedTasks", problems), problems, strict=True):
         yield TASK_FAILED.describe(name, problem=problem)
 
