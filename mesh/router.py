@@ -118,6 +118,7 @@ class Router:
         self.connection_maker = ConnectionMaker(self, dial, context)
         self.nat = NatTraversal(self, entropy, context)
         self.connection_maker.on_unreached = self.nat.request_review
+        self.states.on_removal = self.connection_maker.forget_removed_peer
         self.failover = Failover(self, self._topology_gossip, self.connection_maker, self.nat.is_translated, context)
         self.name_collisions = NameCollisions(self, self.failover, self._admit_peer, self.refusals, context)
         self._channels = Channels(self, self._topology_gossip, self.failover, context)

@@ -110,8 +110,8 @@ class Limits(NamedTuple):
     outbound_handshakes: int = 16
     # With `--mesh-degree`: concurrent attempts, beyond the degree, at direct peers that no relay reaches.
     probes: int = 4
-    # Discovered peers that are dialled after their connection has timed out. One is enough to heal a partition.
-    silent_peers: int = 16
+    # Addresses that are dialled while their peers are absent. One that answers is enough to return to the mesh.
+    remembered_peers: int = 16
     # Periodic gossip to Weave Net 2.8 has this many entries, or more so that all are sent within `rotation` rounds.
     periodic_entries: int = 32
     rotation: int = 8

@@ -69,8 +69,11 @@ class Timing(NamedTuple):
     lost_connection_memory: float = 600.0
     # How long a peer that a relay reaches is redialled at an address that does not answer.
     redial_grace: float = 10.0
-    # How long a discovered peer is dialled after its connection has timed out: an outage may last a weekend.
-    silent_peer_memory: float = 72 * 3600.0
+    # How long an absent peer is dialled where it was connected before: a site may be switched off for a holiday.
+    peer_memory: float = 30 * 24 * 3600.0
+    # The pause between the first attempts at two such addresses, and the longest mean pause between attempts at one.
+    remembered_spacing: float = 0.5
+    retry_remembered_max: float = 30.0
     # The backoff for a peer that answers and refuses. For a silent address it only spaces the log lines.
     retry: Backoff = Backoff(2.0, 360.0, 1.5, jitter=(0.5, 1.5))
     # A connection that lived this long resets the backoff: it is retried at once when it ends.

@@ -1,8 +1,9 @@
 """Decides which addresses are worth dialling; `connection_maker` decides when. Sans-IO.
 
 They are the addresses of direct peers, which the operator gave, of discovered peers, of peers that NAT traversal has
-verified or punched, and of peers that fell silent or were lost with an address of this host. The book also remembers
-the last connection at an address, which the next one replaces. Source: docs/protocol/handshake.md, "Connection maker".
+verified or punched, of absent peers that were connected before, and of peers that were lost with an address of this
+host. The book also remembers the last connection at an address, which the next one replaces.
+Source: docs/protocol/handshake.md, "Connection maker".
 
 The addresses of a name that the operator has given are tried in the order of RFC 8305.
 """
@@ -15,7 +16,7 @@ from typing import NamedTuple
 from mesh.base.context import Context
 from mesh.base.names import PeerName
 from mesh.peering.discovery import Discovery, with_port
-from mesh.peering.silent_peers import SilentPeers
+from mesh.peering.remembered_peers import RememberedPeers
 from mesh.peering.targets import Target
 from mesh.session.connection import Connection
 from mesh.topology.local_router import LocalRouter
@@ -77,15 +78,17 @@ class AddressBook:
         # The address on a common LAN that NAT traversal has verified for a peer, with the wait before it is dialled.
         self.verified: dict[PeerName, tuple[str, float]] = {}
         self._verified_before: set[str] = set()
-        # Addresses of the last search that are dialled whatever the degree: redialled, silent, verified and punched.
+        # Addresses of the last search that are dialled whatever the degree: redialled, remembered, verified, punched.
         self.beyond_degree: set[str] = set()
-        # The addresses whose failures are not shown: they belong to silent peers, or would replace a punched link.
+        # The addresses whose failures are not shown: they are only remembered, or would replace a punched link.
         self.unreported: set[str] = set()
         # Addresses given with a port. A peer that connected to us from such a host may listen on another port.
         self.with_explicit_port: set[str] = set()
         # Addresses of peers that were lost because this host lost an address, and when that happened.
         self.redials: dict[str, tuple[PeerName, float]] = {}
-        self.silent_peers = SilentPeers(context)
+        self.remembered = RememberedPeers(router, context)
+        # The addresses of the last search that have no other source than `remembered`.
+        self.only_remembered: set[str] = set()
         self._lost: dict[str, LostConnection] = {}
 
     @property
@@ -102,7 +105,7 @@ class AddressBook:
 
     def expects_peer(self, connection: Connection) -> bool:
         """Whether a dialled peer is accepted although the topology lacks it."""
-        return self.is_direct(connection.address) or self.silent_peers.is_returning(connection)
+        return self.is_direct(connection.address) or self.remembered.accepts(connection)
 
     def find_listening_address(self, connection: Connection) -> str:
         return connection.address if connection.outbound else with_port(connection.address, self._config.port)
@@ -127,9 +130,8 @@ class AddressBook:
         expires_at = self._scheduler.now() + self._timing.lost_connection_memory
         # Choosing a lower uid delays the handshake, which is needless if the peer closed the connection itself.
         bound = 0 if connection.ended_by_peer or connection.uid < _MIN_UID_BOUND else connection.uid
-        is_discovered = connection.outbound and self._config.discovery and not self.is_direct(connection.address)
-        if is_discovered and not connection.ended_by_peer:
-            self.silent_peers.remember_peer(connection)
+        if connection.ended_by_peer:
+            self.remembered.on_ended_by_peer(connection.name)
         address = address or self.find_listening_address(connection)
         self._lost[address] = LostConnection(connection.uid, bound, expires_at)
 
@@ -146,8 +148,10 @@ class AddressBook:
     def on_connected(self, connection: Connection) -> None:
         self.redials.pop(connection.address, None)
         self._cancel_redials(connection.name)
-        self.silent_peers.forget_peer(connection.name)
-        for address in self.list_alternatives(self.find_listening_address(connection)):
+        listening = self.find_listening_address(connection)
+        if self._config.discovery and not connection.punched:
+            self.remembered.on_connected(connection, listening, is_direct=self.is_direct(listening))
+        for address in self.list_alternatives(listening):
             self._lost.pop(address, None)
 
     def forget_peer(self, name: PeerName) -> bool:
@@ -194,22 +198,30 @@ class AddressBook:
         return promising
 
     def _add_further_addresses(self) -> set[str]:
-        """Add the addresses of silent, verified and punched peers. Return those whose backoff should end."""
+        """Add the addresses of remembered, verified and punched peers. Return those whose backoff should end."""
         self.verified = {name: entry for name, entry in self.verified.items() if self._topology.knows(name)}
         verified = dict(entry for name, entry in self.verified.items() if not self._has_tcp_connection(name))
         punched = self._discovery.discover_punched()
-        silent = self.silent_peers.list_addresses(self._topology.names())
-        self.beyond_degree.update(verified, punched, silent)
+        remembered = self._schedule_remembered()
+        self.only_remembered = remembered.keys() - {*self.addresses, *verified, *punched}
+        self.beyond_degree.update(verified, punched, self.only_remembered)
         replacing = {address for name, (address, _) in self.verified.items() if name in self._router.connections}
-        unreported = {*silent, *punched, *(replacing & verified.keys())} - self.addresses.keys()
+        unreported = {*self.only_remembered, *punched, *(replacing & verified.keys())} - self.addresses.keys()
         # A peer that has lost its punched link must not wait for the end of a long backoff.
         promising = self.unreported - unreported
         self.unreported = unreported
         # A host of another site may have had the same private address.
         promising.update(address for address in verified.keys() - self._verified_before if not verified[address])
         self._verified_before = set(verified)
-        self.addresses = dict.fromkeys((*silent, *punched), 0.0) | self.addresses | verified
+        self.addresses = remembered | dict.fromkeys(punched, 0.0) | self.addresses | verified
         return promising
+
+    def _schedule_remembered(self) -> dict[str, float]:
+        """The remembered addresses with their waits. One link suffices, and a restarted peer makes that by itself."""
+        self.remembered.count_absences()
+        first = self._timing.restart_grace if self._router.connections else 0.0
+        addresses = enumerate(self.remembered.list_addresses(), 1)
+        return {address: first + place * self._timing.remembered_spacing for place, address in addresses}
 
     def _has_tcp_connection(self, name: PeerName) -> bool:
         connection = self._router.connections.get(name)

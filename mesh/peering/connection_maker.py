@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 from math import inf
 
 from mesh.base.context import Context
-from mesh.base.errors import AddressGoneError, MeshError, PeerTimeoutError, RenegotiationError
+from mesh.base.errors import AddressGoneError, MeshError, PeerTimeoutError, RefusalError, RenegotiationError
 from mesh.base.names import PeerName, host_of
 from mesh.base.status import NOT_DIALLED, ConnectionRow
 from mesh.base.timers import CoalescedCall, Timer
@@ -58,7 +58,9 @@ class ConnectionMaker:
 
     def add_direct_peers(self, peers: Iterable[DirectPeer], *, replace: bool = False) -> None:
         """Dial these peers; with `replace` no others. A peer that waits for its next attempt is dialled now."""
+        peers = list(peers)
         if replace:
+            self.remove_direct_peers(self.book.direct_peers.keys() - {peer.given for peer in peers})
             self.book.direct_peers.clear()
         for peer in peers:
             self.book.direct_peers[peer.given] = peer
@@ -79,9 +81,14 @@ class ConnectionMaker:
     def remove_direct_peers(self, peers: Iterable[str]) -> None:
         """Stop dialling these peers; existing connections stay."""
         for peer in peers:
-            self.book.direct_peers.pop(peer, None)
-            self.book.silent_peers.forget_address(peer)
+            removed = self.book.direct_peers.pop(peer, None)
+            self.book.remembered.forget_peers_at([peer] if removed is None else removed.addresses)
         self._next_search = 0.0
+        self.request_search()
+
+    def forget_removed_peer(self, name: PeerName) -> None:
+        """Stop dialling a peer that was removed from the mesh, unless it is a direct one."""
+        self.book.remembered.forget_peer(name)
         self.request_search()
 
     @property
@@ -176,14 +183,14 @@ class ConnectionMaker:
         self._evaluate_soon()
 
     def redial_lost_peers(self) -> None:
-        """After an address change, dial the peers that were lost with an old address."""
-        if self.book.redials:
-            self._retry_waiting(self.book.redials)
+        """After an address change, dial the peers that were lost with an old address, and the remembered ones."""
+        if addresses := [*self.book.redials, *self.book.only_remembered]:
+            self._retry_waiting(addresses)
             self.request_search()
 
     def on_identified(self, connection: Connection) -> None:
         """Remember which peer answered at the address that was dialled."""
-        self.book.silent_peers.on_identified(connection)
+        self.book.remembered.on_identified(connection)
         if (target := self._target_of(connection)) is not None:
             target.name = connection.name
             if target.silent_since is not None:
@@ -204,7 +211,7 @@ class ConnectionMaker:
         """An address did not answer, or this host lost the attempt's source address."""
         if self._is_connected(address):
             return
-        if self.book.cancel_failed_redial(address) or self.book.silent_peers.has_expired(address):
+        if self.book.cancel_failed_redial(address) or self.book.remembered.count_absences():
             self.request_search()
         target = self._targets.get(address)
         if target is not None and target.silent_since is None and is_public_ipv6(host_of(address)):
@@ -213,7 +220,9 @@ class ConnectionMaker:
         self._log.log(level, "->[%s] error during connection attempt: %s", address, error)
         if target is not None:
             target.record_error(str(error), dial_failed=True)
-            if address in self.book.unreported:
+            if address in self.book.only_remembered:
+                target.retry_remembered(self._scheduler.now(), self._timing, self._rng)
+            elif address in self.book.unreported:
                 target.back_off(self._scheduler.now(), self._timing, self._rng)
             else:
                 target.retry_silent(self._scheduler.now(), self._timing, self._rng, self._waiting_targets)
@@ -226,6 +235,8 @@ class ConnectionMaker:
 
     def on_closed(self, connection: Connection, error: Exception, *, permanent: bool) -> None:
         """A connection ended, in whatever state. After a `permanent` error its address is not dialled again."""
+        if isinstance(error, RefusalError) and connection.outbound:
+            self.book.remembered.forget_peers_at([connection.address])
         if (target := self._target_of(connection)) is not None and not self._is_connected(target.address):
             target.state = TargetState.WAITING
             target.record_error(str(error))

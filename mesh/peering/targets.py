@@ -108,3 +108,9 @@ class Target:
         pause = max((now - self.silent_since) * timing.retry_silent_share, timing.retry_silent_min)
         pause = max(min(pause, timing.retry_silent_max), timing.retry_spacing * waiting_targets)
         self.try_after = min(self.try_after, now + pause * rng.uniform(*timing.retry.jitter))
+
+    def retry_remembered(self, now: float, timing: Timing, rng: Random) -> None:
+        """Schedule the next attempt at the address of an absent peer, which may well be switched off."""
+        self.back_off(now, timing, rng)
+        if self.try_after is not None:
+            self.try_after = min(self.try_after, now + timing.retry_remembered_max * rng.uniform(*timing.retry.jitter))

@@ -49,6 +49,8 @@ class PeerStates:
         # Called when what a peer has announced must be dropped, and after a change of `servers`.
         self.on_gone: Callable[[PeerName], None] = lambda name: None
         self.on_servers_changed: Callable[[], None] = lambda: None
+        # Called when a peer is removed from the mesh.
+        self.on_removal: Callable[[PeerName], None] = lambda name: None
 
     def stop(self) -> None:
         self._expiry.cancel()
@@ -92,6 +94,7 @@ class PeerStates:
 
     def on_removed(self, name: PeerName) -> None:
         """A peer was removed by `weave rmpeer`, or is leaving by `weave reset`."""
+        self.on_removal(name)
         if self._topology.knows(name):
             self._removed.add(name)
         else:

@@ -14,8 +14,8 @@ from weave_py.links.compat import GroupGossip
 from weave_py.links.component import MeshComponent
 from weave_py.links.forwarding import Forwarding, WithoutIpam
 from weave_py.links.known_peers import create_known_peers
-from weave_py.links.known_servers import KnownServers
 from weave_py.links.mesh_mtu import MeshMtu
+from weave_py.links.peer_memory import PeerMemory
 from weave_py.links.tunnel_guard import TunnelGuard
 from weave_py.runtime.component import Component
 from weave_py.runtime.daemon import Daemon
@@ -63,7 +63,7 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
         core.exposure,
         TunnelGuard(router, datapaths, core.peers.list_ips, core.host_model.read_rule_versions, log),
         core.peers,
-        KnownServers(router.states, core.store, log),
+        PeerMemory(router, core.store, log, is_node=core.is_node),
         create_known_peers(router, core.store, core.peers.list_ips, log),
         MeshComponent(core.mesh, core.peers, datapaths, log),
         addresses or WithoutIpam(datapaths.drop_peer),
