@@ -292,3 +292,15 @@ def test_a_password_is_rotated_without_a_partition() -> None:
             _all_linked(testbed, everybody)
         workflows.await_full_connectivity(testbed, attached)
         await_one_ring(testbed)
+
+
+@pytest.mark.parametrize(("foreign", "granted"), [([1], 1 << 18), ([2], 256 + 512)], ids=["donor", "requester"])
+def test_grants_follow_the_rule_of_the_donor(foreign: list[int], granted: int) -> None:
+    with cluster(foreign, REAL, ipam=RANGE) as testbed:
+        testbed.start(1, []).allocate("host")
+        requester = testbed.start(2, [1], "--ipalloc-init", "observer")
+        for number in range(300):
+            requester.allocate(f"container{number}")
+        await_one_ring(testbed)
+        assert_unique_addresses(testbed)
+        assert owners(requester)[2] == granted

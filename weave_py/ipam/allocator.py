@@ -2,8 +2,8 @@
 
 Each peer allocates only from the ranges that the ring gives it, so most operations need no message. An operation that
 cannot complete lacks one of three things. Without a ring, we start the bootstrap (Paxos). Without a free address, we
-request space from a peer that has some, and it donates up to half of that. If a peer owns a claimed address, we request
-just that address. The operation is queued, and retried when the ring changes, an address is freed, or a tick passes.
+request space from a peer that has some, and it donates more the more we have used. If a peer owns a claimed address, we
+request just that. The operation is queued, and retried when the ring changes, an address is freed, or a tick passes.
 
 A call changes only memory, and appends responses and messages to `effects`. The caller carries them out once the
 ledger's changes are durable, so no crash can make us allocate or donate an address twice. If the write fails,
@@ -313,11 +313,12 @@ class Allocator:
         """Donate a part of the requested range or deny the request, and send our ring in either case."""
         if not self.ledger.ring:
             return
+        response = Unicast(peer, MessageKind.RING_UPDATE)
         if self.ledger.donate(requested, peer):
-            self.effects.append(Broadcast())
+            # If the broadcast came first, a peer that uses up the grant at once would ask again only at its next tick.
+            self.effects += response, Broadcast()
         else:
-            self.effects.append(Unicast(peer, MessageKind.SPACE_REQUEST_DENIED, requested))
-        self.effects.append(Unicast(peer, MessageKind.RING_UPDATE))
+            self.effects += Unicast(peer, MessageKind.SPACE_REQUEST_DENIED, requested), response
 
     def on_request_denied(self, requested: Range, peer: PeerName) -> None:
         """Fail the claims that the peer denied, and request space from another peer."""
@@ -425,6 +426,11 @@ class Allocator:
         self.bootstrap.become_observer()
         self.start_bootstrap()
         self._post_result(command)
+
+    @property
+    def has_peers(self) -> bool:
+        """Whether any other peer can be reached."""
+        return any(name != self.ourself for name in self._mesh.names())
 
     def is_known(self, name: PeerName) -> bool:
         """Whether a peer can be reached; true for ourselves."""

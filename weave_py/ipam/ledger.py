@@ -207,13 +207,14 @@ class Ledger:
         if requested.size == 1 and self._is_claimed(requested.start, peer):
             self.space.settle(requested.start)
         beside = self.ring.ranges_of(peer)
-        given = self.space.select_donation(requested, beside)
+        limit = self.space.limit_grant(requested, beside)
+        given = self.space.select_donation(requested, beside, limit=limit)
         hosts = Range(requested.start + 1, requested.end - 1)
         if given is not None and requested.size >= MIN_SUBNET_ADDRESSES:
             bound: list[Range] = []
             while given is not None and self._is_all_bound(part := given.clip(hosts)):
                 bound += [part] if part.size else []
-                given = self.space.select_donation(hosts, beside, bound)
+                given = self.space.select_donation(hosts, beside, bound, limit)
         if given is None:
             return False
         self.grant(given, peer)

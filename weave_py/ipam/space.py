@@ -6,9 +6,13 @@ space".
 
 from bisect import bisect_left, insort
 from collections.abc import Iterable, Iterator, Sequence
+from math import inf
 
 from weave_py.ipam.interfaces import REMEMBERED_RELEASES
-from weave_py.ipam.ranges import Range, RangeSet, find_largest_block
+from weave_py.ipam.ranges import MIN_SUBNET_ADDRESSES, Range, RangeSet, find_largest_block
+
+# A peer's first block holds the pods of a full Kubernetes node. It is smaller once the donor has few such blocks left.
+_FIRST_GRANT, _MIN_BLOCKS_LEFT = 256, 64
 
 
 class RecentReleases:
@@ -69,10 +73,19 @@ class AddressSpace:
         disputed = any(part.contains(number) for part in withheld)
         (self.withheld if disputed else self.free).add(Range(number, number + 1))
 
+    def limit_grant(self, requested: Range, theirs: Iterable[Range]) -> int:
+        """The most addresses for a peer that has used up `theirs`: a power of two, up to twice what it has.
+
+        So an absent peer holds little more than it has needed, and a busy one asks only a few times.
+        """
+        first = min(_FIRST_GRANT, self.free.count(requested) // _MIN_BLOCKS_LEFT)
+        size = max(MIN_SUBNET_ADDRESSES, first, 2 * sum(part.clip(requested).size for part in theirs))
+        return 1 << (size.bit_length() - 1)
+
     def select_donation(
-        self, requested: Range, beside: Sequence[Range] = (), kept: Sequence[Range] = ()
+        self, requested: Range, beside: Sequence[Range] = (), kept: Sequence[Range] = (), limit: float = inf
     ) -> Range | None:
-        """The block to donate from a range: aligned, and at most half of the free addresses.
+        """The block to donate from a range: aligned, at most half of the free addresses, and at most `limit`.
 
         Among equals it is one that adjoins the ranges `beside`, else the last one. It is outside `kept`.
         """
@@ -84,9 +97,9 @@ class AddressSpace:
         best = Range(requested.start, requested.start)
         for run in (self.free.minus(kept) if kept else self.free).within(requested):
             if run.size >= best.size:
-                block = find_largest_block(run)
-                if block.size > best.size or (block.size == best.size and adjoins(block) >= adjoins(best)):
-                    best = block
+                for block in _list_blocks(run, limit):
+                    if block.size > best.size or (block.size == best.size and adjoins(block) >= adjoins(best)):
+                        best = block
         if not best.size:
             return None
         if best.size > self.free.count(requested) // 2:
@@ -106,3 +119,17 @@ class AddressSpace:
         idle = owned.minus(Range(number, number + 1) for number in self.used)
         self.withheld = RangeSet(withheld).intersection(idle)
         self.free = idle.minus(self.withheld)
+
+
+def _list_blocks(run: Range, limit: float) -> Iterator[Range]:
+    """The largest aligned block of a run, or else its first and last one of the size `limit`.
+
+    A block at an end of the run adds one token to the ring, and one in its middle adds two.
+    """
+    largest = find_largest_block(run)
+    if largest.size <= limit:
+        yield largest
+        return
+    size = int(limit)
+    for start in (run.start + -run.start % size, run.end - run.end % size - size):
+        yield Range(start, start + size)

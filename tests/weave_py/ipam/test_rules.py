@@ -152,11 +152,11 @@ def test_ledger_works_with_ipv6_addresses() -> None:
     assert str(first) == "fd00:aa::1/64"
     subnet = Subnet.parse("fd00:aa:0:0:8000::/80")
     assert ledger.donate(subnet.range, OTHER)
-    assert ledger.ring.ranges_of(OTHER) == [Range(subnet.start + subnet.size // 2, subnet.end)]
+    assert ledger.ring.ranges_of(OTHER) == [Range(subnet.end - 256, subnet.end)]
     ring = RingCopy(universe.range, US, ledger.ring.entries, ledger.ring.seeds)
     assert other.merge(ring)
     second = other.allocate("c2", subnet, is_container=False)
-    assert str(second) == "fd00:aa::8000:8000:0:0/80"
+    assert str(second) == "fd00:aa::8000:ffff:ffff:ff00/80"
     assert sum(part.size for _, part in ledger.ring.iter_ranges()) == 1 << 64
 
 

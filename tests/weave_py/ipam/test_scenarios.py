@@ -18,6 +18,7 @@ from weave_py.ipam.interfaces import Cidr
 from weave_py.ipam.operations import Allocate, AllocatorCommand, Claim
 from weave_py.ipam.ranges import Subnet
 from weave_py.ipam.ring import RingCopy
+from weave_py.ipam.space import AddressSpace
 
 SCENARIOS = {name: events for name, events in document("scenarios.json").items() if name != "description"}
 
@@ -27,6 +28,8 @@ class Conversation:
 
     def __init__(self, events: list[dict[str, Any]], monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(worlds, "UNIVERSE", self.universe(events))
+        # Weave Net donates up to half of its addresses, whatever the demand.
+        monkeypatch.setattr(AddressSpace, "limit_grant", lambda self, requested, theirs: requested.size)
         self.events = events
         names = sorted({event["node"] for event in events if "node" in event} | self.everybody())
         paxos = [e["decoded"]["paxos"] for e in events if e.get("decoded") and e["decoded"].get("paxos")]

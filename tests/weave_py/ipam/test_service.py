@@ -93,7 +93,7 @@ async def test_results_and_messages_wait_for_the_commit() -> None:
         ]
         journal.gate.set()
         assert str(await answer) == "10.32.0.1/24"
-        assert str(await asked) == "10.32.0.192/24"
+        assert str(await asked) == "10.32.0.252/24"
 
 
 async def test_many_clients_share_a_commit() -> None:
