@@ -87,7 +87,8 @@ def test_dead_server_is_missed_across_a_restart_and_an_observer_is_not():
         one = testbed.start(1, [])
         testbed.start(2, [1])
         testbed.start(3, [1], "--ipalloc-init", "observer")
-        testbed.await_links(mesh_links(3))
+        testbed.start(4, [1])
+        testbed.await_links(mesh_links(4))
         for router in testbed.routers.values():
             router.allocate("container")
         await_one_ring(testbed)
@@ -99,7 +100,13 @@ def test_dead_server_is_missed_across_a_restart_and_an_observer_is_not():
         nodes = json.loads(one.weave("status", "mesh", "--json"))["Nodes"]
         assert [node["NickName"] for node in nodes if node["PeerState"] == "gone" and node["Findings"]] == ["host2"]
         one.stop()
+        testbed.routers[4].stop()
         one = testbed.start(1, [])
-        wait_until("the server is still missed", lambda: list_absent(one) == expected, 60, 0.5)
+        alone = ["this host has no link, so it reaches none of its peers: host2, host4"]
+        wait_until("a host without links judges nobody", lambda: list_findings(one) == alone, 60, 0.5)
+        assert "rmpeer" not in one.weave("status", "mesh")
+        testbed.start(4, [1])
+        missed = [f"the host host2 ({peer_name(2)}) cannot be reached"]
+        wait_until("the server is still missed", lambda: list_findings(one) == missed, 60, 0.5)
         one.remove_peer(peer_name(2))
         wait_until("its removal ends the finding", lambda: not list_findings(one), 60, 0.5)

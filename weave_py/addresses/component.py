@@ -1,6 +1,8 @@
 """Runs IP address management (IPAM), and applies the address ring to this host's bridge and packet rules."""
 
 import asyncio
+import contextlib
+import json
 import logging
 import random
 import secrets
@@ -37,7 +39,10 @@ from weave_py.runtime.problems import Problem
 from weave_py.runtime.reconciler import Reconciler
 from weave_py.runtime.timing import TIMING
 from weave_py.store.ipam import IpamJournal
-from weave_py.store.store import Store
+from weave_py.store.store import Store, StoreError
+
+# The stored value is a JSON object with the nickname of each other owner, by peer name.
+_NICKNAMES = "owner-nicknames"
 
 
 class _MeshAdapter(NamedTuple):
@@ -80,6 +85,9 @@ class IpamComponent(Component):
         self._ourself = format_peer_name(router.ourself)
         self._store = store
         self._left_at = store.range_left_at(str(settings.ipalloc_range))
+        self._stored_nicknames = store.flag(_NICKNAMES) or "{}"
+        # The owners whose nicknames are stored.
+        self._named_owners: frozenset[PeerName] = frozenset()
         self._exposure = exposure
         self._log = log
         self._family_config = settings.ip_families
@@ -117,7 +125,8 @@ class IpamComponent(Component):
 
     async def restore_ring(self) -> None:
         """Load the ring and the leases; `LocalContainers` calls this. Raises JournalError, IpamError."""
-        await self.service.start(self._gossip)
+        stored = json.loads(self._stored_nicknames).items()
+        await self.service.start(self._gossip, {parse_peer_name(name): nickname for name, nickname in stored})
         if self._left_at is not None:
             self.service.expect_peers(refused_s=time.time() - self._left_at)
 
@@ -126,6 +135,18 @@ class IpamComponent(Component):
 
     async def stop(self) -> None:
         await self.service.stop()
+        if self.service.ready:
+            await self._store_nicknames()
+
+    async def _store_nicknames(self) -> None:
+        """Keep the other owners' nicknames, which a router without links could not learn again."""
+        self._named_owners = self.service.owners
+        nicknames = {format_peer_name(name): nickname for name, nickname in sorted(self.list_owners().items())}
+        nicknames.pop(self._ourself, None)
+        if (text := json.dumps(nicknames)) != self._stored_nicknames:
+            with contextlib.suppress(StoreError):
+                await asyncio.to_thread(self._store.set_flag, _NICKNAMES, text)
+                self._stored_nicknames = text
 
     def list_failures(self) -> list[str]:
         error = self.service.commit_error
@@ -186,6 +207,8 @@ class IpamComponent(Component):
         if self._store.lost is not None and not self.service.report()["PendingClaims"]:
             self._store.clear_lost()
             self._log.info("The address ring is known again, and the holders of addresses on this host")
+        if self.service.owners != self._named_owners:
+            await self._store_nicknames()
         await self._remove_foreign_addresses()
         if not self._server_manages_address:
             await self._yield_dns_address()

@@ -2,12 +2,19 @@
 
 from collections import Counter
 from collections.abc import Iterator
+from typing import TYPE_CHECKING
 
 from weave_py.bridge.ports.pod_port import parse_pod_alias, replace_container_ids
 from weave_py.links.problems.failures import SEPARATE_CLUSTERS, classify_failure
 from weave_py.runtime.check import CheckedHost
-from weave_py.runtime.finding import Finding, Severity, abbreviate_names, is_absence_a_fault, pluralize
+from weave_py.runtime.finding import NEEDED_SHARE, Finding, Severity, abbreviate_names, find_needed_owners, pluralize
 from weave_py.runtime.problems import ProblemType
+
+if TYPE_CHECKING:
+    from weave_py.ipam.report_types import IpamReport
+
+# More absent servers than this share one finding.
+_MAX_SINGLE_FINDINGS = 3
 
 DUPLICATE_ADDRESS = ProblemType(
     "duplicate-address",
@@ -29,6 +36,28 @@ RANGE_OWNER_UNREACHABLE = ProblemType(
     Severity.WARNING,
     "{share:.1%} of the range belongs to {subject}({nickname}), which cannot be reached",
     "start it again; if it has left permanently, run {removal}",
+)
+RANGE_OWNERS_UNREACHABLE = ProblemType(
+    "range-owners-unreachable",
+    "ring",
+    Severity.WARNING,
+    "few addresses are left, and {share:.1%} of the range belongs to hosts that cannot be reached: {names}",
+    "for each that has left permanently, run 'weave rmpeer NAME' on one host only; --ipalloc-reclaim automates that",
+)
+NO_LINK = ProblemType(
+    "no-link",
+    "connections",
+    Severity.WARNING,
+    "this host has no link, so it reaches none of its peers: {names}",
+    "check this host's uplink and firewall; start one of them, or run 'weave connect ADDRESS' for one that is running",
+)
+SERVERS_GONE = ProblemType(
+    "servers-gone",
+    "connections",
+    Severity.WARNING,
+    "several hosts cannot be reached: {names}",
+    "check the network to them, or start them again; for each that has left permanently, run 'weave rmpeer NAME' on "
+    "one host only; give hosts that come and go --ipalloc-init observer",
 )
 SERVER_GONE = ProblemType(
     "server-gone",
@@ -95,22 +124,8 @@ def find_ring_problems(host: CheckedHost) -> Iterator[Finding]:
     ipam = host.sections.get("IPAM")
     if ipam is None:
         return
-    unreachable: Counter[tuple[str, str]] = Counter()
-    is_fault = is_absence_a_fault(ipam, on_kubernetes="Cluster" in host.sections)
-    # A host that is cut off knows nothing against its silent peers.
-    silent = {} if "CutOff" in host.sections else host.silent_peers
-    for entry in ipam["Entries"] or ():
-        if is_fault and (not entry["IsKnownPeer"] or entry["Peer"] in silent):
-            unreachable[entry["Peer"], entry["Nickname"]] += entry["Size"]
-    for (peer, nickname), size in sorted(unreachable.items()):
-        removal = f"'weave rmpeer {peer}' on one host only"
-        if nickname in host.sections.get("Cluster", {}).get("DownNodes", ()):
-            removal = f"'kubectl delete node {nickname}'"
-        elif "Cluster" in host.sections:
-            # A router takes over a deleted node's ranges, and a second takeover would dispute them.
-            removal = f"'kubectl delete node {nickname}' and wait a minute; if it was never a node, run {removal}"
-        share = size / ipam["RangeNumIPs"]
-        yield RANGE_OWNER_UNREACHABLE.describe(peer, share=share, nickname=nickname, removal=removal)
+    if _may_judge(host):
+        yield from _find_missed_ranges(host, ipam)
     ports = host.sections.get("CNI", {}).get("Guards", {}).get("Ports", ())
     names = {pod.container: port.get("Pod", "") for port in ports if (pod := parse_pod_alias(port["Alias"]))}
     for line in ipam.get("Disputes") or ():
@@ -122,17 +137,59 @@ def find_ring_problems(host: CheckedHost) -> Iterator[Finding]:
         yield ADDRESS_REQUESTS_BLOCKED.describe(reason, requests=pluralize(count, "address request"), remedy=remedy)
 
 
+def _may_judge(host: CheckedHost) -> bool:
+    """Whether absent peers are to blame. Without a link, that needs the independent word of Kubernetes."""
+    if "Cluster" in host.sections or "Router" not in host.sections:
+        return True
+    return any(row["State"] in ("established", "pending") for row in host.sections["Router"]["Connections"] or ())
+
+
+def _find_missed_ranges(host: CheckedHost, ipam: "IpamReport") -> Iterator[Finding]:
+    """Each unreachable owner whose addresses are needed, or else all of them together."""
+    unreachable: Counter[tuple[str, str]] = Counter()
+    needed = find_needed_owners(ipam, on_kubernetes="Cluster" in host.sections)
+    # A host that is cut off knows nothing against its silent peers.
+    silent = {} if "CutOff" in host.sections else host.silent_peers
+    for entry in ipam["Entries"] or ():
+        if not entry["IsKnownPeer"] or entry["Peer"] in silent:
+            unreachable[entry["Peer"], entry["Nickname"]] += entry["Size"]
+    missed = sorted(owner for owner in unreachable if owner[0] in needed)
+    for peer, nickname in missed:
+        removal = f"'weave rmpeer {peer}' on one host only"
+        if nickname in host.sections.get("Cluster", {}).get("DownNodes", ()):
+            removal = f"'kubectl delete node {nickname}'"
+        elif "Cluster" in host.sections:
+            # A router takes over a deleted node's ranges, and a second takeover would dispute them.
+            removal = f"'kubectl delete node {nickname}' and wait a minute; if it was never a node, run {removal}"
+        share = unreachable[peer, nickname] / ipam["RangeNumIPs"]
+        yield RANGE_OWNER_UNREACHABLE.describe(peer, share=share, nickname=nickname, removal=removal)
+    if unreachable and not missed and not ipam.get("Plentiful"):
+        share = unreachable.total() / ipam["RangeNumIPs"]
+        if share >= NEEDED_SHARE:
+            names = abbreviate_names([nickname or peer for (peer, nickname), _ in unreachable.most_common()])
+            yield RANGE_OWNERS_UNREACHABLE.describe(share=share, names=names)
+
+
 def find_absent_servers(host: CheckedHost) -> Iterator[Finding]:
     """Servers that are not connected, unless `find_ring_problems` misses their ranges, or this host is cut off."""
     ipam = host.sections.get("IPAM")
-    if ipam is None or "CutOff" in host.sections or is_absence_a_fault(ipam, on_kubernetes="Cluster" in host.sections):
+    if ipam is None or "CutOff" in host.sections or "Cluster" in host.sections:
         return
     if host.sections.get("HostKeys", {}).get("IsRevoked"):
         return
+    may_judge = _may_judge(host)
+    reported = find_needed_owners(ipam, on_kubernetes=False) if may_judge else ()
+    gone = {}
     for peer in host.sections.get("Absent", ()):
-        if peer["Missed"]:
-            problem = SERVER_GONE if peer["State"] == "gone" else SERVER_ROUTER_AWAY
-            yield problem.describe(peer["Name"], nickname=peer["NickName"])
+        if peer["Missed"] and peer["Name"] not in reported:
+            if peer["State"] == "gone":
+                gone[peer["Name"]] = peer["NickName"] or peer["Name"]
+            else:
+                yield SERVER_ROUTER_AWAY.describe(peer["Name"], nickname=peer["NickName"] or peer["Name"])
+    if may_judge and len(gone) <= _MAX_SINGLE_FINDINGS:
+        yield from (SERVER_GONE.describe(name, nickname=nickname) for name, nickname in gone.items())
+    elif gone:
+        yield (SERVERS_GONE if may_judge else NO_LINK).describe(names=abbreviate_names(sorted(gone.values())))
 
 
 def find_refused_rings(host: CheckedHost) -> Iterator[Finding]:

@@ -114,9 +114,10 @@ class Ipam:
 
     # --- start and stop ---
 
-    async def start(self, gossip: Gossip) -> None:
+    async def start(self, gossip: Gossip, nicknames: Mapping[PeerName, str] | None = None) -> None:
         """Load the stored state and start gossiping. Call it before the mesh starts. Raises JournalError."""
         self._allocator = await self._commits.restore(lambda saved: self._make_allocator(saved=saved))
+        self._allocator.nicknames.learn(nicknames or {})
         self._allocator.on_granted = lambda *grant: self.on_granted(*grant)
         self._sender = Sender(self._allocator, gossip, time.time, self._loop.call_later, self.schedule_commit)
         self._allocator.ledger.is_bound = self.is_bound

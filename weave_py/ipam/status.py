@@ -4,6 +4,7 @@ The report's field names are those of Weave Net 2.8; our additions follow at the
 """
 
 import math
+from collections import Counter
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
@@ -18,6 +19,8 @@ if TYPE_CHECKING:
 
 # Addresses are plentiful while reachable hosts have this many free ones, or this share of a small subnet.
 _PLENTIFUL_ADDRESSES, _PLENTIFUL_SHARE = 4096, 0.25
+# A request that waits names this many absent owners, those with the most addresses.
+_NAMED_OWNERS = 3
 
 
 def build_report(allocator: Allocator, default_subnet: Subnet) -> "IpamReport":
@@ -170,13 +173,20 @@ def explain_missing_ring(allocator: Allocator) -> str:
 
 def _explain_missing_address(allocator: Allocator, subnet: Subnet) -> str:
     ring, bounds = allocator.ledger.ring, subnet.range
-    owners = {entry.peer for entry, span in ring.iter_ranges() if span.clip(bounds).size} - {allocator.ourself}
+    owners: Counter[PeerName] = Counter()
+    for entry, span in ring.iter_ranges():
+        if entry.peer != allocator.ourself and (size := span.clip(bounds).size):
+            owners[entry.peer] += size
     format_peers = allocator.nicknames.format_peers
     asked = allocator.requests.outstanding_peer(bounds)
     if asked is not None:
         return f"no free address in {subnet} here; waiting for some from {format_peers([asked])}"
-    names = ", ".join(format_peers([peer]) for peer in sorted(owners) if not allocator.is_known(peer))
-    remedy = f"; {names} cannot be reached: 'weave rmpeer' if dead for good" if names else ""
+    absent = [peer for peer, _ in owners.most_common() if not allocator.is_known(peer)]
+    names = ", ".join(format_peers([peer]) for peer in absent[:_NAMED_OWNERS])
+    if len(absent) > _NAMED_OWNERS:
+        names += f" and {len(absent) - _NAMED_OWNERS} more"
+    advice = "'weave rmpeer' if dead for good" if allocator.has_peers else "this host has no link: see 'weave doctor'"
+    remedy = f"; {names} cannot be reached: {advice}" if names else ""
     if names and (cause := allocator.explain_unreached()):
         remedy += f"; {cause}"
     withheld = allocator.ledger.space.withheld.count(bounds)

@@ -44,7 +44,7 @@ from weave_py.monitor.policy import PolicyPoller
 from weave_py.monitor.silence import format_stalled_key
 from weave_py.monitor.store import NO_STATISTICS
 from weave_py.monitor.wire import Fields, FieldValue, truncate_text
-from weave_py.runtime.finding import is_absence_a_fault
+from weave_py.runtime.finding import find_needed_owners
 
 if TYPE_CHECKING:
     from dns.service import NameService
@@ -111,7 +111,7 @@ class StateCollector:
         self._statistics: dict[PeerName, _Statistics] = {}
         # The nicknames of the peers that own addresses.
         self.owners: dict[PeerName, str] = {}
-        self.is_absence_a_fault = True
+        self.needed_owners: set[str] = set()
         # The fields of all links, the link fields that are reported, and the inputs that both were computed from.
         self.links: Fields = {}
         self._reported: dict[str, FieldValue] = {}
@@ -256,7 +256,7 @@ class StateCollector:
         ourself = format_peer_name(self._sources.service.router.ourself)
         owned = sum(entry["Size"] for entry in report["Entries"] or () if entry["Peer"] == ourself)
         self.owners = {_parse_owner(row["Peer"]): row["Nickname"] for row in report["Entries"] or () if row["Size"]}
-        self.is_absence_a_fault = is_absence_a_fault(report, on_kubernetes=self._sources.on_kubernetes)
+        self.needed_owners = find_needed_owners(report, on_kubernetes=self._sources.on_kubernetes)
         host, pods = group_leases(ipam.owned())
         names = self._pod_names.find_names(pods, now)
         problems = " · ".join([*(report["Disputes"] or ()), *(row["Reason"] for row in report["Waiting"] or ())])

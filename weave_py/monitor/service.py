@@ -25,6 +25,7 @@ from mesh.overlay.peer_paths import PeerPath, find_peer_path
 from mesh.report import describe_link
 from mesh.topology.peers import PeerEntry
 from mesh.topology.relays import RelayChooser
+from mesh.topology.states import PeerState
 from weave_py import __version__
 from weave_py.links.problems.failures import CUT_OFF
 from weave_py.monitor import wire
@@ -204,13 +205,16 @@ class MeshMonitor:
 
     def _build_absent_node(self, entry: PeerEntry) -> MeshNode:
         state, on_kubernetes = self._states.read_state(entry.name), self._sources.on_kubernetes
-        return build_absent_node(entry, state, is_fault=self._is_missed(entry.name), on_kubernetes=on_kubernetes)
+        # A host without links cannot tell whether the others are gone, or only out of its reach.
+        may_judge = bool(on_kubernetes or self._service.router.connections) or state is PeerState.ROUTER_AWAY
+        is_fault = may_judge and self._is_missed(entry.name)
+        return build_absent_node(entry, state, is_fault=is_fault, on_kubernetes=on_kubernetes)
 
     def _is_missed(self, name: PeerName) -> bool:
         """Whether a peer's absence is a fault. Removing a host takes its addresses, and so ends that."""
         if name not in self.collector.owners:
             return self._sources.on_kubernetes and name in self._states.silent
-        return self.collector.is_absence_a_fault or name in self._states.servers
+        return format_peer_name(name) in self.collector.needed_owners or name in self._states.servers
 
     def _list_departed(self) -> set[PeerName]:
         """The peers outside the topology that are still shown."""

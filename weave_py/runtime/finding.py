@@ -21,6 +21,8 @@ _ENCODED_FIELDS = ("code", "check", "key", "severity", "what", "remedy", "event_
 EXIT_UNSEEN = 3
 # A finding whose code ends like this is a gap in what the doctor sees, and not a fault.
 UNSEEN_SUFFIX = "-unseen"
+# While addresses are scarce, an absent host is missed for them if it owns this share of the range.
+NEEDED_SHARE = 0.05
 # For remedies. `kubectl weave` narrows it to one pod if only one node has the finding.
 RESTART_ROUTERS = "kubectl -n kube-system rollout restart daemonset/weave-net"
 RESTART_PROXY = "kubectl -n kube-system rollout restart daemonset/kube-proxy"
@@ -100,9 +102,14 @@ def choose_exit_code(codes: Iterable[str], *, has_gaps: bool) -> int:
     return EXIT_UNSEEN if unseen or has_gaps else 0
 
 
-def is_absence_a_fault(ipam: IpamReport, *, on_kubernetes: bool) -> bool:
-    """Whether unreachable owners of addresses call for action. A laptop may sleep while nobody misses its range."""
-    return on_kubernetes or not ipam.get("Plentiful")
+def find_needed_owners(ipam: IpamReport, *, on_kubernetes: bool) -> set[str]:
+    """The owners whose addresses would be missed. A laptop may sleep while others are free, or while it has few."""
+    if ipam.get("Plentiful") and not on_kubernetes:
+        return set()
+    sizes: dict[str, int] = {}
+    for entry in ipam["Entries"] or ():
+        sizes[entry["Peer"]] = sizes.get(entry["Peer"], 0) + entry["Size"]
+    return {peer for peer, size in sizes.items() if on_kubernetes or size >= NEEDED_SHARE * ipam["RangeNumIPs"]}
 
 
 def pluralize(count: int, noun: str) -> str:
