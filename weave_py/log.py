@@ -21,7 +21,7 @@ from mesh.base.rate_limit import SourceLimiter
 from mesh.base.text import sanitise_text
 
 _LEVELS = {"debug": 10, "info": 20, "warning": 30, "warn": 30, "error": 40, "fatal": 50, "panic": 50}
-# Names the file behind standard output and error, if it is to be rotated.
+# This variable names the file behind standard output and error, if it is to be rotated.
 FILE_VARIABLE = "WEAVE_LOG_FILE"
 MAX_LINE_CHARACTERS = 4096
 _MAX_FILE_BYTES = 16 << 20
@@ -142,7 +142,7 @@ def _on_sighup(file: LogFile | None) -> None:
             message += " the log was reopened"
         except OSError as error:
             message += f" the log cannot be reopened: {error.strerror}"
-    # Not through the logger, since the signal may interrupt it.
+    # The record bypasses the logger, since the signal may interrupt it.
     record = logging.LogRecord("weave", logging.INFO, "", 0, message, None, None)
     os.write(2, f"{Formatter().format(record)}\n".encode())
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from linux.sockets import list_unix_listeners
 
-# Exists if systemd is the service manager (sd_booted(3)).
+# This directory exists if systemd is the service manager (sd_booted(3)).
 SYSTEMD_RUN_DIR = Path("/run/systemd/system")
 UNIT, SOCKET_UNIT = "weave.service", "weave-docker.socket"
 _MOUNTS = Path("/proc/self/mountinfo")

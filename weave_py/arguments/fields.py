@@ -20,7 +20,7 @@ class InvalidValueError(UsageError):
 
 
 class RefusedValueError(InvalidValueError):
-    """`text` is not what `flag` expects."""
+    """A value is not of the kind that its flag expects."""
 
     def __init__(self, flag: "Flag[Any]", expected: str, text: str) -> None:
         self.flag, self.text = flag, text
@@ -82,9 +82,9 @@ class Flag(Option, Generic[T]):
 
 
 class FlagSet:
-    """The base of classes whose fields are flags. `texts` holds the last value of each flag that was given."""
+    """The base of classes whose fields are flags."""
 
-    texts: dict[Flag[Any], str]
+    texts: dict[Flag[Any], str]  # the last value of each flag that was given
 
     @classmethod
     def list_flags(cls) -> tuple[Flag[Any], ...]:

@@ -17,7 +17,7 @@ from linux.sysctl import tune_neighbours
 
 # How often to check whether a deleted link has released its name; containers are cut off meanwhile.
 _LINK_DELETION_POLL_S = 0.001
-# Marks our routes, with a number that neither linux/rtnetlink.h nor iproute2's rt_protos assigns.
+# This marks our routes, with a number that neither linux/rtnetlink.h nor iproute2's rt_protos assigns.
 ROUTE_PROTOCOL = 87
 Prefix = IPv4Network | IPv6Network
 
@@ -110,7 +110,7 @@ def _may_follow_ports(host: Rtnetlink, bridge: Link) -> bool:
 def _pin_mtu(host: Rtnetlink, link: Link, mtu: int) -> None:
     """Set the MTU with an actual change, because only then does the kernel stop deriving it from the ports."""
     if link.mtu == mtu:
-        # Not less: below 1280 bytes, the bridge would lose its IPv6 addresses.
+        # A larger MTU is used, since below 1280 bytes, the bridge would lose its IPv6 addresses.
         host.set_mtu(link.index, mtu + 1)
     host.set_mtu(link.index, mtu)
 

@@ -40,9 +40,10 @@ def apply_addresses(rules: Firewall, plan: FirewallPlan, named: IPv4Interface | 
 
 
 def _replace_addresses(rules: Firewall, plan: FirewallPlan, removed: list[Address], added: list[Address]) -> None:
-    """Rules come before their address and go after it, so that no packet passes without them.
+    """Replace the bridge's addresses and their rules.
 
-    Only a replaced IPv4 address waits for its successor: with the last one, Linux deletes the bridge's routes.
+    Rules come before their address and go after it, so that no packet passes without them. Only a replaced IPv4 address
+    waits for its successor: with the last one, Linux deletes the bridge's routes.
     """
     has_successor = any(address.version == 4 for address in added)
     replaced = [address for address in removed if address.version == 4 and has_successor]

@@ -92,11 +92,11 @@ class Exposure(Component):
         self.on_docker_changed: Callable[[], None] = lambda: None
         # The DNS server replaces this. Its record may date from a start with other settings.
         self.serves_dns_at: Callable[[IPv4Address], bool] = lambda ip: False
-        # It sets this if containers may know its IPv6 address, whichever families new ones get.
+        # The DNS server sets this if containers may know its IPv6 address, whichever families new ones get.
         self.keeps_dns6 = False
-        # Held while addresses of the bridge change.
+        # The lock is held while addresses of the bridge change.
         self.lock = asyncio.Lock()
-        # Set by `load`. Until then, neither the bridge nor the plan need have the recorded addresses.
+        # `load` sets this. Until then, neither the bridge nor the plan need have the recorded addresses.
         self.restored = asyncio.Event()
         self.failure = Problem(RULES_NOT_RESTORED, log, threshold=3)
         self._unmarked = Problem(ROUTING_UNRESTRICTED, log)
@@ -153,7 +153,10 @@ class Exposure(Component):
         return any(ip == address.ip for address in (*self.exposed, *self.list_addresses()))
 
     def add_routes(self, routes: HttpRoutes) -> None:
-        """Weave Net's command line removes an address by itself. This router owns the rules, so it needs DELETE."""
+        """Add the HTTP routes.
+
+        Weave Net's command line removes an address by itself. This router owns the rules, so it needs DELETE.
+        """
 
         async def expose(request: Request) -> Response:
             await self.expose(read_cidr(request), masquerade=not request.flag("skipNAT"))
@@ -230,7 +233,10 @@ class Exposure(Component):
             await reconciler.run([session.fileno() for session in tables], at_once=has_docker_changed)
 
     async def _check_if_changed(self, tables: Sequence[Session]) -> None:
-        """Only a failed write makes the router unready. A failed read is raised, so that it is reported and retried."""
+        """Check the rules if the host or the ruleset has changed.
+
+        Only a failed write makes the router unready. A failed read is raised, so that it is reported and retried.
+        """
         for session in tables:
             session.drain()
         self._peers = self._list_peers()

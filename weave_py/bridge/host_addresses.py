@@ -42,7 +42,10 @@ def derive_ipv6(
 
 
 def _find_counterpart(address: IPv4Interface, present: Collection[IPv6Interface]) -> IPv6Interface | None:
-    """The prefix length comes from the record, since the bridge may have a shorter one for another record."""
+    """Find the IPv6 address that belongs to a record.
+
+    The prefix length comes from the record, since the bridge may have a shorter one for another record.
+    """
     host_bits = address.max_prefixlen - address.network.prefixlen
     for found in select_derived(present, [address]):
         if found.network.prefixlen <= (length := found.max_prefixlen - host_bits):

@@ -46,25 +46,22 @@ class StateOrigin(Enum):
 
 
 class Evidence(NamedTuple):
-    """What a start finds. `present`, `present6` and `marked` are addresses of the bridge.
-
-    `leases`: the leases of `weave:expose`, oldest first, each with whether it was requested; None without IPAM.
-    `reserved`: the addresses that are known to be other programs'. `masqueraded` and `closed`: networks in the previous
-    router's rules; `masqueraded` is None if those are gone. `serving_dns`: their DNS address, if its network is
-    exposed, with whether it is exposed itself. `forwarded`: the networks that Weave Net has exposed, with or without
-    NAT.
-    """
+    """What a start finds."""
 
     origin: StateOrigin
-    present: Sequence[IPv4Interface]
+    present: Sequence[IPv4Interface]  # this, `present6` and `marked` are addresses of the bridge
     present6: Sequence[IPv6Interface]
     marked: Collection[IPv4Interface | IPv6Interface]
+    # The leases of `weave:expose`, oldest first, each with whether it was requested; None without IPAM.
     leases: Mapping[IPv4Address, bool] | None
-    reserved: Collection[IPv4Address]
+    reserved: Collection[IPv4Address]  # the addresses that are known to be other programs'
+    # This and `closed` are networks in the previous router's rules. It is None if those are gone.
     masqueraded: Collection[str] | None
     closed: Collection[str]
     is_ipv6_only: bool
+    # The DNS address in those rules, if its network is exposed, with whether it is exposed itself.
     serving_dns: Mapping[str, bool] = {}
+    # The networks that Weave Net has exposed, with or without NAT.
     forwarded: Collection[str] = ()
 
 

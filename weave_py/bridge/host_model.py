@@ -43,7 +43,10 @@ def subscribe_to_host() -> Session:
 
 
 class HostModel(Component):
-    """For the event loop's thread only. Sockets are opened at their first use, which may raise OSError."""
+    """Passes the kernel's notifications about the host's network to observers.
+
+    It is for the event loop's thread only. Sockets are opened at their first use, which may raise OSError.
+    """
 
     def __init__(self) -> None:
         self._interfaces: Session | None = None
@@ -52,7 +55,7 @@ class HostModel(Component):
         self._sharing = contextlib.ExitStack()
         self._interface_version = self._route_version = 0
         self._observers: list[_Observer] = []
-        # Set while notifications collect in the socket, which is not watched meanwhile.
+        # This is set while notifications collect in the socket, which is not watched meanwhile.
         self._batch_timer: asyncio.TimerHandle | None = None
 
     async def load(self) -> None:

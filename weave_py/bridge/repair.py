@@ -33,23 +33,21 @@ _DATA_PATH_PREFIXES = ("vethwe-", "vxlan-")
 
 @dataclass(slots=True)
 class BridgeSpec:
-    """The desired state of the bridge. `flood_port` is the UDP port of the VXLAN device that gets floods, if any."""
+    """The desired state of the bridge."""
 
     bridge: str
     mac: str
     mtu: int
-    flood_port: int | None = None
+    flood_port: int | None = None  # the UDP port of the VXLAN device that gets floods, if any
 
 
 class PortHistory:
-    """What notifications reveal about interfaces, and a dump does not. Both sets hold interface indices.
-
-    `without_hairpin`: ports that last had hairpin mode off; a port loses its flags when it leaves the bridge.
-    `unfinished`: interfaces that have never been up, so their creator is still configuring them.
-    """
+    """What notifications reveal about interfaces, and a dump does not. Both sets hold interface indices."""
 
     def __init__(self) -> None:
+        # The ports that last had hairpin mode off. A port loses its flags when it leaves the bridge.
         self.without_hairpin: set[int] = set()
+        # The interfaces that have never been up, so their creator is still configuring them.
         self.unfinished: set[int] = set()
 
     def record_event(self, link: events.LinkEvent) -> bool:

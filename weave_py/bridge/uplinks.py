@@ -5,7 +5,8 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 from linux.netlink.rtnetlink import Rtnetlink
 from mesh.fwmark import get_mark
 
-# By IP version. Only a default route leads to them. Listing all routes would be slow on a BGP router.
+# Unassigned addresses by IP version. Only a default route leads to them. Listing all routes would be slow on a BGP
+# router.
 UNASSIGNED_ADDRESSES = {4: ip_address("192.88.99.1"), 6: ip_address("2000::")}
 
 

@@ -35,7 +35,7 @@ from weave_py.log import find_default_log
 from weave_py.store.file import derive_lock_path
 from weave_py.systemd import SYSTEMD_RUN_DIR, UNIT
 
-# For each response in a bundle. A router that hangs must not delay the other members for long.
+# The time limit for each response in a bundle. A router that hangs must not delay the other members for long.
 _BUNDLE_TIMEOUT_S = 10.0
 _MAX_LOG_BYTES = 8 << 20
 _MAX_JOURNAL_LINES = 20_000

@@ -24,7 +24,7 @@ def print_script(shell: str) -> int:
 
 
 def generate_bash() -> str:
-    """For bash: source it, or install it as /etc/bash_completion.d/weave."""
+    """Return the script for bash: source it, or install it as /etc/bash_completion.d/weave."""
     cases = []
     for command in COMMANDS.values():
         candidates = [*command.subcommands, *(name for name, _ in _list_options(command))]
@@ -48,7 +48,7 @@ complete -F _weave weave
 
 
 def generate_zsh() -> str:
-    """For zsh: install it as _weave in a directory of $fpath."""
+    """Return the script for zsh: install it as _weave in a directory of $fpath."""
     cases = []
     for command in COMMANDS.values():
         lines = []
@@ -82,7 +82,7 @@ fi
 
 
 def generate_fish() -> str:
-    """For fish: install it as /etc/fish/completions/weave.fish."""
+    """Return the script for fish: install it as /etc/fish/completions/weave.fish."""
     lines = ["complete -c weave -f"]
     for command in COMMANDS.values():
         lines.append(f"complete -c weave -n __fish_use_subcommand -a {command.name} -d {_quote_word(command.help)}")

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 # deploy/hand-back gives this prefix on every node, also on one that joins later and has no state.
 _NODE_PREFIX = "/weavedb/weave-net"
-# Well above Weave Net's file for a ring of 500 hosts, plus the pages of SQLite's log.
+# This is well above Weave Net's file for a ring of 500 hosts, plus the pages of SQLite's log.
 _REQUIRED_SPACE = 1 << 20
 
 
@@ -50,14 +50,17 @@ def convert_state(*, db_prefix: str = "", schema: str = "") -> int:
 
 
 def _require_state(db_prefix: str) -> None:
-    """Opening a state that does not exist would create an empty one, and hand that back."""
+    """Refuse a state that does not exist. Opening it would create an empty one, and hand that back."""
     if db_prefix != _NODE_PREFIX and not any(os.path.exists(db_prefix + name) for name in ("data.sqlite", "data.db")):
         remedy = "give the router's --db-prefix" + (", and run this command as root" if os.geteuid() else "")
         raise CliError(f"found no state at {db_prefix}data.sqlite: {remedy}")
 
 
 def _require_space(db_prefix: str) -> None:
-    """The state can be converted only after the stop, when a failure would leave the host without a router."""
+    """Refuse a disk that is nearly full.
+
+    The state can be converted only after the stop, when a failure would leave the host without a router.
+    """
     directory = os.path.dirname(db_prefix) or "."
     try:
         with tempfile.TemporaryFile(dir=directory) as file:
@@ -108,7 +111,7 @@ def _stop_and_roll_back(db_prefix: str, *, keeps_policy: bool) -> None:
 
 
 def _disable_service() -> None:
-    """At the next boot it would start before Weave Net's container, and with an outdated ring."""
+    """Disable the service. At the next boot it would start before Weave Net's container, and with an outdated ring."""
     for unit in lifecycle.disable_units():
         print(f"disabled {unit}", file=sys.stderr)
 

@@ -108,7 +108,10 @@ def _drop_overridden(configured: Flags, given: Flags, environment: Mapping[str, 
 
 
 def _overrides_password(given: Flags, environment: Mapping[str, str]) -> bool:
-    """An empty variable may be an accident, so it turns encryption off only together with `--password-optional`."""
+    """Whether the variable replaces the configured password.
+
+    An empty one may be an accident, so it turns encryption off only together with `--password-optional`.
+    """
     password = environment.get(Flags.password.variable)
     return bool(password) or (password is not None and given.password_optional)
 

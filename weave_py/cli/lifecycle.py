@@ -24,7 +24,7 @@ from weave_py.runtime.router_process import is_router_process
 from weave_py.systemd import SOCKET_UNIT, SYSTEMD_RUN_DIR, UNIT
 
 _STOP_TIMEOUT_S = 15.0
-# Short, because containers on other hosts are unreachable until the next router has started.
+# The interval is short, because containers on other hosts are unreachable until the next router has started.
 _STOP_POLL_INTERVAL_S = 0.01
 SOCKET_NAME, LOCK_NAME = "weaver.sock", "launch.lock"
 DEFAULT_PORT = 6783
@@ -104,7 +104,10 @@ def uses_systemd() -> bool:
 
 
 def _is_service_selected() -> bool:
-    """Another run directory selects another router, unless the service is the one that answers. Raises CliError."""
+    """Whether the command concerns the service. Raises CliError.
+
+    Another run directory selects another router, unless the service is the one that answers.
+    """
     if get_run_directory() == DEFAULT_RUN_DIRECTORY:
         return True
     pid = run_systemctl("show", "--property=MainPID", "--value", UNIT)

@@ -25,7 +25,7 @@ def forget_peers(*peers: str) -> int:
 
 
 def await_ring() -> int:
-    """`weave prime`."""
+    """Run `weave prime`."""
     return _request_ring("GET", timeout=None)
 
 
@@ -50,7 +50,7 @@ def _request_ring(method: str, timeout: float | None) -> int:
 
 
 def remove_peers(*peers: str, force: bool = False, strict: bool = False, as_json: bool = False) -> int:
-    """`weave rmpeer`. If one peer fails, it continues with the others."""
+    """Run `weave rmpeer`. If one peer fails, continue with the others."""
     query = {"force": "true"} if force else {}
     exit_code, address_counts = 0, {}
     for peer in peers:

@@ -65,7 +65,7 @@ def remove_router(db_prefix: str, *, force: bool) -> None:
             if not force:
                 raise CliError(f"unable to give this host's addresses to a peer: {error}; --force goes on") from error
         time.sleep(_RANGE_HANDOVER_DELAY_S)
-        # Directly before the stop, since the router would create again what they remove.
+        # This comes directly before the stop, since the router would create again what they remove.
         for prepare_reset in PREPARE_RESET.load():
             prepare_reset(report)
         lifecycle.stop_router()

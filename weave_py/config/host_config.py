@@ -52,18 +52,16 @@ _SUBSTITUTED_PASSWORD = re.compile(r"""(?i)password[\s=]+(?:\\?")?(?:(?:\$\(|`) 
 
 @dataclass(slots=True)
 class HostConfig:
-    """The assignments of the file at `path`, and a remark for each probable mistake. No remark reveals a value.
-
-    `spellings` has each name with what systemd may have made of its assignments, as `_strip_syntax` returns it.
-    `objections` are the reasons against a start without a password. `substitution` locates a password like `$(cat F)`.
-    """
+    """The assignments of the file at `path`."""
 
     path: str = ""
     variables: dict[str, str] = field(default_factory=dict, repr=False)
+    # One for each probable mistake. No remark reveals a value.
     remarks: list[str] = field(default_factory=list)
+    # Each name with what systemd may have made of its assignments, as `_strip_syntax` returns it.
     spellings: set[tuple[str, str]] = field(default_factory=set, repr=False)
-    objections: list[str] = field(default_factory=list)
-    substitution: str = ""
+    objections: list[str] = field(default_factory=list)  # the reasons against a start without a password
+    substitution: str = ""  # locates a password like `$(cat F)`
 
     def select_unset(self, environment: Mapping[str, str]) -> dict[str, str]:
         """Return the variables that the environment has no value for."""
@@ -117,7 +115,7 @@ def read_host_config(environment: Mapping[str, str]) -> HostConfig:
 
 
 def rename_old_flag(word: str) -> str:
-    """`--iprange` is the name of `--ipalloc-range` before Weave Net 1.1."""
+    """Translate `--iprange`, the name of `--ipalloc-range` before Weave Net 1.1."""
     return re.sub(r"^--iprange(?==|\Z)", Flags.ipalloc_range.name, word)
 
 

@@ -39,14 +39,11 @@ class SettingsError(Exception):
 
 
 class DockerSettings(NamedTuple):
-    """Settings for Docker. `engine` is the path of its socket, or empty; `sockets` belong to the network plugin.
+    """The settings for Docker."""
 
-    `attach` selects which containers on Docker's own bridge get an overlay address: marked, all or none.
-    """
-
-    engine: str
-    attach: str
-    sockets: tuple[str, ...]
+    engine: str  # the path of its socket, or empty
+    attach: str  # which containers on Docker's own bridge get an overlay address: marked, all or none
+    sockets: tuple[str, ...]  # those of the network plugin
 
 
 class Settings(Flags):
@@ -64,7 +61,7 @@ class Settings(Flags):
     def __init__(
         self, arguments: Sequence[str], environment: Mapping[str, str] = os.environ, *, password_file: str | None = None
     ) -> None:
-        """`password_file` overrides that flag."""
+        """Parse and validate a command line. `password_file` overrides that flag."""
         super().__init__(arguments)
         if password_file is not None:
             self.password_file = password_file

@@ -28,7 +28,7 @@ def parse_switch(text: str) -> bool:
 
 
 def parse_negated_switch(text: str) -> bool:
-    """For a flag `--no-x` whose field is true while x is on."""
+    """Parse a flag `--no-x` whose field is true while x is on."""
     return not BOOLEANS[text]
 
 
@@ -189,7 +189,7 @@ def parse_http_users(text: str) -> str:
 
 
 class LogLevelError(InvalidValueError):
-    """Its text is Weave Net's, which does not name the flag."""
+    """The log level is invalid. The text is Weave Net's, which does not name the flag."""
 
 
 def parse_log_level(text: str) -> str:

@@ -4,10 +4,10 @@ from typing import NamedTuple
 
 
 class Variable(NamedTuple):
-    """An environment variable. `read_by` is the program or command that reads it."""
+    """An environment variable."""
 
     name: str
-    read_by: str
+    read_by: str  # the program or command that reads it
     help: str
     default: str = ""
     example: str = ""

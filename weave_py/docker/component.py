@@ -53,10 +53,10 @@ _RESTARTING_POLICIES = ("always", "unless-stopped")
 
 
 class Listeners(NamedTuple):
-    """The plugin's sockets by path. `passed` has the paths of those that systemd opened, and keeps open."""
+    """The plugin's sockets by path."""
 
     sockets: Mapping[str, socket.socket]
-    passed: frozenset[str]
+    passed: frozenset[str]  # the paths of those that systemd opened, and keeps open
 
 
 def open_listeners(paths: Iterable[str]) -> Listeners:

@@ -42,8 +42,9 @@ _Network = Mapping[str, Any]
 
 
 class NetworkReconciler:
-    """`subnet` is the default subnet. `prefix` returns the IPv6 prefix, which may appear later if `prefix_pending`.
+    """Creates the engine's network `weave`, and checks its other networks.
 
+    `subnet` is the default subnet. `prefix` returns the IPv6 prefix, which may appear later if `prefix_pending`.
     `report_foreign` gets the mesh's addresses in networks of other drivers, which may outlive the engine.
     `ipalloc_range` is the range from which the routers allocate. `static` receives the subnets that lie within others.
     """

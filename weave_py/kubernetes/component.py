@@ -61,7 +61,7 @@ class ClusterMember(Component):
     ) -> None:
         assert core.ipam is not None, "IPALLOC_RANGE has a default"
         self.environment = environment
-        # It is open from `start` to `stop`, so it outlives every task, also those of later components.
+        # The client is open from `start` to `stop`, so it outlives every task, also those of later components.
         self.client = None if config is None else KubeClient(config)
         self._cleanup = contextlib.AsyncExitStack()
         self._own_entry = own_entry

@@ -23,10 +23,12 @@ def map_holders(attached: Iterable[AttachedContainer], leased: Iterable[str]) ->
 
 
 class DetachedPods:
-    """`suspects` has the addresses of pods without a port, by NAMESPACE/NAME. They are `confirmed` if that lasts."""
+    """Finds the running pods of this node that have no port on the bridge."""
 
     def __init__(self) -> None:
+        # The addresses of pods without a port, by NAMESPACE/NAME.
         self.suspects: dict[str, Collection[str]] = {}
+        # The suspects that have stayed without a port.
         self.confirmed: set[str] = set()
 
     def find_suspects(self, pods: Mapping[str, Collection[str]], holders: Mapping[str, str]) -> None:

@@ -39,35 +39,29 @@ class KubeEnvironmentError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class KubeEnvironment:
-    """The parsed variables. `flags` are the router's, except those that depend on the cluster.
-
-    `peers` is None if the cluster is to be asked for them. `ring_init` says how to create the first ring, if given.
-    `expose` has this host's addresses, as for `weave expose`. `status_address` is for readiness probes.
-    `api_server_url` replaces the URL that a pod gets. `range` and `range6` may be `FROM_CLUSTER`, and `range`
-    `FROM_MESH`. `proxy_urls` are where this node's kube-proxy may answer; outside a pod there are none.
-    """
+    """The parsed variables."""
 
     node: str
-    range: str
+    range: str  # this and `range6` may be `FROM_CLUSTER`, and this one `FROM_MESH`
     range6: str
     families: str
     bridge: str
-    flags: tuple[str, ...]
-    peers: tuple[str, ...] | None
-    ring_init: str
-    expose: tuple[AddressRequest, ...]
+    flags: tuple[str, ...]  # the router's, except those that depend on the cluster
+    peers: tuple[str, ...] | None  # None if the cluster is to be asked for them
+    ring_init: str  # how to create the first ring, if given
+    expose: tuple[AddressRequest, ...]  # this host's addresses, as for `weave expose`
     reserves_addresses: bool
     db_prefix: str
     host_root: str
     prepares_node: bool
     registers_pod_names: bool
-    status_address: str
+    status_address: str  # for readiness probes
     password_secret: SecretKey | None
     # Whether frames are encrypted with a generated password; None leaves the cluster as it is.
     encrypts: bool | None
-    api_server_url: str
+    api_server_url: str  # replaces the URL that a pod gets
     api_service_host: str
-    proxy_urls: tuple[str, ...]
+    proxy_urls: tuple[str, ...]  # where this node's kube-proxy may answer; none outside a pod
 
     def build_arguments(self, peers: Sequence[str], count: int | None, more: Sequence[str] = ()) -> list[str]:
         """The router's command line, with the `peers` to dial.

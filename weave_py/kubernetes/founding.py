@@ -29,7 +29,10 @@ class FoundingPlan(NamedTuple):
 
 
 def plan_founding(document: Object, nodes: Collection[Object], own_node: str, in_mesh: Collection[str]) -> FoundingPlan:
-    """`document` is a ConfigMap that lists our peer, and `in_mesh` has the nodes whose routers we reach."""
+    """Decide how the first ring is created.
+
+    `document` is a ConfigMap that lists our peer, and `in_mesh` has the nodes whose routers we reach.
+    """
     listed = {entry.node for entry in registry.listed_peers(document)}
     members = {name_of(node) for node in nodes if name_of(node) in listed or AVAILABLE.is_set_on(node)} - {own_node}
     if awaited := members.difference(in_mesh):

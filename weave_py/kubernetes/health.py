@@ -1,4 +1,4 @@
-"""Finds why new pods would not work on this node, and tells the pods that wait for an address."""
+"""Finds why new pods would not work on this node, and notifies the pods that wait for an address."""
 
 import asyncio
 import logging
@@ -52,7 +52,7 @@ class NodeHealth:
         return self._find_address_problem() or (NodeProblem(STARTING, obstacle.text) if obstacle else None)
 
     def _describe_partition(self) -> str:
-        """Empty unless this node is cut off."""
+        """Describe this node's partition; empty unless it is cut off."""
         reason = self._readiness.describe_isolation(time.monotonic())
         if not reason or not any(name_of(node) != self._node and kubelet_is_alive(node) for node in self._list_nodes()):
             return ""

@@ -22,7 +22,10 @@ _CHECKS_OF_PEERS = ("connections", "agreement")
 
 
 class JournalEvents:
-    """`find_nickname` takes a formatted peer name, and also knows peers that have left."""
+    """Records the mesh monitor's events as Kubernetes Events.
+
+    `find_nickname` takes a formatted peer name, and also knows peers that have left.
+    """
 
     def __init__(
         self, events: EventRecorder, find_nickname: Callable[[str], str], list_findings: Callable[[], list[Finding]]
@@ -31,7 +34,7 @@ class JournalEvents:
         self._find_nickname = find_nickname
         self._list_findings = list_findings
         self._lost_peers: set[str] = set()
-        # By code and key, since a change of a finding's values is no new Event.
+        # The findings are kept by code and key, since a change of a finding's values is no new Event.
         self._recorded: dict[tuple[str, str], Finding] = {}
         self._held: dict[tuple[str, str], asyncio.TimerHandle] = {}
 

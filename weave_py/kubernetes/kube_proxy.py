@@ -22,11 +22,11 @@ from weave_py.kube.resource import Object
 
 
 class ProxySettings(NamedTuple):
-    """kube-proxy masquerades clients that it does not take for pods. `local_mode` says how it recognises pods."""
+    """The settings by which kube-proxy masquerades the clients that it does not take for pods."""
 
     cluster_cidrs: PodSubnets = ()
     masquerades_all: bool = False
-    local_mode: str = "ClusterCIDR"
+    local_mode: str = "ClusterCIDR"  # how it recognises pods
     bridge: str = ""
     interface_prefix: str = ""
 

@@ -16,7 +16,10 @@ _KEY = "manual-peers"
 
 
 class ManualTargets:
-    """`peers` are the targets for this start. Methods that use the store raise StoreError."""
+    """The targets that the operator has added to a node's router.
+
+    `peers` are the targets for this start. Methods that use the store raise StoreError.
+    """
 
     def __init__(self, store: Store, peers: Iterable[str]) -> None:
         self._store = store

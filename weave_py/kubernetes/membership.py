@@ -66,8 +66,9 @@ class RouterControl(Protocol):
 
 
 class Membership:
-    """`own_addresses` are this host's, as text. With `follow_nodes` the router dials the nodes of the cluster.
+    """Keeps the router in step with the cluster's nodes.
 
+    `own_addresses` are this host's, as text. With `follow_nodes` the router dials the nodes of the cluster.
     `list_bridge_addresses` returns the host's current addresses on the pods' bridge. `initial_targets` are the nodes
     that the router dials already.
     """

@@ -115,7 +115,10 @@ class PasswordSource:
         return stored
 
     async def _query_cluster(self, config: ApiConfig) -> tuple[bytes, SecurityRecord]:
-        """A new node waits for the password. One that has run without it goes on, and gets it while it runs."""
+        """Ask the cluster for the password.
+
+        A new node waits for it. One that has run without it goes on, and gets it while it runs.
+        """
         async with KubeClient(config) as api:
             query = partial(self._agree_on_password, api)
             if not (self._has_run or self._settings.password_optional):

@@ -16,7 +16,7 @@ from weave_py.ipam.inet6 import extract_ipv4
 
 # Every router of the mesh stores every name.
 _MAX_REQUESTED_NAMES = 32
-# As many as fit into one Event.
+# This many problems fit into one Event.
 _MAX_PROBLEMS = 4
 _LABEL = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 _MAX_NAME_CHARACTERS, _MAX_QUOTED_CHARACTERS = 253, 80

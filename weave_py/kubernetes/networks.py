@@ -26,15 +26,13 @@ _NODES_POLL_S = 1.0  # until the nodes have been listed
 
 
 class ClusterNetworks(NamedTuple):
-    """`used` has the networks that pods must avoid, each with a description. `proxy` is None if it does not answer.
+    """The cluster's networks, and kube-proxy's settings."""
 
-    `added_ranges` has the names of the ServiceCIDRs that can be deleted, by their networks.
-    """
-
-    used: dict[IPv4Network | IPv6Network, str]
-    proxy: ProxySettings | None
+    used: dict[IPv4Network | IPv6Network, str]  # the networks that pods must avoid, each with a description
+    proxy: ProxySettings | None  # None if kube-proxy does not answer
     are_services_hidden: bool
     is_proxy_hidden: bool
+    # The names of the ServiceCIDRs that can be deleted, by their networks.
     added_ranges: dict[IPv4Network | IPv6Network, str]
     service_ranges: list[str]
 

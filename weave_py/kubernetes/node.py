@@ -35,7 +35,7 @@ from weave_py.store.store import Store, StoreError
 # Yields the components that a feature runs only on a Kubernetes node.
 CREATE_NODE_COMPONENTS: Hook[Callable[[Core, ClusterMember], Iterable[Component]]] = Hook("node")
 
-# Stored once the cluster has listed our peer. Only after that can another node have removed it.
+# This is stored once the cluster has listed our peer. Only after that can another node have removed it.
 _LISTED_KEY, _LISTED = "peer-reclaim", "ok"
 
 

@@ -32,19 +32,19 @@ def strip_quantities(text: str) -> str:
 
 
 class NodeProblem(NamedTuple):
-    """Why new pods would not work on this node. A `certain` one is not the passing effect of a restart."""
+    """Why new pods would not work on this node."""
 
     reason: str
     text: str
-    certain: bool = False
+    certain: bool = False  # the problem is not the passing effect of a restart
 
 
 @dataclass(frozen=True, slots=True)
 class Condition:
-    """The condition to write; `text` is its message."""
+    """The condition to write."""
 
     reason: str
-    text: str
+    text: str  # its message
 
     @property
     def unavailable(self) -> bool:

@@ -69,7 +69,7 @@ def _list_addresses(node: Object, kind: str, family: int) -> list[str]:
 
 @lru_cache(maxsize=4096)
 def _parse_family(text: str) -> int | None:
-    """None for a host name, which is not resolved here."""
+    """Return an address's IP family; None for a host name, which is not resolved here."""
     try:
         return ip_address(text).version
     except ValueError:
@@ -99,7 +99,7 @@ def map_addresses(nodes: Iterable[Object]) -> dict[str, str]:
 
 
 def map_down_nodes(nodes: Iterable[Object]) -> dict[str, str]:
-    """The same for the nodes whose kubelet is not alive."""
+    """Like `map_addresses`, for the nodes whose kubelet is not alive."""
     return map_addresses(node for node in nodes if not kubelet_is_alive(node))
 
 

@@ -38,7 +38,7 @@ class LocalPods:
         self._events = events
         self._log = log
         self._names = PodNames(universe, dns.domain if dns else "")
-        # By NAMESPACE/NAME.
+        # The pods by NAMESPACE/NAME.
         self._pods: dict[str, Object] = {}
         self.detached = DetachedPods()
 

@@ -142,7 +142,7 @@ RAW_SOCKETS_UNGUARDED = ProblemType(
 
 
 def find_failed_watch(host: CheckedHost) -> Iterator[Finding]:
-    """The API server refuses this node or does not answer, so new and deleted nodes are not noticed."""
+    """Report that the API server refuses this node or does not answer, so new and deleted nodes are not noticed."""
     problem = host.sections.get("Cluster", {}).get("Problem")
     if problem:
         remedy = _REMEDIES.get(host.sections["Cluster"].get("Code", ""), _DEFAULT_REMEDY)
@@ -150,13 +150,16 @@ def find_failed_watch(host: CheckedHost) -> Iterator[Finding]:
 
 
 def find_split_cluster(host: CheckedHost) -> Iterator[Finding]:
-    """Nodes of this cluster have different rings. A router discards its ring if its Node was deleted meanwhile."""
+    """Report nodes of this cluster with different rings.
+
+    A router discards its ring if its Node was deleted meanwhile.
+    """
     if nodes := host.sections.get("Cluster", {}).get("NodesToReset"):
         yield CLUSTER_SPLIT.describe(names=_abbreviate_names(nodes), nodes=" ".join(nodes))
 
 
 def find_untranslated_services(host: CheckedHost) -> Iterator[Finding]:
-    """On a node of a cluster, bridged packets bypass kube-proxy's rules."""
+    """Report bridged packets that bypass kube-proxy's rules on a node of a cluster."""
     if "Cluster" in host.sections:
         with Rtnetlink() as netlink:
             bridge = netlink.get_link(host.bridge)
@@ -166,7 +169,10 @@ def find_untranslated_services(host: CheckedHost) -> Iterator[Finding]:
 
 
 def find_disabled_bridge_netfilter(options: Sequence[bool] = (False,)) -> Iterator[Finding]:
-    """br_netfilter is not loaded, or is off. `options` are the bridge's own switches for IPv4 and, if used, IPv6."""
+    """Report that br_netfilter is not loaded, or is off.
+
+    `options` are the bridge's own switches for IPv4 and, if used, IPv6.
+    """
     for name, option in zip(("bridge-nf-call-iptables", "bridge-nf-call-ip6tables"), options, strict=False):
         value = sysctl.read(f"bridge/{name}")
         if not value or (value == "0" and not option):
@@ -175,7 +181,7 @@ def find_disabled_bridge_netfilter(options: Sequence[bool] = (False,)) -> Iterat
 
 
 def find_detached_pods(host: CheckedHost) -> Iterator[Finding]:
-    """Pods that Kubernetes shows as running have no port on the bridge."""
+    """Report pods that Kubernetes shows as running, but that have no port on the bridge."""
     if pods := host.sections.get("Cluster", {}).get("DetachedPods"):
         yield DETACHED_PODS.describe(pods=_abbreviate_names(pods))
 
@@ -185,7 +191,7 @@ def _abbreviate_names(names: list[str]) -> str:
 
 
 def find_secret_problems(host: CheckedHost) -> Iterator[Finding]:
-    """The router's passwords are not just the one in the Secret that it follows."""
+    """Report that the router's passwords are not just the one in the Secret that it follows."""
     cluster = host.sections.get("Cluster")
     if cluster is None or "Secret" not in cluster:
         return
@@ -208,7 +214,7 @@ def find_secret_problems(host: CheckedHost) -> Iterator[Finding]:
 
 
 def find_unguarded_raw_sockets(host: CheckedHost) -> Iterator[Finding]:
-    """The kernel cannot tell the router's sockets from those of a pod with `hostNetwork`.
+    """Report that the kernel cannot distinguish the router's sockets from those of a pod with `hostNetwork`.
 
     Without encryption that is no finding, since such a pod can write the tunnel's packets to the underlay.
     """

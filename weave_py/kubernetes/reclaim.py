@@ -46,7 +46,7 @@ class PeerRegistry:
         self._rng = rng or Random()
         self._sleep = sleep
         self._log = log
-        # The UID of the ConfigMap that listed our peer when we last looked.
+        # The UID of the ConfigMap that listed our peer when we last read it.
         self._listed_in: str | None = None
         # The peers that the last `reclaim` has spared, because they were still in the mesh.
         self._spared: set[str] = set()

@@ -167,7 +167,10 @@ class SecretFollower:
             self._write_error = str(error)
 
     def _merge_record(self, ours: SecurityRecord, document: Object) -> SecurityRecord:
-        """Only WEAVE_ENCRYPTION=0 makes the record less strict, so that a node with an old state changes nothing."""
+        """Merge the cluster's record with ours.
+
+        Only WEAVE_ENCRYPTION=0 makes it less strict, so that a node with an old state changes nothing.
+        """
         # A cluster without a record is new, unless it is about to get its first password.
         theirs = read_security(document) or SecurityRecord(ours.is_migrating, ours.is_migrating)
         is_cleartext = ours.is_cleartext and (theirs.is_cleartext or self._encrypts is False)

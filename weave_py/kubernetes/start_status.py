@@ -1,4 +1,4 @@
-"""Keeps pods off a node whose router does not run yet, or has failed, and tells the cluster why.
+"""Keeps pods off a node whose router does not run yet, or has failed, and reports why to the cluster.
 
 A new node becomes Ready as soon as the init container has installed the CNI configuration, which is before the router
 runs. So the init container first sets the condition NetworkUnavailable, which the router clears. The API client is

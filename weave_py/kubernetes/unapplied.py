@@ -21,7 +21,7 @@ _QUANTITY = re.compile(r"\+?((?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?)(?:([kKMGTPE])
 
 
 def list_unapplied_annotations(pod: Mapping[str, Any], *, has_dns: bool) -> list[str]:
-    """List a line with the key and the remedy for each. `has_dns` tells whether the router registers pods' names."""
+    """List a line with the key and the remedy for each. `has_dns` is whether the router registers pods' names."""
     if pod.get("status", {}).get("phase") in FINISHED_PHASES:
         return []
     return list(itertools.islice(_describe_annotations(pod, has_dns=has_dns), _MAX_EVENTS_PER_POD))

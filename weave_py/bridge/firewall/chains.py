@@ -45,14 +45,15 @@ _RAW_PRIORITY, _MANGLE_PRIORITY = -300, -150
 HOOKS = {
     PREROUTING: (Hook.PREROUTING, _RAW_PRIORITY, ChainType.FILTER),
     OUTPUT: (Hook.OUTPUT, _RAW_PRIORITY, ChainType.FILTER),
-    # After conntrack, and before the DNAT rules of node ports and published ports. 0.4.0 must know the name.
+    # This chain runs after conntrack, and before the DNAT rules of node ports and published ports. 0.4.0 must know the
+    # name.
     FROM_CLUSTERS: (Hook.PREROUTING, _MANGLE_PRIORITY, ChainType.FILTER),
-    # After the DNAT rules that translate a service's address to that of a pod.
+    # This chain runs after the DNAT rules that translate a service's address to that of a pod.
     UNROUTABLE: (Hook.PREROUTING, 0, ChainType.FILTER),
     INPUT: (Hook.INPUT, 0, ChainType.FILTER),
     FORWARD: (Hook.FORWARD, 0, ChainType.FILTER),
     NAT: (Hook.POSTROUTING, 100, ChainType.NAT),
-    # Before other programs' rules that set a priority.
+    # This chain runs before other programs' rules that set a priority.
     FROM_SOCKETS: (Hook.POSTROUTING, _RAW_PRIORITY, ChainType.FILTER),
     **dns_port.HOOKS,
 }
@@ -113,14 +114,19 @@ def _build_prerouting(plan: FirewallPlan) -> Iterator[PlannedRule]:
 
 
 def _refuse_flooded_unicast(plan: FirewallPlan) -> Iterator[PlannedRule]:
-    """The host's copy of a frame to a group confirms its conntrack entry before a policy can deny the pod its node."""
+    """Drop unicast packets to this host in a frame to a group.
+
+    The host's copy of such a frame confirms its conntrack entry before a policy can deny the pod its node.
+    """
     if plan.expect_npc:
         flooded = (nf.to_group_mac(), nf.in_interface(plan.bridge))
         yield PlannedRule("unicast to this host in a flood", (*flooded, nf.to_this_host(), nf.drop()))
 
 
 def _build_output(plan: FirewallPlan, *, knows_cgroup: bool) -> Iterator[PlannedRule]:
-    """Packets to an alias leave by the bridge on which they came, which makes the kernel send ICMP redirects.
+    """Build the chain for the host's own packets, which drops ICMP redirects.
+
+    Packets to an alias leave by the bridge on which they came, which makes the kernel send ICMP redirects.
 
     A pod that obeyed one would keep using a failed gateway for minutes. The sysctl cannot be cleared for one interface
     alone. IPv6 sends no redirect to a global address (RFC 4861, section 8).
@@ -145,15 +151,19 @@ def _filter_output6(plan: FirewallPlan) -> Iterator[PlannedRule]:
 
 
 def _set_tunnel_dscp(plan: FirewallPlan) -> Iterator[PlannedRule]:
-    """One rule covers all kinds of VXLAN device. eBPF encapsulates no flow whose outer header a rule changes."""
+    """Set the DSCP of the tunnel's outer headers.
+
+    One rule covers all kinds of VXLAN device. eBPF encapsulates no flow whose outer header a rule changes.
+    """
     if plan.dscp and plan.mesh_port is not None:
         for (packets, match), version in product(tunnel_guard.match_own_datagrams(plan.bridge, plan.mesh_port), (4, 6)):
             yield PlannedRule(f"DSCP {plan.dscp} for {packets}, IPv{version}", (match, nf.set_dscp(version, plan.dscp)))
 
 
 def _refuse_on_link_clients(plan: FirewallPlan, is_translated: nf.Expression) -> Iterator[PlannedRule]:
-    """kube-proxy masquerades sources outside the pods' range, so they would pass other nodes' policies as this node.
+    """Keep on-link sources from reaching a pod through a Service.
 
+    kube-proxy masquerades sources outside the pods' range, so they would pass other nodes' policies as this node.
     A router must not forward these sources (RFC 4291, 2.5.2 and 2.5.6), but br_netfilter and IPVS do so after DNAT.
     """
     # Matching a translation starts conntrack, which a host without NAT is spared.

@@ -16,7 +16,7 @@ from linux.nft.ruleset import ChainType, Hook
 from weave_py.bridge.firewall.plan import FirewallPlan, PlannedRule
 
 DNS_PORT = 53
-# It is unassigned, and below 1024 so that no user can answer containers' queries while the router is stopped.
+# This port is unassigned, and below 1024 so that no user can answer containers' queries while the router is stopped.
 SERVER_PORT = 335
 # Queries from this address are not rewritten, so the router can ask another server that has port 53.
 EXEMPT_SOURCE = "127.0.0.1"

@@ -23,7 +23,7 @@ def filter_input(plan: FirewallPlan) -> Iterator[PlannedRule]:
     from_bridge = nf.in_interface(plan.bridge)
     closed = list(plan.iter_unexposed())
     if plan.dns_only is not None and plan.dns_only not in dict(closed):
-        # It changes no verdict, but tells a start without the state which address containers query.
+        # This rule changes no verdict, but shows a start without the state which address containers query.
         to_port = (nf.ip_destination(str(plan.dns_only.ip)), nf.destination_port(nf.TransportProtocol.UDP, DNS_PORT))
         comment = SERVES_DNS[plan.dns_only in (plan.exposed or {})].format(plan.dns_only)
         yield PlannedRule(comment, (from_bridge, *to_port, nf.accept()))

@@ -40,10 +40,7 @@ class RulesWriteError(HostError):
 
 
 class AcceptRule(NamedTuple):
-    """Accepts packets that enter the bridge, leave it, or stay `within` it; `established` includes related ones.
-
-    With `dns`, it accepts only the queries of that transport protocol.
-    """
+    """A rule that accepts packets that enter the bridge, leave it, or stay within it."""
 
     purpose: str
     bridge: str
@@ -51,8 +48,8 @@ class AcceptRule(NamedTuple):
     leaves: bool = False
     within: bool = False
     destination: str = ""
-    established: bool = False
-    dns: nf.TransportProtocol | None = None
+    established: bool = False  # includes related packets
+    dns: nf.TransportProtocol | None = None  # if set, only the queries of this transport protocol are accepted
 
     @property
     def version(self) -> int:

@@ -32,13 +32,13 @@ Network = IPv4Network | IPv6Network
 
 _BEFORE_ROUTING, _TO_HOST = "isolated_prerouting", "isolated_input"
 _FORWARD, _NAT = "isolated_forward", "isolated_postrouting"
-# After other programs' chains, which may overwrite the whole mark or save it in the connection.
+# Our chain runs after other programs' chains, which may overwrite the whole mark or save it in the connection.
 _END_OF_PREROUTING = (Hook.PREROUTING, 0x7FFFFFFF, ChainType.FILTER)
 _CHAINS = {_BEFORE_ROUTING: _END_OF_PREROUTING, _TO_HOST: HOOKS[INPUT], _FORWARD: HOOKS[FORWARD], _NAT: HOOKS[NAT]}
 _SETS = {4: ("isolated", Key.IPV4), 6: ("isolated6", Key.IPV6)}
 _SOURCES = {4: nf.PacketField.SOURCE4, 6: nf.PacketField.SOURCE6}
 _METRIC = _DEAD_END_TABLE = 678300
-# Directly before the main table, so that the operator's rules come first.
+# Our rule comes directly before the main table, so that the operator's rules come first.
 _RULE_PRIORITY = 32765
 # A packet has this bit only from the hook PREROUTING to FORWARD.
 _ADMITTED_MARK = 0x01000000

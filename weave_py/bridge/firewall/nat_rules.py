@@ -19,7 +19,10 @@ ON_LINK_SOURCES = ("fe80::/10", "::/128")
 
 
 def _keep_pod_sources(plan: FirewallPlan) -> Iterator[PlannedRule]:
-    """A pod's packet that is bridged, or routed back to the bridge, would pass other nodes' policies as this node's."""
+    """Exempt pods' packets that stay on the bridge from masquerading.
+
+    A pod's packet that is bridged, or routed back to the bridge, would pass other nodes' policies as this node's.
+    """
     stays = (nf.out_interface(plan.bridge), nf.from_this_host(negate=True), nf.return_to_caller())
     on_link = ON_LINK_SOURCES if plan.exposed6 else ()
     for source in map(str, (*plan.list_networks(), *plan.list_networks6(), *on_link)):

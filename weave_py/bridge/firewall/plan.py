@@ -49,45 +49,42 @@ class DockerBridge(NamedTuple):
 
 
 class FirewallPlan(NamedTuple):
-    """All inputs of the rules. `exposed`: the addresses of the bridge, and whether their traffic is masqueraded.
-
-    `dns_only`: the DNS server's address on the bridge; containers outside the exposed networks reach only DNS there.
-    `mesh_port`: the mesh's port for TCP and sleeve, followed by that for VXLAN; both are closed to all bridges except
-    the `underlay`. `local`, with `no_masq_local`: the networks whose addresses are on this host. `vxlan_port`: the UDP
-    port of the fast data path, or None. `tracking`: whether conntrack is active, for any reason. `no_masq_to`: the
-    networks that route to containers, so that packets to them keep their source address. `aliases`: the address ranges
-    of joined Kubernetes clusters. `route_from` and `route_to`: the networks from which this host routes into the
-    overlay, and to which it routes for other hosts; None for all. `is_node`: the host is a node of Kubernetes.
-    `distrusts_net_raw`: it is a node or has a password, so that the IP sockets of processes with CAP_NET_RAW are
-    checked too. `dscp`: that of the tunnel's outer headers.
-    """
+    """All inputs of the rules."""
 
     bridge: str
     control_port: int | None = None
+    # The mesh's port for TCP and sleeve, followed by that for VXLAN. Both are closed to all bridges except the
+    # `underlay`.
     mesh_port: int | None = None
     underlay: UnderlayBridges = UnderlayBridges()
+    # The addresses of the bridge, and whether their traffic is masqueraded.
     exposed: Mapping[IPv4Interface, bool] | None = None
+    # The DNS server's address on the bridge. Containers outside the exposed networks reach only DNS there.
     dns_only: IPv4Interface | None = None
     docker: DockerBridge | None = None
     expect_npc: bool = False
     no_masq_local: bool = False
-    local: tuple[IPv4Network, ...] = ()
-    vxlan_port: int | None = None
-    tracking: bool = False
+    local: tuple[IPv4Network, ...] = ()  # with `no_masq_local`: the networks whose addresses are on this host
+    vxlan_port: int | None = None  # the UDP port of the fast data path, or None
+    tracking: bool = False  # whether conntrack is active, for any reason
     # The IPv6 counterparts of `exposed`, `dns_only` and `local`; `weave_py.bridge.host_addresses` derives them.
     exposed6: Mapping[IPv6Interface, bool] | None = None
     dns_only6: IPv6Interface | None = None
     local6: tuple[IPv6Network, ...] = ()
+    # The networks that route to containers, so that packets to them keep their source address.
     no_masq_to: tuple[IPv4Network | IPv6Network, ...] = ()
-    aliases: tuple[IPv4Network | IPv6Network, ...] = ()
+    aliases: tuple[IPv4Network | IPv6Network, ...] = ()  # the address ranges of joined Kubernetes clusters
+    # The networks from which this host routes into the overlay; None for all.
     route_from: tuple[IPv4Network | IPv6Network, ...] | None = None
+    # The networks to which it routes for other hosts; None for all.
     route_to: tuple[IPv4Network | IPv6Network, ...] | None = None
     # The addresses of the cluster's Nodes and API servers, which count like `route_from`; None while they are unknown.
     nodes: frozenset[IPv4Address | IPv6Address] | None = frozenset()
-    # A node also distrusts its underlay and `lo`, to which processes with CAP_NET_RAW can write.
+    # A node of Kubernetes also distrusts its underlay and `lo`, to which processes with CAP_NET_RAW can write.
     is_node: bool = False
+    # The host is a node or has a password, so the IP sockets of processes with CAP_NET_RAW are checked too.
     distrusts_net_raw: bool = False
-    dscp: int = 0
+    dscp: int = 0  # of the tunnel's outer headers
     # Other programs' addresses on the bridge give this host a route into the overlay too.
     foreign: tuple[IPv4Interface | IPv6Interface, ...] = ()
     # The addresses that both the bridge and another interface have. Those in `allocated` never count as such, since a

@@ -41,7 +41,7 @@ def list_digests() -> tuple[int, ...]:
 
 
 def is_router_distinct() -> bool:
-    """Return whether rules can tell the router's sockets from those of a process with CAP_NET_RAW. May block."""
+    """Return whether rules can distinguish the router's sockets from those of a process with CAP_NET_RAW. May block."""
     return not has_priority_for_net_raw() or bool(list_digests())
 
 

@@ -1,4 +1,4 @@
-"""The rules that let the mesh meet another network only where the operator has said so.
+"""The rules that let the mesh meet another network only where the operator has allowed it.
 
     direction   judged                                                      admitted
     in          routed to the bridge, or to this host's address on it       `route_from`, Nodes, this host's containers
@@ -31,7 +31,7 @@ _FROM_TUNNEL = "from_tunnel"
 # The VXLAN devices and the TAP devices.
 _TUNNEL_PORT_PREFIXES = ("vxlan-", "vethwe-")
 _TUNNEL_MARK, _TUNNEL_PRIORITY = 0x02000000, 0x7E220000
-# After other programs' chains.
+# Our chain runs after other programs' chains.
 _LAST = 10_000
 _REFUSE_INBOUND = nf.named_counter(INBOUND_COUNTER) + nf.drop()
 

@@ -209,7 +209,7 @@ class InstalledExposure(NamedTuple):
 
     masqueraded: set[str] | None
     closed: set[str]
-    # With whether the address is exposed itself.
+    # The DNS address in an exposed network, with whether the address is exposed itself.
     serving_dns: dict[str, bool]
 
 

@@ -72,7 +72,10 @@ def _tag_other_sockets(plan: FirewallPlan) -> Iterator[PlannedRule]:
 
 
 def refuse_container_sources(plan: FirewallPlan) -> Iterator[PlannedRule]:
-    """With IP_FREEBIND, an unprivileged socket can send from any IPv6 address. IPv4 demands a capability."""
+    """Refuse this host's packets with a container's source address.
+
+    With IP_FREEBIND, an unprivileged socket can send from any IPv6 address. IPv4 demands a capability.
+    """
     on_link = dict.fromkeys(address.network for address in plan.list_addresses6())
     for net in map(str, (*on_link, *(alias for alias in plan.aliases if alias.version == 6))):
         is_forged = (nf.ip_source(net), nf.has_socket(), nf.from_this_host(negate=True))
@@ -100,7 +103,7 @@ def _filter_routed_sockets(plan: FirewallPlan) -> Iterator[PlannedRule]:
     # The operator's rules in the hook OUTPUT may have replaced the tag with a traffic class.
     of_other_user = (nf.socket_of_other_user(plan.router_uid), tunnel_guard.OF_OTHER_SOCKET)
     yield PlannedRule(f"UDP of other users than {plan.router_uid}", (*of_other_user, nf.jump(OTHER_SOCKETS)))
-    # Our own NAT starts conntrack before the plan says so.
+    # Our own NAT starts conntrack before the plan shows that.
     if plan.tracking or plan.list_masqueraded():
         translated = (nf.ct_has_dnat(), tunnel_guard.OF_OTHER_SOCKET)
         yield PlannedRule("DNAT of other sockets", (*translated, nf.jump(OTHER_SOCKETS)))

@@ -27,7 +27,7 @@ _HOSTS, _ENDPOINTS, _LINKS = ({4: name, 6: f"{name}6"} for name in ("peer_hosts"
 _VXLAN_PORTS, _VXLAN_DEVICES = "vxlan_ports", "vxlan_devices"
 # A port too many changes no verdict, so ports leave this set only when the router starts.
 ALL_PORTS = "tunnel_ports"
-# The prefixes of the devices in `weave_py.bridge.vxlan`.
+# The prefixes of our VXLAN devices (`weave_py.bridge.vxlan`, `fastdp.vxlan_devices`).
 _VXLAN_PREFIX, _PER_PEER_PREFIX = "vxlan-", "vxlan-p"
 # Parsing addresses would otherwise be most of the work for each peer.
 _CACHED_ELEMENTS = 4096

@@ -36,11 +36,11 @@ class OpenReason(StrEnum):
 
 
 class OpenBridge(NamedTuple):
-    """A bridge to which the mesh's ports are open. `has_containers`: containers are attached to it as well."""
+    """A bridge to which the mesh's ports are open."""
 
     name: str
     reason: OpenReason
-    has_containers: bool = False
+    has_containers: bool = False  # containers are attached to it as well
 
 
 class BridgedPeer(NamedTuple):

@@ -16,20 +16,17 @@ from weave_py.bridge.foreign_rules.chains import list_chains_for_version, open_c
 from weave_py.bridge.foreign_rules.model import Chain, Rule, Traffic
 from weave_py.bridge.foreign_rules.tracing import Matcher, Trace, match_exactly, trace_drops, trace_packet
 
-# If so many peers are all refused, the others need not be traced.
+# If this many peers are all refused, the others need not be traced.
 _TRACED_PEERS = 16
 
 
 class MeshPort(NamedTuple):
-    """The router's TCP port, the addresses of its peers and targets, and the bridges that lead to other hosts.
-
-    `overlay` has the containers' ranges, since the bridge may have no address in them.
-    """
+    """The router's TCP port, the addresses of its peers and targets, and the bridges that lead to other hosts."""
 
     number: int
     peers: Sequence[IPv4Address | IPv6Address]
     underlay_bridges: Collection[str]
-    overlay: Sequence[IPv4Network | IPv6Network]
+    overlay: Sequence[IPv4Network | IPv6Network]  # the containers' ranges, since the bridge may have no address in them
 
     def choose_version(self) -> int:
         """Return the IP version with which peers are expected to connect."""

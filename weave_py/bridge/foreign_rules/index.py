@@ -32,17 +32,15 @@ _DUMP_ATTEMPTS = 5
 
 # Family, table and handle, which stays when a chain is renamed.
 _ChainKey = tuple[int, str, int]
-# By the inode of the network namespace.
+# The shared indexes, by the inode of the network namespace.
 _SHARED: dict[int, "RuleIndex"] = {}
 
 
 class RuleVersions(NamedTuple):
-    """Values that stay equal while some rules do. Neither changes with a Service or a policy.
-
-    `filters` covers the other programs' rules that an established connection can meet: not those in tables for NAT.
-    """
+    """Values that stay equal while some rules do. Neither changes with a Service or a policy."""
 
     overall: object
+    # Covers the other programs' rules that an established connection can meet: not those in tables for NAT.
     filters: object
 
 
@@ -52,18 +50,18 @@ class RuleIndex:
     def __init__(self) -> None:
         with contextlib.ExitStack() as sessions:
             self._events = sessions.enter_context(watch_other_tables(_IGNORED))
-            # It stays open, since closing a netfilter socket waits for other programs' transactions.
+            # This session stays open, since closing a netfilter socket waits for other programs' transactions.
             self._queries = sessions.enter_context(NftSession())
             self.close = sessions.pop_all().close
         self._legacy = LegacyVersion()
-        # Guards the sessions and the fields below, and is never held for long.
+        # This lock protects the sessions and the fields below, and is never held for long.
         self._lock = threading.Lock()
         self._changes = self._filter_changes = self._losses = 0
         self._tables: set[TableRecord] = set()
         self._nat_tables: set[tuple[int, str]] = set()
         self._rewritten: dict[tuple[int, str, str], object] = {}
         self._changed_chains: dict[_ChainKey, str] = {}
-        # Guards the fields below, also during a dump.
+        # This lock protects the fields below, also during a dump.
         self._chains_lock = threading.Lock()
         self._chains: dict[_ChainKey, ChainRecord] = {}
         self._losses_at_dump: int | None = None
@@ -79,7 +77,7 @@ class RuleIndex:
             self.close()
 
     def read_versions(self) -> RuleVersions:
-        """This lists no chains, so the event loop may call it."""
+        """Return the rules' versions. This lists no chains, so the event loop may call it."""
         with self._lock:
             self._read_changes()
             legacy = self._legacy.read()
@@ -173,7 +171,10 @@ def _is_ignored(table: str, chain: str) -> bool:
 
 
 def _dump_chains() -> dict[_ChainKey, ChainRecord]:
-    """On a busy node, every dump is interrupted, and may lack a chain. Two that agree are taken to be complete."""
+    """List all chains.
+
+    On a busy node, every dump is interrupted, and may lack a chain. Two that agree are taken to be complete.
+    """
     previous = None
     with NftSession() as session:
         for _ in range(_DUMP_ATTEMPTS):

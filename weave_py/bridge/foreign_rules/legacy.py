@@ -11,7 +11,7 @@ from weave_py.bridge.foreign_rules.services import FILTER_CHAINS, NAT_TABLE, is_
 from weave_py.bridge.programs import WAIT_FOR_LOCK, run_iptables
 
 _SERVICE_RULE = re.compile(rf"^-A (?:{'|'.join(FILTER_CHAINS)}) .*\n", re.MULTILINE)
-# About a thousand rules. A larger table whose size stays the same is compared less often than every second.
+# This is about a thousand rules. A larger table whose size stays the same is compared less often than every second.
 _COMPARED_BYTES_PER_S = 1 << 19
 
 
@@ -48,7 +48,7 @@ class _Snapshot(NamedTuple):
 
 
 class LegacyVersion:
-    """The kernel has neither notifications nor a generation ID for legacy tables."""
+    """Detects changes of the legacy tables, for which the kernel has neither notifications nor a generation ID."""
 
     def __init__(self) -> None:
         self._snapshots: dict[tuple[Family, str], _Snapshot] = {}

@@ -21,7 +21,7 @@ UNICAST, LOCAL, BROADCAST, MULTICAST = 1, 2, 3, 5
 # No interface can have this name.
 OTHER_INTERFACE = "/"
 
-# It marks our rules in the chains of iptables.
+# This prefix marks our rules in the chains of iptables.
 COMMENT_PREFIX = "weave: "
 # The comments of all releases. An operator's comment may begin with the prefix too.
 _OWN_COMMENT = re.compile(
@@ -31,12 +31,12 @@ _OWN_COMMENT = re.compile(
 
 
 class Traffic(NamedTuple):
-    """A kind of packets. `port` is the destination's. None is any value; a missing interface is "" and 0."""
+    """A kind of packets. None is any value; a missing interface is "" and 0."""
 
     version: int
     protocol: int | None = None
     state: int | None = None
-    port: int | None = None
+    port: int | None = None  # the destination port
     input: str | None = None
     input_index: int | None = None
     output: str | None = None
@@ -45,7 +45,7 @@ class Traffic(NamedTuple):
     destination: bytes | None = None
     packet_type: int | None = None
     source_port: int | None = None
-    # Of the packet and of its connection.
+    # The mark of the packet and of its connection.
     mark: int | None = None
     has_ipsec: bool | None = None
     destination_type: int | None = None
@@ -78,28 +78,23 @@ class Verdict(Enum):
 
 @dataclass(slots=True, eq=False, repr=False)
 class Rule:
-    """`per_packet` names what it tests or does for each packet. `alters` packets or marks; `counts` or logs them.
-
-    It `remembers` if it writes what other rules can read, such as a set of banned addresses. With `tests_link`, it
-    depends on a MAC address or a bridge port. It `excepts_interface` if it matches all interfaces but some, as
-    `! -o wg0` does; loopback, which forwards nothing, does not count. It `selects_few` if it matches listed hosts,
-    excessive rates or unusual headers. It `has_matched` if its counter is above zero.
-    """
+    """A rule, as far as it matters to our packets."""
 
     name: str
     conditions: list[Condition] = field(default_factory=list)
-    per_packet: str = ""
+    per_packet: str = ""  # names what the rule tests or does for each packet
     verdict: Verdict = Verdict.CONTINUE
     jump: str = ""
-    alters: bool = False
-    remembers: bool = False
-    counts: bool = False
+    alters: bool = False  # it changes packets or marks
+    remembers: bool = False  # it writes what other rules can read, such as a set of banned addresses
+    counts: bool = False  # it counts or logs packets
     logs: bool = False
     may_untrack: bool = False
-    tests_link: bool = False
+    tests_link: bool = False  # it depends on a MAC address or a bridge port
+    # It matches all interfaces but some, as `! -o wg0` does. Loopback, which forwards nothing, does not count.
     excepts_interface: bool = False
-    selects_few: bool = False
-    has_matched: bool = False
+    selects_few: bool = False  # it matches listed hosts, excessive rates or unusual headers
+    has_matched: bool = False  # its counter is above zero
     # Its comparisons with one interface or port, such as `input eth0` or `not port 53`. Only nftables supplies them.
     literals: tuple[str, ...] = ()
 
@@ -153,12 +148,12 @@ class InstalledRule(NamedTuple):
 
 
 class Chain(NamedTuple):
-    """A base chain. In nftables, its `name` includes family and table. `read_chain` reads the target of a jump."""
+    """A base chain."""
 
-    name: str
+    name: str  # in nftables, this includes family and table
     rules: Sequence[InstalledRule]
     policy: Rule
-    read_chain: Callable[[str], Sequence[Rule]]
+    read_chain: Callable[[str], Sequence[Rule]]  # reads the target of a jump
 
     @property
     def entries(self) -> list[Entry]:

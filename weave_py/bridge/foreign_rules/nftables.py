@@ -27,7 +27,7 @@ _CT_FIELDS = {0: "state", 2: "status", 3: "mark"}
 _CT_HELPER = 6
 _PER_PACKET_CT = {5: "ct expiration", 14: "ct packets", 15: "ct bytes", 16: "ct avgpkt"}
 _LINK_LAYER, _NETWORK, _TRANSPORT = 0, 1, 2
-# By base, offset and size.
+# The known fields of the payload, by base, offset and size.
 _PAYLOAD_FIELDS = {
     (_LINK_LAYER, 12, 2): "ethertype",
     (_TRANSPORT, 0, 2): "source_port",
@@ -109,7 +109,10 @@ def _apply_verdict(rule: Rule, verdict: Attributes) -> None:
 
 
 def _is_in_intervals(value: bytes, entries: Sequence[SetEntry]) -> bool:
-    """The nearest boundary at or below the value decides. An interval may begin where another one ends."""
+    """Whether a value is in a set of intervals.
+
+    The nearest boundary at or below the value decides. An interval may begin where another one ends.
+    """
     boundaries = [(entry.key, not entry.interval_end) for entry in entries if entry.key <= value]
     return bool(boundaries) and max(boundaries)[1]
 

@@ -8,18 +8,18 @@ from weave_py.bridge.foreign_rules.model import Chain
 
 
 class Remedy(NamedTuple):
-    """Advice for the operator. It has `commands` if `weave doctor --fix` may follow it."""
+    """Advice for the operator."""
 
     text: str
-    commands: Sequence[str] = ()
+    commands: Sequence[str] = ()  # set if `weave doctor --fix` may follow the advice
 
 
 class Drop(NamedTuple):
-    """The entry at `cause` drops packets, and accept rules belong before the entry at `place`."""
+    """The place where a chain drops packets."""
 
     chain: Chain
-    cause: int
-    place: int
+    cause: int  # the index of the entry that drops them
+    place: int  # accept rules belong before the entry with this index
 
     @property
     def is_policy(self) -> bool:

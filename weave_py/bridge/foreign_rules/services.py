@@ -3,11 +3,11 @@
 They decide only on the first packet of a connection to a Service, so the router neither reads nor watches them.
 """
 
-# In nftables mode.
+# kube-proxy's table in nftables mode.
 PROXY_TABLE = "kube-proxy"
-# In iptables mode. In the filter table, other programs use the prefix too.
+# kube-proxy's table and prefix in iptables mode. In the filter table, other programs use the prefix too.
 NAT_TABLE, NAT_PREFIX = "nat", "KUBE"
-# For the socket filters of `linux.nft.events`.
+# These are for the socket filters of `linux.nft.events`.
 SERVICE_TABLES = {NAT_TABLE: NAT_PREFIX, PROXY_TABLE: ""}
 FILTER_CHAINS = ("KUBE-SERVICES", "KUBE-EXTERNAL-SERVICES", "KUBE-PROXY-FIREWALL", "KUBE-NODEPORTS")
 # These short chains do concern other traffic. kube-proxy writes them anew whenever a Service changes.

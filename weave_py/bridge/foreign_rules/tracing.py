@@ -18,22 +18,19 @@ Matcher = Callable[[Rule, Traffic], bool | None]
 class Outcome(Enum):
     ACCEPTED = auto()
     DROPPED = auto()
-    # Accepted with another address, by NAT.
+    # The packet is accepted with another address, by NAT.
     TRANSLATED = auto()
     UNKNOWN = auto()
 
 
 class Trace(NamedTuple):
-    """What a chain does with a packet. `matched` has all the rules that may apply to it.
-
-    The entry at `position` is the last one that the packet can reach. `path` leads from there, through jumps, to the
-    rule that decides; it is empty if the outcome is unknown.
-    """
+    """What a chain does with a packet."""
 
     outcome: Outcome
-    position: int
+    position: int  # of the last entry that the packet can reach
+    # Leads from there, through jumps, to the rule that decides. It is empty if the outcome is unknown.
     path: tuple[Rule, ...]
-    matched: set[Rule]
+    matched: set[Rule]  # all rules that may apply to the packet
 
     @property
     def is_dropped(self) -> bool:

@@ -94,7 +94,10 @@ def _list_legacy_tables() -> Iterator[tuple[str, str]]:
 
 
 def _may_have_stale_rules(table: str, weave_net_chains: Sequence[str]) -> bool:
-    """Without a chain of 2.8, similar rules are the operator's. Only `exempt_from_masquerade` adds no chain."""
+    """Whether Weave Net may have left rules.
+
+    Without a chain of 2.8, similar rules are the operator's. Only `exempt_from_masquerade` adds no chain.
+    """
     return bool(weave_net_chains) or table == "nat"
 
 

@@ -32,7 +32,7 @@ _FLOW_MATCHES = frozenset((
     "helper", "icmp", "icmp6", "iprange", "ipv6header", "ipvs", "mac", "mark", "mh", "multiport", "owner", "physdev",
     "pkttype", "policy", "rpfilter", "rt", "sctp", "set", "socket", "state", "tcp", "tcpmss", "time", "udp",
 ))  # fmt: skip
-# These do, but leave nothing for other rules. Any other match may, as `recent` does.
+# These matches test each packet, but leave nothing for other rules. Any other match may, as `recent` does.
 _PER_PACKET_TESTS = frozenset((
     "bpf", "connbytes", "dscp", "ecn", "hashlimit", "hl", "length", "limit", "nfacct", "quota", "statistic",
     "string", "tos", "ttl", "u32",

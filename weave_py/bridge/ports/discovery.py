@@ -43,27 +43,24 @@ _START_TIME = 19
 
 
 class AttachedContainer(NamedTuple):
-    """A container on the bridge, or this host itself (then `port` is the bridge).
-
-    `namespace` is a path, `pid` a visible process in it, and `cidrs` are `ip/prefix`. Path and MAC address are empty
-    for a pod whose namespace is not visible. If the interface is a port of a bridge inside the container, that
-    bridge has `bridge_cidrs`. `pod` is the NAMESPACE/NAME of a Kubernetes pod.
-    """
+    """A container on the bridge, or this host itself."""
 
     ident: str
-    port: str
+    port: str  # for this host, the bridge
+    # A path. It and the MAC address are empty for a pod whose namespace is not visible.
     namespace: str
-    pid: int | None
+    pid: int | None  # a visible process in the namespace
     interface: str
     mac: str
-    cidrs: tuple[str, ...]
-    pod: str = ""
+    cidrs: tuple[str, ...]  # as `ip/prefix`
+    pod: str = ""  # the NAMESPACE/NAME of a Kubernetes pod
+    # If the interface is a port of a bridge inside the container, the addresses of that bridge.
     bridge_cidrs: tuple[str, ...] = ()
     has_pod_alias: bool = False
 
     @property
     def container_id(self) -> str:
-        """The same for all interfaces of a container, whereas CNI gives each further one its own `ident`."""
+        """An ID that all interfaces of a container share, whereas CNI gives each further one its own `ident`."""
         return extract_container_id(self.ident) if self.has_pod_alias else self.ident
 
     @property

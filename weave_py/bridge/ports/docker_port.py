@@ -12,11 +12,11 @@ _ALIAS_PREFIX = "weave-docker"
 
 
 class DockerPort(NamedTuple):
-    """An endpoint of the network plugin. `cidr` is `ip/prefix`."""
+    """An endpoint of the network plugin."""
 
     network: str
     endpoint: str
-    cidr: str
+    cidr: str  # as `ip/prefix`
 
     def alias(self) -> str:
         """Encode the endpoint as an interface alias."""

@@ -23,12 +23,12 @@ _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
 class Identity(NamedTuple):
-    """A container. `holder` is its current identifier, and `identifiers` has all that it may have had."""
+    """A container's identity."""
 
-    holder: str
+    holder: str  # its current identifier
     cookie: str = ""
     process: str = ""
-    identifiers: frozenset[str] = frozenset()
+    identifiers: frozenset[str] = frozenset()  # all that it may have had
 
 
 def read_identity(target: str) -> Identity:

@@ -28,7 +28,7 @@ _LOAD_WORD, _LOAD_HALF, _AND, _JUMP_IF_EQUAL, _RETURN = 0x20, 0x28, 0x54, 0x15, 
 _ETHERTYPE, _SOURCE, _DESTINATION, _HAS_VLAN_TAG = 12, 26, 30, 0xFFFFF030
 # TC_ACT_UNSPEC and TC_ACT_SHOT.
 _CONTINUE, _DROP = (_RETURN, 0, 0, 0xFFFFFFFF), (_RETURN, 0, 0, 2)
-# Ends the program unless the frame is untagged IPv4 multicast.
+# These instructions end the program unless the frame is untagged IPv4 multicast.
 _SELECT_MULTICAST = (
     (_LOAD_HALF, 0, 0, _ETHERTYPE),
     (_JUMP_IF_EQUAL, 0, 5, 0x0800),

@@ -31,7 +31,7 @@ class PortNames:
     """The names of the pods on a bridge, at one moment."""
 
     def __init__(self, names: Mapping[str, str]) -> None:
-        # By container ID, or by the name of the port if Weave Net created it.
+        # The names by container ID, or by the name of the port if Weave Net created it.
         self._names = names
 
     def find(self, container: str) -> str:

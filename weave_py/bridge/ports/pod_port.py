@@ -20,7 +20,7 @@ _ALIAS_PREFIX = "weave-cni"
 _MAX_NETWORK_BYTES = 120
 # The interface's name unless the runtime asks for another.
 FIRST_INTERFACE = "eth0"
-# Begins the identifier of a lease of weave-ipam, whose interface is another plugin's.
+# This begins the identifier of a lease of weave-ipam, whose interface is another plugin's.
 IPAM_PLUGIN_PREFIX = "ipam:"
 _WEAVE_NET_ID_DIGITS = 7
 # The kernel's limit for an altname, less "@" and the name of a port. Longer names of pods are truncated.
@@ -30,12 +30,12 @@ _POD_NAME = re.compile(r"[a-z0-9-]+/[a-z0-9.-]+")
 
 
 class PodPort(NamedTuple):
-    """The pod interface behind a port. `cidr` is `ip/prefix`."""
+    """The pod interface behind a port."""
 
     network: str
     container: str
     interface: str
-    cidr: str
+    cidr: str  # as `ip/prefix`
 
     def alias(self) -> str:
         """Encode the pod as an interface alias. A network name that is too long is replaced by its digest."""

@@ -46,7 +46,7 @@ def find_namespaces(host: Rtnetlink, nsids: Collection[int | None], proc: str) -
 
 
 def has_net_admin(namespace: NamespaceEntry, proc: str) -> bool | None:
-    """Return whether a container in the namespace can get CAP_NET_ADMIN over it; None if that cannot be told yet.
+    """Return whether a container in the namespace can get CAP_NET_ADMIN over it; None if that is not known yet.
 
     Only each container's oldest process counts, since an operator's `nsenter` has all capabilities.
     """
@@ -102,7 +102,7 @@ def ensure_filter(index: int) -> None:
 
 
 def set_allocated(port: int, addresses: Iterable[anti_spoofing.Address], *, is_allocated: bool) -> None:
-    """Tell a port's filter, if it has one, of addresses that are attached or detached. Raises OSError."""
+    """Update a port's filter, if it has one, for addresses that are attached or detached. Raises OSError."""
     if (port_filter := anti_spoofing.find_filter(port)) is not None:
         with contextlib.closing(port_filter):
             port_filter.set_allocated(addresses, is_allocated=is_allocated)

@@ -74,7 +74,7 @@ BRIDGE_INTERFERENCE = ProblemType(
 
 
 def find_missing_objects(host: CheckedHost) -> Iterator[Finding]:
-    """The router's missing devices and addresses, and the kernel objects that it fails to restore."""
+    """Report the router's missing devices and addresses, and the kernel objects that it fails to restore."""
     failures = host.sections.get("Bridge", {}).get("Failures", [])
     for failure in failures:
         yield BRIDGE_NOT_RESTORED.describe(failure)
@@ -98,7 +98,7 @@ def find_missing_objects(host: CheckedHost) -> Iterator[Finding]:
 
 
 def find_inherited_addresses(host: CheckedHost) -> Iterator[Finding]:
-    """Addresses of other ranges that were on the bridge before this router started."""
+    """Report addresses of other ranges that were on the bridge before this router started."""
     ipam = host.sections.get("IPAM")
     if ipam is None:
         return
@@ -108,7 +108,7 @@ def find_inherited_addresses(host: CheckedHost) -> Iterator[Finding]:
 
 
 def find_interference(host: CheckedHost) -> Iterator[Finding]:
-    """Another program keeps removing what the router restores."""
+    """Report another program that keeps removing what the router restores."""
     repairs = host.sections.get("Bridge", {}).get("Repairs", ())
     recent = Counter(row["What"] for row in repairs if _seconds_since(row["Time"]) < _REPAIR_WINDOW_S)
     # Wider patterns would take an operator's "vethweb1" or "vxlan-100" away from networkd.

@@ -38,7 +38,7 @@ PACKETS_NOT_ROUTED = ProblemType(
 
 
 def find_open_mesh(host: CheckedHost) -> Iterator[Finding]:
-    """The mesh has no password, or is open to everybody on an address that the Internet may reach."""
+    """Report a mesh that has no password, or is open to everybody on an address that the Internet may reach."""
     listener, router = host.sections.get("Listener"), host.sections["Router"]
     if listener is None or listener["RequiresPassword"]:
         return
@@ -63,7 +63,7 @@ def find_open_mesh(host: CheckedHost) -> Iterator[Finding]:
 
 
 def find_unrouted_packets(host: CheckedHost) -> Iterator[Finding]:
-    """Machines use this host as a gateway between the mesh and a network that no flag names."""
+    """Report machines that use this host as a gateway between the mesh and a network that no flag names."""
     if (exposure := host.sections.get("Exposure")) is None:
         return
     inbound = "--route-from", "routeFrom", "of other machines or Docker networks into the mesh"

@@ -139,14 +139,14 @@ def find_dropping_forward_chains(host: CheckedHost) -> Iterator[Finding]:
 
 
 def find_shared_bridges(host: CheckedHost) -> Iterator[Finding]:
-    """Bridges that are exempt from filtering for their virtual machines, and therefore for their containers too."""
+    """Report bridges that are exempt from filtering for their virtual machines, and so for their containers too."""
     for bridge in host.sections.get("Exposure", {}).get("OpenBridges", ()):
         if bridge["Reason"] == OpenReason.VIRTUAL_MACHINE and bridge["HasContainers"]:
             yield SHARED_BRIDGE.describe(bridge["Name"])
 
 
 def find_unzoned_bridge(host: CheckedHost) -> Iterator[Finding]:
-    """firewalld rejects traffic of interfaces that are in no zone, also between containers of this host."""
+    """Report a bridge in no zone of firewalld, which rejects its traffic, also between containers of this host."""
     if not _lacks_zone(host.bridge):
         return
     add = f"--zone=trusted --add-interface={host.bridge}"
@@ -169,7 +169,7 @@ def _lacks_zone(bridge: str) -> bool:
 
 
 def find_dropped_dns(host: CheckedHost) -> Iterator[Finding]:
-    """ufw, or rules of iptables, drop containers' DNS queries."""
+    """Report that ufw, or rules of iptables, drop containers' DNS queries."""
     base = next(filter(is_iptables_chain, list_foreign_chains(Hook.INPUT)), None)
     if base is None or (host.report is not None and not host.sections.get("DNS")):
         return
@@ -201,7 +201,7 @@ def _find_query_bridge(host: CheckedHost) -> str:
 
 
 def find_dropping_input_chains(host: CheckedHost) -> Iterator[Finding]:
-    """Hand-written input chains, as in /etc/nftables.conf, that drop containers' DNS queries."""
+    """Report hand-written input chains, as in /etc/nftables.conf, that drop containers' DNS queries."""
     for base in list_foreign_chains(Hook.INPUT) if host.sections.get("DNS") else ():
         if is_iptables_chain(base) or base.table == FIREWALLD_TABLE:
             continue
@@ -213,7 +213,7 @@ def find_dropping_input_chains(host: CheckedHost) -> Iterator[Finding]:
 
 
 def find_closed_mesh_ports(host: CheckedHost) -> Iterator[Finding]:
-    """Input chains that block the routers of other hosts, as firewalld and ufw do by default."""
+    """Report input chains that block the routers of other hosts, as firewalld and ufw do by default."""
     if _has_inbound(host) or _is_observer_behind_nat(host) or not list_foreign_chains(Hook.INPUT, ipv6=True):
         return
     mesh_port, port = _describe_mesh_port(host), host.port
@@ -278,7 +278,10 @@ def _has_inbound(host: CheckedHost) -> bool:
 
 
 def _is_observer_behind_nat(host: CheckedHost) -> bool:
-    """Such a host, usually a laptop, dials its peers, and should not open ports in the networks that it visits."""
+    """Whether this host is an observer behind NAT.
+
+    Such a host, usually a laptop, dials its peers, and should not open ports in the networks that it visits.
+    """
     router = host.sections.get("Router")
     if router is None or router.get("Server", True) or "Cluster" in host.sections:
         return False

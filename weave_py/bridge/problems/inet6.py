@@ -55,7 +55,7 @@ CONTAINERS_WITHOUT_IPV6 = ProblemType(
 
 
 def find_missing_egress(host: CheckedHost) -> Iterator[Finding]:
-    """IPv6 packets from containers or this host cannot reach services and other networks."""
+    """Report that IPv6 packets from containers or this host cannot reach services and other networks."""
     exposure = host.sections.get("Exposure")
     # A host whose only address is the DNS server's forwards nothing.
     if not exposure or not exposure.get("IPv6") or not exposure["Addresses"]:
@@ -84,7 +84,7 @@ def _enable_forwarding() -> str:
 
 
 def find_unusable_prefix(host: CheckedHost) -> Iterator[Finding]:
-    """A public prefix, which makes applications time out, or an MTU that is too small for IPv6."""
+    """Report a public prefix, which makes applications time out, or an MTU that is too small for IPv6."""
     text = host.sections.get("IPAM", {}).get("Range6")
     if not text:
         return
@@ -97,7 +97,7 @@ def find_unusable_prefix(host: CheckedHost) -> Iterator[Finding]:
 
 
 def find_ipv4_only_containers(host: CheckedHost) -> Iterator[Finding]:
-    """Containers that were attached before IPv6 was enabled."""
+    """Report containers that were attached before IPv6 was enabled."""
     ipam = host.sections.get("IPAM")
     if not ipam or 4 not in ipam.get("Families", ()) or not ipam.get("Range6"):
         return

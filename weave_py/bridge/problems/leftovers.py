@@ -52,16 +52,14 @@ RANGE_OVERLAP = ProblemType(
 
 @dataclass(frozen=True, slots=True)
 class OtherNetwork:
-    """How to recognise another network: patterns for its devices and chains, and the names of its agent and tables.
-
-    `programs` is the directory in which its eBPF programs are pinned. Removing it detaches them.
-    """
+    """How to recognise another network: patterns for its devices and chains, and the names of its agent and tables."""
 
     name: str
     devices: tuple[str, ...]
     chains: str
     agent: str
     tables: tuple[str, ...] = ()
+    # The directory in which its eBPF programs are pinned. Removing it detaches them.
     programs: str = ""
 
 
@@ -83,7 +81,7 @@ NETWORKS = (
 
 
 def find_other_networks(host: CheckedHost) -> Iterator[Finding]:
-    """The leftovers of other networks whose agent is not running."""
+    """Report the leftovers of other networks whose agent is not running."""
     devices, chains = [link.name for link in list_links()], _list_chains()
     for network in NETWORKS:
         leftovers, removal = [], []
@@ -137,7 +135,7 @@ def _is_running(program: str) -> bool:
 
 
 def find_overlapping_routes(host: CheckedHost) -> Iterator[Finding]:
-    """Routes of other programs within our address range."""
+    """Report routes of other programs within our address range."""
     mesh_range = host.sections.get("IPAM", {}).get("Range") or _DEFAULT_RANGE
     conflict = find_route_overlap(IPv4Interface(mesh_range), host.bridge, ignore_wider=host.report is not None)
     if conflict is None:

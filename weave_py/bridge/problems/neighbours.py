@@ -25,7 +25,7 @@ NEIGHBOUR_TABLE_FULL = ProblemType(
 
 
 def find_full_tables(host: CheckedHost, statistics: Path = _STATISTICS) -> Iterator[Finding]:
-    """A table has overflowed, and still has little room for its entries or for the mesh."""
+    """Report a table that has overflowed, and still has little room for its entries or for the mesh."""
     peers = len(host.sections["Router"].get("Paths") or ())
     for family, table in _TABLES.items():
         # Only the initial network namespace has the sysctl and the statistics.

@@ -67,7 +67,7 @@ class _Place(NamedTuple):
 
 
 def find_closed_node_ports(host: CheckedHost) -> Iterator[Finding]:
-    """Rules that drop new connections or frames between this node and its peers."""
+    """Report rules that drop new connections or frames between this node and its peers."""
     if "Cluster" not in host.sections:
         return
     ports = [("tcp", IPPROTO_TCP, host.port), ("udp", IPPROTO_UDP, host.port)]
@@ -127,7 +127,7 @@ def _list_peer_traffic(host: CheckedHost, hook: Hook) -> Iterator[tuple[str, Tra
 
 
 def find_masquerading_rules(host: CheckedHost) -> Iterator[Finding]:
-    """Rules that are meant for traffic to the outside, but also see bridged packets, because of br_netfilter."""
+    """Report rules that are meant for traffic to the outside, but also see bridged packets, because of br_netfilter."""
     if "Cluster" not in host.sections or "IPAM" not in host.sections:
         return
     pods = IPv4Network(host.sections["IPAM"]["Range"])

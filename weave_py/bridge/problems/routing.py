@@ -59,7 +59,7 @@ FORWARDING_OFF = ProblemType(
 
 
 def find_policy_routes(host: CheckedHost) -> Iterator[Finding]:
-    """The route to the bridge is missing, or policy routing, for example of a VPN, takes precedence over it."""
+    """Report that the route to the bridge is missing, or that policy routing, as of a VPN, takes precedence over it."""
     if (link := get_link(host.bridge)) is None:
         return
     diverted = []
@@ -117,7 +117,7 @@ def _add_bypass_rule(network: Network, priority: int, command: str) -> str:
 
 
 def find_peers_behind_bridge(host: CheckedHost) -> Iterator[Finding]:
-    """Failed connections that a route with a gateway, as to an exit node, leads into the overlay."""
+    """Report failed connections that a route with a gateway, as to an exit node, leads into the overlay."""
     failed = [row for row in host.sections["Router"]["Connections"] or () if row["State"] in ("failed", "retrying")]
     if not failed or (link := get_link(host.bridge)) is None:
         return
@@ -130,7 +130,7 @@ def find_peers_behind_bridge(host: CheckedHost) -> Iterator[Finding]:
 
 
 def find_absent_gateways(host: CheckedHost) -> Iterator[Finding]:
-    """Routes through an address of a peer that is gone, such as a stopped exit node."""
+    """Report routes through an address of a peer that is gone, such as a stopped exit node."""
     away = {peer["Name"] for peer in host.sections.get("Absent", ()) if peer["State"] == "router away"}
     entries = host.sections.get("IPAM", {}).get("Entries") or ()
     absent = [entry for entry in entries if not entry["IsKnownPeer"] and entry["Peer"] not in away]
@@ -152,7 +152,7 @@ def find_absent_gateways(host: CheckedHost) -> Iterator[Finding]:
 
 
 def find_disabled_forwarding(host: CheckedHost) -> Iterator[Finding]:
-    """IP forwarding is off although containers need to reach other networks, or other machines the mesh."""
+    """Report that IP forwarding is off although containers need to reach other networks, or other machines the mesh."""
     exposure = host.sections.get("Exposure")
     is_gateway = False
     if exposure is not None and exposure["Addresses"]:

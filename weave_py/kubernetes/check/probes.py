@@ -29,7 +29,7 @@ from weave_py.kubernetes.check.server import NAME_QUERY, STREAM_BYTES
 _MAX_THREADS = 128
 # The UDP flow has a fixed source port, so that it is the same flow before and after its endpoint is replaced.
 _FLOW_SOURCE_PORT = 8083
-# Enough for a flow to enter the flow cache.
+# These suffice for a flow to enter the flow cache.
 _ROUND_TRIPS = 16
 _MTU_FILE = Path("/sys/class/net/eth0/mtu")
 # ip(7), ipv6(7): with PMTUDISC_PROBE, datagrams are never fragmented, and the cached path MTU is ignored.
@@ -44,9 +44,9 @@ _MIN_JUMBO_MTU = 1501
 
 @dataclass(frozen=True, slots=True)
 class Timing:
-    """All times are in seconds."""
+    """The timeouts of the probes, in seconds."""
 
-    # For all attempts of a probe; longer than the 5 s for which CoreDNS caches a missing name.
+    # The limit for all attempts of a probe; longer than the 5 s for which CoreDNS caches a missing name.
     patience: float = 20.0
     attempt_timeout: float = 2.0
     retry_interval: float = 0.3
@@ -67,11 +67,11 @@ class ProbeError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class _Probe:
-    """`attempt` raises ProbeError. It returns the MTU if it measures one."""
+    """One probe to run."""
 
     check: str
     target: str
-    attempt: Callable[[], int | None]
+    attempt: Callable[[], int | None]  # raises ProbeError, and returns the MTU if it measures one
     extra_patience: float = 0.0
 
 
@@ -117,14 +117,20 @@ def _list_addresses(pod: Object) -> list[str]:
 
 
 def _list_service_addresses(pod: Object, service: Object) -> list[str]:
-    """A dual-stack cluster gives a Service both families even if pods have only one."""
+    """List the Service's addresses in the pods' families.
+
+    A dual-stack cluster gives a Service both families even if pods have only one.
+    """
     families = {_find_family(address) for address in _list_addresses(pod)}
     addresses: list[str] = service["spec"]["clusterIPs"]
     return [address for address in addresses if _find_family(address) in families] or addresses
 
 
 def _plan_node_port_probes(own: Object, pod: Object, service: Object) -> Iterator[_Probe]:
-    """The client's node forwards to a remote endpoint, and the server's node to a local one."""
+    """Plan the probes of node ports.
+
+    The client's node forwards to a remote endpoint, and the server's node to a local one.
+    """
     name = pod["metadata"]["name"]
     if port := service["spec"]["ports"][0].get("nodePort"):
         families = set(map(_find_family, _list_service_addresses(pod, service)))
@@ -134,7 +140,7 @@ def _plan_node_port_probes(own: Object, pod: Object, service: Object) -> Iterato
 
 
 def _list_node_addresses(pod: Object) -> list[str]:
-    """Before Kubernetes 1.29, a pod shows its node's address in only one family."""
+    """List a node's addresses. Before Kubernetes 1.29, a pod shows its node's address in only one family."""
     return [entry["ip"] for entry in pod["status"].get("hostIPs", ())] or [pod["status"]["hostIP"]]
 
 
@@ -242,7 +248,7 @@ def _probe_pod(address: str, name: str) -> None:
 
 
 def _probe_service(address: str, name: str) -> None:
-    """The denied port must be open now, or its closing would prove nothing about the policy."""
+    """Probe a Service. The denied port must be open now, or its closing would prove nothing about the policy."""
     for port in (OPEN_PORT, DENIED_PORT):
         _probe_tcp(address, port, name)
 

@@ -13,7 +13,7 @@ import time
 from weave_py.kubectl.check.manifest import DENIED_PORT, OPEN_PORT, STREAM_PORT
 
 _MAX_DATAGRAM_BYTES = 1 << 16
-# Longer than a pod's name, so that the answer amplifies nothing.
+# The query is longer than a pod's name, so that the answer amplifies nothing.
 NAME_QUERY = b"name".ljust(64)
 STREAM_BYTES = 1 << 18
 _STREAM_TIMEOUT_S = 10.0
