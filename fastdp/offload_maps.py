@@ -48,7 +48,7 @@ class KernelFeature(IntFlag):
 
 
 class OffloadSettings(NamedTuple):
-    """`struct settings`. Its deadlines are in nanoseconds."""
+    """The programs' settings (`struct settings`). Its deadlines are in nanoseconds."""
 
     encapsulate_until: int
     reflect_until: int
@@ -76,7 +76,7 @@ class OffloadSettings(NamedTuple):
 
 
 class LeaseTerms(NamedTuple):
-    """`struct terms`. Revocations are numbered from 1."""
+    """The terms under which cached flows stay valid (`struct terms`). Revocations are numbered from 1."""
 
     revocation: int  # the number of the last revocation
     short_revocation: int  # the number of the last one that has ended all short leases

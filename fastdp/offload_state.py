@@ -41,7 +41,7 @@ OFFLOAD_MAPS = (
 # For how many seconds after `renew` the programs encapsulate, return probes, and accept packets from the underlay.
 # Peers stop routing directly once their probes fail, so accepting ends last.
 _ENCAPSULATE_S, _REFLECT_S, _ACCEPT_S = 3, 10, 15
-# For how long after `renew_cache` flows are cached. Nobody notices a new capture or rule while the router is away.
+# How long after `renew_cache` flows are cached. Nobody notices a new capture or rule while the router is away.
 _CACHE_S = 3
 # After this time, peers have the binding of a new address. They admit no direct packet without it.
 _BINDING_SPREAD_S = 2

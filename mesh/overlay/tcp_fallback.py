@@ -43,7 +43,7 @@ _AWAKE, _DORMANT = b"\1", b"\2"
 # The two ends of a link, the lower name first.
 Link = tuple[PeerName, PeerName]
 
-# Between two decisions, and between two keep-alives on a link over TCP.
+# The time between two decisions, and between two keep-alives on a link over TCP.
 _TICK_S = 0.25
 # The interval of decisions while relays serve all links without UDP.
 _IDLE_TICK_S = 1.0
@@ -52,7 +52,7 @@ _PENDING_WAIT_S = 1.7
 _SILENT_WAIT_S = 1.5
 # A new link then waits for this many echoes in turn, at most one in each tick. Sleeve needs two round trips.
 _PENDING_ECHOES = 3
-# Between two announcements. One is valid for three intervals.
+# The time between two announcements. One is valid for three intervals.
 _ANNOUNCE_INTERVAL = ScaledWait(2.0, 0.02)
 _DORMANT_ANNOUNCE_S = 60.0
 # A link is released once another way has lasted for an interval of announcements and this margin: that way may

@@ -21,7 +21,7 @@ from weave_py.clusters.names import ClusterError
 from weave_py.clusters.records import Record, decode_message, encode_message
 from weave_py.clusters.secret import ClusterSettings
 
-# For how long an inviter may have a link without showing that it has outlasted the removals that we know.
+# How long an inviter may have a link without showing that it has outlasted the removals that we know.
 _UNVOUCHED_S = 5.0
 
 

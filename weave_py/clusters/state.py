@@ -78,16 +78,13 @@ class ClusterStatus:
 
 @dataclass(frozen=True, slots=True)
 class ClusterSetStatus:
-    """This cluster and the others. A refused cluster may have the name of a member.
-
-    `revision` is the version of the Secret's settings on which the gateway has acted.
-    """
+    """This cluster and the others. A refused cluster may have the name of a member."""
 
     local: ClusterStatus
     others: tuple[ClusterStatus, ...] = ()
     gateway_pod: str = ""
     gateway_addresses: tuple[IPv4Address | IPv6Address, ...] = ()
-    revision: int = 0
+    revision: int = 0  # the version of the Secret's settings on which the gateway has acted
     accepted: tuple[Network, ...] = ()
 
     def list_problems(self) -> list[tuple[str, GatewayProblem]]:

@@ -37,7 +37,7 @@ class Timing(NamedTuple):
     keep_alive: float = 75.0
     # The time for a refused client to read the error and close (lingering close).
     linger: float = 5.0
-    # Between two checks of whether a half-closed connection has been closed completely.
+    # The time between two checks of whether a half-closed connection has been closed completely.
     half_close: Backoff = Backoff(0.01, 1.0)
 
 

@@ -52,7 +52,7 @@ class Applied:
 
 @dataclass(frozen=True, slots=True)
 class Deleted:
-    """An object was deleted, or `trim` now ignores it. `object` is its last known state."""
+    """An object was deleted, or `trim` now ignores it. It comes with its last known state."""
 
     object: Any
 

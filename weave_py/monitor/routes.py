@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from weave_py.monitor.mesh import MeshNode
     from weave_py.monitor.service import MeshMonitor
 
-# Between two updates of the web UI, and between two keep-alives while there is no update.
+# The time between two updates of the web UI, and between two keep-alives while there is no update.
 _UI_UPDATE_S = 0.5
 _UI_KEEPALIVE_S = 15.0
 # Returns the document of the route `/flows`.

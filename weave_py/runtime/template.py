@@ -69,7 +69,7 @@ class Pipeline:
 
 @dataclass(slots=True)
 class Branch:
-    """`range`, `if` or `with`, with its content."""
+    """A block of `range`, `if` or `with`, with its content."""
 
     kind: str
     pipeline: Pipeline

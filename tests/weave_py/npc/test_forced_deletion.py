@@ -83,6 +83,12 @@ def test_upgrade_and_rollback_keep_verdicts_and_connections(place: Place, tmp_pa
     place.force_deletion("yard/early", 1)
     check()
 
+    # While only one node is upgraded, each must learn the other's pods, whose status has no address.
+    place.daemons[1].stop()
+    place.daemons[1].start()
+    for node, server in zip((2, 1), servers, strict=True):
+        place.await_result(place.start_pod(f"yard/mixed{node}", node), server, True)
+
     place.restart_daemons()
     place.force_deletion("yard/late", 1)
     check()

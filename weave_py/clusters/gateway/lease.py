@@ -48,9 +48,9 @@ _Response = TypeVar("_Response")
 _RETRY_S = 0.25
 # The other replica counts as gone after this part of the Lease's duration without a datagram.
 _SILENCE = 2 / 3
-# For how long the previous holder is asked to resign. It reads the Lease itself as soon as it can.
+# How long the previous holder is asked to resign. It reads the Lease itself as soon as it can.
 _RESIGN_NOTICES_S = 60.0
-# For how long a holder may reach nobody. The jitter keeps two clusters from changing their gateways in step.
+# How long a holder may reach nobody. The jitter keeps two clusters from changing their gateways in step.
 _YIELD_AFTER = Backoff(20.0, 300.0, jitter=(1.0, 1.3))
 # With a link, each replica yields once.
 _LINKED_YIELDS = 2

@@ -70,29 +70,29 @@ def element(*parts: bytes) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class Established:
-    """`ct state established,related`."""
+    """The packet belongs to a known connection (`ct state established,related`)."""
 
 
 @dataclass(frozen=True, slots=True)
 class FromOwnNode:
-    """`fib saddr type local`: the source is an address of this node."""
+    """The source is an address of this node (`fib saddr type local`)."""
 
 
 @dataclass(frozen=True, slots=True)
 class NotRouted:
-    """`iif 0` at POSTROUTING: the node has sent or bridged the packet. Before Linux 5.5, all packets match."""
+    """The node has sent or bridged the packet (`iif 0` at POSTROUTING). Before Linux 5.5, all packets match."""
 
 
 @dataclass(frozen=True, slots=True)
 class InInterface:
-    """`iifname NAME`."""
+    """The packet has arrived on this interface."""
 
     name: str
 
 
 @dataclass(frozen=True, slots=True)
 class OutInterface:
-    """`oifname NAME`. For a packet between two ports, it is their bridge."""
+    """The packet leaves by this interface. For a packet between two ports, it is their bridge."""
 
     name: str
 
@@ -144,7 +144,7 @@ class PortsIn:
 
 @dataclass(frozen=True, slots=True)
 class IpProtocol:
-    """`meta l4proto NUMBER`."""
+    """The packet has this IP protocol."""
 
     number: int
 
@@ -160,19 +160,19 @@ class HasPriority:
 
 @dataclass(frozen=True, slots=True)
 class New:
-    """`ct state new` or, with `negate`, any other state."""
+    """The packet's conntrack state is `new` or, with `negate`, any other."""
 
     negate: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Untracked:
-    """`ct state invalid,untracked`."""
+    """The packet's conntrack state is `invalid` or `untracked`."""
 
 
 @dataclass(frozen=True, slots=True)
 class TrackedToNetwork:
-    """`ToNetwork` for the destination that conntrack has recorded, which `SetDestination` does not change."""
+    """Like `ToNetwork`, for the destination that conntrack has recorded, which `SetDestination` does not change."""
 
     network: str
     negate: bool = False
@@ -248,7 +248,7 @@ class Goto:
 
 @dataclass(frozen=True, slots=True)
 class Vmap:
-    """`vmap`: go to the chain that the map has for the field. If the map has no entry, continue in this chain."""
+    """Go to the chain that the map has for the field. If the map has no entry, continue in this chain."""
 
     field: Field
     name: str
