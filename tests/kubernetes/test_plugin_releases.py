@@ -114,5 +114,6 @@ def test_both_plugins_uninstall_alike(site: Cluster) -> None:
         results.append(run_plugin(site, f"uninstall --yes --image={image}", commit))
         wait_until("the pods are gone", lambda: not site.list_objects("pods", "-lname=weave-net"), TIMEOUT_S, 0.5)
     assert {code for code, _ in results} == {0}
-    # The first run also deleted the installation's own objects.
-    assert results[-1] == results[-2]
+    # The first run also deleted the installation's own objects, except for the Secret that 0.4.0 does not know.
+    output, secrets = re.subn(r'secret "weave-mesh" deleted.*\n', "", results[-1][1])
+    assert (output, secrets) == (results[-2][1], 1)
