@@ -76,25 +76,28 @@ class Offload(OffloadState):
                 os.close(descriptor)
             self._programs = {}
 
-    def attach_port(self, index: int) -> bool:
-        """Cache the flows from and to a bridge port, which must be a veth whose peer is in another namespace."""
-        return self._attach_caching(index, PORT_IN, PORT_OUT)
+    def attach_port(self, index: int, *, as_filter: bool = False) -> bool:
+        """Cache the flows from and to a bridge port, which must be a veth whose peer is in another namespace.
+
+        Set `as_filter` for a port that has the clsact qdisc; `ensure_program` has the reason.
+        """
+        return self._attach_caching(index, PORT_IN, PORT_OUT, as_filter=as_filter)
 
     def attach_tap(self, index: int) -> bool:
         """Cache the flows between sleeve's TAP and those ports."""
-        return self._attach_caching(index, TAP_IN, TAP_OUT)
+        return self._attach_caching(index, TAP_IN, TAP_OUT, as_filter=False)
 
-    def _attach_caching(self, index: int, ingress: str, egress: str) -> bool:
+    def _attach_caching(self, index: int, ingress: str, egress: str, *, as_filter: bool) -> bool:
         with self._blocking_lock, translate_errors():
             self._attach_new_tunnels()
-            changed = ensure_program(index, "egress", self._load_program(egress))
-            return ensure_program(index, "ingress", self._load_program(ingress)) | changed
+            changed = ensure_program(index, "egress", self._load_program(egress), as_filter=as_filter)
+            return ensure_program(index, "ingress", self._load_program(ingress), as_filter=as_filter) | changed
 
-    def attach_plain_port(self, index: int) -> bool:
+    def attach_plain_port(self, index: int, *, as_filter: bool = False) -> bool:
         """Keep the copies that renew leases away from a port that is not cached, and follow its connections."""
         with self._blocking_lock, translate_errors():
-            changed = ensure_program(index, "ingress", self._load_program(PLAIN_IN))
-            return ensure_program(index, "egress", self._load_program(SINK)) | changed
+            changed = ensure_program(index, "ingress", self._load_program(PLAIN_IN), as_filter=as_filter)
+            return ensure_program(index, "egress", self._load_program(SINK), as_filter=as_filter) | changed
 
     def protect_new_tap(self, index: int) -> None:
         """Attach the programs to sleeve's new TAP at once if flows may be cached, or sleeve would send their copies.

@@ -1,7 +1,7 @@
 """Attaches, finds and removes the programs of offload.bpf.c on interfaces that others may use too.
 
 A foreign filter or qdisc is never replaced. Finding and removing need no loaded programs. All functions except
-`prepare_port` raise OSError.
+`needs_clsact` and `prepare_port` raise OSError.
 """
 
 import contextlib
@@ -12,7 +12,7 @@ from linux.bpf import tc, tcx
 from linux.bpf.syscall import get_program_info
 from linux.netlink.codec import NLM_F_EXCL
 from linux.netlink.links import list_links
-from linux.netlink.traffic_control import EGRESS, INGRESS, TrafficControl
+from linux.netlink.traffic_control import TrafficControl
 
 FILTER_NAME = "weave-offload"
 # At the ingress, all other filters must see a packet before it is redirected. At the egress, none may see the copy that
@@ -24,15 +24,21 @@ TAP_IN, TAP_OUT = "weave_tap_in", "weave_tap_out"
 _OWN_PROGRAMS = frozenset((PORT_IN, PORT_OUT, PLAIN_IN, SINK, LINK_IN, LINK_OUT, TAP_IN, TAP_OUT))
 
 
-def ensure_program(index: int, direction: str, program: int) -> bool:
-    """Attach a program in place of our others, with tcx if possible. Return False if it was there already.
+def ensure_program(index: int, direction: str, program: int, *, as_filter: bool = False) -> bool:
+    """Attach a program in place of our others, and return False if it was there already.
 
-    tcx needs no clsact qdisc, which leaves no room for an ingress qdisc, and drops what the interface sends while it is
-    added or deleted. A cached packet then meets no tc filter, so interfaces with foreign filters are not served. The
-    anti-spoofing filter has accepted its port and source addresses, and checks them again at each renewal.
+    Unless `as_filter` is set, tcx is used if possible. It needs no clsact qdisc, which leaves no room for an ingress
+    qdisc, and drops what the interface sends while it is added or deleted. But when an interface is removed, the kernel
+    waits an RCU grace period for each direction with tcx, under the RTNL lock. For 250 ports that takes seconds.
+
+    With tcx, a cached packet meets no tc filter, so interfaces with foreign filters are not served. The anti-spoofing
+    filter has accepted its port and source addresses, and checks them again at each renewal.
     """
-    if not tcx.is_usable(index, program):
-        return tc.ensure_filter(index, direction, program, PRIORITIES[direction], FILTER_NAME)
+    if as_filter or not tcx.is_usable(index, program):
+        changed = tc.ensure_filter(index, direction, program, PRIORITIES[direction], FILTER_NAME)
+        for name in _list_own_programs(index, direction) if changed else ():
+            tcx.remove_program(index, name, direction)
+        return changed
     changed = tcx.ensure_program(index, program, direction)
     for name in _list_own_programs(index, direction) if changed else ():
         if name != get_program_info(program).name:
@@ -40,19 +46,26 @@ def ensure_program(index: int, direction: str, program: int) -> bool:
     return changed | _remove_filter(index, direction)
 
 
-def prepare_port(host: TrafficControl, index: int, bridge: int) -> None:
-    """Give a port the clsact qdisc before containers use it, if the bridge shows that our programs will be tc filters.
+def needs_clsact(host: TrafficControl, bridge: int, *, is_container: bool = True) -> bool:
+    """Return whether a new port of a bridge in this thread's namespace will get the flow cache's programs as filters.
 
-    Adding the qdisc with the programs would drop some of a container's first packets. A failure costs only those.
+    A port that does not end with a container does so only without tcx.
     """
 
-    def has_filter(parent: int) -> bool:
-        return any(entry.name == FILTER_NAME for entry in host.list_filters(bridge, parent))
+    def has_program(direction: str) -> bool:
+        has_filter = any(entry.name == FILTER_NAME for entry in host.list_filters(bridge, tc.PARENTS[direction]))
+        return has_filter or (is_container and bool(_list_own_programs(bridge, direction)))
 
     with contextlib.suppress(OSError):
-        # A bridge with our filters in both directions is an underlay, whose ports are not cached.
-        if has_filter(INGRESS) and not has_filter(EGRESS):
-            host.add_clsact(index, NLM_F_EXCL)
+        # A bridge with our programs in both directions is an underlay, whose ports are not cached.
+        return has_program("ingress") and not has_program("egress")
+    return False
+
+
+def prepare_port(host: TrafficControl, index: int) -> None:
+    """Give a port the clsact qdisc before containers use it, since adding it later would drop some of their packets."""
+    with contextlib.suppress(OSError):
+        host.add_clsact(index, NLM_F_EXCL)
 
 
 def _list_own_programs(index: int, direction: str) -> list[str]:

@@ -8,7 +8,7 @@ import socket
 import struct
 import time
 from collections.abc import Iterator
-from socket import SOCK_DGRAM, SOCK_STREAM
+from socket import SOCK_DGRAM, SOCK_STREAM, if_nametoindex
 from typing import NamedTuple
 
 import pytest
@@ -16,6 +16,7 @@ import pytest
 from fastdp.offload_filters import detach_offload
 from lab.net import inside, run
 from lab.router import wait_until
+from linux.bpf import tcx
 from tests.conntrack import read_timeouts
 from tests.e2e.cached_flows import SERVICE, TIMEOUT_S, Container, Flow, Mesh, cached_mesh, transfer
 from tests.namespaces import within
@@ -252,10 +253,19 @@ def test_port_keeps_the_full_path_while_it_has_an_obstacle(site: Site, change: s
 
 
 @pytest.mark.skipif(KERNEL < (6, 6), reason="the kernel has no tcx: use Linux 6.6")
-def test_cached_port_has_no_qdisc_and_can_get_an_ingress_qdisc(site: Site) -> None:
-    """Adding a qdisc would drop the container's packets for a moment."""
+def test_cached_port_has_no_tcx_program_until_its_qdisc_makes_room_for_an_ingress_qdisc(site: Site) -> None:
+    """The kernel would wait for two RCU grace periods when it removes the port."""
     mesh, container = site.mesh, site.mesh.add_container(1)
     flow = mesh.connect(site.client, container, SOCK_DGRAM)
+
+    def count_tcx_programs() -> int:
+        return sum(len(tcx.list_programs(if_nametoindex(container.port), way)) for way in ("ingress", "egress"))
+
+    host = mesh.testbed.underlay.host(1).namespace
+    mesh.await_cached(flow)
+    wait_until("the port has only filters", lambda: within(host, count_tcx_programs) == 0, TIMEOUT_S)
+    mesh.execute(1, "tc", "qdisc", "del", "dev", container.port, "clsact")
+    wait_until("the port has tcx programs", lambda: within(host, count_tcx_programs) == 2, TIMEOUT_S)
     mesh.await_cached(flow)
     mesh.execute(1, "tc", "qdisc", "add", "dev", container.port, "ingress")
     wait_until("the port is excluded", lambda: container.port in mesh.report(1)["UncachedPorts"], TIMEOUT_S)

@@ -160,7 +160,7 @@ class Node:
             self.offload.attach_underlay(self.indexes["eth0"])
             for container, home in HOMES.items():
                 if home == self.number:
-                    self.offload.attach_port(self.indexes[f"port{container}"])
+                    self.offload.attach_port(self.indexes[f"port{container}"], as_filter=True)
 
         within(self.namespace, attach)
 

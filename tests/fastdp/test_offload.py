@@ -30,7 +30,7 @@ from fastdp.maps import (
     unpack_address,
     unpack_upcall,
 )
-from fastdp.offload_filters import FILTER_NAME, detach_offload, has_offload, list_underlays, prepare_port
+from fastdp.offload_filters import FILTER_NAME, detach_offload, has_offload, list_underlays, needs_clsact
 from fastdp.offload_maps import (
     Acceptance,
     Exit,
@@ -550,7 +550,10 @@ def test_detached_port_is_not_cached_and_a_new_router_replaces_the_programs(lab)
     node, index = lab.nodes[1], lab.nodes[1].indexes["port1"]
     node.stop()
     node.start()
-    assert [within(node.namespace, lambda: node.offload.attach_port(index)) for _ in range(2)] == [True, False]
+    assert [within(node.namespace, lambda: node.offload.attach_port(index, as_filter=True)) for _ in range(2)] == [
+        True,
+        False,
+    ]
     assert within(node.namespace, lambda: detach_offload(index))
     with lab.count(1) as counts:
         lab.connect(UDP, 3)
@@ -1194,12 +1197,10 @@ def test_new_port_gets_a_qdisc_on_a_cached_bridge_but_not_on_an_underlay(lab, di
 
     def check():
         run("ip", "link", "add", "br0", "type", "bridge")
-        run("ip", "link", "add", "port0", "type", "veth", "peer", "name", "peer0")
-        bridge, port = map(socket.if_nametoindex, ("br0", "port0"))
+        bridge = socket.if_nametoindex("br0")
         tc.attach(bridge, dict.fromkeys(directions, program), name=FILTER_NAME)
         with TrafficControl() as filters:
-            prepare_port(filters, port, bridge)
-            assert ("clsact" in filters.list_qdiscs().get(port, ())) == has_qdisc
+            assert needs_clsact(filters, bridge) == has_qdisc
 
     with namespace() as host:
         within(host, check)

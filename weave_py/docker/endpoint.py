@@ -17,7 +17,7 @@ from functools import partial
 from ipaddress import IPv4Interface, IPv4Network, IPv6Address, ip_interface
 
 from fastdp.anti_spoofing import attach_filter
-from fastdp.offload_filters import prepare_port
+from fastdp.offload_filters import needs_clsact, prepare_port
 from linux import netns
 from linux.errors import HostError, as_host_error
 from linux.netlink.rtnetlink import Link, Route, Rtnetlink
@@ -65,7 +65,8 @@ class KernelEndpoints:
             port_link, guest_link = host.get_link(port), host.get_link(guest)
             if port_link is None or guest_link is None:
                 raise HostError(f"{port} was removed while it was being configured")
-            prepare_port(filters, port_link.index, bridge.index)
+            if needs_clsact(filters, bridge.index):
+                prepare_port(filters, port_link.index)
             try:
                 if 0 < mtu < bridge.mtu:
                     host.set_mtu(guest_link.index, mtu)

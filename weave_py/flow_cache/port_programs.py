@@ -6,11 +6,11 @@ from collections.abc import Iterable, Mapping, Set
 
 from fastdp.errors import KernelError
 from fastdp.offload import Offload
-from fastdp.offload_filters import detach_offload, prepare_port
+from fastdp.offload_filters import detach_offload, needs_clsact, prepare_port
 from linux.netlink.codec import NLMSG_OVERRUN
 from linux.netlink.links import interface_exists
 from linux.netlink.rtnetlink import Link, Rtnetlink
-from linux.netlink.rtnetlink.events import RTM_NEWQDISC, SHARED_BLOCK, parse_ifindex
+from linux.netlink.rtnetlink.events import RTM_DELQDISC, RTM_NEWQDISC, SHARED_BLOCK, parse_ifindex
 from linux.netlink.session import Notification
 from linux.netlink.traffic_control import TrafficControl, parse_qdisc
 from weave_py.bridge import bypass
@@ -36,6 +36,8 @@ class PortPrograms:
         self._changed: set[int] = set()
         # The interfaces that may have a foreign qdisc. The kernel lists qdiscs only for all interfaces at once.
         self._shaped: set[int] = set()
+        # The interfaces with the clsact qdisc, known in the same way.
+        self._with_clsact: set[int] = set()
         # The ports that the next reviews examine.
         self._unreviewed: list[int] = []
         # The index of the bridge; None while all ports must be examined again.
@@ -53,9 +55,15 @@ class PortPrograms:
     def record_changes(self, events: Iterable[Notification]) -> None:
         """Note the interfaces that notifications concern. Another thread may reconcile meanwhile."""
         for event in events:
-            if event.kind == RTM_NEWQDISC and parse_qdisc(event.payload)[1] not in OWN_QDISCS:
-                self._shaped.add(parse_ifindex(event))
+            if event.kind in (RTM_NEWQDISC, RTM_DELQDISC):
+                self._record_qdisc(*parse_qdisc(event.payload), exists=event.kind == RTM_NEWQDISC)
             self._changed.add(SHARED_BLOCK if event.kind == NLMSG_OVERRUN else parse_ifindex(event))
+
+    def _record_qdisc(self, index: int, kind: str, *, exists: bool) -> None:
+        if kind == "clsact":
+            (self._with_clsact.add if exists else self._with_clsact.discard)(index)
+        elif exists and kind not in OWN_QDISCS:
+            self._shaped.add(index)
 
     def record_peer_changes(self, events: Iterable[Notification]) -> bool:
         """Note the ports whose veth peers these notifications concern. Return whether there are any."""
@@ -92,6 +100,7 @@ class PortPrograms:
             qdiscs = self._read_qdiscs(filters, stale) if examines_all or not self._shaped.isdisjoint(stale) else {}
             self._revoke_leases(bridge, {index: stale.get(index) for index in changed}, everything=examines_all)
             self.failures = {index: reason for index, reason in self.failures.items() if index not in stale}
+            self._with_clsact.difference_update(index for index, link in stale.items() if link is None)
             self._examine_shared(filters, stale, master, qdiscs)
             for index, link in stale.items():
                 if link is not None and leads_to_container(link, master):
@@ -122,8 +131,11 @@ class PortPrograms:
 
     def _read_qdiscs(self, filters: TrafficControl, stale: Iterable[int]) -> dict[int, set[str]]:
         self._shaped.difference_update(stale)
+        self._with_clsact.difference_update(stale)
         qdiscs = filters.list_qdiscs()
-        self._shaped.update(index for index, kinds in qdiscs.items() if kinds - OWN_QDISCS)
+        for index, kinds in qdiscs.items():
+            for kind in kinds:
+                self._record_qdisc(index, kind, exists=True)
         return qdiscs
 
     def _examine_shared(
@@ -139,7 +151,7 @@ class PortPrograms:
         """Attach or detach the programs. Return why the port keeps the full path, or ""."""
         if not obstacle:
             try:
-                self._offload.attach_port(port.index)
+                self._offload.attach_port(port.index, as_filter=port.index in self._with_clsact)
                 return ""
             except KernelError as error:
                 obstacle = str(error)
@@ -154,7 +166,7 @@ class PortPrograms:
         self._offload.revoke_leases((port.index,))
         try:
             if port.alias != bypass.MARK:
-                self._offload.attach_plain_port(port.index)
+                self._offload.attach_plain_port(port.index, as_filter=port.index in self._with_clsact)
             else:
                 detach_offload(port.index)
         except KernelError:
@@ -164,14 +176,15 @@ class PortPrograms:
     def _attach_shared(self, filters: TrafficControl, bridge: int, *, has_ports: bool) -> None:
         """Attach the programs of the bridge and of sleeve's TAP, unless a qdisc is in the way.
 
-        The bridge gets its program even without ports, since `prepare_port` looks for it.
+        The bridge gets its program even without ports, since `needs_clsact` looks for it.
         """
         with contextlib.suppress(KernelError):
             self._offload.attach_bridge(bridge)
         with contextlib.suppress(KernelError, OSError):
             tap = socket.if_nametoindex(TAP_NAME)
             if not has_ports:
-                prepare_port(filters, tap, bridge)
+                if needs_clsact(filters, bridge, is_container=False):
+                    prepare_port(filters, tap)
             # Cached packets pass the TAP's qdisc and egress filters.
             elif has_foreign_ingress(filters, tap):
                 self._offload.attach_plain_port(tap)

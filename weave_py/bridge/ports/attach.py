@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from ipaddress import IPv4Network, IPv6Interface, ip_interface
 from typing import NamedTuple
 
-from fastdp.offload_filters import prepare_port
+from fastdp.offload_filters import needs_clsact, prepare_port
 from linux import netns
 from linux.errors import HostError, as_host_error
 from linux.netlink.rtnetlink import Address, Link, Route, Rtnetlink
@@ -126,7 +126,7 @@ def attach(
             if filters_sources:
                 netns.run_in_namespace(own.fileno(), lambda: source_filter.follow_addresses(host, port, protects=True))
 
-        options = hairpin, alias, mac, filter_at_port, exclusive, filter_sources
+        options = hairpin, alias, mac, filter_at_port, exclusive, needs_clsact(filters, master.index), filter_sources
         setup = _VethSetup(host, filters, namespace, identity, master, interface, *options)
         attachment = netns.run_in_namespace(
             namespace.descriptor, lambda: setup.run(mtu or master.mtu, addresses, all_routes)
@@ -231,6 +231,7 @@ class _VethSetup(NamedTuple):
     mac: str
     filter_at_port: bool
     exclusive: bool
+    needs_clsact: bool
     filter_sources: Callable[[Link], None]
 
     def run(self, mtu: int, addresses: Sequence[Address], routes: Sequence[Route]) -> Attachment:
@@ -284,7 +285,8 @@ class _VethSetup(NamedTuple):
         port = self.host.get_link(name)
         if port is None:
             raise HostError(f"port {name} was removed meanwhile")
-        prepare_port(self.filters, port.index, self.bridge.index)
+        if self.needs_clsact:
+            prepare_port(self.filters, port.index)
         return port
 
     def _connect_port(self, port: Link) -> None:
