@@ -13,6 +13,9 @@ class HostError(Exception):
 def describe_error(error: Exception) -> str:
     """Return the strerror(3) text of an error, or its own message if it has no error number."""
     code = getattr(error, "errno", None)
+    if code == errno.EXFULL:
+        # Only a bridge gives this error, whose text is "Exchange full".
+        return "the bridge has 1,023 ports, the most that Linux allows: remove a container, or use another host"
     return os.strerror(code) if code else str(error)
 
 

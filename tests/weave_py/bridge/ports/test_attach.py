@@ -1,5 +1,6 @@
 """Attach and detach between real network namespaces."""
 
+import errno
 import socket
 import sys
 from collections.abc import Iterator
@@ -7,12 +8,13 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Network, ip_interface
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from linux.errors import HostError
 from linux.netlink.links import list_bridge_ports
-from linux.netlink.rtnetlink import Address, Route
+from linux.netlink.rtnetlink import Address, Route, Rtnetlink
 from linux.nft import readback
 from linux.nft.ruleset import Hook, Transaction
 from tests.namespaces import namespace, run, within
@@ -77,6 +79,13 @@ def test_attach_configures_interface_addresses_and_routes(pair: Pair) -> None:
         assert setting(pair.container, path) == value
     assert setting(pair.host, f"ipv6/conf/{made.host_interface}/accept_ra") == "0"
     assert setting(pair.container, "ipv6/conf/lo/accept_ra") != "0"
+
+
+def test_attach_to_a_full_bridge_names_the_limit_and_leaves_nothing(pair: Pair, monkeypatch) -> None:
+    monkeypatch.setattr(Rtnetlink, "join_bridge", Mock(side_effect=OSError(errno.EXFULL, "Exchange full")))
+    with pytest.raises(HostError, match="the bridge has 1,023 ports"):
+        pair.attach(ONE)
+    assert "ethwe" not in links(pair.container)
 
 
 def test_attach_by_descriptor_applies_routes_and_alias(pair: Pair) -> None:
