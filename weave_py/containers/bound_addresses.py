@@ -91,13 +91,13 @@ class BoundAddresses(Component):
         if self._wait_timer is not None and self._has_all_bindings():
             self._end_wait()
         self._update_floating()
-        self._store_floating()
+        await self._store_floating()
         await asyncio.sleep(TIMING.binding_settle)
 
     async def stop(self) -> None:
         if self._wait_timer is not None:
             self._wait_timer.cancel()
-        self._store_floating()
+        await self._store_floating()
 
     def _has_all_bindings(self) -> bool:
         table = self._bindings.table
@@ -125,11 +125,11 @@ class BoundAddresses(Component):
             if self._is_ours(address) and (hosts := self._find_hosts(address))
         }
 
-    def _store_floating(self) -> None:
+    async def _store_floating(self) -> None:
         floating: dict[str, list[int]] = {str(address): sorted(hosts) for address, hosts in self._floating.items()}
         with self._unstored.catch_errors(StoreError):
             if floating != self._stored:
-                self._store.set_floating_addresses(floating)
+                await asyncio.to_thread(self._store.set_floating_addresses, floating)
                 self._stored = floating
 
     def _is_ours(self, address: Address) -> bool:

@@ -1,6 +1,7 @@
 """Announces that the router runs, to systemd and to its own next start, and reports on the process."""
 
 import asyncio
+import contextlib
 import logging
 import os
 from collections.abc import Callable
@@ -8,6 +9,7 @@ from collections.abc import Callable
 from weave_py import systemd
 from weave_py.log import count_suppressed
 from weave_py.runtime.component import Component, Detail, Report
+from weave_py.runtime.log_thread import write_in_thread
 from weave_py.store.store import Store, StoreError
 
 
@@ -21,10 +23,12 @@ class Lifecycle(Component):
         self._has_failed = has_failed
         self._has_ipam = has_ipam
         self._log = log
+        self._logging = contextlib.ExitStack()
         self._started = False
 
     async def start(self) -> None:
         await asyncio.to_thread(self._set_restart_marker, True)
+        self._logging.enter_context(write_in_thread(self._log))
         self._started = True
         systemd.notify(systemd.READY)
 
@@ -39,6 +43,7 @@ class Lifecycle(Component):
         if self._started:
             systemd.notify(systemd.STOPPING)
             self._set_restart_marker(self._has_failed())
+        self._logging.close()
 
     def report(self, detail: Detail) -> Report:
         store = self._store

@@ -7,12 +7,14 @@ The calls are found by what they are, not by their duration, so that no lock has
 - on any thread, `socket.if_nameindex`, which keeps the interpreter's lock while it waits for the RTNL lock.
 
 Each place is appended once to the file `waits` beside this one, so use a copy of it. Reading the program's
-own files is not recorded, since that is no different from a page fault in its code.
+own files is not recorded, since that is no different from a page fault in its code. Nor is the wait of
+`mesh.base.background.OrderedWriter`, which is limited to 50 ms.
 """
 
 import concurrent.futures
 import contextlib
 import functools
+import logging
 import os
 import re
 import socket
@@ -177,6 +179,7 @@ def _watch_calls():
     _watch(socket, "if_nameindex", lambda: _record("if_nameindex, on any thread", _list_callers()))
     _watch(os, "stat", lambda path, **_: _note_file(path))
     _watch_if(socket, "getaddrinfo", "a name lookup", lambda *_, flags=0, **__: not flags & socket.AI_NUMERICHOST)
+    _watch_if(logging.StreamHandler, "emit", "writing the log")
     _watch_if(os, "fsync", "fsync")
     _watch_if(time, "sleep", "sleeping")
     _watch_if(threading.Thread, "join", "waiting for a thread")
