@@ -24,7 +24,6 @@ REMAINING = {
     ("weave_py/bridge/exposure.py", "_find_docker_bridge"),
     ("weave_py/bridge/firewall/rules.py", "_read_counter"),
     ("weave_py/bridge/host_model.py", "read_rule_versions"),
-    ("weave_py/containers/leases.py", "find_names"),
     ("weave_py/links/tunnel_guard.py", "_run_logged"),
     ("weave_py/links/underlay.py", "_list_addresses"),
     ("weave_py/names/component.py", "_record_version"),

@@ -142,10 +142,13 @@ class PodFilters:
         if failures:
             raise KernelError("; ".join(failures))
 
+    async def read_pod_names(self) -> None:
+        await self._pod_names.update_names([row.pod[1] for row in tuple(self._ports.values())], time.monotonic())
+
     def report(self) -> "AntiSpoofingReport":
         """Return each filtered port with its dropped packets by kind, and the sum for the pods that have ended."""
         rows: list[FilteredPort] = []
-        names = self._pod_names.find_names([row.pod[1] for row in tuple(self._ports.values())], time.monotonic())
+        names = self._pod_names.names
         with self._counters_lock:
             for port, port_filter, (_, container) in tuple(self._ports.values()):
                 state, name = port_filter.read(), names.get(container, "")

@@ -122,6 +122,9 @@ class Pods(Component):
                     await self._service.stop()
                     await self._servers[1].cleanup()
 
+    async def prepare_report(self) -> None:
+        await self.filters.read_pod_names()
+
     def report(self, detail: Detail) -> Report:
         calls: dict[str, dict[str, int]] = {}
         for (verb, outcome), count in self._service.calls.items():

@@ -1,5 +1,6 @@
 """Groups this node's address leases by pod or container, and finds the names of Kubernetes pods."""
 
+import asyncio
 import math
 from collections.abc import Callable, Collection, Mapping
 
@@ -29,21 +30,21 @@ def group_leases(owned: Mapping[str, Lease]) -> tuple[list[Cidr], dict[str, list
 
 
 class PodNameCache:
-    """The names of pods by container ID. `read_names` takes milliseconds, so it is called only for unnamed ones."""
+    """The names of pods by container ID. `read_names` blocks, so it is called only for unnamed ones."""
 
     def __init__(self, read_names: Callable[[], PortNames]) -> None:
         self._read_names = read_names
-        self._names: dict[str, str] = {}
+        # Empty for a container that has no name.
+        self.names: Mapping[str, str] = {}
         self._changed_at, self._read_at = 0.0, -math.inf
 
-    def find_names(self, containers: Collection[str], now: float) -> Mapping[str, str]:
-        """Return each container's name; empty for one that has none."""
-        if not self._names.keys() >= set(containers):
+    async def update_names(self, containers: Collection[str], now: float) -> None:
+        """Keep the names of exactly these containers."""
+        if not self.names.keys() >= set(containers):
             self._changed_at = now
-        self._names = {container: self._names.get(container, "") for container in containers}
+        self.names = {container: self.names.get(container, "") for container in containers}
         # A port gets its name shortly after the lease begins, or never, so the attempts back off.
         interval = min(self._read_at - self._changed_at, _MAX_NAME_RETRY_S)
-        if not all(self._names.values()) and abs(now - self._read_at) >= interval:
-            ports, self._read_at = self._read_names(), now
-            self._names = {container: name or ports.find(container) for container, name in self._names.items()}
-        return self._names
+        if not all(self.names.values()) and abs(now - self._read_at) >= interval:
+            ports, self._read_at = await asyncio.to_thread(self._read_names), now
+            self.names = {container: name or ports.find(container) for container, name in self.names.items()}

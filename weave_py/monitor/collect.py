@@ -130,6 +130,11 @@ class StateCollector:
             return "disabled"
         return "optional" if router.accepts_unencrypted() else "enabled"
 
+    async def read_pod_names(self, now: float) -> None:
+        """Find the names of new pods, for the next `collect_fields`."""
+        if (ipam := self._sources.ipam) is not None:
+            await self._pod_names.update_names(group_leases(ipam.owned())[1], now)
+
     def collect_fields(self, now: float, *, measure: bool) -> Fields:
         """All current fields at the Unix time `now`. Without `measure`, links keep their last statistics."""
         fields: dict[str, FieldValue] = {"about": self._about, "relay": (1,)}
@@ -139,7 +144,7 @@ class StateCollector:
         if self._sources.policy.state is not None:
             fields["policy"] = self._sources.policy.state
         fields |= self._collect_links(now, measure=measure)
-        fields |= self._collect_addresses(now)
+        fields |= self._collect_addresses()
         for finding in _cap_findings(self._sources.findings()):
             check, what = finding["Check"], finding["What"]
             digest = hashlib.blake2b((check + what).encode("utf-8", "replace"), digest_size=6).hexdigest()
@@ -248,7 +253,7 @@ class StateCollector:
         # A single retransmission may be a tail loss probe, which does not indicate loss.
         return min(1000, 1000 * resent // sent) if sent >= _MIN_SEGMENTS and resent > 1 else 0
 
-    def _collect_addresses(self, now: float) -> dict[str, FieldValue]:
+    def _collect_addresses(self) -> dict[str, FieldValue]:
         ipam = self._sources.ipam
         if ipam is None:
             return {}
@@ -258,7 +263,7 @@ class StateCollector:
         self.owners = {_parse_owner(row["Peer"]): row["Nickname"] for row in report["Entries"] or () if row["Size"]}
         self.needed_owners = find_needed_owners(report, on_kubernetes=self._sources.on_kubernetes)
         host, pods = group_leases(ipam.owned())
-        names = self._pod_names.find_names(pods, now)
+        names = {container: self._pod_names.names.get(container, "") for container in pods}
         problems = " · ".join([*(report["Disputes"] or ()), *(row["Reason"] for row in report["Waiting"] or ())])
         problems = truncate_text(replace_container_ids(problems, names))
         fields: dict[str, FieldValue] = {"space": (report["Range"], owned, report["ActiveIPs"], problems)}

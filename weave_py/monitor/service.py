@@ -12,6 +12,7 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from typing import TYPE_CHECKING, Any
 
+from mesh.base.background import BackgroundJob
 from mesh.base.config import LIMITS
 from mesh.base.counters import RefusalReason
 from mesh.base.interfaces import GossipError
@@ -53,6 +54,8 @@ _TICK = ScaledWait(1.0, 1 / 10)
 _LONG_TICK_S = 4.0
 # Peers that appear within this time after the start were there before, so they cause no "joined" event.
 _STARTUP_S = 60.0
+# While the kernel is busy for longer, new pods are published without their names.
+_NAMING_TIMEOUT_S = 1.0
 # From a tick to its echoes: all routers are busy at the tick, which would inflate the round-trip time.
 _ECHO_DELAY_S = 0.4
 _MAX_POSTPONEMENTS = 4
@@ -99,6 +102,7 @@ class MeshMonitor:
         self._states = sources.service.router.states
         self._silent = SilentPeers(sources.service.router, self._read_fields)
         self.collector = StateCollector(sources, clock())
+        self._naming = BackgroundJob(lambda: self.collector.read_pod_names(clock()))
         self.replica: Replica[AnyUpdate] | None = None
         self._relays: RelayChooser | None = None
         # What the last choice of relays was based on.
@@ -143,6 +147,7 @@ class MeshMonitor:
         self.open_channel()
         while True:
             try:
+                await self._naming.run(_NAMING_TIMEOUT_S)
                 self.tick()
             except Exception:
                 self._log.exception("unexpected error while collecting this host's state")
@@ -408,6 +413,7 @@ class MeshMonitor:
         """The address of a pod of this node, which may have started since the last tick; empty if there is none."""
         from weave_py.monitor.paths import AmbiguousTargetError, find_pod, find_pod_by_short_name
 
+        await self._naming.run(_NAMING_TIMEOUT_S)
         self.tick()
         name, own = str(arguments["name"]), {self.ourself: self.list_nodes()[self.ourself]}
         try:

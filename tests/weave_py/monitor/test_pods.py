@@ -19,7 +19,7 @@ def test_leases_of_all_interfaces_of_a_pod_count_as_one_pod() -> None:
     assert group_leases(owned) == ([cidrs[3]], {"a": [cidrs[1], cidrs[0]], "b": [cidrs[2]]})
 
 
-def test_name_that_appears_late_is_found_and_reading_backs_off() -> None:
+async def test_name_that_appears_late_is_found_and_reading_backs_off() -> None:
     names: dict[str, str] = {}
     reads = []
 
@@ -28,12 +28,18 @@ def test_name_that_appears_late_is_found_and_reading_backs_off() -> None:
         return PortNames(names)
 
     cache = PodNameCache(read_names)
-    assert all(cache.find_names(["0123456789"], float(now)) == {"0123456789": ""} for now in range(600))
+
+    async def find_names(containers: list[str], now: float) -> object:
+        await cache.update_names(containers, now)
+        return cache.names
+
+    for now in range(600):
+        assert await find_names(["0123456789"], float(now)) == {"0123456789": ""}
     assert len(reads) < 20
     names["vethwepl0123456"] = "shop/web"
-    assert cache.find_names(["0123456789"], 660.0) == {"0123456789": "shop/web"}
+    assert await find_names(["0123456789"], 660.0) == {"0123456789": "shop/web"}
     names["new"] = "shop/db"
-    assert cache.find_names(["new"], 660.5) == {"new": "shop/db"}
+    assert await find_names(["new"], 660.5) == {"new": "shop/db"}
 
 
 def test_pod_is_found_by_its_name_with_or_without_namespace() -> None:

@@ -11,6 +11,7 @@ import zlib
 from itertools import pairwise
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -166,6 +167,7 @@ async def test_ping_shows_a_refusal_escaped_and_refuses_an_invalid_address() -> 
 async def test_ping_refuses_a_name_that_two_nodes_have_not_published_yet() -> None:
     made: Any = SyntheticMesh(2)
     made.resolve_dns_name = lambda name: None
+    made._naming = AsyncMock()
     made.query = lambda peer, kind, arguments: asyncio.sleep(0, (f"10.40.0.{made.peers.index(peer)}", 0.0))
     with pytest.raises(HttpError, match="2 nodes have a pod called 'web': use NAMESPACE/NAME"):
         await call(made, "/ping/web", method="POST")
@@ -176,6 +178,7 @@ async def test_ping_refuses_a_name_of_two_unpublished_pods_on_one_node(monkeypat
     pods: list[ReportedPod] = []
     monkeypatch.setattr(paths, "list_reported_pods", lambda node: pods)
     made.resolve_dns_name = lambda name: None
+    made._naming = AsyncMock()
     made.tick = lambda: pods.extend(ReportedPod("", f"ns{n}/web", [f"10.40.0.{n}"]) for n in (1, 2))
 
     async def query(peer: object, kind: str, arguments: dict[str, str]) -> tuple[object, float]:
