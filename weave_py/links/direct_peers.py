@@ -10,7 +10,7 @@ import itertools
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 
-from mesh.base.background import BackgroundJob
+from linux.background import BackgroundJob
 from mesh.base.status import ConnectionRow, MeshStatus
 from mesh.base.timers import Backoff
 from mesh.tcp import MeshService, is_address, split_peer

@@ -16,9 +16,9 @@ from typing import NamedTuple
 
 from fastdp.codec import DEFAULT_MTU
 from fastdp.maps import MAX_MTU
+from linux.background import OrderedWriter
 from linux.errors import HostError
 from linux.netlink.links import get_link
-from mesh.base.background import OrderedWriter
 from mesh.base.errors import RenegotiationError
 from mesh.overlay.bridge_mtu import parse_announced_mtu
 from mesh.router import Router

@@ -12,7 +12,7 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from typing import TYPE_CHECKING, Any
 
-from mesh.base.background import BackgroundJob
+from linux.background import BackgroundJob
 from mesh.base.config import LIMITS
 from mesh.base.counters import RefusalReason
 from mesh.base.interfaces import GossipError

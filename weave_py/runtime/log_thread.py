@@ -5,7 +5,7 @@ import logging
 from collections import deque
 from collections.abc import Iterator
 
-from mesh.base.background import OrderedWriter
+from linux.background import OrderedWriter
 
 # While the log hangs, only the latest lines are kept.
 _MAX_WAITING_LINES = 10_000

@@ -8,7 +8,7 @@ The calls are found by what they are, not by their duration, so that no lock has
 
 Each place is appended once to the file `waits` beside this one, so use a copy of it. Reading the program's
 own files is not recorded, since that is no different from a page fault in its code. Nor is the wait of
-`mesh.base.background.OrderedWriter`, which is limited to 50 ms.
+`linux.background.OrderedWriter`, which is limited to 50 ms.
 """
 
 import concurrent.futures

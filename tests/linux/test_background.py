@@ -5,7 +5,7 @@ import threading
 
 import pytest
 
-from mesh.base.background import BackgroundJob, OrderedWriter
+from linux.background import BackgroundJob, OrderedWriter
 
 
 async def test_requests_during_a_hanging_run_share_one_later_run() -> None:
