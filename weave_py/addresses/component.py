@@ -101,6 +101,8 @@ class IpamComponent(Component):
         self.on_released: Callable[[list[str]], None] = lambda released: None
         self.on_prefix_known: Callable[[], Awaitable[None]] | None = None
         self.on_ring_dropped: Callable[[], Awaitable[None]] = lambda: exposure.set_dns_address(None)
+        # Called when an exposed address was hidden because another host has it.
+        self.on_address_lost: Callable[[], None] = lambda: None
         self.service = Ipam(
             router.ourself,
             router.config.nickname,
@@ -254,6 +256,7 @@ class IpamComponent(Component):
             self._log.warning(f"{text}; 'weave expose' gives this host another address", address, exposure.bridge)
             if not exposure.is_own(address.ip) and self.service.is_claimed(EXPOSED, address.ip):
                 await self.service.free(EXPOSED, address.ip)
+            self.on_address_lost()
 
     async def _yield_dns_address(self) -> None:
         """Remove the DNS address of an earlier start if another host has got it meanwhile."""

@@ -39,6 +39,7 @@ def add_routes(
     routes.add("DELETE", "/ip/{ident}/{ip}", handlers.free)
     # A request that waits for the ring creates it if there is none.
     routes.add("GET", "/ring", handlers.ring, changes=True, endless=True)
+    routes.add("POST", "/ring", handlers.force_ring)
     routes.add("DELETE", "/ring", handlers.rejoin, endless=True)
     routes.add("GET", "/ipinfo/defaultsubnet", handlers.default_subnet)
     routes.add("GET", "/ipinfo/tracker", handlers.tracker)
@@ -104,6 +105,11 @@ class _IpamHandlers:
         with _as_http_error():
             await self._ipam.wait_for_ring(timeout=_parse_timeout(request))
         return Response()
+
+    async def force_ring(self, request: Request) -> Response:
+        with _as_http_error():
+            await self._ipam.force_ring()
+        return Response(status=204)
 
     async def rejoin(self, request: Request) -> Response:
         with _as_http_error():

@@ -226,7 +226,12 @@ _MESH = (
         examples=("weave password rotate", "weave password finish"),
         notes=("Exits with 1 while a peer lacks the newest password.",),
     ),
-    Command("prime", "wait until the router can allocate addresses", "cli.peers:await_ring", examples=("weave prime",)),
+    Command(
+        "prime", "wait until the router can allocate addresses", "cli.peers:await_ring",
+        options=(CommandOption("--force", "wait for no other host: found a new address ring, or use a restored one"),),
+        examples=("weave prime",),
+        notes=("If another host still has the ring, --force can give its addresses to a second holder.",),
+    ),
     Command(
         "rejoin", "discard this host's unused address ring and adopt that of its peers", "cli.peers:rejoin_ring",
         examples=("weave rejoin",),

@@ -24,9 +24,9 @@ def forget_peers(*peers: str) -> int:
     return 0
 
 
-def await_ring() -> int:
+def await_ring(*, force: bool = False) -> int:
     """Run `weave prime`."""
-    return _request_ring("GET", timeout=None)
+    return _request_ring("POST", TIMING.request_timeout) if force else _request_ring("GET", timeout=None)
 
 
 def rejoin_ring() -> int:

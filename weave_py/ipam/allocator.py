@@ -18,7 +18,16 @@ from mesh.base.names import PeerName, format_peer_name
 from weave_py.ipam import operations, wire
 from weave_py.ipam.attempts import FROZEN, Attempts, Done, Missing
 from weave_py.ipam.bootstrap import Bootstrap, BootstrapStep
-from weave_py.ipam.interfaces import Address, BootstrapMode, Cidr, IpamError, Mesh, StoredState, Unavailable
+from weave_py.ipam.interfaces import (
+    RING_REMEDY,
+    Address,
+    BootstrapMode,
+    Cidr,
+    IpamError,
+    Mesh,
+    StoredState,
+    Unavailable,
+)
 from weave_py.ipam.ledger import Ledger, Transaction
 from weave_py.ipam.nicknames import Nicknames
 from weave_py.ipam.operations import Allocate, AllocatorCommand, AwaitRing, Broadcast, Claim, Unicast
@@ -236,7 +245,7 @@ class Allocator:
         self.bootstrap.tick(now)
         self.refused_rings.tick(now)
         self.unreachable.update(self.ledger.ring.owners(), self.is_known, now)
-        if not self.ledger.is_frozen:
+        if self.ledger.may_change_ring:
             self._reclaim_ranges(now)
             self._rebalance_ranges(now)
         self.ledger.report_free()
@@ -245,7 +254,10 @@ class Allocator:
         for claim in self.claims:
             claim.asked = None
         self.requests.tick([operation.subnet.range for operation in self.allocates])
-        if self.ledger.ring:
+        if self.ledger.is_outdated:
+            # A peer answers a state without a ring with its own.
+            self.effects.append(Broadcast())
+        elif self.ledger.ring:
             self.retry_pending()
         elif self.bootstrap.waiting:
             self.apply_bootstrap_step(self.bootstrap.propose())
@@ -267,6 +279,19 @@ class Allocator:
             self.ledger.seed(step.seeds)
             self.effects.append(Broadcast())
             self.on_ring_changed()
+
+    def force_ring(self, command: AllocatorCommand) -> None:
+        """Stop waiting for the peers' ring: use the outdated one, or else create one alone. Raises Unavailable."""
+        if self.shutting_down:
+            raise Unavailable("this router left the ring: restart it first")
+        if self.ledger.is_outdated or not self.ledger.ring:
+            self.log.warning("Going on without the address ring of other peers, as the operator has asked")
+            self.ledger.is_outdated = False
+            if not self.ledger.ring:
+                self.ledger.seed([self.ourself])
+            self.effects.append(Broadcast())
+            self.on_ring_changed()
+        self._post_result(command)
 
     def on_ring_changed(self) -> None:
         """End the bootstrap, and retry pending operations with the new ring."""
@@ -373,6 +398,8 @@ class Allocator:
             raise Unavailable(f"this router left the ring: remove {peer} on another host")
         if self.ledger.is_frozen:
             raise IpamError(FROZEN)
+        if self.ledger.is_outdated:
+            raise IpamError(f"this host's ring is from a backup: {RING_REMEDY}")
         if self._mesh.knows(name) and not force:
             label = self.nicknames.format_peers([name])
             raise IpamError(f"{label} is reachable: two peers would own its addresses; stop it first, or --force")
@@ -411,7 +438,7 @@ class Allocator:
         self.shutting_down = True
         self._cancel_pending("this router left the ring")
         owners = [entry.peer for entry in self.ledger.ring.entries]
-        heir = None if self.ledger.is_frozen else self.nicknames.heir(owners)
+        heir = self.nicknames.heir(owners) if self.ledger.may_change_ring else None
         self.ledger.leave(heir)
         if heir is not None:
             self.effects.append(Broadcast())
@@ -446,7 +473,7 @@ class Allocator:
     def encode_state(self, now: int) -> bytes:
         """Encode the committed state for a message. `now` is Unix time in seconds, which Weave Net 2.8 ignores."""
         nicknames = self.nicknames.select_for_message()
-        ring = self.ledger.committed
+        ring = self.ledger.published
         if ring:
             return wire.encode_state(wire.IpamState(now, nicknames), ring, self.ourself)
         return wire.encode_state(wire.IpamState(now, nicknames, self.bootstrap.known_claims()))

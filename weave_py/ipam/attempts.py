@@ -50,7 +50,10 @@ class Attempts:
             return self._try_allocate(operation)
         if isinstance(operation, Claim):
             return self._try_claim(operation)
-        return Done() if self._ledger.ring else Missing.RING
+        return Missing.RING if self._lacks_ring() else Done()
+
+    def _lacks_ring(self) -> bool:
+        return not self._ledger.ring or self._ledger.is_outdated
 
     def _try_allocate(self, operation: Allocate) -> Outcome:
         ident, subnet, ledger = operation.ident, operation.subnet, self._ledger
@@ -63,7 +66,7 @@ class Attempts:
             return Done(error=IpamError(f"range {subnet} out of bounds: {self._universe}"))
         if ledger.is_frozen:
             return Done(error=IpamError(FROZEN))
-        if not ledger.ring:
+        if self._lacks_ring():
             return Missing.RING
         if ledger.awaits_bindings:
             return Missing.BINDINGS
@@ -87,7 +90,7 @@ class Attempts:
         if inside:
             if ledger.is_frozen and not operation.in_use:
                 return Done(error=IpamError(FROZEN))
-            if not ledger.ring:
+            if self._lacks_ring():
                 return Missing.RING
             number = int(cidr.addr)
             if ledger.ring.owner(number) != self._ourself:

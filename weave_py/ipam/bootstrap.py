@@ -38,7 +38,7 @@ class Bootstrap:
         self.paxos = Paxos(me)
         self.seeds = init.seeds if self.elector else ()
         self._quorum = init.quorum
-        self._has_lost_state = lost
+        self.has_lost_state = lost
         self._redial_wait_s = 0.0
         self._first_tick: float | None = None
         self._waited_s = 0.0
@@ -60,7 +60,7 @@ class Bootstrap:
 
         Unless it `awaits_peers`, a quorum of one creates the ring at once.
         """
-        self.elector, self.waiting = bool(quorum) and not self._has_lost_state, False
+        self.elector, self.waiting = bool(quorum) and not self.has_lost_state, False
         self._quorum = self.paxos.quorum = quorum
         is_sole_seed = self.elector and quorum == 1 and not (awaits_peers or self.expects_peers)
         self.seeds = (self.paxos.me.name,) if is_sole_seed else ()

@@ -27,7 +27,7 @@ def receive_state(allocator: Allocator, sender: PeerName, message: bytes) -> boo
         ring = state.ring.to_ring(allocator.universe)
         return ring.clamped() is ring
     if allocator.ledger.ring:
-        if sender != UNKNOWN:
+        if sender != UNKNOWN and not allocator.ledger.is_outdated:
             allocator.effects.append(Unicast(sender, MessageKind.RING_UPDATE))
     elif state.paxos is not None:
         allocator.apply_bootstrap_step(allocator.bootstrap.merge_claims(state.paxos))

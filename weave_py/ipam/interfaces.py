@@ -16,6 +16,9 @@ CHANNEL = "IPallocation"
 EXPOSED = "weave:expose"
 
 # They end the description of a disputed range, after its last semicolon.
+RING_REMEDY = (
+    "start another host of the mesh, or 'weave connect' to one; only if none has the ring, run 'weave prime --force'"
+)
 DISPUTE_REMEDY = "restart these containers, so that they get other addresses"
 HOST_DISPUTE_REMEDY = "if this host is exposed, run 'weave hide {}', then 'weave expose' once the dispute has ended"
 Address = IPv4Address | IPv6Address

@@ -60,6 +60,8 @@ class Ledger:
         self.awaits_bindings = False
         # The state may be a copy of another host's. Its leases are served, but none is added, and our entries stay.
         self.is_frozen = False
+        # The ring is from a backup, and may lack later grants. It is neither used nor sent until a peer's is merged.
+        self.is_outdated = False
         self.recent = RecentReleases(() if saved is None else saved.released)
         # Each dispute with the copy of the ring that caused it, by the token of our entry.
         self._disputes: dict[int, tuple[Dispute, RingCopy]] = {}
@@ -111,6 +113,15 @@ class Ledger:
 
     # --- the ring ---
 
+    @property
+    def may_change_ring(self) -> bool:
+        return not (self.is_frozen or self.is_outdated)
+
+    @property
+    def published(self) -> Ring:
+        """The ring that peers are sent; empty if there is none."""
+        return Ring(self.universe) if self.is_outdated else self.committed
+
     def seed(self, names: Iterable[PeerName]) -> None:
         """Create the first ring."""
         self.ring = self.ring.seeded(names)
@@ -123,7 +134,8 @@ class Ledger:
             if previous.holder == copy.holder:
                 # This copy replaces the one that the peer sent before.
                 self._disputes[token] = (dispute, copy)
-        return self.settle() or updated
+        was_outdated, self.is_outdated = self.is_outdated, False
+        return self.settle() or updated or was_outdated
 
     def _apply_merge(self, result: MergeOutcome, copy: RingCopy) -> bool:
         new = [dispute for dispute in result.disputes if dispute.ours.token not in self._disputes]
@@ -202,7 +214,7 @@ class Ledger:
         A subnet's first and last address alone are not granted: they are no host addresses, so two peers that own
         nothing else would send them back and forth. The same holds for bound addresses, unless one is claimed.
         """
-        if self.is_frozen:
+        if not self.may_change_ring:
             return False
         if requested.size == 1 and self._is_claimed(requested.start, peer):
             self.space.settle(requested.start)
@@ -260,7 +272,7 @@ class Ledger:
                 if self.universe.contains(cidr.addr):
                     self.release(spare, cidr.addr)
         self._disputes.clear()
-        self.ring, self._rejoins = Ring(self.universe), True
+        self.ring, self._rejoins, self.is_outdated = Ring(self.universe), True, False
         self._sync_space()
 
     # --- addresses ---
@@ -333,7 +345,7 @@ class Ledger:
         moved = self.ring is not self.committed and _get_owners(self.ring) != _get_owners(self.committed)
         ring = self.committed
         if report_counts or moved or stale_idents is not None:
-            if not self.is_frozen:
+            if self.may_change_ring:
                 self.ring = self.ring.reporting(self._ourself, self.space.free.count)
             ring = self.ring if self.ring != self.committed else self.committed
         changed = ring is not self.committed or stale_idents is not None

@@ -34,7 +34,7 @@ class Sender:
 
     def encode_state(self) -> bytes:
         """Encode our state. With a ring it is cached for a second, since a round of gossip goes to many neighbours."""
-        now, ring = int(self._clock()), self._allocator.ledger.committed
+        now, ring = int(self._clock()), self._allocator.ledger.published
         if self._encoded is None or self._encoded[0] != now or self._encoded[1] is not ring or not ring:
             self._encoded = (now, ring, self._allocator.encode_state(now))
         return self._encoded[2]

@@ -99,7 +99,7 @@ class Ipam:
         # Set before `start`; see `Allocator`.
         self.explain_unreached: Callable[[], str] = str
         self._ourself = name
-        self._is_frozen = False
+        self._is_frozen = self._is_restored = False
         self._peer_removed = peer_removed
         self._released = released
         self._commits = GroupCommit(journal, self._announce_change, self._apply_effects, log)
@@ -123,6 +123,7 @@ class Ipam:
         self._allocator.ledger.is_bound = self.is_bound
         self._allocator.explain_unreached = self.explain_unreached
         self._allocator.ledger.is_frozen = self._is_frozen
+        self._allocator.ledger.is_outdated = self._is_restored and self._allocator.has_stored_ring
         self._update_owners()
         self._tick_timer = self._loop.call_later(_TICK_S, self._on_tick)
         self.schedule_commit()
@@ -293,6 +294,10 @@ class Ipam:
             self._peer_removed(name)
         return counts[0]
 
+    async def force_ring(self) -> None:
+        """Stop waiting for the peers' ring: use the restored one, or else create one alone. Raises Unavailable."""
+        await self._run_operation(AllocatorCommand(), self._allocator.force_ring)
+
     async def rejoin(self, spare: str | None = None) -> None:
         """Drop our ring durably, with the addresses of `spare`, and wait for the ring of others. Raises IpamError."""
         await self._run_operation(AllocatorCommand(), lambda command: self._allocator.rejoin(command, spare))
@@ -306,7 +311,7 @@ class Ipam:
             async with asyncio.timeout(timeout):
                 return await asyncio.shield(future)
         except TimeoutError:
-            reason = status.explain_wait(self._allocator, operation)
+            reason = self.commit_error or status.explain_wait(self._allocator, operation)
             self._allocator.cancel(operation)
             raise Unavailable(reason) from None
         except asyncio.CancelledError:
@@ -326,6 +331,10 @@ class Ipam:
     def expect_peers(self, refused_s: float = 0.0) -> None:
         """Create no ring alone before the peers of an earlier one have had the time to connect."""
         self._allocator.bootstrap.expect_peers(refused_s)
+
+    def expect_ring(self, *, is_restored: bool) -> None:
+        """Create no ring, and use a restored one only after merging a peer's. Call it before `start`."""
+        self._make_allocator, self._is_restored = partial(self._make_allocator, lost=True), is_restored
 
     def set_quorum(self, quorum: int, *, awaits_peers: bool) -> None:
         """Create the first ring once this many peers agree; with 0, only wait for the peers' ring."""

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from mesh.base.names import PeerName, format_peer_name
 from weave_py.ipam.allocator import Allocator
+from weave_py.ipam.interfaces import RING_REMEDY
 from weave_py.ipam.operations import Allocate, Claim, Operation
 from weave_py.ipam.ranges import Subnet
 from weave_py.ipam.ring import Ring
@@ -138,7 +139,7 @@ def _has_plentiful_addresses(allocator: Allocator, subnet: Subnet) -> bool:
 
 def explain_wait(allocator: Allocator, operation: Operation) -> str:
     """Explain in one line why an operation waits, and what would help."""
-    if not allocator.ledger.ring:
+    if not allocator.ledger.ring or allocator.ledger.is_outdated:
         return explain_missing_ring(allocator)
     if isinstance(operation, Allocate) and allocator.ledger.awaits_bindings:
         return "the router has just started, and is learning which addresses other hosts use: try again"
@@ -153,6 +154,10 @@ def explain_wait(allocator: Allocator, operation: Operation) -> str:
 def explain_missing_ring(allocator: Allocator) -> str:
     """Explain in one line why there is no ring yet, and what would help."""
     cause, remaining_wait = allocator.explain_unreached(), math.ceil(allocator.bootstrap.remaining_wait())
+    if allocator.ledger.is_outdated:
+        return f"this host's ring is from a backup: {cause or RING_REMEDY}"
+    if allocator.bootstrap.has_lost_state:
+        return f"no ring yet: {cause or RING_REMEDY}"
     if not allocator.bootstrap.elector:
         return f"no ring yet: {cause or 'this router is an observer, and has not received the ring from a peer'}"
     if remaining_wait and allocator.bootstrap.expects_peers:

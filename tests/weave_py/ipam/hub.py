@@ -31,7 +31,9 @@ class Hub:
         self.released: list[Address] = []
         self._uids = 0
 
-    async def start(self, number: int, init: str = "", universe: Subnet = UNIVERSE, *, lost: bool = False) -> Ipam:
+    async def start(
+        self, number: int, init: str = "", universe: Subnet = UNIVERSE, *, lost: bool = False, restored: bool = False
+    ) -> Ipam:
         self._uids += 1
         journal = self.journals.setdefault(number, MemoryJournal())
         ipam = Ipam(
@@ -48,6 +50,8 @@ class Hub:
             released=self.released.extend,
             peer_removed=self.removed.setdefault(number, []).append,
         )
+        if restored:
+            ipam.expect_ring(is_restored=True)
         await ipam.start(Wire(self, number))
         self.peers[number] = ipam
         return ipam

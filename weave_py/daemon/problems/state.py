@@ -7,6 +7,7 @@ from pathlib import Path
 
 from linux.netlink.links import list_links
 from weave_py.bridge.device import DATAPATH
+from weave_py.ipam.interfaces import RING_REMEDY
 from weave_py.runtime.check import CheckedHost
 from weave_py.runtime.finding import Finding, Severity
 from weave_py.runtime.problems import ProblemType
@@ -47,7 +48,7 @@ STATE_LOST = ProblemType(
     "state",
     Severity.ERROR,
     "{what}",
-    "connect this host to its peers: addresses are allocated again when the ring is known",
+    RING_REMEDY,
     summary="the state file was damaged, and the address ring is not known yet",
 )
 STATE_UNLINKED = ProblemType(
