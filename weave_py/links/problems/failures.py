@@ -70,15 +70,16 @@ OWN_KEY_REVOKED = _declare_failure("own-key-revoked", "get a new token with 'wea
 _PEER_KEY_REFUSED = _declare_failure(
     "peer-key-refused", "'weave forget' the address and remove it from PEERS, or let that host join with a new token"
 )
+_IF_GONE = "if it has left permanently, 'weave forget' the address, and replace it in PEERS by that of another host"
 # By a part of the error. The first match counts.
 _FAILURES: dict[str, ProblemType | None] = {
     "cannot connect to ourself": None,
     "connection refused": CONNECTION_REFUSED,
     "i/o timeout": _declare_failure(
-        "connection-timeout", "TCP 6783 is blocked, or the host is down: open the port on both hosts"
+        "connection-timeout", f"TCP 6783 is blocked, or the host is down: open the port on both hosts; {_IF_GONE}"
     ),
     "no route to host": _declare_failure(
-        "host-unreachable", "the host is down, or its network is unreachable from here"
+        "host-unreachable", f"the host is down, or its network is unreachable from here; {_IF_GONE}"
     ),
     "network is unreachable": _declare_failure("network-unreachable", "this host has no route to that address"),
     "no such host": _declare_failure(
