@@ -17,6 +17,7 @@ _weave() {
         forget) words="$(weave status targets 2>/dev/null)" ;;
         rmpeer) words="--force --strict --json $(weave report -f '{{range .Router.Peers}}{{.NickName}} {{end}}' 2>/dev/null | tr ' ' '\n')" ;;
         password) words="status rotate give finish show --file --finish --force --json" ;;
+        prime) words="--force" ;;
         attach) words="--without-dns --rewrite-hosts --add-host --no-multicast-route --bypass --any-source --json $(ip netns list 2>/dev/null | cut -d' ' -f1) $(echo net:default)" ;;
         detach) words="--json $(ip netns list 2>/dev/null | cut -d' ' -f1) $(echo net:default)" ;;
         ps) words="--json $(ip netns list 2>/dev/null | cut -d' ' -f1)" ;;

@@ -126,6 +126,7 @@ complete -c weave -n '__fish_seen_subcommand_from password' -l finish -d 'with r
 complete -c weave -n '__fish_seen_subcommand_from password' -l force -d 'with finish: disconnect the peers that lack the new password'
 complete -c weave -n '__fish_seen_subcommand_from password' -l json -d 'print JSON, for programs'
 complete -c weave -n __fish_use_subcommand -a prime -d 'wait until the router can allocate addresses'
+complete -c weave -n '__fish_seen_subcommand_from prime' -l force -d 'wait for no other host: found a new address ring, or use a restored one'
 complete -c weave -n __fish_use_subcommand -a rejoin -d 'discard this host"s unused address ring and adopt that of its peers'
 complete -c weave -n __fish_use_subcommand -a confirm-move -d 'confirm that this machine replaces the one whose state it has'
 complete -c weave -n __fish_use_subcommand -a attach -d 'connect a container to the mesh and print its addresses'
