@@ -18,11 +18,10 @@ from lab.kubernetes.pods import HTTP_PORT, Pod, await_pod, create_namespace, def
 from lab.kubernetes.product import CHART, MANIFEST, find_router_pod, install_chart
 from lab.router import wait_until
 from tests.kubernetes.test_other_plugins import await_answer
-from tests.kubernetes.test_tutorial import SCHEMALESS_CRD
+from tests.kubernetes.test_tutorial import SCHEMALESS_CRD, VARYING
 from tests.kubernetes.tutorial import TutorialReader
 from tests.weave_py.npc.cluster_policies import ALL_NODES, cluster_policy, egress, namespace
 
-_VARYING = r"\d+ +\d+[sm] ago|Of \d+"
 _OPEN, _CLOSED = "open", "closed"
 _NEW_PODS, _HOST_PORT = 100, 8099
 _DENY_ALL = {"podSelector": {}, "policyTypes": ["Ingress", "Egress"]}
@@ -55,8 +54,10 @@ def test_policies_work_over_another_network(
         define_pod(_OPEN, "far", two, labels={"app": "far"}),
     )
     (tmp_path / "deploy").symlink_to(CHECKOUT / "deploy")
-    reader = TutorialReader("policy/other-networks.md", cluster.run, tmp_path, _VARYING)
-    reader.follow_sections(until="Learn and enforce")
+    reader = TutorialReader("policy/other-networks.md", cluster.run, tmp_path, VARYING)
+    reader.follow_sections(until="Install")
+    tutorial = TutorialReader("policy/tutorial.md", cluster.run, tmp_path / "tutorial", VARYING)
+    tutorial.follow_sections(until="Enforce")
     _check_commands(cluster, near, far)
     _check_isolated_server(cluster, near, far)
     _check_stopped_controller(cluster, near, far)
@@ -66,6 +67,9 @@ def test_policies_work_over_another_network(
     _check_forced_deletion(cluster, near, far)
     _check_untested_node(cluster, near)
     reader.follow_sections(until="Uninstall")
+    ask = ("exec", "-n", "town", "intruder", "--", "get", "db.shop")
+    wait_until("the policies have no effect", lambda: cluster.kubectl(*ask, check=False).strip() == "db", TIMEOUT_S)
+    cluster.kubectl("delete", "namespace", "shop", "town", "--wait=false")
     for node in cluster.nodes:
         assert "weave" not in node.run("nft", "list", "tables")
         assert "weave" not in str(cluster.get_object("node", node.name)["metadata"]["annotations"])

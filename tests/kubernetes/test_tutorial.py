@@ -46,7 +46,7 @@ SCHEMALESS_CRD = {
         ],
     },
 }
-_VARYING = r"\d+(\.\d+){3}|\d+ +\d+[sm] ago|Of \d+|(?<=<!doctype html>).*"
+VARYING = r"\d+(\.\d+){3}|\d+ +\d+[sm] ago|Of \d+|(?<=<!doctype html>).*"
 
 
 @contextlib.contextmanager
@@ -58,7 +58,7 @@ def open_tutorial(cluster: Cluster, directory: Path) -> Iterator[TutorialReader]
     command = [*cluster.enter, sys.executable, "-m", "http.server", "--bind=::", f"--directory={directory}", "80"]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as server:
         try:
-            yield TutorialReader(PAGE, cluster.run, directory, _VARYING)
+            yield TutorialReader(PAGE, cluster.run, directory, VARYING)
         finally:
             server.terminate()
 

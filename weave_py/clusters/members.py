@@ -11,6 +11,11 @@ every change the roster derives its own record from the others':
    drops the other keys, and from then on takes a new key only from a cluster that has done the same.
 4. The cluster claims its name and aliases (`admission`).
 
+In rule 1, the records that vouch for a key must together have all our `removed`, and our inviter must be on all lists
+that we have applied. A token admits no record with a claim that lacks one of them. A record with `left` is taken from
+any admitted link if it brings no removal, but vouches only if its key is accepted and stays. No two held keys may have
+one peer name. The removals of a message take effect before its new keys are considered.
+
 Whatever peers send, the state is bounded. At a limit the roster accepts no new key, but a held key can always end.
 
 The Secret's `members` stays below 900 KiB. Beyond 32 clusters, a newcomer is `not-admitted`. Beyond 512 records, or 1

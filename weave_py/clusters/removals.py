@@ -1,5 +1,10 @@
 """The list of the keys that stay after a removal. Its identifier is its hash, so no relay can alter it.
 
+A gateway that is not on a list, or lacks it, also starts from its own record from before a restore, and from its
+inviter's during a join. If it has no key to start from, and the record with the removal knows it or has `left`, it
+takes the other entries and waits for the list. If its key is removed or does not stay, it stops dialling and routing,
+and still relays records. It then takes no entry, so its `known` admits nobody where the entries have arrived.
+
 A record is *unlisted* if it lacks the identifier of one of our removals, unless we have that list and its key is on it.
 A member ends its join if the inviter is not accepted, has a claim, and is unlisted; after any removal also if the
 inviter is still not accepted 5 s after their first link. A gateway forgets an unlisted record with `left`, except that
