@@ -5,7 +5,7 @@ IPv4 names use Weave Net's channel `nameserver`, IPv6 names a channel of our own
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from functools import partial
 from ipaddress import IPv4Address, IPv6Address, ip_address
 
@@ -223,6 +223,20 @@ class NameRegistry:
 
     def _format_address(self, table: NameTable, entry: NameEntry) -> str:
         return str(IPv6Address(entry.address) if table is self._v6 else IPv4Address(entry.address))
+
+    # --- names of hosts ---
+
+    def reserve_names(self, hosts: Mapping[str, Collection[PeerName]]) -> None:
+        """Serve each of these labels in the domain only with the addresses that its hosts have exposed."""
+        reserved = {f"{label}.{self.domain}".lower(): peers for label, peers in hosts.items()}
+        for table in self._tables:
+            table.reserve_names(reserved)
+
+    def list_host_addresses(self, label: str, host: PeerName) -> tuple[str, ...]:
+        """Return the addresses that a host has exposed under a label in the domain."""
+        name = f"{label}.{self.domain}".lower()
+        entries = ((table, entry) for table in self._tables for entry in sorted(table.list_host_entries(name, host)))
+        return tuple(self._format_address(table, entry) for table, entry in entries)
 
     # --- gossip ---
 

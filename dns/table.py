@@ -6,7 +6,7 @@ that cached responses can be invalidated. Source: docs/protocol/dns.md, "Merge".
 """
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import TypeVar
@@ -21,6 +21,7 @@ from dns.entries import (
     qualify_name,
     table_order,
 )
+from dns.interfaces import HOST_CONTAINER
 from mesh.base.names import PeerName
 
 _MASK = (1 << 64) - 1
@@ -121,6 +122,8 @@ class NameTable:
         self._by_address: dict[int, dict[Identity, None]] = {}
         self._by_origin: dict[PeerName, dict[Identity, None]] = {}
         self._tombstones = Tombstones()
+        # The hosts that alone may have a lower-cased name. Other entries of it are gossiped, but not served.
+        self._reserved: Mapping[str, Collection[PeerName]] = {}
         # The number of names from other peers that were refused because they were too many or invalid.
         self.refused = 0
         self.generation = 0
@@ -161,21 +164,49 @@ class NameTable:
 
     def has(self, name: str) -> bool:
         """Whether a lower-cased name has an address."""
-        return name in self._by_name
+        return bool(self._list_served(name))
 
     def addresses(self, name: str) -> list[int]:
         """The distinct addresses of a lower-cased name."""
-        return list(dict.fromkeys(identity.address for identity in self._by_name.get(name, ())))
+        return list(dict.fromkeys(identity.address for identity in self._list_served(name)))
 
     def addresses_of(self, name: str, *containers: str) -> set[int]:
         """The addresses of a lower-cased name that were registered for one of these containers."""
-        return {identity.address for identity in self._by_name.get(name, ()) if identity.container in containers}
+        return {identity.address for identity in self._list_served(name) if identity.container in containers}
 
     def hostnames(self, address: int) -> list[str]:
         """Return the names of an address in table order, with the primary ones first."""
-        entries = [self._entries[identity] for identity in self._by_address.get(address, ())]
+        entries = [self._entries[identity] for identity in self._by_address.get(address, ()) if self._serves(identity)]
         entries.sort(key=lambda entry: (entry.version < _PRIMARY_VERSION, table_order(entry)))
         return [entry.hostname for entry in entries]
+
+    # --- names of hosts ---
+
+    def reserve_names(self, reserved: Mapping[str, Collection[PeerName]]) -> None:
+        """Serve each of these lower-cased names only with the addresses of its hosts. This replaces earlier ones."""
+        previous, self._reserved = self._reserved, reserved
+        for name in previous.keys() | reserved.keys():
+            if previous.get(name) != reserved.get(name):
+                for identity in self._by_name.get(name, ()):
+                    self._on_change(name, identity.address)
+
+    def list_hidden(self) -> list[NameEntry]:
+        """The live entries that are not served because their name is reserved."""
+        identities = (identity for name in self._reserved for identity in self._by_name.get(name, ()))
+        return [self._entries[identity] for identity in identities if not self._serves(identity)]
+
+    def list_host_entries(self, name: str, host: PeerName) -> list[NameEntry]:
+        """The entries of a lower-cased name that a host has registered for its own addresses."""
+        identities = self._by_name.get(name, ())
+        return [self._entries[each] for each in identities if (each.origin, each.container) == (host, HOST_CONTAINER)]
+
+    def _list_served(self, name: str) -> Collection[Identity]:
+        identities = self._by_name.get(name, ())
+        return list(filter(self._serves, identities)) if name in self._reserved else identities
+
+    def _serves(self, identity: Identity) -> bool:
+        hosts = self._reserved.get(identity.hostname.lower())
+        return hosts is None or (identity.origin in hosts and identity.container == HOST_CONTAINER)
 
     # --- own entries: each method returns the entries to broadcast ---
 

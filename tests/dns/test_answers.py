@@ -12,6 +12,7 @@ from dnslib import QTYPE, RCODE, DNSRecord
 
 from dns.authoritative import NotAuthoritative, Zone
 from dns.entries import NameEntry
+from dns.interfaces import HOST_CONTAINER
 from dns.message import parse_query
 from dns.reachability import make_scope
 from dns.settings import NameSettings
@@ -342,3 +343,21 @@ def test_name_of_a_peer_without_the_final_dot_leaves_cached_responses_alone() ->
 )
 def test_misspelled_reverse_name_is_not_ours(name: str) -> None:
     assert isinstance(Site("10.32.0.1", "::1").respond(make_query(name, "PTR")), NotAuthoritative)
+
+
+def test_reserved_name_leads_only_to_its_host_and_also_not_to_a_container_while_that_is_absent() -> None:
+    site, host = Site("10.32.0.1", "fd00::1"), PeerName(2)
+    reverse = make_query("1.0.32.10.in-addr.arpa", "PTR")
+    entries = [(host, HOST_CONTAINER, 2), (host, "c2", 3), (PeerName(3), HOST_CONTAINER, 4)]
+    site.tables[4].receive([NameEntry(f"{NAME}.".upper(), *entry) for entry in entries], 1000)
+    assert len(site.look_up("A").rr) == 4 and site.look_up("AAAA").rr and isinstance(site.respond(reverse), bytes)
+    for table in site.tables.values():
+        table.reserve_names({f"{NAME}.": {host}})
+    assert texts(site.look_up("A")) == ["0.0.0.2"] and not site.look_up("AAAA").rr
+    assert len(site.tables[4].list_hidden()) == 3
+    response = site.respond(reverse)
+    assert isinstance(response, NotAuthoritative) or not DNSRecord.parse(response).rr
+    site.tables[4].peer_gone(host)
+    assert RCODE[site.look_up("A").header.rcode] == "NXDOMAIN"
+    site.tables[4].reserve_names({})
+    assert sorted(texts(site.look_up("A"))) == ["0.0.0.4", "10.32.0.1"]
