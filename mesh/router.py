@@ -253,6 +253,13 @@ class Router:
         """Use other trusted subnets or protocol versions for the next connections."""
         self.config = self._handshakes.config = config
 
+    def set_nickname(self, nickname: str) -> None:
+        """Change this router's nickname, and announce it to the peers."""
+        if nickname != self.config.nickname:
+            self.reconfigure(self.config._replace(nickname=nickname))
+            self.topology.set_nickname(nickname)
+            self._topology_gossip.announce()
+
     def accepts_unencrypted(self) -> bool:
         return self.config.password_optional or NO_PASSWORD in self.passwords
 

@@ -233,6 +233,10 @@ class Topology:
         changed = self.ourself.describe_with({name: links[name] for name in names if name in links})
         return Delta(base, [name for name in names if name not in links], changed)
 
+    def set_nickname(self, nickname: str) -> None:
+        ours = self.ourself
+        self._store_entry(PeerEntry(ours.name, nickname, ours.uid, ours.version + 1, ours.short_id, True, ours.links))
+
     def choose_short_id(self, rng: Random) -> bool:
         """Take a free short id if there is one. Returns whether ours changed."""
         chosen = self.short_ids.choose(rng)

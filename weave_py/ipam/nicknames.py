@@ -58,7 +58,7 @@ class Nicknames:
 
     def all(self) -> dict[PeerName, str]:
         """All nicknames, including those that only the mesh knows."""
-        return {**{name: self._mesh.nickname(name) for name in self._mesh.names()}, **self._known}
+        return {name: self.get(name) for name in (*self._mesh.names(), *self._known)}
 
     def select_for_message(self) -> dict[PeerName, str]:
         """The nicknames for a message: all of them, unless a peer has sent very many or very long ones."""
@@ -71,8 +71,8 @@ class Nicknames:
         return selected
 
     def get(self, name: PeerName) -> str:
-        """A peer's nickname; empty if unknown."""
-        return self._known.get(name) or self._mesh.nickname(name)
+        """A peer's nickname; empty if unknown. The mesh has the current one of a renamed peer."""
+        return self._mesh.nickname(name) or self._known.get(name, "")
 
     def format_peers(self, names: Iterable[PeerName]) -> str:
         """Format peers as `name(nickname)`, separated by spaces."""
