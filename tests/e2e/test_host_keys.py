@@ -103,6 +103,7 @@ def test_revocation_works_with_an_old_authority_and_outlasts_the_state():
         backup = find_authority(testbed).read_bytes()
         revoke(testbed, one, "host2")
         invite(testbed, 2)
+        one.post("/members")
         find_authority(testbed).write_bytes(backup)
         assert revoke(testbed, one, "host2")[1] == 0
         one.stop()
@@ -135,12 +136,10 @@ def test_member_with_a_full_disk_expels_at_once_and_confirms_when_it_has_stored(
         assert code == 1 and "  host2 has not confirmed" in output and testbed.neighbours(2) == {1}
         (disk / "ballast").unlink()
         wait_until("it confirms", lambda: revoke(testbed, one, "host3")[1] == 0, 60)
-        # Each repetition revokes the label's next key.
-        count = one.report()["HostKeys"]["Revocations"]
         for number in (1, 2):
             testbed.routers[number].stop(kill=True)
         restarted = start_with_key(testbed, 2, [], f"--db-prefix={disk}/weave")
-        assert restarted.report()["HostKeys"]["Revocations"] == count > 0
+        assert restarted.report()["HostKeys"]["Revocations"] == 1
 
 
 def test_mesh_goes_from_a_password_to_keys_and_back_under_traffic():

@@ -1,4 +1,4 @@
-"""Weave Net 2.8 ignores a host's key and its revocations, and is refused where keys are required."""
+"""Weave Net 2.8 ignores a host's key, relays the authority's statements, and is refused where keys are required."""
 
 import os
 
@@ -21,6 +21,10 @@ def test_weave_net_is_admitted_only_while_keys_are_optional():
         invite(testbed, 4)
         revoke(testbed, one, "host4")
         await_revocation(three, 4)
+        three.stop()
+        three.reset_host()
+        three = start_with_key(testbed, 3, [2], "--keys-optional", "--no-discovery")
+        wait_until("the list of members crosses Weave Net", lambda: "host4" in three.get("/members"), 60)
         one.stop()
         one = start_with_key(testbed, 1, [2])
         wait_until("it is refused", lambda: "the peer has no host key" in one.get("/status/connections"), 30)

@@ -98,6 +98,8 @@ class AgreementGossip(Gossiper):
         self._uid = uid
         self._readers = readers or {}
         self._tick = tick
+        # The functions that send a subject's state to a peer, for the subjects that have no periodic gossip.
+        self.repairs: dict[str, Callable[[PeerName], None]] = {}
         self._agreement = Agreement()
         # The wall clock minus the monotonic clock. It changes only when the wall clock is stepped.
         self._offset_s = time.time() - time.monotonic()
@@ -163,8 +165,11 @@ class AgreementGossip(Gossiper):
             self._send_unicast(name, record)
         if (repair := state.choose_repair()) is not None:
             name, subjects = repair
-            for channel in (channel for subject in sorted(subjects) for channel in _REPAIR_CHANNELS[subject]):
-                self._channel.send_state(channel, name)
+            for subject in sorted(subjects):
+                for channel in _REPAIR_CHANNELS.get(subject, ()):
+                    self._channel.send_state(channel, name)
+                if subject in self.repairs:
+                    self.repairs[subject](name)
         self._schedule_comparison(soon=state.is_alert(now))
 
     def query_unconfirmed(self, subject: str) -> None:

@@ -46,11 +46,11 @@ _ALERT_S = 30.0
 _MAX_TRANSIT_S = 1.0
 CHANNEL = "digests"
 # "prefix" is the containers' IPv6 prefix.
-SUBJECTS = ("topology", "ring", "names", "prefix", "bindings", "view", "revocations")
+SUBJECTS = ("topology", "ring", "names", "prefix", "bindings", "view", "revocations", "members")
 # These are shown only if some router has an entry.
-_RARE_SUBJECTS = ("prefix", "revocations")
-# The subjects that have no repair of their own other than periodic gossip.
-_REPAIRED_BY_GOSSIP = frozenset(("ring", "names"))
+_RARE_SUBJECTS = ("prefix", "revocations", "members")
+# The subjects that have no repair of their own other than periodic gossip or a new link.
+_REPAIRED_BY_GOSSIP = frozenset(("ring", "names", "members"))
 _FORMAT = 1
 _HEADER = struct.Struct(">BQQB")
 _DIGEST = struct.Struct(">QI")

@@ -70,6 +70,7 @@ def find_diverged_peers(host: CheckedHost) -> Iterator[Finding]:
         "bindings": "check 'weave status connections' on both hosts: updates of some host do not reach one of them",
         "view": "compare 'weave status mesh' on both hosts: updates of some host do not reach one of them",
         "revocations": "run 'weave doctor' on both hosts: one of them may be unable to write its state",
+        "members": "run 'weave doctor' on both hosts: one may be unable to write its state, or have another authority",
     }
     silent = host.silent_peers
     for peer in host.sections.get("Agreement", {}).get("Peers", ()):

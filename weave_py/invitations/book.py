@@ -59,7 +59,7 @@ class InvitationBook:
         document = json.loads(stored or '{"invitations": [], "unissued": []}')
         self.invitations = {each.id: each for each in map(_decode_invitation, document["invitations"])}
         # The authority has certified these labels, but no host has their keys. This outlasts their invitations.
-        self._unissued: set[str] = set(document["unissued"])
+        self.unissued: set[str] = set(document["unissued"])
         self._is_present = is_present
         # Counts the changes.
         self.version = 0
@@ -70,13 +70,17 @@ class InvitationBook:
             + [[seat.label, seat.peer, seat.grant, seat.holder] for seat in one.seats]
             for one in self.invitations.values()
         ]
-        return json.dumps({"invitations": invitations, "unissued": sorted(self._unissued)})
+        return json.dumps({"invitations": invitations, "unissued": sorted(self.unissued)})
+
+    def list_withdrawn(self) -> set[str]:
+        """Return the labels whose invitations have ended before a host got their keys."""
+        return self.unissued - {seat.label for one in self.invitations.values() for seat in one.seats}
 
     def add_seat(self, invitation: Invitation, seat: Seat, *, is_new_key: bool) -> None:
         """Add a seat, and its invitation unless that is here."""
         self.invitations.setdefault(invitation.id, invitation).seats.append(seat)
         if is_new_key:
-            self._unissued.add(seat.label)
+            self.unissued.add(seat.label)
         self.version += 1
 
     def expire(self, ident: bytes) -> None:
@@ -95,7 +99,7 @@ class InvitationBook:
             used=[seat.label for seat in withdrawn if seat.holder],
             free=[seat.label for seat in withdrawn if not seat.holder],
             remaining=[seat.label for invitation in self.invitations.values() for seat in invitation.seats],
-            unissued=sorted(self._unissued),
+            unissued=sorted(self.unissued),
         )
 
     def claim_seat(self, request: JoinRequest, now: float) -> tuple[Seat | None, bytes]:
@@ -116,7 +120,7 @@ class InvitationBook:
             return None, encode_response(Status.UNKNOWN)
         if not seat.holder:
             seat.holder = holder
-            self._unissued.discard(seat.label)
+            self.unissued.discard(seat.label)
             self.version += 1
         return seat, encode_response(Status.GRANTED, box)
 

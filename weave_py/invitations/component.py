@@ -33,8 +33,8 @@ class Invitations(Component):
 
     def __init__(self, core: Core) -> None:
         self._store, self._log = core.store, core.log
-        self._book = InvitationBook(core.store.flag(_STORE_KEY) or "", core.router.knows)
-        self._stored_version = self._book.version
+        self.book = InvitationBook(core.store.flag(_STORE_KEY) or "", core.router.knows)
+        self._stored_version = self.book.version
         self._writer = Reconciler(self.name, self._store_book, core.log, retry=TIMING.store_retry)
         self._writing = asyncio.Lock()
         # The responses that wait for the next write, by the seat's label.
@@ -46,7 +46,7 @@ class Invitations(Component):
         self._relay.gossip_channel = open_channel(CHANNEL, self._relay)
 
     async def load(self) -> None:
-        for invitation in self._book.invitations.values():
+        for invitation in self.book.invitations.values():
             self._schedule_expiry(invitation)
 
     async def run(self) -> None:
@@ -58,18 +58,18 @@ class Invitations(Component):
 
     def _schedule_expiry(self, invitation: Invitation) -> None:
         def expire(ident: bytes) -> None:
-            self._book.expire(ident)
+            self.book.expire(ident)
             self._writer.wake()
 
         remaining = invitation.expires_at - max(time.time(), invitation.issued_at)
         asyncio.get_running_loop().call_later(max(0, remaining), expire, invitation.id)
 
     def _answer_request(self, request: JoinRequest, respond: Respond) -> None:
-        version = self._book.version
-        seat, response = self._book.claim_seat(request, time.time())
-        if seat is not None and self._book.version != version:
+        version = self.book.version
+        seat, response = self.book.claim_seat(request, time.time())
+        if seat is not None and self.book.version != version:
             self._log.info("A host has used the invitation for %s", seat.label)
-        if seat is None or self._book.version == self._stored_version:
+        if seat is None or self.book.version == self._stored_version:
             respond(response)
         else:
             self._held[seat.label] = respond, response
@@ -78,10 +78,10 @@ class Invitations(Component):
     async def _store_book(self) -> None:
         """Write the book if it has changed, and send the responses that have waited for that. Raises StoreError."""
         async with self._writing:
-            held, self._held, version = self._held.values(), {}, self._book.version
+            held, self._held, version = self._held.values(), {}, self.book.version
             try:
                 if version != self._stored_version:
-                    await asyncio.to_thread(self._store.set_flag, _STORE_KEY, self._book.encode())
+                    await asyncio.to_thread(self._store.set_flag, _STORE_KEY, self.book.encode())
                     self._stored_version = version
             finally:
                 for respond, response in held:
@@ -97,11 +97,11 @@ class Invitations(Component):
         try:
             key, lifetime = bytes.fromhex(form["key"][0]), int(form["seconds"][0])
             invitation = Invitation(request.path_variables["name"], key.hex(), now, now + lifetime)
-            is_first, seats = invitation.id not in self._book.invitations, list(map(_parse_seat, form["seat"]))
+            is_first, seats = invitation.id not in self.book.invitations, list(map(_parse_seat, form["seat"]))
         except (KeyError, ValueError, OverflowError):
             raise HttpError(400, "the form describes no invitation: use 'weave invite'") from None
         for seat, is_new_key in seats:
-            self._book.add_seat(invitation, seat, is_new_key=is_new_key)
+            self.book.add_seat(invitation, seat, is_new_key=is_new_key)
         if is_first:
             self._schedule_expiry(invitation)
         try:
@@ -111,7 +111,7 @@ class Invitations(Component):
         return Response(status=204)
 
     async def _withdraw(self, request: Request) -> Response:
-        withdrawal = self._book.withdraw(request.path_variables["name"])
+        withdrawal = self.book.withdraw(request.path_variables["name"])
         try:
             await self._store_book()
         except StoreError:

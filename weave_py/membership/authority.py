@@ -1,6 +1,7 @@
 """The authority: one private key, in a file with the certificates and revocations that it has signed.
 
-Only commands read the file. The router reads a copy of the revocations, which thus outlast a loss of its state.
+Only commands write the file. The router of its host reads it to sign the list of members, and reads a copy of the
+revocations, which thus outlast a loss of its state.
 
 A host's key is derived from the authority's key, its label, and the number of that label's revoked keys. So a backup of
 any age can revoke every host, once it has the mesh's revocations.
@@ -20,7 +21,8 @@ from linux.errors import as_host_error
 from linux.files import open_private, write_atomically
 from mesh.base.names import NAME_SIZE, PeerName, format_peer_name, peer_name_from_bytes
 from mesh.session.signatures import KEY_BYTES, PrivateKey
-from weave_py.membership.key_file import REVOCATIONS_FILE, find_key_directory
+from weave_py.membership.document import Document, Members, sign_document, verify_document
+from weave_py.membership.key_file import AUTHORITY_FILE, REVOCATIONS_FILE, find_key_directory
 from weave_py.membership.statements import (
     Certificate,
     Credentials,
@@ -39,7 +41,7 @@ _FORMAT = 1
 
 
 class Authority:
-    """The content of the file at `path`. Each change is written at once, and raises HostError if that fails."""
+    """The content of the file at `path`. Issuing a key writes it at once; other changes need `save`."""
 
     def __init__(self, path: Path, seed: bytes) -> None:
         self._path, self._seed, self._key = path, seed, PrivateKey(seed)
@@ -57,34 +59,52 @@ class Authority:
         Otherwise a label keeps its last peer name, and thus its addresses, also after a revocation.
         """
         credentials = self._certify(parse_label(label), name)
-        self._write_file()
+        self.save()
         return credentials
 
     def issue_several(self, labels: Iterable[str]) -> list[Credentials]:
         """Like `issue_credentials` for each label, with one write."""
         issued = [self._certify(parse_label(label), None) for label in labels]
-        self._write_file()
+        self.save()
         return issued
 
     def _certify(self, label: str, name: PeerName | None) -> Credentials:
         owners = {certificate.name: certificate.label for certificate in self.certificates}
+        valid = self.list_valid()
         if name is None:
-            earlier = [each.name for each in self.certificates if each.label == label == owners[each.name]]
+            earlier = [each.name for each in (*self.certificates, *valid) if each.label == label == owners[each.name]]
             name = earlier[-1] if earlier else next(each for each in self._derive_names(label) if each not in owners)
-        elif any(each.name == name and each.label != label for each in self.list_valid()):
+        elif any(each.name == name and each.label != label for each in valid):
             raise MembershipError(
                 f"the peer {format_peer_name(name)} was invited as {owners[name]}: use that name, or revoke it first"
             )
-        revoked = {revocation.key for revocation in self.revocations}
-        seed = next(each for each in self._derive(b"weave host key", label) if PrivateKey(each).public not in revoked)
+        # A renamed host keeps the key of its former label.
+        taken = {each.key for each in self.revocations} | {each.key for each in valid if each.label != label}
+        seed = next(each for each in self._derive(b"weave host key", label) if PrivateKey(each).public not in taken)
         certificate = sign_certificate(self._key, PrivateKey(seed).public, name, label)
         self.certificates = [*(each for each in self.certificates if each != certificate), certificate]
         return Credentials(self.public, seed, certificate)
 
-    def revoke_label(self, label: str) -> None:
-        """Revoke a label's current key, even if it is not listed: a restored file lacks the later invitations."""
-        self.revocations.append(sign_revocation(self._key, self.issue_credentials(label).certificate))
-        self._write_file()
+    def revoke_label(self, label: str) -> bool:
+        """Revoke the valid keys of a label, and return whether it had any."""
+        by_key = {each.key: each for each in self.list_valid() if each.label == label}
+        self.revocations += (sign_revocation(self._key, each) for each in by_key.values())
+        return bool(by_key)
+
+    def sign_document(self, previous: Document, members: Members) -> Document:
+        """Return the successor of a document. Raises MembershipError if it is too large."""
+        return sign_document(self._key, previous, members)
+
+    def adopt_document(self, encoded: bytes) -> None:
+        """Certify the mesh's members that a restored file lacks, and the new names of renamed ones."""
+        if (document := verify_document(self.public, encoded)) is None:
+            return
+        certificates = {(each.key, each.name): each for each in self.certificates}
+        for member in document.members.values():
+            known = certificates.get(member.id)
+            if known is None or (member.renamed and known.label != member.name):
+                certificates[member.id] = sign_certificate(self._key, member.key, member.peer, member.name)
+        self.certificates = list(certificates.values())
 
     def adopt_revocations(self, encoded: bytes) -> None:
         """Add the mesh's revocations that a restored file lacks."""
@@ -103,21 +123,26 @@ class Authority:
         for value in self._derive(b"weave host name", label):
             yield peer_name_from_bytes(bytes((value[0] & 0xFC | 0x02,)) + value[1:NAME_SIZE])
 
-    def _write_file(self) -> None:
-        document = {
+    def save(self) -> bool:
+        """Write the files that have changed, and return whether any has. Raises HostError."""
+        content = {
             "format": _FORMAT,
             "key": b64encode(self._seed).decode(),
             "certificates": [b64encode(each.encoded).decode() for each in self.certificates],
             "revocations": [b64encode(each.encoded).decode() for each in self.revocations],
         }
+        files = {self._path: json.dumps(content, indent=1).encode() + b"\n"}
+        if self.revocations:
+            files[self._path.with_name(REVOCATIONS_FILE)] = encode_revocations(self.revocations)
         with as_host_error(f"unable to write {self._path}"):
-            write_atomically(self._path, json.dumps(document, indent=1).encode() + b"\n")
-            if self.revocations:
-                write_atomically(self._path.with_name(REVOCATIONS_FILE), encode_revocations(self.revocations))
+            changed = [path for path in files if not path.exists() or path.read_bytes() != files[path]]
+            for path in changed:
+                write_atomically(path, files[path])
+        return bool(changed)
 
 
 def find_authority_file() -> Path:
-    return find_key_directory() / "authority"
+    return find_key_directory() / AUTHORITY_FILE
 
 
 @contextlib.contextmanager
@@ -135,11 +160,12 @@ def open_authority(path: Path, *, create: bool = False) -> Iterator[Authority]:
                     f"{path} does not exist: run this command on the host that ran 'weave init', or restore the file"
                 )
             fcntl.flock(stack.enter_context(open(f"{path}.lock", "ab", opener=open_private)), fcntl.LOCK_EX)
-            authority = _read_file(path) if path.exists() else Authority(path, os.urandom(KEY_BYTES))
+            authority = read_authority(path) if path.exists() else Authority(path, os.urandom(KEY_BYTES))
         yield authority
 
 
-def _read_file(path: Path) -> Authority:
+def read_authority(path: Path) -> Authority:
+    """Read the authority without its lock. Raises MembershipError, OSError."""
     damaged = MembershipError(f"{path} is damaged: restore it from a backup")
     try:
         document = json.loads(path.read_bytes())

@@ -4,10 +4,9 @@ A revocation is applied before it is stored, so a full disk cannot keep a host i
 between learns it again from its first neighbour. The digest that confirms it to other routers covers only stored ones.
 """
 
-import asyncio
 import contextlib
 from base64 import b64decode, b64encode
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
 
@@ -20,12 +19,12 @@ from weave_py.http.messages import HttpError, HttpRoutes, Request, Response
 from weave_py.links.problems.failures import OWN_KEY_REVOKED, KeyRefusal
 from weave_py.membership.guard import CHANNEL, KeyGuard
 from weave_py.membership.key_file import REVOCATIONS_FILE, read_router_key
+from weave_py.membership.members.component import MemberList
 from weave_py.membership.statements import Credentials, Revocation, encode_revocations, format_fingerprint
+from weave_py.membership.stored import StoredText
 from weave_py.runtime.component import Component, Detail, OpenChannel, Report, SubjectDigest
 from weave_py.runtime.finding import Severity
 from weave_py.runtime.problems import Problem, ProblemType
-from weave_py.runtime.reconciler import Reconciler
-from weave_py.runtime.timing import TIMING
 from weave_py.store.store import StoreError
 
 _KEYS_OPTIONAL = ProblemType(
@@ -51,22 +50,27 @@ def prepare_components(settings: Settings) -> ComponentFactory:
 
 
 def _create_components(credentials: Credentials, core: Core) -> Iterator[Component]:
-    yield HostKeys(core, credentials)
+    guard = KeyGuard(core.router, credentials, required=core.settings.requires_keys)
+    keys, members = HostKeys(core, credentials, guard), MemberList(core, credentials, guard)
+    keys.on_expelled = members.reserve_names
+    yield from (keys, members)
 
 
 class HostKeys(Component):
     name = "revocations"
     in_overview = True
 
-    def __init__(self, core: Core, credentials: Credentials) -> None:
-        self._core = core
-        self._label, self._fingerprint = credentials.certificate.label, format_fingerprint(credentials.authority)
-        self._store_key = f"revocations-{self._fingerprint}"
-        self._writer = Reconciler(self.name, self._store_revocations, core.log, retry=TIMING.store_retry)
-        self._writing = asyncio.Lock()
-        self._guard = KeyGuard(core.router, credentials, required=core.settings.requires_keys)
-        self._guard.merge_revocations(b64decode(core.store.flag(self._store_key) or ""))
-        self._stored = self._compute_digest()
+    def __init__(self, core: Core, credentials: Credentials, guard: KeyGuard) -> None:
+        self._core, self._guard = core, guard
+        self._fingerprint = format_fingerprint(credentials.authority)
+        self._stored = StoredText(
+            core,
+            f"revocations-{self._fingerprint}",
+            lambda text: guard.merge_revocations(b64decode(text)),
+            self._format_revocations,
+            self._compute_digest,
+        )
+        self.on_expelled: Callable[[], None] = lambda: None
         self._guard.on_revoked = self._expel_host
         if self._guard.is_revoked:
             Problem(_HOST_REVOKED, core.log).set()
@@ -83,11 +87,10 @@ class HostKeys(Component):
                 self._core.log.warning("%s has invalid entries: the next 'weave revoke' writes it again", path)
 
     async def run(self) -> None:
-        await self._writer.run()
+        await self._stored.run()
 
     async def stop(self) -> None:
-        with contextlib.suppress(StoreError):
-            await self._store_revocations()
+        await self._stored.stop()
 
     def _expel_host(self, revocation: Revocation) -> None:
         core, name = self._core, revocation.name
@@ -98,13 +101,8 @@ class HostKeys(Component):
             core.datapaths.drop_peer(name)
         if self._guard.is_revoked:
             Problem(_HOST_REVOKED, core.log).set()
-        self._writer.wake()
-
-    async def _store_revocations(self) -> None:
-        async with self._writing:
-            if (digest := self._compute_digest()) != self._stored:
-                await asyncio.to_thread(self._core.store.set_flag, self._store_key, self._format_revocations())
-                self._stored = digest
+        self._stored.wake()
+        self.on_expelled()
 
     def _format_revocations(self) -> str:
         return b64encode(encode_revocations(self._guard.revocations.values())).decode()
@@ -115,7 +113,7 @@ class HostKeys(Component):
 
     def digests(self) -> Mapping[str, SubjectDigest]:
         """Return nothing while keys are optional: such a router must not confirm that it keeps a host out."""
-        return {CHANNEL: self._stored} if self._core.settings.requires_keys else {}
+        return {CHANNEL: self._stored.digest} if self._core.settings.requires_keys else {}
 
     def add_routes(self, routes: HttpRoutes) -> None:
         routes.add("GET", "/revocations", self._list_revocations)
@@ -133,7 +131,7 @@ class HostKeys(Component):
         if not is_valid:
             raise HttpError(400, "the form field 'entries' has no revocations of this authority: use 'weave revoke'")
         try:
-            await self._store_revocations()
+            await self._stored.write()
         except StoreError as error:
             raise HttpError(500, f"the revocation applies, but is not stored yet: {error}") from error
         self._core.anti_entropy.gossip.query_unconfirmed(CHANNEL)
@@ -142,7 +140,7 @@ class HostKeys(Component):
     def report(self, detail: Detail) -> Report:
         return {
             "HostKeys": {
-                "Label": self._label,
+                "Label": self._core.router.nickname(self._core.router.ourself),
                 "Authority": self._fingerprint,
                 "Required": self._core.settings.requires_keys,
                 "Revocations": len(self._guard.revocations),

@@ -1,14 +1,15 @@
-"""Admits only links whose peer proves a certified key, and spreads revocations. Sans-IO.
+"""Admits only links whose peer proves a certified key, and spreads the authority's statements. Sans-IO.
 
 Each end signs its role, both ephemeral keys and the session key, as in the station-to-station protocol.
 
-The revocations are a set that only grows. Every new link gets the whole set, and every link gets each new entry:
-ordinary gossip reaches only some neighbours, and a broadcast tree may lead through the revoked host.
+The revocations are a set that only grows, and of the documents the newest counts. Every new link gets both, and every
+link gets each change: ordinary gossip reaches only some neighbours, and a broadcast tree may lead through the revoked
+host.
 Source: docs/protocol/host-keys.md.
 """
 
 from base64 import b64decode, b64encode
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Mapping
 
 from mesh.base.errors import RefusalError
 from mesh.base.interfaces import Gossiper
@@ -18,6 +19,7 @@ from mesh.session.connection import Connection
 from mesh.session.messages import Tag, encode_gossip
 from mesh.session.signatures import SIGNATURE_BYTES, PrivateKey, verify_signature
 from weave_py.links.problems.failures import KeyRefusal
+from weave_py.membership.document import Document, verify_document
 from weave_py.membership.statements import (
     Credentials,
     Revocation,
@@ -27,8 +29,39 @@ from weave_py.membership.statements import (
     verify_revocation,
 )
 
-CHANNEL, FEATURE = "revocations", "Host"
+# Each channel has the name of its subject in the routers' digests.
+CHANNEL, DOCUMENT_CHANNEL, FEATURE = "revocations", "members", "Host"
 _LINK_CONTEXT = b"weave host link 1\0"
+
+
+class DocumentReplica(Gossiper):
+    """The newest document that a router has seen. `spread` sends a new one to all neighbours."""
+
+    def __init__(self, authority: bytes, spread: Callable[[bytes], None]) -> None:
+        self._authority, self._spread = authority, spread
+        self.newest = Document()
+        # Called after two documents were compared, with the older one.
+        self.on_merged: Callable[[Document], None] = lambda superseded: None
+
+    def on_gossip(self, message: bytes) -> None:
+        self.merge(message)
+
+    def on_unicast(self, sender: PeerName, message: bytes) -> None:
+        self.merge(message)
+
+    def merge(self, encoded: bytes) -> None:
+        """Adopt a document, unless it is invalid or of another authority."""
+        if encoded != self.newest.encoded and (document := verify_document(self._authority, encoded)):
+            self.adopt(document)
+
+    def adopt(self, document: Document) -> None:
+        """Keep and spread a valid document if it is the newest."""
+        if document is self.newest:
+            return
+        if document.rank > self.newest.rank:
+            self.newest, document = document, self.newest
+            self._spread(self.newest.encoded)
+        self.on_merged(document)
 
 
 class KeyGuard(Gossiper):
@@ -44,6 +77,7 @@ class KeyGuard(Gossiper):
         self.revocations: dict[bytes, Revocation] = {}
         # Called for each new revocation, after its key's links were closed.
         self.on_revoked: Callable[[Revocation], None] = lambda revocation: None
+        self.documents = DocumentReplica(self._authority, lambda new: self._review_links({DOCUMENT_CHANNEL: new}))
         router.sign_session, router.authenticate_peer = self._sign_session, self._authenticate_peer
 
     @property
@@ -69,7 +103,11 @@ class KeyGuard(Gossiper):
             if self._required:
                 raise
             key = None
-        if refusal := self._review_link(connection, key, self.revocations.values()):
+        state = {
+            CHANNEL: encode_revocations(self.revocations.values()),
+            DOCUMENT_CHANNEL: self.documents.newest.encoded,
+        }
+        if refusal := self._review_link(connection, key, state):
             raise refusal
         self._links = {link: other for link, other in self._links.items() if not link.closed} | {connection: key}
 
@@ -90,12 +128,18 @@ class KeyGuard(Gossiper):
             raise RefusalError(KeyRefusal.UNPROVED)
         return certificate.key
 
-    def _review_link(self, link: Connection, key: bytes | None, unsent: Collection[Revocation]) -> RefusalError | None:
-        """Send revocations on a link, and return why it must end, if so. A revoked peer gets only its own."""
+    def _review_links(self, unsent: Mapping[str, bytes]) -> None:
+        for link, key in list(self._links.items()):
+            if refusal := self._review_link(link, key, unsent):
+                link.close(refusal)
+
+    def _review_link(self, link: Connection, key: bytes | None, unsent: Mapping[str, bytes]) -> RefusalError | None:
+        """Send statements, by channel, and return why the link must end, if so. A revoked peer gets only its own."""
         if key in self.revocations:
-            unsent = [self.revocations[key]]
-        if unsent:
-            link.send(Tag.GOSSIP, encode_gossip(CHANNEL, self._router.ourself, encode_revocations(unsent)))
+            unsent = {CHANNEL: self.revocations[key].encoded}
+        for channel, statements in unsent.items():
+            if statements:
+                link.send(Tag.GOSSIP, encode_gossip(channel, self._router.ourself, statements))
         if self.is_revoked:
             return RefusalError(KeyRefusal.OWN_REVOKED)
         return RefusalError(KeyRefusal.REVOKED) if key in self.revocations else None
@@ -119,12 +163,7 @@ class KeyGuard(Gossiper):
             if self.revocations.setdefault(revocation.key, revocation) is revocation:
                 added.append(revocation)
         if added:
-            self._enforce_revocations(added)
-        return is_valid
-
-    def _enforce_revocations(self, added: Collection[Revocation]) -> None:
-        for link, key in list(self._links.items()):
-            if refusal := self._review_link(link, key, added):
-                link.close(refusal)
+            self._review_links({CHANNEL: encode_revocations(added)})
         for revocation in added:
             self.on_revoked(revocation)
+        return is_valid

@@ -7,7 +7,7 @@ import os
 import re
 import socket
 import sys
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from linux.netlink.rtnetlink import Rtnetlink
 from mesh.base.names import PeerName, host_of, parse_peer_name
@@ -19,13 +19,14 @@ from weave_py.config.values import parse_duration
 from weave_py.console.client import build_path, call_router, fetch_report
 from weave_py.console.terminal import print_hint
 from weave_py.links.underlay import HostUnderlay
-from weave_py.membership.authority import Authority, find_authority_file, open_authority
+from weave_py.membership.authority import Authority
 from weave_py.membership.configuration import format_flags
 from weave_py.membership.host import Host, derive_label, report_errors
 from weave_py.membership.init import set_up_first_host
-from weave_py.membership.revoke import fetch_revocations, withdraw_invitation
+from weave_py.membership.mesh_authority import open_mesh_authority, refresh_members
+from weave_py.membership.revoke import withdraw_invitation
 from weave_py.membership.setup import print_firewall_warnings
-from weave_py.membership.statements import Credentials, MembershipError, format_fingerprint, parse_label
+from weave_py.membership.statements import Credentials, MembershipError, parse_label
 from weave_py.membership.token import MESH_FLAGS, SECRET_BYTES, Grant, Token, check_password, encode_token
 from weave_py.runtime.report_types import Report
 
@@ -52,7 +53,7 @@ def invite_host(name: str, *, via: Sequence[str] = (), expires: str = "24h", use
             with contextlib.redirect_stdout(sys.stderr):
                 set_up_first_host()
             host, report = Host(), fetch_report()
-        with _open_own_authority(report) as authority:
+        with open_mesh_authority(report["HostKeys"]) if "HostKeys" in report else contextlib.nullcontext() as authority:
             inviter = parse_peer_name(report["Router"]["Name"])
             token = Token(name, os.urandom(SECRET_BYTES), inviter, authority.public if authority else b"", peers)
             seats = _create_seats(host, token, count, authority)
@@ -60,6 +61,7 @@ def invite_host(name: str, *, via: Sequence[str] = (), expires: str = "24h", use
                 form = [("key", token.proof_key.hex()), ("seconds", str(lifetime))]
                 form += [("seat", seat) for seat in seats[start : start + _SEATS_PER_REQUEST]]
                 call_router("POST", build_path("invitations", name), form, checks_listener=True)
+        refresh_members()
         hosts = name if count == 1 else f"up to {count} hosts"
         print_hint(f"Run this command as root on {hosts} within {expires}, and keep it secret until then:\n")
         # Within quotes, a line break from a mail program does not end the command.
@@ -109,19 +111,6 @@ def _find_own_address(settings: Flags) -> str:
     return min(addresses, key=lambda each: (":" in each, not is_public(each), each not in of_uplinks))
 
 
-@contextlib.contextmanager
-def _open_own_authority(report: Report) -> Iterator[Authority | None]:
-    """Yield the mesh's authority, or None in a mesh without keys."""
-    if "HostKeys" not in report:
-        yield None
-        return
-    with open_authority(path := find_authority_file()) as authority:
-        if format_fingerprint(authority.public) != report["HostKeys"]["Authority"]:
-            raise MembershipError(f"{path} belongs to another mesh: run this command on the host that ran 'weave init'")
-        authority.adopt_revocations(fetch_revocations())
-        yield authority
-
-
 def _create_seats(host: Host, token: Token, count: int, authority: Authority | None) -> list[str]:
     """Withdraw the earlier invitation of this name, and return the new one's seats as the router's API takes them."""
     assert host.report is not None
@@ -138,7 +127,7 @@ def _create_seats(host: Host, token: Token, count: int, authority: Authority | N
         keys = [*authority.issue_several(labels)] if authority else keys
     elif authority:
         if token.name in issued:
-            text = f"{token.name} was invited before, and gets the same key: if that has leaked, revoke it first."
+            text = f"{token.name} was invited before, and its key stays valid: if that has leaked, revoke it first."
             print(text, file=sys.stderr)
         keys = [authority.issue_credentials(token.name, _find_keyless_peer(token.name, known, authority))]
     seats = []

@@ -11,8 +11,8 @@ from weave_py.config.flags import Flags
 from weave_py.membership.statements import Credentials, MembershipError, decode_credentials
 
 _FORMAT = b"weave-host-key-1"
-# On the authority's host, this file beside the key has all revocations.
-REVOCATIONS_FILE = "revocations"
+# On the authority's host, these files are beside the key. The second has a copy of all revocations.
+AUTHORITY_FILE, REVOCATIONS_FILE = "authority", "revocations"
 
 
 def find_key_directory() -> Path:

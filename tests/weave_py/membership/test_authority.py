@@ -31,10 +31,16 @@ def issue(path, label, name=None):
         return authority.issue_credentials(label, name)
 
 
+def revoke(path, label):
+    with open_authority(path) as authority:
+        is_new = authority.revoke_label(label)
+        assert authority.save() == is_new
+    return is_new
+
+
 def test_revocation_takes_all_keys_of_a_label_which_keeps_its_peer_name(path):
     first, second, other = issue(path, "laptop"), issue(path, "Laptop"), issue(path, "other")
-    with open_authority(path) as authority:
-        authority.revoke_label("laptop")
+    revoke(path, "laptop")
     third = issue(path, "laptop")
     with open_authority(path) as authority:
         assert authority.list_valid() == [other.certificate, third.certificate]
@@ -50,23 +56,20 @@ def test_backup_from_before_an_invitation_derives_the_same_key(path):
     assert laptop.seed not in (hub.seed, issue(path.with_name("other"), "laptop").seed)
 
 
-def test_backup_from_before_a_second_invitation_revokes_its_key(path):
+def test_repeated_revocation_signs_nothing_and_an_old_backup_must_invite_first(path):
     issue(path, "laptop")
-    with open_authority(path) as authority:
-        authority.revoke_label("laptop")
+    assert revoke(path, "laptop")
     backup, replacement = path.read_bytes(), issue(path, "laptop")
     path.write_bytes(backup)
-    with open_authority(path) as authority:
-        authority.revoke_label("laptop")
-    assert replacement.certificate.key in {revocation.key for revocation in authority.revocations}
+    assert not revoke(path, "laptop") and path.read_bytes() == backup
+    assert issue(path, "laptop") == replacement and revoke(path, "laptop")
 
 
 def test_peer_name_belongs_to_one_label_at_a_time(path):
     name = issue(path, "old").certificate.name
     with pytest.raises(HostError, match="was invited as old"):
         issue(path, "new", name)
-    with open_authority(path) as authority:
-        authority.revoke_label("old")
+    revoke(path, "old")
     assert issue(path, "new", name).certificate.name == name != issue(path, "old").certificate.name
 
 

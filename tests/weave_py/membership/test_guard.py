@@ -12,7 +12,7 @@ from mesh.session.messages import Tag, encode_gossip
 from mesh.session.signatures import PrivateKey
 from tests.mesh.sim import Network
 from weave_py.links.problems.failures import KeyRefusal
-from weave_py.membership.guard import CHANNEL, FEATURE, KeyGuard
+from weave_py.membership.guard import CHANNEL, DOCUMENT_CHANNEL, FEATURE, KeyGuard
 from weave_py.membership.statements import Credentials, sign_certificate, sign_revocation
 
 AUTHORITY, OTHER_AUTHORITY = PrivateKey(b"a" * 32), PrivateKey(b"b" * 32)
@@ -39,6 +39,7 @@ class Mesh(Network):
         if key is not False:
             guard = self.guards[number] = KeyGuard(node.router, key or issue(number), required=required)
             node.router.open_channel(CHANNEL, guard)
+            node.router.open_channel(DOCUMENT_CHANNEL, guard.documents)
             if ignores_revocations:
                 guard.on_gossip = lambda message: None
         node.connect(self.nodes[peer] for peer in peers)
