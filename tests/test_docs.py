@@ -73,9 +73,8 @@ def list_routes() -> set[str]:
     modules = [import_module(f"weave_py.{file.parent.name}.{file.stem}") for file in files]
     for add_routes in (module.add_routes for module in modules if hasattr(module, "add_routes")):
         add_routes(routes, **dict.fromkeys(list(inspect.signature(add_routes).parameters)[1:]))
-    daemon = "".join(
-        path.read_text() for path in (ROOT / "weave_py").glob("*/*.py") if "npc" not in (path.parent.name, path.stem)
-    )
+    paths = (*(ROOT / "weave_py").glob("*/*.py"), *(ROOT / "weave_py").glob("membership/*/*.py"))
+    daemon = "".join(path.read_text() for path in paths if "npc" not in (path.parent.name, path.stem))
     literals = {" ".join(route) for route in re.findall(r'\.add\(\s*"([A-Z]+)",\s*"(/[^"]*)"', daemon)}
     return literals | {f"{method} /{'/'.join(path)}" for path, methods in routes._paths.items() for method in methods}
 
