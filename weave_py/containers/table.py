@@ -19,10 +19,19 @@ from weave_py.bridge.ports.identity import Identity, search_ended_namespaces
 from weave_py.containers.effects import LeasesAndNames
 from weave_py.containers.host_reader import HostReader, Reading
 from weave_py.containers.problems import ADDRESSES_UNSTORED
-from weave_py.containers.reconcile import DeletePort, Observation, Occasion, Port, drop_released, reconcile
+from weave_py.containers.reconcile import (
+    RELEASE_DELAY_S,
+    DeletePort,
+    Observation,
+    Occasion,
+    Port,
+    drop_released,
+    reconcile,
+)
 from weave_py.containers.records import Changes, Records
 from weave_py.ipam.interfaces import EXPOSED, Address
 from weave_py.runtime.problems import Problem
+from weave_py.runtime.timing import TIMING
 from weave_py.store.endpoint import (
     ATTACHED_KINDS,
     ENDED,
@@ -69,6 +78,7 @@ class EndpointTable:
             leases.ipam.on_granted = self.record_grant
             leases.ipam.on_stored = self._forget_released
             leases.ipam.find_yielding_holder = self._find_yielding_holder
+            leases.ipam.find_expiry = self._find_expiry
 
     # --- attaching ---
 
@@ -202,6 +212,21 @@ class EndpointTable:
         await self.refresh(holder)
         records = self.records.of_holder(holder)
         return any(address in one.addresses for one in records) and not any(one.has_port for one in records)
+
+    async def _find_expiry(self, address: Address) -> float | None:
+        """Return the seconds within which an expiring address is released; None for any other."""
+        holder = self.leases.find_holder(address) or ""
+        # A client of the API may not have created its container's port yet.
+        had_port = any(one.has_port or one.port == ENDED for one in self.records.of_holder(holder))
+        if not (had_port and await self.is_expiring(address)):
+            return None
+        records = self.records.of_holder(holder)
+        if any(record.requests for record in records):
+            return None
+        # Only a periodic run ends a delay, and the next one begins a delay that has not begun.
+        now, period = self.clock(), TIMING.container_scan
+        began = max((now + period if one.absent_since is None else one.absent_since for one in records), default=now)
+        return max(0.0, began + RELEASE_DELAY_S - now) + period
 
     def _forget_released(self, holders: Collection[str], released: Collection[Address]) -> None:
         self.records.note_releases(released)

@@ -94,6 +94,8 @@ class Ipam:
         self.is_bound: IsBound = lambda address, requester: False
         # Returns the holder, if any, that gives up an address when this identifier claims it.
         self.find_yielding_holder: Callable[[str, Address], str | None] = lambda ident, address: None
+        # Checks whether the holder of an address still runs. If not, it returns in how many seconds the lease ends.
+        self.find_expiry: Callable[[Address], Awaitable[float | None]] | None = None
         # Returns the addresses that the host may hold for another program. It never chooses one of these.
         self.list_presumed: Callable[[], Collection[Address]] = tuple
         # Set before `start`; see `Allocator`.
@@ -226,10 +228,17 @@ class Ipam:
         timeout: float | None = None,
     ) -> None:
         """Claim this address durably; waits for its owner like `allocate`. Raises IpamError, Unavailable."""
+        is_taken = self.find_holder(cidr.addr) not in (None, ident)
+        expiry = await self.find_expiry(cidr.addr) if is_taken and self.find_expiry else None
         operation = operations.Claim(ident, cidr, is_container, lenient=no_error_on_unknown)
         operation.evicts = self.find_yielding_holder(ident, cidr.addr)
         was_free = self.is_free(int(cidr.addr))
-        await self._run_operation(operation, self._allocator.claim, timeout)
+        try:
+            await self._run_operation(operation, self._allocator.claim, timeout)
+        except IpamError as error:
+            if expiry is not None and self.find_holder(cidr.addr) not in (None, ident):
+                error.args = (f"{error}, which has ended: try again in {expiry:.0f} s, when the address is free",)
+            raise
         if self.prepare_address and was_free:
             await self.prepare_address(cidr.addr)
 

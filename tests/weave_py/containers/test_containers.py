@@ -239,6 +239,27 @@ async def test_cni_lease_ends_without_del_even_after_a_crash_except_on_kubernete
     assert ("pod" in await host.tick(4)) == is_node
 
 
+async def test_refusal_of_an_ended_container_s_address_says_when_it_is_free(host):
+    port, cidr = await host.add_pod("old")
+    with pytest.raises(IpamError, match=r"already owned by old$"):
+        await host.ipam.claim("new", cidr)
+    host.kernel.delete_port(port)
+    with pytest.raises(IpamError, match="already owned by old, which has ended: try again in 40 s"):
+        await host.ipam.claim("new", cidr)
+    await host.tick(4)
+    await host.ipam.claim("new", cidr)
+
+
+async def test_ended_container_s_address_outside_the_range_is_free_at_once(host):
+    await host.ipam.claim("old", OUTSIDE, is_container=True)
+    port = host.kernel.add_port(Identity("old"), OUTSIDE)
+    await host.tick()
+    with pytest.raises(IpamError, match="in use by old"):
+        await host.ipam.claim("new", OUTSIDE)
+    host.kernel.delete_port(port)
+    await host.ipam.claim("new", OUTSIDE)
+
+
 async def test_pods_that_come_and_go_during_a_reading_are_not_misjudged(node):
     loop, (port, _) = asyncio.get_running_loop(), await node.add_pod("ended")
 
