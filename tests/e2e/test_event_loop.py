@@ -12,7 +12,11 @@ from pathlib import Path
 
 import pytest
 
+from lab.router import RANGE, wait_until
+from lab.traffic import ping
+from tests.clusters import cluster, mesh_links
 from tests.console_sessions import await_success, open_hosts, run_ok
+from tests.kube_nodes import await_ready, start_node
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -70,4 +74,23 @@ def test_event_loop_of_a_joined_host_never_waits(guard: Path) -> None:
         run_ok(laptop, "ip netns delete two")
         await_success(hub, "! weave status dns | grep -w two")
         run_ok(hub, "weave revoke laptop")
+    assert not (waits := list_waits(guard)), "\n".join(waits)
+
+
+def test_event_loop_of_a_kubernetes_node_never_waits(guard: Path) -> None:
+    with cluster(ipam=RANGE) as testbed:
+        variables = {"KUBE_PEERS": f"{testbed.address(1)} {testbed.address(2)}", "WEAVE_NO_FASTDP": ""}
+        nodes = [start_node(testbed, number, **variables) for number in (1, 2)]
+        testbed.await_links(mesh_links(2))
+        for node in nodes:
+            await_ready(node)
+        pod, other = testbed.attach(1), testbed.attach(2)
+        wait_until("pods reach each other", lambda: ping(pod.namespace, other.address, count=1), 30)
+        nodes[0].weave("connect", testbed.address(3))
+        nodes[0].weave("detach", pod.namespace)
+        nodes[0].weave("doctor", check=False)
+        for path in ("/report?format=", "/metrics"):
+            nodes[0].get(path)
+        nodes[1].stop()
+        wait_until("the link has ended", lambda: not testbed.neighbours(1), 60)
     assert not (waits := list_waits(guard)), "\n".join(waits)

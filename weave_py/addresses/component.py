@@ -207,7 +207,7 @@ class IpamComponent(Component):
         if not self.service.ready:
             return
         if self._store.lost is not None and not self.service.report()["PendingClaims"]:
-            self._store.clear_lost()
+            await asyncio.to_thread(self._store.clear_lost)
             self._log.info("The address ring is known again, and the holders of addresses on this host")
         if self.service.owners != self._named_owners:
             await self._store_nicknames()
@@ -223,7 +223,7 @@ class IpamComponent(Component):
             await self.on_prefix_known()
             self._applied_families = families
         if self._left_at is not None:
-            self._store.clear_left_range()
+            await asyncio.to_thread(self._store.clear_left_range)
             self._left_at = None
 
     async def _check_container_prefixes(self) -> None:
