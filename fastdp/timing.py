@@ -7,8 +7,8 @@ class Timing(NamedTuple):
     # The heartbeat interval and the hold time between weave_py routers, and those that Weave Net 2.8 expects.
     heartbeat: float = 2.0
     hold_time: float = 12.0
-    # The interval of kernel probes, and how long a retained peer may leave them unanswered. Kernels of 0.1.0
-    # never answer, so they are served for this grace period only.
+    # The interval of kernel probes, and how long a retained peer may leave them unanswered. Kernels without
+    # eBPF never answer, so they are served for this grace period only.
     probe_interval: float = 1.0
     grace: float = 30.0
     # How often learned MAC addresses are read from the kernel, and the eBPF data path's devices are checked.

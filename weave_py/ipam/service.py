@@ -394,11 +394,6 @@ class Ipam:
         self._allocator.ledger.leases.transfer(ident, cidr, is_container=is_container)
         self.schedule_commit()
 
-    def keep_until_deleted(self, ident: str) -> None:
-        """Make an identifier's lease outlast its container."""
-        self._allocator.ledger.leases.unmark_container(ident)
-        self.schedule_commit()
-
     def cancel_requests(self, ident: str) -> None:
         """Fail the pending operations of a container that has ended."""
         self._allocator.cancel_requests(ident)

@@ -79,7 +79,8 @@ def choose_default_mtu(settings: Settings, store: Store, log: logging.Logger) ->
     if stored is not None:
         return stored.mtu
     bridge = get_link(settings.bridge)
-    # Releases up to 0.3.0 and Weave Net store no MTU. A name alone may stem from a first start that failed.
+    # A state without an MTU, such as Weave Net's, has used the default.
+    # A name alone may stem from a first start that failed.
     is_member = not store.is_new and (bridge is not None or store.ring() is not None or bool(store.direct_peers()))
     mtu = DEFAULT_MTU
     if not is_member and bridge is None:
