@@ -24,7 +24,7 @@ from mesh.topology.wire import DecodedEntry, encode_entry, encode_messages, enco
 from tests.mesh.sim import Network, Node, address_of
 
 # Stands for a neighbour's connections to modelled peers.
-_MODEL = cast(Connection, SimpleNamespace(name=UNKNOWN, supports_digests=False))
+_MODEL = cast(Connection, SimpleNamespace(name=UNKNOWN, is_weave_net=True))
 _OWN_CHANGE = TopologyMerge(frozenset(), frozenset(), our_version_bumped=True, short_id_lost=False)
 # Entries that arrive within this time share a message.
 _STEP_S = 0.1

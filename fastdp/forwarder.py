@@ -26,7 +26,7 @@ from fastdp.timing import TIMING
 from mesh.base.config import ROUTER_PRIORITY
 from mesh.base.interfaces import AttrValue, ConnectionParams, OverlayError
 from mesh.base.names import PeerName, address_text, peer_label
-from mesh.base.probing import MTU_TRIAL, ProbeKind, Prober, has_failover
+from mesh.base.probing import MTU_TRIAL, ProbeKind, Prober
 from mesh.base.timers import LinkTimer
 from mesh.overlay.bridge_mtu import MIN_MTU, parse_announced_mtu
 from mesh.overlay.frames import ETHERNET_HEADER
@@ -172,12 +172,12 @@ class FastForwarder:
         self._esp_overhead = None if esp is None else packet_overhead(path.mtu)
         self.link = FastLink(
             self, self.connection_uid, path.mtu, weave_py=is_weave_py(params), port=port, v6=self._v6,
-            esp_overhead=self._esp_overhead, can_narrow=path.has_link_mtus and has_failover(params.features),
+            esp_overhead=self._esp_overhead, can_narrow=path.has_link_mtus and not params.is_weave_net,
         )  # fmt: skip
         if esp is not None:
             esp.link_works = lambda: self.link.works
         self.prober = FastProber(
-            self, self.link, self.connection_uid, peer_detects=has_failover(params.features),
+            self, self.link, self.connection_uid, peer_detects=not params.is_weave_net,
             kernel_answers=params.features.get(PER_PEER_FEATURE) != "1",
         )  # fmt: skip
         self.counts: Counter[str] = Counter()

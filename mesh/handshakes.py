@@ -7,27 +7,15 @@ from collections.abc import Callable, Mapping, Sequence
 
 from mesh.base.config import MAX_PROTOCOL_VERSION, MeshConfig
 from mesh.base.context import Context
-from mesh.base.probing import FAILOVER_FEATURE
-from mesh.gossip.membership import REPLICATION_EXTENSION
-from mesh.nat.wire import NAT_EXTENSION
+from mesh.base.extensions import EXTENSION_FEATURES
 from mesh.peering.address_book import LostConnection
 from mesh.peering.admission import REPLACES_FEATURE
-from mesh.peering.name_collisions import COLLISION_EXTENSION
-from mesh.session.features import EXTENSIONS_FEATURE
 from mesh.session.handshake import VERSIONS_FEATURE, Handshake
-from mesh.session.rekeying import KEY_EXTENSION
-from mesh.topology.deltas import DELTA_EXTENSION
-from mesh.topology.gossip import EARLY_ENTRY_EXTENSION, SUMMARY_EXTENSION
 from mesh.topology.peers import Topology
-
-_EXTENSIONS = (
-    SUMMARY_EXTENSION, COLLISION_EXTENSION, KEY_EXTENSION, EARLY_ENTRY_EXTENSION, REPLICATION_EXTENSION, NAT_EXTENSION,
-    DELTA_EXTENSION,
-)  # fmt: skip
 
 
 class HandshakeFactory:
-    """`entropy(n)` gives n secret random bytes."""
+    """The source of one router's handshakes. `entropy(n)` gives n secret random bytes."""
 
     def __init__(
         self, config: MeshConfig, topology: Topology, entropy: Callable[[int], bytes], context: Context
@@ -64,8 +52,7 @@ class HandshakeFactory:
             trusted=config.trusts(host),
             extra={
                 **features,
-                EXTENSIONS_FEATURE: " ".join(_EXTENSIONS),
-                FAILOVER_FEATURE: "1",
+                **EXTENSION_FEATURES,
                 VERSIONS_FEATURE: f"{config.min_protocol_version} {MAX_PROTOCOL_VERSION}",
                 **({REPLACES_FEATURE: str(replaced.uid)} if replaced.uid else {}),
             },

@@ -103,7 +103,7 @@ class PasswordRotation(Gossiper):
         # The peers to which our last query could be sent, and which of our passwords each has proved.
         self._queried: list[PeerName] = []
         self._proved: dict[PeerName, set[bytes]] = {}
-        # Peers that responded without any password, so a relay of 0.1.0 used an unencrypted connection.
+        # Peers that responded without any password, which shows that a relay used an unencrypted connection.
         self._unencrypted: set[PeerName] = set()
         # Peers whose response had more than one password.
         self._with_several: set[PeerName] = set()
@@ -227,8 +227,8 @@ class PasswordRotation(Gossiper):
         if self._unencrypted:
             name = min(self._unencrypted)
             raise RotationError(
-                f"{format_peer_name(name)}({self._router.topology.nickname(name)}) has no password, and a router of an "
-                "earlier release could relay passwords to it unencrypted: restart it with the password first"
+                f"{format_peer_name(name)}({self._router.topology.nickname(name)}) has no password, and a relay could "
+                "pass passwords to it unencrypted: restart it with the password first"
             )
 
     # --- the channel ---

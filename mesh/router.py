@@ -14,6 +14,7 @@ from mesh.base.congestion import Congestion
 from mesh.base.context import Context
 from mesh.base.counters import RefusalReason, zeroed_counters
 from mesh.base.errors import MeshError
+from mesh.base.extensions import check_extensions, is_weave_net
 from mesh.base.interfaces import Gossiper, Overlay
 from mesh.base.names import PeerName, address_text
 from mesh.base.timers import CoalescedCall, Scheduler, Timer
@@ -31,12 +32,10 @@ from mesh.peering.connection_maker import ConnectionMaker
 from mesh.peering.name_collisions import MOVED_FEATURE, UID_CHANNEL, NameCollisions
 from mesh.peering.pending_handshakes import PendingHandshakes
 from mesh.session.connection import AcceptInvitee, Connection, Wire
-from mesh.session.features import has_extension
 from mesh.session.handshake import Handshake, SessionSigner
 from mesh.session.messages import ExtensionTag, Tag
-from mesh.session.rekeying import KEY_EXTENSION, Rekeying
-from mesh.topology.deltas import DELTA_EXTENSION
-from mesh.topology.gossip import EARLY_ENTRY_EXTENSION, SUMMARY_EXTENSION, TopologyGossip
+from mesh.session.rekeying import Rekeying
+from mesh.topology.gossip import TopologyGossip
 from mesh.topology.peers import PeerEntry, Topology, TopologyMerge
 from mesh.topology.removal import PeerRemoval
 from mesh.topology.routes import Routes
@@ -189,12 +188,12 @@ class Router:
         return self.routes.upstream(source) or self._find_unannounced(source)
 
     def _find_unannounced(self, name: PeerName) -> PeerName | None:
-        """The peer itself, if its link works but its entry may not list it yet: older routers defer that by a second.
+        """The peer itself, if its link works but its entry may not list it yet: Weave Net defers that by a second.
 
         Floods must wait for the entry. Until then each such neighbour would relay them to the others, in a loop.
         """
         connection = self.connections.get(name)
-        return name if connection and connection.established and not connection.supports_early_entries else None
+        return name if connection and connection.established and connection.is_weave_net else None
 
     @property
     def lacks_room(self) -> bool:
@@ -302,10 +301,9 @@ class Router:
         features = connection.features
         assert features is not None
         self._pending_handshakes.remove(connection)
-        connection.supports_digests = has_extension(features, SUMMARY_EXTENSION)
-        connection.supports_early_entries = has_extension(features, EARLY_ENTRY_EXTENSION)
-        connection.supports_deltas = has_extension(features, DELTA_EXTENSION)
-        if connection.session_key is not None and has_extension(features, KEY_EXTENSION):
+        check_extensions(features.raw)
+        connection.is_weave_net = is_weave_net(features.raw)
+        if connection.session_key is not None and not connection.is_weave_net:
             connection.rekeying = Rekeying(
                 connection.session_key, outbound=connection.outbound, entropy=self._entropy, now=self._scheduler.now()
             )

@@ -13,7 +13,7 @@ from typing import Protocol
 
 from mesh.base.interfaces import AttrValue, ConnectionParams
 from mesh.base.names import PeerName, address_text, peer_label
-from mesh.base.probing import Prober, has_failover
+from mesh.base.probing import Prober
 from mesh.base.timers import LinkTimer
 from mesh.overlay.bridge_mtu import MAX_MTU, parse_announced_mtu
 from mesh.overlay.datapath_selection import OVERLAYS_FEATURE
@@ -32,7 +32,6 @@ from sleeve.udp import interface_mtu, path_mtu
 # After rekeying, the previous key is accepted this long. A peer that has not confirmed the new key by then is gone.
 _PREVIOUS_KEY_LIFETIME_S = 60.0
 # The handshake feature that names a cipher other than secretbox. The cipher is used if both ends announce it.
-# Releases up to 0.3.0 announce "SleeveCipher" for AEGIS with a shorter tag, which libsodium cannot verify.
 CIPHER_FEATURE = "SleeveAEAD"
 # At most this many oversize frames wait for a check of a reduced path MTU.
 _OVERSIZE_FRAMES = 64
@@ -104,7 +103,7 @@ class SleeveForwarder:
         )
         if remote is not None:
             self.channel.set_remote(remote)
-        ends, peer_detects = (path.ourself, self.peer), has_failover(params.features)
+        ends, peer_detects = (path.ourself, self.peer), not params.is_weave_net
         self._prober = SleeveProber(self.link, self.channel, self.send_special, ends, peer_detects=peer_detects)
         self._link_timer = LinkTimer(path.loop, self.link, self._apply_link_state, TIMING.round_deadline)
         # The path's limits, as last passed to the channel.

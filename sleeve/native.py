@@ -20,7 +20,6 @@ from typing import Any
 from mesh.base.interfaces import ConnectionParams
 from mesh.base.names import UNKNOWN, PeerName
 from mesh.base.probing import Activity
-from mesh.overlay.datapath_selection import FLOOD_MARK_FEATURE
 from mesh.overlay.interfaces import Forwarder, FrameSink, PeerRoute
 from sleeve._sleeve import ffi, lib
 from sleeve.ecn import ECN_FEATURE, NOT_ECT
@@ -122,7 +121,7 @@ class NativeChannel:
         self.session = lib.session_new(path.core, self.serial, self.peer, uid, secret, params.outbound, cipher == AEGIS)
         if self.session == ffi.NULL:
             raise MemoryError("no memory for a sleeve session")
-        if FLOOD_MARK_FEATURE in params.features:
+        if not params.is_weave_net:
             lib.session_expect_flood_marks(self.session)
         if ECN_FEATURE in params.features:
             lib.session_enable_ecn(self.session)

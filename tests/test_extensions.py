@@ -14,7 +14,6 @@ from mesh.overlay.bindings import BindingTable
 from mesh.overlay.bindings_wire import CHANNEL, BindingCodec
 from mesh.password_rotation import PasswordChange, compute_proof, encode_change
 from mesh.peering import name_collisions
-from mesh.session.features import EXTENSIONS_FEATURE
 from mesh.session.messages import ExtensionTag
 from mesh.session.rekeying import Rekeying
 from mesh.topology import gossip as topology_gossip
@@ -22,7 +21,6 @@ from mesh.topology.peers import PeerEntry
 from tests.mesh.sim import Network, Node
 from tests.vectors import load
 from weave_py.agreement import gossip as agreement
-from weave_py.links import compat
 
 VECTORS = {vector["name"]: bytes.fromhex(vector["hex"]) for vector in load("mesh", "extensions.json")}
 HOST1, HOST2 = PeerName(0x020000000001), PeerName(0x020000000002)
@@ -41,8 +39,7 @@ def notices() -> bytes:
 
 def name_collision() -> bytes:
     sent: list[bytes] = []
-    features = SimpleNamespace(raw={EXTENSIONS_FEATURE: name_collisions.COLLISION_EXTENSION})
-    connection = SimpleNamespace(features=features, send=lambda tag, payload: sent.append(bytes((tag,)) + payload))
+    connection = SimpleNamespace(is_weave_net=False, send=lambda tag, payload: sent.append(bytes((tag,)) + payload))
     name_collisions._notify_peer(cast(Any, connection), "192.168.1.12", refused=True)
     return sent[0]
 
@@ -94,12 +91,6 @@ def bindings() -> bytes:
 )
 def test_extension_message_matches_its_vector(name: str, encode: Any) -> None:
     assert encode().hex() == VECTORS[name].hex()
-
-
-def test_groups_of_older_routers_are_relayed_and_all_groups_are_requested() -> None:
-    theirs, user = VECTORS["groups"], compat.GroupGossip(Node(Network(), HOST1, ENTRY.uid).router)
-    assert user.on_broadcast(HOST2, theirs) == theirs
-    assert theirs[:1] + b"\1" == compat.ALL_GROUPS, "the same format, and the flag for everything"
 
 
 async def test_aegis_datagram_matches_its_vector() -> None:

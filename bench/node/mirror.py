@@ -27,12 +27,11 @@ from mesh.overlay.bindings_wire import BindingCodec
 from mesh.overlay.frames import is_special
 from mesh.peering.address_book import LostConnection
 from mesh.session import messages
-from mesh.session.features import has_extension
 from mesh.session.handshake import HandshakeResult
 from mesh.session.messages import ExtensionTag, Tag
 from mesh.tcp import LoopScheduler
 from mesh.topology import wire
-from mesh.topology.deltas import DELTA_EXTENSION, Delta, encode_delta
+from mesh.topology.deltas import Delta, encode_delta
 from mesh.topology.links import ListedLink
 from mesh.topology.peers import Topology
 from sleeve.datagram import PlainSession, decode_frames, frame_header
@@ -41,7 +40,7 @@ from weave_py.ipam.wire import decode_state, encode_state
 from weave_py.monitor.codec import MonitorCodec
 
 _ROUTER_NAME, _ROUTER_ADDRESS = parse_peer_name(peer_name(REAL_NODE)), locate_node(REAL_NODE)
-_FEATURES = {"Overlays": "fastdp sleeve", "FastdpHealth": "1", "FloodMark": "1", "BridgeMTU": str(DEFAULT_MTU)}
+_FEATURES = {"Overlays": "fastdp sleeve", "FastdpHealth": "1", "BridgeMTU": str(DEFAULT_MTU)}
 _CONNECT_TIMEOUT_S = 120
 # The channels on which `remote_node` publishes, so that only digests are reflected.
 _REPLICATED = ("view", "bindings", "vacancies", "owners")
@@ -95,10 +94,10 @@ class Mirror(asyncio.Protocol):
     # --- what is made up ---
 
     def announce_entry(self, changed: PeerName | None = None) -> None:
-        """Announce links to all others. If only one has `changed`, a router that supports deltas gets one."""
+        """Announce links to all others. If only one has `changed`, the router gets a delta."""
         self.version += 1
         mirrors = self.mesh.mirrors
-        if changed is not None and has_extension(self._session.features, DELTA_EXTENSION):
+        if changed is not None:
             listed, removed = ([changed], []) if changed in mirrors else ([], [changed])
             delta = Delta(self.version - 1, removed, self._describe_entry(listed))
             self._send_message(ExtensionTag.DELTA, encode_delta(delta))

@@ -7,6 +7,7 @@ block. Source: docs/protocol/gossip.md, "Overlay control" and "Channels".
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple, Protocol, runtime_checkable
 
+from mesh.base.extensions import is_weave_net
 from mesh.base.names import PeerName
 
 AttrValue = str | int | bool
@@ -37,6 +38,10 @@ class ConnectionParams(NamedTuple):
     outbound: bool
     features: Mapping[str, str]
     punched: bool = False
+
+    @property
+    def is_weave_net(self) -> bool:
+        return is_weave_net(self.features)
 
 
 class ConnectionEvents(Protocol):

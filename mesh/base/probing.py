@@ -3,12 +3,10 @@
 A data path is monitored if its forwarder is `Probed`. Source: docs/protocol/failover.md.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from enum import Enum, IntEnum, auto
 from typing import NamedTuple, Protocol, runtime_checkable
 
-# The handshake feature of routers that answer probes and echo requests, send receipts, and detect failures themselves.
-FAILOVER_FEATURE = "Failover"
 # Serial numbers of probes run from 1 to this. A reply with the number 0 is a receipt, which answers no probe.
 MAX_SERIAL, RECEIPT = 0xFFFE, 0
 # The serial number with which fastdp tests a larger MTU (`fastdp.link_mtu`).
@@ -100,12 +98,8 @@ class Probed(Protocol):
         """Return a prober for each data path, in order of preference."""
 
 
-def has_failover(features: Mapping[str, str]) -> bool:
-    return FAILOVER_FEATURE in features
-
-
 def encode_looped_probe(serial: int) -> bytes:
-    """Return the frame that a router addresses to itself, so that a neighbour without the extension relays it back."""
+    """Return the frame that a router addresses to itself, so that Weave Net relays it back."""
     return _LOOPED_HEADER + serial.to_bytes(2, "big")
 
 

@@ -145,7 +145,7 @@ class Timing(NamedTuple):
     relay_silence: float = 2.03
     # How long a link that was listed again for want of another route stays so, if relayed echoes cannot reach its peer.
     relisting_hold: float = 10.0
-    # The pauses between the broadcasts of a withdrawal. Other releases relay it only once they have new routes.
+    # The pauses between the broadcasts of a withdrawal. Weave Net relays it only once it has new routes.
     withdrawal_pauses: tuple[float, ...] = (0.15, 0.35, 1.0)
     # A relay waits this long after a withdrawal before it sends its state to the peers that lost gossip on that link.
     repair_delay: float = 0.3

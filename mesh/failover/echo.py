@@ -2,7 +2,7 @@
 
     u8 kind, then the name of the peer whose link is in doubt
 
-A router with the extension answers a request on the connection that brought it. For other releases, we address the
+Our routers answer a request on the connection that brought it. For Weave Net, we address the
 reply to ourselves, and the neighbour relays it back. Source: docs/protocol/failover.md, "Echo".
 """
 

@@ -22,7 +22,7 @@ from typing import NamedTuple, Protocol
 
 from mesh.base.context import Context
 from mesh.base.names import PeerName
-from mesh.base.probing import ProbeKind, Prober, has_failover
+from mesh.base.probing import ProbeKind, Prober
 from mesh.failover.detector import EchoState, LinkDetector
 from mesh.failover.echo import ECHO_CHANNEL, encode_echo
 from mesh.failover.status import LinkState, ProbeStatus
@@ -64,7 +64,7 @@ class MonitoredLink:
         self._owner = owner
         self.connection = connection
         self._scheduler, self._rng, self._timing, _, _ = context
-        self.peer_detects = has_failover(connection.features.raw)
+        self.peer_detects = not connection.is_weave_net
         self.detector = LinkDetector(probers, self, self._timing, peer_detects=self.peer_detects)
         self.state = LinkState.UP
         self.has_tcp_carrier = False

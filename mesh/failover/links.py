@@ -19,7 +19,7 @@ from collections.abc import Callable, Sequence
 
 from mesh.base.context import Context
 from mesh.base.names import PeerName
-from mesh.base.probing import Probed, ProbeKind, has_failover
+from mesh.base.probing import Probed, ProbeKind
 from mesh.base.timers import CoalescedCall, Timer, interval_scale
 from mesh.failover.echo import ECHO_CHANNEL, decode_echo, encode_echo
 from mesh.failover.link import MonitoredLink, Relays
@@ -179,7 +179,7 @@ class Failover:
     def request_echo(self, connection: Connection) -> None:
         """Ask a neighbour's router for a sign of life."""
         assert connection.features is not None
-        peer, is_looped = connection.name, not has_failover(connection.features.raw)
+        peer, is_looped = connection.name, connection.is_weave_net
         kind, destination = (ProbeKind.REPLY, self.ourself) if is_looped else (ProbeKind.REQUEST, peer)
         connection.send(
             Tag.GOSSIP_UNICAST, encode_gossip_unicast(ECHO_CHANNEL, self.ourself, destination, encode_echo(kind, peer))

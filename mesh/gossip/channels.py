@@ -165,7 +165,7 @@ class Channels:
             with isolate_channel(name, self._log, receiving=True):
                 if (update := self._gossiper_of(name).on_gossip(data)) is not None:
                     self.gossip_to_neighbours(name, update, exclude=sender)
-        if self.listener is not None and not (name == TOPOLOGY_CHANNEL and connection.supports_digests):
+        if self.listener is not None and (name != TOPOLOGY_CHANNEL or connection.is_weave_net):
             self.listener(connection.name, name, data)
 
     def _on_broadcast(self, connection: Connection, payload: bytes) -> None:

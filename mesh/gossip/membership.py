@@ -1,8 +1,8 @@
-"""Tracks the peers' incarnations for replicated state, and detects routers of Weave Net and 0.1.0 in the mesh.
+"""Tracks the peers' incarnations for replicated state, and detects Weave Net in the mesh.
 
-Older routers do not carry digests reliably: a relay that does not use a channel drops gossip that it has seen before,
-and 0.1.0 has no digests of the mesh monitor. A router with such a neighbour therefore broadcasts a notice, and while
-notices arrive the mesh is *mixed*. Source: docs/protocol/extensions.md, "Replication".
+Weave Net does not carry digests reliably: a relay that does not use a channel drops gossip that it has seen before. A
+router with such a neighbour therefore broadcasts a notice, and while notices arrive the mesh is *mixed*.
+Source: docs/protocol/extensions.md, "Replication".
 """
 
 import math
@@ -14,11 +14,9 @@ from mesh.base.interfaces import Gossiper
 from mesh.base.names import PeerName
 from mesh.base.timers import CoalescedCall
 from mesh.gossip.isolation import isolate_channel
-from mesh.session.features import has_extension
 from mesh.topology.local_router import LocalRouter
 
 MIXED_CHANNEL = "mixed"
-REPLICATION_EXTENSION = "replication"
 _NOTICE = b"\1"
 
 
@@ -101,8 +99,7 @@ class MeshMembership(Gossiper):
                 notify(subscriber)
 
     def _broadcast_notice(self) -> None:
-        neighbours = (connection.features for connection in self._router.connections.values())
-        if any(features is not None and not has_extension(features, REPLICATION_EXTENSION) for features in neighbours):
+        if any(connection.is_weave_net for connection in self._router.connections.values()):
             self._broadcast(_NOTICE)
             self._become_mixed()
 

@@ -10,7 +10,7 @@ its incarnation, so no tombstones are needed. Copies are eventually consistent:
 3. A router that sees a different digest, or misses a version, sends its versions in a request. The response has the
    full state of each origin that is newer there. A peer gets one response in each `MeshMembership.convergence_time`.
 4. In a mixed mesh (`mesh.gossip.membership`) digests may not get through. There each origin also advertises its own
-   state (`Advertiser`). For origins that do not, a router polls new peers, and all peers in turn.
+   state (`Advertiser`).
 
 So a copy is current at most 30 s after the last lost message, plus twice the convergence time for each hop that the
 repair takes. Each channel has its own wire format (`Codec`) and content (`Store`).
@@ -175,9 +175,6 @@ class Replica(Generic[Content]):
         self._differing: dict[PeerName, int] = {}
         # Our digest when we last sent a request because of a differing one, while other peers still wait.
         self._requested_with: int | None = None
-        # For a mixed mesh: new peers whose state has not arrived, and the peer of the last periodic request.
-        self._unpolled: set[PeerName] = set()
-        self._polled = self._ourself
         # The time of the last response to each peer, and the newest request of each that must wait for the next.
         self._answered_at: dict[PeerName, float] = {}
         self._deferred: dict[PeerName, list[Version] | None] = {}
@@ -318,9 +315,6 @@ class Replica(Generic[Content]):
             self._drop_ended_incarnations()
         if appeared:
             self._next_digest.request(self._membership.convergence_time)
-        self._unpolled = self._unpolled.difference(ended).union(appeared)
-        if self._unpolled and self._membership.mixed:
-            self._next_request.request(2 * self._membership.convergence_time)
 
     def _drop_ended_incarnations(self) -> None:
         for origin, uid, _ in list(self._versions.values()):
@@ -348,9 +342,6 @@ class Replica(Generic[Content]):
         # If a version is still missing, a request or its response was lost.
         for origin, version in self._missing.items():
             self._note_missing(version, origin)
-        if self._membership.mixed and (peers := self._membership.peers):
-            self._polled = min(peers, key=lambda name: (name <= self._polled, name))
-            self._send_request(self._polled)
 
     def _note_missing(self, version: Version, holder: PeerName) -> None:
         """Schedule a request. It waits, since the version may still be in flight, and one response carries many."""
@@ -366,10 +357,7 @@ class Replica(Generic[Content]):
             del self._holders[peer]
             self._send_request(peer)
         self._request_from_differing()
-        self._unpolled -= self._versions.keys()
-        if polls := bool(self._unpolled) and self._membership.mixed:
-            self._send_request(self._unpolled.pop())
-        if self._holders or self._differing or polls:
+        if self._holders or self._differing:
             self._next_request.request(self._membership.convergence_time)
 
     def _request_from_differing(self) -> None:

@@ -354,7 +354,7 @@ class HolePunching:
     def _on_attempt_timeout(self, name: PeerName) -> None:
         association, state = self._attempts[name].association, self._state_of(name)
         if association is None:
-            hint = "" if state.has_extension else "; it may run an older release"
+            hint = "" if state.has_extension else "; it may run Weave Net"
             self._end_attempt(name, f"the peer does not answer offers of NAT traversal{hint}")
             return
         if self._had_link(state):

@@ -30,9 +30,8 @@ from mesh.nat.interfaces import Address, DatagramPort, TraversingRouter
 from mesh.nat.own_addresses import OwnAddresses
 from mesh.nat.rendezvous import send_on_connection
 from mesh.nat.status import NatMapping, NatStatus
-from mesh.nat.wire import NAT_EXTENSION, MessageKind
+from mesh.nat.wire import MessageKind
 from mesh.session.connection import Connection
-from mesh.session.features import has_extension
 
 if TYPE_CHECKING:
     from mesh.nat.hole_punching import HolePunching
@@ -152,7 +151,7 @@ class NatTraversal(Gossiper):
         for connection in list(self._router.connections.values()):
             if connection in self._queried or connection.punched or not self._own.is_translated(connection):
                 continue
-            if connection.features is not None and has_extension(connection.features, NAT_EXTENSION):
+            if not connection.is_weave_net:
                 self._queried.add(connection)
                 send_on_connection(self._router, connection, connection.name, MessageKind.QUERY, b"")
 

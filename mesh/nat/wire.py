@@ -16,8 +16,6 @@ from mesh.nat.interfaces import Address
 from mesh.session.crypto import KeyPair
 
 NAT_CHANNEL = "nat"
-# The name in the feature `Extensions`.
-NAT_EXTENSION = "nat"
 # Only sleeve uses the port for which the hole was punched.
 PUNCHED_FEATURES = {"Overlays": "sleeve"}
 MAX_CANDIDATES = 8

@@ -1,7 +1,7 @@
 """The IP-to-MAC bindings of all hosts (`mesh.gossip.replication.ReplicaStore`).
 
-Routers use bindings to detect duplicate addresses, and addresses that have moved. Routers of 0.1.0 also answer ARP
-and neighbour discovery from them (ARP suppression). Weave Net 2.8 advertises none. Addresses are packed, 4 or 16 bytes.
+Routers use bindings to detect duplicate addresses, and addresses that have moved. Weave Net 2.8 advertises none.
+Addresses are packed, 4 or 16 bytes.
 Source: docs/protocol/extensions.md, "Bindings".
 """
 

@@ -20,7 +20,7 @@ _FORMAT = 1
 _DIGEST = struct.Struct(">QQ")
 _UPDATE = struct.Struct(">QQIIH")
 _ADDRESS_SIZES = (4, 16)
-# Routers of 0.1.0 send the states of all hosts in one message.
+# The format allows the states of all hosts in one message.
 _MAX_MESSAGE_BYTES = 2 + LIMITS.peers * _UPDATE.size + MAX_BINDINGS * (1 + 16 + len(WITHDRAWN))
 
 

@@ -28,8 +28,7 @@ OVERLAYS_FEATURE = "Overlays"
 # The data path that a peer without that feature uses.
 _LEGACY_OVERLAY = "sleeve"
 PUNCHED_REASON = "NAT permits no TCP connection"
-# Peers with this feature mark flooded unicast by the destination FLOODED, where VXLAN has its outer TTL.
-FLOOD_MARK_FEATURE = "FloodMark"
+# Unlike Weave Net, we mark flooded unicast by this destination, where VXLAN has its outer TTL.
 FLOODED = UNKNOWN
 CONTROL_TAG = 7
 LEGACY_TAGS = (1, 2, 3)
@@ -135,7 +134,7 @@ class DataPathConnection:
         self.remote = params.remote
         self.label = peer_label(params.remote, params.remote_nickname)
         self.legacy = OVERLAYS_FEATURE not in params.features
-        self.marks_floods = FLOOD_MARK_FEATURE in params.features
+        self.marks_floods = not params.is_weave_net
         self._punched = params.punched
         self.stopped = False
         # Whether the fallback may need this connection. While it is pending, it then outlasts the hold time.
@@ -322,7 +321,7 @@ class DataPathSelection:
         self.on_changed: Callable[[], None] = lambda: None
 
     def features(self) -> Mapping[str, str]:
-        features = {OVERLAYS_FEATURE: " ".join(self.paths), FLOOD_MARK_FEATURE: "1"}
+        features = {OVERLAYS_FEATURE: " ".join(self.paths)}
         for path in self.paths.values():
             features.update(path.features())
         if self.mtu_negotiation is not None:

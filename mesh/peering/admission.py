@@ -80,7 +80,7 @@ def check_room(connection: Connection, neighbours: int, config: MeshConfig, limi
     if config.is_at_limit(neighbours):
         raise MeshError(f"Connection limit reached ({config.conn_limit})")
     degree = config.mesh_degree
-    if degree is None or connection.outbound or not connection.supports_digests:
+    if degree is None or connection.outbound or connection.is_weave_net:
         return
     limit = degree * limits.degree_slack
     if neighbours >= limit and relayed:

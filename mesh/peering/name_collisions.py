@@ -22,11 +22,9 @@ from mesh.base.interfaces import Gossiper
 from mesh.base.names import PeerName, peer_label
 from mesh.base.text import sanitise_text
 from mesh.session.connection import Connection
-from mesh.session.features import has_extension
 from mesh.session.messages import ExtensionTag, Tag, encode_gossip_unicast
 from mesh.topology.local_router import LocalRouter
 
-COLLISION_EXTENSION = "namesake"
 MOVED_FEATURE = "Moved"
 UID_CHANNEL = "uid"
 _MAX_NAMES, _ADDRESS_BYTES, _UID_BYTES = 1024, 100, 8
@@ -197,6 +195,5 @@ def _is_moved(connection: Connection) -> bool:
 
 def _notify_peer(connection: Connection, address: str, *, refused: bool) -> None:
     """Send the other host's address to a peer that understands the message."""
-    assert connection.features is not None
-    if has_extension(connection.features, COLLISION_EXTENSION):
+    if not connection.is_weave_net:
         connection.send(ExtensionTag.NAME_COLLISION, bytes((refused,)) + address.encode())

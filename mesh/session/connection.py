@@ -33,7 +33,7 @@ from mesh.session.messages import ExtensionTag, Tag
 from mesh.session.outbox import Outbox
 from mesh.session.rekeying import Rekeying
 
-# The payload of a heartbeat whose sender offers slow heartbeats. Other releases ignore it.
+# The payload of a heartbeat whose sender offers slow heartbeats. Weave Net ignores it.
 _SLOW_OFFER = b"\1"
 # The first byte of a request for an invitation, with which no handshake begins.
 _INVITEE_MARK = b"i"
@@ -98,13 +98,52 @@ class Connection:
     """A connection to one peer. `address` is the peer's, as text (`ip:port`, IPv6 in brackets)."""
 
     __slots__ = (
-        "_codec", "_deferred", "_handshake", "_has_keepalive", "_invitee", "_is_answered", "_limits", "_log",
-        "_offers_slow", "_owner", "_peer_offers_slow", "_scheduler", "_timer", "_timing", "_unverified",
-        "accept_invitee", "address", "announced_version", "bytes_in", "bytes_out", "encrypted_overlay",
-        "ended_by_peer", "ephemeral_keys", "error", "established", "features", "has_slow_heartbeats",
-        "last_received_at", "local", "opened_at", "outbound", "outbox", "overlay", "password", "paused", "punched",
-        "rekeying", "remote", "session_key", "state", "supports_deltas", "supports_digests", "supports_early_entries",
-        "uid", "version", "was_sent_full_state", "wire", "withdrawn",
+        "_codec",
+        "_deferred",
+        "_handshake",
+        "_has_keepalive",
+        "_invitee",
+        "_is_answered",
+        "_limits",
+        "_log",
+        "_offers_slow",
+        "_owner",
+        "_peer_offers_slow",
+        "_scheduler",
+        "_timer",
+        "_timing",
+        "_unverified",
+        "accept_invitee",
+        "address",
+        "announced_version",
+        "bytes_in",
+        "bytes_out",
+        "encrypted_overlay",
+        "ended_by_peer",
+        "ephemeral_keys",
+        "error",
+        "established",
+        "features",
+        "has_slow_heartbeats",
+        "is_weave_net",
+        "last_received_at",
+        "local",
+        "opened_at",
+        "outbound",
+        "outbox",
+        "overlay",
+        "password",
+        "paused",
+        "punched",
+        "rekeying",
+        "remote",
+        "session_key",
+        "state",
+        "uid",
+        "version",
+        "was_sent_full_state",
+        "wire",
+        "withdrawn",
     )  # fmt: skip
 
     def __init__(
@@ -149,8 +188,8 @@ class Connection:
         self._offers_slow = self._peer_offers_slow = self.has_slow_heartbeats = False
         self._has_keepalive = True
         self.encrypted_overlay = False
-        # Whether the peer supports topology digests and notices, early entries, and deltas (`mesh.topology.gossip`).
-        self.supports_digests = self.supports_early_entries = self.supports_deltas = False
+        # Until its handshake shows otherwise, a peer gets none of our extensions (`mesh.base.extensions`).
+        self.is_weave_net = True
         # The version of our entry that this connection has last carried, which is the base of the next delta.
         self.announced_version: int | None = None
         self.was_sent_full_state = False

@@ -13,8 +13,6 @@ from mesh.base.names import InvalidPeerNameError, PeerName, format_peer_name, pa
 from mesh.base.text import quoted, sanitise_text
 
 FLAVOUR = "mac"
-# Names of extensions that a peer supports, separated by spaces (docs/protocol/extensions.md).
-EXTENSIONS_FEATURE = "Extensions"
 FEATURE_MAP = gob.MapOf(gob.STRING, gob.STRING)
 # The only keys that version 1 peers exchange.
 V1_KEYS = ("ConnID", "Name", "NickName", "PeerNameFlavour", "UID")
@@ -73,10 +71,6 @@ def parse_features(raw: Mapping[str, str]) -> Features:
         trusted=_parse_boolean(raw.get("Trusted", "false")),
         raw=dict(raw),
     )
-
-
-def has_extension(features: Features, extension: str) -> bool:
-    return extension in features.raw.get(EXTENSIONS_FEATURE, "").split(" ")
 
 
 def _malformed_error(text: str) -> QuotingError:

@@ -34,7 +34,7 @@ class ExtensionTag(IntEnum):
     WANT = 202
     NAME_COLLISION = 203
     KEY = 204
-    # 205 is the hold time of 0.1.0.
+    # 205 is reserved.
     EARLY_ENTRY = 206
     DELTA = 207
 

@@ -11,8 +11,6 @@ from typing import NamedTuple
 from mesh.base.errors import ProtocolError
 from mesh.session.crypto import KEY_SIZE, KeyPair
 
-# The name in the feature `Extensions`.
-KEY_EXTENSION = "new-keys"
 # A key is replaced after this many packets in both directions, or after `Timing.key_lifetime`.
 KEY_PACKETS = 1 << 32
 

@@ -15,7 +15,6 @@ from mesh.base.names import NAME_SIZE, PeerName, peer_name_from_bytes, peer_name
 from mesh.topology import wire
 from mesh.topology.wire import DecodedEntry, EncodedEntry
 
-DELTA_EXTENSION = "delta"
 # Each link of a delta costs its receiver a copy of the list, so with more, the full entry is cheaper.
 MAX_DELTA_LINKS = 16
 # The base version, and the number of removed links.

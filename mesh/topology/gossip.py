@@ -7,7 +7,7 @@ independent of order, and all routers converge on the same graph. Entries spread
 1. Announcement. A router sends its own entry to all neighbours. The other end of a newly established link gets it
    early, because frames use a link only when both entries list it as established.
 2. Relay. A router that merges a new entry relays it to every neighbour that the owner may not have served: as a notice
-   (name, UID, version), upon which the neighbour requests the entry, or in full to other releases.
+   (name, UID, version), upon which the neighbour requests the entry, or in full to Weave Net.
 3. Anti-entropy. Digests repair what was lost with a connection. They are sent when changes have ended, and every 30 s.
    Where two digests differ, the complete lists of notices are compared.
 
@@ -17,7 +17,7 @@ that entry reaches it, it continues with a higher version.
 
 The rules are the same at every size; only the time for which changes are batched grows with the mesh, up to a second.
 Overloaded routers wait longer (`mesh.base.congestion`), except with early entries and the loss of a link. Weave Net 2.8
-has no digests, and gets a rotating part of all entries every 30 s. Peers that advertise the extensions get:
+has no digests, and gets a rotating part of all entries every 30 s. All other peers get:
 
     DIGEST       u64 digest, u32 count
     SUMMARY      u8 complete, then notices
@@ -44,9 +44,6 @@ from mesh.topology.peers import TopologyMerge
 from mesh.topology.requests import Stamp, TopologyRequests
 
 TOPOLOGY_CHANNEL = "topology"
-SUMMARY_EXTENSION = "summary"
-# The extension of routers that announce their entry to all neighbours, and accept EARLY_ENTRY.
-EARLY_ENTRY_EXTENSION = "early-entry"
 
 _DIGEST = struct.Struct(">QI")
 _RECORD = struct.Struct(">6sQQ")
@@ -143,7 +140,7 @@ class TopologyGossip:
         self.announce_now()
 
     def _broadcast_withdrawal(self) -> None:
-        """Send our entry as a broadcast, which every release relays in full, towards the ends of withdrawn links."""
+        """Send our entry as a broadcast, which even Weave Net relays in full, towards the ends of withdrawn links."""
         routes, connections = self._router.fresh_routes(), self._router.connections
         hops = {routes.unicast_all.get(name) for name, connection in connections.items() if connection.withdrawn}
         if self._last_withdrawn not in connections:
@@ -172,10 +169,9 @@ class TopologyGossip:
         self._changed_since_periodic.add(ourself)
         for name, connection in list(self._router.connections.items()):
             connection.outbox.names.add(ourself)
-            if not connection.supports_early_entries:
-                # Other releases do not request the entries of peers that they know by name only.
-                queue = connection.outbox.notices if connection.supports_digests else connection.outbox.names
-                queue.update(new - {name})
+            if connection.is_weave_net:
+                # Weave Net does not request the entries of peers that it knows by name only.
+                connection.outbox.names.update(new - {name})
             self.flush(connection)
 
     def send_early_entry(self, neighbours: Iterable[PeerName]) -> None:
@@ -190,7 +186,7 @@ class TopologyGossip:
         receivers, self._early_receivers = self._early_receivers, set()
         entry = self._topology.encode([self._topology.ourself.name])
         for connection in filter(None, map(self._router.connections.get, sorted(receivers))):
-            if connection.supports_early_entries:
+            if not connection.is_weave_net:
                 connection.announced_version = self._topology.ourself.version
                 connection.send(ExtensionTag.EARLY_ENTRY, entry)
             else:
@@ -200,7 +196,7 @@ class TopologyGossip:
 
     def send_full_state(self, connection: Connection) -> None:
         """Send all entries to a new neighbour."""
-        if connection.supports_digests:
+        if not connection.is_weave_net:
             self._send_summary(connection, self._topology.names(), complete=True)
             return
         connection.outbox.take_topology()
@@ -225,7 +221,7 @@ class TopologyGossip:
             self._send_digest(self._limits.digest_fanout)
 
     def _send_digest(self, count: int) -> list[Connection]:
-        capable = [connection for connection in self._router.connections.values() if connection.supports_digests]
+        capable = [connection for connection in self._router.connections.values() if not connection.is_weave_net]
         chosen = limit_slow_links(self._rng.sample(capable, min(count, len(capable))), self._limits.slow_fanout)
         for connection in chosen:
             self._verifying.add(connection.name)
@@ -234,10 +230,10 @@ class TopologyGossip:
 
     def gossip_periodically(self) -> None:
         """Every 30 s: send recent changes and a part of all entries to Weave Net 2.8, which has no digests."""
-        legacy = [connection for connection in self._router.connections.values() if not connection.supports_digests]
-        if legacy:
+        weave_net = [connection for connection in self._router.connections.values() if connection.is_weave_net]
+        if weave_net:
             names = self._next_rotation_slice()
-            for connection in self._rng.sample(legacy, min(self._router.routes.fanout(), len(legacy))):
+            for connection in self._rng.sample(weave_net, min(self._router.routes.fanout(), len(weave_net))):
                 connection.outbox.names |= names
                 self.flush(connection)
         self._changed_since_periodic.clear()
@@ -321,7 +317,7 @@ class TopologyGossip:
             self._requests.complete(merge.new)
             self._note_change()
         self._router.on_merge(merge, stale_entries)
-        if merge.placeholders and connection.supports_digests:
+        if merge.placeholders and not connection.is_weave_net:
             # No notice will come for a peer that we removed and whose entry has not changed since.
             self._requests.request(connection, [(name, (0, 0)) for name in sorted(merge.placeholders)])
         return merge
@@ -377,7 +373,7 @@ class TopologyGossip:
     def _announces_to_us(self, name: PeerName) -> bool:
         """Whether this peer sends us each announcement itself. Requests would fetch the versions in between."""
         owner = self._router.connections.get(name)
-        return owner is not None and owner.supports_early_entries and not owner.withdrawn
+        return owner is not None and not (owner.is_weave_net or owner.withdrawn)
 
     def _is_stale(self, name: PeerName, stamp: Stamp) -> bool:
         """Whether this entry is no newer than the one that we removed a moment ago."""
@@ -408,33 +404,30 @@ class TopologyGossip:
         pending_relays, self._pending_relays = self._pending_relays, {}
         connections = self._router.connections
         neighbours = set(connections)
-        older = {name for name, connection in connections.items() if not connection.supports_early_entries}
+        weave_net = {name for name, connection in connections.items() if connection.is_weave_net}
         receivers: set[PeerName] = set()
         for name, informed in pending_relays.items():
             entry, owner = self._topology.get(name), connections.get(name)
             if entry is None:
                 continue
-            # Other releases announce their entry to random neighbours only.
-            served = entry.links if owner is not None and owner.supports_early_entries else ()
+            # Weave Net announces its entry to random neighbours only.
+            served = entry.links if owner is not None and not owner.is_weave_net else ()
             uninformed = neighbours.difference(informed, served)
             # The owner needs only an entry of its previous incarnation, whose version it must exceed.
             if owner is not None and owner.features is not None and owner.features.uid == entry.uid:
                 uninformed.discard(name)
             receivers |= uninformed
-            chosen = self._choose_older_receivers(name, uninformed & older)
-            for neighbour in uninformed:
-                if neighbour in chosen:
-                    connections[neighbour].outbox.names.add(name)
-                elif connections[neighbour].supports_digests:
-                    connections[neighbour].outbox.notices.add(name)
+            for neighbour in self._choose_weave_net_receivers(name, uninformed & weave_net):
+                connections[neighbour].outbox.names.add(name)
+            for neighbour in uninformed - weave_net:
+                connections[neighbour].outbox.notices.add(name)
         for connection in [connections[name] for name in sorted(receivers)]:
             self.flush(connection)
 
-    def _choose_older_receivers(self, owner: PeerName, uninformed: set[PeerName]) -> set[PeerName]:
-        """The neighbours of other releases that get a full entry: our next hops in its owner's tree, and random ones.
+    def _choose_weave_net_receivers(self, owner: PeerName, uninformed: set[PeerName]) -> set[PeerName]:
+        """The neighbours with Weave Net that get a full entry: our next hops in its owner's tree, and random ones.
 
-        Weave Net has no notices, and 0.1.0 ignores those about a restarted peer or a neighbour. A full entry
-        from every neighbour would cost N³ bytes.
+        Weave Net has no notices, and a full entry from every neighbour would cost N³ bytes.
         """
         if not uninformed:
             return uninformed
@@ -450,7 +443,7 @@ class TopologyGossip:
             return
         names, notices = connection.outbox.take_topology()
         ourself = self._topology.ourself
-        if connection.supports_deltas and ourself.name in names:
+        if not connection.is_weave_net and ourself.name in names:
             base, connection.announced_version = connection.announced_version, ourself.version
             if base is not None and (delta := self._encode_delta(base, ourself.version)):
                 names.remove(ourself.name)

@@ -110,6 +110,7 @@ class Host:
             local_address=(local, 1),
             remote_address=(remote, 6783),
             connection_uid=7,
+            is_weave_net=True,
             features={HEALTH_FEATURE: "1"},
         )
 
@@ -405,7 +406,8 @@ def test_stopped_link_runs_no_trial(pair: Pair) -> None:
 def test_jumbo_link_works_on_a_narrow_path_and_widens_with_it(pair: Pair, known_mtu: int, way: str) -> None:
     for host in pair.hosts:
         host.mtu, host.has_link_mtus, host.known_mtu, host.blocked = 8908, True, known_mtu, {PLAIN} - {way}
-        host.params.features |= {"Failover": "1", "BridgeMTU": "8908"}
+        host.params.is_weave_net = False
+        host.params.features |= {"BridgeMTU": "8908"}
     pair.start(60)
     assert pair.list_encapsulations() == [way, way]
     assert [host.forwarder.attrs()["mtu"] for host in pair.hosts] == [1376, 1376]

@@ -81,8 +81,8 @@ def test_dropped_frames_stop_the_heartbeats_only_if_probes_pass(backend, monkeyp
     path, now = create_path(backend, SHORTS), 0
     path.loop.time = lambda: now
     ends = {"local_address": ("192.0.2.1", 6783), "remote_address": ("192.0.2.2", 6783)}
-    features = {**path.features(), "Failover": "1"}
-    link = path.prepare(Mock(remote=ONE, session_key=None, connection_uid=1, features=features, **ends), Mock())
+    ends |= {"features": path.features(), "is_weave_net": False}
+    link = path.prepare(Mock(remote=ONE, session_key=None, connection_uid=1, **ends), Mock())
     path.register(link)
     for now in range(9):
         if is_answered:

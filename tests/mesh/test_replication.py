@@ -10,7 +10,6 @@ from mesh import handshakes
 from mesh.base.names import PeerName
 from mesh.base.timing import TIMING
 from mesh.gossip import replication
-from mesh.gossip.membership import REPLICATION_EXTENSION
 from mesh.gossip.replication import RepairRequest, Replica, Update, Updates, Version, VersionDigest
 from mesh.nat.traversal import NatTraversal
 from mesh.overlay import bindings_wire
@@ -18,14 +17,13 @@ from mesh.overlay.bindings import BindingTable
 from mesh.session.messages import Tag, decode_gossip, decode_gossip_unicast
 from tests.mesh.overlay.fakes import mac
 from tests.mesh.sim import Clock, Network
-from weave_py.links import compat
 from weave_py.monitor import wire
 from weave_py.monitor.codec import MonitorCodec
 from weave_py.monitor.store import StateStore
 
 # One heartbeat, and the delays of some hops.
 REPAIR_S = 40
-CHANNELS = (bindings_wire.CHANNEL, wire.CHANNEL, compat.CHANNEL, "mixed")
+CHANNELS = (bindings_wire.CHANNEL, wire.CHANNEL, "mixed")
 
 
 class Host:
@@ -36,7 +34,6 @@ class Host:
         self.table, self.entries = BindingTable(name), StateStore(name, router.topology.ourself.uid, clock.now)
         self.bindings = Replica(bindings_wire.CHANNEL, router.open_channel, bindings_wire.BindingCodec(), self.table)
         self.view = Replica(wire.CHANNEL, router.open_channel, MonitorCodec(name), self.entries)
-        compat.GroupGossip(router).open_channels(router.open_channel)
         self._time = 0
 
     def change(self, rng):
@@ -96,8 +93,7 @@ class Mesh:
     def _without_extension(self, handshake):
         def make(*arguments):
             with self._monkeypatch.context() as patch:
-                others = [name for name in handshakes._EXTENSIONS if name != REPLICATION_EXTENSION]
-                patch.setattr(handshakes, "_EXTENSIONS", others)
+                patch.setattr(handshakes, "EXTENSION_FEATURES", {})
                 return handshake(*arguments)
 
         return make
@@ -243,44 +239,6 @@ def test_idle_mesh_sends_only_digests(monkeypatch):
     assert mesh.messages == 10 * 2 * 2, "a digest for each heartbeat, router and channel"
 
 
-def test_pruning_router_learns_that_we_want_all_groups(monkeypatch):
-    """It is no neighbour of ours, and gets the advertisement after either restart and after any loss."""
-    mesh = Mesh(monkeypatch, chain(4), older={1})
-    advertisement = (4, b"\1\1")
-    mesh.run(16)
-    mesh.start(1, older=True)
-    older = mesh.listen(1, compat.CHANNEL)
-    assert mesh.run(6, lambda: advertisement in older.received)
-    older.received.clear()
-    mesh.start(4)
-    assert mesh.run(6, lambda: advertisement in older.received)
-    mesh.loss = 1.0
-    mesh.start(4)
-    mesh.run(200)
-    older.received.clear()
-    mesh.loss = 0.0
-    assert mesh.run(61, lambda: advertisement in older.received)
-
-
-def test_monitor_state_is_exchanged_with_router_without_digests(monkeypatch):
-    """Such a router requests a state after it sees a version that it lacks, and answers for itself only."""
-    mesh = Mesh(monkeypatch, chain(2), older={1})
-    mesh.change_all()
-    older, host = mesh.listen(1, wire.CHANNEL), mesh.hosts[2]
-    mesh.run(1)
-    older.received.clear()
-    mesh.run(30)
-    messages = [wire.decode(message) for _, message in older.received]
-    assert [(each.base, each.version) for each in messages if isinstance(each, wire.StateUpdate)] == [(1, 1)]
-    assert any(isinstance(each, wire.StateRequest) for each in messages)
-    older.channel.unicast(PeerName(2), wire.encode(wire.StateRequest()))
-    run = mesh.network.nodes[1].router.topology.ourself.uid
-    older.channel.unicast(PeerName(2), wire.encode(wire.StateUpdate(run, 0, 5, 1.0, {"a": (1,)})))
-    mesh.run(1)
-    assert wire.decode(older.received[-1][1]).changed == host.entries.own
-    assert host.entries.others[1].fields == {"a": (1,)}
-
-
 def test_repeated_requests_get_one_immediate_and_one_deferred_response(monkeypatch):
     mesh = Mesh(monkeypatch, chain(2), older=(2,))
     listener = mesh.listen(2, bindings_wire.CHANNEL)
@@ -367,20 +325,6 @@ def test_new_peers_are_sent_our_state_only_once_the_mesh_is_mixed() -> None:
     site.membership.mixed = True
     site.notify()
     assert site.take_receivers(Updates) == [2, 3]
-
-
-def test_new_peers_of_a_mixed_mesh_are_polled_one_at_a_time() -> None:
-    site = Site(mixed=True)
-    site.notify(*PEERS)
-    rounds = [site.take_receivers(RepairRequest) for _ in range(5)]
-    assert sorted(rounds) == [[], [], [2], [3], [4]]
-
-
-def test_heartbeats_of_a_mixed_mesh_poll_all_peers_in_turn() -> None:
-    site = Site(mixed=True)
-    for _ in range(4):
-        site.replica.on_heartbeat()
-    assert [peer for peer, _ in site.sent] == [2, 3, 4, 2]
 
 
 def test_holders_of_missing_versions_are_asked_one_at_a_time() -> None:

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from mesh.base.config import LIMITS
 from mesh.base.counters import RefusalReason
+from mesh.base.extensions import EXTENSION_FEATURES
 from mesh.base.names import PeerName, peer_name_to_bytes
 from mesh.base.timing import TIMING
 from mesh.gossip.channels import Surrogate
@@ -350,8 +351,20 @@ class Listener:
         return None
 
 
-@pytest.mark.parametrize("release", ["current", "0.1.0", "Weave Net"])
-def test_unannounced_link_of_an_older_router_carries_unicast_but_no_floods(release: str) -> None:
+@pytest.mark.parametrize(("names", "is_admitted"), [("summary nat", False), ("{} later", True)])
+def test_peer_needs_all_extensions_if_it_has_any(
+    names: str, is_admitted: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(EXTENSION_FEATURES, "Extensions", names.format(EXTENSION_FEATURES["Extensions"]))
+    network = Network(1)
+    ours, theirs = network.add(1), network.add(2)
+    ours.connect([theirs])
+    network.clock.run(1)
+    assert bool(ours.router.connections) == is_admitted
+
+
+@pytest.mark.parametrize("release", ["current", "Weave Net"])
+def test_unannounced_link_of_weave_net_carries_unicast_but_no_floods(release: str) -> None:
     network = Network(1)
     ours, late = network.add(1), network.add(2)
     late.router.on_established = lambda connection: None
@@ -359,7 +372,7 @@ def test_unannounced_link_of_an_older_router_carries_unicast_but_no_floods(relea
     router, name = ours.router, PeerName(2)
     assert network.clock.run(5, lambda: name in router.connections, check=0.0001)
     link = router.connections[name]
-    link.supports_digests, link.supports_early_entries = release != "Weave Net", release == "current"
+    link.is_weave_net = release == "Weave Net"
     assert (link.established, router.unicast(name), router.upstream(name)) == (False, None, None)
     network.clock.run(1)
     assert link.established

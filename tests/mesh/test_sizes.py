@@ -7,7 +7,6 @@ import pytest
 from mesh import handshakes
 from mesh.base.errors import MeshError
 from mesh.base.names import PeerName
-from mesh.topology.gossip import EARLY_ENTRY_EXTENSION, SUMMARY_EXTENSION
 from tests.mesh.faults import Mesh, Shape
 
 FORMED_WITHIN_S = 15.0
@@ -56,13 +55,11 @@ def test_full_mesh_follows_changes_within_seconds(size: int) -> None:
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("extensions", [None, (SUMMARY_EXTENSION,), ()], ids=["current", "summaries", "none"])
-def test_hub_passes_changes_to_all_its_neighbours(
-    extensions: tuple[str, ...] | None, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.parametrize("has_extensions", [True, False])
+def test_hub_passes_changes_to_all_its_neighbours(has_extensions: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """The hub has more neighbours than random gossip serves. Without extensions it uses Weave Net's messages only."""
-    if extensions is not None:
-        monkeypatch.setattr(handshakes, "_EXTENSIONS", extensions)
+    if not has_extensions:
+        monkeypatch.setattr(handshakes, "EXTENSION_FEATURES", {})
     mesh = Mesh(Shape.STAR, 40)
     mesh.checks_every_event = False
     measure(mesh, REACTS_WITHIN_S, mesh.is_complete)
@@ -72,23 +69,8 @@ def test_hub_passes_changes_to_all_its_neighbours(
     measure(mesh, 1.5, mesh.is_complete)
 
 
-def test_notice_of_neighbours_own_entry_is_followed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Earlier releases announce their entry by a notice, and to some of their neighbours only."""
-    monkeypatch.setattr(handshakes, "_EXTENSIONS", tuple(set(handshakes._EXTENSIONS) - {EARLY_ENTRY_EXTENSION}))
-    mesh = Mesh(Shape.FULL, 5)
-    measure(mesh, REACTS_WITHIN_S, mesh.is_complete)
-    mesh.clock.run(5)
-    older = mesh.host(1).router
-    assert older.topology.choose_short_id(mesh.rng)
-    connection = older.connections[PeerName(2)]
-    connection.outbox.notices.add(older.ourself)
-    older.on_writable(connection)
-    measure(mesh, 1.0, mesh.agree)
-
-
-def test_earlier_release_gets_entries_of_others_without_a_request(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It ignores notices about a peer that restarted with a lower version."""
-    monkeypatch.setattr(handshakes, "_EXTENSIONS", (SUMMARY_EXTENSION,))
+def test_weave_net_gets_entries_of_others_without_a_request(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(handshakes, "EXTENSION_FEATURES", {})
     mesh = Mesh(Shape.CHAIN, 3)
     measure(mesh, REACTS_WITHIN_S, mesh.is_complete)
     monkeypatch.setattr(mesh.host(1).router._topology_gossip, "on_extension", lambda *arguments: None)

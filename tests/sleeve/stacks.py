@@ -232,7 +232,7 @@ class Stack:
             ours = self.path._sockets[0][0].getsockname()[1]  # type: ignore[attr-defined]
         neighbour = self.neighbours[name] = Neighbour(name, key, ours)
         there = neighbour.sock.getsockname()
-        features = {"Overlays": "sleeve", **({"FloodMark": "1"} if name == MARKING else {})}
+        features = {"Overlays": "sleeve", **({"Extensions": ""} if name == MARKING else {})}
         features |= {} if name == WITHOUT_ECN else {"SleeveECN": "1"}
         params = ConnectionParams(PeerName(name), "", 7, key, ("127.0.0.1", 1), there, True, features)
         connection = switch.prepare_connection(params, IgnoredEvents())

@@ -10,7 +10,6 @@ from weave_py.daemon.http_api import ApiBackend, HttpApi
 from weave_py.daemon.lifecycle import Lifecycle
 from weave_py.daemon.parts import Parts
 from weave_py.daemon.takeover import OldRulesCleanup
-from weave_py.links.compat import GroupGossip
 from weave_py.links.component import MeshComponent
 from weave_py.links.forwarding import Forwarding, WithoutIpam
 from weave_py.links.known_peers import create_known_peers
@@ -74,7 +73,6 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
         core.bindings,
         vacancies,
         parts.owner_relay(router.ourself) if parts.owner_relay else None,
-        GroupGossip(router),
         core.anti_entropy,
         core.passwords,
         BridgeWatch(

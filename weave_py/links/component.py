@@ -3,6 +3,7 @@
 import errno
 import logging
 
+from mesh.base.names import format_peer_name
 from mesh.tcp import MeshService
 from weave_py import __version__
 from weave_py.bridge.tap import TAP_NAME
@@ -62,7 +63,9 @@ class MeshComponent(Component):
         report = build_report(status, router_report.build_fields(self._service, self._datapaths, detail), __version__)
         if detail >= Detail.COUNTERS:
             router_report.add_traffic(report["Router"]["Connections"], status, self._datapaths)
-        return report
+        # Every group is flooded to every host.
+        others = self._service.topology.names() - {self._service.router.ourself}
+        return {**report, "Multicast": {"Groups": None, "Unpruned": sorted(map(format_peer_name, others))}}
 
     def digests(self) -> dict[str, SubjectDigest]:
         return {"topology": SubjectDigest(self._service.topology.digest, len(self._service.topology))}

@@ -14,8 +14,8 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from fastdp.forwarder import PORT_FEATURE
 from linux.errors import is_interruption
 from linux.nft.wire import NftError, NftSession
+from mesh.base.extensions import is_weave_net
 from mesh.base.names import PeerName
-from mesh.overlay.datapath_selection import FLOOD_MARK_FEATURE
 from mesh.router import Router
 from mesh.session.connection import Connection
 from weave_py.bridge.firewall import tunnel_guard as sets
@@ -182,7 +182,7 @@ class TunnelGuard(Component):
         """
         known = (other for other in self._router.connections.values() if other.remote[0] == connection.remote[0])
         features = connection.features or next(known, connection).features
-        return features is not None and FLOOD_MARK_FEATURE in features.raw
+        return features is not None and not is_weave_net(features.raw)
 
     # --- calls from the mesh and from sleeve ---
 

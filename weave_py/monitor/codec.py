@@ -1,7 +1,7 @@
 """Encodes the messages of `mesh.gossip.replication` for the channel `view`. Sans-IO.
 
-A node's own updates and requests use the messages of `wire`, which release 0.1.0 understands. Digests and relayed
-states of other nodes use format bytes that it ignores. Source: docs/protocol/extensions.md, "View".
+A node's own updates and requests use the messages of `wire`. Digests and relayed states of other nodes have
+format bytes of their own. Source: docs/protocol/extensions.md, "View".
 """
 
 import struct

@@ -15,7 +15,7 @@ READ_FLOW_PAGE: Hook[Callable[[Mapping[str, Any]], Awaitable[Any]]] = Hook("moni
 # Between two polls of weave-npc.
 _POLICY_POLL_S = 15.0
 _MAX_DROPS = 200
-# The version of the query `flows` that this router answers. 0.1.0 has none, and would not reply.
+# The version of the query `flows` that this router answers. Routers of 0.4.0 query only a peer that states one.
 _FLOWS_VERSION = 1
 
 

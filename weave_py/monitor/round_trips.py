@@ -33,8 +33,6 @@ class RoundTripMeter:
         self._echoes: dict[int, tuple[PeerName, float]] = {}
         self._echoed_at: dict[PeerName, float] = {}
         self._rtts: dict[PeerName, list[float]] = {}
-        # Neighbours that run 0.1.0, whose echoes do not carry the round-trip time.
-        self._older_neighbours: set[PeerName] = set()
 
     def list_neighbours(self) -> list[PeerName]:
         """The neighbours that run the mesh monitor."""
@@ -46,9 +44,8 @@ class RoundTripMeter:
         self._echoes.clear()
         self._echoed_at = {name: at for name, at in self._echoed_at.items() if name in router.connections}
         self._rtts = {name: rtts for name, rtts in self._rtts.items() if name in neighbours}
-        self._older_neighbours &= set(neighbours)
         for name in neighbours:
-            if name < router.ourself and name not in self._older_neighbours:
+            if name < router.ourself:
                 continue
             is_costly = router.failover.is_dormant(name) and router.nat.crosses_nat(name)
             if is_costly and 0 <= self._clock() - self._echoed_at.get(name, 0.0) < _DORMANT_ECHO_S:
@@ -73,7 +70,5 @@ class RoundTripMeter:
     def on_echo(self, sender: PeerName, echo: wire.Echo) -> None:
         """Answer an echo, and adopt the round-trip time that its sender has measured."""
         self._send_message(sender, wire.EchoReply(echo.number, self._clock()))
-        if echo.rtt is None:
-            self._older_neighbours.add(sender)
-        elif echo.rtt:
+        if echo.rtt:
             self._collector.round_trips[sender] = echo.rtt

@@ -75,11 +75,11 @@ class StateRequest(NamedTuple):
 class Echo(NamedTuple):
     """Requests an `EchoReply` with the same number.
 
-    `rtt` is the round-trip time that the sender last measured, in seconds, or 0. 0.1.0 does not send it (None).
+    `rtt` is the round-trip time that the sender last measured, in seconds, or 0.
     """
 
     number: int
-    rtt: float | None = None
+    rtt: float = 0.0
 
 
 class EchoReply(NamedTuple):
@@ -124,9 +124,7 @@ def encode(message: Message) -> bytes:
             if message.versions is not None:
                 body["versions"] = message.versions
         case Echo():
-            body = {"echo": message.number}
-            if message.rtt is not None:
-                body["trip"] = round(message.rtt, 6)
+            body = {"echo": message.number, "trip": round(message.rtt, 6)}
         case EchoReply():
             body = {"back": message.number, "clock": round(message.clock, 6)}
         case MonitorQuery():
@@ -208,7 +206,7 @@ def _read_message(body: Any) -> Message:
         read = _read_number
         return StateRequest(tuple((read(origin), read(uid), read(number)) for origin, uid, number in body["versions"]))
     if "echo" in body:
-        return Echo(_read_number(body["echo"]), read_seconds(body["trip"]) if "trip" in body else None)
+        return Echo(_read_number(body["echo"]), read_seconds(body.get("trip", 0)))
     if "back" in body:
         return EchoReply(_read_number(body["back"]), read_seconds(body["clock"]))
     if "ask" in body:

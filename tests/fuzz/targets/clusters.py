@@ -19,7 +19,13 @@ _VECTOR = load("clusters", "records.json")[0]
 _MESSAGE, _SECRET = bytes.fromhex(_VECTOR["message"]), bytes.fromhex(_VECTOR["secret"])
 _SENDER = ClusterKey(bytes.fromhex(_VECTOR["seed"]))
 _RECEIVER = ClusterSettings(
-    "east", bytes.fromhex(_VECTOR["otherSeed"]), bytes(8), _SECRET, (ip_network("10.32.0.0/12"),)
+    "east",
+    bytes.fromhex(_VECTOR["otherSeed"]),
+    bytes(8),
+    _SECRET,
+    (ip_network("10.32.0.0/12"),),
+    inviter="west",
+    inviter_key=_SENDER.public,
 )
 _TOKENS = [vector["token"] for vector in load("clusters", "tokens.json")]
 

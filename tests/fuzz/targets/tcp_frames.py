@@ -9,7 +9,7 @@ from tests.vectors import load
 
 
 def _receive_control_message(data: bytes) -> None:
-    link, world = Link(FloodMark="1"), World({1: {2}, 2: {1, 3}, 3: {2}})
+    link, world = Link(Extensions=""), World({1: {2}, 2: {1, 3}, 3: {2}})
     links = {2: link.connection}
     link.path.attach(
         FrameRouter(View(world, 1), Tap(world, 1), links.get, clock=float, log=LOG, marks_floods=links.__contains__)

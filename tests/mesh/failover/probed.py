@@ -10,9 +10,10 @@ from itertools import pairwise
 from typing import Any
 from unittest import mock
 
+from mesh.base.extensions import EXTENSION_FEATURES
 from mesh.base.interfaces import ConnectionEvents, ConnectionParams
 from mesh.base.names import PeerName
-from mesh.base.probing import FAILOVER_FEATURE, Activity, ProbeKind, has_failover
+from mesh.base.probing import Activity, ProbeKind
 from mesh.failover.status import LinkState, ProbeStatus
 from mesh.session.messages import Tag
 from sleeve.link import ControlTag, build_heartbeat
@@ -39,7 +40,7 @@ class SimPath(SleeveProber):
         self._activity, self._reported = Activity(), False
         ends = host.router.ourself, self.peer
         stand_in: Any = self
-        super().__init__(stand_in, stand_in, self.send_special, ends, peer_detects=has_failover(params.features))
+        super().__init__(stand_in, stand_in, self.send_special, ends, peer_detects=not params.is_weave_net)
 
     @property
     def other_end(self) -> "SimPath | None":
@@ -165,7 +166,7 @@ class ProbedHost(Host):
         self.router.attach_overlay(ProbedOverlay(self))
 
     def _add_stream(self, wire: SimWire, local: tuple[str, int], remote: tuple[str, int], attempt: int) -> None:
-        with mock.patch("mesh.handshakes.FAILOVER_FEATURE", "Unknown" if self.is_older else FAILOVER_FEATURE):
+        with mock.patch("mesh.handshakes.EXTENSION_FEATURES", {} if self.is_older else EXTENSION_FEATURES):
             super()._add_stream(wire, local, remote, attempt)
 
     def _find_link(self, hop: PeerName) -> _Link | None:

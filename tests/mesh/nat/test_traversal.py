@@ -228,7 +228,7 @@ def test_failure_behind_one_nat_without_hairpinning_is_named() -> None:
     assert explain(one, other).endswith("no answer from 198.51.100.2:40000; both hosts are behind this NAT")
 
 
-def test_only_a_peer_that_has_never_answered_may_be_an_older_release() -> None:
+def test_only_a_peer_that_has_never_answered_may_be_weave_net() -> None:
     sites, _, one, other = punch_pair()
     other.router.nat.on_unicast = lambda sender, message: None
     late = sites.add_host(KEEP)
@@ -236,7 +236,7 @@ def test_only_a_peer_that_has_never_answered_may_be_an_older_release() -> None:
     other.router.nat.stop()
     sites.clock.run(20)
     assert explain(one, other) == "the peer does not answer offers of NAT traversal"
-    assert explain(late, other).endswith("it may run an older release")
+    assert explain(late, other).endswith("it may run Weave Net")
 
 
 def test_same_private_address_in_another_site_is_not_dialled() -> None:

@@ -216,7 +216,7 @@ def test_flood_is_marked_unless_the_data_path_declares_its_own_mark(has_flood_ma
     path, destinations = FakePath("pigeon"), []
     path.traits = PathTraits(has_flood_mark=has_flood_mark)
     path.send = lambda source, destination, frame, broadcast: destinations.append(destination)
-    connection = selection_of(path).prepare_connection(params({"Overlays": "pigeon", "FloodMark": "1"}), Recorder())
+    connection = selection_of(path).prepare_connection(params({"Overlays": "pigeon", "Extensions": ""}), Recorder())
     connection.send(PeerName(1), PeerName(2), b"\2unicast", broadcast=True)
     assert destinations == [expected]
 

@@ -79,9 +79,9 @@ def test_frames_are_dropped_while_the_stream_is_behind(paused, unsent):
 @pytest.mark.parametrize(
     ("features", "frame", "broadcast", "destination"),
     [
-        ({"FloodMark": "1"}, ip(mac(2), mac(1)), True, 0),
-        ({"FloodMark": "1"}, ip(mac(2), mac(1)), False, 2),
-        ({"FloodMark": "1"}, arp(mac(1)), True, 2),
+        ({"Extensions": ""}, ip(mac(2), mac(1)), True, 0),
+        ({"Extensions": ""}, ip(mac(2), mac(1)), False, 2),
+        ({"Extensions": ""}, arp(mac(1)), True, 2),
         ({}, ip(mac(2), mac(1)), True, 2),
     ],
     ids=["flooded unicast", "unicast", "broadcast", "older peer"],

@@ -29,11 +29,13 @@ def has_admitted_copy(mesh, peer):
 @pytest.mark.parametrize(
     ("peer", "is_moved", "older"),
     [(1, False, ()), (2, False, ()), (2, False, (1,)), (4, True, ())],
-    ids=["the original", "its neighbour", "the neighbour of an older router", "a distant peer"],
+    ids=["the original", "its neighbour", "the neighbour of Weave Net", "a distant peer"],
 )
 def test_original_that_answers_keeps_its_link_and_the_copy_learns_of_it(peer, is_moved, older):
     mesh = ProbedMesh(Shape.CHAIN, 4, older=older)
     link = mesh.nodes[2].router.connections[ORIGINAL]
+    # The copy runs weave_py, since Weave Net cannot learn of a collision.
+    mesh.older = ()
     collisions = start_copy(mesh, peer, is_moved=is_moved)
     assert not mesh.clock.run(10, lambda: has_admitted_copy(mesh, peer), check=0.01)
     assert link.active and collisions

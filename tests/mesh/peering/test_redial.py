@@ -131,6 +131,6 @@ def test_connection_with_a_higher_uid_wins_only_as_a_replacement(replaces, old_k
 
 @pytest.mark.parametrize(("outbound", "digests"), [(False, True), (True, True), (False, False)])
 def test_mesh_degree_refuses_neither_our_own_connections_nor_weave_net(outbound: bool, digests: bool) -> None:
-    connection, config = Mock(outbound=outbound, supports_digests=digests), MeshConfig(PeerName(1), "", mesh_degree=1)
+    connection, config = Mock(outbound=outbound, is_weave_net=not digests), MeshConfig(PeerName(1), "", mesh_degree=1)
     with nullcontext() if outbound or not digests else pytest.raises(MeshError, match="--mesh-degree"):
         check_room(connection, 10, config, LIMITS, relayed=True)

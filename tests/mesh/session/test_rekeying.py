@@ -9,11 +9,9 @@ from mesh.base.names import PeerName
 from mesh.base.timing import TIMING
 from mesh.password_changes import change_passwords
 from mesh.session.crypto import Opener, Sealer
-from mesh.session.features import EXTENSIONS_FEATURE
 from mesh.session.handshake import FrameCodec, Handshake
 from mesh.session.messages import ExtensionTag
 from mesh.session.rekeying import KEY_PACKETS, Rekeying
-from mesh.topology.gossip import SUMMARY_EXTENSION
 from tests.mesh.sim import Network, SimOverlayConnection
 
 OLD, NEW = bytes(32), bytes(range(32))
@@ -100,7 +98,7 @@ def test_password_change_rekeys_only_peers_with_the_extension(
 
     def older(*words: object) -> Handshake:
         made = introduce(*words)  # type: ignore[arg-type]
-        made._features[EXTENSIONS_FEATURE] = SUMMARY_EXTENSION
+        del made._features["Extensions"]
         return made
 
     monkeypatch.setattr(three.router, "_make_handshake", older)

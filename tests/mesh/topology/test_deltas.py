@@ -6,13 +6,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from mesh import handshakes
 from mesh.base.config import LIMITS
 from mesh.base.errors import ProtocolError
 from mesh.base.names import PeerName
 from mesh.base.timing import TIMING
 from mesh.session.messages import ExtensionTag
-from mesh.topology.deltas import DELTA_EXTENSION, decode_delta, encode_delta
+from mesh.topology.deltas import decode_delta, encode_delta
 from mesh.topology.links import ListedLink
 from mesh.topology.peers import Topology
 from mesh.topology.requests import Stamp, TopologyRequests
@@ -120,7 +119,7 @@ def test_deltas_save_most_bytes_of_a_restart(monkeypatch):
         return network.bytes - before
 
     with_deltas = count_bytes()
-    monkeypatch.setattr(handshakes, "_EXTENSIONS", tuple(set(handshakes._EXTENSIONS) - {DELTA_EXTENSION}))
+    monkeypatch.setattr("mesh.topology.peers.Topology.make_delta", lambda self, base: None)
     assert with_deltas < count_bytes() / 3
 
 

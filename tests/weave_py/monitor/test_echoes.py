@@ -45,14 +45,10 @@ def test_dormant_link_through_nat_gets_an_echo_only_every_ten_minutes(dormant, c
 
 
 def test_only_the_neighbour_with_the_lower_name_sends_echoes() -> None:
-    """It reports the result to the other. Older releases do not, so their neighbours measure as well."""
+    """It reports the result to the other."""
     view, channel = make_monitor()
     view.on_unicast(NAMES[0], wire.encode(wire.Echo(5, 0.003)))
     assert view.collector.round_trips == {NAMES[0]: 0.003}
     view.echoes.send_echoes()
     assert [name for name, _ in channel.sent] == [NAMES[0], NAMES[2]], "a reply and an echo"
     assert isinstance(channel.sent[0][1], wire.EchoReply) and isinstance(channel.sent[1][1], wire.Echo)
-    channel.sent.clear()
-    view.on_unicast(NAMES[0], wire.encode(wire.Echo(6)))
-    view.echoes.send_echoes()
-    assert [name for name, message in channel.sent if isinstance(message, wire.Echo)] == [NAMES[0], NAMES[2]]

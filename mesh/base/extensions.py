@@ -1,0 +1,25 @@
+"""Distinguishes the two kinds of peer: weave_py, which has all our extensions of the protocol, and Weave Net.
+
+Features that depend on a host's flags or kernel are negotiated by their data paths.
+Source: docs/protocol/extensions.md.
+"""
+
+from collections.abc import Mapping
+
+from mesh.base.errors import MeshError
+
+_KEY = "Extensions"
+_EXTENSIONS = ("summary", "namesake", "new-keys", "early-entry", "replication", "nat", "delta")
+# Routers of 0.4.0 test for each of these by itself.
+EXTENSION_FEATURES = {_KEY: " ".join(_EXTENSIONS), "Failover": "1", "FloodMark": "1"}
+
+
+def is_weave_net(features: Mapping[str, str]) -> bool:
+    """Return whether a peer's handshake lacks our extensions, as every handshake of protocol version 1 does."""
+    return _KEY not in features
+
+
+def check_extensions(features: Mapping[str, str]) -> None:
+    """Raise MeshError if a peer has only some of the extensions."""
+    if not is_weave_net(features) and not set(_EXTENSIONS) <= set(features[_KEY].split(" ")):
+        raise MeshError("the peer's release is too old: upgrade it to 0.4.0")
