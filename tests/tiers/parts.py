@@ -60,7 +60,7 @@ _PATTERNS = (
     ("data-paths", _in("e2e", "fastdp* esp* sleeve* *mtu* multicast neighbours dscp counters"), _DATA_PATHS),
     ("transfers", _in("e2e", "transfers"), "sleeve"),
     ("guards", _in("e2e", "local_senders raw_sockets forged_frames host_firewall"), "fastdp weave_py/bridge"),
-    ("host-keys", _in("e2e", "host_keys revocation"), "mesh weave_py/membership"),
+    ("host-keys", _in("e2e", "host_keys revocation members"), "mesh weave_py/membership"),
     ("outages", _in("e2e", "absent_router return healing failover"), "mesh fastdp"),
     ("sites", _in("e2e", "sites") + _in("", "docs_sites"), "mesh"),
     ("upgrade", _in("e2e", "upgrade replace default_password host_import"), f"weave_py/daemon {_DATA_PATHS} {_STATE}"),

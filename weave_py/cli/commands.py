@@ -189,6 +189,18 @@ _MESH = (
         passes_through=True,
     ),
     Command(
+        "members", "list the invited hosts with their names, addresses and states",
+        "membership.members.commands:list_members",
+        options=(_JSON,),
+        examples=("weave members",),
+    ),
+    Command(
+        "rename", "give a host another name; it keeps its key and its addresses",
+        "membership.members.rename:rename_host", "<name> <new_name>",
+        examples=("weave rename desk workstation",),
+        notes=("Run it on the host that invited.",),
+    ),
+    Command(
         "revoke", "expel a host from the mesh, and invalidate its tokens", "membership.revoke:revoke_host", "<name>",
         examples=("weave revoke laptop",),
         notes=("Run it on the host that invited. It exits with 1 until all other hosts have confirmed.",),

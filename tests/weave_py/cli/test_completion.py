@@ -12,7 +12,7 @@ from script.generate_reference import generate_files
 DEPLOY = Path(__file__).parents[3] / "deploy"
 CASES = [
     ("weave dns-", {"dns-add", "dns-args", "dns-lookup", "dns-remove"}),
-    ("weave re", {"rejoin", "report", "reset", "revoke"}),
+    ("weave re", {"rejoin", "rename", "report", "reset", "revoke"}),
     ("weave status con", {"connections"}),
     ("weave attach --by", {"--bypass"}),
     ("weave expose --w", {"--without-masquerade"}),
@@ -31,7 +31,7 @@ def environment(tmp_path: Path) -> dict[str, str]:
     return {**os.environ, "PATH": f"{tmp_path}:{os.environ['PATH']}", "HOME": str(tmp_path)}
 
 
-@pytest.mark.parametrize(("line", "expected"), [*CASES, ("weave prime ", set())])
+@pytest.mark.parametrize(("line", "expected"), [*CASES, ("weave rename ", set())])
 def test_bash_offers_the_expected_words(environment: dict[str, str], line: str, expected: set[str]) -> None:
     words = line.split(" ")
     script = (
