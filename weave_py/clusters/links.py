@@ -65,7 +65,7 @@ class _Proof(NamedTuple):
     token: bytes = b""  # the proof of the dialer's token
 
 
-class LinkGuard:
+class LinkAuthenticator:
     """The router's authenticator. `on_change` is called when a handshake has changed the roster."""
 
     def __init__(self, roster: Roster, router: Router, gossip: Gossip, on_change: Callable[[], None]) -> None:
@@ -159,8 +159,8 @@ class LinkGuard:
         roster = self._roster
         if roster.is_copy:
             return RefusalError("this cluster is a copy")
-        former = (key for key in (*roster.records, *roster.own.removed) if not roster.accepts_link(key))
-        keys = {key for key in former if derive_peer_name(key) == connection.name}
+        ended = (key for key in (*roster.records, *roster.own.removed) if not roster.accepts_link(key))
+        keys = {key for key in ended if derive_peer_name(key) == connection.name}
         message = Notice.UNKNOWN_KEY.value
         if keys or (connection.active and connection in self._keys):
             message = encode_message(roster.list_signed({roster.own.key, *keys}))

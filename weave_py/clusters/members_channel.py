@@ -14,7 +14,7 @@ from mesh.base.names import PeerName
 from mesh.router import Router
 from weave_py.clusters.admission import find_unaccepted
 from weave_py.clusters.keys import derive_peer_name
-from weave_py.clusters.links import CHANNEL, LinkGuard, Notice
+from weave_py.clusters.links import CHANNEL, LinkAuthenticator, Notice
 from weave_py.clusters.member import Member, MemberView
 from weave_py.clusters.members import Roster
 from weave_py.clusters.names import ClusterError
@@ -34,7 +34,7 @@ class MembersChannel(Gossiper):
         self._on_change = on_change
         self._vouch_deadline = inf
         self._channel = router.open_channel(CHANNEL, self)
-        self.links = LinkGuard(roster, router, self._channel, self._publish_roster)
+        self.links = LinkAuthenticator(roster, router, self._channel, self._publish_roster)
 
     def apply_settings(self, settings: ClusterSettings) -> None:
         if settings.revision != self.roster.settings.revision:

@@ -129,8 +129,8 @@ class Pods(Component):
         calls: dict[str, dict[str, int]] = {}
         for (verb, outcome), count in self._service.calls.items():
             calls.setdefault(verb, {})[outcome] = count
-        guards = self.filters.report()
-        return {"CNI": {"Socket": self._path, "Calls": calls, "Guards": guards, "ExpectsPolicy": self._expects_policy}}
+        filters = self.filters.report()
+        return {"CNI": {"Socket": self._path, "Calls": calls, "Guards": filters, "ExpectsPolicy": self._expects_policy}}
 
     async def _choose_gateway(self, bridge: str, network: IPv4Network) -> IPv4Address:
         """Return this host's address for a pod, preferably one in the pod's network. Raises CniError."""

@@ -24,9 +24,9 @@ from weave_py.kubernetes.founding import FoundingPlan, choose_nodes_to_reset
 from weave_py.kubernetes.health import NodeHealth
 from weave_py.kubernetes.journal_events import JournalEvents
 from weave_py.kubernetes.manual_targets import ManualTargets
-from weave_py.kubernetes.membership import Membership
 from weave_py.kubernetes.networks import RangeMonitor
 from weave_py.kubernetes.node_status import NodeProblem
+from weave_py.kubernetes.node_sync import NodeSync
 from weave_py.kubernetes.peers import map_addresses, name_of
 from weave_py.kubernetes.pods import LocalPods
 from weave_py.kubernetes.port_names import name_existing_ports
@@ -43,7 +43,7 @@ _KUBE_EXPOSE_RETRY_S = 5.0
 
 
 class ClusterMember(Component):
-    """The node's tasks in the router. It is also the router, as `weave_py.kubernetes.membership` uses it.
+    """The node's tasks in the router. It is also the router, as `weave_py.kubernetes.node_sync` uses it.
 
     With `awaits_targets`, `/ready` fails after a start until the `manual` targets' part of the mesh has been reached.
     """
@@ -68,12 +68,12 @@ class ClusterMember(Component):
         self._core = core
         self._ipam = core.ipam
         self._log = log
-        self._membership: Membership | None = None
+        self._node_sync: NodeSync | None = None
         self._events = EventRecorder(environment.node, log)
         self._manual = manual
         self._awaits_targets = awaits_targets and config is not None
         core.peers.on_stored = manual.on_targets_changed
-        core.readiness.list_down_hosts = lambda: self._membership.down_nodes.values() if self._membership else ()
+        core.readiness.list_down_hosts = lambda: self._node_sync.down_nodes.values() if self._node_sync else ()
         self._health = NodeHealth(environment.node, core.ipam, core.start_check, core.readiness, self.list_nodes)
         self._quorum = 0
         monitoring = core.daemon.get_component(MonitorComponent)
@@ -113,18 +113,18 @@ class ClusterMember(Component):
         return tasks
 
     def report(self, detail: Detail) -> Report:
-        if self._membership is None:
+        if self._node_sync is None:
             return {}
-        report: Report = {"Cluster": {"Problem": str(self._membership.error or "")}}
-        if self._membership.error:
-            report["Cluster"]["Code"] = self._membership.error.code
+        report: Report = {"Cluster": {"Problem": str(self._node_sync.error or "")}}
+        if self._node_sync.error:
+            report["Cluster"]["Code"] = self._node_sync.error.code
         if self._secret is not None:
             report["Cluster"]["Secret"] = self._secret.report()
         if self.ranges.service_ranges:
             report["Cluster"]["ServiceRanges"] = self.ranges.service_ranges
         if self._pods.detached.confirmed:
             report["Cluster"]["DetachedPods"] = sorted(self._pods.detached.confirmed)
-        if down := self._membership.down_nodes:
+        if down := self._node_sync.down_nodes:
             report["Cluster"]["DownNodes"] = dict(sorted(down.items()))
         rings = self._ipam.map_conflicting_rings()
         if rings and (names := choose_nodes_to_reset(self.list_nodes(), rings)):
@@ -153,8 +153,8 @@ class ClusterMember(Component):
         """Return the nodes; none until all have been listed."""
         return (
             ()
-            if self._membership is None or not self._membership.nodes.synced
-            else self._membership.nodes.objects.values()
+            if self._node_sync is None or not self._node_sync.nodes.synced
+            else self._node_sync.nodes.objects.values()
         )
 
     def list_pod_ranges(self) -> PodSubnets:
@@ -170,7 +170,7 @@ class ClusterMember(Component):
     async def _watch_nodes(self, api: KubeClient) -> None:
         registry = PeerRegistry(api, self._own_entry, reachable=self._is_reachable, log=self._log)
         local_ips, discover = await asyncio.to_thread(list_host_addresses), self.environment.peers is None
-        self._membership = Membership(
+        self._node_sync = NodeSync(
             api,
             registry,
             self,
@@ -181,8 +181,8 @@ class ClusterMember(Component):
             list_bridge_addresses=lambda: [str(cidr.ip) for cidr in self._core.exposure.list_addresses()],
             log=self._log,
         )
-        self._membership.on_change = self._routed.on_node_changed
-        await self._membership.run()
+        self._node_sync.on_change = self._routed.on_node_changed
+        await self._node_sync.run()
 
     async def _expose_host(self) -> None:
         """Give this host an address in the overlay, the gateway of its pods, as soon as there is a ring."""
@@ -210,7 +210,7 @@ class ClusterMember(Component):
         except InvalidPeerNameError:
             return False
 
-    # --- calls from `Membership` ---
+    # --- calls from `NodeSync` ---
 
     async def connect(self, addresses: Sequence[str], replace: bool) -> None:
         self._manual.add_nodes(addresses)

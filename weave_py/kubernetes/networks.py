@@ -103,7 +103,7 @@ class RangeMonitor:
     async def run(
         self, api: KubeClient, list_ranges: Callable[[], PodSubnets], list_nodes: Callable[[], Collection[Object]]
     ) -> None:
-        """Run until cancelled. While the API server fails, which `Membership` reports, the problems stay."""
+        """Run until cancelled. While the API server fails, which `NodeSync` reports, the problems stay."""
 
         async def check_networks() -> None:
             nodes = list(list_nodes())

@@ -2,7 +2,7 @@
 
 At the start it determines whether the stored state is valid, and which other nodes exist. A node with a
 ring makes one short attempt, since its ranges may have been taken over. If that fails, it starts with its stored peers,
-and `Membership` queries the API server in the background. A node without a ring waits, since it would otherwise create
+and `NodeSync` queries the API server in the background. A node without a ring waits, since it would otherwise create
 a second ring.
 """
 

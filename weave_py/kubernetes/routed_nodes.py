@@ -73,7 +73,7 @@ class RoutedNodes:
             self._applied = addresses
 
     async def _list_api_servers(self, api: KubeClient) -> None:
-        """Read the API servers' addresses. While that fails, which `Membership` reports, the last ones stay."""
+        """Read the API servers' addresses. While that fails, which `NodeSync` reports, the last ones stay."""
         try:
             slices = (await api.list(ENDPOINT_SLICES, "default", query=_API_SERVERS, limit=0)).get("items") or []
         except KubeError as error:

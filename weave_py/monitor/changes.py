@@ -108,7 +108,7 @@ def _diff_address_space(before: FieldValue | None, after: FieldValue | None, now
         yield StoredEvent(now, "addresses", "", str(problem) or f"solved: {old_problem}")
 
 
-def diff_membership(before: Mapping[PeerName, str], after: Mapping[PeerName, str], now: float) -> Iterator[StoredEvent]:
+def diff_peers(before: Mapping[PeerName, str], after: Mapping[PeerName, str], now: float) -> Iterator[StoredEvent]:
     """The events of peers that joined or left the mesh. Both maps give nicknames by peer name."""
     for name in sorted(after.keys() - before.keys()):
         yield StoredEvent(now, "peer", format_peer_name(name), f"{after[name]} joined the mesh", "", after[name])

@@ -30,7 +30,7 @@ from mesh.topology.states import PeerState
 from weave_py import __version__
 from weave_py.links.problems.failures import CUT_OFF
 from weave_py.monitor import wire
-from weave_py.monitor.changes import diff_membership, diff_states
+from weave_py.monitor.changes import diff_peers, diff_states
 from weave_py.monitor.codec import MonitorCodec
 from weave_py.monitor.collect import MonitorSources, StateCollector
 from weave_py.monitor.journal import EventJournal
@@ -331,7 +331,7 @@ class MeshMonitor:
         if peers != self._peers:
             self._nicknames = {**(self._nicknames if len(self._nicknames) < LIMITS.peers else {}), **peers}
         if peers.keys() != self._peers.keys() and now - self.collector.started > _STARTUP_S:
-            self._journal.record(diff_membership(self._peers, peers, now))
+            self._journal.record(diff_peers(self._peers, peers, now))
         self._peers = peers
 
     def find_nickname(self, name: str) -> str:

@@ -9,7 +9,7 @@ T = TypeVar("T")
 
 
 async def iterate_in_slices(items: Iterable[T], seconds: float) -> AsyncIterator[T]:
-    """Yield items, and let other tasks run every so many seconds: a starting pod must not wait for this work."""
+    """Yield items, and let other tasks run at intervals: a starting pod must not wait for this work."""
     slice_started = time.monotonic()
     for item in items:
         yield item

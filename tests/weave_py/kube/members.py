@@ -1,4 +1,4 @@
-"""A router that records what `Membership` asks of it, and the nodes of a small cluster."""
+"""A router that records what `NodeSync` asks of it, and the nodes of a small cluster."""
 
 import asyncio
 from collections.abc import Callable, Sequence

@@ -7,7 +7,7 @@ from tests.weave_py.kube.api_server import ApiServer
 from tests.weave_py.kube.members import OWN, Router, put, until
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
-from weave_py.kubernetes.membership import Membership
+from weave_py.kubernetes.node_sync import NodeSync
 from weave_py.kubernetes.reclaim import PeerRegistry
 from weave_py.npc.model.objects import pack_address, parse_node
 
@@ -21,7 +21,7 @@ async def test_addresses_reach_the_policy_model_after_an_error_a_change_and_a_ne
     async with ApiServer() as server, KubeClient(ApiConfig(server.url)) as client:
         put(server, 1)
         server.fail(500, method="PATCH", path="/nodes/n1/status", times=3)
-        membership = Membership(
+        node_sync = NodeSync(
             client,
             PeerRegistry(client, OWN, log=logging.getLogger("test")),
             Router(),
@@ -29,7 +29,7 @@ async def test_addresses_reach_the_policy_model_after_an_error_a_change_and_a_ne
             list_bridge_addresses=lambda: addresses,
             sleep=lambda _: asyncio.sleep(0.01),
         )
-        running = asyncio.create_task(membership.run())
+        running = asyncio.create_task(node_sync.run())
         try:
             await until(is_published)
             addresses[:] = ["10.32.0.9"]

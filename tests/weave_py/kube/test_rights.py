@@ -10,7 +10,7 @@ from tests.weave_py.kube.members import OTHER, OWN, Router, put, until
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
 from weave_py.kube.resource import NAMESPACES, NETWORK_POLICIES, NODES, PODS, Object
-from weave_py.kubernetes.membership import Membership
+from weave_py.kubernetes.node_sync import NodeSync
 from weave_py.kubernetes.reclaim import PeerRegistry
 
 MANIFEST = Path(__file__).parents[3] / "deploy" / "weave-daemonset.yaml"
@@ -38,7 +38,7 @@ async def test_rbac_rules_of_the_manifest_suffice_for_a_node() -> None:
         await registry.mark_new_installation()
         await PeerRegistry(client, OTHER).register_own_peer()
         router = Router()
-        running = asyncio.create_task(Membership(client, registry, router, ()).run())
+        running = asyncio.create_task(NodeSync(client, registry, router, ()).run())
         await until(lambda: server.watching == 1)
         server.objects.remove("nodes", "n2")
         await until(lambda: OTHER.peer in router.calls)

@@ -13,7 +13,7 @@ from mesh.base.names import PeerName
 from tests.disks import fill, small_disk
 from tests.weave_py.monitor.synthetic import SyntheticMesh
 from weave_py.monitor import journal as journal_module
-from weave_py.monitor.changes import diff_membership, diff_states
+from weave_py.monitor.changes import diff_peers, diff_states
 from weave_py.monitor.component import MonitorComponent
 from weave_py.monitor.journal import EventJournal, merge_events, query_nodes
 from weave_py.store import events
@@ -52,7 +52,7 @@ def test_findings_ranges_and_membership_cause_events() -> None:
     assert texts(finding, {}) == [("finding", "", "no longer ports: port 6784 is taken")]
     spaces = [{"space": ("10.32.0.0/12", owned, 3, "")} for owned in (100, 50)]
     assert texts(*spaces) == [("ring", "", "owns 50 addresses of 10.32.0.0/12, before 100")]
-    rows = diff_membership({PeerName(1): "one"}, {PeerName(2): "two"}, NOW)
+    rows = diff_peers({PeerName(1): "one"}, {PeerName(2): "two"}, NOW)
     assert [row.text for row in rows] == ["two joined the mesh", "one left the mesh"]
 
 

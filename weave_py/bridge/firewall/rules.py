@@ -214,7 +214,7 @@ class InstalledExposure(NamedTuple):
 
 
 def read_exposure() -> InstalledExposure:
-    """Return what the installed rules say about the host's addresses."""
+    """Return what the installed rules reveal about the host's addresses."""
     try:
         comments = [
             rule.comment or "" for chain in (chains.INPUT, chains.NAT) for rule in readback.list_rules(TABLE, chain)

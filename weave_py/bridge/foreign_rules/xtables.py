@@ -78,7 +78,7 @@ _ADDRTYPE, _INVERTS_DESTINATION = struct.Struct("=HHI"), 2
 _ADDRESS_TYPES = {"UNICAST": UNICAST, "LOCAL": LOCAL, "BROADCAST": BROADCAST, "MULTICAST": MULTICAST}
 # struct xt_pkttype_info: the type, and whether it is inverted.
 _PKTTYPE, _PACKET_TYPES = struct.Struct("=ii"), {"unicast": 0, "broadcast": 1, "multicast": 2}
-# The field and the bits by which the struct of a match says that it is inverted.
+# The field and the bits by which the struct of a match is marked as inverted.
 _INVERSIONS = {
     "addrtype": (slice(4, 8), 3),
     "conntrack": (slice(148, 150), 0xFFFF),

@@ -16,7 +16,7 @@ from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
 from weave_py.kube.pod_subnet import PEERS_ANNOTATION, RANGE_ANNOTATION
 from weave_py.kubernetes import peers
-from weave_py.kubernetes.membership import Membership
+from weave_py.kubernetes.node_sync import NodeSync
 from weave_py.kubernetes.peers import NETWORK_UNAVAILABLE, condition_of
 from weave_py.kubernetes.reclaim import PeerRegistry
 
@@ -29,7 +29,7 @@ async def member(
     fast: float = 200.0,
     targets: tuple[str, ...] = (),
     reachable: Callable[[str], bool] = lambda peer: False,
-) -> AsyncIterator[Membership]:
+) -> AsyncIterator[NodeSync]:
     """Runs it; its clock and its waits go `fast` times as fast."""
     loop = asyncio.get_running_loop()
 
@@ -38,7 +38,7 @@ async def member(
 
     async with KubeClient(ApiConfig(server.url)) as client:
         registry = PeerRegistry(client, OWN, reachable=reachable, rng=Random(1), sleep=sleep)
-        made = Membership(
+        made = NodeSync(
             client,
             registry,
             router,
@@ -74,7 +74,7 @@ async def test_new_node_is_dialled_and_deleted_node_is_reclaimed() -> None:
 
 
 async def test_node_deleted_while_connected_is_reclaimed_when_its_peer_leaves(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("weave_py.kubernetes.membership._RECLAIM_RETRY_S", 1e9)
+    monkeypatch.setattr("weave_py.kubernetes.node_sync._RECLAIM_RETRY_S", 1e9)
     async with ApiServer() as server:
         put(server, 1)
         async with KubeClient(ApiConfig(server.url)) as client:
@@ -216,14 +216,14 @@ async def test_peer_with_an_unknown_node_name_is_not_registered(caplog: pytest.L
             await until(lambda: OWN.peer in annotations() and not made.error)
 
 
-async def test_unexpected_error_of_one_task_ends_the_membership() -> None:
+async def test_unexpected_error_of_one_task_ends_the_sync() -> None:
     class BrokenRouter(Router):
         def get_ring_range(self) -> str:
             raise RuntimeError("injected fault")
 
     async with ApiServer() as server, KubeClient(ApiConfig(server.url)) as client:
         with pytest.raises(ExceptionGroup) as raised:
-            await asyncio.wait_for(Membership(client, PeerRegistry(client, OWN), BrokenRouter(), ()).run(), 60)
+            await asyncio.wait_for(NodeSync(client, PeerRegistry(client, OWN), BrokenRouter(), ()).run(), 60)
     assert [str(error) for error in raised.value.exceptions] == ["injected fault"]
 
 
@@ -248,16 +248,16 @@ async def test_node_that_changes_or_joins_is_the_only_one_examined(count: int, m
         for number in range(1, count):
             put(server, number)
         # Without a ring, no removal of peers examines the nodes meanwhile.
-        async with member(server, router := Router(ring=False, problem="starting"), fast=1) as membership:
+        async with member(server, router := Router(ring=False, problem="starting"), fast=1) as node_sync:
             await until(lambda: bool(router.calls))
             monkeypatch.setattr(peers, "address_of", address_of := Mock(wraps=peers.address_of))
             server.objects.put("nodes", node("n2", ("InternalIP", "10.0.0.2"), ready="Unknown"))
             put(server, count)
             await until(lambda: router.calls[-1] == ((f"10.0.0.{count}",), False))
             assert address_of.call_count == 3
-            assert membership.down_nodes == {"n2": "10.0.0.2"}
+            assert node_sync.down_nodes == {"n2": "10.0.0.2"}
             put(server, 2)
-            await until(lambda: not membership.down_nodes)
+            await until(lambda: not node_sync.down_nodes)
 
 
 @pytest.mark.parametrize("count", [4, 60])

@@ -1,6 +1,6 @@
 """Keeps the router in step with its cluster: dials nodes, reclaims departed peers' addresses, sets the node condition.
 
-    await Membership(client, Registry(client, own, reachable=…), router, own_addresses).run()      until cancelled
+    await NodeSync(client, Registry(client, own, reachable=…), router, own_addresses).run()      until cancelled
 
 A new node is dialled. When a node is deleted, all routers try to take over its addresses after a random delay, and one
 succeeds. Only then is the node no longer dialled. API errors only cause delays; any other error is raised by `run`.
@@ -65,7 +65,7 @@ class RouterControl(Protocol):
         """The nicknames of the peers in the mesh, which are the names of their nodes."""
 
 
-class Membership:
+class NodeSync:
     """Keeps the router in step with the cluster's nodes.
 
     `own_addresses` are this host's, as text. With `follow_nodes` the router dials the nodes of the cluster.
