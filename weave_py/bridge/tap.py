@@ -27,6 +27,13 @@ _TUNSETIFF, _TUNSETOFFLOAD, _TUNSETIFINDEX = 0x400454CA, 0x400454D0, 0x400454DA
 _IFF_TAP, _IFF_NO_PI, _IFF_VNET_HDR, _IFF_TUN_EXCL = 0x0002, 0x1000, 0x4000, 0x8000
 _IFREQ = struct.Struct("16sH22x")
 _TX_QUEUE_FRAMES = 1000
+_OPEN_REMEDIES = {
+    errno.ENOENT: "load the tun module, and give a container this device",
+    errno.ENODEV: "load the tun module",
+    # The cgroup's filter of devices causes this error.
+    errno.EPERM: "allow the device in this container, or update its runtime (runc to 1.2.4, crun to 1.20)",
+    errno.EACCES: "check the mode of the device, and that its file system is not mounted with nodev",
+}
 # A router that was killed may release its state before its TAP device. The wait adds to the outage.
 _LOCK_TIMEOUT_S = 1.0
 _LOCK_POLL_S = 0.005
@@ -90,7 +97,8 @@ def _open_device(name: str, flags: int, configure: Callable[[], None]) -> int:
     try:
         descriptor = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
     except OSError as error:
-        raise HostError(f"unable to open /dev/net/tun: {error.strerror}; load the tun module") from error
+        remedy = _OPEN_REMEDIES.get(error.errno or 0)
+        raise HostError(f"unable to open /dev/net/tun: {error.strerror}{f'; {remedy}' if remedy else ''}") from error
     with contextlib.ExitStack() as rollback, as_host_error(f"unable to create {name}"):
         rollback.callback(os.close, descriptor)
         try:

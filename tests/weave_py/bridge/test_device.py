@@ -1,5 +1,6 @@
 """Bridge and TAP port, made for real in network namespaces."""
 
+import errno
 import os
 import signal
 import socket
@@ -23,7 +24,7 @@ from weave_py.bridge.device import (
     get_bridge_type,
     join_bridges,
 )
-from weave_py.bridge.tap import TAP_NAME
+from weave_py.bridge.tap import TAP_NAME, open_control
 
 MAC = "0a:00:00:00:00:01"
 # RTMGRP_LINK of rtnetlink(7).
@@ -147,6 +148,20 @@ def test_other_device_with_the_bridge_name_is_refused() -> None:
 def test_mtu_out_of_range_is_refused() -> None:
     with pytest.raises(HostError, match="MTU 65535 is out of range: choose one from 576 to 65521"):
         ensure_bridge("weave", MAC, 65535)
+
+
+@pytest.mark.parametrize(
+    ("number", "ending"),
+    [(errno.ENODEV, "; load the tun module"), (errno.EPERM, "crun to 1.20)"), (errno.EMFILE, ": Too many open files")],
+)
+def test_remedy_for_the_tun_device_follows_the_error(number: int, ending: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(path: str, flags: int) -> int:
+        raise OSError(number, os.strerror(number))
+
+    with monkeypatch.context() as patch, pytest.raises(HostError) as raised:
+        patch.setattr(os, "open", refuse)
+        open_control(1400)
+    assert str(raised.value).endswith(ending)
 
 
 def test_tap_port_without_a_bridge_is_refused() -> None:
