@@ -86,7 +86,8 @@ def _read_containerd_settings(root: Path) -> Iterator[Mapping[str, Any]]:
     """Yield the merged `cni` tables of each containerd. Versions 2 and 3 of its file have them in different plugins."""
     for name in _CONTAINERD_FILES:
         main = _read_toml(_resolve_below(root, f"/{name}"))
-        imports = [pattern for pattern in main.get("imports") or () if isinstance(pattern, str)]
+        directory = os.path.dirname(f"/{name}")
+        imports = [os.path.join(directory, path) for path in main.get("imports") or () if isinstance(path, str)]
         files = [main, *(_read_toml(path) for pattern in imports for path in _expand_glob(root, pattern))]
         settings: dict[str, Any] = {}
         for document in files:

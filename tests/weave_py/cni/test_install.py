@@ -263,10 +263,11 @@ def test_plugin_is_installed_in_the_directories_of_the_runtime(
     assert not list(find_cni_conflicts(CheckedHost(files=tmp_path)))
 
 
-def test_runtime_directories_are_found_through_symlinks_and_imports(tmp_path: Path) -> None:
+@pytest.mark.parametrize("pattern", ["/etc/containerd/conf.d/*.toml", "conf.d/*.toml", "./conf.d/cni.toml"])
+def test_runtime_directories_are_found_through_symlinks_and_imports(tmp_path: Path, pattern: str) -> None:
     """The node's symbolic links are resolved below its root, not below ours."""
     (tmp_path / "etc/containerd/conf.d").mkdir(parents=True)
-    (tmp_path / "etc/containerd/config.toml").write_text('imports = ["/etc/containerd/conf.d/*.toml"]\n')
+    (tmp_path / "etc/containerd/config.toml").write_text(f'imports = ["{pattern}"]\n')
     (tmp_path / "etc/containerd/conf.d/cni.toml").write_text(DEBIAN.replace("/usr/lib/cni", "/opt/other"))
     (tmp_path / "var/plugins").mkdir(parents=True)
     (tmp_path / "opt").mkdir()
