@@ -3,7 +3,11 @@
 Responses are cached in wire format by their question section, so most queries cost one dictionary lookup (the fast
 path). An entry is invalidated when its name or address changes. Only responses about existing names are cached, so
 their number is bounded. One that depends on the client's networks (`dns.reachability`) is cached for each set of them.
-Source: RFC 1035; RFC 8020 (empty non-terminals); RFC 8482 (ANY); docs/dns.md.
+
+The subdomain `hosts` repeats the names of hosts, without those of containers. It is the hosts' search domain. With the
+whole zone as that, any member's container could shadow a name of a host's LAN, and containers that inherit the search
+domain would find containers of other subnets by their short names.
+Source: RFC 1035; RFC 6303 (local reverse zones); RFC 8020 (empty non-terminals); RFC 8482 (ANY); docs/dns.md.
 """
 
 from collections import Counter
@@ -20,6 +24,7 @@ from dns.message import Query, build_response, decode_name, encode_name, encode_
 from dns.reachability import UNKNOWN_SCOPE, NameAddresses, Scope
 from dns.table import NameTable
 
+HOSTS_LABEL = "hosts"
 # The owner name of every answer is a compression pointer to the QNAME.
 _QNAME_POINTER = b"\xc0\x0c"
 _REVERSE_ZONES = _REVERSE4, _REVERSE6 = b"\x07in-addr\x04arpa\0", b"\x03ip6\x04arpa\0"
@@ -70,12 +75,15 @@ class Zone:
         self.get_scope: Callable[[bytes], Scope | None] = lambda client: UNKNOWN_SCOPE
         # Whether other hosts' names may still be missing. Clients would cache NXDOMAIN, so they get SERVFAIL.
         self.is_incomplete: Callable[[], bool] = lambda: False
+        # Whether an address, given with its size in bytes, has no name unless the tables have one.
+        self.owns_address: Callable[[int, int], bool] = lambda address, size: False
         self._heads: dict[tuple[int, int, int], dict[bytes, bytes]] = {}
         self._ns = b"\x02ns" + wire
+        self._hosts = bytes((len(HOSTS_LABEL),)) + HOSTS_LABEL.encode() + self.wire
         # The lower-cased names below the apex that have an address, in wire format.
         self._names: set[bytes] = set()
         # The apex and the empty non-terminals, which exist without an address, with their reference counts.
-        self._ancestors = Counter((self.wire,))
+        self._ancestors = Counter((self.wire, self._hosts))
         self._soa = message.encode_soa(self._ns, wire, ttl)
         # Our OPT records by the client's, without its size field.
         self._opts = {opt[:3] + opt[5:]: opt for opt in (encode_opt(False), encode_opt(True))}
@@ -167,6 +175,8 @@ class Zone:
         name = question[:-4]
         if name in self._names or name in self._ancestors or not name.isascii() or not self._has_zone_at_label(name):
             return None
+        if self._expand_host_alias(name) in self._names:
+            return None
         owner = (0xC000 + message.HEADER.size + len(name) - len(self.wire)).to_bytes(2, "big")
         return b"".join((datagram[:2], head, datagram[12:], owner, self._nxdomain_soa))
 
@@ -207,7 +217,23 @@ class Zone:
             return False
         if name[0] + 2 == len(name):
             name = name[:-1] + self.wire
+        name = self._expand_host_alias(name) or name
         return name != self.wire and name.endswith(self.wire) and name not in self._names
+
+    def _expand_host_alias(self, name: bytes) -> bytes | None:
+        """Return NAME.DOMAIN for NAME.hosts.DOMAIN, and None for any other name."""
+        end = name[0] + 1
+        return name[:end] + self.wire if name[end:] == self._hosts else None
+
+    def _list_addresses(self, name: bytes) -> tuple[str, list[int], list[int]]:
+        """Return the lower-cased name under which a name's addresses are registered, and those of both families."""
+        if name and (full := self._expand_host_alias(name)):
+            text = (decode_name(full) or "").lower()
+            v4, v6 = (sorted(table.addresses_of(text, HOST_CONTAINER)) for table in (self._v4, self._v6))
+            if v4 or v6:
+                return text, v4, v6
+        text = ((decode_name(name) if name else None) or "").lower()
+        return text, self._v4.addresses(text), self._v6.addresses(text)
 
     def _has_zone_at_label(self, name: bytes) -> bool:
         """Whether the zone's name begins at a label boundary of `name`, and no earlier label is the root."""
@@ -222,9 +248,7 @@ class Zone:
     def _answer_forward(
         self, query: Query, name: bytes, tcp: bool, client: bytes, known_scope: Scope | None, *, short: bool = False
     ) -> bytes | NotAuthoritative | None:
-        text = decode_name(name) if name else None
-        lower = text.lower() if text is not None else ""
-        v4, v6 = self._v4.addresses(lower), self._v6.addresses(lower)
+        lower, v4, v6 = self._list_addresses(name)
         apex = name == self.wire and not short
         scope = None
         has_records = {message.A: v4, message.AAAA: v6, message.ANY: v4 or v6}.get(query.rtype)
@@ -240,7 +264,9 @@ class Zone:
             if name and self.is_incomplete():
                 return build_response(query, tcp, rcode=message.SERVFAIL)
             if short:
-                return NotAuthoritative(message.NXDOMAIN)
+                # A query for other records may mean a top-level domain, of which we know nothing.
+                may_be_domain = name and query.rtype not in (message.A, message.AAAA)
+                return _NOT_AUTHORITATIVE if may_be_domain else NotAuthoritative(message.NXDOMAIN)
             rcode = message.NOERROR if name in self._ancestors else message.NXDOMAIN
             return build_response(
                 query, tcp, rcode=rcode, authoritative=True, authority=[self._build_soa_record(query.name)]
@@ -259,19 +285,27 @@ class Zone:
             answers = [self._build_soa_record(query.name)]
         elif apex and query.rtype == message.NS:
             answers = [encode_record(_QNAME_POINTER, message.NS, self._ttl, self._ns)]
-        cacheable = query.rtype in (message.A, message.AAAA) and name == encode_name(lower)
+        # `invalidate` knows nothing of the subdomain of hosts, so no name there is cached.
+        is_registered_name = name == encode_name(lower) and not name.endswith(self._hosts)
+        cacheable = query.rtype in (message.A, message.AAAA) and is_registered_name
         return self._build_and_cache(
             query, answers, tcp, cacheable, [] if answers else [self._build_soa_record(query.name)], scope
         )
 
     def _answer_reverse(self, query: Query, address: int | None, size: int, tcp: bool) -> bytes | NotAuthoritative:
-        if query.rtype not in (message.PTR, message.ANY) or address is None:
+        is_ours = address is not None and self.owns_address(address, size)
+        wants_name = query.rtype in (message.PTR, message.ANY)
+        if address is None or not (wants_name or is_ours):
             return NotAuthoritative(message.NXDOMAIN if size == 4 else message.SERVFAIL)
         table = self._v4 if size == 4 else self._v6
         # Registration accepts names that have no wire format, such as those with a label of 64 bytes.
         target = next(filter(None, (encode_name(name) for name in table.hostnames(address) if name != ".")), None)
-        if target is None:
+        if target is None and not is_ours:
             return NotAuthoritative(message.SERVFAIL)
+        if target is None and self.is_incomplete():
+            return build_response(query, tcp, rcode=message.SERVFAIL)
+        if target is None or not wants_name:
+            return build_response(query, tcp, rcode=message.NOERROR if target else message.NXDOMAIN, authoritative=True)
         # `invalidate` invalidates only this form of the question, not ANY or numbers with leading zeros.
         cacheable = query.rtype == message.PTR and query.name == reverse_name(address, size)
         return self._build_and_cache(

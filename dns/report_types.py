@@ -25,6 +25,7 @@ class DnsReport(TypedDict):
     UpstreamLoops: list[str] | None
     SilentUpstream: NotRequired[list[str]]  # the servers that have not answered the last queries, if any
     AddressMissing: NotRequired[bool]  # present if the host no longer has `Address`
+    HostName: NotRequired[str]  # with `--systemd-resolved`, a name of this host that its programs should resolve
     Counts: dict[str, int]
     Error: str | None
     RefusedClients: list[str] | None

@@ -162,6 +162,14 @@ class NameService(NameRegistry):
         udp_server = UdpServer(self._loop, udp, self.zone.try_fast_path, handle, clients, self.counts, client.packed)
         return Listener(udp.getsockname(), udp_server, tcp_server, listener).close
 
+    async def serve_resolver(self, address: tuple[str, int]) -> Listener:
+        """Serve the host's own resolver at (ip, port), until the caller closes the listener. Raises OSError.
+
+        That resolver is our upstream server unless the settings name one, so a forwarded query would wait for itself.
+        """
+        handle = partial(self._handle_message, forward=bool(self._settings.upstream))
+        return await open_listener(address, self.zone.try_fast_path, handle, self.clients, self.counts)
+
     def stop_listening(self) -> None:
         """Close the server's sockets until `listen` is called again."""
         while self._endpoints:

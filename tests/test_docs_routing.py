@@ -44,7 +44,7 @@ def open_shells(wan: Wan) -> Iterator[dict[str, Shell]]:
 
 
 @contextlib.contextmanager
-def start_sites() -> Iterator[tuple[Wan, dict[str, Shell]]]:
+def start_sites(*, resolves_names: bool = False) -> Iterator[tuple[Wan, dict[str, Shell]]]:
     with create_wan() as wan:
         wan.add_host("cloud")
         wan.add_host("office1", Nat.PORT_PRESERVING, lan_prefix="192.168.7")
@@ -52,9 +52,10 @@ def start_sites() -> Iterator[tuple[Wan, dict[str, Shell]]]:
         wan.add_lan_host("printer", wan.hosts[1])
         with open_shells(wan) as shells:
             # Links through NAT use sleeve anyway, and the doctor would report a kernel without ESP.
-            run_ok(shells["cloud"], "weave init --no-fastdp")
+            flags = f"--no-fastdp --systemd-resolved={str(resolves_names).lower()}"
+            run_ok(shells["cloud"], f"weave init {flags}")
             for name in ("office1", "laptop"):
-                run_ok(shells[name], run_ok(shells["cloud"], f"weave invite {name}").strip() + " --no-fastdp")
+                run_ok(shells[name], run_ok(shells["cloud"], f"weave invite {name}").strip() + f" {flags}")
             yield wan, shells
 
 
@@ -130,16 +131,16 @@ def test_rules_of_the_exit_node_keep_a_link_in_the_kernel() -> None:
 
 
 def test_systemd_resolved_resolves_the_names_of_hosts() -> None:
-    with start_sites() as (_, shells):
+    with start_sites(resolves_names=True) as (_, shells):
         laptop = shells["laptop"]
+        assert "it has no systemd-resolved" in laptop.run("weave doctor")[1]
         start_resolved(laptop)
         # The router needs the unpacked resolvectl on its path.
         run_ok(laptop, "weave launch --replace")
         follow_section("hosts/operating.md", "Reach hosts by name", shells, "laptop")
-        # On a Docker host, the server's address is not one of the bridge.
+        # On a Docker host, the server for containers moves to another address.
         run_ok(laptop, "ip link add docker0 up type bridge && ip address add 172.17.0.1/16 dev docker0")
         await_success(laptop, "weave dns-args | grep 172.17.0.1")
-        await_success(laptop, "resolvectl dns weave | grep 172.17.0.1")
         await_success(laptop, "resolvectl flush-caches && ping -c 1 -W 1 office1.weave.local")
 
 

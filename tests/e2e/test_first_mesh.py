@@ -17,7 +17,7 @@ from tests.matrix.package import install_package
 pytestmark = pytest.mark.timeout(1800)
 
 SOON = 180.0
-SSH = "ssh -o StrictHostKeyChecking=accept-new -o LogLevel=ERROR -o ConnectTimeout=10 hub.weave.local hostname"
+SSH = "ssh -o StrictHostKeyChecking=accept-new -o LogLevel=ERROR -o ConnectTimeout=10 hub hostname"
 COMPOSE = "docker compose --file /srv/shop/compose.yaml"
 # The proxy is on both networks, and answers with what it fetches from the other host.
 SHOP = """
@@ -132,9 +132,7 @@ def test_two_packaged_hosts_join_survive_reboots_and_part(hosts: tuple[Machine, 
     hub.boot()
     await_output(laptop, SSH, "hub")
     await_output(laptop, FETCH, "database")
-    # The router sends its address to systemd-resolved only every two seconds, and the hub can boot faster than that.
-    await_output(hub, "resolvectl dns weave | grep -oF 172.17.0.1", "172.17.0.1")
-    shell(hub, "ping -c 1 laptop.weave.local")
+    await_output(hub, "ping -c 1 laptop.weave.local >/dev/null && echo reached", "reached")
     for host, command in ((hub, "weave init"), (laptop, line)):
         process = shell(host, "systemctl show --property=MainPID weave")
         shell(host, command)
@@ -158,7 +156,7 @@ def test_init_turns_a_launched_router_of_a_virtual_environment_into_the_service(
     assert shell(hub, "find /etc /usr/local | sort") == files
     assert "HostKeys" not in hub.weave("report")
 
-    assert "only once systemd-resolved" in shell(hub, "weave init")
+    assert "systemd-resolved does not run" in shell(hub, "weave init")
     assert shell(hub, "systemctl is-enabled weave weave-docker.socket") == "enabled\ndisabled\n"
     assert "--conn-limit=77" in shell(hub, "cat /etc/default/weave")
     start_resolved(hub)

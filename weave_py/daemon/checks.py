@@ -21,6 +21,7 @@ from weave_py.cni import problems as cni
 from weave_py.containers import problems as containers
 from weave_py.daemon.problems import http, kernel, ports, state, tasks
 from weave_py.links.problems import mesh, mtu, paths
+from weave_py.names import host_resolver
 from weave_py.names import problems as names
 from weave_py.runtime.check import Check
 from weave_py.runtime.hooks import LIST_CHECKS
@@ -62,6 +63,7 @@ CHECKS: tuple[Check, ...] = (
     Check("names", names.find_missing_upstream, router=True),
     Check("names", names.find_unexposed_upstream, router=True),
     Check("names", names.find_dns_problems, router=True),
+    Check("names", host_resolver.find_unresolved_host_name, router=True, watched=False),
     Check("connections", mesh.find_failed_connections, router=True),
     Check("connections", addresses.find_absent_servers, router=True),
     Check("connections", paths.find_blocked_udp, router=True),

@@ -5,7 +5,6 @@ The units are enabled last, so that a host which loses power meanwhile starts no
 
 import json
 import os
-import socket
 import sys
 import time
 from collections.abc import Sequence
@@ -40,7 +39,7 @@ from weave_py.membership.host import Host
 from weave_py.membership.key_file import encode_key_file, find_key_file
 from weave_py.membership.rollback import Rollback
 from weave_py.membership.statements import Credentials, MembershipError
-from weave_py.names.resolved import identify_resolved
+from weave_py.names.host_resolver import find_unresolved_host_name, is_resolved_listening
 from weave_py.runtime.check import CheckedHost
 from weave_py.runtime.report_types import ConnectionReport, Report
 
@@ -205,23 +204,17 @@ def print_outcome(label: str, addresses: str) -> None:
     print(f"This host is {name} ({addresses}).", flush=True)
     if not uses_systemd():
         print_warning("without systemd, the router does not survive a reboot: run 'weave launch' at each boot")
-    if report.get("DNS") and identify_resolved() is None:
-        print_warning(
-            f"programs on this host resolve names like {name} only once systemd-resolved is installed and runs"
-        )
-    elif report.get("DNS") and not _await_name(name):
-        print_warning(f"programs on this host do not resolve {name}: check that /etc/resolv.conf names 127.0.0.53")
+    _print_name_warnings(report)
     print_firewall_warnings(report)
 
 
-def _await_name(name: str) -> bool:
-    deadline = time.monotonic() + _NAME_TIMEOUT_S
-    while time.monotonic() < deadline:
-        try:
-            return bool(socket.getaddrinfo(name, None))
-        except socket.gaierror:
-            time.sleep(TIMING.start_poll_interval)
-    return False
+def _print_name_warnings(report: Report) -> None:
+    """Print why the host's programs resolve no names, after the router has had time to configure systemd-resolved."""
+    deadline = time.monotonic() + (_NAME_TIMEOUT_S if is_resolved_listening() else 0)
+    while (findings := list(find_unresolved_host_name(CheckedHost(report)))) and time.monotonic() < deadline:
+        time.sleep(TIMING.start_poll_interval)
+    for finding in findings:
+        print_warning(f"{finding.what}. Remedy: {finding.remedy}")
 
 
 def print_firewall_warnings(report: Report) -> None:

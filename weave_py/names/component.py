@@ -100,6 +100,10 @@ class DnsComponent(Component):
             scan_networks=lambda: scan_client_networks(bridge, universe, list_mesh_hosts(router.topology)),
         )
         self.service.zone.is_incomplete = lambda: router.states.is_resuming(has_gossip=self.service.has_gossip)
+        # An operator who names an upstream server may keep the reverse zones there.
+        if ipam is not None and not settings.names.upstream:
+            self.service.zone.owns_address = partial(_is_in_range, ipam)
+        self._uses_resolved = settings.systemd_resolved
         self._list_away = router.states.list_away
         self._watchers = {} if networks is None else {"dns-scopes": networks.run}
         if settings.systemd_resolved:
@@ -155,7 +159,12 @@ class DnsComponent(Component):
         names.add_routes(routes, self.service, self._request_bridge_address, self._find_host_address)
 
     def report(self, detail: Detail) -> Report:
-        return {"DNS": self.service.report(entries=detail is Detail.FULL)}
+        report = self.service.report(entries=detail is Detail.FULL)
+        if self._uses_resolved:
+            own = (name.lower() for name, holder, _ in self.service.own_names() if holder == EXPOSED)
+            if in_domain := [name for name in own if name.endswith(f".{self.service.domain.lower()}")]:
+                report["HostName"] = min(in_domain).rstrip(".")
+        return {"DNS": report}
 
     def metrics(self) -> Iterable[MetricFamily]:
         return list_dns_families(self.service.metrics())
@@ -306,6 +315,12 @@ class DnsComponent(Component):
                 if address not in self._listening:
                     self._log.info("Listening for DNS queries on %s:%d", *address)
             self._listening = addresses
+
+
+def _is_in_range(ipam: IpamComponent, number: int, size: int) -> bool:
+    """Whether the mesh allocates an address of `size` bytes, or derives it from one that it allocates."""
+    address = ipam.families().ring_address(ip_address(number.to_bytes(size)))
+    return isinstance(address, IPv4Address) and ipam.service.universe.contains(address)
 
 
 def _find_other_server(address: str) -> list[UpstreamServer]:
