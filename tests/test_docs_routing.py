@@ -23,7 +23,7 @@ INTERNET = "203.0.113.1"
 RESOLVED_PACKAGES = ("systemd-resolved", "libsystemd-shared", "dbus-daemon", "libdbus-1-3")
 START_RESOLVED = """
 echo systemd-resolve:x:991:991::/:/bin/false >> /etc/passwd
-rm -f /etc/resolv.conf; echo nameserver 127.0.0.53 > /etc/resolv.conf; echo 'hosts: files dns' > /etc/nsswitch.conf
+ln -sf /run/systemd/resolve/stub-resolv.conf /etc/resolv.conf; echo 'hosts: files dns' > /etc/nsswitch.conf
 mkdir -p /run/dbus /run/systemd /etc/systemd; rm -rf /etc/systemd/resolved.conf*
 echo '<busconfig><listen>unix:path=/run/dbus/system_bus_socket</listen><policy context="default"><allow user="*"/>
 <allow own="*"/><allow send_destination="*"/><allow receive_sender="*"/></policy></busconfig>' > /run/dbus/bus.conf

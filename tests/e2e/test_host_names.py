@@ -97,12 +97,14 @@ def test_doctor_names_each_cause_with_a_remedy_that_keeps_other_names(site: tupl
 def test_short_names_are_those_of_hosts_and_no_query_loops(site: tuple[Machine, LanServer]) -> None:
     host, lan = site
     start_resolved(host)
-    shell(host, f"systemctl restart systemd-resolved; resolvectl dns eth0 {lan.address}; resolvectl llmnr eth0 no")
+    shell(host, f"systemctl restart systemd-resolved; resolvectl dns eth0 {lan.address}")
     assert "WARNING" not in shell(host, "weave init --nickname hub")
     shell(host, "weave expose 10.200.0.1/24; ip netns add nas; weave attach nas; weave dns-add nas -h nas.weave.local")
     assert shell(host, look_up("hub")) == "10.32.0.1\n"
     assert shell(host, look_up("nas.weave.local")) != shell(host, look_up("nas")) == ""
     assert shell(host, "resolvectl llmnr weave").endswith(": no\n")
+    # LLMNR on any other interface would also answer names of one label, after seconds.
+    shell(host, "for link in $(ls /sys/class/net | grep -vx lo); do resolvectl llmnr $link no; done")
 
     router = host.weave("report", "-f", "{{.DNS.Address}}").partition(":")[0]
     for server in ("127.0.0.53", router):
