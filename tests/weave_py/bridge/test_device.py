@@ -158,9 +158,10 @@ def test_remedy_for_the_tun_device_follows_the_error(number: int, ending: str, m
     def refuse(path: str, flags: int) -> int:
         raise OSError(number, os.strerror(number))
 
-    with monkeypatch.context() as patch, pytest.raises(HostError) as raised:
+    with monkeypatch.context() as patch:
         patch.setattr(os, "open", refuse)
-        open_control(1400)
+        with pytest.raises(HostError) as raised:
+            open_control(1400)
     assert str(raised.value).endswith(ending)
 
 
