@@ -23,7 +23,8 @@ FATAL_CLOCK_SKEW = ProblemType(
     "fatal-clock-skew",
     "clock",
     Severity.ERROR,
-    "{subject} is {offset}; its DNS records are ignored, and Weave Net 2.8 routers close its connections",
+    "{subject} is {offset}; that host and the others do not resolve each other's names,"
+    " and Weave Net 2.8 routers close its connections",
     CLOCK_SKEW.remedy,
     group="clock",
 )

@@ -254,7 +254,7 @@ def test_clock_skew_is_blamed_on_the_minority() -> None:
     document["DNS"]["ClockSkews"] = {"00:00:00:00:00:09": -4000}
     (severity, check, what) = found(document)[0]
     assert (severity, check) == ("error", "clock")
-    assert what.startswith("the clock of 00:00:00:00:00:09 is 4000 s behind; its DNS records are ignored")
+    assert what.startswith("the clock of 00:00:00:00:00:09 is 4000 s behind; that host and the others do not resolve")
 
 
 def test_only_lasting_differences_of_answering_peers_are_reported() -> None:
