@@ -12,7 +12,7 @@
 //   tunnel_out      the same device's egress: learn the flow of a traced packet; route directly or encapsulate
 //   weave_link_in   the underlay's interface: decapsulate; receive direct routing and its probes
 //   weave_link_out  the same interface's egress: learn how the host sends VXLAN packets
-//   weave_sink      every other way out of the bridge: drop the copies that renew leases
+//   weave_sink      every other way out of the bridge: drop the copies that renew lifetimes
 //   weave_conntrack a netlink socket of the daemon: forget the connections whose conntrack entries end
 //   hand_back       never attached: requests a checkpoint when the router ends the cache
 //   features        never attached: shows which flags this kernel has
@@ -106,7 +106,7 @@ INLINE int forward_from_port(struct __sk_buff *skb, const int is_tap)
     struct flow *flow = match.flow;
     const struct peer *route = 0;
     // Flows from peers end at a port, and only the router writes to the TAP. A capture would show the copy that renews a
-    // lease, so the packet then does that itself.
+    // lifetime, so the packet then does that itself.
     if (!flow || !is_hit_from(skb, &context, &packet, &match, from_peer) ||
         (RARELY(context.terms->ports_captured) && is_renewal_due(&context, flow)) ||
         (!is_tap && (!find_exit(skb, &flow->action, &route) || has_untrusted_checksum(skb)))) {
@@ -266,7 +266,7 @@ SECTION("tunnel_in") int packet_from_tunnel(struct __sk_buff *skb)
     asm volatile("" : "+r"(may_cache));
     may_cache |= is_ours;
     find_match(&context, &packet, &match);
-    // While a packet of ours has waited in the backlog, the one before it may have begun a lease.
+    // While a packet of ours has waited in the backlog, the one before it may have begun a lifetime.
     if (may_cache && match.flow && is_hit_from(skb, &context, &packet, &match, peer)) {
         if (route)
             count_frame_in(skb, route);

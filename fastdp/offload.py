@@ -94,7 +94,7 @@ class Offload(OffloadState):
             return ensure_program(index, "ingress", self._load_program(ingress), as_filter=as_filter) | changed
 
     def attach_plain_port(self, index: int, *, as_filter: bool = False) -> bool:
-        """Keep the copies that renew leases away from a port that is not cached, and follow its connections."""
+        """Keep the copies that renew lifetimes away from a port that is not cached, and follow its connections."""
         with self._blocking_lock, translate_errors():
             changed = ensure_program(index, "ingress", self._load_program(PLAIN_IN), as_filter=as_filter)
             return ensure_program(index, "egress", self._load_program(SINK), as_filter=as_filter) | changed
@@ -111,7 +111,7 @@ class Offload(OffloadState):
                 self.attach_plain_port(index)
 
     def attach_bridge(self, index: int) -> bool:
-        """Keep the copies that renew leases away from the host's IP stack. Call it again when the MTU changes."""
+        """Keep the copies that renew lifetimes away from the host's IP stack. Call it again when the MTU changes."""
         with self._blocking_lock, translate_errors():
             if bridge := get_link_by_index(index):
                 self._change_settings(lambda old: old._replace(bridge_mtu=bridge.mtu))

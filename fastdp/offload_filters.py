@@ -16,7 +16,7 @@ from linux.netlink.traffic_control import TrafficControl
 
 FILTER_NAME = "weave-offload"
 # At the ingress, all other filters must see a packet before it is redirected. At the egress, none may see the copy that
-# renews a lease.
+# renews a lifetime.
 PRIORITIES = {"ingress": 0xFFF0, "egress": 3}
 PORT_IN, PORT_OUT, PLAIN_IN, SINK = "weave_port_in", "weave_port_out", "weave_plain_in", "weave_sink"
 LINK_IN, LINK_OUT = "weave_link_in", "weave_link_out"

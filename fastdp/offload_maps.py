@@ -54,7 +54,7 @@ class OffloadSettings(NamedTuple):
     reflect_until: int
     accept_until: int
     cache_until: int
-    generation: int  # a change ends all leases
+    generation: int  # a change expires all flows
     bridge_mtu: int  # larger packets take the full path
     first_port: int  # the UDP source ports of VXLAN
     port_count: int
@@ -75,19 +75,19 @@ class OffloadSettings(NamedTuple):
         return cls(*_SETTINGS.unpack(value or bytes(_SETTINGS.size)))
 
 
-class LeaseTerms(NamedTuple):
+class LifetimeTerms(NamedTuple):
     """The terms under which cached flows stay valid (`struct terms`). Revocations are numbered from 1."""
 
     revocation: int  # the number of the last revocation
-    short_revocation: int  # the number of the last one that has ended all short leases
-    long_lease: int  # in nanoseconds; with 0, all leases are short
+    short_revocation: int  # the number of the last one that has ended all short lifetimes
+    long_lifetime: int  # in nanoseconds; with 0, all lifetimes are short
     ports_captured: int  # whether a packet socket must see each packet of a port, and only once
 
     def pack(self) -> bytes:
         return _TERMS.pack(*self)
 
     @classmethod
-    def unpack(cls, value: bytes | None) -> "LeaseTerms":
+    def unpack(cls, value: bytes | None) -> "LifetimeTerms":
         return cls(*_TERMS.unpack(value or bytes(_TERMS.size)))
 
 
@@ -96,7 +96,10 @@ Subject = int | bytes | tuple[bytes, bytes]
 
 
 def find_revocation_slot(subject: Subject) -> int:
-    """Return the index in the map `revocations`. Subjects that share one end each other's leases, which costs time."""
+    """Return the index in the map `revocations`.
+
+    Subjects that share one expire each other's flows, which costs time.
+    """
     if isinstance(subject, tuple):
         subject = _fold_address(subject[0]) * _fold_address(subject[1])
     elif isinstance(subject, bytes):

@@ -25,7 +25,7 @@ from fastdp.offload_maps import (
     KernelBinding,
     KernelConnection,
     KernelLink,
-    LeaseTerms,
+    LifetimeTerms,
     OffloadSettings,
     Subject,
 )
@@ -156,7 +156,7 @@ class OffloadState:
             settings.set(KEY.pack(0), change(OffloadSettings.unpack(settings.get(KEY.pack(0)))).pack())
 
     def configure_cache(self, *, tcp: bool, udp: bool, follow_tcp: bool) -> None:
-        """Choose the protocols whose flows are cached, and whether conntrack sees TCP. A change ends all leases."""
+        """Choose the protocols whose flows are cached, and whether conntrack sees TCP. A change expires all flows."""
 
         def change(old: OffloadSettings) -> OffloadSettings:
             new = old._replace(cache_tcp=tcp, cache_udp=udp, follow_tcp=follow_tcp)
@@ -172,25 +172,25 @@ class OffloadState:
         self._change_settings(lambda old: old._replace(cache_until=int((now + _CACHE_S) * 1e9)))
 
     def invalidate_flows(self) -> None:
-        """End all leases. Call it after the change that makes them stale is in the kernel."""
+        """Expire all flows. Call it after the change that makes them stale is in the kernel."""
         if self._maps:
             self._change_settings(_advance_generation)
 
-    def configure_leases(self, long_lease: float, *, ports_captured: bool) -> None:
-        """Set the seconds of established TCP connections' leases, and whether a packet socket listens on a port."""
+    def configure_lifetimes(self, long_lifetime: float, *, ports_captured: bool) -> None:
+        """Set the seconds of established TCP connections' lifetimes, and whether a packet socket listens on a port."""
         with self._map_lock, translate_errors():
-            old = LeaseTerms.unpack(self._get_map("terms").get(KEY.pack(0)))
-            new = old._replace(long_lease=int(long_lease * 1e9), ports_captured=ports_captured)
+            old = LifetimeTerms.unpack(self._get_map("terms").get(KEY.pack(0)))
+            new = old._replace(long_lifetime=int(long_lifetime * 1e9), ports_captured=ports_captured)
             self._maps["terms"].set(KEY.pack(0), new.pack())
-            if new.long_lease < old.long_lease:
+            if new.long_lifetime < old.long_lifetime:
                 self.invalidate_flows()
 
-    def revoke_leases(self, subjects: Iterable[Subject], *, short: bool = False) -> None:
-        """End the leases of these subjects' flows, and with `short` all short ones. Call it after the change."""
+    def revoke_flows(self, subjects: Iterable[Subject], *, short: bool = False) -> None:
+        """Expire these subjects' flows, and with `short` all flows with a short lifetime. Call it after the change."""
         slots = set(map(offload_maps.find_revocation_slot, subjects))
         with self._map_lock, translate_errors():
             if self._maps and (slots or short):
-                terms = LeaseTerms.unpack(self._maps["terms"].get(KEY.pack(0)))
+                terms = LifetimeTerms.unpack(self._maps["terms"].get(KEY.pack(0)))
                 number = terms.revocation + 1
                 for slot in slots:
                     self._maps["revocations"].set(KEY.pack(slot), offload_maps.REVOCATION.pack(number))
@@ -246,7 +246,7 @@ class OffloadState:
     # --- bindings ---
 
     def set_binding(self, address: bytes, binding: KernelBinding, now: float) -> None:
-        """Write the binding of a packed IP address. Leases stay valid."""
+        """Write the binding of a packed IP address. Cached flows stay valid."""
         value = binding.pack(known_at=math.ceil(now + _BINDING_SPREAD_S))
         with self._map_lock, translate_errors():
             self._get_map("bindings").set(offload_maps.pack_binding_key(address), value)

@@ -8,7 +8,7 @@
 // conntrack or a full queue can drop it; flow_cache.h then stops the connection within a window of conntrack's view.
 //
 //   kind        sent when                                               conntrack then knows
-//   SETTLE      a lease is renewed; data that conntrack has seen is     what is acknowledged. It keeps the timeout of an
+//   SETTLE      a flow is renewed; data that conntrack has seen is      what is acknowledged. It keeps the timeout of an
 //               acknowledged; a quarter of the window has been used     established connection if no more segments come
 //   HAND_BACK   a segment takes the full path after cached ones         what is unacknowledged too, and the true windows
 //   RESET       a RST with the expected sequence number passes          the same, and then it sees a replica of the RST
@@ -34,7 +34,7 @@
 #define NO_SCALE 0xff
 #define MAX_OPTIONS 12
 #define MAX_FLIGHT (1 << 26)
-// A connection that sends fewer segments within a lease would spend more on checkpoints than it saves.
+// A connection that sends fewer segments within a lifetime would spend more on checkpoints than it saves.
 #define MIN_BURST 4
 // After so many segments in a row outside the window, or a retransmission of one, it is our view that is wrong. They pass,
 // and the connection is learned anew unless conntrack depends on it.
@@ -272,7 +272,7 @@ INLINE int closes_quietly(const struct __sk_buff *skb, const struct packet *pack
            !sender->unsettled && !receiver->unsettled && !sender->reopened && !sender->ending;
 }
 
-// Records such a segment of a connection that has leases, and shows conntrack a copy of it.
+// Records such a segment of a cached connection, and shows conntrack a copy of it.
 INLINE void close_side(struct __sk_buff *skb, const struct context *context, const struct packet *packet, struct flow *flow,
                        struct flow *reverse, __u64 hash)
 {
@@ -334,9 +334,9 @@ INLINE enum checkpoint record_reset(const struct packet *packet, struct tcp_side
     return RESET;
 }
 
-// Follows a segment that takes the full path. `leased`: both directions have a lease.
+// Follows a segment that takes the full path. `is_cached`: neither direction has expired.
 INLINE enum miss follow_segment(struct __sk_buff *skb, const struct context *context, const struct packet *packet,
-                                struct flow *flow, struct flow *reverse, __u64 hash, int leased)
+                                struct flow *flow, struct flow *reverse, __u64 hash, int is_cached)
 {
     struct tcp_side *sender = &flow->tcp, *receiver = &reverse->tcp;
     __u8 flags = packet->tcp_flags;
@@ -372,7 +372,7 @@ INLINE enum miss follow_segment(struct __sk_buff *skb, const struct context *con
         }
         if (is_quiet)
             return PASS;
-        sender->burst = leased ? sender->burst + 1 : 0;
+        sender->burst = is_cached ? sender->burst + 1 : 0;
         if ((sender->opening || sender->burst >= MIN_BURST) && is_ordinary(packet) && !sender->finished && !receiver->finished) {
             start_caching(sender, receiver);
             start_caching(receiver, sender);

@@ -14,7 +14,7 @@
 // Routers between racks decrement the TTL. It must not run out, and 255 proves that a packet was not routed (RFC 5082).
 #define MIN_ROUTED_TTL 8
 #define MAX_TTL 255
-// Twice the lease that a reflected probe gives to its sender.
+// Twice the lifetime that a reflected probe gives to its sender.
 #define ADMISSION (5 * SECOND)
 #define PROBE_OFFSET (ETHERNET + 64)
 #define PROBE_MAGIC __builtin_bswap64(0x7765617665647270)  // "weavedrp"
@@ -220,7 +220,7 @@ INLINE int admit_direct(struct __sk_buff *skb, const struct context *context, st
     }
     if (context->cpu->now >= sighting->reflected + ADMISSION)
         return 0;
-    // After our way to the peer has changed, the peer uses the last proven one until its lease ends.
+    // After our way to the peer has changed, the peer uses the last proven one until it expires.
     if (!arrives_by(skb, packet, link, sighting->probed.ifindex, &sighting->probed.macs)) {
         context->cpu->counts[WRONG_SENDER]++;
         return 0;

@@ -1,24 +1,24 @@
-// The flow cache: learns what the bridge and the packet rules do with a flow, and repeats it for the time of a lease.
+// The flow cache: learns what the bridge and the packet rules do with a flow, and repeats it for the flow's lifetime.
 //
 // `trace_packet` records a packet before the bridge and tags it. The kernel carries it through the bridge on the same
 // CPU, so `learn_flow` finds the record when the packet leaves. A packet that is dropped or queued teaches nothing.
 //
-// Before the lease ends, a copy of a packet takes the full path, renews the lease and is dropped. It also refreshes
+// Before the lifetime ends, a copy of a packet takes the full path, renews the lifetime and is dropped. It also refreshes
 // connection tracking and the bridge's FDB. The packet itself cannot do that, since the following ones would overtake it.
 //
 // Where conntrack sees the bridge's packets, TCP needs more than that: see connections.h.
 #pragma once
 #include "connections.h"
-#include "leases.h"
+#include "lifetimes.h"
 
 // For how long a packet may wait in the CPU's backlog, plus a jiffy by which the time may be behind.
 #define BACKLOG_TIME (SECOND / 50)
-#define ANSWER_TIME (LEASE / 4)
+#define ANSWER_TIME (LIFETIME / 4)
 // Conntrack gives a UDP entry its long timeout at the first packet after 2 s. The margin covers the jiffies of both clocks.
 #define STREAM_AGE (2 * SECOND + SECOND / 40)
 #define COARSE_SHIFT 20                 // `stream_at` counts about milliseconds
 
-// A packet's flow, whatever its lease, or 0. `reverse` is the other direction if the flow is in `connections`.
+// A packet's flow, whatever its lifetime, or 0. `reverse` is the other direction if the flow is in `connections`.
 struct match { struct flow *flow, *reverse; __u64 hash; };
 
 INLINE int is_cacheable(const struct context *context, const struct packet *packet)
@@ -76,7 +76,7 @@ INLINE int covers_answer(const struct context *context, const struct flow *flow,
     if (reverse)
         return LIKELY(later < flow->expires && later < reverse->expires);
     reverse = map_lookup(&flows, &flow->reverse);
-    return LIKELY(!reverse || !reverse->renewing || later - reverse->expires >= LEASE);
+    return LIKELY(!reverse || !reverse->renewing || later - reverse->expires >= LIFETIME);
 }
 
 // Conntrack shortens its timeout while data is unacknowledged, so it must see a retransmission now and then.
@@ -84,7 +84,7 @@ INLINE int must_show_retransmission(const struct __sk_buff *skb, const struct co
                                     const struct flow *flow)
 {
     return RARELY(is_after(flow->tcp.end, NET32(packet->sequence))) && get_payload_size(skb, packet) &&
-           context->cpu->now >= flow->used + LEASE;
+           context->cpu->now >= flow->used + LIFETIME;
 }
 
 // Returns whether the packet may skip the full path.
@@ -92,12 +92,12 @@ INLINE int is_hit(const struct __sk_buff *skb, const struct context *context, co
                   const struct match *match)
 {
     const struct flow *flow = match->flow, *reverse = match->reverse;
-    if (!flow || !has_lease(context, flow) || !is_cacheable(context, packet) || !fits_bridge(skb, context, packet) ||
+    if (!flow || !is_unexpired(context, flow) || !is_cacheable(context, packet) || !fits_bridge(skb, context, packet) ||
         RARELY(flow->header != summarize_header(packet)) || !covers_answer(context, flow, reverse))
         return 0;
     if (!reverse)
         return LIKELY(packet->key.protocol != TCP || is_ordinary(packet));
-    return LIKELY(has_lease(context, reverse) && is_in_window(packet, &flow->tcp, &reverse->tcp)) &&
+    return LIKELY(is_unexpired(context, reverse) && is_in_window(packet, &flow->tcp, &reverse->tcp)) &&
            !must_show_retransmission(skb, context, packet, flow) &&
            (LIKELY(flow->tcp.cached && is_ordinary(packet)) || closes_quietly(skb, packet, &flow->tcp, &reverse->tcp));
 }
@@ -113,8 +113,8 @@ INLINE enum miss follow_miss(struct __sk_buff *skb, const struct context *contex
 {
     if (!match->flow || !match->reverse)
         return TRACE;
-    int leased = has_lease(context, match->flow) && has_lease(context, match->reverse);
-    enum miss miss = follow_segment(skb, context, packet, match->flow, match->reverse, match->hash, leased);
+    int is_cached = is_unexpired(context, match->flow) && is_unexpired(context, match->reverse);
+    enum miss miss = follow_segment(skb, context, packet, match->flow, match->reverse, match->hash, is_cached);
     context->cpu->counts[OUT_OF_WINDOW] += miss == DROP;
     return miss;
 }
@@ -164,7 +164,8 @@ INLINE int matches_trace(struct __sk_buff *skb, const struct trace *trace, const
            traced->key.is_ipv6 == packet->key.is_ipv6 && traced->sequence == packet->sequence && traced->ack == packet->ack;
 }
 
-// Describes in `fresh` the flow of the traced packet. `packet` is that packet as it leaves, with `tag`, for `port` or `to_peer`.
+// Describes in `fresh` the flow of the traced packet. `packet` is that packet as it leaves, with `tag`, for `port` or
+// `to_peer`.
 INLINE struct flow *describe_flow(const struct __sk_buff *skb, const struct context *context, const struct packet *packet,
                                   __u32 tag, __u32 port, __u16 to_peer, __u8 routable)
 {
@@ -174,10 +175,10 @@ INLINE struct flow *describe_flow(const struct __sk_buff *skb, const struct cont
     __builtin_memset(fresh, 0, sizeof(*fresh));
     fresh->key = *key, fresh->generation = trace->generation, fresh->used = context->cpu->now;
     fresh->checked = context->cpu->checked;
-    fresh->is_long = key->protocol == TCP && !(tag & UNTRACKED) && context->terms->long_lease > 2 * LEASE;
-    // Rules often treat a SYN differently, so its verdict earns no lease.
+    fresh->is_long = key->protocol == TCP && !(tag & UNTRACKED) && context->terms->long_lifetime > 2 * LIFETIME;
+    // Rules often treat a SYN differently, so its verdict is not cached.
     if ((packet->tcp_flags & (SYN | ACK)) != SYN)
-        fresh->expires = context->cpu->now + (fresh->is_long ? context->terms->long_lease : LEASE);
+        fresh->expires = context->cpu->now + (fresh->is_long ? context->terms->long_lifetime : LIFETIME);
     if (port && !(trace->tag & TRACED_COPY) && (packet->key.protocol == UDP || get_payload_size(skb, packet)))
         fresh->queued_until = context->cpu->now + BACKLOG_TIME;
     fresh->header = summarize_header(&trace->packet), fresh->stream_at = (context->cpu->now + STREAM_AGE) >> COARSE_SHIFT;
@@ -194,19 +195,19 @@ INLINE struct flow *describe_flow(const struct __sk_buff *skb, const struct cont
     return fresh;
 }
 
-// Shortens the lease in `fresh`, so that a packet renews it once conntrack would take the UDP flow for a stream.
+// Shortens the lifetime in `fresh`, so that a packet renews it once conntrack would take the UDP flow for a stream.
 INLINE void shorten_for_stream(const struct context *context, struct flow *flow, struct flow *fresh)
 {
     __u64 now = context->cpu->now, left = (__u32)(flow->stream_at - (now >> COARSE_SHIFT));
     left <<= COARSE_SHIFT;
-    if (left < LEASE / 2)
-        fresh->expires = now + left + LEASE / 2;
+    if (left < LIFETIME / 2)
+        fresh->expires = now + left + LIFETIME / 2;
     // After a pause, the entry may be a new one.
-    else if (left > STREAM_AGE + LEASE / 2 && now >= flow->expires)
+    else if (left > STREAM_AGE + LIFETIME / 2 && now >= flow->expires)
         flow->stream_at = fresh->stream_at;
 }
 
-// Gives the traced packet's flow a new lease. The arguments are those of `describe_flow`.
+// Gives the traced packet's flow a new lifetime. The arguments are those of `describe_flow`.
 INLINE void learn_flow(struct __sk_buff *skb, const struct context *context, const struct packet *packet, __u32 tag,
                        __u32 port, __u16 to_peer, __u8 routable)
 {
@@ -246,20 +247,20 @@ INLINE void learn_flow(struct __sk_buff *skb, const struct context *context, con
         flow->queued_until = fresh->queued_until;
 }
 
-// Returns whether the caller must now send the copy that renews a flow's lease.
+// Returns whether the caller must now send the copy that renews a flow's lifetime.
 INLINE int claim_renewal(const struct context *context, const struct packet *packet, struct flow *flow)
 {
     // Conntrack would take a second copy of a FIN for that of the other side.
     if (!is_renewal_due(context, flow) || flow->renewing || packet->tcp_flags & FIN || flow->tcp.finished)
         return 0;
-    // If a rule drops the copy, a long lease ends as soon as a short one.
-    shorten_lease(context, flow);
+    // If a rule drops the copy, a long lifetime ends as soon as a short one.
+    shorten_lifetime(context, flow);
     flow->renewing = 1;
     context->cpu->counts[RENEWALS]++;
     return 1;
 }
 
-// Sends the copy that renews a lease, with `tag`, to the ingress of the bridge port `ifindex`.
+// Sends the copy that renews a lifetime, with `tag`, to the ingress of the bridge port `ifindex`.
 INLINE void send_renewal(struct __sk_buff *skb, const struct flow *flow, __u32 ifindex, __u32 tag)
 {
     write_macs(skb, &flow->action.macs_before);
@@ -268,10 +269,10 @@ INLINE void send_renewal(struct __sk_buff *skb, const struct flow *flow, __u32 i
     skb->tc_index = 0;
 }
 
-// Makes both directions renew their leases, or ends them if the last renewal has not come back. What drops such a copy may
+// Makes both directions renew their lifetimes, or ends them if the last renewal has not come back. What drops such a copy may
 // drop checkpoints too, and conntrack cannot catch up with a connection that is more than a window ahead. It does
-// not fall behind during a pause, so the leases keep their time.
-INLINE void confirm_leases(struct flow *flow, struct flow *reverse, int renewed)
+// not fall behind during a pause, so the lifetimes stay as they are.
+INLINE void confirm_lifetimes(struct flow *flow, struct flow *reverse, int renewed)
 {
     reverse->tcp.due = flow->tcp.ack + get_shown_window(&flow->tcp) / 4;
     if (reverse->renewing || (flow->renewing && !renewed))
@@ -295,7 +296,7 @@ INLINE long apply_flow(struct __sk_buff *skb, const struct context *context, con
             sender->behind = receiver->behind = 1;
         if (RARELY(advance_side(skb, packet, sender, receiver) | renewed)) {
             if (is_after(sender->ack, receiver->due))
-                confirm_leases(flow, match->reverse, renewed);
+                confirm_lifetimes(flow, match->reverse, renewed);
             if (renewed)
                 expose_side(sender, receiver);
             request_checkpoint(skb, context, packet, match->hash, SETTLE);

@@ -23,7 +23,7 @@
 #define STP 0x0000c28001ULL       // 01:80:c2:00:00:00, as `mac_to_u64` returns it
 #define OLD_KEY_SIZE __builtin_offsetof(struct bpf_tunnel_key, local_ipv4)
 #define HAS_KEY 0x7ea7            // in `tc_index`: one of our programs has set the frame's tunnel key
-#define RENEWAL 0x7ea8            // in `tc_index`: a copy that renews a lease of the flow cache, and must not be delivered
+#define RENEWAL 0x7ea8            // in `tc_index`: a copy that renews a lifetime of the flow cache, and must not be delivered
 #define RENEWAL_FROM 0xe000       // plus a short id: such a copy of a packet from that peer, on the way to the VXLAN device
 #define OTHER_FAMILY -71          // EPROTO: the outer header is IPv6
 #define OTHER_SIZE -22            // EINVAL: this kernel's bpf_tunnel_key has fewer fields
@@ -58,8 +58,8 @@ struct address { __u64 seen; __u16 peer, spare; __u32 port; };
 struct learned { __u8 mac[6]; __u16 peer; };
 // Frames are counted as on the wire, and bytes as seen here: the headers of a GSO frame count once.
 struct traffic { __u64 frames_out, bytes_out, frames_in, bytes_in; };
-// The last frame's addresses and the decision for it, valid for the current jiffy (1 to 10 ms). `input` is the ingress interface
-// or, with `remote`, the VNI. `device` is the output interface, or 0 for the bridge.
+// The last frame's addresses and the decision for it, valid for the current jiffy (1 to 10 ms). `input` is the ingress
+// interface or, with `remote`, the VNI. `device` is the output interface, or 0 for the bridge.
 struct last_frame { __u64 tick, destination, source; struct host remote; __u32 input, device, link, spare; };
 // All per-CPU data in one value, so that a frame needs one look-up. The daemon reads `counts` and `links`.
 struct cpu { __u64 counts[32]; struct last_frame out, in; struct traffic links[MAX_LINKS]; };

@@ -11,7 +11,7 @@
 #define VIA_SLEEVE 0x1000               // in an action's peers. No short id has it
 #define HASH_FACTOR 0x9e3779b97f4a7c15  // 2^64 divided by the golden ratio
 
-// Tags in `tc_index`, which packet rules cannot change. forwarding.h has those of the copies that renew leases.
+// Tags in `tc_index`, which packet rules cannot change. forwarding.h has those of the copies that renew lifetimes.
 #define PACKET_FROM 0xd000              // plus a short id, on the way to the VXLAN device: a packet that no device has received
 #define SENT_BY_US 0x7eaa               // on the way to the underlay: these programs have written the outer headers
 #define CHECKPOINT_REQUEST 0x7eab       // on the way to the VXLAN device; see connections.h
@@ -38,8 +38,8 @@ struct settings {
     __u16 generation, bridge_mtu, first_port, port_count;
     __u8 cache_tcp, cache_udp, decapsulate_gso, bridged_underlay, follow_tcp, peer_counts, routes_directly, padding;
 };
-// `LeaseTerms` in fastdp/offload_maps.py describes the fields.
-struct terms { __u64 revocation, short_revocation, long_lease, ports_captured; };
+// `LifetimeTerms` in fastdp/offload_maps.py describes the fields.
+struct terms { __u64 revocation, short_revocation, long_lifetime, ports_captured; };
 // A way out to the underlay: an interface, and the MAC addresses of a frame to the next hop.
 struct exit { __u32 ifindex; struct macs macs; };
 // An unencrypted link to a neighbour; `KernelLink` in fastdp/offload_maps.py describes it. `udp_port` and `token` are in
@@ -57,7 +57,7 @@ struct link {
 struct sighting { struct exit exit; __u64 sent, reflected; struct exit probed; __u64 unused[5]; };
 // Until `expires`, the host's input path is taken to admit a link's packets. No copy asks it again before `next_copy`.
 struct admission { __u64 expires, next_copy; };
-// The leases of a link's outer header; see vxlan.h. Until `expires`, packets to the address `remote` leave by `exit`, which
+// The lifetimes of a link's outer header; see vxlan.h. Until `expires`, packets to the address `remote` leave by `exit`, which
 // last changed at `moved`. Packets arrive from the MAC address of the next hop, or from `other_mac`.
 struct tunnel {
     __u64 expires, moved;
@@ -96,7 +96,7 @@ struct tcp_side {
     __u8 max_scale;
     __u8 ending;                        // the same on both sides: the segment that closes conntrack's entry is queued
     __u8 next_syn;                      // whether a new SYN waits for that
-    __u8 must_renew;                    // its next segment renews the lease, however long that still lasts
+    __u8 must_renew;                    // its next segment renews the lifetime, however long that still lasts
     __u32 stray;                        // the sequence number of the last segment outside the window
 };
 // `renewing` is set once the copy has been sent. `is_reply`: the other direction came first. `reverse` is its hash, and

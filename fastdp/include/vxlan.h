@@ -1,19 +1,19 @@
 // Adds and removes the VXLAN header over IPv4 without a VXLAN device. The packets are the same as a device's.
 //
 // The programs know no routes. A link's packet first goes through the device, the host's routing, IPsec policies and packet
-// rules. If it reaches the underlay as plain VXLAN, its outer headers serve all flows of the link for a lease, whether they
-// are cached or not, and then the next packet goes that way. Likewise, a link's packets are decapsulated for a lease after
-// the host's input path has admitted one. A copy renews that lease, since the device would queue the packet itself.
+// rules. If it reaches the underlay as plain VXLAN, its outer headers serve all flows of the link for a while, whether they
+// are cached or not, and then the next packet goes that way. Likewise, a link's packets are decapsulated for a while after
+// the host's input path has admitted one. A copy renews that lifetime, since the device would queue the packet itself.
 //
 // Whatever is unusual is left to the device, as is a packet for which the kernel refuses `adjust_room`.
 // Source: RFC 7348, RFC 6040, docs/protocol/vxlan.md.
 #pragma once
 #include "flow_cache.h"
 
-#define HEARTBEAT_LEASE (12 * SECOND)    // longer than the interval towards Weave Net 2.8
+#define HEARTBEAT_LIFETIME (12 * SECOND)    // longer than the interval towards Weave Net 2.8
 #define ROUTER_PRIORITY 0x7e300000      // of heartbeats; mesh/base/config.py has the same
-#define TUNNEL_LEASE (SECOND / 2)
-#define ADMISSION_LEASE SECOND
+#define TUNNEL_LIFETIME (SECOND / 2)
+#define ADMISSION_LIFETIME SECOND
 #define VXLAN_OVERHEAD 50
 #define HAS_VNI NET32(0x08000000)
 #define DONT_FRAGMENT NET16(0x4000)
@@ -136,8 +136,8 @@ INLINE void learn_tunnel(struct __sk_buff *skb, const struct context *context, c
     if (tunnel->remote && (exit.ifindex != tunnel->exit.ifindex || !same_macs(&exit.macs, &tunnel->exit.macs)))
         tunnel->moved = now, tunnel->expires = 0;
     tunnel->exit = exit, tunnel->remote = link->remote.word[0];
-    if (now >= tunnel->moved + TUNNEL_LEASE)
-        tunnel->expires = now + TUNNEL_LEASE;
+    if (now >= tunnel->moved + TUNNEL_LIFETIME)
+        tunnel->expires = now + TUNNEL_LIFETIME;
 }
 
 INLINE int is_from_link(const struct outer *outer, const struct link *link)
@@ -182,7 +182,7 @@ INLINE void send_outer_copy(struct __sk_buff *skb, const struct packet *inner, _
     store_bytes(skb, VXLAN_OVERHEAD, &inner->macs, sizeof(marked), BPF_F_RECOMPUTE_CSUM);
 }
 
-// Returns whether the host's input path would admit a link's packet, and renews that lease. The host's rules, reverse path
+// Returns whether the host's input path would admit a link's packet, and renews that lifetime. The host's rules, reverse path
 // filter and IPsec policies may refuse one that has not come by the interface through which heartbeats leave in the clear.
 INLINE int check_admission(struct __sk_buff *skb, const struct context *context, const struct packet *inner, __u32 peer)
 {
@@ -191,7 +191,7 @@ INLINE int check_admission(struct __sk_buff *skb, const struct context *context,
     const __u8 *frame = FRAME(skb);
     __u64 now = context->cpu->now;
     if (RARELY(!sighting || !tunnel || frame + ETHERNET > (const __u8 *)FRAME_END(skb) ||
-               now >= sighting->sent + HEARTBEAT_LEASE || sighting->exit.ifindex != READ_CONTEXT(skb, ifindex)))
+               now >= sighting->sent + HEARTBEAT_LIFETIME || sighting->exit.ifindex != READ_CONTEXT(skb, ifindex)))
         return 0;
     __u64 source = get_source_mac((const struct macs *)frame);
     struct admission *admission = &tunnel->from_next_hop;
@@ -204,8 +204,8 @@ INLINE int check_admission(struct __sk_buff *skb, const struct context *context,
         return 0;
     }
     int is_admitted = now < admission->expires;
-    if (RARELY(now + ADMISSION_LEASE / 4 >= admission->expires) && now >= admission->next_copy) {
-        admission->next_copy = now + ADMISSION_LEASE / 2;
+    if (RARELY(now + ADMISSION_LIFETIME / 4 >= admission->expires) && now >= admission->next_copy) {
+        admission->next_copy = now + ADMISSION_LIFETIME / 2;
         send_outer_copy(skb, inner, source);
     }
     return is_admitted;
@@ -219,7 +219,7 @@ INLINE void record_admission(struct __sk_buff *skb, const struct context *contex
     struct tunnel *tunnel = map_lookup(&tunnels, &peer);
     if (!sighting || !tunnel)
         return;
-    __u64 source = get_source_mac(&inner->macs), expires = READ_CONTEXT(skb, mark) ? 0 : context->cpu->now + ADMISSION_LEASE;
+    __u64 source = get_source_mac(&inner->macs), expires = READ_CONTEXT(skb, mark) ? 0 : context->cpu->now + ADMISSION_LIFETIME;
     if (RARELY(source & GROUP) && (source ^ GROUP) != get_destination_mac(&sighting->exit.macs))
         tunnel->other_mac = source ^ GROUP, tunnel->from_other.expires = expires;
     else if (tunnel->from_next_hop.expires != expires)

@@ -37,8 +37,8 @@ SERVICES = {4: "10.96.0.10", 6: "fd96::10"}
 FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
 _ALL_PROTOCOLS = 3
 _QUEUED_UNTIL_OFFSET = 248
-# In `struct tunnel`: the leases for sending, and for receiving from the next hop and from another MAC address.
-_TUNNEL_SIZE, _TUNNEL_LEASE_OFFSETS = 80, (0, 48, 64)
+# In `struct tunnel`: the lifetimes for sending, and for receiving from the next hop and from another MAC address.
+_TUNNEL_SIZE, _TUNNEL_LIFETIME_OFFSETS = 80, (0, 48, 64)
 DIRECT = {"accept": Acceptance.PROBES_TOO, "direct_until": (FOREVER, FOREVER)}
 
 
@@ -196,10 +196,10 @@ class Node:
         self.kernel.maps["trees"].set(KEY.pack(short_id_of(self.number)), own_tree.pack())
         self.kernel.maps["trees"].set(KEY.pack(short_id_of(self.other)), FloodTree((), False).pack())
         self.offload.clear_links()
-        self.end_tunnel_leases()
+        self.end_tunnel_lifetimes()
         self.offload.renew_links(FOREVER, routes_directly=True)
         self.offload.renew_cache(FOREVER)
-        self.offload.configure_leases(30, ports_captured=False)
+        self.offload.configure_lifetimes(30, ports_captured=False)
         self.offload.configure_cache(tcp=True, udp=True, follow_tcp=True)
         for flows in (self.flows, self.connections):
             for key in flows.list_keys():
@@ -210,23 +210,23 @@ class Node:
             for version in FAMILIES:
                 self.offload.set_binding(ip_address(address_of(container, version)).packed, binding, 0)
 
-    def set_leases(self, seconds: float, offset: int = 0) -> None:
-        """Let all leases end after this time, so that a test need not race the clock."""
+    def set_lifetimes(self, seconds: float, offset: int = 0) -> None:
+        """Let all lifetimes end after this time, so that a test need not race the clock."""
         expires = struct.pack("=Q", int((time.monotonic() + seconds) * 1e9))
         for flows in (self.flows, self.connections):
             for key, flow in list(flows.items()):
                 flows.set(key, flow[:offset] + expires + flow[offset + len(expires) :])
 
-    def set_tunnel_leases(self, seconds: float) -> None:
-        """Let those leases that the link has had end after this time."""
+    def set_tunnel_lifetimes(self, seconds: float) -> None:
+        """Let those lifetimes that the link has had end after this time."""
         tunnels, key = self.offload._maps["tunnels"], KEY.pack(short_id_of(self.other))
         tunnel = bytearray(tunnels.get(key))
-        for offset in _TUNNEL_LEASE_OFFSETS:
+        for offset in _TUNNEL_LIFETIME_OFFSETS:
             if any(tunnel[offset : offset + 8]):
                 struct.pack_into("=2Q", tunnel, offset, int((time.monotonic() + seconds) * 1e9), 0)
         tunnels.set(key, bytes(tunnel))
 
-    def end_tunnel_leases(self) -> None:
+    def end_tunnel_lifetimes(self) -> None:
         self.offload._maps["tunnels"].set(KEY.pack(short_id_of(self.other)), bytes(_TUNNEL_SIZE))
 
     def set_rules(self, rules: str) -> None:
@@ -286,11 +286,11 @@ class OffloadLab:
             elif path == "direct":
                 node.write_link(**DIRECT)
 
-    def hold_leases(self) -> None:
+    def hold_lifetimes(self) -> None:
         for node in self.nodes.values():
-            node.set_leases(FOREVER)
-            node.set_tunnel_leases(FOREVER)
-            node.set_leases(-1, _QUEUED_UNTIL_OFFSET)
+            node.set_lifetimes(FOREVER)
+            node.set_tunnel_lifetimes(FOREVER)
+            node.set_lifetimes(-1, _QUEUED_UNTIL_OFFSET)
 
     @contextlib.contextmanager
     def count(self, host: int) -> Iterator[Counter[str]]:
@@ -316,7 +316,7 @@ class OffloadLab:
     def connect(
         self, kind: int, target: int = 2, version: int = 4, *, by_service: bool = False
     ) -> tuple[socket.socket, socket.socket]:
-        """Connect container 1 to another one, and give the flows of both directions a lease that does not end."""
+        """Connect container 1 to another one, and give the flows of both directions a lifetime that does not end."""
         client, server = (self.open_socket(self.containers[end], kind, FAMILIES[version]) for end in (1, target))
         server.bind((address_of(target, version), 0))
         destination = server.getsockname()[:2]
@@ -340,19 +340,22 @@ class OffloadLab:
         # The first packets also resolve addresses and teach the hosts the MAC addresses.
         for _ in range(3):
             exchange(client, server)
-        self.hold_leases()
+        self.hold_lifetimes()
         if kind == socket.SOCK_STREAM:
             repeat_until(lambda: None, lambda: self._resume_caching(client, server))
         return client, server
 
     def _resume_caching(self, client: socket.socket, server: socket.socket) -> bool:
-        """Send the burst that a connection needs if a lease has ended. Return whether its leases are still held."""
+        """Send the burst that a connection needs if a lifetime has ended.
+
+        Return whether its lifetimes are still held.
+        """
         with self.count(1) as first, self.count(2) as second:
             for _ in range(MIN_BURST):
                 exchange(client, server)
-        # A segment on the full path gets a lease of the usual length.
+        # A segment on the full path gets a lifetime of the usual length.
         if first["learned"] or second["learned"]:
-            self.hold_leases()
+            self.hold_lifetimes()
             return False
         return True
 

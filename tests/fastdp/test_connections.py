@@ -72,7 +72,7 @@ def connect(lab, *, adopted=False, version=4):
 
     def is_cached():
         with lab.count(1) as near, lab.count(2) as far:
-            lab.hold_leases()
+            lab.hold_lifetimes()
             exchange(client, server)
         return near["hits"] and far["hits"] and not near["misses"] + far["misses"]
 
@@ -238,7 +238,7 @@ def test_half_closed_connection_has_the_timeout_of_close_wait(lab, size, closer)
 
 
 @pytest.mark.parametrize("host", [1, 2])
-@pytest.mark.parametrize("last", ["renewal", "end of the lease"])
+@pytest.mark.parametrize("last", ["renewal", "end of the lifetime"])
 def test_idle_connection_has_the_established_timeout_whichever_segment_conntrack_saw_last(lab, host, last):
     client, server = connect(lab)
     client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -246,7 +246,7 @@ def test_idle_connection_has_the_established_timeout_whichever_segment_conntrack
         if last == "renewal":
             force_renewal(lab, host, lambda: transfer(client, server, 1))
         else:
-            lab.nodes[host].set_leases(-1)
+            lab.nodes[host].set_lifetimes(-1)
         for _ in range(segments):
             exchange(server, client)
         await_entry(lab, client.getsockname()[1], ESTABLISHED)
@@ -263,11 +263,11 @@ def test_entry_recovers_after_a_rule_before_conntrack_has_dropped_checkpoints(la
     )
     if load == "exchanges":
         for _ in range(4):
-            node.set_leases(0.49)
+            node.set_lifetimes(0.49)
             exchange(client, server)
-            lab.hold_leases()
+            lab.hold_lifetimes()
         run(*inside(node.namespace, "nft", "flush chain inet test raw"))
-        node.set_leases(-1)
+        node.set_lifetimes(-1)
     else:
         with ThreadPoolExecutor(1) as thread, lab.count(1) as counts:
             before = node.offload.read_counts()["misses"]
@@ -292,13 +292,13 @@ def test_connection_goes_on_after_a_time_in_which_it_was_not_followed(lab):
         assert not counts["out-of-window"]
 
 
-def test_unacknowledged_data_shortens_the_timeout_once_the_lease_has_ended(lab):
+def test_unacknowledged_data_shortens_the_timeout_once_the_lifetime_has_ended(lab):
     client, _ = connect(lab)
     run(*inside(lab.containers[2], "nft", "table inet deaf { chain c { type filter hook input priority 0; drop; }; }"))
     lab.sockets.callback(run, *inside(lab.containers[2], "nft", "delete table inet deaf"))
     client.send(b"unanswered")
     for node in lab.nodes.values():
-        node.set_leases(-1)
+        node.set_lifetimes(-1)
     await_entry(lab, client.getsockname()[1], ESTABLISHED, 300)
 
 
@@ -380,7 +380,7 @@ def test_denied_udp_flow_ends_once_its_entry_is_deleted_although_an_answer_is_re
     node.set_rules(f"chain deny {{ type filter hook forward priority 1; {rules}; }}")
     assert within(node.namespace, lambda: delete_udp_entries(port)) == 1
     force_renewal(lab, host, lambda: server.send(b"answer"))
-    # Only the answers' lease ends.
+    # Only the answers' lifetime ends.
     for key, flow in list(node.flows.items()):
         is_answer = flow[48:50] == port.to_bytes(2, "big")
         expires = time.monotonic() - 0.02 if is_answer else FOREVER
@@ -394,10 +394,10 @@ def test_connection_through_a_service_survives_the_deletion_of_its_entry_between
     client, server = connect(lab)
     node, port = lab.nodes[1], client.getsockname()[1]
     delete_entry(lab, port, server)
-    node.set_leases(0.2)
+    node.set_lifetimes(0.2)
     client.send(b"request")
     assert server.recv(100) == b"request"
-    node.set_leases(-1)
+    node.set_lifetimes(-1)
     server.send(b"answer")
     assert client.recv(100) == b"answer"
 

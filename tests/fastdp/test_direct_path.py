@@ -68,7 +68,7 @@ class Prober:
 
 
 @pytest.mark.parametrize("filtered", DirectProbeKind)
-def test_path_gets_no_lease_while_one_kind_of_probe_is_lost(filtered: DirectProbeKind) -> None:
+def test_path_gets_no_lifetime_while_one_kind_of_probe_is_lost(filtered: DirectProbeKind) -> None:
     prober = Prober()
     prober.passes = lambda attempt, kind: kind is not filtered
     prober.run(120)
@@ -76,7 +76,7 @@ def test_path_gets_no_lease_while_one_kind_of_probe_is_lost(filtered: DirectProb
     assert len(prober.attempts) < 50 and not prober.path.is_undecided
 
 
-def test_filter_ends_the_lease_within_3_s_and_three_rounds_restore_it() -> None:
+def test_filter_ends_the_lifetime_within_3_s_and_three_rounds_restore_it() -> None:
     prober = Prober()
     prober.run(4.25)
     assert prober.now < prober.path.valid_until < prober.now + 3
@@ -99,7 +99,7 @@ def test_five_lost_attempts_in_every_round_do_not_end_direct_routing() -> None:
     assert prober.states == [DirectState.DIRECT]
 
 
-def test_suspended_router_keeps_its_state_but_late_replies_grant_no_lease() -> None:
+def test_suspended_router_keeps_its_state_but_late_replies_grant_no_lifetime() -> None:
     prober = Prober()
     prober.run(1)
     path = prober.path

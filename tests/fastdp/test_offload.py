@@ -143,12 +143,12 @@ def is_vxlan(frame):
 
 
 def force_renewal(lab, host, send):
-    """Send packets until one finds its lease half over."""
+    """Send packets until one finds its lifetime half over."""
     offload = lab.nodes[host].offload
     before = offload.read_counts()["renewals"]
 
     def step():
-        lab.nodes[host].set_leases(0.49)
+        lab.nodes[host].set_lifetimes(0.49)
         send()
 
     repeat_until(step, lambda: offload.read_counts()["renewals"] > before)
@@ -177,7 +177,7 @@ def test_cached_flows_to_a_service_skip_the_rules_and_keep_valid_checksums(lab, 
         set_all_offloads(state)
         for client, server in connections:
             exchange(client, server)
-    # A bulk transfer has its leases confirmed, which the rule would prevent.
+    # A bulk transfer has its lifetimes confirmed, which the rule would prevent.
     for node in lab.nodes.values():
         run(*inside(node.namespace, "nft", "flush chain inet test forward"))
     for state in ("off", "on"):
@@ -239,7 +239,7 @@ def test_kernel_that_cannot_decapsulate_gso_leaves_only_bulk_and_what_follows_it
     def is_decapsulated(size, bulk_until):
         for slot in bulk_flows.read_nonzero():
             bulk_flows.set(KEY.pack(slot), pack_deadline(bulk_until))
-        lab.hold_leases()
+        lab.hold_lifetimes()
         device = lab.capture(node.namespace, "vxlan-6784")
         transfer(client, server, size)
         lab.open_socket(lab.containers[1], UDP).sendto(b"last", (address_of(2), 9))
@@ -299,14 +299,14 @@ def test_cached_packets_from_a_bridged_underlay_cross_the_veth_that_removes_thei
 
 
 @pytest.mark.parametrize("path", PATHS)
-def test_burst_does_not_overtake_its_first_datagram_which_renews_the_lease(lab, path):
+def test_burst_does_not_overtake_its_first_datagram_which_renews_the_lifetime(lab, path):
     lab.choose_path(path)
     client, server = lab.connect(UDP)
     datagrams = [bytes([number]) * 100 for number in range(10)]
     client.setsockopt(socket.IPPROTO_UDP, UDP_SEGMENT, 100)
     set_offloads(lab, "off")
     try:
-        lab.nodes[2].set_leases(-1)
+        lab.nodes[2].set_lifetimes(-1)
         # The underlay splits this, and the receiver gets all datagrams in one batch.
         client.send(b"".join(datagrams))
         assert [server.recv(200) for _ in datagrams] == datagrams
@@ -322,7 +322,7 @@ def test_udp_without_a_checksum_is_translated_without_one(lab):
 
 @pytest.mark.parametrize("end", ["invalidation", "expiry", "switch", "rollback", "absent router"])
 @pytest.mark.parametrize("host", [1, 2])
-def test_rules_apply_again_when_a_lease_ends(lab, end, host):
+def test_rules_apply_again_when_a_lifetime_ends(lab, end, host):
     client, server = lab.connect(UDP)
     node = lab.nodes[host]
     node.set_rules(FORWARD.format("udp length 15 drop"))
@@ -331,7 +331,7 @@ def test_rules_apply_again_when_a_lease_ends(lab, end, host):
         case "invalidation":
             node.offload.invalidate_flows()
         case "expiry":
-            node.set_leases(-1)
+            node.set_lifetimes(-1)
         case "switch":
             node.offload.configure_cache(tcp=True, udp=False, follow_tcp=True)
         case "rollback":
@@ -454,7 +454,7 @@ def test_flow_that_has_the_hash_of_another_does_not_get_its_action(lab):
 
 @pytest.mark.parametrize("host", [1, 2])
 @pytest.mark.parametrize("path", PATHS)
-def test_copy_renews_the_lease_and_the_mac_address_but_is_not_delivered(lab, path, host):
+def test_copy_renews_the_lifetime_and_the_mac_address_but_is_not_delivered(lab, path, host):
     lab.choose_path(path)
     client, server = lab.connect(UDP, by_service=True)
     node, sent = lab.nodes[host], []
@@ -523,7 +523,7 @@ def test_removal_of_the_cache_ends_its_flows_so_that_no_copy_is_delivered(lab, p
     node = lab.nodes[2]
     try:
         within(node.namespace, lambda: remove_flow_cache("weave"))
-        node.set_leases(0.49)
+        node.set_lifetimes(0.49)
         for message in (b"due for a renewal", b"last"):
             client.send(message)
         assert len(read_until(server, b"last")) == 2
@@ -536,8 +536,8 @@ def test_anti_spoofing_applies_to_new_flows_and_to_renewals(lab):
     node, index = lab.nodes[1], lab.nodes[1].indexes["port1"]
     port_filter = within(node.namespace, lambda: attach_filter(index, mac_of(1), [ip_address(address_of(7))]))
     with lab.count(1) as counts:
-        node.set_leases(0.49)
-        client.send(b"renews the lease, if it is not too late")
+        node.set_lifetimes(0.49)
+        client.send(b"renews the lifetime, if it is not too late")
         repeat_until(lambda: None, lambda: port_filter.read().dropped["ipv4"] == 1)
         lab.open_socket(lab.containers[1], UDP).sendto(b"a new flow", server.getsockname())
         repeat_until(lambda: None, lambda: port_filter.read().dropped["ipv4"] == 2)
@@ -602,7 +602,7 @@ def test_udp_entry_gets_its_long_timeout_from_the_first_packet_after_two_seconds
     repeat_until(lambda: None, is_assured)
 
 
-def test_lease_is_not_renewed_if_a_rule_drops_the_copy(lab):
+def test_lifetime_is_not_renewed_if_a_rule_drops_the_copy(lab):
     client, _ = lab.connect(UDP, 3)
     lab.nodes[1].set_rules(DROP_UDP)
     with lab.count(1) as counts:
@@ -628,7 +628,7 @@ def test_copy_that_the_rules_send_elsewhere_is_dropped(lab, target):
     with lab.count(1) as counts:
         force_renewal(lab, 1, lambda: client.send(b"copied"))
     other.sendto(b"last", listener.getsockname())
-    # On a loaded machine, a packet may miss its lease and take the full path itself.
+    # On a loaded machine, a packet may miss its lifetime and take the full path itself.
     assert len(read_until(listener, b"last")) == 1 + counts["misses"]
     assert "packets 1 " in run(*inside(node.namespace, "nft", "list chain inet test moved"))
     node.attach_programs()
@@ -696,8 +696,8 @@ def test_flow_is_cached_towards_the_tap_only_while_sleeve_carries_its_peer(lab, 
     client, _ = lab.connect(UDP)
     node, entry = lab.nodes[1], (mac_of(2).hex(":"), "dev", "vethwe-sleeve", "master")
 
-    def is_cached():
-        lab.hold_leases()
+    def later():
+        lab.hold_lifetimes()
         with lab.count(1) as counts:
             client.send(b"to the TAP")
         return counts["hits"]
@@ -705,12 +705,12 @@ def test_flow_is_cached_towards_the_tap_only_while_sleeve_carries_its_peer(lab, 
     node.write_route(kind=KernelPathKind.SLEEVE)
     run("bridge", "-n", node.namespace, "fdb", "replace", *entry, "static", "sticky")
     try:
-        repeat_until(lambda: None, is_cached)
+        repeat_until(lambda: None, later)
         if change == "rollback":
             node.write_config(offload_layout=0)
         else:
             node.write_route(kind=KernelPathKind.FAST if change == "fastdp" else KernelPathKind.NONE)
-        assert not any(is_cached() for _ in range(3))
+        assert not any(later() for _ in range(3))
     finally:
         run("bridge", "-n", node.namespace, "fdb", "del", *entry)
 
@@ -784,9 +784,9 @@ def test_encapsulation_gives_the_same_bytes_as_the_device(lab, version, tos):
     client.setsockopt(*option, tos)
     by_device = send_and_capture(lab, client, server)
     lab.choose_path("encapsulation")
-    lab.nodes[1].end_tunnel_leases()
+    lab.nodes[1].end_tunnel_lifetimes()
     exchange(client, server)
-    lab.hold_leases()
+    lab.hold_lifetimes()
     with lab.count(1) as counts:
         by_program = send_and_capture(lab, client, server)
     assert counts["encapsulated"] == has_feature(lab, KernelFeature.ENCAPSULATE)
@@ -812,17 +812,17 @@ def test_encapsulation_gives_the_same_bytes_as_the_device(lab, version, tos):
     ],
     ids=["neighbour", "rule by port", "IPsec policy", "output rule"],
 )
-def test_encapsulation_follows_the_hosts_decision_after_a_lease(lab, change, undo):
+def test_encapsulation_follows_the_hosts_decision_after_a_lifetime(lab, change, undo):
     lab.choose_path("encapsulation")
     node = lab.nodes[1]
     node.write_route()
     client, server = lab.connect(UDP)
     run(*inside(node.namespace, *change.split()))
-    node.end_tunnel_leases()
+    node.end_tunnel_lifetimes()
     for _ in range(3):
         client.send(b"lost")
     run(*inside(node.namespace, *undo.split()))
-    node.end_tunnel_leases()
+    node.end_tunnel_lifetimes()
     client.send(b"last")
     assert read_until(server, b"last") == [b"last"]
 
@@ -843,15 +843,15 @@ def test_uncached_packets_meet_the_inner_rules_and_skip_the_outer_ones_unless_ud
         node.offload.configure_cache(tcp=False, udp=True, follow_tcp=True)
     client, server = lab.connect(TCP, version=version)
     lab.nodes[1].set_rules(FORWARD.format("tcp flags psh counter"))
-    with lab.count(1) as leased:
+    with lab.count(1) as later:
         exchange(client, server)
     assert "packets 0 " not in run(*inside(lab.nodes[1].namespace, "nft", "list chain inet test forward"))
-    assert bool(leased["encapsulated"]) == has_feature(lab, KernelFeature.ENCAPSULATE)
-    assert bool(leased["decapsulated"]) == (version == 4 or has_feature(lab, KernelFeature.DECAPSULATE_IPV6))
+    assert bool(later["encapsulated"]) == has_feature(lab, KernelFeature.ENCAPSULATE)
+    assert bool(later["decapsulated"]) == (version == 4 or has_feature(lab, KernelFeature.DECAPSULATE_IPV6))
     lab.nodes[1].offload.configure_cache(tcp=False, udp=False, follow_tcp=True)
     with lab.count(1) as suspended:
         exchange(client, server)
-    assert not leased["hits"] and not suspended
+    assert not later["hits"] and not suspended
 
 
 @pytest.mark.parametrize("sender", [1, 9], ids=["next hop", "VRRP"])
@@ -871,7 +871,7 @@ def test_link_is_decapsulated_only_while_the_input_path_admits_it(lab, sender):
 
     sent = []
     repeat_until(lambda: None, is_decapsulated)
-    node.set_tunnel_leases(0.2)
+    node.set_tunnel_lifetimes(0.2)
     is_decapsulated()
     client.send(b"last")
     assert len(read_until(server, b"last")) == len(sent) + 1, "no copy is delivered"
@@ -879,14 +879,14 @@ def test_link_is_decapsulated_only_while_the_input_path_admits_it(lab, sender):
     repeat_until(lambda: None, lambda: not any(is_decapsulated() for _ in range(10)))
 
 
-def test_link_whose_exit_has_just_changed_gets_no_lease(lab):
-    """With a multipath route, a lease would move all flows to the path of one."""
+def test_link_whose_exit_has_just_changed_gets_no_lifetime(lab):
+    """With a multipath route, a lifetime would move all flows to the path of one."""
     lab.choose_path("encapsulation")
     client, _ = lab.connect(UDP)
     node = lab.nodes[1]
     lab.sockets.callback(run, "ip", "-n", node.namespace, "neigh", "del", "10.99.0.2", "dev", "eth0")
     run("ip", "-n", node.namespace, "neigh", "replace", "10.99.0.2", "lladdr", underlay_mac(9).hex(":"), "dev", "eth0")
-    node.set_tunnel_leases(-1)
+    node.set_tunnel_lifetimes(-1)
     with lab.count(1) as counts:
         for _ in range(2):
             client.send(b"message")

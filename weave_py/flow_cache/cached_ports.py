@@ -92,7 +92,7 @@ def remove_flow_cache(bridge: str) -> list[str]:
         master = next((link.index for link in links if link.name == bridge), -1)
         # The programs on VXLAN devices also serve direct routing.
         ours = [link for link in links if master in (link.index, link.master) and link.kind != "vxlan"]
-        # Without its programs a port would deliver the copies that renew leases, so the flows end first. A router
+        # Without its programs a port would deliver the copies that renew lifetimes, so the flows end first. A router
         # without the right to use eBPF cannot do that.
         for index in (*(link.index for link in links if link.kind == "vxlan"), *list_underlays()):
             with contextlib.suppress(BpfError):

@@ -1,8 +1,8 @@
-"""Ends the leases that a change of our own packet rules, of a route or of a static neighbour concerns.
+"""Expires the cached flows that a change of our own packet rules, of a route or of a static neighbour concerns.
 
 weave-npc needs no other channel than the notifications of its transactions, so it may be of any release. Its policies
-accept established connections first, and therefore concern only the short leases. Whatever drops an established
-connection is an element of a set. Source: fastdp/include/leases.h, rtnetlink(7).
+accept established connections first, and therefore concern only the short lifetimes. Whatever drops an established
+connection is an element of a set. Source: fastdp/include/lifetimes.h, rtnetlink(7).
 """
 
 import contextlib
@@ -60,7 +60,7 @@ def follow_rule_changes(offload: Offload, events: Iterable[Notification]) -> Non
             return
         if kind & 0xFF == NEWELEMENT:
             subjects += _list_subjects(payload)
-    offload.revoke_leases(subjects, short=True)
+    offload.revoke_flows(subjects, short=True)
 
 
 def _list_subjects(payload: bytes) -> list[Subject]:
@@ -108,7 +108,7 @@ def follow_route_changes(offload: Offload, bridge: str, events: Iterable[Notific
     if None in addresses:
         offload.invalidate_flows()
     else:
-        offload.revoke_leases(filter(None, addresses))
+        offload.revoke_flows(filter(None, addresses))
 
 
 def _find_rerouted(event: Notification, read_bridge: Callable[[], _Bridge | None]) -> bytes | None:

@@ -2,7 +2,7 @@
 
 It attaches the programs to containers' ports (`port_programs`), enables TCP while conntrack tolerates that
 (`weave_py.flow_cache.conntrack_settings`), and stands back for whatever must see every packet (`packet_observers`). A
-change ends the leases that it concerns: see `changes` for our own rules and for routes, `kernel_bindings` for
+change expires the flows that it concerns: see `changes` for our own rules and for routes, `kernel_bindings` for
 addresses, and fastdp/include/conntrack_events.h for conntrack. Source: docs/internals/data-paths.md.
 """
 
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
 _FLOW_CACHE_SETTLE_S = 0.1  # a container's start causes dozens of notifications; also a rate limit
 _OBSERVER_POLL_S = 1.0  # the kernel reports no new capture, which must see all packets after 2 s
 _IDLE_CONNECTION_S = 120.0  # then the flow cache asks whether conntrack still has the connection
-_RULE_EVENTS_BYTES = 4 << 20  # holds a large transaction of weave-npc; a lost notification ends all leases
+_RULE_EVENTS_BYTES = 4 << 20  # holds a large transaction of weave-npc; a lost notification expires all flows
 _COUNTERS = ("hits", "misses", "learned", "renewals", "checkpoints", "out-of-window", "table-full")
 _MAX_REPORTED_RULES = 10
 
@@ -238,7 +238,7 @@ class FlowCache(Component):
         # Checkpoints need the programs of the VXLAN device.
         works = not self._offload.tunnel_problems
         tcp, udp = works and self._find_tcp_obstacle() is None and not reasons["tcp"], works and not reasons["udp"]
-        self._offload.configure_leases(self._conntrack.long_lease, ports_captured=self._observers.ports_captured)
+        self._offload.configure_lifetimes(self._conntrack.long_lifetime, ports_captured=self._observers.ports_captured)
         self._offload.configure_cache(tcp=tcp, udp=udp, follow_tcp=self._conntrack.is_tracked)
         self._offload.renew_cache(time.monotonic())
         suspension = reasons["udp"] or reasons["tcp"]

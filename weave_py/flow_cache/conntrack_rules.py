@@ -1,9 +1,9 @@
 """The nftables rules of the flow cache. Functions raise NftError, OSError.
 
 Checkpoints. The segments that keep conntrack up to date (fastdp/include/checkpoints.h) are dropped as soon as it has
-seen them, so that they create no entry and meet no other rule. A copy that renews a lease must create no entry either:
-after an operator has deleted one, the copy of an answer would make the denied requests pass as replies. The same
-chain tags the packets that conntrack ignores. Policies judge each of those, so they earn only a short lease.
+seen them, so that they create no entry and meet no other rule. A copy that renews a lifetime must create no entry
+either: after an operator has deleted one, the copy of an answer would make the denied requests pass as replies. The
+same chain tags the packets that conntrack ignores. Policies judge each of those, so they earn only a short lifetime.
 
 Helpers. A conntrack helper, such as that of FTP or SIP, must see every packet. While the host has rules that may assign
 one, a chain changes the tc priority of such connections' packets, which keeps the flow cache from learning them.
@@ -26,7 +26,7 @@ _CHECKPOINTS, _HELPERS = "checkpoints", "helpers"
 # The chains run just after conntrack, and after the usual filters, one of which may assign a helper.
 _HOOKS = {_CHECKPOINTS: (Hook.PREROUTING, -199), _HELPERS: (Hook.FORWARD, 200)}
 _LEGACY_TABLES = tuple(Path("/proc/thread-self/net", name) for name in ("ip_tables_names", "ip6_tables_names"))
-# FOR_CONNTRACK in fastdp/include/offload.h. The copies that renew leases add a serial number outside the mask.
+# FOR_CONNTRACK in fastdp/include/offload.h. The copies that renew lifetimes add a serial number outside the mask.
 _CHECKPOINT_PRIORITY, _COPY_MASK = 0x7E500000, 0xFFF00000
 # TRACED and UNTRACKED in the same file.
 _TRACED_PRIORITY, _TRACED_MASK, _UNTRACKED_BIT = 0x7E400000, 0xFFE00000, 0x00080000

@@ -26,9 +26,9 @@ from weave_py.flow_cache import conntrack_rules
 
 _PREFIX = "netfilter/nf_conntrack_"
 _LIBERAL = "tcp_be_liberal"
-_LONG_LEASE_S = 30.0
-# An entry can expire a lease earlier than without the cache, so that must be a small part of these timeouts.
-_TIMEOUTS, _LEASES_PER_TIMEOUT = ("established", "unacknowledged", "max_retrans"), 10
+_LONG_LIFETIME_S = 30.0
+# An entry can expire one lifetime earlier than without the cache, so that must be a small part of these timeouts.
+_TIMEOUTS, _LIFETIMES_PER_TIMEOUT = ("established", "unacknowledged", "max_retrans"), 10
 _BR_NETFILTER = ("bridge/bridge-nf-call-iptables", "bridge/bridge-nf-call-ip6tables")
 _SAVED_VALUE = re.compile(r" ?\bwas:(tcp_\w+)=(\d+)")
 _USE_ON = "start the router with --flow-cache on, which changes this setting for the whole host"
@@ -54,7 +54,7 @@ class ConntrackSettings:
         # Whether the IP hooks see the bridge's packets, and whether conntrack may.
         self.has_br_netfilter = self.is_tracked = True
         # The seconds for which an established TCP connection may be cached.
-        self.long_lease = 0.0
+        self.long_lifetime = 0.0
 
     def describe_saved(self) -> dict[str, int]:
         """Return the previous values of the changed sysctls, by their full names."""
@@ -75,7 +75,7 @@ class ConntrackSettings:
             # Rules of the family `bridge` can enable conntrack without br_netfilter. Our labels do not.
             tables = set(readback.list_tables(Family.BRIDGE)) - {SENDER_LABELS.name}
             self.is_tracked = self.has_br_netfilter or bool(tables)
-            self.long_lease = _fit_lease_to_timeouts() if self.is_tracked else _LONG_LEASE_S
+            self.long_lifetime = _fit_lifetime_to_timeouts() if self.is_tracked else _LONG_LIFETIME_S
             obstacle = self._require_liberal(host, bridge) if self.is_tracked else None
             if self.has_br_netfilter:
                 conntrack_rules.ensure_rules(self._bridge, follows_tcp=obstacle is None)
@@ -127,9 +127,9 @@ def restore_settings(bridge: str) -> list[str]:
     return removed
 
 
-def _fit_lease_to_timeouts() -> float:
+def _fit_lifetime_to_timeouts() -> float:
     timeouts = (int(sysctl.read(f"{_PREFIX}tcp_timeout_{name}") or 0) for name in _TIMEOUTS)
-    return min(_LONG_LEASE_S, min(timeouts) / _LEASES_PER_TIMEOUT)
+    return min(_LONG_LIFETIME_S, min(timeouts) / _LIFETIMES_PER_TIMEOUT)
 
 
 def _has_br_netfilter(host: Rtnetlink, bridge: Link) -> bool:

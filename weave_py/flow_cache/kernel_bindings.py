@@ -1,6 +1,6 @@
 """Copies the mesh's IP-to-MAC bindings into the eBPF map that the flow cache and direct routing read.
 
-The map has each address that exactly one host claims. When an entry changes or goes, the leases of its flows end.
+The map has each address that exactly one host claims. When an entry changes or goes, its flows expire.
 A router that stops loses its bindings at once, while its kernel goes on sending for some seconds. Its entries are
 therefore retained for a while, and so are those that this router inherits.
 """
@@ -91,7 +91,7 @@ class KernelBindings(Component):
             self._offload.set_binding(address, entry, now)
             self._entries[address] = entry
         if previous is not None:
-            self._offload.revoke_leases((address,))
+            self._offload.revoke_flows((address,))
 
     def _build_entry(self, address: bytes) -> KernelBinding | None:
         table = self._bindings.table

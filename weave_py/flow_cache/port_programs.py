@@ -98,7 +98,7 @@ class PortPrograms:
                 stale = {index: host.get_link_by_index(index) for index in indices}
             ports = dict(self.ports)
             qdiscs = self._read_qdiscs(filters, stale) if examines_all or not self._shaped.isdisjoint(stale) else {}
-            self._revoke_leases(bridge, {index: stale.get(index) for index in changed}, everything=examines_all)
+            self._revoke_flows(bridge, {index: stale.get(index) for index in changed}, everything=examines_all)
             self.failures = {index: reason for index, reason in self.failures.items() if index not in stale}
             self._with_clsact.difference_update(index for index, link in stale.items() if link is None)
             self._examine_shared(filters, stale, master, qdiscs)
@@ -110,19 +110,19 @@ class PortPrograms:
                     ports[index] = link.name, self._update_port(link, obstacle)
                 elif ports.pop(index, None) is not None:
                     detach_offload(index)
-                    self._offload.revoke_leases((index,))
+                    self._offload.revoke_flows((index,))
             if bridge is not None:
                 self._attach_shared(filters, master, has_ports=bool(ports))
         self.ports, self._index = ports, master
         self._port_by_peer = {peer: index for peer, index in self._port_by_peer.items() if index in ports}
 
-    def _revoke_leases(self, bridge: Link | None, changed: Mapping[int, Link | None], *, everything: bool) -> None:
+    def _revoke_flows(self, bridge: Link | None, changed: Mapping[int, Link | None], *, everything: bool) -> None:
         """The bridge may now treat the frames of these interfaces differently, as when a port has been isolated."""
         # Linux also announces the bridge itself whenever it gains or loses a port.
         previous, self._bridge_link = self._bridge_link, bridge
         if everything or bridge != previous or any(_leads_to_peers(link, bridge) for link in changed.values()):
             self._offload.invalidate_flows()
-        self._offload.revoke_leases(changed.keys() & self.ports.keys())
+        self._offload.revoke_flows(changed.keys() & self.ports.keys())
 
     def _choose_reviewed(self) -> list[int]:
         waiting = self._unreviewed or list(self.ports)
@@ -163,7 +163,7 @@ class PortPrograms:
 
     def _stop_caching(self, port: Link) -> None:
         """End a port's flows. Its new programs drop the copies that are on their way, and update conntrack."""
-        self._offload.revoke_leases((port.index,))
+        self._offload.revoke_flows((port.index,))
         try:
             if port.alias != bypass.MARK:
                 self._offload.attach_plain_port(port.index, as_filter=port.index in self._with_clsact)
@@ -171,7 +171,7 @@ class PortPrograms:
                 detach_offload(port.index)
         except KernelError:
             detach_offload(port.index)
-        self._offload.revoke_leases((port.index,))
+        self._offload.revoke_flows((port.index,))
 
     def _attach_shared(self, filters: TrafficControl, bridge: int, *, has_ports: bool) -> None:
         """Attach the programs of the bridge and of sleeve's TAP, unless a qdisc is in the way.

@@ -10,7 +10,7 @@ from weave_py.runtime.problems import ProblemType
 # With `auto`, uncached TCP is expected on most hosts, and worth a finding only once it has cost some CPU seconds.
 _MIN_FRAMES = 1_000_000
 _FASTDP_COUNTERS, _SLEEVE_COUNTERS = ("out-unicast", "in-unicast"), ("frames-out", "frames-in")
-_LEASE_DIFFERENCE = "cached flows notice a changed rule, route, next hop or conntrack entry up to 2 s late"
+_LIFETIME_DIFFERENCE = "cached flows notice a changed rule, route, next hop or conntrack entry up to 2 s late"
 _PROTOCOL_DIFFERENCES = {
     "tcp": "TCP notices unannounced changes up to 30 s late, and may retransmit after segments with IP options",
     "udp": "a datagram can overtake a fragmented one",
@@ -112,7 +112,7 @@ def describe_differences(host: CheckedHost) -> list[str]:
         for name, value in cache.get("PreviousSysctls", {}).items()
     ]
     if cache["Protocols"] and cache.get("Ports"):
-        differences = [_LEASE_DIFFERENCE, *(_PROTOCOL_DIFFERENCES[protocol] for protocol in cache["Protocols"])]
+        differences = [_LIFETIME_DIFFERENCE, *(_PROTOCOL_DIFFERENCES[protocol] for protocol in cache["Protocols"])]
         lines.append(f"{'; '.join(differences)}. --flow-cache off avoids this")
     if cache["Protocols"] and (uncached := cache.get("UncachedPorts")):
         lines.append(f"it leaves out {pluralize(len(uncached), 'port')}; 'weave status flow-cache' has the reasons")

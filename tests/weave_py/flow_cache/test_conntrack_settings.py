@@ -143,9 +143,9 @@ def test_kernel_without_a_sysctl_or_with_read_only_sysctls_is_an_obstacle(
     assert obstacle is not None and obstacle.reason == f"the kernel lacks {LIBERAL}"
 
 
-def test_long_lease_is_a_small_part_of_conntracks_timeout(host: Host) -> None:
+def test_long_lifetime_is_a_small_part_of_conntracks_timeout(host: Host) -> None:
     settings = ConntrackSettings("weave", log, may_write=True)
-    for timeout, lease in ((86400, 30), (60, 6)):
+    for timeout, lifetime in ((86400, 30), (60, 6)):
         host.set_sysctls(f"net.netfilter.nf_conntrack_tcp_timeout_established={timeout}")
         host.reconcile(settings)
-        assert settings.long_lease == lease
+        assert settings.long_lifetime == lifetime

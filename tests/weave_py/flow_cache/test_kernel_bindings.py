@@ -38,7 +38,7 @@ class Host:
     def list_bindings(self) -> dict[bytes, KernelBinding]:
         return dict(self.entries)
 
-    def revoke_leases(self, addresses: tuple[bytes, ...]) -> None:
+    def revoke_flows(self, addresses: tuple[bytes, ...]) -> None:
         self.invalidations += len(addresses)
 
     def advertise(self, host: PeerName, macs: dict[bytes, bytes]) -> None:

@@ -61,4 +61,4 @@ def test_new_port_and_review_cost_the_same_among_many_ports(size, monkeypatch):
             )
         within(host, programs.reconcile)
         assert offload.attach_port.call_count == size + 1 and not offload.invalidate_flows.called
-        assert not any(call.args[0] for call in offload.revoke_leases.call_args_list)
+        assert not any(call.args[0] for call in offload.revoke_flows.call_args_list)

@@ -113,7 +113,7 @@ class Rule:
     def require_flags(self, test: Callable[[int], bool]) -> None:
         """Add a condition on the flags of TCP."""
         results = set(map(test, _CACHED_FLAGS))
-        # The verdict on a SYN-ACK gives the server's direction its first lease.
+        # The verdict on a SYN-ACK gives the server's direction its first lifetime.
         if len(results | {matches_syn_ack := test(_SYN_ACK)}) > 1:
             self.per_packet = self.per_packet or "TCP flags"
 
@@ -122,7 +122,7 @@ class Rule:
                 return None if traffic.protocol is None else False
             if traffic.state == NEW:
                 return test(_SYN)
-            # By now the rule is complete. One that drops or alters only a SYN-ACK leases nothing.
+            # By now the rule is complete. One that drops or alters only a SYN-ACK lets nothing be cached.
             spares = self.verdict in (Verdict.ACCEPT, Verdict.RETURN)
             return any(results) or (matches_syn_ack and spares)
 

@@ -117,7 +117,7 @@ def remove_underlay_programs(bridge: str) -> list[str]:
         master = next((link.index for link in links if link.name == bridge), -1)
         underlays = [link for link in links if master not in (link.index, link.master) and has_offload(link.index)]
         for link in underlays:
-            # The programs on containers' ports would otherwise use the links until their leases end, which is all
+            # The programs on containers' ports would otherwise use the links until their entries expire, which is all
             # that a router without the right to use eBPF can rely on.
             with contextlib.suppress(BpfError):
                 clear_underlay_links(link.index)

@@ -1,4 +1,4 @@
-"""How long leases last, and which of them a change ends."""
+"""How long lifetimes last, and which of them a change ends."""
 
 import socket
 import struct
@@ -60,8 +60,8 @@ def list_ended(lab, connections):
     return {name for name in connections if any(frame.endswith(b"message " + name.encode()) for frame in frames)}
 
 
-def read_leases(node):
-    """Return the seconds for which the flows were leased when they last took the full path."""
+def read_lifetimes(node):
+    """Return the seconds for which the flows were cached when they last took the full path."""
     times = (
         struct.unpack_from("=Q176xQ", flow) for table in (node.flows, node.connections) for _, flow in table.items()
     )
@@ -71,13 +71,13 @@ def read_leases(node):
 @pytest.mark.parametrize(
     ("kind", "rule", "is_long"), [(TCP, "accept", True), (TCP, "notrack", False), (UDP, "accept", False)]
 )
-def test_only_tracked_tcp_gets_a_long_lease(lab, kind, rule, is_long):
+def test_only_tracked_tcp_gets_a_long_lifetime(lab, kind, rule, is_long):
     node = lab.nodes[1]
     node.set_rules(f"chain early {{ type filter hook prerouting priority raw; {rule}; }}")
     ends = lab.connect(kind, 3)
-    node.set_leases(-1)
+    node.set_lifetimes(-1)
     exchange(*ends)
-    assert 29 < max(read_leases(node)) <= 30 if is_long else 0 < max(read_leases(node)) <= 1
+    assert 29 < max(read_lifetimes(node)) <= 30 if is_long else 0 < max(read_lifetimes(node)) <= 1
 
 
 def test_rules_of_the_cache_can_be_saved_and_loaded(lab):
@@ -89,10 +89,10 @@ def test_rules_of_the_cache_can_be_saved_and_loaded(lab):
 
 def test_connections_of_a_pool_renew_at_different_times(lab):
     node, pool = lab.nodes[1], [lab.connect(TCP, 3) for _ in range(20)]
-    node.offload.configure_leases(8000, ports_captured=False)
+    node.offload.configure_lifetimes(8000, ports_captured=False)
     renewals = []
     for remaining in (5000, 3000, 1900):
-        node.set_leases(remaining)
+        node.set_lifetimes(remaining)
         with lab.count(1) as counts:
             for ends in pool:
                 exchange(*ends)
@@ -100,22 +100,22 @@ def test_connections_of_a_pool_renew_at_different_times(lab):
     assert 0 == renewals[0] < renewals[1] < renewals[2]
 
 
-def test_large_responses_leave_the_leases_long_enough_for_a_pause(lab):
+def test_large_responses_leave_the_lifetimes_long_enough_for_a_pause(lab):
     client, server = connect(lab, adopted=True)
     with lab.count(1) as counts:
         for _ in range(16):
             transfer(client, server, 100)
-            # A lease rightly ends if a quarter of the window overtakes its renewal, as it can on a slow machine.
+            # A lifetime rightly ends if a quarter of the window overtakes its renewal, as it can on a slow machine.
             for _ in range(4):
                 transfer(server, client, 5000)
-                repeat_until(lambda: None, lambda: min(read_leases(lab.nodes[1])) > 29)
+                repeat_until(lambda: None, lambda: min(read_lifetimes(lab.nodes[1])) > 29)
     assert counts["renewals"]
 
 
-def test_long_lease_ends_soon_if_a_rule_drops_its_copy(lab):
+def test_long_lifetime_ends_soon_if_a_rule_drops_its_copy(lab):
     node, (client, _) = lab.nodes[1], lab.connect(TCP, 3)
-    node.offload.configure_leases(8000, ports_captured=False)
-    node.set_leases(1000)
+    node.offload.configure_lifetimes(8000, ports_captured=False)
+    node.set_lifetimes(1000)
     node.set_rules(FORWARD.format("meta l4proto tcp drop"))
     misses = node.offload.read_counts()["misses"]
     repeat_until(lambda: client.send(b"message"), lambda: node.offload.read_counts()["misses"] > misses)
@@ -125,11 +125,11 @@ def test_long_lease_ends_soon_if_a_rule_drops_its_copy(lab):
 @pytest.mark.parametrize(
     ("subject", "ended"), [("client", ALL), ("endpoint", {"far"}), ("other", set()), ("port", {"near", "udp"})]
 )
-def test_revocation_ends_only_the_leases_of_its_subject(lab, version, subject, ended):
+def test_revocation_ends_only_the_lifetimes_of_its_subject(lab, version, subject, ended):
     node, connections = lab.nodes[1], open_flows(lab, version)
     containers = {"client": 1, "endpoint": 2, "other": 9}
-    node.offload.revoke_leases([node.indexes["port3"] if subject == "port" else pack(containers[subject], version)])
-    node.offload.revoke_leases([pack(10, version)])
+    node.offload.revoke_flows([node.indexes["port3"] if subject == "port" else pack(containers[subject], version)])
+    node.offload.revoke_flows([pack(10, version)])
     assert list_ended(lab, connections) == ended
 
 
@@ -138,7 +138,7 @@ def test_revocation_ends_only_the_leases_of_its_subject(lab, version, subject, e
     ("change", "ended"),
     [("policy", {"udp"}), ("ended connection", {"far", "udp"}), ("closed port", {"far", "udp"}), ("firewall", ALL)],
 )
-def test_change_of_our_rules_ends_only_the_leases_that_it_concerns(lab, version, change, ended):
+def test_change_of_our_rules_ends_only_the_lifetimes_that_it_concerns(lab, version, change, ended):
     node, connections = lab.nodes[1], open_flows(lab, version)
     with within(node.namespace, lambda: watch_tables("weave")) as tables:
         if change == "ended connection":
@@ -170,7 +170,7 @@ def test_change_of_our_rules_ends_only_the_leases_that_it_concerns(lab, version,
         ("ip link {} new up master weave mtu 1376 type veth", set()),
     ],
 )
-def test_change_of_the_routes_ends_only_the_leases_that_it_may_concern(lab, command, ended):
+def test_change_of_the_routes_ends_only_the_lifetimes_that_it_may_concern(lab, command, ended):
     node, connections = lab.nodes[1], open_flows(lab)
     with within(node.namespace, watch_routes) as routes:
         for verb in ("add", "del"):
@@ -209,11 +209,11 @@ def test_search_for_ended_connections_examines_one_batch_at_a_time_and_reaches_a
 @pytest.mark.parametrize("host", [1, 2])
 def test_capture_on_a_port_sees_each_cached_packet_once(lab, host):
     node, (client, server) = lab.nodes[host], lab.connect(UDP)
-    node.offload.configure_leases(30, ports_captured=True)
+    node.offload.configure_lifetimes(30, ports_captured=True)
     capture = lab.capture(node.namespace, f"port{host}")
     with lab.count(host) as counts:
         exchange(client, server)
-        node.set_leases(0.49)
+        node.set_lifetimes(0.49)
         exchange(client, server)
     client.send(b"last")
     assert sum(frame.endswith(b"message") for frame in read_until(capture, b"last")) == 4 and counts["hits"] >= 2
