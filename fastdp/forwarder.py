@@ -340,7 +340,7 @@ class FastForwarder:
             self._path.on_unannounced_mtu(mtu)
 
     def on_probe_reply(self) -> None:
-        """The peer's kernel has answered a probe, which makes up for an overdue heartbeat."""
+        """Note that the peer's kernel has answered a probe, which makes up for an overdue heartbeat."""
         if not self._stopped and self.link.is_overdue(self._path.loop.time()):
             self.link.on_probe_reply(self._path.loop.time())
             self._timer.arm()
@@ -394,8 +394,9 @@ class FastForwarder:
         return self._send_packet(encode_packet(own_id, peer_id, frame))
 
     def send_probe_frame(self, frame: bytes, priority: int = 0) -> int | None:
-        """The host may treat a socket's packets differently from a device's, as a firewall that tests their owner does.
+        """Send a probe through the VXLAN device if it fits, or else through the socket.
 
+        The host may treat a socket's packets differently from a device's, as a firewall that tests their owner does.
         Only the socket can send more than the route's MTU, and so find out whether that still applies.
         """
         own_id, peer_id = self._path.short_id(self._path.ourself), self._path.short_id(self.peer)

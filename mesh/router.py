@@ -81,9 +81,10 @@ class Router:
         self.ourself = config.name
         # The first password is used for sending; all are accepted.
         self.passwords = config.passwords
-        # Returns the passwords to try in this attempt at an address.
+        # This returns the passwords to try in this attempt at an address.
         self.choose_passwords: Callable[[str, int], tuple[bytes, ...]] = lambda address, attempt: self.passwords
-        # For a mesh whose peers have keys. The second raises MeshError to refuse a peer, before that has any effect.
+        # These two serve a mesh whose peers have keys. The second raises MeshError to refuse a peer, before that has
+        # any effect.
         self.sign_session: SessionSigner | None = None
         self.authenticate_peer: Callable[[Connection], None] = lambda connection: None
         self.accept_invitee: AcceptInvitee | None = None

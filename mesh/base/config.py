@@ -26,10 +26,11 @@ def prefer_password(password: bytes, passwords: Sequence[bytes]) -> tuple[bytes,
 
 
 class MeshConfig(NamedTuple):
-    """The operator's settings. `passwords`: the first is used for sending, all are accepted; no repr shows them."""
+    """The operator's settings."""
 
     name: PeerName
     nickname: str
+    # The first is used for sending, and all are accepted. No repr shows them.
     passwords: tuple[bytes, ...] = ()
     # Accept peers without a password, unencrypted.
     password_optional: bool = False

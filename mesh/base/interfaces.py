@@ -19,24 +19,18 @@ class OverlayError(Exception):
 
 
 class ConnectionParams(NamedTuple):
-    """A mesh connection, described for an overlay.
-
-    `connection_uid` is the XOR of both ConnIDs (64 bits, equal on both ends). `session_key` is 32 bytes, or None if
-    frames are not encrypted (no password, or both ends trust each other). Addresses are (ip text, port) of the TCP
-    connection; IPv6 without brackets or scope. `features` is the peer's whole feature map.
-
-    A `punched` connection runs in UDP (`mesh.nat`). Its addresses name sleeve's ports, and frames must go to no
-    other address than the verified one.
-    """
+    """A mesh connection, described for an overlay."""
 
     remote: PeerName
     remote_nickname: str
-    connection_uid: int
-    session_key: bytes | None
-    local_address: tuple[str, int]
+    connection_uid: int  # the XOR of both ConnIDs: 64 bits, equal on both ends
+    session_key: bytes | None  # 32 bytes; None if frames are not encrypted (no password, or both ends trust each other)
+    local_address: tuple[str, int]  # the TCP connection's (ip text, port); IPv6 without brackets or scope
     remote_address: tuple[str, int]
     outbound: bool
-    features: Mapping[str, str]
+    features: Mapping[str, str]  # the peer's whole feature map
+    # The connection runs in UDP (`mesh.nat`). Its addresses name sleeve's ports, and frames must go to no other address
+    # than the verified one.
     punched: bool = False
 
     @property

@@ -37,10 +37,10 @@ class ProbePurpose(Enum):
 
 
 class Activity(NamedTuple):
-    """The containers' frames on a data path in one period. `received` may be 1 for any number, if `min_frames` is."""
+    """The containers' frames on a data path in one period."""
 
     sent: bool = False
-    received: int = 0
+    received: int = 0  # may be 1 for any number, if `min_frames` is 1
 
 
 class ProbeEvents(Protocol):

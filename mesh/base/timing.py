@@ -23,12 +23,13 @@ class Timing(NamedTuple):
     accept_log_interval: float = 60.0
     # The idle time before a keep-alive probe. The dialer must notice soon that a rebooted peer has lost the stream.
     keepalive_idle_outbound: int = 3
-    # The same for the acceptor, and for a dormant link through NAT, whose probes reveal a reboot.
+    # The idle time for the acceptor, and for a dormant link through NAT, whose probes reveal a reboot.
     keepalive_idle_relaxed: int = 15
     keepalive_interval: int = 1
     # The kernel ends a stream after this time without an acknowledgement.
     keepalive_timeout: float = 90.0
-    # The same for a dialled stream until its link is established. Only then does failure detection redial it.
+    # This limit applies instead to a dialled stream until its link is established. Only then does failure detection
+    # redial it.
     setup_timeout: float = 5.0
     # The cap on TCP's retransmission backoff, so that a stream resumes soon after an outage.
     max_retransmit: float = 1.0
@@ -92,7 +93,7 @@ class Timing(NamedTuple):
     collision_memory: float = 720.0
 
     # --- topology and gossip ---
-    # How often a router gossips its full state. Counted from its own start, so that routers do not all send at once.
+    # How often a router gossips its full state. It counts from its own start, so that routers do not all send at once.
     periodic_gossip: float = 30.0
     # Link changes are batched for this long: a joining node causes many, and every announcement reaches all peers.
     announce_delay: ScaledWait = ScaledWait(0.05, 0.01, 1.0)
@@ -124,7 +125,7 @@ class Timing(NamedTuple):
     probe_tick: float = 0.2
     # The interval of probes that measure a working link in use, or test a silent one.
     probe_sample: float = 1.0
-    # How long after its last frame a link to another release is still probed.
+    # How long after its last frame a link to Weave Net is still probed.
     probe_linger: float = 1.0
     # How long a probe is overdue before its link is suspected, and before it is silent. Both lie between two ticks.
     suspicion: float = 0.21

@@ -31,14 +31,14 @@ from mesh.session.messages import Tag, encode_gossip_unicast
 
 
 class Relays(NamedTuple):
-    """The first hops of the shortest detours to a peer, by name. `adjacent` if they are the peer's neighbours."""
+    """The first hops of the shortest detours to a peer, by name."""
 
     hops: Sequence[Connection]
-    adjacent: bool
+    adjacent: bool  # they are the peer's neighbours
 
 
 class LinkOwner(Protocol):
-    """The members are documented in `mesh.failover.links.Failover`."""
+    """What a link needs of `mesh.failover.links.Failover`, where the members are documented."""
 
     ourself: PeerName
     on_suspected: Callable[[PeerName], None]
@@ -160,7 +160,7 @@ class MonitoredLink:
     # --- echoes ---
 
     def on_echo_returned(self, *, direct: bool, looped: bool) -> None:
-        """An echo that is `looped` has turned back at the first hop."""
+        """Handle an echo that has returned. One that is `looped` has turned back at the first hop."""
         if direct:
             self._echo_returned_at = min(self._echo_returned_at, self._scheduler.now())
         elif looped and self._end_to_end:
@@ -169,7 +169,7 @@ class MonitoredLink:
             self._relay_confirmed_at = self._scheduler.now()
 
     def on_keepalives_missed(self) -> None:
-        """The detector suspects only UDP paths, so a link over TCP needs this echo to count as stalled."""
+        """Send an echo. The detector suspects only UDP paths, so a link over TCP needs one to count as stalled."""
         if self._echo_returned_at < inf:
             self._send_direct_echo()
 

@@ -28,7 +28,8 @@ from mesh.session.messages import Tag, decode_gossip, decode_gossip_unicast, enc
 from mesh.topology.gossip import TOPOLOGY_CHANNEL, TopologyGossip
 from mesh.topology.local_router import LocalRouter
 
-# Its messages are never sent on an unencrypted connection or accepted from one, whoever their origin and destination.
+# This channel's messages are never sent on an unencrypted connection or accepted from one, whoever their origin and
+# destination.
 PASSWORDS_CHANNEL = "passwords"
 
 # Gets a neighbour's name, a channel, and the messages with its state. Returns None unless the neighbour's digest agrees

@@ -87,7 +87,7 @@ class Codec(Protocol[Content]):
     def encode(self, message: VersionDigest | RepairRequest | Updates[Content]) -> bytes: ...
 
     def decode(self, sender: PeerName, message: bytes) -> VersionDigest | RepairRequest | Updates[Content] | None:
-        """None for a message of another kind. Raises ProtocolError."""
+        """Decode a message; None for one of another kind. Raises ProtocolError."""
 
 
 class ReplicaStore(Protocol[Content]):

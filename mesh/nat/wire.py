@@ -73,14 +73,14 @@ class Candidate(NamedTuple):
 
 
 class Description(NamedTuple):
-    """An offer or an answer. `encrypted_only`: to replace an unencrypted link. `shortcut`: see `shortcuts.py`."""
+    """An offer or an answer."""
 
     attempt_id: int
     token: bytes
     public_key: bytes
     candidates: tuple[Candidate, ...]
-    encrypted_only: bool = False
-    shortcut: bool = False
+    encrypted_only: bool = False  # the attempt is to replace an unencrypted link
+    shortcut: bool = False  # see `mesh.nat.shortcuts`
 
 
 class Segment(NamedTuple):
@@ -179,7 +179,7 @@ def _compute_mac(key: bytes, content: bytes) -> bytes:
 
 
 def encode_check(nonce: bytes) -> bytes:
-    """A check is padded to the size of its response, so that reflection gains nothing."""
+    """Encode a check, padded to the size of its response so that reflection gains nothing."""
     return nonce + bytes(_ADDRESS.size)
 
 

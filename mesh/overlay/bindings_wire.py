@@ -31,7 +31,7 @@ class _MessageKind(IntEnum):
 
 
 class BindingCodec:
-    """The channel's `mesh.gossip.replication.Codec`."""
+    """The wire format of the bindings (`mesh.gossip.replication.Codec`)."""
 
     def encode(self, message: VersionDigest | RepairRequest | Updates[Macs]) -> bytes:
         match message:

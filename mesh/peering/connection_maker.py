@@ -314,7 +314,10 @@ class ConnectionMaker:
                     self.on_dial_failed(target.address, MeshError(f"dial tcp {target.address}: i/o timeout"))
 
     def _add_targets(self, addresses: set[str], now: float) -> None:
-        """A connection outlives its target, as after `weave forget`, so a new target may have one already."""
+        """Add the missing targets.
+
+        A connection outlives its target, as after `weave forget`, so a new target may have one already.
+        """
         for address in sorted(addresses):
             wait = self.book.addresses[address]
             self._targets[address] = Target(address, now + wait, awaits_inbound=wait > 0)
@@ -369,7 +372,7 @@ class ConnectionMaker:
     def _stagger_alternatives(self, due: list[Target], now: float) -> list[Target]:
         """Postpone the later addresses of a name while an earlier one has its head start, and return the others."""
         delay = self._timing.next_address_delay
-        # From the last address to the first, since postponing one ends its head start.
+        # Go from the last address to the first, since postponing one ends its head start.
         named = (target for target in due if target.address in self.book.alternatives)
         for target in sorted(named, key=lambda target: -self.book.alternatives[target.address].index(target.address)):
             addresses = self.book.alternatives[target.address]
@@ -427,7 +430,10 @@ class ConnectionMaker:
         self._dial(target.address, target.attempts)
 
     def _find_objection(self, address: str) -> str:
-        """The operator's own peers are dialled wherever they are. Other peers may have listed any text."""
+        """Return why an address must not be dialled.
+
+        The operator's own peers are dialled wherever they are. Other peers may have listed any text.
+        """
         with contextlib.suppress(ValueError):
             return "" if self.book.is_direct(address) else self._router.underlay.find_objection(host_of(address))
         return ""

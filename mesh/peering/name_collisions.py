@@ -33,7 +33,7 @@ _MAX_STALE_ENTRIES = 8
 
 
 class FailureDetection(Protocol):
-    """The members are documented in `mesh.failover.links.Failover`."""
+    """What name collisions need of `mesh.failover.links.Failover`, where the members are documented."""
 
     on_direct_echo: Callable[[Connection], None]
 
@@ -134,7 +134,10 @@ class NameCollisions(Gossiper):
                 self._refuse_newcomer(new, hop)
 
     def _refuse_newcomer(self, new: Connection, hop: Connection) -> None:
-        """A host whose state has moved renames itself on a notice, so it is reported only if it stays connected."""
+        """Refuse a newcomer.
+
+        A host whose state has moved renames itself on a notice, so it is reported only if it stays connected.
+        """
         first_host = hop.remote[0] if hop.name == new.name else f"a host behind {hop.remote[0]}"
         self._refusals[RefusalReason.NAME_COLLISIONS] += 1
         if _is_moved(new):

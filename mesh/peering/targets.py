@@ -16,7 +16,7 @@ from mesh.base.timing import Timing
 
 
 class TargetState(Enum):
-    """A target is suspended while its peer is connected to us in another way."""
+    """The state of a target. It is suspended while its peer is connected to us in another way."""
 
     WAITING = auto()
     ATTEMPTING = auto()
@@ -26,10 +26,10 @@ class TargetState(Enum):
 
 @dataclass(slots=True, eq=False, repr=False)
 class Target:
-    """One address (`ip:port`). Times are the scheduler's; `try_after` is None if it is never retried."""
+    """One address (`ip:port`) to dial. Times are the scheduler's."""
 
     address: str
-    try_after: float | None
+    try_after: float | None  # None if it is never retried
     # Whether the first attempt is waiting for the peer to dial us instead.
     awaits_inbound: bool = False
     state: TargetState = TargetState.WAITING

@@ -200,7 +200,7 @@ class Connection:
         # Unless the peer ended the stream, it may still hold the connection after we have closed it.
         self.ended_by_peer = False
         self.error: Exception | None = None
-        # Takes over an inbound stream that begins with `_INVITEE_MARK`, and returns the receiver of its bytes.
+        # This takes over an inbound stream that begins with `_INVITEE_MARK`, and returns the receiver of its bytes.
         self.accept_invitee: AcceptInvitee | None = None
         self._invitee: Callable[[bytes], None] | None = None
         self._is_answered = False

@@ -23,15 +23,15 @@ _DIGITS = re.compile(r"[0-9]+")
 
 
 class Features(NamedTuple):
-    """A peer's features, checked. `short_id` is None if the peer sent none; `raw` is the whole map."""
+    """A peer's features, checked."""
 
     name: PeerName
     nickname: str
     uid: int
     conn_id: int
-    short_id: int | None
+    short_id: int | None  # None if the peer sent none
     trusted: bool
-    raw: Mapping[str, str]
+    raw: Mapping[str, str]  # the whole map
 
 
 def build_features(ours: Features) -> dict[str, str]:

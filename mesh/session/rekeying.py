@@ -16,14 +16,11 @@ KEY_PACKETS = 1 << 32
 
 
 class RekeyStep(NamedTuple):
-    """The result of processing a peer's message.
-
-    `reply`, if any, is our last message with the old key. After `peer_switched`, the peer's messages use the new key.
-    """
+    """The result of processing a peer's message."""
 
     key: bytes
-    reply: bytes | None
-    peer_switched: bool
+    reply: bytes | None  # if any, our last message with the old key
+    peer_switched: bool  # from now on, the peer's messages use the new key
 
 
 class Rekeying:

@@ -22,11 +22,11 @@ _HEADER = struct.Struct(">QB")
 
 
 class Delta(NamedTuple):
-    """`entry` is the new one, but has only the added and changed links."""
+    """The change of a topology entry since the version `base`."""
 
     base: int
     removed: Sequence[PeerName]
-    entry: DecodedEntry
+    entry: DecodedEntry  # the new entry, but with only the added and changed links
 
 
 class LinkHistory:

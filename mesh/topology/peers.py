@@ -106,16 +106,13 @@ class PeerEntry:
 
 
 class TopologyMerge(NamedTuple):
-    """The result of an update.
+    """The result of an update."""
 
-    `new`: entries created with a description, or replaced; `described`: all peers in the update; `placeholders`:
-    peers that were unknown until one of the new entries listed them.
-    """
-
-    new: frozenset[PeerName]
-    described: frozenset[PeerName]
+    new: frozenset[PeerName]  # the entries that were created with a description, or replaced
+    described: frozenset[PeerName]  # all peers in the update
     our_version_bumped: bool
     short_id_lost: bool
+    # The peers that were unknown until one of the new entries listed them.
     placeholders: frozenset[PeerName] = frozenset()
 
 

@@ -36,7 +36,7 @@ _SUBJECTS_BY_CHANNEL = {channel: subject for subject, channels in _REPAIR_CHANNE
 
 
 class AntiEntropy(Component):
-    """Compares the `digests` of all components. `digest_ring` is None without IPAM."""
+    """Compares the digests of all components with the peers'. `digest_ring` is None without IPAM."""
 
     _channel: GossipChannel
 

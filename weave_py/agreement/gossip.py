@@ -29,7 +29,7 @@ from weave_py.runtime.report import format_time
 if TYPE_CHECKING:
     from weave_py.runtime.report_types import AgreementReport, DigestReport, PeerAgreement, SubjectReport
 
-# State that has not changed for so long counts as stable.
+# State that has not changed for this long counts as stable.
 _STABLE = ScaledWait(4.0, 1 / 20)
 # Between two queries to one peer. The first waits until our own state has been unchanged for `initial`.
 _QUERY = Backoff(2.0, 120.0)
@@ -45,7 +45,7 @@ _ALERT_S = 30.0
 # A record that appears older than this was delayed in transit, or comes from a clock that is behind.
 _MAX_TRANSIT_S = 1.0
 CHANNEL = "digests"
-# "prefix" is the containers' IPv6 prefix.
+# The subjects that are compared. "prefix" is the containers' IPv6 prefix.
 SUBJECTS = ("topology", "ring", "names", "prefix", "bindings", "view", "revocations", "members")
 # These are shown only if some router has an entry.
 _RARE_SUBJECTS = ("prefix", "revocations", "members")
@@ -64,7 +64,7 @@ Digests = Mapping[str, SubjectDigest]
 
 
 class Timing(NamedTuple):
-    """All times are in seconds."""
+    """The intervals of digest records, in seconds."""
 
     # Between two records of a router whose state changes, and of an idle one, whose records only carry its clock. Each
     # is the larger of a minimum and a time per peer, so a router receives at most ten a second, or one in four seconds.
@@ -76,10 +76,10 @@ TIMING = Timing()
 
 
 class DigestRecord(NamedTuple):
-    """A router's digests. `clock` is its Unix time in milliseconds."""
+    """A router's digests."""
 
     uid: int
-    clock: int
+    clock: int  # its Unix time in milliseconds
     digests: Digests
 
 

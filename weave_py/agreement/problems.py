@@ -39,7 +39,7 @@ PEER_DIVERGED = ProblemType(
 
 
 def find_clock_skew(host: CheckedHost) -> Iterator[Finding]:
-    """Clock skew between this host and its peers."""
+    """Report clock skew between this host and its peers."""
     peers = host.sections.get("Agreement", {}).get("Peers", [])
     skews: dict[str, float] = {peer["Name"]: peer["ClockSkew"] for peer in peers if peer["ClockSkew"] is not None}
     # For routers that answer no query, DNS gossip reveals only large skews.
@@ -62,7 +62,7 @@ def _describe_skew(clock: str, seconds: float) -> Finding:
 
 
 def find_diverged_peers(host: CheckedHost) -> Iterator[Finding]:
-    """Peers whose replicated state has not converged with ours. That of a silent peer is merely outdated."""
+    """Report peers whose replicated state has not converged with ours. That of a silent peer is merely outdated."""
     remedies = {
         "topology": "compare 'weave status connections' on both hosts: updates of one do not reach the other",
         "ring": "see 'weave status ipam' and the log on both hosts; they describe the conflict and its remedy",

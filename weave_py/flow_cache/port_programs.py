@@ -93,7 +93,7 @@ class PortPrograms:
                 stale |= {link.index: link for link in host.list_links()}
             else:
                 indices = changed.union(self._choose_reviewed() if review else ()) - {0}
-                # One attempt at a time, since each may run the verifier.
+                # Only one failure is retried at a time, since each may run the verifier.
                 indices.update(list(self.failures)[:1])
                 stale = {index: host.get_link_by_index(index) for index in indices}
             ports = dict(self.ports)
@@ -104,7 +104,7 @@ class PortPrograms:
             self._examine_shared(filters, stale, master, qdiscs)
             for index, link in stale.items():
                 if link is not None and leads_to_container(link, master):
-                    # Before the peer is read, so that no later change is missed.
+                    # The port is recorded before the peer is read, so that no later change is missed.
                     self._port_by_peer[link.peer_nsid, link.peer] = index
                     obstacle = find_obstacle(host, filters, link, qdiscs.get(index, set()), mtu)
                     ports[index] = link.name, self._update_port(link, obstacle)
@@ -117,7 +117,7 @@ class PortPrograms:
         self._port_by_peer = {peer: index for peer, index in self._port_by_peer.items() if index in ports}
 
     def _revoke_flows(self, bridge: Link | None, changed: Mapping[int, Link | None], *, everything: bool) -> None:
-        """The bridge may now treat the frames of these interfaces differently, as when a port has been isolated."""
+        """Revoke the flows of interfaces that the bridge may now treat differently, such as an isolated port."""
         # Linux also announces the bridge itself whenever it gains or loses a port.
         previous, self._bridge_link = self._bridge_link, bridge
         if everything or bridge != previous or any(_leads_to_peers(link, bridge) for link in changed.values()):

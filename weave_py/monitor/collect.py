@@ -116,7 +116,7 @@ class StateCollector:
         self.links: Fields = {}
         self._reported: dict[str, FieldValue] = {}
         self._inputs: object = None
-        # The same for the fields of relayed peers.
+        # The fields of relayed peers, and the inputs that they were computed from.
         self._relays: dict[str, FieldValue] = {}
         self._relay_inputs: object = None
         # Round-trip times in seconds, as measured by echoes.
@@ -225,7 +225,7 @@ class StateCollector:
         elapsed = now - before.at
         transferred = sample.bytes_in - before.bytes_in, sample.bytes_out - before.bytes_out
         rates = [max(0, number) / elapsed if elapsed > 0 else 0.0 for number in transferred]
-        # Per thousand, and only what the doctor reports.
+        # The loss is per thousand, and only what the doctor reports.
         lost_probes = round(1000 * link.loss) if link.loss and link.loss >= LOSSY else 0
         info = self._sources.service.tcp_info(connection)
         if len(info) < _TCP_INFO.size:

@@ -56,7 +56,7 @@ _LONG_TICK_S = 4.0
 _STARTUP_S = 60.0
 # While the kernel is busy for longer, new pods are published without their names.
 _NAMING_TIMEOUT_S = 1.0
-# From a tick to its echoes: all routers are busy at the tick, which would inflate the round-trip time.
+# The delay from a tick to its echoes: all routers are busy at the tick, which would inflate the round-trip time.
 _ECHO_DELAY_S = 0.4
 _MAX_POSTPONEMENTS = 4
 # The monitor shows this finding at once: the doctor's rounds take a minute to confirm it.
@@ -111,7 +111,7 @@ class MeshMonitor:
         self.readers = ReaderLimits()
         # A Kubernetes node replaces this, with the section ClusterSet of its report.
         self.report_cluster_set: Callable[[], object] = lambda: None
-        # Incremented whenever readers may find something new.
+        # This is incremented whenever readers may find something new.
         self.serial = 0
         self._changed = asyncio.Event()
         # As of the last tick: the fields and links, the nicknames of peers, and the digest and size of the topology.

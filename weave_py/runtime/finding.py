@@ -23,7 +23,7 @@ EXIT_UNSEEN = 3
 UNSEEN_SUFFIX = "-unseen"
 # While addresses are scarce, an absent host is missed for them if it owns this share of the range.
 NEEDED_SHARE = 0.05
-# For remedies. `kubectl weave` narrows it to one pod if only one node has the finding.
+# This command is for remedies. `kubectl weave` narrows it to one pod if only one node has the finding.
 RESTART_ROUTERS = "kubectl -n kube-system rollout restart daemonset/weave-net"
 RESTART_PROXY = "kubectl -n kube-system rollout restart daemonset/kube-proxy"
 EDIT_PROXY = (
@@ -37,7 +37,10 @@ SET_CLUSTER_MTU = (
 
 
 class Severity(str, Enum):
-    """An error means that something does not work; a warning, that it will fail when needed or is inefficient."""
+    """A finding's severity.
+
+    An error: something does not work. A warning: it will fail when needed, or is inefficient.
+    """
 
     ERROR = "error"
     WARNING = "warning"
@@ -57,16 +60,13 @@ class FindingRow(TypedDict):
 
 @dataclass(frozen=True)
 class Finding:
-    """`what` states the problem in one line, with its values. `remedy` is a single command where possible.
-
-    `key` identifies the finding while numbers in `what` change; it defaults to `what`. `fix` repairs the problem safely
-    and returns what it did; `weave doctor --fix` calls it as root. `ProblemType.describe` creates findings.
-    """
+    """A problem that the doctor has found. `ProblemType.describe` creates findings."""
 
     severity: Severity
-    what: str
-    remedy: str
-    key: str = ""
+    what: str  # the problem in one line, with its values
+    remedy: str  # a single command where possible
+    key: str = ""  # identifies the finding while numbers in `what` change; it defaults to `what`
+    # Repairs the problem safely, and returns what it did. `weave doctor --fix` calls it as root.
     fix: Callable[[], str] | None = field(default=None, compare=False, repr=False)
     check: str = ""
     code: str = ""
@@ -113,10 +113,10 @@ def find_needed_owners(ipam: IpamReport, *, on_kubernetes: bool) -> set[str]:
 
 
 def pluralize(count: int, noun: str) -> str:
-    """`1 container`, `2 containers`."""
+    """Return `1 container` or `2 containers`."""
     return f"{count} {noun}{'' if count == 1 else 's'}"
 
 
 def abbreviate_names(names: list[str], limit: int = 6) -> str:
-    """`a, b, c`, or `a, b and 7 more`."""
+    """Return `a, b, c`, or `a, b and 7 more`."""
     return ", ".join(names[:limit]) + (f" and {len(names) - limit} more" if len(names) > limit else "")

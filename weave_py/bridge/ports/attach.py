@@ -44,18 +44,15 @@ _CARRIER_POLL_S = 0.002
 
 
 class Attachment(NamedTuple):
-    """The result of `attach`: the container's interface with all its `addresses`, of which `added` are new.
-
-    `created` is whether the interface is new. `host_interface`, `host_mac` and `host_index` describe its port.
-    """
+    """The result of `attach`: the container's interface, and its port on the host."""
 
     host_interface: str
     interface: str
     mac: str
     mtu: int
-    addresses: tuple[str, ...]
-    added: tuple[str, ...]
-    created: bool
+    addresses: tuple[str, ...]  # all addresses of the interface
+    added: tuple[str, ...]  # those that are new
+    created: bool  # whether the interface is new
     host_mac: str = ""
     host_index: int = 0
 
