@@ -26,6 +26,7 @@ class DnsReport(TypedDict):
     SilentUpstream: NotRequired[list[str]]  # the servers that have not answered the last queries, if any
     AddressMissing: NotRequired[bool]  # present if the host no longer has `Address`
     HostName: NotRequired[str]  # with `--systemd-resolved`, a name of this host that its programs should resolve
+    HiddenEntries: NotRequired[list[DnsEntry]]  # those that are not served because a host has their name, if any
     Counts: dict[str, int]
     Error: str | None
     RefusedClients: list[str] | None

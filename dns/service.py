@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from dns.authoritative import NotAuthoritative, Zone
 from dns.clients import ClientPolicy, HostNetworks, parse_networks
+from dns.entries import NameEntry
 from dns.forwarder import BUCKETS_S, MAX_TRANSMISSIONS, MAX_WAITING, QueryForwarder
 from dns.interfaces import ClientNetworks, DnsClient, NameJournal
 from dns.listener import Listener, open_listener
@@ -22,6 +23,7 @@ from dns.reachability import Scope
 from dns.registry import NameRegistry
 from dns.resolv_conf import PORT, UpstreamServer, parse_servers
 from dns.settings import LISTEN_REMEDY, NameSettings
+from dns.table import NameTable
 from dns.tcp import TcpServer
 from dns.udp import UdpServer, is_address_missing
 from dns.upstream import ResolvConf, UpstreamSockets
@@ -247,14 +249,14 @@ class NameService(NameRegistry):
 
     def entries(self, *, removed: bool = True) -> list[StatusEntry]:
         """The entries of the mesh in table order; `removed` includes tombstones."""
-        rows = [
-            StatusEntry(e.hostname, e.origin, e.container, self._format_address(table, e), e.version, e.tombstone)
-            for table in self._tables
-            for e in table.entries(removed=removed)
-        ]
+        rows = [self._describe_entry(table, each) for table in self._tables for each in table.entries(removed=removed)]
         if len(self._v6):
             rows.sort(key=lambda row: (row.hostname.lower(), row.origin, row.container))
         return rows
+
+    def _describe_entry(self, table: NameTable, entry: NameEntry) -> StatusEntry:
+        address = self._format_address(table, entry)
+        return StatusEntry(entry.hostname, entry.origin, entry.container, address, entry.version, entry.tombstone)
 
     def report(self, *, entries: bool = True) -> "DnsReport":
         """The report's `DNS` object. Without `entries` it has their number, `EntryCount`, in place of their list."""
@@ -274,6 +276,8 @@ class NameService(NameRegistry):
             "RefusedClients": self.clients.refused_clients() or None,
             "LimitedClients": self.clients.limited_clients() or None,
         }
+        if hidden := [self._describe_entry(table, each) for table in self._tables for each in table.list_hidden()]:
+            report["HiddenEntries"] = list(map(_report_entry, hidden))
         if silent := self._forwarder.silent:
             report["SilentUpstream"] = list(map(str, silent))
         if self.address is not None and is_address_missing(self.address[0]):

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from ipaddress import ip_address, ip_interface
 
+from dns.interfaces import HOST_CONTAINER, STATIC_CONTAINER
 from dns.resolv_conf import parse_servers
 from dns.settings import LISTEN_REMEDY
 from weave_py.runtime.check import CheckedHost
@@ -59,6 +60,13 @@ DNS_RECORDS_REFUSED = ProblemType(
     "refused {records} of peers: there are too many, or they are not valid text",
     "'weave status dns' shows which host registers them",
 )
+DNS_NAME_RESERVED = ProblemType(
+    "dns-name-reserved",
+    "names",
+    Severity.WARNING,
+    "{name} is the name of a host, so it does not lead to {owner} ({address}) on {origin}",
+    "give that another name, or run 'weave rename {label} NAME' on the host that invited {label}",
+)
 DNS_RATE_LIMIT = ProblemType(
     "dns-rate-limit",
     "names",
@@ -94,7 +102,7 @@ def find_unexposed_upstream(host: CheckedHost) -> Iterator[Finding]:
 
 
 def find_dns_problems(host: CheckedHost) -> Iterator[Finding]:
-    """A server without its socket, address or upstream, refused clients and records, and exceeded rate limits."""
+    """A server without its socket, address or upstream, refused clients, unserved records, and exceeded rate limits."""
     dns = host.sections.get("DNS")
     if dns is None:
         return
@@ -107,5 +115,17 @@ def find_dns_problems(host: CheckedHost) -> Iterator[Finding]:
         yield DNS_CLIENTS_REFUSED.describe(clients=", ".join(clients))
     if refused := dns.get("Counts", {}).get("names-refused"):
         yield DNS_RECORDS_REFUSED.describe(records=pluralize(refused, "DNS record"))
+    nicknames = {peer["Name"]: peer["NickName"] for peer in host.sections.get("Router", {}).get("Peers") or ()}
+    for entry in dns.get("HiddenEntries", ()):
+        name, container = entry["Hostname"].rstrip(".").lower(), entry["ContainerID"]
+        owners = {HOST_CONTAINER: "the exposed address", STATIC_CONTAINER: "the record of 'weave dns-add'"}
+        yield DNS_NAME_RESERVED.describe(
+            f"{name} {entry['Address']}",
+            name=name,
+            label=name.partition(".")[0],
+            owner=owners.get(container, f"the container {container}"),
+            address=entry["Address"],
+            origin=nicknames.get(entry["Origin"]) or entry["Origin"],
+        )
     if clients := dns.get("LimitedClients"):
         yield DNS_RATE_LIMIT.describe(clients=", ".join(clients))
