@@ -97,7 +97,7 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
     with contextlib.ExitStack() as stack:
         routers = stack.enter_context(cluster(fastdp=True))
         for number in (1, 2):
-            flags = ["--expect-npc", "--flow-cache=on", f"--nickname=n{number}"]
+            flags = ["--expect-npc", "--flow-cache=on", f"--nickname=n{number}", f"--route-from={','.join(_OUTSIDE)}"]
             flags += [f"--status-addr=:{_STATUS_PORT}", f"--metrics-addr=:{_METRICS_PORT}"]
             with pytest.MonkeyPatch.context() as patch:
                 patch.setenv("WEAVE_NPC_SOCKET", str(directory / f"n{number}.sock"))

@@ -350,7 +350,8 @@ def test_flow_cache_hides_no_response_and_survives_learning() -> None:
         return testbed.routers[1].report()["FlowCache"]
 
     with mesh(fastdp=True) as testbed:
-        testbed.start_all(2, "--flow-cache=on")
+        # The site routes a Service's packets over the underlay.
+        testbed.start_all(2, "--flow-cache=on", "--route-from=10.32.1.0/24,fd00:32:1::/48")
         testbed.await_links(mesh_links(2))
         testbed.await_routes()
         place = Site(testbed.underlay, NODES, mtu=1376)
