@@ -45,6 +45,7 @@ class TcpStream(asyncio.Protocol):
         self._connection: Connection | None = None
         self._abandoned = False
         self._batch = bytearray()
+        self._holds = 0
 
     @property
     def has_connection(self) -> bool:
@@ -67,6 +68,16 @@ class TcpStream(asyncio.Protocol):
         except asyncio.CancelledError:
             self._abandoned, self._transport = True, None
             raise
+
+    def hold_until(self, event: asyncio.Future[None]) -> None:
+        """Send nothing until the future is done. If the stream ends earlier, what it holds is lost."""
+
+        def release(_: object) -> None:
+            self._holds -= 1
+            self.flush()
+
+        self._holds += 1
+        event.add_done_callback(release)
 
     # --- asyncio's protocol ---
 
@@ -143,6 +154,8 @@ class TcpStream(asyncio.Protocol):
             self.flush()
 
     def flush(self) -> None:
+        if self._holds:
+            return
         data, self._batch = self._batch, bytearray()
         if data and self._transport is not None and not self._transport.is_closing():
             self._transport.write(data)

@@ -5,19 +5,24 @@ long as it may still accept that address: while a connection or the kernel's dat
 The links by which we accept a peer's VXLAN end sooner, since that peer guards a closed link only for the same while.
 """
 
+import asyncio
 import logging
 import re
-import socket
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator
+from concurrent.futures import Future
+from functools import partial
 
 from fastdp.forwarder import PORT_FEATURE
+from linux.background import OrderedWriter
 from linux.errors import is_interruption
+from linux.netlink.links import is_name_in_use
 from linux.nft.wire import NftError, NftSession
 from mesh.base.extensions import is_weave_net
 from mesh.base.names import PeerName
 from mesh.router import Router
 from mesh.session.connection import Connection
+from mesh.tcp_stream import TcpStream
 from weave_py.bridge.firewall import tunnel_guard as sets
 from weave_py.bridge.firewall.rules import TABLE
 from weave_py.bridge.firewall.tunnel_guard import SetElement
@@ -65,6 +70,9 @@ class TunnelGuard(Component):
         # It stays open, since closing a session waits for the kernel to free what it has deleted. It is unwatched, or
         # every new peer would empty the flow cache.
         self._session: NftSession | None = None
+        # Only this thread uses the session, since a transaction waits for those of all other programs.
+        self._writer = OrderedWriter(self.name)
+        self._last_write: Future[None] | None = None
         # When each element was last needed, on the monotonic clock.
         self._needed_at: dict[SetElement, float] = {}
         # The elements that the last check needed, and what they follow from. Any call from the mesh outdates them.
@@ -81,22 +89,22 @@ class TunnelGuard(Component):
     async def start(self) -> None:
         self._run_logged(self._adopt_elements)
         self._add_elements(sets.encode_vxlan_ports(self._datapaths.list_vxlan_ports()))
+        if self._last_write and not self._last_write.done():
+            await asyncio.wrap_future(self._last_write)
 
     async def run(self) -> None:
         async def check() -> None:
-            self.update_elements(time.monotonic())
+            await asyncio.wrap_future(self.update_elements(time.monotonic()))
 
         await Reconciler(self.name, check, self._log, interval=TIMING.rules_check).run(at_once=False)
 
     async def stop(self) -> None:
-        if self._session is not None:
-            self._session.close()
-            self._session = None
+        await asyncio.wrap_future(self._writer.submit(self._close_session))
 
     def list_failures(self) -> Iterable[str]:
         return [_TUNNEL_OPEN.text.format(error=self._failure.error)] if self._failure.is_set else []
 
-    def update_elements(self, now: float) -> None:
+    def update_elements(self, now: float) -> Future[None]:
         """Remove the elements that have expired, and restore those that another program has changed."""
         paths = self._datapaths
         parts = self._router.all_connections(), paths.list_vxlan_hosts(), paths.list_vxlan_ports(), self._list_peers()
@@ -112,7 +120,7 @@ class TunnelGuard(Component):
         for key in expired:
             del self._needed_at[key]
         self._moved.clear()
-        self._run_logged(self._repair_sets)
+        return self._writer.submit(partial(self._run_logged, partial(self._repair_sets, set(self._needed_at))))
 
     # --- what is needed ---
 
@@ -138,8 +146,8 @@ class TunnelGuard(Component):
                 elif address in hosts and (port is None or port in ports):
                     yield element
         if self._datapaths.has_per_peer_devices:
-            devices = {name for _, name in socket.if_nameindex()}
-            yield from (element for element in self._needed_at if sets.decode_device(element) in devices)
+            devices = ((element, sets.decode_device(element)) for element in self._needed_at)
+            yield from (element for element, name in devices if name and is_name_in_use(name))
 
     def _list_elements(self, connection: Connection) -> Iterator[SetElement]:
         address, port = self._find_mesh_port(connection)
@@ -196,6 +204,9 @@ class TunnelGuard(Component):
                 del self._needed_at[sleeve]
                 unneeded.append(sleeve)
         self._add_elements((*self._list_elements(connection), *ports), unneeded)
+        if self._last_write and not self._last_write.done() and isinstance(connection.wire, TcpStream):
+            # Our features must not overtake the elements, whichever connection has caused their write.
+            connection.wire.hold_until(asyncio.wrap_future(self._last_write))
 
     def _guard_moved_sleeve(self, peer: PeerName) -> None:
         self._inputs = None
@@ -210,25 +221,32 @@ class TunnelGuard(Component):
         added = needed.keys() - self._needed_at.keys()
         self._needed_at.update(needed)
         if added or removed:
-            self._run_logged(lambda session: sets.change_elements(session, TABLE, added, removed))
+            # The peer's first heartbeat follows at once, and the next one only after seconds.
+            change = partial(sets.change_elements, table=TABLE, added=added, removed=removed)
+            self._last_write = self._writer.write(partial(self._run_logged, change))
 
     def _adopt_elements(self, session: NftSession) -> None:
         self._needed_at.update(dict.fromkeys(sets.read_elements(session, TABLE), time.monotonic()))
 
-    def _repair_sets(self, session: NftSession) -> None:
+    def _repair_sets(self, needed: set[SetElement], session: NftSession) -> None:
         if (version := self._read_version()) != self._version:
             try:
-                present, needed = sets.read_elements(session, TABLE), set(self._needed_at)
+                present = sets.read_elements(session, TABLE)
             except NftError as error:
                 if not is_interruption(error):
                     raise
                 # That is no sign of a fault. The next check compares again.
-                sets.change_elements(session, TABLE, set(self._needed_at), ())
+                sets.change_elements(session, TABLE, needed, ())
                 return
             if present != needed:
                 sets.change_elements(session, TABLE, needed - present, present - needed)
             self._version = version
             self._failure.clear()
+
+    def _close_session(self) -> None:
+        if self._session is not None:
+            self._session.close()
+            self._session = None
 
     def _run_logged(self, use_kernel: Callable[[NftSession], None]) -> None:
         try:
