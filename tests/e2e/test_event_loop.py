@@ -25,13 +25,7 @@ SCRAPE = 'import urllib.request as r; r.urlopen("http://127.0.0.1:6784/metrics")
 REMAINING = {
     ("dns/upstream.py", "reload_if_changed"),
     ("dns/clients.py", "_scan_networks"),
-    ("weave_py/bridge/exposure.py", "_find_docker_bridge"),
-    ("weave_py/bridge/firewall/rules.py", "_read_counter"),
-    ("weave_py/bridge/host_model.py", "read_rule_versions"),
-    ("weave_py/links/tunnel_guard.py", "_run_logged"),
-    ("weave_py/links/underlay.py", "_list_addresses"),
     ("weave_py/names/component.py", "_record_version"),
-    ("weave_py/store/file.py", "is_unlinked"),
 }
 
 

@@ -100,6 +100,8 @@ class Exposure(Component):
         self.restored = asyncio.Event()
         self.failure = Problem(RULES_NOT_RESTORED, log, threshold=3)
         self._unmarked = Problem(ROUTING_UNRESTRICTED, log)
+        # The packets that the rules have dropped, and not routed in each direction, as last read.
+        self._counters = 0, 0, 0
         self.records = store.host_records() if records is None else records
         # The exposed addresses that date from before this start, each with whether the bridge had lost it.
         self.carried_over: dict[IPv4Interface, bool] = {}
@@ -169,8 +171,14 @@ class Exposure(Component):
         routes.add("POST", "/expose/{ip}/{prefixlen}", expose)
         routes.add("DELETE", "/expose/{ip}/{prefixlen}", hide)
 
+    async def prepare_report(self) -> None:
+        rules = self._rules
+        self._counters = await asyncio.to_thread(
+            lambda: (rules.count_dropped(), rules.count_unrouted(), rules.count_unrouted(outbound=True))
+        )
+
     def report(self, detail: Detail) -> Report:
-        plan = self._rules.plan
+        plan, (dropped, unrouted, unrouted_out) = self._rules.plan, self._counters
         return {
             "Exposure": {
                 "Addresses": [{"Address": str(cidr), "Masquerade": nat} for cidr, nat in (plan.exposed or {}).items()],
@@ -184,11 +192,11 @@ class Exposure(Component):
                     for name, reason, containers in plan.underlay.bridges
                 ],
                 "BridgedPeers": [{"Bridge": sanitise_text(name), "Address": ip} for name, ip in plan.underlay.peers],
-                "Drops": {"to-mesh-ports": self._rules.count_dropped()},
+                "Drops": {"to-mesh-ports": dropped},
                 "RouteFrom": None if plan.route_from is None else list(map(str, plan.route_from)),
-                "NotRouted": self._rules.count_unrouted(),
+                "NotRouted": unrouted,
                 "RouteTo": list(map(str, plan.route_to or ())),
-                "NotRoutedOut": self._rules.count_unrouted(outbound=True),
+                "NotRoutedOut": unrouted_out,
             }
         }
 
@@ -212,7 +220,9 @@ class Exposure(Component):
         that keeps other machines out of the mesh, or leads queries to a host's DNS server.
         """
         tables: list[Session] = []
-        poll = Poll(forward_chain.is_legacy_in_use, lambda: self._host.read_rule_versions() != self._checked_rules)
+        poll = Poll(
+            forward_chain.is_legacy_in_use, lambda: self._host.read_rule_versions() != self._checked_rules, blocks=True
+        )
         step = partial(self._check_if_changed, tables)
         reconciler = Reconciler(
             self.name, step, self._log, interval=TIMING.rules_check, retry=_RULES_RETRY_S, poll=poll
@@ -229,7 +239,7 @@ class Exposure(Component):
                 stack.enter_context(self._host.observe(lambda events: reconciler.wake(), is_ipv4_address_change))
             # The mesh's ports are closed to a bridge until it is known to have the uplink.
             stack.enter_context(self._host.observe(lambda events: reconciler.wake(), may_change_uplinks))
-            has_docker_changed = self._find_docker_bridge() != self._rules.plan.docker
+            has_docker_changed = await asyncio.to_thread(self._find_docker_bridge) != self._rules.plan.docker
             await reconciler.run([session.fileno() for session in tables], at_once=has_docker_changed)
 
     async def _check_if_changed(self, tables: Sequence[Session]) -> None:
@@ -240,7 +250,7 @@ class Exposure(Component):
         for session in tables:
             session.drain()
         self._peers = self._list_peers()
-        host, rules = (self._host.read_version(), self._peers), self._host.read_rule_versions()
+        host, rules = (self._host.read_version(), self._peers), await asyncio.to_thread(self._host.read_rule_versions)
         is_suspect = rules != self._checked_rules or self.failure.is_set
         if not is_suspect and host == self._checked_host and not self._has_conntrack_begun():
             return

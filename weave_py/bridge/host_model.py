@@ -88,13 +88,20 @@ class HostModel(Component):
         finally:
             self._observers.remove(observer)
 
-    def read_version(self, *, routes: bool = False, rules: bool = False) -> object:
-        """Return a value that stays equal only while interfaces and addresses, and the named parts, are unchanged."""
+    def read_version(self, *, routes: bool = False) -> object:
+        """Return a value that stays equal only while interfaces and addresses, and maybe routes, are unchanged."""
         self._read_notifications()
-        return self._interface_version, routes and self._read_route_version(), rules and self.read_rule_versions()
+        return self._interface_version, routes and self._read_route_version()
+
+    async def read_whole_version(self) -> object:
+        """The same for interfaces, addresses, routes and packet rules."""
+        return self.read_version(routes=True), await asyncio.to_thread(self.read_rule_versions)
 
     def read_rule_versions(self) -> RuleVersions:
-        """Return the versions of the packet rules. While they cannot be read, every call finds a change."""
+        """Return the versions of the packet rules. While they cannot be read, every call finds a change.
+
+        This blocks, so it is the one method for other threads.
+        """
         try:
             self._rules = self._rules or self._sharing.enter_context(RuleIndex().share())
             return self._rules.read_versions()

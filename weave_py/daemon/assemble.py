@@ -16,6 +16,8 @@ from weave_py.links.known_peers import create_known_peers
 from weave_py.links.mesh_mtu import MeshMtu
 from weave_py.links.peer_memory import PeerMemory
 from weave_py.links.tunnel_guard import TunnelGuard
+from weave_py.links.underlay import HostUnderlay
+from weave_py.links.underlay_watch import UnderlayWatch
 from weave_py.runtime.component import Component
 from weave_py.runtime.daemon import Daemon
 from weave_py.runtime.heap import Heap
@@ -27,7 +29,7 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
     parts = Parts(settings)
     core = create_core(settings, parts, prepared, supervisor, log)
     daemon, router, datapaths, addresses = core.daemon, core.router, core.datapaths, core.addresses
-    backend = ApiBackend(core.peers, daemon.report_overview, daemon.report, daemon.metrics)
+    backend = ApiBackend(core.peers, daemon.prepare_report, daemon.report_overview, daemon.report, daemon.metrics)
     api = HttpApi(backend, daemon.add_routes, core.readiness, core.request_policy, settings, log)
     containers, bound, vacancies, pods = _create_containers(core), None, None, None
     if addresses and parts.bound_addresses and parts.vacancies:
@@ -53,6 +55,8 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
         )
     restorers = [*datapaths.restorers, core.raw_sockets.restore_programs, *([pods.filters.restore] if pods else [])]
 
+    router.underlay = underlay = HostUnderlay(settings.bridge, settings.host, settings.excluded_underlay)
+
     # They stop in reverse order, so IPAM's last gossip still finds the mesh.
     daemon.add(
         core.host_model,
@@ -61,6 +65,7 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
         core.raw_sockets,
         core.exposure,
         TunnelGuard(router, datapaths, core.peers.list_ips, core.host_model.read_rule_versions, log),
+        UnderlayWatch(underlay, core.host_model, core.mesh.on_address_changed, log),
         core.peers,
         PeerMemory(router, core.store, log, is_node=core.is_node),
         create_known_peers(router, core.store, core.peers.list_ips, log),

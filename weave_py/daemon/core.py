@@ -42,7 +42,6 @@ from weave_py.links.direct_peers import DirectPeers
 from weave_py.links.mesh_mtu import is_jumbo_by_default
 from weave_py.links.passwords import Passwords
 from weave_py.links.raw_socket_guard import RawSocketGuard
-from weave_py.links.underlay import HostUnderlay
 from weave_py.runtime.check import CheckedHost
 from weave_py.runtime.component import Component
 from weave_py.runtime.daemon import Daemon
@@ -175,7 +174,7 @@ def create_core(
     )
     anti_entropy = AntiEntropy(router, daemon.digests, None if ipam is None else ipam.digest_gossip)
     symptoms = anti_entropy.gossip.count_differing_peers, bindings.list_duplicates
-    doctor = Doctor(_describe_host(settings, store), host_model, router, daemon.report, symptoms, log)
+    doctor = Doctor(_describe_host(settings, store), host_model, router, daemon, symptoms, log)
     readiness = ReadinessProbe(
         Readiness(settings.ready_patience),
         peers.overview,
@@ -248,9 +247,7 @@ def _create_mesh(
     short_id = (
         default_short_id(prepared.name) if prepared.host.previous_short_id is None else prepared.host.previous_short_id
     )
-    service = MeshService(config, uid=uid, rng=rng, log=log, short_id=short_id)
-    service.router.underlay = HostUnderlay(settings.bridge, settings.host, settings.excluded_underlay)
-    return service
+    return MeshService(config, uid=uid, rng=rng, log=log, short_id=short_id)
 
 
 # Yields a feature's components.

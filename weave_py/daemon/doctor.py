@@ -2,7 +2,6 @@
 
 import logging
 from collections.abc import Callable, Sequence
-from functools import partial
 from typing import TYPE_CHECKING
 
 from mesh.base.names import format_peer_name
@@ -13,6 +12,7 @@ from weave_py.bridge.host_model import HostModel
 from weave_py.daemon.doctor_watch import DoctorWatch
 from weave_py.runtime.check import CheckedHost
 from weave_py.runtime.component import Component, Detail, Report
+from weave_py.runtime.daemon import Daemon
 
 if TYPE_CHECKING:
     from weave_py.runtime.report_types import PeerReport
@@ -52,15 +52,16 @@ class Doctor(Component):
         host: CheckedHost,
         model: HostModel,
         router: Router,
-        build_report: Callable[[Detail], Report],
+        daemon: Daemon,
         symptoms: Sequence[Callable[[], object]],
         log: logging.Logger,
     ) -> None:
         self._model = model
         topology = router.topology
 
-        def describe_host() -> CheckedHost:
-            report = build_report(Detail.BRIEF)
+        async def describe_host() -> CheckedHost:
+            await daemon.prepare_report(Detail.BRIEF)
+            report = daemon.report(Detail.BRIEF)
             report["Router"]["Peers"] = list_abridged_peers(topology, router.fresh_routes())
             return host._replace(report=report)
 
@@ -71,7 +72,7 @@ class Doctor(Component):
         self.watch = DoctorWatch(describe_host, lambda: (topology.digest, len(topology)), read_symptoms, log)
 
     async def run(self) -> None:
-        await self.watch.run(partial(self._model.read_version, routes=True, rules=True))
+        await self.watch.run(self._model.read_whole_version)
 
     def report(self, detail: Detail) -> Report:
         return {"Findings": self.watch.report()}

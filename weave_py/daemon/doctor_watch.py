@@ -8,7 +8,7 @@ between two attempts. Problems in the registry are reported while they are set, 
 import asyncio
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from itertools import filterfalse
 from typing import TYPE_CHECKING
@@ -64,7 +64,7 @@ class DoctorWatch:
 
     def __init__(
         self,
-        host: Callable[[], CheckedHost],
+        host: Callable[[], Awaitable[CheckedHost]],
         mesh: Callable[[], tuple[int, int]],
         symptoms: Callable[[], object],
         log: logging.Logger,
@@ -75,7 +75,7 @@ class DoctorWatch:
         self._log = log
         self._tracked: dict[tuple[str, str], _TrackedFinding] = {}
 
-    async def run(self, read_version: Callable[[], object]) -> None:
+    async def run(self, read_version: Callable[[], Awaitable[object]]) -> None:
         """Run rounds of checks until cancelled. `read_version` returns equal values while the host is unchanged."""
         await asyncio.sleep(_FIRST_ROUND_S - _STABLE_S)
         healthy, version = False, None
@@ -86,9 +86,9 @@ class DoctorWatch:
                 if was_healthy:
                     await self._skip_idle_rounds(read_version, version)
                 await self._wait_until_stable(interval)
-                previous, version = version, read_version()
+                previous, version = version, await read_version()
                 unchanged = was_healthy and version == previous
-                result = await asyncio.to_thread(_run_quick_checks, self._host(), same_kernel=unchanged)
+                result = await asyncio.to_thread(_run_quick_checks, await self._host(), same_kernel=unchanged)
                 self.record_round(result.findings, time.time())
                 healthy = not (result.findings or result.not_checked)
             except Exception:
@@ -96,14 +96,14 @@ class DoctorWatch:
                 self._log.exception("unexpected error in the doctor's checks")
             interval = self.interval
 
-    async def _skip_idle_rounds(self, read_version: Callable[[], object], version: object) -> None:
+    async def _skip_idle_rounds(self, read_version: Callable[[], Awaitable[object]], version: object) -> None:
         """In a large mesh, skip rounds while nothing changes. Each costs more there, so the scale counts twice."""
         before = self._mesh(), self._symptoms()
         for _ in range(min(interval_scale(before[0][1]) ** 2 - 1, _MAX_SKIPPED_ROUNDS)):
             if self._tracked or (self._mesh(), self._symptoms()) != before:
                 break
             await asyncio.sleep(until_aligned_tick(_INTERVAL_S, time.time() - _TICK_OFFSET_S))
-            if read_version() != version:
+            if await read_version() != version:
                 break
 
     async def _wait_until_stable(self, interval: float) -> None:

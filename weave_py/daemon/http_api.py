@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
@@ -37,15 +37,21 @@ class ApiBackend(NamedTuple):
     """The router, as the API uses it (`weave_py.daemon.routes.Control`)."""
 
     peers: DirectPeers
-    overview: Callable[[], Report]
+    prepare_report: Callable[[Detail], Awaitable[None]]
+    build_overview: Callable[[], Report]
     build_report: Callable[[Detail], Report]
     list_metrics: Callable[[], Iterable[MetricFamily]]
 
-    def report(self, *, lists: bool = True) -> Report:
-        return self.build_report(Detail.FULL if lists else Detail.COUNTERS)
+    async def overview(self) -> Report:
+        await self.prepare_report(Detail.OVERVIEW)
+        return self.build_overview()
+
+    async def report(self, *, lists: bool = True) -> Report:
+        await self.prepare_report(detail := Detail.FULL if lists else Detail.COUNTERS)
+        return self.build_report(detail)
 
     async def metrics(self) -> bytes:
-        report = self.report(lists=False)
+        report = await self.report(lists=False)
         # Both steps take time for each link, so peers are served in between.
         await asyncio.sleep(_SCRAPE_PAUSE_S)
         families = list(list_families(report, self.list_metrics()))

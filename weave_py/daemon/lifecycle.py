@@ -24,7 +24,7 @@ class Lifecycle(Component):
         self._has_ipam = has_ipam
         self._log = log
         self._logging = contextlib.ExitStack()
-        self._started = False
+        self._started = self._is_unlinked = False
 
     async def start(self) -> None:
         await asyncio.to_thread(self._set_restart_marker, True)
@@ -45,6 +45,9 @@ class Lifecycle(Component):
             self._set_restart_marker(self._has_failed())
         self._logging.close()
 
+    async def prepare_report(self) -> None:
+        self._is_unlinked = await asyncio.to_thread(self._store.file.is_unlinked)
+
     def report(self, detail: Detail) -> Report:
         store = self._store
         return {
@@ -54,7 +57,7 @@ class Lifecycle(Component):
                 # Only a ring ends a loss, and only IPAM waits for one.
                 "Lost": store.lost if self._has_ipam else None,
                 "WeaveNetWrote": store.weave_net_wrote,
-                "Unlinked": store.file.is_unlinked(),
+                "Unlinked": self._is_unlinked,
             },
             "Log": {"LeftOut": count_suppressed(self._log)},
         }

@@ -35,10 +35,10 @@ _JSON_TEXT = f"{JSON}; charset=utf-8"
 class Control(Protocol):
     """The daemon, as the API uses it."""
 
-    def report(self, *, lists: bool = True) -> Report:
+    async def report(self, *, lists: bool = True) -> Report:
         """The state of the router. Without `lists`, the lists of all peers, routes and names may be missing."""
 
-    def overview(self) -> Report:
+    async def overview(self) -> Report:
         """The part of the report that `/status` shows."""
 
     async def connect(self, peers: list[str], replace: bool) -> list[str]:
@@ -76,13 +76,14 @@ class StatusApi:
     async def _show_status(self, path: str, request: Request) -> Response:
         format_text, select_json = _STATUS_PAGES[path]
         as_json = request.headers.get("accept") == JSON
-        report = self._control.report(lists=path in _NEED_LISTS) if path or as_json else self._control.overview()
+        control = self._control
+        report = await (control.report(lists=path in _NEED_LISTS) if path or as_json else control.overview())
         if as_json:
             return Response(to_json(select_json(report), indent=True), kind=_JSON_TEXT)
         return Response(format_text(report), 200 if path or report["Ready"] else 503)
 
     async def _show_report(self, request: Request) -> Response:
-        report = self._control.report()
+        report = await self._control.report()
         if request.headers.get("accept") == JSON:
             return Response(to_json(report, indent=True), kind=_JSON_TEXT)
         formats = request.query().get("format", [])

@@ -15,7 +15,7 @@ _EXCLUDED = "--exclude-underlay excludes it"
 class HostUnderlay(Underlay):
     """The networks of this host. `bound` is the address of `--host`, and `excluded` has networks and interfaces.
 
-    The methods block for a few netlink requests, and are called once for each dial, offer or candidate.
+    `find_objection` only looks up routes, which the kernel answers without a lock.
     """
 
     def __init__(self, bridge: str, bound: str, excluded: Sequence[IPv4Network | IPv6Network | str]) -> None:
@@ -23,24 +23,31 @@ class HostUnderlay(Underlay):
         self._bound = "" if bound and ip_address(bound).is_unspecified else bound
         self._networks = [each for each in excluded if not isinstance(each, str)]
         self._interfaces = {each for each in excluded if isinstance(each, str)}
+        self._usable: list[str] = []
+        # The interfaces that have addresses, whether they are up or not.
+        self.addressed: set[int] = set()
 
     def _is_in_excluded_network(self, host: str) -> bool:
         return any(ip_address(host) in network for network in self._networks)
 
+    def read_addresses(self) -> bool:
+        """Read the addresses from which `select_addresses` chooses, and return whether they have changed. Blocks."""
+        previous = self._usable
+        with contextlib.suppress(OSError):
+            self._usable = [host for host in self._list_addresses() if not self._is_in_excluded_network(host)]
+        return self._usable != previous
+
     def select_addresses(self, in_use: Sequence[str]) -> Sequence[str]:
-        try:
-            usable = [host for host in self._list_addresses() if not self._is_in_excluded_network(host)]
-        except OSError:
-            return ()
         # Few are offered, and IPv6 interfaces have several. Each family's best one comes before any other.
-        ranked = sorted(usable, key=lambda host: (host not in in_use, not is_public(host)))
+        ranked = sorted(self._usable, key=lambda host: (host not in in_use, not is_public(host)))
         firsts = {ip_address(host).version: host for host in reversed(ranked)}.values()
         return sorted(ranked, key=lambda host: host not in in_use and host not in firsts)
 
     def _list_addresses(self) -> list[str]:
         with Rtnetlink() as kernel:
             addresses = kernel.list_global_addresses()
-            links = filter(None, map(kernel.get_link_by_index, {index for index, _ in addresses}))
+            self.addressed = {index for index, _ in addresses}
+            links = filter(None, map(kernel.get_link_by_index, self.addressed))
             ignored = self._bridge, *self._interfaces
             kinds = {link.index: link.kind for link in links if link.up and link.name not in ignored}
         usable = [(index, host) for index, host in addresses if index in kinds and self._bound in ("", str(host))]

@@ -103,7 +103,9 @@ def _find_own_address(settings: Flags) -> str:
         routes = (*kernel.list_routes(), *kernel.list_routes(socket.AF_INET6))
         uplinks = {each.index or each.first_hop_index for each in routes if not each.route.destination.prefixlen}
         of_uplinks = {str(address) for index, address in kernel.list_global_addresses() if index in uplinks}
-    addresses = HostUnderlay(settings.bridge, settings.host, settings.excluded_underlay).select_addresses(())
+    underlay = HostUnderlay(settings.bridge, settings.host, settings.excluded_underlay)
+    underlay.read_addresses()
+    addresses = underlay.select_addresses(())
     # Docker's bridge has a private IPv4 address even on a host that has only IPv6.
     addresses = [each for each in addresses if each in of_uplinks or is_public(each)] or addresses
     if not addresses:

@@ -70,6 +70,9 @@ class Component:
     def add_status_routes(self, routes: HttpRoutes) -> None:
         """Add read-only HTTP routes. The status listener, which other hosts may reach, serves them too."""
 
+    async def prepare_report(self) -> None:
+        """Read what `report` needs from the kernel or the disk, in a thread. `report` itself reads only memory."""
+
     def report(self, detail: Detail) -> Mapping[str, object]:
         """Return the component's top-level sections of the report."""
         return {}

@@ -3,8 +3,10 @@
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+from functools import partial
 from typing import TypeVar, cast
 
+from linux.background import BackgroundJob
 from mesh.base.names import PeerName
 from weave_py.http.messages import HttpRoutes
 from weave_py.runtime.component import Component, Detail, OpenChannel, Report, SubjectDigest
@@ -20,6 +22,8 @@ SECTION_ORDER = (
     *("Bridge", "Remarks", "Listener", "HostKeys", "RawSocketGuard", "CNI"),
     *("Plugin", "Cluster", "ClusterSet", "FlowCache", "RouteExport", "Silent", "Absent", "CutOff"),
 )
+# While the kernel or the disk hangs, a report shows their last readings after this time.
+_READING_TIMEOUT_S = 2.0
 T = TypeVar("T")
 
 
@@ -35,12 +39,16 @@ class Daemon:
         self._open_channel = open_channel
         self._supervisor = supervisor
         self._components: list[Component] = []
+        self._readings: dict[Component, BackgroundJob] = {}
         # The peers that have left while the components were starting; None once all have started.
         self._held_departures: list[PeerName] | None = []
 
     def add(self, *components: Component | None) -> None:
         """Append components. None stands for a feature that is switched off."""
-        self._components.extend(filter(None, components))
+        for component in filter(None, components):
+            self._components.append(component)
+            if type(component).prepare_report is not Component.prepare_report:
+                self._readings[component] = BackgroundJob(partial(self._prepare_part, component))
 
     def get_component(self, kind: type[T]) -> T:
         """Return the component of an earlier feature, on which a later one builds."""
@@ -85,6 +93,15 @@ class Daemon:
             component.add_status_routes(routes)
             if not read_only:
                 component.add_routes(routes)
+
+    async def prepare_report(self, detail: Detail) -> None:
+        """Let the components read the kernel and the disk for the next report."""
+        jobs = (job for part, job in self._readings.items() if part.in_overview or detail is not Detail.OVERVIEW)
+        await asyncio.gather(*(job.run(_READING_TIMEOUT_S) for job in jobs))
+
+    async def _prepare_part(self, component: Component) -> None:
+        with self._supervisor.isolate_failure("report", component):
+            await component.prepare_report()
 
     def report(self, detail: Detail) -> Report:
         return _order_sections(self._collect_parts("report", lambda component: component.report(detail)))

@@ -39,6 +39,8 @@ class Poll(NamedTuple):
     is_needed: Callable[[], bool]
     has_changed: Callable[[], bool]
     interval: float = 1.0
+    # Whether `has_changed` asks the kernel, and so needs a thread.
+    blocks: bool = False
 
 
 class Reconciler:
@@ -107,7 +109,8 @@ class Reconciler:
                 loop.add_reader(descriptor, self._on_readable, descriptor)
             while self._poll is not None and self._poll.is_needed():
                 await wait_for_event(self._due, until_aligned_tick(self._poll.interval, time.time()))
-                if self._due.is_set() or self._poll.has_changed():
+                test = self._poll.has_changed
+                if self._due.is_set() or (await asyncio.to_thread(test) if self._poll.blocks else test()):
                     return
             await self._due.wait()
         finally:

@@ -32,7 +32,7 @@ def run_on_host(scenario, program=None):
 
 def test_every_change_gives_one_new_version():
     async def scenario(model, execute):
-        version = model.read_version(routes=True, rules=True)
+        version = await model.read_whole_version()
         for command in (
             "ip link add left type bridge",
             "ip addr add 10.1.1.1/24 dev left",
@@ -48,8 +48,8 @@ def test_every_change_gives_one_new_version():
             f"{NATIVE} -P FORWARD DROP",
         ):
             execute(command)
-            previous, version = version, model.read_version(routes=True, rules=True)
-            assert previous != version == model.read_version(routes=True, rules=True), command
+            previous, version = version, await model.read_whole_version()
+            assert previous != version == await model.read_whole_version(), command
 
     run_on_host(scenario, NATIVE)
 

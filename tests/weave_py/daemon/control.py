@@ -24,10 +24,10 @@ class Captured:
         self.document["VersionCheck"] = VersionCheck(self.document["VersionCheck"])
         self.targets: list[str] = list(self.document["Router"]["Targets"] or ())
 
-    def overview(self) -> dict[str, Any]:
-        return self.report()
+    async def overview(self) -> dict[str, Any]:
+        return await self.report()
 
-    def report(self, *, lists: bool = True) -> dict[str, Any]:
+    async def report(self, *, lists: bool = True) -> dict[str, Any]:
         return {**self.document, "Router": {**self.document["Router"], "Targets": self.targets or None}}
 
     async def connect(self, peers: list[str], replace: bool) -> list[str]:
@@ -48,7 +48,7 @@ class Captured:
         self.targets = [target for target in self.targets if target not in peers]
 
     async def metrics(self) -> bytes:
-        return render_metrics(self.report())
+        return render_metrics(await self.report())
 
 
 def free_port() -> int:

@@ -397,7 +397,7 @@ async def test_skipped_rounds_of_a_large_mesh_end_between_its_heartbeats(monkeyp
     monkeypatch.setattr(doctor_watch, "asyncio", Mock(sleep=sleep))
     monkeypatch.setattr(doctor_watch, "time", Mock(time=lambda: now))
     watch = DoctorWatch(CheckedHost, lambda: (0, 500), tuple, logging.getLogger("test"))
-    await watch._skip_idle_rounds(lambda: "changed", "before")
+    await watch._skip_idle_rounds(AsyncMock(return_value="changed"), "before")
     assert 1 < (now + sleep.call_args.args[0]) % 5 < 4
 
 

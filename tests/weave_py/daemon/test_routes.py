@@ -91,7 +91,7 @@ async def test_status_is_json_if_the_client_accepts_it() -> None:
     router = Captured()
     async with served(router) as address:
         status, text = await ask(address, "GET", "/report", accept="application/json")
-        assert (status, json.loads(text)) == ("200 OK", {**router.report()})
+        assert (status, json.loads(text)) == ("200 OK", await router.report())
         assert (await ask(address, "GET", "/report", accept="*/*"))[0] == "400 Bad Request"
         status, text = await ask(address, "GET", "/status/connections", accept="application/json")
         assert json.loads(text) == router.document["Router"]["Connections"]

@@ -44,7 +44,8 @@ def make_underlay(excluded="", bound=""):
     ],
 )
 def test_addresses_of_all_usable_interfaces_are_offered_the_best_first(host, excluded, bound, expected):
-    assert within(host, lambda: make_underlay(excluded, bound).select_addresses(["10.0.0.5"])) == expected
+    within(host, (underlay := make_underlay(excluded, bound)).read_addresses)
+    assert underlay.select_addresses(["10.0.0.5"]) == expected
 
 
 @pytest.mark.root

@@ -77,7 +77,7 @@ class RuleIndex:
             self.close()
 
     def read_versions(self) -> RuleVersions:
-        """Return the rules' versions. This lists no chains, so the event loop may call it."""
+        """Return the rules' versions. This lists no chains, so its cost does not depend on their number."""
         with self._lock:
             self._read_changes()
             legacy = self._legacy.read()
