@@ -21,12 +21,17 @@ def load_examples(page: str) -> list[dict[str, Any]]:
     ("page", "names"),
     [
         ("network-policy.md", ["db"]),
-        ("cluster-policy.md", ["guardrails", "default-deny"]),
+        ("cluster-policy.md", ["guardrails"]),
         ("egress-by-name.md", ["payments"]),
     ],
 )
 def test_example_policies_are_valid(page: str, names: list[str]) -> None:
     assert [policy["metadata"]["name"] for policy in load_examples(page)] == names
+
+
+def test_default_deny_example_is_valid() -> None:
+    example = (PAGES.parents[1] / "examples/default-deny.yaml").read_bytes()
+    assert len(read_policy_file(example, "default-deny.yaml", "default").policies) == 1
 
 
 @pytest.mark.parametrize(

@@ -73,9 +73,9 @@ def follow_section(page: str, heading: str, shells: dict[str, Shell], *hosts: st
 
 
 def recreate_bridge(laptop: Shell, page: str, commands: str) -> None:
-    """Delete the bridge, and act as the unit of docs/hosts/operating.md: run the script until it works."""
+    """Delete the bridge, and act as examples/weave-up.service: run the script until it works."""
     script = "\n".join(re.findall(rf"(?m)^laptop# ((?:{commands}).*)", page))
-    (start,) = re.findall(r"(?m)^ExecStart=(.*weave-up.sh)$", (DOCS / "hosts/operating.md").read_text())
+    (start,) = re.findall(r"(?m)^ExecStart=(.*weave-up.sh)$", (DOCS.parent / "examples/weave-up.service").read_text())
     run_ok(laptop, f"cat > /etc/weave-up.sh <<'END'\n{script}\nEND\nip link del weave")
     await_success(laptop, start)
 

@@ -116,6 +116,7 @@ def test_one_helm_install_gives_a_working_network(start_cluster: Callable[..., C
     assert _CHECK_NAME.findall(checked.stdout) == _CHECK_NAME.findall(shown)
     (cluster.enclosure.directory / "home/.local/bin").mkdir(parents=True)
     reader.follow_page(OPERATING_PAGE)
+    reader.follow_section("troubleshooting.md", "Bug reports")
 
     reader.follow_section(MAIN_PAGE, "Values")
     reader.follow_section(UPGRADE_PAGE, "Upgrade Kubernetes")

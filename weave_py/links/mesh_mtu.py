@@ -2,7 +2,12 @@
 
 Routers compare their `MtuClaim`s in the handshake, and the lowest wins. So an older mesh prevails over a newer one, and
 two hosts that found a mesh take the smaller of their MTUs. A claim becomes final soon after the host's first contact:
-hosts that join together may meet each other before the mesh. Source: docs/protocol/extensions.md, "Bridge MTU".
+hosts that join together may meet each other before the mesh.
+
+Until then, it ignores MTUs above 16026, and closes connections whose ends have announced different MTUs. Before two new
+hosts compare their claims, each measures its interface towards the other, and repeats the handshake if that changes its
+MTU. Weave Net announces no MTU, so it counts as 1376 until its first heartbeat shows the real one.
+Source: docs/protocol/extensions.md, "Bridge MTU".
 """
 
 import asyncio

@@ -13,6 +13,11 @@ call:ADDRESS    state, and the reason why this target is not connected
 pod:IDENT       the pod's addresses; `exposed` has the host's addresses
 called:ADDRESS  the pod's NAMESPACE/NAME
 finding:ID      severity, check, text, remedy, time
+
+Times are Unix seconds. `via` and `stalled` list at most 64 peers, and `via` only those with a reason or a preferred
+relay. The fourth value of `policy` is the version of the query `flows`. Each check has at most five findings, and a
+sixth that indicates more. `link` has the state, the data path, why no better one is used, the MTU, the encryption, an
+unused text, 1 or 0 for direct routing, why that is not used, and `punched` or `nat` for a link through NAT.
 """
 
 import hashlib

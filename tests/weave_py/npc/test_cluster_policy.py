@@ -89,7 +89,8 @@ def test_explain_of_a_pod_and_itself_notes_a_denial_through_a_service() -> None:
 
 def test_examples_of_the_documentation_have_no_faults_and_are_explained_as_shown() -> None:
     page = (Path(__file__).parents[3] / "docs" / "policy/cluster-policy.md").read_text()
-    model = shop(*map(yaml.safe_load, re.findall(r"(?s)```yaml\n(.*?)```", page)))
+    default_deny = (Path(__file__).parents[3] / "examples/default-deny.yaml").read_text()
+    model = shop(*map(yaml.safe_load, [*re.findall(r"(?s)```yaml\n(.*?)```", page), default_deny]))
     assert (len(model.cluster_policies), model.list_faults()) == (2, {})
     lines = explain_lines(model, "shop/cart", "192.0.2.11", "10250")
     assert "".join(f"    {line}\n" for line in lines) in page
