@@ -40,6 +40,7 @@ FEATURES = (
     Feature("flow_cache", ("component", "report", "problems", "cleanup")),
     Feature("invitations", ("component",)),
     Feature("membership", ("component", "cleanup", "launch"), runs=lambda settings: bool(settings.key_file)),
+    Feature("membership.joined", ("component",), runs=lambda settings: bool(settings.key_file)),
     Feature("monitor", ("component",)),
     Feature("npc", ("problems",)),
     Feature("npc.flows", ("monitor",)),

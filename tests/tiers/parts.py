@@ -66,6 +66,7 @@ _PATTERNS = (
     ("upgrade", _in("e2e", "upgrade replace default_password host_import"), f"weave_py/daemon {_DATA_PATHS} {_STATE}"),
     ("reboots", _in("e2e", "reboots"), "weave_py/cli weave_py/config weave_py/docker weave_py/names examples/compose"),
     ("joining", _in("e2e", "join invitations first_mesh"), "weave_py/membership weave_py/invitations"),
+    ("recovery", _in("e2e", "recovery lasting_mesh"), "weave_py/membership weave_py/ipam mesh/peering"),
     ("state", _in("e2e", "state* restore name_* dns_address workflows"), f"dns weave_py/names {_STATE}"),
     ("nodes", _in("e2e", "kube_*") + _below("kube kubectl kubernetes cni"), ""),
     ("gateways", _in("e2e", "joined_nodes cluster_services") + _below("clusters"), ""),

@@ -14,6 +14,7 @@ from weave_py.membership.configuration import (
     render_config,
 )
 from weave_py.membership.host import report_errors
+from weave_py.membership.joined import find_founding_file
 from weave_py.membership.key_file import find_key_file
 from weave_py.membership.redeem import find_grant_file
 from weave_py.membership.token import MESH_FLAGS
@@ -46,6 +47,7 @@ def remove_membership(db_prefix: str) -> None:
         own = {flag: text for flag, text in configured.texts.items() if flag not in _MEMBERSHIP_FLAGS}
         write_atomically(find_config_file(), render_config(own, ()))
         find_key_file().unlink(missing_ok=True)
+        find_founding_file().unlink(missing_ok=True)
         find_grant_file().unlink(missing_ok=True)
         find_password_file().unlink(missing_ok=True)
     print("This host has left the mesh; 'weave join' or 'weave init' sets it up again.", file=sys.stderr)

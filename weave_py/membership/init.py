@@ -10,14 +10,24 @@ from linux.netlink.routes import find_route_overlap
 from weave_py.config.flags import Flags
 from weave_py.config.passwords import generate_password, parse_password, read_password_file
 from weave_py.console.terminal import print_hint
+from weave_py.ipam.interfaces import RING_REMEDY
 from weave_py.membership.authority import find_authority_file, open_authority
 from weave_py.membership.configuration import FlagTexts, find_config_file, format_flags
 from weave_py.membership.host import Host, derive_label, report_errors
-from weave_py.membership.key_file import read_key_file
+from weave_py.membership.joined import find_founding_file
+from weave_py.membership.key_file import find_key_file, read_key_file
 from weave_py.membership.rollback import Rollback, lock_host
-from weave_py.membership.setup import Member, merge_flags, parse_router_flags, print_outcome, set_up_member
+from weave_py.membership.setup import (
+    Member,
+    merge_flags,
+    parse_router_flags,
+    print_outcome,
+    print_warning,
+    set_up_member,
+)
 from weave_py.membership.statements import Credentials, MembershipError, format_fingerprint, parse_label
 from weave_py.membership.token import check_password
+from weave_py.runtime.finding import abbreviate_names
 
 # A smaller range is not worth dividing.
 _MAX_DIVIDED_PREFIX = 24
@@ -37,7 +47,7 @@ def set_up_first_host(*arguments: str, keys_optional: bool = False) -> None:
         if given.operands:
             raise MembershipError("it takes only flags: name this host with --nickname, or use 'weave join'")
         host = Host(given.db_prefix)
-        flags, passwords = merge_flags(host, given, keys_optional=keys_optional), _choose_passwords(host, given)
+        flags, passwords = merge_flags(host, given, keys_optional=keys_optional), _find_passwords(host, given)
         if not host.has_state:
             flags = {**_choose_subnets(Flags(format_flags(flags))), **flags}
         elif not keys_optional and Flags.key_file not in host.flags and host.has_peers():
@@ -48,9 +58,17 @@ def set_up_first_host(*arguments: str, keys_optional: bool = False) -> None:
         rollback = Rollback(host)
         with rollback.undo_on_failure():
             credentials = _certify_host(host, label, Flags(format_flags(flags)), rollback)
-            member = Member(label, passwords, credentials, flags, peers)
-            addresses = set_up_member(host, member, rollback, awaits_link=_expects_link(host, credentials))
-        print_outcome(label, addresses)
+            others = _list_other_members(credentials)
+            # No earlier member knows a new password, so none can bring a ring.
+            founds = not passwords or find_founding_file().exists() or not (others or find_key_file().exists())
+            member = Member(label, passwords or (generate_password(),), credentials, flags, peers, founds)
+            awaits_link = _expects_link(host, credentials)
+            addresses = set_up_member(host, member, rollback, awaits_link=awaits_link, needs_address=founds)
+        if addresses:
+            print_outcome(addresses)
+        else:
+            holders = abbreviate_names(others) or "any host that has joined since the backup"
+            print_warning(f"the router runs, but has no address until it gets the ring from {holders}: {RING_REMEDY}")
     print_hint(f"Back up {find_authority_file().parent} and {find_config_file()}.")
 
 
@@ -64,6 +82,11 @@ def _expects_link(host: Host, credentials: Credentials) -> bool:
     return keys["Authority"] != format_fingerprint(credentials.authority) and host.has_peers()
 
 
+def _list_other_members(credentials: Credentials) -> list[str]:
+    with open_authority(find_authority_file()) as authority:
+        return sorted({each.label for each in authority.list_valid() if each.name != credentials.certificate.name})
+
+
 def _choose_label(flags: FlagTexts) -> str:
     try:
         return parse_label(derive_label(flags.get(Flags.nickname) or socket.gethostname()))
@@ -71,8 +94,8 @@ def _choose_label(flags: FlagTexts) -> str:
         raise MembershipError(f"{error}, and give that name as --nickname") from None
 
 
-def _choose_passwords(host: Host, given: Flags) -> tuple[bytes, ...]:
-    """Return the passwords that are given or that the host has, or else a random one."""
+def _find_passwords(host: Host, given: Flags) -> tuple[bytes, ...]:
+    """Return the passwords that are given or that the host has; empty if there are none."""
     present = host.find_passwords()
     chosen = read_password_file(given.password_file) if given.password_file else parse_password(given.password, "")
     if host.has_state and host.has_peers():
@@ -80,7 +103,7 @@ def _choose_passwords(host: Host, given: Flags) -> tuple[bytes, ...]:
             raise MembershipError("this host is in a mesh without a password: turn encryption on, or run 'weave reset'")
         if chosen.values and chosen.values[0] not in present:
             raise MembershipError("this host is in a mesh with another password: give none, or run 'weave reset'")
-    return tuple(map(check_password, chosen.values or present or [generate_password()]))
+    return tuple(map(check_password, chosen.values or present))
 
 
 def _choose_subnets(flags: Flags) -> FlagTexts:
@@ -115,8 +138,11 @@ def _certify_host(host: Host, label: str, flags: Flags, rollback: Rollback) -> C
     with open_authority(path, create=True) as authority:
         if present and not is_new and present.authority != authority.public:
             raise MembershipError(f"this host has joined a mesh, and {path} belongs to another: move that file away")
-        if present is None or present.certificate not in authority.list_valid():
+        if present is None or present.certificate.key not in {each.key for each in authority.list_valid()}:
             return authority.issue_credentials(label, host.name or flags.name)
         if present.certificate.label != label:
-            raise MembershipError(f"this host's key fixes its name, {present.certificate.label}: give that --nickname")
+            raise MembershipError(
+                f"this host's key fixes its name, {present.certificate.label}: give that --nickname, and use "
+                "'weave rename'"
+            )
         return present

@@ -61,7 +61,7 @@ def join_mesh(*arguments: str, keys_optional: bool = False) -> int:
                 addresses = set_up_member(host, member, rollback, awaits_link=True)
             if isinstance(token, Token):
                 finish_invitation(token)
-        print_outcome(grant.label, addresses)
+        print_outcome(addresses)
     if host.has_state and host.configured.operands not in ([], member.peers):
         print_warning(f"PEERS in {find_config_file()} now lists {' '.join(member.peers)}: remove any that is wrong")
     return 0

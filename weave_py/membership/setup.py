@@ -3,6 +3,7 @@
 The units are enabled last, so that a host which loses power meanwhile starts no router.
 """
 
+import contextlib
 import json
 import os
 import sys
@@ -22,10 +23,11 @@ from weave_py.cli.reset import is_reset
 from weave_py.config.flags import Flags
 from weave_py.config.passwords import read_password_file
 from weave_py.config.settings import Settings
-from weave_py.console.client import JSON_TYPE, call_router, fetch_report
+from weave_py.console.client import JSON_TYPE, CliError, build_path, call_router, fetch_report
 from weave_py.console.timing import TIMING
 from weave_py.daemon.checks import CHECKS
 from weave_py.daemon.examine import run_checks
+from weave_py.daemon.problems.state import find_disk_problems
 from weave_py.links.problems.failures import PEER_NAME_COLLISION, classify_failure, explain_targets
 from weave_py.membership import service
 from weave_py.membership.configuration import (
@@ -35,19 +37,23 @@ from weave_py.membership.configuration import (
     format_flags,
     render_config,
 )
-from weave_py.membership.host import Host
+from weave_py.membership.host import Host, derive_label
+from weave_py.membership.joined import find_founding_file
 from weave_py.membership.key_file import encode_key_file, find_key_file
 from weave_py.membership.rollback import Rollback
 from weave_py.membership.statements import Credentials, MembershipError
 from weave_py.names.host_resolver import find_unresolved_host_name, is_resolved_listening
 from weave_py.runtime.check import CheckedHost
+from weave_py.runtime.finding import Severity
 from weave_py.runtime.report_types import ConnectionReport, Report
 
 # A host without UDP needs some seconds to fall back to TCP.
 _LINK_TIMEOUT_S = 45.0
 # After a refusal the router dials again within this time, so a peer that is restarting fails no join.
 _REFUSAL_TIMEOUT_S = 10.0
-_NAME_TIMEOUT_S = 15.0
+_NAME_TIMEOUT_S = _RING_TIMEOUT_S = 15.0
+# Weave Net never tells its time.
+_CLOCK_TIMEOUT_S = 10.0
 _ROOT = Path("/")
 
 
@@ -60,6 +66,8 @@ class Member:
     credentials: Credentials | None
     flags: FlagTexts
     peers: Sequence[str]
+    # Whether the mesh is new, so that no other host can have its ring.
+    founds_ring: bool = False
 
 
 def parse_router_flags(arguments: Sequence[str]) -> Flags:
@@ -86,11 +94,18 @@ def merge_flags(host: Host, given: Flags, *, keys_optional: bool) -> FlagTexts:
     return flags
 
 
-def set_up_member(host: Host, member: Member, rollback: Rollback, *, awaits_link: bool) -> str:
-    """Configure and start the router, expose the host, and return its addresses. A second run restarts nothing."""
+def set_up_member(
+    host: Host, member: Member, rollback: Rollback, *, awaits_link: bool, needs_address: bool = True
+) -> str:
+    """Configure and start the router, expose the host, and return its addresses. A second run restarts nothing.
+
+    Unless it `needs_address`, a router that has got no ring is left to wait for one, and the result is empty.
+    """
     flags = _complete_flags(member)
     _check_host(host, flags, member)
-    files = {find_password_file(): b"".join(password + b"\n" for password in member.passwords)}
+    # It is written first, so that the repetition of a killed command knows the other files as its own.
+    files = {find_founding_file(): b""} if member.founds_ring else {}
+    files[find_password_file()] = b"".join(password + b"\n" for password in member.passwords)
     if member.credentials:
         files[find_key_file()] = encode_key_file(member.credentials)
     files[find_config_file()] = render_config(flags, member.peers)
@@ -99,6 +114,8 @@ def set_up_member(host: Host, member: Member, rollback: Rollback, *, awaits_link
     for path, content in changed.items():
         path.parent.mkdir(0o755, parents=True, exist_ok=True)
         write_atomically(path, content)
+    if not member.founds_ring:
+        find_founding_file().unlink(missing_ok=True)
     if units := service.list_needed_units():
         _install_units(rollback)
     is_current = host.report and not changed and flags.items() <= host.last_flags.items()
@@ -113,7 +130,8 @@ def set_up_member(host: Host, member: Member, rollback: Rollback, *, awaits_link
         if awaits_link:
             show_progress(f"connecting to {', '.join(member.peers)} …")
             _await_link()
-        addresses = _expose_host(member.label)
+        addresses = _expose_host() if needs_address or _await_ring() else ""
+        find_founding_file().unlink(missing_ok=True)
     finally:
         show_progress("")
     if units:
@@ -142,7 +160,11 @@ def _check_host(host: Host, flags: FlagTexts, member: Member) -> None:
         check_stoppable()
     if host.has_state:
         return
-    if (path := find_password_file()).exists() and member.passwords[0] not in read_password_file(str(path)).values:
+    for finding in find_disk_problems(CheckedHost(prefix=host.db_prefix, root=True)):
+        if finding.severity is Severity.ERROR:
+            raise MembershipError(f"{finding.what}: {finding.remedy}")
+    is_foreign = (path := find_password_file()).exists() and not find_founding_file().exists()
+    if is_foreign and member.passwords[0] not in read_password_file(str(path)).values:
         raise MembershipError(f"{path} is from an earlier mesh: restore its {find_config_file()} too, or delete it")
     if not is_reset(host.db_prefix, DEFAULT_BRIDGE):
         raise MembershipError("this host has the bridge or state of another mesh: run 'weave reset --force' first")
@@ -191,21 +213,44 @@ def _explain_connections(rows: Sequence[ConnectionReport]) -> str:
     return "; ".join(lines)
 
 
-def _expose_host(label: str) -> str:
-    exposed = fetch_report()["Exposure"]["Addresses"]
+def _await_ring() -> bool:
+    """Return whether the router has a ring, or gets one from the hosts that keep dialling it."""
+    show_progress("waiting for the address ring …")
+    with contextlib.suppress(CliError):
+        call_router("GET", build_path("ring", timeout=str(_RING_TIMEOUT_S)), timeout=2 * _RING_TIMEOUT_S)
+        return True
+    return False
+
+
+def _expose_host() -> str:
+    report = fetch_report()
+    label, exposed = derive_label(report["Router"]["NickName"]), report["Exposure"]["Addresses"]
     lacks_nat = bool(exposed) and not any(row["Masquerade"] for row in exposed)
     return service.run_weave("expose", "-h", label, *["--without-masquerade"] * lacks_nat)
 
 
-def print_outcome(label: str, addresses: str) -> None:
+def print_outcome(addresses: str) -> None:
     """Print the host's name and addresses, and what the user still has to do."""
     report = fetch_report()
+    label = derive_label(report["Router"]["NickName"])
     name = f"{label}.{report['DNS']['Domain'].rstrip('.')}" if report.get("DNS") else label
     print(f"This host is {name} ({addresses}).", flush=True)
     if not uses_systemd():
         print_warning("without systemd, the router does not survive a reboot: run 'weave launch' at each boot")
     _print_name_warnings(report)
     print_firewall_warnings(report)
+    _print_clock_warnings()
+
+
+def _print_clock_warnings() -> None:
+    """Print a wrong clock, with which other hosts ignore the name, once the router has measured a peer's clock."""
+    deadline = time.monotonic() + _CLOCK_TIMEOUT_S
+    while True:
+        report = fetch_report()
+        skews = {peer["ClockSkew"] for peer in report["Agreement"]["Peers"]}
+        if skews != {None} or time.monotonic() > deadline:
+            return _print_findings(report, "clock")
+        time.sleep(TIMING.start_poll_interval)
 
 
 def _print_name_warnings(report: Report) -> None:
@@ -219,8 +264,12 @@ def _print_name_warnings(report: Report) -> None:
 
 def print_firewall_warnings(report: Report) -> None:
     """Print the doctor's findings about firewalls. Their rules are the operator's, so none is changed."""
+    _print_findings(report, "firewall", "forwarding")
+
+
+def _print_findings(report: Report, *subjects: str) -> None:
     host = CheckedHost(report, bridge=find_bridge(), port=report["Router"]["Port"], root=True)
-    checks = [check for check in CHECKS if check.subject in ("firewall", "forwarding")]
+    checks = [check for check in CHECKS if check.subject in subjects]
     for finding in run_checks(host, checks).findings:
         print_warning(f"{finding.what}. Remedy: {finding.remedy}")
 
