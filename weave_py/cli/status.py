@@ -57,9 +57,9 @@ def show_status(subcommand: str = "", *nodes: str, as_json: bool = False, watch:
 
         if print_status_table(subcommand, fetch_report(), text):
             return 0
-    sys.stdout.write(text if subcommand else f"\n{text}\n")
     if not subcommand and sys.stdout.isatty():
         _show_hosts(_MAX_OVERVIEW_HOSTS)
+    sys.stdout.write(text if subcommand else f"\n{text}\n")
     return 0
 
 

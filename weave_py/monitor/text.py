@@ -18,7 +18,7 @@ from weave_py.monitor.mesh import (
 )
 from weave_py.monitor.store import select_fields
 from weave_py.monitor.wording import FOR_SCRIPTS, Wording
-from weave_py.runtime.finding import pluralize
+from weave_py.runtime.finding import abbreviate_names, pluralize
 from weave_py.runtime.status_text import format_table
 
 _SHOWN_LINKS = 30
@@ -160,14 +160,23 @@ def format_overview(nodes: Mapping[PeerName, MeshNode], now: float, wording: Wor
         rows.append((node.label, _format_state(node, wording), str(_count_links(node, nodes)),
                      str(pods) if reports else "-", space, str(version) or "-", str(kernel) or "-", up))  # fmt: skip
     text = [summarize_mesh(nodes, links, wording), "", *format_table(rows)]
-    for node in sort_nodes(nodes):
-        text += [f"  {node.label}: {problem.what}; remedy: {problem.remedy}" for problem in node.problems]
+    text += _format_findings(nodes, wording)
     if links:
         rows = [("LINK", "STATE", "PATH", "MTU", "ROUND TRIP", "LOSS", "BYTES/S", "WHY NOT BETTER")]
         text += ["", *format_table([*rows, *map(_format_link, links[:_SHOWN_LINKS])])]
     if len(links) > _SHOWN_LINKS:
         text.append(f"and {pluralize(len(links) - _SHOWN_LINKS, 'more link')}: --json has all")
     return "".join(f"{escape_unprintable(line)}\n" for line in text)
+
+
+def _format_findings(nodes: Mapping[PeerName, MeshNode], wording: Wording) -> list[str]:
+    """One line for each finding. On a terminal, the nodes that have the same one share a line."""
+    labels: dict[tuple[str, str, PeerName | None], list[str]] = {}
+    for node in sort_nodes(nodes):
+        for problem in node.problems:
+            key = problem.what, problem.remedy, None if wording.on_terminal else node.name
+            labels.setdefault(key, []).append(node.label)
+    return [f"  {abbreviate_names(names)}: {what}; remedy: {remedy}" for (what, remedy, _), names in labels.items()]
 
 
 def _format_state(node: MeshNode, wording: Wording) -> str:

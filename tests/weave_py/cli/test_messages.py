@@ -102,7 +102,7 @@ def test_terminal_shows_the_hosts_and_no_word_of_kubernetes(pair):
     one, two = (site.weave("expose")[1].strip() for site in (hub, laptop))
     table = f"HOST ADDRESS PATH PEER NAME hub {one} direct 00:00:00:00:00:01 laptop {two} this host 00:00:00:00:00:02"
     wait_until("the table", lambda: run_on_terminal(laptop, "status", "peers").split() == table.split(), SOON)
-    assert " ".join(run_on_terminal(laptop, "status").split()).endswith(table)
+    assert " ".join(run_on_terminal(laptop, "status").split()).startswith(table)
     assert "HOST" not in laptop.weave("status")[1] + laptop.weave("status", "peers")[1]
     for command, on_terminal, in_pipe in (
         ("status mesh", r"2 hosts, .*\sHOST .* CONTAINERS ", r"2 nodes, .*\sNODE .* PODS "),
