@@ -26,6 +26,7 @@ from weave_py.config.settings import Settings
 from weave_py.console.client import JSON_TYPE, CliError, build_path, call_router, fetch_report
 from weave_py.console.timing import TIMING
 from weave_py.daemon.checks import CHECKS
+from weave_py.daemon.earlier_start import check_upgrade
 from weave_py.daemon.examine import run_checks
 from weave_py.daemon.problems.state import find_disk_problems
 from weave_py.links.problems.failures import PEER_NAME_COLLISION, classify_failure, explain_targets
@@ -156,6 +157,7 @@ def _check_host(host: Host, flags: FlagTexts, member: Member) -> None:
     settings = Settings([*format_flags(flags), *member.peers], {}, password_file="")
     if settings.ipalloc_range is None:
         raise MembershipError("this host needs an address, but --ipalloc-range is empty: configure a range")
+    check_upgrade(host.db_prefix, settings.bridge)
     if host.report:
         check_stoppable()
     if host.has_state:
