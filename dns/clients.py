@@ -19,6 +19,7 @@ QUERIES_PER_S = 10_000
 COST_FAST_PATH, COST_SLOW_PATH = 1, 10
 _RESPONSE_BYTES_PER_TOKEN = 128
 _MAX_REPORTED = 8
+_MAX_DEFERRED = 256
 _IPV4_MAPPED = bytes(10) + b"\xff\xff"
 _LOOPBACK4, _LOOPBACK6 = 127, (1).to_bytes(16, "big")
 
@@ -49,16 +50,19 @@ def pack_address(host: str) -> bytes:
 
 
 class ClientPolicy:
-    """Admits or refuses queries. `scan` finds this host's networks; those in `configured` are served in any case."""
+    """Admits or refuses queries. The `configured` networks are served in any case.
+
+    `request_scan` has this host's networks read, and returns at once; the result comes by `set_networks`.
+    """
 
     def __init__(
         self,
-        scan: Callable[[], HostNetworks],
+        request_scan: Callable[[], object] | None,
         configured: Sequence[Network],
         now: Callable[[], float],
         counts: Counter[str],
     ) -> None:
-        self._scan = scan
+        self._request_scan = request_scan
         self._configured = tuple(configured)
         self._now = now
         self._counts = counts
@@ -69,20 +73,25 @@ class ClientPolicy:
         self._own: frozenset[bytes] = frozenset()
         # The served networks by address length and netmask, so that thousands of them cost one lookup.
         self._networks: dict[int, dict[int, set[int]]] = {}
-        self._scanned_at = -_NETWORK_SCAN_S
+        self._is_scanning = False
+        # The queries of unknown clients, which wait for the scan.
+        self._deferred: list[Callable[[], None]] = []
         self._refused: dict[bytes, None] = {}
         self._limited: dict[bytes, None] = {}
+        self.set_networks(HostNetworks())
+        self._scanned_at = -_NETWORK_SCAN_S
 
     def admit(self, client: bytes, cost: int = COST_FAST_PATH, count: int = 1) -> bool:
-        """Whether to answer a client's queries: all `count` of them, or none."""
+        """Whether to answer a client's queries: all `count` of them, or none. Offer the latter to `defer`."""
         now = self._now()
         if now >= self._window_end:
             self._buckets.clear()
             self._window_end = now + 1.0
         if client not in self._buckets:
             if not self._check_access(client, now):
-                self._counts["refused-clients"] += count
-                _remember_client(self._refused, client)
+                if not self._can_defer():
+                    self._counts["refused-clients"] += count
+                    _remember_client(self._refused, client)
                 return False
             self._buckets[client] = None if self._is_host(client) else TokenBucket(QUERIES_PER_S, 0)
         bucket = self._buckets[client]
@@ -92,6 +101,15 @@ class ClientPolicy:
         _remember_client(self._limited, client)
         return False
 
+    def defer(self, client: bytes, retry: Callable[[], None]) -> bool:
+        """Call `retry` after the scan, if one is under way that may find the client. Returns whether it will."""
+        if is_deferred := self._can_defer() and not self._is_served(client):
+            self._deferred.append(retry)
+        return is_deferred
+
+    def _can_defer(self) -> bool:
+        return self._is_scanning and len(self._deferred) < _MAX_DEFERRED
+
     def charge_response(self, client: bytes, size: int) -> None:
         """Charge a client for parsing a large upstream response of `size` bytes."""
         if bucket := self._buckets.get(client):
@@ -99,8 +117,10 @@ class ClientPolicy:
 
     def _check_access(self, client: bytes, now: float) -> bool:
         age = now - self._scanned_at
-        if age >= _NETWORK_SCAN_S or (age >= _NETWORK_RESCAN_S and not self._is_served(client)):
-            self._scan_networks(now)
+        is_due = age >= _NETWORK_SCAN_S or (age >= _NETWORK_RESCAN_S and not self._is_served(client))
+        if is_due and not self._is_scanning and self._request_scan is not None:
+            self._is_scanning = True
+            self._request_scan()
         return self._is_served(client)
 
     def _is_host(self, client: bytes) -> bool:
@@ -110,9 +130,17 @@ class ClientPolicy:
         address, by_mask = int.from_bytes(client, "big"), self._networks.get(len(client), {})
         return self._is_host(client) or any(address & mask in networks for mask, networks in by_mask.items())
 
-    def _scan_networks(self, now: float) -> None:
-        self._scanned_at = now
-        self._own, networks = self._scan()
+    def set_networks(self, found: HostNetworks | None) -> None:
+        """Take the result of a scan, or None if it has failed, and retry the deferred queries."""
+        self._scanned_at, self._is_scanning = self._now(), False
+        if found is not None:
+            self._index_networks(found)
+        deferred, self._deferred = self._deferred, []
+        for retry in deferred:
+            retry()
+
+    def _index_networks(self, found: HostNetworks) -> None:
+        self._own, networks = found
         self._networks = {4: {}, 16: {}}
         for network in (*self._configured, *networks):
             address = network.network_address

@@ -1,12 +1,13 @@
 """The DNS service: the registry of names, and a server that is authoritative for them and forwards other queries."""
 
+import asyncio
 import logging
 import math
 import os
 import resource
 import socket
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from ipaddress import IPv4Address, IPv4Network
 from random import Random
@@ -27,6 +28,7 @@ from dns.table import NameTable
 from dns.tcp import TcpServer
 from dns.udp import UdpServer, is_address_missing
 from dns.upstream import ResolvConf, UpstreamSockets
+from linux.background import BackgroundJob
 from mesh.base.names import PeerName, address_text, format_peer_name
 from mesh.tcp import LoopScheduler
 
@@ -35,6 +37,8 @@ if TYPE_CHECKING:
 
 # How long a query waits for the mesh's names after a restart. CoreDNS gives up after 2 s.
 _GOSSIP_WAIT_S = 1.5
+# A query has resolv.conf checked if the last check is this old, and waits for the disk at most so long.
+_RESOLV_CONF_S, _RESOLV_CONF_WAIT_S = 5.0, 0.1
 
 
 class StatusEntry(NamedTuple):
@@ -66,8 +70,8 @@ class DnsMetrics(NamedTuple):
 class NameService(NameRegistry):
     """Serves the registry's names over DNS. Construct it, then call `attach` and `start`.
 
-    `scan_networks` reads this host's container networks, at most once a second. Without `networks`, every client gets
-    all addresses of a name.
+    `scan_networks` reads this host's container networks, at most once a second; None means a failure.
+    Without `networks`, every client gets all addresses of a name.
     """
 
     def __init__(
@@ -80,7 +84,7 @@ class NameService(NameRegistry):
         rng: Random,
         journal: NameJournal | None,
         log: logging.Logger,
-        scan_networks: Callable[[], HostNetworks] = HostNetworks,
+        scan_networks: Callable[[], Awaitable[HostNetworks | None]] | None = None,
         networks: ClientNetworks | None = None,
     ) -> None:
         self.zone = Zone(settings.domain, settings.ttl, rng)
@@ -88,7 +92,8 @@ class NameService(NameRegistry):
         self.zone.set_tables(self._v4, self._v6)
         self._settings = settings
         self.counts: Counter[str] = Counter()
-        self.clients = ClientPolicy(scan_networks, parse_networks(settings.clients), self._loop.time, self.counts)
+        request_scan = scan_networks and BackgroundJob(partial(self._update_clients, scan_networks)).request
+        self.clients = ClientPolicy(request_scan, parse_networks(settings.clients), self._loop.time, self.counts)
         # Whether a client, by its packed address, may resolve other domains.
         self.may_forward: Callable[[bytes], bool] = lambda client: True
         self._networks = networks
@@ -108,6 +113,8 @@ class NameService(NameRegistry):
         )
         self._sockets.forwarder = self._forwarder
         self._resolv_conf: ResolvConf | None = None
+        self._reloading = BackgroundJob(self._reload_resolv_conf)
+        self._reload_at = 0.0
         self._endpoints: dict[tuple[str, int], Listener] = {}
         self.address: tuple[str, int] | None = None
         # The reason why the server does not listen although it should; else empty.
@@ -141,7 +148,7 @@ class NameService(NameRegistry):
         first = next((self._endpoints[address].address for address in addresses if address not in errors), None)
         if first is not None and first != self.address:
             # On another port, the server that resolv.conf names at our address is not this one.
-            self._choose_upstream(first[0] if first[1] == PORT else "")
+            await self._choose_upstream(first[0] if first[1] == PORT else "")
         self.address, self.listen_error = first, ""
         for address, failure in errors.items():
             self.listen_error = format_listen_error((address[0], bound_port or address[1]), failure)
@@ -157,7 +164,7 @@ class NameService(NameRegistry):
 
     async def serve_isolated(self, udp: socket.socket, tcp: socket.socket, client: IPv4Address) -> Callable[[], None]:
         """Serve one container on sockets in its namespace, without forwarding. Returns the call that closes them."""
-        clients = ClientPolicy(HostNetworks, [IPv4Network(client)], self._loop.time, self.counts)
+        clients = ClientPolicy(None, [IPv4Network(client)], self._loop.time, self.counts)
         handle = partial(self._handle_message, forward=False)
         tcp_server = TcpServer(handle, clients, self.counts, client.packed)
         listener = await self._loop.create_server(tcp_server, sock=tcp)
@@ -195,21 +202,38 @@ class NameService(NameRegistry):
         if servers != previous and self._resolv_conf is not None:
             self._use_resolv_conf(self._resolv_conf)
 
-    def _choose_upstream(self, own_host: str) -> None:
+    async def _choose_upstream(self, own_host: str) -> None:
         if self._settings.upstream:
             self.set_upstream(parse_servers(self._settings.upstream))
         elif self._settings.resolv_conf:
             self._resolv_conf = ResolvConf(self._settings.resolv_conf, own_host, self._log)
-            self._reload_resolv_conf()
+            await self._reloading.run()
 
-    def _reload_resolv_conf(self) -> None:
-        if self._resolv_conf is not None and self._resolv_conf.reload_if_changed(self._loop.time()):
-            self._use_resolv_conf(self._resolv_conf)
+    async def check_resolv_conf(self) -> None:
+        """Follow a change of resolv.conf, if a check is due."""
+        if self._take_due_check():
+            await self._reloading.run(_RESOLV_CONF_WAIT_S)
+
+    def _take_due_check(self) -> bool:
+        if is_due := self._resolv_conf is not None and self._loop.time() >= self._reload_at:
+            self._reload_at = self._loop.time() + _RESOLV_CONF_S
+        return is_due
+
+    async def _reload_resolv_conf(self) -> None:
+        if (file := self._resolv_conf) is not None and await asyncio.to_thread(file.reload_if_changed):
+            self._use_resolv_conf(file)
 
     def _use_resolv_conf(self, file: ResolvConf) -> None:
         self.set_upstream(list(dict.fromkeys((*self._preferred, *file.servers))))
 
     # --- queries ---
+
+    async def _update_clients(self, scan: Callable[[], Awaitable[HostNetworks | None]]) -> None:
+        found = None
+        try:
+            found = await scan()
+        finally:
+            self.clients.set_networks(found)
 
     def _handle_message(self, message: bytes, client: DnsClient, forward: bool = True) -> bool:
         """The slow path: parse a query and answer it. Returns False if the message is no query."""
@@ -228,9 +252,9 @@ class NameService(NameRegistry):
             self._answer_query(query, client, forward)
         return True
 
-    def _answer_delayed_query(self, query: Query, client: DnsClient, forward: bool) -> None:
+    def _answer_delayed_query(self, query: Query, client: DnsClient, forward: bool, scope: Scope | None = None) -> None:
         # A server that has stopped meanwhile must not open new upstream sockets.
-        self._answer_query(query, client, forward and bool(self._endpoints))
+        self._answer_query(query, client, forward and bool(self._endpoints), scope)
 
     def _answer_query(self, query: Query, client: DnsClient, forward: bool, scope: Scope | None = None) -> None:
         answer = self.zone.answer(query, client.tcp, client.address, scope)
@@ -239,11 +263,14 @@ class NameService(NameRegistry):
             self._networks.request_scope(client.address, partial(self._answer_query, query, client, forward))
         elif not isinstance(answer, NotAuthoritative):
             client.send(answer)
-        elif forward and self.may_forward(client.address):
-            self._reload_resolv_conf()
-            self._forwarder.resolve(query, client, answer.rcode)
-        else:
+        elif not (forward and self.may_forward(client.address)):
             client.send(build_response(query, client.tcp, rcode=answer.rcode))
+        elif self._take_due_check():
+            # A laptop's first query in another network must not go to the servers of the previous one.
+            check = self._loop.create_task(self._reloading.run(_RESOLV_CONF_WAIT_S))
+            check.add_done_callback(lambda _: self._answer_delayed_query(query, client, forward, scope))
+        else:
+            self._forwarder.resolve(query, client, answer.rcode)
 
     # --- status ---
 
@@ -290,7 +317,6 @@ class NameService(NameRegistry):
 
     def upstream(self) -> list[str]:
         """The upstream servers as status shows them."""
-        self._reload_resolv_conf()
         return [str(server) for server in self._forwarder.servers]
 
     def metrics(self) -> DnsMetrics:

@@ -8,6 +8,7 @@ client does not read, and at a message that is no query. Source: RFC 7766.
 import asyncio
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from typing import cast
 
 from dns.clients import COST_SLOW_PATH, ClientPolicy, pack_address
@@ -93,6 +94,8 @@ class _Connection(asyncio.Protocol):
         self._waiting = 0
         self._write_paused = False
         self._eof = False
+        # The transport, while its admission waits for a scan of the host's networks.
+        self._deferred: asyncio.Transport | None = None
         self._active_at = self._loop.time()
         self._timer: asyncio.TimerHandle | None = None
 
@@ -101,12 +104,23 @@ class _Connection(asyncio.Protocol):
         transport = cast(asyncio.Transport, transport)
         peer = transport.get_extra_info("peername")
         self.address = (self._server.only_client or pack_address(str(peer[0]))) if peer else b""
+        self._seek_admission(transport)
+
+    def _seek_admission(self, transport: asyncio.Transport) -> None:
+        if transport.is_closing():
+            return
         if not self.address or not self._server.admit_connection(self):
-            transport.abort()
+            if self.address and self._server.clients.defer(self.address, partial(self._seek_admission, transport)):
+                self._deferred = transport
+            else:
+                transport.abort()
             return
         self._transport = transport
         transport.set_write_buffer_limits(high=_WRITE_BUFFER_BYTES)
         self._timer = self._loop.call_later(_IDLE_S, self._close_if_idle)
+        if self._deferred is not None:
+            self._deferred = None
+            self._process_queries()
 
     def connection_lost(self, exc: Exception | None) -> None:
         if self._transport is not None:
@@ -117,6 +131,8 @@ class _Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self._received += data
+        if self._deferred is not None:
+            self._deferred.pause_reading()
         self._process_queries()
 
     def eof_received(self) -> bool:

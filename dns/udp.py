@@ -9,6 +9,7 @@ import errno
 import socket
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from ipaddress import ip_address
 from typing import Any
 
@@ -122,11 +123,17 @@ class UdpServer:
         by_client: dict[bytes, list[tuple[bytes, bytes]]] = {}
         for datagram in datagrams:
             by_client.setdefault(self._only_client or datagram[1][self._batch.host], []).append(datagram)
+        self._answer_batch(by_client)
+
+    def _answer_batch(self, by_client: dict[bytes, list[tuple[bytes, bytes]]]) -> None:
+        if self._closed:
+            return
         fast_path, admit = self._fast_path, self._clients.admit
         outbox = self._outbox = self._outbox or []
         try:
             for client, queries in by_client.items():
                 if not admit(client, COST_FAST_PATH, len(queries)):
+                    self._clients.defer(client, partial(self._answer_batch, {client: queries}))
                     continue
                 misses = []
                 for query, source in queries:
@@ -152,15 +159,19 @@ class UdpServer:
                 self._counts["receive-error"] += 1
                 continue
             self._counts["udp-queries"] += 1
-            client = pack_address(address[0])
-            if not self._clients.admit(client, COST_FAST_PATH):
-                continue
-            source = address, [_reverse_pktinfo(*message) for message in ancillary]
-            response = self._fast_path(query, client)
-            if response is not None:
-                self.send(response, source)
-            elif self._clients.admit(client, COST_SLOW_PATH):
-                self._slow_path(query, UdpClient(self, client, source))
+            self._answer_with_destination(query, address, ancillary)
+
+    def _answer_with_destination(self, query: bytes, address: Any, ancillary: list[tuple[int, int, bytes]]) -> None:
+        client = pack_address(address[0])
+        if not self._clients.admit(client, COST_FAST_PATH):
+            self._clients.defer(client, partial(self._answer_with_destination, query, address, ancillary))
+            return
+        source = address, [_reverse_pktinfo(*message) for message in ancillary]
+        response = self._fast_path(query, client)
+        if response is not None:
+            self.send(response, source)
+        elif not self._closed and self._clients.admit(client, COST_SLOW_PATH):
+            self._slow_path(query, UdpClient(self, client, source))
 
 
 def _reverse_pktinfo(level: int, kind: int, value: bytes) -> tuple[int, int, bytes]:

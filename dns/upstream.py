@@ -26,7 +26,6 @@ from mesh.base.text import decode_text
 # A server that drops TCP must leave the other servers a part of `--dns-fallback-timeout`.
 _TCP_CONNECT_S = 2.0
 # The shortest time between two checks of resolv.conf, which queries trigger.
-_RESOLV_CONF_S = 5.0
 _MAX_IDLE_SOCKETS = 128
 _BATCH_DATAGRAMS = 64
 # Some servers exceed the size that the query announces, and a smaller buffer would cut their responses silently.
@@ -228,14 +227,10 @@ class ResolvConf:
         self._log = log
         self._version: tuple[int, int, int] | None = None
         self._error = Notices(log, logging.WARNING, "%s; upstream DNS servers are unchanged")
-        self._check_at = 0.0
         self.servers: Sequence[UpstreamServer] = ()
 
-    def reload_if_changed(self, now: float) -> bool:
-        """Read the file if it changed and a check is due; returns whether it was read. `now` is a monotonic time."""
-        if now < self._check_at:
-            return False
-        self._check_at = now + _RESOLV_CONF_S
+    def reload_if_changed(self) -> bool:
+        """Read the file if it has changed, and return whether it was read. Blocks."""
         try:
             stat = os.stat(self._path)
             version = (stat.st_mtime_ns, stat.st_ino, stat.st_size)

@@ -149,10 +149,10 @@ class FakeHost:
         self.counts: Counter[str] = Counter()
         self.clients = ClientPolicy(self.scan_networks, parse_networks(always), lambda: self.now, self.counts)
 
-    def scan_networks(self) -> HostNetworks:
+    def scan_networks(self) -> None:
         self.scans += 1
         own = frozenset(ip_address(text).packed for text in ("192.0.2.1", "::1"))
-        return HostNetworks(own, tuple(map(ip_network, self.networks)))
+        self.clients.set_networks(HostNetworks(own, tuple(map(ip_network, self.networks))))
 
     def admits(self, host: str, cost: int = 1) -> bool:
         return self.clients.admit(ip_address(host).packed, cost)

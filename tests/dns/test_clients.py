@@ -2,6 +2,7 @@
 
 import asyncio
 import socket
+from collections import Counter
 from collections.abc import Callable
 from ipaddress import ip_address, ip_network
 from random import Random
@@ -9,7 +10,7 @@ from random import Random
 import pytest
 from dnslib import DNSRecord
 
-from dns.clients import COST_SLOW_PATH, QUERIES_PER_S, pack_address
+from dns.clients import COST_SLOW_PATH, QUERIES_PER_S, ClientPolicy, HostNetworks, pack_address, parse_networks
 from dns.settings import NameSettings
 from mesh.base.names import PeerName
 from mesh.topology.peers import Topology
@@ -49,6 +50,23 @@ def test_refused_clients_trigger_at_most_one_scan_a_second() -> None:
     fake_host.networks.clear()
     fake_host.now += 31
     assert not fake_host.admits("172.17.0.2"), "what went is forgotten"
+
+
+def test_hanging_scan_delays_only_the_clients_that_it_may_find() -> None:
+    counts, answered = Counter[str](), []
+    clients = ClientPolicy(lambda: None, parse_networks(["10.32.0.0/12"]), lambda: 100.0, counts)
+
+    def ask(host: str) -> None:
+        if clients.admit(pack_address(host)):
+            answered.append(host)
+        else:
+            clients.defer(pack_address(host), lambda: ask(host))
+
+    for host in ("172.20.0.2", "10.32.0.1", *["192.0.2.9"] * 1000):
+        ask(host)
+    assert answered == ["10.32.0.1"] and 0 < counts["refused-clients"] < 1000
+    clients.set_networks(HostNetworks(networks=parse_networks(["172.20.0.0/16"])))
+    assert (answered, counts["refused-clients"]) == (["10.32.0.1", "172.20.0.2"], 1000)
 
 
 def test_rate_limit_applies_to_containers_but_not_to_the_host() -> None:

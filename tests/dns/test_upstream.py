@@ -7,6 +7,7 @@ from collections.abc import Callable
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import uvloop
@@ -81,22 +82,21 @@ def test_link_local_server_is_queried_over_udp_and_tcp(new_loop: Callable[[], as
 def test_resolv_conf_is_reloaded_after_a_change(tmp_path: Path) -> None:
     path = tmp_path / "resolv.conf"
     conf = ResolvConf(str(path), "", logging.getLogger("dns"))
-    assert not conf.reload_if_changed(10)
+    assert not conf.reload_if_changed()
     path.write_text("nameserver 192.0.2.1\n")
-    assert not conf.reload_if_changed(12), "checked 2 s ago"
-    assert conf.reload_if_changed(15) and list(conf.servers) == [ONE]
-    assert not conf.reload_if_changed(20)
+    assert conf.reload_if_changed() and list(conf.servers) == [ONE]
+    assert not conf.reload_if_changed()
     path.write_text("nameserver 192.0.2.2 \n")
-    assert conf.reload_if_changed(25) and list(conf.servers) == [TWO]
+    assert conf.reload_if_changed() and list(conf.servers) == [TWO]
     path.unlink()
-    assert not conf.reload_if_changed(30) and list(conf.servers) == [TWO]
+    assert not conf.reload_if_changed() and list(conf.servers) == [TWO]
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 def test_resolv_conf_with_a_byte_order_mark_is_read(tmp_path: Path, encoding: str) -> None:
     (tmp_path / "resolv.conf").write_bytes("nameserver 192.0.2.1\r\nnameserver 192.0.2.2\r\n".encode(encoding))
     conf = ResolvConf(str(tmp_path / "resolv.conf"), "", logging.getLogger("dns"))
-    assert conf.reload_if_changed(10) and list(conf.servers) == [ONE, TWO]
+    assert conf.reload_if_changed() and list(conf.servers) == [ONE, TWO]
 
 
 # --- over the loopback ---
@@ -151,6 +151,25 @@ async def test_server_at_our_address_is_used_if_we_listen_on_another_port(tmp_pa
     (path := tmp_path / "resolv.conf").write_text("nameserver 127.0.0.1\n")
     async with serving(NameSettings(resolv_conf=str(path))) as node:
         assert node.service.upstream() == ["127.0.0.1"]
+
+
+async def test_first_query_after_a_change_of_resolv_conf_finds_the_new_servers(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("dns.service._RESOLV_CONF_WAIT_S", 60.0)
+    (path := tmp_path / "resolv.conf").write_text("nameserver 127.0.0.2\n")
+    async with serving(NameSettings(resolv_conf=str(path))) as node:
+        path.write_text("nameserver 127.0.0.33\n")
+
+        def respond(query: Any, client: Any, rcode: int) -> None:
+            used.extend(node.service.upstream())
+            client.send(make_query("a.test"))
+
+        used: list[str] = []
+        monkeypatch.setattr(
+            node.service, "_forwarder", Mock(wraps=(forwarder := node.service._forwarder), resolve=respond)
+        )
+        monkeypatch.setattr(node.service, "upstream", lambda: list(map(str, forwarder.servers)))
+        await send_query(node, make_query("a.test"))
+        assert used == ["127.0.0.33"]
 
 
 async def test_forwarding_to_ourselves_is_detected_as_a_loop() -> None:

@@ -21,18 +21,15 @@ from tests.kube_nodes import await_ready, start_node
 pytestmark = pytest.mark.timeout(600)
 
 SCRAPE = 'import urllib.request as r; r.urlopen("http://127.0.0.1:6784/metrics").read()'
-# The functions below which the loop still waits.
-REMAINING = {
-    ("dns/upstream.py", "reload_if_changed"),
-    ("dns/clients.py", "_scan_networks"),
-    ("weave_py/names/component.py", "_record_version"),
-}
+# The files below which the loop still waits, since their state machines need each result at once. The first two
+# configure ESP, the third creates the VXLAN devices of a host without eBPF, and the last stores a rotated password.
+REMAINING = ("fastdp/ipsec.py", "fastdp/esp_", "fastdp/per_peer/", "weave_py/store/passwords.py")
 
 
 def list_waits(guard: Path) -> list[str]:
     """Return what was recorded, each with its callers. The file is missing if no router had the guard."""
     records = filter(None, re.split(r"\n(?! )", (guard / "waits").read_text()))
-    return [record for record in records if REMAINING.isdisjoint(re.findall(r"(?m)^ +(\S+):\d+ (\S+)$", record))]
+    return [record for record in records if not any(f"\n    {file}" in record for file in REMAINING)]
 
 
 @pytest.fixture
@@ -57,7 +54,17 @@ def test_event_loop_of_a_joined_host_never_waits(guard: Path) -> None:
         run_ok(hub, "ip route add 10.99.0.0/16 via 192.168.1.1 && nft add table inet other")
         run_ok(hub, "weave connect 192.168.1.12 && weave forget 192.168.1.12")
         run_ok(hub, "weave expose net:10.40.0.0/24 && weave hide net:10.40.0.0/24")
-        for command in ("status", "status mesh", "status dns", "report", "events", "ps", "ping laptop", "doctor"):
+        for command in (
+            "status",
+            "status mesh",
+            "status dns",
+            "report",
+            "events",
+            "members",
+            "ps",
+            "ping laptop",
+            "doctor",
+        ):
             # The doctor may have findings.
             assert hub.run(f"weave {command}")[0] in (0, 1)
         hub.run("weave dns-lookup elsewhere.test.")

@@ -18,6 +18,7 @@ from collections.abc import Iterable
 from functools import partial
 from ipaddress import IPv4Address, IPv4Interface, ip_address
 
+from dns.clients import HostNetworks
 from dns.resolv_conf import UpstreamServer
 from dns.service import NameService
 from linux.errors import HostError
@@ -88,6 +89,14 @@ class DnsComponent(Component):
         dns_log = create_prefixed_logger(log, f"[nameserver {format_peer_name(router.ourself)}]")
         # On another port the clients are resolvers, such as CoreDNS, which share their responses with others.
         networks = ContainerNetworks(bridge, host, dns_log) if address is None or address[1] == DNS_PORT else None
+
+        async def scan_networks() -> HostNetworks | None:
+            try:
+                return await asyncio.to_thread(scan_client_networks, bridge, universe, list_mesh_hosts(router.topology))
+            except OSError as error:
+                dns_log.warning("unable to read the networks of this host's clients: %s", error)
+                return None
+
         self.service = NameService(
             router.ourself,
             settings.names,
@@ -97,7 +106,7 @@ class DnsComponent(Component):
             journal=store,
             log=dns_log,
             networks=networks,
-            scan_networks=lambda: scan_client_networks(bridge, universe, list_mesh_hosts(router.topology)),
+            scan_networks=scan_networks,
         )
         self.service.zone.is_incomplete = lambda: router.states.is_resuming(has_gossip=self.service.has_gossip)
         # An operator who names an upstream server may keep the reverse zones there.
@@ -157,6 +166,9 @@ class DnsComponent(Component):
 
     def add_routes(self, routes: HttpRoutes) -> None:
         names.add_routes(routes, self.service, self._request_bridge_address, self._find_host_address)
+
+    async def prepare_report(self) -> None:
+        await self.service.check_resolv_conf()
 
     def report(self, detail: Detail) -> Report:
         report = self.service.report(entries=detail is Detail.FULL)
@@ -253,17 +265,17 @@ class DnsComponent(Component):
             families = ipam.families()
             # Containers without IPv4 send their queries over IPv6.
             current = min(families.interfaces(address), key=lambda interface: interface.version)
-            self._record_version(current.version)
+            await self._record_version(current.version)
             interfaces = filter(None, dict.fromkeys((current, address, families.derive_ipv6(address))))
             self._bridge_addresses = [(str(cidr.ip), DNS_PORT) for cidr in interfaces if cidr.version in self._versions]
         await self._update_sockets()
 
-    def _record_version(self, version: int) -> None:
+    async def _record_version(self, version: int) -> None:
         if version not in self._versions:
             self._versions.add(version)
             # A full disk must not stop the server. The next start tries again.
             with contextlib.suppress(StoreError):
-                self._store.set_flag(_VERSIONS_KEY, " ".join(map(str, sorted(self._versions))))
+                await asyncio.to_thread(self._store.set_flag, _VERSIONS_KEY, " ".join(map(str, sorted(self._versions))))
 
     async def _free_vacated_leases(self, ipam: IpamComponent) -> None:
         """End the leases of the server's former addresses, unless a record still names them. Raises IpamError."""

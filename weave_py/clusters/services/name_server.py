@@ -12,7 +12,7 @@ from functools import partial
 from ipaddress import ip_address, ip_network
 from random import Random
 
-from dns.clients import ClientPolicy, HostNetworks
+from dns.clients import ClientPolicy
 from dns.clusterset import ClusterSetZone, Host, ImportedService, ServicePort
 from dns.interfaces import DnsClient
 from dns.listener import open_listener
@@ -59,7 +59,7 @@ class NameServer(Component):
 
     async def run(self) -> None:
         """Serve at all addresses until cancelled. Raises OSError if one cannot be bound."""
-        clients = ClientPolicy(HostNetworks, _CLIENTS, asyncio.get_running_loop().time, self.counts)
+        clients = ClientPolicy(None, _CLIENTS, asyncio.get_running_loop().time, self.counts)
         with contextlib.ExitStack() as listeners:
             listeners.callback(self.listening.clear)
             for address in self._addresses:
