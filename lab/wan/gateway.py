@@ -75,6 +75,11 @@ class Gateway:
         """Forward the mesh's TCP port to the first host, which with a full cone makes a 1:1 NAT."""
         self._run_nft(f"add rule ip gateway inbound iifname wan tcp dport 6783 dnat to {self.lan_prefix}.10")
 
+    def reserve_forwarded_port(self) -> None:
+        """Map no other host to the first one's UDP port, where Linux would let their flows displace its own."""
+        others = f"ip saddr != {self.lan_prefix}.10 udp sport {_MESH_PORTS}"
+        self._run_nft(f"insert rule ip gateway outbound oifname wan {others} masquerade to :{_SHIFTED_PORT}")
+
     def count_bytes(self) -> int:
         """Return the bytes of all IP packets that have reached the gateway to be forwarded, in both directions."""
         listed = run(*inside(self.namespace, "nft", "list", "counter", "ip", "gateway", "forwarded")).split()
