@@ -441,7 +441,7 @@ def test_firewall_that_blocks_peers_is_reported_until_it_is_configured() -> None
         iptables(place, NATIVE, *["-A", "ufw-user-input", "-p", "tcp", "--dport", "22", "-j", "ACCEPT"])
         assert found() == ["ufw allow 6783/tcp && ufw allow 6783:6784/udp"]
         called = {**connection("established", "sleeve 00:00:00:00:00:02(host2)", 1438), "Outbound": False}
-        assert found(called) == [], "somebody comes in"
+        assert found(called) == found(), "a connection from before the rules proves nothing"
         for words in ("-p tcp --dport 6783", "-s 10.0.0.0/8"):
             iptables(place, NATIVE, *f"-A ufw-user-input {words} -j ACCEPT".split())
             assert found() == []

@@ -214,7 +214,10 @@ def find_dropping_input_chains(host: CheckedHost) -> Iterator[Finding]:
 
 def find_closed_mesh_ports(host: CheckedHost) -> Iterator[Finding]:
     """Report input chains that block the routers of other hosts, as firewalld and ufw do by default."""
-    if _has_inbound(host) or _is_observer_behind_nat(host) or not list_foreign_chains(Hook.INPUT, ipv6=True):
+    # An established connection outlives a new rule, so it proves nothing. Nodes also have `find_closed_node_ports`.
+    if "Cluster" in host.sections and _has_inbound(host):
+        return
+    if _is_observer_behind_nat(host) or not list_foreign_chains(Hook.INPUT, ipv6=True):
         return
     mesh_port, port = _describe_mesh_port(host), host.port
     version = mesh_port.choose_version()
@@ -253,7 +256,8 @@ def _trace_queries(host: CheckedHost, chain: Chain, bridge: str) -> Trace | None
 def _describe_mesh_port(host: CheckedHost) -> MeshPort:
     """Collect the report's facts about peers. Its connections include the targets that are being retried."""
     peers = []
-    for row in host.sections.get("Router", {}).get("Connections") or ():
+    # Only the first ones are traced, and a firewall may admit just those that have dialled this host.
+    for row in sorted(host.sections.get("Router", {}).get("Connections") or (), key=lambda row: row["Outbound"]):
         # A target's name may not have been resolved.
         with contextlib.suppress(ValueError):
             peers.append(ip_address(host_of(row["Address"])))
@@ -272,7 +276,7 @@ def _get_dns_address(host: CheckedHost) -> str:
 
 
 def _has_inbound(host: CheckedHost) -> bool:
-    """Whether a peer has connected to this router, which proves that the mesh's port is open."""
+    """Whether a peer has connected to this router."""
     rows = host.sections.get("Router", {}).get("Connections") or ()
     return any(row["State"] == "established" and not row["Outbound"] for row in rows)
 
