@@ -9,6 +9,7 @@ accepted, since an operator who restarts a router may have given it to another m
 """
 
 from collections.abc import Callable, Collection
+from functools import lru_cache
 from typing import NamedTuple
 
 from mesh.base.context import Context
@@ -129,5 +130,10 @@ class RememberedPeers:
     def _rank_address(self, address: str) -> tuple[int, ...]:
         """Public addresses rank high even while their peers are absent, since they join the sites."""
         peer = self._peers[address]
-        is_present, joins_sites = self._router.topology.knows(peer.name), is_public(host_of(address))
+        is_present, joins_sites = self._router.topology.knows(peer.name), _is_public_address(address)
         return peer.was_dialled, is_present or joins_sites, joins_sites, is_present, -peer.absent_hours
+
+
+@lru_cache(maxsize=1024)
+def _is_public_address(address: str) -> bool:
+    return is_public(host_of(address))
