@@ -92,7 +92,6 @@ nav:
       - docs/reference/api.md
       - docs/reference/cni.md
       - CHANGELOG.md
-      - docs/moved.md
   - Internals:
       - docs/internals/architecture.md
       - docs/internals/data-paths.md

@@ -16,7 +16,7 @@ _MERMAID_URI = "assets/mermaid.min.js"
 _DIAGRAM = '<pre class="mermaid">'
 _RELATIVE_LINK = re.compile(r"\]\(([^)\s#:]+)[)#]")
 # Their terms would outrank the instructions that most readers search for.
-_NOT_SEARCHED = ("docs/protocol/", "docs/moved.md", "CHANGELOG.md")
+_NOT_SEARCHED = ("docs/protocol/", "CHANGELOG.md")
 
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:

@@ -43,7 +43,7 @@ def test_site_builds_with_every_page_and_loads_nothing_from_elsewhere(site: Path
     indexed = {entry["location"] for entry in json.loads((site / "search/search_index.json").read_text())["docs"]}
     for page in PAGES:
         location = page.replace("README.md", "index.md").replace(".md", ".html")
-        assert (location in indexed) != page.startswith(("docs/protocol/", "docs/moved", "CHANGELOG")), page
+        assert (location in indexed) != page.startswith(("docs/protocol/", "CHANGELOG")), page
         html = (site / location).read_text()
         assert not re.findall(r'<(?:script|link|img|iframe)\b[^>]*="(?:https?:)?//[^"]*', html), page
         # Otherwise the theme fetches Mermaid from a CDN.
