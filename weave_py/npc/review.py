@@ -143,6 +143,24 @@ class ConnectionReview:
 
     async def run(self) -> None:
         """Review connections until cancelled."""
+        try:
+            await self._review_when_due()
+        finally:
+            self._release_udp_endpoints()
+
+    def _release_udp_endpoints(self) -> None:
+        """Delete the retained conntrack entries of ended UDP exchanges.
+
+        While no weave-npc runs, a client would keep renewing its entry, and the rules would never judge it again.
+        """
+        if retained := {one for one in self._retained if one.flow.protocol == socket.IPPROTO_UDP}:
+            try:
+                tracked = flows.list_tracked_flows({one.flow.source for one in retained})
+                flows.delete_entries(one for one in tracked if one.connection in retained)
+            except NftError as error:
+                self._log.warning("%s; ended UDP exchanges keep their endpoints", error)
+
+    async def _review_when_due(self) -> None:
         while True:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_RECHECK_INTERVAL_S if self._ended else None):
