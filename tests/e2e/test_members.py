@@ -11,7 +11,7 @@ from tests.console_sessions import await_success, open_hosts, run_ok
 from tests.disks import fill, small_disk
 from tests.e2e import host_keys
 from tests.e2e.host_keys import find_authority, find_key, revoke, start_with_key
-from tests.e2e.test_join import invite
+from tests.e2e.test_join import expect_refusal, invite
 from tests.releases import require_release
 
 pytestmark = pytest.mark.timeout(600)
@@ -33,6 +33,10 @@ def await_states(read_members, **expected):
 
 def read_by(shell):
     return lambda: run_ok(shell, "weave members --json")
+
+
+def await_lookup(shell, name, address):
+    await_success(shell, f'test "$(weave dns-lookup {name})" = "{address}"')
 
 
 def test_every_member_lists_the_states_and_absent_hosts_fail_no_revocation():
@@ -65,6 +69,39 @@ def test_every_member_lists_the_states_and_absent_hosts_fail_no_revocation():
         assert "nothing was changed" in output and "all hosts have confirmed" in output and "Back up" not in output
         assert run_ok(hub, "sha256sum /etc/weave/*") == files and "Revocations: 1\n" in run_ok(hub, "weave status")
         await_states(read_by(hub), hub="connected", desk="revoked", laptop="left", spare="invited")
+
+
+def test_host_has_one_name_which_changes_and_which_no_container_takes():
+    with open_hosts("hub", "desk") as shells:
+        hub, desk = shells.values()
+        run_ok(hub, "weave init")
+        run_ok(desk, line := invite(hub, "desk"))
+        of_hub, of_desk = (run_ok(shell, "weave expose").strip() for shell in (hub, desk))
+        run_ok(desk, "ip netns add box && weave attach box && weave dns-add box -h hub.weave.local")
+        for shell in (hub, desk):
+            await_success(shell, "weave doctor | tr -s ' \\n' ' ' | grep 'not lead to the container box .* on desk'")
+            await_lookup(shell, "hub", of_hub)
+
+        expect_refusal(hub, "weave rename desk hub", "the name hub is taken")
+        expect_refusal(hub, "weave rename dusk other", "no host has joined as dusk")
+        expect_refusal(desk, "weave rename desk other", "the host that ran 'weave init'")
+        assert run_ok(hub, "weave rename desk workstation") == "desk is now called workstation.\n"
+        for command in ("true", "weave launch --replace", line):
+            run_ok(desk, command)
+            await_lookup(hub, "workstation", of_desk)
+            await_lookup(hub, "desk", "")
+            await_success(hub, "weave status ipam | grep -F '(workstation)' && ! weave status peers | grep desk")
+
+        run_ok(hub, "weave rename hub central && weave init")
+        await_lookup(desk, "central", of_hub)
+        await_lookup(desk, "hub", run_ok(desk, "weave ps box | cut -d ' ' -f 3 | cut -d / -f 1").strip())
+        run_ok(desk, "weave stop")
+        assert "when it connects" in run_ok(hub, "weave rename workstation desk")
+        run_ok(desk, "sed -i 's/--nickname.desk/--nickname typo/' /etc/default/weave && weave launch")
+        await_lookup(hub, "desk", of_desk)
+        assert "weave rename desk typo" in desk.run("weave doctor --json")[1]
+        run_ok(hub, "weave revoke desk")
+        await_success(desk, "weave report -f '{{.HostKeys.IsRevoked}}' | grep true")
 
 
 def test_upgraded_authority_signs_by_itself_and_the_document_crosses_0_4_0():

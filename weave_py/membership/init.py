@@ -138,11 +138,10 @@ def _certify_host(host: Host, label: str, flags: Flags, rollback: Rollback) -> C
     with open_authority(path, create=True) as authority:
         if present and not is_new and present.authority != authority.public:
             raise MembershipError(f"this host has joined a mesh, and {path} belongs to another: move that file away")
-        if present is None or present.certificate.key not in {each.key for each in authority.list_valid()}:
+        names = {each.key: each.label for each in authority.list_valid()}
+        if present is None or present.certificate.key not in names:
             return authority.issue_credentials(label, host.name or flags.name)
-        if present.certificate.label != label:
-            raise MembershipError(
-                f"this host's key fixes its name, {present.certificate.label}: give that --nickname, and use "
-                "'weave rename'"
-            )
+        # After `weave rename`, the configuration and the key still have the first name.
+        if label not in (name := names[present.certificate.key], present.certificate.label):
+            raise MembershipError(f"this host's key fixes its name, {name}: run 'weave rename {name} {label}' first")
         return present
