@@ -37,9 +37,9 @@ _OUR_CLASSES = (_IN, message.ANY.to_bytes(2, "big"))
 
 
 class NotAuthoritative(NamedTuple):
-    """We are not authoritative for the name. `rcode`: the response if there is no upstream server."""
+    """We are not authoritative for the name."""
 
-    rcode: int
+    rcode: int  # the response if there is no upstream server
 
 
 _NOT_AUTHORITATIVE = NotAuthoritative(message.SERVFAIL)
@@ -47,9 +47,9 @@ _NOT_AUTHORITATIVE = NotAuthoritative(message.SERVFAIL)
 
 @dataclass(slots=True, eq=False, repr=False)
 class _CachedResponse:
-    """A cached response with any number of records. `heads` maps the query's header to its own, both without the ID."""
+    """A cached response with any number of records."""
 
-    heads: dict[bytes, bytes]
+    heads: dict[bytes, bytes]  # maps the query's header to the response's, both without the ID
     answers: list[bytes]
     authority: bytes
 

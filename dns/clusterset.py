@@ -75,7 +75,7 @@ class ClusterSetZone:
         self._services: dict[bytes, dict[bytes, dict[_Labels, _Records] | None]] = {}
 
     def invalidate(self, namespace: str, name: str, *, exists: bool) -> None:
-        """A Service was added, changed or removed."""
+        """Note that a Service was added, changed or removed."""
         services = self._services.setdefault(namespace.encode(), {})
         if exists:
             services[name.encode()] = None

@@ -25,17 +25,14 @@ class Identity(NamedTuple):
 
 
 class NameEntry(NamedTuple):
-    """A name as registered by its origin: fully qualified, with the final dot, in the original spelling.
-
-    `tombstone`: the Unix time of its removal in seconds, or 0 while it is live.
-    """
+    """A name as registered by its origin: fully qualified, with the final dot, in the original spelling."""
 
     hostname: str
     origin: PeerName
     container: str
     address: int
     version: int = 0
-    tombstone: int = 0
+    tombstone: int = 0  # the Unix time of its removal in seconds, or 0 while it is live
 
     @property
     def identity(self) -> Identity:

@@ -88,11 +88,7 @@ class Upstream(Protocol):
 
 @dataclass(slots=True, eq=False, repr=False)
 class _Resolution:
-    """The work on one question. `outstanding`: the servers that have not responded, by query ID.
-
-    `rejected_edns`: the servers that rejected its OPT record. `referred`: those that sent only a referral.
-    `rcode`: what clients get if no server resolves it.
-    """
+    """The work on one question."""
 
     key: bytes
     query: Query
@@ -100,12 +96,15 @@ class _Resolution:
     started_at: float
     retransmit_at: float
     waiters: list["_Waiter"]
+    # The servers that have not responded, by query ID.
     outstanding: dict[int, UpstreamServer]
     transmissions: int = 0
     tcp_exchanges: int = 0
+    # The servers that rejected its OPT record.
     rejected_edns: tuple[UpstreamServer, ...] = ()
+    # The servers that sent only a referral.
     referred: tuple[UpstreamServer, ...] = ()
-    rcode: int = SERVFAIL
+    rcode: int = SERVFAIL  # what clients get if no server resolves it
 
     @property
     def turns(self) -> int:

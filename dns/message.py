@@ -43,15 +43,12 @@ class Edns(NamedTuple):
 
 @dataclass(slots=True, eq=False, repr=False)
 class Query:
-    """A parsed query. `question`: its question section as received; `name`: the lower-cased QNAME in wire format.
-
-    Both are empty unless QDCOUNT is 1.
-    """
+    """A parsed query."""
 
     query_id: bytes
     flags: int
-    question: bytes
-    name: bytes
+    question: bytes  # the question section as received; this and `name` are empty unless QDCOUNT is 1
+    name: bytes  # the lower-cased QNAME in wire format
     rtype: int
     edns: Edns | None
 

@@ -58,7 +58,7 @@ class NameRegistry:
         self._journal = JournalWriter(journal, log)
         # The rows of the journal that were not registered again since the start.
         self._inherited: set[Row] = set()
-        # Those of them that are outside the domain. They stay stored, since its change may be a mistake.
+        # The inherited rows that are outside the domain. They stay stored, since its change may be a mistake.
         self._unserved: set[Row] = set()
         # The host names and addresses of each container of this host.
         self._by_container: dict[str, set[tuple[str, str]]] = {}

@@ -13,11 +13,11 @@ _MAX_SERVERS = 16
 
 
 class UpstreamServer(NamedTuple):
-    """An upstream server. `host` is an IP address; an IPv6 address may have a scope. `source` is bound if set."""
+    """An upstream server."""
 
-    host: str
+    host: str  # an IP address; an IPv6 address may have a scope
     port: int = PORT
-    source: str = ""
+    source: str = ""  # bound if set
 
     def __str__(self) -> str:
         """The server as status shows it, with the port if it is not 53."""

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 # How long a query waits for the mesh's names after a restart. CoreDNS gives up after 2 s.
 _GOSSIP_WAIT_S = 1.5
-# A query has resolv.conf checked if the last check is this old, and waits for the disk at most so long.
+# A query has resolv.conf checked if the last check is this old, and waits for the disk at most the second time.
 _RESOLV_CONF_S, _RESOLV_CONF_WAIT_S = 5.0, 0.1
 
 
@@ -53,18 +53,15 @@ class StatusEntry(NamedTuple):
 
 
 class DnsMetrics(NamedTuple):
-    """Values for metrics: the numbers of our own and of all live entries, and the server's counters since its start.
+    """The values for metrics."""
 
-    `pending`: the resolutions in progress. `latency`: a histogram of upstream response times, as the upper bound and
-    the count of each bucket. `latency_sum`: the sum of those times in seconds.
-    """
-
-    own: int
-    live: int
-    counts: dict[str, int]
-    pending: int
+    own: int  # the number of our own live entries
+    live: int  # the number of all live entries
+    counts: dict[str, int]  # the server's counters since its start
+    pending: int  # the resolutions in progress
+    # A histogram of upstream response times: the upper bound and the count of each bucket.
     latency: list[tuple[float, int]]
-    latency_sum: float
+    latency_sum: float  # the sum of those times, in seconds
 
 
 class NameService(NameRegistry):

@@ -11,24 +11,21 @@ from dns.entries import qualify_name
 from dns.message import encode_name
 from dns.resolv_conf import parse_servers
 
-# It ends the error of a server that cannot listen.
+# This text ends the error of a server that cannot listen.
 LISTEN_REMEDY = "is there another DNS server? Choose --dns-listen-address, or --no-dns"
 _MAX_TTL_S = 2**31 - 1  # RFC 2181 §8
 
 
 @dataclass(frozen=True, slots=True)
 class NameSettings:
-    """The values of `--dns-*` and `--resolv-conf`. Raises ValueError with the error message.
-
-    `timeout`: seconds to wait for upstream servers in total. `clients`: networks to serve besides this host's.
-    """
+    """The values of `--dns-*` and `--resolv-conf`. Raises ValueError with the error message."""
 
     domain: str = "weave.local."
     ttl: int = 1
-    timeout: float = 5.0
+    timeout: float = 5.0  # the seconds to wait for upstream servers in total
     resolv_conf: str = ""
     upstream: tuple[str, ...] = ()
-    clients: tuple[str, ...] = ()
+    clients: tuple[str, ...] = ()  # the networks to serve besides this host's
 
     def __post_init__(self) -> None:
         if encode_name(qualify_name(self.domain)) is None:

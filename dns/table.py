@@ -97,15 +97,12 @@ def _intern_removal(version: int, tombstone: int) -> tuple[int, int]:
 
 @dataclass(slots=True, eq=False, repr=False)
 class MergeResult:
-    """The result of merging a message: `accepted` is relayed if it was a broadcast, and `updates` if it was gossip.
+    """The result of merging a message."""
 
-    `ours`: entries of our own to announce again. `unknown_origins`: those whose origin is not in the mesh.
-    """
-
-    accepted: list[NameEntry] = field(default_factory=list)
-    updates: list[NameEntry] = field(default_factory=list)
-    ours: list[NameEntry] = field(default_factory=list)
-    unknown_origins: list[NameEntry] = field(default_factory=list)
+    accepted: list[NameEntry] = field(default_factory=list)  # relayed if the message was a broadcast
+    updates: list[NameEntry] = field(default_factory=list)  # relayed if it was gossip
+    ours: list[NameEntry] = field(default_factory=list)  # entries of our own to announce again
+    unknown_origins: list[NameEntry] = field(default_factory=list)  # the entries whose origin is not in the mesh
 
 
 class NameTable:

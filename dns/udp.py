@@ -17,7 +17,7 @@ from dns.clients import COST_FAST_PATH, COST_SLOW_PATH, ClientPolicy, pack_addre
 from dns.message import EDNS_PAYLOAD_BYTES, MAX_QUERY_BYTES, TRUNCATED
 from dns.mmsg import Batch
 
-# Not in the socket module: <linux/in.h>.
+# The socket module lacks this. See <linux/in.h>.
 _IP_PKTINFO = 8
 _BATCH_DATAGRAMS = 64
 _BUFFER_BYTES = 1 << 20

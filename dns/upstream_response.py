@@ -21,20 +21,17 @@ _MAX_TTL_S, _MAX_NEGATIVE_TTL_S, _FAILURE_TTL_S = 300, 30, 1
 
 @dataclass(slots=True, eq=False, repr=False)
 class UpstreamResponse:
-    """An upstream response. `body`: its records without OPT. `rcode` has all 12 bits. `edns`: it had an OPT record.
-
-    `ttl_offsets`, `answer_ends` and `additional_start` are offsets in `body`. `ttl`: seconds to cache it, or 0.
-    """
+    """An upstream response."""
 
     flags: int
-    rcode: int
+    rcode: int  # has all 12 bits
     counts: tuple[int, int, int]
-    body: bytes
-    ttl_offsets: list[int]
+    body: bytes  # its records without OPT
+    ttl_offsets: list[int]  # this and the next two are offsets in `body`
     answer_ends: list[int]
     additional_start: int
-    ttl: int
-    edns: bool = False
+    ttl: int  # the seconds to cache it, or 0
+    edns: bool = False  # it had an OPT record
 
     def encode_for(self, query: Query, tcp: bool, age: int = 0) -> bytes:
         """Encode the response for one client: with its ID and letter case, within its size limit, `age` seconds old."""

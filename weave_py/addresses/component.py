@@ -55,7 +55,7 @@ class _MeshAdapter(NamedTuple):
     count_unresolved: Callable[[], int]
 
     def target_count(self) -> int:
-        """Unresolved peers count too, so that a slow resolver does not reduce the quorum."""
+        """Count the targets. Unresolved peers count too, so that a slow resolver does not reduce the quorum."""
         return self.router.connection_maker.count_quorum_peers() + self.count_unresolved()
 
 
@@ -166,7 +166,10 @@ class IpamComponent(Component):
         return [cidr.ip for cidr in self._exposure.list_addresses()]
 
     async def _show_families(self, request: Request) -> Response:
-        """The command line derives IPv6 addresses from this, so that allocations by HTTP still get one IPv4 address."""
+        """Show the address families.
+
+        The command line derives IPv6 addresses from them, so that allocations by HTTP still get one IPv4 address.
+        """
         return Response(f"{self.families()}\n")
 
     def families(self) -> Families:
@@ -328,7 +331,10 @@ class IpamComponent(Component):
 
 @lru_cache(maxsize=2)
 def compute_ring_digest(ring: Ring) -> SubjectDigest:
-    """A range is its start, size and owner. Versions are omitted: they change with every allocation, and lag."""
+    """Hash the start, size and owner of each range.
+
+    Versions are omitted: they change with every allocation, and lag.
+    """
     address = ring.universe.address
     ranges = [f"{address(span.start)} {span.size} {format_peer_name(entry.peer)}" for entry, span in ring.iter_ranges()]
     return SubjectDigest(compute_digest([*ranges, str(ring.universe)]).value, len(ranges))

@@ -111,7 +111,7 @@ ORPHANED_ADDRESSES = ProblemType(
 
 
 def find_duplicate_addresses(host: CheckedHost) -> Iterator[Finding]:
-    """IP and MAC addresses that several containers have had for longer than a migration takes."""
+    """Report IP and MAC addresses that several containers have had for longer than a migration takes."""
     for address, hosts in sorted(host.sections.get("Bindings", {}).get("Duplicates", {}).items()):
         where = f"on {' and '.join(hosts)}"
         yield DUPLICATE_ADDRESS.describe(address, where=where)
@@ -120,7 +120,7 @@ def find_duplicate_addresses(host: CheckedHost) -> Iterator[Finding]:
 
 
 def find_ring_problems(host: CheckedHost) -> Iterator[Finding]:
-    """Unreachable peers whose ranges are missed, disputed ranges, and requests that wait for an address."""
+    """Report unreachable peers whose ranges are missed, disputed ranges, and requests that wait for an address."""
     ipam = host.sections.get("IPAM")
     if ipam is None:
         return
@@ -171,7 +171,7 @@ def _find_missed_ranges(host: CheckedHost, ipam: "IpamReport") -> Iterator[Findi
 
 
 def find_absent_servers(host: CheckedHost) -> Iterator[Finding]:
-    """Servers that are not connected, unless `find_ring_problems` misses their ranges, or this host is cut off."""
+    """Report servers that are not connected, unless `find_ring_problems` misses their ranges, or we are cut off."""
     ipam = host.sections.get("IPAM")
     if ipam is None or "CutOff" in host.sections or "Cluster" in host.sections:
         return
@@ -193,7 +193,7 @@ def find_absent_servers(host: CheckedHost) -> Iterator[Finding]:
 
 
 def find_refused_rings(host: CheckedHost) -> Iterator[Finding]:
-    """Peers with another ring, unless this host dials them, and so reports the failed connection."""
+    """Report peers with another ring, unless this host dials them, and so reports the failed connection."""
     if host.sections.get("Cluster", {}).get("NodesToReset"):
         return
     for peer, error in sorted(host.sections.get("IPAM", {}).get("RefusedRings", {}).items()):
@@ -203,6 +203,6 @@ def find_refused_rings(host: CheckedHost) -> Iterator[Finding]:
 
 
 def find_orphaned_addresses(host: CheckedHost) -> Iterator[Finding]:
-    """Allocated addresses whose containers do not exist."""
+    """Report allocated addresses whose containers do not exist."""
     if idents := host.sections.get("IPAM", {}).get("Orphans"):
         yield ORPHANED_ADDRESSES.describe(names=abbreviate_names(idents, 4))

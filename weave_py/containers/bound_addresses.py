@@ -1,11 +1,11 @@
-"""Tells the allocator which free addresses containers are using, according to the bindings of the mesh.
+"""Shows the allocator which free addresses containers are using, according to the bindings of the mesh.
 
 A floating address has no lease for a while after it has appeared, and after its first holder's lease has ended.
 A binding outlasts a detached container by a moment. So one of this host counts only if its port has another address
 with a lease: a container that has lost all its leases is on its way out, and its address can be used again at once.
 
 Bindings end with either router, while containers keep running. So those of other hosts in our ranges are stored, and
-count until their host says otherwise or leaves the ring. An address may also have appeared while this router was away,
+count until their host withdraws them or leaves the ring. An address may also have appeared while this router was away,
 so after a restart allocations wait for the bindings of the ring's other owners, at most for `bindings_converge`.
 
 A stored binding also ends when its host has been reachable for 60 s without sending any.

@@ -41,11 +41,11 @@ from weave_py.ipam.inet6 import Families
 
 
 class Use(NamedTuple):
-    """An address on an interface. `borrower` names its user if that is not the holder, whose DNS records then end."""
+    """An address on an interface."""
 
     cidr: str
     interface: str
-    borrower: str = ""
+    borrower: str = ""  # the address's user if that is not the holder, whose DNS records then end
 
 
 class EndpointClient:
@@ -67,7 +67,10 @@ class EndpointClient:
 
     @property
     def families(self) -> Families:
-        """Fetched until they are complete: the IPv6 prefix may be unknown until a lease has created the ring."""
+        """The address families.
+
+        They are fetched until they are complete: the IPv6 prefix may be unknown until a lease has created the ring.
+        """
         if self._families is None or (self._families.prefix is None and 6 in self._families.order):
             self._families = fetch_families()
         return self._families

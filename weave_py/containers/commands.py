@@ -228,7 +228,7 @@ def detach(*operands: str, as_json: bool = False) -> int:
 
 
 def list_containers(*targets: str, as_json: bool = False) -> int:
-    """`weave ps`."""
+    """Run `weave ps`."""
     from mesh.base.text import sanitise_text
     from weave_py.bridge.ports.discovery import scan_bridge
 
@@ -334,7 +334,7 @@ def hide(*operands: str, as_json: bool = False) -> int:
                 holder.release(dict.fromkeys([cidr, *addresses]))
                 hidden += addresses if uses else []
             if not uses:
-                # No error, since scripts hide an address to be sure that it is gone.
+                # This is no error, since scripts hide an address to be sure that it is gone.
                 print(f"{cidr} was not exposed", file=sys.stderr)
     return _print_removal(hidden, remarks, as_json)
 

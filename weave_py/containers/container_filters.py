@@ -39,7 +39,7 @@ class ContainerFilters:
     def __init__(self, proc: str, log: logging.Logger) -> None:
         self._proc = proc
         self._problem = Problem(CONTAINERS_UNFILTERED, log)
-        # Held while a filter is read for the report, or closed.
+        # The lock is held while a filter is read for the report, or closed.
         self._lock = threading.Lock()
         self._filtered: dict[int, _Filtered] = {}
         # The ports that were found to need no filter, and why others have none.
@@ -50,7 +50,7 @@ class ContainerFilters:
         self._undecided: set[int] = set()
 
     def plan_retry(self, now: float) -> float | None:
-        """Return the seconds until `update` is due, or None. No notification tells that a program has started."""
+        """Return the seconds until `update` is due, or None. No notification shows that a program has started."""
         return min(((now - self._starting_since[index]) / 2 for index in self._undecided), default=None)
 
     def update(self, host: Rtnetlink, changed: Iterable[int], now: float) -> None:
@@ -86,7 +86,10 @@ class ContainerFilters:
         ]
 
     def _is_exempt(self, index: int) -> bool:
-        """This spares most changes of such a container the search for its processes."""
+        """Whether a container is known to need no filter.
+
+        This spares most of its changes the search for its processes.
+        """
         with contextlib.suppress(OSError):
             if (port_filter := find_filter(index)) is None:
                 return index in self._unfiltered

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class LeasesAndNames:
-    """Implements `reconcile.Leases`. `ipam` and `dns` are None if they are switched off."""
+    """IPAM and DNS, as `reconcile.Leases`. `ipam` and `dns` are None if they are switched off."""
 
     def __init__(
         self,

@@ -32,7 +32,10 @@ def plan_mac_period(pod_started: float, router_started: float) -> tuple[float, f
 
 
 class FilterUpdates:
-    """Its methods block. `find_mac_owner(mac, port)` returns where else a MAC address is in use, or an empty text."""
+    """Updates the addresses that pods' filters permit. Its methods block.
+
+    `find_mac_owner(mac, port)` returns where else a MAC address is in use, or an empty text.
+    """
 
     def __init__(self, find_mac_owner: Callable[[bytes, int], str], started: float) -> None:
         self._find_mac_owner = find_mac_owner

@@ -30,12 +30,12 @@ _DYING_NSID = 0xFFFFFFFF
 
 
 class UnknownPort(NamedTuple):
-    """A port without a record. `identity` is None if its alias suffices, or if its namespace is not visible."""
+    """A port without a record."""
 
     link: Link
     interface: str
     cidrs: tuple[str, ...]
-    identity: Identity | None = None
+    identity: Identity | None = None  # None if its alias suffices, or if its namespace is not visible
 
 
 class Reading(NamedTuple):

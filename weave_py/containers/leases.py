@@ -19,7 +19,7 @@ def group_leases(owned: Mapping[str, Lease]) -> tuple[list[Cidr], dict[str, list
     """
     host: list[Cidr] = []
     containers: dict[str, list[Cidr]] = {}
-    # Sorted, so that a pod's first interface comes first.
+    # The leases are sorted, so that a pod's first interface comes first.
     for ident, lease in sorted(owned.items()):
         kinds = {classify_holder(ident, cidr.addr) for cidr in lease.cidrs}
         if HolderKind.HOST in kinds:

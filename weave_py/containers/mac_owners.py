@@ -11,7 +11,7 @@ _MAX_WITHDRAWN = 1 << 16
 
 @lru_cache(4096)
 def _share_counts(*counts: tuple[PeerName, int]) -> Mapping[PeerName, int]:
-    """Nearly all MAC addresses of a host have the same counts, and a dict for each would take megabytes."""
+    """Return a shared dict. Nearly all MAC addresses have the same counts, and a dict for each would take megabytes."""
     return {host: count for host, count in counts if count}
 
 

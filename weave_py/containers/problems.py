@@ -85,7 +85,7 @@ SPOOFED_DATAGRAMS = ProblemType(
 
 
 def find_spoofed_sources(host: CheckedHost) -> Iterator[Finding]:
-    """Containers whose frames the anti-spoofing filter drops, and hosts on which that filter does not work."""
+    """Report containers whose frames the anti-spoofing filter drops, and hosts on which that filter does not work."""
     for row in host.sections.get("Bindings", {}).get("Filtered", ()):
         if (count := sum(row["Dropped"].values())) >= _MIN_DROPS:
             yield CONTAINER_SOURCES_SPOOFED.describe(row["Port"], count=count, container=row["Container"])
@@ -111,21 +111,21 @@ def find_spoofed_sources(host: CheckedHost) -> Iterator[Finding]:
 
 
 def find_mesh_port_drops(host: CheckedHost) -> Iterator[Finding]:
-    """Containers that try to connect to routers."""
+    """Report containers that try to connect to routers."""
     count = host.sections.get("Exposure", {}).get("Drops", {}).get("to-mesh-ports", 0)
     if count >= _MIN_DROPS:
         yield MESH_PORT_DROPS.describe(count=count)
 
 
 def find_mac_flooding(host: CheckedHost) -> Iterator[Finding]:
-    """More MAC addresses behind one host than the table holds."""
+    """Report more MAC addresses behind one host than the table holds."""
     count = (host.sections["Router"].get("Frames") or {}).get("mac-evicted", 0)
     if count >= _MIN_DROPS:
         yield MAC_FLOODING.describe(count=count)
 
 
 def find_spoofed_datagrams(host: CheckedHost) -> Iterator[Finding]:
-    """Unencrypted frames with a peer's name from an address that is not the peer's, since the peer last moved."""
+    """Report unencrypted frames with a peer's name from an address that is not the peer's, since it last moved."""
     for link in host.sections["Router"].get("Sleeve", {}).get("Links") or ():
         count = link["Counts"].get("foreign-address", 0) - link.get("ForeignBeforeMove", 0)
         if count >= _MIN_DROPS:

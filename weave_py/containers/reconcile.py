@@ -31,7 +31,7 @@ from weave_py.store.endpoint import ENDED, FLOATING_PORT, NO_PORT, Endpoint, Kin
 
 # The addresses of an ended container stay leased this long, since it may be restarted.
 RELEASE_DELAY_S = 30.0
-# The same for an adopted address that its port has lost.
+# An adopted address that its port has lost stays leased this long.
 ADOPTED_DELAY_S = 10.0
 # Periodic runs are not exactly punctual, and a delay must not last a whole further period for that reason.
 _JITTER_S = 0.5
@@ -57,16 +57,16 @@ class Occasion(Enum):
 
 
 class Observation(NamedTuple):
-    """What was read from the host. A port that is missing from `ports` is gone, and None means that it is unreadable.
-
-    `ended` has the processes and namespaces of records that no longer exist. `outdated` has the IDs of the records
-    that changed during the reading, which wait for the next run. `restarted` has the successors of ended processes.
-    """
+    """What was read from the host."""
 
     occasion: Occasion
+    # A port that is missing here is gone, and None means that it is unreadable.
     ports: Mapping[int, Port | None]
+    # The processes and namespaces of records that no longer exist.
     ended: Set[str] = frozenset()
+    # The IDs of the records that changed during the reading, which wait for the next run.
     outdated: Set[int] = frozenset()
+    # The successors of ended processes.
     restarted: Mapping[str, str] = MappingProxyType({})
 
 
@@ -94,19 +94,19 @@ class Leases(Protocol):
 
 
 class Claim(NamedTuple):
-    """Lease an address that is in use, or move its lease. `is_container` is the flag of the lease."""
+    """Lease an address that is in use, or move its lease."""
 
     holder: str
     cidr: Cidr
-    is_container: bool
+    is_container: bool  # the flag of the lease
 
 
 class Release(NamedTuple):
-    """End a lease, and the names of its address. `reason` is for the log, and empty if a client has asked for it."""
+    """End a lease, and the names of its address."""
 
     holder: str
     address: Address
-    reason: str = ""
+    reason: str = ""  # for the log; empty if a client has asked for it
 
 
 class RemoveNames(NamedTuple):

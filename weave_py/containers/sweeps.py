@@ -38,7 +38,7 @@ _MAX_RUNS = 8192
 
 
 class _Kind(IntEnum):
-    """Replication uses the lower numbers."""
+    """The kinds of unicasts. Replication uses the lower numbers."""
 
     SWEEP = 4
     REPLY = 5
@@ -50,7 +50,10 @@ def collect_ranges(numbers: Iterable[int]) -> RangeSet:
 
 
 class Sweeper:
-    """`select_vacant(host, addresses)` returns those that are vacant, or None if the host must be asked."""
+    """Carries out this host's cleanups, and asks the other hosts for theirs.
+
+    `select_vacant(host, addresses)` returns those that are vacant, or None if the host must be asked.
+    """
 
     channel: GossipChannel
 

@@ -169,7 +169,10 @@ class Vacancies(Component):
             self._released_at.pop(number, None)
 
     def _repeat_sweeps(self, peers: Collection[PeerName]) -> None:
-        """A router that was away may have missed any of them."""
+        """Ask peers that have just appeared to delete the conntrack entries of our free addresses again.
+
+        They may have missed the request.
+        """
         addresses = self._omit_leases(self._swept)
         for peer in peers:
             self._sweeper.schedule_at(peer, addresses)

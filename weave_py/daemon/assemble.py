@@ -57,7 +57,7 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
 
     router.underlay = underlay = HostUnderlay(settings.bridge, settings.host, settings.excluded_underlay)
 
-    # They stop in reverse order, so IPAM's last gossip still finds the mesh.
+    # The components stop in reverse order, so IPAM's last gossip still finds the mesh.
     daemon.add(
         core.host_model,
         Forwarding(datapaths, settings, core.host),

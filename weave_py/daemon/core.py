@@ -60,14 +60,11 @@ if TYPE_CHECKING:
 
 
 class Core(NamedTuple):
-    """The parts of the router from which other components are made.
-
-    `on_kubernetes`: `weave-kube` has started it. `is_node`: it distrusts pods, which `--expect-npc` also asks for.
-    """
+    """The parts of the router from which other components are made."""
 
     settings: Settings
-    on_kubernetes: bool
-    is_node: bool
+    on_kubernetes: bool  # `weave-kube` has started the router
+    is_node: bool  # it distrusts pods, which `--expect-npc` also asks for
     log: logging.Logger
     daemon: Daemon
     store: Store

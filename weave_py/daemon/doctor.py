@@ -43,7 +43,10 @@ def list_abridged_peers(topology: Topology, routes: Routes) -> "list[PeerReport]
 
 
 class Doctor(Component):
-    """`host` lacks only the report. Each of `symptoms` cheaply returns a value that changes with some fault."""
+    """Runs the checks in the router.
+
+    `host` lacks only the report. Each of `symptoms` cheaply returns a value that changes with some fault.
+    """
 
     name = "doctor"
 

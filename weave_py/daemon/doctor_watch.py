@@ -28,7 +28,7 @@ _INTERVAL_S = 60.0
 # A converging mesh needs the CPU, so a round waits until the topology has been stable this long, up to a limit.
 _STABLE_S = 10.0
 _MAX_WAIT_PER_PEER_S = 1.0
-# From the router's start to the first round of checks.
+# The time from the router's start to the first round of checks.
 _FIRST_ROUND_S = 30.0
 # Between two rounds while a finding waits to be confirmed or resolved.
 _RECHECK_S = 15.0
@@ -40,15 +40,12 @@ _TICK_OFFSET_S = 2.5
 
 @dataclass(slots=True, eq=False, repr=False)
 class _TrackedFinding:
-    """A finding, and the Unix time at which it first appeared.
-
-    `hits` counts the rounds that found it, and `misses` the successive rounds since then that did not.
-    """
+    """A finding, and the Unix time at which it first appeared."""
 
     finding: Finding
     since: float
-    hits: int = 1
-    misses: int = 0
+    hits: int = 1  # the rounds that found it
+    misses: int = 0  # the successive rounds since then that did not
 
     @property
     def settled(self) -> bool:

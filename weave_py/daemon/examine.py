@@ -27,7 +27,7 @@ class CheckResult:
     # What is known about this host's place in the network. It is no problem, so it does not affect the exit code.
     network: Sequence[str] = ()
     clusters: Sequence[str] = ()
-    # The same for how the flow cache differs from the plain bridge on this host.
+    # How the flow cache differs from the plain bridge on this host. That is no problem either.
     flow_cache: Sequence[str] = ()
     docker: Sequence[str] = ()
     on_kubernetes: bool = False

@@ -27,7 +27,7 @@ from weave_py.bridge.tap import TAP_NAME
 from weave_py.bridge.vxlan import external
 from weave_py.runtime.hooks import HAND_BACK
 
-# Loaded now, since containers are cut off from the router's exit until Weave Net has started.
+# These are loaded now, since containers are cut off from the router's exit until Weave Net has started.
 _FEATURE_STEPS = HAND_BACK.load()
 
 

@@ -96,7 +96,8 @@ class HttpApi(Component):
         status, metrics = self._settings.status_address, self._settings.metrics_address
         await self._open_listener(status, self._build_routes(read_only=True), "status+metrics requests")
         await self._open_listener(metrics, self._api.build_metrics_routes(), "metrics requests")
-        # Last, because `weave launch` and scripts take the first response here to mean that every socket listens.
+        # This comes last, because `weave launch` and scripts take the first response here to mean that every socket
+        # listens.
         address = self._settings.http_address
         await self._open_listener(address, self._build_routes(read_only=False), "HTTP control messages")
         if address and not is_local(address):

@@ -119,7 +119,7 @@ def read_machine(host_root: str = "", sys_root: str = "/sys") -> Machine:
 
 
 def _hash_id(path: Path) -> str:
-    """An ID is confidential, so only its hash is stored. Kernels differ in the case of the product UUID."""
+    """Hash an ID, which is confidential and so is not stored itself. Kernels differ in the case of the product UUID."""
     try:
         text = path.read_bytes().strip().lower()
     except OSError:

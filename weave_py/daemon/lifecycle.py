@@ -14,7 +14,10 @@ from weave_py.store.store import Store, StoreError
 
 
 class Lifecycle(Component):
-    """It starts when every socket listens. `has_failed` returns whether the router stops because of a fault."""
+    """Records and announces the router's start and stop.
+
+    It starts when every socket listens. `has_failed` returns whether the router stops because of a fault.
+    """
 
     name = "watchdog"
 
@@ -63,7 +66,7 @@ class Lifecycle(Component):
         }
 
     def _set_restart_marker(self, present: bool) -> None:
-        """A start that finds the marker follows a crash, and uses the stored peers."""
+        """Set or clear the marker. A start that finds it follows a crash, and uses the stored peers."""
         try:
             self._store.set_running(present)
         except StoreError as error:

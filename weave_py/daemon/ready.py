@@ -19,9 +19,10 @@ from weave_py.links.problems.failures import classify_failure
 
 
 class Readiness:
-    """`grace_period` is in seconds. With 0, connections do not matter."""
+    """Decides whether a node is ready."""
 
     def __init__(self, grace_period: float) -> None:
+        # In seconds. With 0, connections do not matter.
         self._grace_period = grace_period
         self._connected_at: float | None = None
 
@@ -46,19 +47,15 @@ class Readiness:
 
 @dataclass(slots=True)
 class ReadinessProbe:
-    """Gathers the inputs of `Readiness`.
-
-    `has_ring` is true without IPAM, too. `failures` lists the kernel objects that cannot be restored, and
-    `list_down_hosts` the IP addresses of peers that are known to be down. `is_connected` returns whether a connection
-    is established, which spares a healthy router the `status` of all.
-    """
+    """Gathers the inputs of `Readiness`."""
 
     readiness: Readiness
     status: Callable[[], MeshStatus]
-    has_ring: Callable[[], bool]
-    failures: Callable[[], Sequence[str]]
+    has_ring: Callable[[], bool]  # true without IPAM, too
+    failures: Callable[[], Sequence[str]]  # lists the kernel objects that cannot be restored
     stays_ready: bool = False
-    list_down_hosts: Callable[[], Collection[str]] = tuple
+    list_down_hosts: Callable[[], Collection[str]] = tuple  # lists the IP addresses of peers that are known to be down
+    # Returns whether a connection is established, which spares a healthy router the `status` of all.
     is_connected: Callable[[], bool] = bool
     has_joined: bool = False
 

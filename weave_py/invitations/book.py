@@ -14,26 +14,26 @@ from typing import Any, NamedTuple
 from mesh.base.names import PeerName
 from weave_py.invitations.wire import JoinRequest, Status, build_request, derive_id, encode_response
 
-# A clock that is further behind an invitation's start cannot tell whether it has expired.
+# A clock that is further behind an invitation's start cannot show whether it has expired.
 _CLOCK_TOLERANCE_S = 3600
 
 
 @dataclass(slots=True, repr=False)
 class Seat:
-    """Bytes are in hex. `peer` is the certified peer name, if no host has had it yet; otherwise 0."""
+    """One host's place in an invitation. Bytes are in hex."""
 
     label: str
-    peer: int
+    peer: int  # the certified peer name, if no host has had it yet; otherwise 0
     grant: str
     holder: str = ""
 
 
 @dataclass(slots=True, repr=False)
 class Invitation:
-    """`name` is the operand of `weave invite`, and `proof_key` is in hex."""
+    """An invitation, as the inviter's router keeps it."""
 
-    name: str
-    proof_key: str
+    name: str  # the operand of `weave invite`
+    proof_key: str  # in hex
     issued_at: float
     expires_at: float
     seats: list[Seat] = field(default_factory=list)
@@ -53,7 +53,10 @@ class Withdrawal(NamedTuple):
 
 
 class InvitationBook:
-    """`stored` is a result of `encode`, or empty. `is_present` tells whether a peer is in the mesh."""
+    """This router's invitations.
+
+    `stored` is a result of `encode`, or empty. `is_present` returns whether a peer is in the mesh.
+    """
 
     def __init__(self, stored: str, is_present: Callable[[PeerName], bool]) -> None:
         document = json.loads(stored or '{"invitations": [], "unissued": []}')
@@ -61,7 +64,7 @@ class InvitationBook:
         # The authority has certified these labels, but no host has their keys. This outlasts their invitations.
         self.unissued: set[str] = set(document["unissued"])
         self._is_present = is_present
-        # Counts the changes.
+        # This counts the changes.
         self.version = 0
 
     def encode(self) -> str:

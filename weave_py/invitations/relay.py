@@ -21,7 +21,10 @@ Respond = Callable[[bytes], None]
 
 
 class InvitationRelay(Gossiper):
-    """`answer` gets each request for this router, and a function that sends its response."""
+    """Passes the requests of invited hosts to their inviter.
+
+    `answer` gets each request for this router, and a function that sends its response.
+    """
 
     gossip_channel: Gossip
 

@@ -14,7 +14,8 @@ from weave_py.ipam.paxos import ElectorId, ElectorState, Paxos
 
 # A peer that could create a ring alone waits this long, from its first tick, for the peers that it was given.
 _PEER_WAIT_S = 30.0
-# The same for peers that may dial it. They do so every 5 s at least, which is also the time until the first tick.
+# It waits this long for peers that may dial it. They do so every 5 s at least, which is also the time until the first
+# tick.
 _REDIAL_WAIT_S = 2.0
 # A peer that is refused backs off, for at most this multiple of the time since its first refusal, and at most this
 # long. Source: docs/protocol/handshake.md.

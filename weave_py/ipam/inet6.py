@@ -75,10 +75,10 @@ def ring_cidrs(cidrs: Iterable[str], universe: Subnet) -> list[str]:
 
 
 class Families(NamedTuple):
-    """The address families of containers. `order`: 4, 6 or both, in order of output. `prefix`: None without IPv6."""
+    """The address families of containers."""
 
-    prefix: IPv6Network | None = None
-    order: tuple[int, ...] = (4,)
+    prefix: IPv6Network | None = None  # None without IPv6
+    order: tuple[int, ...] = (4,)  # 4, 6 or both, in the order of output
 
     def derive_ipv6(self, address: Interface) -> IPv6Interface | None:
         """The IPv6 address that belongs to an address of the ring; None without IPv6."""

@@ -15,7 +15,7 @@ CHANNEL = "IPallocation"
 # The holder of this host's addresses on the bridge.
 EXPOSED = "weave:expose"
 
-# They end the description of a disputed range, after its last semicolon.
+# These texts end the description of a disputed range, after its last semicolon.
 RING_REMEDY = (
     "start another host of the mesh, or 'weave connect' to one; only if none has the ring, run 'weave prime --force'"
 )
@@ -62,9 +62,9 @@ class Cidr(NamedTuple):
 
 
 class Lease(NamedTuple):
-    """The addresses of one identifier. `is_container`: they are freed when the container is gone."""
+    """The addresses of one identifier."""
 
-    is_container: bool
+    is_container: bool  # they are freed when the container is gone
     cidrs: tuple[Cidr, ...]
 
 
@@ -77,16 +77,12 @@ class StoredState(NamedTuple):
 
 
 class JournalChange(NamedTuple):
-    """One transaction. A `ring` of None is unchanged; None in `owned` means that the identifier holds nothing now.
+    """One transaction."""
 
-    `rejoins`: our ring was dropped; until we get another, each start waits for the ring of other peers.
-    `released`: the addresses that `owned` takes from their holders.
-    """
-
-    ring: bytes | None = None
-    owned: Mapping[str, Lease | None] = MappingProxyType({})
-    rejoins: bool = False
-    released: frozenset[Address] = frozenset()
+    ring: bytes | None = None  # None if it is unchanged
+    owned: Mapping[str, Lease | None] = MappingProxyType({})  # None means that the identifier holds nothing now
+    rejoins: bool = False  # our ring was dropped; until we get another, each start waits for the ring of other peers
+    released: frozenset[Address] = frozenset()  # the addresses that `owned` takes from their holders
 
     def __bool__(self) -> bool:
         return self.ring is not None or bool(self.owned)

@@ -43,23 +43,19 @@ class RangeDiffersError(RingError):
 
 
 class Dispute(NamedTuple):
-    """Addresses that we use lie in a range that another peer claims.
+    """Addresses that we use lie in a range that another peer claims."""
 
-    `ours`: the entry that we keep. `claims`: the rival entries. `lost`: what they would take. `used`: what we use of
-    it.
-    """
-
-    ours: TokenEntry
-    claims: tuple[TokenEntry, ...]
-    lost: tuple[Range, ...]
-    used: tuple[int, ...]
+    ours: TokenEntry  # the entry that we keep
+    claims: tuple[TokenEntry, ...]  # the rival entries
+    lost: tuple[Range, ...]  # what they would take
+    used: tuple[int, ...]  # what we use of that
 
 
 class MergeOutcome(NamedTuple):
-    """The result of a merge. `updated`: the other ring changed ours."""
+    """The result of a merge."""
 
     ring: Ring
-    updated: bool
+    updated: bool  # the other ring changed ours
     disputes: tuple[Dispute, ...] = ()
 
 

@@ -23,21 +23,17 @@ class AwaitRing:
 
 @dataclass(slots=True, eq=False, repr=False)
 class Claim:
-    """Lease a specific address. `lenient`: if its owner is unreachable, report success and keep trying.
-
-    `in_use`: the address is already in use on this host. `evicts`: a stale holder that loses it. `attempts`: how often
-    the owner was unreachable. `asked`: the peer that got a request since the last tick.
-    """
+    """Lease a specific address."""
 
     ident: str
     cidr: Cidr
     is_container: bool = False
-    lenient: bool = False
-    in_use: bool = False
-    evicts: str | None = None
+    lenient: bool = False  # if its owner is unreachable, report success and keep trying
+    in_use: bool = False  # the address is already in use on this host
+    evicts: str | None = None  # a stale holder that loses it
     answered: bool = False
-    attempts: int = 0
-    asked: PeerName | None = None
+    attempts: int = 0  # how often the owner was unreachable
+    asked: PeerName | None = None  # the peer that got a request since the last tick
 
     def cancel_message(self) -> str:
         return f"Claim request for {self.ident} cancelled"

@@ -30,7 +30,7 @@ class RefusedRings:
         # The errors since the last tick, which gives them their time.
         self._new: dict[PeerName, str] = {}
         self._now = 0.0
-        # By nickname. These do not expire, since a peer keeps its ring while it is down.
+        # The owners are given by nickname. These do not expire, since a peer keeps its ring while it is down.
         self.seeds_by_owner: dict[str, Seeds] = {}
 
     def record_owners(self, seeds: Seeds, nicknames: Iterable[str]) -> None:
@@ -47,7 +47,7 @@ class RefusedRings:
         self._refusals.pop(peer, None)
 
     def tick(self, now: float) -> None:
-        """`now` is a monotonic time in seconds."""
+        """Give new refusals their time, and expire old ones. `now` is a monotonic time in seconds."""
         self._refusals = {peer: row for peer, row in self._refusals.items() if now - row.last_at < _MAX_MEMORY_S}
         for peer, error in self._new.items():
             previous = self._refusals.get(peer)

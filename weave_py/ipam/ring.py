@@ -25,11 +25,11 @@ class RingError(Exception):
 
 
 class TokenEntry(NamedTuple):
-    """One token with its owner. `version` has 32 bits, and saturates at its maximum."""
+    """One token with its owner."""
 
     token: int = 0
     peer: PeerName = UNKNOWN
-    version: int = 0
+    version: int = 0  # has 32 bits, and saturates at its maximum
     free: int = 0
 
     def changed(self, *, peer: PeerName | None = None, free: int | None = None, by: int = 1) -> "TokenEntry":
@@ -43,11 +43,11 @@ class TokenEntry(NamedTuple):
 
 
 class Ring(NamedTuple):
-    """Entries in the order of their tokens. `seeds`: the peers of the first division, which identify the cluster."""
+    """The owners of all address ranges."""
 
     universe: Subnet
-    entries: tuple[TokenEntry, ...] = ()
-    seeds: tuple[PeerName, ...] = ()
+    entries: tuple[TokenEntry, ...] = ()  # in the order of their tokens
+    seeds: tuple[PeerName, ...] = ()  # the peers of the first division, which identify the cluster
 
     def __bool__(self) -> bool:
         return bool(self.entries)
@@ -209,10 +209,10 @@ class Ring(NamedTuple):
 
 
 class RingCopy(NamedTuple):
-    """A ring as a peer stores and sends it, not yet validated. `bounds` is its address range, `holder` that peer."""
+    """A ring as a peer stores and sends it, not yet validated."""
 
-    bounds: Range
-    holder: PeerName
+    bounds: Range  # its address range
+    holder: PeerName  # that peer
     entries: tuple[TokenEntry, ...]
     seeds: tuple[PeerName, ...]
 

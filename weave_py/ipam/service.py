@@ -88,7 +88,7 @@ class Ipam:
         # commit, with the holders that it has changed and the addresses that it has released.
         self.on_granted: Callable[[str, Address, bool], None] = lambda holder, address, is_container: None
         self.on_stored: Callable[[Collection[str], Collection[Address]], None] = lambda holders, released: None
-        # Awaited before `allocate` or `claim` returns an address that was free.
+        # This is awaited before `allocate` or `claim` returns an address that was free.
         self.prepare_address: Callable[[Address], Awaitable[None]] | None = None
         # Set before `start`. Free addresses that containers are using are not allocated.
         self.is_bound: IsBound = lambda address, requester: False

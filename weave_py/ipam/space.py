@@ -25,7 +25,7 @@ class RecentReleases:
             self.add(number)
 
     def __iter__(self) -> Iterator[int]:
-        """The oldest comes first."""
+        """Iterate over the addresses, the oldest first."""
         return iter(self._order)
 
     def add(self, number: int) -> None:

@@ -41,9 +41,9 @@ def format_bounds(bounds: Range) -> str:
 
 
 class IpamState(NamedTuple):
-    """The whole state of a peer. Only one of `paxos` and `ring` is set. `now` is in Unix seconds."""
+    """The whole state of a peer. Only one of `paxos` and `ring` is set."""
 
-    now: int = 0
+    now: int = 0  # in Unix seconds
     nicknames: Mapping[PeerName, str] = MappingProxyType({})
     paxos: Mapping[ElectorId, ElectorState] | None = None
     ring: RingCopy | None = None

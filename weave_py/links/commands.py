@@ -13,7 +13,7 @@ from weave_py.store.passwords import read_used_password
 def run_subcommand(
     *operands: str, file: str = "", finish: bool = False, force: bool = False, as_json: bool = False
 ) -> int:
-    """`weave password`. Returns 1 while a rotation has not reached every peer."""
+    """Run `weave password`. Returns 1 while a rotation has not reached every peer."""
     match operands:
         case ["show"]:
             return _show_password()

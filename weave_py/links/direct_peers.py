@@ -49,7 +49,7 @@ class DirectPeers(Component):
         self._retry: asyncio.TimerHandle | None = None
         self._unstored = Problem(_PEERS_UNSTORED, log, threshold=3)
         self._name_checks = Reconciler("peer-names", self._follow_names, log, settle=TIMING.resolve_again)
-        # It stores the list for `--resume`.
+        # This stores the list for `--resume`.
         self.storing = BackgroundJob(self._store_peers)
         # Called with all peers whenever they are stored. It may raise StoreError, and is then called again.
         self.on_stored: Callable[[Sequence[str]], Awaitable[None]] | None = None
@@ -152,7 +152,7 @@ class DirectPeers(Component):
         return list(dict.fromkeys([*self._service.router.connection_maker.direct_peers, *self._unresolved]))
 
     async def _store_peers(self) -> None:
-        """A failed write is logged once and retried until it succeeds."""
+        """Store the peers. A failed write is logged once and retried until it succeeds."""
         if self._retry is not None:
             self._retry.cancel()
         with self._unstored.catch_errors(StoreError):

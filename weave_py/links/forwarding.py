@@ -48,7 +48,7 @@ class WithoutIpam(Component):
         routes.add("DELETE", "/peer/{peer}", self._remove_peer)
 
     async def _remove_peer(self, request: Request) -> Response:
-        """Only a peer name has an effect. No ranges are taken over, so the response is empty, as in Weave Net."""
+        """Remove a peer by its name. No ranges are taken over, so the response is empty, as in Weave Net."""
         with contextlib.suppress(InvalidPeerNameError):
             self._on_peer_removed(parse_peer_name(request.path_variables["peer"]))
         return Response()

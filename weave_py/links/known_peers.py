@@ -37,7 +37,7 @@ _SETTLE_S = 1.0
 def create_known_peers(
     router: Router, store: Store, list_direct_ips: Callable[[], Collection[str]], log: logging.Logger
 ) -> "KnownPeers | None":
-    """Return the component, unless the router requires a password or was told to admit everybody."""
+    """Return the component, unless the router requires a password or was configured to admit everybody."""
     if not router.config.password_optional and NO_PASSWORD in (router.passwords or (NO_PASSWORD,)):
         return KnownPeers(router, store, list_direct_ips, log)
     if store.flag(_KEY) is not None:
@@ -47,7 +47,7 @@ def create_known_peers(
 
 
 class KnownPeers(Component):
-    """The guard of a router's connections without a password. Construct it before the router listens."""
+    """The authenticator of a router's connections without a password. Construct it before the router listens."""
 
     name = "known-peers"
 
@@ -96,7 +96,7 @@ class KnownPeers(Component):
         return () if failure.type is PASSWORD_MISMATCH else router.passwords
 
     async def _store_peers(self) -> None:
-        """Record the admitted peers. A connection that has only passed the guard may still lose a name collision."""
+        """Record the admitted peers. A connection that has only passed this check may still lose a name collision."""
         for connection in self._router.connections.values():
             self._entries.add(_format_entry(connection))
             self._names_without_address.discard(format_peer_name(connection.name))

@@ -170,7 +170,10 @@ class MeshMtu(Component):
             self._merge_claim(MtuClaim(FINAL, mtu))
 
     def _measure_underlay(self, address: str) -> None:
-        """The start may have known no peer's address, and the mesh need not use the interface of the default route."""
+        """Measure the underlay again.
+
+        The start may have known no peer's address, and the mesh need not use the interface of the default route.
+        """
         self._has_measured_peer = True
         if underlays := find_peer_underlays((*self._settings.peers, address)):
             mtu = choose_new_mesh_mtu(underlays, esp=bool(self._settings.passwords))

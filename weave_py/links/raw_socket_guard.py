@@ -26,7 +26,10 @@ from weave_py.runtime.timing import TIMING
 
 
 class RawSocketGuard(Component):
-    """The guard. If the kernel refuses a part of it, all of it is off, since the rest would drop the host's frames."""
+    """The rules and programs against this host's raw sockets.
+
+    If the kernel refuses a part of them, all are off, since the rest would drop the host's frames.
+    """
 
     name = "raw-socket-guard"
 

@@ -50,7 +50,10 @@ def _get_linger(element: SetElement) -> float:
 
 
 class TunnelGuard(Component):
-    """`list_peers` returns the addresses of the direct peers, whose kernels may accept ours without their routers."""
+    """Keeps the sets of the rules that close the tunnel to this host's processes.
+
+    `list_peers` returns the addresses of the direct peers, whose kernels may accept ours without their routers.
+    """
 
     name = "tunnel-guard"
 
@@ -67,8 +70,8 @@ class TunnelGuard(Component):
         self._list_peers = list_peers
         self._read_version = read_version
         self._log = log
-        # It stays open, since closing a session waits for the kernel to free what it has deleted. It is unwatched, or
-        # every new peer would empty the flow cache.
+        # The session stays open, since closing a session waits for the kernel to free what it has deleted. It is
+        # unwatched, or every new peer would empty the flow cache.
         self._session: NftSession | None = None
         # Only this thread uses the session, since a transaction waits for those of all other programs.
         self._writer = OrderedWriter(self.name)

@@ -35,7 +35,10 @@ class UnderlayWatch(Component):
             self._on_changed()
 
     def _may_change_addresses(self, event: Notification) -> bool:
-        """A container's port has only a link-local address, so its start and end cause no reading of their own."""
+        """Whether a notification may concern the addresses.
+
+        A container's port has only a link-local address, so its start and end cause no reading of their own.
+        """
         if event.kind in (RTM_NEWADDR, RTM_DELADDR):
             return bool(IFADDRMSG.unpack_from(event.payload)[3] < RT_SCOPE_LINK)
         return is_interface_change(event) and parse_ifindex(event) in self._underlay.addressed

@@ -78,7 +78,7 @@ class Authority:
             raise MembershipError(
                 f"the peer {format_peer_name(name)} was invited as {owners[name]}: use that name, or revoke it first"
             )
-        # A renamed host keeps the key of its former label.
+        # A renamed host keeps the key of its previous label.
         taken = {each.key for each in self.revocations} | {each.key for each in valid if each.label != label}
         seed = next(each for each in self._derive(b"weave host key", label) if PrivateKey(each).public not in taken)
         certificate = sign_certificate(self._key, PrivateKey(seed).public, name, label)

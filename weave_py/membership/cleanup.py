@@ -42,7 +42,7 @@ def remove_membership(db_prefix: str) -> None:
     if not is_set_up(configured) or db_prefix != find_db_prefix():
         return
     with report_errors("reset"):
-        # First, since a router without these flags would admit anybody.
+        # Disable the units. That comes first, since a router without these flags would admit anybody.
         disable_units()
         own = {flag: text for flag, text in configured.texts.items() if flag not in _MEMBERSHIP_FLAGS}
         write_atomically(find_config_file(), render_config(own, ()))

@@ -34,7 +34,7 @@ _MAX_DIVIDED_PREFIX = 24
 
 
 def create_mesh(*arguments: str, keys_optional: bool = False) -> int:
-    """`weave init`. Raises CliError."""
+    """Run `weave init`. Raises CliError."""
     set_up_first_host(*arguments, keys_optional=keys_optional)
     print_hint("Next: 'weave invite NAME'.")
     return 0

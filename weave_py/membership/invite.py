@@ -118,7 +118,7 @@ def _create_seats(host: Host, token: Token, count: int, authority: Authority | N
     assert host.report is not None
     password, known = check_password(host.find_passwords()[0]), _list_peers(host.report)
     flags = {flag: host.last_flags[flag] for flag in MESH_FLAGS if flag in host.last_flags}
-    # First, so that no key which counts as unissued here can be handed out meanwhile.
+    # This comes first, so that no key which counts as unissued here can be handed out meanwhile.
     earlier = withdraw_invitation(token.name)
     issued = {each.label for each in authority.list_valid()} - {*earlier.unissued} if authority else set()
     labels, keys = [token.name], list[Credentials | None]([None] * count)

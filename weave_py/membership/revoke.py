@@ -34,7 +34,7 @@ _ENTRIES_PER_REQUEST = 500
 
 
 def revoke_host(name: str) -> int:
-    """`weave revoke`. Returns 1 unless every member has confirmed. A repetition only checks that again."""
+    """Run `weave revoke`. Returns 1 unless every member has confirmed. A repetition only checks that again."""
     try:
         label, keys = parse_label(name), _fetch_key_report()
         withdrawal = _withdraw_if_served(label)

@@ -53,19 +53,19 @@ _LINK_TIMEOUT_S = 45.0
 # After a refusal the router dials again within this time, so a peer that is restarting fails no join.
 _REFUSAL_TIMEOUT_S = 10.0
 _NAME_TIMEOUT_S = _RING_TIMEOUT_S = 15.0
-# Weave Net never tells its time.
+# Weave Net never reports its time.
 _CLOCK_TIMEOUT_S = 10.0
 _ROOT = Path("/")
 
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """What this host is to become. `flags` lacks those that follow from the other fields."""
+    """What this host is to become."""
 
     label: str
     passwords: Sequence[bytes] = field(repr=False)
     credentials: Credentials | None
-    flags: FlagTexts
+    flags: FlagTexts  # lacks those that follow from the other fields
     peers: Sequence[str]
     # Whether the mesh is new, so that no other host can have its ring.
     founds_ring: bool = False

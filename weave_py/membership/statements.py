@@ -28,28 +28,28 @@ class MembershipError(HostError):
 
 
 class Certificate(NamedTuple):
-    """Certifies that the holder of `key` is the peer `name`. `encoded` includes the signature."""
+    """A certificate that the holder of `key` is the peer `name`."""
 
     key: bytes
     name: PeerName
     label: str
-    encoded: bytes
+    encoded: bytes  # includes the signature
 
 
 class Revocation(NamedTuple):
-    """Declares that `key` admits nobody. `name` identifies its holder for routers that have no link to it."""
+    """A statement that `key` admits nobody."""
 
     key: bytes
-    name: PeerName
+    name: PeerName  # identifies its holder for routers that have no link to it
     encoded: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class Credentials:
-    """A host's identity. `authority` is a public key, and `seed` is the host's private key."""
+    """A host's identity."""
 
-    authority: bytes = field(repr=False)
-    seed: bytes = field(repr=False)
+    authority: bytes = field(repr=False)  # a public key
+    seed: bytes = field(repr=False)  # the host's private key
     certificate: Certificate
 
     def encode(self) -> bytes:

@@ -48,21 +48,21 @@ class IncompleteTokenError(MembershipError):
 
 @dataclass(frozen=True, slots=True)
 class Grant:
-    """All that a host needs to join. `peers` are `HOST:PORT`. `flags` has those of `MESH_FLAGS` that the mesh sets."""
+    """All that a host needs to join."""
 
     label: str
     password: bytes = field(repr=False)
     credentials: Credentials | None
-    peers: tuple[str, ...]
-    flags: Mapping[Flag[Any], str]
+    peers: tuple[str, ...]  # as `HOST:PORT`
+    flags: Mapping[Flag[Any], str]  # those of `MESH_FLAGS` that the mesh sets
 
 
 @dataclass(frozen=True, slots=True)
 class Token:
-    """An invitation as its hosts get it. `secret` is `SECRET_BYTES` random bytes."""
+    """An invitation as its hosts get it."""
 
     name: str
-    secret: bytes = field(repr=False)
+    secret: bytes = field(repr=False)  # `SECRET_BYTES` random bytes
     inviter: PeerName
     authority: bytes
     peers: tuple[str, ...]

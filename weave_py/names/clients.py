@@ -28,7 +28,10 @@ def list_mesh_hosts(topology: Topology) -> frozenset[Network]:
 
 @lru_cache(maxsize=1)
 def _read_mesh_hosts(topology: Topology, digest: int) -> frozenset[Network]:
-    """The result is cached while the topology has this `digest`, since a mesh has up to N² links."""
+    """Read the addresses of the mesh's hosts.
+
+    The result is cached while the topology has this `digest`, since a mesh has up to N² links.
+    """
     networks = set()
     for host in {host_of(link.address) for entry in topology.entries() for link in entry.links.values()}:
         with contextlib.suppress(ValueError):

@@ -24,7 +24,7 @@ from weave_py.containers.commands import (
 )
 from weave_py.containers.lease_requests import delete_names
 
-# For all attempts of a DNS query; also for the DNS server's address, which follows the first container's.
+# The limit for all attempts of a DNS query; also for the DNS server's address, which follows the first container's.
 _DNS_TIMEOUT_S = 5.0
 # The owner of records that belong to no container.
 _EXTERNAL_ID = "weave:extern"
@@ -119,7 +119,7 @@ def await_dns_address(path: str = "/dns-address") -> str:
 
 
 def show_docker_flags(*docker_arguments: str, hostname: str = "") -> int:
-    """`weave dns-args`. The flags are the same for any arguments of `docker run`."""
+    """Run `weave dns-args`. The flags are the same for any arguments of `docker run`."""
     with contextlib.suppress(NotServedError):
         domain = call_router("GET", "/domain").strip()
         try:
@@ -138,7 +138,7 @@ def show_docker_flags(*docker_arguments: str, hostname: str = "") -> int:
 
 
 def resolve_name(name: str, *, as_json: bool = False) -> int:
-    """`weave dns-lookup`."""
+    """Run `weave dns-lookup`."""
     try:
         domain, server = call_router("GET", "/domain").strip(), await_dns_address("/dns-address-port")
     except NotServedError as error:

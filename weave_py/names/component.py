@@ -278,7 +278,7 @@ class DnsComponent(Component):
                 await asyncio.to_thread(self._store.set_flag, _VERSIONS_KEY, " ".join(map(str, sorted(self._versions))))
 
     async def _free_vacated_leases(self, ipam: IpamComponent) -> None:
-        """End the leases of the server's former addresses, unless a record still names them. Raises IpamError."""
+        """End the leases of the server's previous addresses, unless a record still names them. Raises IpamError."""
         for ip in sorted(self._vacated):
             if not self._exposure.is_own(ip) and ipam.service.is_claimed(EXPOSED, ip):
                 await ipam.service.free(EXPOSED, ip)

@@ -45,7 +45,7 @@ def identify_resolved() -> int | None:
 
 
 def is_resolved_listening() -> bool:
-    """A stopped service leaves its socket's file, and `resolvectl` would start it again."""
+    """Whether systemd-resolved runs. A stopped one leaves its socket's file, and `resolvectl` would start it again."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as probe:
         return probe.connect_ex(_SOCKET) == 0
 
@@ -62,7 +62,7 @@ def run_resolvectl(*arguments: str) -> None:
 
 
 def find_unresolved_host_name(host: CheckedHost) -> Iterator[Finding]:
-    """This host's programs should resolve the mesh's names, but do not resolve that of the host itself."""
+    """Report that this host's programs should resolve the mesh's names, but do not resolve that of the host itself."""
     dns = host.sections.get("DNS")
     if dns is None or not (name := dns.get("HostName")):
         return

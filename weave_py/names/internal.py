@@ -83,7 +83,7 @@ class InternalContainers(Component):
 
 
 def _has_default_route(namespace: str) -> bool:
-    """A namespace that cannot be read has none."""
+    """Whether a namespace has a default route. One that cannot be read has none."""
 
     def read() -> bool:
         with Rtnetlink() as container:

@@ -48,7 +48,7 @@ def _has_come_up(event: Notification) -> bool:
 
 
 class ContainerNetworks:
-    """`dns.interfaces.ClientNetworks` for the containers on one bridge. It works while `run` does."""
+    """The networks of the containers on one bridge (`dns.interfaces.ClientNetworks`). It works while `run` does."""
 
     def __init__(self, bridge: str, host: HostModel, log: logging.Logger) -> None:
         self._host = host
@@ -123,6 +123,6 @@ class ContainerNetworks:
         await asyncio.sleep(2 * (self._loop.time() - began))
 
     def _invalidate_scan(self) -> None:
-        """The first notification is enough, so further ones are not observed."""
+        """Mark the scan as outdated. The first notification is enough, so further ones are not observed."""
         self._observation.close()
         self._changed, self._current = True, False

@@ -77,7 +77,7 @@ DNS_RATE_LIMIT = ProblemType(
 
 
 def find_missing_upstream(host: CheckedHost) -> Iterator[Finding]:
-    """DNS has no upstream server for names outside the domain."""
+    """Report that DNS has no upstream server for names outside the domain."""
     dns = host.sections.get("DNS")
     if dns is None or dns.get("Error"):
         # A DNS service that did not start has not read its upstream servers.
@@ -89,7 +89,7 @@ def find_missing_upstream(host: CheckedHost) -> Iterator[Finding]:
 
 
 def find_unexposed_upstream(host: CheckedHost) -> Iterator[Finding]:
-    """An upstream server is a container in the subnet from which this host accepts only queries."""
+    """Report an upstream server that is a container in the subnet from which this host accepts only queries."""
     dns, exposure = host.sections.get("DNS"), host.sections.get("Exposure")
     if dns is None or exposure is None or not exposure.get("NamesAddress"):
         return
@@ -102,7 +102,7 @@ def find_unexposed_upstream(host: CheckedHost) -> Iterator[Finding]:
 
 
 def find_dns_problems(host: CheckedHost) -> Iterator[Finding]:
-    """A server without its socket, address or upstream, refused clients, unserved records, and exceeded rate limits."""
+    """Report a missing socket, address or upstream, refused clients, unserved records, and exceeded rate limits."""
     dns = host.sections.get("DNS")
     if dns is None:
         return

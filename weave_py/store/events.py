@@ -26,13 +26,13 @@ _MIN_FREE_BYTES = 16 << 20
 
 
 class StoredEvent(NamedTuple):
-    """One event. `at` in seconds since the epoch. `before` and `after` are for programs, and may be empty."""
+    """One event."""
 
-    at: float
+    at: float  # in seconds since the epoch
     kind: str
     peer: str
     text: str
-    before: str = ""
+    before: str = ""  # this and `after` are for programs, and may be empty
     after: str = ""
 
 
@@ -81,10 +81,10 @@ def list_linked_peers(query: Callable[[str], Sequence[Sequence[Any]]]) -> list[s
 
 
 class LastLinks(NamedTuple):
-    """The links of the last run that had any. `encrypted_at` is the time of the last event of an encrypted one."""
+    """The links of the last run that had any."""
 
     exist: bool
-    encrypted_at: float | None = None
+    encrypted_at: float | None = None  # the time of the last event of an encrypted one
 
 
 def read_last_links(query: Callable[[str], Sequence[Sequence[Any]]]) -> LastLinks:

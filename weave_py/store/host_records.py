@@ -6,14 +6,13 @@ from typing import NamedTuple
 
 
 class HostRecords(NamedTuple):
-    """`exposed` has each address with whether it has NAT. `dns` is the DNS server's address.
+    """The addresses that this host has on the bridge."""
 
-    `inherited` has the exposed addresses that a start found on the bridge, each with whether a running router repairs
-    it. They may be another program's, so a start does not restore them, unless they serve DNS.
-    """
-
+    # Each exposed address, with whether it has NAT.
     exposed: Mapping[IPv4Interface, bool] = {}
-    dns: IPv4Interface | None = None
+    dns: IPv4Interface | None = None  # the DNS server's address
+    # The exposed addresses that a start found on the bridge, each with whether a running router repairs it. They may be
+    # another program's, so a start does not restore them, unless they serve DNS.
     inherited: Mapping[IPv4Interface, bool] = {}
 
     def expose(self, address: IPv4Interface, masquerade: bool) -> "HostRecords":

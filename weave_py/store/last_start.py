@@ -20,7 +20,7 @@ from weave_py.store.events import LastLinks
 from weave_py.store.file import derive_lock_path
 from weave_py.store.passwords import read_generated_passwords
 
-# These say how one start goes, not how the router runs. The password is recorded as a digest.
+# These flags decide how one start goes, not how the router runs. The password is recorded as a digest.
 _UNRECORDED = (Flags.resume, Flags.host_config, Flags.password, Flags.print_peer_name, Flags.version, Flags.help)
 UNVERIFIED = "no password is given, and the previous start is unknown"
 UNVERIFIED_REMEDY = "if it had one, restart the router with that password"
@@ -40,24 +40,18 @@ class Encryption(StrEnum):
 
 
 class StartRecord(NamedTuple):
-    """`flags` has the given values by the flag's name. `password` is a digest. None stands for an unknown value.
+    """How a router was started. None stands for an unknown value."""
 
-    `dismissed_link` identifies, by its time, the last event of an encrypted link before a start without a password.
-    `is_unverified` means that this start had no password, and that the one before it is unknown.
-    `was_encrypted` means that this start could not be recorded, and followed an encrypted one.
-    `is_service` means that it had `--host-config`, so that `peers` are those of the configuration.
-    `needs_key` means that it required host keys, so that the next start is refused without one.
-    """
-
-    flags: Mapping[str, str] | None
+    flags: Mapping[str, str] | None  # the given values, by the flag's name
     encryption: Encryption
     peers: str | None = None
-    password: str | None = None
+    password: str | None = None  # a digest
+    # Identifies, by its time, the last event of an encrypted link before a start without a password.
     dismissed_link: float | None = None
-    is_unverified: bool = False
-    was_encrypted: bool = False
-    is_service: bool = False
-    needs_key: bool = False
+    is_unverified: bool = False  # this start had no password, and the one before it is unknown
+    was_encrypted: bool = False  # this start could not be recorded, and followed an encrypted one
+    is_service: bool = False  # it had `--host-config`, so that `peers` are those of the configuration
+    needs_key: bool = False  # it required host keys, so that the next start is refused without one
 
     @property
     def has_password(self) -> bool:
@@ -69,7 +63,7 @@ class StartRecord(NamedTuple):
         return self.encryption is Encryption.ON or self.was_encrypted
 
     def dismiss_links(self, links: LastLinks) -> "StartRecord":
-        """Return this record with a note that these links say nothing about its start, unless it had a password."""
+        """Return this record with a note that these links prove nothing about its start, unless it had a password."""
         return self if self.has_password else self._replace(dismissed_link=links.encrypted_at)
 
 
@@ -111,7 +105,7 @@ def list_differences(previous: StartRecord, current: StartRecord) -> Iterator[st
 
 
 def _compare_flags(previous: Mapping[str, str], current: Mapping[str, str]) -> Iterator[str]:
-    """A flag that is given with its default equals one that is not."""
+    """Compare two starts' flags. A flag that is given with its default equals one that is not."""
     for flag in FLAGS:
         old, new = (flags.get(flag.name, str(flag.default)) for flags in (previous, current))
         # `weave launch` and the unit add --detect-docker by themselves, so its arrival is no change.

@@ -1,6 +1,6 @@
 """Records on which machine the state belongs, and empties a state that is a copy of another host's.
 
-The record is a flag, and has the peer name, since it says nothing about a name that was given later.
+The record is a flag, and has the peer name, since it proves nothing about a name that was given later.
 """
 
 import json
@@ -11,7 +11,7 @@ from weave_py.store.rows import DNS_ADDRESS, FLAG, PEER_NAME, delete_addresses, 
 from weave_py.store.store import ADDRESS_FACTS, LOST, Store
 
 _KEY = "machine"
-# Recorded in place of the product UUID, which some hypervisors change at each power-on.
+# This is recorded in place of the product UUID, which some hypervisors change at each power-on.
 _VOLATILE = "volatile"
 _COPIED = "the state was a copy of another host's, and was set aside"
 

@@ -71,17 +71,17 @@ class StoredName(NamedTuple):
 
 
 class StoredExposure(NamedTuple):
-    """An address of this host on the bridge. `masquerade`: traffic that leaves the range gets the host's address."""
+    """An address of this host on the bridge."""
 
     cidr: str
-    masquerade: bool
+    masquerade: bool  # traffic that leaves the range gets the host's address
 
 
 class StoredMtu(NamedTuple):
-    """The MTU of fastdp without `--mtu`. `is_alone` until the host has compared it with a peer's MTU."""
+    """The MTU of fastdp without `--mtu`."""
 
     mtu: int
-    is_alone: bool
+    is_alone: bool  # true until the host has compared it with a peer's MTU
 
 
 def default_prefix() -> str:
@@ -111,14 +111,11 @@ def read_direct_peers(prefix: str) -> list[str]:
 class Store:
     """The state at `prefix` + `data.sqlite`, created if missing. All methods raise StoreError.
 
-    `imported` is the Weave Net file that this start imported, or None. `weave_net_wrote` is a Weave Net file that was
-    written after the import, without a hand-back; it is then unknown which of the two files is current.
-    `is_new` means that no router had started on this state when it was opened.
-    `lost` describes what happened to an unreadable file, or is None. Until it is cleared, used addresses may be unknown
-    here. Methods may be called from any thread. Calls are serialized, and writes are durable on return.
+    Methods may be called from any thread. Calls are serialized, and writes are durable on return.
     """
 
     def __init__(self, prefix: str) -> None:
+        # The Weave Net file that this start imported, or None.
         self.imported: str | None = None
         self._weave_net_path = f"{prefix}data.db"
         self.file = StateFile(prefix, self._fill_new_file)
@@ -129,10 +126,14 @@ class Store:
         try:
             run_migrations(self.file, self.warnings.append)
             self._import_after_hand_back()
+            # No router had started on this state when it was opened.
             self.is_new = self.peer_name() is None
+            # What happened to an unreadable file, or None. Until it is cleared, used addresses may be unknown here.
             self.lost = self._read_text_fact(LOST)
             fingerprint = self._read_text_fact(_WEAVE_NET)
             changed = fingerprint is not None and self._fingerprint_weave_net() not in ("", fingerprint)
+            # A Weave Net file that was written after the import, without a hand-back. It is then unknown which of the
+            # two files is current.
             self.weave_net_wrote = self._weave_net_path if changed else ""
         except BaseException:
             self.file.close()

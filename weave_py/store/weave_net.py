@@ -35,10 +35,10 @@ class WeaveNetError(Exception):
 
 
 class WeaveNetState(NamedTuple):
-    """The content of the file; None or empty for missing parts. `ring` is the gob value."""
+    """The content of the file; None or empty for missing parts."""
 
     peer_name: PeerName | None = None
-    ring: bytes | None = None
+    ring: bytes | None = None  # the gob value
     owned: Mapping[str, OwnedCidrs] = MappingProxyType({})
     direct_peers: tuple[str, ...] = ()
     flags: Mapping[str, str] = MappingProxyType({})
@@ -58,7 +58,7 @@ _CIDR = gob.struct_of("CIDR", _Cidr, Addr=gob.UINT32, PrefixLen=gob.INT)
 _OWNED = gob.MapOf(gob.STRING, gob.struct_of("ownedData", _Owned, IsContainer=gob.BOOL, Cidrs=gob.ListOf(_CIDR)))
 _PEERS = gob.ListOf(gob.STRING)
 _ENTRY = gob.Struct("entry", [gob.StructField(name, name, gob.UINT) for name in ("Token", "Peer", "Version", "Free")])
-# Used only to check that the ring can be decoded; address allocation interprets it.
+# This is used only to check that the ring can be decoded; address allocation interprets it.
 _RING = gob.Struct(
     "Ring",
     [

@@ -37,7 +37,7 @@ HTTP_CONNECTION_LIMIT = ProblemType(
 
 
 def find_refused_requests(host: CheckedHost) -> Iterator[Finding]:
-    """Requests with unknown host names or without permission, and clients that exceed a limit."""
+    """Report requests with unknown host names or without permission, and clients that exceed a limit."""
     http = host.sections.get("HTTP")
     if http is None:
         return

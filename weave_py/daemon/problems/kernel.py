@@ -52,7 +52,7 @@ _PROBE_TIMEOUT_S = 20.0  # for the probe of kernel features
 
 
 def find_old_kernel(host: CheckedHost, release: str = "") -> Iterator[Finding]:
-    """The kernel is older than the router supports."""
+    """Report a kernel that is older than the router supports."""
     major, minor = (release or os.uname().release).split(".")[:2]
     version = int(major), int("".join(digit for digit in minor if digit.isdigit()) or 0)
     if version < _MIN_VERSION:
@@ -60,12 +60,12 @@ def find_old_kernel(host: CheckedHost, release: str = "") -> Iterator[Finding]:
 
 
 def find_missing_features(host: CheckedHost) -> Iterator[Finding]:
-    """Devices and tables that this kernel cannot create."""
+    """Report devices and tables that this kernel cannot create."""
     yield from describe_missing_features(_probe_features())
 
 
 def find_disabled_fastdp(host: CheckedHost) -> Iterator[Finding]:
-    """fastdp is enabled, but cannot run or cannot encrypt on this kernel."""
+    """Report that fastdp is enabled, but cannot run or cannot encrypt on this kernel."""
     router = host.sections.get("Router", {})
     # A host that runs alone has a password, but sends no frames.
     if router.get("ESPProblem") and not router.get("Connections"):
@@ -83,7 +83,7 @@ def find_disabled_fastdp(host: CheckedHost) -> Iterator[Finding]:
 
 
 def find_read_only_sysctls(host: CheckedHost, setting: Path = _SAMPLE_SYSCTL) -> Iterator[Finding]:
-    """Something, such as AppArmor, forbids this process to write the sysctls of interfaces."""
+    """Report that something, such as AppArmor, forbids this process to write the sysctls of interfaces."""
     try:
         setting.open("r+").close()
     except OSError as failure:

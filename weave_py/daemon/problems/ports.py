@@ -32,7 +32,7 @@ PORT_IN_USE = ProblemType(
 
 
 def find_used_ports(host: CheckedHost) -> Iterator[Finding]:
-    """Ports that the router needs but that are in use. The check is skipped while a router runs."""
+    """Report ports that the router needs but that are in use. The check is skipped while a router runs."""
     if host.report is not None:
         return
     mesh_flag = "--port (the same on all hosts)"

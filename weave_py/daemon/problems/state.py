@@ -76,7 +76,7 @@ MOVE_UNCONFIRMED = ProblemType(
 
 
 def find_disk_problems(host: CheckedHost) -> Iterator[Finding]:
-    """Damaged state files that were moved aside, and a disk that is full or read-only."""
+    """Report damaged state files that were moved aside, and a disk that is full or read-only."""
     state = Path(f"{host.prefix}data.sqlite")
     for path in sorted(glob.glob(f"{glob.escape(str(state))}.damaged-*")):
         if not path.endswith("-wal"):
@@ -91,13 +91,13 @@ def find_disk_problems(host: CheckedHost) -> Iterator[Finding]:
 
 
 def find_low_space(path: str, free: int) -> Iterator[Finding]:
-    """Too little free space. `free` is in bytes."""
+    """Report too little free space. `free` is in bytes."""
     if free < _MIN_FREE_BYTES:
         yield LOW_DISK_SPACE.describe(free=free >> 10, path=path)
 
 
 def find_weave_net_devices(host: CheckedHost) -> Iterator[Finding]:
-    """Unused devices of Weave Net 2.8."""
+    """Report unused devices of Weave Net 2.8."""
     unused = [link.name for link in list_links() if _WEAVE_NET_DEVICES.get(link.name) == link.kind]
     if unused and not host.runs_weave_net:
         removal = " && ".join(f"ip link del {name}" for name in unused)
@@ -105,7 +105,7 @@ def find_weave_net_devices(host: CheckedHost) -> Iterator[Finding]:
 
 
 def find_lost_state(host: CheckedHost) -> Iterator[Finding]:
-    """A state file that was damaged or deleted, or that Weave Net has written since."""
+    """Report a state file that was damaged or deleted, or that Weave Net has written since."""
     state = host.sections.get("State")
     if state is None:
         return

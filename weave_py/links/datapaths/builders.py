@@ -32,7 +32,7 @@ _TCP_NOTSENT_LOWAT = 25
 
 
 class TcpStreams:
-    """`mesh.overlay.tcp_path.Streams` on real sockets."""
+    """The mesh's TCP streams on real sockets (`mesh.overlay.tcp_path.Streams`)."""
 
     def __init__(self, service: MeshService) -> None:
         self._service = service
@@ -49,19 +49,16 @@ class TcpStreams:
 
 
 class BuildContext(NamedTuple):
-    """What a builder may use.
-
-    A builder appends to `restorers` what repairs its kernel objects. `tap_guards` run for each recreated TAP device.
-    """
+    """What a builder may use."""
 
     loop: asyncio.AbstractEventLoop
     settings: Settings
     host: HostDatapath
     topology: ForwardingTopology
     packets: PacketPath
-    restorers: list[Restorer]
+    restorers: list[Restorer]  # a builder appends what repairs its kernel objects
     bindings: BindingTable | None
-    tap_guards: Sequence[TapGuard]
+    tap_guards: Sequence[TapGuard]  # these run for each recreated TAP device
     log: logging.Logger
     service: MeshService
 

@@ -14,7 +14,7 @@ from mesh.base.config import NO_PASSWORD
 from weave_py.bridge.vxlan.external import PREFIX
 from weave_py.config.settings import Settings
 
-# Enough for an upgrade, and the longest that the kernel of a stopped router serves a revoked host.
+# This suffices for an upgrade, and is the longest that the kernel of a stopped router serves a revoked host.
 _KEYED_LIFETIME_S = 600
 
 

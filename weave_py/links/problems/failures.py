@@ -121,10 +121,10 @@ _FAILURES: dict[str, ProblemType | None] = {
 
 
 class ConnectionFailure(NamedTuple):
-    """`type` is None if the router has dialled itself, which is normal. `error` lacks the time of the next attempt."""
+    """A failed connection."""
 
-    type: ProblemType | None
-    error: str
+    type: ProblemType | None  # None if the router has dialled itself, which is normal
+    error: str  # lacks the time of the next attempt
     while_dialling: bool
 
 

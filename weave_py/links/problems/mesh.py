@@ -133,7 +133,7 @@ DUPLICATE_NICKNAME = ProblemType(
 
 
 def find_failed_connections(host: CheckedHost) -> Iterator[Finding]:
-    """Connections that have failed, or carry no frames yet. A silent peer is missed only if it was given."""
+    """Report connections that have failed, or carry no frames yet. A silent peer is missed only if it was given."""
     silent, paths = host.silent_peers, host.sections["Router"].get("Paths") or ()
     # On Kubernetes, other findings name the nodes that are down or have another ring.
     excused: set[str] = set()
@@ -207,21 +207,21 @@ def find_main_failure(rows: Iterable[tuple[str, str, str]]) -> Finding | None:
 
 
 def find_suspect_settings(host: CheckedHost) -> Iterator[Finding]:
-    """Settings that are valid but probably a mistake."""
+    """Report settings that are valid but probably a mistake."""
     where = "in the Secret" if "Secret" in host.sections.get("Cluster", {}) else "on all hosts"
     for remark in host.sections.get("Remarks") or ():
         yield SUSPECT_PASSWORD.describe(remark, where=where)
 
 
 def find_collision_errors(host: CheckedHost) -> Iterator[Finding]:
-    """Connections that failed because both ends have the same peer name."""
+    """Report connections that failed because both ends have the same peer name."""
     for row in _list_connections(host):
         if row["State"] in _FAILED and (failure := classify_failure(row["Info"])).type is PEER_NAME_COLLISION:
             yield _adapt_to_keys(host, PEER_NAME_COLLISION).describe(row["Address"], error=failure.error)
 
 
 def find_name_collisions(host: CheckedHost) -> Iterator[Finding]:
-    """Two hosts with one peer name, as a peer of both sees them, or as a peer reported it to this host."""
+    """Report two hosts with one peer name, as a peer of both sees them, or as a peer reported it to this host."""
     router = host.sections["Router"]
     for row in router.get("Namesakes") or ():
         name, hosts = row["Name"], " and ".join(row["Addresses"])
@@ -237,7 +237,7 @@ def _adapt_to_keys(host: CheckedHost, collision: ProblemType) -> ProblemType:
 
 
 def find_refusals(host: CheckedHost) -> Iterator[Finding]:
-    """Refused connections and messages that an operator should know about."""
+    """Report refused connections and messages that an operator should know about."""
     counts = host.sections["Router"].get("Guards") or {}
     for counter, problem in _REFUSALS.items():
         if count := counts.get(counter):
@@ -249,7 +249,7 @@ def _list_connections(host: CheckedHost) -> "list[ConnectionReport]":
 
 
 def find_one_sided_links(host: CheckedHost) -> Iterator[Finding]:
-    """Connections that only one end lists."""
+    """Report connections that only one end lists."""
     # A peer without a UID is known only from other peers' lists.
     silent = host.silent_peers
     peers = [peer for peer in host.sections["Router"]["Peers"] or () if peer["UID"] and peer["Name"] not in silent]
@@ -262,7 +262,7 @@ def find_one_sided_links(host: CheckedHost) -> Iterator[Finding]:
 
 
 def find_duplicate_nicknames(host: CheckedHost) -> Iterator[Finding]:
-    """Nicknames that several peers have."""
+    """Report nicknames that several peers have."""
     peers = host.sections["Router"]["Peers"] or ()
     for nickname, count in sorted(Counter(peer["NickName"] for peer in peers).items()):
         if count > 1:

@@ -60,7 +60,7 @@ PEER_MTU_LARGER = ProblemType(
 
 
 def find_oversized_bridge(host: CheckedHost) -> Iterator[Finding]:
-    """The connection with the lowest MTU, if that is below the bridge's."""
+    """Report the connection with the lowest MTU, if that is below the bridge's."""
     link = get_link(host.bridge)
     if link is not None:
         yield from compare_bridge_mtu(host, link.mtu)
@@ -92,7 +92,7 @@ def compare_bridge_mtu(host: CheckedHost, bridge_mtu: int) -> Iterator[Finding]:
 
 
 def find_narrow_links(host: CheckedHost) -> Iterator[Finding]:
-    """Connections that drop large packets (a PMTU black hole), or whose MTU is below the minimum of IPv6."""
+    """Report connections that drop large packets (a PMTU black hole), or whose MTU is below the minimum of IPv6."""
     links = host.sections["Router"].get("Sleeve", {}).get("Links") or ()
     unverified = {link["Peer"] for link in links if not link["MTUVerified"]}
     for row in _list_established(host):
@@ -109,7 +109,7 @@ def find_narrow_links(host: CheckedHost) -> Iterator[Finding]:
 
 
 def find_unequal_mtus(host: CheckedHost) -> Iterator[Finding]:
-    """fastdp links between different MTUs whose smaller end drops larger packets without an ICMP error."""
+    """Report fastdp links between different MTUs whose smaller end drops larger packets without an ICMP error."""
     fastdp = host.sections["Router"].get("Fastdp")
     if not fastdp:
         return
@@ -132,7 +132,7 @@ def _list_established(host: CheckedHost) -> "list[ConnectionReport]":
 
 
 def _read_peer_name(row: "ConnectionReport") -> str:
-    """As in Weave Net, only `Info` names the peer. Find the name by its form, whatever words surround it."""
+    """Find the peer's name in `Info` by its form. As in Weave Net, no other field has it."""
     match = re.search(r"[0-9a-f]{2}(:[0-9a-f]{2}){5}", row["Info"])
     return match[0] if match else ""
 

@@ -75,7 +75,7 @@ RELAYED_ACROSS_NAT = ProblemType(
 
 
 def find_blocked_esp(host: CheckedHost) -> Iterator[Finding]:
-    """Peers whose plain ESP does not arrive. The other direction is a finding of the peer."""
+    """Report peers whose plain ESP does not arrive. The other direction is a finding of the peer."""
     fastdp = host.sections["Router"].get("Fastdp")
     links = (fastdp["Links"] if fastdp else None) or ()
     addresses = [link["Address"] for link in links if link["ESP"] and link["ESP"].get("ReceivesInUDP")]
@@ -100,7 +100,7 @@ def _format_label(path: "PathReport") -> str:
 
 
 def find_lossy_links(host: CheckedHost) -> Iterator[Finding]:
-    """Links in use that lose probes."""
+    """Report links in use that lose probes."""
     for path in _list_paths(host):
         if path["Kind"] in ("direct", "punched") and (loss := path["Loss"] or 0.0) >= LOSSY:
             address = host_of(path["Address"])
@@ -108,7 +108,7 @@ def find_lossy_links(host: CheckedHost) -> Iterator[Finding]:
 
 
 def find_blocked_udp(host: CheckedHost) -> Iterator[Finding]:
-    """Connections whose frames go over TCP or through a relay, because UDP does not pass."""
+    """Report connections whose frames go over TCP or through a relay, because UDP does not pass."""
     router = host.sections["Router"]
     # A pending connection has a finding of its own.
     established = {row["Address"] for row in router["Connections"] or () if row["State"] == "established"}
@@ -123,7 +123,7 @@ def find_blocked_udp(host: CheckedHost) -> Iterator[Finding]:
 
 
 def find_nat_relays(host: CheckedHost) -> Iterator[Finding]:
-    """Peers that are relayed because NAT traversal has found no direct link."""
+    """Report peers that are relayed because NAT traversal has found no direct link."""
     paths = [path for path in _list_paths(host) if path["Kind"] == "relayed" and path["AcrossNAT"]]
     forward = f"for a direct link, forward TCP and UDP {host.sections['Router']['Port']} on the gateway of either host"
     for same_nat, remedy, key in ((False, forward, "nat relays"), (True, _HAIRPIN_REMEDY, "same nat relays")):

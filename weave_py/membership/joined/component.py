@@ -29,7 +29,7 @@ from weave_py.store.store import StoreError
 
 # The identity of the file in which the ring was last known to be current.
 _STATE_FILE_KEY = "state file"
-# Set until the host has an address, so that a later `weave hide` lasts.
+# This is set until the host has an address, so that a later `weave hide` lasts.
 _EXPOSURE_DUE_KEY = "exposure due"
 # A reachable peer sends its ring within this time.
 _RING_PATIENCE_S = 10.0

@@ -40,14 +40,14 @@ _NICKNAME_UNUSED = ProblemType(
     "this host is called {name} in the mesh, so its --nickname {nickname} does not apply",
     "run 'weave rename {name} {nickname}' on the host that invited it, or set --nickname {name}",
 )
-# A peer's name gets its address after the peer has appeared, so the authority looks for it during this time.
+# A peer's name gets its address after the peer has appeared, so the authority waits for it during this time.
 _ADDRESS_WAIT_S = 90.0
 # After a power failure, the time at which a host was last seen is wrong by at most this much.
 _SEEN_INTERVAL_S = 3600.0
 
 
 class MemberList(Component):
-    """The component for the authority's document, which `guard` receives and spreads."""
+    """The component for the authority's document, which the authenticator receives and spreads."""
 
     _channel: GossipChannel
 

@@ -23,7 +23,7 @@ class Presence(NamedTuple):
     connected: Mapping[PeerName, tuple[str, ...]]
     # The owners of address ranges; empty without a ring. A host gives its ranges away when it leaves.
     owners: Collection[PeerName]
-    # In Unix seconds.
+    # When each host was last seen, in Unix seconds.
     last_seen: Mapping[PeerName, int]
 
     def update(self, member: Member) -> Member:
