@@ -19,7 +19,7 @@ def read_quick_start(heading: str) -> str:
 @pytest.mark.gate
 def test_quick_start_for_hosts_works_as_written() -> None:
     """These hosts have neither sshd nor systemd-resolved; tests/e2e/test_first_mesh.py has both."""
-    session = read_quick_start("Hosts").replace("ssh hub.weave.local", 'ping -c 1 "$(weave dns-lookup hub)"')
+    session = read_quick_start("Hosts").replace("ssh hub", 'ping -c 1 "$(weave dns-lookup hub)"')
     with open_hosts("hub", "laptop") as shells:
         follow_session(session, shells)
 
