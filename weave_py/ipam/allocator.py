@@ -58,6 +58,11 @@ class UnreachableOwners:
         return sorted(((peer, self._now - since) for peer, since in self._since.items()), key=lambda row: -row[1])
 
 
+# A ring that comes from a backup, a disk's snapshot or a peer that has slept may lack grants to hosts that sleep now.
+# Nothing shows that, so each run begins its grants at another place: above its own leases, and below the first run's.
+_GRANT_TOPS = 1 / 8, 7 / 8
+
+
 class Allocator:
     """The allocator of one peer. `me` identifies its incarnation, with a new UID at each start."""
 
@@ -89,6 +94,8 @@ class Allocator:
         self.reclaim = TakeoverPolicy(me.name, reclaim)
         self.rebalancer = Rebalancer(me.name)
         self.ledger = Ledger(me.name, universe, saved, log)
+        if lost:
+            self.ledger.grant_top = rng.uniform(*_GRANT_TOPS)
         self.bootstrap = Bootstrap(me, init, mesh, log, lost=lost)
         self.requests = SpaceRequests(rng)
         self.nicknames = Nicknames(me.name, nickname, mesh)

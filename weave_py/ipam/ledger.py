@@ -62,6 +62,8 @@ class Ledger:
         self.is_frozen = False
         # The ring is from a backup, and may lack later grants. It is neither used nor sent until a peer's is merged.
         self.is_outdated = False
+        # Grants proceed downwards from this fraction of the requested range.
+        self.grant_top = 1.0
         self.recent = RecentReleases(() if saved is None else saved.released)
         # Each dispute with the copy of the ring that caused it, by the token of our entry.
         self._disputes: dict[int, tuple[Dispute, RingCopy]] = {}
@@ -220,13 +222,13 @@ class Ledger:
             self.space.settle(requested.start)
         beside = self.ring.ranges_of(peer)
         limit = self.space.limit_grant(requested, beside)
-        given = self.space.select_donation(requested, beside, limit=limit)
+        given = self.space.select_donation(requested, beside, limit=limit, top=self.grant_top)
         hosts = Range(requested.start + 1, requested.end - 1)
         if given is not None and requested.size >= MIN_SUBNET_ADDRESSES:
             bound: list[Range] = []
             while given is not None and self._is_all_bound(part := given.clip(hosts)):
                 bound += [part] if part.size else []
-                given = self.space.select_donation(hosts, beside, bound, limit)
+                given = self.space.select_donation(hosts, beside, bound, limit, self.grant_top)
         if given is None:
             return False
         self.grant(given, peer)

@@ -83,23 +83,32 @@ class AddressSpace:
         return 1 << (size.bit_length() - 1)
 
     def select_donation(
-        self, requested: Range, beside: Sequence[Range] = (), kept: Sequence[Range] = (), limit: float = inf
+        self,
+        requested: Range,
+        beside: Sequence[Range] = (),
+        kept: Sequence[Range] = (),
+        limit: float = inf,
+        top: float = 1.0,
     ) -> Range | None:
         """The block to donate from a range: aligned, at most half of the free addresses, and at most `limit`.
 
-        Among equals it is one that adjoins the ranges `beside`, else the last one. It is outside `kept`.
+        It is outside `kept`. Among equals it is one that adjoins the ranges `beside`, else the last one, if possible
+        within the first fraction `top` of the range.
         """
         starts, ends = {part.start for part in beside}, {part.end for part in beside}
 
         def adjoins(block: Range) -> bool:
             return block.start in ends or block.end in starts
 
+        def rank(block: Range) -> tuple[int, bool, bool]:
+            return block.size, adjoins(block), block.end <= ceiling
+
+        ceiling = requested.start + int(requested.size * top)
         best = Range(requested.start, requested.start)
         for run in (self.free.minus(kept) if kept else self.free).within(requested):
             if run.size >= best.size:
-                for block in _list_blocks(run, limit):
-                    if block.size > best.size or (block.size == best.size and adjoins(block) >= adjoins(best)):
-                        best = block
+                for block in _list_blocks(run, limit, ceiling):
+                    best = max(block, best, key=rank)
         if not best.size:
             return None
         if best.size > self.free.count(requested) // 2:
@@ -121,8 +130,8 @@ class AddressSpace:
         self.free = idle.minus(self.withheld)
 
 
-def _list_blocks(run: Range, limit: float) -> Iterator[Range]:
-    """The largest aligned block of a run, or else its first and last one of the size `limit`.
+def _list_blocks(run: Range, limit: float, ceiling: int) -> Iterator[Range]:
+    """Yield a run's largest aligned block, or else of the size `limit` the first, the last below `ceiling`, the last.
 
     A block at an end of the run adds one token to the ring, and one in its middle adds two.
     """
@@ -131,5 +140,6 @@ def _list_blocks(run: Range, limit: float) -> Iterator[Range]:
         yield largest
         return
     size = int(limit)
-    for start in (run.start + -run.start % size, run.end - run.end % size - size):
+    first, last = run.start + -run.start % size, run.end - run.end % size - size
+    for start in (first, max(first, min(last, ceiling - ceiling % size - size)), last):
         yield Range(start, start + size)

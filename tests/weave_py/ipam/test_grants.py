@@ -11,7 +11,7 @@ from weave_py.addresses.problems import find_ring_problems
 from weave_py.ipam import wire
 from weave_py.ipam.allocator import Allocator
 from weave_py.ipam.gossip import receive_state, receive_unicast
-from weave_py.ipam.interfaces import BootstrapMode
+from weave_py.ipam.interfaces import BootstrapMode, JournalChange
 from weave_py.ipam.operations import Allocate, Broadcast, Completion
 from weave_py.ipam.paxos import ElectorId
 from weave_py.ipam.ranges import Subnet
@@ -164,3 +164,25 @@ def test_waiting_request_advises_a_takeover_only_on_a_host_with_links():
     assert f"{reason}this host has no link" in explain_wait(fleet.hub, fleet.hub.allocates[0])
     fleet.join()
     assert f"{reason}'weave rmpeer'" in explain_wait(fleet.hub, fleet.hub.allocates[0])
+
+
+def test_restored_hub_grants_other_blocks_than_those_that_its_ring_lacks():
+    def list_addresses_of_a_run(seed):
+        """Return what 20 hosts and 300 containers get from a hub that has only its first ring."""
+        fleet = Fleet()
+        if seed is not None:
+            journal = MemoryJournal()
+            journal.apply(JournalChange(first_ring, {}))
+            fleet.hub = fleet.running[HUB] = Allocator(
+                ElectorId(HUB, 2), "hub", fleet.universe, BootstrapMode(),
+                mesh=fleet, rng=Random(seed), log=logging.getLogger("fleet"), saved=journal.load(), lost=True,
+            )  # fmt: skip
+        pass_through(fleet, 20)
+        assert len(fleet.hub.ledger.ring.entries) <= 22
+        assert fleet.allocate(fleet.hub, 300) == 300
+        return set(fleet.addresses[:20]), set(fleet.addresses[20:])
+
+    first_ring = wire.encode_ring(Fleet().hub.ledger.ring, HUB)
+    runs = [list_addresses_of_a_run(seed) for seed in (None, 1, 2, 3)]
+    granted = set().union(*(hosts for hosts, _ in runs))
+    assert len(granted) == 80 and not any(granted & containers for _, containers in runs)
