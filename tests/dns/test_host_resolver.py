@@ -9,6 +9,7 @@ from dnslib import RCODE, DNSRecord
 from dns.interfaces import HOST_CONTAINER
 from dns.resolv_conf import parse_servers
 from dns.settings import NameSettings
+from mesh.base.names import PeerName
 from tests.dns.messages import make_query
 from tests.dns.names import serving
 from tests.dns.test_conformance import resolve
@@ -33,6 +34,14 @@ async def test_search_domain_has_only_the_current_addresses_of_hosts() -> None:
         for name in ("nas", "www.office1"):
             assert await resolve(node, f"{name}.hosts.weave.local") == MISSING
         node.service.delete(container=HOST_CONTAINER)
+        assert await resolve(node, "office1.hosts.weave.local") == MISSING
+
+
+async def test_container_cannot_take_the_short_name_of_an_absent_member() -> None:
+    async with serving() as node:
+        node.service.add("office1.hosts.weave.local", "c1", "10.32.0.7")
+        assert await resolve(node, "office1.hosts.weave.local") == ("NOERROR", 1, ["10.32.0.7"])
+        node.service.reserve_names({"office1": [PeerName(9)]})
         assert await resolve(node, "office1.hosts.weave.local") == MISSING
 
 
