@@ -239,7 +239,7 @@ def print_outcome(addresses: str) -> None:
     print(f"This host is {name} ({addresses}).", flush=True)
     if not uses_systemd():
         print_warning("without systemd, the router does not survive a reboot: run 'weave launch' at each boot")
-    _print_name_warnings(report)
+    _print_name_warnings()
     print_firewall_warnings(report)
     _print_clock_warnings()
 
@@ -255,10 +255,10 @@ def _print_clock_warnings() -> None:
         time.sleep(TIMING.start_poll_interval)
 
 
-def _print_name_warnings(report: Report) -> None:
+def _print_name_warnings() -> None:
     """Print why the host's programs resolve no names, after the router has had time to configure systemd-resolved."""
     deadline = time.monotonic() + (_NAME_TIMEOUT_S if is_resolved_listening() else 0)
-    while (findings := list(find_unresolved_host_name(CheckedHost(report)))) and time.monotonic() < deadline:
+    while (findings := list(find_unresolved_host_name(CheckedHost(fetch_report())))) and time.monotonic() < deadline:
         time.sleep(TIMING.start_poll_interval)
     for finding in findings:
         print_warning(f"{finding.what}. Remedy: {finding.remedy}")
