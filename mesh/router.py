@@ -490,7 +490,7 @@ class Router:
         if self._overlay is not None:
             self._overlay.on_routes_changed()
         self.failover.on_routes_changed()
-        self._channels.membership.refresh()
+        self._channels.incarnations.refresh()
         self.nat.request_review()
 
     def _gossip_periodically(self) -> None:

@@ -45,7 +45,7 @@ _CONNECT_TIMEOUT_S = 120
 # The channels on which `remote_node` publishes, so that only digests are reflected.
 _REPLICATED = ("view", "bindings", "vacancies", "owners")
 # Source: docs/protocol/extensions.md, "Vacancies". A reply confirms all addresses, since none is reused soon.
-_SWEEP, _REPLY, _QUERY = b"\1\4", b"\1\5", b"\1\6"
+_CLEAN, _REPLY, _QUERY = b"\1\4", b"\1\5", b"\1\6"
 
 
 @dataclass
@@ -143,7 +143,7 @@ class Mirror(asyncio.Protocol):
             self._send_message(tag, payload)
         elif tag == Tag.GOSSIP_UNICAST:
             channel, origin, destination, data = messages.decode_gossip_unicast(payload)
-            if channel == "vacancies" and data.startswith((_SWEEP, _QUERY)):
+            if channel == "vacancies" and data.startswith((_CLEAN, _QUERY)):
                 data = _REPLY + data[len(_REPLY) :]
             self._send_message(tag, messages.encode_gossip_unicast(channel, destination, origin, data))
         elif tag in (Tag.GOSSIP, Tag.GOSSIP_BROADCAST):

@@ -24,7 +24,7 @@ from weave_py.monitor.service import until_tick
 _ARP_FLOODS = 3
 # A pod's row in the channel `owners`, with its UID and its addresses.
 _ATTACHED, _DETACHED = "{} {} ", "{}  {}"
-_VACANCY_S = 600.0
+_RELEASE_S = 600.0
 # All nodes together report this many links to the mesh monitor.
 _REPORTED_LINKS = 150_000
 
@@ -42,7 +42,7 @@ class RemoteNode:
         self._dual_stack = dual_stack
         self._allocated = 0
         self._versions = Counter[str]()
-        self._vacant_since: dict[bytes, float] = {}
+        self._unused_since: dict[bytes, float] = {}
         self._monitored: set[Pod] = set()
 
     def allocate_pod(self, serial: int, team: int) -> Pod:
@@ -63,7 +63,7 @@ class RemoteNode:
     def announce_state(self) -> None:
         """Send everything, as a router does that has just connected."""
         self._versions.clear()
-        self._vacant_since.clear()
+        self._unused_since.clear()
         self._monitored.clear()
         self.mirror.announce_entry()
         self._publish("bindings", {one.packed: make_mac(one.packed) for pod in self.pods for one in pod.addresses})
@@ -75,7 +75,7 @@ class RemoteNode:
         """Do what follows CNI ADD."""
         self.pods.add(pod)
         address = pod.addresses[0]
-        if self._vacant_since.pop(address.packed, None):
+        if self._unused_since.pop(address.packed, None):
             self._publish("vacancies", {address.packed: WITHDRAWN})
         self._publish("bindings", {one.packed: make_mac(one.packed) for one in pod.addresses})
         self._publish_owners([pod], _ATTACHED)
@@ -90,17 +90,17 @@ class RemoteNode:
         self._publish_owners([pod], _DETACHED)
         serial = b"\2" + pod.serial.to_bytes(5)
         self._publish("vacancies", {pod.addresses[0].packed: serial})
-        self._vacant_since[pod.addresses[0].packed] = time.monotonic()
+        self._unused_since[pod.addresses[0].packed] = time.monotonic()
         self._on_pods_changed()
 
     def remove_pod(self, pod: Pod) -> None:
         self._objects.remove("pods", pod.name, pod.namespace)
         self._publish_owners([pod], "")
 
-    def expire_vacancies(self) -> None:
-        before = time.monotonic() - _VACANCY_S
-        if expired := {address: WITHDRAWN for address, since in self._vacant_since.items() if since < before}:
-            self._vacant_since = {address: since for address, since in self._vacant_since.items() if since >= before}
+    def expire_releases(self) -> None:
+        before = time.monotonic() - _RELEASE_S
+        if expired := {address: WITHDRAWN for address, since in self._unused_since.items() if since < before}:
+            self._unused_since = {address: since for address, since in self._unused_since.items() if since >= before}
             self._publish("vacancies", expired)
 
     def _on_pods_changed(self) -> None:

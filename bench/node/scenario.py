@@ -38,7 +38,7 @@ _EXCHANGES_PER_S, _SERVICE_CONNECTIONS = 1000, 4
 _CONCURRENT_DIALS, _CONCURRENT_ADDS = 50, 16
 # A runtime takes this long to prepare a sandbox, and a container to end.
 _SANDBOX_S, _TERMINATION_S = 0.5, 2.0
-_PROBE_S, _SCRAPE_S, _NODE_STATUS_S, _VACANCY_CHECK_S, _DOWNTIME_S = 10.0, 30.0, 300.0, 60.0, 5.0
+_PROBE_S, _SCRAPE_S, _NODE_STATUS_S, _RELEASE_CHECK_S, _DOWNTIME_S = 10.0, 30.0, 300.0, 60.0, 5.0
 _WARM_UP_S = 10.0
 _TIMED_ADDS, _MAX_ADD_PHASE_S = 11, 15.0
 
@@ -208,7 +208,7 @@ class Scenario:
         self._repeat(1 / load.churn, self._replace_remote_pod)
         self._repeat(load.nodes / load.churn, lambda: self._run_local_pod(uses_service=True))
         self._repeat(_NODE_STATUS_S / load.nodes, lambda: next(remotes).write_node())
-        self._repeat(_VACANCY_CHECK_S / load.nodes, lambda: next(expiring).expire_vacancies())
+        self._repeat(_RELEASE_CHECK_S / load.nodes, lambda: next(expiring).expire_releases())
         self._repeat(_SCRAPE_S, self._node.scrape)
         self._repeat(_SCRAPE_S, self._server.requests.clear)
         self._tasks.create_task(self._change_services())

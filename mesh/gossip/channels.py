@@ -21,8 +21,8 @@ from mesh.base.names import PeerName, format_peer_name
 from mesh.base.timers import CoalescedCall, Scheduler
 from mesh.failover.echo import ECHO_CHANNEL
 from mesh.failover.links import Failover
+from mesh.gossip.incarnations import MIXED_CHANNEL, Incarnations
 from mesh.gossip.isolation import isolate_channel
-from mesh.gossip.membership import MIXED_CHANNEL, MeshMembership
 from mesh.session.connection import Connection, limit_slow_links
 from mesh.session.messages import Tag, decode_gossip, decode_gossip_unicast, encode_gossip, encode_gossip_unicast
 from mesh.topology.gossip import TOPOLOGY_CHANNEL, TopologyGossip
@@ -87,8 +87,8 @@ class GossipChannel:
         self.name = name
 
     @property
-    def membership(self) -> MeshMembership:
-        return self._channels.membership
+    def incarnations(self) -> Incarnations:
+        return self._channels.incarnations
 
     def send_state(self, channel: str, peer: PeerName) -> None:
         """Send another channel's full state to a peer, or to the next hop towards it."""
@@ -126,8 +126,8 @@ class Channels:
         # Neighbours that may have lost gossip on a link to another peer, before that was withdrawn.
         self._outdated: set[Connection] = set()
         self._repair = CoalescedCall(self._scheduler, self._timing.repair_delay, self._repair_outdated)
-        self.membership = MeshMembership(router, partial(self.broadcast, MIXED_CHANNEL), context)
-        self.open(MIXED_CHANNEL, self.membership)
+        self.incarnations = Incarnations(router, partial(self.broadcast, MIXED_CHANNEL), context)
+        self.open(MIXED_CHANNEL, self.incarnations)
 
     def open(self, name: str, gossiper: Gossiper, *, digest: bool = False) -> GossipChannel:
         """Register the only gossiper of a channel.
@@ -260,7 +260,7 @@ class Channels:
 
     def send_digests(self, is_metered: Callable[[PeerName], bool]) -> None:
         """Send the digests of the topology and of channels to the same neighbours. Called with each heartbeat."""
-        self.membership.on_heartbeat()
+        self.incarnations.on_heartbeat()
         for connection in self._topology_gossip.send_digests():
             for name in self._digest_channels:
                 if not is_metered(connection.name) or self._claim_revision(connection, name, self._encode_state(name)):

@@ -8,8 +8,8 @@ its incarnation, so no tombstones are needed. Copies are eventually consistent:
    otherwise it notes the version as missing.
 2. Anti-entropy: routers gossip a digest of their versions every 30 s, after peers appear, and after a repair.
 3. A router that sees a different digest, or misses a version, sends its versions in a request. The response has the
-   full state of each origin that is newer there. A peer gets one response in each `MeshMembership.convergence_time`.
-4. In a mixed mesh (`mesh.gossip.membership`) digests may not get through. There each origin also advertises its own
+   full state of each origin that is newer there. A peer gets one response in each `Incarnations.convergence_time`.
+4. In a mixed mesh (`mesh.gossip.incarnations`) digests may not get through. There each origin also advertises its own
    state (`Advertiser`).
 
 So a copy is current at most 30 s after the last lost message, plus twice the convergence time for each hop that the
@@ -116,23 +116,23 @@ class Advertiser:
         self, channel: GossipChannel, full_state: Callable[[], bytes | None], beacon: Callable[[], bytes | None]
     ) -> None:
         self._channel = channel
-        self._membership = channel.membership
+        self._incarnations = channel.incarnations
         self._make_full_state = full_state
         self._make_beacon = beacon
         # The notice that the mesh is mixed may come after the peers, so they are kept until a heartbeat.
         self._appeared: dict[PeerName, float] = {}
-        self._push = CoalescedCall(self._membership.scheduler, 0.0, self._push_state)
-        self._membership.subscribe(channel.name, self)
+        self._push = CoalescedCall(self._incarnations.scheduler, 0.0, self._push_state)
+        self._incarnations.subscribe(channel.name, self)
 
     def on_peers(self, appeared: Collection[PeerName], ended: Collection[PeerName]) -> None:
-        self._appeared |= dict.fromkeys(appeared, self._membership.scheduler.now())
-        if self._appeared and self._membership.mixed:
-            self._push.request(self._membership.convergence_time)
+        self._appeared |= dict.fromkeys(appeared, self._incarnations.scheduler.now())
+        if self._appeared and self._incarnations.mixed:
+            self._push.request(self._incarnations.convergence_time)
 
     def on_heartbeat(self) -> None:
-        before = self._membership.scheduler.now() - 4 * self._membership.convergence_time
+        before = self._incarnations.scheduler.now() - 4 * self._incarnations.convergence_time
         self._appeared = {name: since for name, since in self._appeared.items() if since > before}
-        if self._membership.mixed and (beacon := self._make_beacon()) is not None:
+        if self._incarnations.mixed and (beacon := self._make_beacon()) is not None:
             self._channel.broadcast(beacon)
 
     def _push_state(self) -> None:
@@ -162,8 +162,8 @@ class Replica(Generic[Content]):
         self._store = store
         self._other_unicast = other_unicast
         self.channel = open_channel(name, self, digest=True)
-        self._membership = membership = self.channel.membership
-        self._ourself = membership.ourself
+        self._incarnations = incarnations = self.channel.incarnations
+        self._ourself = incarnations.ourself
         self._versions: dict[PeerName, Version] = {}
         self._digest = 0
         # The peers whose last digest equals our current one.
@@ -178,17 +178,17 @@ class Replica(Generic[Content]):
         # The time of the last response to each peer, and the newest request of each that must wait for the next.
         self._answered_at: dict[PeerName, float] = {}
         self._deferred: dict[PeerName, list[Version] | None] = {}
-        self._answer_later = CoalescedCall(membership.scheduler, 0.0, self._answer_deferred)
-        self._next_request = CoalescedCall(membership.scheduler, 0.0, self._send_next_request)
-        self._digest_delay = membership.timing.digest_delay
-        self._next_digest = CoalescedCall(membership.scheduler, self._digest_delay, self._send_digest)
-        membership.subscribe(name, self)
+        self._answer_later = CoalescedCall(incarnations.scheduler, 0.0, self._answer_deferred)
+        self._next_request = CoalescedCall(incarnations.scheduler, 0.0, self._send_next_request)
+        self._digest_delay = incarnations.timing.digest_delay
+        self._next_digest = CoalescedCall(incarnations.scheduler, self._digest_delay, self._send_digest)
+        incarnations.subscribe(name, self)
         Advertiser(self.channel, self._encode_own_state, self._make_beacon)
 
     @property
     def version(self) -> Version:
         """This router's own version; its number is 0 before the first update."""
-        first = Version(self._ourself, self._membership.incarnation_of(self._ourself) or 0, 0)
+        first = Version(self._ourself, self._incarnations.incarnation_of(self._ourself) or 0, 0)
         return self._versions.get(self._ourself, first)
 
     def summary(self) -> tuple[int, int]:
@@ -219,8 +219,8 @@ class Replica(Generic[Content]):
         if digest.value != self._digest:
             self._agreeing.discard(digest.sender)
             self._differing[digest.sender] = digest.value
-            self._next_request.request(self._membership.convergence_time)
-        elif self._membership.incarnation_of(digest.sender) is not None:
+            self._next_request.request(self._incarnations.convergence_time)
+        elif self._incarnations.incarnation_of(digest.sender) is not None:
             self._agreeing.add(digest.sender)
 
     def on_unicast(self, sender: PeerName, message: bytes) -> None:
@@ -233,7 +233,7 @@ class Replica(Generic[Content]):
                     self._merge_update(sender, update)
                 if self._digest != before:
                     # Neighbours often missed the same broadcast.
-                    self._next_digest.request(self._digest_delay + self._membership.congestion_delay())
+                    self._next_digest.request(self._digest_delay + self._incarnations.congestion_delay())
             case None:
                 self._other_unicast(sender, message)
 
@@ -256,8 +256,8 @@ class Replica(Generic[Content]):
             self._note_missing(version, sender)
 
     def _answer_request(self, peer: PeerName, versions: list[Version] | None) -> None:
-        now = self._membership.scheduler.now()
-        if (wait := self._answered_at.get(peer, -math.inf) + self._membership.convergence_time - now) > 0:
+        now = self._incarnations.scheduler.now()
+        if (wait := self._answered_at.get(peer, -math.inf) + self._incarnations.convergence_time - now) > 0:
             if peer in self._deferred or len(self._deferred) < _MAX_DEFERRED:
                 self._deferred[peer] = versions
                 self._answer_later.request(max(wait, self._digest_delay))
@@ -266,7 +266,7 @@ class Replica(Generic[Content]):
         theirs = {(origin, uid): number for origin, uid, number in versions or ()}
         held = [self.version] if versions is None else self._versions.values()
         # The sender's name is not authenticated, and each forged name would get a rate limit of its own.
-        if self._membership.incarnation_of(peer) is not None:
+        if self._incarnations.incarnation_of(peer) is not None:
             updates = self._full_states(version for version in held if version.number > theirs.get(version[:2], 0))
             for at in range(0, len(updates), UPDATES_PER_MESSAGE):
                 self._answered_at[peer] = now
@@ -287,7 +287,7 @@ class Replica(Generic[Content]):
         origin, uid, number = version
         return (
             origin != self._ourself
-            and uid == self._membership.incarnation_of(origin)
+            and uid == self._incarnations.incarnation_of(origin)
             and number > self._held_number(version)
         )
 
@@ -314,11 +314,11 @@ class Replica(Generic[Content]):
             # All copies are checked, since an incarnation may have come and gone between two calls.
             self._drop_ended_incarnations()
         if appeared:
-            self._next_digest.request(self._membership.convergence_time)
+            self._next_digest.request(self._incarnations.convergence_time)
 
     def _drop_ended_incarnations(self) -> None:
         for origin, uid, _ in list(self._versions.values()):
-            if uid != self._membership.incarnation_of(origin):
+            if uid != self._incarnations.incarnation_of(origin):
                 self._remove_version(origin)
                 self._store.drop(origin)
         self._missing = {origin: version for origin, version in self._missing.items() if self._is_newer(version)}
@@ -337,7 +337,7 @@ class Replica(Generic[Content]):
 
     def on_heartbeat(self) -> None:
         self._drop_ended_incarnations()
-        recent = self._membership.scheduler.now() - self._membership.convergence_time
+        recent = self._incarnations.scheduler.now() - self._incarnations.convergence_time
         self._answered_at = {peer: at for peer, at in self._answered_at.items() if at > recent}
         # If a version is still missing, a request or its response was lost.
         for origin, version in self._missing.items():
@@ -347,7 +347,7 @@ class Replica(Generic[Content]):
         """Schedule a request. It waits, since the version may still be in flight, and one response carries many."""
         self._missing[version.origin] = version
         self._holders[holder] = version.origin
-        self._next_request.request(self._membership.convergence_time)
+        self._next_request.request(self._incarnations.convergence_time)
 
     def _send_next_request(self) -> None:
         """Send one request at a time, since its response may make the others unnecessary."""
@@ -358,7 +358,7 @@ class Replica(Generic[Content]):
             self._send_request(peer)
         self._request_from_differing()
         if self._holders or self._differing:
-            self._next_request.request(self._membership.convergence_time)
+            self._next_request.request(self._incarnations.convergence_time)
 
     def _request_from_differing(self) -> None:
         """Send a request to one peer with a different digest, or to all of them if the last response had nothing new.
@@ -371,7 +371,7 @@ class Replica(Generic[Content]):
         self._requested_with = self._digest if self._differing else None
         for peer in chosen:
             # Most digests are outdated by now, and a request lists all versions. A peer that still differs will ask.
-            if len(chosen) > _MAX_REQUESTS and not self._membership.mixed:
+            if len(chosen) > _MAX_REQUESTS and not self._incarnations.mixed:
                 self.channel.send_state(self.channel.name, peer)
             else:
                 self._send_request(peer)

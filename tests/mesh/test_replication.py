@@ -292,7 +292,7 @@ class Site:
 
     def __init__(self, *, mixed: bool = False) -> None:
         self.clock, self.subscribers, self.sent = Clock(), [], []
-        self.membership = SimpleNamespace(
+        self.incarnations = SimpleNamespace(
             scheduler=self.clock,
             timing=TIMING,
             ourself=US,
@@ -302,7 +302,7 @@ class Site:
             incarnation_of=lambda name: UID,
             subscribe=lambda channel, subscriber: self.subscribers.append(subscriber),
         )
-        channel = Mock(membership=self.membership, unicast=lambda *sent: self.sent.append(sent))
+        channel = Mock(incarnations=self.incarnations, unicast=lambda *sent: self.sent.append(sent))
         codec = SimpleNamespace(encode=lambda message: message, decode=lambda sender, message: message)
         self.replica = Replica("test", Mock(return_value=channel), codec, Mock())
 
@@ -322,7 +322,7 @@ def test_new_peers_are_sent_our_state_only_once_the_mesh_is_mixed() -> None:
     site.replica.publish("state")
     site.notify(2, 3)
     assert site.take_receivers(Updates) == []
-    site.membership.mixed = True
+    site.incarnations.mixed = True
     site.notify()
     assert site.take_receivers(Updates) == [2, 3]
 
@@ -363,7 +363,7 @@ def test_subscriber_learns_exactly_which_peers_appeared_and_ended() -> None:
     hub, *leaves = (network.add(number, discovery=False) for number in (1, 2, 3))
     hub.connect(leaves)
     assert network.clock.run(30, network.agree)
-    hub.router.open_channel("test", Mock(**{"gossip.return_value": None})).membership.subscribe("test", subscriber)
+    hub.router.open_channel("test", Mock(**{"gossip.return_value": None})).incarnations.subscribe("test", subscriber)
     leaves[1].die()
     network.clock.run(5)
     events = [tuple(map(sorted, call.args)) for call in subscriber.on_peers.call_args_list]

@@ -398,7 +398,7 @@ def test_failing_channel_is_named_and_affects_no_other(caplog: pytest.LogCapture
     network.log = logging.getLogger("test")
     one, two = network.add(1), network.add(2)
     faulty, sender, receiver = Faulty(), Listener(), Listener()
-    one.router.open_channel("faulty", faulty).membership.subscribe("faulty", faulty)
+    one.router.open_channel("faulty", faulty).incarnations.subscribe("faulty", faulty)
     one.router.open_channel("later", sender)
     two.router.open_channel("later", receiver)
     channel = two.router.open_channel("faulty", Listener())

@@ -115,7 +115,7 @@ class AgreementGossip(Gossiper):
         """Begin to send on this channel."""
         self._channel = channel
         self._compare_digests()
-        channel.membership.subscribe(CHANNEL, self)
+        channel.incarnations.subscribe(CHANNEL, self)
 
     def stop(self) -> None:
         """Stop sending."""
@@ -187,7 +187,7 @@ class AgreementGossip(Gossiper):
                 self._channel.unicast(name, agreement.encode_unicast(record, echo))
 
     def on_peers(self, appeared: Collection[PeerName], ended: Collection[PeerName]) -> None:
-        """Compare soon after peers have come or gone (`mesh.gossip.membership.Subscriber`)."""
+        """Compare soon after peers have come or gone (`mesh.gossip.incarnations.Subscriber`)."""
         for name in ended:
             self._agreement.forget_peer(name)
         self._schedule_comparison(soon=True)

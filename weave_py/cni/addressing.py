@@ -38,11 +38,11 @@ async def obtain_address(
     options: InterfaceOptions,
     families: Families,
     attached: Set[Address],
-    is_vacant: Callable[[Address], Awaitable[bool]],
+    is_expiring: Callable[[Address], Awaitable[bool]],
 ) -> Cidr:
     """Obtain the interface's address: the requested one, its existing one, or a new one. Raises CniError.
 
-    `attached` are the holder's addresses that belong to `weave attach`. `is_vacant` returns whether a leased address
+    `attached` are the holder's addresses that belong to `weave attach`. `is_expiring` returns whether a leased address
     has lost its interface, and will be released for that reason.
     """
     annotations = options.annotations
@@ -54,7 +54,7 @@ async def obtain_address(
             cidr = ipam.parse_cidr(requested if "/" in requested else f"{requested}/{subnet.prefix_len}")
             if cidr.addr in attached:
                 raise IpamError(f"{cidr.addr} is already on {INTERFACE} of the container: request another address")
-            await _await_release(ipam, ident, cidr.addr, is_vacant)
+            await _await_release(ipam, ident, cidr.addr, is_expiring)
             await ipam.claim(ident, cidr, timeout=_ALLOCATION_TIMEOUT_S)
             return cidr
         placement = plan_placement(annotations, options.reservations, subnet, families)
@@ -73,14 +73,14 @@ async def obtain_address(
 
 
 async def _await_release(
-    ipam: Ipam, ident: str, address: Address, is_vacant: Callable[[Address], Awaitable[bool]]
+    ipam: Ipam, ident: str, address: Address, is_expiring: Callable[[Address], Awaitable[bool]]
 ) -> None:
     """Wait for a lease that is about to expire.
 
     After a power loss, a podman unit replaces its container without DEL, and systemd gives up within seconds.
     """
     for _ in range(_RELEASE_POLLS):
-        if ipam.find_holder(address) == ident or not await is_vacant(address):
+        if ipam.find_holder(address) == ident or not await is_expiring(address):
             return
         await asyncio.sleep(_RELEASE_POLL_S)
 

@@ -23,8 +23,8 @@ from weave_py.cni.spool import DIRECTORY, LINK_SUFFIX, Spool
 from weave_py.cni.start_check import StartCheck
 from weave_py.cni.subnet_gateway import SubnetGateway
 from weave_py.config.settings import Settings
+from weave_py.containers.released_addresses import ReleasedAddresses
 from weave_py.containers.table import EndpointTable
-from weave_py.containers.vacancies import Vacancies
 from weave_py.http.listeners import open_unix_listener
 from weave_py.http.server import HttpServer
 from weave_py.ipam.interfaces import IpamError
@@ -45,7 +45,7 @@ class Pods(Component):
         store: Store,
         endpoints: EndpointTable,
         host: HostModel,
-        vacancies: Vacancies | None,
+        released_addresses: ReleasedAddresses | None,
         exposure: Exposure,
         find_mac_owner: Callable[[bytes], str],
         create_http_server: Callable[[], HttpServer],
@@ -75,7 +75,7 @@ class Pods(Component):
             self.filters,
             start_check,
             exposure.families,
-            vacancies,
+            released_addresses,
             serve_subnet=None if is_node else self._subnets.serve_subnet,
         )
         self._servers: tuple[CniServer, HttpServer] | None = None

@@ -31,11 +31,11 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
     daemon, router, datapaths, addresses = core.daemon, core.router, core.datapaths, core.addresses
     backend = ApiBackend(core.peers, daemon.prepare_report, daemon.report_overview, daemon.report, daemon.metrics)
     api = HttpApi(backend, daemon.add_routes, core.readiness, core.request_policy, settings, log)
-    containers, bound, vacancies, pods = _create_containers(core), None, None, None
-    if addresses and parts.bound_addresses and parts.vacancies:
+    containers, bound, released_addresses, pods = _create_containers(core), None, None, None
+    if addresses and parts.bound_addresses and parts.released_addresses:
         ipam, families = addresses.service, addresses.families
         bound = parts.bound_addresses(ipam, families, core.bindings, core.store, router.knows, log)
-        vacancies = parts.vacancies(router.ourself, ipam, families, core.bindings.table, log)
+        released_addresses = parts.released_addresses(router.ourself, ipam, families, core.bindings.table, log)
     internal = None
     if core.dns is not None and parts.internal_containers:
         internal = parts.internal_containers(core.dns, core.endpoints.records, core.store)
@@ -45,7 +45,7 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
             core.store,
             core.endpoints,
             core.host_model,
-            vacancies,
+            released_addresses,
             core.exposure,
             core.bindings.find_mac_owner,
             api.create_control_server,
@@ -76,7 +76,7 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
         internal,
         containers,
         core.bindings,
-        vacancies,
+        released_addresses,
         parts.owner_relay(router.ourself) if parts.owner_relay else None,
         core.anti_entropy,
         core.passwords,

@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from weave_py.cni.owner_relay import OwnerRelay
     from weave_py.cni.policy_client import PolicyClient
     from weave_py.containers.bound_addresses import BoundAddresses
-    from weave_py.containers.vacancies import Vacancies
+    from weave_py.containers.released_addresses import ReleasedAddresses
     from weave_py.names.component import DnsComponent
     from weave_py.names.internal import InternalContainers
 
@@ -20,7 +20,7 @@ class Parts:
 
     ipam: "type[IpamComponent] | None" = None
     bound_addresses: "type[BoundAddresses] | None" = None
-    vacancies: "type[Vacancies] | None" = None
+    released_addresses: "type[ReleasedAddresses] | None" = None
     names: "type[DnsComponent] | None" = None
     internal_containers: "type[InternalContainers] | None" = None
     pods: "type[Pods] | None" = None
@@ -31,9 +31,9 @@ class Parts:
         if settings.ipalloc_range is not None:
             from weave_py.addresses.component import IpamComponent
             from weave_py.containers.bound_addresses import BoundAddresses
-            from weave_py.containers.vacancies import Vacancies
+            from weave_py.containers.released_addresses import ReleasedAddresses
 
-            self.ipam, self.bound_addresses, self.vacancies = IpamComponent, BoundAddresses, Vacancies
+            self.ipam, self.bound_addresses, self.released_addresses = IpamComponent, BoundAddresses, ReleasedAddresses
         if settings.names is not None:
             from weave_py.names.component import DnsComponent
             from weave_py.names.internal import InternalContainers

@@ -83,7 +83,7 @@ class Ipam:
         # The owners in the committed ring; empty without a ring.
         self.owners: frozenset[PeerName] = frozenset()
         # Called after each commit, before its results, with the addresses whose users have ended.
-        self.on_commit: Callable[[Collection[Address]], None] = lambda vacated: None
+        self.on_commit: Callable[[Collection[Address]], None] = lambda released: None
         # The table of endpoints sets these. The first is `Allocator.on_granted`. The second is called after each
         # commit, with the holders that it has changed and the addresses that it has released.
         self.on_granted: Callable[[str, Address, bool], None] = lambda holder, address, is_container: None

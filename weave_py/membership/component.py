@@ -17,7 +17,7 @@ from weave_py.config.settings import Settings
 from weave_py.daemon.core import PREPARE_COMPONENTS, ComponentFactory, Core
 from weave_py.http.messages import HttpError, HttpRoutes, Request, Response
 from weave_py.links.problems.failures import OWN_KEY_REVOKED, KeyRefusal
-from weave_py.membership.guard import CHANNEL, KeyGuard
+from weave_py.membership.authenticator import CHANNEL, KeyAuthenticator
 from weave_py.membership.key_file import REVOCATIONS_FILE, read_router_key
 from weave_py.membership.members.component import MemberList
 from weave_py.membership.statements import Credentials, Revocation, encode_revocations, format_fingerprint
@@ -50,8 +50,8 @@ def prepare_components(settings: Settings) -> ComponentFactory:
 
 
 def _create_components(credentials: Credentials, core: Core) -> Iterator[Component]:
-    guard = KeyGuard(core.router, credentials, required=core.settings.requires_keys)
-    keys, members = HostKeys(core, credentials, guard), MemberList(core, credentials, guard)
+    authenticator = KeyAuthenticator(core.router, credentials, required=core.settings.requires_keys)
+    keys, members = HostKeys(core, credentials, authenticator), MemberList(core, credentials, authenticator)
     keys.on_expelled = members.reserve_names
     yield from (keys, members)
 
@@ -60,30 +60,30 @@ class HostKeys(Component):
     name = "revocations"
     in_overview = True
 
-    def __init__(self, core: Core, credentials: Credentials, guard: KeyGuard) -> None:
-        self._core, self._guard = core, guard
+    def __init__(self, core: Core, credentials: Credentials, authenticator: KeyAuthenticator) -> None:
+        self._core, self._authenticator = core, authenticator
         self._fingerprint = format_fingerprint(credentials.authority)
         self._stored = StoredText(
             core,
             f"revocations-{self._fingerprint}",
-            lambda text: guard.merge_revocations(b64decode(text)),
+            lambda text: authenticator.merge_revocations(b64decode(text)),
             self._format_revocations,
             self._compute_digest,
         )
         self.on_expelled: Callable[[], None] = lambda: None
-        self._guard.on_revoked = self._expel_host
-        if self._guard.is_revoked:
+        self._authenticator.on_revoked = self._expel_host
+        if self._authenticator.is_revoked:
             Problem(_HOST_REVOKED, core.log).set()
         if not core.settings.requires_keys:
             Problem(_KEYS_OPTIONAL, core.log).set()
 
     def open_channels(self, open_channel: OpenChannel) -> None:
-        open_channel(CHANNEL, self._guard)
+        open_channel(CHANNEL, self._authenticator)
 
     async def load(self) -> None:
         path = Path(self._core.settings.key_file).with_name(REVOCATIONS_FILE)
         with as_host_error(f"unable to read {path}"), contextlib.suppress(FileNotFoundError):
-            if not self._guard.merge_revocations(path.read_bytes()):
+            if not self._authenticator.merge_revocations(path.read_bytes()):
                 self._core.log.warning("%s has invalid entries: the next 'weave revoke' writes it again", path)
 
     async def run(self) -> None:
@@ -99,17 +99,17 @@ class HostKeys(Component):
         # A host that was invited again has the same name under a new key.
         if name != core.router.ourself and name not in core.router.connections:
             core.datapaths.drop_peer(name)
-        if self._guard.is_revoked:
+        if self._authenticator.is_revoked:
             Problem(_HOST_REVOKED, core.log).set()
         self._stored.wake()
         self.on_expelled()
 
     def _format_revocations(self) -> str:
-        return b64encode(encode_revocations(self._guard.revocations.values())).decode()
+        return b64encode(encode_revocations(self._authenticator.revocations.values())).decode()
 
     def _compute_digest(self) -> SubjectDigest:
         """Hash the entries with their signatures, so that nobody can confirm a revocation before it exists."""
-        return compute_digest(revocation.encoded.hex() for revocation in self._guard.revocations.values())
+        return compute_digest(revocation.encoded.hex() for revocation in self._authenticator.revocations.values())
 
     def digests(self) -> Mapping[str, SubjectDigest]:
         """Return nothing while keys are optional: such a router must not confirm that it keeps a host out."""
@@ -125,7 +125,7 @@ class HostKeys(Component):
     async def _add_revocations(self, request: Request) -> Response:
         """Apply and store the entries, and ask the peers that have not confirmed them for their digests."""
         try:
-            is_valid = self._guard.merge_revocations(b64decode(request.form()["entries"][0], validate=True))
+            is_valid = self._authenticator.merge_revocations(b64decode(request.form()["entries"][0], validate=True))
         except (KeyError, ValueError):
             is_valid = False
         if not is_valid:
@@ -143,8 +143,8 @@ class HostKeys(Component):
                 "Label": self._core.router.nickname(self._core.router.ourself),
                 "Authority": self._fingerprint,
                 "Required": self._core.settings.requires_keys,
-                "Revocations": len(self._guard.revocations),
-                "IsRevoked": self._guard.is_revoked,
-                "PeersWithoutKey": list(map(format_peer_name, self._guard.list_keyless_peers())),
+                "Revocations": len(self._authenticator.revocations),
+                "IsRevoked": self._authenticator.is_revoked,
+                "PeersWithoutKey": list(map(format_peer_name, self._authenticator.list_keyless_peers())),
             }
         }

@@ -76,7 +76,7 @@ class DnsComponent(Component):
         # The IP versions in which containers have been given the bridge's address. They outlast `--ip-families`.
         self._versions = set(map(int, (store.flag(_VERSIONS_KEY) or "").split()))
         exposure.keeps_dns6 = 6 in self._versions
-        self._vacated: set[IPv4Address] = set()
+        self._previous_addresses: set[IPv4Address] = set()
         # Whether the server uses an address whose claim the owner of its range has not answered yet.
         self._awaits_lease = False
         self._awaits_docker = settings.docker is not None and bool(exposure.docker_bridge)
@@ -227,7 +227,7 @@ class DnsComponent(Component):
             self._awaits_docker = False
             await self._move_server(ipam, None)
             self._log.warning("DNS leaves %s, which another host uses: restart the containers that query it", lease)
-        await self._free_vacated_leases(ipam)
+        await self._free_previous_leases(ipam)
         if not (self._awaits_lease or self._needs_bridge_address()):
             return
         # An IPv6 address may depend on the ring.
@@ -246,7 +246,7 @@ class DnsComponent(Component):
         self._awaits_lease = False
         if previous is not None and previous.ip != address.ip:
             self._log.warning("DNS moves from %s to %s: restart the containers that query it", previous, address)
-        await self._free_vacated_leases(ipam)
+        await self._free_previous_leases(ipam)
 
     def _is_claim_pending(self, ipam: IpamComponent) -> bool:
         """Whether the server's address is claimed, but there is no ring yet, or it is in another peer's range."""
@@ -260,7 +260,7 @@ class DnsComponent(Component):
         previous, self._bridge_addresses = self._exposure.dns_address, []
         await self._exposure.set_dns_address(address)
         if previous is not None:
-            self._vacated.add(previous.ip)
+            self._previous_addresses.add(previous.ip)
         if address is not None:
             families = ipam.families()
             # Containers without IPv4 send their queries over IPv6.
@@ -277,12 +277,12 @@ class DnsComponent(Component):
             with contextlib.suppress(StoreError):
                 await asyncio.to_thread(self._store.set_flag, _VERSIONS_KEY, " ".join(map(str, sorted(self._versions))))
 
-    async def _free_vacated_leases(self, ipam: IpamComponent) -> None:
+    async def _free_previous_leases(self, ipam: IpamComponent) -> None:
         """End the leases of the server's previous addresses, unless a record still names them. Raises IpamError."""
-        for ip in sorted(self._vacated):
+        for ip in sorted(self._previous_addresses):
             if not self._exposure.is_own(ip) and ipam.service.is_claimed(EXPOSED, ip):
                 await ipam.service.free(EXPOSED, ip)
-            self._vacated.discard(ip)
+            self._previous_addresses.discard(ip)
 
     async def _leave_dropped_ring(self, ipam: IpamComponent) -> None:
         try:
@@ -291,7 +291,7 @@ class DnsComponent(Component):
             # The next DNS address will replace this one.
             self._log.error("%s", error)
         # The leases have ended with the ring.
-        self._vacated.clear()
+        self._previous_addresses.clear()
 
     async def _follow_docker_bridge(self) -> None:
         """Listen on Docker's bridge, and forward other domains to the server that would have answered there."""

@@ -12,8 +12,8 @@ from tests.namespaces import namespace, run, within
 from weave_py.bridge.device import ensure_bridge
 from weave_py.bridge.firewall.plan import FirewallPlan
 from weave_py.bridge.firewall.rules import Firewall
+from weave_py.containers.conntrack_cleanup import collect_ranges
 from weave_py.containers.stale_entries import delete_entries, find_entries
-from weave_py.containers.sweeps import collect_ranges
 from weave_py.ipam.inet6 import Families
 
 

@@ -217,7 +217,7 @@ class Wire:
     def __init__(self, ourself: PeerName, others: list[tuple[PeerName, AgreementGossip]]) -> None:
         self.ourself = ourself
         self.others = others
-        self.membership = SimpleNamespace(subscribe=lambda channel, subscriber: None)
+        self.incarnations = SimpleNamespace(subscribe=lambda channel, subscriber: None)
         self.loses_broadcasts = False
         self.states: list[tuple[str, PeerName]] = []
 

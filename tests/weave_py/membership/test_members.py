@@ -8,7 +8,7 @@ from nacl.signing import VerifyKey
 
 from linux.errors import HostError
 from mesh.base.names import PeerName
-from tests.weave_py.membership.test_guard import AUTHORITY, OTHER_AUTHORITY, Mesh, revocation_of
+from tests.weave_py.membership.test_authenticator import AUTHORITY, OTHER_AUTHORITY, Mesh, revocation_of
 from weave_py.membership import document as documents
 from weave_py.membership.authority import Authority
 from weave_py.membership.document import Document, Member, sign_document, verify_document
@@ -88,22 +88,22 @@ def test_newest_document_spreads_whole_across_routers_that_do_not_know_it():
     for number in range(1, 5):
         mesh.start(number, *[number - 1][: number - 1], key=False if number == 3 else None, required=False)
     mesh.clock.run(3)
-    mesh.guards[1].documents.merge(newest)
-    mesh.guards[4].documents.merge(create_version(1))
+    mesh.authenticators[1].documents.merge(newest)
+    mesh.authenticators[4].documents.merge(create_version(1))
     mesh.start(5, 4)
     assert mesh.list_links(after=2) == {(1, 2), (2, 3), (3, 4), (4, 5)}
-    assert [guard.documents.newest.encoded for guard in mesh.guards.values()] == [newest] * 4
+    assert [authenticator.documents.newest.encoded for authenticator in mesh.authenticators.values()] == [newest] * 4
 
 
 def test_routers_choose_the_same_of_two_documents_with_one_serial_and_a_revoked_host_gets_none():
     mesh = Mesh()
     for number in (1, 2, 3):
         mesh.start(number, *[1][: number - 1])
-    mesh.guards[1].merge_revocations(revocation_of(3))
+    mesh.authenticators[1].merge_revocations(revocation_of(3))
     for number in (1, 2):
-        mesh.guards[number].documents.merge(create_version(1, note=number))
+        mesh.authenticators[number].documents.merge(create_version(1, note=number))
     mesh.clock.run(2)
-    one, two, three = (guard.documents.newest for guard in mesh.guards.values())
+    one, two, three = (authenticator.documents.newest for authenticator in mesh.authenticators.values())
     assert one == two != three == Document()
 
 

@@ -103,11 +103,11 @@ def test_restarted_node_receives_the_states_that_it_held_before(mesh):
 def test_restarted_node_counts_as_new_even_if_its_absence_went_unnoticed(mesh, monkeypatch):
     """A restarted node has forgotten all states. In a mixed mesh, only peers that appear are sent ours at once."""
     network, reader, writer = mesh
-    membership, appearances = writer.replica.channel.membership, []
+    incarnations, appearances = writer.replica.channel.incarnations, []
     writer.replica.on_peers = lambda appeared, ended: appearances.extend(appeared)
     with monkeypatch.context() as patch:
-        patch.setattr(type(membership), "refresh", lambda self: None)
+        patch.setattr(type(incarnations), "refresh", lambda self: None)
         restart(network, reader, writer)
         network.clock.run(15)
-    membership.refresh()
+    incarnations.refresh()
     assert appearances == [reader.name]

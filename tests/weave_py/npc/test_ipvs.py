@@ -30,8 +30,8 @@ from tests.weave_py.npc.site import BRIDGE, Probe, Site
 from tests.weave_py.npc.test_ended_connections import passes
 from tests.weave_py.npc.test_remote_ingress import connect_simultaneously, enforce, isolate, open_pair
 from tests.weave_py.npc.test_running_connections import CART
+from weave_py.containers.conntrack_cleanup import collect_ranges
 from weave_py.containers.stale_entries import delete_entries, find_entries
-from weave_py.containers.sweeps import collect_ranges
 from weave_py.ipam.inet6 import Families
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import Hook

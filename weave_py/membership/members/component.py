@@ -19,9 +19,9 @@ from weave_py.config.flags import Flags
 from weave_py.daemon.core import Core
 from weave_py.http.messages import JSON, HttpError, HttpRoutes, Request, Response
 from weave_py.invitations.component import Invitations
+from weave_py.membership.authenticator import DOCUMENT_CHANNEL, KeyAuthenticator
 from weave_py.membership.authority import Authority, read_authority
 from weave_py.membership.document import Document, Members, merge_members
-from weave_py.membership.guard import DOCUMENT_CHANNEL, KeyGuard
 from weave_py.membership.key_file import AUTHORITY_FILE
 from weave_py.membership.members import signer
 from weave_py.membership.members.listing import Presence, describe_members, map_reserved_names
@@ -51,9 +51,9 @@ class MemberList(Component):
 
     _channel: GossipChannel
 
-    def __init__(self, core: Core, credentials: Credentials, guard: KeyGuard) -> None:
-        self._core, self._credentials, self._guard = core, credentials, guard
-        self._replica = guard.documents
+    def __init__(self, core: Core, credentials: Credentials, authenticator: KeyAuthenticator) -> None:
+        self._core, self._credentials, self._authenticator = core, credentials, authenticator
+        self._replica = authenticator.documents
         fingerprint = format_fingerprint(credentials.authority)
         self._stored = StoredText(
             core,
@@ -82,7 +82,7 @@ class MemberList(Component):
         self._channel = open_channel(DOCUMENT_CHANNEL, self._replica)
 
     async def start(self) -> None:
-        self._channel.membership.subscribe(DOCUMENT_CHANNEL, self)
+        self._channel.incarnations.subscribe(DOCUMENT_CHANNEL, self)
         self._move_own_records(self._credentials.certificate.label)
 
     def list_tasks(self) -> Tasks:
@@ -151,12 +151,12 @@ class MemberList(Component):
         """Let DNS answer a member's name only with that host. Call it after a revocation too."""
         if self._core.dns is not None:
             members = self._replica.newest.members.values()
-            self._core.dns.reserve_names(map_reserved_names(members, self._guard.revocations))
+            self._core.dns.reserve_names(map_reserved_names(members, self._authenticator.revocations))
 
     # --- presence ---
 
     def on_peers(self, appeared: Collection[PeerName], ended: Collection[PeerName]) -> None:
-        """Record the hosts that come and go (`mesh.gossip.membership.Subscriber`)."""
+        """Record the hosts that come and go (`mesh.gossip.incarnations.Subscriber`)."""
         self._record_seen({*appeared, *ended})
         if appeared:
             self._appeared_at = time.monotonic()
@@ -222,7 +222,7 @@ class MemberList(Component):
             superseded, self._superseded = self._superseded, {}
             if authority is None:
                 return
-            newest, revoked = self._replica.newest, self._guard.revocations
+            newest, revoked = self._replica.newest, self._authenticator.revocations
             book = self._core.daemon.get_component(Invitations).book
             members = signer.plan_members(
                 newest,
@@ -247,7 +247,9 @@ class MemberList(Component):
         routes.add("POST", "/members/{name}", self._rename_member, root_only=True)
 
     async def _list_members(self, request: Request) -> Response:
-        rows = describe_members(self._replica.newest.members.values(), self._guard.revocations, self._read_presence())
+        rows = describe_members(
+            self._replica.newest.members.values(), self._authenticator.revocations, self._read_presence()
+        )
         return Response(json.dumps(rows), kind=JSON)
 
     async def _get_document(self, request: Request) -> Response:
@@ -261,7 +263,7 @@ class MemberList(Component):
     async def _rename_member(self, request: Request) -> Response:
         def rename(members: Members) -> Members:
             old, new = request.path_variables["name"], parse_label(request.form().get("name", [""])[0])
-            return signer.rename_member(members, old, new, self._guard.revocations, int(time.time()))
+            return signer.rename_member(members, old, new, self._authenticator.revocations, int(time.time()))
 
         return await self._edit_members(rename)
 

@@ -2,7 +2,7 @@
 
 from mesh.base.names import format_peer_name
 from weave_py.console.client import build_path, call_router, fetch_report
-from weave_py.membership.guard import DOCUMENT_CHANNEL
+from weave_py.membership.authenticator import DOCUMENT_CHANNEL
 from weave_py.membership.host import report_errors
 from weave_py.membership.mesh_authority import (
     adopt_mesh_state,

@@ -1,10 +1,10 @@
-"""Deletes the conntrack entries of vacant addresses, and never one of an address's next owner.
+"""Deletes the conntrack entries of unused addresses, and never one of an address's next owner.
 
-An entry does not show its age, and the notice of a vacancy may be old when a slow router reads it. A *sweep* therefore
-has three steps, whose order makes it safe at any speed:
+An entry does not show its age, and the notice of a release may be old when a slow router reads it. A *cleanup*
+therefore has three steps, whose order makes it safe at any speed:
 
 1. It lists the entries of all addresses that are due, in one walk of the table.
-2. For the addresses that have entries, it asks their hosts whether they are still vacant.
+2. For the addresses that have entries, it asks their hosts whether they are still unused.
 3. It deletes the listed entries of those that are.
 
 Source: docs/protocol/extensions.md, "Vacancies".
@@ -29,7 +29,7 @@ from weave_py.ipam.ranges import Range, RangeSet
 from weave_py.runtime.reconciler import Reconciler
 from weave_py.runtime.waiting import run_until_first_ends, wait_for_event
 
-# Unless a pod waits, a sweep follows the previous one after this many times its CPU time, or after the maximum.
+# Unless a pod waits, a cleanup follows the previous one after this many times its CPU time, or after the maximum.
 _PAUSE_FACTOR, MAX_PAUSE_S = 200, 30.0
 _REPLY_TIMEOUT_S = 3.0
 _FORMAT = 1
@@ -40,7 +40,7 @@ _MAX_RUNS = 8192
 class _Kind(IntEnum):
     """The kinds of unicasts. Replication uses the lower numbers."""
 
-    SWEEP = 4
+    CLEAN = 4
     REPLY = 5
     QUERY = 6
 
@@ -49,10 +49,10 @@ def collect_ranges(numbers: Iterable[int]) -> RangeSet:
     return RangeSet(Range(number, number + 1) for number in numbers)
 
 
-class Sweeper:
+class ConntrackCleaner:
     """Carries out this host's cleanups, and asks the other hosts for theirs.
 
-    `select_vacant(host, addresses)` returns those that are vacant, or None if the host must be asked.
+    `select_unused(host, addresses)` returns those that are unused, or None if the host must be asked.
     """
 
     channel: GossipChannel
@@ -62,16 +62,16 @@ class Sweeper:
         ourself: PeerName,
         universe: Range,
         families: Callable[[], Families],
-        select_vacant: Callable[[PeerName, Collection[int]], RangeSet | None],
+        select_unused: Callable[[PeerName, Collection[int]], RangeSet | None],
         log: logging.Logger,
     ) -> None:
         self._ourself = ourself
         self._universe = universe
         self._families = families
-        self._select_vacant = select_vacant
+        self._select_unused = select_unused
         self._log = log
         self._due: defaultdict[PeerName, RangeSet] = defaultdict(RangeSet)
-        # Our addresses that were due when the running sweep began.
+        # Our addresses that were due when the running cleanup began.
         self._running = RangeSet()
         # The number of each request that a peer's pod waits for.
         self._requests: dict[PeerName, int] = {}
@@ -80,50 +80,50 @@ class Sweeper:
         self._replies: dict[tuple[PeerName, int], asyncio.Future[RangeSet]] = {}
         # No pod waits for the peers that have missed a reply, such as those of Weave Net.
         self._silent: set[PeerName] = set()
-        self.reconciler = Reconciler("conntrack-deletion", self._sweep_and_pause, log)
+        self.reconciler = Reconciler("conntrack-deletion", self._clean_and_pause, log)
 
     def schedule(self, host: PeerName, addresses: Iterable[Range]) -> None:
-        """Include a host's vacant addresses in the next sweep."""
+        """Include a host's unused addresses in the next cleanup."""
         for run in addresses:
             self._due[host].add(run.clip(self._universe))
         self.reconciler.wake()
 
     def schedule_at(self, peer: PeerName, addresses: RangeSet) -> None:
-        """Have a peer include vacant addresses of ours in its next sweep."""
-        self._send(peer, _encode_message(_Kind.SWEEP, 0, addresses))
+        """Have a peer include unused addresses of ours in its next cleanup."""
+        self._send(peer, _encode_message(_Kind.CLEAN, 0, addresses))
 
     def is_due(self, number: int) -> bool:
-        """Whether one of our addresses still waits for a sweep on this host."""
+        """Whether one of our addresses still waits for a cleanup on this host."""
         return number in self._running or number in self._due.get(self._ourself, ())
 
-    async def sweep_here(self, addresses: RangeSet) -> None:
-        """Sweep addresses of ours on this host now. Raises OSError."""
-        await self._sweep({self._ourself: addresses}, {})
+    async def clean_here(self, addresses: RangeSet) -> None:
+        """Clean up addresses of ours on this host now. Raises OSError."""
+        await self._clean({self._ourself: addresses}, {})
 
-    async def sweep_everywhere(self, addresses: RangeSet) -> None:
-        """Have all hosts sweep addresses of ours now. Raises OSError if that fails here."""
+    async def clean_everywhere(self, addresses: RangeSet) -> None:
+        """Have all hosts clean up addresses of ours now. Raises OSError if that fails here."""
         number = next(self._numbers)
-        peers = set(self.channel.membership.peers)
-        message, awaited = _encode_message(_Kind.SWEEP, number, addresses), peers - self._silent
+        peers = set(self.channel.incarnations.peers)
+        message, awaited = _encode_message(_Kind.CLEAN, number, addresses), peers - self._silent
         for peer in peers - awaited:
             self._send(peer, message)
         calls = asyncio.gather(*(self._call(peer, number, message) for peer in awaited))
         try:
-            await self.sweep_here(addresses)
+            await self.clean_here(addresses)
         finally:
             await calls
 
     def forget_peers(self, peers: Collection[PeerName]) -> None:
         self._silent.difference_update(peers)
 
-    # --- sweeps ---
+    # --- cleanups ---
 
-    async def _sweep_and_pause(self) -> None:
+    async def _clean_and_pause(self) -> None:
         self._is_requested.clear()
         due, requests, self._due, self._requests = self._due, self._requests, defaultdict(RangeSet), {}
         self._running = due.get(self._ourself, RangeSet())
         try:
-            pause = min(_PAUSE_FACTOR * await self._sweep(due, requests), MAX_PAUSE_S) if due else 0.0
+            pause = min(_PAUSE_FACTOR * await self._clean(due, requests), MAX_PAUSE_S) if due else 0.0
         except OSError as error:
             self._log.warning("unable to delete the conntrack entries of released addresses: %s", error)
             for host, addresses in due.items():
@@ -132,7 +132,7 @@ class Sweeper:
         self._running = RangeSet()
         await wait_for_event(self._is_requested, pause)
 
-    async def _sweep(self, due: dict[PeerName, RangeSet], requests: dict[PeerName, int]) -> float:
+    async def _clean(self, due: dict[PeerName, RangeSet], requests: dict[PeerName, int]) -> float:
         """Return the CPU seconds that the listing has taken. Raises OSError."""
         addresses = RangeSet(itertools.chain.from_iterable(due.values()))
         found, seconds = await asyncio.to_thread(_measure_listing, addresses, self._families())
@@ -149,9 +149,9 @@ class Sweeper:
         return seconds
 
     async def _delete_confirmed(self, suspects: dict[PeerName, RangeSet], found: Entries, stop: asyncio.Event) -> None:
-        """Delete the entries of the addresses that are vacant. Hosts that do not confirm before `stop` stay due."""
-        answers = {host: self._select_vacant(host, _list_numbers(runs)) for host, runs in suspects.items() if runs}
-        asked = [host for host in answers if answers[host] is None and host in self.channel.membership.peers]
+        """Delete the entries of the addresses that are unused. Hosts that do not confirm before `stop` stay due."""
+        answers = {host: self._select_unused(host, _list_numbers(runs)) for host, runs in suspects.items() if runs}
+        asked = [host for host in answers if answers[host] is None and host in self.channel.incarnations.peers]
 
         async def ask(host: PeerName, number: int) -> None:
             answers[host] = await self._call(host, number, _encode_message(_Kind.QUERY, number, suspects[host]))
@@ -163,8 +163,8 @@ class Sweeper:
         for host in asked:
             if answers[host] is None:
                 self.schedule(host, suspects[host])
-        if vacant := RangeSet(run for runs in answers.values() for run in runs or ()):
-            stale = {address: entries for address, entries in found.items() if extract_number(address) in vacant}
+        if unused := RangeSet(run for runs in answers.values() for run in runs or ()):
+            stale = {address: entries for address, entries in found.items() if extract_number(address) in unused}
             count = await asyncio.to_thread(delete_entries, stale)
             self._log.debug("deleted %d conntrack entries of %d addresses", count, len(stale))
 
@@ -172,14 +172,14 @@ class Sweeper:
 
     def on_unicast(self, sender: PeerName, message: bytes) -> None:
         """Raises GossipError."""
-        if message[0] != _FORMAT or message[1] not in tuple(_Kind) or sender not in self.channel.membership.peers:
+        if message[0] != _FORMAT or message[1] not in tuple(_Kind) or sender not in self.channel.incarnations.peers:
             return
         kind, number, addresses = _decode_message(message, self._universe)
         self._silent.discard(sender)
         if kind is _Kind.QUERY:
-            vacant = self._select_vacant(self._ourself, _list_numbers(addresses))
-            self._send(sender, _encode_message(_Kind.REPLY, number, vacant or ()))
-        elif kind is _Kind.SWEEP:
+            unused = self._select_unused(self._ourself, _list_numbers(addresses))
+            self._send(sender, _encode_message(_Kind.REPLY, number, unused or ()))
+        elif kind is _Kind.CLEAN:
             self.schedule(sender, addresses)
             if number:
                 self._requests[sender] = number

@@ -1,19 +1,20 @@
 """Has an address's conntrack entries deleted on every host, between the end of one owner and the start of the next.
 
 An entry keeps its translation and its verdict, and so would pass both on. Each router therefore replicates its
-*vacancies*: the addresses that it has released recently, and that are still free. All routers sweep them
-(`weave_py.containers.sweeps`), and do so again a little later, since a Service's rules outlive their endpoint.
+*released addresses*: those that it has freed recently, and that are still free. All routers clean them up
+(`weave_py.containers.conntrack_cleanup`), and do so again a little later, since a Service's rules outlive their
+endpoint.
 
-A pod usually gets an address that has long been free, and waits for nothing. In two cases it waits for a sweep on all
+A pod usually gets an address that has long been free, and waits for nothing. In two cases it waits for a cleanup on all
 hosts: if the release is recent, and if this router does not know the address's past, as after its start or in the range
-of a dead node. That sweep covers the unknown addresses of its subnet, so the following pods do not wait. Other
-containers wait only for this host, and only if a sweep of their address is outstanding.
+of a dead node. That cleanup covers the unknown addresses of its subnet, so the following pods do not wait. Other
+containers wait only for this host, and only if a cleanup of their address is outstanding.
 
-A router that was away finds the vacancies when it returns. Bindings cannot serve here, since they also end with their
+A router that was away finds the list when it returns. Bindings cannot serve here, since they also end with their
 router or with a link, while the container's connections go on.
 
-A vacancy ends when its address is leased again or passes to another peer, when its router ends, or by age or number.
-None begins for an address that another peer has a binding for. A pod does not wait for a peer that missed the previous
+An address leaves the list when it is leased again or passes to another peer, when its router ends, or by age or number.
+One that another peer has a binding for is never listed. A pod does not wait for a peer that missed the previous
 request. Since other containers wait only for this host, its peers may keep the entries of an address that is reused
 within 30 s.
 Source: docs/protocol/extensions.md, "Vacancies".
@@ -31,7 +32,7 @@ from mesh.base.names import PeerName
 from mesh.gossip.replication import Replica
 from mesh.overlay.bindings import BindingTable
 from mesh.overlay.bindings_wire import BindingCodec
-from weave_py.containers.sweeps import MAX_PAUSE_S, Sweeper, collect_ranges
+from weave_py.containers.conntrack_cleanup import MAX_PAUSE_S, ConntrackCleaner, collect_ranges
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import Address, Cidr
 from weave_py.ipam.ranges import Range, RangeSet, Subnet
@@ -41,25 +42,28 @@ from weave_py.runtime.component import Component, OpenChannel, Tasks
 from weave_py.runtime.reconciler import Reconciler
 
 CHANNEL = "vacancies"
-# A host's oldest vacancies end early beyond this number.
-MAX_VACANCIES = 256
-_VACANCY_S = 600.0  # a router that returns within this time still deletes their conntrack entries
-_VACANCY_CHECK_S = 60.0  # between expiries
-_SECOND_SWEEP_S = 30.0  # by then, kube-proxy has removed the endpoint
-_RECENT_S = _SECOND_SWEEP_S + 2 * MAX_PAUSE_S  # by then, all hosts have made both sweeps
+# A host's oldest releases are forgotten early beyond this number.
+MAX_RELEASES = 256
+_RELEASE_S = 600.0  # a router that returns within this time still deletes their conntrack entries
+_RELEASE_CHECK_S = 60.0  # between expiries
+_SECOND_CLEANUP_S = 30.0  # by then, kube-proxy has removed the endpoint
+_RECENT_S = _SECOND_CLEANUP_S + 2 * MAX_PAUSE_S  # by then, all hosts have made both cleanups
 # Routers of 0.4.0 send queries only to a host whose serial numbers begin with the byte 2.
 _FIRST_SERIAL = 0x02 << 40
 
 
-class _Vacancy(NamedTuple):
+class _Release(NamedTuple):
     """The serial number of a release, in the place of a binding's MAC address, and its monotonic time."""
 
     serial: bytes
     since: float
 
 
-class Vacancies(Component):
-    """The vacancies of the whole mesh, and the sweeps that they call for. `bindings` are those of containers."""
+class ReleasedAddresses(Component):
+    """The released addresses of the whole mesh, and the cleanups that they call for.
+
+    `bindings` are those of containers.
+    """
 
     _replica: "Replica[Any]"
 
@@ -76,53 +80,55 @@ class Vacancies(Component):
         self._ipam = ipam
         self._log = log
         self._loop = asyncio.get_running_loop()
-        self._table = BindingTable(ourself, self._on_vacancy_changed)
-        self._own: dict[bytes, _Vacancy] = {}
+        self._table = BindingTable(ourself, self._on_release_changed)
+        self._own: dict[bytes, _Release] = {}
         self._serials = itertools.count(_FIRST_SERIAL)
         self._ring: Ring | None = None
-        # Our addresses that all hosts were asked to sweep after their last owner, and those that they sweep now.
-        self._swept, self._sweeping = RangeSet(), RangeSet()
+        # Our addresses that all hosts were asked to clean up after their last owner, and those that they clean up now.
+        self._cleaned, self._cleaning = RangeSet(), RangeSet()
         self._released_at: dict[int, float] = {}
-        # The addresses whose pods wait for a sweep. They are leased, but still vacant.
+        # The addresses whose pods wait for a cleanup. They are leased, but still unused.
         self._waiting: set[int] = set()
-        self._sweep_lock = asyncio.Lock()
-        self._sweeper = Sweeper(ourself, ipam.universe.range, families, self._select_vacant, log)
-        self._expiry = Reconciler("vacancies", self._expire_own, log, settle=_VACANCY_CHECK_S)
+        self._cleanup_lock = asyncio.Lock()
+        self._cleaner = ConntrackCleaner(ourself, ipam.universe.range, families, self._select_unused, log)
+        self._expiry = Reconciler("vacancies", self._expire_own, log, settle=_RELEASE_CHECK_S)
         ipam.on_commit = self._on_commit
-        ipam.prepare_address = self._finish_sweep
+        ipam.prepare_address = self._finish_cleanup
 
     def open_channels(self, open_channel: OpenChannel) -> None:
-        self._replica = Replica(CHANNEL, open_channel, BindingCodec(), self._table, self._sweeper.on_unicast)
-        self._sweeper.channel = self._replica.channel
-        self._replica.channel.membership.subscribe(CHANNEL, self)
+        self._replica = Replica(CHANNEL, open_channel, BindingCodec(), self._table, self._cleaner.on_unicast)
+        self._cleaner.channel = self._replica.channel
+        self._replica.channel.incarnations.subscribe(CHANNEL, self)
 
     def on_peers(self, appeared: Collection[PeerName], ended: Collection[PeerName]) -> None:
-        self._sweeper.forget_peers(ended)
-        if appeared and self._swept:
-            self._loop.call_later(self._replica.channel.membership.convergence_time, self._repeat_sweeps, [*appeared])
+        self._cleaner.forget_peers(ended)
+        if appeared and self._cleaned:
+            self._loop.call_later(
+                self._replica.channel.incarnations.convergence_time, self._repeat_cleanups, [*appeared]
+            )
 
     def on_heartbeat(self) -> None:
-        """Vacancies expire by a timer of their own."""
+        """Releases expire by a timer of their own."""
 
     async def start(self) -> None:
-        """Begin the vacancies again that the previous router may have had."""
+        """List the released addresses again that the previous router may have listed."""
         released = [address for address in self._ipam.list_released() if self._ipam.is_free(int(address))]
-        self._update_own(released[-MAX_VACANCIES:])
+        self._update_own(released[-MAX_RELEASES:])
 
     def list_tasks(self) -> Tasks:
-        return {"vacancies": self._expiry.run, "conntrack-deletion": self._sweeper.reconciler.run}
+        return {"vacancies": self._expiry.run, "conntrack-deletion": self._cleaner.reconciler.run}
 
     # --- new owners ---
 
-    async def _finish_sweep(self, address: Address) -> None:
-        """Make this host's outstanding sweep of a newly leased address now, since a later one would spare it."""
+    async def _finish_cleanup(self, address: Address) -> None:
+        """Make this host's outstanding cleanup of a newly leased address now, since a later one would spare it."""
         number = int(address)
-        is_outstanding = self._sweeper.is_due(number) or number not in self._swept
+        is_outstanding = self._cleaner.is_due(number) or number not in self._cleaned
         if number not in self._released_at or not is_outstanding or self._has_moved(address):
             return
         self._waiting.add(number)
         try:
-            await self._sweeper.sweep_here(collect_ranges([number]))
+            await self._cleaner.clean_here(collect_ranges([number]))
         except OSError as error:
             self._log.warning("unable to delete the conntrack entries of the previous owner of %s: %s", address, error)
         finally:
@@ -134,15 +140,15 @@ class Vacancies(Component):
         Raises OSError only if such an owner is known, so that a host that cannot dump its table still starts pods.
         """
         address, number = cidr.addr, int(cidr.addr)
-        if not self._ipam.universe.contains(address) or (self._is_clear(number) and not self._sweeper.is_due(number)):
+        if not self._ipam.universe.contains(address) or (self._is_clear(number) and not self._cleaner.is_due(number)):
             return
         self._waiting.add(number)
-        self._swept.discard(Range(number, number + 1))
+        self._cleaned.discard(Range(number, number + 1))
         try:
-            async with self._sweep_lock:
+            async with self._cleanup_lock:
                 if not self._is_clear(number):
                     first = ip_network(str(cidr), strict=False).network_address
-                    await self._sweep_everywhere(Subnet(first, cidr.prefix_len))
+                    await self._clean_everywhere(Subnet(first, cidr.prefix_len))
         except OSError as error:
             if address in self._ipam.list_released():
                 raise
@@ -157,42 +163,42 @@ class Vacancies(Component):
 
     def _is_clear(self, number: int) -> bool:
         released_at = self._released_at.get(number)
-        return number in self._swept and (released_at is None or time.monotonic() - released_at >= _RECENT_S)
+        return number in self._cleaned and (released_at is None or time.monotonic() - released_at >= _RECENT_S)
 
-    async def _sweep_everywhere(self, subnet: Subnet) -> None:
+    async def _clean_everywhere(self, subnet: Subnet) -> None:
         waiting = list(self._waiting)
-        unknown = self._omit_leases(RangeSet(self._ipam.ring.ranges_of(self._ourself))).minus(self._swept)
-        self._sweeping = RangeSet((*unknown.within(subnet.range), *collect_ranges(waiting)))
-        await self._sweeper.sweep_everywhere(RangeSet(self._sweeping))
-        self._swept = RangeSet((*self._swept, *self._sweeping))
+        unknown = self._omit_leases(RangeSet(self._ipam.ring.ranges_of(self._ourself))).minus(self._cleaned)
+        self._cleaning = RangeSet((*unknown.within(subnet.range), *collect_ranges(waiting)))
+        await self._cleaner.clean_everywhere(RangeSet(self._cleaning))
+        self._cleaned = RangeSet((*self._cleaned, *self._cleaning))
         for number in self._waiting.intersection(waiting):
             self._released_at.pop(number, None)
 
-    def _repeat_sweeps(self, peers: Collection[PeerName]) -> None:
+    def _repeat_cleanups(self, peers: Collection[PeerName]) -> None:
         """Ask peers that have just appeared to delete the conntrack entries of our free addresses again.
 
         They may have missed the request.
         """
-        addresses = self._omit_leases(self._swept)
+        addresses = self._omit_leases(self._cleaned)
         for peer in peers:
-            self._sweeper.schedule_at(peer, addresses)
+            self._cleaner.schedule_at(peer, addresses)
 
     def _omit_leases(self, addresses: RangeSet) -> RangeSet:
         return addresses.minus(
             collect_ranges(int(one.addr) for lease in self._ipam.owned().values() for one in lease.cidrs)
         )
 
-    def _select_vacant(self, host: PeerName, numbers: Collection[int]) -> RangeSet | None:
+    def _select_unused(self, host: PeerName, numbers: Collection[int]) -> RangeSet | None:
         if host != self._ourself:
             return None
-        vacant = collect_ranges(filter(self._is_vacant, numbers))
+        unused = collect_ranges(filter(self._is_unused, numbers))
         # The others keep their entries.
-        for run in collect_ranges(numbers).minus(vacant):
-            self._swept.discard(run)
-            self._sweeping.discard(run)
-        return vacant
+        for run in collect_ranges(numbers).minus(unused):
+            self._cleaned.discard(run)
+            self._cleaning.discard(run)
+        return unused
 
-    def _is_vacant(self, number: int) -> bool:
+    def _is_unused(self, number: int) -> bool:
         address = IPv4Address(number)
         if number in self._waiting:
             return True
@@ -207,32 +213,32 @@ class Vacancies(Component):
         """Whether it is a floating address whose connections are those of another host's container."""
         return any(host != self._ourself for host in self._bindings.claims(address.packed))
 
-    # --- vacancies ---
+    # --- releases ---
 
-    def _on_commit(self, vacated: Collection[Address]) -> None:
+    def _on_commit(self, released: Collection[Address]) -> None:
         if self._ipam.ring is not self._ring:
             self._ring = self._ipam.ring
             ours = RangeSet(self._ring.ranges_of(self._ourself))
-            self._swept, self._sweeping = self._swept.intersection(ours), self._sweeping.intersection(ours)
-        self._update_own(vacated)
+            self._cleaned, self._cleaning = self._cleaned.intersection(ours), self._cleaning.intersection(ours)
+        self._update_own(released)
 
-    def _update_own(self, vacated: Collection[Address]) -> None:
-        """Begin the vacancies of these addresses, and end those of the addresses that are no longer free here."""
+    def _update_own(self, released: Collection[Address]) -> None:
+        """List these addresses as released, and drop the listed ones that are no longer free here."""
         now, previous = time.monotonic(), dict(self._own)
-        for address in filter(self._ipam.universe.contains, vacated):
+        for address in filter(self._ipam.universe.contains, released):
             number = int(address)
             if self._has_moved(address) or not self._ipam.is_free(number):
-                self._swept.discard(Range(number, number + 1))
+                self._cleaned.discard(Range(number, number + 1))
                 continue
-            self._swept.add(Range(number, number + 1))
+            self._cleaned.add(Range(number, number + 1))
             self._released_at[number] = now
             self._own.pop(address.packed, None)
-            self._own[address.packed] = _Vacancy(next(self._serials).to_bytes(6), now)
+            self._own[address.packed] = _Release(next(self._serials).to_bytes(6), now)
             self._expiry.wake()
         self._own = {
-            address: vacancy
-            for address, vacancy in list(self._own.items())[-MAX_VACANCIES:]
-            if now - vacancy.since < _VACANCY_S and self._ipam.is_free(int.from_bytes(address))
+            address: release
+            for address, release in list(self._own.items())[-MAX_RELEASES:]
+            if now - release.since < _RELEASE_S and self._ipam.is_free(int.from_bytes(address))
         }
         if self._own != previous:
             self._replica.publish(self._table.set_own({address: one.serial for address, one in self._own.items()}))
@@ -243,9 +249,9 @@ class Vacancies(Component):
         if self._own or self._released_at:
             self._expiry.wake()
 
-    def _on_vacancy_changed(self, address: bytes) -> None:
+    def _on_release_changed(self, address: bytes) -> None:
         number = int.from_bytes(address)
         for host in self._table.claims(address):
             runs = [Range(number, number + 1)]
-            self._sweeper.schedule(host, runs)
-            self._loop.call_later(_SECOND_SWEEP_S, self._sweeper.schedule, host, runs)
+            self._cleaner.schedule(host, runs)
+            self._loop.call_later(_SECOND_CLEANUP_S, self._cleaner.schedule, host, runs)

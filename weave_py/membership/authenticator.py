@@ -64,7 +64,7 @@ class DocumentReplica(Gossiper):
         self.on_merged(document)
 
 
-class KeyGuard(Gossiper):
+class KeyAuthenticator(Gossiper):
     """The router's authenticator. Unless keys are `required`, it refuses only those that are revoked."""
 
     def __init__(self, router: Router, credentials: Credentials, *, required: bool) -> None:

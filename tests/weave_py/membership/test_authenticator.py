@@ -12,7 +12,7 @@ from mesh.session.messages import Tag, encode_gossip
 from mesh.session.signatures import PrivateKey
 from tests.mesh.sim import Network
 from weave_py.links.problems.failures import KeyRefusal
-from weave_py.membership.guard import CHANNEL, DOCUMENT_CHANNEL, FEATURE, KeyGuard
+from weave_py.membership.authenticator import CHANNEL, DOCUMENT_CHANNEL, FEATURE, KeyAuthenticator
 from weave_py.membership.statements import Credentials, sign_certificate, sign_revocation
 
 AUTHORITY, OTHER_AUTHORITY = PrivateKey(b"a" * 32), PrivateKey(b"b" * 32)
@@ -31,17 +31,19 @@ def revocation_of(number, authority=AUTHORITY):
 class Mesh(Network):
     def __init__(self):
         super().__init__()
-        self.guards = {}
+        self.authenticators = {}
 
     def start(self, number, *peers, key=None, required=True, ignores_revocations=False):
         """Start a router with its own key, another `key`, or none if that is False."""
         node = self.add(number, passwords=(b"secret",), discovery=False)
         if key is not False:
-            guard = self.guards[number] = KeyGuard(node.router, key or issue(number), required=required)
-            node.router.open_channel(CHANNEL, guard)
-            node.router.open_channel(DOCUMENT_CHANNEL, guard.documents)
+            authenticator = self.authenticators[number] = KeyAuthenticator(
+                node.router, key or issue(number), required=required
+            )
+            node.router.open_channel(CHANNEL, authenticator)
+            node.router.open_channel(DOCUMENT_CHANNEL, authenticator.documents)
             if ignores_revocations:
-                guard.on_gossip = lambda message: None
+                authenticator.on_gossip = lambda message: None
         node.connect(self.nodes[peer] for peer in peers)
         return node.router
 
@@ -127,13 +129,13 @@ def test_ephemeral_key_of_low_order_gets_no_signature(mesh, monkeypatch, point):
 
 def test_optional_keys_admit_all_but_revoked_keys(mesh):
     mesh.start(1, required=False)
-    mesh.guards[1].merge_revocations(revocation_of(5))
+    mesh.authenticators[1].merge_revocations(revocation_of(5))
     mesh.start(2, 1)
     mesh.start(3, 1, key=False)
     mesh.start(4, 1, key=issue(4, OTHER_AUTHORITY), required=False)
     mesh.start(5, 1)
     assert mesh.list_links(after=1) == {(1, 2), (1, 3), (1, 4)}
-    assert mesh.guards[1].list_keyless_peers() == [3, 4]
+    assert mesh.authenticators[1].list_keyless_peers() == [3, 4]
 
 
 def test_revocation_passes_around_a_relay_that_withholds_it(mesh):
@@ -143,7 +145,7 @@ def test_revocation_passes_around_a_relay_that_withholds_it(mesh):
     mesh.start(2, 1, *range(3, 12), ignores_revocations=True)
     links = mesh.list_links(after=2)
     others = [link for n, node in mesh.nodes.items() for m, link in node.router.connections.items() if 2 not in (n, m)]
-    assert (2, 11) in links and mesh.guards[1].merge_revocations(revocation_of(2))
+    assert (2, 11) in links and mesh.authenticators[1].merge_revocations(revocation_of(2))
     assert mesh.list_links(after=0.3) == {link for link in links if 2 not in link}
     mesh.clock.run(10)
     assert all(link.active for link in others)
@@ -157,9 +159,9 @@ def test_revocation_is_not_delayed_while_the_links_of_the_relay_time_out(mesh, s
     assert len(mesh.list_links(after=1)) == 4
     mesh.partition([2], [1, 3, 4])
     mesh.clock.run(seconds)
-    mesh.guards[1].merge_revocations(revocation_of(2))
+    mesh.authenticators[1].merge_revocations(revocation_of(2))
     mesh.clock.run(0.1)
-    assert mesh.guards[4].revocations and set(mesh.nodes[4].router.connections) == {3}
+    assert mesh.authenticators[4].revocations and set(mesh.nodes[4].router.connections) == {3}
 
 
 def test_revoked_router_learns_why_and_notifies_the_hosts_behind_it(mesh):
@@ -167,7 +169,7 @@ def test_revoked_router_learns_why_and_notifies_the_hosts_behind_it(mesh):
     mesh.start(2, 1)
     mesh.start(3, 2)
     assert mesh.list_links(after=1) == {(1, 2), (2, 3)}
-    mesh.guards[1].merge_revocations(revocation_of(2))
+    mesh.authenticators[1].merge_revocations(revocation_of(2))
     assert not mesh.list_links(after=10)
     assert (mesh.list_errors(2), mesh.list_errors(3)) == ({KeyRefusal.OWN_REVOKED}, {KeyRefusal.REVOKED})
 
@@ -179,7 +181,7 @@ def test_partitioned_member_expels_the_host_when_it_returns(mesh, seconds):
     mesh.start(3, 1, 2, ignores_revocations=True)
     mesh.clock.run(1)
     mesh.partition([1], [2, 3])
-    mesh.guards[1].merge_revocations(revocation_of(3))
+    mesh.authenticators[1].merge_revocations(revocation_of(3))
     assert (2, 3) in mesh.list_links(after=seconds)
     mesh.partition()
     mesh.clock.run(30)
@@ -190,11 +192,11 @@ def test_new_link_carries_the_revocations_to_a_peer_that_was_reachable(mesh):
     mesh.start(1)
     mesh.start(2, 1, ignores_revocations=True)
     mesh.start(3, 2)
-    mesh.guards[1].merge_revocations(revocation_of(8) + revocation_of(9))
+    mesh.authenticators[1].merge_revocations(revocation_of(8) + revocation_of(9))
     mesh.clock.run(3)
-    assert mesh.agree() and not mesh.guards[3].revocations
+    assert mesh.agree() and not mesh.authenticators[3].revocations
     mesh.nodes[3].connect([mesh.nodes[1]])
-    assert (1, 3) in mesh.list_links(after=1) and len(mesh.guards[3].revocations) == 2
+    assert (1, 3) in mesh.list_links(after=1) and len(mesh.authenticators[3].revocations) == 2
 
 
 def test_link_that_waits_for_admission_ends_with_its_key(mesh):
@@ -205,7 +207,7 @@ def test_link_that_waits_for_admission_ends_with_its_key(mesh):
     mesh.start(2, 1, ignores_revocations=True)
     mesh.clock.run(0.3)
     assert sorted(link.state.name for link in member.all_connections()) == ["ACTIVE", "ADMISSION"]
-    mesh.guards[1].merge_revocations(revocation_of(2))
+    mesh.authenticators[1].merge_revocations(revocation_of(2))
     mesh.clock.run(10)
     assert not member.connections
 
@@ -221,11 +223,11 @@ def test_forged_revocation_is_ignored(mesh, entry):
     mesh.start(3, 1)
     mesh.clock.run(1)
     sender.connections[1].send(Tag.GOSSIP, encode_gossip(CHANNEL, sender.ourself, entry))
-    assert mesh.list_links(after=1) == {(1, 2), (1, 3)} and not mesh.guards[1].revocations
+    assert mesh.list_links(after=1) == {(1, 2), (1, 3)} and not mesh.authenticators[1].revocations
 
 
 def test_host_returns_under_its_name_with_a_new_key(mesh):
     mesh.start(1)
-    mesh.guards[1].merge_revocations(revocation_of(2))
+    mesh.authenticators[1].merge_revocations(revocation_of(2))
     mesh.start(2, 1, key=issue(2, serial=1))
-    assert mesh.list_links(after=1) == {(1, 2)} and mesh.guards[2].revocations
+    assert mesh.list_links(after=1) == {(1, 2)} and mesh.authenticators[2].revocations

@@ -21,7 +21,7 @@ _NOTICE = b"\1"
 
 
 class Subscriber(Protocol):
-    """Receives the events of `MeshMembership`."""
+    """Receives the events of `Incarnations`."""
 
     def on_peers(self, appeared: Collection[PeerName], ended: Collection[PeerName]) -> None:
         """Incarnations appeared or ended; a restarted peer is in both. Also called when the mesh becomes mixed."""
@@ -30,7 +30,7 @@ class Subscriber(Protocol):
         """Called every 30 s."""
 
 
-class MeshMembership(Gossiper):
+class Incarnations(Gossiper):
     """The gossiper of the channel `mixed`. `broadcast` sends on that channel."""
 
     def __init__(self, router: LocalRouter, broadcast: Callable[[bytes], None], context: Context) -> None:
@@ -42,7 +42,7 @@ class MeshMembership(Gossiper):
         self._log = context.log
         self._subscribers: list[tuple[str, Subscriber]] = []
         # The UIDs of the other peers at the last refresh.
-        self._incarnations: dict[PeerName, int] = {}
+        self._uids: dict[PeerName, int] = {}
         self._mixed_until = -math.inf
         self._notice = CoalescedCall(self.scheduler, self.timing.convergence_time.base, self._broadcast_notice)
 
@@ -50,7 +50,7 @@ class MeshMembership(Gossiper):
         """Add a channel's subscriber, for which all known peers appear now."""
         self.refresh()
         self._subscribers.append((channel, subscriber))
-        subscriber.on_peers(list(self._incarnations), ())
+        subscriber.on_peers(list(self._uids), ())
         self._notice.request()
 
     def incarnation_of(self, name: PeerName) -> int | None:
@@ -61,7 +61,7 @@ class MeshMembership(Gossiper):
     @property
     def peers(self) -> Collection[PeerName]:
         """All routers except this one."""
-        return self._incarnations.keys()
+        return self._uids.keys()
 
     @property
     def mixed(self) -> bool:
@@ -74,14 +74,12 @@ class MeshMembership(Gossiper):
 
     def refresh(self) -> None:
         """Read the incarnations from the topology, and notify the subscribers of changes."""
-        incarnations = {
-            entry.name: entry.uid for entry in self._topology.entries() if entry.uid and entry.name != self.ourself
-        }
-        if incarnations == self._incarnations:
+        uids = {entry.name: entry.uid for entry in self._topology.entries() if entry.uid and entry.name != self.ourself}
+        if uids == self._uids:
             return
-        previous, self._incarnations = self._incarnations, incarnations
-        appeared = [name for name, uid in incarnations.items() if previous.get(name) != uid]
-        ended = [name for name, uid in previous.items() if incarnations.get(name) != uid]
+        previous, self._uids = self._uids, uids
+        appeared = [name for name, uid in uids.items() if previous.get(name) != uid]
+        ended = [name for name, uid in previous.items() if uids.get(name) != uid]
         self._notify_subscribers(lambda subscriber: subscriber.on_peers(appeared, ended))
         if appeared and self._subscribers:
             self._notice.request(self.convergence_time)
