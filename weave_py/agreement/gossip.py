@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 # State that has not changed for this long counts as stable.
 _STABLE = ScaledWait(4.0, 1 / 20)
-# Between two queries to one peer. The first waits until our own state has been unchanged for `initial`.
+# The time between two queries to one peer. The first waits until our own state has been unchanged for `initial`.
 _QUERY = Backoff(2.0, 120.0)
 _BUSY_PER_PEER_S = 1 / 10
 _IDLE_PER_PEER_S = 4.0
@@ -66,8 +66,9 @@ Digests = Mapping[str, SubjectDigest]
 class Timing(NamedTuple):
     """The intervals of digest records, in seconds."""
 
-    # Between two records of a router whose state changes, and of an idle one, whose records only carry its clock. Each
-    # is the larger of a minimum and a time per peer, so a router receives at most ten a second, or one in four seconds.
+    # The time between two records of a router whose state changes, and of an idle one, whose records only carry its
+    # clock. Each is the larger of a minimum and a time per peer, so a router receives at most ten a second, or one in
+    # four seconds.
     busy: float = 5.0
     idle: float = 120.0
 

@@ -23,14 +23,14 @@ if TYPE_CHECKING:
     from weave_py.daemon.examine import CheckResult
     from weave_py.runtime.report_types import FindingReport
 
-# Between two rounds, each of which takes some hundredths of a second, or more in a large mesh.
+# The time between two rounds, each of which takes some hundredths of a second, or more in a large mesh.
 _INTERVAL_S = 60.0
 # A converging mesh needs the CPU, so a round waits until the topology has been stable this long, up to a limit.
 _STABLE_S = 10.0
 _MAX_WAIT_PER_PEER_S = 1.0
 # The time from the router's start to the first round of checks.
 _FIRST_ROUND_S = 30.0
-# Between two rounds while a finding waits to be confirmed or resolved.
+# The time between two rounds while a finding waits to be confirmed or resolved.
 _RECHECK_S = 15.0
 _ROUNDS_TO_CONFIRM = 2
 _MAX_SKIPPED_ROUNDS = 9

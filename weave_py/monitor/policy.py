@@ -12,7 +12,7 @@ from weave_py.runtime import npc_client
 # Answers a peer's query for a page of this node's flows.
 READ_FLOW_PAGE: Hook[Callable[[Mapping[str, Any]], Awaitable[Any]]] = Hook("monitor")
 
-# Between two polls of weave-npc.
+# The time between two polls of weave-npc.
 _POLICY_POLL_S = 15.0
 _MAX_DROPS = 200
 # The version of the query `flows` that this router answers. Routers of 0.4.0 query only a peer that states one.

@@ -9,7 +9,7 @@ from weave_py.monitor import wire
 from weave_py.monitor.collect import StateCollector
 from weave_py.monitor.store import StateStore
 
-# Between two echoes on a dormant link through NAT, where a host may pay for each byte.
+# The time between two echoes on a dormant link through NAT, where a host may pay for each byte.
 _DORMANT_ECHO_S = 600.0
 _RTT_SAMPLES = 3
 

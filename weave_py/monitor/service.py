@@ -49,7 +49,8 @@ if TYPE_CHECKING:
     from weave_py.monitor.search import DnsRecord, OwnedRange
     from weave_py.runtime.report_types import AbsentPeer, SilentPeer
 
-# Between two collections of this node's state. From `_LONG_TICK_S` on, it is rounded to coincide with other timers.
+# The time between two collections of this node's state. From `_LONG_TICK_S` on, it is rounded to coincide with other
+# timers.
 _TICK = ScaledWait(1.0, 1 / 10)
 _LONG_TICK_S = 4.0
 # Peers that appear within this time after the start were there before, so they cause no "joined" event.
