@@ -62,6 +62,19 @@ def test_hub_waits_for_the_ring_of_a_sleeping_member_and_gives_no_address_twice(
     run_ok(hub, "weave launch --replace && timeout 60 weave prime")
 
 
+def test_removed_hub_takes_another_address_if_its_own_has_a_new_holder(hosts: Hosts) -> None:
+    hub, laptop, _ = hosts
+    run_ok(hub, "weave init")
+    run_ok(laptop, invite(hub, "laptop"))
+    run_ok(hub, POWER_OFF)
+    await_success(laptop, "weave rmpeer --strict hub")
+    run_ok(laptop, "ip netns add web && weave attach 10.32.0.1/13 /run/netns/web")
+    run_ok(hub, "weave launch")
+    await_success(laptop, "weave dns-lookup hub | grep -vx 10.32.0.1")
+    await_ping(laptop, "hub")
+    await_success(hub, "! weave doctor --json | grep -e range-disputed -e duplicate-address")
+
+
 def test_member_without_its_state_has_its_name_again_but_stays_hidden_on_request(hosts: Hosts) -> None:
     hub, laptop, _ = hosts
     run_ok(hub, "weave init")

@@ -88,6 +88,9 @@ class JoinedHost(Component):
         await self._store_progress()
         if self._is_exposure_due and not self._list_addresses():
             lease = (await self._ipam.ensure_host_leases())[0]
+            if self._ipam.is_duplicate(lease.addr):
+                # The DNS server has yet to give up the address that was lost.
+                return
             await self._core.exposure.expose(str(lease), masquerade=True)
         self._is_exposure_due = False
         self._register_name()
