@@ -55,7 +55,7 @@ class Withdrawal(NamedTuple):
 class InvitationBook:
     """This router's invitations.
 
-    `stored` is a result of `encode`, or empty. `is_present` returns whether a peer is in the mesh.
+    `stored` is a result of `encode`, or empty. `is_present` returns whether a peer may be in the mesh, awake or not.
     """
 
     def __init__(self, stored: str, is_present: Callable[[PeerName], bool]) -> None:

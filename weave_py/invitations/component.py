@@ -10,6 +10,7 @@ import json
 import time
 from collections.abc import Iterator
 
+from mesh.base.names import PeerName
 from weave_py.daemon.core import CREATE_COMPONENTS, Core
 from weave_py.http.messages import JSON, HttpError, HttpRoutes, Request, Response
 from weave_py.invitations.book import Invitation, InvitationBook, Seat
@@ -32,8 +33,9 @@ class Invitations(Component):
     name = "invitations"
 
     def __init__(self, core: Core) -> None:
-        self._store, self._log = core.store, core.log
-        self.book = InvitationBook(core.store.flag(_STORE_KEY) or "", core.router.knows)
+        self._core, self._store, self._log = core, core.store, core.log
+        self.book = InvitationBook(core.store.flag(_STORE_KEY) or "", self._may_have_joined)
+        self._stored_peers = {seat.peer for one in self.book.invitations.values() for seat in one.seats if seat.peer}
         self._stored_version = self.book.version
         self._writer = Reconciler(self.name, self._store_book, core.log, retry=TIMING.store_retry)
         self._writing = asyncio.Lock()
@@ -55,6 +57,14 @@ class Invitations(Component):
     async def stop(self) -> None:
         with contextlib.suppress(StoreError):
             await self._store_book()
+
+    def _may_have_joined(self, peer: PeerName) -> bool:
+        """Return whether a host is connected or owns addresses. A ring from a backup cannot rule that out."""
+        if self._core.router.knows(peer):
+            return True
+        if (ipam := self._core.ipam) is None or not ipam.ready:
+            return False
+        return peer in ipam.ring.owners() or (ipam.is_ring_outdated and peer in self._stored_peers)
 
     def _schedule_expiry(self, invitation: Invitation) -> None:
         def expire(ident: bytes) -> None:
