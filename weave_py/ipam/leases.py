@@ -34,10 +34,6 @@ class Leases:
         self._set_lease(ident, Lease(is_container or self.is_container(ident), (*self.get(ident), cidr)))
         self._by_address[cidr.addr] = ident
 
-    def unmark_container(self, ident: str) -> None:
-        if self.is_container(ident):
-            self._set_lease(ident, Lease(False, self.get(ident)))
-
     def mark_container(self, ident: str) -> None:
         if not self.is_container(ident):
             self._set_lease(ident, Lease(True, self.get(ident)))
