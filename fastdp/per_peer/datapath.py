@@ -4,15 +4,19 @@ The bridge learns, floods and forwards. A device accepts only frames that its pe
 feature `FastdpDirect` announces. All other frames use sleeve, and so does a peer whose floods we must relay. Devices
 outlive the router, and outlive a connection while frames arrive. They do not check the sender's address, so anybody who
 knows the VNI can send to them. Source: docs/protocol/vxlan.md, "VNI".
+
+A thread changes the devices, since that takes the kernel's RTNL lock. A device's record follows once the change is
+complete, so that sleeve carries the peer's frames until the bridge does.
 """
 
 import asyncio
 import contextlib
 import logging
 import socket
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple, Protocol
+from functools import partial
+from typing import NamedTuple, Protocol, TypeVar
 
 from fastdp.codec import HoldCause, make_vni, parse_probe_reply, parse_probe_serial
 from fastdp.diagnostics import describe_path
@@ -21,6 +25,7 @@ from fastdp.kernel import KernelError
 from fastdp.maps import KernelPathKind, KernelRoute, LinkCounters, format_host, pack_host
 from fastdp.per_peer.drops import DeviceDrops
 from fastdp.timing import TIMING
+from linux.background import OrderedWriter, call_when_done
 from linux.bpf import socket_filter
 from linux.interface_counters import InterfaceCounters, read_interface_counters
 from linux.netlink.links import interface_exists
@@ -28,6 +33,8 @@ from mesh.base.interfaces import ConnectionParams, OverlayError
 from mesh.base.names import PeerName
 from mesh.overlay.bridge_mtu import parse_announced_mtu
 from mesh.overlay.interfaces import Forwarder, ForwarderEvents, ForwardingTopology, KernelSink, PeerRoute
+
+T = TypeVar("T")
 
 _ETH_P_ALL = 3
 _SOL_PACKET, _PACKET_IGNORE_OUTGOING = 263, 23
@@ -83,6 +90,7 @@ class PerPeerBackend(Protocol):
 @dataclass(slots=True, eq=False, repr=False)
 class _PeerDevice:
     ends: TunnelEnds
+    # 0 until the kernel has created the device.
     ifindex: int
     joined: bool
     # When to remove the device, on the event loop's clock. None while it has a link.
@@ -93,6 +101,8 @@ class _PeerDevice:
     # The number of frames received, at the last check without a link.
     frames_in: int = 0
     peer_removed: bool = False
+    # Whether the thread is still creating the device, or moving it onto or off the bridge.
+    is_changing: bool = False
     # While the link is idle, the socket takes all frames, so that the first one is noticed without polling.
     idle: bool = False
     # The special frames that the socket has read, and the other frames that the prober knows of.
@@ -124,6 +134,8 @@ class PerPeerDataPath(VxlanDataPath):
         self._problem = problem
         self._topology = topology
         self._backend = backend
+        self._writer = OrderedWriter("vxlan")
+        self._is_closed = False
         self._devices = {
             ends.peer_id: _PeerDevice(ends, ifindex, joined, loop.time() + TIMING.grace)
             for ends, ifindex, joined in backend.list_devices()
@@ -180,6 +192,7 @@ class PerPeerDataPath(VxlanDataPath):
             device.peer_removed |= device.peer == name
 
     def close(self) -> None:
+        self._is_closed = True
         if self._timer is not None:
             self._timer.cancel()
         for device in self._devices.values():
@@ -248,16 +261,44 @@ class PerPeerDataPath(VxlanDataPath):
         if device is None or device.ends != ends:
             if device is not None:
                 self._remove_device(device)
-            ifindex = self._backend.create_device(ends, (make_vni(peer_id, own_id), make_vni(own_id, peer_id)))
-            device = self._devices[peer_id] = _PeerDevice(ends, ifindex, joined=False, expires_at=None)
+            device = self._create_device(ends)
         device.expires_at, device.peer = None, link.peer
         if link.route.link != device.ifindex:
             link.use_counters(device.ifindex)
-        if device.heartbeat_socket is None:
+        if device.ifindex and device.heartbeat_socket is None:
             device.heartbeat_socket = _open_heartbeat_socket(device.ifindex)
             self.loop.add_reader(device.heartbeat_socket, self._read_heartbeats, device)
             _set_idle(device, True)
         return device
+
+    def _create_device(self, ends: TunnelEnds) -> _PeerDevice:
+        """Begin to create a device. If that fails, `_check_devices` finds it missing. Raises KernelError."""
+        device = self._devices[ends.peer_id] = _PeerDevice(ends, ifindex=0, joined=False, expires_at=None)
+        vnis = make_vni(ends.peer_id, ends.own_id), make_vni(ends.own_id, ends.peer_id)
+
+        def record_ifindex(ifindex: int) -> None:
+            device.ifindex = ifindex
+
+        self._change_device(device, partial(self._backend.create_device, ends, vnis), record_ifindex)
+        return device
+
+    def _change_device(self, device: _PeerDevice, change: Callable[[], T], record: Callable[[T], None]) -> None:
+        """Run `change` in the thread, and pass its result to `record`. Raises KernelError, unless that comes late."""
+        future = self._writer.write(change)
+        if future.done():
+            record(future.result())
+            return
+
+        def finish() -> None:
+            device.is_changing = False
+            with self._count_errors():
+                result = future.result()
+                if not self._is_closed:
+                    record(result)
+                    self.sink.rewrite_tables()
+
+        device.is_changing = True
+        call_when_done(self.loop, future, finish)
 
     def _follow_short_ids(self) -> None:
         """Give each link a device for the current short ids, which may arrive late, and change after a collision."""
@@ -290,7 +331,7 @@ class PerPeerDataPath(VxlanDataPath):
         for device in list(self._devices.values()):
             if self._is_abandoned(device):
                 self._remove_device(device)
-            elif not interface_exists(device.ifindex):
+            elif not device.is_changing and not interface_exists(device.ifindex):
                 self._remove_device(device)
                 self.sink.rewrite_tables()
         self._previous_errors, self._errors = self._errors, set()
@@ -304,13 +345,19 @@ class PerPeerDataPath(VxlanDataPath):
     def _remove_device(self, device: _PeerDevice) -> None:
         self._devices.pop(device.ends.peer_id, None)
         self._close_socket(device)
-        with self._count_errors():
-            self._backend.remove_device(device.ends.name)
+        removal = self._writer.submit(partial(self._backend.remove_device, device.ends.name))
+
+        def check_removal() -> None:
+            with self._count_errors():
+                removal.result()
+
+        call_when_done(self.loop, removal, check_removal)
 
     def _close_socket(self, device: _PeerDevice) -> None:
         if device.heartbeat_socket is not None:
             self.loop.remove_reader(device.heartbeat_socket)
-            device.heartbeat_socket.close()
+            # Closing a packet socket waits for an RCU grace period.
+            self._writer.submit(device.heartbeat_socket.close)
             device.heartbeat_socket = None
 
     @contextlib.contextmanager
@@ -382,13 +429,17 @@ class PerPeerDataPath(VxlanDataPath):
             if selected:
                 # A new neighbour that claims the same short id may have taken the device.
                 device = self._ensure_device(self._links[peer])
-            if selected and not device.joined:
-                self._backend.join_bridge(device.ends.name)
-                # The bridge learns the peer's addresses now. An entry in our MAC table would cause a second copy.
-                self.sink.forget_peer_macs(peer)
-            elif not selected and device.joined:
-                self._backend.leave_bridge(device.ends.name)
-            device.joined = selected
+            if selected == device.joined or device.is_changing or not device.ifindex:
+                return
+
+            def record_port(_: None) -> None:
+                device.joined = selected
+                if selected:
+                    # The bridge learns the peer's addresses now. An entry in our MAC table would cause a second copy.
+                    self.sink.forget_peer_macs(peer)
+
+            move = self._backend.join_bridge if selected else self._backend.leave_bridge
+            self._change_device(device, partial(move, device.ends.name), record_port)
 
 
 def _read_counters(ifindex: int) -> InterfaceCounters:

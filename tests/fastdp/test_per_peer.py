@@ -1,6 +1,7 @@
 """When a link on per-peer VXLAN gets its device, and when it leaves one that drops its frames. In memory."""
 
 import logging
+import threading
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -21,12 +22,24 @@ def backend(monkeypatch):
     return Mock(list_devices=list)
 
 
+def settle(path):
+    """Let the thread finish its changes, and run what it has scheduled on the event loop."""
+    while True:
+        path._writer.submit(lambda: None).result()
+        scheduled, path.loop.call_soon_threadsafe.call_args_list = path.loop.call_soon_threadsafe.call_args_list, []
+        if not scheduled:
+            return
+        for call in scheduled:
+            call.args[0]()
+
+
 def create_path(backend, short_ids):
     """Return a data path that has a link to ONE."""
     topology = SimpleNamespace(ourself=US, short_id=short_ids.get, broadcast=lambda source: ())
     path = per_peer.PerPeerDataPath(Mock(), topology, backend, port=6783, mtu=1376, problem="", log=logging.getLogger())
     path.attach(Mock())
     path.register(Mock(peer=ONE, route=route(ONE), port=6784))
+    settle(path)
     return path
 
 
@@ -38,6 +51,7 @@ def test_link_to_a_peer_whose_entry_has_not_arrived_gets_its_device_later(backen
 
     short_ids[ONE] = SHORTS[ONE]
     path.set_routes([])
+    settle(path)
     _, (received_vni, _) = backend.create_device.call_args.args
     assert received_vni == make_vni(SHORTS[ONE], SHORTS[US])
 
@@ -47,6 +61,7 @@ def test_link_in_use_keeps_its_device_when_a_new_neighbour_claims_its_short_id(b
     (link,), original = path.links(), backend.create_device.call_args
     path.register(Mock(peer=TWO, route=route(TWO), port=6784))
     path.set_routes([PeerRoute(ONE, link, ONE)])
+    settle(path)
     assert backend.create_device.call_args == original
 
 
@@ -56,19 +71,42 @@ def test_failed_replacement_of_a_deleted_device_is_retried_and_logged_once(backe
     (link,) = path.links()
     path.attach(Mock(rewrite_tables=lambda: path.set_routes([PeerRoute(ONE, link, ONE)])))
     path.set_routes([PeerRoute(ONE, link, ONE)])
+    settle(path)
     _, check_devices = path.loop.call_later.call_args.args
 
     existence = iter([False])
-    monkeypatch.setattr(per_peer, "interface_exists", lambda ifindex: next(existence, True))
+    monkeypatch.setattr(per_peer, "interface_exists", lambda ifindex: next(existence, bool(ifindex)))
     getattr(backend, operation).side_effect = KernelError("out of memory")
     for _ in range(3):
         check_devices()
+        settle(path)
     assert not path.floods_to(US, ONE)
 
     getattr(backend, operation).side_effect = None
     check_devices()
+    settle(path)
     assert path.floods_to(US, ONE)
     assert caplog.messages == ["fastdp: out of memory"]
+
+
+@pytest.mark.parametrize("operation", ["create_device", "join_bridge"])
+def test_sleeve_floods_to_the_peer_until_a_hanging_kernel_has_finished_its_device(backend, operation, monkeypatch):
+    monkeypatch.setattr(per_peer, "interface_exists", bool)
+    hang_ended, short_ids = threading.Event(), {US: SHORTS[US]}
+    getattr(backend, operation).side_effect = lambda *arguments: hang_ended.wait(60) and 7
+    path = create_path(backend, short_ids)
+    _, check_devices = path.loop.call_later.call_args.args
+    routes = [PeerRoute(ONE, *path.links(), ONE)]
+    path.sink.rewrite_tables = lambda: path.set_routes(routes)
+    short_ids[ONE] = SHORTS[ONE]
+    for _ in range(2):
+        assert not path.set_routes(routes)
+        check_devices()
+
+    hang_ended.set()
+    settle(path)
+    assert path.floods_to(US, ONE)
+    assert [name for name, *_ in backend.method_calls] == ["create_device", "join_bridge"]
 
 
 @pytest.mark.parametrize("is_answered", [True, False])
@@ -84,6 +122,8 @@ def test_dropped_frames_stop_the_heartbeats_only_if_probes_pass(backend, monkeyp
     ends |= {"features": path.features(), "is_weave_net": False}
     link = path.prepare(Mock(remote=ONE, session_key=None, connection_uid=1, **ends), Mock())
     path.register(link)
+    settle(path)
+    path.set_routes([])
     for now in range(9):
         if is_answered:
             link.prober.on_reply(now)
