@@ -14,6 +14,7 @@ from math import inf
 from fastdp import maps
 from fastdp.codec import parse_probe_reply, parse_probe_serial, split_vni
 from fastdp.esp import UDP_FEATURE
+from fastdp.esp_rules import count_cleartext_drops
 from fastdp.esp_session import EspSession, IpsecError, TrafficSelector
 from fastdp.forwarder import BATCH_FRAMES, MAX_FRAME_BYTES, PER_PEER_FEATURE, FastForwarder, VxlanDataPath, is_weave_py
 from fastdp.ipsec import EncryptionPlan, Ipsec, find_esp_problem
@@ -71,6 +72,7 @@ class EbpfDataPath(VxlanDataPath):
         self._links_by_index: dict[int, set[FastForwarder]] = {}
         # All counters, and the turn of the event loop in which they were read.
         self._counters, self._counters_read_at = b"", -inf
+        self._cleartext_drops: Mapping[str, int] = {}
         self._encryption = encryption
         if encryption.required:
             kernel.offload.clear_links()
@@ -161,11 +163,16 @@ class EbpfDataPath(VxlanDataPath):
         supports_udp = params.features.get(UDP_FEATURE) == "1"
         return EspSession(self._ipsec, selector, key, key, self.ourself, params.remote, supports_udp)
 
+    async def prepare_report(self) -> None:
+        """Read the counters of the rules that drop cleartext."""
+        if self._ipsec is not None:
+            self._cleartext_drops = await asyncio.to_thread(count_cleartext_drops)
+
     def report(self, *, lists: bool = False) -> Mapping[str, object]:
         from fastdp.diagnostics import describe_path, describe_programs, describe_tables
 
         section = describe_path(self, "programs", "", self.kernel.ports, self.kernel.adopted)
-        describe_programs(section, self, self.kernel, encrypted=self._ipsec is not None)
+        describe_programs(section, self, self.kernel, self._cleartext_drops)
         if lists:
             describe_tables(section, self, self.kernel, self.table)
         section["DirectRouting"] = self.underlay.describe_links() or None

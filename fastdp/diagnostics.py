@@ -1,9 +1,8 @@
 """Builds the report's `Fastdp`: links and their health, peers by short id, learned MAC addresses, drop counters."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING
 
-from fastdp.esp_rules import count_cleartext_drops
 from fastdp.esp_session import IpsecError
 from fastdp.forwarder import FastForwarder, VxlanDataPath
 from fastdp.kernel import AttachedPrograms
@@ -57,13 +56,13 @@ def describe_tables(report: "FastdpReport", path: VxlanDataPath, kernel: Attache
 
 
 def describe_programs(
-    report: "FastdpReport", path: VxlanDataPath, kernel: AttachedPrograms, *, encrypted: bool
+    report: "FastdpReport", path: VxlanDataPath, kernel: AttachedPrograms, cleartext_drops: Mapping[str, int]
 ) -> None:
     """Fill in the counters of the eBPF programs."""
     counts = kernel.read_counts()
     report["Transmit"] = {"Devices": 0, "Limit": 0, "Problem": ""}
     report["Counts"] = dict(sorted((counts + path.counts).items()))
-    report["Drops"] = {name: counts[name] for name in DROPS} | (count_cleartext_drops() if encrypted else {})
+    report["Drops"] = {name: counts[name] for name in DROPS} | dict(cleartext_drops)
 
 
 def _describe_link(link: FastForwarder) -> "FastdpLink":

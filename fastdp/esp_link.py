@@ -1,13 +1,16 @@
 """ESP in UDP on one connection: the I/O around `EspTrials`. Source: docs/protocol/vxlan.md, "ESP in UDP"."""
 
+import asyncio
 from collections.abc import Callable
+from functools import partial
 
 from fastdp.codec import ControlTag, encode_heartbeat, encode_packet
 from fastdp.esp import KeyMessageError
 from fastdp.esp_session import EspSession, IpsecError
 from fastdp.esp_trials import EspFault, EspTrials
 from fastdp.link import FastLink
-from mesh.base.timers import LinkTimer, Loop
+from linux.background import call_when_done
+from mesh.base.timers import LinkTimer
 
 
 class EspLink:
@@ -15,7 +18,7 @@ class EspLink:
 
     def __init__(
         self,
-        loop: Loop,
+        loop: asyncio.AbstractEventLoop,
         session: EspSession,
         link: FastLink,
         send_control: Callable[[int, bytes], None],
@@ -94,7 +97,11 @@ class EspLink:
             self._problem = str(error)
             return False
         self._problem = ""
-        self._send_control(ControlTag.TRIAL_KEY, message)
+        send_key = partial(self._send_control, ControlTag.TRIAL_KEY, message)
+        if in_udp and (rules := self._session.ipsec.redirection) is not None:
+            call_when_done(self._loop, rules, send_key)
+        else:
+            send_key()
         return True
 
     def close_trial(self) -> bool:

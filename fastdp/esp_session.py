@@ -3,6 +3,7 @@
 import contextlib
 import secrets
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
@@ -55,8 +56,10 @@ class SessionHost(Protocol):
 
     xfrm: Xfrm
     lifetime: int
+    # The write of the rules that steer ESP in UDP to the socket of `ensure_receiver`, if there is one.
+    redirection: Future[bool] | None
 
-    def add_session(self, session: "EspSession") -> None: ...
+    def add_session(self, session: "EspSession") -> Future[bool] | None: ...
 
     def set_outbound_spi(self, session: "EspSession", spi: int) -> None: ...
 
@@ -86,10 +89,12 @@ class EspSession:
     ended: bool = False
     link_works: Callable[[], bool] = lambda: False
 
-    def open(self) -> bytes:
-        """Block cleartext, and hold back packets until the peer's key is known. Return the message for the peer."""
-        self.ipsec.add_session(self)
-        return self.create_inbound_key()
+    def open(self) -> Future[bool] | None:
+        """Block cleartext, and hold back packets until the peer's key is known.
+
+        Return the write of the packet rules, if any. The session must get no key until that has succeeded.
+        """
+        return self.ipsec.add_session(self)
 
     def create_inbound_key(self) -> bytes:
         """Create a key for incoming packets, and return the message for the peer. The current key stays valid."""
@@ -161,8 +166,8 @@ class EspSession:
         self.ipsec.after_linger(self._remove_old_inbound)
 
     def _remove_old_inbound(self) -> None:
-        *older, latest = self.inbound
-        if self._has_received(latest) and not self.ended:
+        if self.inbound and not self.ended and self._has_received(self.inbound[-1]):
+            *older, latest = self.inbound
             for state in older:
                 self.ipsec.xfrm.delete_sa(state)
             self.inbound = [latest]

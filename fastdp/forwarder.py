@@ -11,6 +11,7 @@ import logging
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
+from concurrent.futures import Future
 from ipaddress import IPv6Address
 from typing import TYPE_CHECKING
 
@@ -23,6 +24,7 @@ from fastdp.link import FastLink
 from fastdp.link_probes import FastProber
 from fastdp.maps import KernelRoute, LinkCounters, RecordedReply
 from fastdp.timing import TIMING
+from linux.background import call_when_done
 from mesh.base.config import ROUTER_PRIORITY
 from mesh.base.interfaces import AttrValue, ConnectionParams, OverlayError
 from mesh.base.names import PeerName, address_text, peer_label
@@ -191,15 +193,41 @@ class FastForwarder:
             is_weave_py(params) or udp.find_source(remote, port) == params.local_address[0]
         )
         self._timer = LinkTimer(path.loop, self.link)
-        self._stopped = False
+        self._is_opened = self._stopped = False
+        # The peer's latest key message, if it arrived while the link waited for the packet rules.
+        self._early_key: bytes | None = None
 
     # --- calls from the data path selection ---
 
     def confirm(self) -> None:
-        if self._stopped or self.link.confirmed:
+        if self._stopped or self._is_opened:
             return
+        self._is_opened = True
         try:
-            key_message = None if self.esp is None else self.esp.open()
+            rules = None if self.esp is None else self.esp.open()
+        except IpsecError as error:
+            self._events.on_failed(OverlayError(str(error)))
+            return
+        if rules is None:
+            self._start_link()
+        else:
+            call_when_done(self._path.loop, rules, lambda: self._start_protected_link(rules))
+
+    def _start_protected_link(self, rules: Future[bool]) -> None:
+        """Admit the peer and exchange keys, now that the packet rules drop cleartext from and to its address."""
+        if self._stopped:
+            return
+        if error := rules.exception():
+            self._events.on_failed(OverlayError(str(error)))
+            return
+        self._start_link()
+        self._path.sink.rewrite_tables()
+        if self._early_key is not None:
+            self.on_control_message(ControlTag.INIT_SA_REMOTE, self._early_key)
+
+    def _start_link(self) -> None:
+        try:
+            key_message = None if self.esp is None else self.esp.create_inbound_key()
             self.use_counters(self._path.register(self))
         except (KernelError, IpsecError) as error:
             self._events.on_failed(OverlayError(str(error)))
@@ -216,6 +244,8 @@ class FastForwarder:
             self.link.on_control(tag, payload, self._path.loop.time())
             if self.esp_link is not None:
                 self.esp_link.on_control_message(tag, payload)
+        elif not self.link.confirmed:
+            self._early_key = payload
         elif self.esp is not None:
             try:
                 self.esp.install_outbound_key(payload)
@@ -421,7 +451,7 @@ class FastForwarder:
                 udp.refresh_route(self._socket)
 
     def rekey(self) -> None:
-        if self.esp is None:
+        if self.esp is None or not self.link.confirmed:
             return
         try:
             self._events.send_control(ControlTag.INIT_SA_REMOTE, self.esp.create_inbound_key())

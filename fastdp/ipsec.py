@@ -4,6 +4,9 @@ For each pair of hosts and UDP port, a policy in each direction demands ESP befo
 are dropped until the peer's key is known. The policies select by port, so unlike Weave Net 2.8's they need no mark and
 do not depend on packet rules. The rules (`fastdp.esp_rules`) in turn work without the policies. The associations
 of an ended link stay until the kernel's table has dropped the peer. Source: docs/protocol/vxlan.md, "ESP".
+
+A thread writes the rules, since a transaction of nftables waits for those of all other programs. XFRM requests wait
+only for each other, so the caller's thread makes them.
 """
 
 import contextlib
@@ -11,7 +14,8 @@ import logging
 import os
 import socket
 from collections.abc import Callable, Collection, Iterable
-from dataclasses import dataclass, field
+from concurrent.futures import Future
+from dataclasses import dataclass
 from functools import partial
 from ipaddress import ip_address
 from typing import NamedTuple
@@ -20,6 +24,7 @@ from fastdp import esp, udp
 from fastdp.esp_rules import TABLE, EspTable
 from fastdp.esp_session import REQID, EspSession, IpsecError, TrafficSelector, as_ipsec_error
 from fastdp.timing import TIMING
+from linux.background import OrderedWriter
 from linux.netlink.xfrm import Xfrm, XfrmDirection, XfrmError, XfrmPolicy, XfrmState
 from linux.nft import own_tables
 from mesh.base.names import PeerName
@@ -36,8 +41,10 @@ _RENEWALS_PER_LIFETIME = 10
 class _SelectorState:
     """The current and recently ended sessions that need a selector's policies, and the SPI for outgoing packets."""
 
-    sessions: list[EspSession] = field(default_factory=list)
+    sessions: list[EspSession]
     spi: int = 0
+    # The write that put the remote host into the rules. None for an inherited selector, which they have from the start.
+    rules: Future[bool] | None = None
 
 
 def find_esp_problem() -> str:
@@ -93,13 +100,15 @@ class Ipsec:
         self._selectors: dict[TrafficSelector, _SelectorState] = {}
         self._ports = set(ports)
         self._table = EspTable()
+        self._writer = OrderedWriter("esp-rules")
         # The sockets for ESP in UDP, by IP version.
         self._receivers: dict[int, socket.socket] = {}
+        self.redirection: Future[bool] | None = None
         with as_ipsec_error():
             self.xfrm = Xfrm()
             _remove_weave_net_state(self.xfrm)
             self._adopt_state(frozenset(served))
-            self._ensure_rules()
+            self._write_rules().result()
         later(_CHECK_S, self._restore_state)
         if lifetime:
             self._renew_associations()
@@ -122,12 +131,17 @@ class Ipsec:
                 missing = [policy for policy in self._list_policies() if policy not in installed]
                 for policy in missing:
                     self.xfrm.set_policy(policy)
-                flushed = self._ensure_rules()
         except IpsecError as error:
             self._log.error("unable to check the encryption: %s", error)
         else:
-            if missing or flushed:
-                self._log.warning("another program removed IPsec policies or table inet %s: restored", TABLE)
+            if missing:
+                self._log.warning("another program removed IPsec policies: restored")
+        if self._writer.is_idle:
+            self._write_rules().add_done_callback(self._log_restored_rules)
+
+    def _log_restored_rules(self, rules: Future[bool]) -> None:
+        if rules.exception() is None and rules.result():
+            self._log.warning("another program removed table inet %s: restored", TABLE)
 
     def _list_policies(self) -> list[XfrmPolicy]:
         return [policy for selector, entry in self._selectors.items() for policy in selector.policies(entry.spi)]
@@ -177,11 +191,10 @@ class Ipsec:
         return any(selector.remote == remote for selector in self._selectors)
 
     def protect_port(self, port: int) -> None:
-        """Block cleartext on this UDP port too."""
+        """Block cleartext on this UDP port too. This waits for the rules, since the port's device receives already."""
         if port not in self._ports:
             self._ports.add(port)
-            with as_ipsec_error():
-                self._ensure_rules()
+            self._write_rules().result()
 
     def ensure_receiver(self, local: str) -> None:
         """Accept ESP in UDP in the family of this address, until the router ends."""
@@ -189,21 +202,28 @@ class Ipsec:
         if version not in self._receivers:
             with as_ipsec_error():
                 self._receivers[version] = udp.open_esp_socket(version)
-                self._ensure_rules()
+            self.redirection = self._write_rules()
 
-    def add_session(self, session: EspSession) -> None:
-        """Block cleartext from now on. Outgoing packets wait for a key, unless an earlier session left one."""
+    def add_session(self, session: EspSession) -> Future[bool] | None:
+        """Block cleartext, and return the write of the rules that the session must wait for.
+
+        From now on, outgoing packets wait for a key, unless an earlier session left one.
+        """
         selector = session.selector
         entry = self._selectors.get(selector)
         if entry is not None:
             # Trying plain ESP first would interrupt the traffic at every reconnection.
             session.receives_in_udp = session.supports_udp and any(other.receives_in_udp for other in entry.sessions)
             entry.sessions.append(session)
-            return
-        self._selectors[selector] = _SelectorState([session])
+            if entry.rules is not None and entry.rules.done() and entry.rules.exception():
+                entry.rules = self._write_rules()
+            return entry.rules
+        entry = self._selectors[selector] = _SelectorState([session])
+        entry.rules = self._write_rules()
         with as_ipsec_error():
-            self._ensure_rules()
-            self.xfrm.set_policy(selector.outbound(0))
+            for policy in selector.policies(0):
+                self.xfrm.set_policy(policy)
+        return entry.rules
 
     def set_outbound_spi(self, session: EspSession, spi: int) -> None:
         """Send the packets of a session's selector through this association. Raises XfrmError, OSError.
@@ -268,7 +288,7 @@ class Ipsec:
             del self._selectors[selector]
             for policy in selector.policies(entry.spi):
                 self.xfrm.delete_policy(policy)
-            self._ensure_rules()
+            self._write_rules()
         else:
             self._choose_outbound(selector, entry)
         for state in filter(None, (*session.inbound, session.outbound, session.trial)):
@@ -285,10 +305,20 @@ class Ipsec:
 
     # --- packet rules ---
 
-    def _ensure_rules(self) -> bool:
+    def _write_rules(self) -> Future[bool]:
+        """Queue a write of the rules for the present state. Its result is whether they differed, or IpsecError."""
         ports = self._ports | {selector.port for selector in self._selectors}
         receivers = {version: sock.getsockname()[1] for version, sock in self._receivers.items()}
-        return self._table.ensure(ports, {selector.remote for selector in self._selectors}, receivers)
+        peers = {selector.remote for selector in self._selectors}
+        return self._writer.submit(partial(self._ensure_rules, ports, peers, receivers))
+
+    def _ensure_rules(self, ports: set[int], peers: set[str], receivers: dict[int, int]) -> bool:
+        try:
+            with as_ipsec_error():
+                return self._table.ensure(ports, peers, receivers)
+        except IpsecError as error:
+            self._log.error("unable to write table inet %s: %s", TABLE, error)
+            raise
 
 
 def remove_ipsec_state() -> list[str]:

@@ -5,9 +5,11 @@ import itertools
 import logging
 from collections import Counter
 from collections.abc import Callable
+from concurrent.futures import Future
 from dataclasses import dataclass, field
 from random import Random
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -47,6 +49,9 @@ class Clock:
     def call_at(self, when: float, callback: Callable[[], None]) -> Call:
         heapq.heappush(self._calls, (when, next(self._order), call := Call(callback)))
         return call
+
+    def call_soon_threadsafe(self, callback: Callable[[], None]) -> None:
+        self.call_at(self.now, callback)
 
     def advance(self, seconds: float) -> None:
         end = self.now + seconds
@@ -156,7 +161,7 @@ class Host:
 
     # --- in place of `Ipsec` ---
 
-    lifetime = 0
+    lifetime, redirection = 0, None
 
     def ensure_receiver(self, local: str) -> None:
         if self.receiver_problem:
@@ -258,6 +263,46 @@ def test_session_knows_whether_its_link_works(pair: Pair) -> None:
     assert pair.one.session.link_works()
     pair.one.forwarder.stop()
     assert not pair.one.session.link_works()
+
+
+def delay_rules(host: Host) -> Future[bool]:
+    rules = Future[bool]()
+    host.add_session = lambda session: rules
+    host.register, host.on_failed, host.sink = Mock(return_value=0), Mock(), Mock()
+    return rules
+
+
+def test_link_admits_nobody_and_has_no_key_until_its_rules_are_written(pair: Pair) -> None:
+    rules = delay_rules(pair.one)
+    pair.start(2)
+    pair.one.forwarder.accept_new_key(bytes(32))
+    assert not (pair.one.register.called or pair.one.xfrm.states or pair.one.sent_tags[ControlTag.INIT_SA_REMOTE])
+    rules.set_result(True)
+    pair.clock.advance(2)
+    assert pair.list_encapsulations() == [PLAIN, PLAIN] and pair.one.sink.rewrite_tables.called
+    assert pair.two.sent_tags[ControlTag.INIT_SA_REMOTE] == 1, "the key that arrived early is used"
+
+
+@pytest.mark.parametrize("has_failed", [False, True], ids=["stopped", "rules refused"])
+def test_link_that_ends_while_waiting_for_its_rules_never_starts(pair: Pair, has_failed: bool) -> None:
+    rules = delay_rules(pair.one)
+    pair.start(1)
+    if has_failed:
+        rules.set_exception(IpsecError("no memory"))
+    else:
+        pair.one.forwarder.stop()
+        rules.set_result(True)
+    pair.clock.advance(1)
+    assert pair.one.on_failed.called == has_failed and not (pair.one.register.called or pair.one.xfrm.states)
+
+
+def test_trial_of_udp_waits_for_the_rule_that_steers_it(pair: Pair) -> None:
+    pair.one.blocked, pair.one.redirection = {PLAIN}, Future()
+    pair.start(3)
+    assert not pair.one.session.receives_in_udp
+    pair.one.redirection.set_result(True)
+    pair.clock.advance(2)
+    assert pair.list_encapsulations() == [IN_UDP, PLAIN]
 
 
 def test_working_link_runs_no_trial(pair: Pair) -> None:

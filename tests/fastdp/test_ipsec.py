@@ -52,10 +52,17 @@ class World:
         return Ipsec(served, self.later, LOG)
 
 
+def open_session(connection: EspSession) -> bytes:
+    """Wait for the rules as a forwarder does, and return the message for the peer."""
+    if rules := connection.open():
+        rules.result()
+    return connection.create_inbound_key()
+
+
 def session(ipsec: Ipsec, spi: int) -> EspSession:
     """A connection whose peer has sent its key."""
     connection = EspSession(ipsec, PAIR, bytes(32), bytes(32), US, PEER)
-    nonce, _ = esp.unpack_key_message(connection.open())
+    nonce, _ = esp.unpack_key_message(open_session(connection))
     connection.install_outbound_key(esp.pack_key_message(nonce, spi))
     return connection
 
@@ -85,7 +92,7 @@ def test_policies_are_installed_before_keys(host: Callable[[Callable[[], None]],
     def work() -> None:
         ipsec = World().start()
         connection = EspSession(ipsec, PAIR, bytes(32), bytes(32), US, PEER)
-        connection.open()
+        open_session(connection)
         assert policies() == {PAIR.inbound(), PAIR.outbound(0)}
         with NftSession() as session:
             rules = NftTable(session, Family.INET, TABLE).read_chain("clear_out")
@@ -125,7 +132,7 @@ def test_second_peer_at_one_address_leaves_the_policy_to_a_working_link(
         first = session(World().start(), 0x1111)
         first.link_works = lambda: True
         second = EspSession(first.ipsec, PAIR, bytes(32), bytes(32), US, PeerName(3))
-        second.open()
+        open_session(second)
         second.install_outbound_key(esp.pack_key_message(bytes(32), 0x2222))
         assert leaves_by() == 0x1111
         first.link_works = lambda: False
@@ -141,7 +148,7 @@ def test_reconnection_rekeys_without_a_gap(host: Callable[[Callable[[], None]], 
         ipsec = world.start()
         session(ipsec, 0x1111).close()
         connection = EspSession(ipsec, PAIR, bytes(32), bytes(32), US, PEER)
-        connection.open()
+        open_session(connection)
         assert leaves_by() == 0x1111, "until the peer has sent its new key"
         connection.install_outbound_key(esp.pack_key_message(bytes(32), 0x2222))
         assert leaves_by() == 0x2222
@@ -202,11 +209,12 @@ def test_inherited_state_is_kept_only_for_hosts_that_are_served(host: Callable[[
 def test_removed_policies_are_restored_and_clean_removes_everything(host: Callable[[Callable[[], None]], None]) -> None:
     def work() -> None:
         world = World()
-        session(world.start(), 0x1111)
+        session(ipsec := world.start(), 0x1111)
         with Xfrm() as xfrm:
             for policy in xfrm.list_policies():
                 xfrm.delete_policy(policy)
         world.until(10)
+        wait_until("the rules have been checked", lambda: ipsec._writer.is_idle, 60)
         assert policies() == {PAIR.inbound(), PAIR.outbound(0x1111)}
         assert (
             remove_ipsec_state() == [f"table inet {TABLE}", "IPsec associations and policies"]
@@ -235,7 +243,7 @@ def test_associations_stay_while_the_peer_is_retained(host: Callable[[Callable[[
 def udp_session(ipsec: Ipsec, selector: TrafficSelector = PAIR, *, supports_udp: bool = True) -> EspSession:
     """A connection whose peer has sent a key with an SPI of the range for ESP in UDP."""
     connection = EspSession(ipsec, selector, bytes(32), bytes(32), US, PEER, supports_udp)
-    nonce, _ = esp.unpack_key_message(connection.open())
+    nonce, _ = esp.unpack_key_message(open_session(connection))
     connection.install_outbound_key(esp.pack_key_message(nonce, 0x1000 + len(spis())))
     return connection
 
@@ -257,7 +265,8 @@ def test_next_router_receives_in_udp_from_its_first_key(
     pair: TrafficSelector, host: Callable[[Callable[[], None]], None]
 ) -> None:
     def work() -> None:
-        udp_session(World().start(), pair).switch_encapsulation(in_udp=True)
+        udp_session(previous := World().start(), pair).switch_encapsulation(in_udp=True)
+        previous.redirection.result()
         ipsec = World().start(pair.remote)
         assert readback.list_rules(TABLE, "esp_in_udp"), "the inherited keys work before there is a connection"
         connection = udp_session(ipsec, pair)
@@ -281,6 +290,7 @@ def test_trial_in_udp_arrives_without_changing_the_keys_of_traffic() -> None:
         within(here, lambda: receiver.open_trial(in_udp=True))
         assert not receiver.close_trial(), "nothing was sent"
         message = within(here, lambda: receiver.open_trial(in_udp=True))
+        receiver.ipsec.redirection.result()
         within(there, lambda: sender.send_trial(message, 1398))
         wait_until("a packet arrives", lambda: receiver.ipsec.xfrm.get_sa(receiver.trial).packets, 20)
         assert receiver.close_trial()

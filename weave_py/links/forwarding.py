@@ -29,6 +29,9 @@ class Forwarding(Component):
     async def stop(self) -> None:
         self._datapaths.close()
 
+    async def prepare_report(self) -> None:
+        await self._datapaths.prepare_report()
+
     def add_routes(self, routes: HttpRoutes) -> None:
         routes.add("POST", "/bypass", self._enable_bypass)
 

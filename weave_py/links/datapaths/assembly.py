@@ -263,6 +263,11 @@ class DataPaths:
         """A value that compares unequal to its predecessor when the `attrs` of a connection may have changed."""
         return [path.revision for path in self._paths]
 
+    async def prepare_report(self) -> None:
+        for path in self._offered:
+            if isinstance(path, EbpfDataPath):
+                await path.prepare_report()
+
     def report(self, *, lists: bool = True) -> dict[str, object]:
         """Return the data paths' sections of the report's `Router`; with `lists`, also the kernel's tables."""
         sections: dict[str, object] = {"Fastdp": None, "FastdpProblem": self._context.host.fastdp_problem}
