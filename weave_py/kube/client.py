@@ -234,7 +234,8 @@ class KubeClient:
                     yield response
                     return
                 error = _parse_api_error(response, await _read_body(response, _MAX_ERROR_BYTES))
-            if error.status == HTTPStatus.UNAUTHORIZED and not has_reloaded_token and self._credentials.reload_token():
+            may_be_expired = error.status == HTTPStatus.UNAUTHORIZED and not has_reloaded_token
+            if may_be_expired and await self._credentials.reload_token(response.request_info.headers):
                 has_reloaded_token = True
             elif error.status == HTTPStatus.FORBIDDEN and self._clock() < self._may_be_starting_until:
                 await asyncio.sleep(TIMING.server_start_retry)
@@ -254,7 +255,8 @@ class KubeClient:
     ) -> aiohttp.ClientResponse:
         """Make one attempt, and note when a server that was unreachable answers again."""
         assert self._session is not None, "the client is not open"
-        headers = self._credentials.headers() | ({"Content-Type": content_type} if body is not None else {})
+        headers, tls_context = await self._credentials.load()
+        headers |= {"Content-Type": content_type} if body is not None else {}
         limits: dict[str, Any] = {} if timeout is None else {"timeout": timeout}
         try:
             response = await self._session.request(
@@ -263,7 +265,7 @@ class KubeClient:
                 params=query,
                 data=body,
                 headers=headers,
-                ssl=self._credentials.tls_context(),
+                ssl=tls_context,
                 allow_redirects=False,
                 **limits,
             )

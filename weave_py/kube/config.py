@@ -4,6 +4,7 @@ Tokens expire, and the kubelet rotates the token file and the CA bundle. Both ar
 also when the server rejects it. Source: Kubernetes, "Accessing the API from a Pod".
 """
 
+import asyncio
 import os
 import ssl
 from collections.abc import Callable, Mapping
@@ -66,36 +67,44 @@ class Credentials:
         self._ca_bundle_read_at: float | None = None
         self._context: ssl.SSLContext | None = None
 
-    def headers(self) -> dict[str, str]:
-        """The headers for a request. Raises ConfigError if no token could be read yet."""
-        if self._config.token_file is not None and self._is_stale(self._token_read_at):
+    async def load(self) -> tuple[dict[str, str], ssl.SSLContext | bool]:
+        """The headers and the TLS context for a request. A thread reads the files that are due. Raises ConfigError."""
+        if self._is_token_due() or self._is_ca_bundle_due():
+            await asyncio.to_thread(self._read_files)
+        headers = {"Authorization": f"Bearer {self._token}"} if self._token else {}
+        # True stands for the system's CAs.
+        return headers, self._context or True
+
+    async def reload_token(self, rejected: Mapping[str, str]) -> bool:
+        """Reload the token after the server rejected a request with these headers. Returns whether it differs now."""
+        if self._config.token_file is not None:
+            await asyncio.to_thread(self._read_token, self._config.token_file)
+        return bool(self._token) and rejected.get("Authorization") != f"Bearer {self._token}"
+
+    def _is_token_due(self) -> bool:
+        return self._config.token_file is not None and self._is_stale(self._token_read_at)
+
+    def _is_ca_bundle_due(self) -> bool:
+        is_used = self._config.ca_file is not None and self._config.url.startswith("https:")
+        return is_used and self._is_stale(self._ca_bundle_read_at)
+
+    def _read_files(self) -> None:
+        if self._config.token_file is not None and self._is_token_due():
             self._read_token(self._config.token_file)
-        return {"Authorization": f"Bearer {self._token}"} if self._token else {}
+        if self._config.ca_file is not None and self._is_ca_bundle_due():
+            self._read_ca_bundle(self._config.ca_file)
 
-    def reload_token(self) -> bool:
-        """Reload the token after the server rejected it. Returns whether the token has changed."""
-        before, self._token_read_at = self._token, None
-        self.headers()
-        return self._token != before
-
-    def tls_context(self) -> ssl.SSLContext | bool:
-        """The TLS context that verifies the server, or True for the system's CAs. Raises ConfigError."""
-        path = self._config.ca_file
-        if path is None or not self._config.url.startswith("https:"):
-            return True
-        if self._context is None or self._is_stale(self._ca_bundle_read_at):
-            self._ca_bundle_read_at = self._clock()
-            try:
-                if not (ca_bundle := path.read_bytes()):
-                    raise ValueError("the file is empty")
-                if ca_bundle != self._ca_bundle:
-                    self._context = _create_tls_context(ca_bundle.decode())
-                    self._ca_bundle = ca_bundle
-            except (OSError, ValueError, ssl.SSLError) as error:
-                if self._context is None:
-                    raise ApiConfigError(f"the CA bundle {path} cannot be used: {error}") from error
-        assert self._context is not None
-        return self._context
+    def _read_ca_bundle(self, path: Path) -> None:
+        try:
+            if not (ca_bundle := path.read_bytes()):
+                raise ValueError("the file is empty")
+            if ca_bundle != self._ca_bundle:
+                self._context = _create_tls_context(ca_bundle.decode())
+                self._ca_bundle = ca_bundle
+        except (OSError, ValueError, ssl.SSLError) as error:
+            if self._context is None:
+                raise ApiConfigError(f"the CA bundle {path} cannot be used: {error}") from error
+        self._ca_bundle_read_at = self._clock()
 
     def _is_stale(self, read_at: float | None) -> bool:
         return read_at is None or self._clock() - read_at >= _CREDENTIALS_RELOAD_S

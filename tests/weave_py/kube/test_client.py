@@ -219,7 +219,7 @@ def test_backoff_honours_retry_after() -> None:
 
 @pytest.mark.release
 @pytest.mark.parametrize("content", ["", "not a certificate"])
-def test_unusable_ca_bundle_is_a_config_error_on_every_attempt_until_it_is_repaired(
+async def test_unusable_ca_bundle_is_a_config_error_on_every_attempt_until_it_is_repaired(
     tmp_path: Path, content: str
 ) -> None:
     bundle = tmp_path / "bundle.crt"
@@ -227,9 +227,9 @@ def test_unusable_ca_bundle_is_a_config_error_on_every_attempt_until_it_is_repai
     credentials = Credentials(ApiConfig("https://127.0.0.1:1", ca_file=bundle), lambda: 0.0)
     for _ in range(2):
         with pytest.raises(ApiConfigError, match="cannot be used"):
-            credentials.tls_context()
+            await credentials.load()
     bundle.write_bytes(self_signed(tmp_path)[0].read_bytes())
-    assert isinstance(credentials.tls_context(), ssl.SSLContext)
+    assert isinstance((await credentials.load())[1], ssl.SSLContext)
 
 
 def test_line_may_reach_the_limit_but_not_exceed_it() -> None:
