@@ -20,7 +20,8 @@ new passwords are valid. The messages are unicasts on a channel of their own. Th
 
 import hashlib
 import struct
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from functools import partial
 from typing import NamedTuple
 
 from mesh.base.config import MAX_PASSWORDS
@@ -82,6 +83,8 @@ def compute_proof(password: bytes, nonce: bytes, name: PeerName) -> bytes:
 class PasswordRotation(Gossiper):
     """The passwords of one router. `store` persists them and may raise OSError.
 
+    Passwords are stored before they are used, so the methods that change them are coroutines, which must not overlap.
+    `enqueue` has a peer's request handled in turn with those, and returns False if too many are waiting.
     `members` returns the peers that belong to the mesh even while they are unreachable, with their nicknames.
     """
 
@@ -90,13 +93,15 @@ class PasswordRotation(Gossiper):
     def __init__(
         self,
         router: Router,
-        store: Callable[[Sequence[bytes]], None],
+        store: Callable[[Sequence[bytes]], Awaitable[None]],
+        enqueue: Callable[[Callable[[], Awaitable[None]]], bool],
         entropy: Callable[[int], bytes],
         members: Callable[[], Mapping[PeerName, str]] = dict,
     ) -> None:
         self._members = members
         self._router = router
         self._store = store
+        self._enqueue = enqueue
         self._entropy = entropy
         self._gossip: Gossip | None = None
         self._nonce = b""
@@ -125,7 +130,7 @@ class PasswordRotation(Gossiper):
         self._preferred.clear()
         self._queried = self._send_to_peers(self._other_peers(), bytes((_QUERY,)) + self._nonce)
 
-    def rotate(self, password: bytes) -> list[PeerName]:
+    async def rotate(self, password: bytes) -> list[PeerName]:
         """Use a new password and `give` it to all peers. Returns those reached. Raises RotationError, OSError."""
         current = self._router.passwords
         if not current:
@@ -137,7 +142,7 @@ class PasswordRotation(Gossiper):
         if not 0 < len(password) <= MAX_PASSWORD_BYTES:
             raise RotationError(f"a password has 1 to {MAX_PASSWORD_BYTES} bytes")
         self._check_relays()
-        self._adopt_passwords((password, *current), frozenset())
+        await self._adopt_passwords((password, *current), frozenset())
         return self.send_newest_password(self._other_peers())
 
     def send_newest_password(self, peers: Iterable[PeerName]) -> list[PeerName]:
@@ -149,7 +154,7 @@ class PasswordRotation(Gossiper):
         change = PasswordChange(self._router.passwords[:1], frozenset(self.holders()))
         return self._send_to_peers(self._peers_with(self._router.passwords).intersection(peers), encode_change(change))
 
-    def finish(self, *, force: bool = False) -> list[PeerName]:
+    async def finish(self, *, force: bool = False) -> list[PeerName]:
         """Retire all passwords but the newest. Raises RotationError, OSError.
 
         Peers without it are locked out, so without `force` every member must be reachable and have it.
@@ -170,7 +175,7 @@ class PasswordRotation(Gossiper):
         self._send_to_peers(
             holders - {self._router.ourself}, encode_change(PasswordChange(newest, holders, exclusive=True))
         )
-        self._adopt_passwords(newest, holders)
+        await self._adopt_passwords(newest, holders)
         return lacking
 
     def holders(self) -> set[PeerName]:
@@ -197,9 +202,9 @@ class PasswordRotation(Gossiper):
 
     # --- passwords from elsewhere ---
 
-    def set_passwords(self, passwords: tuple[bytes, ...]) -> None:
+    async def set_passwords(self, passwords: tuple[bytes, ...]) -> None:
         """Accept these passwords, without telling any peer. Raises OSError."""
-        self._adopt_passwords(passwords, frozenset())
+        await self._adopt_passwords(passwords, frozenset())
 
     def find_lagging_members(self) -> dict[PeerName, str]:
         """Members that may still need an older password or no encryption, with nicknames; `query_peers` comes first."""
@@ -212,9 +217,9 @@ class PasswordRotation(Gossiper):
                 lagging[name] = router.topology.nickname(name)
         return lagging
 
-    def retire_old_passwords(self) -> None:
+    async def retire_old_passwords(self) -> None:
         """Accept only the newest password on this router, once no member lags. Raises OSError."""
-        self._adopt_passwords(self._router.passwords[:1], frozenset(self.holders()))
+        await self._adopt_passwords(self._router.passwords[:1], frozenset(self.holders()))
 
     def _peers_with(self, passwords: Sequence[bytes]) -> set[PeerName]:
         """Peers that have proved one of the passwords, by their response or by an encrypted connection to us."""
@@ -236,15 +241,21 @@ class PasswordRotation(Gossiper):
     def on_unicast(self, sender: PeerName, message: bytes) -> None:
         """Handle a query, response or change. A malformed one is only counted, since the neighbour may be a relay."""
         kind, body = message[:1], message[1:]
+        if kind == bytes((_RESPONSE,)):
+            if body[:_NONCE_BYTES] == self._nonce:
+                self._on_response(sender, body[_NONCE_BYTES:])
+        elif not self._enqueue(partial(self._handle_request, sender, kind, body)):
+            self._router.refusals[RefusalReason.CHANGES_REFUSED] += 1
+
+    async def _handle_request(self, sender: PeerName, kind: bytes, body: bytes) -> None:
+        """Handle a change or a query. A query waits for earlier changes, since its response acknowledges them."""
         try:
             if kind == bytes((_QUERY,)) and len(body) == _NONCE_BYTES:
                 self._answer_query(sender, body)
-            elif kind == bytes((_RESPONSE,)) and body[:_NONCE_BYTES] == self._nonce:
-                self._on_response(sender, body[_NONCE_BYTES:])
             elif kind in (bytes((_ADD,)), bytes((_ONLY,))) and self._router.passwords:
                 change = decode_change(body, exclusive=kind == bytes((_ONLY,)))
                 before = () if change.exclusive else self._router.passwords
-                self._adopt_passwords(
+                await self._adopt_passwords(
                     tuple(dict.fromkeys((*change.passwords, *before)))[:MAX_PASSWORDS], change.holders
                 )
         except (ProtocolError, OSError):
@@ -275,8 +286,8 @@ class PasswordRotation(Gossiper):
         """Our passwords without `NO_PASSWORD`, which everybody could prove."""
         return [password for password in self._router.passwords if password]
 
-    def _adopt_passwords(self, passwords: tuple[bytes, ...], holders: frozenset[PeerName]) -> None:
-        self._store(passwords)
+    async def _adopt_passwords(self, passwords: tuple[bytes, ...], holders: frozenset[PeerName]) -> None:
+        await self._store(passwords)
         change_passwords(self._router, passwords, holders)
 
     def _other_peers(self) -> list[PeerName]:

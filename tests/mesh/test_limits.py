@@ -25,13 +25,13 @@ from mesh.base.errors import ProtocolError
 from mesh.base.names import PeerName, peer_name_to_bytes
 from mesh.base.text import MAX_TEXT_CHARACTERS, sanitise_text
 from mesh.base.timing import TIMING
-from mesh.password_rotation import PasswordRotation
 from mesh.report import read_status
 from mesh.session import messages
 from mesh.session.messages import ExtensionTag, Tag, encode_gossip, encode_gossip_unicast
 from mesh.tcp import MeshService
 from mesh.topology.links import ListedLink
 from mesh.topology.wire import DecodedEntry, encode_entry, encode_messages, encode_stream
+from tests.mesh.rotations import create_rotation
 from tests.mesh.sim import Clock, Network, Node, SimOverlay, SimWire
 from tests.steps import count_steps
 
@@ -107,7 +107,7 @@ def test_messages_with_forged_names_retain_bounded_memory(kind: str) -> None:
     """Thousands of messages leave little behind, however slow the neighbours are."""
     network = Network(1, limits=LIMITS._replace(peers=100, surrogate_messages=20, outbox_bytes=100_000))
     one, two, three = (network.add(number, passwords=(b"secret",)) for number in (1, 2, 3))
-    rotation = PasswordRotation(one.router, lambda passwords: None, bytes)
+    rotation = create_rotation(one.router, bytes)
     rotation.start(one.router.open_channel(rotation.CHANNEL, rotation))
     for node in (two, three):
         node.connect([one])

@@ -7,13 +7,14 @@ import pytest
 from mesh.base.config import MAX_PASSWORDS, NO_PASSWORD, prefer_password
 from mesh.password_changes import encrypt_connections
 from mesh.report import read_overview
+from tests.mesh.rotations import complete
 from tests.mesh.sim import Network
 from tests.mesh.test_password_rotation import Mesh, mesh
 
 
 def adopt(made: Mesh, number: int, password: bytes) -> None:
     before = made.network.nodes[number].router.passwords
-    made.rotations[number].set_passwords(prefer_password(password, before or (NO_PASSWORD,)))
+    complete(made.rotations[number].set_passwords(prefer_password(password, before or (NO_PASSWORD,))))
 
 
 def run_round(made: Mesh, number: int) -> None:
@@ -23,7 +24,7 @@ def run_round(made: Mesh, number: int) -> None:
             encrypt_connections(router)
             made.network.clock.run(1)
         else:
-            made.rotations[number].retire_old_passwords()
+            complete(made.rotations[number].retire_old_passwords())
 
 
 def settle(made: Mesh) -> None:

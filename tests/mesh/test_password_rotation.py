@@ -1,5 +1,6 @@
 """Changing the password of a running mesh disconnects no peer that gets the new one."""
 
+import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -7,6 +8,7 @@ from itertools import pairwise
 
 import pytest
 
+from linux.background import StepQueue
 from mesh.base.config import MAX_PASSWORDS
 from mesh.base.counters import RefusalReason
 from mesh.base.errors import ProtocolError
@@ -22,6 +24,7 @@ from mesh.password_rotation import (
 )
 from mesh.session.connection import Connection
 from mesh.session.messages import Tag, encode_gossip_unicast
+from tests.mesh.rotations import complete, create_rotation, handle_at_once
 from tests.mesh.sim import Network, Node
 
 
@@ -39,12 +42,12 @@ class Mesh:
         node = self.network.add(number, passwords=passwords, password_optional=chained, discovery=not chained)
         if not foreign:
             keep = partial(self._keep, number)
-            made = PasswordRotation(node.router, keep, self.network.rng.randbytes, lambda: self.owners)
+            made = PasswordRotation(node.router, keep, handle_at_once, self.network.rng.randbytes, lambda: self.owners)
             made.start(node.router.open_channel(made.CHANNEL, made))
             self.rotations[number] = made
         return node
 
-    def _keep(self, number: int, passwords: Sequence[bytes]) -> None:
+    async def _keep(self, number: int, passwords: Sequence[bytes]) -> None:
         if number in self.full_disks:
             raise OSError("no space left on device")
         self.kept[number] = tuple(passwords)
@@ -77,13 +80,13 @@ def test_repeated_rotation_closes_no_connection() -> None:
     ended = made.ended()
     for number, password in enumerate((b"first", b"second", b"third"), 1):
         author = made.rotations[number]
-        assert len(author.rotate(password)) == 19
+        assert len(complete(author.rotate(password))) == 19
         made.network.clock.run(1)
         author.query_peers()
         made.network.clock.run(1)
         assert author.all_responded()
         assert author.peers_without_newest() == []
-        author.finish()
+        complete(author.finish())
         made.network.clock.run(1)
         assert made.passwords() == {(password,)}
         assert set(made.kept.values()) == {(password,)}
@@ -95,13 +98,13 @@ def test_repeated_rotation_closes_no_connection() -> None:
 def test_weave_net_peer_stays_connected_until_restarted_with_new_password() -> None:
     made = mesh(3, foreign=1)
     author = made.rotations[1]
-    author.rotate(b"new")
+    complete(author.rotate(b"new"))
     made.network.clock.run(1)
     author.query_peers()
     made.network.clock.run(1)
     assert author.peers_without_newest() == [PeerName(4)]
     with pytest.raises(RotationError, match="1 peers lack the new password"):
-        author.finish()
+        complete(author.finish())
     # It is restarted, first with the old password, then with the new one.
     for password in (b"old", b"new"):
         made.network.nodes[4].die()
@@ -109,7 +112,7 @@ def test_weave_net_peer_stays_connected_until_restarted_with_new_password() -> N
         again.connect([made.network.nodes[1]])
         assert made.network.clock.run(60, made.network.agree)
     assert author.peers_without_newest() == []
-    author.finish()
+    complete(author.finish())
     made.network.clock.run(30)
     assert made.network.agree()
 
@@ -117,7 +120,7 @@ def test_weave_net_peer_stays_connected_until_restarted_with_new_password() -> N
 def test_finish_locks_out_peer_with_only_old_password() -> None:
     made = mesh(4, foreign=1)
     author = made.rotations[2]
-    author.rotate(b"new")
+    complete(author.rotate(b"new"))
     made.network.clock.run(1)
     late = made.add(6)
     late.connect([made.network.nodes[1]])
@@ -126,7 +129,7 @@ def test_finish_locks_out_peer_with_only_old_password() -> None:
     author.query_peers()
     made.network.clock.run(1)
     ended = {name: node.router.termination_count for name, node in made.network.nodes.items()}
-    assert author.finish(force=True) == [PeerName(5), PeerName(6)]
+    assert complete(author.finish(force=True)) == [PeerName(5), PeerName(6)]
     made.network.clock.run(30)
     for number in range(1, 5):
         router = made.network.nodes[number].router
@@ -140,14 +143,14 @@ def test_finish_is_refused_while_a_member_is_unreachable() -> None:
     author = made.rotations[1]
     made.network.nodes[3].die()
     assert made.network.clock.run(120, lambda: not made.network.nodes[1].router.topology.knows(PeerName(3)))
-    author.rotate(b"new")
+    complete(author.rotate(b"new"))
     author.query_peers()
     made.network.clock.run(1)
     with pytest.raises(RotationError, match=r"locked out: 00:00:00:00:00:03\(host3\); "):
-        author.finish()
+        complete(author.finish())
     made.network.clock.run(1)
     assert made.kept[1] == made.kept[2] == (b"new", b"old")
-    author.finish(force=True)
+    complete(author.finish(force=True))
     made.network.clock.run(1)
     assert made.kept[1] == made.kept[2] == (b"new",)
 
@@ -155,13 +158,13 @@ def test_finish_is_refused_while_a_member_is_unreachable() -> None:
 def test_peer_that_cannot_store_the_finish_is_reported_until_it_has() -> None:
     made = mesh(3)
     author = made.rotations[1]
-    author.rotate(b"new")
+    complete(author.rotate(b"new"))
     author.query_peers()
     made.network.clock.run(1)
     assert author.peers_with_retired_password() == []
     for full_disks in ({3}, set()):
         made.full_disks = full_disks
-        author.finish()
+        complete(author.finish())
         author.query_peers()
         made.network.clock.run(1)
         assert author.peers_with_retired_password() == sorted(full_disks)
@@ -170,26 +173,41 @@ def test_peer_that_cannot_store_the_finish_is_reported_until_it_has() -> None:
 
 def test_concurrent_rotations_leave_both_passwords_valid() -> None:
     made = mesh(5)
-    made.rotations[1].rotate(b"one")
-    made.rotations[2].rotate(b"two")
+    complete(made.rotations[1].rotate(b"one"))
+    complete(made.rotations[2].rotate(b"two"))
     made.network.clock.run(1)
     assert {frozenset(passwords) for passwords in made.passwords()} == {frozenset({b"one", b"two", b"old"})}
     author = made.rotations[3]
     author.query_peers()
     made.network.clock.run(1)
-    author.finish()
+    complete(author.finish())
     made.network.clock.run(1)
     assert len(made.passwords()) == 1
+
+
+async def test_password_is_neither_used_nor_acknowledged_until_it_is_stored() -> None:
+    made, changes, is_stored = mesh(2), StepQueue(), asyncio.Event()
+    made.rotations[2]._store = lambda passwords: is_stored.wait()
+    made.rotations[2]._enqueue = lambda handle: bool(changes.submit(handle))
+    await made.rotations[1].rotate(b"new")
+    author = made.query(1)
+    await asyncio.sleep(0)
+    made.network.clock.run(1)
+    assert not author.all_responded() and made.network.nodes[2].router.passwords == (b"old",)
+    is_stored.set()
+    await changes.run(is_stored.wait)
+    made.network.clock.run(1)
+    assert author.all_responded() and not author.peers_without_newest()
 
 
 def test_password_that_cannot_be_stored_is_not_adopted() -> None:
     made = mesh(2)
 
-    def full(passwords: object) -> None:
+    async def full(passwords: object) -> None:
         raise OSError(28, "No space left on device")
 
     made.rotations[2]._store = full
-    made.rotations[1].rotate(b"new")
+    complete(made.rotations[1].rotate(b"new"))
     made.network.clock.run(1)
     made.rotations[1].query_peers()
     made.network.clock.run(1)
@@ -202,14 +220,14 @@ def test_invalid_rotation_raises_error_with_reason() -> None:
     made = mesh(2)
     author = made.rotations[1]
     with pytest.raises(RotationError, match="is in use"):
-        author.rotate(b"old")
+        complete(author.rotate(b"old"))
     for number in range(7):
-        author.rotate(b"%d" % number)
+        complete(author.rotate(b"%d" % number))
     with pytest.raises(RotationError, match="weave password finish"):
-        author.rotate(b"one more")
+        complete(author.rotate(b"one more"))
     plain = Network(1).add(1)
     with pytest.raises(RotationError, match="has no password"):
-        PasswordRotation(plain.router, lambda passwords: None, bytes).rotate(b"new")
+        complete(create_rotation(plain.router, bytes).rotate(b"new"))
 
 
 OLD, NEW = b"the old password", b"the new password"
@@ -260,9 +278,9 @@ def inject(made: Mesh, sender: int, hop: int, origin: int, destination: int, mes
 @pytest.mark.parametrize("passwords", [(OLD, b""), (OLD, OLD, b""), (OLD, OLD, OLD, b""), (OLD, OLD, b"", OLD)])
 def test_rotation_sends_nothing_on_unencrypted_connections(passwords: tuple[bytes, ...], sent: Sent) -> None:
     made = chain(*passwords)
-    made.query(1).rotate(NEW)
+    complete(made.query(1).rotate(NEW))
     made.query(1).send_newest_password(map(PeerName, made.rotations))
-    made.query(1).finish(force=True)
+    complete(made.query(1).finish(force=True))
     made.network.clock.run(1)
     assert sent.unencrypted == b""
     assert made.kept == dict.fromkeys(range(1, passwords.index(b"") + 1), (NEW,))
@@ -286,10 +304,10 @@ def test_change_from_an_unencrypted_connection_is_refused(origin: int, destinati
 
 def test_old_passwords_are_sent_to_nobody(sent: Sent) -> None:
     made = chain(OLD, OLD, OLD)
-    assert made.query(1).rotate(NEW) == [2, 3]
+    assert complete(made.query(1).rotate(NEW)) == [2, 3]
     assert made.query(1).send_newest_password([PeerName(3)]) == [3]
     assert made.passwords() == {(NEW, OLD)}
-    made.query(1).finish()
+    complete(made.query(1).finish())
     assert NEW in sent.encrypted
     assert OLD not in sent.encrypted
 
@@ -303,11 +321,11 @@ def test_passwords_are_not_sent_through_an_older_relay_to_a_peer_without_one(
     made = chain(OLD, OLD, b"")
     if answers:
         with pytest.raises(RotationError, match=r"00:00:00:00:00:03\S* has no password"):
-            made.query(1).rotate(NEW)
+            complete(made.query(1).rotate(NEW))
         assert made.kept == {}
     else:
         monkeypatch.setattr(made.rotations[3], "on_unicast", lambda sender, message: None)
-        assert made.query(1).rotate(NEW) == [2]
+        assert complete(made.query(1).rotate(NEW)) == [2]
         assert made.query(1).send_newest_password([PeerName(3)]) == []
     assert sent.unencrypted
     assert NEW not in sent.unencrypted
@@ -335,13 +353,13 @@ def test_password_change_survives_encoding() -> None:
 def test_handshake_that_began_before_finish_cannot_complete_with_the_old_password() -> None:
     made = mesh(2)
     author, router = made.rotations[1], made.network.nodes[1].router
-    author.rotate(b"new")
+    complete(author.rotate(b"new"))
     made.network.clock.run(1)
     made.query(1)
     made.add(3, foreign=True).connect([made.network.nodes[1]])
     while all(connection.active for connection in router.all_connections()):
         made.network.clock.run(made.network.base_latency / 4)
-    author.finish()
+    complete(author.finish())
     made.network.clock.run(30)
     assert set(router.connections) == {PeerName(2)}
 
@@ -382,7 +400,7 @@ def test_change_carries_only_passwords_of_one_byte_up_to_the_limit() -> None:
 def test_router_adopts_a_password_only_if_it_has_one(before: tuple[bytes, ...], after: tuple[bytes, ...]) -> None:
     network = Network()
     router = network.add(1, passwords=before).router
-    rotation = PasswordRotation(router, lambda passwords: None, network.rng.randbytes)
+    rotation = create_rotation(router, network.rng.randbytes)
     rotation.on_unicast(PeerName(2), encode_change(PasswordChange((b"new",), frozenset())))
     assert router.passwords == after
 
@@ -390,7 +408,7 @@ def test_router_adopts_a_password_only_if_it_has_one(before: tuple[bytes, ...], 
 def test_response_with_another_nonce_is_ignored() -> None:
     network = Network()
     nodes = [network.add(number, passwords=(b"old",)) for number in (1, 2)]
-    rotations = [PasswordRotation(node.router, lambda passwords: None, network.rng.randbytes) for node in nodes]
+    rotations = [create_rotation(node.router, network.rng.randbytes) for node in nodes]
     for node, rotation in zip(nodes, rotations, strict=True):
         rotation.start(node.router.open_channel(rotation.CHANNEL, rotation))
     nodes[1].connect(nodes[:1])
@@ -416,9 +434,9 @@ def test_router_with_a_password_dials_peers_without_one_only_if_it_is_optional(o
 def test_rotation_takes_a_password_of_one_byte_up_to_the_limit(valid: int, invalid: int) -> None:
     network = Network()
     router = network.add(1, passwords=(b"old",)).router
-    rotation = PasswordRotation(router, lambda passwords: None, network.rng.randbytes)
+    rotation = create_rotation(router, network.rng.randbytes)
     rotation.start(router.open_channel(rotation.CHANNEL, rotation))
     with pytest.raises(RotationError, match="a password has 1 to"):
-        rotation.rotate(b"x" * invalid)
-    rotation.rotate(b"x" * valid)
+        complete(rotation.rotate(b"x" * invalid))
+    complete(rotation.rotate(b"x" * valid))
     assert router.passwords == (b"x" * valid, b"old")

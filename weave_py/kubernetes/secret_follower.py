@@ -64,6 +64,8 @@ class SecretFollower:
         self._core = core
         self._router, self._rotation = core.router, core.passwords.rotation
         self._stored = stored
+        # The last password of a Secret that the router has adopted. The file has it a moment earlier.
+        self._adopted = stored.source
         self._own_entry = own_entry
         self._events = events
         self._log = log
@@ -113,7 +115,7 @@ class SecretFollower:
         self._rounds += 1
         self.reconciler.wake(_KUBE_PASSWORD_ROUND.delay(self._rounds))
         try:
-            self._adopt_password()
+            await self._core.passwords.changes.run(self._adopt_password)
             await self._update_cluster()
             await self._retire_passwords()
             self._store_error = ""
@@ -122,25 +124,26 @@ class SecretFollower:
                 self._log.error("[kube] unable to store the passwords in %s: %s", self._stored.path, error.strerror)
             self._store_error = str(error.strerror)
 
-    def _adopt_password(self) -> None:
+    async def _adopt_password(self) -> None:
         """Store the passwords, and use the Secret's if it has changed. Raises OSError."""
-        password, before, stored = self._password, self._router.passwords, self._stored
-        is_chosen = bool(password) and self._secret != MESH_SECRET
+        secret, password, before, stored = self._secret, self._password, self._router.passwords, self._stored
+        is_chosen = bool(password) and secret != MESH_SECRET
         if stored.is_cleartext and (is_chosen or self._cluster_encrypts):
             stored.is_cleartext = False
             self._core.passwords.encrypt_frames()
         if not password or password == stored.source:
-            stored.keep(before)
+            await asyncio.to_thread(stored.keep, before)
             return
-        passwords = stored.update_source(password, before)
-        self._core.passwords.remarks = parse_password(os.fsdecode(password), f"the Secret {self._secret}").remarks
+        passwords = await asyncio.to_thread(stored.update_source, password, before)
+        self._core.passwords.remarks = parse_password(os.fsdecode(password), f"the Secret {secret}").remarks
         for remark in self._core.passwords.remarks:
             self._log.warning("%s", remark)
         if passwords != before:
-            self._rotation.set_passwords(passwords)
+            await self._rotation.set_passwords(passwords)
             old = "the old one is" if before else "known peers without one are"
-            text = f"using the new password in the Secret {self._secret}; {old} accepted until all nodes have it"
+            text = f"using the new password in the Secret {secret}; {old} accepted until all nodes have it"
             self._announce("PasswordChanged", text)
+        self._adopted = password
 
     async def _update_cluster(self) -> None:
         """Record how the password is used, and then fill `weave-mesh`. A failure is retried in the next round."""
@@ -185,7 +188,7 @@ class SecretFollower:
         passwords, rotation = self._router.passwords, self._rotation
         # The ring lists the members. A new node that lacks it would miss those that have no password.
         is_premature = NO_PASSWORD in passwords and not self._core.readiness.has_ring()
-        if len(passwords) < 2 or passwords[0] != self._stored.source or is_premature:
+        if len(passwords) < 2 or passwords[0] != self._adopted or is_premature:
             self._waiting = []
             return
         rotation.query_peers()
@@ -193,13 +196,18 @@ class SecretFollower:
             async with asyncio.timeout(_KUBE_PASSWORD_QUERY_S):
                 while not rotation.all_responded():
                     await asyncio.sleep(_KUBE_PASSWORD_POLL_S)
+        await self._core.passwords.changes.run(partial(self._retire_unless_needed, passwords))
+
+    async def _retire_unless_needed(self, passwords: tuple[bytes, ...]) -> None:
+        """Act on the responses to a query that was sent while the router had these passwords. Raises OSError."""
+        rotation = self._rotation
         if passwords != self._router.passwords:
             return
         self._waiting = [peer_label(name, nickname) for name, nickname in rotation.find_lagging_members().items()]
         if self._waiting:
             encrypt_connections(self._router)
             return
-        rotation.retire_old_passwords()
+        await rotation.retire_old_passwords()
         self.reconciler.wake()
         if NO_PASSWORD in passwords and self._stored.is_cleartext:
             self._announce("PasswordRequired", "all nodes have the password: this node refuses peers without it")
@@ -216,7 +224,7 @@ class SecretFollower:
         self._events.record_node_event(reason, text, warning=False)
 
     def _find_state(self) -> SecretState:
-        passwords, source = self._router.passwords, self._stored.source
+        passwords, source = self._router.passwords, self._adopted
         if self._store_error:
             return SecretState.NOT_STORED
         if (error := self._informers[self._secret].error) and error.status == HTTPStatus.FORBIDDEN:

@@ -11,8 +11,10 @@ Only root may make changes, since whoever sets the password can join the mesh.
 import asyncio
 import json
 import math
+from functools import partial
 from weakref import WeakKeyDictionary
 
+from linux.background import StepQueue
 from mesh.base.names import InvalidPeerNameError, PeerName, format_peer_name, parse_peer_name
 from mesh.password_rotation import PasswordRotation, RotationError
 from mesh.router import Router
@@ -25,7 +27,7 @@ _ANSWER_TIMEOUT_S, _POLL_INTERVAL_S = 3.0, 0.05
 _queried_at: WeakKeyDictionary[PasswordRotation, float] = WeakKeyDictionary()
 
 
-def add_routes(routes: HttpRoutes, router: Router, rotation: PasswordRotation) -> None:
+def add_routes(routes: HttpRoutes, router: Router, rotation: PasswordRotation, changes: StepQueue) -> None:
     """Add the routes to a listener that permits changes."""
 
     async def report_progress(given: list[PeerName] | None = None, *, query: bool = True) -> Response:
@@ -62,7 +64,7 @@ def add_routes(routes: HttpRoutes, router: Router, rotation: PasswordRotation) -
         # A new password is sent only to peers whose answers prove that they have a valid one.
         await report_progress()
         try:
-            given = rotation.rotate(password or generate_password())
+            given = await changes.run(partial(rotation.rotate, password or generate_password()))
         except RotationError as error:
             raise HttpError(409, str(error)) from error
         except OSError as error:
@@ -84,7 +86,7 @@ def add_routes(routes: HttpRoutes, router: Router, rotation: PasswordRotation) -
     async def finish(request: Request) -> Response:
         await report_progress()
         try:
-            rotation.finish(force=request.flag("force"))
+            await changes.run(partial(rotation.finish, force=request.flag("force")))
         except RotationError as error:
             raise HttpError(409, str(error)) from error
         except OSError as error:

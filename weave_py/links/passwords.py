@@ -1,9 +1,11 @@
 """Password rotation as a component: its gossip channel, its routes, and the storing of new passwords."""
 
+import asyncio
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
+from linux.background import StepQueue
 from mesh.base.names import PeerName
 from mesh.password_changes import close_cleartext_connections
 from mesh.password_rotation import PasswordRotation
@@ -17,6 +19,9 @@ from weave_py.store.passwords import PasswordFile
 
 if TYPE_CHECKING:
     from weave_py.runtime.report_types import ListenerReport
+
+# The most requests that wait while the disk hangs. Every peer of a large mesh may send a query at the same moment.
+_MAX_WAITING_REQUESTS = 1024
 
 
 class Passwords(Component):
@@ -38,7 +43,11 @@ class Passwords(Component):
         self.remarks = settings.remarks
         self._settings = settings
         self._datapaths = datapaths
-        self.rotation = PasswordRotation(router, self._change_passwords, os.urandom, list_members)
+        # Whatever changes the passwords or their file is a step of this queue.
+        self.changes = StepQueue()
+        self.rotation = PasswordRotation(
+            router, self._change_passwords, self._enqueue_request, os.urandom, list_members
+        )
         stored.record_use(router.passwords)
         # A member could give each host another password, and so split the mesh before its own revocation arrives.
         self._rotates = not settings.requires_keys
@@ -47,8 +56,13 @@ class Passwords(Component):
         proofs = (*router.passwords, authority) if authority else router.passwords
         datapaths.set_passwords(proofs, (), encrypts=settings.encrypts)
 
-    def _change_passwords(self, passwords: Sequence[bytes]) -> None:
-        self.stored.keep(passwords)
+    def _enqueue_request(self, handle: Callable[[], Awaitable[None]]) -> bool:
+        if has_room := len(self.changes) < _MAX_WAITING_REQUESTS:
+            self.changes.submit(handle)
+        return has_room
+
+    async def _change_passwords(self, passwords: Sequence[bytes]) -> None:
+        await asyncio.to_thread(self.stored.keep, passwords)
         self._settings.set_passwords(tuple(passwords))
         self._apply_settings(is_cleartext=self._settings.is_cleartext)
 
@@ -72,7 +86,7 @@ class Passwords(Component):
 
     def add_routes(self, routes: HttpRoutes) -> None:
         if self._rotates:
-            password_routes.add_routes(routes, self.router, self.rotation)
+            password_routes.add_routes(routes, self.router, self.rotation, self.changes)
         else:
             password_routes.add_refusals(routes)
 

@@ -4,7 +4,6 @@ from random import Random
 
 from mesh import gob
 from mesh.base.names import PeerName
-from mesh.password_rotation import PasswordRotation
 from mesh.report import read_status
 from mesh.session.crypto import Opener
 from mesh.session.features import FEATURE_MAP, parse_features
@@ -13,6 +12,7 @@ from mesh.session.messages import decode_gossip, decode_gossip_unicast
 from mesh.session.rekeying import Rekeying
 from mesh.topology.peers import Topology
 from tests.fuzz.target import Target
+from tests.mesh.rotations import create_rotation
 from tests.mesh.sim import Network
 from tests.vectors import load
 from weave_py.agreement.gossip import decode_record as decode_digests
@@ -63,7 +63,7 @@ def _send_as_peer(data: bytes) -> None:
     """Send messages as an authenticated peer. The input repeats a tag, a two-byte length and a payload."""
     network = Network(1)
     one, two = (network.add(number, passwords=(b"p",)) for number in (1, 2))
-    rotation = PasswordRotation(one.router, lambda passwords: None, lambda size: b"\1" * size)
+    rotation = create_rotation(one.router, lambda size: b"\1" * size)
     rotation.start(one.router.open_channel(rotation.CHANNEL, rotation))
     two.connect([one])
     network.clock.run(1)

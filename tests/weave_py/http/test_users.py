@@ -17,6 +17,7 @@ from typing import Any
 
 import pytest
 
+from linux.background import StepQueue
 from linux.netlink import sock_diag as socket_owner
 from tests.weave_py.daemon.control import LOG, free_port, raw
 from tests.weave_py.http.site import Site, list_statuses, wait_for
@@ -93,7 +94,7 @@ class Rotation:
         self.queries = 0
         self.routes = HttpRoutes()
         router: Any = SimpleNamespace(passwords=[b"old"], topology=[1])
-        password_routes.add_routes(self.routes, router, self)  # type: ignore[arg-type]
+        password_routes.add_routes(self.routes, router, self, StepQueue())  # type: ignore[arg-type]
 
     def query_peers(self) -> None:
         self.queries += 1
@@ -101,7 +102,10 @@ class Rotation:
     def all_responded(self) -> bool:
         return True
 
-    def rotate(self, new: bytes) -> list[int]:
+    async def finish(self, *, force: bool) -> list[int]:
+        return []
+
+    async def rotate(self, new: bytes) -> list[int]:
         self.passwords.append(new)
         return []
 
