@@ -2,6 +2,10 @@
 
 The routers of these tests run with `loop_guard/sitecustomize.py`, which says what counts as a wait. Give a new command
 or feature a line in a session here. To check the routers of any other test, put a copy of that folder on PYTHONPATH.
+
+The loop still waits in three rare cases, which these sessions do not include: for the VXLAN device and the rules of a
+UDP port that no link has used before, for replacing such a device after another program has deleted it, and for
+setting up ESP when a running router begins to encrypt.
 """
 
 import os
@@ -12,24 +16,26 @@ from pathlib import Path
 
 import pytest
 
+from fastdp.esp_rules import TABLE
+from lab.net import inside, run
 from lab.router import RANGE, wait_until
 from lab.traffic import ping
 from tests.clusters import cluster, mesh_links
 from tests.console_sessions import await_success, open_hosts, run_ok
-from tests.kube_nodes import await_ready, start_node
+from tests.e2e.esp import NO_ESP
+from tests.e2e.fast_links import NO_BPF, all_fast, containers, fastdp, filter_vxlan
+from tests.e2e.test_kube_secret import kube, start, write_secret
+from tests.kube_nodes import Kube, await_ready, start_node
 
+__all__ = ["kube"]
 pytestmark = pytest.mark.timeout(600)
 
 SCRAPE = 'import urllib.request as r; r.urlopen("http://127.0.0.1:6784/metrics").read()'
-# The files below which the loop still waits, since their state machines need each result at once. The first two
-# configure ESP, the third creates the VXLAN devices of a host without eBPF, and the last stores a rotated password.
-REMAINING = ("fastdp/ipsec.py", "fastdp/esp_", "fastdp/per_peer/", "weave_py/store/passwords.py")
 
 
 def list_waits(guard: Path) -> list[str]:
     """Return what was recorded, each with its callers. The file is missing if no router had the guard."""
-    records = filter(None, re.split(r"\n(?! )", (guard / "waits").read_text()))
-    return [record for record in records if not any(f"\n    {file}" in record for file in REMAINING)]
+    return list(filter(None, re.split(r"\n(?! )", (guard / "waits").read_text())))
 
 
 @pytest.fixture
@@ -94,4 +100,53 @@ def test_event_loop_of_a_kubernetes_node_never_waits(guard: Path) -> None:
             nodes[0].get(path)
         nodes[1].stop()
         wait_until("the link has ended", lambda: not testbed.neighbours(1), 60)
+    assert not (waits := list_waits(guard)), "\n".join(waits)
+
+
+def test_event_loop_never_waits_while_the_secret_changes(guard: Path, kube: Kube) -> None:
+    write_secret(kube, first := "the first password of this mesh")
+    routers = [start(kube, number, first) for number in (1, 2)]
+    kube.testbed.await_links(mesh_links(2))
+    # The server then rejects the token that the nodes have read.
+    kube.api.allow("rotated")
+    kube.token.write_text("rotated")
+    kube.api.disallow("secret")
+    write_secret(kube, "the second password of this mesh")
+    wait_until("the old password is retired", lambda: all("no longer accepts" in one.log for one in routers), 120)
+    assert not (waits := list_waits(guard)), "\n".join(waits)
+
+
+def test_event_loop_never_waits_for_encryption_or_a_new_password(guard: Path) -> None:
+    """The link uses ESP if the kernel has it, as that of `script/test-guest` does."""
+    with cluster(fastdp=True) as testbed:
+        testbed.start_all(2, password="secret")
+        testbed.await_links(mesh_links(2))
+        attached = containers(testbed)
+        wait_until("the link uses the best data path", lambda: NO_ESP or all_fast(testbed), 60)
+        testbed.routers[1].rotate_password()
+        testbed.routers[1].finish_password_rotation()
+        if not NO_ESP:
+            host = testbed.underlay.host(1).namespace
+            run(*inside(host, "nft", "delete", "table", "inet", TABLE))
+            wait_until("the table is restored", lambda: TABLE in run(*inside(host, "nft", "list", "tables")), 60)
+            assert "clear-in" in fastdp(testbed, 1)["Drops"]
+        wait_until("containers reach each other", lambda: ping(attached[1], "10.32.0.2", count=1), 60)
+    assert not (waits := list_waits(guard)), "\n".join(waits)
+
+
+def test_event_loop_never_waits_for_per_peer_devices(guard: Path) -> None:
+    with cluster(fastdp=True) as testbed:
+        for number in (1, 2):
+            testbed.start(number, list(range(1, number)), without=NO_BPF)
+        testbed.await_links(mesh_links(2))
+        host = testbed.underlay.host(1).namespace
+
+        def list_ports() -> list[str]:
+            return re.findall(r"vxlan-p\w+", run("ip", "-n", host, "link", "show", "master", "weave"))
+
+        wait_until("the device is on the bridge", list_ports, 60)
+        run("ip", "-n", host, "link", "delete", *list_ports())
+        wait_until("the device is replaced", list_ports, 60)
+        filter_vxlan(testbed, 1, "drop")
+        wait_until("the device has left the bridge", lambda: not list_ports(), 60)
     assert not (waits := list_waits(guard)), "\n".join(waits)
