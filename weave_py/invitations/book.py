@@ -87,10 +87,12 @@ class InvitationBook:
         self.version += 1
 
     def expire(self, ident: bytes) -> None:
+        self._note_issued_keys()
         self.version += self.invitations.pop(ident, None) is not None
 
     def withdraw(self, name: str) -> Withdrawal:
         """Remove the invitation of this name, and a seat with this label from any other."""
+        self._note_issued_keys()
         withdrawn: list[Seat] = []
         for ident, invitation in list(self.invitations.items()):
             withdrawn += (seat for seat in invitation.seats if name in (invitation.name, seat.label))
@@ -104,6 +106,13 @@ class InvitationBook:
             remaining=[seat.label for invitation in self.invitations.values() for seat in invitation.seats],
             unissued=sorted(self.unissued),
         )
+
+    def _note_issued_keys(self) -> None:
+        """Keep the keys of present hosts from being handed out again, once their seats are gone."""
+        seats = (seat for invitation in self.invitations.values() for seat in invitation.seats)
+        issued = {seat.label for seat in seats if seat.label in self.unissued and self._is_present(PeerName(seat.peer))}
+        self.unissued -= issued
+        self.version += len(issued)
 
     def claim_seat(self, request: JoinRequest, now: float) -> tuple[Seat | None, bytes]:
         """Return the request's seat and the response. With a seat, the book must be stored before that is sent."""

@@ -47,7 +47,7 @@ class Invitations(Component):
     def open_channels(self, open_channel: OpenChannel) -> None:
         self._relay.gossip_channel = open_channel(CHANNEL, self._relay)
 
-    async def load(self) -> None:
+    async def start(self) -> None:
         for invitation in self.book.invitations.values():
             self._schedule_expiry(invitation)
 

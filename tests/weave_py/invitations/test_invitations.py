@@ -35,6 +35,8 @@ class Disk(dict):
 class Mesh(Network):
     """Router 1 invites. `now` is its wall clock."""
 
+    ipam = None
+
     def __init__(self):
         super().__init__()
         self.now, self.disk, self.components, self.tasks = 1e9, Disk(), {}, {}
@@ -45,10 +47,11 @@ class Mesh(Network):
             self.tasks[number].cancel()
             self.nodes[number].die()
         node = self.add(number, passwords=(b"secret",), discovery=False)
-        core = SimpleNamespace(router=node.router, store=self.disk if number == 1 else Disk(), log=logging.getLogger())
+        store = self.disk if number == 1 else Disk()
+        core = SimpleNamespace(router=node.router, store=store, ipam=self.ipam, log=logging.getLogger())
         made = self.components[number] = component.Invitations(core)
         made.open_channels(node.router.open_channel)
-        await made.load()
+        await made.start()
         self.tasks[number] = asyncio.create_task(made.run())
         node.connect(self.nodes[peer] for peer in peers)
         self.clock.run(5)
@@ -199,6 +202,16 @@ async def test_state_from_a_backup_does_not_hand_out_the_key_of_a_member(mesh):
     await mesh.start(1)
     await mesh.start(2, 1)
     assert await mesh.ask(THIEF) is Status.USED
+
+
+@pytest.mark.parametrize(
+    ("owners", "is_outdated", "unissued"), [({1}, False, ["laptop"]), ({1, 2}, False, []), ({1}, True, [])]
+)
+async def test_key_of_a_sleeping_member_counts_as_issued_after_a_restore(mesh, owners, is_outdated, unissued):
+    await mesh.invite("laptop", peer=2)
+    mesh.ipam = SimpleNamespace(ready=True, ring=SimpleNamespace(owners=lambda: owners), is_ring_outdated=is_outdated)
+    await mesh.start(1)
+    assert (await mesh.call("DELETE", "laptop"))["unissued"] == unissued
 
 
 async def test_many_bad_requests_hold_bounded_state_and_keep_no_host_out(mesh):
