@@ -59,8 +59,9 @@ CLOSED_BY_PEER = _declare_failure(
     "frames to that peer are relayed; it may have reached its --conn-limit or --mesh-degree: run 'weave doctor' there, "
     "and see its log",
 )
+_IF_GONE = "if it has left permanently, 'weave forget' the address, and replace it in PEERS by that of another host"
 CONNECTION_REFUSED = _declare_failure(
-    "connection-refused", "check that the router is running there, and that the port is right"
+    "connection-refused", f"check that the router is running there, and that the port is right; {_IF_GONE}"
 )
 CONNECTION_FAILED = _declare_failure("connection-failed", "see the log of the router at the other end")
 PASSWORD_MISMATCH = _declare_failure(
@@ -70,7 +71,6 @@ OWN_KEY_REVOKED = _declare_failure("own-key-revoked", "get a new token with 'wea
 _PEER_KEY_REFUSED = _declare_failure(
     "peer-key-refused", "'weave forget' the address and remove it from PEERS, or let that host join with a new token"
 )
-_IF_GONE = "if it has left permanently, 'weave forget' the address, and replace it in PEERS by that of another host"
 # By a part of the error. The first match counts.
 _FAILURES: dict[str, ProblemType | None] = {
     "cannot connect to ourself": None,

@@ -23,7 +23,7 @@ def list_members(*, as_json: bool = False) -> int:
             error.code,
         ) from None
     if not rows:
-        raise CliError("the list of members has not arrived: upgrade and start the host that ran 'weave init'")
+        raise CliError("no list of members has arrived: connect to a member, or upgrade the host that ran 'weave init'")
     if as_json:
         return print_result("", rows, as_json)
     print_table(
