@@ -26,6 +26,17 @@ def test_hand_back_writes_weave_nets_state_file(tmp_path: Path, capsys: pytest.C
     assert weave_net.read(f"{prefix}data.db") == weave_net.read(str(SAMPLE))
 
 
+@pytest.mark.parametrize("state", ["enabled", "disabled"])
+def test_stop_says_that_an_enabled_service_returns_at_the_next_boot(state, tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(lifecycle, "run_systemctl", lambda *_, **__: state)
+    monkeypatch.setattr(lifecycle, "uses_systemd", lambda: True)
+    monkeypatch.setattr(lifecycle, "stop_router", lambda: None)
+    monkeypatch.setattr(lifecycle, "find_db_prefix", lambda: f"{tmp_path}/weave")
+    monkeypatch.setattr("sys.stderr.isatty", lambda: True)
+    assert main.run(["stop"]) == 0
+    assert ("'systemctl disable weave-docker.socket weave.service'" in capsys.readouterr().err) == (state == "enabled")
+
+
 @pytest.mark.root
 @pytest.mark.parametrize(
     ("command", "configured", "changes"),
