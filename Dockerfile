@@ -13,7 +13,7 @@ RUN python -m venv /opt/weave \
 COPY . .
 # The core and the CNI plugin are optional elsewhere, here they must have been built.
 RUN /opt/weave/bin/pip install --no-cache-dir --no-deps --no-build-isolation . \
-    && cd / && /opt/weave/bin/python -c 'import weave_py.cni.install as c, sleeve._sleeve; c.CNI_SHIM.stat()' \
+    && cd / && /opt/weave/bin/python -c 'import weave_py.router.cni.install as c, sleeve._sleeve; c.CNI_SHIM.stat()' \
     && /opt/weave/bin/pip uninstall -y --quiet setuptools pip \
     && rm -f /opt/weave/bin/activate* /opt/weave/bin/Activate*
 

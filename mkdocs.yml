@@ -18,8 +18,8 @@ theme:
   name: material
   # Web fonts would be loaded from Google.
   font: false
-  logo: weave_py/monitor/static/icon.svg
-  favicon: weave_py/monitor/static/icon.svg
+  logo: weave_py/router/monitor/static/icon.svg
+  favicon: weave_py/router/monitor/static/icon.svg
   palette:
     - {media: "(prefers-color-scheme: light)", scheme: default, primary: black}
     - {media: "(prefers-color-scheme: dark)", scheme: slate, primary: black}

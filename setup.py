@@ -18,7 +18,7 @@ class BuildWithShims(build_py):
     def run(self) -> None:
         super().run()
         package = Path("." if self.editable_mode else self.build_lib, "weave_py")
-        subprocess.run([sys.executable, "weave_py/cni/build_shim.py", str(package)], check=True)
+        subprocess.run([sys.executable, "weave_py/router/cni/build_shim.py", str(package)], check=True)
 
 
 class InstallAsOnePackage(install_lib):

@@ -18,7 +18,7 @@ from bench.tables import Table
 from lab.router import wait_until
 from tests.clusterset import GatewayPod, KubeCluster, create_cluster_set
 from tests.kube_nodes import PORT
-from tests.weave_py.clusters.services.documents import export_service, put_slice
+from tests.weave_py.kubernetes.clusters.services.documents import export_service, put_slice
 
 _SERVICES_IN_NAMESPACE = 50
 _CHANGES = 20

@@ -32,7 +32,7 @@ from lab.net import NETNS, require_root, run
 from lab.router import RANGE, Router, wait_until
 from tests.clusters import Cluster, cluster
 from tests.namespaces import namespace
-from weave_py.cni.install import CNI_SHIM
+from weave_py.router.cni.install import CNI_SHIM
 
 # Seconds for the cleanup that follows the response to a DEL, which must not slow down the next call.
 _SETTLE_S = 0.15

@@ -16,7 +16,7 @@ from bench.references import OURS, name_weave_net
 from bench.tables import Table, report_tables
 from lab.net import require_root
 from lab.router import wait_until
-from tests.weave_py.docker.docker_host import DockerHost, docker_hosts, missing
+from tests.weave_py.hosts.docker.docker_host import DockerHost, docker_hosts, missing
 
 _BRIDGE, _CREATED = "Docker's default bridge", "`docker network create`"
 

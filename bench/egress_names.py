@@ -20,8 +20,8 @@ from bench.npc_daemon import read_rss
 from bench.tables import Table, Value, report_tables
 from bench.tunnels import read_cpu_seconds
 from lab.router import wait_until
-from tests.weave_py.npc.cases import policy
-from tests.weave_py.npc.names.resolvers import (
+from tests.weave_py.policy.cases import policy
+from tests.weave_py.policy.names.resolvers import (
     NUMBERS,
     OTHER_SERVICE,
     PATTERNS,

@@ -16,7 +16,7 @@ from pathlib import Path
 from bench.namespaces import enter_namespace
 from bench.tables import Table, report_tables
 from lab.net import LabError
-from tests.weave_py.http_policy.testbed import FRONT, Shop, open_shop
+from tests.weave_py.kubernetes.http_policy.testbed import FRONT, Shop, open_shop
 
 _MAX_ADDED_US, _MAX_MEMORY_MB = 150, 10
 _GUARDED, _UNGUARDED = 80, 90

@@ -23,11 +23,11 @@ from random import Random
 from lab.net import Underlay, require_root
 from lab.router import RANGE, Router, socket_in, wait_until
 from mesh.base.names import PeerName
-from weave_py.ipam.interfaces import BootstrapMode
-from weave_py.ipam.ranges import Subnet
-from weave_py.ipam.service import Ipam
-from weave_py.store.ipam import IpamJournal
-from weave_py.store.store import Store
+from weave_py.shared.ipam.interfaces import BootstrapMode
+from weave_py.shared.ipam.ranges import Subnet
+from weave_py.shared.ipam.service import Ipam
+from weave_py.shared.store.ipam import IpamJournal
+from weave_py.shared.store.store import Store
 
 _WEAVE_NET_RATE = 108.0
 _CLIENTS = (1, 8)

@@ -17,9 +17,9 @@ from typing import Any
 from bench import npc_objects
 from bench.npc_changes import list_steps
 from bench.npc_objects import NODE
-from weave_py.npc.compiler.planner import Planner
-from weave_py.npc.kinds import NAMESPACE, NETWORK_POLICY, POD, Kind
-from weave_py.npc.model.cluster import Model
+from weave_py.policy.compiler.planner import Planner
+from weave_py.policy.kinds import NAMESPACE, NETWORK_POLICY, POD, Kind
+from weave_py.policy.model.cluster import Model
 
 
 def main() -> None:

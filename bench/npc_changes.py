@@ -5,8 +5,8 @@ from collections.abc import Callable
 
 from bench import npc_objects
 from bench.npc_objects import NODE
-from weave_py.npc.kinds import NETWORK_POLICY, POD
-from weave_py.npc.model.cluster import Model
+from weave_py.policy.kinds import NETWORK_POLICY, POD
+from weave_py.policy.model.cluster import Model
 
 # The milliseconds that Weave Net 2.8 takes for a pod change while policies exist, and for an added policy.
 _WEAVE_NET_POD_MS, _WEAVE_NET_POLICY_MS = 5.4, 32.0

@@ -26,7 +26,7 @@ from bench.tables import Table, Value, report_tables
 from lab.net import run
 from lab.router import socket_in, wait_until
 from linux.netns import run_in_namespace
-from weave_py.kube.resource import CLUSTER_NETWORK_POLICIES
+from weave_py.shared.kube_api.resource import CLUSTER_NETWORK_POLICIES
 
 # The addresses of the second and third local pod.
 _SENDER, _RECEIVER, _PORT = "10.32.0.1", "10.32.0.2", 7000

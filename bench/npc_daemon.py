@@ -182,7 +182,7 @@ def read_status(path: str) -> dict[str, Any]:
 @contextlib.contextmanager
 def run_api_server(objects_file: Path) -> Iterator[str]:
     """Run the fake API server with these objects, and yield its URL."""
-    command = [sys.executable, "-m", "tests.weave_py.kube.api_server", "--load", str(objects_file)]
+    command = [sys.executable, "-m", "tests.weave_py.shared.kube_api.api_server", "--load", str(objects_file)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         try:

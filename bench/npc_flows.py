@@ -29,9 +29,9 @@ from bench.tunnels import read_cpu_seconds
 from lab.net import inside, run
 from lab.router import socket_in, wait_until
 from linux.netns import run_in_namespace
-from weave_py.npc.flows.gathering import ClusterFlows, FlowQuery, NodePages
-from weave_py.npc.flows.records import FlowRecord
-from weave_py.runtime import npc_client
+from weave_py.policy.flows.gathering import ClusterFlows, FlowQuery, NodePages
+from weave_py.policy.flows.records import FlowRecord
+from weave_py.shared.runtime import npc_client
 
 _NODE = "node-0"
 _CLIENTS = [IPv4Address("10.32.1.1") + number for number in range(50)]

@@ -20,11 +20,11 @@ from bench.npc_changes import list_steps
 from bench.npc_objects import NODE
 from lab.net import run
 from linux.netns import run_in_namespace
-from weave_py.npc.compiler import nft_rules as rules
-from weave_py.npc.compiler.planner import Planner
-from weave_py.npc.kernel.table import PolicyTable
-from weave_py.npc.kinds import NAMESPACE, NETWORK_POLICY, POD, Kind
-from weave_py.npc.model.cluster import Model
+from weave_py.policy.compiler import nft_rules as rules
+from weave_py.policy.compiler.planner import Planner
+from weave_py.policy.kernel.table import PolicyTable
+from weave_py.policy.kinds import NAMESPACE, NETWORK_POLICY, POD, Kind
+from weave_py.policy.model.cluster import Model
 
 
 def main() -> None:

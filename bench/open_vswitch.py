@@ -24,7 +24,7 @@ from bench.tunnels import Tunnel, create_mesh
 from lab.net import Underlay, inside, require_root, run
 from lab.router import Router, wait_until
 from lab.traffic import ping
-from weave_py.bridge import bypass
+from weave_py.router.bridge import bypass
 
 METRICS = ("64 B kpps", "TCP Mbit/s", "echo us")
 _FLOOD_S, _TCP_S, _ECHO_S = 0.2, 1.0, 0.2

@@ -14,10 +14,10 @@ import time
 from typing import Any
 
 from tests.mesh.sim import Network, Node
-from weave_py.monitor.collect import MonitorSources
-from weave_py.monitor.journal import EventJournal
-from weave_py.monitor.policy import PolicyPoller
-from weave_py.monitor.service import MeshMonitor
+from weave_py.router.monitor.collect import MonitorSources
+from weave_py.router.monitor.journal import EventJournal
+from weave_py.router.monitor.policy import PolicyPoller
+from weave_py.router.monitor.service import MeshMonitor
 
 _MINUTES = 5
 

@@ -15,21 +15,26 @@ from pathlib import Path
 
 _CHECKOUT = Path(__file__).resolve().parents[1]
 ZIPAPP = _CHECKOUT / "deploy/kubectl-weave"
-GATEWAY_OBJECTS = _CHECKOUT / "weave_py/kubectl/gateway_objects.json"
+GATEWAY_OBJECTS = _CHECKOUT / "weave_py/kubernetes/plugin/gateway_objects.json"
 # The package, and all that it may import.
 _SOURCES = (
-    *("weave_py/kubectl/**/*.py", "weave_py/kubectl/*.json", "weave_py/__init__.py"),
-    *("weave_py/runtime/__init__.py", "weave_py/runtime/finding.py", "weave_py/runtime/problems.py"),
+    *("weave_py/kubernetes/plugin/**/*.py", "weave_py/kubernetes/plugin/*.json", "weave_py/__init__.py"),
+    *("weave_py/kubernetes/__init__.py", "weave_py/shared/__init__.py"),
+    *(
+        "weave_py/shared/runtime/__init__.py",
+        "weave_py/shared/runtime/finding.py",
+        "weave_py/shared/runtime/problems.py",
+    ),
     *("mesh/__init__.py", "mesh/base/__init__.py", "mesh/base/text.py"),
 )
-_HEADER = b"#!/usr/bin/env python3\n# A zip archive, which script/generate packs from weave_py/kubectl.\n"
+_HEADER = b"#!/usr/bin/env python3\n# A zip archive, which script/generate packs from weave_py/kubernetes/plugin.\n"
 _MAIN = b"""\
 import sys
 
 if sys.version_info < (3, 9):
     sys.exit("kubectl weave: Python 3.9 or later is needed, but python3 is %d.%d" % sys.version_info[:2])
 
-from weave_py.kubectl.main import main
+from weave_py.kubernetes.plugin.main import main
 
 main()
 """

@@ -7,14 +7,14 @@ from pathlib import Path
 from string import Formatter
 from typing import Any
 
-from weave_py.arguments.fields import Flag
-from weave_py.arguments.help import append_default
 from weave_py.cli import commands, completion, manual
 from weave_py.cli.help import format_usage
-from weave_py.config.flags import GROUPS, WITHOUT_EFFECT
-from weave_py.config.variables import VARIABLES
-from weave_py.npc.settings import NpcSettings
-from weave_py.runtime.problems import ProblemType
+from weave_py.policy.settings import NpcSettings
+from weave_py.shared.arguments.fields import Flag
+from weave_py.shared.arguments.help import append_default
+from weave_py.shared.config.flags import GROUPS, WITHOUT_EFFECT
+from weave_py.shared.config.variables import VARIABLES
+from weave_py.shared.runtime.problems import ProblemType
 
 _ROOT = Path(__file__).parents[1]
 _PACKAGE = _ROOT / "weave_py"
@@ -32,7 +32,7 @@ _CHART_FILES = _ROOT / "deploy/helm/weave-net/files"
 _HEADING = "# {}\n\n<!-- Written by script/generate from weave_py/{}. -->\n\n{}\n"
 _CONFIGURATION = """# Configuration
 
-<!-- Written by script/generate from weave_py/config/flags.py. -->
+<!-- Written by script/generate from weave_py/shared/config/flags.py. -->
 
 Flags of the router, `weaver`. Give them to
 
@@ -144,7 +144,9 @@ def _format_command(command: commands.Command) -> Iterator[str]:
 
 
 def _generate_npc_flags() -> str:
-    heading = _HEADING.format("Flags of weave-npc", "npc/settings.py", "The variable `EXTRA_ARGS` is appended to them.")
+    heading = _HEADING.format(
+        "Flags of weave-npc", "policy/settings.py", "The variable `EXTRA_ARGS` is appended to them."
+    )
     rows = [(name, default, meaning) for name, default, _, meaning in map(_format_flag_row, NpcSettings.list_flags())]
     return f"{heading}\n{_format_table(('flag', 'default', 'meaning'), rows)}"
 

@@ -11,7 +11,7 @@ from lab.environment import reset_environment
 from tests.effort import THOROUGH
 from tests.sandbox import enter_sandbox, list_router_files
 from tests.unprivileged import NEEDS_ROOT, skip_tests_that_need_root
-from weave_py.runtime import problems
+from weave_py.shared.runtime import problems
 
 # Let child processes cache bytecode. Otherwise each router compiles 200 modules, which takes longer than its start-up.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -22,11 +22,11 @@ _POSITION = pytest.StashKey[int]()
 # Tests that spend most of their time waiting for routers, container engines or browsers.
 _WAITING = (
     "tests/e2e/",
-    "tests/weave_py/docker/",
+    "tests/weave_py/hosts/docker/",
     "tests/cri/",
-    "tests/weave_py/monitor/",
-    "tests/weave_py/npc/test_daemon",
-    "tests/weave_py/npc/test_faults",
+    "tests/weave_py/router/monitor/",
+    "tests/weave_py/policy/test_daemon",
+    "tests/weave_py/policy/test_faults",
 )
 
 

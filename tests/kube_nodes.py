@@ -18,8 +18,8 @@ from lab.environment import read_offload_settings
 from lab.net import inside, run
 from lab.router import Router, peer_name, socket_in, wait_until
 from tests.clusters import Cluster
-from tests.weave_py.kube.api_server import ApiServer, serving
-from weave_py.kubernetes.peers import NETWORK_UNAVAILABLE, condition_of
+from tests.weave_py.shared.kube_api.api_server import ApiServer, serving
+from weave_py.kubernetes.node.peers import NETWORK_UNAVAILABLE, condition_of
 
 MANIFEST = Path(__file__).parents[1] / "deploy/weave-daemonset.yaml"
 PORT = 6443

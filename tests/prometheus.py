@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from weave_py.runtime.exposition import render_families
-from weave_py.runtime.metrics import list_families
+from weave_py.shared.runtime.exposition import render_families
+from weave_py.shared.runtime.metrics import list_families
 
 PROGRAMS = Path(__file__).parents[1] / ".venv/share/prometheus/usr/bin"
 needed = pytest.mark.skipif(

@@ -3,7 +3,7 @@
 import contextlib
 import os
 
-from weave_py.bridge.tap import join_bridge, lock_host
+from weave_py.router.bridge.tap import join_bridge, lock_host
 
 
 def open_tap(bridge: str, mtu: int, *, flood_unknown: bool = True) -> int:

@@ -18,18 +18,18 @@ from dns.upstream import UpstreamSockets
 from tests.dns.messages import make_query
 from tests.dns.names import serving
 from tests.mesh.test_broken_handshakes import ENDINGS, PATIENCE_S, break_off
-from weave_py.cni import server as cni
-from weave_py.cni import wire
-from weave_py.console import client as cli
-from weave_py.docker import engine
-from weave_py.http import server as http
-from weave_py.http.messages import Response
-from weave_py.http.request_policy import RequestPolicy
-from weave_py.kube import client as kube
-from weave_py.kube.config import ApiConfig
-from weave_py.kube.errors import KubeError
-from weave_py.npc import server as npc
-from weave_py.runtime import npc_client
+from weave_py.hosts.docker import engine
+from weave_py.policy import server as npc
+from weave_py.router.cni import server as cni
+from weave_py.router.cni import wire
+from weave_py.shared.console import client as cli
+from weave_py.shared.http import server as http
+from weave_py.shared.http.messages import Response
+from weave_py.shared.http.request_policy import RequestPolicy
+from weave_py.shared.kube_api import client as kube
+from weave_py.shared.kube_api.config import ApiConfig
+from weave_py.shared.kube_api.errors import KubeError
+from weave_py.shared.runtime import npc_client
 
 SHORT_S = 0.3
 LOG = logging.getLogger("test")

@@ -25,7 +25,7 @@ from lab.chaos.summary import Outcome, Verdict, format_summary
 from lab.chaos.workload import Container
 from lab.net import load_factor
 from lab.router import peer_name
-from weave_py.store.last_start import UNVERIFIED
+from weave_py.shared.store.last_start import UNVERIFIED
 
 ROOT = Path(__file__).parents[1]
 PAIR = Variant(Topology.FULL, 0, False, (Release.CURRENT,) * 2, frozenset())

@@ -17,12 +17,12 @@ import yaml
 from lab.build_plugin import GATEWAY_OBJECTS, render_gateway_objects
 from tests.bird import BIRD_USER
 from weave_py import __version__
-from weave_py.arguments.parser import UsageError
 from weave_py.cli import main
-from weave_py.cni.conflist import read_permissions
-from weave_py.config.settings import Settings, SettingsError
-from weave_py.kubernetes.environment import parse_environment
-from weave_py.npc.settings import parse_settings
+from weave_py.kubernetes.node.environment import parse_environment
+from weave_py.policy.settings import parse_settings
+from weave_py.router.cni.conflist import read_permissions
+from weave_py.shared.arguments.parser import UsageError
+from weave_py.shared.config.settings import Settings, SettingsError
 
 DEPLOY = Path(__file__).parents[1] / "deploy"
 CHART = DEPLOY / "helm/weave-net"

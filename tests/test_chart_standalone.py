@@ -10,7 +10,7 @@ import pytest
 
 from tests import test_chart
 from tests.test_chart import CHANGED_VALUES, get_pod, list_host_paths, render, run_helm, split_values
-from weave_py.npc.settings import parse_settings
+from weave_py.policy.settings import parse_settings
 
 pytestmark = [pytest.mark.release, *test_chart.pytestmark]
 _OFF = {"router": {"enabled": False}}

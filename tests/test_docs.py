@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.weave_py.daemon.control import Captured
-from weave_py.daemon.routes import StatusApi
+from tests.weave_py.router.daemon.control import Captured
+from weave_py.router.daemon.routes import StatusApi
 
 ROOT = Path(__file__).parents[1]
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/**/*.md")])
@@ -69,12 +69,12 @@ def test_citations_in_code_resolve() -> None:
 def list_routes() -> set[str]:
     """`METHOD /path` of every route: those of each module of the API, and any that the daemon adds with literals."""
     routes = StatusApi(Captured()).build_routes(read_only=False)
-    files = (ROOT / "weave_py").glob("*/*routes.py")
-    modules = [import_module(f"weave_py.{file.parent.name}.{file.stem}") for file in files]
+    files = (ROOT / "weave_py").glob("*/*/*routes.py")
+    modules = [import_module(".".join(file.relative_to(ROOT).with_suffix("").parts)) for file in files]
     for add_routes in (module.add_routes for module in modules if hasattr(module, "add_routes")):
         add_routes(routes, **dict.fromkeys(list(inspect.signature(add_routes).parameters)[1:]))
-    paths = (*(ROOT / "weave_py").glob("*/*.py"), *(ROOT / "weave_py").glob("membership/*/*.py"))
-    daemon = "".join(path.read_text() for path in paths if "npc" not in (path.parent.name, path.stem))
+    paths = (*ROOT.glob("weave_py/*/*/*.py"), *ROOT.glob("weave_py/hosts/membership/*/*.py"))
+    daemon = "".join(path.read_text() for path in paths if path.parts[-3] != "policy")
     literals = {" ".join(route) for route in re.findall(r'\.add\(\s*"([A-Z]+)",\s*"(/[^"]*)"', daemon)}
     return literals | {f"{method} /{'/'.join(path)}" for path, methods in routes._paths.items() for method in methods}
 

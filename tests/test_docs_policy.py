@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from tests.weave_py.npc.test_explain import explain_lines, shop
-from weave_py.npc.flows.policy_file import read_policy_file
+from tests.weave_py.policy.test_explain import explain_lines, shop
+from weave_py.policy.flows.policy_file import read_policy_file
 
 PAGES = Path(__file__).parents[1] / "docs/policy"
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.console_sessions import follow_session, open_hosts, open_shell, set_lan_address
-from tests.weave_py.docker.docker_host import docker_hosts, missing
+from tests.weave_py.hosts.docker.docker_host import docker_hosts, missing
 
 ROOT = Path(__file__).parents[1]
 

@@ -12,7 +12,7 @@ from lab.net import LabError, run_ip
 from lab.wan.gateway import Nat
 from lab.wan.testbed import Wan, create_wan
 from tests.console_sessions import Shell, await_success, enter_namespace, follow_session, open_shell, run_ok
-from tests.weave_py.docker.docker_host import unpacked
+from tests.weave_py.hosts.docker.docker_host import unpacked
 
 pytestmark = pytest.mark.release
 

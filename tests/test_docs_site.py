@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from markdown_it import MarkdownIt
 
-from tests.weave_py.monitor.browser import browser, needed
+from tests.weave_py.router.monitor.browser import browser, needed
 
 pytestmark = pytest.mark.release
 

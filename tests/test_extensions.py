@@ -20,7 +20,7 @@ from mesh.topology import gossip as topology_gossip
 from mesh.topology.peers import PeerEntry
 from tests.mesh.sim import Network, Node
 from tests.vectors import load
-from weave_py.agreement import gossip as agreement
+from weave_py.router.agreement import gossip as agreement
 
 VECTORS = {vector["name"]: bytes.fromhex(vector["hex"]) for vector in load("mesh", "extensions.json")}
 HOST1, HOST2 = PeerName(0x020000000001), PeerName(0x020000000002)

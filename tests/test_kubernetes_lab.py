@@ -114,7 +114,7 @@ def test_only_entries_that_are_long_unused_are_pruned() -> None:
 
 def test_build_context_has_the_source_without_build_products() -> None:
     files = {str(path.relative_to(ROOT)) for path in list_context(ROOT)}
-    assert {"setup.py", "deploy/requirements.txt", "weave_py/cni/cni_shim.c"} <= files
+    assert {"setup.py", "deploy/requirements.txt", "weave_py/router/cni/cni_shim.c"} <= files
     assert not [name for name in files if name.endswith((".pyc", ".so", "/cni_shim")) or name.startswith("tests/")]
 
 

@@ -16,7 +16,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from tests.namespaces import namespace
-from tests.weave_py.cni.plugin import Plugin
+from tests.weave_py.router.cni.plugin import Plugin
 from weave_py import __version__
 
 pytestmark = pytest.mark.release
@@ -74,15 +74,19 @@ def python(tmp_path):
 def test_wheel_has_one_top_level_package_with_both_shims(sdist, wheel):
     with tarfile.open(sdist) as archive:
         sources = {name.partition("/")[2] for name in archive.getnames()}
-    assert {"weave_py/cni/cni_shim.c", "weave_py/docker/swarm_shim.c", "fastdp/fastdp.bpf.c"} <= sources
+    assert {"weave_py/router/cni/cni_shim.c", "weave_py/hosts/docker/swarm_shim.c", "fastdp/fastdp.bpf.c"} <= sources
     assert {"deploy/systemd/weave.service", "deploy/kubectl-weave", "docs/reference/configuration.md"} <= sources
     with zipfile.ZipFile(wheel) as archive:
         names = set(archive.namelist())
     assert {name.partition("/")[0] for name in names} == {"weave_py", f"weave_py-{__version__}.dist-info"}
     libraries = {name.split("/")[2] for name in names if name.startswith("weave_py/_lib/")}
     assert libraries - {""} == {"dns", "fastdp", "linux", "mesh", "sleeve"}
-    assert {"weave_py/cni/portmap_shim", "weave_py/kubectl/gateway_objects.json"} <= names
-    assert {"weave_py/cni/cni_shim", "weave_py/docker/swarm_shim", "weave_py/monitor/static/index.html"} <= names
+    assert {"weave_py/router/cni/portmap_shim", "weave_py/kubernetes/plugin/gateway_objects.json"} <= names
+    assert {
+        "weave_py/router/cni/cni_shim",
+        "weave_py/hosts/docker/swarm_shim",
+        "weave_py/router/monitor/static/index.html",
+    } <= names
     assert {f"weave_py/cli/units/{path.name}" for path in (ROOT / "weave_py/cli/units").iterdir()} <= names
     assert "-cp311-abi3-" in wheel.name and "weave_py/_lib/sleeve/_sleeve.abi3.so" in names
 
@@ -97,7 +101,7 @@ def test_installed_wheel_connects_two_hosts_and_adds_a_pod(wheel, python, tmp_pa
     assert "3 received" in run("unshare", "--mount", "sh", "-ec", example, **variables).stdout
 
     variables |= {"WEAVE_RUN_DIR": str(tmp_path), "WEAVE_LOG_DIR": str(tmp_path)}
-    shim = next(tmp_path.glob("venv/lib/python*/site-packages/weave_py/cni/cni_shim"))
+    shim = next(tmp_path.glob("venv/lib/python*/site-packages/weave_py/router/cni/cni_shim"))
     plugin = Plugin(tmp_path, tmp_path / "weaver.sock", tmp_path / "spool", shim)
     with namespace() as host, namespace() as pod:
         run("ip", "-n", host, "link", "set", "lo", "up")
@@ -135,7 +139,9 @@ def test_no_dependency_requires_dnspython():
     assert "dnspython" not in required
 
 
-@pytest.mark.parametrize("source", ["weave_py/cni/cni_shim.c", "weave_py/docker/swarm_shim.c", "sleeve/core/cipher.c"])
+@pytest.mark.parametrize(
+    "source", ["weave_py/router/cni/cni_shim.c", "weave_py/hosts/docker/swarm_shim.c", "sleeve/core/cipher.c"]
+)
 def test_compiler_error_fails_the_build(sdist, tmp_path, source):
     (unpack(sdist, tmp_path) / source).write_text("#error broken on purpose\n")
     done = build("wheel", tmp_path, check=False)

@@ -17,8 +17,8 @@ import pytest
 from lab.net import NETNS
 from lab.router import wait_until
 from tests.namespaces import run
-from weave_py.config.flags import FLAGS
-from weave_py.config.variables import VARIABLES
+from weave_py.shared.config.flags import FLAGS
+from weave_py.shared.config.variables import VARIABLES
 
 pytestmark = pytest.mark.release
 

@@ -29,7 +29,7 @@ from bench.node.scenario import ADD_TIME, Case, Scenario
 from bench.tables import Table, Value, report_tables
 from lab.net import ISOLATE, LabError, require_root, run
 from lab.releases import LATEST_RELEASE, LATEST_VERSION, build_release
-from weave_py.runtime.limits import raise_descriptor_limit
+from weave_py.shared.runtime.limits import raise_descriptor_limit
 
 _ISOLATED = "--isolated"
 

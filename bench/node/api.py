@@ -5,8 +5,8 @@ from collections.abc import Iterable
 
 from bench.machine import ROOT
 from bench.node.layout import Pod, locate_node, name_node
-from tests.weave_py.kube.objects import Change, Objects
-from weave_py.kube.resource import POD_ADDRESSES, Object
+from tests.weave_py.shared.kube_api.objects import Change, Objects
+from weave_py.shared.kube_api.resource import POD_ADDRESSES, Object
 
 _VECTORS = ROOT / "tests/vectors/kube-api"
 _NODE = json.loads((_VECTORS / "06-nodes-list.json").read_text())["response"]["body"]["items"][0]

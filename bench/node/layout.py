@@ -5,8 +5,8 @@ from typing import NamedTuple
 
 from lab.router import RANGE, peer_name
 from mesh.base.names import parse_peer_name
-from weave_py.ipam.ranges import Range, Subnet
-from weave_py.ipam.ring import Ring
+from weave_py.shared.ipam.ranges import Range, Subnet
+from weave_py.shared.ipam.ring import Ring
 
 # The number and the network namespace of the real node. The benchmark's own namespace has all other nodes.
 REAL_NODE, NODE_NAMESPACE = 1, "node"

@@ -36,8 +36,8 @@ from mesh.topology.links import ListedLink
 from mesh.topology.peers import Topology
 from sleeve.datagram import PlainSession, decode_frames, frame_header
 from sleeve.link import build_heartbeat
-from weave_py.ipam.wire import decode_state, encode_state
-from weave_py.monitor.codec import MonitorCodec
+from weave_py.router.monitor.codec import MonitorCodec
+from weave_py.shared.ipam.wire import decode_state, encode_state
 
 _ROUTER_NAME, _ROUTER_ADDRESS = parse_peer_name(peer_name(REAL_NODE)), locate_node(REAL_NODE)
 _FEATURES = {"Overlays": "fastdp sleeve", "FastdpHealth": "1", "BridgeMTU": str(DEFAULT_MTU)}

@@ -33,8 +33,8 @@ from bench.node.remote_kernels import LocalMacs
 from lab.net import NETNS, LabError, inside, run, run_ip
 from lab.router import peer_name
 from linux.ethtool import disable_checksum_offload
-from weave_py.kube.resource import Object
-from weave_py.kubernetes.peers import NETWORK_UNAVAILABLE, condition_of
+from weave_py.kubernetes.node.peers import NETWORK_UNAVAILABLE, condition_of
+from weave_py.shared.kube_api.resource import Object
 
 _STATE = Path("/run/state")
 _CNI_CONFIGURATION = json.dumps({"cniVersion": "1.0.0", "name": "weave", "type": "weave-net", "hairpinMode": True})
@@ -69,7 +69,7 @@ class RealNode:
         self.unready: list[str] = []
         for path in (_STATE / "npc", Path("/run/weave")):
             path.mkdir(parents=True)
-        (_STATE / "weave-net").symlink_to(build / "weave_py/cni/cni_shim")
+        (_STATE / "weave-net").symlink_to(next(build.glob("weave_py/**/cni_shim")))
         url = f"http://{GATEWAY}:{API_PORT}"
         common = {"PATH": os.environ["PATH"], "PYTHONPATH": str(build), "HOSTNAME": name_node(REAL_NODE)}
         common |= {"IPALLOC_RANGE": str(POD_RANGE), "IPALLOC_RANGE6": str(POD_RANGE6) if dual_stack else ""}

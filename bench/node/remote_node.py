@@ -16,10 +16,10 @@ from lab.router import RANGE, peer_name
 from mesh.gossip.replication import Codec, Update, Updates, Version
 from mesh.overlay.bindings_wire import WITHDRAWN, BindingCodec, Macs
 from mesh.overlay.owners import OwnerCodec, Rows
-from weave_py.ipam.ranges import Range
-from weave_py.kube.resource import BRIDGE_ADDRESSES
-from weave_py.monitor import wire as monitor
-from weave_py.monitor.service import until_tick
+from weave_py.router.monitor import wire as monitor
+from weave_py.router.monitor.service import until_tick
+from weave_py.shared.ipam.ranges import Range
+from weave_py.shared.kube_api.resource import BRIDGE_ADDRESSES
 
 _ARP_FLOODS = 3
 # A pod's row in the channel `owners`, with its UID and its addresses.

@@ -28,8 +28,8 @@ from bench.tables import format_value
 from fastdp.maps import MAX_LINKS
 from lab.net import LabError
 from lab.router import peer_name
-from tests.weave_py.kube.api_server import ApiServer
-from weave_py.npc.timing import TIMING
+from tests.weave_py.shared.kube_api.api_server import ApiServer
+from weave_py.policy.timing import TIMING
 
 ADD_TIME = "CNI ADD, ms"
 _PROCESSES = multiprocessing.get_context("spawn")

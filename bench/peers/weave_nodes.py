@@ -18,9 +18,9 @@ from lab.router import RANGE, Router, peer_name, socket_in, wait_until
 from tests.clusters import Cluster
 from tests.kube_nodes import node as format_node_name
 from tests.kube_nodes import start_node
-from tests.weave_py.cni.plugin import Outcome, Plugin
-from tests.weave_py.kube.api_server import ApiServer, serving
-from weave_py.cni.errors import TRY_AGAIN_LATER
+from tests.weave_py.router.cni.plugin import Outcome, Plugin
+from tests.weave_py.shared.kube_api.api_server import ApiServer, serving
+from weave_py.router.cni.errors import TRY_AGAIN_LATER
 
 ROUTER_MODULE = "weave_py.programs.kube"
 # Long enough for an emulated machine.

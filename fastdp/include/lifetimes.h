@@ -1,7 +1,7 @@
 // For how long the flow cache may repeat a verdict.
 //
 // A *short* lifetime simply runs out soon after any change. An established TCP connection gets a *long* one, which outlasts the
-// pauses of a connection pool, so the daemon must end it when something changes (weave_py/flow_cache/changes.py). It ends all
+// pauses of a connection pool, so the daemon must end it when something changes (weave_py/router/flow_cache/changes.py). It ends all
 // lifetimes by a new `generation`. To end some, it writes the next number into `revocations`, and each flow looks there at its
 // next packet. Neither costs the daemon more for many flows than for one.
 #pragma once

@@ -20,10 +20,10 @@
 // The tags in `priority`, which a veth clears, so no container can set them. The lowest bits would select a qdisc's band.
 #define TRACED 0x7e400000
 #define TRACED_COPY 0x00100000          // repeats RENEWAL, which a foreign tc filter would overwrite
-#define UNTRACKED 0x00080000            // set by weave_py/flow_cache/conntrack_rules.py: policy judges each packet of this flow
+#define UNTRACKED 0x00080000            // set by weave_py/router/flow_cache/conntrack_rules.py: policy judges each packet of this flow
 #define SERIAL_MASK 0x0007fff0
 #define SERIAL_STEP 0x10
-#define FOR_CONNTRACK (TRACED | TRACED_COPY)  // no trace has the serial number 0; weave_py/flow_cache/conntrack_rules.py drops it
+#define FOR_CONNTRACK (TRACED | TRACED_COPY)  // no trace has the serial number 0; weave_py/router/flow_cache/conntrack_rules.py drops it
 
 // fastdp/offload_maps.py has the names of these counters, in the same order.
 enum offload_count {

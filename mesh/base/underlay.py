@@ -28,7 +28,7 @@ def is_public_ipv6(host: str) -> bool:
 
 
 class Underlay:
-    """A host of which only the connections are known. `weave_py.links.underlay` asks the kernel."""
+    """A host of which only the connections are known. `weave_py.router.links.underlay` asks the kernel."""
 
     def select_addresses(self, in_use: Sequence[str]) -> Sequence[str]:
         """Return the host's addresses to offer to peers, the best first. `in_use` are the ones that connections use."""

@@ -10,7 +10,7 @@ that the peer sees a failed decryption too.
 
 A router whose password is optional, or that has got its first one while it runs, reads the peer's flag first; a dialer
 that gets none in time offers encryption. Any other router closes an unencrypted connection after the features, unless
-it knows the peer from before (`weave_py.links.known_peers`).
+it knows the peer from before (`weave_py.router.links.known_peers`).
 Source: docs/protocol/handshake.md.
 """
 

@@ -24,16 +24,16 @@ from lab.wan.gateway import Nat
 from lab.wan.network import Network, SiteHost
 from tests.clusterset.node_port import NODE_PORT, serve_node_port
 from tests.kube_nodes import MANIFEST, PORT, await_ready, read_rbac_rules
-from tests.weave_py.cni.plugin import Plugin
-from tests.weave_py.kube.api_server import serving
-from tests.weave_py.kube.objects import Objects
-from tests.weave_py.kube.resources import Object, Resource
-from weave_py.clusters.commands.changes import issue_token
-from weave_py.clusters.names import GATEWAY_NAME, NAMESPACE, OBJECT_NAME, STATUS_PORT
-from weave_py.clusters.secret import SETTINGS_KEY, ClusterSettings, Invitation, encode_settings
-from weave_py.clusters.state import ClusterSetStatus, read_status
-from weave_py.clusters.token import KEY_BYTES, MESH_ID_BYTES, SECRET_BYTES
-from weave_py.kubectl.gateway_objects import GatewayExposure, build_manifest
+from tests.weave_py.router.cni.plugin import Plugin
+from tests.weave_py.shared.kube_api.api_server import serving
+from tests.weave_py.shared.kube_api.objects import Objects
+from tests.weave_py.shared.kube_api.resources import Object, Resource
+from weave_py.kubernetes.clusters.commands.changes import issue_token
+from weave_py.kubernetes.clusters.names import GATEWAY_NAME, NAMESPACE, OBJECT_NAME, STATUS_PORT
+from weave_py.kubernetes.clusters.secret import SETTINGS_KEY, ClusterSettings, Invitation, encode_settings
+from weave_py.kubernetes.clusters.state import ClusterSetStatus, read_status
+from weave_py.kubernetes.clusters.token import KEY_BYTES, MESH_ID_BYTES, SECRET_BYTES
+from weave_py.kubernetes.plugin.gateway_objects import GatewayExposure, build_manifest
 
 TIMEOUT_S = 60.0
 # The routers' IPv6 prefix, and the part of it that pods use.

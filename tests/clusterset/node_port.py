@@ -8,9 +8,9 @@ from functools import partial
 from lab.net import inside, run
 from linux.netlink.conntrack import delete_udp_entries
 from linux.netns import run_in_namespace
-from tests.weave_py.kube.objects import Objects
-from tests.weave_py.kube.resources import StatusError
-from weave_py.clusters.names import GATEWAY_NAME, MESH_PORT, NAMESPACE
+from tests.weave_py.shared.kube_api.objects import Objects
+from tests.weave_py.shared.kube_api.resources import StatusError
+from weave_py.kubernetes.clusters.names import GATEWAY_NAME, MESH_PORT, NAMESPACE
 
 NODE_PORT = 30783
 _POLL_INTERVAL_S = 0.05

@@ -12,7 +12,7 @@ from lab.router import wait_until
 from lab.wan.gateway import Nat
 from lab.wan.network import Network
 from tests.clusterset.cluster import RANGE6, TIMEOUT_S, KubeCluster, Pod
-from weave_py.clusters.state import State
+from weave_py.kubernetes.clusters.state import State
 
 _LOG_TAIL_LINES = 40
 _FAULTS = ("WARN", "ERRO", "FATA")

@@ -13,7 +13,7 @@ from lab.net import NETNS
 from lab.router import RANGE, wait_until
 from tests.clusters import cluster
 from tests.namespaces import namespace, run
-from tests.weave_py.cni.plugin import CNI_SHIM
+from tests.weave_py.router.cni.plugin import CNI_SHIM
 
 _SOURCE = Path("/usr/share/gocode/src/github.com/containernetworking/cni")
 

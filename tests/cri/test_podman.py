@@ -21,10 +21,10 @@ from lab.router import RANGE, wait_until
 from lab.traffic import lookup
 from tests.clusters import Cluster, cluster
 from tests.cri.runtime import PLUGINS, pause_image
-from tests.weave_py.cni.plugin import CNI_SHIM
-from weave_py.cni.conflist import render_configuration
-from weave_py.cni.install import PORTMAP_PROGRAM
-from weave_py.docker.netavark import install_driver
+from tests.weave_py.router.cni.plugin import CNI_SHIM
+from weave_py.hosts.docker.netavark import install_driver
+from weave_py.router.cni.conflist import render_configuration
+from weave_py.router.cni.install import PORTMAP_PROGRAM
 
 MANUAL = Path(__file__).parents[2] / "docs/hosts/podman.md"
 _RELEASE = os.environ.get("WEAVE_TEST_PODMAN", "")

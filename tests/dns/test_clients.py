@@ -17,8 +17,8 @@ from mesh.topology.peers import Topology
 from tests.dns.messages import make_query, send_query
 from tests.dns.names import FakeHost, serving
 from tests.namespaces import namespace, run, within
-from weave_py.ipam.ranges import Subnet
-from weave_py.names.clients import list_mesh_hosts, scan_client_networks
+from weave_py.router.names.clients import list_mesh_hosts, scan_client_networks
+from weave_py.shared.ipam.ranges import Subnet
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ from mesh.base.names import PeerName
 from tests.dns.messages import make_query, send_query
 from tests.dns.names import NOW, Node, serving
 from tests.steps import count_steps
-from tests.weave_py.daemon import test_services as http
+from tests.weave_py.router.daemon import test_services as http
 
 WEB = b"\x03web\x05weave\x05local\0"
 WEB_A = WEB + b"\0\1\0\1"

@@ -17,7 +17,7 @@ from dns.settings import NameSettings
 from tests.dns.messages import LOOPS, Run, make_query, make_response, send_query, texts
 from tests.dns.names import FakeHost, serving
 from tests.dns.upstreams import ONE, TWO, ForwarderHarness, LoopbackServer
-from tests.weave_py.ipam.hub import until
+from tests.weave_py.shared.ipam.hub import until
 
 GREEDY, OTHER = 1, 2
 RECORD = "a.example.com 60 A 10.1.2.3"

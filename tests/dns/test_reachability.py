@@ -18,13 +18,13 @@ from tests.dns.messages import make_query, send_query
 from tests.dns.names import LOG, Node
 from tests.dns.upstreams import LoopbackServer
 from tests.namespaces import namespace, run, within
-from tests.weave_py.ipam.hub import until
-from weave_py.bridge.host_model import HostModel
-from weave_py.bridge.ports.docker_port import DockerPort, derive_port_name
-from weave_py.docker import dns_internal
-from weave_py.docker.dns_internal import InternalNetworks
-from weave_py.names import networks as dns_networks
-from weave_py.names.networks import ContainerNetworks, scan_scopes
+from tests.weave_py.shared.ipam.hub import until
+from weave_py.hosts.docker import dns_internal
+from weave_py.hosts.docker.dns_internal import InternalNetworks
+from weave_py.router.bridge.host_model import HostModel
+from weave_py.router.bridge.ports.docker_port import DockerPort, derive_port_name
+from weave_py.router.names import networks as dns_networks
+from weave_py.router.names.networks import ContainerNetworks, scan_scopes
 
 SHOP, BLOG, BLOG6, LEGACY = "10.40.0.2", "10.41.0.2", "fd12::a29:2", "192.0.2.7"
 SERVER = "172.17.0.1"

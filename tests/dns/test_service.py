@@ -16,7 +16,7 @@ from mesh.base.names import PeerName
 from tests.dns.messages import make_query, send_query
 from tests.dns.names import NOW, Node, Rows, serving
 from tests.vectors import ROOT
-from tests.weave_py.ipam.hub import until
+from tests.weave_py.shared.ipam.hub import until
 
 
 async def exchange(*nodes: Node) -> None:

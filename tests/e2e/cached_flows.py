@@ -20,7 +20,7 @@ from linux.netlink.rtnetlink import Route
 from tests.clusters import Cluster, cluster, mesh_links
 from tests.e2e.fast_links import all_fast
 from tests.namespaces import within
-from weave_py.bridge.ports.attach import attach
+from weave_py.router.bridge.ports.attach import attach
 
 SERVICE = {4: "10.96.0.1", 6: "fd00:96::1"}
 SERVICE_PORT = 80

@@ -10,8 +10,8 @@ import time
 from lab.net import inside, load_factor
 from lab.router import peer_name, socket_in, wait_until
 from mesh.base.names import parse_peer_name
-from weave_py.membership.authority import open_authority
-from weave_py.membership.key_file import write_key_file
+from weave_py.hosts.membership.authority import open_authority
+from weave_py.hosts.membership.key_file import write_key_file
 
 # An EtherType for local experiments (IEEE 802).
 _ETHER_TYPE = 0x88B5

@@ -21,9 +21,16 @@ from lab.router import RANGE, Router, socket_in, wait_until
 from tests.clusters import cluster, mesh_links
 from tests.kube_nodes import PORT as API_PORT
 from tests.kube_nodes import Kube, await_ready, kubernetes, node, read_rbac_rules
-from tests.weave_py.cni.plugin import Plugin
-from tests.weave_py.npc.daemons import Daemon, daemons
-from weave_py.clusters.state import STATUS_KEY, ClusterSetStatus, ClusterStatus, Exports, State, encode_status
+from tests.weave_py.policy.daemons import Daemon, daemons
+from tests.weave_py.router.cni.plugin import Plugin
+from weave_py.kubernetes.clusters.state import (
+    STATUS_KEY,
+    ClusterSetStatus,
+    ClusterStatus,
+    Exports,
+    State,
+    encode_status,
+)
 
 ALIASES, FAR, SERVICE = ("248.16.0.0/12", "fd48::/108"), ("248.16.0.9", "fd48::9"), ("10.96.0.10", "fd96::10")
 PORT, TIMEOUT_S = 7000, 30

@@ -11,7 +11,7 @@ from tests.clusters import cluster, mesh_links
 from tests.e2e.host_keys import await_revocation, revoke, start_with_key
 from tests.releases import require_release
 from tests.rings import assert_unique_addresses, await_gone, await_one_ring, connection_rows, owners, ring
-from weave_py.store.store import Store
+from weave_py.shared.store.store import Store
 
 OBSERVER = ("--ipalloc-init", "observer")
 

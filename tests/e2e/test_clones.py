@@ -12,7 +12,7 @@ from tests.clusters import cluster, mesh_links
 from tests.e2e.fast_links import all_fast
 from tests.releases import require_release
 from tests.rings import await_one_ring
-from tests.weave_py.daemon.injection import inject
+from tests.weave_py.router.daemon.injection import inject
 
 FLAGS = ("--dns-listen-address", "127.0.0.1:5353")
 ORIGINAL = peer_name(2)

@@ -8,8 +8,8 @@ from dnslib import DNSRecord
 from lab.router import socket_in, wait_until
 from tests.clusterset import TIMEOUT_S, Pod, await_reply, create_cluster_set
 from tests.dns.messages import make_query, texts
-from tests.weave_py.clusters.services.documents import export_service
-from weave_py.clusters.names import DNS_PORT
+from tests.weave_py.kubernetes.clusters.services.documents import export_service
+from weave_py.kubernetes.clusters.names import DNS_PORT
 
 
 def resolve(client: Pod, server: Pod, name: str) -> set[str]:

@@ -7,9 +7,9 @@ from lab.net import inside, run
 from lab.router import RANGE, wait_until
 from tests.clusters import cluster
 from tests.namespaces import namespace, within
-from tests.weave_py.bridge.iptables import LEGACY, NATIVE, iptables, works
-from tests.weave_py.bridge.views import links
-from weave_py.bridge.tap import TAP_NAME
+from tests.weave_py.router.bridge.iptables import LEGACY, NATIVE, iptables, works
+from tests.weave_py.router.bridge.views import links
+from weave_py.router.bridge.tap import TAP_NAME
 
 DEVICES = (
     "datapath type bridge",

@@ -10,11 +10,11 @@ from lab.router import RANGE, peer_name, socket_in, wait_until
 from tests.clusters import cluster, mesh_links
 from tests.namespaces import namespace, run
 from tests.prometheus import PROGRAMS, needed
-from tests.weave_py.cni.plugin import Plugin
-from tests.weave_py.npc.cases import policy
-from tests.weave_py.npc.daemons import DENIED_CLIENT, daemons, nft, reaches
-from tests.weave_py.npc.daemons import cluster as api_server
-from tests.weave_py.npc.populated import populated
+from tests.weave_py.policy.cases import policy
+from tests.weave_py.policy.daemons import DENIED_CLIENT, daemons, nft, reaches
+from tests.weave_py.policy.daemons import cluster as api_server
+from tests.weave_py.policy.populated import populated
+from tests.weave_py.router.cni.plugin import Plugin
 
 pytestmark = needed
 # These names are those of Weave Net 2.8.

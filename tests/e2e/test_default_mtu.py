@@ -25,7 +25,7 @@ from tests.e2e.packet_sizes import (
 from tests.e2e.test_mixed_mtus import assert_broadcasts_pass, enable_jumbo_frames, start_chain
 from tests.namespaces import within
 from tests.releases import require_release
-from weave_py.monitor.probe import probe_address
+from weave_py.router.monitor.probe import probe_address
 
 JUMBO = 8898
 IP_MTU_DISCOVER, UDP_SEGMENT = 10, 103

@@ -13,9 +13,9 @@ from lab.router import RANGE, peer_name, socket_in, wait_until
 from lab.traffic import lookup, ping
 from tests.clusters import cluster, mesh_links
 from tests.namespaces import within
-from weave_py.bridge.expose import list_bridge_addresses
-from weave_py.bridge.firewall.dns_port import SERVER_PORT
-from weave_py.store.store import Store
+from weave_py.router.bridge.expose import list_bridge_addresses
+from weave_py.router.bridge.firewall.dns_port import SERVER_PORT
+from weave_py.shared.store.store import Store
 
 
 def test_removed_host_that_returns_yields_a_reallocated_dns_address() -> None:

@@ -11,7 +11,7 @@ from lab.net import inside, run, run_ip
 from lab.router import RANGE, socket_in, wait_until
 from tests.clusters import cluster
 from tests.namespaces import namespace, within
-from weave_py.bridge.firewall.rules import remove_rules
+from weave_py.router.bridge.firewall.rules import remove_rules
 
 SERVER, MESH_NAME = "172.17.0.1", "web.weave.local"
 OF_MESH, OF_HOST = ["192.0.2.1"], ["192.0.2.2"]

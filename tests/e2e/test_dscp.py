@@ -13,8 +13,8 @@ from mesh.base.config import ROUTER_PRIORITY
 from tests.clusters import cluster, mesh_links
 from tests.e2e.cached_flows import TIMEOUT_S, Flow, Mesh
 from tests.namespaces import within
-from weave_py.bridge.firewall.plan import FirewallPlan
-from weave_py.bridge.firewall.rules import Firewall
+from weave_py.router.bridge.firewall.plan import FirewallPlan
+from weave_py.router.bridge.firewall.rules import Firewall
 
 AF11, EF = 10, 46
 NOT_ECT, ECT_0 = 0, 2

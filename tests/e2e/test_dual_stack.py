@@ -12,7 +12,7 @@ from lab.traffic import lookup, ping, send_datagrams, send_tcp_stream
 from tests.clusters import Cluster, cluster, mesh_links
 from tests.e2e.fast_links import all_fast
 from tests.namespaces import within
-from weave_py.bridge.expose import list_bridge_addresses, list_bridge_addresses6
+from weave_py.router.bridge.expose import list_bridge_addresses, list_bridge_addresses6
 
 RANGE = "10.32.0.0/12"
 SIZES = [100, 1400, 8000]

@@ -29,7 +29,7 @@ from tests.e2e.fast_links import (
 )
 from tests.frames import assert_floods_arrive_once
 from tests.traffic import assert_all_traffic_passes
-from weave_py.bridge.device import MAX_TAP_MTU
+from weave_py.router.bridge.device import MAX_TAP_MTU
 
 
 @pytest.mark.gate

@@ -8,7 +8,7 @@ from lab.traffic import ping, send_tcp_stream
 from tests.clusters import Cluster, cluster
 from tests.e2e.fast_links import attach_bypassing, fastdp, measure_stall, none_fast, restart, started
 from tests.traffic import assert_all_traffic_passes, assert_arp_resolves_again
-from weave_py.bridge.bypass import MARK
+from weave_py.router.bridge.bypass import MARK
 
 
 def count_bypassed(testbed: Cluster, number: int) -> int:

@@ -8,7 +8,7 @@ from lab.net import inside, run
 from lab.router import socket_in, wait_until
 from tests.clusters import cluster
 from tests.e2e.fast_links import fastdp, filter_vxlan, none_fast, started
-from weave_py.bridge.tap import CONTROL_NAME
+from weave_py.router.bridge.tap import CONTROL_NAME
 
 
 def test_link_stays_on_fastdp_while_all_upcalls_are_lost_until_it_fails():

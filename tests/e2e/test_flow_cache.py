@@ -20,13 +20,13 @@ from linux.bpf import tcx
 from tests.conntrack import read_timeouts
 from tests.e2e.cached_flows import SERVICE, TIMEOUT_S, Container, Flow, Mesh, cached_mesh, transfer
 from tests.namespaces import within
-from tests.weave_py.cni.plugin import CONFLIST, Plugin
-from weave_py.bridge.ports.attach import detach
-from weave_py.bridge.ports.docker_port import derive_port_name
-from weave_py.bridge.tap import TAP_NAME
-from weave_py.daemon.hand_back import hand_back
-from weave_py.docker.endpoint import KernelEndpoints
-from weave_py.npc.kernel import flows
+from tests.weave_py.router.cni.plugin import CONFLIST, Plugin
+from weave_py.hosts.docker.endpoint import KernelEndpoints
+from weave_py.policy.kernel import flows
+from weave_py.router.bridge.ports.attach import detach
+from weave_py.router.bridge.ports.docker_port import derive_port_name
+from weave_py.router.bridge.tap import TAP_NAME
+from weave_py.router.daemon.hand_back import hand_back
 
 KERNEL = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
 LIBERAL = "net.netfilter.nf_conntrack_tcp_be_liberal"

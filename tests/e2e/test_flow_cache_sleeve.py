@@ -11,7 +11,7 @@ from tests.conntrack import CLOSE_WAIT, read_states
 from tests.e2e.cached_flows import TIMEOUT_S, Flow, Mesh, cached_mesh, expect_each_datagram_once, transfer
 from tests.e2e.test_flow_cache import Site, add_pod, is_blocked
 from tests.fastdp.offload_lab import read_until
-from weave_py.bridge.tap import TAP_NAME
+from weave_py.router.bridge.tap import TAP_NAME
 
 _ALL_PROTOCOLS = 3
 

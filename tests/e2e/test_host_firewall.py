@@ -12,19 +12,19 @@ from lab.net import inside, run
 from lab.router import RANGE, wait_until
 from tests.clusters import cluster
 from tests.namespaces import namespace, within
-from tests.weave_py.bridge.iptables import LEGACY, NATIVE, iptables, works
-from tests.weave_py.docker.stand_in import running, until
-from weave_py.bridge import exposure
-from weave_py.bridge.firewall.plan import FirewallPlan
-from weave_py.bridge.firewall.rules import has_rules
-from weave_py.bridge.host_model import HostModel
-from weave_py.bridge.ports.attach import attach
-from weave_py.bridge.problems.firewall import find_dropping_forward_chains
-from weave_py.config.settings import Settings
-from weave_py.daemon.core import plan_rules
-from weave_py.runtime import reconciler
-from weave_py.runtime.check import CheckedHost
-from weave_py.store.store import Store
+from tests.weave_py.hosts.docker.stand_in import running, until
+from tests.weave_py.router.bridge.iptables import LEGACY, NATIVE, iptables, works
+from weave_py.router.bridge import exposure
+from weave_py.router.bridge.firewall.plan import FirewallPlan
+from weave_py.router.bridge.firewall.rules import has_rules
+from weave_py.router.bridge.host_model import HostModel
+from weave_py.router.bridge.ports.attach import attach
+from weave_py.router.bridge.problems.firewall import find_dropping_forward_chains
+from weave_py.router.daemon.core import plan_rules
+from weave_py.shared.config.settings import Settings
+from weave_py.shared.runtime import reconciler
+from weave_py.shared.runtime.check import CheckedHost
+from weave_py.shared.store.store import Store
 
 GATEWAY, MACHINE, CONTAINER = "192.168.1.1", "192.168.1.9", "10.32.0.9"
 REFUSED = "of other machines or Docker networks into the mesh"

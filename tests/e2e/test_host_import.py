@@ -10,12 +10,12 @@ from lab.releases import LATEST_RELEASE
 from lab.router import RANGE, peer_name, wait_until
 from tests.clusters import cluster, mesh_links
 from tests.releases import require_release
-from tests.weave_py.bridge.views import addresses
+from tests.weave_py.router.bridge.views import addresses
 
 KERNEL = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
 DELAY_RESTORATION = """
 import time
-from weave_py.bridge.exposure import Exposure
+from weave_py.router.bridge.exposure import Exposure
 restore = Exposure._restore_addresses
 Exposure._restore_addresses = lambda self: time.sleep(2) or restore(self)
 """

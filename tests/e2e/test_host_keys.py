@@ -32,7 +32,7 @@ from tests.e2e.host_keys import (
 from tests.e2e.test_peer_states import FLAGS, query_web
 from tests.releases import require_release
 from tests.rings import await_one_ring
-from weave_py.membership.key_file import read_key_file
+from weave_py.hosts.membership.key_file import read_key_file
 
 
 def list_findings(router):

@@ -7,9 +7,9 @@ import pytest
 
 from tests.console_sessions import await_success, open_hosts, run_ok
 from tests.e2e.test_join import Hosts, await_ping, expect_refusal, invite
-from weave_py.config.flags import Flags
-from weave_py.membership.statements import decode_credentials
-from weave_py.membership.token import Grant, encode_grant
+from weave_py.hosts.membership.statements import decode_credentials
+from weave_py.hosts.membership.token import Grant, encode_grant
+from weave_py.shared.config.flags import Flags
 
 pytestmark = pytest.mark.timeout(600)
 

@@ -31,13 +31,13 @@ from tests.e2e.joined_nodes import (
     observe_source,
     start_nodes,
 )
-from weave_py.bridge.firewall.chains import FROM_CLUSTERS
-from weave_py.clusters.commands.request import StepRequest
-from weave_py.clusters.commands.status import describe_clusters
-from weave_py.cni.pod import list_pod_ports
-from weave_py.daemon.reset import reset_host
-from weave_py.kubectl.plugin_input import PluginInput
-from weave_py.npc.flows.wire import decode_table
+from weave_py.kubernetes.clusters.commands.request import StepRequest
+from weave_py.kubernetes.clusters.commands.status import describe_clusters
+from weave_py.kubernetes.plugin.plugin_input import PluginInput
+from weave_py.policy.flows.wire import decode_table
+from weave_py.router.bridge.firewall.chains import FROM_CLUSTERS
+from weave_py.router.cni.pod import list_pod_ports
+from weave_py.router.daemon.reset import reset_host
 
 
 class Scene(NamedTuple):

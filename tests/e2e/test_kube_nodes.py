@@ -7,7 +7,7 @@ from lab.router import RANGE, wait_until
 from lab.traffic import ping
 from tests.clusters import cluster, mesh_links
 from tests.kube_nodes import await_ready, quorum, start_node
-from weave_py.store.store import Store
+from weave_py.shared.store.store import Store
 
 
 def bridge(namespace: str) -> str:

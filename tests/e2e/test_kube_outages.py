@@ -19,8 +19,8 @@ from tests.kube_nodes import Kube, await_ready, kubernetes
 from tests.namespaces import namespace
 from tests.releases import require_release
 from tests.rings import assert_unique_addresses, await_one_ring, owners
-from tests.weave_py.cni.plugin import Plugin
-from weave_py.kube.timing import TIMING
+from tests.weave_py.router.cni.plugin import Plugin
+from weave_py.shared.kube_api.timing import TIMING
 
 pytestmark = pytest.mark.timeout(400)
 

@@ -11,9 +11,9 @@ from lab.net import inside, run
 from lab.router import RANGE, wait_until
 from tests.clusters import cluster
 from tests.kube_nodes import PORT, Kube, kubernetes, node
-from weave_py.cni.directories import find_cni_directories
-from weave_py.cni.install import install_all
-from weave_py.kube.resource import BRIDGE_ADDRESSES, POD_ADDRESSES
+from weave_py.router.cni.directories import find_cni_directories
+from weave_py.router.cni.install import install_all
+from weave_py.shared.kube_api.resource import BRIDGE_ADDRESSES, POD_ADDRESSES
 
 
 def describe_node(namespace: str, root: Path) -> list[str]:

@@ -25,8 +25,8 @@ from tests.cgroups import create_cgroup, enter_cgroup
 from tests.clusters import Cluster, cluster
 from tests.e2e.fast_links import all_fast, fastdp, started
 from tests.namespaces import namespace, within
-from tests.weave_py.npc.frames import PORT, get_mac, make_datagram
-from weave_py.store.store import Store
+from tests.weave_py.policy.frames import PORT, get_mac, make_datagram
+from weave_py.shared.store.store import Store
 
 NO_ESP = find_esp_problem()
 REAL = os.environ.get("WEAVE_NET_ROUTER", "")

@@ -14,7 +14,7 @@ from lab.traffic import ping
 from tests.clusters import Cluster, cluster
 from tests.e2e.multicast import GROUP, MAC, MAC6, Site, member
 from tests.namespaces import within
-from weave_py.bridge.tap import open_control
+from weave_py.router.bridge.tap import open_control
 
 
 def start(testbed: Cluster, peers: dict[int, list[int]], slow: tuple[int, ...]) -> None:

@@ -17,8 +17,8 @@ from tests.clusters import cluster, mesh_links
 from tests.disks import fill, small_disk
 from tests.namespaces import within
 from tests.releases import require_release
-from weave_py.bridge.ports.identity import read_own_cookie
-from weave_py.store.store import Store
+from weave_py.router.bridge.ports.identity import read_own_cookie
+from weave_py.shared.store.store import Store
 
 FLAGS = ("--ipalloc-range6", "fd12:3456:789a::/64", "--dns-listen-address", "127.0.0.1:5353")
 

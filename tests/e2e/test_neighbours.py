@@ -18,10 +18,10 @@ from linux.netlink.links import list_links
 from tests.clusters import Cluster, cluster, mesh_links
 from tests.e2e.fast_links import all_fast
 from tests.e2e.neighbours import await_bindings, cached, change, forget, mac_of, pin_neighbour_cache
-from weave_py.addresses.problems import find_duplicate_addresses
-from weave_py.bridge.ports.discovery import is_container_port
-from weave_py.bridge.ports.pod_port import PodPort
-from weave_py.runtime.check import CheckedHost
+from weave_py.router.addresses.problems import find_duplicate_addresses
+from weave_py.router.bridge.ports.discovery import is_container_port
+from weave_py.router.bridge.ports.pod_port import PodPort
+from weave_py.shared.runtime.check import CheckedHost
 
 _ALL, _IPV4 = 3, 0x0800
 _ARP, _IPV6 = b"\x08\x06", b"\x86\xdd"

@@ -10,13 +10,13 @@ from lab.router import wait_until
 from lab.traffic import ping
 from tests.clusters import cluster
 from tests.namespaces import namespace, within
-from tests.weave_py.containers.simulated_host import create_table
-from weave_py.bridge.device import ensure_bridge
-from weave_py.bridge.ports.docker_port import derive_port_name
-from weave_py.docker.component import StoredNetworks
-from weave_py.docker.endpoint import KernelEndpoints
-from weave_py.docker.plugin import NetworkDriver
-from weave_py.store.store import Store
+from tests.weave_py.router.containers.simulated_host import create_table
+from weave_py.hosts.docker.component import StoredNetworks
+from weave_py.hosts.docker.endpoint import KernelEndpoints
+from weave_py.hosts.docker.plugin import NetworkDriver
+from weave_py.router.bridge.device import ensure_bridge
+from weave_py.router.bridge.ports.docker_port import derive_port_name
+from weave_py.shared.store.store import Store
 
 
 def hairpin_modes(host: str) -> dict[str, bool]:

@@ -13,8 +13,8 @@ from mesh.base.timing import TIMING
 from tests.clusters import cluster, mesh_links
 from tests.e2e.fast_links import all_fast
 from tests.rings import await_one_ring
-from weave_py.addresses.problems import find_absent_servers
-from weave_py.runtime.check import CheckedHost
+from weave_py.router.addresses.problems import find_absent_servers
+from weave_py.shared.runtime.check import CheckedHost
 
 FLAGS = ("--dns-listen-address", "127.0.0.1:5353")
 

@@ -26,7 +26,7 @@ from tests.cgroups import create_cgroup, enter_cgroup
 from tests.clusters import Cluster, cluster
 from tests.e2e.fast_links import NO_BPF, all_fast, fastdp
 from tests.namespaces import within
-from tests.weave_py.npc.frames import PORT, get_mac, make_datagram
+from tests.weave_py.policy.frames import PORT, get_mac, make_datagram
 
 NODE, PLAIN_HOST = 1, 2
 BROADCAST = b"\xff" * 6

@@ -15,7 +15,7 @@ from lab.releases import LATEST_RELEASE
 from lab.router import wait_until
 from tests.matrix.machine import ROOT, Machine, find_missing_prerequisite, machine, renew_host
 from tests.releases import require_release
-from weave_py.docker.refusal import REFUSAL
+from weave_py.hosts.docker.refusal import REFUSAL
 
 pytestmark = pytest.mark.timeout(1500)
 

@@ -137,7 +137,7 @@ sys.addaudithook(lambda event, paths: event == "os.rename" and str(paths[1]) == 
 """
 KILL_BEFORE_PEER_NAME = """
 import os
-from weave_py.store.store import Store
+from weave_py.shared.store.store import Store
 Store.set_peer_name = lambda *_: (os.kill(int(open("/run/join.pid").read()), 9), os._exit(9))
 """
 

@@ -63,7 +63,7 @@ def test_replacement_imports_everything_before_the_previous_router_exits(
         monkeypatch.setitem(os.environ, "PYTHONPROFILEIMPORTTIME", "1")
         router.launched = int(router.weave("launch", "--replace", *router.flags()))
         loaded, _, later = router.log.partition("Waiting for the router that holds")
-        assert "weave_py.runtime.daemon" in loaded
+        assert "weave_py.shared.runtime.daemon" in loaded
         late = re.findall(r"(?m)^import time: .*\| +(\S+)$", later.partition("Sniffing traffic")[0])
         assert late == []
 

@@ -15,7 +15,7 @@ from lab.traffic import ping, send_tcp_stream
 from tests.clusters import cluster, mesh_links
 from tests.e2e.fast_links import NO_BPF, all_fast, attach_bypassing, containers, started
 from tests.namespaces import namespace
-from tests.weave_py.cni.plugin import Plugin
+from tests.weave_py.router.cni.plugin import Plugin
 
 # Less than the ten seconds after which a check runs without an urgent notification.
 RESTORED_S = 3.0

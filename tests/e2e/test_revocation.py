@@ -1,7 +1,7 @@
 """No frame of a revoked host arrives. In a kernel with ESP, its own kernel goes on sending without its router.
 
 An emulated router can stall for seconds, so each must refuse the frames from the moment at which it has the revocation.
-How soon it has that is tested on a virtual clock, in tests/weave_py/membership/test_authenticator.py.
+How soon it has that is tested on a virtual clock, in tests/weave_py/hosts/membership/test_authenticator.py.
 """
 
 import pytest

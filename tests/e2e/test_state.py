@@ -12,7 +12,7 @@ from lab.net import inside
 from lab.router import RANGE, wait_until, weave
 from tests.clusters import chain_links, cluster, mesh_links
 from tests.rings import assert_unique_addresses, await_one_ring
-from weave_py.store.store import Store
+from weave_py.shared.store.store import Store
 
 
 def test_only_a_killed_router_resumes_its_stored_peers() -> None:

@@ -21,7 +21,7 @@ from lab.net import LabError
 from lab.router import RANGE, Router, socket_in, wait_until
 from tests.clusters import Cluster, cluster, mesh_links
 from tests.disks import fill, small_disk
-from weave_py.store.store import Store
+from weave_py.shared.store.store import Store
 
 CLIENTS = 4
 

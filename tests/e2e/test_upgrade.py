@@ -42,8 +42,8 @@ from tests.rings import (
     ring,
 )
 from weave_py import __version__
-from weave_py.ipam.wire import decode_ring
-from weave_py.store.store import Store
+from weave_py.shared.ipam.wire import decode_ring
+from weave_py.shared.store.store import Store
 
 HOSTS = (1, 2, 3)
 TIMEOUT_S = 60

@@ -5,7 +5,7 @@ from lab.router import wait_until
 from lab.traffic import send_tcp_stream
 from tests.clusters import cluster
 from tests.e2e.fast_links import NO_BPF, all_fast, containers
-from tests.weave_py.bridge.views import links
+from tests.weave_py.router.bridge.views import links
 
 CHANGES = ("bridge fdb del 00:00:00:00:00:00 dev {} self", "ip link set {} mtu 600", "ip link set {} down")
 

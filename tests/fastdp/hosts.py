@@ -29,9 +29,9 @@ from lab.net import Underlay, inside, run
 from lab.router import socket_in
 from tests.namespaces import within
 from tests.taps import open_tap
-from weave_py.bridge.device import ensure_bridge
-from weave_py.bridge.tap import CONTROL_NAME, TAP_NAME, open_control
-from weave_py.bridge.vxlan.external import ensure_vxlan
+from weave_py.router.bridge.device import ensure_bridge
+from weave_py.router.bridge.tap import CONTROL_NAME, TAP_NAME, open_control
+from weave_py.router.bridge.vxlan.external import ensure_vxlan
 
 RELAY = "02:00:00:00:00:02"
 PORT = 6784

@@ -22,9 +22,9 @@ from linux.netlink.conntrack import delete_udp_entries
 from mesh.base.names import PeerName
 from tests.namespaces import within
 from tests.taps import open_tap
-from weave_py.bridge.device import ensure_bridge
-from weave_py.bridge.tap import CONTROL_NAME, TAP_NAME, open_control
-from weave_py.bridge.vxlan.external import ensure_vxlan
+from weave_py.router.bridge.device import ensure_bridge
+from weave_py.router.bridge.tap import CONTROL_NAME, TAP_NAME, open_control
+from weave_py.router.bridge.vxlan.external import ensure_vxlan
 
 PORT, MTU, TOKEN = 6784, 1376, 0x0123456789ABCDEF
 PATIENCE_S = 60

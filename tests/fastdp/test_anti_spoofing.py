@@ -26,16 +26,16 @@ from linux.netlink.rtnetlink import Rtnetlink
 from linux.netlink.rtnetlink import link as links
 from tests.fastdp.offload_lab import PACKET_VNET_HDR, SOL_PACKET, request_checksum
 from tests.namespaces import namespace, run, within
-from weave_py.bridge import bypass
-from weave_py.bridge.address_monitor import InterfaceAddresses
-from weave_py.bridge.device import ensure_bridge
-from weave_py.bridge.host_model import HostModel
-from weave_py.bridge.ports.attach import attach
-from weave_py.bridge.ports.pod_port import PodPort
-from weave_py.cni.anti_spoofing import PodFilters
-from weave_py.cni.pod import detach_pod
-from weave_py.containers import filter_commands as guards
-from weave_py.containers.filter_updates import FilterUpdates
+from weave_py.router.bridge import bypass
+from weave_py.router.bridge.address_monitor import InterfaceAddresses
+from weave_py.router.bridge.device import ensure_bridge
+from weave_py.router.bridge.host_model import HostModel
+from weave_py.router.bridge.ports.attach import attach
+from weave_py.router.bridge.ports.pod_port import PodPort
+from weave_py.router.cni.anti_spoofing import PodFilters
+from weave_py.router.cni.pod import detach_pod
+from weave_py.router.containers import filter_commands as guards
+from weave_py.router.containers.filter_updates import FilterUpdates
 
 OWN, OTHER = IPv4Address("10.32.0.9"), IPv4Address("10.32.0.10")
 ALL = b"\xff" * 6

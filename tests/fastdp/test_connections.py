@@ -27,9 +27,9 @@ from tests.fastdp.offload_lab import (
 )
 from tests.fastdp.test_offload import FORWARD, TCP, both_families, force_renewal, transfer
 from tests.namespaces import within
-from weave_py.flow_cache import conntrack_rules
-from weave_py.flow_cache.cached_ports import remove_flow_cache
-from weave_py.flow_cache.component import expire_connections
+from weave_py.router.flow_cache import conntrack_rules
+from weave_py.router.flow_cache.cached_ports import remove_flow_cache
+from weave_py.router.flow_cache.component import expire_connections
 
 pytestmark = pytest.mark.release
 

@@ -22,8 +22,8 @@ from fastdp.forwarder import HEALTH_FEATURE, FastForwarder
 from fastdp.maps import KernelPathKind, KernelRoute, LinkCounters
 from fastdp.timing import TIMING
 from linux.netlink.xfrm import XfrmState
-from weave_py.links.problems.paths import find_blocked_esp
-from weave_py.runtime.check import CheckedHost
+from weave_py.router.links.problems.paths import find_blocked_esp
+from weave_py.shared.runtime.check import CheckedHost
 
 PLAIN, IN_UDP = "plain", "in UDP"
 DELAY_S = 0.01

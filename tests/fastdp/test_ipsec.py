@@ -21,7 +21,7 @@ from linux.nft.ruleset import Family
 from linux.nft.wire import NftSession
 from mesh.base.names import PeerName
 from tests.namespaces import namespace, run, within
-from weave_py.bridge.foreign_rules.nft_table import NftTable
+from weave_py.router.bridge.foreign_rules.nft_table import NftTable
 
 NO_ESP = find_esp_problem()
 pytestmark = pytest.mark.skipif(bool(NO_ESP), reason="this kernel has no ESP: a kernel with CONFIG_INET_ESP")

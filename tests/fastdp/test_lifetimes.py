@@ -12,11 +12,11 @@ from tests.fastdp.offload_lab import FOREVER, address_of, exchange, mac_of, open
 from tests.fastdp.test_connections import connect, delete_entry
 from tests.fastdp.test_offload import FORWARD, TCP, UDP, both_families, transfer
 from tests.namespaces import within
-from weave_py.flow_cache import conntrack_rules
-from weave_py.flow_cache.changes import follow_route_changes, follow_rule_changes, watch_routes
-from weave_py.flow_cache.component import watch_conntrack
-from weave_py.npc.compiler import closed_ports
-from weave_py.npc.kernel import flows
+from weave_py.policy.compiler import closed_ports
+from weave_py.policy.kernel import flows
+from weave_py.router.flow_cache import conntrack_rules
+from weave_py.router.flow_cache.changes import follow_route_changes, follow_rule_changes, watch_routes
+from weave_py.router.flow_cache.component import watch_conntrack
 
 pytestmark = pytest.mark.release
 

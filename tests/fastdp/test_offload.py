@@ -70,10 +70,10 @@ from tests.fastdp.offload_lab import (
     underlay_mac,
 )
 from tests.namespaces import namespace, within
-from weave_py.bridge.repair import BridgeSpec
-from weave_py.bridge.vxlan.external import remove_vxlans
-from weave_py.flow_cache.cached_ports import remove_flow_cache
-from weave_py.links.datapaths.restorers import restore_control_tap, restore_sleeve_tap
+from weave_py.router.bridge.repair import BridgeSpec
+from weave_py.router.bridge.vxlan.external import remove_vxlans
+from weave_py.router.flow_cache.cached_ports import remove_flow_cache
+from weave_py.router.links.datapaths.restorers import restore_control_tap, restore_sleeve_tap
 
 pytestmark = pytest.mark.release
 

@@ -33,7 +33,7 @@ from linux.netlink.rtnetlink import Rtnetlink
 from tests.fastdp.hosts import FOUR, LOCAL, ONE, OURSELF, RELAY, THREE, Lab, read_link_counters, unicast
 from tests.namespaces import within
 from tests.vectors import ROOT
-from weave_py.bridge.tap import TAP_NAME
+from weave_py.router.bridge.tap import TAP_NAME
 
 SESSION = json.loads((ROOT / "overlay/fastdp-relay-session.json").read_text())
 

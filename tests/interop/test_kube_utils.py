@@ -20,14 +20,14 @@ from urllib.parse import urlsplit
 import pytest
 
 from lab.router import wait_until
-from tests.weave_py.kube.api_server import ApiServer, serving
-from tests.weave_py.kube.certificate import self_signed
-from tests.weave_py.kube.nodes import node
-from weave_py.kube.client import KubeClient
-from weave_py.kube.config import ApiConfig
-from weave_py.kubernetes.peers import NETWORK_UNAVAILABLE, condition_of
-from weave_py.kubernetes.reclaim import PeerRegistry
-from weave_py.kubernetes.registry import RegistryEntry
+from tests.weave_py.shared.kube_api.api_server import ApiServer, serving
+from tests.weave_py.shared.kube_api.certificate import self_signed
+from tests.weave_py.shared.kube_api.nodes import node
+from weave_py.kubernetes.node.peers import NETWORK_UNAVAILABLE, condition_of
+from weave_py.kubernetes.node.reclaim import PeerRegistry
+from weave_py.kubernetes.node.registry import RegistryEntry
+from weave_py.shared.kube_api.client import KubeClient
+from weave_py.shared.kube_api.config import ApiConfig
 
 KUBE_UTILS = os.environ.get("WEAVE_NET_KUBE_UTILS", "")
 pytestmark = [

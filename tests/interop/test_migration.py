@@ -22,8 +22,8 @@ from tests.e2e.test_kube_secret import await_state, read_mesh_password, start, w
 from tests.interop.state import owned, prefix, ring
 from tests.kube_nodes import await_ready, kubernetes, node, start_node
 from tests.rings import assert_unique_addresses, await_one_ring
-from tests.weave_py.bridge.iptables import works
-from tests.weave_py.cni.plugin import Plugin
+from tests.weave_py.router.bridge.iptables import works
+from tests.weave_py.router.cni.plugin import Plugin
 
 REAL = os.environ.get("WEAVE_NET_ROUTER", "")
 pytestmark = [

@@ -11,11 +11,11 @@ import pytest
 from lab.net import inside
 from linux.nft.own_tables import POLICY
 from tests.namespaces import within
-from tests.weave_py.kube.certificate import self_signed
-from tests.weave_py.kube.test_policy_hand_back import ISOLATION, rolled_back_node, serve_node, start_router
-from weave_py.kube.client import KubeClient
-from weave_py.kube.config import ApiConfig
-from weave_py.kubernetes.policy_hand_back import hand_back_policy
+from tests.weave_py.shared.kube_api.certificate import self_signed
+from tests.weave_py.shared.kube_api.test_policy_hand_back import ISOLATION, rolled_back_node, serve_node, start_router
+from weave_py.kubernetes.node.policy_hand_back import hand_back_policy
+from weave_py.shared.kube_api.client import KubeClient
+from weave_py.shared.kube_api.config import ApiConfig
 
 _CONTROLLER = os.environ.get("WEAVE_NET_NPC", "")
 pytestmark = pytest.mark.skipif(not _CONTROLLER, reason="no weave-npc of 2.8: WEAVE_NET_NPC=/path/to/weave-npc")

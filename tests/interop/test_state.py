@@ -10,10 +10,10 @@ from lab.router import RANGE, peer_name, wait_until
 from mesh.base.names import format_peer_name
 from tests.clusters import chain_links, cluster, mesh_links
 from tests.interop.state import owned, prefix, ring
-from weave_py.ipam.interfaces import Cidr, JournalChange, Lease
-from weave_py.store import weave_net
-from weave_py.store.ipam import IpamJournal
-from weave_py.store.store import Store
+from weave_py.shared.ipam.interfaces import Cidr, JournalChange, Lease
+from weave_py.shared.store import weave_net
+from weave_py.shared.store.ipam import IpamJournal
+from weave_py.shared.store.store import Store
 
 REAL = os.environ.get("WEAVE_NET_ROUTER", "")
 pytestmark = [

@@ -10,8 +10,8 @@ import pytest
 from lab.kubernetes.cluster import SYSTEM, TIMEOUT_S, Cluster, is_ready
 from lab.kubernetes.product import DAEMONSET, await_network, install_manifest
 from lab.router import wait_until
-from weave_py.kube.timing import TIMING
-from weave_py.kubernetes.peers import NETWORK_UNAVAILABLE, condition_of, name_of
+from weave_py.kubernetes.node.peers import NETWORK_UNAVAILABLE, condition_of, name_of
+from weave_py.shared.kube_api.timing import TIMING
 
 
 @pytest.fixture(scope="module")

@@ -30,8 +30,8 @@ from lab.kubernetes.sites import DOMAIN, NAMESPACE, Site, prepare_sites
 from lab.router import wait_until
 from linux.netns import run_in_namespace
 from tests.kubernetes.tutorial import TutorialReader
-from weave_py.clusters.token import decode_token
-from weave_py.flow_cache.conntrack_rules import TABLE as FLOW_CACHE_TABLE
+from weave_py.kubernetes.clusters.token import decode_token
+from weave_py.router.flow_cache.conntrack_rules import TABLE as FLOW_CACHE_TABLE
 
 PAGE = "clusters/tutorial.md"
 # Addresses of pods and Services; the IPv6 aliases, which the page's clusters lack; counts and ages of flows.

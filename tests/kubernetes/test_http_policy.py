@@ -13,7 +13,7 @@ from lab.kubernetes.sites import prepare_sites
 from lab.net import run
 from lab.router import wait_until
 from tests.kubernetes.tutorial import TutorialReader
-from tests.weave_py.http_policy.test_lifetime import repeat_calls
+from tests.weave_py.kubernetes.http_policy.test_lifetime import repeat_calls
 
 NAMESPACE = "guarded"
 # Files on port 8080, and gRPC's health service on 9090: each DATA frame gets 200, SERVING and the status 0.

@@ -9,9 +9,9 @@ from lab.kubernetes.cluster import TIMEOUT_S
 from lab.kubernetes.product import CHART
 from lab.kubernetes.programs import parse_minor_version
 from lab.router import wait_until
-from tests.weave_py.http_policy.test_rules import MATCH, make_pod, make_policy
-from weave_py.http_policy.model import parse_policy
-from weave_py.http_policy.rules import compile_pod
+from tests.weave_py.kubernetes.http_policy.test_rules import MATCH, make_pod, make_policy
+from weave_py.kubernetes.http_policy.model import parse_policy
+from weave_py.kubernetes.http_policy.rules import compile_pod
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(1800)]
 

@@ -20,7 +20,7 @@ from lab.router import wait_until
 from tests.kubernetes.test_other_plugins import await_answer
 from tests.kubernetes.test_tutorial import SCHEMALESS_CRD, VARYING
 from tests.kubernetes.tutorial import TutorialReader
-from tests.weave_py.npc.cluster_policies import ALL_NODES, cluster_policy, egress, namespace
+from tests.weave_py.policy.cluster_policies import ALL_NODES, cluster_policy, egress, namespace
 
 _OPEN, _CLOSED = "open", "closed"
 _NEW_PODS, _HOST_PORT = 100, 8099

@@ -27,14 +27,14 @@ _LINE = "{:<26} {:<36} {}"
 # Tests of what differs between Python versions (language, standard library, extensions), and of a router's start.
 _CORE = (
     "tests/mesh",
-    "tests/weave_py/ipam",
+    "tests/weave_py/shared/ipam",
     "tests/linux/nft",
-    "tests/weave_py/config/test_settings.py",
+    "tests/weave_py/shared/config/test_settings.py",
 )
 _START = (
     "tests/weave_py/cli/test_launch.py::test_launch_stop_and_reset",
-    "tests/weave_py/runtime/test_supervisor.py",
-    "tests/weave_py/docker/test_networks.py",
+    "tests/weave_py/shared/runtime/test_supervisor.py",
+    "tests/weave_py/hosts/docker/test_networks.py",
 )
 _WITH_ENGINE = ("engine", "compose", "compose_names", "options_engine", "unit")
 # The cache of script/debian-release.
@@ -171,7 +171,7 @@ def _docker_row(name: str, suite: str, *packages: str) -> Row:
     return Row(
         name,
         partial(_released_version, suite, "dockerd", "docker.io", *packages),
-        ("-n", "4", *(f"tests/weave_py/docker/test_{name}.py" for name in _WITH_ENGINE)),
+        ("-n", "4", *(f"tests/weave_py/hosts/docker/test_{name}.py" for name in _WITH_ENGINE)),
         environment={"WEAVE_TEST_DOCKER": str(_RELEASES / suite)} if packages else {},
     )
 
@@ -196,12 +196,12 @@ ROWS = (
     Row(
         "iptables-nft",
         partial(program, "iptables-nft", "--version"),
-        ("tests/weave_py/bridge/firewall/test_rules.py", "-k", "not legacy"),
+        ("tests/weave_py/router/bridge/firewall/test_rules.py", "-k", "not legacy"),
     ),
     Row(
         "iptables-legacy",
         partial(program, "iptables-legacy", "--version"),
-        ("tests/weave_py/bridge/firewall/test_rules.py", "-k", "legacy"),
+        ("tests/weave_py/router/bridge/firewall/test_rules.py", "-k", "legacy"),
     ),
     *(
         Row(f"python-{version}", partial(python_version, version), (*_CORE, *_START), partial(environment, version))

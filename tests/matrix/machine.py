@@ -25,7 +25,7 @@ from lab.kubernetes.cache import compute_digest, ensure_entry, open_section
 from lab.kubernetes.images import CONFINED
 from lab.net import NETNS, Underlay
 from tests.cgroups import create_cgroup
-from tests.weave_py.docker.docker_host import COMPOSE
+from tests.weave_py.hosts.docker.docker_host import COMPOSE
 
 ROOT = Path(__file__).parents[2]
 _PACKAGES = (

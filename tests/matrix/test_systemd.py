@@ -7,7 +7,7 @@ import pytest
 
 from lab.router import wait_until
 from tests.matrix.machine import Machine, machine
-from tests.weave_py.docker.docker_host import unpacked
+from tests.weave_py.hosts.docker.docker_host import unpacked
 
 SOON = 60.0
 # The router creates a ring by itself, although it is given a peer.

@@ -17,9 +17,9 @@ from mesh.overlay.bindings import BindingTable
 from mesh.session.messages import Tag, decode_gossip, decode_gossip_unicast
 from tests.mesh.overlay.fakes import mac
 from tests.mesh.sim import Clock, Network
-from weave_py.monitor import wire
-from weave_py.monitor.codec import MonitorCodec
-from weave_py.monitor.store import StateStore
+from weave_py.router.monitor import wire
+from weave_py.router.monitor.codec import MonitorCodec
+from weave_py.router.monitor.store import StateStore
 
 # One heartbeat, and the delays of some hops.
 REPAIR_S = 40

@@ -34,8 +34,15 @@ class Part:
             return True
         if self.script or self.variables:
             return False
-        package = PurePath("tests", *path.parts[: 2 if path.parts[:1] == ("weave_py",) else 1])
+        package = PurePath("tests", *path.parts[: _count_package_parts(path)])
         return any(PurePath(argument).is_relative_to(package) for argument in self.arguments)
+
+
+def _count_package_parts(path: PurePath) -> int:
+    """Return how many leading parts of a source path name the package that has a folder of tests."""
+    if path.parts[:1] != ("weave_py",):
+        return 1
+    return 3 if path.parts[1:2] in (("hosts",), ("kubernetes",), ("router",), ("shared",)) else 2
 
 
 def _in(folder: str, subjects: str = "*") -> list[str]:
@@ -46,71 +53,93 @@ def _below(packages: str) -> list[str]:
     return [f"tests/weave_py/{package}/*" for package in packages.split()]
 
 
-_DATA_PATHS = "fastdp sleeve linux mesh/overlay weave_py/links"
-_STATE = "weave_py/ipam weave_py/addresses weave_py/containers weave_py/store"
-_KUBERNETES = "deploy Dockerfile weave_py/kubernetes weave_py/kubectl weave_py/kube weave_py/cni"
+_DATA_PATHS = "fastdp sleeve linux mesh/overlay weave_py/router/links"
+_STATE = "weave_py/shared/ipam weave_py/router/addresses weave_py/router/containers weave_py/shared/store"
+_KUBERNETES = (
+    "deploy Dockerfile weave_py/kubernetes/node weave_py/kubernetes/plugin weave_py/shared/kube_api weave_py/router/cni"
+)
 # The name of each part, the patterns of its files, and its sources.
 _PATTERNS = (
     ("chaos", _in("e2e", "chaos"), f"mesh lab/chaos {_DATA_PATHS} {_STATE}"),
     (
         "flow-cache",
         _in("e2e", "flow_cache* direct_routing differential"),
-        "fastdp weave_py/flow_cache lab/differential",
+        "fastdp weave_py/router/flow_cache lab/differential",
     ),
     ("data-paths", _in("e2e", "fastdp* esp* sleeve* *mtu* multicast neighbours dscp counters"), _DATA_PATHS),
     ("transfers", _in("e2e", "transfers"), "sleeve"),
-    ("guards", _in("e2e", "local_senders raw_sockets forged_frames host_firewall"), "fastdp weave_py/bridge"),
-    ("host-keys", _in("e2e", "host_keys revocation members"), "mesh weave_py/membership"),
+    ("guards", _in("e2e", "local_senders raw_sockets forged_frames host_firewall"), "fastdp weave_py/router/bridge"),
+    ("host-keys", _in("e2e", "host_keys revocation members"), "mesh weave_py/hosts/membership"),
     ("outages", _in("e2e", "absent_router return healing failover"), "mesh fastdp"),
     ("sites", _in("e2e", "sites") + _in("", "docs_sites"), "mesh"),
-    ("upgrade", _in("e2e", "upgrade replace default_password host_import"), f"weave_py/daemon {_DATA_PATHS} {_STATE}"),
-    ("reboots", _in("e2e", "reboots"), "weave_py/cli weave_py/config weave_py/docker weave_py/names examples/compose"),
-    ("joining", _in("e2e", "join invitations first_mesh"), "weave_py/membership weave_py/invitations"),
-    ("recovery", _in("e2e", "recovery lasting_mesh"), "weave_py/membership weave_py/ipam mesh/peering"),
-    ("state", _in("e2e", "state* restore name_* dns_address workflows"), f"dns weave_py/names {_STATE}"),
-    ("nodes", _in("e2e", "kube_*") + _below("kube kubectl kubernetes cni"), ""),
-    ("gateways", _in("e2e", "joined_nodes cluster_services") + _below("clusters"), ""),
-    ("hosts", _in("e2e"), "mesh weave_py/bridge weave_py/daemon weave_py/bgp weave_py/http weave_py/agreement"),
-    ("containers", _in("cri") + _below("docker"), "weave_py/containers weave_py/cni"),
-    ("commands", _below("cli config programs"), "weave_py/containers weave_py/arguments weave_py/console"),
-    ("policy-features", _below("npc/flows npc/names npc/standalone"), ""),
-    ("policy", _below("npc"), ""),
-    ("http-policy", _below("http_policy"), ""),
+    (
+        "upgrade",
+        _in("e2e", "upgrade replace default_password host_import"),
+        f"weave_py/router/daemon {_DATA_PATHS} {_STATE}",
+    ),
+    (
+        "reboots",
+        _in("e2e", "reboots"),
+        "weave_py/cli weave_py/shared/config weave_py/hosts/docker weave_py/router/names examples/compose",
+    ),
+    ("joining", _in("e2e", "join invitations first_mesh"), "weave_py/hosts/membership weave_py/hosts/invitations"),
+    ("recovery", _in("e2e", "recovery lasting_mesh"), "weave_py/hosts/membership weave_py/shared/ipam mesh/peering"),
+    ("state", _in("e2e", "state* restore name_* dns_address workflows"), f"dns weave_py/router/names {_STATE}"),
+    ("nodes", _in("e2e", "kube_*") + _below("shared/kube_api kubernetes/plugin kubernetes/node router/cni"), ""),
+    ("gateways", _in("e2e", "joined_nodes cluster_services") + _below("kubernetes/clusters"), ""),
+    (
+        "hosts",
+        _in("e2e"),
+        "mesh weave_py/router/bridge weave_py/router/daemon weave_py/hosts/bgp weave_py/shared/http"
+        " weave_py/router/agreement",
+    ),
+    ("containers", _in("cri") + _below("hosts/docker"), "weave_py/router/containers weave_py/router/cni"),
+    (
+        "commands",
+        _below("cli shared/config programs"),
+        "weave_py/router/containers weave_py/shared/arguments weave_py/shared/console",
+    ),
+    ("policy-features", _below("policy/flows policy/names policy/standalone"), ""),
+    ("policy", _below("policy"), ""),
+    ("http-policy", _below("kubernetes/http_policy"), ""),
     ("mesh-faults", _in("mesh", "faults"), ""),
     ("mesh-sizes", _in("mesh", "sizes scale"), ""),
     ("mesh-protocol", ["tests/mesh/*"], ""),
-    ("ipam", _below("ipam"), ""),
+    ("ipam", _below("shared/ipam"), ""),
     ("fuzzing", ["tests/fuzz/*"], "mesh sleeve dns"),
     ("manual", _in("", "docs*"), "docs README.md examples mkdocs.yml"),
     ("packaging", _in(""), "deploy Dockerfile script lab bench pyproject.toml .github"),
     ("cluster-faults", _in("kubernetes", "faults"), _KUBERNETES),
-    ("cluster-upgrade", _in("kubernetes", "*upgrade"), f"{_KUBERNETES} weave_py/npc weave_py/clusters"),
+    ("cluster-upgrade", _in("kubernetes", "*upgrade"), f"{_KUBERNETES} weave_py/policy weave_py/kubernetes/clusters"),
     ("cluster-install", _in("kubernetes", "helm pages encryption uninstall"), _KUBERNETES),
-    ("cluster-policy", _in("kubernetes", "tutorial node_clients pod_lifetime allowed_traffic"), "weave_py/npc"),
-    ("cluster-standalone", _in("kubernetes", "standalone"), "weave_py/npc"),
-    ("cluster-http", _in("kubernetes", "http_policy*"), "weave_py/http_policy"),
-    ("cluster-joined", _in("kubernetes", "clusters"), "weave_py/clusters weave_py/kubectl"),
-    ("cluster-plugin", _in("kubernetes", "plugin_releases"), "weave_py/kubectl weave_py/kubernetes"),
+    ("cluster-policy", _in("kubernetes", "tutorial node_clients pod_lifetime allowed_traffic"), "weave_py/policy"),
+    ("cluster-standalone", _in("kubernetes", "standalone"), "weave_py/policy"),
+    ("cluster-http", _in("kubernetes", "http_policy*"), "weave_py/kubernetes/http_policy"),
+    ("cluster-joined", _in("kubernetes", "clusters"), "weave_py/kubernetes/clusters weave_py/kubernetes/plugin"),
+    ("cluster-plugin", _in("kubernetes", "plugin_releases"), "weave_py/kubernetes/plugin weave_py/kubernetes/node"),
     ("cluster", _in("kubernetes"), f"{_KUBERNETES} lab/kubernetes"),
     ("interop-workflows", _in("interop", "workflows endurance"), "mesh"),
-    ("interop", _in("interop"), "mesh sleeve fastdp dns weave_py/ipam"),
+    ("interop", _in("interop"), "mesh sleeve fastdp dns weave_py/shared/ipam"),
     ("other", ["*"], ""),
 )
 _KERNELS = {"5.10": "bullseye", "6.1": "bookworm", "6.12": "trixie"}
 # The tests that depend on the kernel's version, or on a feature that a machine may lack, and their sources.
 _IN_GUESTS = {
-    "programs": ("tests/linux/bpf tests/fastdp tests/weave_py/links/datapaths/test_setup.py", "fastdp linux/bpf"),
+    "programs": (
+        "tests/linux/bpf tests/fastdp tests/weave_py/router/links/datapaths/test_setup.py",
+        "fastdp linux/bpf",
+    ),
     "esp": (
         "tests/e2e/test_esp.py tests/e2e/test_esp_in_udp.py tests/linux/netlink/test_xfrm.py",
-        "fastdp weave_py/links",
+        "fastdp weave_py/router/links",
     ),
-    "revocation": ("tests/e2e/test_revocation.py tests/e2e/test_esp_lifetime.py", "fastdp weave_py/membership"),
+    "revocation": ("tests/e2e/test_revocation.py tests/e2e/test_esp_lifetime.py", "fastdp weave_py/hosts/membership"),
     "senders": ("tests/e2e/test_local_senders.py tests/e2e/test_forged_frames.py", ""),
-    "balancers": ("tests/e2e/test_ipvs_clients.py", "weave_py/bridge"),
+    "balancers": ("tests/e2e/test_ipvs_clients.py", "weave_py/router/bridge"),
     "raw-sockets": ("tests/e2e/test_raw_sockets.py", ""),
-    "policy": ("tests/weave_py/npc/test_ipvs.py tests/weave_py/npc/standalone/test_backends.py", ""),
+    "policy": ("tests/weave_py/policy/test_ipvs.py tests/weave_py/policy/standalone/test_backends.py", ""),
     "other": (
-        "tests/weave_py/http_policy/test_paths.py tests/weave_py/flow_cache/test_scan.py"
+        "tests/weave_py/kubernetes/http_policy/test_paths.py tests/weave_py/router/flow_cache/test_scan.py"
         " tests/e2e/test_failover.py::test_encrypted_link_that_drops_everything_is_left_for_a_relay"
         " tests/e2e/test_fastdp_paths.py::test_loss_and_reordering_do_not_flap_the_link",
         "",

@@ -114,4 +114,4 @@ class PackageLines:
 
 def _find_package(nodeid: str) -> str:
     folders = PurePath(nodeid.partition("::")[0]).parent.parts
-    return "/".join(folders[: 3 if "weave_py" in folders else 2])
+    return "/".join(folders[: 4 if "weave_py" in folders else 2])

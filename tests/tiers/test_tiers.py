@@ -112,12 +112,19 @@ def test_every_part_has_tests_that_exist():
 
 
 def test_every_package_of_the_source_has_a_part():
-    packages = [*ROOT.glob("*/__init__.py"), *ROOT.glob("weave_py/*/__init__.py")]
+    packages = [
+        *ROOT.glob("*/__init__.py"),
+        *ROOT.glob("weave_py/*/__init__.py"),
+        *ROOT.glob("weave_py/*/*/__init__.py"),
+    ]
     # This raises an error for a folder without a part.
     assert choose_parts([str(path.parent) for path in packages if path.parent.name != "tests"])
 
 
-@pytest.mark.parametrize("folder", ["weave_py/http_policy", "./weave_py/http_policy/", "weave_py/http_policy/agent"])
+@pytest.mark.parametrize(
+    "folder",
+    ["weave_py/kubernetes/http_policy", "./weave_py/kubernetes/http_policy/", "weave_py/kubernetes/http_policy/agent"],
+)
 def test_changed_folder_selects_its_parts(folder):
     assert list(plan_stages(["--release", folder])[1]) == ["part http-policy", "part cluster-http"]
 

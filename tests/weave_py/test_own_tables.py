@@ -20,19 +20,19 @@ from linux.nft.readback import GETCHAIN
 from linux.nft.wire import NftSession
 from mesh.base.names import PeerName
 from tests.namespaces import namespace, within
-from tests.weave_py.bridge.firewall.test_saved_ruleset import CHANGES, PLAN
-from tests.weave_py.npc.test_kernel import small
-from weave_py.bridge.firewall import isolated_subnets, router_cgroup
-from weave_py.bridge.firewall.rules import Firewall
-from weave_py.clusters.gateway import rules as gateway
-from weave_py.clusters.gateway.context import OwnPod
-from weave_py.docker import dns_alias, dns_redirect
-from weave_py.flow_cache import conntrack_rules
-from weave_py.http_policy.agent import sandbox
-from weave_py.http_policy.agent.hairpin import HairpinTable
-from weave_py.npc.kernel import flows
-from weave_py.npc.kernel.table import PolicyTable
-from weave_py.npc.names.queue_table import QueueTable
+from tests.weave_py.policy.test_kernel import small
+from tests.weave_py.router.bridge.firewall.test_saved_ruleset import CHANGES, PLAN
+from weave_py.hosts.docker import dns_alias, dns_redirect
+from weave_py.kubernetes.clusters.gateway import rules as gateway
+from weave_py.kubernetes.clusters.gateway.context import OwnPod
+from weave_py.kubernetes.http_policy.agent import sandbox
+from weave_py.kubernetes.http_policy.agent.hairpin import HairpinTable
+from weave_py.policy.kernel import flows
+from weave_py.policy.kernel.table import PolicyTable
+from weave_py.policy.names.queue_table import QueueTable
+from weave_py.router.bridge.firewall import isolated_subnets, router_cgroup
+from weave_py.router.bridge.firewall.rules import Firewall
+from weave_py.router.flow_cache import conntrack_rules
 
 ADDRESSES = ("10.32.0.2", "fd12::2")
 PACKED = [ip_address(address).packed for address in ADDRESSES]

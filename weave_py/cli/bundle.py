@@ -26,14 +26,14 @@ from linux.netlink.conntrack import Conntrack
 from weave_py import __version__
 from weave_py.cli.commands import COMMANDS
 from weave_py.cli.lifecycle import find_db_prefix
-from weave_py.cni.competing import summarise_files
-from weave_py.cni.directories import find_cni_directories
-from weave_py.console.client import JSON_TYPE, CliError, call_router
-from weave_py.console.terminal import print_hint
-from weave_py.console.timing import TIMING
-from weave_py.log import find_default_log
-from weave_py.store.file import derive_lock_path
-from weave_py.systemd import SYSTEMD_RUN_DIR, UNIT
+from weave_py.router.cni.competing import summarise_files
+from weave_py.router.cni.directories import find_cni_directories
+from weave_py.shared.console.client import JSON_TYPE, CliError, call_router
+from weave_py.shared.console.terminal import print_hint
+from weave_py.shared.console.timing import TIMING
+from weave_py.shared.log import find_default_log
+from weave_py.shared.store.file import derive_lock_path
+from weave_py.shared.systemd import SYSTEMD_RUN_DIR, UNIT
 
 # The time limit for each response in a bundle. A router that hangs must not delay the other members for long.
 _BUNDLE_TIMEOUT_S = 10.0
@@ -166,7 +166,7 @@ def _describe_host() -> str:
 def _query_policy_controller(query: str) -> str:
     import json
 
-    from weave_py.npc.commands.client import send_request
+    from weave_py.policy.commands.client import send_request
 
     return json.dumps(send_request({"ask": query}), indent=2)
 

@@ -7,7 +7,7 @@ down every command.
 
 from collections.abc import Mapping, Sequence
 
-from weave_py.arguments.parser import Option
+from weave_py.shared.arguments.parser import Option
 
 
 class CommandOption(Option):
@@ -73,14 +73,14 @@ _FQDN = CommandOption(
 _ROUTER = (
     Command(
         "init", "create an encrypted mesh with this host as its first, and start the service",
-        "membership.init:create_mesh", "[--<router flag>=<value> ...]",
+        "hosts.membership.init:create_mesh", "[--<router flag>=<value> ...]",
         options=(_KEYS_OPTIONAL,),
         examples=("weave init", "weave init --nickname hub --ipalloc-range 10.64.0.0/16"),
         notes=("It stores the flags in /etc/default/weave, and takes over a router of 'weave launch'.",),
         passes_through=True,
     ),
     Command(
-        "invite", "print the command with which another host joins", "membership.invite:invite_host", "<name>",
+        "invite", "print the command with which another host joins", "hosts.membership.invite:invite_host", "<name>",
         options=(
             CommandOption("--via", "where the new host reaches the mesh; repeatable", "peer", "this host's address",
                           repeated=True),
@@ -92,7 +92,7 @@ _ROUTER = (
     ),
     Command(
         "join", "join a mesh with a token of 'weave invite', and start the service",
-        "membership.join:join_mesh", "[--<router flag>=<value> ...] <token>",
+        "hosts.membership.join:join_mesh", "[--<router flag>=<value> ...] <token>",
         options=(_KEYS_OPTIONAL,),
         examples=("weave join - < invitation",),
         notes=("With -, it reads standard input. If no link comes up, it leaves the host as it was.",),
@@ -153,7 +153,7 @@ _ROUTER = (
         notes=("It starts nothing, and never overwrites the environment file. Run it again after an upgrade.",),
     ),
     Command(
-        "setup-cni", "install the CNI plugin and its configuration on this host", "cni.commands:setup_cni",
+        "setup-cni", "install the CNI plugin and its configuration on this host", "router.cni.commands:setup_cni",
         options=(
             CommandOption("--replace", "disable configurations of other networks that the runtime would prefer"),
             CommandOption("--restore", "enable those again and remove ours; running containers keep their network"),
@@ -162,12 +162,13 @@ _ROUTER = (
         notes=("WEAVE_CNI_PLUGIN_DIR and WEAVE_CNI_CONF_DIR select other directories.",),
     ),
     Command(
-        "setup-podman", "install the network driver weave for podman with netavark", "docker.netavark:setup_podman",
+        "setup-podman", "install the network driver weave for podman with netavark",
+        "hosts.docker.netavark:setup_podman",
         examples=("weave setup-podman",),
         notes=("podman 4 with CNI needs 'weave setup-cni' instead.",),
     ),
     Command(
-        "setup-swarm", "let Docker Swarm services on this host use the mesh", "docker.commands:setup_swarm",
+        "setup-swarm", "let Docker Swarm services on this host use the mesh", "hosts.docker.commands:setup_swarm",
         options=(CommandOption("--remove", "remove the plugin again"),),
         examples=("weave setup-swarm",),
     ),
@@ -190,18 +191,19 @@ _MESH = (
     ),
     Command(
         "members", "list the invited hosts with their names, addresses and states",
-        "membership.members.commands:list_members",
+        "hosts.membership.members.commands:list_members",
         options=(_JSON,),
         examples=("weave members",),
     ),
     Command(
         "rename", "give a host another name; it keeps its key and its addresses",
-        "membership.members.rename:rename_host", "<name> <new_name>",
+        "hosts.membership.members.rename:rename_host", "<name> <new_name>",
         examples=("weave rename desk workstation",),
         notes=("Run it on the host that invited.",),
     ),
     Command(
-        "revoke", "expel a host from the mesh, and invalidate its tokens", "membership.revoke:revoke_host", "<name>",
+        "revoke", "expel a host from the mesh, and invalidate its tokens",
+        "hosts.membership.revoke:revoke_host", "<name>",
         examples=("weave revoke laptop",),
         notes=("Run it on the host that invited. It exits with 1 until all other hosts have confirmed.",),
     ),
@@ -218,7 +220,7 @@ _MESH = (
     ),
     Command(
         "password", "rotate the password of the running mesh without losing a connection",
-        "links.commands:run_subcommand",
+        "router.links.commands:run_subcommand",
         "[<subcommand> ...]",
         options=(
             CommandOption("--file", "the new password is the first line of this file", "file", "a random password",
@@ -256,7 +258,7 @@ _MESH = (
 )
 _CONTAINERS = (
     Command(
-        "attach", "connect a container to the mesh and print its addresses", "containers.commands:attach",
+        "attach", "connect a container to the mesh and print its addresses", "router.containers.commands:attach",
         "[<addr> ...] <target>",
         options=(
             CommandOption("--without-dns", "do not register the container's host name"),
@@ -271,30 +273,30 @@ _CONTAINERS = (
     ),
     Command(
         "detach", "remove addresses from a container, by default all",
-        "containers.commands:detach", "[<addr> ...] <target>",
+        "router.containers.commands:detach", "[<addr> ...] <target>",
         options=(_JSON,),
         examples=("weave detach web",),
     ),
     Command(
-        "ps", "list containers on the bridge: ID, MAC address, addresses", "containers.commands:list_containers",
+        "ps", "list containers on the bridge: ID, MAC address, addresses", "router.containers.commands:list_containers",
         "[<target> ...]",
         options=(_JSON,),
         examples=("weave ps",),
     ),
     Command(
-        "expose", "give this host an address in the overlay", "containers.commands:expose", "[<addr> ...]",
+        "expose", "give this host an address in the overlay", "router.containers.commands:expose", "[<addr> ...]",
         options=(_FQDN, CommandOption("--without-masquerade", "no NAT between the overlay and other networks"), _JSON),
         examples=("weave expose -h gateway.weave.local",),
     ),
     Command(
         "hide", "remove this host's addresses in the default subnet, or the given ones",
-        "containers.commands:hide", "[<addr> ...]",
+        "router.containers.commands:hide", "[<addr> ...]",
         options=(_JSON,),
         examples=("weave hide",),
     ),
     Command(
         "bgp-config", "print a configuration for BIRD that announces this host's containers by BGP",
-        "bgp.commands:print_config",
+        "hosts.bgp.commands:print_config",
         options=(
             CommandOption("--as", "this host's AS number; required", "n", keyword="local_as"),
             CommandOption("--peer", "a BGP router and its AS number; required, and can be repeated", "address=n",
@@ -323,26 +325,26 @@ _CONTAINERS = (
 _NAMES = (
     Command(
         "dns-add", "register a DNS name for a container, or for addresses outside the mesh",
-        "names.commands:add_records",
+        "router.names.commands:add_records",
         "[<ip> ...] [<target>]",
         options=(_FQDN,),
         examples=("weave dns-add web -h www.weave.local", "weave dns-add 192.0.2.7 -h printer.weave.local"),
     ),
     Command(
-        "dns-remove", "remove DNS names that dns-add or attach registered", "names.commands:remove_records",
+        "dns-remove", "remove DNS names that dns-add or attach registered", "router.names.commands:remove_records",
         "[<ip> ...] [<target>]",
         options=(CommandOption("-h", "only this name", "fqdn", keyword="fqdn"),),
         examples=("weave dns-remove 192.0.2.7 -h printer.weave.local",),
     ),
     Command(
         "dns-lookup", "query the mesh's DNS server for the addresses of a name",
-        "names.commands:resolve_name", "<name>",
+        "router.names.commands:resolve_name", "<name>",
         options=(_JSON,),
         examples=("weave dns-lookup web",),
     ),
     Command(
         "dns-args", "print the Docker flags that make a container use the mesh's DNS server",
-        "names.commands:show_docker_flags",
+        "router.names.commands:show_docker_flags",
         # As in Weave Net, scripts may pass the arguments of `docker run`, in which -h does not ask for help.
         options=(CommandOption("-h", value="name", keyword="hostname"),),
         examples=("docker run $(weave dns-args) -ti debian",),
@@ -369,7 +371,7 @@ _DIAGNOSIS = (
     ),
     Command(
         "events", "show what happened in the mesh: links, paths, peers, addresses, policy, findings",
-        "monitor.commands:show_events",
+        "router.monitor.commands:show_events",
         options=(
             CommandOption("--since", "how far back", "duration", "24h"),
             CommandOption("--node", "only events of this host", "host", repeated=True, keyword="nodes"),
@@ -380,7 +382,7 @@ _DIAGNOSIS = (
     ),
     Command(
         "ping", "test each data path to a host or container, and show where it fails",
-        "monitor.commands:ping", "<host or container>",
+        "router.monitor.commands:ping", "<host or container>",
         options=(_JSON,),
         examples=("weave ping host2", "weave ping 10.32.0.5", "weave ping default/web"),
         notes=(
@@ -389,7 +391,7 @@ _DIAGNOSIS = (
         ),
     ),
     Command(
-        "ui", "print the URL of the web UI, and open it if there is a desktop", "monitor.commands:open_web_ui",
+        "ui", "print the URL of the web UI, and open it if there is a desktop", "router.monitor.commands:open_web_ui",
         examples=("weave ui",),
     ),
     Command(
@@ -415,7 +417,7 @@ _DIAGNOSIS = (
         examples=("weave report -f '{{.Router.Name}}'", "weave report --bundle"),
     ),
     Command(
-        "npc", "show what network policy does and why, and who talks to whom", "npc.commands.policy:run_subcommand",
+        "npc", "show what network policy does and why, and who talks to whom", "policy.commands.policy:run_subcommand",
         "[<subcommand> ...]",
         options=(
             _JSON,

@@ -4,7 +4,7 @@ import sys
 from collections.abc import Callable, Iterable, Mapping
 
 from weave_py.cli.commands import COMMANDS, Command
-from weave_py.console.client import SynopsisError
+from weave_py.shared.console.client import SynopsisError
 
 # Shell commands that print the candidates for an operand.
 _CANDIDATE_COMMANDS: Mapping[str, str] = {
@@ -98,7 +98,7 @@ def generate_fish() -> str:
 
 def _list_options(command: Command) -> list[tuple[str, str]]:
     """Return each option's name and help. For `launch`, the router's flags are included."""
-    from weave_py.config.flags import FLAGS
+    from weave_py.shared.config.flags import FLAGS
 
     options = (*command.options, *(FLAGS if command.name == "launch" else ()))
     return [(option.name, option.help) for option in options if option.help]

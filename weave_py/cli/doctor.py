@@ -5,18 +5,18 @@ import sys
 from pathlib import Path
 
 from mesh.fwmark import set_mark
-from weave_py.arguments.fields import ExpectedError
-from weave_py.bridge.find import find_bridge
 from weave_py.cli.lifecycle import DEFAULT_PORT, find_db_prefix, has_router_died, is_unit_restarting
-from weave_py.config.flags import Flags
-from weave_py.config.values import parse_fwmark, parse_port
-from weave_py.console.client import CliError, SynopsisError, fetch_report, find_api_address
-from weave_py.console.terminal import print_hint, print_result
-from weave_py.console.timing import TIMING
-from weave_py.daemon import examine
-from weave_py.runtime.check import CheckedHost
-from weave_py.runtime.finding import choose_exit_code
-from weave_py.store.last_start import read_record
+from weave_py.router.bridge.find import find_bridge
+from weave_py.router.daemon import examine
+from weave_py.shared.arguments.fields import ExpectedError
+from weave_py.shared.config.flags import Flags
+from weave_py.shared.config.values import parse_fwmark, parse_port
+from weave_py.shared.console.client import CliError, SynopsisError, fetch_report, find_api_address
+from weave_py.shared.console.terminal import print_hint, print_result
+from weave_py.shared.console.timing import TIMING
+from weave_py.shared.runtime.check import CheckedHost
+from weave_py.shared.runtime.finding import choose_exit_code
+from weave_py.shared.store.last_start import read_record
 
 _KUBERNETES_SUBJECTS = ("pods", "cluster", "policy")
 

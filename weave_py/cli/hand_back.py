@@ -7,16 +7,16 @@ import tempfile
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from weave_py.bridge.find import find_bridge
 from weave_py.cli import lifecycle
-from weave_py.console.client import CliError, SynopsisError
-from weave_py.console.terminal import print_hint
-from weave_py.containers.commands import run_as_root
-from weave_py.store.last_start import read_record
-from weave_py.store.store import Store, StoreError
+from weave_py.router.bridge.find import find_bridge
+from weave_py.router.containers.commands import run_as_root
+from weave_py.shared.console.client import CliError, SynopsisError
+from weave_py.shared.console.terminal import print_hint
+from weave_py.shared.store.last_start import read_record
+from weave_py.shared.store.store import Store, StoreError
 
 if TYPE_CHECKING:
-    from weave_py.daemon.hand_back import OffloadResult
+    from weave_py.router.daemon.hand_back import OffloadResult
 
 # deploy/hand-back gives this prefix on every node, also on one that joins later and has no state.
 _NODE_PREFIX = "/weavedb/weave-net"
@@ -29,7 +29,7 @@ def convert_state(*, db_prefix: str = "", schema: str = "") -> int:
 
     For Weave Net, it also prepares a host on which a stopped router has left its data path.
     """
-    from weave_py.daemon.hand_back import has_abandoned_data_path
+    from weave_py.router.daemon.hand_back import has_abandoned_data_path
 
     if schema and not schema.isdecimal():
         raise SynopsisError(f"--schema: expected a number, got {schema!r}")
@@ -122,18 +122,18 @@ def _begin_host_rollback() -> tuple[str, "OffloadResult"]:
     Containers on other hosts are unreachable from the router's stop until Weave Net runs, so the modules for that
     period are loaded here.
     """
-    from weave_py.daemon.hand_back import disable_container_offloads
+    from weave_py.router.daemon.hand_back import disable_container_offloads
 
-    import_module("weave_py.links.datapaths.encryption")
-    import_module("weave_py.store.weave_net")
+    import_module("weave_py.router.links.datapaths.encryption")
+    import_module("weave_py.shared.store.weave_net")
     bridge = find_bridge()
     return bridge, run_as_root(lambda: disable_container_offloads(bridge))
 
 
 def _finish_host_rollback(bridge: str, completed: "OffloadResult", *, keeps_policy: bool = False) -> list[str]:
     """Remove the stopped router's data path and encryption. Return all changes, including the `completed` ones."""
-    from weave_py.daemon.hand_back import hand_back
-    from weave_py.links.datapaths.encryption import remove_encryption
+    from weave_py.router.daemon.hand_back import hand_back
+    from weave_py.router.links.datapaths.encryption import remove_encryption
 
     changes = run_as_root(lambda: hand_back(bridge, before=completed, keeps_policy=keeps_policy))
     return [*changes, *(f"removed {name}" for name in run_as_root(remove_encryption))]

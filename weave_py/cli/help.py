@@ -3,10 +3,10 @@
 import sys
 from collections.abc import Iterable, Sequence
 
-from weave_py.arguments.help import format_help, format_options, format_rows, print_help, suggest_spelling
-from weave_py.arguments.parser import Option, UsageError
 from weave_py.cli.commands import COMMANDS, GROUPS, PLACEHOLDERS, Command
-from weave_py.console.client import SynopsisError
+from weave_py.shared.arguments.help import format_help, format_options, format_rows, print_help, suggest_spelling
+from weave_py.shared.arguments.parser import Option, UsageError
+from weave_py.shared.console.client import SynopsisError
 
 # A usage error abbreviates more options than this as `[<option> ...]`.
 _MAX_USAGE_OPTIONS = 3
@@ -73,7 +73,7 @@ def _suggest_correction(command: Command | None, arguments: Sequence[str]) -> st
 
 
 def weaver_help() -> str:
-    from weave_py.config.flags import WITHOUT_EFFECT
+    from weave_py.shared.config.flags import WITHOUT_EFFECT
 
     purpose = "the router of this host, in the foreground ('weave launch' starts it in the background)"
     usage = [
@@ -87,7 +87,7 @@ def weaver_help() -> str:
 
 def _format_router_flags(*, launched: bool) -> list[list[str]]:
     """The usual flags, then a section for each group, with the defaults of `weave launch` or of `weaver`."""
-    from weave_py.config import flags
+    from weave_py.shared.config import flags
 
     sections = []
     others = {title: [flag for flag in group if flag not in flags.USUAL] for title, group in flags.GROUPS.items()}

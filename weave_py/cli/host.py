@@ -5,10 +5,10 @@ import shutil
 import sys
 from pathlib import Path
 
-from weave_py.bridge.find import find_bridge
-from weave_py.console.client import CliError, SynopsisError
-from weave_py.console.terminal import print_hint, print_result
-from weave_py.containers.commands import run_as_root
+from weave_py.router.bridge.find import find_bridge
+from weave_py.router.containers.commands import run_as_root
+from weave_py.shared.console.client import CliError, SynopsisError
+from weave_py.shared.console.terminal import print_hint, print_result
 
 
 def _get_docker_bridge() -> str:
@@ -36,7 +36,7 @@ def check_host() -> int:
 
 def show_bridge_type(*, as_json: bool = False) -> int:
     from linux.errors import HostError
-    from weave_py.bridge import device as bridge
+    from weave_py.router.bridge import device as bridge
 
     try:
         name = find_bridge()
@@ -50,7 +50,7 @@ def show_bridge_type(*, as_json: bool = False) -> int:
 
 def show_docker_bridge_ip() -> int:
     from linux.netlink.links import link_exists
-    from weave_py.bridge.expose import list_bridge_addresses
+    from weave_py.router.bridge.expose import list_bridge_addresses
 
     name = _get_docker_bridge()
     if not link_exists(name):
@@ -65,8 +65,8 @@ def show_docker_bridge_ip() -> int:
 def attach_bridge(bridge: str | None = None, *surplus: str) -> int:
     if surplus:
         raise SynopsisError(f"unexpected argument {surplus[0]!r}")
-    from weave_py.bridge.device import join_bridges
-    from weave_py.bridge.firewall.iptables import exempt_from_masquerade
+    from weave_py.router.bridge.device import join_bridges
+    from weave_py.router.bridge.firewall.iptables import exempt_from_masquerade
 
     ours = find_bridge()
     run_as_root(lambda: join_bridges(ours, _get_docker_bridge() if bridge is None else bridge))

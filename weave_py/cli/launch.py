@@ -23,22 +23,22 @@ from weave_py.cli.lifecycle import (
     record_pid,
     show_progress,
 )
-from weave_py.config.hide_argv import hide_argument
-from weave_py.console.client import (
+from weave_py.shared.config.hide_argv import hide_argument
+from weave_py.shared.console.client import (
     JSON_TYPE,
     CliError,
     call_router,
     get_run_directory,
     is_router_running,
 )
-from weave_py.console.terminal import print_hint
-from weave_py.console.timing import TIMING
-from weave_py.log import FILE_VARIABLE, find_default_log
+from weave_py.shared.console.terminal import print_hint
+from weave_py.shared.console.timing import TIMING
+from weave_py.shared.log import FILE_VARIABLE, find_default_log
 
 if TYPE_CHECKING:
     from weave_py.cli.launch_flags import RouterCommand
-    from weave_py.config.flags import Flags
-    from weave_py.store.last_start import StartRecord
+    from weave_py.shared.config.flags import Flags
+    from weave_py.shared.store.last_start import StartRecord
 
 _EXIT_ALREADY_RUNNING = 3
 # The level and time that begin a log line.
@@ -93,8 +93,8 @@ def _explain_write_error(error: OSError) -> CliError:
 
 
 def _start_router(flags: "Flags", environment: dict[str, str], log_path: Path, *, replacing: bool) -> int:
-    from weave_py.store.last_start import GENERATED, has_state, keep_record
-    from weave_py.store.store import default_prefix
+    from weave_py.shared.store.last_start import GENERATED, has_state, keep_record
+    from weave_py.shared.store.store import default_prefix
 
     address, previous_pid = flags.http_address, read_router_pid()
     # The router runs in `/`.
@@ -144,9 +144,9 @@ def _start_router(flags: "Flags", environment: dict[str, str], log_path: Path, *
 
 def _check_previous_start(flags: "Flags", environment: Mapping[str, str], db_prefix: str) -> "StartRecord | None":
     """Return the previous start. Raises CliError if its password was lost, or its release is too old."""
-    from weave_py.config.settings import SettingsError
-    from weave_py.daemon.earlier_start import check_upgrade, find_previous_start
-    from weave_py.store import last_start
+    from weave_py.router.daemon.earlier_start import check_upgrade, find_previous_start
+    from weave_py.shared.config.settings import SettingsError
+    from weave_py.shared.store import last_start
 
     previous = find_previous_start(db_prefix)
     try:
@@ -163,7 +163,7 @@ def _has_password(flags: "Flags", environment: Mapping[str, str]) -> bool:
 
 
 def _print_differences(previous: "StartRecord | None", db_prefix: str) -> None:
-    from weave_py.store.last_start import is_record_current, list_differences, read_record
+    from weave_py.shared.store.last_start import is_record_current, list_differences, read_record
 
     current = read_record(db_prefix) if is_record_current(db_prefix) else None
     if previous is not None and current is not None and (lines := list(list_differences(previous, current))):
@@ -175,7 +175,7 @@ def _print_blocking_chains(bridge: str) -> None:
     """Warn of other programs' rules that cut off containers. The router logs them, or why it cannot read them."""
     from linux.errors import HostError
     from linux.nft.wire import NftError
-    from weave_py.bridge.foreign_rules.blockages import describe_blocking_chains
+    from weave_py.router.bridge.foreign_rules.blockages import describe_blocking_chains
 
     with contextlib.suppress(HostError, NftError, OSError):
         for blockage in describe_blocking_chains(bridge):
@@ -184,7 +184,7 @@ def _print_blocking_chains(bridge: str) -> None:
 
 def _print_failed_join(address: str) -> None:
     """Wait briefly for a connection, and print why there is none. It is no error, as the router keeps dialling."""
-    from weave_py.links.problems.failures import explain_targets
+    from weave_py.router.links.problems.failures import explain_targets
 
     deadline = time.monotonic() + TIMING.join_timeout
     while True:
@@ -207,8 +207,8 @@ def _check_route_overlap(command: "RouterCommand") -> None:
     """Raise CliError if a route of this host overlaps the IPv6 prefix or the default range; warn for a given range."""
     from linux.netlink.routes import find_route_overlap
     from linux.netlink.routes6 import describe_route_overlap6
-    from weave_py.ipam.inet6 import parse_prefix
-    from weave_py.ipam.interfaces import IpamError
+    from weave_py.shared.ipam.inet6 import parse_prefix
+    from weave_py.shared.ipam.interfaces import IpamError
 
     flags = command.flags
     # The prefix may also be empty or `auto`.
@@ -227,7 +227,7 @@ def _check_route_overlap(command: "RouterCommand") -> None:
 def _check_features(flags: "Flags") -> None:
     """Raise CliError for flags that the router would refuse only after it has stopped the one that it replaces."""
     from linux.errors import HostError
-    from weave_py.runtime.hooks import CHECK_FLAGS
+    from weave_py.shared.runtime.hooks import CHECK_FLAGS
 
     try:
         for check_flags in CHECK_FLAGS.load():
@@ -238,7 +238,7 @@ def _check_features(flags: "Flags") -> None:
 
 def _clear_restart_marker(db_prefix: str) -> None:
     """Mark the state as cleanly stopped, since after a crash the router would ignore the given peers."""
-    from weave_py.store.store import Store, StoreError
+    from weave_py.shared.store.store import Store, StoreError
 
     if os.path.exists(f"{db_prefix}data.sqlite"):
         try:

@@ -10,12 +10,12 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from weave_py.arguments.fields import InvalidValueError, RefusedValueError
-from weave_py.config.flags import CUMULATIVE_FLAGS, FLAGS, ConfigError, FlagError, Flags
-from weave_py.config.host_config import FLAGS_VARIABLE, HostConfig, read_host_config, rename_old_flag
-from weave_py.config.settings import KEEP_PEERS_VARIABLE, Settings, SettingsError
-from weave_py.console.client import CliError
-from weave_py.store.stored_range import find_range_settings
+from weave_py.shared.arguments.fields import InvalidValueError, RefusedValueError
+from weave_py.shared.config.flags import CUMULATIVE_FLAGS, FLAGS, ConfigError, FlagError, Flags
+from weave_py.shared.config.host_config import FLAGS_VARIABLE, HostConfig, read_host_config, rename_old_flag
+from weave_py.shared.config.settings import KEEP_PEERS_VARIABLE, Settings, SettingsError
+from weave_py.shared.console.client import CliError
+from weave_py.shared.store.stored_range import find_range_settings
 
 _PROGRAM = "weave launch"
 # The flags whose relative paths begin at the user's directory, each with the end of a name that shows that it exists.

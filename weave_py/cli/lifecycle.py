@@ -9,7 +9,7 @@ import sys
 import time
 from pathlib import Path
 
-from weave_py.console.client import (
+from weave_py.shared.console.client import (
     DEFAULT_RUN_DIRECTORY,
     CliError,
     build_path,
@@ -19,9 +19,9 @@ from weave_py.console.client import (
     is_other_router_selected,
     is_router_running,
 )
-from weave_py.console.timing import TIMING
-from weave_py.runtime.router_process import is_router_process
-from weave_py.systemd import SOCKET_UNIT, SYSTEMD_RUN_DIR, UNIT
+from weave_py.shared.console.timing import TIMING
+from weave_py.shared.runtime.router_process import is_router_process
+from weave_py.shared.systemd import SOCKET_UNIT, SYSTEMD_RUN_DIR, UNIT
 
 _STOP_TIMEOUT_S = 15.0
 # The interval is short, because containers on other hosts are unreachable until the next router has started.
@@ -144,9 +144,9 @@ def find_db_prefix() -> str:
 
 
 def _read_configured_prefix() -> str:
-    from weave_py.config.flags import ConfigError, FlagError, Flags
-    from weave_py.config.host_config import read_host_config
-    from weave_py.store.store import default_prefix
+    from weave_py.shared.config.flags import ConfigError, FlagError, Flags
+    from weave_py.shared.config.host_config import read_host_config
+    from weave_py.shared.store.store import default_prefix
 
     # Other users than root may not read the file, and a mistake in it must not prevent a diagnosis.
     with contextlib.suppress(ConfigError, FlagError):
@@ -230,7 +230,7 @@ def read_router_pid() -> int | None:
 
 
 def holds_state_lock(pid: int, db_prefix: str) -> bool:
-    from weave_py.store.file import derive_lock_path
+    from weave_py.shared.store.file import derive_lock_path
 
     with contextlib.suppress(OSError):
         return Path(derive_lock_path(db_prefix)).read_text().strip() == str(pid)

@@ -12,9 +12,9 @@ import os
 import sys
 from collections.abc import Callable, Sequence
 
-from weave_py.arguments.parser import Other, Syntax, UsageError, scan_arguments
 from weave_py.cli.commands import COMMANDS, Command
-from weave_py.console.client import CliError, NoRouterError, SynopsisError, find_api_address
+from weave_py.shared.arguments.parser import Other, Syntax, UsageError, scan_arguments
+from weave_py.shared.console.client import CliError, NoRouterError, SynopsisError, find_api_address
 
 _REMOVED_IN_2_0 = {"run", "start", "restart"}
 _REMOVED_IN_2_0 |= {f"{verb}-{part}" for verb in ("launch", "stop") for part in ("plugin", "proxy", "router")}

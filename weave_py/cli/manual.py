@@ -1,11 +1,11 @@
 """The manual page weave(1), from the tables of commands and flags. `script/generate` writes it to deploy/man."""
 
 from weave_py import __version__
-from weave_py.arguments.help import append_default
 from weave_py.cli.commands import GROUPS, PLACEHOLDERS, Command
 from weave_py.cli.help import format_usage
-from weave_py.config import flags
-from weave_py.config.variables import VARIABLES
+from weave_py.shared.arguments.help import append_default
+from weave_py.shared.config import flags
+from weave_py.shared.config.variables import VARIABLES
 
 
 def generate_page() -> str:

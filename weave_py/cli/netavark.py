@@ -2,7 +2,7 @@
 
 import sys
 
-from weave_py.docker.netavark import main
+from weave_py.hosts.docker.netavark import main
 
 if __name__ == "__main__":
     sys.exit(main(sys.argv[1:]))

@@ -3,9 +3,9 @@
 import json
 import sys
 
-from weave_py.console.client import CliError, NotServedError, build_path, call_router
-from weave_py.console.terminal import print_hint
-from weave_py.console.timing import TIMING
+from weave_py.shared.console.client import CliError, NotServedError, build_path, call_router
+from weave_py.shared.console.terminal import print_hint
+from weave_py.shared.console.timing import TIMING
 
 
 def connect_peers(*peers: str, replace: bool = False) -> int:

@@ -18,14 +18,14 @@ from typing import NamedTuple
 from linux.netlink.links import get_link, link_exists
 from linux.sockets import list_ip_listeners, list_unix_listeners
 from mesh.tcp import split_peer
-from weave_py.bridge.vxlan import external
 from weave_py.cli.lifecycle import is_unit_active, read_router_pid
-from weave_py.config.flags import Flags
-from weave_py.config.settings import Settings
-from weave_py.console.client import CliError
-from weave_py.daemon.earlier_start import find_encrypted_weave_net, is_locked
-from weave_py.http.listeners import split_address
-from weave_py.store.file import derive_lock_path
+from weave_py.router.bridge.vxlan import external
+from weave_py.router.daemon.earlier_start import find_encrypted_weave_net, is_locked
+from weave_py.shared.config.flags import Flags
+from weave_py.shared.config.settings import Settings
+from weave_py.shared.console.client import CliError
+from weave_py.shared.http.listeners import split_address
+from weave_py.shared.store.file import derive_lock_path
 
 _SOCKET_TYPES = {"tcp": socket.SOCK_STREAM, "udp": socket.SOCK_DGRAM}
 _MAX_SOCKET_PATH_BYTES = 107

@@ -10,11 +10,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from linux.netlink.links import link_exists
-from weave_py.bridge.expose import remove_address
-from weave_py.bridge.find import find_bridge
 from weave_py.cli import lifecycle
-from weave_py.cni.spool import LINK_SUFFIX
-from weave_py.console.client import (
+from weave_py.router.bridge.expose import remove_address
+from weave_py.router.bridge.find import find_bridge
+from weave_py.router.cni.spool import LINK_SUFFIX
+from weave_py.router.containers.commands import run_as_root
+from weave_py.router.daemon.earlier_start import is_locked
+from weave_py.router.daemon.reset import remove_state_files, reset_host
+from weave_py.router.links.datapaths import encryption
+from weave_py.shared.console.client import (
     CliError,
     NoRouterError,
     NotServedError,
@@ -23,15 +27,11 @@ from weave_py.console.client import (
     get_run_directory,
     is_router_running,
 )
-from weave_py.containers.commands import run_as_root
-from weave_py.daemon.earlier_start import is_locked
-from weave_py.daemon.reset import remove_state_files, reset_host
-from weave_py.links.datapaths import encryption
-from weave_py.runtime.hooks import FINISH_RESET, PREPARE_RESET
-from weave_py.store.file import derive_lock_path
+from weave_py.shared.runtime.hooks import FINISH_RESET, PREPARE_RESET
+from weave_py.shared.store.file import derive_lock_path
 
 if TYPE_CHECKING:
-    from weave_py.runtime.report_types import Report
+    from weave_py.shared.runtime.report_types import Report
 
 # `weave reset` lets the peers receive our address ranges before it stops the router.
 _RANGE_HANDOVER_DELAY_S = 0.5

@@ -22,8 +22,8 @@ from pathlib import Path
 from linux.files import PRIVATE_FILE, write_atomically
 from weave_py.cli import completion, manual
 from weave_py.cli.lifecycle import is_unit_active, run_systemctl
-from weave_py.console.client import CliError
-from weave_py.systemd import SOCKET_UNIT, SYSTEMD_RUN_DIR, UNIT
+from weave_py.shared.console.client import CliError
+from weave_py.shared.systemd import SOCKET_UNIT, SYSTEMD_RUN_DIR, UNIT
 
 _TEMPLATES = Path(__file__).with_name("units")
 _TEMPLATE_PROGRAM = b"/opt/weave/bin/weaver"

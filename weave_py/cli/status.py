@@ -3,9 +3,9 @@
 import sys
 
 from weave_py import __version__
-from weave_py.arguments.parser import UsageError
 from weave_py.cli.commands import COMMANDS
-from weave_py.console.client import (
+from weave_py.shared.arguments.parser import UsageError
+from weave_py.shared.console.client import (
     JSON_TYPE,
     CliError,
     ServerError,
@@ -14,7 +14,7 @@ from weave_py.console.client import (
     call_router,
     fetch_report,
 )
-from weave_py.console.timing import TIMING
+from weave_py.shared.console.timing import TIMING
 
 # More hosts would push the overview off the screen.
 _MAX_OVERVIEW_HOSTS = 20
@@ -53,7 +53,7 @@ def show_status(subcommand: str = "", *nodes: str, as_json: bool = False, watch:
         return 0
     text = call_router("GET", path)
     if subcommand and sys.stdout.isatty():
-        from weave_py.console.terminal import print_status_table
+        from weave_py.shared.console.terminal import print_status_table
 
         if print_status_table(subcommand, fetch_report(), text):
             return 0
@@ -65,7 +65,7 @@ def show_status(subcommand: str = "", *nodes: str, as_json: bool = False, watch:
 
 def _show_hosts(limit: int = sys.maxsize) -> bool:
     """Print the table of hosts. Returns False if the router has none."""
-    from weave_py.console.hosts_table import fetch_hosts, print_hosts
+    from weave_py.shared.console.hosts_table import fetch_hosts, print_hosts
 
     hosts = fetch_hosts()
     if len(hosts) > limit:
@@ -79,8 +79,8 @@ def _show_agreement(response: str, as_json: bool) -> int:
     """Show whether all peers have the same state. Returns 1 if there are lasting differences."""
     import json
 
-    from weave_py.agreement import gossip
-    from weave_py.runtime.report_types import AgreementReport
+    from weave_py.router.agreement import gossip
+    from weave_py.shared.runtime.report_types import AgreementReport
 
     report: AgreementReport = json.loads(response)
     sys.stdout.write(f"{response}\n" if as_json else gossip.format_agreement(report))
@@ -111,7 +111,7 @@ def show_report(*, template: str | None = None, bundle: bool = False, output: st
 
 def _explain_template_error(template: str) -> str:
     """Render the template locally to find the field or function that failed, which the router does not report."""
-    from weave_py.runtime.template_exec import ExecutionError, render_template
+    from weave_py.shared.runtime.template_exec import ExecutionError, render_template
 
     try:
         render_template(template, fetch_report())

@@ -8,9 +8,9 @@ import contextlib
 import sys
 import time
 
-from weave_py.console.client import JSON_TYPE, CliError, NoRouterError, call_router
-from weave_py.console.terminal import STATE_COLOURS
-from weave_py.console.timing import TIMING
+from weave_py.shared.console.client import JSON_TYPE, CliError, NoRouterError, call_router
+from weave_py.shared.console.terminal import STATE_COLOURS
+from weave_py.shared.console.timing import TIMING
 
 
 def watch_status(path: str) -> int:

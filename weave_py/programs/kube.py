@@ -12,14 +12,14 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from weave_py import __version__
-from weave_py.arguments.parser import UsageError
-from weave_py.config.flags import FlagError
-from weave_py.config.settings import EXIT_USAGE, SettingsError
-from weave_py.kubernetes.environment import KubeEnvironment, KubeEnvironmentError, parse_environment
-from weave_py.log import configure_logging
+from weave_py.kubernetes.node.environment import KubeEnvironment, KubeEnvironmentError, parse_environment
+from weave_py.shared.arguments.parser import UsageError
+from weave_py.shared.config.flags import FlagError
+from weave_py.shared.config.settings import EXIT_USAGE, SettingsError
+from weave_py.shared.log import configure_logging
 
 if TYPE_CHECKING:
-    from weave_py.kube.config import ApiConfig
+    from weave_py.shared.kube_api.config import ApiConfig
 
 
 class _Subcommand(NamedTuple):
@@ -32,23 +32,29 @@ class _Subcommand(NamedTuple):
 
 _SUBCOMMANDS = {
     "reset": _Subcommand(
-        "kubernetes.reset", "run_reset", "remove weave from this node, after the DaemonSet was deleted"
+        "kubernetes.node.reset", "run_reset", "remove weave from this node, after the DaemonSet was deleted"
     ),
     "hand-back-policy": _Subcommand(
-        "kubernetes.policy_hand_back", "run_policy_hand_back", "remove weave-npc's rules once Weave Net has its own"
+        "kubernetes.node.policy_hand_back",
+        "run_policy_hand_back",
+        "remove weave-npc's rules once Weave Net has its own",
     ),
     "coredns": _Subcommand(
-        "kubernetes.coredns", "run_coredns", "add or remove the Service weave-dns and its block in CoreDNS"
+        "kubernetes.node.coredns", "run_coredns", "add or remove the Service weave-dns and its block in CoreDNS"
     ),
-    "corefile": _Subcommand("kubernetes.coredns", "run_corefile", "add or remove that block, as a filter"),
-    "check": _Subcommand("kubernetes.check", "run_check", "the steps of 'kubectl weave check' that run in the image"),
+    "corefile": _Subcommand("kubernetes.node.coredns", "run_corefile", "add or remove that block, as a filter"),
+    "check": _Subcommand(
+        "kubernetes.node.check", "run_check", "the steps of 'kubectl weave check' that run in the image"
+    ),
     "plugin": _Subcommand(
-        "kubernetes.plugin", "run_plugin_step", "other steps of 'kubectl weave' that run in the image"
+        "kubernetes.node.plugin", "run_plugin_step", "other steps of 'kubectl weave' that run in the image"
     ),
-    "standalone": _Subcommand("npc.standalone.commands", "run_step", "the steps for weave-npc without the router"),
-    "http": _Subcommand("http_policy.agent.process", "run_agent", "run the proxies of HTTPPolicy on this node"),
-    "http-off": _Subcommand("http_policy.turn_off", "run_turn_off", "remove those proxies from all nodes"),
-    "gateway": _Subcommand("clusters.gateway.process", "run_gateway", "connect this cluster to others"),
+    "standalone": _Subcommand("policy.standalone.commands", "run_step", "the steps for weave-npc without the router"),
+    "http": _Subcommand(
+        "kubernetes.http_policy.agent.process", "run_agent", "run the proxies of HTTPPolicy on this node"
+    ),
+    "http-off": _Subcommand("kubernetes.http_policy.turn_off", "run_turn_off", "remove those proxies from all nodes"),
+    "gateway": _Subcommand("kubernetes.clusters.gateway.process", "run_gateway", "connect this cluster to others"),
 }
 
 
@@ -69,7 +75,7 @@ def _run_command(arguments: Sequence[str]) -> int:
         return 0
     log = configure_logging("info")
     if "--help" in arguments or "-h" in arguments:
-        from weave_py.arguments.help import format_help, format_rows, print_help
+        from weave_py.shared.arguments.help import format_help, format_rows, print_help
 
         usage = ["Usage: weave-kube [--<router flag>=<value> ...] [<peer> ...]", "       weave-kube <command> [--help]"]
         rows = [(name, subcommand.help) for name, subcommand in _SUBCOMMANDS.items()]
@@ -77,7 +83,7 @@ def _run_command(arguments: Sequence[str]) -> int:
         notes = ["The router's flags: weaver --help. Variables: docs/kubernetes/reference.md."]
         print_help(format_help("weave-kube", "the router of this Kubernetes node", usage, commands, notes))
         return 0
-    from weave_py.kubernetes.start_status import report_failure
+    from weave_py.kubernetes.node.start_status import report_failure
 
     last_error = _LastFatalError()
     log.addFilter(last_error)
@@ -101,9 +107,9 @@ class _LastFatalError(logging.Filter):
 def _run_container(arguments: Sequence[str], log: logging.Logger, last_error: _LastFatalError) -> int:
     """Prepare the node, run the router, or both."""
     from linux.errors import HostError
-    from weave_py.kube.errors import KubeError
-    from weave_py.kubernetes import init, start_status
-    from weave_py.store.store import StoreError
+    from weave_py.kubernetes.node import init, start_status
+    from weave_py.shared.kube_api.errors import KubeError
+    from weave_py.shared.store.store import StoreError
 
     try:
         if list(arguments) == ["init"]:
@@ -114,7 +120,7 @@ def _run_container(arguments: Sequence[str], log: logging.Logger, last_error: _L
         if environment.prepares_node:
             start_status.mark_new_node(os.environ, log)
             init.prepare_node(os.environ, log)
-        from weave_py.kubernetes.router import run_router
+        from weave_py.kubernetes.node.router import run_router
 
         return run_router(environment, _locate_api_server(environment), arguments, log)
     except FlagError as error:
@@ -128,8 +134,8 @@ def _run_container(arguments: Sequence[str], log: logging.Logger, last_error: _L
 
 def _run_subcommand(name: str, arguments: Sequence[str]) -> int:
     from linux.errors import HostError
-    from weave_py.kube.errors import KubeError
-    from weave_py.kubectl.corefile import CorefileError
+    from weave_py.kubernetes.plugin.corefile import CorefileError
+    from weave_py.shared.kube_api.errors import KubeError
 
     module, function, _ = _SUBCOMMANDS[name]
     run: Callable[[Sequence[str]], int] = getattr(importlib.import_module(f"weave_py.{module}"), function)
@@ -145,7 +151,7 @@ def _run_subcommand(name: str, arguments: Sequence[str]) -> int:
 
 def _locate_api_server(environment: KubeEnvironment) -> "ApiConfig | None":
     """Return the API server's address; None if peers are given instead of a cluster. Raises ConfigError."""
-    from weave_py.kubernetes.subcommand import locate_api_server
+    from weave_py.kubernetes.node.subcommand import locate_api_server
 
     has_cluster = environment.api_server_url or "KUBERNETES_SERVICE_HOST" in os.environ
     return locate_api_server() if has_cluster or environment.peers is None else None

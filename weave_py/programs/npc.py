@@ -5,13 +5,13 @@ import sys
 from pathlib import Path
 
 from weave_py import __version__
-from weave_py.arguments.parser import UsageError
-from weave_py.kube.config import ApiConfig, in_cluster_config
-from weave_py.kube.errors import ApiConfigError
-from weave_py.log import configure_logging
-from weave_py.npc import settings as npc_settings
-from weave_py.npc.process import run_process
-from weave_py.npc.settings import NpcSettings
+from weave_py.policy import settings as npc_settings
+from weave_py.policy.process import run_process
+from weave_py.policy.settings import NpcSettings
+from weave_py.shared.arguments.parser import UsageError
+from weave_py.shared.kube_api.config import ApiConfig, in_cluster_config
+from weave_py.shared.kube_api.errors import ApiConfigError
+from weave_py.shared.log import configure_logging
 
 EXIT_USAGE = 2
 

@@ -17,20 +17,20 @@ def main() -> None:
 
 
 def _refuse_plugin_calls() -> None:
-    from weave_py.systemd import open_passed_sockets
+    from weave_py.shared.systemd import open_passed_sockets
 
     if listeners := open_passed_sockets():
-        from weave_py.docker.refusal import refuse_calls
+        from weave_py.hosts.docker.refusal import refuse_calls
 
         refuse_calls(listeners.values())
 
 
 def _apply_host_config(arguments: list[str]) -> list[str]:
     """Set the configuration's unset variables, and return the whole command line. Raises ConfigError, FlagError."""
-    from weave_py.config.flags import Flags
-    from weave_py.config.host_config import FLAGS_VARIABLE, read_host_config
-    from weave_py.log import configure_logging
-    from weave_py.store.stored_range import find_range_settings, has_started_before
+    from weave_py.shared.config.flags import Flags
+    from weave_py.shared.config.host_config import FLAGS_VARIABLE, read_host_config
+    from weave_py.shared.log import configure_logging
+    from weave_py.shared.store.stored_range import find_range_settings, has_started_before
 
     config = read_host_config(os.environ)
     os.environ.update(config.select_unset(os.environ))
@@ -52,11 +52,11 @@ def _apply_host_config(arguments: list[str]) -> list[str]:
 
 def _run_command(arguments: list[str]) -> int:
     from weave_py import __version__
-    from weave_py.arguments.fields import InvalidValueError
-    from weave_py.config.flags import ConfigError, FlagError, Flags
-    from weave_py.config.hide_argv import hide_argument
-    from weave_py.config.settings import EXIT_USAGE, Settings, SettingsError
-    from weave_py.log import configure_logging
+    from weave_py.shared.arguments.fields import InvalidValueError
+    from weave_py.shared.config.flags import ConfigError, FlagError, Flags
+    from weave_py.shared.config.hide_argv import hide_argument
+    from weave_py.shared.config.settings import EXIT_USAGE, Settings, SettingsError
+    from weave_py.shared.log import configure_logging
 
     try:
         flags = Flags(arguments)
@@ -70,8 +70,8 @@ def _run_command(arguments: list[str]) -> int:
         print(error.describe("weaver", plain=sys.stderr.isatty()), file=sys.stderr)
         return EXIT_USAGE
     if flags.help:
-        from weave_py.arguments.help import print_help
         from weave_py.cli.help import weaver_help
+        from weave_py.shared.arguments.help import print_help
 
         print_help(weaver_help())
         return 0
@@ -95,11 +95,11 @@ def _run_command(arguments: list[str]) -> int:
     # Imported late, so that --help and errors in flags are shown at once.
     from linux.errors import HostError
     from mesh.base.names import format_peer_name
-    from weave_py.daemon import identity, process
-    from weave_py.daemon.earlier_start import check_upgrade, find_encrypted_weave_net, find_previous_start
-    from weave_py.daemon.startup import provide_password
-    from weave_py.store import last_start
-    from weave_py.store.store import default_prefix
+    from weave_py.router.daemon import identity, process
+    from weave_py.router.daemon.earlier_start import check_upgrade, find_encrypted_weave_net, find_previous_start
+    from weave_py.router.daemon.startup import provide_password
+    from weave_py.shared.store import last_start
+    from weave_py.shared.store.store import default_prefix
 
     process.import_modules(settings)
     gc.freeze()
@@ -126,7 +126,7 @@ def _run_command(arguments: list[str]) -> int:
         log.warning("%s: %s", last_start.UNVERIFIED, last_start.UNVERIFIED_REMEDY)
     if os.environ.pop("WEAVE_REPLACE", ""):
         # Load everything first: once the previous router stops, other hosts are unreachable until peers reconnect.
-        from weave_py.daemon.takeover import await_previous_router, lock_weave_net_state
+        from weave_py.router.daemon.takeover import await_previous_router, lock_weave_net_state
 
         preloaded = process.preload(settings)
         try:

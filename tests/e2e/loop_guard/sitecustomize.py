@@ -31,7 +31,7 @@ import time
 _PRODUCT = re.compile(r"/((?:weave_py|dns|fastdp|linux|mesh|sleeve)/(?!.*/site-packages/).*\.py)$")
 # Files that the kernel makes up without the RTNL lock. Writing a network setting or reading a device's may take it.
 _IN_MEMORY = re.compile(r"/(proc|sys|dev|run)(/|$)")
-_PROGRAM_FILES = re.compile(r"\.bpf\.o$|/weave_py/monitor/static/")
+_PROGRAM_FILES = re.compile(r"\.bpf\.o$|/weave_py/router/monitor/static/")
 _DEVICE_FILES = re.compile(r"/sys/(class|devices)/(.*/)?net/|/dev/net/")
 _FILE_EVENTS = {"os.chmod", "os.chown", "os.link", "os.listdir", "os.mkdir", "os.remove", "os.rename", "os.rmdir"}
 _FILE_EVENTS |= {"open", "os.scandir", "os.symlink", "os.truncate", "os.utime", "sqlite3.connect"}
@@ -196,7 +196,7 @@ def _watch_calls():
 
 
 def _watch_daemon():
-    from weave_py.runtime.daemon import Daemon
+    from weave_py.shared.runtime.daemon import Daemon
 
     start_and_stop = Daemon.running
 

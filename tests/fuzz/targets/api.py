@@ -1,11 +1,11 @@
 """Fuzz targets for the connections, requests and templates of the HTTP API."""
 
 from tests.fuzz.target import Target
-from weave_py.http.messages import HttpError, HttpRoutes, Request, Response
-from weave_py.http.parser import ParsedRequest, RequestParser
-from weave_py.http.request_policy import RequestPolicy
-from weave_py.runtime.template import TemplateError
-from weave_py.runtime.template_exec import ExecutionError, render_template
+from weave_py.shared.http.messages import HttpError, HttpRoutes, Request, Response
+from weave_py.shared.http.parser import ParsedRequest, RequestParser
+from weave_py.shared.http.request_policy import RequestPolicy
+from weave_py.shared.runtime.template import TemplateError
+from weave_py.shared.runtime.template_exec import ExecutionError, render_template
 
 _REPORT = {"Version": "1", "Router": {"Peers": [{"Name": "a", "UID": 5, "Connections": None}] * 3, "Name": "a"}}
 

@@ -7,13 +7,13 @@ from ipaddress import ip_network
 
 from tests.fuzz.target import Target
 from tests.vectors import load
-from weave_py.clusters.keys import ClusterKey
-from weave_py.clusters.members import Roster
-from weave_py.clusters.names import ClusterError
-from weave_py.clusters.records import decode_message
-from weave_py.clusters.secret import ClusterSettings
-from weave_py.clusters.state import decode_status
-from weave_py.clusters.token import decode_token
+from weave_py.kubernetes.clusters.keys import ClusterKey
+from weave_py.kubernetes.clusters.members import Roster
+from weave_py.kubernetes.clusters.names import ClusterError
+from weave_py.kubernetes.clusters.records import decode_message
+from weave_py.kubernetes.clusters.secret import ClusterSettings
+from weave_py.kubernetes.clusters.state import decode_status
+from weave_py.kubernetes.clusters.token import decode_token
 
 _VECTOR = load("clusters", "records.json")[0]
 _MESSAGE, _SECRET = bytes.fromhex(_VECTOR["message"]), bytes.fromhex(_VECTOR["secret"])

@@ -5,17 +5,17 @@ import json
 from ipaddress import IPv6Network
 
 from tests.fuzz.target import Target
-from weave_py.cni.annotations import ALLOWED_SOURCES, IP, MAC, SUBNET
-from weave_py.cni.check import check_addresses
-from weave_py.cni.config import decode_config, parse_config, select_ipam_fields
-from weave_py.cni.errors import CniError
-from weave_py.cni.fields import POD_ANNOTATIONS
-from weave_py.cni.options import read_ipam_options, read_options
-from weave_py.cni.placement import plan_placement
-from weave_py.cni.result import AddResult, render_result
-from weave_py.cni.wire import ShimProtocolError, ShimRequest, ShimRole, decode_request, encode_request
-from weave_py.ipam.inet6 import Families
-from weave_py.ipam.ranges import Subnet
+from weave_py.router.cni.annotations import ALLOWED_SOURCES, IP, MAC, SUBNET
+from weave_py.router.cni.check import check_addresses
+from weave_py.router.cni.config import decode_config, parse_config, select_ipam_fields
+from weave_py.router.cni.errors import CniError
+from weave_py.router.cni.fields import POD_ANNOTATIONS
+from weave_py.router.cni.options import read_ipam_options, read_options
+from weave_py.router.cni.placement import plan_placement
+from weave_py.router.cni.result import AddResult, render_result
+from weave_py.router.cni.wire import ShimProtocolError, ShimRequest, ShimRole, decode_request, encode_request
+from weave_py.shared.ipam.inet6 import Families
+from weave_py.shared.ipam.ranges import Subnet
 
 _PERMITTED = {"annotationSources": {"web": ["10.48.0.0/24", "fd00::/64", "00:00:5e:00:01:07"]}}
 _SUBNET, _FAMILIES = Subnet.parse("10.32.0.0/12"), Families(IPv6Network("fd00::/64"), (4, 6))

@@ -22,7 +22,7 @@ from mesh.base.names import PeerName
 from tests.fuzz.target import Target
 from tests.mesh.sim import Clock
 from tests.vectors import ROOT as VECTORS
-from weave_py.kubernetes.names import parse_requested_names
+from weave_py.kubernetes.node.names import parse_requested_names
 
 _HEADER = b"\x12\x34\1\0\0\1\0\0\0\0\0\0"
 _SCOPE = make_scope([ip_network("10.40.0.0/24")])

@@ -9,15 +9,15 @@ from unittest.mock import patch
 
 from tests.fuzz.target import Target
 from tests.vectors import ROOT as VECTORS
-from tests.weave_py.containers.simulated_host import create_table
-from tests.weave_py.docker.engine import FakeEndpoints, FakeNetworkStore, captured
-from weave_py.docker.events import ContainerListDecoder, EventDecoder
-from weave_py.docker.plugin import NetworkDriver
-from weave_py.docker.requested_cidrs import LABEL, MAX_ADDRESSES, VARIABLE, MarkError, find_requested_addresses
-from weave_py.docker.timing import TIMING
-from weave_py.ipam.inet6 import FamilyConfig
-from weave_py.ipam.interfaces import Cidr
-from weave_py.ipam.ranges import Subnet
+from tests.weave_py.hosts.docker.engine import FakeEndpoints, FakeNetworkStore, captured
+from tests.weave_py.router.containers.simulated_host import create_table
+from weave_py.hosts.docker.events import ContainerListDecoder, EventDecoder
+from weave_py.hosts.docker.plugin import NetworkDriver
+from weave_py.hosts.docker.requested_cidrs import LABEL, MAX_ADDRESSES, VARIABLE, MarkError, find_requested_addresses
+from weave_py.hosts.docker.timing import TIMING
+from weave_py.shared.ipam.inet6 import FamilyConfig
+from weave_py.shared.ipam.interfaces import Cidr
+from weave_py.shared.ipam.ranges import Subnet
 
 _RANGE = Subnet.parse("10.32.0.0/12")
 _FAMILIES = FamilyConfig.parse("fd12::/64", "").resolve_families(_RANGE, None)
@@ -26,7 +26,7 @@ _LOG.addHandler(logging.NullHandler())
 
 
 class _Addresses:
-    """Grants every request (`weave_py.ipam.service.Ipam`). Identifiers must be fit for the state file."""
+    """Grants every request (`weave_py.shared.ipam.service.Ipam`). Identifiers must be fit for the state file."""
 
     universe = default_subnet = _RANGE
     parse_subnet = staticmethod(Subnet.parse)
@@ -66,7 +66,7 @@ async def _answer_calls(data: bytes) -> None:
 def _run(job: Coroutine[Any, Any, None]) -> None:
     """Without threads, and without waiting for the port of an address that was requested twice."""
     timing = TIMING._replace(pending_address=0)
-    with patch("asyncio.to_thread", _call_directly), patch("weave_py.docker.allocation.TIMING", timing):
+    with patch("asyncio.to_thread", _call_directly), patch("weave_py.hosts.docker.allocation.TIMING", timing):
         asyncio.run(job)
 
 

@@ -12,13 +12,13 @@ from mesh.gossip.replication import Updates
 from tests.fuzz.target import Target
 from tests.mesh.sim import Clock
 from tests.vectors import load
-from weave_py.clusters.member import Member, MemberView
-from weave_py.clusters.services.cache import ObjectCache
-from weave_py.clusters.services.catalog import Catalog
-from weave_py.clusters.services.imports import ImportPlan
-from weave_py.clusters.services.merge import merge_sources
-from weave_py.clusters.services.table import ExportTable
-from weave_py.clusters.services.wire import ExportsCodec
+from weave_py.kubernetes.clusters.member import Member, MemberView
+from weave_py.kubernetes.clusters.services.cache import ObjectCache
+from weave_py.kubernetes.clusters.services.catalog import Catalog
+from weave_py.kubernetes.clusters.services.imports import ImportPlan
+from weave_py.kubernetes.clusters.services.merge import merge_sources
+from weave_py.kubernetes.clusters.services.table import ExportTable
+from weave_py.kubernetes.clusters.services.wire import ExportsCodec
 
 _CODEC, _PEER = ExportsCodec(), PeerName(2)
 _MEMBER = Member("west", b"", (ip_network("248.0.0.0/12"), ip_network("fd01::/108")), _PEER, is_reachable=True)

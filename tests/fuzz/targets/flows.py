@@ -3,11 +3,11 @@
 import json
 
 from tests.fuzz.target import Target
-from tests.weave_py.npc.flows.samples import make_page, make_record
-from weave_py.npc.flows import learning
-from weave_py.npc.flows.gathering import ClusterFlows, FlowQuery, NodePages, decode_cluster_flows
-from weave_py.npc.flows.policy_file import PolicyFileError, read_policy_file
-from weave_py.npc.flows.wire import FormatError
+from tests.weave_py.policy.flows.samples import make_page, make_record
+from weave_py.policy.flows import learning
+from weave_py.policy.flows.gathering import ClusterFlows, FlowQuery, NodePages, decode_cluster_flows
+from weave_py.policy.flows.policy_file import PolicyFileError, read_policy_file
+from weave_py.policy.flows.wire import FormatError
 
 
 def _parse_json(data: bytes) -> object:

@@ -4,12 +4,12 @@ from functools import partial
 
 from mesh.base.names import PeerName
 from tests.fuzz.target import Target
-from weave_py.config.tokens import encode_frame
-from weave_py.invitations.book import Invitation, InvitationBook, Seat
-from weave_py.invitations.relay import InvitationRelay
-from weave_py.invitations.wire import build_request
-from weave_py.membership.statements import MembershipError
-from weave_py.membership.token import GRANT_PREFIX, TOKEN_PREFIX, decode_token
+from weave_py.hosts.invitations.book import Invitation, InvitationBook, Seat
+from weave_py.hosts.invitations.relay import InvitationRelay
+from weave_py.hosts.invitations.wire import build_request
+from weave_py.hosts.membership.statements import MembershipError
+from weave_py.hosts.membership.token import GRANT_PREFIX, TOKEN_PREFIX, decode_token
+from weave_py.shared.config.tokens import encode_frame
 
 _GRANT = b"\0\6laptop\0\2pw\0\0\0\x08hub:6783\0\x0c10.32.0.0/12"
 _TOKEN = b"\0\6laptop\0\x20" + bytes(32) + b"\0\6peer-1\0\0\0\x08hub:6783"

@@ -5,10 +5,10 @@ import json
 from mesh.base.names import PeerName
 from tests.fuzz.target import Target
 from tests.vectors import ROOT as VECTORS
-from weave_py.ipam import wire
-from weave_py.ipam.merge import merge
-from weave_py.ipam.ranges import Subnet
-from weave_py.ipam.ring import Ring, RingError
+from weave_py.shared.ipam import wire
+from weave_py.shared.ipam.merge import merge
+from weave_py.shared.ipam.ranges import Subnet
+from weave_py.shared.ipam.ring import Ring, RingError
 
 
 def _merge_gossip(data: bytes) -> None:

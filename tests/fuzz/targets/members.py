@@ -5,8 +5,8 @@ from functools import partial
 from mesh.base.names import PeerName
 from mesh.session.signatures import PrivateKey
 from tests.fuzz.target import Target
-from weave_py.membership.document import Document, Member, sign_document, verify_document
-from weave_py.membership.members.listing import Presence, describe_members
+from weave_py.hosts.membership.document import Document, Member, sign_document, verify_document
+from weave_py.hosts.membership.members.listing import Presence, describe_members
 
 _AUTHORITY = PrivateKey(bytes(32))
 _MEMBER = Member(bytes(32), PeerName(1), "hub", True, ("10.32.0.1",), 5, {"groups": ["servers"]})

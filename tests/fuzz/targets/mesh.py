@@ -15,8 +15,8 @@ from tests.fuzz.target import Target
 from tests.mesh.rotations import create_rotation
 from tests.mesh.sim import Network
 from tests.vectors import load
-from weave_py.agreement.gossip import decode_record as decode_digests
-from weave_py.agreement.gossip import decode_unicast as decode_digests_query
+from weave_py.router.agreement.gossip import decode_record as decode_digests
+from weave_py.router.agreement.gossip import decode_unicast as decode_digests_query
 
 
 def _run_handshake(data: bytes, password: bool, version: int) -> None:

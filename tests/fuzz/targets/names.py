@@ -2,11 +2,11 @@
 
 from dns.message import MessageError
 from tests.fuzz.target import Target
-from tests.weave_py.npc.names.packets import SYN, frame, make_datagram, make_segment, respond, wrap_ip
-from weave_py.npc.names.addresses import LearnedAddresses, parse_comment
-from weave_py.npc.names.patterns import SET_PREFIXES, make_set_name
-from weave_py.npc.names.responses import parse_response
-from weave_py.npc.names.streams import MessageExtractor
+from tests.weave_py.policy.names.packets import SYN, frame, make_datagram, make_segment, respond, wrap_ip
+from weave_py.policy.names.addresses import LearnedAddresses, parse_comment
+from weave_py.policy.names.patterns import SET_PREFIXES, make_set_name
+from weave_py.policy.names.responses import parse_response
+from weave_py.policy.names.streams import MessageExtractor
 
 _SETS = [make_set_name(pattern, size) for pattern in ("a.example.com", "*.example.com") for size in SET_PREFIXES]
 _RESPONSE = respond(

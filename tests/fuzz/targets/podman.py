@@ -1,7 +1,7 @@
 """Fuzz target for the texts that users give to `podman network create --opt`."""
 
 from tests.fuzz.target import Target
-from weave_py.docker.podman_options import NetavarkError, create_network, parse_attachment
+from weave_py.hosts.docker.podman_options import NetavarkError, create_network, parse_attachment
 
 
 def parse_options(text: bytes) -> None:

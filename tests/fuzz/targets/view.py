@@ -11,12 +11,12 @@ from mesh.overlay.owners import OwnerCodec, OwnerTable
 from mesh.topology.links import ListedLink
 from mesh.topology.peers import PeerEntry
 from tests.fuzz.target import Target
-from weave_py.monitor import journal, paths, search, text, wire
-from weave_py.monitor.codec import MonitorCodec
-from weave_py.monitor.live import UpdateFeed
-from weave_py.monitor.mesh import build_node
-from weave_py.monitor.store import StateStore
-from weave_py.npc.model.cluster import Model
+from weave_py.policy.model.cluster import Model
+from weave_py.router.monitor import journal, paths, search, text, wire
+from weave_py.router.monitor.codec import MonitorCodec
+from weave_py.router.monitor.live import UpdateFeed
+from weave_py.router.monitor.mesh import build_node
+from weave_py.router.monitor.store import StateStore
 
 _ONE, _TWO = PeerName(1), PeerName(2)
 

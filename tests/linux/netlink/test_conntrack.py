@@ -9,12 +9,12 @@ from linux.netlink import codec
 from linux.netlink.conntrack import Conntrack, delete_udp_entries
 from tests.conntrack import add_entries, record_dumped
 from tests.namespaces import namespace, run, within
-from weave_py.bridge.device import ensure_bridge
-from weave_py.bridge.firewall.plan import FirewallPlan
-from weave_py.bridge.firewall.rules import Firewall
-from weave_py.containers.conntrack_cleanup import collect_ranges
-from weave_py.containers.stale_entries import delete_entries, find_entries
-from weave_py.ipam.inet6 import Families
+from weave_py.router.bridge.device import ensure_bridge
+from weave_py.router.bridge.firewall.plan import FirewallPlan
+from weave_py.router.bridge.firewall.rules import Firewall
+from weave_py.router.containers.conntrack_cleanup import collect_ranges
+from weave_py.router.containers.stale_entries import delete_entries, find_entries
+from weave_py.shared.ipam.inet6 import Families
 
 
 def test_udp_conntrack_entries_of_one_port_are_deleted() -> None:

@@ -1,4 +1,4 @@
-"""The parser of /proc/net/ip_vs. tests/weave_py/npc/test_ipvs.py has the cases that need the kernel."""
+"""The parser of /proc/net/ip_vs. tests/weave_py/policy/test_ipvs.py has the cases that need the kernel."""
 
 from ipaddress import ip_address
 

@@ -14,14 +14,14 @@ from pathlib import Path
 import pytest
 
 from tests.namespaces import namespace, run, within
-from tests.weave_py.bridge.views import addresses, links
 from tests.weave_py.cli.fake_router import FakeRouter, served
-from tests.weave_py.runtime import captures
-from weave_py.bridge.device import ensure_bridge
-from weave_py.bridge.ports.attach import attach
-from weave_py.bridge.ports.pod_port import PodPort
-from weave_py.console.client import CliError
-from weave_py.names.commands import _parse_addresses
+from tests.weave_py.router.bridge.views import addresses, links
+from tests.weave_py.shared.runtime import captures
+from weave_py.router.bridge.device import ensure_bridge
+from weave_py.router.bridge.ports.attach import attach
+from weave_py.router.bridge.ports.pod_port import PodPort
+from weave_py.router.names.commands import _parse_addresses
+from weave_py.shared.console.client import CliError
 
 Result = tuple[int, str, str]
 
@@ -442,7 +442,9 @@ def test_truncated_dns_response_is_refused(length: int) -> None:
 
 @pytest.mark.release
 def test_hosts_file_that_is_shared_with_the_host_is_kept(web: str) -> None:
-    script = f"from weave_py.containers.etc_hosts import rewrite_hosts_file; rewrite_hosts_file('{web}', '', [], [])"
+    script = (
+        f"from weave_py.router.containers.etc_hosts import rewrite_hosts_file; rewrite_hosts_file('{web}', '', [], [])"
+    )
     # The container's mount namespace stands in for the host's.
     command = ["nsenter", "--target", web, "--mount", "--wd", sys.executable, "-c", script]
     assert "this host's own file" in subprocess.run(command, capture_output=True, text=True, check=False).stderr

@@ -6,8 +6,8 @@ import pytest
 
 from lab.router import wait_until
 from tests.namespaces import namespace, run, within
-from tests.weave_py.bridge.views import ruleset
 from tests.weave_py.cli.launch_site import Site
+from tests.weave_py.router.bridge.views import ruleset
 from weave_py.cli import main
 
 PEER = ("--as", "64512", "--peer", "192.0.2.1=64513")

@@ -10,7 +10,7 @@ import pytest
 
 from tests.weave_py.cli.fake_router import FakeRouter, served
 from weave_py.cli import lifecycle, main, watch
-from weave_py.console.client import CliError, NotServedError, build_path, call_router, find_api_address
+from weave_py.shared.console.client import CliError, NotServedError, build_path, call_router, find_api_address
 
 
 @pytest.fixture

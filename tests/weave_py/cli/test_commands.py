@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from tests.unprivileged import NEEDS_ROOT
-from tests.weave_py.daemon.control import Captured, free_port, served
-from tests.weave_py.runtime import captures
+from tests.weave_py.router.daemon.control import Captured, free_port, served
+from tests.weave_py.shared.runtime import captures
 from weave_py import __version__
 
 # Commands of the session that this version has.

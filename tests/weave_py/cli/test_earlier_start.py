@@ -10,15 +10,15 @@ import pytest
 
 from linux.errors import HostError
 from tests.disks import fill, small_disk
-from weave_py.config.settings import Settings
-from weave_py.daemon import identity, startup
-from weave_py.daemon.earlier_start import find_previous_start
-from weave_py.store import weave_net
-from weave_py.store.endpoint import Endpoint, Kind
-from weave_py.store.events import EventTable, StoredEvent
-from weave_py.store.last_start import Encryption, StartRecord, list_differences, read_record, verify_encryption
-from weave_py.store.passwords import PasswordFile
-from weave_py.store.store import Store
+from weave_py.router.daemon import identity, startup
+from weave_py.router.daemon.earlier_start import find_previous_start
+from weave_py.shared.config.settings import Settings
+from weave_py.shared.store import weave_net
+from weave_py.shared.store.endpoint import Endpoint, Kind
+from weave_py.shared.store.events import EventTable, StoredEvent
+from weave_py.shared.store.last_start import Encryption, StartRecord, list_differences, read_record, verify_encryption
+from weave_py.shared.store.passwords import PasswordFile
+from weave_py.shared.store.store import Store
 
 LOG = logging.getLogger(__name__)
 

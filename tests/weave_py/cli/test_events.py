@@ -3,8 +3,8 @@
 import pytest
 
 from weave_py.cli import main
-from weave_py.console.timing import Timing
-from weave_py.monitor import commands as events
+from weave_py.router.monitor import commands as events
+from weave_py.shared.console.timing import Timing
 
 
 def test_following_prints_each_event_once(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:

@@ -11,8 +11,8 @@ from tests.disks import fill, small_disk
 from tests.namespaces import namespace, within
 from tests.vectors import ROOT
 from weave_py.cli import lifecycle, main
-from weave_py.store import weave_net
-from weave_py.store.store import Store
+from weave_py.shared.store import weave_net
+from weave_py.shared.store.store import Store
 
 SAMPLE = ROOT / "api" / "boltdb-sample-host2.db"
 

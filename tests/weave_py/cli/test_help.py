@@ -11,13 +11,13 @@ from collections.abc import Sequence
 
 import pytest
 
-from tests.weave_py.daemon.control import Captured, free_port, served
+from tests.weave_py.router.daemon.control import Captured, free_port, served
 from weave_py.cli import help as help_text
 from weave_py.cli import main
 from weave_py.cli.commands import COMMANDS
 from weave_py.cli.launch import extract_exit_reason
-from weave_py.config import flags
-from weave_py.console.terminal import print_status_table
+from weave_py.shared.config import flags
+from weave_py.shared.console.terminal import print_status_table
 
 
 @pytest.mark.parametrize("name", COMMANDS)

@@ -17,12 +17,12 @@ from lab.router import RANGE, wait_until
 from linux.netns import run_in_namespace
 from tests.clusters import cluster
 from tests.namespaces import namespace, run
-from tests.weave_py.bridge.iptables import NATIVE, iptables, works
-from tests.weave_py.bridge.views import links, ruleset
 from tests.weave_py.cli.launch_site import Site
+from tests.weave_py.router.bridge.iptables import NATIVE, iptables, works
+from tests.weave_py.router.bridge.views import links, ruleset
 from weave_py.cli import doctor, launch, lifecycle, main, replacement
-from weave_py.console.client import CliError
-from weave_py.daemon.problems.tasks import find_dead_router
+from weave_py.router.daemon.problems.tasks import find_dead_router
+from weave_py.shared.console.client import CliError
 
 pytestmark = pytest.mark.release
 

@@ -17,15 +17,15 @@ from lab.router import RANGE, Router, wait_until
 from linux.netlink.links import list_addresses, list_links
 from tests.clusters import cluster
 from tests.namespaces import namespace, run, within
-from tests.weave_py.cni.plugin import Plugin
-from weave_py.bridge.ports import attach as veth
-from weave_py.bridge.ports import discovery
-from weave_py.bridge.ports.owners import EXPOSED
-from weave_py.console import client
-from weave_py.console.client import CliError
-from weave_py.containers import commands
-from weave_py.http.client import encode_request
-from weave_py.ipam.inet6 import Families
+from tests.weave_py.router.cni.plugin import Plugin
+from weave_py.router.bridge.ports import attach as veth
+from weave_py.router.bridge.ports import discovery
+from weave_py.router.bridge.ports.owners import EXPOSED
+from weave_py.router.containers import commands
+from weave_py.shared.console import client
+from weave_py.shared.console.client import CliError
+from weave_py.shared.http.client import encode_request
+from weave_py.shared.ipam.inet6 import Families
 
 pytestmark = pytest.mark.release
 

@@ -14,13 +14,13 @@ from lab.router import wait_until
 from tests.weave_py.cli.fake_router import FakeRouter, served
 from tests.weave_py.cli.launch_site import Site
 from weave_py.cli import launch, main
-from weave_py.console.hosts_table import print_hosts
-from weave_py.links.problems.failures import explain_targets
+from weave_py.router.links.problems.failures import explain_targets
+from weave_py.shared.console.hosts_table import print_hosts
 
 SOON = 60.0
 # `weave`, with enough time for a handshake on a busy machine.
 PATIENT_WEAVE = f"""
-from weave_py.console import timing
+from weave_py.shared.console import timing
 timing.TIMING = timing.Timing(join_timeout={SOON})
 from weave_py.cli.main import main
 main()

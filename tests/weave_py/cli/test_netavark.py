@@ -21,10 +21,10 @@ from lab.router import RANGE, Router, socket_in, wait_until
 from lab.traffic import lookup, ping
 from tests.clusters import cluster
 from tests.namespaces import namespace
-from weave_py.cni.install import CNI_SHIM
-from weave_py.docker import netavark
-from weave_py.docker.netavark import _await_dns_server
-from weave_py.docker.podman_options import NetavarkError, PodmanOptions, create_network, parse_attachment
+from weave_py.hosts.docker import netavark
+from weave_py.hosts.docker.netavark import _await_dns_server
+from weave_py.hosts.docker.podman_options import NetavarkError, PodmanOptions, create_network, parse_attachment
+from weave_py.router.cni.install import CNI_SHIM
 
 MANUAL = Path(__file__).parents[3] / "docs/hosts/podman.md"
 NETWORK = {"name": "net", "id": "1" * 64, "driver": "weave", "dns_enabled": True, "internal": False}
@@ -553,5 +553,5 @@ def test_default_subnet_has_a_way_out_if_only_another_is_exposed() -> None:
 
 
 def test_container_gets_no_unspecified_address_as_its_name_server(monkeypatch, capsys):
-    monkeypatch.setattr("weave_py.docker.netavark.await_dns_address", lambda: "0.0.0.0")
+    monkeypatch.setattr("weave_py.hosts.docker.netavark.await_dns_address", lambda: "0.0.0.0")
     assert _await_dns_server() == [] and "cannot resolve" in capsys.readouterr().err

@@ -2,8 +2,8 @@
 
 import pytest
 
-from weave_py.console.client import SynopsisError
-from weave_py.links import commands as password
+from weave_py.router.links import commands as password
+from weave_py.shared.console.client import SynopsisError
 
 
 def test_finish_with_a_surplus_argument_is_refused_before_any_request(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -5,10 +5,10 @@ import sys
 
 import pytest
 
-from weave_py.bridge.ports import discovery
-from weave_py.bridge.ports.discovery import AttachedContainer
 from weave_py.cli import main
-from weave_py.names import commands as name_commands
+from weave_py.router.bridge.ports import discovery
+from weave_py.router.bridge.ports.discovery import AttachedContainer
+from weave_py.router.names import commands as name_commands
 
 POD = AttachedContainer(
     "ab" * 32, "vethwepl1", "", None, "eth0", "02:00:00:00:00:01", ("10.32.0.1/12",), pod="shop/web"

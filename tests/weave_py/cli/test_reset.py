@@ -6,7 +6,7 @@ import pytest
 
 from tests.weave_py.cli.fake_router import FakeRouter, served
 from weave_py.cli import reset
-from weave_py.console.client import CliError
+from weave_py.shared.console.client import CliError
 
 
 def test_router_without_a_report_is_removed_with_a_warning(tmp_path, monkeypatch, capsys):

@@ -11,11 +11,11 @@ import pytest
 
 from tests.weave_py.cli.test_hand_back import SAMPLE
 from weave_py.cli.launch_flags import RouterCommand
-from weave_py.config.settings import Settings
-from weave_py.daemon.startup import choose_peers, record_start
 from weave_py.programs.weaver import _apply_host_config
-from weave_py.store.last_start import read_record
-from weave_py.store.store import Store
+from weave_py.router.daemon.startup import choose_peers, record_start
+from weave_py.shared.config.settings import Settings
+from weave_py.shared.store.last_start import read_record
+from weave_py.shared.store.store import Store
 
 LOG = logging.getLogger(__name__)
 DEFAULT, OTHER = "10.32.0.0/12", "10.40.0.0/16"
@@ -41,7 +41,7 @@ class Host:
         elif way == "service":
             with pytest.MonkeyPatch.context() as patch:
                 patch.setattr(os, "environ", environment)
-                patch.setattr("weave_py.log.configure_logging", lambda level: LOG)
+                patch.setattr("weave_py.shared.log.configure_logging", lambda level: LOG)
                 arguments = _apply_host_config(["--host-config", *arguments])
         settings, previous = Settings(arguments, environment), read_record(self.prefix)
         self.settings = settings

@@ -11,8 +11,8 @@ import pytest
 
 from lab.router import wait_until
 from tests.namespaces import namespace, run
-from tests.weave_py.bridge.views import addresses, ruleset
-from tests.weave_py.runtime import captures
+from tests.weave_py.router.bridge.views import addresses, ruleset
+from tests.weave_py.shared.runtime import captures
 
 pytestmark = pytest.mark.release
 

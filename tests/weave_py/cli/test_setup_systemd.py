@@ -13,8 +13,8 @@ import pytest
 from tests.disks import small_disk
 from weave_py.cli import setup_systemd
 from weave_py.cli.setup_systemd import install_files, remove_files
-from weave_py.config.settings import Settings, SettingsError
-from weave_py.console.client import CliError
+from weave_py.shared.config.settings import Settings, SettingsError
+from weave_py.shared.console.client import CliError
 
 PROGRAM = Path("/opt/pipx/venvs/weave-py/bin/weaver")
 SERVICE, SETTINGS = "etc/systemd/system/weave.service", "etc/default/weave"
@@ -151,7 +151,7 @@ def test_service_refuses_a_state_in_its_private_tmp(tmp_path: Path, monkeypatch:
         "2 1 8:1 /var/tmp/systemd-private-0f-weave.service-Ab/tmp /var/tmp rw - ext4 /dev/sda1 rw\n"
         "3 2 8:1 /srv /var/tmp/bound rw - ext4 /dev/sda1 rw\n"
     )
-    monkeypatch.setattr("weave_py.systemd._MOUNTS", mounts)
+    monkeypatch.setattr("weave_py.shared.systemd._MOUNTS", mounts)
     monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "notify"))
     (tmp_path / "link").symlink_to("/var/tmp")
     for prefix in ("/var/tmp/state/weave", f"{tmp_path}/link/"):

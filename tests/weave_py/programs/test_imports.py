@@ -22,44 +22,56 @@ def imported(program: str, modules: set[str]) -> set[str]:
 
 
 def test_router_imports_no_large_library() -> None:
-    assert imported("import weave_py.programs.weaver, weave_py.daemon.process, weave_py.daemon.startup", LATE) == set()
+    assert (
+        imported(
+            "import weave_py.programs.weaver, weave_py.router.daemon.process, weave_py.router.daemon.startup", LATE
+        )
+        == set()
+    )
 
 
 def test_doctor_checks_import_no_large_library() -> None:
     """The router repeats them for as long as it runs."""
-    assert imported("import weave_py.daemon.process, weave_py.daemon.checks", LATE) == set()
+    assert imported("import weave_py.router.daemon.process, weave_py.router.daemon.checks", LATE) == set()
 
 
 def test_router_with_the_c_extension_does_not_import_the_python_sleeve() -> None:
     pytest.importorskip("sleeve.native", reason="sleeve's C extension is not built: script/bootstrap --dev")
-    program = "from weave_py.daemon import process, startup\nprocess.preload_packet_path()"
+    program = "from weave_py.router.daemon import process, startup\nprocess.preload_packet_path()"
     fallback = {"sleeve.python_path", "sleeve.python_socket", "sleeve.datagram"}
     assert imported(program, {"sleeve.native", *fallback}) == {"sleeve.native"}
 
 
 def test_router_without_a_key_imports_nothing_of_membership() -> None:
-    program = "from weave_py.daemon import checks, process\nprocess.import_modules(process.Settings({}))"
-    modules = {"weave_py.membership", "mesh.session.signatures"}
+    program = "from weave_py.router.daemon import checks, process\nprocess.import_modules(process.Settings({}))"
+    modules = {"weave_py.hosts.membership", "mesh.session.signatures"}
     assert imported(program.format(["--password=x"]), modules) == set()
     assert imported(program.format(["--password=x", "--key-file=key"]), modules) == modules
 
 
 def test_default_router_imports_nothing_for_features_that_are_off() -> None:
     settings = "process.Settings(['--ipalloc-range=10.32.0.0/12', '--plugin=false'])"
-    program = f"from weave_py.daemon import process\nprocess.import_modules({settings})"
-    unused = {"nacl", "weave_py.bridge.ports.attach", "weave_py.cni.policy_client", "weave_py.names.resolved"}
-    assert imported(program, {"weave_py.names.component", *unused}) == {"weave_py.names.component"}
+    program = f"from weave_py.router.daemon import process\nprocess.import_modules({settings})"
+    unused = {
+        "nacl",
+        "weave_py.router.bridge.ports.attach",
+        "weave_py.router.cni.policy_client",
+        "weave_py.router.names.resolved",
+    }
+    assert imported(program, {"weave_py.router.names.component", *unused}) == {"weave_py.router.names.component"}
 
 
 def test_router_imports_direct_routing_only_with_its_flag() -> None:
-    program = "from weave_py.daemon import process\nprocess.import_modules(process.Settings(['--direct-routing={}']))"
+    program = (
+        "from weave_py.router.daemon import process\nprocess.import_modules(process.Settings(['--direct-routing={}']))"
+    )
     modules = {"fastdp.direct", "fastdp.per_peer"}
     assert imported(program.format("off"), modules) == set()
     assert imported(program.format("auto"), modules) == {"fastdp.direct"}
 
 
 def test_dns_imports_neither_cffi_nor_a_large_library() -> None:
-    assert imported("import weave_py.names.component", {*LATE, "cffi"}) == set()
+    assert imported("import weave_py.router.names.component", {*LATE, "cffi"}) == set()
 
 
 def test_status_command_imports_no_slow_module() -> None:
@@ -81,5 +93,5 @@ def test_start_and_restart_import_no_large_library(fast: bool, monkeypatch: pyte
             router.stop()
             found = set(re.findall(r"(?m)^import time: .*\| +(\S+)$", router.log[begun:]))
             begun = len(router.log)
-            assert "weave_py.runtime.daemon" in found
-            assert {*LATE, "difflib", "weave_py.cli", "weave_py.console.terminal"} & found == set()
+            assert "weave_py.shared.runtime.daemon" in found
+            assert {*LATE, "difflib", "weave_py.cli", "weave_py.shared.console.terminal"} & found == set()

@@ -15,10 +15,10 @@ from pathlib import Path
 import pytest
 
 from tests.namespaces import namespace, within
-from weave_py.bridge.ports.attach import attach
-from weave_py.config.host_config import read_host_config
-from weave_py.config.settings import Settings
-from weave_py.systemd import notify, watchdog_interval
+from weave_py.router.bridge.ports.attach import attach
+from weave_py.shared.config.host_config import read_host_config
+from weave_py.shared.config.settings import Settings
+from weave_py.shared.systemd import notify, watchdog_interval
 
 UNIT = Path(__file__).parents[3] / "deploy/systemd/weave.service"
 START = 120.0
@@ -64,7 +64,7 @@ def test_router_works_with_the_capabilities_of_the_unit(notices: socket.socket, 
     (rights,) = values("CapabilityBoundingSet")
     kept = ",".join(f"+{name.removeprefix('CAP_').lower()}" for name in rights.split())
     limited = ["setpriv", "--no-new-privs", f"--bounding-set=-all,{kept}"]
-    script = "from weave_py.bridge.ports.discovery import *; print(*(c.ident for c in scan_bridge('weave')))"
+    script = "from weave_py.router.bridge.ports.discovery import *; print(*(c.ident for c in scan_bridge('weave')))"
     with namespace() as host, namespace() as container:
         inside = ["ip", "netns", "exec", host, *limited, sys.executable]
         flags = ["--name", "::1", "--no-dns", "--db-prefix", str(tmp_path / "weave")]

@@ -12,7 +12,7 @@ from lab.net import inside, run
 from lab.router import RANGE, Router, socket_in, wait_until
 from lab.traffic import lookup
 from tests.clusters import cluster
-from weave_py.bridge.firewall.dns_port import SERVER_PORT
+from weave_py.router.bridge.firewall.dns_port import SERVER_PORT
 
 pytestmark = pytest.mark.release
 

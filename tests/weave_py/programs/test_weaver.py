@@ -16,7 +16,7 @@ import pytest
 from lab.net import load_factor
 from lab.router import wait_until
 from tests.namespaces import namespace, run
-from tests.weave_py.runtime import captures
+from tests.weave_py.shared.runtime import captures
 from weave_py import __version__
 
 pytestmark = pytest.mark.release

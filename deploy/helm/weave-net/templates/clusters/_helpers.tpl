@@ -1,5 +1,5 @@
 {{/*
-The gateways between clusters. script/generate also renders these templates into weave_py/kubectl/gateway_objects.json,
+The gateways between clusters. script/generate also renders these templates into weave_py/kubernetes/plugin/gateway_objects.json,
 without the lines that end with `# chart only`.
 
 `helm upgrade --reuse-values` from 0.2.0 lacks the defaults of `clusters`, so any of its values may be missing.

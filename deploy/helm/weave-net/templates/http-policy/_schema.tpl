@@ -1,5 +1,5 @@
 {{- /*
-Parts of the schema of HTTPPolicy. They refuse what weave_py/http_policy/model.py would report as a fault.
+Parts of the schema of HTTPPolicy. They refuse what weave_py/kubernetes/http_policy/model.py would report as a fault.
 
 The API server prunes unknown fields and nulls before it validates, and also when it reads a stored object. That would
 widen a rule. So the schema preserves both, and a validation rule refuses them.

@@ -1,0 +1,79 @@
+"""`kubectl weave status`, on a terminal and in a pipe."""
+
+import pytest
+
+from tests.weave_py.kubernetes.plugin.stand_in import StandIn, encode
+from weave_py.kubernetes.plugin.client import Result
+
+TOTALS = {
+    "Versions": {"0.4.0": 1, "0.3.0": 2},
+    "Links": {"sleeve": 1, "fastdp IPsec": 2},
+    "PoorLinks": 1,
+    "Encryption": "enabled",
+    "Ranges": ["10.32.0.0/12"],
+    "RangeNumIPs": 1 << 20,
+    "ActiveIPs": 12,
+    "Problems": 1,
+}
+
+
+def test_terminal_gets_the_cluster(mixed: StandIn) -> None:
+    mixed.answer("two sh", encode(TOTALS))
+    mixed.answer("one sh", encode(TOTALS | {"Links": []}))
+    code, output, errors = mixed.run("status", terminal=True)
+    assert code == 0 and "the router of n1 gave no summary" in errors
+    assert output.splitlines() == [
+        "Routers:             2 of 5 ready",
+        "                     CrashLoopBackOff on n3",
+        "                     NoPod on n5",
+        "                     NodeUnreachable on n4",
+        "Policy controllers:  2 of 5 ready",
+        "                     NoPod on n5",
+        "                     NodeUnreachable on n4",
+        "                     NotReady on n3",
+        "No new pods:         WeaveHasFailed on n3",
+        "Versions:            0.3.0 on 2 nodes, 0.4.0 on 1 node",
+        "Links:               2 fastdp IPsec, 1 sleeve; 1 degraded, see 'kubectl weave status mesh'",
+        "Encryption:          enabled",
+        "Range:               10.32.0.0/12; 12 of 1,048,576 addresses in use",
+        "Problems:            4; see 'kubectl weave doctor'",
+    ]
+
+
+def test_pipe_gets_one_routers_output_and_exit_code(mixed: StandIn) -> None:
+    mixed.answer("status", Result(7, b"page\n"))
+    code, output, errors = mixed.run("status")
+    assert (code, output) == (7, "page\n")
+    assert errors.splitlines() == [
+        "On node n1 (--node selects another):",
+        "no router runs on n3: CrashLoopBackOff",
+        "no router runs on n4: NodeUnreachable",
+        "no router runs on n5: NoPod",
+        "n3 takes no new pods: WeaveHasFailed; see: kubectl describe node n3",
+    ]
+
+
+@pytest.mark.parametrize("line", ["status --node=n1", "status --json", "status"])
+def test_terminal_gets_one_routers_page_with_an_argument_or_weave_nets_image(healthy: StandIn, line: str) -> None:
+    healthy.answer("sh", Result(99) if line == "status" else encode(TOTALS))
+    assert healthy.run(line, terminal=True)[0] == 0
+    assert healthy.last_exec[1].startswith("weave status")
+
+
+def test_cluster_without_routers_is_shown_and_a_kubelets_text_adds_no_line(empty: StandIn) -> None:
+    empty.containers.pop()
+    empty.add_node("n1")
+    empty.add_router("one", "n1", "a\nb")
+    code, output, _ = empty.run("status", terminal=True)
+    rows = ["0 of 1 ready", "a%0Ab on n1", "none", "no router runs; see 'kubectl weave doctor'"]
+    assert (code, [line[21:] for line in output.splitlines()]) == (1, rows)
+
+
+@pytest.mark.parametrize("terminal", [True, False])
+def test_500_nodes_need_three_requests(empty: StandIn, terminal: bool) -> None:
+    for number in range(500):
+        empty.add_node(f"n{number}")
+        empty.add_router(f"pod{number}", f"n{number}")
+    empty.answer("sh", encode(TOTALS))
+    code, output, _ = empty.run("status", terminal=terminal)
+    assert (code, len(empty.calls), "500 of 500 ready" in output) == (0, 3, terminal)

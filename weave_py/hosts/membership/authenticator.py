@@ -1,0 +1,169 @@
+"""Admits only links whose peer proves a certified key, and spreads the authority's statements. Sans-IO.
+
+Each end signs its role, both ephemeral keys and the session key, as in the station-to-station protocol.
+
+The revocations are a set that only grows, and of the documents the newest counts. Every new link gets both, and every
+link gets each change: ordinary gossip reaches only some neighbours, and a broadcast tree may lead through the revoked
+host.
+Source: docs/protocol/host-keys.md.
+"""
+
+from base64 import b64decode, b64encode
+from collections.abc import Callable, Mapping
+
+from mesh.base.errors import RefusalError
+from mesh.base.interfaces import Gossiper
+from mesh.base.names import PeerName
+from mesh.router import Router
+from mesh.session.connection import Connection
+from mesh.session.messages import Tag, encode_gossip
+from mesh.session.signatures import SIGNATURE_BYTES, PrivateKey, verify_signature
+from weave_py.hosts.membership.document import Document, verify_document
+from weave_py.hosts.membership.statements import (
+    Credentials,
+    Revocation,
+    encode_revocations,
+    split_revocations,
+    verify_certificate,
+    verify_revocation,
+)
+from weave_py.router.links.problems.failures import KeyRefusal
+
+# Each channel has the name of its subject in the routers' digests.
+CHANNEL, DOCUMENT_CHANNEL, FEATURE = "revocations", "members", "Host"
+_LINK_CONTEXT = b"weave host link 1\0"
+
+
+class DocumentReplica(Gossiper):
+    """The newest document that a router has seen. `spread` sends a new one to all neighbours."""
+
+    def __init__(self, authority: bytes, spread: Callable[[bytes], None]) -> None:
+        self._authority, self._spread = authority, spread
+        self.newest = Document()
+        # Called after two documents were compared, with the older one.
+        self.on_merged: Callable[[Document], None] = lambda superseded: None
+
+    def on_gossip(self, message: bytes) -> None:
+        self.merge(message)
+
+    def on_unicast(self, sender: PeerName, message: bytes) -> None:
+        self.merge(message)
+
+    def merge(self, encoded: bytes) -> None:
+        """Adopt a document, unless it is invalid or of another authority."""
+        if encoded != self.newest.encoded and (document := verify_document(self._authority, encoded)):
+            self.adopt(document)
+
+    def adopt(self, document: Document) -> None:
+        """Keep and spread a valid document if it is the newest."""
+        if document is self.newest:
+            return
+        if document.rank > self.newest.rank:
+            self.newest, document = document, self.newest
+            self._spread(self.newest.encoded)
+        self.on_merged(document)
+
+
+class KeyAuthenticator(Gossiper):
+    """The router's authenticator. Unless keys are `required`, it refuses only those that are revoked."""
+
+    def __init__(self, router: Router, credentials: Credentials, *, required: bool) -> None:
+        self._router, self._required = router, required
+        self._authority, self._certificate = credentials.authority, credentials.certificate
+        self._key = PrivateKey(credentials.seed)
+        # The key that has signed each link, or None. It includes links that wait for their admission.
+        self._links: dict[Connection, bytes | None] = {}
+        # By the revoked key.
+        self.revocations: dict[bytes, Revocation] = {}
+        # Called for each new revocation, after its key's links were closed.
+        self.on_revoked: Callable[[Revocation], None] = lambda revocation: None
+        self.documents = DocumentReplica(self._authority, lambda new: self._review_links({DOCUMENT_CHANNEL: new}))
+        router.sign_session, router.authenticate_peer = self._sign_session, self._authenticate_peer
+
+    @property
+    def is_revoked(self) -> bool:
+        """Whether this host's own key is revoked."""
+        return self._key.public in self.revocations
+
+    def list_keyless_peers(self) -> list[PeerName]:
+        return sorted(link.name for link, key in self._links.items() if key is None and link.active)
+
+    # --- links ---
+
+    def _sign_session(self, session_key: bytes, outbound: bool, ephemeral_keys: bytes) -> dict[str, str]:
+        signature = self._key.sign(_LINK_CONTEXT, bytes((outbound,)) + ephemeral_keys + session_key)
+        return {FEATURE: b64encode(signature + self._certificate.encoded).decode()}
+
+    def _authenticate_peer(self, connection: Connection) -> None:
+        """Raises RefusalError."""
+        try:
+            key = self._verify_proof(connection)
+        except RefusalError:
+            # Optional keys also admit those of another authority, so that one can be replaced host by host.
+            if self._required:
+                raise
+            key = None
+        state = {
+            CHANNEL: encode_revocations(self.revocations.values()),
+            DOCUMENT_CHANNEL: self.documents.newest.encoded,
+        }
+        if refusal := self._review_link(connection, key, state):
+            raise refusal
+        self._links = {link: other for link, other in self._links.items() if not link.closed} | {connection: key}
+
+    def _verify_proof(self, connection: Connection) -> bytes:
+        """Return the certified key that has signed this session. Raises RefusalError."""
+        assert connection.features is not None
+        if connection.session_key is None or FEATURE not in connection.features.raw:
+            raise RefusalError(KeyRefusal.MISSING)
+        try:
+            proof = b64decode(connection.features.raw[FEATURE], validate=True)
+        except ValueError:
+            raise RefusalError(KeyRefusal.UNPROVED) from None
+        if (certificate := verify_certificate(self._authority, proof[SIGNATURE_BYTES:])) is None:
+            raise RefusalError(KeyRefusal.FOREIGN)
+        session = bytes((not connection.outbound,)) + connection.ephemeral_keys + connection.session_key
+        is_signed = verify_signature(certificate.key, _LINK_CONTEXT, session, proof[:SIGNATURE_BYTES])
+        if not is_signed or certificate.name != connection.name:
+            raise RefusalError(KeyRefusal.UNPROVED)
+        return certificate.key
+
+    def _review_links(self, unsent: Mapping[str, bytes]) -> None:
+        for link, key in list(self._links.items()):
+            if refusal := self._review_link(link, key, unsent):
+                link.close(refusal)
+
+    def _review_link(self, link: Connection, key: bytes | None, unsent: Mapping[str, bytes]) -> RefusalError | None:
+        """Send statements, by channel, and return why the link must end, if so. A revoked peer gets only its own."""
+        if key in self.revocations:
+            unsent = {CHANNEL: self.revocations[key].encoded}
+        for channel, statements in unsent.items():
+            if statements:
+                link.send(Tag.GOSSIP, encode_gossip(channel, self._router.ourself, statements))
+        if self.is_revoked:
+            return RefusalError(KeyRefusal.OWN_REVOKED)
+        return RefusalError(KeyRefusal.REVOKED) if key in self.revocations else None
+
+    # --- revocations ---
+
+    def on_gossip(self, message: bytes) -> None:
+        self.merge_revocations(message)
+
+    def merge_revocations(self, encoded: bytes) -> bool:
+        """Apply the entries, and return whether all are valid. It stops at a forgery, since each check is slow."""
+        known = {revocation.encoded for revocation in self.revocations.values()}
+        added, is_valid = [], True
+        for entry in split_revocations(encoded):
+            if entry in known:
+                continue
+            if (revocation := verify_revocation(self._authority, entry)) is None:
+                is_valid = False
+                break
+            known.add(entry)
+            if self.revocations.setdefault(revocation.key, revocation) is revocation:
+                added.append(revocation)
+        if added:
+            self._review_links({CHANNEL: encode_revocations(added)})
+        for revocation in added:
+            self.on_revoked(revocation)
+        return is_valid

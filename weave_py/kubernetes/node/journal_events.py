@@ -1,0 +1,82 @@
+"""Turns the entries of the router's journal, which include the doctor's findings, into Events on its Node.
+
+A node that is powered off causes only `LinkDown` on its peers. At first it looks like a fault of the network, so the
+findings that it can cause are held back until Kubernetes would have noticed, and the doctor withdrawn them.
+"""
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable
+
+from weave_py.router.addresses.problems import RANGE_OWNER_UNREACHABLE
+from weave_py.router.monitor.changes import has_data_path
+from weave_py.router.monitor.collect import MAX_FINDINGS_PER_CHECK
+from weave_py.router.monitor.wire import truncate_text
+from weave_py.shared.kube_api.events import EventRecorder
+from weave_py.shared.runtime.finding import Finding
+from weave_py.shared.store.events import StoredEvent
+
+# Kubernetes needs up to 55 s. The doctor's next two rounds end 75 s after it has confirmed a finding.
+_HOLD_S = 90.0
+_CHECKS_OF_PEERS = ("connections", "agreement")
+
+
+class JournalEvents:
+    """Records the mesh monitor's events as Kubernetes Events.
+
+    `find_nickname` takes a formatted peer name, and also knows peers that have left.
+    """
+
+    def __init__(
+        self, events: EventRecorder, find_nickname: Callable[[str], str], list_findings: Callable[[], list[Finding]]
+    ) -> None:
+        self._events = events
+        self._find_nickname = find_nickname
+        self._list_findings = list_findings
+        self._lost_peers: set[str] = set()
+        # The findings are kept by code and key, since a change of a finding's values is no new Event.
+        self._recorded: dict[tuple[str, str], Finding] = {}
+        self._held: dict[tuple[str, str], asyncio.TimerHandle] = {}
+
+    def on_entry(self, entry: StoredEvent) -> None:
+        """Record the Event for a new entry, if it deserves one."""
+        match entry.kind:
+            case "link":
+                self._on_link(entry)
+            case "finding":
+                self._compare_findings()
+
+    def _on_link(self, entry: StoredEvent) -> None:
+        text = f"{self._find_nickname(entry.peer) or entry.peer}: {entry.text}"
+        if not entry.after:
+            self._lost_peers.add(entry.peer)
+            self._events.record_node_event("LinkDown", text)
+        elif entry.peer in self._lost_peers and has_data_path(entry):
+            # A link's first start is no Event: a new cluster would write one for each pair of nodes.
+            self._lost_peers.remove(entry.peer)
+            self._events.record_node_event("LinkUp", text, warning=False)
+
+    def _compare_findings(self, released: tuple[str, str] | None = None) -> None:
+        findings = (finding for finding in self._list_findings() if finding.code != RANGE_OWNER_UNREACHABLE.code)
+        current = {(finding.code, finding.key): finding for finding in findings}
+        for key in [key for key in self._held if key == released or key not in current]:
+            self._held.pop(key).cancel()
+        resolved = [finding for key, finding in self._recorded.items() if key not in current]
+        self._recorded = {key: current[key] for key in self._recorded if key in current}
+        counts = Counter(finding.check for finding in self._recorded.values())
+        for key, finding in current.items():
+            if key in self._recorded or key in self._held or counts[finding.check] >= MAX_FINDINGS_PER_CHECK:
+                continue
+            if key != released and _may_be_dead_peer(finding):
+                self._held[key] = asyncio.get_running_loop().call_later(_HOLD_S, self._compare_findings, key)
+            else:
+                self._recorded[key] = finding
+                counts[finding.check] += 1
+                text = f"{truncate_text(finding.what)}; remedy: {truncate_text(finding.remedy)}"
+                self._events.record_node_event(finding.event_reason, text)
+        for finding in resolved:
+            self._events.record_node_event("ProblemResolved", f"resolved: {truncate_text(finding.what)}", warning=False)
+
+
+def _may_be_dead_peer(finding: Finding) -> bool:
+    return finding.check in _CHECKS_OF_PEERS and finding.event_reason != "PasswordMismatch"

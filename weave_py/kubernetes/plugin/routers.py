@@ -1,0 +1,255 @@
+"""Finds the router of each node with two requests, and runs commands in it.
+
+With the chart's `router.enabled=false`, the pods have only weave-npc, which then takes the router's place here.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+from urllib.parse import quote_plus
+
+from weave_py.kubernetes.plugin.client import SYSTEM, Kubectl, KubectlError
+from weave_py.kubernetes.plugin.invocation import Invocation
+from weave_py.kubernetes.plugin.objects import (
+    DAEMONSET,
+    NPC_CONTAINER,
+    ROUTER_CONTAINER,
+    Object,
+    PluginError,
+    find_condition,
+    find_named,
+    get_field,
+    get_pod_spec,
+)
+from weave_py.kubernetes.plugin.plugin_input import RUNNING_STATES, WEAVE_NET, Section, find_document
+from weave_py.kubernetes.plugin.terminal import warn
+
+ROUTER_SELECTOR = f"--selector=name={DAEMONSET}"
+# The time limit for a command that only asks the router for its state.
+ROUTER_TIMEOUT_S = 30
+# How many routers are asked in turn for something that any of them can answer.
+MAX_CANDIDATES = 3
+# Weave Net's image, which a pod may still have during a migration, lacks this file and the plugin's steps.
+EXIT_OLD_IMAGE = 99
+IMAGE_TEST = f"test -e /usr/local/bin/kubectl-weave || exit {EXIT_OLD_IMAGE}"
+_STANDALONE_COMMANDS = ("doctor", "check", "npc", "logs")
+
+
+class Router(NamedTuple):
+    """A node and its pod."""
+
+    node: str
+    state: str  # one word: Ready, NotReady, or the reason why no router runs
+    pod: Object
+
+    @property
+    def pod_name(self) -> str:
+        return get_field(self.pod, "metadata", "name") or "-"
+
+    @property
+    def is_running(self) -> bool:
+        return self.state in RUNNING_STATES
+
+    @property
+    def container(self) -> Object:
+        return find_named(self.pod["spec"]["containers"], _choose_container(self.pod))
+
+    @property
+    def is_weave_net(self) -> bool:
+        """Whether the pod's image has the name of Weave Net's, as during a migration or a rollback."""
+        return "/weave-kube" in self.container.get("image", "")
+
+    def build_exec(self, *command: str, options: Sequence[str] = ()) -> list[str]:
+        """Return kubectl's arguments for running a command in the router's container."""
+        return ["exec", SYSTEM, self.pod_name, f"--container={_choose_container(self.pod)}", *options, "--", *command]
+
+    def build_filter(self, *command: str) -> list[str]:
+        """Return kubectl's arguments for a command that reads standard input."""
+        return self.build_exec(*command, options=["--stdin"])
+
+
+class Routers:
+    """The routers at one moment. Raises PluginError if the command or its --node does not fit the cluster."""
+
+    def __init__(self, kubectl: Kubectl, invocation: Invocation) -> None:
+        self._kubectl = kubectl
+        self._invocation = invocation
+        pods = [pod for pod in kubectl.list_objects(SYSTEM, "pods", ROUTER_SELECTOR) if pod["spec"].get("nodeName")]
+        self.is_standalone = any(_is_standalone(pod["spec"]) for pod in pods)
+        if self.is_standalone:
+            _require_standalone_command(invocation.command)
+        self.program = "policy controller" if self.is_standalone else "router"
+        self.nodes = kubectl.list_objects("nodes", "--selector=kubernetes.io/os!=windows")
+        # A node has two pods during an update that overlaps. The later one in this order counts.
+        ranked = sorted((Router(pod["spec"]["nodeName"], _describe_pod(pod), pod) for pod in pods), key=_rank_router)
+        best = {router.node: router for router in ranked}
+        self.by_node: dict[str, Router] = {}
+        for node in self.nodes:
+            name = node["metadata"]["name"]
+            self.by_node[name] = best.get(name, Router(name, "NoPod", {}))
+            if name in best and find_condition(node, "Ready").get("status") == "Unknown":
+                self.by_node[name] = best[name]._replace(state="NodeUnreachable")
+        # The newest ready pod comes first, since it has the newest image during an upgrade.
+        self.running = [one for one in reversed(ranked) if one.is_running and self.by_node.get(one.node) is one]
+        for name in invocation.nodes:
+            if name not in self.by_node:
+                raise PluginError(f"the cluster has no node '{name}'; see 'kubectl get nodes'")
+        self.selected = [self.by_node[name] for name in sorted(set(invocation.nodes or self.by_node))]
+
+    def choose(self, node: str = "") -> Router:
+        """Return the running router of a node, by default the newest ready one. Raises PluginError."""
+        if node:
+            router = self.by_node.get(node, Router(node, "no such node", {}))
+            if not router.is_running:
+                raise PluginError(f"no {self.program} runs on {node}: {router.state}; see 'kubectl weave doctor'")
+            return router
+        if not self.running:
+            self.require_installation()
+            self.warn_of_missing()
+            raise PluginError(self.describe_outage())
+        return self.running[0]
+
+    def require_installation(self) -> None:
+        if not self.running and not self._kubectl.find_daemonset():
+            raise PluginError("weave-net is not installed: kube-system has no DaemonSet of that name")
+
+    def describe_outage(self) -> str:
+        consequence = ", so new pods may have no network" if self.is_standalone else ""
+        return f"no {self.program} runs in this cluster{consequence}; see 'kubectl weave logs --node NODE'"
+
+    def warn_of_missing(self) -> None:
+        for router in self.by_node.values():
+            if not router.is_running:
+                warn(f"no {self.program} runs on {router.node}: {router.state}")
+
+    def find_responsive(self) -> Router | None:
+        """Return a router that answers. Raises PluginError if its image is too old for the plugin's steps."""
+        for router in self.running[:MAX_CANDIDATES]:
+            result = self._kubectl.attempt(*router.build_exec("sh", "-c", IMAGE_TEST), timeout=ROUTER_TIMEOUT_S)
+            sys.stderr.write(result.errors)
+            if result.code == EXIT_OLD_IMAGE:
+                raise refuse_image(self._invocation.command, router)
+            if not result.code:
+                return router
+        return None
+
+    def require_responsive(self) -> Router:
+        """Return a router that can run the plugin's steps. Raises PluginError and KubectlError."""
+        self.choose()
+        if (router := self.find_responsive()) is None:
+            raise KubectlError
+        return router
+
+    def run_doctors(self, routers: Iterable[Router], timeout: int, *, fix: bool = False) -> list[Section]:
+        """Run the doctor on these nodes concurrently, each for at most `timeout` seconds."""
+        command = ["weave", "doctor", "--json", *(["--fix"] if fix else [])]
+        if self.is_standalone:
+            command = ["weave-kube", "standalone", "doctor"]
+
+        def diagnose(router: Router) -> Section:
+            if not router.is_running:
+                return Section("doctor", router.node, router.state, "")
+            result = self._kubectl.attempt(*router.build_exec(*command), timeout=timeout)
+            if router.is_weave_net and not find_document(result.text):
+                return Section("doctor", router.node, WEAVE_NET, "")
+            return Section("doctor", router.node, router.state, f"{result.text}\n{result.errors}")
+
+        return self._kubectl.map_concurrently(diagnose, list(routers), "Examining the nodes")
+
+    def find_newest_version(self, diagnoses: Iterable[Section], timeout: int) -> str:
+        """Return the version to which the cluster is being upgraded, or has been; "" if no doctor states one."""
+        versions = {section.name: section.version for section in diagnoses}
+        images = {router.container["image"] for router in self.running if router.node in versions}
+        if images and (newest := self.running[0]).container["image"] not in images:
+            versions[newest.node] = self.run_doctors([newest], timeout)[0].version
+        return next(filter(None, (versions.get(router.node) for router in self.running)), "")
+
+    def locate(self, operand: str) -> tuple[str, str]:
+        """Return the name by which `weave` knows a pod, node, address or DNS name, and its node if it has one."""
+        if operand.startswith("node:"):
+            return operand, operand.removeprefix("node:")
+        if operand.startswith("backend:"):
+            name, node = self.locate(operand.removeprefix("backend:"))
+            return f"backend:{name}", node
+        namespace, slash, name = operand.partition("/")
+        if not slash or namespace == "pod":
+            namespace, name = self._invocation.namespace, operand.removeprefix("pod/")
+        if pod := self._kubectl.find_object("pod", *([f"--namespace={namespace}"] if namespace else []), "--", name):
+            name, node = "{namespace}/{name}".format_map(pod["metadata"]), pod["spec"].get("nodeName", "")
+            if node not in self.by_node:
+                raise PluginError(f"the pod {name} is not scheduled on a node yet")
+            return f"node:{node}" if pod["spec"].get("hostNetwork") else name, node
+        if operand in self.by_node:
+            return f"node:{operand}", operand
+        if not slash and ("." in operand or ":" in operand):
+            return operand, ""
+        remedy = "give a pod as NAMESPACE/NAME, or its namespace with -n"
+        raise PluginError(f"there is no pod or node '{operand}'; {remedy}")
+
+
+def run_weave(kubectl: Kubectl, router: Router, *arguments: str) -> int:
+    """Run `weave` in a router, and return its exit code. A terminal gets tables, and its Ctrl-C ends the command."""
+    options = ["--stdin", "--tty"] if sys.stdin and sys.stdin.isatty() and sys.stdout.isatty() else []
+    return kubectl.stream(*router.build_exec("weave", *arguments, options=options))
+
+
+def refuse_image(command: str, router: Router) -> PluginError:
+    return PluginError(f"{command} needs a newer image than that of {router.pod_name}: upgrade the DaemonSet first")
+
+
+def refuse_standalone(daemonset: Object | None, command: str) -> None:
+    """Raise PluginError if the command needs routers, but the DaemonSet has none."""
+    if _is_standalone(get_pod_spec(daemonset)):
+        _require_standalone_command(command)
+
+
+def _require_standalone_command(command: str) -> None:
+    if command == "uninstall":
+        raise PluginError("only weave-npc is installed (router.enabled=false): remove it with 'helm uninstall'")
+    if command not in _STANDALONE_COMMANDS:
+        remedy = "use npc, doctor, check or logs"
+        raise PluginError(f"{command} needs the router, but only weave-npc is installed: {remedy}")
+
+
+def _is_standalone(pod_spec: Object) -> bool:
+    return any("--standalone" in container.get("args", ()) for container in pod_spec.get("containers", ()))
+
+
+def _choose_container(pod: Object) -> str:
+    return NPC_CONTAINER if _is_standalone(pod["spec"]) else ROUTER_CONTAINER
+
+
+def _rank_router(router: Router) -> tuple[bool, bool, bool, str]:
+    created = router.pod["metadata"]["creationTimestamp"]
+    return router.state == "Ready", router.is_running, not router.is_weave_net, created
+
+
+def quote_reason(reason: str | None) -> str:
+    """Turn a reason into one printable word, since a kubelet can write any text into a status."""
+    return quote_plus(reason or "Unknown")
+
+
+def _describe_pod(pod: Object) -> str:
+    status, name = pod.get("status", {}), _choose_container(pod)
+    if pod["metadata"].get("deletionTimestamp"):
+        return "Terminating"
+    for container in status.get("initContainerStatuses", ()):
+        if waiting := get_field(container, "state", "waiting"):
+            return f"Init:{quote_reason(waiting.get('reason'))}"
+    if not find_named(pod["spec"]["containers"], name):
+        # During `uninstall`, the pod's only container starts when the node is clean.
+        return "Cleaned" if is_container_ready(pod, NPC_CONTAINER) else "Pending"
+    if not (container := find_named(status.get("containerStatuses"), name)):
+        return quote_reason(status.get("phase"))
+    if container.get("ready"):
+        return "Ready"
+    if get_field(container, "state", "running"):
+        return "NotReady"
+    waiting = get_field(container, "state", "waiting")
+    return quote_reason(waiting.get("reason")) if waiting else "Terminated"
+
+
+def is_container_ready(pod: Object, name: str) -> bool:
+    return bool(find_named(get_field(pod, "status", "containerStatuses"), name).get("ready"))

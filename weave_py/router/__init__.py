@@ -1,0 +1,1 @@
+"""The router `weaver`: a list of components, which `daemon` assembles and runs."""

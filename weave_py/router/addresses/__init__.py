@@ -1,0 +1,1 @@
+"""Runs address allocation (`weave_py.shared.ipam`) in the router, and serves it over HTTP."""

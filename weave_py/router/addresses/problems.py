@@ -1,0 +1,215 @@
+"""What can be wrong with the address ring, and with the addresses of containers. Sans-IO."""
+
+from collections import Counter
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from weave_py.router.bridge.ports.pod_port import parse_pod_alias, replace_container_ids
+from weave_py.router.links.problems.failures import SEPARATE_CLUSTERS, classify_failure
+from weave_py.shared.runtime.check import CheckedHost
+from weave_py.shared.runtime.finding import (
+    NEEDED_SHARE,
+    Finding,
+    Severity,
+    abbreviate_names,
+    find_needed_owners,
+    pluralize,
+)
+from weave_py.shared.runtime.problems import ProblemType
+
+if TYPE_CHECKING:
+    from weave_py.shared.ipam.report_types import IpamReport
+
+# More absent servers than this share one finding.
+_MAX_SINGLE_FINDINGS = 3
+
+DUPLICATE_ADDRESS = ProblemType(
+    "duplicate-address",
+    "ring",
+    Severity.ERROR,
+    "several containers have the address {subject}, {where}",
+    "give all but one of them another address; 'weave ps' lists the containers of a host",
+)
+DUPLICATE_MAC = ProblemType(
+    "duplicate-mac",
+    "ring",
+    Severity.ERROR,
+    "several containers have the MAC address {subject}, on {hosts}",
+    "give all but one of them another MAC address; 'weave ps' lists the containers of a host",
+)
+RANGE_OWNER_UNREACHABLE = ProblemType(
+    "range-owner-unreachable",
+    "ring",
+    Severity.WARNING,
+    "{share:.1%} of the range belongs to {subject}({nickname}), which cannot be reached",
+    "start it again; if it has left permanently, run {removal}",
+)
+RANGE_OWNERS_UNREACHABLE = ProblemType(
+    "range-owners-unreachable",
+    "ring",
+    Severity.WARNING,
+    "few addresses are left, and {share:.1%} of the range belongs to hosts that cannot be reached: {names}",
+    "for each that has left permanently, run 'weave rmpeer NAME' on one host only; --ipalloc-reclaim automates that",
+)
+NO_LINK = ProblemType(
+    "no-link",
+    "connections",
+    Severity.WARNING,
+    "this host has no link, so it reaches none of its peers: {names}",
+    "check this host's uplink and firewall; start one of them, or run 'weave connect ADDRESS' for one that is running",
+)
+SERVERS_GONE = ProblemType(
+    "servers-gone",
+    "connections",
+    Severity.WARNING,
+    "several hosts cannot be reached: {names}",
+    "check the network to them, or start them again; for each that has left permanently, run 'weave rmpeer NAME' on "
+    "one host only; give hosts that come and go --ipalloc-init observer",
+)
+SERVER_GONE = ProblemType(
+    "server-gone",
+    "connections",
+    Severity.WARNING,
+    "the host {nickname} ({subject}) cannot be reached",
+    "start it again; if it has left permanently, run 'weave rmpeer {subject}' on one host only; if it may sleep, give "
+    "it --ipalloc-init observer",
+)
+SERVER_ROUTER_AWAY = ProblemType(
+    "server-router-away",
+    "connections",
+    Severity.WARNING,
+    "the router of {nickname} ({subject}) does not answer",
+    "unless it is restarting, run 'weave doctor' on that host",
+)
+RANGE_DISPUTED = ProblemType(
+    "range-disputed",
+    "ring",
+    Severity.ERROR,
+    "{subject}",
+    "{remedy}",
+    summary="peers disagree about the owner of addresses",
+)
+RING_REFUSED = ProblemType(
+    "ring-refused",
+    "ring",
+    Severity.WARNING,
+    "peer {subject} was disconnected, since it has another address ring: {error}",
+    "'weave forget' the address on the host that dials; or 'weave reset' the hosts of one ring, and launch them "
+    "with the other's --ipalloc-range",
+)
+ADDRESS_REQUESTS_BLOCKED = ProblemType(
+    "address-requests-blocked", "ring", Severity.ERROR, "{requests} blocked: {subject}", "{remedy}"
+)
+IPV6_PREFIX_CHANGED = ProblemType(
+    "ipv6-prefix-changed",
+    "state",
+    Severity.WARNING,
+    "{containers} with an IPv6 address such as {example}, but the router has {setting}: such an address reaches "
+    "neither hosts nor new containers",
+    "restore the previous IPv6 range; or recreate these containers, or detach and attach them",
+)
+ORPHANED_ADDRESSES = ProblemType(
+    "orphaned-addresses",
+    "state",
+    Severity.WARNING,
+    "these IDs hold addresses, but no such containers are on this host: {names}",
+    "if they no longer exist, free their addresses: curl -X DELETE 127.0.0.1:6784/ip/ID",
+)
+
+
+def find_duplicate_addresses(host: CheckedHost) -> Iterator[Finding]:
+    """Report IP and MAC addresses that several containers have had for longer than a migration takes."""
+    for address, hosts in sorted(host.sections.get("Bindings", {}).get("Duplicates", {}).items()):
+        where = f"on {' and '.join(hosts)}"
+        yield DUPLICATE_ADDRESS.describe(address, where=where)
+    for mac, hosts in sorted(host.sections.get("Bindings", {}).get("DuplicateMACs", {}).items()):
+        yield DUPLICATE_MAC.describe(mac, hosts=" and ".join(hosts))
+
+
+def find_ring_problems(host: CheckedHost) -> Iterator[Finding]:
+    """Report unreachable peers whose ranges are missed, disputed ranges, and requests that wait for an address."""
+    ipam = host.sections.get("IPAM")
+    if ipam is None:
+        return
+    if _may_judge(host):
+        yield from _find_missed_ranges(host, ipam)
+    ports = host.sections.get("CNI", {}).get("Guards", {}).get("Ports", ())
+    names = {pod.container: port.get("Pod", "") for port in ports if (pod := parse_pod_alias(port["Alias"]))}
+    for line in ipam.get("Disputes") or ():
+        dispute, _, remedy = replace_container_ids(line, names).rpartition("; ")
+        yield RANGE_DISPUTED.describe(dispute, remedy=remedy)
+    waiting = Counter(operation["Reason"] for operation in ipam.get("Waiting") or ())
+    for reason, count in sorted(waiting.items()):
+        remedy = "remove the cause; 'weave status ipam' shows the owners of addresses"
+        yield ADDRESS_REQUESTS_BLOCKED.describe(reason, requests=pluralize(count, "address request"), remedy=remedy)
+
+
+def _may_judge(host: CheckedHost) -> bool:
+    """Whether absent peers are to blame. Without a link, that needs the independent word of Kubernetes."""
+    if "Cluster" in host.sections or "Router" not in host.sections:
+        return True
+    return any(row["State"] in ("established", "pending") for row in host.sections["Router"]["Connections"] or ())
+
+
+def _find_missed_ranges(host: CheckedHost, ipam: "IpamReport") -> Iterator[Finding]:
+    """Each unreachable owner whose addresses are needed, or else all of them together."""
+    unreachable: Counter[tuple[str, str]] = Counter()
+    needed = find_needed_owners(ipam, on_kubernetes="Cluster" in host.sections)
+    # A host that is cut off knows nothing against its silent peers.
+    silent = {} if "CutOff" in host.sections else host.silent_peers
+    for entry in ipam["Entries"] or ():
+        if not entry["IsKnownPeer"] or entry["Peer"] in silent:
+            unreachable[entry["Peer"], entry["Nickname"]] += entry["Size"]
+    missed = sorted(owner for owner in unreachable if owner[0] in needed)
+    for peer, nickname in missed:
+        removal = f"'weave rmpeer {peer}' on one host only"
+        if nickname in host.sections.get("Cluster", {}).get("DownNodes", ()):
+            removal = f"'kubectl delete node {nickname}'"
+        elif "Cluster" in host.sections:
+            # A router takes over a deleted node's ranges, and a second takeover would dispute them.
+            removal = f"'kubectl delete node {nickname}' and wait a minute; if it was never a node, run {removal}"
+        share = unreachable[peer, nickname] / ipam["RangeNumIPs"]
+        yield RANGE_OWNER_UNREACHABLE.describe(peer, share=share, nickname=nickname, removal=removal)
+    if unreachable and not missed and not ipam.get("Plentiful"):
+        share = unreachable.total() / ipam["RangeNumIPs"]
+        if share >= NEEDED_SHARE:
+            names = abbreviate_names([nickname or peer for (peer, nickname), _ in unreachable.most_common()])
+            yield RANGE_OWNERS_UNREACHABLE.describe(share=share, names=names)
+
+
+def find_absent_servers(host: CheckedHost) -> Iterator[Finding]:
+    """Report servers that are not connected, unless `find_ring_problems` misses their ranges, or we are cut off."""
+    ipam = host.sections.get("IPAM")
+    if ipam is None or "CutOff" in host.sections or "Cluster" in host.sections:
+        return
+    if host.sections.get("HostKeys", {}).get("IsRevoked"):
+        return
+    may_judge = _may_judge(host)
+    reported = find_needed_owners(ipam, on_kubernetes=False) if may_judge else ()
+    gone = {}
+    for peer in host.sections.get("Absent", ()):
+        if peer["Missed"] and peer["Name"] not in reported:
+            if peer["State"] == "gone":
+                gone[peer["Name"]] = peer["NickName"] or peer["Name"]
+            else:
+                yield SERVER_ROUTER_AWAY.describe(peer["Name"], nickname=peer["NickName"] or peer["Name"])
+    if may_judge and len(gone) <= _MAX_SINGLE_FINDINGS:
+        yield from (SERVER_GONE.describe(name, nickname=nickname) for name, nickname in gone.items())
+    elif gone:
+        yield (SERVERS_GONE if may_judge else NO_LINK).describe(names=abbreviate_names(sorted(gone.values())))
+
+
+def find_refused_rings(host: CheckedHost) -> Iterator[Finding]:
+    """Report peers with another ring, unless this host dials them, and so reports the failed connection."""
+    if host.sections.get("Cluster", {}).get("NodesToReset"):
+        return
+    for peer, error in sorted(host.sections.get("IPAM", {}).get("RefusedRings", {}).items()):
+        if not any(error in str(row["Info"]) for row in host.sections["Router"]["Connections"] or ()):
+            problem = classify_failure(error, on_kubernetes="Cluster" in host.sections).type
+            yield (SEPARATE_CLUSTERS if problem is SEPARATE_CLUSTERS else RING_REFUSED).describe(peer, error=error)
+
+
+def find_orphaned_addresses(host: CheckedHost) -> Iterator[Finding]:
+    """Report allocated addresses whose containers do not exist."""
+    if idents := host.sections.get("IPAM", {}).get("Orphans"):
+        yield ORPHANED_ADDRESSES.describe(names=abbreviate_names(idents, 4))

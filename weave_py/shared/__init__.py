@@ -1,0 +1,1 @@
+"""Mechanisms that several programs use, and that know nothing of the router's components."""

@@ -1,0 +1,122 @@
+"""A finding of `weave doctor`: a problem with its remedy. Sans-IO.
+
+deploy/kubectl-weave contains this module, so it must run under Python 3.9.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from enum import Enum
+from typing import TYPE_CHECKING, Any, TypedDict
+
+if TYPE_CHECKING:
+    from weave_py.shared.ipam.report_types import IpamReport
+
+# Findings quote names of interfaces, processes and files, which may be any bytes. A remedy may list hundreds of routes.
+MAX_CHARACTERS = 1 << 16
+DEFAULT_EVENT_REASON = "ProblemFound"
+_ENCODED_FIELDS = ("code", "check", "key", "severity", "what", "remedy", "event_reason")
+# The exit code of a tool that has found no fault, but could not see everything.
+EXIT_UNSEEN = 3
+# A finding whose code ends like this is a gap in what the doctor sees, and not a fault.
+UNSEEN_SUFFIX = "-unseen"
+# While addresses are scarce, an absent host is missed for them if it owns this share of the range.
+NEEDED_SHARE = 0.05
+# This command is for remedies. `kubectl weave` narrows it to one pod if only one node has the finding.
+RESTART_ROUTERS = "kubectl -n kube-system rollout restart daemonset/weave-net"
+RESTART_PROXY = "kubectl -n kube-system rollout restart daemonset/kube-proxy"
+EDIT_PROXY = (
+    "under kubeadm: kubectl -n kube-system get configmap kube-proxy -o yaml | sed -E '{script}' | "
+    f"kubectl replace -f - && {RESTART_PROXY}"
+)
+SET_CLUSTER_MTU = (
+    "set the Helm value mtu to {mtu}, or without Helm: "
+    "kubectl -n kube-system set env daemonset/weave-net -c weave WEAVE_MTU={mtu}"
+)
+
+
+class Severity(str, Enum):
+    """A finding's severity.
+
+    An error: something does not work. A warning: it will fail when needed, or is inefficient.
+    """
+
+    ERROR = "error"
+    WARNING = "warning"
+
+    def __str__(self) -> str:
+        return self.value
+
+
+class FindingRow(TypedDict):
+    Code: str
+    Check: str
+    Severity: str
+    What: str
+    Remedy: str
+    Fixable: bool
+
+
+@dataclass(frozen=True)
+class Finding:
+    """A problem that the doctor has found. `ProblemType.describe` creates findings."""
+
+    severity: Severity
+    what: str  # the problem in one line, with its values
+    remedy: str  # a single command where possible
+    key: str = ""  # identifies the finding while numbers in `what` change; it defaults to `what`
+    # Repairs the problem safely, and returns what it did. `weave doctor --fix` calls it as root.
+    fix: Callable[[], str] | None = field(default=None, compare=False, repr=False)
+    check: str = ""
+    code: str = ""
+    event_reason: str = DEFAULT_EVENT_REASON
+
+    def build_row(self) -> FindingRow:
+        """Return the finding as `doctor --json` prints it."""
+        return {
+            "Code": self.code,
+            "Check": self.check,
+            "Severity": self.severity.value,
+            "What": self.what,
+            "Remedy": self.remedy,
+            "Fixable": self.fix is not None,
+        }
+
+    def encode_fields(self) -> dict[str, str]:
+        """Return all but `fix`, for the doctor in another process."""
+        return {name: getattr(self, name) for name in _ENCODED_FIELDS}
+
+    @classmethod
+    def decode_fields(cls, row: Mapping[str, Any]) -> Finding:
+        """Raises KeyError or ValueError."""
+        values = {name: row[name] for name in _ENCODED_FIELDS}
+        return cls(Severity(values.pop("severity")), **values)
+
+
+def choose_exit_code(codes: Iterable[str], *, has_gaps: bool) -> int:
+    """Return the doctor's exit code for the codes of its findings. A fault wins over a gap."""
+    unseen = [code.endswith(UNSEEN_SUFFIX) for code in codes]
+    if not all(unseen):
+        return 1
+    return EXIT_UNSEEN if unseen or has_gaps else 0
+
+
+def find_needed_owners(ipam: IpamReport, *, on_kubernetes: bool) -> set[str]:
+    """The owners whose addresses would be missed. A laptop may sleep while others are free, or while it has few."""
+    if ipam.get("Plentiful") and not on_kubernetes:
+        return set()
+    sizes: dict[str, int] = {}
+    for entry in ipam["Entries"] or ():
+        sizes[entry["Peer"]] = sizes.get(entry["Peer"], 0) + entry["Size"]
+    return {peer for peer, size in sizes.items() if on_kubernetes or size >= NEEDED_SHARE * ipam["RangeNumIPs"]}
+
+
+def pluralize(count: int, noun: str) -> str:
+    """Return `1 container` or `2 containers`."""
+    return f"{count} {noun}{'' if count == 1 else 's'}"
+
+
+def abbreviate_names(names: list[str], limit: int = 6) -> str:
+    """Return `a, b, c`, or `a, b and 7 more`."""
+    return ", ".join(names[:limit]) + (f" and {len(names) - limit} more" if len(names) > limit else "")
