@@ -73,7 +73,7 @@ class RememberedPeers:
     # --- events ---
 
     def on_identified(self, connection: Connection) -> None:
-        """Give up an address at which a stranger answers."""
+        """Give up an address at which a router of another mesh answers."""
         if connection.outbound and not self.accepts(connection):
             self._drop_addresses([connection.address])
 

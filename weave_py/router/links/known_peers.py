@@ -61,8 +61,8 @@ class KnownPeers(Component):
         self._stored = store.flag(_KEY) or ""
         self._entries = set(self._stored.split())
         owners = read_ring_owners(store.path.removesuffix("data.sqlite"))
-        former = {*map(format_peer_name, owners | router.states.servers), *list_linked_peers(store.file.rows)}
-        self._names_without_address = former - {entry.partition("=")[0] for entry in self._entries}
+        stored = {*map(format_peer_name, owners | router.states.servers), *list_linked_peers(store.file.rows)}
+        self._names_without_address = stored - {entry.partition("=")[0] for entry in self._entries}
         router.authenticate_peer, router.choose_passwords = self._check_peer, self._choose_passwords
 
     async def run(self) -> None:

@@ -99,9 +99,9 @@ class MemberList(Component):
         merge_members(self._superseded, superseded.members.values())
         self._signer.wake()
         self._stored.wake()
-        former = self._get_own_name()
+        previous = self._get_own_name()
         self._apply_nickname()
-        self._move_own_records(former)
+        self._move_own_records(previous)
         self.reserve_names()
 
     def _format_document(self) -> str:
@@ -139,11 +139,11 @@ class MemberList(Component):
         else:
             Problem(_NICKNAME_UNUSED, log).set(name=name, nickname=nickname)
 
-    def _move_own_records(self, former: str) -> None:
-        if (dns := self._core.dns) is None or former == (name := self._get_own_name()):
+    def _move_own_records(self, previous: str) -> None:
+        if (dns := self._core.dns) is None or previous == (name := self._get_own_name()):
             return
         for hostname, address in dns.list_names(HOST_CONTAINER):
-            if hostname.lower() == f"{former}.{dns.domain}".lower():
+            if hostname.lower() == f"{previous}.{dns.domain}".lower():
                 dns.add(f"{name}.{dns.domain}", HOST_CONTAINER, address)
                 dns.delete(hostname=hostname, container=HOST_CONTAINER, address=address)
 
