@@ -82,18 +82,19 @@ def test_restored_hub_gives_a_new_host_neither_the_seat_nor_the_address_of_a_sle
         run_ok(stale, invite(hub, "stale"))
         join = run_ok(hub, "weave invite edge --uses 3").splitlines()[-1]
         run_ok(hub, "weave stop && cp -aT /var/lib/weave /var/lib/backup && weave launch")
-        run_ok(first, join)
-        address = find_address(stale, "edge-1")
-        await_success(stale, "weave status ipam | grep edge-1")
-        run_ok(first, POWER_OFF)
         run_ok(stale, POWER_OFF)
+        run_ok(first, join)
+        address = find_address(hub, "edge-1")
+        run_ok(first, POWER_OFF)
 
         run_ok(hub, f"{RESTORE_STATE}; weave launch")
-        assert second.run(join)[0] != 0
+        expect_refusal(hub, "weave invite edge --uses 3", "from a backup")
         run_ok(stale, "weave launch")
         run_ok(hub, "timeout 60 weave prime")
-        assert "This host is edge-2." in run_ok(second, join)
-        assert find_address(hub, "edge-2") != address
+        expect_refusal(second, join, "was replaced")
+        join = run_ok(hub, "weave invite edge --uses 3").splitlines()[-1]
+        assert "This host is edge-4." in run_ok(second, join)
+        assert find_address(hub, "edge-4") != address
 
 
 def test_member_without_its_state_has_its_name_again_but_stays_hidden_on_request(hosts: Hosts) -> None:

@@ -55,7 +55,7 @@ class Withdrawal(NamedTuple):
 class InvitationBook:
     """This router's invitations.
 
-    `stored` is a result of `encode`, or empty. `is_present` returns whether a peer may be in the mesh, awake or not.
+    `stored` is a result of `encode`, or empty. `is_present` returns whether a peer is connected or owns addresses.
     """
 
     def __init__(self, stored: str, is_present: Callable[[PeerName], bool]) -> None:
@@ -87,12 +87,10 @@ class InvitationBook:
         self.version += 1
 
     def expire(self, ident: bytes) -> None:
-        self._note_issued_keys()
         self.version += self.invitations.pop(ident, None) is not None
 
     def withdraw(self, name: str) -> Withdrawal:
         """Remove the invitation of this name, and a seat with this label from any other."""
-        self._note_issued_keys()
         withdrawn: list[Seat] = []
         for ident, invitation in list(self.invitations.items()):
             withdrawn += (seat for seat in invitation.seats if name in (invitation.name, seat.label))
@@ -107,12 +105,11 @@ class InvitationBook:
             unissued=sorted(self.unissued),
         )
 
-    def _note_issued_keys(self) -> None:
-        """Keep the keys of present hosts from being handed out again, once their seats are gone."""
-        seats = (seat for invitation in self.invitations.values() for seat in invitation.seats)
-        issued = {seat.label for seat in seats if seat.label in self.unissued and self._is_present(PeerName(seat.peer))}
-        self.unissued -= issued
-        self.version += len(issued)
+    def discard_all(self) -> None:
+        """End all invitations, and count their keys as handed out. A backup does not show which were used since."""
+        self.version += len(self.invitations) + len(self.unissued)
+        self.invitations.clear()
+        self.unissued.clear()
 
     def claim_seat(self, request: JoinRequest, now: float) -> tuple[Seat | None, bytes]:
         """Return the request's seat and the response. With a seat, the book must be stored before that is sent."""
@@ -123,7 +120,7 @@ class InvitationBook:
         if not hmac.compare_digest(request.proof, expected.proof):
             return None, encode_response(Status.UNKNOWN)
         holder = request.public_key.hex()
-        # A state from a backup does not show that a seat was used, but the presence of its host does.
+        # A disk's snapshot does not show that a seat was used, but the presence of its host does.
         free = (seat for seat in invitation.seats if not seat.holder and not self._is_present(PeerName(seat.peer)))
         seat = next((seat for seat in invitation.seats if seat.holder == holder), None) or next(free, None)
         if seat is None:

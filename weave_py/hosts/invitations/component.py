@@ -34,8 +34,7 @@ class Invitations(Component):
 
     def __init__(self, core: Core) -> None:
         self._core, self._store, self._log = core, core.store, core.log
-        self.book = InvitationBook(core.store.flag(_STORE_KEY) or "", self._may_have_joined)
-        self._stored_peers = {seat.peer for one in self.book.invitations.values() for seat in one.seats if seat.peer}
+        self.book = InvitationBook(core.store.flag(_STORE_KEY) or "", self._is_present)
         self._stored_version = self.book.version
         self._writer = Reconciler(self.name, self._store_book, core.log, retry=TIMING.store_retry)
         self._writing = asyncio.Lock()
@@ -58,13 +57,14 @@ class Invitations(Component):
         with contextlib.suppress(StoreError):
             await self._store_book()
 
-    def _may_have_joined(self, peer: PeerName) -> bool:
-        """Return whether a host is connected or owns addresses. A ring from a backup cannot rule that out."""
-        if self._core.router.knows(peer):
-            return True
-        if (ipam := self._core.ipam) is None or not ipam.ready:
-            return False
-        return peer in ipam.ring.owners() or (ipam.is_ring_outdated and peer in self._stored_peers)
+    def discard_all(self) -> None:
+        """End the invitations of a state that was restored from a backup."""
+        self.book.discard_all()
+        self._writer.wake()
+
+    def _is_present(self, peer: PeerName) -> bool:
+        ipam = self._core.ipam
+        return self._core.router.knows(peer) or (ipam is not None and ipam.ready and peer in ipam.ring.owners())
 
     def _schedule_expiry(self, invitation: Invitation) -> None:
         def expire(ident: bytes) -> None:

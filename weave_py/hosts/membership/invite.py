@@ -33,6 +33,7 @@ from weave_py.shared.runtime.report_types import Report
 _MAX_USES, _MAX_LIFETIME_S = 1000, 100 * 365 * 86400
 # These fit into the body of a request, even with the longest password.
 _SEATS_PER_REQUEST = 16
+_RING_TIMEOUT_S = 3
 
 
 def invite_host(name: str, *, via: Sequence[str] = (), expires: str = "24h", uses: str = "1") -> int:
@@ -53,6 +54,9 @@ def invite_host(name: str, *, via: Sequence[str] = (), expires: str = "24h", use
             with contextlib.redirect_stdout(sys.stderr):
                 set_up_first_host()
             host, report = Host(), fetch_report()
+        if count > 1 and "HostKeys" in report:
+            # A restored authority would use numbers again. A peer sends the list of members with the ring.
+            call_router("GET", f"/ring?timeout={_RING_TIMEOUT_S}")
         with open_mesh_authority(report["HostKeys"]) if "HostKeys" in report else contextlib.nullcontext() as authority:
             inviter = parse_peer_name(report["Router"]["Name"])
             token = Token(name, os.urandom(SECRET_BYTES), inviter, authority.public if authority else b"", peers)

@@ -153,11 +153,6 @@ class Ipam:
         return self._sender is not None and bool(self._allocator.ledger.ring)
 
     @property
-    def is_ring_outdated(self) -> bool:
-        """Whether the ring is from a backup, and no peer's has been merged yet. Only after `start`."""
-        return self._allocator.ledger.is_outdated
-
-    @property
     def has_pending_allocations(self) -> bool:
         return self.ready and bool(self._allocator.allocates)
 

@@ -204,14 +204,12 @@ async def test_state_from_a_backup_does_not_hand_out_the_key_of_a_member(mesh):
     assert await mesh.ask(THIEF) is Status.USED
 
 
-@pytest.mark.parametrize(
-    ("owners", "is_outdated", "unissued"), [({1}, False, ["laptop"]), ({1, 2}, False, []), ({1}, True, [])]
-)
-async def test_key_of_a_sleeping_member_counts_as_issued_after_a_restore(mesh, owners, is_outdated, unissued):
+@pytest.mark.parametrize(("owners", "answer"), [({1}, "laptop"), ({1, 2}, Status.USED)])
+async def test_seat_of_a_sleeping_host_that_owns_addresses_is_not_free(mesh, owners, answer):
     await mesh.invite("laptop", peer=2)
-    mesh.ipam = SimpleNamespace(ready=True, ring=SimpleNamespace(owners=lambda: owners), is_ring_outdated=is_outdated)
+    mesh.ipam = SimpleNamespace(ready=True, ring=SimpleNamespace(owners=lambda: owners))
     await mesh.start(1)
-    assert (await mesh.call("DELETE", "laptop"))["unissued"] == unissued
+    assert await mesh.ask(THIEF) == answer
 
 
 async def test_many_bad_requests_hold_bounded_state_and_keep_no_host_out(mesh):

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from ipaddress import IPv4Interface
 
 from linux.birth_time import read_birth_time
+from weave_py.hosts.invitations.component import Invitations
 from weave_py.hosts.membership.joined import find_founding_file
 from weave_py.hosts.membership.key_file import find_key_file
 from weave_py.router.addresses.component import IpamComponent
@@ -73,6 +74,8 @@ class JoinedHost(Component):
         addresses.on_address_lost = self._replace_address
 
     async def start(self) -> None:
+        if self._is_restored:
+            self._core.daemon.get_component(Invitations).discard_all()
         await self._store_progress()
 
     async def run(self) -> None:
