@@ -23,6 +23,8 @@ def is_well_without_laptop(shell: Shell) -> bool:
     findings += [finding for node in nodes for finding in node["Findings"]]
     # Whether the kernel has ESP and whether there is a name server depends on the machine.
     faults = [finding for finding in findings if "ESP" not in finding["What"] and finding["Check"] != "dns"]
+    # These hosts have no systemd-resolved.
+    faults = [finding for finding in faults if finding["Code"] != "host-names-unresolved"]
     print(faults)
     return [node["NickName"] for node in nodes if node["State"] == "gone"] == ["laptop"] and not faults
 
