@@ -105,7 +105,8 @@ class Cluster:
             host_flags = flags
             if chain:
                 peers, host_flags = ([number - 1] if number > 1 else []), ("--no-discovery", *flags)
-            self.start(number, peers, *host_flags, password=password, wait=False)
+            # If dials cross, Weave Net may keep the forwarder of the dropped connection, and get no UDP for 60 s.
+            self.start(number, peers, *host_flags, password=password, wait=bool(self.foreign))
         for number in self.routers:
             self._await_answer(number)
 
