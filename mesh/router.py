@@ -36,6 +36,7 @@ from mesh.session.handshake import Handshake, SessionSigner
 from mesh.session.messages import ExtensionTag, Tag
 from mesh.session.rekeying import Rekeying
 from mesh.topology.awaited import AwaitedPeers
+from mesh.topology.density import Density
 from mesh.topology.gossip import TopologyGossip
 from mesh.topology.peers import PeerEntry, Topology, TopologyMerge
 from mesh.topology.removal import PeerRemoval
@@ -98,6 +99,7 @@ class Router:
         self.routes = Routes(self.topology)
         self.awaited = AwaitedPeers(self.topology, self._find_working_hop, context)
         self.states = PeerStates(self.topology, self.awaited, context)
+        self.density = Density(self.topology, self.states.is_kept, context)
         # Look-ups for each forwarded frame (`mesh.overlay.interfaces.ForwardingTopology`).
         self.knows, self.names = self.topology.knows, self.topology.names
         self.nickname, self.short_id = self.topology.nickname, self.topology.short_id
@@ -368,6 +370,7 @@ class Router:
         self.connections[name] = connection
         connection.activate()
         self.states.on_connected(name, is_server=SERVER_FEATURE in features.raw)
+        self.density.on_connected(features)
         # Peers dial the address of an outbound link, but nothing accepts TCP at that of a punched one.
         self.topology.add_link(name, connection.address, connection.outbound and not connection.punched)
         remark = " (new peer)" if entry is None else " (restarted peer)" if restarted else ""
@@ -520,6 +523,7 @@ class Router:
             self._choose_short_id()
 
     def _recalculate_routes(self) -> None:
+        self.density.review()
         self.routes.recalculate()
         self._removal.on_reached(self.routes.unicast_all.keys())
         self._recalculation.delay = self._timing.route_delay.for_peers(len(self.topology))
@@ -532,4 +536,6 @@ class Router:
 
     def _gossip_periodically(self) -> None:
         self._gossip_timer = self._scheduler.call_later(self._timing.periodic_gossip, self._gossip_periodically)
+        # A peer that was restarting may be gone by now, which changes no route.
+        self.density.review()
         self._channels.gossip_periodically(is_metered=self.nat.crosses_nat)

@@ -80,6 +80,8 @@ class Limits(NamedTuple):
     unsent_bytes: int = 32 << 20
     # With `--mesh-degree`, a router accepts this multiple of its own degree from peers that it already reaches.
     degree_slack: int = 2
+    # A mesh of more peers is sparse (`mesh.topology.density`).
+    sparse_above: int = 256
     # From this many links on, a router offers slow heartbeats (`mesh.heartbeats`).
     many_links: int = 32
     channels: int = 64

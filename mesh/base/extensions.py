@@ -14,8 +14,10 @@ _EXTENSIONS = ("summary", "namesake", "new-keys", "early-entry", "replication", 
 GOODBYE_FEATURE = "Goodbye"
 # The feature of a router whose idle links can sleep (`mesh.failover.sleep`). Those of 0.4.0 lack it, too.
 SLEEP_FEATURE = "Sleep"
+# The feature of a router that can be part of a sparse mesh (`mesh.topology.density`). Those of 0.4.0 cannot.
+SPARSE_FEATURE = "Sparse"
 # Routers of 0.4.0 test for each extension, and for the first two flags, by itself.
-_FLAGS = ("Failover", "FloodMark", GOODBYE_FEATURE, SLEEP_FEATURE)
+_FLAGS = ("Failover", "FloodMark", GOODBYE_FEATURE, SLEEP_FEATURE, SPARSE_FEATURE)
 EXTENSION_FEATURES = {_KEY: " ".join(_EXTENSIONS), **dict.fromkeys(_FLAGS, "1")}
 
 

@@ -10,6 +10,7 @@ from mesh.base.names import PeerName
 from mesh.base.underlay import Underlay
 from mesh.session.connection import Connection
 from mesh.topology.awaited import AwaitedPeers
+from mesh.topology.density import Density
 from mesh.topology.peers import Topology, TopologyMerge
 from mesh.topology.routes import Routes
 
@@ -21,6 +22,7 @@ class LocalRouter(Protocol):
     topology: Topology
     routes: Routes
     awaited: AwaitedPeers
+    density: Density
     underlay: Underlay
     refusals: Counter[RefusalReason]
 

@@ -10,7 +10,7 @@ from ipaddress import IPv4Network, ip_network
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from mesh.base.config import MeshConfig
+from mesh.base.config import LIMITS, MeshConfig
 from mesh.base.names import PeerName
 from mesh.router import Router
 from mesh.tcp import MeshService
@@ -246,7 +246,8 @@ def _create_mesh(
     short_id = (
         default_short_id(prepared.name) if prepared.host.previous_short_id is None else prepared.host.previous_short_id
     )
-    return MeshService(config, uid=uid, rng=rng, log=log, short_id=short_id)
+    limits = LIMITS._replace(sparse_above=int(os.environ.get("WEAVE_TEST_SPARSE_ABOVE") or LIMITS.sparse_above))
+    return MeshService(config, uid=uid, rng=rng, log=log, limits=limits, short_id=short_id)
 
 
 # Yields a feature's components.
