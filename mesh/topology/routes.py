@@ -19,6 +19,9 @@ from random import Random
 from mesh.base.names import UNKNOWN, PeerName
 from mesh.topology.peers import LinkChanges, PeerEntry, Topology
 
+# With more peers than this for each neighbour, a search from each neighbour costs less than one from each source.
+_PEERS_PER_NEIGHBOUR = 8
+
 
 def _set_bits(row: int) -> Iterator[int]:
     """The positions of the bits that are set, ascending."""
@@ -85,15 +88,18 @@ class Routes:
 
     def broadcast(self, source: PeerName) -> tuple[PeerName, ...]:
         """Our next hops for frames that `source` floods."""
-        hops = self._broadcast.get(source)
-        if hops is None:
-            hops = self._broadcast_hops(source, symmetric=True)
-            if source in self._index:
-                self._broadcast[source] = hops
-        return hops
+        if source not in self._broadcast and source in self._index:
+            ourself = self._topology.ourself
+            if source != ourself.name and len(self._index) > _PEERS_PER_NEIGHBOUR * len(ourself.links):
+                self._broadcast = self._find_all_broadcast_hops()
+            else:
+                self._broadcast[source] = self._broadcast_hops(source, symmetric=True)
+        return self._broadcast.get(source, ())
 
     def broadcast_all(self, source: PeerName) -> tuple[PeerName, ...]:
         """Our next hops for gossip that `source` broadcasts."""
+        if self._all_established and source in self._broadcast:
+            return self._broadcast[source]
         hops = self._broadcast_all.get(source)
         if hops is None:
             hops = self._broadcast_hops(source, symmetric=False)
@@ -315,6 +321,16 @@ class Routes:
                 reached |= new
                 queue += [(peer, parent) for peer in _set_bits(new)]
         return {names[number]: parent for number, parent in queue}
+
+    def _find_all_broadcast_hops(self) -> dict[PeerName, tuple[PeerName, ...]]:
+        """Our next hops in every source's tree. A search from a neighbour finds the trees in which it is our child."""
+        ourself = self._topology.ourself.name
+        hops: dict[PeerName, tuple[PeerName, ...]] = dict.fromkeys(self._index, ())
+        for neighbour in sorted(self.list_neighbours(ourself)):
+            for source, parent in self._find_parents(neighbour).items():
+                if parent == ourself:
+                    hops[source] += (neighbour,)
+        return hops
 
     def _broadcast_hops(self, source: PeerName, *, symmetric: bool) -> tuple[PeerName, ...]:
         """The peers not yet reached when the breadth-first search from `source` arrives at us."""

@@ -258,3 +258,19 @@ def test_neighbours_are_drawn_by_number_of_peers_behind_them() -> None:
     for name in weights:
         assert abs(drawn[name] - expected[name]) < 0.05 * rounds
     assert drawn[PeerName(1)] > drawn[PeerName(2)] > drawn[PeerName(12)]
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_sparse_mesh_finds_all_flood_trees_without_a_search_from_each_source(seed: int, monkeypatch: Any) -> None:
+    rng, names = Random(seed), [PeerName(number) for number in range(1, 81)]
+    pairs = {pair for name in names for other in rng.sample(names, 2) for pair in ((name, other), (other, name))}
+    made = Topology(PeerName(40), "", 7, rng=rng)
+    for name in names:
+        links = {to: ListedLink(to, "", True, rng.random() < 0.95) for at, to in sorted(pairs) if at == name != to}
+        made._store_entry(PeerEntry(name, "", 7, 1, links=links))
+    routes = Routes(made)
+    routes.recalculate()
+    with monkeypatch.context() as patch:
+        patch.delattr(Routes, "_broadcast_hops")
+        assert sum(map(len, map(routes.broadcast, names))) > len(routes.broadcast(PeerName(40)))
+    assert_plain_tables(made, routes)
