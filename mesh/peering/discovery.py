@@ -27,6 +27,8 @@ class Discovery:
         # With `--mesh-degree`: the peer for which each discovered address was chosen.
         self.chosen: dict[str, PeerName] = {}
         self._found: dict[str, PeerName] = {}
+        # The hosts at which each incarnation was found, by its name and UID.
+        self._hosts: dict[tuple[PeerName, int], tuple[str, ...]] = {}
 
     def get_peer(self, address: str) -> PeerName | None:
         """The peer for which the last search has found an address."""
@@ -63,7 +65,13 @@ class Discovery:
         return self._degree_of(name) < (self._config.mesh_degree or 0) * self._limits.degree_slack - _SPARE_SLOTS
 
     def peers_by_host(self, names: set[PeerName]) -> dict[str, PeerName]:
-        return {host_of(address): name for name, address in self._find_addresses(names)}
+        """The peers by the hosts of their links. These are remembered, since a search decodes the links of all."""
+        uids = {entry.name: entry.uid for entry in self._topology.entries() if entry.name in names}
+        hosts = self._hosts = {key: self._hosts[key] for key in uids.items() if key in self._hosts}
+        if unknown := {name for name, _ in uids.items() - hosts.keys()}:
+            for name, host in {(name, host_of(address)) for name, address in self._find_addresses(unknown)}:
+                hosts[name, uids[name]] = (*hosts.get((name, uids[name]), ()), host)
+        return {host: name for (name, _), found in hosts.items() for host in found}
 
     def _inbound_wait(self, name: PeerName) -> float:
         """Seconds to wait for this peer to dial us, as both ends learn of each other at about the same time.

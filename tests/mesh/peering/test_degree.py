@@ -1,8 +1,11 @@
 """How many peers a router with `--mesh-degree` dials and accepts, and which."""
 
+from unittest.mock import Mock
+
 import pytest
 
 from mesh.base.names import PeerName
+from mesh.peering import discovery
 from tests.mesh.sim import Network, Node
 
 
@@ -84,3 +87,16 @@ def test_full_router_admits_a_relayed_peer_only_after_its_restart(restarted: boo
     # The restarted peer needs no second attempt, and further attempts do not help the other one.
     network.clock.run(0.8 if restarted else 60)
     assert (leaf.router.ourself in limited.router.connections) == restarted
+
+
+def test_router_decodes_no_links_while_its_undialled_direct_peers_stay_the_same(monkeypatch) -> None:
+    network = Network()
+    _, leaves = make_star(network, 7)
+    joiner = network.add(20, mesh_degree=2, discovery=False)
+    joiner.connect(leaves)
+    network.clock.run(30)
+    searches = Mock(wraps=discovery.links_to)
+    monkeypatch.setattr(discovery, "links_to", searches)
+    joiner.connect(leaves)
+    network.clock.run(30)
+    assert len(joiner.router.connections) < len(leaves) and not searches.called
