@@ -245,11 +245,22 @@ class Channels:
         for name in self._gossipers:
             if name in self._digest_channels or not (state := self._encode_state(name)):
                 continue
-            for connection in limit_slow_links(self._random_neighbours(None), self._limits.slow_fanout):
+            for connection in self._choose_periodic_receivers():
                 if is_metered(connection.name) and not self._claim_revision(connection, name, state):
                     continue
                 connection.outbox.add_full_state(name)
                 self._flush_soon(connection)
+
+    def _choose_periodic_receivers(self) -> list[Connection]:
+        """Random neighbours; few of them in a large mesh, whose states are large and are also compared by digests.
+
+        Digests alone would not do: that of the ring omits the versions, which a takeover must exceed.
+        """
+        drawn, density, limit = self._random_neighbours(None), self._router.density, self._limits.slow_fanout
+        if not density.is_sparse:
+            return limit_slow_links(drawn, limit)
+        self._rng.shuffle(drawn)
+        return drawn[:limit] + [connection for connection in drawn[limit:] if connection.name in density.older_peers]
 
     def _claim_revision(self, connection: Connection, name: str, state: Sequence[bytes]) -> bool:
         """Whether the neighbour may lack this state. If True, the caller must send it."""

@@ -6,6 +6,8 @@ from mesh.base.config import LIMITS
 from mesh.failover.status import LinkState
 from tests.mesh.failover.probed import ProbedMesh
 from tests.mesh.failover.test_failover import Notes
+from tests.mesh.peering.test_degree import make_star
+from tests.mesh.sim import Network
 
 HUB = 1
 
@@ -96,3 +98,15 @@ def test_periodic_gossip_goes_to_few_slow_neighbours_and_still_reaches_all():
     mesh.clock.run(0.2)
     assert sum(bool(notes.received) for notes in others) == LIMITS.slow_fanout
     assert mesh.clock.run(180, lambda: all(notes.received for notes in others))
+
+
+@pytest.mark.parametrize(("older", "receivers"), [((), LIMITS.slow_fanout), (range(2, 7), 5)])
+def test_periodic_gossip_of_a_sparse_mesh_goes_to_few_neighbours_and_to_all_older_ones(older, receivers):
+    network = Network(limits=LIMITS._replace(sparse_above=1))
+    hub, leaves = make_star(network, 5)
+    hub.router.density.older_peers |= {name: hub.router.topology.get(name).uid for name in older}
+    first, *others = (Notes(network, node.router.ourself) for node in (hub, *leaves))
+    first.received.append(b"note")
+    hub.router._gossip_periodically()
+    network.clock.run(0.2)
+    assert sum(bool(notes.received) for notes in others) == receivers
