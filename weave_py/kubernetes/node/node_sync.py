@@ -30,8 +30,9 @@ from weave_py.shared.kube_api.informer import Applied, Change, Deleted, Informer
 from weave_py.shared.kube_api.resource import NODES, Object
 from weave_py.shared.kube_api.timing import TIMING, retry_delay
 
-# After a node's deletion, each router waits a random time up to this, so that they do not all race for the lock.
-_MAX_RECLAIM_DELAY_S = 5.0
+# After a node's deletion, each router waits a random time up to this, so that they do not all race for the lock. In a
+# large cluster they wait longer, so that only so many read the list of peers in a second.
+_MAX_RECLAIM_DELAY_S, _RECLAIMS_PER_S = 5.0, 50
 _T = TypeVar("_T")
 _LOG = logging.getLogger("weave.kube")
 _REGISTERING = "registering this node's peer"
@@ -192,7 +193,7 @@ class NodeSync:
                 await self._await_reclaim_retry()
             else:
                 await self._departed.wait()
-            await self._sleep(_MAX_RECLAIM_DELAY_S * self._rng.random())
+            await self._sleep(max(_MAX_RECLAIM_DELAY_S, len(self.nodes.objects) / _RECLAIMS_PER_S) * self._rng.random())
 
     async def _await_reclaim_retry(self) -> None:
         """Wait until another attempt may succeed. A Node is often deleted before its connections have timed out."""

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable
 from random import Random
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -271,3 +271,15 @@ async def test_reclaiming_reads_only_our_node_and_those_that_the_watch_lacks(cou
         assert await PeerRegistry(client, OWN).reclaim(router.remove_peer, watched)
         assert router.calls == [OTHER.peer]
         assert {request.name for request in server.requests if request.resource == "nodes"} == {"n1", "n2", "n3"}
+
+
+@pytest.mark.parametrize(("nodes", "longest_wait"), [(250, 5.0), (2000, 40.0)])
+async def test_wait_before_a_reclaim_grows_with_a_large_cluster(nodes: int, longest_wait: float) -> None:
+    sleep = AsyncMock(side_effect=InterruptedError)
+    registry = AsyncMock(own=OWN)
+    registry.reclaim.side_effect = lambda *arguments: made._departed.set() or True
+    made = NodeSync(AsyncMock(), registry, Router(), (), rng=Mock(random=lambda: 1.0), sleep=sleep)
+    made.nodes = Mock(objects=dict.fromkeys(range(nodes)), synced=False)
+    with pytest.raises(InterruptedError):
+        await made._reclaim_addresses()
+    sleep.assert_awaited_once_with(longest_wait)
