@@ -9,7 +9,8 @@
 // The daemon is the control plane. It writes next hops (`peers`), flood trees (`trees`) and permitted senders (`sources`).
 // The programs learn MAC addresses (`locals`, `remotes`), report them (`events`), and keep forwarding without the daemon.
 //
-//   egress          bridge to VXLAN: send the frame to the peer behind its destination MAC, or flood it along our tree
+//   egress          bridge to VXLAN: send the frame to the peer behind its destination MAC, or flood it along our tree.
+//                   In a sparse mesh, an ARP request goes to its target's owner (include/address_resolution.h)
 //   ingress         VXLAN to bridge: check the sender; relay a frame for another peer; otherwise learn its source MAC,
 //                   pass a flood on along the tree of the peer that captured it, and deliver it
 //   bypass          on a container's port: forward known unicast without the bridge; ingress_bypass is the reverse
@@ -21,6 +22,7 @@
 // Heartbeats, and frames that need a decision, go to the daemon's control TAP as upcalls. Frames for sleeve links go to
 // sleeve's TAP. A per-CPU cache of the last decision in each direction saves most map look-ups. The maps are in
 // include/forwarding.h. Source: docs/protocol/vxlan.md.
+#include "include/address_resolution.h"
 #include "include/forwarding.h"
 #include "include/mss.h"
 #include "include/probes.h"
@@ -78,6 +80,22 @@ INLINE int send_unicast(struct __sk_buff *skb, struct cpu *cpu, const struct pee
     if (set_tunnel_key(skb, route, vni, ORIGIN_TTL))
         return drop(NO_KEY);
     return route->device == skb->ifindex ? TC_ACT_OK : redirect(route->device, 0);
+}
+
+// Sends an ARP request or neighbour solicitation to its target's owner alone. Returns TC_ACT_UNSPEC if it must be flooded.
+INLINE int send_to_owner(struct __sk_buff *skb, struct cpu *cpu, __u32 ourself, __u64 destination, __u64 source)
+{
+    const struct binding *owner = find_requested_binding(skb, destination, source);
+    if (!owner)
+        return TC_ACT_UNSPEC;
+    if (owner->host == THIS_HOST)
+        return drop(OUT_DIRECTED);  // The bridge has delivered it.
+    const __u32 *peer = map_lookup(&short_ids, &owner->host);
+    const struct peer *route = peer ? map_lookup(&peers, peer) : 0;
+    if (!route || route->kind != FAST || store_bytes(skb, 0, &owner->mac, 6, 0))
+        return TC_ACT_UNSPEC;
+    cpu->counts[OUT_DIRECTED]++;
+    return send_unicast(skb, cpu, route, ourself | *peer << 12);
 }
 
 // Returns the route of the last frame that we captured, if this one is like it. `device` in the cache then has the VNI.
@@ -218,6 +236,9 @@ SECTION("egress") int frame_out(struct __sk_buff *skb)
     if (destination & GROUP) {
         if (destination == STP)
             return drop(STP_DROPPED);
+        int verdict = send_to_owner(skb, cpu, ourself, destination, source);
+        if (verdict != TC_ACT_UNSPEC)
+            return verdict;
     } else {
         struct address *entry = map_lookup(&remotes, &destination);
         if (entry) {

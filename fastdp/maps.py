@@ -62,7 +62,7 @@ COUNTS = (
     "out-unicast", "out-flood", "out-to-sleeve", "in-unicast", "in-flood", "relayed", "flooded-on", "to-daemon",
     "heartbeats", "moved", "new-remote", "new-local", "local", "stp", "malformed", "reflected", "no-route",
     "bad-source", "unknown-peer", "from-ourself", "hairpin", "local-full", "event-lost", "no-key",
-    "refused", "bypassed", "duplicate", "reverse-path", "ttl-expired",
+    "refused", "bypassed", "duplicate", "reverse-path", "ttl-expired", "out-directed",
 )  # fmt: skip
 # The counters of drops that operators should know about.
 DROPS = (

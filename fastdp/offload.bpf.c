@@ -233,7 +233,7 @@ SECTION("tunnel_in") int packet_from_tunnel(struct __sk_buff *skb)
     struct host remote;
     const struct peer *route = 0;
     // The next router finds the maps through this program, so it must refer to all of them.
-    asm volatile("" : : "r"(&senders), "r"(&bulk_flows), "r"(&bindings));
+    asm volatile("" : : "r"(&senders), "r"(&bulk_flows));
     // Every packet from the network has a tunnel key, so no sender can forge the tags.
     int is_ours = read_tunnel_key(skb, &key, &remote) != 0;
     __u32 tag = READ_CONTEXT(skb, tc_index), kind = tag & ~SHORT_MASK;

@@ -180,7 +180,7 @@ class KernelBinding(NamedTuple):
 
     def pack(self, known_at: int = 0) -> bytes:
         """Encode the binding. `known_at` is the second from which packets of a local address may be routed directly."""
-        return _BINDING.pack(self.mac, _THIS_HOST if self.host is None else _pack_name(self.host), self.port, known_at)
+        return _BINDING.pack(self.mac, pack_binding_host(self.host), self.port, known_at)
 
     @classmethod
     def unpack(cls, value: bytes) -> "KernelBinding":
@@ -191,6 +191,11 @@ class KernelBinding(NamedTuple):
 def pack_binding_key(address: bytes) -> bytes:
     """Return `struct ip` for a packed address of either family."""
     return _IPV4_MAPPED + address if len(address) == 4 else address
+
+
+def pack_binding_host(host: PeerName | None) -> bytes:
+    """Return `host` of `struct binding`; None is this host."""
+    return _THIS_HOST if host is None else _pack_name(host)
 
 
 def unpack_binding_key(key: bytes) -> bytes:

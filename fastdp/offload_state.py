@@ -35,8 +35,8 @@ from linux.bpf.syscall import BpfMap, run_program
 
 # Inherited maps are adopted only if all of these fit.
 OFFLOAD_MAPS = (
-    "settings", "links", "sightings", "senders", "bindings", "flows", "connections", "direct_tcp", "offload_cpus",
-    "tunnels", "bulk_flows", "terms", "revocations",
+    "settings", "links", "sightings", "senders", "flows", "connections", "direct_tcp", "offload_cpus", "tunnels",
+    "bulk_flows", "terms", "revocations",
 )  # fmt: skip
 # For how many seconds after `renew` the programs encapsulate, return probes, and accept packets from the underlay.
 # Peers stop routing directly once their probes fail, so accepting ends last.
@@ -246,19 +246,25 @@ class OffloadState:
 
     # --- bindings ---
 
+    def _get_bindings(self) -> BpfMap:
+        """Return the map that is shared with fastdp.bpf.c, without creating the others."""
+        if self._closed:
+            raise KernelError("the data path is closed")
+        return self._shared["bindings"]
+
     def set_binding(self, address: bytes, binding: KernelBinding, now: float) -> None:
         """Write the binding of a packed IP address. Cached flows stay valid."""
         value = binding.pack(known_at=math.ceil(now + _BINDING_SPREAD_S))
         with self._map_lock, translate_errors():
-            self._get_map("bindings").set(offload_maps.pack_binding_key(address), value)
+            self._get_bindings().set(offload_maps.pack_binding_key(address), value)
 
     def delete_binding(self, address: bytes) -> None:
         with self._map_lock, translate_errors():
-            self._get_map("bindings").delete(offload_maps.pack_binding_key(address))
+            self._get_bindings().delete(offload_maps.pack_binding_key(address))
 
     def list_bindings(self) -> dict[bytes, KernelBinding]:
         with self._map_lock, translate_errors():
-            entries = list(self._get_map("bindings").items())
+            entries = list(self._get_bindings().items())
         return {offload_maps.unpack_binding_key(key): KernelBinding.unpack(value) for key, value in entries}
 
     # --- links ---

@@ -22,6 +22,7 @@ from fastdp.maps import (
     mac_key,
     replace_tree,
 )
+from fastdp.offload_maps import pack_binding_host
 from fastdp.retention import RetainedEntry, Retention
 from fastdp.timing import TIMING
 from mesh.base.names import PeerName
@@ -81,6 +82,10 @@ class KernelTable:
         self.on_relearned: Callable[[bytes, PeerName], None] = lambda mac, owner: None
         # Called after a MAC address has moved to another peer, or a peer's short id has changed.
         self.on_owner_changed: Callable[[], None] = lambda: None
+        # While this returns True, the kernel sends ARP requests to their targets' owners.
+        self.is_sparse: Callable[[], bool] = lambda: False
+        # The content of the map `short_ids`; None until the inherited entries have been deleted.
+        self._owner_ids: Mapping[PeerName, int] | None = None
         self._adopt_entries(may_inherit)
 
     def _adopt_entries(self, may_inherit: Callable[[bytes], bool]) -> None:
@@ -231,8 +236,21 @@ class KernelTable:
             self._delete_tree(short_id)
         self._expire_sources()
         self._reconcile_addresses()
+        self._write_owner_ids(self._short_ids if self.is_sparse() else {})
         retained = self.list_retained()
         return {self.owners[short_id] for short_id in retained.keys() & self.owners if retained[short_id].is_neighbour}
+
+    def _write_owner_ids(self, wanted: Mapping[PeerName, int]) -> None:
+        """Write the short ids of the hosts that ARP requests are directed to. Without our own, all are flooded."""
+        short_ids, previous, self._owner_ids = self._maps["short_ids"], self._owner_ids, wanted
+        for key in short_ids.list_keys() if previous is None else ():
+            short_ids.delete(key)
+        for name in dict((previous or {}).items() ^ wanted.items()):
+            key = pack_binding_host(None if name == self._topology.ourself else name)
+            if name in wanted:
+                short_ids.set(key, KEY.pack(wanted[name]))
+            else:
+                short_ids.delete(key)
 
     def _write_hold_downs(self, deadlines: Mapping[int, float], routes: Mapping[int, KernelRoute]) -> None:
         """Write the deadlines, which must precede the routes. A retained neighbour stays its own parent."""

@@ -1,15 +1,12 @@
 // The maps of offload.bpf.c, and the tags that its programs pass to each other. fastdp/offload_maps.py encodes the values.
 #pragma once
-#include "packet.h"
+#include "bindings.h"
 
 // Programs with another number are inert. Those with the same one share the maps during an upgrade, so raise it, here and in
 // fastdp/maps.py, if they would misread a map or a tag. Members named `unused` keep the layout of 0.4.0.
 #define OFFLOAD_LAYOUT 4
 #define NEXT TC_ACT_UNSPEC
-#define THIS_HOST 0                     // as the `host` of a binding
-#define NAME_FLAG (1ULL << 48)          // sets a peer's name apart from THIS_HOST
 #define VIA_SLEEVE 0x1000               // in an action's peers. No short id has it
-#define HASH_FACTOR 0x9e3779b97f4a7c15  // 2^64 divided by the golden ratio
 
 // Tags in `tc_index`, which packet rules cannot change. forwarding.h has those of the copies that renew lifetimes.
 #define PACKET_FROM 0xd000              // plus a short id, on the way to the VXLAN device: a packet that no device has received
@@ -68,9 +65,6 @@ struct tunnel {
     __u64 other_mac;
     struct admission from_next_hop, from_other;
 };
-// `host` is THIS_HOST or a peer's name with NAME_FLAG. `port` is the ifindex of a local container's bridge port.
-// By the second `known_at`, peers have this binding too.
-struct binding { __u64 mac, host; __u32 port, known_at; };
 // What the full path did with a packet. It came from `from_peer` or the key's port, and left for `to_peer` or `port`.
 // For sleeve's TAP, `from_peer` is VIA_SLEEVE, and `to_peer` has that flag.
 // `routable` means that the receiver can restore the MAC addresses from its bindings.
@@ -147,7 +141,6 @@ struct map DATA("maps") tunnels = { BPF_MAP_TYPE_ARRAY, 4, sizeof(struct tunnel)
 struct map DATA("maps") bulk_flows = { BPF_MAP_TYPE_ARRAY, 4, 8, 1 << BULK_BITS, 0 };
 // The short ids of the links that accept direct routing, by the peer's name.
 struct map DATA("maps") senders = { BPF_MAP_TYPE_HASH, 8, 4, 8192, BPF_F_NO_PREALLOC };
-struct map DATA("maps") bindings = { BPF_MAP_TYPE_HASH, sizeof(struct ip), sizeof(struct binding), 65536, BPF_F_NO_PREALLOC };
 // The flows by `hash_key`. The kernel would take longer to hash and compare a whole key.
 struct map DATA("maps") flows = { BPF_MAP_TYPE_LRU_HASH, 8, sizeof(struct flow), 32768, 0 };
 // The flows of the TCP connections that conntrack follows. None is evicted, since conntrack may lack what it knows.

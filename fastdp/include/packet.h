@@ -14,6 +14,7 @@
 #define IS_FRAGMENT NET16(0x3fff)       // the flag MF and the fragment offset
 #define FIRST_LINK_LOCAL_TYPE 130       // ICMPv6 types from here on are MLD and neighbour discovery
 #define ECN_MASK 3
+#define HASH_FACTOR 0x9e3779b97f4a7c15  // 2^64 divided by the golden ratio
 
 // Reads a field of the context in one instruction. The compiler might otherwise compute its address, or keep a packet
 // pointer across a call, and the verifier refuses both.

@@ -20,6 +20,7 @@ from fastdp.maps import (
     pack_host,
     unpack_address,
 )
+from fastdp.offload_maps import pack_binding_host
 from fastdp.table import KernelTable
 from fastdp.timing import TIMING
 from mesh.base.names import PeerName
@@ -29,7 +30,7 @@ from mesh.overlay.mac import LearnResult, MacTable
 US, ONE, TWO, THREE = (PeerName(number) for number in (10, 1, 2, 3))
 SHORTS = {US: 0x111, ONE: 0x222, TWO: 0x333, THREE: 0x444}
 MAC = bytes.fromhex("02aa00000001")
-NAMES = ("config", "peers", "trees", "sources", "remotes", "locals", "hold_downs")
+NAMES = ("config", "peers", "trees", "sources", "remotes", "locals", "hold_downs", "short_ids")
 
 
 class Fake:
@@ -670,3 +671,19 @@ def test_return_of_a_peer_reads_only_its_own_addresses(world, others):
     stop_router(world, ONE)
     connect(world, ONE, THREE)
     assert (world.relearned, remotes.get.call_count, remotes.list_keys.call_count) == ({MAC: ONE}, 1, 0)
+
+
+def test_short_ids_of_owners_are_written_only_while_the_mesh_is_sparse() -> None:
+    world = World()
+    short_ids, hops = world.maps["short_ids"], {ONE: world.links[ONE], TWO: world.links[ONE]}
+    world.write(hops)
+    assert short_ids.writes == 0
+    world.table.is_sparse = lambda: True
+    world.write(hops)
+    world.shorts[ONE] = 7
+    world.write({ONE: world.links[ONE]})
+    assert short_ids.rows == {pack_binding_host(None): KEY.pack(SHORTS[US]), pack_binding_host(ONE): KEY.pack(7)}
+    assert short_ids.writes == 4
+    world.table = world.start()
+    world.write(hops)
+    assert short_ids.rows == {}

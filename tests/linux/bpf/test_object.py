@@ -82,6 +82,9 @@ def test_object_contains_the_expected_programs_and_maps(path: Path) -> None:
         "floods": (4, FLOODS_SIZE),
         "link_mtus": (4, 4),
         "replies": (4, 16),
+        "bindings": (16, len(KernelBinding(bytes(6), None).pack())),
+        "short_ids": (8, 4),
+        "requests": (4, 4 << 15),
     }
     assert len(FloodTree((1,), False).pack()) == TREE_SIZE
     assert all(name in match.maps for program in match.programs.values() for _, name in program.references)

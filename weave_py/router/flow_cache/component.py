@@ -56,10 +56,10 @@ _MAX_REPORTED_RULES = 10
 
 @CREATE_COMPONENTS.register
 def create_components(core: Core) -> Iterator[Component]:
-    """Yield the components that the flags and the kernel call for. Direct routing needs the bindings, too."""
+    """Yield the components that the flags and the kernel call for. Every use of eBPF needs the bindings."""
     settings, host, log = core.settings, core.host, core.log
     mode, kernel = settings.flow_cache, host.kernel
-    if kernel is not None and (mode != "off" or settings.direct_routing != "off"):
+    if kernel is not None:
         yield KernelBindings(core.bindings, kernel.offload, log)
     if kernel is not None and mode != "off":
         yield FlowCache(mode, settings.bridge, core.host_model, kernel.offload, lambda: kernel.ports, log)

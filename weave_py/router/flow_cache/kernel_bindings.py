@@ -1,4 +1,4 @@
-"""Copies the mesh's IP-to-MAC bindings into the eBPF map that the flow cache and direct routing read.
+"""Copies the mesh's IP-to-MAC bindings into the eBPF map of the flow cache, direct routing and directed ARP.
 
 The map has each address that exactly one host claims. When an entry changes or goes, its flows expire.
 A router that stops loses its bindings at once, while its kernel goes on sending for some seconds. Its entries are

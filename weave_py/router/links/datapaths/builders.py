@@ -78,6 +78,9 @@ def _build_ebpf_vxlan(context: BuildContext) -> DataPath | None:
     )  # fmt: skip
     path.table.retention.on_round = context.service.router.states.on_probe_round
     context.service.router.name_collisions.is_router_away = path.table.retention.is_router_away
+    density = context.service.router.density
+    path.table.is_sparse = lambda: density.is_sparse
+    density.observers.append(lambda: path.table.on_outdated())
     restore_tap = partial(restore_control_tap, path, context.tap_guards)
     context.restorers.extend(
         (restore_tap, kernel.restore_programs, kernel.check_devices, path.underlay.programs.restore)
