@@ -4,7 +4,7 @@ _weave() {
     local word=${COMP_WORDS[COMP_CWORD]} words=""
     case ${COMP_WORDS[1]} in
         init) words="--keys-optional" ;;
-        invite) words="--via --expires --uses --route" ;;
+        invite) words="--via --expires --uses --group --route" ;;
         join) words="--keys-optional --route" ;;
         launch) words="--log-file --replace --host --port --name --nickname --password-file --password --password-optional --key-file --keys-optional --trusted-subnets --no-discovery --no-nat-traversal --exclude-underlay --fwmark --conn-limit --mesh-degree --min-protocol-version --resume --no-fastdp --no-tcp-fallback --flow-cache --direct-routing --dscp --mtu --weave-bridge --peer-bridges --docker-bridge --expect-npc --no-masq-local --no-masq-to --route-from --route-to --accept-routes --export-routes --ipalloc-range --ipalloc-default-subnet --ipalloc-range6 --ip-families --ipalloc-init --ipalloc-reclaim --no-dns --dns-domain --dns-listen-address --dns-ttl --dns-upstream --resolv-conf --dns-clients --systemd-resolved --dns-fallback-timeout --http-addr --socket --status-addr --metrics-addr --http-users --http-names --ready-patience --log-level --pkt-debug --detect-docker --plugin --docker-api --docker-attach --plugin-mesh-socket --plugin-socket --host-config --db-prefix --no-events --proc-path --host-root --print-peer-name --version --help $(weave status targets 2>/dev/null)" ;;
         stop) words="--hand-back --db-prefix --keep-policy" ;;

@@ -7,6 +7,7 @@ complete -c weave -n __fish_use_subcommand -a invite -d 'print the command with 
 complete -c weave -n '__fish_seen_subcommand_from invite' -l via -d 'where the new host reaches the mesh; repeatable'
 complete -c weave -n '__fish_seen_subcommand_from invite' -l expires -d 'how long the token is valid'
 complete -c weave -n '__fish_seen_subcommand_from invite' -l uses -d 'how many hosts may join; several are named NAME-1, NAME-2, ...'
+complete -c weave -n '__fish_seen_subcommand_from invite' -l group -d 'a group for access rules; the group guests is confined; repeatable'
 complete -c weave -n '__fish_seen_subcommand_from invite' -l route -d 'approve a route, which the new host then offers; repeatable'
 complete -c weave -n __fish_use_subcommand -a join -d 'join a mesh with a token of "weave invite", and start the service'
 complete -c weave -n '__fish_seen_subcommand_from join' -l keys-optional -d 'admit peers without a key, while a mesh with a password gets keys'

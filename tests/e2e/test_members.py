@@ -104,6 +104,21 @@ def test_host_has_one_name_which_changes_and_which_no_container_takes():
         await_success(desk, "weave report -f '{{.HostKeys.IsRevoked}}' | grep true")
 
 
+def test_invitation_puts_its_groups_into_the_document_before_the_token_is_printed():
+    with open_hosts("hub") as shells:
+        hub = shells["hub"]
+        run_ok(hub, "weave init")
+        for words in ("edge --uses 2 --group guests --group a,b", "desk --group admins", "pc --group admins", "pc"):
+            invite(hub, words)
+        groups = {row["Name"]: row["Groups"] for row in json.loads(read_by(hub)())}
+        of_edge = ["a", "b", "guests"]
+        assert groups == {"hub": [], "edge-1": of_edge, "edge-2": of_edge, "desk": ["admins"], "pc": []}
+        expect_refusal(hub, "weave invite admins", "admins would name both")
+        expect_refusal(hub, "weave invite other --group desk", "desk would name both")
+        expect_refusal(hub, "weave invite other --group a.b", "invalid group name 'a.b'")
+        assert "other" not in run_ok(hub, "weave members")
+
+
 def test_upgraded_authority_signs_by_itself_and_the_document_crosses_0_4_0():
     with cluster(ipam=RANGE) as testbed:
         keys, old = {number: host_keys.invite(testbed, number) for number in (1, 2, 3)}, require_release(LATEST_RELEASE)

@@ -86,6 +86,8 @@ _ROUTER = (
                           repeated=True),
             CommandOption("--expires", "how long the token is valid", "duration", "24h"),
             CommandOption("--uses", "how many hosts may join; several are named NAME-1, NAME-2, ...", "number", "1"),
+            CommandOption("--group", "a group for access rules; the group guests is confined; repeatable", "group",
+                          keyword="groups", repeated=True),
             CommandOption("--route", "approve a route, which the new host then offers; repeatable", "route",
                           keyword="routes", repeated=True),
         ),

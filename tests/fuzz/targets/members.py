@@ -9,7 +9,7 @@ from weave_py.hosts.membership.document import Document, Member, sign_document, 
 from weave_py.hosts.membership.members.listing import Presence, describe_members
 
 _AUTHORITY = PrivateKey(bytes(32))
-_MEMBER = Member(bytes(32), PeerName(1), "hub", True, ("10.32.0.1",), 5, {"groups": ["servers"]})
+_MEMBER = Member(bytes(32), PeerName(1), "hub", True, ("10.32.0.1",), 5, ("servers",), 6, {"owner": "ann"})
 _SIGNED = sign_document(_AUTHORITY, Document(sections={"rules": ""}), {_MEMBER.id: _MEMBER}).encoded
 
 

@@ -19,6 +19,8 @@ from weave_py.hosts.membership.statements import MembershipError, parse_label
 _CONTEXT = b"weave mesh document 1\0"
 # This holds about 7,000 members.
 MAX_DOCUMENT_BYTES = 1 << 20
+# The reserved group whose hosts are confined.
+GUESTS = "guests"
 _T = TypeVar("_T")
 
 
@@ -34,6 +36,10 @@ class Member(NamedTuple):
     addresses: tuple[str, ...] = ()
     # This grows with each change of the name.
     renamed: int = 0
+    # The groups, sorted.
+    groups: tuple[str, ...] = ()
+    # This grows with each change of the groups.
+    regrouped: int = 0
     # The JSON keys of later releases.
     unknown: Mapping[str, object] = {}
 
@@ -91,6 +97,8 @@ def merge_members(members: Members, others: Iterable[Member]) -> None:
         member = members.setdefault(other.id, other)
         if other.renamed > member.renamed:
             member = member._replace(name=other.name, renamed=other.renamed)
+        if (other.regrouped, other.groups) > (member.regrouped, member.groups):
+            member = member._replace(groups=other.groups, regrouped=other.regrouped)
         if other.joined and not member.joined:
             member = member._replace(joined=True, addresses=other.addresses)
         members[other.id] = member
@@ -99,6 +107,7 @@ def merge_members(members: Members, others: Iterable[Member]) -> None:
 def _encode_member(member: Member) -> dict[str, object]:
     fields = {"key": b64encode(member.key).decode(), "peer": format_peer_name(member.peer), "name": member.name}
     optional = {"joined": member.joined, "addresses": member.addresses, "renamed": member.renamed}
+    optional |= {"groups": member.groups, "regrouped": member.regrouped}
     return {**member.unknown, **fields, **{key: value for key, value in optional.items() if value}}
 
 
@@ -113,6 +122,8 @@ def _decode_member(value: object) -> Member:
         _require(fields.pop("joined", False), bool),
         tuple(_require(address, str) for address in _require(fields.pop("addresses", []), list)),
         _require(fields.pop("renamed", 0), int),
+        tuple(_require(group, str) for group in _require(fields.pop("groups", []), list)),
+        _require(fields.pop("regrouped", 0), int),
         fields,
     )
 

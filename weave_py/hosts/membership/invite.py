@@ -2,6 +2,7 @@
 
 import contextlib
 import itertools
+import json
 import math
 import os
 import re
@@ -15,9 +16,11 @@ from mesh.base.names import PeerName, host_of, parse_peer_name
 from mesh.base.underlay import is_public
 from weave_py.hosts.membership.authority import Authority
 from weave_py.hosts.membership.configuration import format_flags
+from weave_py.hosts.membership.document import GUESTS
 from weave_py.hosts.membership.host import Host, derive_label, report_errors
 from weave_py.hosts.membership.init import set_up_first_host
-from weave_py.hosts.membership.mesh_authority import open_mesh_authority, refresh_members
+from weave_py.hosts.membership.members.groups import check_namespace, parse_groups
+from weave_py.hosts.membership.mesh_authority import open_mesh_authority, refresh_members, set_groups
 from weave_py.hosts.membership.revoke import withdraw_invitation
 from weave_py.hosts.membership.setup import print_firewall_warnings
 from weave_py.hosts.membership.statements import Credentials, MembershipError, parse_label
@@ -27,7 +30,7 @@ from weave_py.shared.arguments.fields import ExpectedError
 from weave_py.shared.config.flags import Flags
 from weave_py.shared.config.tokens import normalize_address
 from weave_py.shared.config.values import parse_duration
-from weave_py.shared.console.client import build_path, call_router, fetch_report
+from weave_py.shared.console.client import CliError, build_path, call_router, fetch_report
 from weave_py.shared.console.terminal import print_hint
 from weave_py.shared.runtime.report_types import Report
 
@@ -38,7 +41,13 @@ _RING_TIMEOUT_S = 3
 
 
 def invite_host(
-    name: str, *, via: Sequence[str] = (), expires: str = "24h", uses: str = "1", routes: Sequence[str] = ()
+    name: str,
+    *,
+    via: Sequence[str] = (),
+    expires: str = "24h",
+    uses: str = "1",
+    routes: Sequence[str] = (),
+    groups: Sequence[str] = (),
 ) -> int:
     """Give an invitation to the router, and print one line with its token. Raises CliError."""
     with report_errors("invite"):
@@ -47,6 +56,9 @@ def invite_host(
             raise MembershipError("no router runs on this host: run 'weave init' first")
         if not report["Router"]["Encryption"] or not host.last_flags.get(Flags.ipalloc_range):
             raise MembershipError("a token needs a mesh with a password and an address range: 'weave init' creates one")
+        groups = parse_groups(groups)
+        if routes and GUESTS in groups:
+            raise MembershipError("no route leads through a guest: leave out --route")
         if routes and count > 1:
             raise MembershipError("--route approves one host: leave out --uses")
         if routes:
@@ -67,11 +79,12 @@ def invite_host(
         with open_mesh_authority(report["HostKeys"]) if "HostKeys" in report else contextlib.nullcontext() as authority:
             inviter = parse_peer_name(report["Router"]["Name"])
             token = Token(name, os.urandom(SECRET_BYTES), inviter, authority.public if authority else b"", peers)
-            seats = _create_seats(host, token, count, authority)
+            seats = _create_seats(host, token, count, authority, groups)
             for start in range(0, count, _SEATS_PER_REQUEST):
                 form = [("key", token.proof_key.hex()), ("seconds", str(lifetime))]
                 form += [("seat", seat) for seat in seats[start : start + _SEATS_PER_REQUEST]]
                 call_router("POST", build_path("invitations", name), form, checks_listener=True)
+        _assign_groups(seats, groups)
         refresh_members()
         if routes:
             words = (name, *(route.partition("=")[0] for route in routes))
@@ -128,11 +141,41 @@ def _find_own_address(settings: Flags) -> str:
     return min(addresses, key=lambda each: (":" in each, not is_public(each), each not in of_uplinks))
 
 
-def _create_seats(host: Host, token: Token, count: int, authority: Authority | None) -> list[str]:
+def _check_groups(name: str, groups: Sequence[str], authority: Authority | None) -> set[str]:
+    """Return the names of all groups. Raises MembershipError if the invitation does not fit them."""
+    if authority is None:
+        if groups:
+            raise MembershipError("--group needs host keys, which this mesh lacks: 'weave init' creates them")
+        return set()
+    in_use = {
+        GUESTS,
+        *groups,
+        *(group for row in json.loads(call_router("GET", "/members")) for group in row["Groups"]),
+    }
+    check_namespace([name], in_use)
+    check_namespace((each.label for each in authority.list_valid()), groups)
+    return in_use
+
+
+def _assign_groups(seats: Sequence[str], groups: Sequence[str]) -> None:
+    """Put the groups into the document. If there are none, a host that has joined keeps its own."""
+    fields = [seat.split() for seat in seats]
+    if groups:
+        set_groups((label for label, *_ in fields), groups)
+    elif unissued := [label for label, _, is_new_key, _ in fields if is_new_key == "1"]:
+        # A replaced invitation may have left groups. A router that cannot sign has signed none.
+        with contextlib.suppress(CliError):
+            set_groups(unissued, ())
+
+
+def _create_seats(
+    host: Host, token: Token, count: int, authority: Authority | None, groups: Sequence[str]
+) -> list[str]:
     """Withdraw the earlier invitation of this name, and return the new one's seats as the router's API takes them."""
     assert host.report is not None
     password, known = check_password(host.find_passwords()[0]), _list_peers(host.report)
     flags = {flag: host.last_flags[flag] for flag in MESH_FLAGS if flag in host.last_flags}
+    group_names = _check_groups(token.name, groups, authority)
     # This comes first, so that no key which counts as unissued here can be handed out meanwhile.
     earlier = withdraw_invitation(token.name)
     issued = {each.label for each in authority.list_valid()} - {*earlier.unissued} if authority else set()
@@ -140,7 +183,9 @@ def _create_seats(host: Host, token: Token, count: int, authority: Authority | N
     if count > 1:
         # Not even a revoked host's name is used again, since its addresses stay reserved for its replacement.
         taken = {each.label for each in authority.certificates} - {*earlier.unissued} if authority else set()
-        labels = _number_labels(token.name, count, taken | {*known.values(), *earlier.used, *earlier.remaining})
+        labels = _number_labels(
+            token.name, count, taken | {*group_names, *known.values(), *earlier.used, *earlier.remaining}
+        )
         keys = [*authority.issue_several(labels)] if authority else keys
     elif authority:
         if token.name in issued:

@@ -3,12 +3,14 @@
 import contextlib
 import time
 from base64 import b64decode
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING
 
+from weave_py.hosts.membership.authenticator import DOCUMENT_CHANNEL
 from weave_py.hosts.membership.authority import Authority, find_authority_file, open_authority
 from weave_py.hosts.membership.statements import MembershipError, format_fingerprint
 from weave_py.shared.console.client import CliError, NotServedError, call_router, fetch_report
+from weave_py.shared.runtime.finding import abbreviate_names
 
 if TYPE_CHECKING:
     from weave_py.shared.runtime.report_types import HostKeysReport, PeerAgreement, Report
@@ -42,6 +44,27 @@ def refresh_members() -> None:
     """
     with contextlib.suppress(CliError):
         call_router("POST", "/members", checks_listener=True)
+
+
+def set_groups(names: Iterable[str], groups: Iterable[str]) -> None:
+    """Have the router sign and spread the groups of some hosts. Raises CliError."""
+    call_router("POST", "/groups", [("hosts", ",".join(names)), ("groups", ",".join(groups))], checks_listener=True)
+
+
+def await_document() -> tuple["Report", list[str]]:
+    """Wait until the peers have stored the newest document. Returns the last report, and the hosts that lag."""
+
+    def list_lagging(report: "Report") -> list[str]:
+        peers = report["Agreement"]["Peers"]
+        return sorted(peer["NickName"] for peer in peers if not has_confirmed(peer, DOCUMENT_CHANNEL))
+
+    report = await_confirmations(refresh_members, lambda report: not list_lagging(report))
+    return report, list_lagging(report)
+
+
+def print_lagging(lagging: list[str]) -> None:
+    if lagging:
+        print(f"These hosts have not confirmed it; upgrade those that run 0.4.0: {abbreviate_names(lagging, 20)}")
 
 
 def await_confirmations(query_peers: Callable[[], object], is_final: Callable[["Report"], bool]) -> "Report":

@@ -56,12 +56,12 @@ class Credentials:
         return self.authority + self.seed + self.certificate.encoded
 
 
-def parse_label(text: str) -> str:
+def parse_label(text: str, kind: str = "host") -> str:
     """Return a host's label in lower case. It is also a DNS label (RFC 1123). Raises MembershipError."""
     if not text.isascii() or not _LABEL.fullmatch(text.lower()):
         # A long text may be a token that was pasted in the wrong place.
         shown = repr(text) if len(text) < 64 else f"of {len(text)} characters"
-        raise MembershipError(f"invalid host name {shown}: use up to 63 letters, digits and inner hyphens")
+        raise MembershipError(f"invalid {kind} name {shown}: use up to 63 letters, digits and inner hyphens")
     return text.lower()
 
 

@@ -12,6 +12,7 @@ from tests.weave_py.hosts.membership.test_authenticator import AUTHORITY, OTHER_
 from weave_py.hosts.membership import document as documents
 from weave_py.hosts.membership.authority import Authority
 from weave_py.hosts.membership.document import Document, Member, sign_document, verify_document
+from weave_py.hosts.membership.members.groups import parse_groups, regroup_members
 from weave_py.hosts.membership.members.listing import Presence, describe_members, map_reserved_names
 from weave_py.hosts.membership.members.signer import drop_withdrawn, plan_members, rename_member, sign_members
 
@@ -77,10 +78,10 @@ def test_invalid_document_is_refused(encoded):
 
 
 def test_keys_of_later_releases_outlast_a_new_signature(authority):
-    later = sign_json({"serial": 1, "members": [HUB_JSON | {"groups": ["servers"]}], "rules": "allow"})
+    later = sign_json({"serial": 1, "members": [HUB_JSON | {"owners": ["ann"]}], "rules": "allow"})
     authority.issue_credentials("laptop")
     content = json.loads(sign_next(authority, verify_document(authority.public, later)).encoded[64:])
-    assert (content["serial"], content["rules"], content["members"][0]["groups"]) == (2, "allow", ["servers"])
+    assert (content["serial"], content["rules"], content["members"][0]["owners"]) == (2, "allow", ["ann"])
 
 
 def test_newest_document_spreads_whole_across_routers_that_do_not_know_it():
@@ -176,3 +177,29 @@ def test_full_document_leaves_out_revoked_keys_and_then_refuses(authority, monke
 def test_state_follows_from_the_topology_the_ring_and_the_revocations(presence, revoked, expected):
     (row,) = describe_members([HUB], revoked, presence)
     assert (row["State"], row["Addresses"], row["LastSeen"]) == expected
+
+
+def test_authority_from_a_backup_brings_back_no_withdrawn_group(authority):
+    authority.issue_credentials("laptop")
+
+    def regroup(document, words, now):
+        members = regroup_members(document.members, {"laptop"}, parse_groups(words), (), now)
+        return verify_document(authority.public, sign_members(authority, document, members, {}, ()).encoded)
+
+    backup = regroup(sign_next(authority, Document()), ["Staff, admins", "staff"], 100)
+    newest = regroup(backup, ["none"], 200)
+    assert [member.groups for member in backup.members.values()] == [("admins", "staff")]
+    merged = sign_next(authority, backup._replace(serial=50), superseded=newest.members)
+    assert [member.groups for member in merged.members.values()] == [()]
+    assert sign_next(authority, newest, superseded=backup.members) is newest
+
+
+def test_hosts_and_groups_share_one_namespace():
+    members = regroup_members({HUB.id: HUB}, {"hub"}, ("servers",), (), 1)
+    with pytest.raises(HostError, match="hub would name both"):
+        regroup_members(members, {"hub"}, ("hub",), (), 2)
+    for name in ("servers", "guests"):
+        with pytest.raises(HostError, match=f"{name} would name both"):
+            rename_member(members, "hub", name, (), 2)
+    with pytest.raises(HostError, match="no host is called hub"):
+        regroup_members(members, {"hub"}, (), {HUB.key}, 2)

@@ -26,9 +26,9 @@ def list_members(*, as_json: bool = False) -> int:
         raise CliError("no list of members has arrived: connect to a member, or upgrade the host that ran 'weave init'")
     if as_json:
         return print_result("", rows, as_json)
-    print_table(
-        ("NAME", "ADDRESS", "STATE"), ((row["Name"], " ".join(row["Addresses"]), _format_state(row)) for row in rows)
-    )
+    columns = 4 if any(row["Groups"] for row in rows) else 3
+    cells = ((row["Name"], " ".join(row["Addresses"]), _format_state(row), ",".join(row["Groups"])) for row in rows)
+    print_table(("NAME", "ADDRESS", "STATE", "GROUPS")[:columns], (each[:columns] for each in cells))
     return 0
 
 

@@ -17,9 +17,10 @@ from mesh.topology.states import PeerState
 from weave_py.hosts.invitations.component import Invitations
 from weave_py.hosts.membership.authenticator import DOCUMENT_CHANNEL, KeyAuthenticator
 from weave_py.hosts.membership.authority import Authority, read_authority
-from weave_py.hosts.membership.document import Document, Members, merge_members
+from weave_py.hosts.membership.document import GUESTS, Document, Member, Members, merge_members
 from weave_py.hosts.membership.key_file import AUTHORITY_FILE
 from weave_py.hosts.membership.members import signer
+from weave_py.hosts.membership.members.groups import parse_groups, regroup_members
 from weave_py.hosts.membership.members.listing import Presence, describe_members, map_reserved_names
 from weave_py.hosts.membership.statements import Credentials, MembershipError, format_fingerprint, parse_label
 from weave_py.hosts.membership.stored import StoredText
@@ -124,10 +125,14 @@ class MemberList(Component):
         merged = {key: merge(sections.get(key), others[key]) for key, merge in self.mergers.items() if key in others}
         return {**sections, **merged}
 
+    def list_valid(self) -> list[Member]:
+        """Return the entries of the keys that are not revoked."""
+        members = self._replica.newest.members.values()
+        return [member for member in members if member.key not in self._authenticator.revocations]
+
     def map_valid_names(self) -> dict[str, PeerName]:
         """Return the invited hosts that are not revoked, by name."""
-        members = sorted(self._replica.newest.members.values(), key=lambda member: member.joined)
-        return {member.name: member.peer for member in members if member.key not in self._authenticator.revocations}
+        return {member.name: member.peer for member in sorted(self.list_valid(), key=lambda member: member.joined)}
 
     async def edit_section(self, key: str, edit: Callable[[object], object]) -> None:
         """Sign and spread a document with a changed section. Raises HttpError."""
@@ -276,6 +281,7 @@ class MemberList(Component):
         routes.add("GET", "/members/document", self._get_document)
         routes.add("POST", "/members", self._refresh_members, root_only=True)
         routes.add("POST", "/members/{name}", self._rename_member, root_only=True)
+        routes.add("POST", "/groups", self._regroup_members, root_only=True)
 
     async def _list_members(self, request: Request) -> Response:
         rows = describe_members(
@@ -297,6 +303,16 @@ class MemberList(Component):
             return signer.rename_member(members, old, new, self._authenticator.revocations, int(time.time()))
 
         return await self._edit_document(rename)
+
+    async def _regroup_members(self, request: Request) -> Response:
+        def regroup(members: Members) -> Members:
+            form = request.form()
+            names, groups = {*form.get("hosts", [""])[0].split(",")}, parse_groups(form.get("groups", ()))
+            if GUESTS in groups and self._get_own_name() in names:
+                raise MembershipError("the host with the authority cannot be a guest: choose other groups")
+            return regroup_members(members, names, groups, self._authenticator.revocations, int(time.time()))
+
+        return await self._edit_document(regroup)
 
     async def _edit_document(self, edit: _EditMembers = dict, edit_sections: _EditSections = dict) -> Response:
         try:

@@ -12,6 +12,7 @@ class MemberRow(TypedDict):
     Name: str
     Peer: str
     Addresses: list[str]
+    Groups: list[str]
     State: str  # "invited", "connected", "unreachable", "left" or "revoked"
     LastSeen: str | None  # when this router last saw a host that is not connected
 
@@ -63,6 +64,7 @@ def _describe_member(member: Member, is_revoked: bool, presence: Presence) -> Me
         "Name": member.name,
         "Peer": format_peer_name(member.peer),
         "Addresses": list(presence.update(member).addresses) if state in ("connected", "unreachable") else [],
+        "Groups": [] if is_revoked else list(member.groups),
         "State": state,
         "LastSeen": None if seen is None else format_time(seen),
     }

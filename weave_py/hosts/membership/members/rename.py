@@ -1,19 +1,15 @@
 """`weave rename`: gives a host another name. Its key, peer name and addresses stay."""
 
 from mesh.base.names import format_peer_name
-from weave_py.hosts.membership.authenticator import DOCUMENT_CHANNEL
 from weave_py.hosts.membership.host import report_errors
 from weave_py.hosts.membership.mesh_authority import (
     adopt_mesh_state,
-    await_confirmations,
-    has_confirmed,
+    await_document,
     open_mesh_authority,
-    refresh_members,
+    print_lagging,
 )
 from weave_py.hosts.membership.statements import MembershipError, parse_label
 from weave_py.shared.console.client import build_path, call_router, fetch_report
-from weave_py.shared.runtime.finding import abbreviate_names
-from weave_py.shared.runtime.report_types import Report
 
 
 def rename_host(old_name: str, new_name: str) -> int:
@@ -28,16 +24,10 @@ def rename_host(old_name: str, new_name: str) -> int:
             call_router("POST", build_path("members", old), [("name", new)], checks_listener=True)
             adopt_mesh_state(authority)
             authority.save()
-        report = await_confirmations(refresh_members, lambda report: not _list_lagging(report))
+        report, lagging = await_document()
     print(f"{old} is now called {new}.")
     reached = {report["Router"]["Name"], *(peer["Name"] for peer in report["Agreement"]["Peers"])}
     if reached.isdisjoint(format_peer_name(each.name) for each in authority.list_valid() if each.label == new):
         print("It takes that name when it connects.")
-    if lagging := _list_lagging(report):
-        print(f"These hosts have not confirmed it; upgrade those that run 0.4.0: {abbreviate_names(lagging, 20)}")
+    print_lagging(lagging)
     return 0
-
-
-def _list_lagging(report: Report) -> list[str]:
-    peers = report["Agreement"]["Peers"]
-    return sorted(peer["NickName"] for peer in peers if not has_confirmed(peer, DOCUMENT_CHANNEL))

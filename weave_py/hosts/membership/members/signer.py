@@ -8,6 +8,7 @@ from collections.abc import Container, Mapping
 
 from weave_py.hosts.membership.authority import Authority
 from weave_py.hosts.membership.document import Document, Member, Members, merge_members
+from weave_py.hosts.membership.members.groups import check_namespace, list_groups
 from weave_py.hosts.membership.members.listing import Presence
 from weave_py.hosts.membership.statements import MembershipError
 
@@ -49,6 +50,7 @@ def rename_member(members: Members, old: str, new: str, revoked: Container[bytes
     valid = [each for each in members.values() if each.key not in revoked]
     if not any(each.name == old and each.joined for each in valid):
         raise MembershipError(f"no host has joined as {old}: 'weave members' lists the names")
+    check_namespace([new], list_groups(members, revoked))
     # The time orders two changes if a restored authority made the second without knowing the first.
     renamed = (each._replace(name=new, renamed=max(each.renamed + 1, now)) for each in valid if each.name == old)
     return members | {each.id: each for each in renamed}
