@@ -6,9 +6,10 @@ An entry keeps its translation and its verdict, and so would pass both on. Each 
 endpoint.
 
 A pod usually gets an address that has long been free, and waits for nothing. In two cases it waits for a cleanup on all
-hosts: if the release is recent, and if this router does not know the address's past, as after its start or in the range
+hosts: if the release is recent, and if this router does not know the address's past, as after a crash or in the range
 of a dead node. That cleanup covers the unknown addresses of its subnet, so the following pods do not wait. Other
-containers wait only for this host, and only if a cleanup of their address is outstanding.
+containers wait only for this host, and only if a cleanup of their address is outstanding. A router that stops stores
+which addresses are clean, since each restart would otherwise make every host read its whole table.
 
 A router that was away finds the list when it returns. Bindings cannot serve here, since they also end with their
 router or with a link, while the container's connections go on.
@@ -21,7 +22,9 @@ Source: docs/protocol/extensions.md, "Vacancies".
 """
 
 import asyncio
+import contextlib
 import itertools
+import json
 import logging
 import time
 from collections.abc import Callable, Collection
@@ -40,6 +43,7 @@ from weave_py.shared.ipam.ring import Ring
 from weave_py.shared.ipam.service import Ipam
 from weave_py.shared.runtime.component import Component, OpenChannel, Tasks
 from weave_py.shared.runtime.reconciler import Reconciler
+from weave_py.shared.store.store import Store, StoreError
 
 CHANNEL = "vacancies"
 # A host's oldest releases are forgotten early beyond this number.
@@ -50,6 +54,9 @@ _SECOND_CLEANUP_S = 30.0  # by then, kube-proxy has removed the endpoint
 _RECENT_S = _SECOND_CLEANUP_S + 2 * MAX_PAUSE_S  # by then, all hosts have made both cleanups
 # Routers of 0.4.0 send queries only to a host whose serial numbers begin with the byte 2.
 _FIRST_SERIAL = 0x02 << 40
+# The stored value is a JSON object. `At` is the Unix time of the stop, `Ranges` has the first and the end of each run
+# of free addresses that no host has entries of, and `Peers` has the UIDs of the routers that were asked.
+_STORE_KEY = "clean addresses"
 
 
 class _Release(NamedTuple):
@@ -73,11 +80,13 @@ class ReleasedAddresses(Component):
         ipam: Ipam,
         families: Callable[[], Families],
         bindings: BindingTable,
+        store: Store,
         log: logging.Logger,
     ) -> None:
         self._ourself = ourself
         self._bindings = bindings
         self._ipam = ipam
+        self._store = store
         self._log = log
         self._loop = asyncio.get_running_loop()
         self._table = BindingTable(ourself, self._on_release_changed)
@@ -86,6 +95,8 @@ class ReleasedAddresses(Component):
         self._ring: Ring | None = None
         # Our addresses that all hosts were asked to clean up after their last owner, and those that they clean up now.
         self._cleaned, self._cleaning = RangeSet(), RangeSet()
+        # The UIDs of the routers that the previous router has asked, until they appear.
+        self._asked: set[int] = set()
         self._released_at: dict[int, float] = {}
         # The addresses whose pods wait for a cleanup. They are leased, but still unused.
         self._waiting: set[int] = set()
@@ -102,18 +113,38 @@ class ReleasedAddresses(Component):
 
     def on_peers(self, appeared: Collection[PeerName], ended: Collection[PeerName]) -> None:
         self._cleaner.forget_peers(ended)
-        if appeared and self._cleaned:
-            self._loop.call_later(
-                self._replica.channel.incarnations.convergence_time, self._repeat_cleanups, [*appeared]
-            )
+        incarnations = self._replica.channel.incarnations
+        unasked = [peer for peer in appeared if incarnations.incarnation_of(peer) not in self._asked]
+        self._asked.difference_update(map(incarnations.incarnation_of, appeared))
+        if unasked and self._cleaned:
+            self._loop.call_later(incarnations.convergence_time, self._repeat_cleanups, unasked)
 
     def on_heartbeat(self) -> None:
         """Releases expire by a timer of their own."""
 
+    async def load(self) -> None:
+        """Take over the previous router's record. It is deleted, since it would be outdated after a crash."""
+        # Without it, the first pod only waits for a cleanup.
+        with contextlib.suppress(StoreError):
+            if record := json.loads(self._store.flag(_STORE_KEY) or "null"):
+                await asyncio.to_thread(self._store.remove_flag, _STORE_KEY)
+                # An older record may be from a backup, or from before a rollback.
+                if 0 <= time.time() - record["At"] < _RELEASE_S:
+                    self._cleaned, self._asked = RangeSet(map(Range._make, record["Ranges"])), set(record["Peers"])
+
     async def start(self) -> None:
         """List the released addresses again that the previous router may have listed."""
-        released = [address for address in self._ipam.list_released() if self._ipam.is_free(int(address))]
-        self._update_own(released[-MAX_RELEASES:])
+        free = (address for address in self._ipam.list_released() if self._ipam.is_free(int(address)))
+        self._on_commit([address for address in free if int(address) not in self._cleaned][-MAX_RELEASES:])
+
+    async def stop(self) -> None:
+        recent = collect_ranges((*self._released_at, *map(int.from_bytes, self._own)))
+        if self._cleaned and (clean := self._omit_leases(self._cleaned).minus(recent)):
+            incarnations = self._replica.channel.incarnations
+            uids = [*self._asked, *map(incarnations.incarnation_of, incarnations.peers)]
+            record = json.dumps({"At": time.time(), "Ranges": list(clean), "Peers": uids})
+            with contextlib.suppress(StoreError):
+                await asyncio.to_thread(self._store.set_flag, _STORE_KEY, record)
 
     def list_tasks(self) -> Tasks:
         return {"vacancies": self._expiry.run, "conntrack-deletion": self._cleaner.reconciler.run}

@@ -44,7 +44,9 @@ def assemble(
     if addresses and parts.bound_addresses and parts.released_addresses:
         ipam, families = addresses.service, addresses.families
         bound = parts.bound_addresses(ipam, families, core.bindings, core.store, router.knows, log)
-        released_addresses = parts.released_addresses(router.ourself, ipam, families, core.bindings.table, log)
+        released_addresses = parts.released_addresses(
+            router.ourself, ipam, families, core.bindings.table, core.store, log
+        )
     internal = None
     if core.dns is not None and parts.internal_containers:
         internal = parts.internal_containers(core.dns, core.endpoints.records, core.store)

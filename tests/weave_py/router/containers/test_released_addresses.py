@@ -25,7 +25,8 @@ HOST, PEER = PeerName(1), PeerName(2)
 class Pair:
     """The pods run on HOST. The `tracked` addresses have entries on `tracker`. Messages wait while PEER `is_slow`."""
 
-    def __init__(self, ipam):
+    def __init__(self, ipam, store):
+        self.store = store
         self.ipam, self.tracked, self.listings = ipam, set(), defaultdict(int)
         self.is_slow, self.backlog, self.tracker = False, [], PEER
         self.host, self.peer = self._create(HOST, PEER, ipam), self._create(PEER, HOST, Mock(universe=ipam.universe))
@@ -36,7 +37,7 @@ class Pair:
         channel.unicast = partial(self._send, "on_unicast", name)
         # In the place of the address families, `find_entries` learns which router calls it.
         router = released_addresses.ReleasedAddresses(
-            name, ipam, lambda: name, BindingTable(name), logging.getLogger("test")
+            name, ipam, lambda: name, BindingTable(name), self.store, logging.getLogger("test")
         )
         router.open_channels(lambda *arguments, digest: channel)
         return router
@@ -49,6 +50,13 @@ class Pair:
         self.listings[router] += 1
         return {one: [] for one in set(self.tracked) if router == self.tracker and int.from_bytes(one) in numbers}
 
+    async def restart_host(self, *, crashes=False):
+        if not crashes:
+            await self.host.stop()
+        self.host = self._create(HOST, PEER, self.ipam)
+        await self.host.load()
+        await self.host.start()
+
     async def add(self, pod, cidr=None):
         await self.ipam.claim(pod, cidr) if cidr else (cidr := await self.ipam.allocate(pod))
         await self.host.clear_address(cidr)
@@ -57,8 +65,10 @@ class Pair:
 
 @pytest.fixture
 async def pair(monkeypatch):
+    flags = {}
+    store = Mock(flag=flags.get, set_flag=flags.__setitem__, remove_flag=flags.pop)
     async with hub("consensus=1") as made:
-        pair = Pair(made.peers[1])
+        pair = Pair(made.peers[1], store)
         monkeypatch.setattr(conntrack_cleanup, "find_entries", pair.find_entries)
         monkeypatch.setattr(
             conntrack_cleanup, "delete_entries", lambda found: pair.tracked.difference_update(found) or 0
@@ -89,6 +99,45 @@ async def test_releases_during_a_pause_share_the_cleanup_that_an_heir_waits_for(
         await pair.ipam.delete(f"pod{number}")
     await pair.add("heir", cidrs[0])
     assert (pair.tracked, pair.listings[PEER]) == (set(), 2)
+
+
+@pytest.mark.parametrize(("crashes", "listings"), [([False], 1), ([False, False], 1), ([True], 2), ([False, True], 2)])
+async def test_first_pod_after_a_restart_makes_hosts_read_their_tables_only_after_a_crash(pair, crashes, listings):
+    await pair.add("before")
+    for has_crashed in crashes:
+        await pair.restart_host(crashes=has_crashed)
+    await pair.add("after")
+    assert pair.listings[PEER] == listings
+
+
+async def test_record_of_clean_addresses_expires(pair, monkeypatch):
+    await pair.add("before")
+    monkeypatch.setattr(released_addresses, "_RELEASE_S", 0)
+    await pair.restart_host()
+    await pair.add("after")
+    assert pair.listings[PEER] == 2
+
+
+@pytest.mark.parametrize("has_expired", [False, True])
+async def test_restart_lists_a_release_again_unless_it_has_expired(pair, monkeypatch, has_expired):
+    cidr = await pair.add("old")
+    await pair.ipam.delete("old")
+    with monkeypatch.context() as patch:
+        for name in ("_RELEASE_S", "_RECENT_S") if has_expired else ():
+            patch.setattr(released_addresses, name, 0)
+        await pair.host._expire_own()
+    await pair.restart_host()
+    assert list(pair.host._table.own()) == ([] if has_expired else [cidr.addr.packed])
+    assert pair.host._is_clear(int(cidr.addr)) == has_expired
+
+
+@pytest.mark.parametrize(("uid", "is_asked"), [(7, False), (8, True)])
+async def test_restarted_router_asks_only_the_peers_that_its_predecessor_did_not_know(pair, uid, is_asked):
+    await pair.add("before")
+    await pair.restart_host()
+    pair.host._loop, pair.host._replica.channel.incarnations.incarnation_of = Mock(), lambda name: uid
+    pair.host.on_peers([PEER], ())
+    assert pair.host._loop.call_later.called == is_asked
 
 
 async def test_entry_from_a_services_late_rules_is_deleted_before_a_later_heir_needs_it(pair, monkeypatch):
@@ -212,7 +261,7 @@ async def test_address_that_has_moved_to_another_host_keeps_its_connections():
         moved, ended = [(await ipam.allocate(ident)).addr for ident in ("moved", "ended")]
         bindings = SimpleNamespace(claims=lambda address: (PeerName(2 if address == moved.packed else 1),))
         component = released_addresses.ReleasedAddresses(
-            PeerName(1), ipam, Families, bindings, logging.getLogger("test")
+            PeerName(1), ipam, Families, bindings, Mock(), logging.getLogger("test")
         )
         component._replica = SimpleNamespace(publish=published.append)
         await ipam.delete("moved")
