@@ -33,6 +33,8 @@ class BindingTable:
         self._hosts: dict[PeerName, dict[bytes, bytes]] = {}
         self._claims: dict[bytes, tuple[PeerName, ...]] = {}
         self._claimed = 0
+        # The hosts of which a binding has exceeded a limit, since their last full state.
+        self.truncated: set[PeerName] = set()
 
     def __len__(self) -> int:
         """The number of addresses that hosts claim."""
@@ -60,12 +62,15 @@ class BindingTable:
         """Replace this host's bindings. Return the changes, which the caller publishes if there are any."""
         changes = _diff_bindings(self.own(), dict(islice(macs.items(), MAX_PER_HOST)))
         self._apply_changes(self.ourself, changes)
+        (self.truncated.add if len(macs) > MAX_PER_HOST else self.truncated.discard)(self.ourself)
         return changes
 
     # --- the store ---
 
     def apply(self, update: Update[Macs]) -> None:
         host = update.version.origin
+        if not update.base:
+            self.truncated.discard(host)
         self._apply_changes(
             host, update.content if update.base else _diff_bindings(self.full_state(host), update.content)
         )
@@ -79,6 +84,7 @@ class BindingTable:
     def drop(self, origin: PeerName) -> None:
         self._apply_changes(origin, _diff_bindings(self.full_state(origin), {}))
         del self._hosts[origin]
+        self.truncated.discard(origin)
 
     def _apply_changes(self, host: PeerName, changes: Macs) -> None:
         macs = self._hosts.setdefault(host, {})
@@ -99,6 +105,7 @@ class BindingTable:
                 self._claims[address] = (*self.claims(address), host)
                 self._claimed += 1
             else:
+                self.truncated.add(host)
                 continue
             self._changed(address)
 

@@ -15,7 +15,7 @@ Macs = Mapping[bytes, bytes]
 # This takes the place of a MAC address when the host no longer has the IP address.
 WITHDRAWN = bytes(6)
 # The limits for the bindings of one host, and of all hosts.
-MAX_PER_HOST, MAX_BINDINGS = 4096, 65536
+MAX_PER_HOST, MAX_BINDINGS = 4096, 262144
 _FORMAT = 1
 _DIGEST = struct.Struct(">QQ")
 _UPDATE = struct.Struct(">QQIIH")

@@ -58,7 +58,7 @@ def test_a_late_withdrawal_leaves_the_new_owners_binding():
     assert (len(table), changed) == (0, [A] * 4)
 
 
-def test_limits_leave_room_for_our_own(monkeypatch):
+def test_limits_leave_room_for_our_own_and_name_the_hosts_that_exceed_them(monkeypatch):
     monkeypatch.setattr(bindings, "MAX_PER_HOST", 3)
     monkeypatch.setattr(bindings, "MAX_REMOTE_BINDINGS", 5)
     table = BindingTable(US)
@@ -66,6 +66,16 @@ def test_limits_leave_room_for_our_own(monkeypatch):
         table.apply(update(name, 0, {bytes((10, name, 0, number)): mac(name) for number in range(9)}))
     table.set_own({bytes((10, 1, 0, number)): mac(1) for number in range(9)})
     assert [len(table.full_state(name)) for name in (TWO, THREE, US)] == [3, 2, 3]
+    table.apply(update(TWO, 1, {}))
+    assert table.truncated == {TWO, THREE, US}
+    table.drop(THREE)
+    table.set_own({A: mac(1)})
+    table.apply(update(TWO, 0, {B: mac(2)}))
+    assert not table.truncated
+
+
+def test_table_has_room_for_two_thousand_nodes_with_dual_stack():
+    assert bindings.MAX_REMOTE_BINDINGS >= 2000 * 2 * 60
 
 
 def test_only_the_next_update_of_a_peers_current_incarnation_is_applied(replicated):
@@ -108,7 +118,7 @@ def test_damaged_messages_cost_at_most_the_connection(replicated):
             replica.on_unicast(TWO, bytes(message[: rng.randrange(len(message) + 1)]))
 
 
-@pytest.mark.parametrize(("hosts", "each"), [(1, 8193), (17, 4096), (8193, 0), (200, 4096)])
+@pytest.mark.parametrize(("hosts", "each"), [(1, 8193), (65, 4096), (8193, 0), (200, 4096)])
 def test_updates_beyond_the_limits_are_refused(hosts, each):
     macs = {number.to_bytes(4, "big"): mac(1) for number in range(each)}
     one = CODEC.encode(Updates([update(TWO, 0, macs)]))

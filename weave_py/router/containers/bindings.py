@@ -130,6 +130,7 @@ class Bindings(Component):
                     for address in self.list_duplicates()
                 },
                 "DuplicateMACs": {mac.hex(":"): hosts for mac, hosts in self._list_duplicate_macs().items()},
+                "Truncated": list(map(self._label_host, sorted(self.table.truncated))),
                 "Filtered": self._containers.report(),
                 "Problems": [BINDINGS_NOT_ADVERTISED.text.format(error=error)] if error else [],
             }

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from mesh.overlay.bindings_wire import MAX_BINDINGS, MAX_PER_HOST
 from weave_py.router.bridge.ports.pod_port import parse_pod_alias
 from weave_py.shared.runtime.check import CheckedHost
 from weave_py.shared.runtime.finding import Finding, Severity
@@ -24,6 +25,13 @@ BINDINGS_NOT_ADVERTISED = ProblemType(
     Severity.WARNING,
     "addresses of this host's containers are neither announced nor checked for duplicates: {error}",
     "remove the cause; the router then recovers by itself",
+)
+BINDINGS_TRUNCATED = ProblemType(
+    "bindings-truncated",
+    "bridge",
+    Severity.WARNING,
+    "some addresses on {hosts} are not checked for duplicates, and their traffic takes the slower path",
+    f"keep to {MAX_PER_HOST:,} addresses on a host and {MAX_BINDINGS:,} in the mesh, then restart that host's router",
 )
 ADDRESSES_UNSTORED = ProblemType(
     "addresses-unstored",
@@ -108,6 +116,12 @@ def find_spoofed_sources(host: CheckedHost) -> Iterator[Finding]:
                 "the annotation weave.works/allowed-sources" if name else "allowedSources in the CNI configuration"
             )
             yield SPOOFED_SOURCES.describe(port["Port"], count=count, dropped=dropped, target=target, lasting=lasting)
+
+
+def find_truncated_bindings(host: CheckedHost) -> Iterator[Finding]:
+    """Report hosts whose addresses exceed the limits of the table of bindings."""
+    if hosts := host.sections.get("Bindings", {}).get("Truncated"):
+        yield BINDINGS_TRUNCATED.describe(hosts=hosts[0] + (f" and {len(hosts) - 1} more" if hosts[1:] else ""))
 
 
 def find_mesh_port_drops(host: CheckedHost) -> Iterator[Finding]:

@@ -59,6 +59,7 @@ CHECKS: tuple[Check, ...] = (
     Check("bridge", devices.find_missing_objects, router=True),
     Check("bridge", devices.find_interference, router=True),
     Check("bridge", devices.find_inherited_addresses, router=True),
+    Check("bridge", containers.find_truncated_bindings, router=True),
     Check("mtu", mtu.find_oversized_bridge, router=True, links=True),
     Check("mtu", mtu.find_narrow_links, router=True, links=True),
     Check("mtu", mtu.find_unequal_mtus, router=True, links=True),

@@ -308,6 +308,7 @@ class BindingsReport(TypedDict):
     Contested: dict[str, list[str]]
     Duplicates: dict[str, list[str]]
     DuplicateMACs: dict[str, list[str]]
+    Truncated: NotRequired[list[str]]  # the hosts of which some addresses exceed the table's limits
     Filtered: NotRequired[list[FilteredContainer]]  # containers other than pods that sent from foreign addresses
     Problems: list[str]
 

@@ -39,6 +39,8 @@ def link(count: int, **fields: int) -> dict[str, Any]:
         (containers.find_spoofed_sources, pods(9, kind="checksum"), pods(99, kind="checksum"),
          ("99 frames", "checksum offload")),
         (containers.find_spoofed_sources, {}, {"CNI": {"Guards": {"Problem": "no BPF"}}}, ("no BPF",)),
+        (containers.find_truncated_bindings, {"Bindings": {"Truncated": []}}, {"Bindings": {"Truncated": ["a", "b"]}},
+         ("on a and 1 more", "4,096", "262,144")),
         (containers.find_mesh_port_drops, {"Exposure": {"Drops": {"to-mesh-ports": 3}}},
          {"Exposure": {"Drops": {"to-mesh-ports": 30}}}, ("30 packets",)),
         (containers.find_spoofed_datagrams, link(9), link(10), ("0a:1", "password")),
