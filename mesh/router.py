@@ -181,6 +181,7 @@ class Router:
         self.states.stop()
         self.awaited.stop()
         self._topology_gossip.stop()
+        self._channels.quick_repair.stop()
         self.failover.stop()
         self._heartbeats.stop()
         if self._gossip_timer is not None:

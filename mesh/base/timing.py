@@ -184,6 +184,13 @@ class Timing(NamedTuple):
     digest_delay: float = 0.1
     # How long a notice keeps the mesh mixed: three heartbeats and a margin.
     mixed_lifetime: float = 100.0
+    # In a sparse mesh (`mesh.gossip.repair`): the interval at which a router polls one neighbour for recent versions.
+    repair_poll: float = 1.0
+    # The ages between which a version is recent. The first exceeds the time that a broadcast takes.
+    repair_settle: float = 0.5
+    repair_memory: float = 8.0
+    # Repaired versions are batched for this long before they are announced.
+    repair_batch: float = 0.2
 
 
 TIMING = Timing()

@@ -23,6 +23,7 @@ from mesh.failover.echo import ECHO_CHANNEL
 from mesh.failover.links import Failover
 from mesh.gossip.incarnations import MIXED_CHANNEL, Incarnations
 from mesh.gossip.isolation import isolate_channel
+from mesh.gossip.repair import REPAIR_CHANNEL, QuickRepair
 from mesh.session.connection import Connection, limit_slow_links
 from mesh.session.messages import Tag, decode_gossip, decode_gossip_unicast, encode_gossip, encode_gossip_unicast
 from mesh.topology.gossip import TOPOLOGY_CHANNEL, TopologyGossip
@@ -98,6 +99,10 @@ class GossipChannel:
     def incarnations(self) -> Incarnations:
         return self._channels.incarnations
 
+    @property
+    def repair(self) -> QuickRepair:
+        return self._channels.quick_repair
+
     def send_state(self, channel: str, peer: PeerName) -> None:
         """Send another channel's full state to a peer, or to the next hop towards it."""
         self._channels.send_state(channel, peer)
@@ -138,6 +143,8 @@ class Channels:
         self._repair = CoalescedCall(self._scheduler, self._timing.repair_delay, self._repair_outdated)
         self.incarnations = Incarnations(router, partial(self.broadcast, MIXED_CHANNEL), context)
         self.open(MIXED_CHANNEL, self.incarnations)
+        self.quick_repair = QuickRepair(router, partial(self.unicast, REPAIR_CHANNEL), context)
+        self.open(REPAIR_CHANNEL, self.quick_repair)
 
     def open(self, name: str, gossiper: Gossiper, *, digest: bool = False) -> GossipChannel:
         """Register the only gossiper of a channel.
@@ -325,7 +332,7 @@ class Channels:
 
     def _watch_delivery(self, connection: Connection, channel: str) -> None:
         """Have failure detection follow a unicast or broadcast, unless its channel also sends in an idle mesh."""
-        if channel not in (ECHO_CHANNEL, MIXED_CHANNEL, *self._digest_channels):
+        if channel not in (ECHO_CHANNEL, MIXED_CHANNEL, REPAIR_CHANNEL, *self._digest_channels):
             self._failover.on_gossip_sent(connection)
 
     def _has_listed_link(self, peer: PeerName) -> bool:

@@ -11,6 +11,7 @@ its incarnation, so no tombstones are needed. Copies are eventually consistent:
    full state of each origin that is newer there. A peer gets one response in each `Incarnations.convergence_time`.
 4. In a mixed mesh (`mesh.gossip.incarnations`) digests may not get through. There each origin also advertises its own
    state (`Advertiser`).
+5. A sparse mesh loses more broadcasts, and repairs them within seconds (`mesh.gossip.repair`).
 
 So a copy is current at most 30 s after the last lost message, plus twice the convergence time for each hop that the
 repair takes. Each channel has its own wire format (`Codec`) and content (`Store`).
@@ -19,7 +20,6 @@ Source: docs/protocol/extensions.md, "Replication".
 
 import contextlib
 import math
-import struct
 from collections.abc import Callable, Collection, Iterable
 from hashlib import blake2b
 from typing import Generic, NamedTuple, Protocol, TypeVar
@@ -29,11 +29,12 @@ from mesh.base.interfaces import GossipError
 from mesh.base.names import PeerName
 from mesh.base.timers import CoalescedCall
 from mesh.gossip.channels import GossipChannel
+from mesh.gossip.versions import VERSION as VERSION
+from mesh.gossip.versions import Version as Version
 from mesh.session.messages import MAX_MESSAGE_BYTES
 
 Content = TypeVar("Content")
 
-VERSION = struct.Struct(">QQI")
 _MASK = (1 << 64) - 1
 # The maximum number of full states in one message, and the size beyond which the message is split.
 UPDATES_PER_MESSAGE, _SPLIT_BYTES = 32, MAX_MESSAGE_BYTES // 2
@@ -41,17 +42,6 @@ UPDATES_PER_MESSAGE, _SPLIT_BYTES = 32, MAX_MESSAGE_BYTES // 2
 _MAX_DEFERRED = 64
 # If more peers differ at once, they get our digest instead of a request.
 _MAX_REQUESTS = 4
-
-
-class Version(NamedTuple):
-    """A state of an origin: the UID of its incarnation, and the number of changes in that incarnation."""
-
-    origin: PeerName
-    incarnation: int
-    number: int
-
-    def pack(self) -> bytes:
-        return VERSION.pack(*self)
 
 
 class Update(NamedTuple, Generic[Content]):
@@ -182,6 +172,8 @@ class Replica(Generic[Content]):
         self._next_request = CoalescedCall(incarnations.scheduler, 0.0, self._send_next_request)
         self._digest_delay = incarnations.timing.digest_delay
         self._next_digest = CoalescedCall(incarnations.scheduler, self._digest_delay, self._send_digest)
+        self._repair = self.channel.repair
+        self._repair.replicas[name] = self
         incarnations.subscribe(name, self)
         Advertiser(self.channel, self._encode_own_state, self._make_beacon)
 
@@ -200,6 +192,7 @@ class Replica(Generic[Content]):
         """Broadcast changes of this router's state, which the store has already."""
         base = self.version
         self._set_version(base._replace(number=base.number + 1))
+        self._repair.add_recent(self.channel.name, self.version)
         self.channel.broadcast(self._codec.encode(Updates([Update(self.version, base.number, changes)])))
 
     # --- receiving ---
@@ -208,7 +201,8 @@ class Replica(Generic[Content]):
         """Merge an origin's update. Messages of later formats are relayed, too."""
         match self._decode_message(source, message):
             case Updates([update]) if update.version.origin == source != self._ourself:
-                self._merge_update(source, update)
+                if self._merge_update(source, update):
+                    self._repair.add_recent(self.channel.name, update.version)
         return message
 
     def on_gossip(self, message: bytes) -> None:
@@ -228,12 +222,11 @@ class Replica(Generic[Content]):
             case RepairRequest(versions):
                 self._answer_request(sender, versions)
             case Updates(updates):
-                before = self._digest
                 for update in updates:
-                    self._merge_update(sender, update)
-                if self._digest != before:
-                    # Neighbours often missed the same broadcast.
-                    self._next_digest.request(self._digest_delay + self._incarnations.congestion_delay())
+                    is_new = self._merge_update(sender, update)
+                    if is_new and not self._repair.accept_response(self.channel.name, update.version):
+                        # Neighbours often missed the same broadcast.
+                        self._next_digest.request(self._digest_delay + self._incarnations.congestion_delay())
             case None:
                 self._other_unicast(sender, message)
 
@@ -245,15 +238,17 @@ class Replica(Generic[Content]):
         except ProtocolError as error:
             raise GossipError(f"{self.channel.name}: {error}") from error
 
-    def _merge_update(self, sender: PeerName, update: Update[Content]) -> None:
+    def _merge_update(self, sender: PeerName, update: Update[Content]) -> bool:
+        """Apply an update if it is new and fits. Return whether it did."""
         version = update.version
-        if not self._is_newer(version):
-            return
-        if update.base in (0, self._held_number(version)):
-            self._store.apply(update)
-            self._set_version(version)
-        else:
+        if not self.is_newer(version):
+            return False
+        if update.base not in (0, self._held_number(version)):
             self._note_missing(version, sender)
+            return False
+        self._store.apply(update)
+        self._set_version(version)
+        return True
 
     def _answer_request(self, peer: PeerName, versions: list[Version] | None) -> None:
         now = self._incarnations.scheduler.now()
@@ -267,12 +262,11 @@ class Replica(Generic[Content]):
         held = [self.version] if versions is None else self._versions.values()
         # The sender's name is not authenticated, and each forged name would get a rate limit of its own.
         if self._incarnations.incarnation_of(peer) is not None:
-            updates = self._full_states(version for version in held if version.number > theirs.get(version[:2], 0))
-            for at in range(0, len(updates), UPDATES_PER_MESSAGE):
+            newer = (version.origin for version in held if version.number > theirs.get(version[:2], 0))
+            if self.send_states(peer, newer):
                 self._answered_at[peer] = now
-                self._send_updates(peer, updates[at : at + UPDATES_PER_MESSAGE])
         others = (version for version in versions or () if version != self._versions.get(version.origin))
-        for version in filter(self._is_newer, others):
+        for version in filter(self.is_newer, others):
             self._note_missing(version, peer)
 
     def _answer_deferred(self) -> None:
@@ -282,7 +276,7 @@ class Replica(Generic[Content]):
 
     # --- versions ---
 
-    def _is_newer(self, version: Version) -> bool:
+    def is_newer(self, version: Version) -> bool:
         """Whether this is a version of another origin's current incarnation, and newer than ours."""
         origin, uid, number = version
         return (
@@ -300,7 +294,7 @@ class Replica(Generic[Content]):
         self._remove_version(version.origin)
         self._versions[version.origin] = version
         self._digest = (self._digest + _hash_version(version)) & _MASK
-        if version.origin in self._missing and not self._is_newer(self._missing[version.origin]):
+        if version.origin in self._missing and not self.is_newer(self._missing[version.origin]):
             del self._missing[version.origin]
 
     def _remove_version(self, origin: PeerName) -> None:
@@ -313,7 +307,7 @@ class Replica(Generic[Content]):
             self._agreeing.difference_update(ended)
             # All copies are checked, since an incarnation may have come and gone between two calls.
             self._drop_ended_incarnations()
-        if appeared:
+        if appeared and not self._repair.is_active:
             self._next_digest.request(self._incarnations.convergence_time)
 
     def _drop_ended_incarnations(self) -> None:
@@ -321,7 +315,7 @@ class Replica(Generic[Content]):
             if uid != self._incarnations.incarnation_of(origin):
                 self._remove_version(origin)
                 self._store.drop(origin)
-        self._missing = {origin: version for origin, version in self._missing.items() if self._is_newer(version)}
+        self._missing = {origin: version for origin, version in self._missing.items() if self.is_newer(version)}
 
     # --- repair ---
 
@@ -349,6 +343,10 @@ class Replica(Generic[Content]):
         self._missing[version.origin] = version
         self._holders[holder] = version.origin
         self._next_request.request(self._incarnations.convergence_time)
+
+    def request_now(self) -> None:
+        """Send the next request without the usual wait, if one is planned."""
+        self._next_request.run_now()
 
     def _send_next_request(self) -> None:
         """Send one request at a time, since its response may make the others unnecessary."""
@@ -379,6 +377,13 @@ class Replica(Generic[Content]):
 
     def _send_request(self, peer: PeerName) -> None:
         self._send_unicast(peer, self._codec.encode(RepairRequest(list(self._versions.values()))))
+
+    def send_states(self, peer: PeerName, origins: Iterable[PeerName]) -> bool:
+        """Send the full states that we hold of these origins. Return whether there were any."""
+        updates = self._full_states(filter(None, map(self._versions.get, origins)))
+        for at in range(0, len(updates), UPDATES_PER_MESSAGE):
+            self._send_updates(peer, updates[at : at + UPDATES_PER_MESSAGE])
+        return bool(updates)
 
     def _send_updates(self, peer: PeerName, updates: list[Update[Content]]) -> None:
         """Send states in messages that are small enough, since one beyond the mesh's limit ends the connection."""

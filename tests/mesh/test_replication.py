@@ -303,6 +303,7 @@ class Site:
             subscribe=lambda channel, subscriber: self.subscribers.append(subscriber),
         )
         channel = Mock(incarnations=self.incarnations, unicast=lambda *sent: self.sent.append(sent))
+        channel.repair = Mock(replicas={}, is_active=False, accept_response=lambda channel, version: False)
         codec = SimpleNamespace(encode=lambda message: message, decode=lambda sender, message: message)
         self.replica = Replica("test", Mock(return_value=channel), codec, Mock())
 
