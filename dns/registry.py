@@ -48,8 +48,11 @@ class NameRegistry:
         self._now: Callable[[], int] = lambda: int(clock())
         self._log = log
         self._loop = asyncio.get_running_loop()
+        self._on_change = on_change
+        # Each is called with a packed address whose names have changed.
+        self.observers: list[Callable[[bytes], None]] = []
         self._tables = self._v4, self._v6 = [
-            NameTable(ourself, domain, known, partial(on_change, size=size)) for size in (4, 16)
+            NameTable(ourself, domain, known, partial(self._report_change, size)) for size in (4, 16)
         ]
         self._channel4 = NameChannel(NameFamily.V4, self._v4, self._now, self._loop.call_soon, log)
         self._channel6 = NameChannel(NameFamily.V6, self._v6, self._now, self._loop.call_soon, log)
@@ -72,6 +75,11 @@ class NameRegistry:
         # Called with a container and an address if a name of them has changed, or the container's readiness.
         self.on_own_address: Callable[[str, str], None] = lambda container, address: None
         self._purge_timer: asyncio.TimerHandle | None = None
+
+    def _report_change(self, size: int, name: str, address: int) -> None:
+        self._on_change(name, address, size=size)
+        for observe in self.observers:
+            observe(address.to_bytes(size))
 
     def attach(self, open_channel: Callable[[str, Gossiper], Gossip]) -> None:
         """Open our gossip channels (`MeshService.open_channel`)."""
@@ -245,6 +253,11 @@ class NameRegistry:
         reserved |= {f"{label}.{HOSTS_LABEL}.{self.domain}".lower(): () for label in hosts}
         for table in self._tables:
             table.reserve_names(reserved)
+
+    def list_labels(self, address: bytes, host: PeerName) -> tuple[str, ...]:
+        """Return the names that a host has registered for a packed address, in lower case and without the domain."""
+        names = (self._v4 if len(address) == 4 else self._v6).list_names_of(int.from_bytes(address), host)
+        return tuple(sorted({name.lower().removesuffix(f".{self.domain.lower()}") for name in names}))
 
     def list_host_addresses(self, label: str, host: PeerName) -> tuple[str, ...]:
         """Return the addresses that a host has exposed under a label in the domain."""

@@ -177,6 +177,11 @@ class NameTable:
         entries.sort(key=lambda entry: (entry.version < _PRIMARY_VERSION, table_order(entry)))
         return [entry.hostname for entry in entries]
 
+    def list_names_of(self, address: int, origin: PeerName) -> list[str]:
+        """Return the served names that one host has registered for an address."""
+        identities = filter(self._serves, self._by_address.get(address, ()))
+        return [identity.hostname for identity in identities if identity.origin == origin]
+
     # --- names of hosts ---
 
     def reserve_names(self, reserved: Mapping[str, Collection[PeerName]]) -> None:
