@@ -57,10 +57,10 @@ class MemberList(Component):
     def __init__(self, core: Core, credentials: Credentials, authenticator: KeyAuthenticator) -> None:
         self._core, self._credentials, self._authenticator = core, credentials, authenticator
         self._replica = authenticator.documents
-        fingerprint = format_fingerprint(credentials.authority)
+        self.fingerprint = format_fingerprint(credentials.authority)
         self._stored = StoredText(
             core,
-            f"document-{fingerprint}",
+            f"document-{self.fingerprint}",
             lambda text: self._replica.merge(b64decode(text)),
             self._format_document,
             self._compute_digest,
@@ -118,6 +118,10 @@ class MemberList(Component):
             observe()
 
     @property
+    def serial(self) -> int:
+        return self._replica.newest.serial
+
+    @property
     def sections(self) -> Mapping[str, object]:
         return self._replica.newest.sections
 
@@ -133,6 +137,16 @@ class MemberList(Component):
     def map_valid_names(self) -> dict[str, PeerName]:
         """Return the invited hosts that are not revoked, by name."""
         return {member.name: member.peer for member in sorted(self.list_valid(), key=lambda member: member.joined)}
+
+    @property
+    def guests(self) -> Mapping[PeerName, tuple[str, ...]]:
+        """The addresses of each guest."""
+        return {member.peer: member.addresses for member in self.list_valid() if GUESTS in member.groups}
+
+    def map_groups(self) -> dict[PeerName, tuple[str, ...]]:
+        """Return the name of each host that is not revoked, followed by its groups."""
+        members = sorted(self.list_valid(), key=lambda member: member.joined)
+        return {member.peer: (member.name, *member.groups) for member in members}
 
     async def edit_section(self, key: str, edit: Callable[[object], object]) -> None:
         """Sign and spread a document with a changed section. Raises HttpError."""
