@@ -47,6 +47,8 @@ _ESTABLISHED_OR_RELATED = 0x2 | 0x4
 _FIB_INTERFACE, _FIB_INTERFACE_NAME, _FIB_ADDRESS_TYPE = 1, 2, 3
 _FIB_OF_SOURCE, _FIB_OF_DESTINATION, _FIB_THROUGH_INPUT = 1, 2, 8
 _UNICAST, _LOCAL_ADDRESS, _UNREACHABLE = 1, 2, 7
+# struct xt_physdev_info: two names with their masks, the inverted options, and the options.
+_XT_PHYSDEV_IS_IN = struct.pack("=64xBB6x", 0, 0x08)
 # struct xt_conntrack_mtinfo3: the fields to compare, which are inverted, and the states; the rest means "any".
 _XT_CONNTRACK = struct.Struct("=146xHHH16x")
 _XT_CONNTRACK_REVISION, _XT_CONNTRACK_STATE = 3, 1
@@ -185,6 +187,11 @@ def no_route() -> Expression:
 def to_other_host(*, negate: bool = False) -> Expression:
     """Packets to one other host, unlike those to a local, broadcast, anycast or multicast address."""
     return _load_address_type(_FIB_OF_DESTINATION) + compare_register(pack_native(_UNICAST), negate)
+
+
+def xt_from_bridge_port() -> Expression:
+    """Packets that have entered by a port of a bridge, as the xtables match `physdev --physdev-is-in`."""
+    return encode_expression("match", string(1, "physdev"), be32(2, 0), attribute(3, _XT_PHYSDEV_IS_IN))
 
 
 def xt_established_or_related() -> Expression:

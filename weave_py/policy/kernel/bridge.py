@@ -4,11 +4,16 @@ Without br_netfilter, frames that stay on the bridge pass no chain, and policies
 one bridge instead of the whole host, and checked regularly.
 """
 
+import contextlib
 from collections.abc import Iterable
 from pathlib import Path
 
+from linux import sysctl
 from linux.netlink.links import link_exists
 from linux.netlink.rtnetlink import Rtnetlink
+from linux.nft import expressions as nf
+from linux.nft.ruleset import Family, Transaction
+from linux.nft.wire import NftError
 
 IPVS_DEVICE = "kube-ipvs0"
 _BR_NETFILTER = Path("/proc/sys/net/bridge")
@@ -17,6 +22,23 @@ _BR_NETFILTER = Path("/proc/sys/net/bridge")
 def is_pattern(name: str) -> bool:
     """Return whether a bridge's name, such as `veth*`, stands for the routed ports of pods that have no bridge."""
     return name.endswith("*")
+
+
+def load_br_netfilter() -> None:
+    """Have the kernel load a missing br_netfilter, and leave the host's other bridges unfiltered.
+
+    That needs no CAP_SYS_MODULE, since the kernel loads the module for a rule with the match `physdev`.
+    """
+    if _BR_NETFILTER.exists():
+        return
+    # `ensure_br_netfilter` reports a failure.
+    with contextlib.suppress(NftError, OSError), Transaction("weave_npc_probe", Family.IP) as change:
+        change.ensure_table()
+        change.add_chain("probe")
+        change.add_rule("probe", nf.xt_from_bridge_port())
+        change.delete_table()
+    for tables in ("iptables", "ip6tables", "arptables"):
+        sysctl.write(f"bridge/bridge-nf-call-{tables}", "0")
 
 
 def ensure_br_netfilter(name: str) -> tuple[bool, str]:
