@@ -137,6 +137,8 @@ class Router:
         book = self.connection_maker.book
         self._heartbeats = HeartbeatRounds(self, self._channels, self.failover, self.nat, book, context)
         self._stopped = False
+        # The working connections that `hold_new_links` keeps out of the routes; None while it keeps none out.
+        self._held: set[Connection] | None = None
 
     # --- start and stop ---
 
@@ -471,9 +473,18 @@ class Router:
             self.termination_count += 1
         self.connection_maker.on_closed(connection, error, permanent=isinstance(error, admission.PermanentError))
 
+    def hold_new_links(self, is_held: bool) -> None:
+        """Begin or end a time in which no further link is established. Such a link carries gossip, but no frames."""
+        held, self._held = self._held, (self._held or set()) if is_held else None
+        for connection in () if is_held else held or ():
+            self.on_established(connection)
+
     def on_established(self, connection: Connection) -> None:
         """The overlay now carries frames on this connection."""
         if connection.established or not connection.active:
+            return
+        if self._held is not None:
+            self._held = {other for other in self._held if other.active} | {connection}
             return
         connection.established = True
         connection.wire.extend_timeout()

@@ -650,3 +650,14 @@ def test_gossip_of_unknown_channel_is_relayed_again_once_forgotten(others: int, 
     for number in range(others):
         surrogate.on_gossip(bytes((number,)))
     assert surrogate.on_gossip(b"first") == (b"first" if relayed else None)
+
+
+def test_held_link_carries_gossip_but_is_in_no_route_for_frames() -> None:
+    network = mesh(2)
+    held, other = (node.router for node in network.nodes.values())
+    held.hold_new_links(True)
+    network.clock.run(5)
+    assert other.knows(held.ourself) and other.connections[held.ourself].established
+    assert held.ourself not in other.routes.unicast and other.ourself not in held.routes.unicast
+    held.hold_new_links(False)
+    assert network.clock.run(2, lambda: held.ourself in other.routes.unicast and other.ourself in held.routes.unicast)
