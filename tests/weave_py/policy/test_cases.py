@@ -5,16 +5,19 @@ from typing import Any
 import pytest
 
 from tests.weave_py.policy.cases import CASES, CLUSTER_CASES, Cluster
+from tests.weave_py.policy.guarded import NODE_GUARD
 from tests.weave_py.policy.nodes import Nodes
 from weave_py.policy.model.cluster import Model
+from weave_py.policy.model.hosts import HostGuard
 from weave_py.policy.model.verdict import judge
 
 each_case = pytest.mark.parametrize("case", [pytest.param(case, id=case["name"]) for case in (*CASES, *CLUSTER_CASES)])
 
 
 @each_case
-def test_model_gives_the_expected_verdicts(case: dict[str, Any]) -> None:
-    cluster = Cluster(case, Model())
+@pytest.mark.parametrize("guard", [None, NODE_GUARD], ids=["pods", "pods-and-nodes"])
+def test_model_gives_the_expected_verdicts(case: dict[str, Any], guard: HostGuard | None) -> None:
+    cluster = Cluster(case, Model(guard=guard, node="n1"))
     for probes in cluster.steps(case):
         for probe in probes:
             verdict = judge(cluster.model, cluster.connection(probe))

@@ -4,7 +4,7 @@ Policy authors control the content and could search for hash collisions. The con
 a name that collides gets a numeric suffix.
 
 A prefix gives the kind of a chain, for ingress or egress: `ci` and `ce` a pod class, `pi` and `pe` a policy, `ti` and
-`te` a run of cluster rules, `di` and `de` their denials. `rp` is a policy for remote pods.
+`te` a run of cluster rules, `di` and `de` their denials. `rp` is a policy for remote pods, and `hi` a class of hosts.
 Sets have pods (`p`), ipBlocks (`b`), named ports (`n`), nodes (`h`), subjects (`s`) or a name's addresses (`dns`).
 """
 

@@ -218,6 +218,14 @@ def _translate_plain_match(match: plan.Match) -> nf.Expression:
             return nf.ct_state(nf.ConntrackState.ESTABLISHED | nf.ConntrackState.RELATED)
         case plan.FromOwnNode():
             return nf.from_this_host()
+        case plan.ToOwnNode(negate):
+            return nf.to_this_host(negate=negate)
+        case plan.HasSocket():
+            return nf.has_socket()
+        case plan.Redirected():
+            return nf.ct_has_dnat()
+        case plan.IcmpType(version, number):
+            return nf.icmp(version, number)
         case plan.NotRouted():
             return nf.has_no_input()
         case plan.InInterface(name):

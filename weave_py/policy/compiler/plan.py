@@ -79,6 +79,23 @@ class FromOwnNode:
 
 
 @dataclass(frozen=True, slots=True)
+class ToOwnNode:
+    """The destination is an address of this node (`fib daddr type local`) or, with `negate`, any other."""
+
+    negate: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class HasSocket:
+    """A process of this node has sent the packet."""
+
+
+@dataclass(frozen=True, slots=True)
+class Redirected:
+    """DNAT has changed the connection's destination (`ct status dnat`)."""
+
+
+@dataclass(frozen=True, slots=True)
 class NotRouted:
     """The node has sent or bridged the packet (`iif 0` at POSTROUTING). Before Linux 5.5, all packets match."""
 
@@ -95,6 +112,14 @@ class OutInterface:
     """The packet leaves by this interface. For a packet between two ports, it is their bridge."""
 
     name: str
+
+
+@dataclass(frozen=True, slots=True)
+class IcmpType:
+    """A message of this type in the ICMP of an IP version."""
+
+    version: int
+    number: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -204,10 +229,11 @@ class LaterSegment:
     """Any TCP segment but a SYN without ACK."""
 
 
-_ConntrackMatch = Established | TrackedFromSet | DialledInSet | SimultaneousOpen
+_ConntrackMatch = Established | TrackedFromSet | DialledInSet | SimultaneousOpen | Redirected
+_OriginMatch = FromOwnNode | ToOwnNode | HasSocket | NotRouted
 _GroupMatch = HasPriority | New | Untracked | TrackedToNetwork
-_HeaderMatch = Icmp6Types | ToNetwork | FromNetwork | InSet | PortsIn | IpProtocol | LaterSegment
-Match = _ConntrackMatch | FromOwnNode | NotRouted | InInterface | OutInterface | _HeaderMatch | _GroupMatch
+_HeaderMatch = IcmpType | Icmp6Types | ToNetwork | FromNetwork | InSet | PortsIn | IpProtocol | LaterSegment
+Match = _ConntrackMatch | _OriginMatch | InInterface | OutInterface | _HeaderMatch | _GroupMatch
 
 
 # --- actions ---

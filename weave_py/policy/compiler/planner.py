@@ -6,7 +6,7 @@ events may be merged. It
 2. moves local pods between classes (`pod_classes`), including all in the namespace of a changed policy;
 3. compiles the policies that changed or are used for the first time;
 4. updates the tiers of cluster policies (`tiers`), the sets of DNS names (`NameSets`), `remote_ingress`,
-   `group_egress` and `hidden_clients`;
+   `group_egress`, `hidden_clients` and `hosts`;
 5. garbage-collects classes, policy chains and sets, in this order.
 
 Steps 1 and 2 remove all old entries before they add new ones, since an address can pass from one pod to another within
@@ -23,6 +23,7 @@ from weave_py.policy.compiler.base_chains import KNOWN
 from weave_py.policy.compiler.closed_ports import update_closed_ports
 from weave_py.policy.compiler.group_egress import GroupEgress
 from weave_py.policy.compiler.hidden_clients import HiddenClients
+from weave_py.policy.compiler.hosts import HostRules
 from weave_py.policy.compiler.ipvs_replies import update_ipvs_replies
 from weave_py.policy.compiler.plan import Chain, Change, ElementSet, FramePlan, Plan
 from weave_py.policy.compiler.plan_edit import PlanEditor
@@ -129,6 +130,7 @@ class Planner:
         self.remote_ingress = RemoteIngress(model, node, self._editor, self._sets)
         self.group_egress = GroupEgress(model, self._editor, self._sets, options)
         self.hidden_clients = HiddenClients(model, node, self._editor, self._sets)
+        self.hosts = model.guard and HostRules(model, model.guard, self._editor, self._sets, options)
         self._local_addresses: dict[PodKey, tuple[bytes, ...]] = {}
         self._base_layout: object = None
         self._node_state: object = None
@@ -166,7 +168,7 @@ class Planner:
             pods |= self._model.pods_in.get(namespace, set())
         assigned, released = self._sets.update_pods(pods)
         if dirty.nodes:
-            self._sets.update_nodes()
+            self._sets.update_nodes(dirty.nodes)
         if self._known_addresses is not None:
             self._known_addresses.update(dirty)
         changed_locals = self._classes.update(pods | self._classes.list_affected_pods(dirty.policies), dirty.policies)
@@ -185,6 +187,8 @@ class Planner:
         # Without a port, no copy has a tag.
         self.group_egress.update(dirty, pods, self._local_addresses if self._model.ports else {})
         self.hidden_clients.follow(dirty, pods)
+        if self.hosts:
+            self.hosts.update(dirty, self._locals)
         self._sets.remove_unused()
         earlier_frames, of_groups = self.plan.frames, (self.group_egress.is_active, self.group_egress.receivers)
         # Most updates are about the pods of other nodes.
@@ -201,6 +205,8 @@ class Planner:
         self._tiers.record_review(change)
         self.remote_ingress.record_review(change)
         self.hidden_clients.record_review(change)
+        if self.hosts:
+            self.hosts.record_review(change)
         return change
 
     def _update_ingress_filtered(self, affected: set[PodKey]) -> None:
@@ -301,4 +307,4 @@ class Planner:
 
     def policies_of(self, chain: str) -> tuple[PolicyKey, ...]:
         """The policies of the class with this chain or counter name; empty if there is no such class."""
-        return self._classes.policies_of(chain)
+        return self._classes.policies_of(chain) or (self.hosts.policies_of(chain) if self.hosts else ())

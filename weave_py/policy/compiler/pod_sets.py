@@ -106,6 +106,7 @@ class PodSets:
         self._peers: SelectorIndex[_SharedSet] = SelectorIndex()
         self._declaring: dict[NamedPort, set[_SharedSet]] = {}
         self._contributions: dict[PodKey, _Contribution] = {}
+        self._node_addresses: dict[str, frozenset[bytes]] = {}
 
     # --- users ---
 
@@ -186,11 +187,20 @@ class PodSets:
         for size, elements in by_size.items():
             self._editor.add_elements(shared.sets[size], elements)
 
-    def update_nodes(self) -> None:
-        """Update the sets of nodes after a change of any node."""
-        for identity in self._shared:
-            if isinstance(identity, NodePeer):
-                self._fill_node_set(identity)
+    def update_nodes(self, names: Iterable[str]) -> None:
+        """Update the sets of nodes after a change of these nodes."""
+        addresses: set[bytes] = set()
+        for name in names:
+            addresses.update(self._node_addresses.pop(name, ()))
+            if present := self._model.node_addresses(name):
+                self._node_addresses[name] = present
+                addresses |= present
+        for peer, shared in self._shared.items():
+            if isinstance(peer, NodePeer):
+                for address in addresses:
+                    target, is_member = shared.sets[len(address)], self._model.is_node_address(peer, address)
+                    if is_member != (address in target.elements):
+                        (self._editor.add_element if is_member else self._editor.remove_element)(target, address)
 
     def _fill_node_set(self, peer: NodePeer) -> None:
         addresses = self._model.select_node_addresses(peer)

@@ -9,13 +9,13 @@ from dataclasses import replace
 from itertools import groupby, islice
 
 from weave_py.policy.compiler.base_chains import make_accept
-from weave_py.policy.compiler.plan import Field, FromNetwork, InSet, Match, PortsIn, Rule, ToNetwork
+from weave_py.policy.compiler.plan import Field, FromNetwork, IcmpType, InSet, Match, PortsIn, Rule, ToNetwork
 from weave_py.policy.compiler.pod_sets import IpBlocks, NamedPorts, SetIdentity
 from weave_py.policy.model.multicast import derive_group_rule
 from weave_py.policy.model.policy import IpBlockPeer, NamePeer, NodePeer, PodPeer, Policy, PolicyRule
 from weave_py.policy.model.ranges import Network, merge_ip_blocks
 from weave_py.policy.model.selector import EVERYTHING
-from weave_py.policy.model.traffic import Direction
+from weave_py.policy.model.traffic import ECHO_REQUESTS, Direction
 from weave_py.policy.names.patterns import make_set_name
 
 _PEER = {
@@ -124,6 +124,8 @@ def _port_conditions(rule: PolicyRule, direction: Direction, set_name: SetName) 
     for _, group in groupby(rule.ports, lambda ports: ports.protocol):
         while ranges := tuple(islice(group, _MAX_INLINE_RANGES)):
             yield (PortsIn(ranges),), None
+    if rule.allows_ping:
+        yield from (((IcmpType(version, ECHO_REQUESTS[version]),), size) for size, version in _VERSIONS.items())
     if rule.named:
         identity = NamedPorts(direction is Direction.INGRESS, rule.named)
         for size, address in _DESTINATION.items():

@@ -292,8 +292,8 @@ def _list_datagram_clauses(policy: Policy | ClusterPolicy | None, direction: Dir
         if rule is not None:
             ports = tuple(span for span in rule.ports if span.protocol is not Protocol.TCP)
             named = tuple(port for port in rule.named if port.protocol is not Protocol.TCP)
-            if ports or named or rule.portless:
-                yield Clause(PolicyRule(rule.peers, ports, named), action, f"{policy}#{number}")
+            if ports or named or rule.portless or rule.allows_ping:
+                yield Clause(PolicyRule(rule.peers, ports, named, rule.allows_ping), action, f"{policy}#{number}")
 
 
 def _split_shared(clause: Clause) -> Iterator[Clause]:

@@ -8,9 +8,11 @@ from bisect import bisect_right
 from collections.abc import Container, Mapping
 from ipaddress import ip_address, ip_network
 
+from weave_py.policy.compiler import hosts
 from weave_py.policy.compiler import plan as nft
 from weave_py.policy.compiler.plan import Chain, Field, Hook, Match, Plan, RangeSet, element
-from weave_py.policy.model.verdict import ICMP6, PolicyConnection
+from weave_py.policy.model.traffic import ECHO_REQUESTS
+from weave_py.policy.model.verdict import ICMP6, PolicyConnection, is_ping
 
 _SOURCES = (Field.SOURCE4, Field.SOURCE6)
 # The addresses of each DNS name pattern, which the plan lacks.
@@ -22,10 +24,15 @@ def plan_accepts(
 ) -> bool:
     """Whether a packet passes that is forwarded or, with `to_node`, is for this node.
 
-    A drop in any base chain is final, so their order does not matter.
+    A drop in any base chain is final, so their order does not matter. The chains for hosts are left out.
     """
     chains = (chain for chain in plan.chains.values() if chain.base and (chain.base.hook is Hook.INPUT) == to_node)
-    return all(_evaluate_chain(plan, chain, connection, learned or {}) is not False for chain in chains)
+    names = (chain.name for chain in chains if not chain.name.startswith(hosts.BASE))
+    return all(chain_accepts(plan, name, connection, learned) for name in names)
+
+
+def chain_accepts(plan: Plan, name: str, connection: PolicyConnection, learned: Learned | None = None) -> bool:
+    return _evaluate_chain(plan, plan.chains[name], connection, learned or {}) is not False
 
 
 def _evaluate_chain(plan: Plan, chain: Chain, connection: PolicyConnection, learned: Learned) -> bool | None:
@@ -69,8 +76,11 @@ def _evaluate_match(plan: Plan, match: Match, connection: PolicyConnection, lear
             return len(connection.source) == size and _in_set(plan, name, connection.source, learned)
         case nft.DialledInSet(size, name):
             return len(connection.destination) == size and _in_set(plan, name, connection.destination, learned)
-        case nft.SimultaneousOpen() | nft.LaterSegment():
+        case nft.SimultaneousOpen() | nft.LaterSegment() | nft.Redirected() | nft.HasSocket() | nft.ToOwnNode():
             return False
+        case nft.IcmpType(version, number):
+            has_version = ip_address(connection.source).version == version
+            return has_version and number == ECHO_REQUESTS[version] and is_ping(connection)
         case nft.PortsIn(ranges):
             candidates = (ports for ports in ranges if ports.protocol == connection.protocol)
             return any(ports.first <= connection.port <= ports.last for ports in candidates)

@@ -13,11 +13,13 @@ from ipaddress import ip_address
 from typing import NamedTuple
 
 from weave_py.policy.model.cluster_policy import ClusterPolicy
+from weave_py.policy.model.hosts import HOSTS, HostGuard, make_host, with_host_peers
 from weave_py.policy.model.objects import Carrier, Node, Pod, PodKey
 from weave_py.policy.model.pods import DirtyKeys, PodModel, remove_from_index
 from weave_py.policy.model.policy import NodePeer, PodPeer, Policy, PolicyKey
 from weave_py.policy.model.ranges import Network
 from weave_py.policy.model.selector import Labels, SelectorIndex
+from weave_py.policy.model.traffic import Direction
 
 
 class Alias(NamedTuple):
@@ -38,8 +40,12 @@ class ClosedPort(NamedTuple):
 class Model(PodModel):
     """Namespaces, pods, policies and nodes, with the indexes that selectors need."""
 
-    def __init__(self, *, blocks_match_bridges: bool = False) -> None:
+    def __init__(self, *, blocks_match_bridges: bool = False, guard: HostGuard | None = None, node: str = "") -> None:
         self.blocks_match_bridges = blocks_match_bridges
+        # With a guard, policies apply to hosts too. `node` is then the name of this one, and `own_addresses` are those
+        # on its interfaces, except for the addresses of Services.
+        self.guard, self.node = guard, node
+        self.own_addresses: frozenset[bytes] = frozenset()
         super().__init__()
         self.namespaces: dict[str, Labels] = {}
         self.policies: dict[PolicyKey, Policy] = {}
@@ -168,6 +174,24 @@ class Model(PodModel):
         sources = node.bridge_addresses & (node.source_addresses or node.bridge_addresses)
         return frozenset(address for address in sources if len(address) in sizes)
 
+    # --- hosts ---
+
+    def find_host(self, name: str) -> Pod | None:
+        """The pod that stands for a node; None if policies do not apply to hosts."""
+        return make_host(self._node_objects[name]) if self.guard and name in self.nodes else None
+
+    def find_host_at(self, address: bytes) -> Pod | None:
+        return self.find_host(self.node if address in self.own_addresses else self.node_of(address))
+
+    def list_own_addresses(self) -> frozenset[bytes]:
+        return self.own_addresses | self.node_addresses(self.node)
+
+    def policies_guarding(self, host: Pod | None, *, audit: bool = False) -> list[Policy]:
+        """The enforced policies that isolate a host, sorted by name; with `audit`, the audited ones too."""
+        keys = sorted(self._pod_selectors.matching(HOSTS, host.labels)) if host else ()
+        policies = (one for one in map(self.policies.__getitem__, keys) if Direction.INGRESS in one.rules)
+        return [one for one in policies if (audit or not one.audit) and not one.kept_for]
+
     # --- policies ---
 
     def set_aliases(self, aliases: tuple[Alias, ...]) -> None:
@@ -178,6 +202,8 @@ class Model(PodModel):
 
     def put_policy(self, new: Policy) -> None:
         self._declared[new.key] = new
+        if self.guard:
+            new = with_host_peers(new)
         if self.aliases:
             new = new.without_aliases([alias.network for alias in self.aliases])
         if self.blocks_match_bridges:

@@ -117,11 +117,12 @@ class PolicyRule:
     peers: tuple[Peer, ...]
     ports: tuple[PortRange, ...]  # merged ranges
     named: tuple[NamedPort, ...]
+    allows_ping: bool = False  # the rule allows echo requests besides its ports
 
     @property
     def portless(self) -> bool:
         """Whether the rule names no port, so that it also allows ICMP."""
-        return not self.ports and not self.named
+        return not (self.ports or self.named or self.allows_ping)
 
     @property
     def has_names(self) -> bool:
@@ -142,6 +143,8 @@ class Policy:
     name_patterns: frozenset[str] = frozenset()
     # If there are such lingering pods, the policy has been deleted, and selects no others.
     kept_for: frozenset[tuple[str, str]] = frozenset()
+    # If there are any, the policy applies to what its hosts forward to these blocks, and not to the hosts themselves.
+    routed: tuple[IpBlockPeer, ...] = ()
     # The object that the policy was parsed from.
     document: Mapping[str, Any] = field(default_factory=dict, compare=False, repr=False)
 

@@ -4,6 +4,8 @@ from dataclasses import dataclass
 from enum import Enum, IntEnum
 
 ALL_PORTS = (0, 65535)
+# The ICMP type of a ping, by IP version.
+ECHO_REQUESTS = {4: 8, 6: 128}
 
 
 class Direction(Enum):

@@ -7,6 +7,7 @@ Both the source's egress and the destination's ingress must allow it, even on di
 3. Otherwise the first matching rule of the Baseline tier decides likewise, and after it everything is allowed.
 
 An unknown address in the pods' networks matches every Deny rule that has pods as peers, and no other selector.
+A guarded host (`weave_py.policy.model.hosts`) has only the second step, with exemptions of its own.
 """
 
 from collections.abc import Iterator
@@ -16,12 +17,13 @@ from ipaddress import ip_address
 
 from weave_py.policy.model.cluster import Model
 from weave_py.policy.model.cluster_policy import Action, ClusterPolicy, ClusterRule, Tier
+from weave_py.policy.model.hosts import ESP, Clients, is_host
 from weave_py.policy.model.link_local import NO_FILTER, LinkLocalFilter
 from weave_py.policy.model.multicast import IGMP, derive_group_rule, is_chosen_group, names_group
 from weave_py.policy.model.objects import Pod
 from weave_py.policy.model.policy import IpBlockPeer, NamedPort, NamePeer, NodePeer, Peer, Policy, PolicyRule
 from weave_py.policy.model.ranges import Network
-from weave_py.policy.model.traffic import Direction, PortRange
+from weave_py.policy.model.traffic import ECHO_REQUESTS, Direction, PortRange
 from weave_py.policy.names.patterns import matches_pattern
 
 ICMP, ICMP6 = 1, 58
@@ -61,6 +63,9 @@ class Ends:
     source: Pod | None
     destination: Pod | None
     names: tuple[str, ...] = ()
+    # The guarded host that has the destination or, with `is_routed`, forwards the packet to it.
+    host: Pod | None = None
+    is_routed: bool = False
 
 
 class PolicyExemption(Enum):
@@ -116,6 +121,7 @@ class Side:
     policies: tuple[Policy, ...]
     match: RuleMatch | None
     tiers: tuple[TierMatch, ...] = ()  # the matching rules of cluster policies; only the last can be other than Pass
+    exemption: str = ""  # why no policy of a host can deny the connection
 
     @property
     def decision(self) -> TierMatch | None:
@@ -130,7 +136,12 @@ class Side:
     def allowed(self) -> bool:
         if self.decision is not None:
             return not self.denied_by_tier
-        return not self.policies or self.match is not None
+        return not self.policies or self.match is not None or bool(self.exemption)
+
+    @property
+    def is_final_denial(self) -> bool:
+        """Whether it denies even what is exempt from the policies of pods."""
+        return self.denied_by_tier or (is_host(self.pod) and not self.allowed)
 
     @property
     def reason(self) -> Reason | None:
@@ -139,6 +150,8 @@ class Side:
             policy, name = decision.policy, f" ({decision.rule.name})" if decision.rule.name else ""
             text = f"{policy}#{decision.number}{name}"
             return Reason(text, self.direction, policy.tier.value, policy.name, str(decision.number))
+        if self.exemption and self.policies:
+            return Reason(self.exemption, self.direction)
         if (match := self.match) is not None:
             rule = match.policy.label_rule(self.direction, match.rule)
             return Reason(f"{match.policy}#{rule}", self.direction, "NetworkPolicy", str(match.policy), rule)
@@ -165,7 +178,7 @@ class Verdict:
 
     @property
     def allowed(self) -> bool:
-        if self.link_local or self.denied_by_tier:
+        if self.link_local or self.egress.denied_by_tier or self.ingress.is_final_denial:
             return False
         return self.exemption is not None or (self.egress.allowed and self.ingress.allowed and not self.closed)
 
@@ -184,9 +197,9 @@ class Verdict:
             return Reason(LINK_LOCAL_REASON)
         if not self.allowed:
             sides = (self.egress, self.ingress)
-            denying = (side for side in sides if side.denied_by_tier or not (side.allowed or self.exemption))
+            denying = (side for side in sides if side.is_final_denial or not (side.allowed or self.exemption))
             return next((side.reason for side in denying), None) or Reason("no pod and no node has this address")
-        if self.exemption is not None:
+        if self.exemption is not None and not (is_host(self.ingress.pod) and self.ingress.policies):
             return Reason(self.exemption.value)
         return self.ingress.reason or self.egress.reason or Reason("no policy")
 
@@ -206,7 +219,9 @@ def judge(
     run a container with that address. With `audit`, audited policies count as enforced. `ends` replaces the present
     owners of the addresses, for a connection of the past. `link_local` is the filter of the node that sees the packet.
     """
-    ends = ends or Ends(model.owner(connection.source), model.owner(connection.destination))
+    if ends is None:
+        source, destination = model.owner(connection.source), model.owner(connection.destination)
+        ends = Ends(source, destination, host=None if destination else model.find_host_at(connection.destination))
     exemption = _find_exemption(model, connection, ends.source, ends.destination)
     # A pod's node always reaches the pod, or the kubelet's probes would fail.
     from_own_node = exemption is PolicyExemption.OWN_NODE and ends.source is None and not connection.may_hide_pod
@@ -214,7 +229,9 @@ def judge(
     return Verdict(
         exemption,
         _evaluate_side(model, Direction.EGRESS, connection, ends, audit=audit, tiered=tiered),
-        _evaluate_side(model, Direction.INGRESS, connection, ends, audit=audit, tiered=tiered),
+        _evaluate_host(model, connection, ends, audit=audit)
+        if ends.host
+        else _evaluate_side(model, Direction.INGRESS, connection, ends, audit=audit, tiered=tiered),
         ends.destination is None and _is_closed_destination(model, connection, closed),
         exemption is not PolicyExemption.DISCOVERY and link_local.drops(connection.source, connection.destination),
     )
@@ -285,6 +302,37 @@ def _evaluate_side(
     return Side(direction, own, policies, match, tuple(tiers))
 
 
+def _evaluate_host(model: Model, connection: PolicyConnection, ends: Ends, *, audit: bool) -> Side:
+    policies = tuple(model.policies_guarding(ends.host, audit=audit))
+    applying = tuple(
+        one
+        for one in policies
+        if (any(connection.destination in block for block in one.routed) if ends.is_routed else not one.routed)
+    )
+    match = next(_find_matches(model, Direction.INGRESS, applying, connection, ends), None)
+    return Side(Direction.INGRESS, ends.host, policies, match, exemption=_find_host_exemption(model, connection, ends))
+
+
+def _find_host_exemption(model: Model, connection: PolicyConnection, ends: Ends) -> str:
+    assert model.guard and ends.host
+    source, destination, guard = connection.source, connection.destination, model.guard
+    sender = model.find_host_at(source)
+    if sender == ends.host and not model.is_external_address(destination):
+        return "a host reaches itself"
+    if _is_discovery(connection):
+        return PolicyExemption.DISCOVERY.value
+    if ends.is_routed:
+        is_local = ends.source is not None and ends.source.node == ends.host.node
+        return "a host forwards the packets of its own containers" if is_local else ""
+    if connection.protocol == ESP and not guard.is_joined:
+        return "ESP is never filtered"
+    clients = {Clients.ALL, Clients.PODS if ends.source or model.in_pod_networks(source) else Clients.UNDERLAY}
+    if sender and model.node_of(destination):
+        clients = set(Clients)
+    candidates = (one for one in guard.open_ports if one.clients in clients)
+    return next((one.reason for one in candidates if any(port_matches(its, connection, None) for its in one.ports)), "")
+
+
 def _find_matches(
     model: Model, direction: Direction, policies: tuple[Policy, ...], connection: PolicyConnection, ends: Ends
 ) -> Iterator[RuleMatch]:
@@ -333,8 +381,9 @@ def _match_rule(
         if port_matches(port, connection, ends.destination):
             break
     else:
-        if ports:
+        if not (rule.portless or (rule.allows_ping and is_ping(connection))):
             return None
+        port = None
     is_ingress = direction is Direction.INGRESS
     address, other = (connection.source, ends.source) if is_ingress else (connection.destination, ends.destination)
     group = b"" if is_ingress else connection.group
@@ -347,6 +396,10 @@ def _match_rule(
         if group and names_group(peer) and peer_matches(model, peer, group, None):
             return peer, port
     return None if rule.peers else (None, port)
+
+
+def is_ping(connection: PolicyConnection) -> bool:
+    return connection.protocol == ICMP or (connection.protocol, connection.icmp_type) == (ICMP6, ECHO_REQUESTS[6])
 
 
 def peer_matches(model: Model, peer: Peer, address: bytes, pod: Pod | None, names: tuple[str, ...] = ()) -> bool:
