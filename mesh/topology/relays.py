@@ -84,11 +84,11 @@ class RelayChooser:
 
     def _choose_hops(self) -> dict[PeerName, PeerName]:
         routes = self._routes
-        trees = [routes.trace_paths(neighbour) for neighbour in routes.list_neighbours(self._ourself)]
+        trees = [routes.trace_paths(hop) for hop in routes.list_neighbours(self._ourself) if hop not in routes.leaves]
         chosen = {}
         for destination, default_path in routes.trace_paths(self._ourself).items():
             # A path of ours begins with ourselves, so the path of a neighbour that is one hop nearer is one shorter.
-            paths = [tree[destination] for tree in trees if len(tree[destination]) == len(default_path) - 1]
+            paths = [path for tree in trees if (path := tree.get(destination)) and len(path) == len(default_path) - 1]
             if len(paths) > 1 and (choice := self._choose_hop(default_path[1:], paths)) is not None:
                 chosen[destination] = choice
         return chosen

@@ -3,7 +3,7 @@
 Each peer has a number while it is known, and its links are a row of bits in an integer, so a breadth-first search takes
 a few integer operations per peer. Rows are updated entry by entry. The order of peer names breaks ties between equal
 paths. There are two kinds of routes: `symmetric` ones use links that both ends list as established, and carry frames;
-`all` use every listed link, and carry gossip.
+`all` use every listed link, and carry gossip. A symmetric route may begin or end at a *leaf*, but never passes one.
 
 Equal paths are decided from the destination backwards, so the hop-by-hop path of a unicast frame is a branch of its
 source's broadcast tree. One reverse path forwarding (RPF) check, `upstream`, therefore serves floods and relayed
@@ -47,7 +47,10 @@ class Routes:
         self._established_to: list[int] = []
         # Peers that list unknown peers. Their rows lack those links, and are rebuilt when peers are added.
         self._incomplete: set[PeerName] = set()
-        # Whether both ends of every link list it as established.
+        # The peers that relay no frames, and the same as bits. A change needs `recalculate`.
+        self.leaves: frozenset[PeerName] = frozenset()
+        self._leaf_bits = 0
+        # Whether both ends of every link list it as established, and no peer is a leaf.
         self._all_established = False
         # The next hops of the common search, and the same with the preferred ones in their place.
         self.default_hops: Mapping[PeerName, PeerName] = {}
@@ -68,9 +71,10 @@ class Routes:
     def recalculate(self) -> None:
         """Update the tables; the broadcast tables of other sources are computed on demand."""
         self._update_rows()
+        self._leaf_bits = self._row_of(self.leaves)
         ourself = self._topology.ourself.name
         self.unicast = self.default_hops = self._next_hops(symmetric=True)
-        self._all_established = self._listed == self._established == self._established_to
+        self._all_established = not self._leaf_bits and self._listed == self._established == self._established_to
         self.unicast_all = self.unicast if self._all_established else self._next_hops(symmetric=False)
         self.weights = Counter(self.unicast_all.values())
         del self.weights[UNKNOWN]
@@ -158,7 +162,7 @@ class Routes:
                     for peer in map(self._names.__getitem__, _set_bits(new)):
                         paths[peer] = (*paths[name], peer)
                         next_level.append(peer)
-                level = next_level
+                level = [name for name in next_level if name not in self.leaves]
         return paths
 
     def list_sources_via(self, receiver: PeerName, neighbour: PeerName) -> frozenset[PeerName]:
@@ -182,20 +186,26 @@ class Routes:
         return [self._names[other] for other in unconfirmed if not self._listed[other] >> number & 1]
 
     def label_components(self, without: Iterable[tuple[PeerName, PeerName]]) -> dict[PeerName, int]:
-        """A number for each peer, which it shares with those that it would reach without these links."""
+        """A number for each peer, which it shares with those that it would reach without these links.
+
+        A leaf joins no components: it belongs to ours if we would reach it, and otherwise to one of its own.
+        """
         index, removed = self._index, [0] * len(self._names)
         for one, other in without:
             if one in index and other in index:
                 removed[index[one]] |= 1 << index[other]
                 removed[index[other]] |= 1 << index[one]
         labels: dict[PeerName, int] = {}
-        for name, start in index.items():
+        ourself = self._topology.ourself.name
+        for name in sorted(index, key=lambda name: name != ourself):
+            start, hidden = index[name], 0 if name == ourself else self._leaf_bits
             reached = level = 0 if name in labels else 1 << start
             while level:
                 before = reached
                 for number in _set_bits(level):
                     labels[self._names[number]] = start
-                    reached |= self._links_of(number, symmetric=True) & ~removed[number]
+                    if self._names[number] == ourself or not self._leaf_bits >> number & 1:
+                        reached |= self._links_of(number, symmetric=True) & ~(removed[number] | hidden)
                 level = reached & ~before
         return labels
 
@@ -297,7 +307,7 @@ class Routes:
             next_level = 0
             for number in level:
                 new = self._links_of(number, symmetric) & ~reached
-                if new:
+                if new and not (symmetric and self._leaf_bits >> number & 1 and number != ourself):
                     reached |= new
                     next_level |= new
                     hop = hops[number]
@@ -317,7 +327,7 @@ class Routes:
         queue = [(number, names[number]) for number in sorted(_set_bits(neighbours), key=self._name_rank.__getitem__)]
         for number, parent in queue:
             new = self._links_of(number, symmetric=True) & ~reached
-            if new:
+            if new and not self._leaf_bits >> number & 1:
                 reached |= new
                 queue += [(peer, parent) for peer in _set_bits(new)]
         return {names[number]: parent for number, parent in queue}
@@ -361,5 +371,5 @@ class Routes:
             if arrived:
                 hops = self._links_of(ourself, symmetric) & ~reached
                 return tuple(sorted(self._names[number] for number in _set_bits(hops)))
-            level = reached & ~before
+            level = reached & ~(before | self._leaf_bits if symmetric else before)
         return ()

@@ -274,3 +274,38 @@ def test_sparse_mesh_finds_all_flood_trees_without_a_search_from_each_source(see
         patch.delattr(Routes, "_broadcast_hops")
         assert sum(map(len, map(routes.broadcast, names))) > len(routes.broadcast(PeerName(40)))
     assert_plain_tables(made, routes)
+
+
+def compute_routes(ourself: int, edges: set[tuple[int, int]], leaves: set[int]) -> Routes:
+    made = Topology(PeerName(ourself), "us", 9, rng=Random(1))
+    for peer in {ourself}.union(*edges):
+        remotes = [PeerName(sum(edge) - peer) for edge in edges if peer in edge]
+        links = {remote: ListedLink(remote, "", True, True) for remote in remotes}
+        made._store_entry(PeerEntry(PeerName(peer), "", 7, 1, links=links))
+    routes = Routes(made)
+    routes.leaves = frozenset(map(PeerName, leaves))
+    routes.recalculate()
+    return routes
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_no_frame_passes_a_leaf_and_all_routers_agree(seed: int) -> None:
+    rng, peers = Random(seed), [PeerName(number) for number in range(1, 13)]
+    edges = {(rng.randrange(1, peer), peer) for peer in peers[1:] for _ in range(2)}
+    leaves = set(rng.sample(peers, 3))
+    tables = {peer: compute_routes(peer, edges, leaves) for peer in peers}
+    for source in peers:
+        without_others = {edge for edge in edges if (leaves - {source}).isdisjoint(edge)}
+        inner = compute_routes(source, without_others, set()).unicast.keys()
+        reachable = inner | {leaf for leaf in leaves if inner & {*tables[leaf].list_neighbours(leaf)}}
+        assert tables[source].unicast.keys() == reachable and len(tables[source].unicast_all) == len(peers)
+        labels = tables[source].label_components(())
+        assert {peer for peer in peers if labels[peer] == labels[source]} == reachable
+        flooded = [source]
+        for parent in flooded:
+            flooded += (children := tables[parent].broadcast(source))
+            assert all(tables[child].upstream(source) == parent for child in children)
+        assert sorted(flooded) == sorted(reachable)
+        for destination, path in tables[source].trace_paths(source).items():
+            assert leaves.isdisjoint(path[1:-1])
+            assert [tables[hop].unicast[destination] for hop in path[:-1]] == list(path[1:])
