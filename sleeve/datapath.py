@@ -32,7 +32,7 @@ class SleeveDataPath:
     # The receiver of arriving frames; `attach` sets it before the first connection.
     sink: FrameSink
     name = "sleeve"
-    traits = PathTraits()
+    traits = PathTraits(serves_guests=True)
 
     def __init__(
         self,

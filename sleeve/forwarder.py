@@ -6,7 +6,7 @@ the clock and the log. Packing, encryption and sockets are in `sleeve.path.Packe
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from ipaddress import ip_address
 from math import inf
 from typing import Protocol
@@ -73,7 +73,7 @@ class ForwarderOwner(Protocol):
 
 
 class SleeveForwarder:
-    """Sleeve on one connection (`mesh.overlay.interfaces.Forwarder`, `Standby`, `LinkEffects`, `ChannelEvents`)."""
+    """Sleeve on one connection (`Forwarder`, `Standby`, `Confining`, `LinkEffects`, `ChannelEvents`)."""
 
     def __init__(self, path: ForwarderOwner, params: ConnectionParams, events: ForwarderEvents) -> None:
         self._path = path
@@ -165,6 +165,9 @@ class SleeveForwarder:
     def set_asleep(self, asleep: bool) -> None:
         self.link.set_asleep(asleep, self._path.loop.time())
         self._apply_link_state()
+
+    def confine(self, addresses: Collection[bytes] | None) -> None:
+        self.channel.confine(addresses)
 
     def on_selected(self) -> None:
         # Another data path may have failed because the path MTU has shrunk.

@@ -180,6 +180,12 @@ class NativeChannel:
         if self.session is not None:
             lib.session_copy_ecn(self._path.core, self.session, copies)
 
+    def confine(self, addresses: Collection[bytes] | None) -> None:
+        if self.session is not None:
+            by_size = {len(address): address for address in addresses or ()}
+            ipv4, ipv6 = by_size.get(4, ffi.NULL), by_size.get(16, ffi.NULL)
+            lib.session_confine(self._path.core, self.session, addresses is not None, ipv4, ipv6)
+
     def set_limits(self, max_payload: int, mtu: int, fragments_pass: bool) -> None:
         if self.session is not None:
             lib.session_set_limits(self._path.core, self.session, max_payload, mtu, fragments_pass)

@@ -7,7 +7,7 @@ and owns the sockets. It reports everything except frames in transit through `Ch
 
 import socket
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Protocol
 
 from mesh.base.interfaces import ConnectionParams
@@ -97,6 +97,9 @@ class PacketChannel(Protocol):
 
     def copy_ecn(self, copies: bool) -> None:
         """Set whether frames give their ECN field to the outer header. At first they do not."""
+
+    def confine(self, addresses: Collection[bytes] | None) -> None:
+        """See `mesh.overlay.datapath_selection.Confining`."""
 
     def set_limits(self, max_payload: int, mtu: int, fragments_pass: bool) -> None:
         """Set the path's limits: bytes of a datagram with several frames, and bytes of inner IP packet.

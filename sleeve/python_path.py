@@ -7,7 +7,7 @@ one datagram being filled and 256 KiB of finished ones. Source: docs/protocol/sl
 import asyncio
 import socket
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from math import inf
 
 from mesh.base.interfaces import ConnectionParams
@@ -89,6 +89,9 @@ class PythonChannel:
 
     def copy_ecn(self, copies: bool) -> None:
         self._copies_ecn = copies
+
+    def confine(self, addresses: Collection[bytes] | None) -> None:
+        """Do nothing: the frame router gets every frame."""
 
     def set_limits(self, max_payload: int, mtu: int, fragments_pass: bool) -> None:
         self._max_payload = max_payload

@@ -15,19 +15,21 @@ assumes. Source: docs/protocol/gossip.md, "Overlay control".
 """
 
 import logging
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Protocol, runtime_checkable
 
 from mesh.base.interfaces import AttrValue, ConnectionEvents, ConnectionParams, HeartbeatSender, OverlayError, Sleeper
 from mesh.base.names import UNKNOWN, PeerName, peer_label
 from mesh.base.probing import Probed, Prober
+from mesh.overlay.guests import Guests
 from mesh.overlay.interfaces import DataPath, Forwarder, MtuNegotiation, PathTraits
 
 OVERLAYS_FEATURE = "Overlays"
 # The data path that a peer without that feature uses.
 _LEGACY_OVERLAY = "sleeve"
 PUNCHED_REASON = "NAT permits no TCP connection"
+GUEST_REASON = "one end is a guest"
 # Unlike Weave Net, we mark flooded unicast by this destination, where VXLAN has its outer TTL.
 FLOODED = UNKNOWN
 CONTROL_TAG = 7
@@ -49,6 +51,14 @@ class Retrying(Protocol):
 
     def relax_heartbeats(self, relaxed: bool) -> None:
         """Send those heartbeats less often, or as usual again."""
+
+
+@runtime_checkable
+class Confining(Protocol):
+    """A forwarder that serves guests, and forwards some frames without the frame router."""
+
+    def confine(self, addresses: Collection[bytes] | None) -> None:
+        """Leave all frames to the frame router unless they are from these addresses of the peer. None lifts that."""
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -148,6 +158,8 @@ class DataPathConnection:
         self.slots = [Slot(path.name, path.traits, None, on_hold=path.traits.is_last_resort) for path in paths]
         for index, path in enumerate(paths):
             try:
+                if self._has_guest and not path.traits.serves_guests:
+                    raise OverlayError(GUEST_REASON)
                 self.slots[index].forwarder = path.prepare(params, _SlotEvents(self, index))
             except OverlayError as error:
                 self.slots[index].problem = str(error)
@@ -155,6 +167,22 @@ class DataPathConnection:
         self._best = choose_best(self.slots)
         if self._best is None:
             raise OverlayError(f"no working forwarders to {self.label}")
+        if self._has_guest:
+            self.apply_guests()
+
+    @property
+    def _has_guest(self) -> bool:
+        return self._selection.is_guest or self.remote in self._selection.guests
+
+    def apply_guests(self) -> None:
+        """Confine the link, after one of its ends has become a guest, has ceased to be one, or has new addresses."""
+        for index, slot in enumerate(self.slots):
+            if isinstance(slot.forwarder, Confining):
+                slot.forwarder.confine(self._selection.guests.get(self.remote))
+            elif self._has_guest and not slot.traits.serves_guests:
+                _SlotEvents(self, index).on_failed(OverlayError(GUEST_REASON))
+        if not self._has_guest and any(slot.problem == GUEST_REASON for slot in self.slots):
+            self.events.on_failed(OverlayError("reconnecting, since neither end is a guest any more"))
 
     @property
     def forwarder(self) -> Forwarder | None:
@@ -322,6 +350,9 @@ class DataPathSelection:
         self.unavailable_reason = unavailable_reason
         self._connections: dict[PeerName, DataPathConnection] = {}
         self.mtu_negotiation: MtuNegotiation | None = None
+        # The other peers that are guests, and whether this one is.
+        self.guests: Guests = {}
+        self.is_guest = False
         # Called when frames may have to take another route.
         self.on_changed: Callable[[], None] = lambda: None
 
@@ -337,6 +368,11 @@ class DataPathSelection:
         if self.mtu_negotiation is not None:
             self.mtu_negotiation.check_peer(params.features, params.remote_address[0])
         return DataPathConnection(self, params, events)
+
+    def set_guests(self, guests: Guests, *, is_guest: bool) -> None:
+        self.guests, self.is_guest = guests, is_guest
+        for connection in list(self._connections.values()):
+            connection.apply_guests()
 
     def on_routes_changed(self) -> None:
         self.on_changed()

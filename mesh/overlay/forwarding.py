@@ -26,6 +26,7 @@ from mesh.base.rate_limit import TokenBucket
 from mesh.overlay.bridge_mtu import MAX_MTU, fit_frame
 from mesh.overlay.datapath_selection import FLOODED, DataPathConnection
 from mesh.overlay.frames import ETHERNET_HEADER, is_special
+from mesh.overlay.guests import Guests, is_own_frame
 from mesh.overlay.interfaces import BridgePort, ForwardingTopology
 from mesh.overlay.mac import DeliveredAnnouncements, LearnResult, MacTable, is_announcement
 from mesh.overlay.table import DrainHold, TableWriter
@@ -96,6 +97,7 @@ class FrameRouter:
         # None unless the kernel runs the eBPF programs.
         self._read_kernel_macs: Callable[[], None] | None = None
         self.peer_macs_only = False
+        self.guests: Guests = {}
         self.counts: Counter[str] = Counter()
         # These rate limits keep forged addresses from filling the log, or from causing a netlink request each.
         self._discovery_log_limit = TokenBucket(100, 1)
@@ -184,6 +186,9 @@ class FrameRouter:
     def on_received(self, source: PeerName, destination: PeerName, frame: bytes, by: PeerName | None = None) -> None:
         if len(frame) < ETHERNET_HEADER or is_special(frame):
             self.counts["malformed"] += 1
+            return
+        if by is not None and by in self.guests and not (source == by and is_own_frame(frame, by, self.guests[by])):
+            self.counts["guest"] += 1
             return
         if self.peer_macs_only and not self._admit_peer_frame(source, destination, frame):
             return

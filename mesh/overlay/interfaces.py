@@ -110,6 +110,8 @@ class PathTraits(NamedTuple):
     is_last_resort: bool = False
     # Why a connection uses it, for people, if that is always the same.
     reason_for_use: str = ""
+    # It can tell which link has brought a frame, and so may carry those of a guest (`mesh.overlay.guests`).
+    serves_guests: bool = False
 
 
 class DataPath(Protocol):

@@ -279,7 +279,7 @@ class TcpDataPath:
     # The receiver of arriving frames; `attach` sets it before the first connection.
     sink: FrameSink
     name = TCP_PATH
-    traits = PathTraits(is_last_resort=True, reason_for_use=TCP_REASON)
+    traits = PathTraits(is_last_resort=True, reason_for_use=TCP_REASON, serves_guests=True)
     table = None
 
     def __init__(self, streams: Streams) -> None:

@@ -102,6 +102,8 @@ void session_enable_ecn(session *);
 void session_enable_short_tags(session *);
 /* Whether frames give their ECN field to the outer header. */
 void session_copy_ecn(core *, session *, int copies);
+/* A guest's frames go to Python, except plain packets from these addresses of 4 and 16 bytes. Either may be NULL. */
+void session_confine(core *, session *, int is_guest, const uint8_t *ipv4, const uint8_t *ipv6);
 void session_listen(core *, session *);
 void session_set_remote(core *, session *, int v6, const uint8_t *address, int port, uint32_t scope);
 void session_set_source(core *, session *, int v6, const uint8_t *address);

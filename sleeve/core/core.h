@@ -108,6 +108,9 @@ struct session {
     bool marks_floods;
     /* Whether the outer ECN field is applied to arriving frames, and copied from leaving ones. */
     bool uses_ecn, copies_ecn;
+    /* Whether the peer is a guest, and its source addresses. */
+    bool is_guest, has_guest_ipv4, has_guest_ipv6;
+    uint8_t guest_ipv4[4], guest_ipv6[16];
     /* The bytes of a datagram before and behind its frames. */
     uint32_t header_size, trailer_size;
     /* While `rekeying`, `other_keys` are accepted too: first the next keys, then the previous ones. */

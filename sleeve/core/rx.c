@@ -137,6 +137,18 @@ static bool is_announcement(const uint8_t *frame, uint32_t size)
     return ethertype == ETH_P_RARP || (ethertype == ETH_P_ARP && size >= 42 && get32(frame + 28) == get32(frame + 38));
 }
 
+/* Whether a guest's frame is a plain packet from its own addresses. mesh/overlay/guests.py judges all others. */
+static bool is_plain_guest_frame(const session *s, uint64_t source, const uint8_t *frame, uint32_t size)
+{
+    const uint8_t *ip = frame + ETHERNET;
+    if (size < ETHERNET + 20 || source != s->peer || get48(frame + NAME_SIZE) != s->peer)
+        return false;
+    if (get16(frame + 2 * NAME_SIZE) == ETH_P_IP)
+        return s->has_guest_ipv4 && memcmp(ip + 12, s->guest_ipv4, 4) == 0;
+    return get16(frame + 2 * NAME_SIZE) == ETH_P_IPV6 && size >= ETHERNET + 40 && s->has_guest_ipv6
+        && (ip[6] == IPPROTO_TCP || ip[6] == IPPROTO_UDP) && memcmp(ip + 8, s->guest_ipv6, 16) == 0;
+}
+
 /* Forward one frame that arrived on a session. Returns false if Python must decide. */
 static bool forward_frame(
     rx *r, const session *ingress, uint64_t source, uint64_t destination, uint8_t *frame, uint32_t size)
@@ -144,6 +156,8 @@ static bool forward_frame(
     core *c = r->core;
     peer_row *from = peer_find(c, source), *to = peer_find(c, destination);
     if (size < ETHERNET || source == c->ourself || from == NULL || to == NULL || !from->known || !to->known)
+        return false;
+    if (ingress->is_guest && !is_plain_guest_frame(ingress, source, frame, size))
         return false;
     /* Reverse path forwarding (RPF): with a single way in for each source, no frame can loop or multiply. Unicast
      * that ends here is exempt unless it was flooded; the mark is an unknown destination, which went to Python above. */

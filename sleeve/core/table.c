@@ -337,6 +337,17 @@ void session_copy_ecn(core *c, session *s, int copies)
     pthread_rwlock_unlock(&c->lock);
 }
 
+void session_confine(core *c, session *s, int is_guest, const uint8_t *ipv4, const uint8_t *ipv6)
+{
+    pthread_rwlock_wrlock(&c->lock);
+    s->is_guest = is_guest;
+    if ((s->has_guest_ipv4 = ipv4 != NULL))
+        memcpy(s->guest_ipv4, ipv4, sizeof s->guest_ipv4);
+    if ((s->has_guest_ipv6 = ipv6 != NULL))
+        memcpy(s->guest_ipv6, ipv6, sizeof s->guest_ipv6);
+    pthread_rwlock_unlock(&c->lock);
+}
+
 void session_listen(core *c, session *s)
 {
     pthread_rwlock_wrlock(&c->lock);

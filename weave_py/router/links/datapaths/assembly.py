@@ -24,6 +24,7 @@ from mesh.nat.interfaces import DatagramPort
 from mesh.overlay.bindings import BindingTable
 from mesh.overlay.datapath_selection import DataPathSelection
 from mesh.overlay.forwarding import FrameRouter
+from mesh.overlay.guests import Guests
 from mesh.overlay.interfaces import DataPath, KernelForwardingTable, LinkTraffic, MtuNegotiation
 from mesh.overlay.peer_paths import PeerPath, list_peer_paths
 from mesh.overlay.table import DrainHold, TableChain, TableWriter
@@ -210,6 +211,11 @@ class DataPaths:
         """Refuse at once all traffic on the ended links of a peer that is no longer trusted (`weave revoke`)."""
         for path in self._vxlan:
             path.expel_peer(name)
+
+    def set_guests(self, guests: Guests, *, is_guest: bool) -> None:
+        """Confine the links of these other peers. `is_guest` says whether this host is one too."""
+        self.frames.guests = guests
+        self._selection.set_guests(guests, is_guest=is_guest)
 
     def restore_rules(self) -> None:
         """Restore the data paths' own packet rules, after a change of the host's ruleset."""
