@@ -1,10 +1,8 @@
 """ARP and neighbour discovery reach every host, and containers follow an address that moves."""
 
-import select
 import socket
 import time
-from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager
+from collections.abc import Collection
 from ipaddress import ip_address
 
 import pytest
@@ -17,39 +15,21 @@ from linux import netns
 from linux.netlink.links import list_links
 from tests.clusters import Cluster, cluster, mesh_links
 from tests.e2e.fast_links import all_fast
-from tests.e2e.neighbours import await_bindings, cached, change, forget, mac_of, pin_neighbour_cache
+from tests.e2e.neighbours import (
+    await_bindings,
+    cached,
+    change,
+    forget,
+    mac_of,
+    pin_neighbour_cache,
+    watch_solicitations,
+)
 from weave_py.router.addresses.problems import find_duplicate_addresses
 from weave_py.router.bridge.ports.discovery import is_container_port
 from weave_py.router.bridge.ports.pod_port import PodPort
 from weave_py.shared.runtime.check import CheckedHost
 
-_ALL, _IPV4 = 3, 0x0800
-_ARP, _IPV6 = b"\x08\x06", b"\x86\xdd"
-
-
-@contextmanager
-def watch_solicitations(container: str, asker: str, address: str) -> Iterator[Callable[[], int]]:
-    """Yield a function that counts the flooded requests for an address that a container has seen from `asker`.
-
-    Routers probe addresses, and owners announce them, with the same kind of frame.
-    """
-    target, source = ip_address(address).packed, bytes.fromhex(mac_of(asker).replace(":", ""))
-    seen = []
-
-    def count() -> int:
-        while select.select([sock], [], [], 0)[0]:
-            data, (_, _, kind, _, _) = sock.recvfrom(2048)
-            arp = data[12:14] == _ARP and data[20:22] == b"\0\1" and data[38:42] == target
-            solicitation = data[12:14] == _IPV6 and data[20] == 58 and data[54] == 135 and data[62:78] == target
-            # A port in hairpin mode returns a flood to its sender.
-            is_echo = container == asker and kind != socket.PACKET_OUTGOING
-            if (arp or solicitation) and data[0] & 1 and data[6:12] == source and not is_echo:
-                seen.append(data)
-        return len(seen)
-
-    with socket_in(container, socket.SOCK_RAW, socket.AF_PACKET) as sock:
-        sock.bind(("ethwe", _ALL))
-        yield count
+_IPV4 = 0x0800
 
 
 def start_three_hosts(

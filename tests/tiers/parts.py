@@ -66,7 +66,7 @@ _PATTERNS = (
         _in("e2e", "flow_cache* direct_routing differential"),
         "fastdp weave_py/router/flow_cache lab/differential",
     ),
-    ("data-paths", _in("e2e", "fastdp* esp* sleeve* *mtu* multicast neighbours dscp counters"), _DATA_PATHS),
+    ("data-paths", _in("e2e", "fastdp* esp* sleeve* *mtu* multicast *neighbours dscp counters"), _DATA_PATHS),
     ("restarts", _in("e2e", "restart_*"), "mesh sleeve dns weave_py/router/links"),
     ("transfers", _in("e2e", "transfers"), "sleeve"),
     ("guards", _in("e2e", "local_senders raw_sockets forged_frames host_firewall"), "fastdp weave_py/router/bridge"),
@@ -153,6 +153,7 @@ _IN_GUESTS = {
     "other": (
         "tests/weave_py/kubernetes/http_policy/test_paths.py tests/weave_py/router/flow_cache/test_scan.py"
         " tests/e2e/test_failover.py::test_encrypted_link_that_drops_everything_is_left_for_a_relay"
+        " tests/e2e/test_sparse_neighbours.py::test_requests_are_directed_on_encrypted_links"
         " tests/e2e/test_fastdp_paths.py::test_loss_and_reordering_do_not_flap_the_link",
         "",
     ),
