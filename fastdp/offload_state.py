@@ -252,6 +252,11 @@ class OffloadState:
             raise KernelError("the data path is closed")
         return self._shared["bindings"]
 
+    @property
+    def max_bindings(self) -> int:
+        """The map's capacity, which is lower if it was inherited from 0.4.0."""
+        return self._shared["bindings"].info.max_entries
+
     def set_binding(self, address: bytes, binding: KernelBinding, now: float) -> None:
         """Write the binding of a packed IP address. Cached flows stay valid."""
         value = binding.pack(known_at=math.ceil(now + _BINDING_SPREAD_S))

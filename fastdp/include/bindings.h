@@ -10,4 +10,4 @@
 struct binding { __u64 mac, host; __u32 port, known_at; };
 
 // The addresses that exactly one host claims.
-struct map DATA("maps") bindings = { BPF_MAP_TYPE_HASH, sizeof(struct ip), sizeof(struct binding), 65536, BPF_F_NO_PREALLOC };
+struct map DATA("maps") bindings = { BPF_MAP_TYPE_HASH, sizeof(struct ip), sizeof(struct binding), 262144, BPF_F_NO_PREALLOC };

@@ -15,6 +15,7 @@ from linux.bpf.elf import BpfObject, MapSpec
 SOCKET_FILTER, SCHED_CLS = 1, 3
 # r0 = 0; exit
 _EMPTY_PROGRAM = bytes.fromhex("b7000000000000009500000000000000")
+_HASH = 1  # BPF_MAP_TYPE_HASH
 
 
 class LoadedObject(NamedTuple):
@@ -78,8 +79,11 @@ def _describe_map(spec: MapSpec) -> syscall.MapInfo:
 
 
 def fits_map(spec: MapSpec, existing: syscall.BpfMap) -> bool:
-    """Return whether an existing map has the parameters that an object declares."""
-    return existing.info == _describe_map(spec)
+    """Return whether an existing map has the parameters that an object declares. A hash may have another capacity."""
+    declared = _describe_map(spec)
+    return existing.info == (
+        declared._replace(max_entries=existing.info.max_entries) if spec.kind == _HASH else declared
+    )
 
 
 def _ensure_map(spec: MapSpec, existing: syscall.BpfMap | None) -> syscall.BpfMap:

@@ -113,3 +113,11 @@ def test_attached_programs_are_found_again_with_their_maps() -> None:
 
     with namespace() as name:
         within(name, inside)
+
+
+def test_hash_map_of_a_release_with_another_capacity_is_adopted() -> None:
+    content = parse_object(OBJECT.read_bytes())
+    maps = {name: spec._replace(max_entries=2) for name, spec in content.maps.items()}
+    earlier = load_object(content._replace(maps=maps), only=()).maps
+    adopted = load_object(content, existing=earlier, only=()).maps
+    assert adopted["bindings"] is earlier["bindings"] and adopted["peers"] is not earlier["peers"]

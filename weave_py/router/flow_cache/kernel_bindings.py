@@ -14,7 +14,7 @@ from fastdp.offload_state import OffloadState
 from weave_py.router.containers.bindings import Bindings
 from weave_py.shared.runtime.component import Component
 from weave_py.shared.runtime.finding import Severity
-from weave_py.shared.runtime.problems import ProblemType
+from weave_py.shared.runtime.problems import Problem, ProblemType
 from weave_py.shared.runtime.reconciler import Reconciler
 from weave_py.shared.runtime.timing import TIMING
 
@@ -26,6 +26,13 @@ _UNWRITTEN = ProblemType(
     Severity.WARNING,
     "the flow cache and direct routing lack the containers' addresses: {error}",
     "remove the cause; the router then writes them by itself",
+)
+_FULL = ProblemType(
+    "kernel-bindings-full",
+    "kernel",
+    Severity.WARNING,
+    "the kernel's map holds only {count} addresses, so traffic to the others takes the slower path",
+    "reboot this host, since the map is from an earlier release",
 )
 
 
@@ -42,6 +49,7 @@ class KernelBindings(Component):
         self._retained_until: dict[bytes, float] = {}
         self._changed: set[bytes] = set()
         self._is_in_sync = False
+        self._full = Problem(_FULL, log)
         self._reconciler = Reconciler(self.name, self._update_map, log, retry=TIMING.binding_retry, failure=_UNWRITTEN)
         bindings.observers.append(self._on_binding_changed)
 
@@ -87,6 +95,8 @@ class KernelBindings(Component):
         if entry is None:
             self._offload.delete_binding(address)
             del self._entries[address]
+        elif previous is None and len(self._entries) >= self._offload.max_bindings:
+            self._full.set(count=self._offload.max_bindings)
         else:
             self._offload.set_binding(address, entry, now)
             self._entries[address] = entry

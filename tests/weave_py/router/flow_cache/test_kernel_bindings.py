@@ -12,7 +12,9 @@ import pytest
 
 from fastdp.errors import KernelError
 from fastdp.offload_maps import KernelBinding
+from fastdp.offload_state import read_object
 from mesh.base.names import PeerName
+from mesh.overlay.bindings_wire import MAX_BINDINGS
 from weave_py.router.containers.bindings import Bindings, _Claim
 from weave_py.router.flow_cache import kernel_bindings
 from weave_py.router.flow_cache.kernel_bindings import KernelBindings
@@ -31,7 +33,7 @@ class Host:
         router: Any = SimpleNamespace(ourself=OURSELF)
         self.bindings = Bindings("weave", router, LOG)
         self.bindings._replica = SimpleNamespace(publish=lambda changes: None)  # type: ignore[assignment]
-        self.entries, self.invalidations = inherited, 0
+        self.entries, self.invalidations, self.max_bindings = inherited, 0, MAX_BINDINGS
         self.set_binding = lambda address, binding, now: inherited.update({address: binding})
         self.delete_binding = inherited.pop
 
@@ -101,6 +103,19 @@ async def test_refused_write_is_logged_once_and_repeated(
         host.advertise(PEER, {ONE: MAC})
         await host.expect({ONE: KernelBinding(MAC, PEER)}, 0)
     assert caplog.text.count("no memory") == 1
+
+
+def test_map_has_room_for_all_bindings_of_the_mesh() -> None:
+    assert read_object().maps["bindings"].max_entries == MAX_BINDINGS
+
+
+async def test_full_map_is_reported_and_still_follows_its_addresses(caplog: pytest.LogCaptureFixture) -> None:
+    host = Host({ONE: KernelBinding(MAC, PEER)})
+    writer, host.max_bindings = KernelBindings(host.bindings, host, LOG), 1  # type: ignore[arg-type]
+    host.advertise(PEER, {ONE: NEW_MAC, TWO: MAC})
+    await writer._update_map()
+    writer._full.clear()
+    assert host.entries == {ONE: KernelBinding(NEW_MAC, PEER)} and "holds only 1 addresses" in caplog.text
 
 
 @pytest.mark.parametrize("expires", [False, True])
