@@ -6,6 +6,7 @@ no route that was denied later. Source: docs/protocol/host-keys.md, "The documen
 
 import contextlib
 from collections.abc import Iterable, Iterator
+from operator import itemgetter
 
 from mesh.base.names import InvalidPeerNameError, PeerName, format_peer_name, parse_peer_name
 from weave_py.hosts.routes.targets import is_target
@@ -17,13 +18,14 @@ _Decisions = dict[tuple[str, str], tuple[int, bool]]
 
 def list_approvals(section: object) -> list[tuple[PeerName, str]]:
     """Return the approved gateways with their targets. The earlier approval comes first, and is preferred."""
-    approvals = []
-    for (peer, target), (_, is_denied) in sorted(_decode(section).items(), key=lambda item: item[1]):
-        # A later release may have other kinds of targets.
+    rows = sorted(_decode(section).items(), key=itemgetter(1))
+    peers = {}
+    for text in {peer for (peer, _), _ in rows}:
         with contextlib.suppress(InvalidPeerNameError):
-            if not is_denied and is_target(target):
-                approvals.append((parse_peer_name(peer), target))
-    return approvals
+            peers[text] = parse_peer_name(text)
+    # A later release may have other kinds of targets.
+    approved = (key for key, (_, is_denied) in rows if not is_denied)
+    return [(peers[peer], target) for peer, target in approved if peer in peers and is_target(target)]
 
 
 def decide(section: object, peer: PeerName, targets: Iterable[str], *, is_denied: bool, now: int) -> object:
@@ -54,6 +56,6 @@ def _decode(section: object) -> _Decisions:
 
 def _iter_rows(rows: Iterable[object]) -> Iterator[tuple[tuple[str, str], tuple[int, bool]]]:
     for row in rows:
-        match row:
-            case [str(peer), str(target), int(time), bool(is_denied), *_]:
-                yield (peer, target), (time, is_denied)
+        # Class patterns of `match` would take four times as long.
+        if isinstance(row, list) and tuple(map(type, row[:4])) == (str, str, int, bool):
+            yield (row[0], row[1]), (row[2], row[3])

@@ -11,7 +11,15 @@ from typing import NamedTuple
 
 from mesh.base.names import PeerName
 from weave_py.hosts.routes.offers import Offer
-from weave_py.hosts.routes.targets import DEFAULT_ROUTES, EXIT, Prefix, find_overlap, get_prefix, is_domain, is_within
+from weave_py.hosts.routes.targets import (
+    DEFAULT_ROUTES,
+    EXIT,
+    Prefix,
+    find_container,
+    find_overlap,
+    get_prefix,
+    is_domain,
+)
 
 
 class RouteState(StrEnum):
@@ -82,7 +90,10 @@ def choose_routes(situation: Situation, current: Mapping[Prefix, str]) -> Choice
 class _Chooser:
     def __init__(self, situation: Situation, current: Mapping[Prefix, str]) -> None:
         self._situation, self._current = situation, current
-        self._local = [(str(network), interface) for network, interface in situation.local.items()]
+        self._interfaces = {str(network): interface for network, interface in situation.local.items()}
+        self._local, self._mesh = frozenset(self._interfaces), tuple(situation.mesh)
+        self._accepted = None if situation.accepted is None else frozenset(situation.accepted)
+        self._own_targets = situation.offers.get(situation.ourself, Offer()).targets
         self.routes: list[Route] = []
         self.next_hops: dict[Prefix, str] = dict.fromkeys(DEFAULT_ROUTES.values(), "") if situation.exits else {}
         self.zones: dict[str, list[str]] = {"": []} if situation.exits else {}
@@ -104,7 +115,7 @@ class _Chooser:
                 self.routes.append(Route(target, peer, RouteState.NOT_OFFERED))
             elif (peer, target) not in approved:
                 self.routes.append(Route(target, peer, RouteState.UNAPPROVED))
-            elif (route := self._explain_unused(target, peer, approved)) is not None:
+            elif (route := self._explain_unused(target, peer)) is not None:
                 self.routes.append(route)
             else:
                 candidates.setdefault(target, []).append(peer)
@@ -112,15 +123,14 @@ class _Chooser:
             candidates[EXIT].sort(key=self._situation.exits.index)
         return candidates
 
-    def _explain_unused(self, target: str, peer: PeerName, approved: Container[tuple[PeerName, str]]) -> Route | None:
-        situation, prefix = self._situation, get_prefix(target)
-        own = situation.offers.get(situation.ourself, Offer()).targets
+    def _explain_unused(self, target: str, peer: PeerName) -> Route | None:
+        situation, prefix, own = self._situation, get_prefix(target), self._own_targets
         if peer == situation.ourself and not is_domain(target):
             return Route(target, peer, RouteState.FORWARDED, own[target])
         if target == EXIT:
             if peer not in situation.exits:
                 return Route(target, peer, RouteState.AVAILABLE)
-        elif overlap := find_overlap(target, situation.mesh):
+        elif overlap := find_overlap(target, self._mesh):
             return Route(target, peer, RouteState.NOT_USED, f"it overlaps the mesh's {overlap}")
         elif peer != situation.ourself and not self._is_accepted(target):
             return Route(target, peer, RouteState.NOT_USED, "it is not within --accept-routes")
@@ -128,14 +138,13 @@ class _Chooser:
             # Two gateways that have lost their network would send its packets to each other.
             return Route(target, peer, RouteState.NOT_USED, "this host offers it too")
         version = prefix.version if prefix else 4
-        if situation.offers[peer].find_address(version) and version not in self._versions[peer]:
+        if version not in self._versions[peer] and situation.offers[peer].find_address(version):
             reason = "this host has no address in the gateway's subnet: run 'weave expose'"
             return Route(target, peer, RouteState.NOT_USED, reason)
         return None
 
     def _is_accepted(self, target: str) -> bool:
-        accepted = self._situation.accepted
-        return accepted is None or any(is_within(target, other) for other in accepted)
+        return self._accepted is None or bool(find_container(target, self._accepted))
 
     def choose_gateway(self, target: str, gateways: Sequence[PeerName]) -> None:
         offers, prefix = self._situation.offers, get_prefix(target) or DEFAULT_ROUTES[4]
@@ -147,7 +156,7 @@ class _Chooser:
         self.next_hops[prefix] = "" if chosen is None else offers[chosen].find_address(prefix.version)
         if target == EXIT and chosen is not None:
             self._choose_exit(offers[chosen], has_ipv6=6 in self._versions[chosen])
-        interface = next((name for network, name in self._local if is_within(target, network)), "")
+        interface = self._interfaces.get(find_container(target, self._local), "")
         if len(connected) > 1 and not interface:
             self.redundant.update(connected)
         for peer in gateways:

@@ -227,12 +227,12 @@ class MeshRouting(Component):
         self._unconfirmed_since = {peer: self._unconfirmed_since.get(peer, now) for peer in unconfirmed}
         self.table.withdraw([peer for peer, since in self._unconfirmed_since.items() if now - since > _OFFER_WAIT_S])
 
-    def list_mesh_targets(self) -> list[str]:
+    def list_mesh_targets(self) -> tuple[str, ...]:
         """Return the mesh's own networks and domain."""
         core = self.core
         networks = [cidr.network for cidr in core.exposure.list_addresses()]
         own = (*filter(None, [core.settings.ipalloc_range]), *networks, *core.exposure.aliases)
-        return [*dict.fromkeys(map(str, own)), *([core.dns.domain.lower().rstrip(".")] if core.dns else [])]
+        return *dict.fromkeys(map(str, own)), *([core.dns.domain.lower().rstrip(".")] if core.dns else [])
 
     def _describe_situation(self, silent: frozenset[PeerName]) -> Situation:
         accepted, exposure = self.core.settings.accept_routes, self.core.exposure

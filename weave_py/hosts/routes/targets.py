@@ -4,7 +4,6 @@ A target is identified by its canonical text.
 """
 
 import re
-from collections.abc import Iterable
 from functools import lru_cache
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 
@@ -71,7 +70,16 @@ def is_within(target: str, other: str) -> bool:
     return inner.prefixlen >= outer.prefixlen and inner.network_address in outer
 
 
-def find_overlap(target: str, own: Iterable[str]) -> str:
+# Each change of one route repeats the following two questions for all others.
+@lru_cache(maxsize=1 << 14)
+def find_container(target: str, others: frozenset[str]) -> str:
+    """Return the narrowest of other targets within which a target is, or ""."""
+    containers = [other for other in others if is_within(target, other)]
+    return next((each for each in containers if all(is_within(each, other) for other in containers)), "")
+
+
+@lru_cache(maxsize=1 << 14)
+def find_overlap(target: str, own: tuple[str, ...]) -> str:
     """Return the one of the mesh's networks and domains whose addresses or names a target would take, or ""."""
     # The mesh answers for its own domain first, so a parent domain is harmless.
     overlaps = (each for each in own if is_within(target, each) or (get_prefix(target) and is_within(each, target)))
