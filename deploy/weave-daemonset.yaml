@@ -180,8 +180,7 @@ spec:
     matchLabels: {name: weave-net}
   updateStrategy:
     type: RollingUpdate
-    # A node needs room for a second pod, or the scheduler evicts a workload; 'kubectl weave doctor' names such nodes.
-    # If you add requests, or nodes reach their limit of pods, exchange these two values.
+    # If you add requests, exchange these two values: the scheduler may evict a workload to fit a second pod.
     rollingUpdate: {maxUnavailable: 0, maxSurge: 1}
   template:
     metadata:
@@ -201,6 +200,8 @@ spec:
       priorityClassName: system-node-critical
       nodeSelector:
         kubernetes.io/os: linux
+      # A router gives this label to a node at its limit of pods, so that its new pod waits instead of evicting a workload.
+      affinity: {"podAntiAffinity":{"requiredDuringSchedulingIgnoredDuringExecution":[{"labelSelector":{"matchLabels":{"name":"weave-net"}},"topologyKey":"weave.works/full"}]}}
       tolerations:
         - effect: NoSchedule
           operator: Exists
@@ -354,12 +355,17 @@ spec:  # needs 1.30, like appArmorProfile
   variables:  # needs 1.30, like appArmorProfile
     - {name: isNode, expression: "request.resource.resource == 'nodes'"}  # needs 1.30, like appArmorProfile
     - {name: ownNodes, expression: "request.userInfo.?extra[?'authentication.kubernetes.io/node-name'].orValue([])"}  # needs 1.30, like appArmorProfile
-    - {name: keepsLabels, expression: "object.metadata.?labels == oldObject.metadata.?labels"}  # needs 1.30, like appArmorProfile
+    - {name: labels, expression: "object.metadata.?labels.orValue({})"}  # needs 1.30, like appArmorProfile
+    - {name: oldLabels, expression: "oldObject.metadata.?labels.orValue({})"}  # needs 1.30, like appArmorProfile
+    # A router labels its full Node with that Node's UID. Another node's value would keep the router off that node.  # needs 1.30, like appArmorProfile
+    - {name: fullLabel, expression: "'weave.works/full'"}  # needs 1.30, like appArmorProfile
+    - {name: setsNone, expression: "variables.labels.all(key, variables.oldLabels[?key] == variables.labels[?key] || key == variables.fullLabel && variables.labels[key] == oldObject.metadata.uid)"}  # needs 1.30, like appArmorProfile
+    - {name: removesNone, expression: "variables.oldLabels.all(key, key in variables.labels || key == variables.fullLabel)"}  # needs 1.30, like appArmorProfile
     - {name: keepsOwners, expression: "object.metadata.?ownerReferences == oldObject.metadata.?ownerReferences"}  # needs 1.30, like appArmorProfile
   validations:  # needs 1.30, like appArmorProfile
     - expression: "!variables.isNode || object.metadata.name in variables.ownNodes"  # needs 1.30, like appArmorProfile
       message: a router may change only the Node that its pod's token names  # needs 1.30, like appArmorProfile
-    - expression: "!variables.isNode || variables.keepsLabels && variables.keepsOwners"  # needs 1.30, like appArmorProfile
+    - expression: "!variables.isNode || variables.setsNone && variables.removesNone && variables.keepsOwners"  # needs 1.30, like appArmorProfile
       message: a router may not change the labels or owners of its Node  # needs 1.30, like appArmorProfile
     - expression: "variables.isNode || object.metadata.name == 'weave-net'"  # needs 1.30, like appArmorProfile
       message: a router may create only the ConfigMap weave-net  # needs 1.30, like appArmorProfile

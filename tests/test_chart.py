@@ -471,6 +471,8 @@ def test_all_pods_get_the_labels_and_stay_on_the_routers_nodes() -> None:
     for name, pod in pods.items():
         spec = pod["spec"]
         assert pod["metadata"]["labels"]["team"] == "007"
+        if name == "weave-net":
+            assert spec["affinity"]["podAntiAffinity"][_REQUIRED].pop()["topologyKey"] == "weave.works/full"
         assert spec["affinity"] == (CHANGED_VALUES["affinity"] if name == "weave-net" else {"nodeAffinity": _NODES})
         assert spec["priorityClassName"] == ("system-cluster-critical" if name == "weave-gateway" else "network")
 

@@ -27,7 +27,10 @@ def test_router_changes_only_its_own_node_and_config_map(cluster: Cluster) -> No
         assert patch_node(own.name, patch) == ""
         assert "only the Node that its pod's token names" in patch_node(other.name, patch)
     owner = {"apiVersion": "v1", "kind": "Namespace", "name": "absent", "uid": "1"}
-    for metadata in ({"labels": {"example.org/pool": "a"}}, {"ownerReferences": [owner]}):
+    own_uid, other_uid = (cluster.get_object("node", node.name)["metadata"]["uid"] for node in (own, other))
+    assert patch_node(own.name, {"metadata": {"labels": {"weave.works/full": own_uid}}}) == ""
+    labels = ({"example.org/pool": own_uid}, {"kubernetes.io/os": None}, {"weave.works/full": other_uid})
+    for metadata in (*({"labels": each} for each in labels), {"ownerReferences": [owner]}):
         assert "labels or owners" in patch_node(own.name, {"metadata": metadata})
     assert "only the ConfigMap weave-net" in find_refusal("create", "configmap", "coredns-custom")
     assert "denied" not in find_refusal("create", "configmap", "weave-net")

@@ -18,7 +18,7 @@ from lab.kubernetes.settings import DNS_ADDRESS
 from lab.net import load_factor
 from lab.request_load import Endpoint, RequestLoad
 from lab.router import wait_until
-from tests.kubernetes.updates import BROKEN, count_restarts, fill_node, list_router_pods, list_workloads
+from tests.kubernetes.updates import BROKEN, count_restarts, fill_node, limit_pods, list_router_pods, list_workloads
 
 pytestmark = pytest.mark.timeout(1200)
 
@@ -136,4 +136,18 @@ def test_update_whose_router_stays_unready_stops_at_one_node_which_keeps_its_old
     cluster.kubectl("rollout", "undo", "-n", SYSTEM, DAEMONSET)
     await_network(cluster)
     assert list_router_pods(cluster).keys() == routers
+    wait_until("the pods reach each other", lambda: site.pods[0].fetch(site.pods[1].addresses[0]), TIMEOUT_S)
+
+
+def test_update_passes_a_node_at_its_limit_of_pods_and_evicts_none(site: Site) -> None:
+    cluster, full = site.cluster, site.cluster.nodes[1]
+    limit_pods(cluster, full)
+    wait_until("the label", lambda: cluster.list_objects("nodes", "--selector=weave.works/full"), TIMEOUT_S, interval=1)
+    await_network(cluster)
+    routers, workloads = list_router_pods(cluster).keys(), list_workloads(cluster)
+    cluster.kubectl("rollout", "restart", "-n", SYSTEM, DAEMONSET)
+    await_network(cluster)
+    assert routers.isdisjoint(list_router_pods(cluster)) and count_restarts(cluster) == 0
+    assert list_workloads(cluster) == workloads
+    assert not cluster.list_objects("events", "--all-namespaces", "--field-selector=reason=Preempted")
     wait_until("the pods reach each other", lambda: site.pods[0].fetch(site.pods[1].addresses[0]), TIMEOUT_S)

@@ -23,6 +23,18 @@ def fill_node(cluster: Cluster, node: Node) -> None:
     start_pods(cluster, define_pod("default", "filler", node, resources={"requests": {"cpu": f"{left}m"}}))
 
 
+def limit_pods(cluster: Cluster, node: Node) -> None:
+    """Let a node run no more pods than it has."""
+    selector = f"--field-selector=spec.nodeName={node.name},status.phase=Running"
+    limit = str(len(cluster.list_objects("pods", "--all-namespaces", selector)))
+    node.run("sh", "-c", f"echo 'maxPods: {limit}' >> /etc/kubernetes/kubelet.yaml")
+    node.stop_service("kubelet")
+    node.start_service("kubelet")
+    cluster.kubectl(
+        "wait", f"node/{node.name}", f"--for=jsonpath={{.status.allocatable.pods}}={limit}", "--timeout=90s"
+    )
+
+
 def list_workloads(cluster: Cluster) -> set[str]:
     """Return the names of the pods in the default namespace that run, and are not being deleted."""
     pods = cluster.list_objects("pods", "--field-selector=status.phase=Running", namespace="default")

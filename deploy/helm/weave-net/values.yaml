@@ -131,8 +131,8 @@ updates:
   # How many nodes a rolling update changes at a time: a number or a percentage. A wrong value of any other setting can
   # stop that many routers.
   nodesAtOnce: 1
-  # Whether a node's new pod takes over before its old one ends (docs/upgrade.md). Both must then fit on the node, or
-  # the scheduler evicts a workload. Unset: true, unless one of the pod's containers has requests or limits.
+  # Whether a node's new pod takes over before its old one ends (docs/upgrade.md). Unset: true, unless one of the pod's
+  # containers has requests or limits. The scheduler may evict a workload to fit those twice.
   overlap: null
 
 monitoring:

@@ -28,6 +28,7 @@ from weave_py.kubernetes.node.port_names import name_existing_ports
 from weave_py.kubernetes.node.reclaim import PeerRegistry
 from weave_py.kubernetes.node.registry import RegistryEntry
 from weave_py.kubernetes.node.repair import NodeRepair
+from weave_py.kubernetes.node.room import NodeRoom
 from weave_py.kubernetes.node.routed_nodes import RoutedNodes
 from weave_py.kubernetes.node.secret_follower import SecretFollower
 from weave_py.router.bridge.ports.discovery import EXPOSED, scan_bridge
@@ -95,12 +96,15 @@ class ClusterMember(Component):
             root = Path(environment.host_root or "/")
             records = PodRecords(core.endpoints, lambda: core.daemon.get_component(Pods).host_ports, root, log)
         self._pods = LocalPods(environment.node, universe, dns, self._find_holders, self._events, log, records)
+        self._room = NodeRoom(environment.node, self._pods.count, log)
+        self._pods.on_changed = self._room.changed.set
+        core.readiness.gives_way = lambda: self._room.gives_way
         self._secret = None
         if environment.password_secret and isinstance(stored := core.passwords.stored, SecretPasswordFile):
             self._secret = SecretFollower(environment, core, stored, own_entry, self._events, log)
         self._routed = RoutedNodes(core.exposure.set_nodes, log)
         # Each is called with every change of the Nodes.
-        self.node_observers: list[Callable[[Change], None]] = [self._routed.on_node_changed]
+        self.node_observers: list[Callable[[Change], None]] = [self._routed.on_node_changed, self._room.on_node_changed]
         self.ranges = RangeMonitor(self.environment, self._log)
         self._repair = NodeRepair(core.exposure, core.host_model, self.ranges, log)
 
@@ -214,7 +218,9 @@ class ClusterMember(Component):
             log=self._log,
         )
         self._node_sync.observers = self.node_observers
-        await self._node_sync.run()
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._room.run(api, self._node_sync.nodes))
+            await self._node_sync.run()
 
     async def _expose_host(self) -> None:
         """Give this host an address in the overlay, the gateway of its pods, as soon as there is a ring."""

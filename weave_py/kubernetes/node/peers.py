@@ -34,6 +34,7 @@ def trim_node(node: Object) -> Object:
         },
         "spec": {"taints": (node.get("spec") or {}).get("taints") or []},
         "status": {
+            "allocatable": {"pods": (status.get("allocatable") or {}).get("pods")},
             "addresses": [a for a in status.get("addresses") or [] if a.get("type") in _ADDRESS_TYPES],
             "conditions": [{k: c.get(k) for k in ("type", "status", "reason")} for c in conditions],
         },
@@ -48,6 +49,15 @@ def condition_of(node: Object, kind: str) -> Object | None:
     """The node's condition of this type, or None."""
     conditions = (node.get("status") or {}).get("conditions") or []
     return next((condition for condition in conditions if condition.get("type") == kind), None)
+
+
+def is_ready(pod: Object) -> bool:
+    return (condition_of(pod, "Ready") or {}).get("status") == "True"
+
+
+def get_revision(pod: Object) -> object:
+    """The version of its DaemonSet's template that a pod has."""
+    return pod["metadata"].get("labels", {}).get("controller-revision-hash")
 
 
 def address_of(node: Object) -> str:

@@ -8,7 +8,7 @@ from typing import Any
 
 from dns.service import NameService
 from weave_py.kubernetes.node.detached import DetachedPods
-from weave_py.kubernetes.node.names import PodNames, PodRecord, list_ring_addresses, trim_pod
+from weave_py.kubernetes.node.names import FINISHED_PHASES, PodNames, PodRecord, list_ring_addresses, trim_pod
 from weave_py.kubernetes.node.pod_records import PodRecords, list_host_ports
 from weave_py.kubernetes.node.unapplied import list_unapplied_annotations
 from weave_py.router.bridge.ports.pod_port import MAX_POD_NAME
@@ -45,37 +45,43 @@ class LocalPods:
         # The pods by NAMESPACE/NAME.
         self._pods: dict[str, Object] = {}
         self.detached = DetachedPods()
+        self._is_synced = False
+        self.on_changed: Callable[[], None] = lambda: None
+
+    def count(self) -> int | None:
+        """Return the number of pods that count against the node's limit, or None before the first list."""
+        return len(self._pods) if self._is_synced else None
 
     async def run(self, client: KubeClient) -> None:
         """Run until cancelled. Raises HostError, OSError."""
-        query, is_synced = {"fieldSelector": f"spec.nodeName={self._node}"}, False
+        query, self._is_synced = {"fieldSelector": f"spec.nodeName={self._node}"}, False
         # A restarted task begins with a new list.
         self._pods, self._names, self.detached = {}, PodNames(self._universe, self._names.domain), DetachedPods()
 
         async def on_change(change: Change) -> None:
-            nonlocal is_synced
             match change:
                 case Applied(pod):
-                    await self._on_applied(pod, is_synced=is_synced)
+                    await self._on_applied(pod)
                 case Deleted(pod):
                     self._on_deleted(pod)
                 case Synced():
-                    if not is_synced:
-                        is_synced = True
+                    if not self._is_synced:
+                        self._is_synced = True
                         await self._on_first_list()
                         tasks.create_task(self._confirm_suspects())
                         tasks.create_task(self._release_unlisted())
                     if self._dns is not None:
                         stale = self._names.find_stale(self._dns.own_names())
                         self._change_records((False, record) for record in stale)
+            self.on_changed()
 
         async with asyncio.TaskGroup() as tasks:
             await Informer(PODS, self._trim_pod, query=query).run(client, on_change)
 
     def _trim_pod(self, pod: Mapping[str, Any]) -> Object | None:
-        trimmed, problems = trim_pod(pod), list_unapplied_annotations(pod, has_dns=self._dns is not None)
-        if trimmed is None and not problems:
+        if pod.get("status", {}).get("phase") in FINISHED_PHASES:
             return None
+        trimmed, problems = trim_pod(pod), list_unapplied_annotations(pod, has_dns=self._dns is not None)
         metadata = {key: pod["metadata"].get(key, "") for key in ("name", "namespace", "uid")}
         states = (entry.get("state") or () for entry in pod.get("status", {}).get("containerStatuses") or ())
         return {
@@ -86,7 +92,7 @@ class LocalPods:
             "running": any("running" in state for state in states),
         }
 
-    async def _on_applied(self, pod: Object, *, is_synced: bool) -> None:
+    async def _on_applied(self, pod: Object) -> None:
         name = _format_name(pod)
         previous = self._pods.get(name)
         is_same = previous is not None and previous["metadata"] == pod["metadata"]
@@ -99,7 +105,7 @@ class LocalPods:
                 await self._clear_attached()
             else:
                 self.detached.forget(name)
-        if is_synced:
+        if self._is_synced:
             self._update_names(name)
 
     def _on_deleted(self, pod: Object) -> None:

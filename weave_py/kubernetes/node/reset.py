@@ -32,6 +32,7 @@ from weave_py.shared.arguments.parser import Option, UsageError
 from weave_py.shared.kube_api.client import KubeClient
 from weave_py.shared.kube_api.resource import (
     BRIDGE_ADDRESSES,
+    FULL_LABEL,
     NODES,
     POD_ADDRESSES,
     PROVISIONAL_ADDRESS,
@@ -127,7 +128,7 @@ def _is_listening(path: Path) -> bool:
 
 
 async def clean_node_object(client: KubeClient, node: str, log: logging.Logger) -> None:
-    """Remove our annotations, and NetworkUnavailable unless another network set it. Raises KubeError, HostError."""
+    """Remove our metadata, and NetworkUnavailable unless another network set it. Raises KubeError, HostError."""
     document = await find_object(client, NODES, node)
     if document is None:
         raise HostError(f"the cluster has no node {node!r}, so its condition stays: set HOSTNAME from spec.nodeName")
@@ -144,3 +145,5 @@ async def clean_node_object(client: KubeClient, node: str, log: logging.Logger) 
     ]:
         await client.patch(NODES, node, {"metadata": {"annotations": dict.fromkeys(ours)}}, subresource="status")
         log.info("removed the annotations %s", ", ".join(ours))
+    if FULL_LABEL in (document["metadata"].get("labels") or ()):
+        await client.patch(NODES, node, {"metadata": {"labels": {FULL_LABEL: None}}}, subresource="status")

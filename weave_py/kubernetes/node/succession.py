@@ -28,7 +28,7 @@ from linux import descriptors
 from mesh.base.notices import Notices
 from weave_py.kubernetes.node.environment import KubeEnvironment
 from weave_py.kubernetes.node.node import ClusterView, read_cluster
-from weave_py.kubernetes.node.peers import condition_of, kubelet_is_alive
+from weave_py.kubernetes.node.peers import condition_of, get_revision, is_ready, kubelet_is_alive
 from weave_py.kubernetes.node.registry import NAME, NAMESPACE
 from weave_py.kubernetes.node.subcommand import find_object
 from weave_py.kubernetes.node.trial import Trial, create_started_file
@@ -129,21 +129,13 @@ async def _query_cluster(
 
 def list_unproven_nodes(pods: Sequence[Object], own_node: str) -> list[str]:
     """Return the other nodes at which this node's newest revision is about to replace the old pod, or has failed."""
-
-    def get_revision(pod: Object) -> object:
-        return pod["metadata"].get("labels", {}).get("controller-revision-hash")
-
     placed = [(pod["spec"].get("nodeName", ""), pod) for pod in pods]
     own = (pod for node, pod in placed if node == own_node)
     if (newest := max(own, key=lambda pod: pod["metadata"]["creationTimestamp"], default=None)) is None:
         return []
     with_old_pod = {node for node, pod in placed if get_revision(pod) != get_revision(newest)}
     new = ((node, pod) for node, pod in placed if node != own_node and get_revision(pod) == get_revision(newest))
-    return [node for node, pod in new if (_is_ready(pod) if node in with_old_pod else _has_turned_unready(pod))]
-
-
-def _is_ready(pod: Object) -> bool:
-    return (condition_of(pod, "Ready") or {}).get("status") == "True"
+    return [node for node, pod in new if (is_ready(pod) if node in with_old_pod else _has_turned_unready(pod))]
 
 
 def _has_turned_unready(pod: Object) -> bool:

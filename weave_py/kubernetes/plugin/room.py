@@ -14,7 +14,7 @@ NO_ROOM = ProblemType(
     "no-room-for-update",
     "pod",
     Severity.WARNING,
-    "a second router pod does not fit, so an update would evict a workload",
+    "the requests of a second router pod do not fit, so an update would evict a workload",
     "move a pod to another node, or set the Helm value updates.overlap=false (maxSurge: 0 and maxUnavailable: 1)",
 )
 
@@ -41,6 +41,7 @@ def list_full_nodes(routers: Iterable[Router], nodes: Iterable[Object], pods: It
 
 def _fits(pod: Object, others: Sequence[Object], allocatable: Object) -> bool:
     for resource, amount in allocatable.items():
+        # No container requests `pods`. The routers themselves look after that limit.
         needed, limit = _sum_requests(pod, resource), parse_quantity(amount) or 0.0
         # A thousandth is the smallest amount.
         if needed and round(needed + sum(_sum_requests(other, resource) for other in others) - limit, 3) > 0:
@@ -55,4 +56,4 @@ def _sum_requests(pod: Object, resource: str) -> float:
         texts = (get_field(container, "resources", "requests", resource) for container in pod["spec"].get(kind) or ())
         return [parse_quantity(text or "") or 0.0 for text in texts]
 
-    return 1.0 if resource == "pods" else max([sum(list_amounts("containers")), *list_amounts("initContainers")])
+    return max([sum(list_amounts("containers")), *list_amounts("initContainers")])

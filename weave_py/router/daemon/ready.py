@@ -17,6 +17,8 @@ from mesh.base.status import ConnectionRow, MeshStatus
 from weave_py.router.links.problems.failures import classify_failure
 from weave_py.shared.http.messages import Request, Response
 
+_GIVES_WAY = "this node is at its limit of pods, so this pod makes room for its successor"
+
 
 class Readiness:
     """Decides whether a node is ready."""
@@ -57,6 +59,8 @@ class ReadinessProbe:
     list_down_hosts: Callable[[], Collection[str]] = tuple  # lists the IP addresses of peers that are known to be down
     # Returns whether a connection is established, which spares a healthy router the `status` of all.
     is_connected: Callable[[], bool] = bool
+    # Returns whether this working router wants its pod to be deleted.
+    gives_way: Callable[[], bool] = bool
     has_joined: bool = False
 
     def list_expected_connections(self) -> list[ConnectionRow]:
@@ -84,5 +88,5 @@ class ReadinessProbe:
         return not (self.failures() or self.describe_isolation(time.monotonic()))
 
     async def show_readiness(self, request: Request) -> Response:
-        reason = self.find_unready_reason(time.monotonic())
+        reason = _GIVES_WAY if self.gives_way() else self.find_unready_reason(time.monotonic())
         return Response(f"{reason or 'ready'}\n", 503 if reason else 200)

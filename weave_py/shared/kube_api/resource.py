@@ -15,6 +15,8 @@ PROVISIONAL_ADDRESS = "weave.works/provisional-address"
 POD_ADDRESSES = "weave.works/pod-addresses"
 # The annotation of a Node with the aliases of joined clusters that it does not route, separated by spaces.
 REFUSED_ALIASES = "weave.works/refused-aliases"
+# The label of a Node that has no room for a second router pod.
+FULL_LABEL = "weave.works/full"
 
 
 @dataclass(frozen=True, slots=True)

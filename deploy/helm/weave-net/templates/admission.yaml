@@ -22,12 +22,17 @@ spec:
   variables:
     - {name: isNode, expression: "request.resource.resource == 'nodes'"}
     - {name: ownNodes, expression: "request.userInfo.?extra[?'authentication.kubernetes.io/node-name'].orValue([])"}
-    - {name: keepsLabels, expression: "object.metadata.?labels == oldObject.metadata.?labels"}
+    - {name: labels, expression: "object.metadata.?labels.orValue({})"}
+    - {name: oldLabels, expression: "oldObject.metadata.?labels.orValue({})"}
+    # A router labels its full Node with that Node's UID. Another node's value would keep the router off that node.
+    - {name: fullLabel, expression: "'weave.works/full'"}
+    - {name: setsNone, expression: "variables.labels.all(key, variables.oldLabels[?key] == variables.labels[?key] || key == variables.fullLabel && variables.labels[key] == oldObject.metadata.uid)"}
+    - {name: removesNone, expression: "variables.oldLabels.all(key, key in variables.labels || key == variables.fullLabel)"}
     - {name: keepsOwners, expression: "object.metadata.?ownerReferences == oldObject.metadata.?ownerReferences"}
   validations:
     - expression: "!variables.isNode || object.metadata.name in variables.ownNodes"
       message: a router may change only the Node that its pod's token names
-    - expression: "!variables.isNode || variables.keepsLabels && variables.keepsOwners"
+    - expression: "!variables.isNode || variables.setsNone && variables.removesNone && variables.keepsOwners"
       message: a router may not change the labels or owners of its Node
     - expression: "variables.isNode || object.metadata.name == 'weave-net'"
       message: a router may create only the ConfigMap weave-net

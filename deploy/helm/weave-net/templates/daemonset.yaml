@@ -31,8 +31,7 @@ spec:
   updateStrategy:
     type: {{ .Values.updates.strategy }}
     {{- if $overlap }}
-    # A node needs room for a second pod, or the scheduler evicts a workload; 'kubectl weave doctor' names such nodes.
-    # If you add requests, or nodes reach their limit of pods, exchange these two values.
+    # If you add requests, exchange these two values: the scheduler may evict a workload to fit a second pod.
     rollingUpdate: {maxUnavailable: 0, maxSurge: {{ .Values.updates.nodesAtOnce }}}
     {{- else if eq .Values.updates.strategy "RollingUpdate" }}
     rollingUpdate: {maxUnavailable: {{ .Values.updates.nodesAtOnce }}, maxSurge: 0}
@@ -51,7 +50,15 @@ spec:
     spec:
       serviceAccountName: weave-net
       {{- include "weave-net.placement" . | nindent 6 }}
-      {{- with .Values.affinity }}
+      {{- $affinity := deepCopy (.Values.affinity | default dict) }}
+      {{- if $overlap }}
+      # A router gives this label to a node at its limit of pods, so that its new pod waits instead of evicting a workload.
+      {{- $required := "requiredDuringSchedulingIgnoredDuringExecution" }}
+      {{- $term := dict "topologyKey" "weave.works/full" "labelSelector" (dict "matchLabels" (dict "name" "weave-net")) }}
+      {{- $terms := append (dig "podAntiAffinity" $required list $affinity) $term }}
+      {{- $affinity = mergeOverwrite $affinity (dict "podAntiAffinity" (dict $required $terms)) }}
+      {{- end }}
+      {{- with $affinity }}
       affinity: {{ toJson . }}
       {{- end }}
       {{- with .Values.tolerations }}

@@ -64,8 +64,8 @@ def test_pods_of_weave_net_share_one_warning_and_get_no_other_command(empty: Sta
 @pytest.mark.parametrize(
     ("surge", "allocatable", "is_full"),
     [
-        (1, {"pods": "2"}, True),
-        (0, {"pods": "2"}, False),
+        (1, {"pods": "2"}, False),
+        (0, {"cpu": "999m"}, False),
         ("10%", {"pods": "3", "cpu": "1", "memory": "1Gi"}, False),
         ("10%", {"cpu": "999m"}, True),
         (1, {"memory": "1G"}, True),
