@@ -254,6 +254,19 @@ class NameRegistry:
         for table in self._tables:
             table.reserve_names(reserved)
 
+    def restrict_hosts(self, hosts: Mapping[PeerName, tuple[str, Collection[bytes]]]) -> None:
+        """Serve of each of these hosts only one label in the domain, and only with these packed addresses."""
+        for table, size in ((self._v4, 4), (self._v6, 16)):
+            table.restrict_hosts(
+                {
+                    host: (
+                        f"{label}.{self.domain}".lower(),
+                        {int.from_bytes(one) for one in addresses if len(one) == size},
+                    )
+                    for host, (label, addresses) in hosts.items()
+                }
+            )
+
     def list_labels(self, address: bytes, host: PeerName) -> tuple[str, ...]:
         """Return the names that a host has registered for a packed address, in lower case and without the domain."""
         names = (self._v4 if len(address) == 4 else self._v6).list_names_of(int.from_bytes(address), host)

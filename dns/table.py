@@ -121,6 +121,8 @@ class NameTable:
         self._tombstones = Tombstones()
         # The hosts that alone may have a lower-cased name. Other entries of it are gossiped, but not served.
         self._reserved: Mapping[str, Collection[PeerName]] = {}
+        # The hosts of which only one lower-cased name is served, and only with these addresses.
+        self._restricted: Mapping[PeerName, tuple[str, Collection[int]]] = {}
         # The number of names from other peers that were refused because they were too many or invalid.
         self.refused = 0
         self.generation = 0
@@ -192,10 +194,20 @@ class NameTable:
                 for identity in self._by_name.get(name, ()):
                     self._on_change(name, identity.address)
 
+    def restrict_hosts(self, restricted: Mapping[PeerName, tuple[str, Collection[int]]]) -> None:
+        """Serve of each of these hosts only its name and addresses. This replaces earlier restrictions."""
+        previous, self._restricted = self._restricted, restricted
+        for host in previous.keys() | restricted.keys():
+            if previous.get(host) != restricted.get(host):
+                for identity in self._by_origin.get(host, ()):
+                    self._on_change(identity.hostname.lower(), identity.address)
+
     def list_hidden(self) -> list[NameEntry]:
         """The live entries that are not served because their name is reserved."""
         identities = (identity for name in self._reserved for identity in self._by_name.get(name, ()))
-        return [self._entries[identity] for identity in identities if not self._serves(identity)]
+        return [
+            self._entries[each] for each in identities if not (each.origin in self._restricted or self._serves(each))
+        ]
 
     def list_host_entries(self, name: str, host: PeerName) -> list[NameEntry]:
         """The entries of a lower-cased name that a host has registered for its own addresses."""
@@ -205,10 +217,13 @@ class NameTable:
     def list_served(self, name: str) -> Collection[Identity]:
         """The live entries of a lower-cased name, without the hidden ones."""
         identities = self._by_name.get(name, ())
-        return list(filter(self._serves, identities)) if name in self._reserved else identities
+        return list(filter(self._serves, identities)) if self._restricted or name in self._reserved else identities
 
     def _serves(self, identity: Identity) -> bool:
-        hosts = self._reserved.get(identity.hostname.lower())
+        name, only = identity.hostname.lower(), self._restricted.get(identity.origin)
+        if only is not None and (name != only[0] or identity.address not in only[1]):
+            return False
+        hosts = self._reserved.get(name)
         return hosts is None or (identity.origin in hosts and identity.container == HOST_CONTAINER)
 
     # --- own entries: each method returns the entries to broadcast ---

@@ -5,7 +5,7 @@ Addresses are packed, 4 or 16 bytes.
 Source: docs/protocol/extensions.md, "Bindings".
 """
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Set
 from itertools import islice
 from typing import NamedTuple
 
@@ -33,6 +33,7 @@ class BindingTable:
         self._hosts: dict[PeerName, dict[bytes, bytes]] = {}
         self._claims: dict[bytes, tuple[PeerName, ...]] = {}
         self._claimed = 0
+        self._ignored: Set[PeerName] = frozenset()
         # The hosts of which a binding has exceeded a limit, since their last full state.
         self.truncated: set[PeerName] = set()
 
@@ -47,7 +48,14 @@ class BindingTable:
 
     def claims(self, address: bytes) -> tuple[PeerName, ...]:
         """Return the hosts that claim an address."""
-        return self._claims.get(address, ())
+        hosts = self._claims.get(address, ())
+        return tuple(host for host in hosts if host not in self._ignored) if self._ignored else hosts
+
+    def ignore_hosts(self, hosts: Set[PeerName]) -> None:
+        """Let the bindings of these hosts, and of no others, count as no claims. They are still replicated."""
+        changed, self._ignored = self._ignored ^ hosts, hosts
+        for address in {address for host in changed for address in self.full_state(host)}:
+            self._changed(address)
 
     def get(self, address: bytes) -> Binding | None:
         """Return the binding of an address if exactly one host claims it."""
@@ -102,12 +110,13 @@ class BindingTable:
                 macs[address] = mac
             elif host == self.ourself or (len(macs) < MAX_PER_HOST and self._claimed < MAX_REMOTE_BINDINGS):
                 macs[address] = mac
-                self._claims[address] = (*self.claims(address), host)
+                self._claims[address] = (*self._claims.get(address, ()), host)
                 self._claimed += 1
             else:
                 self.truncated.add(host)
                 continue
-            self._changed(address)
+            if host not in self._ignored:
+                self._changed(address)
 
 
 def _diff_bindings(old: Mapping[bytes, bytes], new: Mapping[bytes, bytes]) -> dict[bytes, bytes]:

@@ -74,3 +74,28 @@ def test_host_without_router_is_cut_off_and_a_stopped_member_follows_when_it_sta
 
         await_revocation(start_with_key(testbed, 3, [1, 2], wait=False), 3)
         assert not list_receivers(containers, 3) and list_receivers(containers, 1) == {2}
+
+
+def test_member_that_becomes_a_guest_loses_the_kernels_path_even_without_its_router(has_esp):
+    with cluster(fastdp=has_esp) as testbed:
+        containers = start_mesh(testbed, {1: [], 2: [1], 3: [1, 2]})
+        one, two = testbed.routers[1], testbed.routers[2]
+        await_frames(containers, 3)
+        testbed.routers[3].stop(kill=True)
+        assert not has_esp or list_receivers(containers, 3) == {1, 2}
+        one.post("/groups", "hosts=host3&groups=guests")
+        wait_until("the document arrives", lambda: "guests" in two.get("/members"), 120)
+        assert not list_receivers(containers, 3)
+
+        start_with_key(testbed, 3, [1, 2], wait=False)
+        wait_until("the links are up", lambda: 3 in testbed.neighbours(1) & testbed.neighbours(2), 240)
+        testbed.await_routes()
+        assert list_receivers(containers, 1) == {2, 3} and not list_receivers(containers, 3)
+        assert not has_esp or f"src {testbed.address(3)} dst" not in ip(testbed, 2, "xfrm", "state")
+
+        one.post("/groups", "hosts=host3&groups=none")
+        wait_until("the kernel encrypts", lambda: not has_esp or all_fast(testbed), 120)
+        await_frames(containers, 3)
+        one.post("/groups", "hosts=host3&groups=guests")
+        wait_until("the document arrives", lambda: "guests" in two.get("/members"), 120)
+        assert not list_receivers(containers, 3)

@@ -77,6 +77,8 @@ class KeyAuthenticator(Gossiper):
         self.revocations: dict[bytes, Revocation] = {}
         # Called for each new revocation, after its key's links were closed.
         self.on_revoked: Callable[[Revocation], None] = lambda revocation: None
+        # Called for each new link, before its data paths exist.
+        self.on_authenticated: Callable[[], None] = lambda: None
         self.documents = DocumentReplica(self._authority, lambda new: self._review_links({DOCUMENT_CHANNEL: new}))
         router.sign_session, router.authenticate_peer = self._sign_session, self._authenticate_peer
 
@@ -87,6 +89,13 @@ class KeyAuthenticator(Gossiper):
 
     def list_keyless_peers(self) -> list[PeerName]:
         return sorted(link.name for link, key in self._links.items() if key is None and link.active)
+
+    def list_unlisted_peers(self) -> list[PeerName]:
+        """Return the neighbours whose certified keys the document lacks."""
+        listed = self.documents.newest.members
+        return [
+            link.name for link, key in self._links.items() if key and not (link.closed or (key, link.name) in listed)
+        ]
 
     # --- links ---
 
@@ -110,6 +119,7 @@ class KeyAuthenticator(Gossiper):
         if refusal := self._review_link(connection, key, state):
             raise refusal
         self._links = {link: other for link, other in self._links.items() if not link.closed} | {connection: key}
+        self.on_authenticated()
 
     def _verify_proof(self, connection: Connection) -> bytes:
         """Return the certified key that has signed this session. Raises RefusalError."""

@@ -13,6 +13,7 @@ from pathlib import Path
 from linux.errors import as_host_error
 from mesh.base.names import format_peer_name
 from weave_py.hosts.membership.authenticator import CHANNEL, KeyAuthenticator
+from weave_py.hosts.membership.guests import Confinement
 from weave_py.hosts.membership.key_file import REVOCATIONS_FILE, read_router_key
 from weave_py.hosts.membership.members.component import MemberList
 from weave_py.hosts.membership.statements import Credentials, Revocation, encode_revocations, format_fingerprint
@@ -53,7 +54,7 @@ def _create_components(credentials: Credentials, core: Core) -> Iterator[Compone
     authenticator = KeyAuthenticator(core.router, credentials, required=core.settings.requires_keys)
     keys, members = HostKeys(core, credentials, authenticator), MemberList(core, credentials, authenticator)
     keys.on_expelled = members.notify_observers
-    yield from (keys, members)
+    yield from (keys, members, Confinement(core, members, authenticator))
 
 
 class HostKeys(Component):

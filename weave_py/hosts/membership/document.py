@@ -32,7 +32,7 @@ class Member(NamedTuple):
     name: str
     # Whether the authority's router has seen the host in the mesh.
     joined: bool = False
-    # The addresses that its name had then.
+    # The addresses that its name had then. A guest may use no others.
     addresses: tuple[str, ...] = ()
     # This grows with each change of the name.
     renamed: int = 0
@@ -46,6 +46,10 @@ class Member(NamedTuple):
     @property
     def id(self) -> tuple[bytes, PeerName]:
         return self.key, self.peer
+
+    @property
+    def is_guest(self) -> bool:
+        return GUESTS in self.groups
 
 
 Members = dict[tuple[bytes, PeerName], Member]

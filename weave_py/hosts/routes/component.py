@@ -122,6 +122,10 @@ async def _approve(routing: MeshRouting, words: Sequence[str], *, is_denied: boo
         raise RouteError("this mesh has no authority: each host names what it uses with --accept-routes")
     peer, targets = _find_host(routing, "".join(words[:1])), [parse_target(word) for word in words[1:]]
     if not is_denied:
+        if peer in routing.members.guests:
+            raise RouteError(
+                f"no route leads through the guest {words[0]}: change its groups with 'weave access group'"
+            )
         _refuse_overlaps(routing, targets)
     offered, approved = routing.table.full_state(peer).targets, set(routing.approvals or ())
     unknown = [target for target in targets if target not in offered and (peer, target) not in approved]

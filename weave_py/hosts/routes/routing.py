@@ -97,7 +97,7 @@ class MeshRouting(Component):
         members.mergers[approvals.SECTION] = approvals.merge_sections
 
         def read_approvals() -> None:
-            valid = set(members.map_valid_names().values())
+            valid = set(members.map_valid_names().values()) - members.guests.keys()
             approved = approvals.list_approvals(members.sections.get(approvals.SECTION))
             self.approvals = [(peer, target) for peer, target in approved if peer in valid]
             self._reconciler.wake()

@@ -79,6 +79,8 @@ class Ipam:
         if universe.end >= 1 << universe.first.max_prefixlen:
             raise IpamError(f"invalid range {universe}: its last address is the last one there is")
         self.universe = universe
+        # Whether the mesh confines this host.
+        self.is_guest = False
         self.default_subnet = default_subnet or universe
         # The owners in the committed ring; empty without a ring.
         self.owners: frozenset[PeerName] = frozenset()
@@ -293,6 +295,8 @@ class Ipam:
 
         Raises IpamError, also for a reachable peer unless `force` is set.
         """
+        if self.is_guest:
+            raise IpamError("a guest takes over no addresses: run this command on another host")
         counts: list[int] = []
         name = self._allocator.nicknames.find(peer, self._allocator.ledger.ring.owners())
         await self._run_operation(

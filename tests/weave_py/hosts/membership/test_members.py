@@ -12,7 +12,7 @@ from tests.weave_py.hosts.membership.test_authenticator import AUTHORITY, OTHER_
 from weave_py.hosts.membership import document as documents
 from weave_py.hosts.membership.authority import Authority
 from weave_py.hosts.membership.document import Document, Member, sign_document, verify_document
-from weave_py.hosts.membership.members.groups import parse_groups, regroup_members
+from weave_py.hosts.membership.members.groups import confirm_guest_addresses, parse_groups, regroup_members
 from weave_py.hosts.membership.members.listing import Presence, describe_members, map_reserved_names
 from weave_py.hosts.membership.members.signer import drop_withdrawn, plan_members, rename_member, sign_members
 
@@ -203,3 +203,23 @@ def test_hosts_and_groups_share_one_namespace():
             rename_member(members, "hub", name, (), 2)
     with pytest.raises(HostError, match="no host is called hub"):
         regroup_members(members, {"hub"}, (), {HUB.key}, 2)
+
+
+@pytest.mark.parametrize(
+    ("before", "claimed", "owners", "confirmed"),
+    [
+        pytest.param((), ("10.40.0.1", "10.40.0.2"), {1, 2}, ("10.40.0.1",), id="one address"),
+        pytest.param(("10.40.0.2",), ("10.40.0.1", "10.40.0.2"), {1, 2}, ("10.40.0.2",), id="it stays"),
+        pytest.param(("10.40.0.2",), ("10.40.0.1",), {1, 2}, ("10.40.0.1",), id="it has changed"),
+        pytest.param(("10.40.0.2",), ("10.33.0.1",), {1, 2}, ("10.40.0.2",), id="in another host's range"),
+        pytest.param(("10.33.0.1",), (), {1}, (), id="the range was given away"),
+        pytest.param((), HUB.addresses, {1, 2}, (), id="of an absent member"),
+        pytest.param((), HUB.addresses, {2}, HUB.addresses, id="of a member that has left"),
+    ],
+)
+def test_authority_confirms_only_a_guests_own_address(before, claimed, owners, confirmed):
+    guest = Member(b"g" * 32, PeerName(2), "guest", True, before, groups=("guests",))
+    presence = Presence({guest.peer: claimed}, owners, {})
+    members = {HUB.id: HUB, guest.id: presence.update(guest)}
+    members = confirm_guest_addresses(members, (), presence, lambda peer, text: () if text == "10.33.0.1" else (text,))
+    assert members == {HUB.id: HUB, guest.id: guest._replace(addresses=confirmed)}

@@ -6,6 +6,7 @@ import json
 import time
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Collection, Mapping
+from ipaddress import ip_address
 from pathlib import Path
 
 from dns.interfaces import HOST_CONTAINER
@@ -20,7 +21,7 @@ from weave_py.hosts.membership.authority import Authority, read_authority
 from weave_py.hosts.membership.document import GUESTS, Document, Member, Members, merge_members
 from weave_py.hosts.membership.key_file import AUTHORITY_FILE
 from weave_py.hosts.membership.members import signer
-from weave_py.hosts.membership.members.groups import parse_groups, regroup_members
+from weave_py.hosts.membership.members.groups import confirm_guest_addresses, parse_groups, regroup_members
 from weave_py.hosts.membership.members.listing import Presence, describe_members, map_reserved_names
 from weave_py.hosts.membership.statements import Credentials, MembershipError, format_fingerprint, parse_label
 from weave_py.hosts.membership.stored import StoredText
@@ -45,6 +46,7 @@ _NICKNAME_UNUSED = ProblemType(
 _ADDRESS_WAIT_S = 90.0
 # After a power failure, the time at which a host was last seen is wrong by at most this much.
 _SEEN_INTERVAL_S = 3600.0
+_GUEST_DELAY_S = 0.5
 _EditMembers = Callable[[Members], Members]
 _EditSections = Callable[[dict[str, object]], dict[str, object]]
 
@@ -141,7 +143,7 @@ class MemberList(Component):
     @property
     def guests(self) -> Mapping[PeerName, tuple[str, ...]]:
         """The addresses of each guest."""
-        return {member.peer: member.addresses for member in self.list_valid() if GUESTS in member.groups}
+        return {member.peer: member.addresses for member in self.list_valid() if member.is_guest}
 
     def map_groups(self) -> dict[PeerName, tuple[str, ...]]:
         """Return the name of each host that is not revoked, followed by its groups."""
@@ -211,6 +213,9 @@ class MemberList(Component):
             self._signer.wake(self._choose_delay())
 
     def on_heartbeat(self) -> None:
+        if self._authority is not None and self.guests:
+            # A guest may have changed its address, or given its ranges away.
+            self._signer.wake()
         if time.monotonic() - self._recorded_at > _SEEN_INTERVAL_S:
             self._recorded_at = time.monotonic()
             self._record_seen(self._list_connected())
@@ -236,10 +241,25 @@ class MemberList(Component):
         }
         return Presence(connected, ipam.ring.owners() if ipam and ipam.ready else (), self._last_seen)
 
+    def _list_own_forms(self, peer: PeerName, text: str) -> tuple[str, ...]:
+        """Return an address in each family, if it lies in the peer's ranges and no other host has it."""
+        assert self._core.addresses is not None
+        ipam, families = self._core.addresses.service, self._core.addresses.families()
+        address = families.ring_address(ip_address(text))
+        if not ipam.universe.contains(address) or ipam.ring.owner(int(address)) != peer:
+            return ()
+        forms = families.format_with_ipv6([address])
+        hosts = {host for each in forms for host in self._core.bindings.table.claims(ip_address(each).packed)}
+        return tuple(forms) if hosts <= {peer} else ()
+
     # --- signing ---
 
     def _choose_delay(self) -> float:
         """Return the seconds for which changes are batched, since every link carries every document."""
+        router = self._core.router
+        if any(router.knows(peer) and not addresses for peer, addresses in self.guests.items()):
+            # This guest reaches nobody until the document has its address.
+            return _GUEST_DELAY_S
         return 1 + len(self._replica.newest.members) / 10
 
     def _choose_interval(self) -> float:
@@ -273,11 +293,12 @@ class MemberList(Component):
                 return
             newest, revoked = self._replica.newest, self._authenticator.revocations
             book = self._core.daemon.get_component(Invitations).book
+            presence = self._read_presence()
             members = signer.plan_members(
                 newest,
                 superseded,
                 authority,
-                self._read_presence(),
+                presence,
                 revoked=revoked,
                 unissued=book.unissued,
                 withdrawn=book.list_withdrawn(),
@@ -286,6 +307,8 @@ class MemberList(Component):
             try:
                 members, sections = edit(members), edit_sections(sections)
             finally:
+                if presence.owners:
+                    members = confirm_guest_addresses(members, revoked, presence, self._list_own_forms)
                 self._replica.adopt(signer.sign_members(authority, newest, members, sections, revoked))
 
     # --- HTTP ---

@@ -1,8 +1,10 @@
 """The groups of members, which share one namespace with the hosts. Sans-IO."""
 
-from collections.abc import Collection, Container, Iterable
+from collections.abc import Callable, Collection, Container, Iterable
 
+from mesh.base.names import PeerName
 from weave_py.hosts.membership.document import GUESTS, Members
+from weave_py.hosts.membership.members.listing import Presence
 from weave_py.hosts.membership.statements import MembershipError, parse_label
 
 # This word stands for an empty list of groups.
@@ -36,3 +38,26 @@ def regroup_members(
     changed = (each for each in valid if each.name in names and each.groups != groups)
     # The time orders two changes if a restored authority made the second without knowing the first.
     return members | {each.id: each._replace(groups=groups, regrouped=max(each.regrouped + 1, now)) for each in changed}
+
+
+def confirm_guest_addresses(
+    members: Members,
+    revoked: Container[bytes],
+    presence: Presence,
+    list_forms: Callable[[PeerName, str], tuple[str, ...]],
+) -> Members:
+    """Return the entries with one address of the ring for each guest, which must be its own and no other member's.
+
+    `list_forms` returns an address in each of the mesh's families, or nothing unless it is that host's own. A guest
+    keeps its address while its name has that one, or no valid other.
+    """
+    valid, confirmed = [each for each in members.values() if each.key not in revoked], dict(members)
+    # A host that has left holds nothing, and an ordinary member outranks a guest.
+    remaining = sorted((each for each in valid if each.peer in presence.owners), key=lambda each: not each.is_guest)
+    holders = {address: each.peer for each in remaining for address in each.addresses}
+    for guest in (each for each in valid if each.is_guest):
+        claimed = sorted(presence.connected.get(guest.peer, ()), key=lambda address: address not in guest.addresses)
+        candidates = (list_forms(guest.peer, address) for address in (*claimed, *guest.addresses))
+        free = (forms for forms in candidates if {holders.get(each, guest.peer) for each in forms} == {guest.peer})
+        confirmed[guest.id] = guest._replace(addresses=next(free, ()))
+    return confirmed

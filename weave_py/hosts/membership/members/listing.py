@@ -31,6 +31,8 @@ class Presence(NamedTuple):
         """Return an entry with what is known of the holder of its key."""
         if member.peer not in self.connected and member.peer not in self.owners:
             return member
+        if member.is_guest:
+            return member._replace(joined=True)
         return member._replace(joined=True, addresses=self.connected.get(member.peer) or member.addresses)
 
 
