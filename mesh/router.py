@@ -14,7 +14,7 @@ from mesh.base.congestion import Congestion
 from mesh.base.context import Context
 from mesh.base.counters import RefusalReason, zeroed_counters
 from mesh.base.errors import MeshError
-from mesh.base.extensions import GOODBYE_FEATURE, check_extensions, is_weave_net
+from mesh.base.extensions import GOODBYE_FEATURE, UNLISTED_FEATURE, check_extensions, is_weave_net
 from mesh.base.interfaces import Gossiper, Overlay
 from mesh.base.names import PeerName, address_text
 from mesh.base.timers import CoalescedCall, Scheduler, Timer
@@ -24,6 +24,7 @@ from mesh.failover.links import Failover
 from mesh.gossip.channels import Channels, GossipChannel, RevisionReader
 from mesh.handshakes import HandshakeFactory
 from mesh.heartbeats import HeartbeatRounds
+from mesh.listing import LinkListing
 from mesh.nat.traversal import NatTraversal
 from mesh.nat.wire import NAT_CHANNEL, PUNCHED_FEATURES
 from mesh.peering import admission
@@ -99,13 +100,14 @@ class Router:
         self.routes = Routes(self.topology)
         self.awaited = AwaitedPeers(self.topology, self._find_working_hop, context)
         self.states = PeerStates(self.topology, self.awaited, context)
-        self.density = Density(self.topology, self.states.is_kept, context)
+        self.density = Density(self.topology, config.mesh_degree, self.states.is_kept, context)
         # Look-ups for each forwarded frame (`mesh.overlay.interfaces.ForwardingTopology`).
         self.knows, self.names = self.topology.knows, self.topology.names
         self.nickname, self.short_id = self.topology.nickname, self.topology.short_id
         self.broadcast = self.routes.broadcast
-        # Connections that are part of the mesh, by peer.
+        # Connections that are part of the mesh, by peer; and those of them that are not unlisted (`mesh.listing`).
         self.connections: dict[PeerName, Connection] = {}
+        self.neighbours: dict[PeerName, Connection] = {}
         self._handshakes = HandshakeFactory(config, self.topology, entropy, context)
         self.handshaking: set[Connection] = set()
         self._pending_handshakes = PendingHandshakes(limits)
@@ -122,13 +124,17 @@ class Router:
         self.connection_maker = ConnectionMaker(self, dial, context)
         self.nat = NatTraversal(self, entropy, context)
         self.connection_maker.on_unreached = self.nat.request_review
+        self.demands = self.connection_maker.demands
+        self.demands.on_attempt = self.nat.request_prompt_review
         self.states.on_removal = self.connection_maker.forget_removed_peer
         self.states.forget_macs = lambda name: self._overlay.on_peer_removed(name) if self._overlay else None
         self.failover = Failover(self, self._topology_gossip, self.connection_maker, self.nat.is_translated, context)
+        self.density.observers.append(self.request_routes)
         self.name_collisions = NameCollisions(self, self.failover, self._admit_peer, self.refusals, context)
         self._channels = Channels(self, self._topology_gossip, self.failover, context)
         self._channels.open(NAT_CHANNEL, self.nat)
         self._channels.open(UID_CHANNEL, self.name_collisions)
+        self.listing = LinkListing(self, self._topology_gossip, self._channels, context)
         self._recalculation = CoalescedCall(
             scheduler, timing.route_delay.base, self._recalculate_routes, prompt=timing.prompt_delay
         )
@@ -204,7 +210,7 @@ class Router:
     # --- look-ups ---
 
     def unicast(self, destination: PeerName) -> PeerName | None:
-        hop = self.routes.unicast.get(destination)
+        hop = destination if destination in self.listing.direct else self.routes.unicast.get(destination)
         return self._find_unannounced(destination) if hop is None else hop
 
     def upstream(self, source: PeerName) -> PeerName | None:
@@ -228,7 +234,7 @@ class Router:
     @property
     def lacks_room(self) -> bool:
         """Whether the connection limit prevents links. Without discovery, nobody may want another."""
-        return self.config.is_at_limit(len(self.connections)) and (self.config.discovery or self._refused_last_peer)
+        return self.config.is_at_limit(len(self.neighbours)) and (self.config.discovery or self._refused_last_peer)
 
     def all_connections(self) -> Iterable[Connection]:
         """Connections in every state, the handshake included."""
@@ -258,7 +264,7 @@ class Router:
         handshake = self._make_handshake(remote, attempt, punched)
         handshake.sign_session = self.sign_session
         connection = Connection(self, wire, handshake, self._context, local=local, remote=remote, outbound=outbound)
-        connection.punched = punched
+        connection.punched, connection.is_unlisted = punched, self.density.is_sparse
         self.handshaking.add(connection)
         if not outbound:
             connection.log("connection accepted", logging.DEBUG)
@@ -270,6 +276,8 @@ class Router:
             connection.close(MeshError("router is stopping"))
         elif outbound and not punched and self.failover.is_redial_obsolete(connection.address):
             connection.close(MeshError("the existing connection works again"))
+        elif outbound and not punched and not self.demands.on_stream_opened(connection):
+            connection.close(errors.RenegotiationError("the peer has connected meanwhile"))
         else:
             connection.start()
         return connection
@@ -317,6 +325,8 @@ class Router:
         features = {**self.overlay.features(), **(PUNCHED_FEATURES if punched else {})}
         if self.config.is_server:
             features[SERVER_FEATURE] = "1"
+        if self.density.is_sparse:
+            features[UNLISTED_FEATURE] = "1"
         if self.name_collisions.is_moved:
             features[MOVED_FEATURE] = "1"
         passwords = self.choose_passwords(address_text(remote), attempt) if attempt else self.passwords
@@ -345,6 +355,9 @@ class Router:
         is_known = self.topology.knows(connection.name)
         if not is_known and connection.outbound and not self.connection_maker.book.expects_peer(connection):
             raise MeshError(f"Found unknown remote name: {connection.label} at {connection.address}")
+        if not self.states.is_kept(connection.name):
+            admission.check_membership(connection, len(self.topology), self._limits)
+        self.demands.check_peer(connection)
         self.name_collisions.request_admission(connection)
 
     def _admit_peer(self, connection: Connection) -> None:
@@ -352,11 +365,13 @@ class Router:
         assert features is not None
         entry = self.topology.get(name)
         restarted = entry is not None and entry.uid not in (0, features.uid)
-        # The routes may still have a peer that was removed a moment ago.
-        reachable = entry is not None and name in self.routes.unicast_all
         # When both ends dial at once, as in a forming mesh, the loser has carried nothing that is worth repeating.
         existing = self.connections.get(name)
         replaces = existing is not None and (existing.established or existing.was_sent_full_state)
+        # The gossip that waited in a replaced connection is lost.
+        needs_state = replaces or self.listing.lacks_state(connection)
+        self.density.on_connected(features, is_first=not self.connections)
+        is_wanted = self.listing.wants_listing(connection, existing)
         self.topology.add_neighbour(name, features.nickname, features.uid, features.short_id)
         if self.topology.lacks_short_id:
             self._choose_short_id()
@@ -365,7 +380,9 @@ class Router:
             connection.log(f"connection ready; using protocol version {connection.version}")
             admission.prepare_overlay(connection, self.overlay, _OverlayEvents(self, connection), self.config)
             self.on_peer_may_accept(connection)
-            self._check_room(connection, restarted=restarted)
+            self._check_duplicate(connection)
+            if is_wanted or UNLISTED_FEATURE not in features.raw:
+                self._check_room(connection, restarted=restarted)
         except MeshError:
             self.topology.release(name)
             raise
@@ -373,23 +390,16 @@ class Router:
         self.connections[name] = connection
         connection.activate()
         self.states.on_connected(name, is_server=SERVER_FEATURE in features.raw)
-        self.density.on_connected(features)
-        # Peers dial the address of an outbound link, but nothing accepts TCP at that of a punched one.
-        self.topology.add_link(name, connection.address, connection.outbound and not connection.punched)
         remark = " (new peer)" if entry is None else " (restarted peer)" if restarted else ""
         connection.log(f"connection added{remark}{' by hole punching' if connection.punched else ''}")
-        # A restarted peer has lost its state, even if its previous incarnation still seems reachable. The gossip
-        # that waited in a replaced connection is lost as well. If several restart, a relay may lack our state too.
-        if restarted or replaces or not reachable or name in self.awaited:
-            connection.was_sent_full_state = True
-            self._channels.send_full_state(connection)
-        self._recalculation.request()
-        self._topology_gossip.announce(name)
+        self.listing.on_added(connection, is_wanted=is_wanted, needs_state=needs_state)
+        if entry is None or restarted:
+            self._recalculation.request()
         self.connection_maker.on_connected(connection)
         if connection.overlay is not None and connection.active:
             connection.overlay.confirm()
 
-    def _check_room(self, connection: Connection, *, restarted: bool) -> None:
+    def _check_duplicate(self, connection: Connection) -> None:
         existing = self.connections.get(connection.name)
         replaced = self.connection_maker.book.lost_connection(connection.address)
         if existing is not None and connection.outbound and existing.uid == replaced.uid:
@@ -398,11 +408,13 @@ class Router:
             silent_since = self.now() - self._context.timing.setup_timeout
             stalled = self.failover.is_stalled(existing) or admission.is_abandoned(existing, connection, silent_since)
             admission.check_duplicate(connection, existing, self.topology.ourself, stalled=stalled)
+
+    def _check_room(self, connection: Connection, *, restarted: bool) -> None:
         # The route to a returning peer may be stale: its other links may have failed too, and not yet timed out.
         returning = restarted or self.connection_maker.book.was_neighbour(connection)
         relayed = not returning and connection.name in self.routes.unicast_all
-        self._refused_last_peer = self.config.is_at_limit(len(self.connections))
-        admission.check_room(connection, len(self.connections), self.config, self._limits, relayed=relayed)
+        self._refused_last_peer = self.config.is_at_limit(len(self.neighbours))
+        admission.check_room(connection, len(self.neighbours), self.config, self._limits, relayed=relayed)
 
     def on_message(self, connection: Connection, tag: int, payload: bytes) -> None:
         if Tag.GOSSIP <= tag <= Tag.GOSSIP_BROADCAST:
@@ -418,13 +430,17 @@ class Router:
             self.name_collisions.on_notice(payload)
         elif tag == ExtensionTag.GOODBYE:
             self._on_goodbye(connection)
+        elif tag == ExtensionTag.LISTING:
+            self.listing.on_message(connection, payload)
+        elif tag == ExtensionTag.MESH_FULL:
+            raise errors.MeshFullError(int.from_bytes(payload[:4], "big"))
         else:
             connection.log(f"ignoring unknown tag {tag}", logging.DEBUG)
 
     def _on_goodbye(self, connection: Connection) -> None:
         assert connection.features is not None
-        name = connection.name
-        if connection.close_after_goodbye():
+        name, reason = connection.name, errors.GoodbyeError("the peer's router has stopped")
+        if connection.close_after_goodbye(reason, self._timing.goodbye_linger):
             self.awaited.on_goodbye(name, connection.features.uid, self.routes.list_relayed_by(name))
 
     def on_writable(self, connection: Connection) -> None:
@@ -456,12 +472,15 @@ class Router:
             self.connection_maker.book.on_disconnected(connection)
             self._channels.on_closed(connection)
             self.failover.on_closed(connection)
-            self.topology.delete_link(name)
+            self.listing.on_closed(connection)
             self.topology.release(name)
             connection.log("connection deleted")
             if connection.established:
                 self.on_link_ended(name, error)
-            if not self._stopped:
+            if connection.is_unlisted and not self._stopped:
+                if self._recalculation.pending or name not in self.routes.unicast_all:
+                    self._removal.request()
+            elif not self._stopped:
                 self._removal.remove_unreachable()
                 self._recalculation.request()
                 self._topology_gossip.announce_loss(name)
@@ -490,12 +509,10 @@ class Router:
         connection.wire.extend_timeout()
         now = self._scheduler.now()
         self._congestion.record_setup(now - connection.opened_at, now)
-        self.topology.establish_link(connection.name)
         connection.log("connection fully established")
+        self.demands.on_established(connection)
         self.failover.on_established(connection)
-        self._recalculation.request()
-        self._topology_gossip.send_early_entry([connection.name])
-        self._topology_gossip.announce()
+        self.listing.on_established(connection)
 
     # --- topology ---
 
@@ -541,6 +558,7 @@ class Router:
         self._recalculation.delay = self._timing.route_delay.for_peers(len(self.topology))
         if self._overlay is not None:
             self._overlay.on_routes_changed()
+        self.listing.review()
         self.awaited.review()
         self.failover.on_routes_changed()
         self._channels.incarnations.refresh()
@@ -550,4 +568,6 @@ class Router:
         self._gossip_timer = self._scheduler.call_later(self._timing.periodic_gossip, self._gossip_periodically)
         # A peer that was restarting may be gone by now, which changes no route.
         self.density.review()
+        self.listing.close_idle_links()
+        self.demands.expire()
         self._channels.gossip_periodically(is_metered=self.nat.crosses_nat)

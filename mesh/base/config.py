@@ -52,8 +52,8 @@ class MeshConfig(NamedTuple):
     def __repr__(self) -> str:
         return f"MeshConfig(name={self.name!r}, nickname={self.nickname!r}, ...)"
 
-    def is_at_limit(self, connections: int) -> bool:
-        return 0 < self.conn_limit <= connections
+    def is_at_limit(self, listed_links: int) -> bool:
+        return 0 < self.conn_limit <= listed_links
 
     @property
     def trusts_all(self) -> bool:
@@ -82,6 +82,11 @@ class Limits(NamedTuple):
     degree_slack: int = 2
     # A mesh of more peers is sparse (`mesh.topology.density`).
     sparse_above: int = 256
+    # The links that a router lists in a sparse mesh, unless `--mesh-degree` is set.
+    sparse_degree: int = 16
+    # A further peer is refused. This leaves a cluster of 2,000 room for replacing nodes, and fits Kubernetes' list of
+    # peers and the 4,096 short ids.
+    members: int = 2500
     # From this many links on, a router offers slow heartbeats (`mesh.heartbeats`).
     many_links: int = 32
     channels: int = 64

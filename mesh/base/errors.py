@@ -34,7 +34,7 @@ class RenegotiationError(MeshError):
 
 
 class GoodbyeError(MeshError):
-    """The peer's router has announced that it stops. That is no failure."""
+    """The peer's router has announced that it stops, or that it gives up an idle link. That is no failure."""
 
 
 class RefusalError(MeshError):
@@ -43,6 +43,13 @@ class RefusalError(MeshError):
 
 class NameCollisionError(RefusalError):
     """Another host has the peer's name, or ours."""
+
+
+class MeshFullError(RefusalError):
+    """The mesh has as many peers as it may have."""
+
+    def __init__(self, limit: int) -> None:
+        super().__init__(f"the mesh has reached its limit of {limit} peers: remove one before adding another")
 
 
 class DowngradeError(ProtocolError):

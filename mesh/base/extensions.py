@@ -16,6 +16,8 @@ GOODBYE_FEATURE = "Goodbye"
 SLEEP_FEATURE = "Sleep"
 # The feature of a router that can be part of a sparse mesh (`mesh.topology.density`). Those of 0.4.0 cannot.
 SPARSE_FEATURE = "Sparse"
+# The feature of a router whose mesh is sparse now, and that does not ask for the link to be listed (`mesh.listing`).
+UNLISTED_FEATURE = "Unlisted"
 # Routers of 0.4.0 test for each extension, and for the first two flags, by itself.
 _FLAGS = ("Failover", "FloodMark", GOODBYE_FEATURE, SLEEP_FEATURE, SPARSE_FEATURE)
 EXTENSION_FEATURES = {_KEY: " ".join(_EXTENSIONS), **dict.fromkeys(_FLAGS, "1")}

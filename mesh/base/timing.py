@@ -96,6 +96,18 @@ class Timing(NamedTuple):
     # A name collision counts as resolved after this time without a recurrence. It exceeds the longest retry delay.
     collision_memory: float = 720.0
 
+    # --- links on demand, in a sparse mesh ---
+    # The interval at which the data paths' reports of relayed frames are read, and at which due peers are dialled.
+    demand_poll: float = 0.1
+    demand_round: float = 0.02
+    # How long the router with the higher name waits for the other end of a flow to dial.
+    demand_wait: float = 0.3
+    # How long a report counts. The kernel repeats it every 1,024 ticks of its clock, so within 10.24 s.
+    demand_memory: float = 15.0
+    # An unlisted link is given up after this time without frames, and closed once both ends' tables have followed.
+    unlisted_idle: float = 600.0
+    unlisted_linger: float = 2.0
+
     # --- topology and gossip ---
     # How often a router gossips its full state. It counts from its own start, so that routers do not all send at once.
     periodic_gossip: float = 30.0

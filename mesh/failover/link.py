@@ -13,7 +13,8 @@ It reaches the peer only if that has the extension and the relay is its neighbou
 and the topology has to vouch for the rest of the way.
 
 A relay that has failed answers no echo at all. Its link is withdrawn for the sake of the peers behind it, and stays so
-while it is stalled, even if no route leads to the relay any more. Source: docs/protocol/failover.md.
+while it is stalled, even if no route leads to the relay any more. An unlisted link (`mesh.listing`) is never withdrawn:
+its frames take the routes while it is silent. Source: docs/protocol/failover.md.
 """
 
 from collections.abc import Callable, Sequence
@@ -259,6 +260,7 @@ class MonitoredLink:
 
     def _work_around_silence(self, now: float) -> None:
         may_withdraw = self.state is LinkState.SILENT and not self.has_tcp_carrier and now >= self._listed_until
+        may_withdraw &= not self.connection.is_unlisted
         confirmed_at = max(self._relay_confirmed_at, self._detour_confirmed_at if self._is_failed_relay else -inf)
         confirmed = now - confirmed_at <= self._timing.relay_confirmation
         if may_withdraw and confirmed and not self.detector.is_recovering and self._has_other_way():

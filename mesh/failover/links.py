@@ -18,6 +18,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 
 from mesh.base.context import Context
+from mesh.base.errors import MeshError
 from mesh.base.names import PeerName
 from mesh.base.probing import Probed, ProbeKind
 from mesh.base.timers import CoalescedCall, Timer, interval_scale
@@ -120,11 +121,16 @@ class Failover:
 
     def find_relays(self, name: PeerName) -> Relays:
         """The neighbours with working links from which the fewest usable links lead to a peer, without our own."""
-        return self._search_hops({name}, without=name)
+        if name in self._router.neighbours:
+            return self._search_hops({name}, without=name)
+        # The routes do not use an unlisted link, and lead all the way to its peer.
+        hop = self._router.neighbours.get(self._router.routes.unicast_all.get(name, name))
+        return Relays([hop] if hop else [], adjacent=True)
 
     def find_detours(self, relay: PeerName) -> Sequence[Connection]:
         """The neighbours with working links that lead around a relay, to any of the peers that we reach through it."""
-        return self._search_hops(self._router.routes.list_relayed_by(relay), without=relay).hops
+        relayed = self._router.routes.list_relayed_by(relay) if relay in self._router.neighbours else set()
+        return self._search_hops(relayed, without=relay).hops
 
     def _search_hops(self, level: set[PeerName], *, without: PeerName) -> Relays:
         seen, adjacent = {self.ourself, without, *level}, True
@@ -138,7 +144,8 @@ class Failover:
         return Relays((), adjacent=False)
 
     def _is_routed(self, link: MonitoredLink) -> bool:
-        return self._router.routes.unicast.get(link.connection.name) == link.connection.name
+        connection = link.connection
+        return connection.is_unlisted or self._router.routes.unicast.get(connection.name) == connection.name
 
     # --- calls from the router ---
 
@@ -151,6 +158,15 @@ class Failover:
             prober.attach(link)
         if any(any(prober.take_activity()) for prober in probers) or link.detector.is_silent:
             self.activate(link)
+        if connection.is_unlisted:
+            self._nat_round.request()
+
+    def on_listing_changed(self, connection: Connection) -> None:
+        """Follow a link that has become listed or unlisted. Neither leaves it withdrawn."""
+        link = self._links.get(connection.name)
+        if link is not None and self._withdrawn.pop(link, None) is not None:
+            link.state, connection.withdrawn = LinkState.SILENT, False
+        self._notify_listeners(connection.name)
 
     def on_closed(self, connection: Connection) -> None:
         """Forget a connection that has left the mesh."""
@@ -256,14 +272,17 @@ class Failover:
         elif state is LinkState.SILENT:
             self.counts["silent"] += 1
             connection.log(f"link is silent: {link.explain_silence()}")
-            if link.is_stalled:
+            if link.is_stalled and not connection.is_unlisted:
                 # Only the other links show whether the peer has failed, or our uplink.
                 self._check_all_links()
         else:
             connection.log("link works again")
+        self._notify_listeners(connection.name)
+
+    def _notify_listeners(self, name: PeerName) -> None:
         self.revision += 1
         for listener in self.listeners:
-            listener(connection.name)
+            listener(name)
 
     def _withdraw_link(self, link: MonitoredLink) -> None:
         name = link.connection.name
@@ -275,12 +294,16 @@ class Failover:
         self._check_all_links()
 
     def _check_all_links(self) -> None:
-        for name in self._links:
+        for name in self._router.neighbours:
             self.check_link(name)
 
     def redial(self, link: MonitoredLink) -> None:
         """Dial beside a stalled connection: a gateway may have lost its state, or the peer's TCP backs off for long."""
         connection, config = link.connection, self._router.config
+        if connection.is_unlisted and not connection.punched:
+            # Further frames will have it dialled again.
+            connection.close(MeshError("the link does not answer"))
+            return
         if connection.punched or not (connection.outbound or (config.discovery and not link.peer_detects)):
             return
         address = connection.address if connection.outbound else with_port(connection.address, config.port)

@@ -336,7 +336,7 @@ class Channels:
             self._failover.on_gossip_sent(connection)
 
     def _has_listed_link(self, peer: PeerName) -> bool:
-        connection = self._router.connections.get(peer)
+        connection = self._router.neighbours.get(peer)
         return connection is not None and not connection.withdrawn
 
     def _encode_state(self, name: str) -> Sequence[bytes]:

@@ -180,7 +180,7 @@ class QuickRepair(Gossiper):
         older = self._router.density.older_peers
         return [
             name
-            for name, connection in self._router.connections.items()
+            for name, connection in self._router.neighbours.items()
             if not (name in older or connection.withdrawn or connection.paused or connection.is_asleep)
         ]
 
@@ -195,7 +195,7 @@ class QuickRepair(Gossiper):
 
     def on_unicast(self, sender: PeerName, message: bytes) -> None:
         kind, versions = decode_repair(message)
-        if not self.is_active or sender not in self._router.connections or self._answers[sender] >= _MAX_ANSWERS:
+        if not self.is_active or sender not in self._router.neighbours or self._answers[sender] >= _MAX_ANSWERS:
             return
         self._answers[sender] += 1
         known = {channel: some for channel, some in versions.items() if channel in self.replicas}

@@ -15,7 +15,8 @@ silent link is closed only when an attempt has found a new path.
 An offer is made once both ends have had time to dial, and again with backoff; without NAT, only after a dial to the
 peer's public IPv6 address has failed. On a punched link, unanswered consent checks or a new own address cause one. A
 host candidate that a check has verified is dialled by TCP until the peer's next offer or answer. `--no-nat-traversal`
-stops offers and answers, and `--no-discovery` only offers. Punched links count for `--conn-limit` and `--mesh-degree`.
+stops offers and answers, and `--no-discovery` only offers. Punched links count for `--conn-limit` and the degree,
+unless they are made on demand (`mesh.peering.demands`).
 Source: docs/protocol/nat.md, "Offer and answer".
 """
 
@@ -102,7 +103,7 @@ class HolePunching:
     ) -> None:
         self._router, self._config, self._topology = router, router.config, router.topology
         self._scheduler, self._rng, self._mesh_timing, self._limits, self._log = context
-        self._own = own
+        self._own, self._demands = own, router.connection_maker.demands
         self._token = token
         self.request_review = request_review
         self._endpoint = endpoint
@@ -110,11 +111,13 @@ class HolePunching:
         self._attempts: dict[PeerName, Attempt] = {}
         self._links: dict[PeerName, Association] = {}
         self._next_review = CoalescedCall(context.scheduler, 0.0, request_review)
+        self._next_demand = CoalescedCall(context.scheduler, 0.0, self.review_peers)
         self._mapping_changed_at = -inf
         self.revision = 0
 
     def stop(self) -> None:
         self._next_review.cancel()
+        self._next_demand.cancel()
         for name in list(self._attempts):
             self._end_attempt(name, "")
         for link in list(self._links.values()):
@@ -148,9 +151,9 @@ class HolePunching:
 
     def explain_failure(self, name: PeerName) -> str:
         """Return why a peer has no punched link; empty if none is needed, since no attempt would update the reason."""
-        state, degree = self._peers.get(name), self._config.mesh_degree
+        state, degree = self._peers.get(name), None if self._demands.find(name) else self._router.density.degree
         has_left_nat = state is not None and state.was_behind_nat and not self._own.status.behind_nat
-        if has_left_nat or (degree is not None and len(self._router.connections) >= degree):
+        if has_left_nat or (degree is not None and len(self._router.neighbours) >= degree):
             return ""
         reason = "" if state is None else state.reason
         return reason or ("hole punching is in progress" if name in self._attempts or name in self._links else "")
@@ -161,29 +164,37 @@ class HolePunching:
         """Forget outdated state, send the offers that are due, and set the timer for the next."""
         self._forget_outdated_peers()
         self._next_review.cancel()
+        self._next_demand.cancel()
         if not (self._config.nat_traversal and self._config.discovery):
             return
         peers: Iterable[PeerName] = self._router.routes.unicast_all
         if not self._own.status.behind_nat:
             firewalled = self._router.connection_maker.list_firewalled_peers()
             peers = [name for name in peers if name in firewalled or name in self._links]
-        now, next_at, due = self._scheduler.now(), inf, []
+        now, next_at, next_demand_at, due = self._scheduler.now(), inf, inf, []
         paused_until = self._find_end_of_pause()
         for name in filter(self._needs_link, peers):
             state = self._state_of(name)
-            at = state.retry_at if name in self._links else max(state.retry_at, state.first_offer_at, paused_until)
+            first_at = state.first_offer_at
+            if (demand := self._demands.find(name)) is not None:
+                first_at = min(first_at, demand.since + self._delay_offer(name))
+            at = state.retry_at if name in self._links else max(state.retry_at, first_at, paused_until)
             if at <= now:
                 due.append(name)
+            elif demand is not None:
+                next_demand_at = min(next_demand_at, at)
             else:
                 next_at = min(next_at, at)
         self._rng.shuffle(due)
         for name in due:
             if sum(attempt.is_offerer for attempt in self._attempts.values()) >= self._limits.pending_offers:
                 break
-            if self._has_room(name, len(self._attempts), self._config.mesh_degree):
+            if self._demands.find(name) or self._has_room(name, len(self._attempts), self._router.density.degree):
                 self._send_offer(name)
         if next_at < inf:
             self._next_review.request(next_at - now)
+        if next_demand_at < inf:
+            self._next_demand.request(next_demand_at - now)
 
     def _forget_outdated_peers(self) -> None:
         for name, state in list(self._peers.items()):
@@ -233,14 +244,17 @@ class HolePunching:
 
     def _has_room(self, name: PeerName, reserved: int, degree: int | None) -> bool:
         """Whether `--conn-limit` and this degree allow a link to the peer, beside `reserved` further ones."""
-        connections = self._router.connections
         limit = min(self._config.conn_limit or inf, inf if degree is None else degree)
-        return name in connections or len(connections) + reserved < limit
+        return name in self._router.connections or len(self._router.neighbours) + reserved < limit
+
+    def _delay_offer(self, name: PeerName) -> float:
+        """The seconds between the time by which both ends have dialled, and our first offer."""
+        return _OFFER_DELAY_S + (self._config.name > name) * _SECOND_OFFER_DELAY_S
 
     def _state_of(self, name: PeerName) -> _PeerState:
         if name not in self._peers:
-            wait = self._mesh_timing.inbound_wait.for_peers(len(self._topology)) + _OFFER_DELAY_S
-            wait += 2 * self._router.congestion_delay() + (self._config.name > name) * _SECOND_OFFER_DELAY_S
+            wait = self._mesh_timing.inbound_wait.for_peers(len(self._topology)) + self._delay_offer(name)
+            wait += 2 * self._router.congestion_delay()
             entry = self._topology.get(name)
             self._peers[name] = _PeerState(0 if entry is None else entry.uid, self._scheduler.now() + wait)
         return self._peers[name]
@@ -292,7 +306,9 @@ class HolePunching:
             return Refusal.CONNECTED
         if offer.encrypted_only and not any(self._router.passwords):
             return Refusal.NO_PASSWORD
-        if not self._has_room(name, 0, degree and degree * self._limits.degree_slack):
+        if not (
+            self._router.density.is_sparse or self._has_room(name, 0, degree and degree * self._limits.degree_slack)
+        ):
             return Refusal.LIMIT_REACHED
         paused = connection is None and self._scheduler.now() < self._find_end_of_pause()
         full = name not in self._attempts and len(self._attempts) >= self._limits.attempts

@@ -91,9 +91,14 @@ class OwnAddresses:
     def _read_listed_address(self, connection: Connection) -> None:
         entry = self._router.topology.get(connection.name)
         link = None if entry is None else entry.links.get(self._config.name)
-        if link is not None and (host := _parse_host(link.address)) is not None:
+        if link is not None:
+            self.record_seen_address(connection, link.address)
+
+    def record_seen_address(self, connection: Connection, address: str) -> None:
+        """Record the address of our end of a TCP connection, as the other end sees it."""
+        if (host := _parse_host(address)) is not None:
             self._hosts[connection] = host
-            if link.address == address_text(connection.local):
+            if address == address_text(connection.local):
                 self._untranslated.add(connection)
 
     def _summarise(self, connections: set[Connection]) -> None:

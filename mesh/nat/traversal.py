@@ -25,6 +25,7 @@ from mesh.base.interfaces import Gossiper
 from mesh.base.names import PeerName
 from mesh.base.rate_limit import TokenBucket
 from mesh.base.timers import CoalescedCall
+from mesh.base.underlay import is_public_ipv6
 from mesh.nat import timing, wire
 from mesh.nat.interfaces import Address, DatagramPort, TraversingRouter
 from mesh.nat.own_addresses import OwnAddresses
@@ -51,6 +52,7 @@ class NatTraversal(Gossiper):
         self._punching: HolePunching | None = None
         self._shortcuts: Shortcuts | None = None
         self._review = CoalescedCall(context.scheduler, timing.REVIEW_DELAY.base, self._run_review)
+        self._prompt_review = CoalescedCall(context.scheduler, timing.REVIEW_DELAY.base, self._run_review)
         # The connections on which we have asked for our address, and those on which the neighbour has asked for its.
         self._queried: set[Connection] = set()
         self._subscribers: set[Connection] = set()
@@ -69,6 +71,7 @@ class NatTraversal(Gossiper):
         """End all attempts and links, and cancel all timers."""
         self._stopped = True
         self._review.cancel()
+        self._prompt_review.cancel()
         if self._punching is not None:
             self._punching.stop()
         if self._shortcuts is not None:
@@ -78,6 +81,19 @@ class NatTraversal(Gossiper):
         """Review addresses and peers soon, because the topology or the connections have changed."""
         if not self._stopped:
             self._review.request(timing.REVIEW_DELAY.for_peers(len(self._router.topology)))
+
+    def request_prompt_review(self) -> None:
+        """Review the peers without the delay of a large mesh, unless this host has no NAT or firewall to pass."""
+        status = self._own.status
+        if not self._stopped and (status.behind_nat or any(map(is_public_ipv6, status.public_hosts))):
+            self._prompt_review.request()
+
+    def on_address_seen(self, connection: Connection, address: str) -> None:
+        """Handle a peer's word of our address on an unlisted link, which its topology entry does not show."""
+        if not connection.punched:
+            self._own.record_seen_address(connection, address)
+            if self._own.is_translated(connection):
+                self.request_review()
 
     def retry_now(self) -> None:
         """End the backoff of all peers."""

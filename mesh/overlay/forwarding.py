@@ -97,6 +97,8 @@ class FrameRouter:
         # None unless the kernel runs the eBPF programs.
         self._read_kernel_macs: Callable[[], None] | None = None
         self.peer_macs_only = False
+        # Called with the peer of each captured unicast frame (`mesh.peering.demands`).
+        self.on_demand: Callable[[PeerName], None] = lambda peer: None
         self.guests: Guests = {}
         self.counts: Counter[str] = Counter()
         # These rate limits keep forged addresses from filling the log, or from causing a netlink request each.
@@ -324,6 +326,8 @@ class FrameRouter:
 
     def _relay_frame(self, source: PeerName, destination: PeerName, frame: bytes) -> None:
         link, awaited = self._find_route(destination), self._awaited
+        if source == self._ourself:
+            self.on_demand(destination)
         if awaited is not None and link is None and self._topology.knows(destination):
             awaited.on_route_missing(destination)
         if awaited is None or destination not in awaited:

@@ -126,6 +126,8 @@ class TcpFallback:
     # --- events ---
 
     def _on_added(self, peer: PeerName) -> None:
+        if peer in self._router.connections and peer not in self._router.neighbours:
+            return  # Relays serve the peer of an unlisted link.
         self._due_at[peer] = self._scheduler.now() + _PENDING_WAIT_S
         self._needless_since.pop(peer, None)
         self._echoes.pop(peer, None)
@@ -222,7 +224,7 @@ class TcpFallback:
     # --- the decision ---
 
     def _lacks_udp(self, peer: PeerName) -> bool:
-        connection = self._router.connections.get(peer)
+        connection = self._router.neighbours.get(peer)
         if connection is None or not isinstance(connection.overlay, DataPathConnection):
             return False
         return not connection.overlay.has_udp_path or self._router.failover.is_silent(peer)
@@ -261,7 +263,7 @@ class TcpFallback:
             if forwarder.active or peer in self._due_at:
                 over_tcp[_order_ends(ourself, peer)] = forwarder.working
         # Links without this data path, such as punched ones, stay in the routes while they are silent.
-        for peer in self._router.connections.keys() - forwarders.keys():
+        for peer in self._router.neighbours.keys() - forwarders.keys():
             if self._router.failover.is_silent(peer):
                 over_tcp[_order_ends(ourself, peer)] = False
         components = routes.label_components(without=over_tcp)

@@ -189,7 +189,7 @@ class AddressBook:
         self._lost = {address: lost for address, lost in self._lost.items() if lost.expires_at > now}
         discovered = self._discovery.discover(targets) if self._config.discovery else {}
         # Another router now reaches these addresses, so they may answer us too.
-        promising = discovered.keys() - self._discovered if self._config.mesh_degree is None else set()
+        promising = discovered.keys() - self._discovered if self._router.density.degree is None else set()
         self._discovered = set(discovered)
         self.addresses = discovered | dict.fromkeys((*self.direct_addresses, *self.redials), 0.0)
         # Until its timeout, a peer that is not redialled keeps a half-open connection and counts it as a neighbour.

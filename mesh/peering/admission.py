@@ -9,10 +9,11 @@ Source: docs/protocol/handshake.md, "Adding a connection".
 """
 
 from mesh.base.config import Limits, MeshConfig
-from mesh.base.errors import MeshError
+from mesh.base.errors import MeshError, MeshFullError
 from mesh.base.interfaces import ConnectionEvents, ConnectionParams, Overlay, OverlayError
 from mesh.base.names import peer_label
 from mesh.session.connection import Connection
+from mesh.session.messages import ExtensionTag
 from mesh.topology.peers import PeerEntry
 
 # The feature that names the connection which a new one replaces. The receiver may not know yet that it is dead.
@@ -85,6 +86,14 @@ def check_room(connection: Connection, neighbours: int, config: MeshConfig, limi
     limit = degree * limits.degree_slack
     if neighbours >= limit and relayed:
         raise MeshError(f"Connection limit reached ({limit} of --mesh-degree {degree})")
+
+
+def check_membership(connection: Connection, members: int, limits: Limits) -> None:
+    """Raise MeshFullError if the mesh has no room for a new peer, and tell that peer."""
+    if members >= limits.members:
+        if not connection.is_weave_net:
+            connection.send(ExtensionTag.MESH_FULL, limits.members.to_bytes(4, "big"))
+        raise MeshFullError(limits.members)
 
 
 def prepare_overlay(connection: Connection, overlay: Overlay, events: ConnectionEvents, config: MeshConfig) -> None:

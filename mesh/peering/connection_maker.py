@@ -2,9 +2,9 @@
 
 The name of the peer that answered at an address is remembered, so a router does not dial a peer to which it already has
 a connection in either direction. A silent address is retried at once when another router reaches it. With
-`--mesh-degree` a router dials until it has that many neighbours, and then only peers that no relay reaches. A punched
-link (`mesh.nat`) does not count as a connection to its peer's addresses: they are dialled quietly and seldom, and
-only once while it sleeps.
+`--mesh-degree` or in a sparse mesh, a router dials until it has that many neighbours, and then only peers that no relay
+reaches. `demands` dials the others while there are frames for them. A punched link (`mesh.nat`) does not count as a
+connection to its peer's addresses: they are dialled quietly and seldom, and only once while it sleeps.
 Source: docs/protocol/handshake.md, "Connection maker".
 """
 
@@ -27,6 +27,7 @@ from mesh.base.status import NOT_DIALLED, ConnectionRow
 from mesh.base.timers import CoalescedCall, Timer
 from mesh.base.underlay import is_public_ipv6
 from mesh.peering.address_book import AddressBook, DirectPeer
+from mesh.peering.demands import Demands
 from mesh.peering.discovery import Discovery
 from mesh.peering.targets import Target, TargetState
 from mesh.session.connection import Connection
@@ -41,8 +42,10 @@ class ConnectionMaker:
         self._scheduler, self._rng, self._timing, self._limits, self._log = context
         scheduler, timing = context.scheduler, context.timing
         self._dial = dial
-        self._discovery = Discovery(router, context)
-        self.book = AddressBook(router, self._discovery, context)
+        self.discovery = Discovery(router, context)
+        self.book = AddressBook(router, self.discovery, context)
+        self.demands = Demands(router, self._list_dialable, dial, context)
+        router.density.observers.append(self.request_search)
         self._targets: dict[str, Target] = {}
         # The last error of each absent peer's handshakes, with its time.
         self._handshake_errors: dict[PeerName | None, tuple[str, float]] = {}
@@ -168,8 +171,10 @@ class ConnectionMaker:
     def list_firewalled_peers(self) -> set[PeerName]:
         """The peers whose public IPv6 address has not answered. Home gateways drop such dials (RFC 6092)."""
         silent = (target.address for target in self._targets.values() if target.silent_since is not None)
-        firewalled = (address for address in silent if is_public_ipv6(host_of(address)))
-        return set(filter(None, map(self._discovery.get_peer, firewalled)))
+        peers = {address: self.discovery.get_peer(address) for address in silent}
+        # A demand cannot wait for its dial to time out.
+        peers |= {demand.address: name for name, demand in self.demands.list_current().items() if demand.address}
+        return {name for address, name in peers.items() if name and is_public_ipv6(host_of(address))}
 
     def forget_earlier_addresses(self, name: PeerName) -> None:
         """Stop dialling the peer where it was verified or lost, since either host may have moved to another network."""
@@ -233,7 +238,7 @@ class ConnectionMaker:
 
     def on_dial_failed(self, address: str, error: Exception) -> None:
         """An address did not answer, or this host lost the attempt's source address."""
-        if self._is_connected(address):
+        if self.demands.on_dial_failed(address, error) or self._is_connected(address):
             return
         self._handshake_errors.pop(self.find_last_peer(address), None)
         if (target := self._targets.get(address)) is not None and self._retry_restarting(target):
@@ -254,13 +259,14 @@ class ConnectionMaker:
                 target.retry_silent(self._scheduler.now(), self._timing, self._rng, self._waiting_targets)
             if isinstance(error, AddressGoneError):
                 self._retry_waiting([address])
-        if target is None or target.try_after is None or self._config.mesh_degree is not None:
+        if target is None or target.try_after is None or self._router.density.degree is not None:
             self._evaluate_soon()
         else:
             self._evaluate_by(target.try_after)
 
     def on_closed(self, connection: Connection, error: Exception, *, permanent: bool) -> None:
         """A connection ended, in whatever state. After a `permanent` error its address is not dialled again."""
+        self.demands.on_closed(connection, error)
         name = self.find_last_peer(self.book.find_listening_address(connection))
         if name is not None and not self._topology.knows(name) and not self._router.awaited.has_said_goodbye(name):
             self._handshake_errors[name] = str(error), self._scheduler.now()
@@ -336,7 +342,7 @@ class ConnectionMaker:
             self._add_targets(added, now)
         idle = [target for target in self._targets.values() if target.state is not TargetState.ATTEMPTING]
         due = self._stagger_alternatives(list(self._update_states(idle, now)), now)
-        if self._config.mesh_degree is None:
+        if self._router.density.degree is None:
             self._dial_due(due)
         else:
             self._dial_due([target for target in due if target.address in self.book.beyond_degree])
@@ -362,7 +368,7 @@ class ConnectionMaker:
         for address in sorted(addresses):
             wait = self.book.addresses[address]
             # A peer that had dialled us is discovered only after its connection has ended.
-            peer = self._discovery.get_peer(address) if self.book.lost_connection(address).uid else None
+            peer = self.discovery.get_peer(address) if self.book.lost_connection(address).uid else None
             self._targets[address] = Target(address, now + wait, awaits_inbound=wait > 0, last_peer=peer)
         for name, connection in self._router.connections.items():
             if connection.address in addresses and (target := self._target_of(connection)):
@@ -370,7 +376,7 @@ class ConnectionMaker:
 
     def _search_addresses(self, now: float) -> None:
         """Collect the addresses to dial, if they may have changed and the last search is long enough ago."""
-        if self._config.mesh_degree is None:
+        if self._router.density.degree is None:
             if not self._search_needed:
                 return
             if now < self._next_search and not self.book.redials:
@@ -429,21 +435,24 @@ class ConnectionMaker:
         handshakes = sum(connection.outbound and not connection.active for connection in self._router.all_connections())
         free_slots = max(0, self._limits.outbound_handshakes - handshakes)
         self._throttled = len(due) > free_slots
+        if len(due) > self._limits.sparse_above:
+            # The mesh may turn out to be sparse, and all routers that start would have the same first neighbours.
+            self._rng.shuffle(due)
         for target in due[:free_slots]:
             self._dial_target(target)
 
     def _dial_up_to_degree(self, due: list[Target], now: float, attempting: int) -> None:
         self._rng.shuffle(due)
-        chosen, routes = self._discovery.chosen, self._router.routes.unicast_all
-        missing, probes = self._discovery.missing_neighbours() - attempting, self._limits.probes - attempting
+        chosen, routes = self.discovery.chosen, self._router.routes.unicast_all
+        missing, probes = self.discovery.missing_neighbours() - attempting, self._limits.probes - attempting
         unnamed = any(target.name is None and target.address not in chosen for target in due)
-        by_host = self._discovery.peers_by_host(set(routes)) if unnamed else {}
+        by_host = self.discovery.peers_by_host(set(routes)) if unnamed else {}
         # While new peers keep appearing, a direct peer that no relay reaches may be among the next ones.
         stable = now - self._grew_at >= self._timing.discovery_wait
         for target in due:
             name = target.name or chosen.get(target.address) or by_host.get(host_of(target.address))
             reachable = name in routes
-            full = reachable and name is not None and not self._discovery.has_room(name)
+            full = reachable and name is not None and not self.discovery.has_room(name)
             may_probe = not reachable and probes > 0 and (stable or target.last_error is not None)
             if not full and (missing > 0 or may_probe):
                 self._dial_target(target)
@@ -456,7 +465,8 @@ class ConnectionMaker:
     def _dial_target(self, target: Target) -> None:
         limit, now = self._config.conn_limit, self._scheduler.now()
         # A connection that replaces a punched link takes its place within the limit.
-        if limit and sum(1 for _ in self._router.all_connections()) - (target.address in self.book.unreported) >= limit:
+        listed = sum(not connection.is_unlisted for connection in self._router.all_connections()) if limit else 0
+        if limit and listed - (target.address in self.book.unreported) >= limit:
             target.record_error(f"Connection limit reached ({limit})")
             target.quiet = False
             target.back_off(now, self._timing, self._rng)
@@ -475,6 +485,13 @@ class ConnectionMaker:
         target.quiet = now < target.backoff_until
         self._log.log(self._choose_log_level(target), "->[%s] attempting connection", target.address)
         self._dial(target.address, target.attempts)
+
+    def _list_dialable(self, name: PeerName) -> list[str]:
+        """The addresses at which a peer may be dialled on demand."""
+        found = self.discovery.list_addresses(name)
+        if not self._config.discovery:
+            return list(filter(self.book.is_direct, found))
+        return [address for address in found if not self._find_objection(address)]
 
     def _has_sleeping_link(self, address: str) -> bool:
         """Whether a connection to this address would only replace a punched link that sleeps."""
@@ -505,7 +522,7 @@ class ConnectionMaker:
         times += (target.dialled_at + self._timing.attempt_timeout for target in attempts)
         if times:
             # Targets that are due but throttled are evaluated again after a pause.
-            pause = self._timing.dial_window if self._config.mesh_degree is None else self._timing.discovery_wait
+            pause = self._timing.dial_window if self._router.density.degree is None else self._timing.discovery_wait
             self._evaluate_by(min(at if at > now else now + pause for at in times))
 
     def _evaluate_by(self, at: float) -> None:
@@ -526,9 +543,12 @@ class ConnectionMaker:
         self._stopped = True
         self._evaluation.cancel()
         self._continuation.cancel()
+        self.demands.stop()
         self._cancel_timer()
 
     def status_rows(self, format_time: Callable[[float], str]) -> Iterator[ConnectionRow]:
-        """The status rows of targets that are not connected."""
-        reported = (target for address, target in sorted(self._targets.items()) if address not in self.book.unreported)
+        """The status rows of targets that are not connected. A sparse mesh leaves most so, and omits those."""
+        targets = self._targets.items()
+        shown = [row for row in targets if row[1].last_error] if self._router.density.is_sparse else targets
+        reported = (target for address, target in sorted(shown) if address not in self.book.unreported)
         return filter(None, (target.describe(format_time) for target in reported))

@@ -22,9 +22,9 @@ class Discovery:
 
     def __init__(self, router: LocalRouter, context: Context) -> None:
         self._connections, self._topology, self._config = router.connections, router.topology, router.config
-        self._awaited = router.awaited
+        self._neighbours, self._density, self._awaited = router.neighbours, router.density, router.awaited
         _, self._rng, self._timing, self._limits, _ = context
-        # With `--mesh-degree`: the peer for which each discovered address was chosen.
+        # With a limited degree: the peer for which each discovered address was chosen.
         self.chosen: dict[str, PeerName] = {}
         self._found: dict[str, PeerName] = {}
         # The hosts at which each incarnation was found, by its name and UID.
@@ -40,7 +40,7 @@ class Discovery:
         self._found = {}
         if not unconnected:
             return {}
-        if self._config.mesh_degree is not None:
+        if self._density.degree is not None:
             return dict.fromkeys(self._discover_up_to_degree(unconnected, targets), 0.0)
         addresses: dict[str, float] = {}
         waits = {name: self._inbound_wait(name) for name in unconnected}
@@ -57,12 +57,12 @@ class Discovery:
         return {address: name for name, address in found}
 
     def missing_neighbours(self) -> int:
-        """With `--mesh-degree`: how many peers to dial now. That is half of the shortfall, since others dial us too."""
-        return ((self._config.mesh_degree or 0) - len(self._connections) + 1) // 2
+        """With a limited degree, how many peers to dial now: half of the shortfall, since others dial us too."""
+        return ((self._density.degree or 0) - len(self._neighbours) + 1) // 2
 
     def has_room(self, name: PeerName) -> bool:
-        """Whether a peer with our `--mesh-degree` would accept another neighbour, with a margin for races."""
-        return self._degree_of(name) < (self._config.mesh_degree or 0) * self._limits.degree_slack - _SPARE_SLOTS
+        """Whether a peer with our degree would accept another neighbour, with a margin for races."""
+        return self.degree_of(name) < (self._density.degree or 0) * self._limits.degree_slack - _SPARE_SLOTS
 
     def peers_by_host(self, names: set[PeerName]) -> dict[str, PeerName]:
         """The peers by the hosts of their links. These are remembered, since a search decodes the links of all."""
@@ -73,6 +73,13 @@ class Discovery:
                 hosts[name, uids[name]] = (*hosts.get((name, uids[name]), ()), host)
         return {host: name for (name, _), found in hosts.items() for host in found}
 
+    def list_addresses(self, name: PeerName) -> list[str]:
+        """The addresses under which a peer's own neighbours list it, first those at which they have reached it."""
+        entry = self._topology.get(name)
+        neighbours = filter(None, map(self._topology.get, entry.links if entry else ()))
+        links = filter(self._is_dialable, filter(None, (neighbour.links.get(name) for neighbour in neighbours)))
+        return list(dict.fromkeys(map(self._listening_address, sorted(links, key=lambda link: not link.outbound))))
+
     def _inbound_wait(self, name: PeerName) -> float:
         """Seconds to wait for this peer to dial us, as both ends learn of each other at about the same time.
 
@@ -81,13 +88,13 @@ class Discovery:
         """
         if self._awaited.expects_link(name):
             return 0.0
-        our_degree, their_degree = len(self._connections), self._degree_of(name)
+        our_degree, their_degree = len(self._neighbours), self.degree_of(name)
         if self._config.name < name or _is_newer(our_degree, their_degree):
             return self._timing.inbound_wait.base if _is_newer(their_degree, our_degree) else 0.0
         return self._timing.inbound_wait.for_peers(len(self._topology))
 
     def _discover_up_to_degree(self, unconnected: set[PeerName], targets: Mapping[str, Target]) -> Collection[str]:
-        """With `--mesh-degree`: one random address for each missing neighbour, kept until it has been tried."""
+        """With a limited degree: one random address for each missing neighbour, kept until it has been tried."""
         missing = self.missing_neighbours()
         if missing <= 0:
             return [target.address for target in targets.values() if target.state is TargetState.ATTEMPTING]
@@ -106,7 +113,7 @@ class Discovery:
             return []
         # Ties are broken at random, or routers that start together would all dial the same few peers. Every peer has
         # a neighbour, even if its entry has not arrived yet.
-        ranked = sorted(names, key=lambda name: max(1, self._degree_of(name)) + self._rng.random())
+        ranked = sorted(names, key=lambda name: max(1, self.degree_of(name)) + self._rng.random())
         candidates = ranked[: _CANDIDATES_PER_NEIGHBOUR * count]
         return self._rng.sample(candidates, min(count, len(candidates)))
 
@@ -137,7 +144,7 @@ class Discovery:
     def _listening_address(self, link: ListedLink) -> str:
         return link.address if link.outbound else with_port(link.address, self._config.port)
 
-    def _degree_of(self, name: PeerName) -> int:
+    def degree_of(self, name: PeerName) -> int:
         entry = self._topology.get(name)
         return 0 if entry is None else len(entry.links)
 

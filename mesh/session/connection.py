@@ -129,6 +129,7 @@ class Connection:
         "goodbye",
         "has_slow_heartbeats",
         "is_asleep",
+        "is_unlisted",
         "is_weave_net",
         "last_received_at",
         "local",
@@ -189,6 +190,8 @@ class Connection:
         self.established = False
         # Whether the link is left out of our topology entry, because it is silent (`mesh.failover`).
         self.withdrawn = False
+        # Whether neither end lists the link (`mesh.listing`). During the handshake: whether we have offered that.
+        self.is_unlisted = False
         self._offers_slow = self._peer_offers_slow = self.has_slow_heartbeats = False
         self._has_keepalive = True
         # Whether one keep-alive replaces the link's other periodic messages (`mesh.failover.sleep`).
@@ -293,12 +296,12 @@ class Connection:
             self._close_gracefully()
         self._owner.on_closed(self, error)
 
-    def close_after_goodbye(self) -> bool:
-        """End the connection once the frames in flight have arrived. Return False for a repeated goodbye."""
+    def close_after_goodbye(self, reason: GoodbyeError, linger: float) -> bool:
+        """End the connection once the frames in flight have had `linger` seconds. Return False if that is planned."""
         if self.goodbye is not None:
             return False
-        self.goodbye, self.ended_by_peer = GoodbyeError("the peer's router has stopped"), True
-        self._scheduler.call_later(self._timing.goodbye_linger, partial(self.close, self.goodbye))
+        self.goodbye, self.ended_by_peer = reason, True
+        self._scheduler.call_later(linger, partial(self.close, reason))
         return True
 
     def on_stream_lost(self, reason: str, *, by_peer: bool = True) -> None:

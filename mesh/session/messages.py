@@ -39,6 +39,8 @@ class ExtensionTag(IntEnum):
     DELTA = 207
     GOODBYE = 208
     SLEEP = 209
+    LISTING = 210
+    MESH_FULL = 211
 
 
 # Type id and marker of a []byte value.

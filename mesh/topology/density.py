@@ -9,9 +9,10 @@ Source: docs/protocol/extensions.md, "Unlisted links".
 """
 
 from collections.abc import Callable
+from math import inf
 
 from mesh.base.context import Context
-from mesh.base.extensions import SPARSE_FEATURE
+from mesh.base.extensions import SPARSE_FEATURE, UNLISTED_FEATURE
 from mesh.base.names import PeerName
 from mesh.session.features import Features
 from mesh.topology.peers import Topology
@@ -20,32 +21,48 @@ from mesh.topology.peers import Topology
 class Density:
     """Whether one router's mesh is sparse. `is_kept(name)` returns whether a peer is present or restarting."""
 
-    def __init__(self, topology: Topology, is_kept: Callable[[PeerName], bool], context: Context) -> None:
-        self._topology, self._is_kept = topology, is_kept
-        self._limits, self._log = context.limits, context.log
+    def __init__(
+        self, topology: Topology, mesh_degree: int | None, is_kept: Callable[[PeerName], bool], context: Context
+    ) -> None:
+        self._topology, self._mesh_degree, self._is_kept = topology, mesh_degree, is_kept
+        self._scheduler, _, self._timing, self._limits, self._log = context
         self.is_sparse = False
         # Called after each change of `is_sparse`.
         self.observers: list[Callable[[], None]] = []
         # The peers whose last handshake lacked `SPARSE_FEATURE`, each with the UID of that incarnation.
         self.older_peers: dict[PeerName, int] = {}
         self._is_large = self._is_too_large_for_older = False
+        # Until this time, the word of our first neighbour counts instead of the topology.
+        self._trusted_until = -inf
 
-    def on_connected(self, features: Features) -> None:
+    @property
+    def degree(self) -> int | None:
+        """The number of links to list, or None for all. The tests' lower threshold lowers it too."""
+        default = min(self._limits.sparse_degree, max(2, self._limits.sparse_above // 2))
+        return self._mesh_degree or (default if self.is_sparse else None)
+
+    def on_connected(self, features: Features, *, is_first: bool) -> None:
+        """Take note of a peer's handshake. It `is_first` if this router has no other connection."""
         if SPARSE_FEATURE in features.raw:
             self.older_peers.pop(features.name, None)
         else:
             self.older_peers[features.name] = features.uid
+        if is_first and UNLISTED_FEATURE in features.raw:
+            # Otherwise a starting router would dial all its direct peers while the topology arrives.
+            self._trusted_until = self._scheduler.now() + self._timing.restart_grace
+            self.review()
 
     def review(self) -> None:
         """Decide again, because the topology or the neighbours have changed."""
         self.older_peers = {name: uid for name, uid in self.older_peers.items() if self._is_still_older(name, uid)}
         threshold = self._limits.sparse_above
         self._is_large = self._exceeds(threshold, has_exceeded=self._is_large)
+        self._is_large |= self._scheduler.now() < self._trusted_until
         self._is_too_large_for_older = self._exceeds(2 * threshold - 1, has_exceeded=self._is_too_large_for_older)
         is_sparse = self._is_too_large_for_older if self.older_peers else self._is_large
         if is_sparse != self.is_sparse:
             self.is_sparse = is_sparse
-            self._log.info("The mesh of %d peers is now %s", len(self._topology), "sparse" if is_sparse else "full")
+            self._log.info("The mesh is now %s", "sparse" if is_sparse else "full")
             for on_changed in self.observers:
                 on_changed()
 

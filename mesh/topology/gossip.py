@@ -141,7 +141,7 @@ class TopologyGossip:
 
     def _broadcast_withdrawal(self) -> None:
         """Send our entry as a broadcast, which even Weave Net relays in full, towards the ends of withdrawn links."""
-        routes, connections = self._router.fresh_routes(), self._router.connections
+        routes, connections = self._router.fresh_routes(), self._router.neighbours
         hops = {routes.unicast_all.get(name) for name, connection in connections.items() if connection.withdrawn}
         if self._last_withdrawn not in connections:
             hops.add(routes.unicast_all.get(self._last_withdrawn))
@@ -160,14 +160,12 @@ class TopologyGossip:
             self._announcement.request(min(wait, self._announce_delay))
             return
         self._announce_by, self._urgent = inf, False
-        self._announced_links = {
-            name for name, connection in self._router.connections.items() if connection.established
-        }
+        self._announced_links = {name for name, connection in self._router.neighbours.items() if connection.established}
         self._early_receivers.clear()
         new, self._new_neighbours = self._new_neighbours, set()
         ourself = self._topology.ourself.name
         self._changed_since_periodic.add(ourself)
-        for name, connection in list(self._router.connections.items()):
+        for name, connection in list(self._router.neighbours.items()):
             connection.outbox.names.add(ourself)
             if connection.is_weave_net:
                 # Weave Net does not request the entries of peers that it knows by name only.
@@ -185,7 +183,7 @@ class TopologyGossip:
     def _send_early_entries(self) -> None:
         receivers, self._early_receivers = self._early_receivers, set()
         entry = self._topology.encode([self._topology.ourself.name])
-        for connection in filter(None, map(self._router.connections.get, sorted(receivers))):
+        for connection in filter(None, map(self._router.neighbours.get, sorted(receivers))):
             if not connection.is_weave_net:
                 connection.announced_version = self._topology.ourself.version
                 connection.send(ExtensionTag.EARLY_ENTRY, entry)
@@ -222,7 +220,7 @@ class TopologyGossip:
             self._send_digest(self._limits.digest_fanout, includes_asleep=True)
 
     def _send_digest(self, count: int, *, includes_asleep: bool) -> list[Connection]:
-        capable = [connection for connection in self._router.connections.values() if not connection.is_weave_net]
+        capable = [connection for connection in self._router.neighbours.values() if not connection.is_weave_net]
         chosen = limit_slow_links(self._rng.sample(capable, min(count, len(capable))), self._limits.slow_fanout)
         for connection in chosen:
             if includes_asleep or not connection.is_asleep:
@@ -232,7 +230,7 @@ class TopologyGossip:
 
     def gossip_periodically(self) -> None:
         """Every 30 s: send recent changes and a part of all entries to Weave Net 2.8, which has no digests."""
-        weave_net = [connection for connection in self._router.connections.values() if connection.is_weave_net]
+        weave_net = [connection for connection in self._router.neighbours.values() if connection.is_weave_net]
         if weave_net:
             names = self._next_rotation_slice()
             for connection in self._rng.sample(weave_net, min(self._router.routes.fanout(), len(weave_net))):
@@ -279,7 +277,7 @@ class TopologyGossip:
         if not names:
             return []
         message = encode_gossip(TOPOLOGY_CHANNEL, source, self._topology.encode(names))
-        hops = list(filter(None, map(self._router.connections.get, self._router.fresh_routes().broadcast_all(source))))
+        hops = list(filter(None, map(self._router.neighbours.get, self._router.fresh_routes().broadcast_all(source))))
         for hop in hops:
             hop.send(Tag.GOSSIP_BROADCAST, message)
         return [hop for hop in hops if before is not None and hop.name in before.links]
@@ -374,7 +372,7 @@ class TopologyGossip:
 
     def _announces_to_us(self, name: PeerName) -> bool:
         """Whether this peer sends us each announcement itself. Requests would fetch the versions in between."""
-        owner = self._router.connections.get(name)
+        owner = self._router.neighbours.get(name)
         return owner is not None and not (owner.is_weave_net or owner.withdrawn)
 
     def _is_stale(self, name: PeerName, stamp: Stamp) -> bool:
@@ -404,7 +402,7 @@ class TopologyGossip:
 
     def _relay_entries(self) -> None:
         pending_relays, self._pending_relays = self._pending_relays, {}
-        connections = self._router.connections
+        connections = self._router.neighbours
         neighbours = set(connections)
         weave_net = {name for name, connection in connections.items() if connection.is_weave_net}
         receivers: set[PeerName] = set()

@@ -7,6 +7,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from functools import partial
 
+from mesh.base.config import LIMITS
 from mesh.base.names import PeerName
 from mesh.base.timers import Scheduler
 from mesh.gossip.replication import Replica
@@ -121,8 +122,11 @@ class Host(SuspendableNode):
 class HostNetwork(Network):
     """A network of hosts. With `checks_every_event`, each change of a host's tables is followed by `check_frames`."""
 
+    # A subclass may lower them.
+    mesh_limits = LIMITS
+
     def __init__(self, seed: int = 1) -> None:
-        super().__init__(seed)
+        super().__init__(seed, limits=self.mesh_limits)
         self.checks_every_event = True
         self.checks = 0
         self.in_flight: deque[tuple[PeerName, PeerName, PeerName, PeerName, bytes]] = deque()

@@ -191,7 +191,7 @@ def dialled(node: Node) -> int:
 
 
 def test_total_links_and_targets_are_limited() -> None:
-    network = Network(1, limits=LIMITS._replace(all_links=5000, targets=300))
+    network = Network(1, limits=LIMITS._replace(all_links=5000, targets=300, sparse_above=LIMITS.peers))
     one, two = network.add(1), network.add(2)
     one.router.topology._limits = network.limits
     two.connect([one])

@@ -496,7 +496,7 @@ def test_unneeded_direct_peer_is_not_reported_as_failed(also_discovered: bool) -
     network.clock.run(20)
     assert [row.state for row in first.router.connection_maker.status_rows(str)] in (["failed"], ["retrying"])
     if also_discovered:
-        first.router.connection_maker._discovery.chosen = dict.fromkeys(
+        first.router.connection_maker.discovery.chosen = dict.fromkeys(
             first.router.connection_maker._targets, given.router.ourself
         )
     network.tcp_drops |= {(1, 3), (3, 1)}

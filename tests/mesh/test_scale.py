@@ -74,6 +74,8 @@ def test_one_of_two_routers_dials_however_stale_their_entries_are(links, listed)
         router = SimpleNamespace(
             awaited=SimpleNamespace(expects_link=lambda name: False),
             connections=dict.fromkeys(range(10, 10 + links)),
+            neighbours=dict.fromkeys(range(10, 10 + links)),
+            density=None,
             topology=topology,
             config=MeshConfig(ourself, ""),
         )

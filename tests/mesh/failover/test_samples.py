@@ -16,7 +16,7 @@ class BusyLink:
 
     works = can_probe = True
     min_frames = 1
-    connection = SimpleNamespace(active=True, name=0)
+    connection = SimpleNamespace(is_unlisted=False, active=True, name=0)
 
     def __init__(self, send_probe):
         self.send_probe = send_probe

@@ -16,6 +16,7 @@ def test_connection_ends_after_sixty_seconds_of_silence(seed, resumes):
     connection = one.router.connections[PeerName(2)]
     # The peer's router hangs, so only the test sends its heartbeats.
     remote_end = two.router.connections.pop(PeerName(1))
+    del two.router.neighbours[PeerName(1)]
     network.clock.run(connection.last_received_at + 59 - network.clock.now())
     assert connection.active
     if resumes:

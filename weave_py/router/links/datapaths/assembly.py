@@ -131,6 +131,8 @@ class DataPaths:
             unavailable_reason=f"no fastdp: {problem}" if (problem := context.host.fastdp_problem) else "",
         )
         self.frames: FrameRouter = self._build_frame_router()
+        self.frames.on_demand = service.router.demands.on_relayed
+        service.router.listing.on_direct_changed = lambda name: self.frames.rewrite_tables()
         for path in paths:
             path.attach(self.frames)
             if isinstance(path, DatagramPort):
