@@ -38,9 +38,19 @@ class SocketDiagnostics(Session):
 
     def list_sending_ports(self, family: int) -> set[int]:
         """Return the local ports of the open TCP connections that have unacknowledged data. Raises OSError."""
-        request = _REQUEST_HEAD.pack(family, socket.IPPROTO_TCP, 0, 1 << _TCP_ESTABLISHED | 1 << _TCP_CLOSE_WAIT)
-        replies = self.dump(_SOCK_DIAG_BY_FAMILY, request + bytes(_SOCKET_ID_BYTES))
+        replies = self._dump_tcp(family, 1 << _TCP_ESTABLISHED | 1 << _TCP_CLOSE_WAIT)
         return {_LOCAL_PORT.unpack_from(reply)[0] for reply in replies if _SEND_QUEUE.unpack_from(reply)[0]}
+
+    def list_listening_ports(self) -> set[int]:
+        """Return the ports on which TCP sockets of either family accept connections. Raises OSError."""
+        families = socket.AF_INET, socket.AF_INET6
+        return {
+            _LOCAL_PORT.unpack_from(reply)[0] for each in families for reply in self._dump_tcp(each, 1 << _TCP_LISTEN)
+        }
+
+    def _dump_tcp(self, family: int, states: int) -> list[bytes]:
+        request = _REQUEST_HEAD.pack(family, socket.IPPROTO_TCP, 0, states)
+        return self.dump(_SOCK_DIAG_BY_FAMILY, request + bytes(_SOCKET_ID_BYTES))
 
 
 def _encode_lookup(local: tuple[str, int], remote: tuple[str, int]) -> bytes:

@@ -5,12 +5,14 @@ With an exit, a packet therefore leaves the host only if a rule here names it. U
 by default, and it knows the interfaces that are *not* uplinks, so a new network is closed even while no router runs.
 """
 
-from collections.abc import Iterable, Iterator
+import contextlib
+from collections.abc import Iterable, Iterator, Sequence
 from ipaddress import collapse_addresses, ip_network
 from itertools import product
 
 from linux import sysctl
 from linux.errors import as_host_error
+from linux.netlink.sock_diag import SocketDiagnostics
 from linux.nft import expressions as nf
 from linux.nft.elements import Key
 from linux.nft.own_tables import ROUTES
@@ -34,6 +36,7 @@ _HOOKS = {
     "guard": (Hook.POSTROUTING, 300, ChainType.FILTER),
 }
 _LANS, _ON_LINK, _TUNNELLED, _KEYS = {4: "lans", 6: "lans6"}, "on_link", "tunnelled", {4: Key.IPV4, 6: Key.IPV6}
+_LISTENING = "listening"
 _LINK_LOCAL = ip_network("fe80::/10")
 _TCP, _UDP, _ESP = nf.TransportProtocol.TCP, nf.TransportProtocol.UDP, 50
 _DNS_OVER_TLS_PORT, _DHCP_PORTS = 853, ((68, 67), (546, 547))
@@ -81,7 +84,7 @@ def _describe_table(steering: Steering, view: HostView | None) -> Description:
         redirections = tuple(_redirect_queries(steering))
         chains |= {
             _ALLOWED: tuple(_allow_packets(steering, view)),
-            "dns_prerouting": redirections,
+            "dns_prerouting": tuple(_select_containers(redirections, view or HostView())),
             "dns_output": redirections,
             # A program must learn at once that it should try another address, such as one of IPv4.
             "connections": (
@@ -108,6 +111,10 @@ def _add_sets(description: Description, steering: Steering, view: HostView) -> N
     add_set(_ON_LINK, 4, view.lans)
     inner = (net for net, name in view.local.items() if name in view.inner_bridges)
     add_set(_TUNNELLED, 4, (*steering.routed, *steering.mesh, *inner))
+    description.add_set(_LISTENING, Key.PORT)
+    # A kernel without sock_diag must still get the guard.
+    with contextlib.suppress(OSError), SocketDiagnostics() as sockets:
+        description.add_elements(_LISTENING, Key.PORT, map(str, sorted(sockets.list_listening_ports())))
 
 
 def _redirect_queries(steering: Steering) -> Iterator[PlannedRule]:
@@ -125,6 +132,13 @@ def _redirect_queries(steering: Steering) -> Iterator[PlannedRule]:
         for net in (net for net in NOT_INTERNET if ":" not in net):
             elsewhere = (nf.ip_destination(net), nf.destination_in(_TUNNELLED, 4, negate=True))
             yield PlannedRule(f"to {net}, {protocol.name}", (query, *elsewhere, redirect))
+
+
+def _select_containers(rules: Sequence[PlannedRule], view: HostView) -> Iterator[PlannedRule]:
+    """Limit rules to this host's containers. A DNAT would admit the LAN's other machines to the mesh."""
+    for name in view.outer_bridges if rules else ():
+        yield PlannedRule(f"from machines on {name!a}", (nf.in_interface(name), nf.return_to_caller()))
+    yield from (rule._replace(expressions=(nf.in_interface_kind("bridge"), *rule.expressions)) for rule in rules)
 
 
 def _allow_packets(steering: Steering, view: HostView | None) -> Iterator[PlannedRule]:
@@ -146,6 +160,9 @@ def _allow_packets(steering: Steering, view: HostView | None) -> Iterator[Planne
         yield refuse(f"programs to {port}", vxlan, nf.has_no_input())
         yield allow(f"VXLAN to {port}", vxlan)
     yield allow("replies", nf.ct_is_reply())
+    # Conntrack may have started in the middle of a session, such as that of SSH, and then mistakes its direction.
+    is_open = nf.tcp_flags(nf.TcpFlag(0), nf.TcpFlag.SYN)
+    yield allow("open connections of servers", is_open, nf.in_set((nf.PacketField.SOURCE_PORT,), _LISTENING))
     yield allow("connections that keep their path", nf.ct_mark(*mark))
     yield allow("ICMP errors", nf.ct_state(nf.ConntrackState.RELATED))
     for client, server in _DHCP_PORTS:
