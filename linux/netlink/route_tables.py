@@ -27,7 +27,7 @@ from linux.netlink.rtnetlink.route import RT_TABLE_LOCAL, RT_TABLE_MAIN, RouteRe
 from linux.netlink.session import NETLINK_GET_STRICT_CHK
 
 RTN_UNICAST, RTN_BLACKHOLE = 1, 6
-_RTN_LOCAL, _RTN_UNREACHABLE = 2, 7
+_RTN_LOCAL, _RTN_UNREACHABLE, _RTN_THROW = 2, 7, 9
 _RT_SCOPE_HOST = 254
 _RTM_NEWROUTE, _RTM_DELROUTE, _RTM_GETROUTE = 24, 25, 26
 _RTM_NEWRULE, _RTM_DELRULE, _FR_ACT_TO_TBL, _RTPROT_KERNEL = 32, 33, 1, 2
@@ -62,6 +62,7 @@ class NextHopRoute(NamedTuple):
     ifindex: int = 0
     mtu: int = 0  # 0 for that of the interface
     table: int = RT_TABLE_MAIN
+    throws: bool = False  # without a gateway: the look-up goes on with the next table instead
 
 
 class RouteTables(RouteRequests):
@@ -160,7 +161,7 @@ def _parse_route(reply: bytes) -> TableRoute:
 def _parse_next_hop_route(route: TableRoute, reply: bytes) -> NextHopRoute:
     attributes = parse_attributes(reply, _RTMSG.size)
     metric = decode_u32(attributes.get(_RTA_PRIORITY, b""))
-    parsed = NextHopRoute(route.destination, route.protocol, metric, table=route.table)
+    parsed = NextHopRoute(route.destination, route.protocol, metric, table=route.table, throws=route.kind == _RTN_THROW)
     if _RTA_GATEWAY not in attributes:
         return parsed
     mtu = decode_u32(parse_attributes(attributes.get(_RTA_METRICS, b"")).get(_RTAX_MTU, b""))
@@ -169,14 +170,14 @@ def _parse_next_hop_route(route: TableRoute, reply: bytes) -> NextHopRoute:
 
 
 def _encode_next_hop_route(route: NextHopRoute) -> bytes:
-    unreachable = TableRoute(route.table, route.destination, route.protocol, _RTN_UNREACHABLE)
+    bare = TableRoute(route.table, route.destination, route.protocol, _RTN_THROW if route.throws else _RTN_UNREACHABLE)
     metric = u32(_RTA_PRIORITY, route.metric)
     if route.gateway is None:
-        return _encode_route(unreachable) + metric
+        return _encode_route(bare) + metric
     next_hop = attribute(_RTA_GATEWAY, route.gateway.packed) + u32(_RTA_OIF, route.ifindex)
     if route.mtu:
         next_hop += attribute(_RTA_METRICS, u32(_RTAX_MTU, route.mtu))
-    return _encode_route(unreachable._replace(kind=RTN_UNICAST), _RTNH_F_ONLINK) + metric + next_hop
+    return _encode_route(bare._replace(kind=RTN_UNICAST), _RTNH_F_ONLINK) + metric + next_hop
 
 
 def _encode_route(route: TableRoute, flags: int = 0) -> bytes:

@@ -14,6 +14,7 @@ from weave_py.hosts.routes.offers import Offer
 from weave_py.hosts.routes.targets import (
     DEFAULT_ROUTES,
     EXIT,
+    OWN_ROUTES,
     Prefix,
     find_container,
     find_overlap,
@@ -84,6 +85,7 @@ def choose_routes(situation: Situation, current: Mapping[Prefix, str]) -> Choice
             chooser.choose_name_servers(target, gateways)
         else:
             chooser.choose_gateway(target, gateways)
+    chooser.exempt_own_networks()
     return Choice(chooser.routes, chooser.next_hops, chooser.zones, chooser.redundant)
 
 
@@ -167,6 +169,13 @@ class _Chooser:
             else:
                 state, reason = RouteState.DOWN, offers[peer].targets[target] or "the gateway does not answer"
             self.routes.append(Route(target, peer, state, reason))
+
+    def exempt_own_networks(self) -> None:
+        """Keep a network that this host offers from the gateway of a wider one, which would send its packets back."""
+        routed = [prefix for prefix in self.next_hops if prefix.prefixlen] if self._own_targets else ()
+        for own in filter(None, map(get_prefix, self._own_targets)):
+            if any(own.prefixlen > wider.prefixlen and own.network_address in wider for wider in routed):
+                self.next_hops[own] = OWN_ROUTES
 
     def _choose_exit(self, offer: Offer, *, has_ipv6: bool) -> None:
         self.zones[""] = [offer.name_server] if offer.name_server else []

@@ -21,7 +21,7 @@ from linux.errors import as_host_error
 from linux.netlink.policy_rules import PolicyRule, PolicyRules, RuleAction
 from linux.netlink.route_tables import NextHopRoute, RouteTables
 from linux.netlink.rtnetlink.route import RT_TABLE_MAIN
-from weave_py.hosts.routes.targets import MIN_PREFIX_BITS, Prefix
+from weave_py.hosts.routes.targets import MIN_PREFIX_BITS, OWN_ROUTES, Prefix
 from weave_py.router.bridge.device import ROUTE_PROTOCOL
 
 TABLE = 6787
@@ -96,9 +96,12 @@ def write_routes(next_hops: Mapping[Prefix, str], bridge_index: int, previous: M
 
 
 def _list_routes(next_hops: Collection[tuple[Prefix, str]], bridge_index: int) -> list[NextHopRoute]:
-    routes = [NextHopRoute(prefix, ROUTE_PROTOCOL, _UNREACHABLE_METRIC, table=TABLE) for prefix, _ in next_hops]
+    routes = [
+        NextHopRoute(prefix, ROUTE_PROTOCOL, _UNREACHABLE_METRIC, table=TABLE, throws=hop == OWN_ROUTES)
+        for prefix, hop in next_hops
+    ]
     return routes + [
         NextHopRoute(prefix, ROUTE_PROTOCOL, _GATEWAY_METRIC, ip_address(hop), bridge_index, table=TABLE)
         for prefix, hop in next_hops
-        if hop and bridge_index
+        if hop not in ("", OWN_ROUTES) and bridge_index
     ]

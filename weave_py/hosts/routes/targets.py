@@ -13,6 +13,8 @@ from weave_py.shared.config.values import DOMAIN_PATTERN
 
 Prefix = IPv4Network | IPv6Network
 EXIT = "exit"
+# The next hop of a network for which the host's own routes apply.
+OWN_ROUTES = "own"
 MAX_TARGETS_PER_HOST = 64
 DEFAULT_ROUTES: dict[int, Prefix] = {4: IPv4Network("0.0.0.0/0"), 6: IPv6Network("::/0")}
 # A shorter prefix is a part of a default route, which needs the guard of an exit.
