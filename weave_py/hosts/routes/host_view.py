@@ -25,6 +25,7 @@ class HostView(NamedTuple):
     with_carrier: Collection[str] = ()
     # The mesh's bridge; 0 unless it is up.
     bridge_index: int = 0
+    bridge_mtu: int = 0
 
     def list_interfaces(self, prefix: Prefix) -> list[str]:
         """Return the interfaces by which routes other than the default one lead to other machines of a network."""
@@ -69,5 +70,5 @@ def read_host_view(bridge: str) -> HostView:
         inner,
         tuple(link.name for link in links if link.kind == "bridge" and link.name not in inner),
         {link.name for link in links if link.has_carrier},
-        next((link.index for link in links if link.name == bridge and link.up), 0),
+        *next(((link.index, link.mtu) for link in links if link.name == bridge and link.up), (0, 0)),
     )

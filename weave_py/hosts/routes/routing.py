@@ -187,7 +187,7 @@ class MeshRouting(Component):
             inherited = [peer for peer, offer in self.table.offers.items() if used.intersection(offer.addresses)]
             scheduler, grace = LoopScheduler(asyncio.get_running_loop()), self.core.mesh.timing.restart_grace
             self._kernel = client.KernelRoutes(self._reconciler.wake, self.core.log)
-            self._watch = silence.GatewayWatch(self.core.router, scheduler, inherited, grace)
+            self._watch = silence.GatewayWatch(self.core.router, scheduler, inherited, grace, self._reconciler.wake)
         return self._kernel, self._watch
 
     def list_addresses(self) -> list[str]:
@@ -265,7 +265,8 @@ class MeshRouting(Component):
         elif self.choice.next_hops:
             used = tuple(filter(None, map(get_prefix, accepted or ())))
         offered, is_exit = tuple(filter(None, map(get_prefix, forwarded))), EXIT in forwarded
-        return MeshRoutes(offered, is_exit, tuple(used), self.view.lans if is_exit else ())
+        lans, mtu = self.view.lans if is_exit else (), self.view.bridge_mtu if forwarded else 0
+        return MeshRoutes(offered, is_exit, tuple(used), lans, mtu)
 
     async def _apply_routes(self, kernel: "KernelRoutes") -> None:
         from weave_py.hosts.routes.table import Steering

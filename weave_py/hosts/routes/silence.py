@@ -4,7 +4,7 @@ The mesh takes many seconds to give up a peer. So the gateways that have a stand
 to one of them: an idle host sends nothing.
 """
 
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 
 from mesh.base.names import PeerName
 from mesh.base.timers import Scheduler
@@ -21,13 +21,23 @@ _LINGER_S = 10.0
 
 
 class GatewayWatch:
-    """`inherited` are the gateways of the previous router. They get `grace` seconds to connect."""
+    """`inherited` are the gateways of the previous router. They get `grace` seconds to connect.
 
-    def __init__(self, router: Router, scheduler: Scheduler, inherited: Collection[PeerName], grace: float) -> None:
+    `on_change` asks for a call of `list_silent`.
+    """
+
+    def __init__(
+        self,
+        router: Router,
+        scheduler: Scheduler,
+        inherited: Collection[PeerName],
+        grace: float,
+        on_change: Callable[[], None],
+    ) -> None:
         self._router, self._scheduler = router, scheduler
         self._inherited, self._grace_end = inherited, scheduler.now() + grace
         self._liveness = HostLiveness(
-            router, scheduler, take_used=tuple, on_change=lambda host: None, is_mixed=lambda: False
+            router, scheduler, take_used=tuple, on_change=lambda host: on_change(), is_mixed=lambda: False
         )
         self._unanswered_since: dict[PeerName, float] = {}
 

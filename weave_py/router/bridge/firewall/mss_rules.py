@@ -1,7 +1,8 @@
 """Builds the rules that clamp the maximum segment size (MSS) of TCP connections that leave the overlay.
 
 A mesh may have chosen jumbo frames by itself. That proves nothing about the paths to other networks, where ICMP errors
-are often lost (RFC 2923), so those connections get the MSS of the default MTU. The flow cache never takes a SYN.
+are often lost (RFC 2923), so those connections get the MSS of the default MTU. A gateway of routes always clamps,
+since its clients' other bridges have a larger MTU than the mesh. The flow cache never takes a SYN.
 """
 
 from collections.abc import Iterator
@@ -33,16 +34,16 @@ def clamp_for_gateway(mtu: int, version: int) -> nf.Expression:
 
 def build_clamps(plan: FirewallPlan) -> Iterator[PlannedRule]:
     """Yield the rules for forwarded SYNs."""
-    if not plan.clamps_mss:
+    if not (plan.clamps_mss or plan.mesh_routes.mtu):
         return
     # A gateway clamps by its pod's MTU, and does not know whether the operator has chosen that.
-    for alias in plan.aliases:
+    for alias in plan.aliases if plan.clamps_mss else ():
         clamp = clamp_for_gateway(DEFAULT_MTU, alias.version)
         yield PlannedRule(f"to {alias}", (nf.ip_destination(str(alias)), clamp))
         yield PlannedRule(f"from {alias}", (nf.ip_source(str(alias)), clamp))
     from_bridge, to_bridge = nf.in_interface(plan.bridge), nf.out_interface(plan.bridge)
     yield PlannedRule(f"within {plan.bridge!a}", (from_bridge, to_bridge, nf.return_to_caller()))
     for version, headers in _TCP_IP_HEADERS.items():
-        clamp = nf.ip_version(version) + nf.clamp_mss(DEFAULT_MTU - headers)
+        clamp = nf.ip_version(version) + nf.clamp_mss(min(plan.mesh_routes.mtu or DEFAULT_MTU, DEFAULT_MTU) - headers)
         yield PlannedRule(f"IPv{version} from the overlay", (from_bridge, clamp))
         yield PlannedRule(f"IPv{version} to the overlay", (to_bridge, clamp))

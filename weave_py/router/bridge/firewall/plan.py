@@ -58,6 +58,8 @@ class MeshRoutes(NamedTuple):
     used: tuple[IPv4Network | IPv6Network, ...] = ()
     # The networks in which an exit has addresses.
     lans: tuple[IPv4Network | IPv6Network, ...] = ()
+    # On a gateway, the MTU of the bridge; otherwise 0.
+    mtu: int = 0
 
 
 class FirewallPlan(NamedTuple):
@@ -147,7 +149,7 @@ class FirewallPlan(NamedTuple):
 
     def match_gateway_destinations(self) -> Iterator[tuple[IPv4Network | IPv6Network, nf.Expression]]:
         """Yield each network in which gateways are used, with a match for its addresses outside the mesh."""
-        unexposed = (address.network for address, _ in self.iter_unexposed())
+        unexposed = (each.network for each in (*(address for address, _ in self.iter_unexposed()), *self.foreign))
         mesh = dict.fromkeys(
             map(str, (*self.list_routed(), *unexposed, *filter(None, [self.allocated]), *self.aliases))
         )
