@@ -8,12 +8,14 @@ import json
 import shlex
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 from typing import NamedTuple
 
 from lab.net import run_ip
 from lab.wan.gateway import Nat
 from lab.wan.testbed import Wan, create_wan
 from tests.console_sessions import Shell, await_success, enter_namespace, open_shell, run_ok
+from weave_py.router import cni
 
 LAN, PRINTER, INTERNET = "192.168.50.0/24", "192.168.50.9", "203.0.113.1"
 GATEWAYS = {"office1": "192.168.50.1", "office2": "192.168.50.2"}
@@ -86,6 +88,15 @@ def add_containers(shell: Shell) -> list[str]:
     """
     run_ok(shell, f"(set -e; {script.strip()})")
     return ["docker", "pod"]
+
+
+def add_isolated_container(shell: Shell) -> str:
+    """Add a container in a subnet that is not exposed, as podman does. Return its namespace."""
+    config = {"cniVersion": "1.0.0", "name": "isolated", "type": "weave-net", "ipam": {"subnet": "10.40.0.0/24"}}
+    variables = "CNI_COMMAND=ADD CNI_CONTAINERID=isolated CNI_NETNS=/run/netns/isolated CNI_IFNAME=eth0 CNI_PATH=/run"
+    run_ok(shell, f"ip netns add isolated && cp {Path(cni.__file__).with_name('cni_shim')} /etc/weave-net")
+    run_ok(shell, f"echo '{json.dumps(config)}' | {variables} /etc/weave-net")
+    return "isolated"
 
 
 class Sites(NamedTuple):

@@ -51,7 +51,7 @@ def keep_node_firewall() -> None:
 def keep_isolated_subnets() -> None:
     bridge = Mock(mac="02:00:00:00:00:01")
     bridge.name = "weave"
-    isolated_subnets._ensure_chains(bridge, NETWORKS, NETWORKS)
+    isolated_subnets._ensure_chains(bridge, NETWORKS, NETWORKS, [(net, b"") for net in NETWORKS])
 
 
 def keep_flow_cache() -> None:

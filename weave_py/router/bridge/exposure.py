@@ -143,6 +143,10 @@ class Exposure(Component):
         """The address ranges of joined Kubernetes clusters, from this process or an earlier one."""
         return self._rules.plan.aliases
 
+    @property
+    def plan(self) -> FirewallPlan:
+        return self._rules.plan
+
     def list_addresses(self) -> tuple[IPv4Interface | IPv6Interface, ...]:
         """Return all addresses that the bridge should have."""
         presumed = self.records.list_presumed()

@@ -56,7 +56,7 @@ class SubnetGateway:
         self._range = None if universe is None else IPv4Network(str(universe))
         self._changes: Session | None = None
         self._subnets: set[IPv4Network] = set()
-        self._exposed = exposure.exposed
+        self._exposed, self._mesh_routes = exposure.exposed, exposure.plan.mesh_routes
         self._mac = ""
         self._conflicts = Problem(SUBNET_WITHOUT_GATEWAY, log)
         poll = Poll(lambda: bool(self._subnets), self._has_bridge_changed)
@@ -89,7 +89,7 @@ class SubnetGateway:
         with contextlib.suppress(HostError, OSError):
             if (bridge := get_link(self._exposure.bridge)) is not None and bridge.mac != self._mac:
                 return True
-        return self._exposure.exposed != self._exposed
+        return (self._exposure.exposed, self._exposure.plan.mesh_routes) != (self._exposed, self._mesh_routes)
 
     def _is_exposed(self, subnet: IPv4Network) -> bool:
         return any(subnet.subnet_of(address.network) for address in self._exposure.exposed)
@@ -121,7 +121,7 @@ class SubnetGateway:
     async def _reconcile(self, *added: IPv4Network) -> None:
         async with self._exposure.lock:
             self._subnets.update(added)
-            self._exposed = self._exposure.exposed
+            self._exposed, self._mesh_routes = self._exposure.exposed, self._exposure.plan.mesh_routes
             with as_host_error("unable to route the containers' subnets", NftError):
                 conflicts = await asyncio.to_thread(self._apply_subnets)
             if conflicts:
@@ -143,7 +143,8 @@ class SubnetGateway:
         # The firewall's exceptions must not outlast a subnet's own filter.
         if not routed <= served.keys():
             self._exposure.set_isolated_subnets(frozenset(routed & served.keys()))
-        apply_subnets(bridge, served, routed, self._no_masq_to)
+        plan = self._exposure.plan._replace(isolated=frozenset(served))
+        apply_subnets(bridge, served, routed, self._no_masq_to, list(plan.match_gateway_destinations()))
         self._exposure.set_isolated_subnets(frozenset(served))
         self._subnets = used
         return conflicts

@@ -29,6 +29,8 @@ from weave_py.router.bridge.firewall.dns_port import DNS_PORT
 from weave_py.router.bridge.firewall.plan import PlannedRule, describe_chains
 
 Network = IPv4Network | IPv6Network
+# See `FirewallPlan.match_gateway_destinations`.
+BehindGateways = Sequence[tuple[Network, nf.Expression]]
 
 _BEFORE_ROUTING, _TO_HOST = "isolated_prerouting", "isolated_input"
 _FORWARD, _NAT = "isolated_forward", "isolated_postrouting"
@@ -38,8 +40,8 @@ _CHAINS = {_BEFORE_ROUTING: _END_OF_PREROUTING, _TO_HOST: HOOKS[INPUT], _FORWARD
 _SETS = {4: ("isolated", Key.IPV4), 6: ("isolated6", Key.IPV6)}
 _SOURCES = {4: nf.PacketField.SOURCE4, 6: nf.PacketField.SOURCE6}
 _METRIC = _DEAD_END_TABLE = 678300
-# Our rule comes directly before the main table, so that the operator's rules come first.
-_RULE_PRIORITY = 32765
+# Our rule comes after the operator's, and directly before those of the mesh's routes and the main table.
+_RULE_PRIORITY = 32764
 # A packet has this bit only from the hook PREROUTING to FORWARD.
 _ADMITTED_MARK = 0x01000000
 # The dummy address of RFC 7600. IPv6 refuses a global gateway that a VPN's route covers.
@@ -89,6 +91,7 @@ def apply_subnets(
     subnets: Mapping[Network, Sequence[Network]],
     routed: set[Network],
     no_masq_to: Sequence[Network],
+    behind_gateways: BehindGateways,
 ) -> None:
     """Serve these subnets, each without the given parts, in place of the `routed` ones. Raises NftError, OSError."""
     pieces = [piece for subnet, parts in subnets.items() for piece in _subtract_parts(subnet, parts)]
@@ -98,7 +101,7 @@ def apply_subnets(
     ]
     with RouteTables() as host:
         _delete_routes(host, routed.difference(subnets))
-        _ensure_chains(bridge, isolated, no_masq_to)
+        _ensure_chains(bridge, isolated, no_masq_to, behind_gateways)
         _write_dead_ends(host, bridge, isolated)
         for subnet in subnets.keys() - routed:
             host.add_route(bridge.index, Route(subnet, priority=_METRIC), static=True)
@@ -137,7 +140,9 @@ def _write_dead_ends(host: RouteTables, bridge: Link | None, isolated: Sequence[
         host.delete_table_route(route)
 
 
-def _build_rules(bridge: Link, version: int, no_masq_to: Sequence[Network]) -> Iterator[tuple[str, str, nf.Expression]]:
+def _build_rules(
+    bridge: Link, version: int, no_masq_to: Sequence[Network], behind_gateways: BehindGateways
+) -> Iterator[tuple[str, str, nf.Expression]]:
     """Yield the chain, the purpose and the expressions of each rule. A DNAT rule is the operator's consent."""
     members, _ = _SETS[version]
     source, destination = nf.in_set((_SOURCES[version],), members), nf.destination_in(members, version)
@@ -148,6 +153,14 @@ def _build_rules(bridge: Link, version: int, no_masq_to: Sequence[Network]) -> I
 
     is_admitted = from_bridge + destination + nf.ct_has_dnat()
     yield _BEFORE_ROUTING, "past the dead end", is_admitted + nf.set_mark(_ADMITTED_MARK, _ADMITTED_MARK)
+    # The way to the outside may lead back into the bridge, to a gateway of the mesh's routes.
+    if outside := [match for network, match in behind_gateways if network.version == version]:
+        is_reply = from_bridge + destination + nf.ct_is_reply()
+        yield _BEFORE_ROUTING, "replies past the dead end", is_reply + nf.set_mark(_ADMITTED_MARK, _ADMITTED_MARK)
+        yield _FORWARD, "from gateways", is_reply + nf.set_mark(0, _ADMITTED_MARK) + nf.accept()
+    for match in outside:
+        yield _FORWARD, "to gateways", outbound + to_bridge + match + nf.to_other_host() + nf.accept()
+        yield _NAT, "to gateways", source + to_bridge + match + nf.to_other_host() + nf.masquerade()
     if version == 6:
         # Applications then fall back to IPv4 at once.
         yield _BEFORE_ROUTING, "to nowhere", outbound + is_routed + nf.no_route() + nf.reset()
@@ -173,7 +186,9 @@ def _build_rules(bridge: Link, version: int, no_masq_to: Sequence[Network]) -> I
     yield _NAT, "out", source + nf.out_interface(bridge.name, negate=True) + nf.masquerade()
 
 
-def _ensure_chains(bridge: Link, isolated: Sequence[Network], no_masq_to: Sequence[Network]) -> None:
+def _ensure_chains(
+    bridge: Link, isolated: Sequence[Network], no_masq_to: Sequence[Network], behind_gateways: BehindGateways
+) -> None:
     description = FIREWALL.describe()
     planned: dict[str, list[PlannedRule]] = {chain: [] for chain in _CHAINS}
     for version, (name, key) in _SETS.items():
@@ -183,7 +198,7 @@ def _ensure_chains(bridge: Link, isolated: Sequence[Network], no_masq_to: Sequen
             description.absent_sets.add(name)
         if networks := [str(network) for network in isolated if network.version == version]:
             description.add_elements(name, key, networks, interval=True)
-            for chain, purpose, encoded in _build_rules(bridge, version, no_masq_to):
+            for chain, purpose, encoded in _build_rules(bridge, version, no_masq_to, behind_gateways):
                 planned[chain].append(PlannedRule(purpose, (encoded,)))
     describe_chains(description, planned, _CHAINS)
     FIREWALL.ensure(description)
