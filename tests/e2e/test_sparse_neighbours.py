@@ -1,6 +1,7 @@
 """In a sparse mesh, ARP and neighbour discovery reach only an address's owner, and lost bindings arrive quickly."""
 
 import contextlib
+import itertools
 import os
 import signal
 import time
@@ -17,7 +18,7 @@ from mesh.base.timing import TIMING
 from mesh.gossip.repair import REPAIR_CHANNEL
 from tests.clusters import Cluster, cluster
 from tests.e2e.esp import NO_ESP
-from tests.e2e.fast_links import fastdp, started
+from tests.e2e.fast_links import containers, fastdp, started
 from tests.e2e.neighbours import await_bindings, cached, change, forget, mac_of, watch_solicitations
 
 
@@ -26,8 +27,8 @@ class Chain:
 
     def __init__(self, testbed: Cluster, *flags: str, password: str | None = None) -> None:
         self.testbed = testbed
-        containers = started(testbed, 3, *flags, chain=True, password=password, within=40)
-        self.asker, self.bystander, self.owner = containers.values()
+        attached = started(testbed, 3, *flags, chain=True, password=password, within=40)
+        self.asker, self.bystander, self.owner = attached.values()
         change(self.asker, "add", "fd32::1")
         self._added = 0
 
@@ -151,3 +152,30 @@ def test_binding_that_a_relay_withholds_arrives_within_5_s_while_the_mesh_is_spa
         wait_until("nobody polls", lambda: count_polls(testbed) == 0, 60)
         change(container, "add", "10.32.1.5")
         await_bindings(testbed, 5)
+
+
+def test_first_contacts_of_all_pairs_reach_no_third_container(monkeypatch) -> None:
+    """Six routers list two links each, so many requests are relayed."""
+    monkeypatch.setenv("WEAVE_TEST_SPARSE_ABOVE", "4")
+    with cluster(fastdp=True) as testbed:
+        for number in range(1, 7):
+            testbed.start(number, [1] if number > 1 else [])
+        attached = containers(testbed)
+        testbed.await_routes()
+        rounds = itertools.count(1)
+
+        def count_floods() -> int:
+            network, floods = next(rounds), 0
+            for number, container in attached.items():
+                change(container, "add", f"10.32.{network}.{number}")
+            await_bindings(testbed, 6 * (network + 1))
+            for asker, owner in itertools.permutations(attached, 2):
+                third, address = min(attached.keys() - {asker, owner}), f"10.32.{network}.{owner}"
+                with watch_solicitations(attached[third], attached[asker], address) as count:
+                    forget(attached[asker])
+                    floods += not ping(attached[asker], address, count=1) or count()
+            return floods
+
+        # Requests are flooded while links still change, and by a router that is short of CPU time.
+        wait_until("no request is flooded", lambda: count_floods() == 0, 90)
+        assert sum(fastdp(testbed, number)["Counts"]["out-directed"] for number in attached) >= 30
