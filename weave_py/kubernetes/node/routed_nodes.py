@@ -3,7 +3,6 @@
 Those that run no router, such as a separate control plane, reach pods and webhooks by a route through a node.
 """
 
-import contextlib
 import logging
 import random
 import time
@@ -12,14 +11,13 @@ from http import HTTPStatus
 from ipaddress import IPv4Address, IPv6Address, ip_address
 
 from weave_py.kubernetes.node.peers import list_node_addresses, name_of
+from weave_py.shared.kube_api.api_servers import list_api_servers
 from weave_py.shared.kube_api.client import KubeClient
 from weave_py.shared.kube_api.errors import KubeError
 from weave_py.shared.kube_api.informer import Applied, Change, Deleted
-from weave_py.shared.kube_api.resource import ENDPOINT_SLICES
 from weave_py.shared.runtime.reconciler import Reconciler
 
 _Addresses = frozenset[IPv4Address | IPv6Address]
-_API_SERVERS = {"labelSelector": "kubernetes.io/service-name=kubernetes"}
 # Routers may not watch EndpointSlices, so each lists those of the API servers after one to two times this value.
 _LIST_INTERVAL_S = 60.0
 _RETRY_S = 5.0
@@ -77,21 +75,17 @@ class RoutedNodes:
     async def _list_api_servers(self, api: KubeClient) -> None:
         """Read the API servers' addresses. While that fails, which `NodeSync` reports, the last ones stay."""
         try:
-            slices = (await api.list(ENDPOINT_SLICES, "default", query=_API_SERVERS, limit=0)).get("items") or []
+            servers = await list_api_servers(api)
         except KubeError as error:
             self._log.debug("[kube] listing the API servers: %s", error)
             if error.status not in (HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND):
                 self._next_list = time.monotonic() + _RETRY_S * (1 + random.random())
                 return
-            slices = []
-        found: set[IPv4Address | IPv6Address] = set()
-        self.api_endpoints = []
-        for one in slices:
-            for text in (text for endpoint in one.get("endpoints") or () for text in endpoint.get("addresses") or ()):
-                # A slice may hold host names.
-                with contextlib.suppress(ValueError):
-                    found.add(address := ip_address(text))
-                    host = f"[{address}]" if address.version == 6 else address
-                    self.api_endpoints += [f"{host}:{port.get('port')}" for port in one.get("ports") or ()]
-        self._api_servers = frozenset(found)
+            servers = {}
+        self.api_endpoints = [
+            f"[{address}]:{port}" if address.version == 6 else f"{address}:{port}"
+            for address, ports in servers.items()
+            for port in ports
+        ]
+        self._api_servers = frozenset(servers)
         self._next_list = time.monotonic() + _LIST_INTERVAL_S * (1 + random.random())
