@@ -136,6 +136,8 @@ def _describe_address(model: Model, direction: Direction, address: bytes) -> Dro
     if pod is not None:
         policies = (str(policy) for policy in model.policies_selecting(pod) if direction in policy.rules)
         return DropEndpoint(str(pod), tuple(policies))
+    if direction is Direction.INGRESS and (host := model.find_host_at(address)):
+        return DropEndpoint(f"node:{host.name}", tuple(map(str, model.policies_guarding(host))))
     if node := model.node_of(address):
         return DropEndpoint(f"node:{node}")
     alias = model.find_alias(address)

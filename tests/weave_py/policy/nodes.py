@@ -5,6 +5,7 @@ from weave_py.policy.compiler.plan import (
     Chain,
     Change,
     Count,
+    DialledInSet,
     ElementSet,
     Goto,
     InSet,
@@ -122,7 +123,7 @@ def assert_whole(plan: Plan) -> None:
         if chain.base is not None:
             chains.add(chain.name)
         for rule in chain.rules:
-            sets |= {each.name for each in rule.matches if isinstance(each, InSet | TrackedFromSet)}
+            sets |= {each.name for each in rule.matches if isinstance(each, InSet | TrackedFromSet | DialledInSet)}
             chains |= {each.chain for each in rule.actions if isinstance(each, Jump | Goto)}
             counters |= {each.counter for each in rule.actions if isinstance(each, Count)}
     assert chains == plan.chains.keys()

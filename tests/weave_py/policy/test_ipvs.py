@@ -23,17 +23,19 @@ from lab.router import socket_in
 from linux.netns import run_in_namespace
 from tests.weave_py.policy.cases import CASES, Cluster, policy
 from tests.weave_py.policy.cluster_policies import EVERYWHERE, cluster_policy, egress, namespace
+from tests.weave_py.policy.guarded import allow, host_policy, in_namespace, make_cluster
 from tests.weave_py.policy.nodes_kernel import Node
 from tests.weave_py.policy.populated import populated
 from tests.weave_py.policy.probing import count_received
 from tests.weave_py.policy.site import BRIDGE, Probe, Site
 from tests.weave_py.policy.test_ended_connections import passes
+from tests.weave_py.policy.test_hosts_kernel import check, enforcing
 from tests.weave_py.policy.test_remote_ingress import connect_simultaneously, enforce, isolate, open_pair
 from tests.weave_py.policy.test_running_connections import CART
 from weave_py.policy.compiler.base_chains import Options
 from weave_py.policy.compiler.plan import Hook
 from weave_py.policy.kernel import flows
-from weave_py.policy.kernel.bridge import IPVS_DEVICE
+from weave_py.policy.kernel.bridge import IPVS_DEVICE, list_host_addresses
 from weave_py.policy.model.cluster import Model
 from weave_py.policy.node import choose_hook
 from weave_py.router.containers.conntrack_cleanup import collect_ranges
@@ -155,6 +157,30 @@ ROWS = [
 
 def test_policy_applies_to_the_endpoints_of_an_ipvs_service(place: Site, node: Node) -> None:
     assert arrived(place, ROWS) == sources([row for row in ROWS if row[-1]])
+
+
+def test_policy_for_nodes_closes_node_ports_and_host_endpoints_but_no_service_of_pods(place: Site) -> None:
+    second, other_node = place.underlay.host(1).address, "192.0.2.12"
+
+    def add_services() -> None:
+        with IPVS() as kernel:
+            for address, port, server in ((SERVICE, 81, NODE), (SERVICE, 82, other_node), (second, NODE_PORT, SERVER)):
+                service = IPVSService(addr=address, port=port, protocol=int(socket.IPPROTO_TCP), sched_name="rr")
+                kernel.service("add", service=service)
+                kernel.dest("add", service=service, dest=IPVSDest(addr=server, port=9100, fwd_method=_MASQUERADE))
+
+    place.on_host("n1", add_services)
+    rules = allow(in_namespace("ops"), 9100), allow({"ipBlock": {"cidr": f"{CLIENT}/32"}}, NODE_PORT)
+    cluster = make_cluster("n1", host_policy("nodes", *rules))
+    cluster.model.own_addresses = place.on_host("n1", list_host_addresses)
+    rows = [(FRIEND, SERVICE, 80, True), (NODE, SERVICE, 80, True), (FRIEND, NODE, NODE_PORT, False)]
+    rows += [(one, to, NODE_PORT, one == CLIENT) for one in (CLIENT, DENIED_CLIENT) for to in (NODE, second)]
+    rows += [(pod, SERVICE, port, pod == NEIGHBOUR) for pod in (FRIEND, NEIGHBOUR) for port in (81, 82)]
+    cases = [
+        (Probe(place.namespace_of(here), here, to, "TCP", port), is_allowed) for here, to, port, is_allowed in rows
+    ]
+    with enforcing(place, [cluster], Options(hook=Hook.POSTROUTING)):
+        check(place, cases)
 
 
 def test_cluster_policy_that_denies_the_node_leaves_its_ipvs_services_open(place: Site) -> None:

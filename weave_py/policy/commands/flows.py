@@ -24,6 +24,7 @@ from weave_py.policy.flows.node_clients import Evidence, HiddenClient, add_surpl
 from weave_py.policy.flows.records import ALIAS, WORLD, EndpointKind, FlowEndpoint, FlowRecord
 from weave_py.policy.flows.timing import TIMING
 from weave_py.policy.model import selector
+from weave_py.policy.model.hosts import HOSTS
 from weave_py.policy.model.multicast import MULTICAST
 from weave_py.policy.model.traffic import Protocol
 from weave_py.shared.console.client import JSON_TYPE, CliError, NoRouterError, NotServedError, build_path, call_router
@@ -281,6 +282,8 @@ def _learn_policies(namespace: str, seconds: float, options: FlowOptions) -> int
     from weave_py.policy.flows import learning
 
     records, reports = _fetch_flows(FlowQuery(seconds, namespace), options)
+    if namespace == HOSTS:
+        records = [one for _, table in _ask_in_pages("roles", [], records) for one in wire.decode_table(table)]
     namespaces = {namespace, *(end.namespace for record in records for end in record.key[:2])}
     contents = send_request({"ask": "workloads", "namespaces": sorted(namespaces)})
     if namespace not in contents:
@@ -294,7 +297,7 @@ def _learn_policies(namespace: str, seconds: float, options: FlowOptions) -> int
     controllers, unseen = _fetch_selectors(contents)
     pod_networks = list(map(ip_network, send_request({"ask": "networks"})))
     nonce = secrets.randbits(48)
-    hidden = _fetch_hidden_clients({namespace}, records, seconds, nonce)
+    hidden = [] if namespace == HOSTS else _fetch_hidden_clients({namespace}, records, seconds, nonce)
     records = _omit_calls_without_endpoints([one for one in records if not one.may_be_probes], nonce)
     policies = learning.learn_policies(namespace, records, present, enforced, controllers, pod_networks)
     if not records and not contents[namespace]["workloads"]:

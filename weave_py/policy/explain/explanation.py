@@ -65,6 +65,8 @@ class ExplainedSide:
             document["tiers"] = [_describe_tier_match(tier_match) for tier_match in self.side.tiers]
         if match is not None and self.side.decision is None:
             document["allowedBy"] = _describe_match(match, self.side.direction)
+        elif self.side.exemption and self.side.policies:
+            document["exempt"] = self.side.exemption
         if self.candidates:
             document["candidates"] = [{"rule": rule.rule, "reasons": list(rule.reasons)} for rule in self.candidates]
         if self.proposal is not None:
@@ -287,6 +289,8 @@ def _format_side(side: Mapping[str, Any], direction: Direction) -> list[str]:
     if "allowedBy" in side:
         match = side["allowedBy"]
         lines.append(f"    allowed by {match['rule']}: peer {match['peer']}, port {match['port']}")
+    if "exempt" in side:
+        lines.append(f"    exempt: {side['exempt']}")
     for candidate in side.get("candidates", ()):
         lines += [f"    {candidate['rule']}: {reason}" for reason in candidate["reasons"]]
     if "proposal" in side:

@@ -63,7 +63,7 @@ def explain_in_namespace(
     for end, side in zip((query.source, query.destination), (document["egress"], document["ingress"]), strict=True):
         if "tiers" in side:
             side["tiers"] = [{"tier": match["tier"], "action": match["action"]} for match in side["tiers"]]
-        if _may_be_other_pod(model, end):
+        if _may_be_other_pod(model, end) or (model.guard and end.node and end is query.destination):
             side["hidden"] = True
     doubts = [*query.unseen, *_list_doubts(model, query, egress)]
     is_stale = query.source.is_stale or query.destination.is_stale
@@ -83,6 +83,8 @@ def _list_doubts(model: Model, query: ExplainQuery, egress: Side) -> Iterator[st
     """Yield the reasons why not even a denial is certain. The model has learned only a name that was given."""
     if query.destination.node:
         yield "a pod or Service to which the node may forward this port"
+    if query.destination.node and model.guard:
+        yield "the policies that guard the node"
     is_outside = not (query.destination.pod or _may_be_other_pod(model, query.destination))
     if is_outside and egress.pod and not model.learned and model.name_patterns_of(egress.pod):
         yield "the addresses of DNS names: give the destination by its name"

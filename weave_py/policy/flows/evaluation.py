@@ -63,12 +63,14 @@ class PolicySet(NamedTuple):
         if ends.source is not None:
             # The recorded pod may have run on another node than the one that represents it.
             node = self.model.node_of(connection.destination) if to_own_node else ""
-            ends = Ends(replace(ends.source, node=node), ends.destination, ends.names)
+            ends = replace(ends, source=replace(ends.source, node=node))
         elif ends.destination is not None:
             ends = Ends(None, replace(ends.destination, node=""), ends.names)
+        if ends.host:
+            connection = replace(connection, to_own_node=to_own_node)
         verdict = judge(self.model, connection, closed=self.options.closed, audit=self.audit, ends=ends)
         # A node has addresses that the cluster does not know, such as NodeLocal DNS's address.
-        if to_own_node and not verdict.egress.denied_by_tier:
+        if to_own_node and not (ends.host or verdict.egress.denied_by_tier):
             return Decision(True, PolicyExemption.OWN_NODE.value, None)
         reason = verdict.reason
         text = f"{reason.direction.name.lower()}: {reason}" if reason.direction else str(reason)
@@ -106,7 +108,7 @@ class WorkloadIndex:
         change, is_certain = None, True
         for clients, servers in itertools.product(sources, destinations):
             is_reversed = False
-            for connection, ends in _list_cases(record, clients, servers):
+            for connection, ends in _list_cases(record, clients, servers, self.find_host(key.destination)):
                 decision = after.decide(connection, ends, to_own_node=own)
                 if decision.allowed == key.denied:
                     is_reversed = True
@@ -131,6 +133,9 @@ class WorkloadIndex:
         if endpoint.kind is not EndpointKind.WORKLOAD:
             return []
         return self._find_present(endpoint) or [_make_pod(endpoint, {}, ())]
+
+    def find_host(self, endpoint: FlowEndpoint) -> Pod | None:
+        return self._model.find_host(endpoint.name) if endpoint.is_host else None
 
     def is_gone(self, endpoint: FlowEndpoint) -> bool:
         """Whether it is a workload without pods."""
@@ -175,11 +180,11 @@ class WorkloadIndex:
 
 
 def _list_cases(
-    record: FlowRecord, clients: list[Pod | None], servers: list[Pod | None]
+    record: FlowRecord, clients: list[Pod | None], servers: list[Pod | None], host: Pod | None = None
 ) -> Iterator[tuple[PolicyConnection, Ends]]:
     for port, client, server in itertools.product({record.lowest_port, record.highest_port}, clients, servers):
         connection = PolicyConnection(*_choose_addresses(record, client, server), record.key.protocol, port)
-        yield connection, Ends(client, server, record.dns_names)
+        yield connection, Ends(client, server, record.dns_names, host)
 
 
 def _choose_addresses(record: FlowRecord, client: Pod | None, server: Pod | None) -> tuple[bytes, bytes]:

@@ -17,6 +17,7 @@ from weave_py.policy.flows.records import ALIAS, OTHER_PORTS, EndpointKind, Flow
 from weave_py.policy.flows.selectors import Controllers, choose_selector
 from weave_py.policy.flows.workloads import MAX_NAME_PREFIX
 from weave_py.policy.model.annotations import AUDIT, EGRESS_NAMES
+from weave_py.policy.model.hosts import HOSTS
 from weave_py.policy.model.objects import NAMESPACE_LABEL
 from weave_py.policy.model.ranges import Network
 from weave_py.policy.model.selector import EVERYTHING, Selector
@@ -101,7 +102,11 @@ def learn_policies(
     unselectable = workloads - selectors.chosen.keys()
     for record in (one for one in allowed if unselectable.isdisjoint(one.key[:2])):
         for section, own in (("egress", record.key.source), ("ingress", record.key.destination)):
-            if own.kind is EndpointKind.WORKLOAD and own.namespace == namespace:
+            if (
+                own.kind is EndpointKind.WORKLOAD
+                and own.namespace == namespace
+                and (namespace, section) != (HOSTS, "egress")
+            ):
                 flows[selectors[own], section].append(record)
     # The rollouts of a workload share a policy, as do workloads that no selector can distinguish.
     subjects = {selectors[end]: end for end in sorted(selectors.chosen, reverse=True) if end.namespace == namespace}
@@ -167,7 +172,8 @@ def _name_policy(workload: FlowEndpoint) -> str:
 
 
 def _make_policy(namespace: str, name: str, pods: Selector, rules: dict[str, Any]) -> dict[str, Any]:
-    spec = {"podSelector": _format_selector(pods), "policyTypes": ["Ingress", "Egress"], **rules}
+    types = ["Ingress"] if namespace == HOSTS else ["Ingress", "Egress"]
+    spec = {"podSelector": _format_selector(pods), "policyTypes": types, **rules}
     marks = {"labels": {LEARNED: "true"}, "annotations": {AUDIT: "true"}}
     metadata = {"name": name, "namespace": namespace, **marks}
     return {"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": metadata, "spec": spec}

@@ -28,6 +28,9 @@ def list_samples(record: FlowRecord, workloads: WorkloadIndex, before: Model, af
     )
     ends = ((clients, Direction.EGRESS), (servers, Direction.INGRESS))
     rules = {rule for model in (before, after) for pods, way in ends for rule in _list_rules(model, pods, way)}
+    for model in (before, after):
+        guarding = model.policies_guarding(workloads.find_host(key.destination))
+        rules.update(rule for policy in guarding for rule in policy.rules[Direction.INGRESS])
     sources, destinations = (
         _sample_addresses(rules, len(address), after) if end == WORLD else {address}
         for end, address in ((key.source, record.source_address), (key.destination, record.destination_address))

@@ -169,9 +169,8 @@ class FlowRecorder:
         """Find what the counters miss: connections that are older than the sets, and multicast."""
         cpu_started = time.process_time()
         self._ages.begin_dump(self._attribution.bridge_addresses, time.monotonic())
-        tracked = await asyncio.to_thread(
-            list_tracked_flows, self._attribution.owners.list_local_addresses(), self._ages
-        )
+        addresses = self._attribution.owners.list_local_addresses() | self._controller.model.own_addresses
+        tracked = await asyncio.to_thread(list_tracked_flows, addresses, self._ages)
         self._dump.record_run(cpu_started)
         return tracked
 

@@ -36,6 +36,11 @@ class FlowEndpoint(NamedTuple):
     labels: tuple[tuple[str, str], ...] = ()
     address: bytes = b""
 
+    @property
+    def is_host(self) -> bool:
+        """Whether it is a guarded node as a destination, which has the namespace of its policies."""
+        return self.kind is EndpointKind.NODE and bool(self.namespace)
+
     def __str__(self) -> str:
         match self.kind:
             case EndpointKind.WORKLOAD:

@@ -10,6 +10,7 @@
                                                                select nothing
 {"ask": "selectors", "namespace": "shop"}                      the names and selectors of its `controllers`, or `error`
 {"ask": "workloads", "namespaces": [...]}                      their present workloads and enforced policies
+{"ask": "roles", "table": {...}}                               a table of those flows to nodes that need a rule
 {"ask": "hidden-clients", "namespaces": [...],                 a table of the flows from a server's own node that may be
  "arrivals": [[server, version, protocol, port, node], ...]}   missing, and [evidence, note] of each in `reasons`
 {"ask": "node-ports", "table": {...}, "nonce": 1}              the same for the forms that these flows may take if they
@@ -36,6 +37,7 @@ from weave_py.policy.flows import wire
 from weave_py.policy.flows.evaluation import Decision, PolicySet, WorkloadIndex
 from weave_py.policy.flows.exposure import fetch_exposure
 from weave_py.policy.flows.gathering import FlowQuery
+from weave_py.policy.flows.hosts import assign_roles, list_roles
 from weave_py.policy.flows.merged import list_samples, sample_unknown_clients
 from weave_py.policy.flows.node_clients import Arrival, HiddenClient, has_several_nodes, is_movable, list_hidden_clients
 from weave_py.policy.flows.node_ports import (
@@ -52,6 +54,7 @@ from weave_py.policy.flows.timing import TIMING
 from weave_py.policy.kinds import CLUSTER_POLICY, NETWORK_POLICY
 from weave_py.policy.model.cluster import Model
 from weave_py.policy.model.cluster_policy import Action, ClusterPolicy
+from weave_py.policy.model.hosts import HOSTS
 from weave_py.policy.model.objects import Pod
 from weave_py.policy.model.policy import NodePeer, Peer, PodPeer, Policy
 from weave_py.policy.model.traffic import Direction
@@ -70,6 +73,7 @@ FLOW_TOPICS = (
     "undecided",
     "selectors",
     "workloads",
+    "roles",
     "hidden-clients",
     "node-ports",
     "cluster-ips",
@@ -128,6 +132,8 @@ class FlowRequests:
                 case "cluster-ips":
                     exposure = await self._fetch_exposure(request)
                     return [address.hex() for address in exposure.cluster_ips] if exposure else []
+                case "roles":
+                    return self._assign_roles(wire.decode_table(request["table"]))
                 case "workloads":
                     return self._list_workloads(list(map(wire.read_text, request["namespaces"])))
         except wire.FormatError as error:
@@ -136,6 +142,11 @@ class FlowRequests:
         return sorted(
             {pod.node for pod in pods if not pod.host_network and not pod.finished} & self._model.nodes.keys()
         )
+
+    def _assign_roles(self, records: list[FlowRecord]) -> wire.Table:
+        if not self._model.guard:
+            raise RequestError("policies do not apply to nodes: set networkPolicy.hosts=true")
+        return wire.encode_table(assign_roles(self._model, records))
 
     async def _list_node_port_clients(self, request: Request) -> Iterable[HiddenClient]:
         if not (candidates := list(select_candidates(self._model, wire.decode_table(request["table"])))):
@@ -274,7 +285,8 @@ class FlowRequests:
         endpoints = {end for record in records for end in record.key[:2]}
         recorded = [pod for end in endpoints for pod in workloads.list_pods(end)]
         pods = [*self._model.pods.values(), *recorded]
-        idle = set(map(str, policies))
+        hosts = map(self._model.find_host, self._model.nodes)
+        idle = set(map(str, policies)) - {str(one) for host in hosts for one in after.model.policies_guarding(host)}
         async for pod in iterate_in_slices(pods, TIMING.time_slice):
             if idle:
                 idle -= _name_policies(after.model, pod)
@@ -287,6 +299,8 @@ class FlowRequests:
 
     async def _fetch_selectors(self, namespace: str) -> dict[str, object]:
         """Read the controllers' selectors. That is done on demand, since only `learn` needs them."""
+        if namespace == HOSTS:
+            return {"controllers": [[role.name, selector] for role, selector in list_roles(self._model).items()]}
         try:
             items = [item for kind in _CONTROLLERS for item in await self._client.list_all(kind, namespace)]
         except KubeError as error:
@@ -302,7 +316,10 @@ class FlowRequests:
         index = WorkloadIndex(self._model)
         return {
             namespace: {
-                "workloads": [[end.name, dict(end.labels)] for end in index.list_workloads(namespace)],
+                "workloads": [
+                    [end.name, dict(end.labels)]
+                    for end in (list_roles(self._model) if namespace == HOSTS else index.list_workloads(namespace))
+                ],
                 "enforced": [
                     key[1] for key, one in self._model.policies.items() if key[0] == namespace and not one.audit
                 ],

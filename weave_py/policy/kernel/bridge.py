@@ -6,6 +6,7 @@ one bridge instead of the whole host, and checked regularly.
 
 import contextlib
 from collections.abc import Iterable
+from ipaddress import ip_address
 from pathlib import Path
 
 from linux import sysctl
@@ -85,6 +86,14 @@ def list_node_addresses() -> frozenset[bytes]:
     """Return all addresses of this node, packed."""
     with Rtnetlink() as host:
         return frozenset(entry.packed for entry in host.dump_addresses(0, None))
+
+
+def list_host_addresses() -> frozenset[bytes]:
+    """Return the addresses of this node, without loopback addresses and those that IPVS has for Services."""
+    with Rtnetlink() as host:
+        services = link.index if (link := host.get_link(IPVS_DEVICE)) else None
+        addresses = (entry.packed for entry in host.dump_addresses(0, None) if entry.ifindex != services)
+        return frozenset(one for one in addresses if not ip_address(one).is_loopback)
 
 
 def list_bridge_addresses(name: str) -> frozenset[bytes]:

@@ -44,13 +44,20 @@ def parse_egress_names(metadata: Mapping[str, Any]) -> dict[PortRange | None, li
             pattern = parse_pattern(name)
         except ValueError as error:
             raise PolicyError(str(error)) from None
-        patterns.setdefault(_parse_port(port, entry) if colon else None, []).append(pattern)
+        patterns.setdefault(_parse_name_port(port, entry) if colon else None, []).append(pattern)
     return patterns
 
 
-def _parse_port(text: str, entry: str) -> PortRange:
+def _parse_name_port(text: str, entry: str) -> PortRange:
+    if (port := parse_port(text)) is None:
+        raise PolicyError(f"{entry!r} is not NAME, NAME:PORT, or NAME:PORT/PROTOCOL with tcp, udp or sctp")
+    return port
+
+
+def parse_port(text: str) -> PortRange | None:
+    """Parse `443` or `53/udp`; None if the text is neither."""
     number, slash, name = text.partition("/")
     protocol = Protocol.__members__.get(name.upper()) if slash else Protocol.TCP
     if protocol is None or not (number.isdecimal() and len(number) <= 5 and 1 <= int(number) <= ALL_PORTS[1]):
-        raise PolicyError(f"{entry!r} is not NAME, NAME:PORT, or NAME:PORT/PROTOCOL with tcp, udp or sctp")
+        return None
     return PortRange(protocol, int(number), int(number))

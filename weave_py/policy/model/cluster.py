@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from weave_py.policy.model.cluster_policy import ClusterPolicy
 from weave_py.policy.model.hosts import HOSTS, HostGuard, make_host, with_host_peers
+from weave_py.policy.model.link_local import is_link_local
 from weave_py.policy.model.objects import Carrier, Node, Pod, PodKey
 from weave_py.policy.model.pods import DirtyKeys, PodModel, remove_from_index
 from weave_py.policy.model.policy import NodePeer, PodPeer, Policy, PolicyKey
@@ -46,6 +47,8 @@ class Model(PodModel):
         # on its interfaces, except for the addresses of Services.
         self.guard, self.node = guard, node
         self.own_addresses: frozenset[bytes] = frozenset()
+        # The address and the port of each API server, which no policy for nodes may cut off.
+        self.api_servers: frozenset[tuple[bytes, int]] = frozenset()
         super().__init__()
         self.namespaces: dict[str, Labels] = {}
         self.policies: dict[PolicyKey, Policy] = {}
@@ -184,7 +187,12 @@ class Model(PodModel):
         return self.find_host(self.node if address in self.own_addresses else self.node_of(address))
 
     def list_own_addresses(self) -> frozenset[bytes]:
-        return self.own_addresses | self.node_addresses(self.node)
+        """This node's addresses without the link-local ones, which come and go with the ports of pods."""
+        return self.node_addresses(self.node).union(one for one in self.own_addresses if not is_link_local(one))
+
+    def list_control_plane(self) -> list[bytes]:
+        """The addresses of the API servers that are not those of nodes, as in a managed cluster."""
+        return sorted({address for address, _ in self.api_servers if address not in self._nodes_at})
 
     def policies_guarding(self, host: Pod | None, *, audit: bool = False) -> list[Policy]:
         """The enforced policies that isolate a host, sorted by name; with `audit`, the audited ones too."""
@@ -289,6 +297,8 @@ class Model(PodModel):
         """What is invalid in each policy that has a fault."""
         faults = {str(policy): (policy.error, *policy.faults) for policy in self.policies.values()}
         faults |= {str(policy): ("", *policy.faults) for policy in self.rank_cluster_policies()}
+        if self.guard and HOSTS in self.pods_in:
+            faults[f"{HOSTS}/*"] = ("this namespace stands for the nodes: move its pods to another one",)
         return {name: "; ".join(filter(None, texts)) for name, texts in faults.items() if any(texts)}
 
     # --- what lingering pods keep ---

@@ -54,13 +54,15 @@ def _make_ports(protocol: Protocol, *numbers: int) -> tuple[PortRange, ...]:
 
 _DNS = _make_ports(Protocol.TCP, 53) + _make_ports(Protocol.UDP, 53)
 _MESH = _make_ports(Protocol.TCP, 6783, 6785) + _make_ports(Protocol.UDP, 6783, 6784, 6785)
+# These are the ports of Flannel's backends VXLAN and WireGuard.
+_FLANNEL = _make_ports(Protocol.UDP, 8472, 51820, 51821)
 JOINED = HostGuard(True, (OpenPorts(Clients.ALL, _DNS, "DNS is never filtered"),))
 
 
-def make_node_guard(kept_open: dict[Clients, tuple[PortRange, ...]]) -> HostGuard:
+def make_node_guard(kept_open: dict[Clients, tuple[PortRange, ...]], *, has_router: bool = True) -> HostGuard:
     """Return the guard of a Kubernetes node, with the ports that the operator keeps open."""
     fixed = (
-        OpenPorts(Clients.ALL, _MESH, "the mesh's ports are never filtered"),
+        OpenPorts(Clients.ALL, _MESH if has_router else _FLANNEL, "the ports of the pods' network are never filtered"),
         OpenPorts(Clients.ALL, _make_ports(Protocol.UDP, 68, 546), "DHCP replies are never filtered"),
         OpenPorts(Clients.PODS, _DNS, "pods always reach a node's DNS server"),
     )

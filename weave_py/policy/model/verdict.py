@@ -23,7 +23,7 @@ from weave_py.policy.model.multicast import IGMP, derive_group_rule, is_chosen_g
 from weave_py.policy.model.objects import Pod
 from weave_py.policy.model.policy import IpBlockPeer, NamedPort, NamePeer, NodePeer, Peer, Policy, PolicyRule
 from weave_py.policy.model.ranges import Network
-from weave_py.policy.model.traffic import ECHO_REQUESTS, Direction, PortRange
+from weave_py.policy.model.traffic import ECHO_REQUESTS, Direction, PortRange, Protocol
 from weave_py.policy.names.patterns import matches_pattern
 
 ICMP, ICMP6 = 1, 58
@@ -316,8 +316,7 @@ def _evaluate_host(model: Model, connection: PolicyConnection, ends: Ends, *, au
 def _find_host_exemption(model: Model, connection: PolicyConnection, ends: Ends) -> str:
     assert model.guard and ends.host
     source, destination, guard = connection.source, connection.destination, model.guard
-    sender = model.find_host_at(source)
-    if sender == ends.host and not model.is_external_address(destination):
+    if model.find_host_at(source) == ends.host and not model.is_external_address(destination):
         return "a host reaches itself"
     if _is_discovery(connection):
         return PolicyExemption.DISCOVERY.value
@@ -326,8 +325,10 @@ def _find_host_exemption(model: Model, connection: PolicyConnection, ends: Ends)
         return "a host forwards the packets of its own containers" if is_local else ""
     if connection.protocol == ESP and not guard.is_joined:
         return "ESP is never filtered"
+    if connection.protocol == Protocol.TCP and (destination, connection.port) in model.api_servers:
+        return "the API server is never filtered"
     clients = {Clients.ALL, Clients.PODS if ends.source or model.in_pod_networks(source) else Clients.UNDERLAY}
-    if sender and model.node_of(destination):
+    if (model.node_of(source) and model.node_of(destination)) or source in model.list_control_plane():
         clients = set(Clients)
     candidates = (one for one in guard.open_ports if one.clients in clients)
     return next((one.reason for one in candidates if any(port_matches(its, connection, None) for its in one.ports)), "")
