@@ -6,6 +6,7 @@ leaves, because each pod's contributions are recorded and selectors are indexed 
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
+from itertools import product
 
 from weave_py.policy.compiler.naming import NameAllocator, Part
 from weave_py.policy.compiler.plan import ElementSet, Key, RangeSet, element
@@ -106,6 +107,7 @@ class PodSets:
         self._peers: SelectorIndex[_SharedSet] = SelectorIndex()
         self._declaring: dict[NamedPort, set[_SharedSet]] = {}
         self._contributions: dict[PodKey, _Contribution] = {}
+        # The addresses that the sets of nodes last saw of each node; empty while there is no such set.
         self._node_addresses: dict[str, frozenset[bytes]] = {}
 
     # --- users ---
@@ -189,20 +191,23 @@ class PodSets:
 
     def update_nodes(self, names: Iterable[str]) -> None:
         """Update the sets of nodes after a change of these nodes."""
+        peers = [identity for identity in self._shared if isinstance(identity, NodePeer)]
         addresses: set[bytes] = set()
-        for name in names:
+        for name in names if peers else ():
             addresses.update(self._node_addresses.pop(name, ()))
             if present := self._model.node_addresses(name):
                 self._node_addresses[name] = present
                 addresses |= present
-        for peer, shared in self._shared.items():
-            if isinstance(peer, NodePeer):
-                for address in addresses:
-                    target, is_member = shared.sets[len(address)], self._model.is_node_address(peer, address)
-                    if is_member != (address in target.elements):
-                        (self._editor.add_element if is_member else self._editor.remove_element)(target, address)
+        for peer, address in product(peers, addresses):
+            target, is_member = self._shared[peer].sets[len(address)], self._model.is_node_address(peer, address)
+            if is_member != (address in target.elements):
+                (self._editor.add_element if is_member else self._editor.remove_element)(target, address)
+        if not peers:
+            self._node_addresses.clear()
 
     def _fill_node_set(self, peer: NodePeer) -> None:
+        if not self._node_addresses:
+            self._node_addresses = {name: self._model.node_addresses(name) for name in self._model.nodes}
         addresses = self._model.select_node_addresses(peer)
         for size, target in self._shared[peer].sets.items():
             self._editor.replace_elements(target, {address for address in addresses if len(address) == size})
